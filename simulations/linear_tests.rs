@@ -105,6 +105,7 @@ fn record() -> JobRecord {
         after: vec![],
         warn: None,
         preemptible: None,
+        hold: false,
         reserve: None,
     };
     JobRecord::new(birth, spec, TraceId::default(), WallTime(1))

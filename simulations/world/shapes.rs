@@ -66,6 +66,7 @@ pub fn spec(name: &str, gpus: u32, grace: Option<Span>) -> JobSpec {
         after: vec![],
         warn: None,
         preemptible: None,
+        hold: false,
         reserve: None,
     }
 }

@@ -59,6 +59,7 @@ pub fn spec(run: Run) -> JobSpec {
         after: vec![],
         warn: None,
         preemptible: None,
+        hold: false,
         reserve: None,
     }
 }

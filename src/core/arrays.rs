@@ -101,8 +101,14 @@ impl Peer {
     pub(super) fn drive_array(&mut self, job: JobId, record: &JobRecord) {
         let (Some(spec), Some(state)) = (&record.spec.array, &record.array) else { return };
         let now = self.now.mono;
-        if record.cancel.is_none() && !self.after_met(job, record) {
-            return;
+        if record.cancel.is_none() {
+            if !self.after_met(job, record) {
+                return;
+            }
+            if record.held.is_some() {
+                let from = self.owner.waits_since(&job, record, now);
+                return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
+            }
         }
         let opening = self.arrays.open.entry(job).or_default();
         for rank in opening.ids.len() as u32..state.opened {

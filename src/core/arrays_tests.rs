@@ -107,3 +107,21 @@ fn a_cancelled_job_waits_for_nothing() {
     let nobody = solo.ask(ClientRequest::Get { job: JobId([3; 20]) });
     assert!(matches!(nobody, ClientResponse::Error(ClientError::NoSuchJob(_))), "{nobody:?}");
 }
+
+#[test]
+fn what_is_submitted_held_starts_when_it_is_released_and_can_be_cancelled() {
+    for (shape, attempts) in [("nodes: 1", 1), ("array: 3", 3)] {
+        let mut solo = Solo::new();
+        let file = format!("{{run: x, hold: true, {shape}, resources: {{gpus: 1}}}}");
+        let (job, dropped) = (taken(solo.submit(&file)), taken(solo.submit(&file)));
+        solo.pass(120);
+        assert_eq!(solo.running.len(), 0, "{shape}");
+        let ClientResponse::Why(why) = solo.ask(ClientRequest::Why { job }) else { panic!("no why") };
+        assert!(why.summary.contains(&format!("starling job {} release", job.short())), "{}", why.summary);
+        solo.ask(ClientRequest::Cancel { job: dropped, by: "me".into() });
+        solo.ask(ClientRequest::Release { job, by: "me".into() });
+        solo.pass(3);
+        assert_eq!(solo.running.len(), attempts, "{shape}");
+        assert_eq!(read(&mut solo, dropped).state, JobState::Cancelled, "{shape}");
+    }
+}

@@ -203,7 +203,7 @@ impl Peer {
         let from = self.owner.waits_since(&job, record, now);
         if record.held.is_some() {
             self.give_back(job, "");
-            return self.drive_at(job, now + self.cfg.pace.idle_every);
+            return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }
         if let Some(why) = self.quota_never(&record.spec) {
             if self.gangs.jobs.get(&job).is_some_and(|gang| gang.gather.is_some()) {

@@ -209,12 +209,16 @@ impl Peer {
 
     /// The first that is alive and, where one has, that has room on its disk: one without may never have taken the record.
     fn acting<'h>(&self, homes: &'h [Home]) -> Option<&'h Home> {
-        let full = |home: &Home| match home.peer == self.cfg.name {
+        let mut alive = homes.iter().filter(|h| self.home_alive(h));
+        alive.clone().find(|h| !self.home_full(h)).or_else(|| alive.next())
+    }
+
+    /// Its disk has no room for records, as far as it said.
+    pub(super) fn home_full(&self, home: &Home) -> bool {
+        match home.peer == self.cfg.name {
             true => self.disk_full,
             false => self.view.members.get(&home.peer).is_some_and(MemberView::disk_full),
-        };
-        let mut alive = homes.iter().filter(|h| self.home_alive(h));
-        alive.clone().find(|h| !full(h)).or_else(|| alive.next())
+        }
     }
 
     /// Other limits of a tenant may let those of its jobs begin that they had forbidden.
@@ -405,7 +409,7 @@ impl Peer {
         let from = driven.since(record, now);
         if record.held.is_some() {
             self.withdraw_all(job, None);
-            return self.drive_at(job, now + self.cfg.pace.idle_every);
+            return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }
         if let Some(intent) = record.moving.as_ref().filter(|_| now.since(from) >= MOVE_WAITS) {
             let change = Change::MoveOver { intent: intent.clone() };

@@ -106,6 +106,8 @@ const VALUE_VERSION_ARRAY: u8 = 3;
 const VALUE_VERSION_GROUPS: u8 = 4;
 /// Leads a reservation's record: an older binary would take it for a job that may be placed.
 const VALUE_VERSION_RESERVE: u8 = 5;
+/// Leads the record of a job that was submitted held: an older binary would drop that from its spec, and start an array.
+const VALUE_VERSION_HOLD: u8 = 6;
 /// Leads a record that moves or has moved: an older binary would miss the seal, so it must not read it.
 const VALUE_VERSION_MOVED: u8 = 2;
 /// Few values are longer.
@@ -120,6 +122,7 @@ impl Value {
             |r: &JobRecord| r.spec.array.is_some() || r.array_of.is_some() || !r.spec.after.is_empty();
         let mut bytes = Vec::with_capacity(USUAL_BYTES);
         bytes.push(match self {
+            Value::Job(record) if record.spec.hold => VALUE_VERSION_HOLD,
             Value::Job(record) if record.is_reservation() => VALUE_VERSION_RESERVE,
             Value::Job(record) if with_groups(record) => VALUE_VERSION_GROUPS,
             Value::Job(record) if grouped(record) => VALUE_VERSION_ARRAY,
@@ -160,12 +163,15 @@ impl Value {
                     | VALUE_VERSION_MOVED
                     | VALUE_VERSION_ARRAY
                     | VALUE_VERSION_GROUPS
-                    | VALUE_VERSION_RESERVE),
+                    | VALUE_VERSION_RESERVE
+                    | VALUE_VERSION_HOLD),
                     rest,
                 )),
                 RecordKey::Job(id),
             ) => {
-                let record: JobRecord = serde_json::from_slice(rest).map_err(malformed)?;
+                // Checked as a whole, not each of its hundred names and texts.
+                let text = std::str::from_utf8(rest).map_err(|e| ValueError::Malformed(e.to_string()))?;
+                let record: JobRecord = serde_json::from_str(text).map_err(malformed)?;
                 if birth != Some(&record.birth) && record.id() != *id {
                     return Err(ValueError::NotCertified);
                 }

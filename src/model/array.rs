@@ -337,7 +337,14 @@ impl JobRecord {
         ] {
             env.insert(name.into(), value);
         }
-        let spec = JobSpec { name: name + &suffix, env, array: None, after: Vec::new(), ..self.spec.clone() };
+        let spec = JobSpec {
+            name: name + &suffix,
+            env,
+            array: None,
+            after: Vec::new(),
+            hold: false,
+            ..self.spec.clone()
+        };
         let mut child = JobRecord::new(birth, spec, self.child_trace(rank), self.submitted_at);
         child.array_of = Some(ArrayOf { parent: self.id(), index });
         Some(child)
@@ -364,6 +371,9 @@ impl JobRecord {
                 if self.cancel.is_some() {
                     return Err(Refused::Cancelled);
                 }
+                if let Some(why) = &self.held {
+                    return Err(Refused::Held(why.clone()));
+                }
                 if self.waits_for().next().is_some() {
                     return Err(Refused::Held("it waits for other jobs".into()));
                 }
@@ -388,6 +398,10 @@ impl JobRecord {
                     return Err(Refused::NoArray);
                 }
                 self.after_met |= 1 << which;
+                if self.held.is_some() {
+                    // That stays the reason.
+                    return Ok(());
+                }
                 let left = self.waits_for().count();
                 self.reason = match left {
                     0 => "waits for a cluster".into(),

@@ -194,6 +194,7 @@ impl JobRecord {
             after: Vec::new(),
             // What a group does at its end is decided by the job's record alone.
             retries: 0,
+            hold: false,
             ..self.spec.clone()
         };
         let mut child = JobRecord::new(birth, spec, self.child_trace(index), self.submitted_at);

@@ -526,14 +526,19 @@ pub(super) fn home_set(homes: &[Home]) -> Option<BoundedVec<Home, 5>> {
     BoundedVec::try_from(homes.to_vec()).ok().filter(|set: &BoundedVec<Home, 5>| distinct && !set.is_empty())
 }
 
+/// Why a job waits that was submitted with `hold`.
+const HELD_AS_ASKED: &str = "its submitter asked for that";
+
 impl JobRecord {
     /// A new record: pending, never placed.
     pub fn new(birth: Birth, spec: JobSpec, trace: TraceId, at: WallTime) -> Self {
         let reason = match spec.after.len() {
             _ if spec.reserve.is_some() => "asks the clusters for it".into(),
+            _ if spec.hold => format!("held: {HELD_AS_ASKED}"),
             0 => "waits for a cluster".into(),
             n => format!("waits for {n} jobs to end"),
         };
+        let held = spec.hold.then(|| HELD_AS_ASKED.to_owned());
         Self {
             birth,
             version: 1,
@@ -549,7 +554,7 @@ impl JobRecord {
             placement: None,
             cancel: None,
             moving: None,
-            held: None,
+            held,
             losses_in_a_row: 0,
             checkpoint: None,
             attempts: BoundedVec::default(),

@@ -225,6 +225,7 @@ pub fn reservation(
         after: Vec::new(),
         warn: None,
         preemptible: None,
+        hold: false,
         reserve: Some(ReserveSpec { at, from: asked.from, until: asked.until }),
     })
 }

@@ -93,6 +93,9 @@ pub struct JobSpec {
     /// How it is told to save its progress. None: SIGTERM, when it is stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warn: Option<WarnSpec>,
+    /// It waits until somebody releases it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hold: bool,
 }
 
 /// How a job is told that its end comes, so that it can save its progress.

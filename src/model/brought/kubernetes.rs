@@ -124,7 +124,9 @@ pub(super) fn job(mut root: Keys, said: &mut Said) -> Map<String, Json> {
     let line = spec.as_ref().and_then(|f| f.node.line);
     root.leave(said, TOP);
     let mut spec = Keys::open_some(spec, said);
-    suspended(&mut spec, queue, said);
+    if suspended(&mut spec, queue, said) {
+        out.insert("hold".into(), json!(true));
+    }
     let shape = shape(&mut spec, line, said);
     let retries = retries(&mut spec, &shape, line, said);
     out.insert("retries".into(), json!(retries));
@@ -163,15 +165,21 @@ fn missing(key: &str, line: Option<u32>, want: &str) -> crate::model::input::Mis
     crate::model::input::Mistake { key: key.into(), line, value: None, want: want.into() }
 }
 
-fn suspended(spec: &mut Keys, queue: bool, said: &mut Said) {
-    let Some(field) = spec.take("suspend") else { return };
+/// True for a job that waits until somebody lets it start.
+fn suspended(spec: &mut Keys, queue: bool, said: &mut Said) -> bool {
+    let Some(field) = spec.take("suspend") else { return false };
     match field.node.value {
         Value::Bool(false) => {}
         Value::Bool(true) if queue => {
             said.note(&field, "Kueue would let it start; here the mesh's queue does");
         }
-        _ => said.refuse(&field, "submit it when it shall run"),
+        Value::Bool(true) => {
+            said.note(&field, "it waits for `starling job ID release`");
+            return true;
+        }
+        _ => said.refuse(&field, "must be true or false"),
     }
+    false
 }
 
 fn count(field: &Option<Field>, said: &mut Said) -> Option<u32> {

@@ -89,6 +89,7 @@ fn completions_become_nodes_or_an_array() {
     let one = of("  completions: 1\n  completionMode: Indexed\n");
     assert_eq!((one.array, one.env["JOB_COMPLETION_INDEX"].as_str()), (None, "0"));
     assert_eq!(of("  parallelism: 1\n").nodes, 1);
+    assert!(of("  suspend: true\n").hold && !of("  suspend: false\n").hold);
     for (job, named) in [
         ("  parallelism: 3\n", "line 6: spec.parallelism: 3"),
         ("  parallelism: 0\n  completions: 3\n", "line 6: spec.parallelism: 0"),
@@ -96,7 +97,7 @@ fn completions_become_nodes_or_an_array() {
         ("  completionMode: Sorted\n", "line 6: spec.completionMode"),
         ("  completions: 9999\n  parallelism: 9999\n  completionMode: Indexed\n", "at most 4096 nodes"),
         ("  completions: 20000\n", "an array has 10000 at most"),
-        ("  suspend: true\n", "line 6: spec.suspend: true: cannot be carried over: submit it when"),
+        ("  suspend: 3\n", "must be true or false"),
     ] {
         let wrong = refused(&manifest(job, "", command));
         assert!(wrong.iter().any(|w| w.contains(named)), "{job}: {wrong:?}");

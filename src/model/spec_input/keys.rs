@@ -33,6 +33,7 @@ pub const JOB: &[Key] = &[
     ready("placement"),
     ready("preemptible"),
     ready("warn"),
+    ready("hold"),
     // The plain job request's names.
     ready("job_id"),
     ready("task_type"),

@@ -112,6 +112,9 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         map.extend(parts.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
         put("warn", Value::Object(map));
     }
+    if spec.hold {
+        put("hold", json!(true));
+    }
     doc
 }
 

@@ -95,6 +95,7 @@ pub fn schema() -> Value {
             "compliance": list("compliance domains"),
         }))),
         ("preemptible", json!({ "type": "boolean", "description": "may be stopped for a job of a higher priority" })),
+        ("hold", json!({ "type": "boolean", "description": "waits until it is released" })),
         ("groups", entries("task groups", json!({
             "name": text("its name"), "nodes": count("nodes", 1, limits::NODES_MAX), "resources": resources(),
         }))),
@@ -172,6 +173,7 @@ mod tests {
             (&["nodes"], json!({})),
             (&["name"], json!({})),
             (&["preemptible"], json!({})),
+            (&["hold"], json!({})),
             (&["env", "A"], json!({})),
             (&["resources", "gpus"], json!({})),
             (&["resources", "cpus"], json!({})),

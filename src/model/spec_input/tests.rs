@@ -1,4 +1,5 @@
 //! What a job file may say, and what is said about a wrong one.
+// tidy: long because every field of the one document has its cases here
 
 use std::collections::BTreeMap;
 
@@ -439,6 +440,7 @@ fn spec() -> impl Strategy<Value = JobSpec> {
                 before: Some(before.clamp(Span::secs(1), Span::secs(86_400))),
             }),
             reserve: None,
+            hold: priority % 2 == 1,
             max_runtime: limit,
             workdir: at,
             name,

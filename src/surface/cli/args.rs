@@ -285,6 +285,9 @@ pub struct RunArgs {
     /// Region that will do; may be given more than once
     #[arg(long)]
     pub region: Vec<String>,
+    /// Do not start it before `starling job ID release`
+    #[arg(long)]
+    pub hold: bool,
     /// Idempotency key: the same key gives the same job
     #[arg(long)]
     pub key: Option<String>,

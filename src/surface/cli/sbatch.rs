@@ -28,7 +28,6 @@ pub fn is_script(text: &[u8]) -> bool {
 /// Options that would change what is run, and that Starling has no word for.
 const REFUSED: &[(&str, &str)] = &[
     ("begin", "submit it at that time"),
-    ("hold", "submit it when it shall run"),
     ("clusters", "name them in a job file: placement.clusters"),
     ("cluster", "name them in a job file: placement.clusters"),
     ("nodefile", "only Slurm clusters have these nodes: give --nodelist"),
@@ -95,6 +94,7 @@ const READ: &[&str] = &[
     "export",
     "array",
     "dependency",
+    "hold",
 ];
 
 struct Asked<'a> {
@@ -290,6 +290,10 @@ fn document(
             }
             Err(why) => wrong.push(format!("line {}: --dependency={}: {why}", d.line, d.value)),
         }
+    }
+    if let Some(d) = asked.by_name.get("hold") {
+        job.insert("hold".into(), json!(true));
+        notes.push(format!("line {}: --hold: it waits for `starling job ID release`", d.line));
     }
     let steps =
         text.lines().any(|l| !l.trim_start().starts_with('#') && l.split_whitespace().any(|w| w == "srun"));

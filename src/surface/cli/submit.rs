@@ -183,6 +183,7 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "nodes", args.nodes.map(Value::from));
     let priority = args.priority.as_ref().map(|p| p.parse::<u8>().map_or_else(|_| json!(p), |n| json!(n)));
     put(&mut job, "priority", priority);
+    put(&mut job, "hold", args.hold.then_some(Value::Bool(true)));
     put(&mut job, "image", args.image.clone().map(Value::from));
     put(&mut job, "max_runtime", args.max_runtime.clone().map(Value::from));
     put(&mut job, "retries", args.retries.map(Value::from));

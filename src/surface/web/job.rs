@@ -115,11 +115,12 @@ fn acts(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Str
         .filter(|c| c.fits_ever && Some(&c.cluster) != job.cluster.as_ref())
         .map(|c| c.cluster.as_str())
         .collect();
-    if record.held.is_some() {
+    if let Some(why) = &record.held {
         let _ = write!(
             out,
-            "<button type=button data-act=\"POST /v1/jobs/{id}/release\" data-ask=\"Let {name} run again?\" \
-             data-risk=\"It was held since it lost its cluster many times in a row.\">Release…</button>"
+            "<button type=button data-act=\"POST /v1/jobs/{id}/release\" data-ask=\"Let {name} run?\" \
+             data-risk=\"It is held: {}.\">Release…</button>",
+            esc(why)
         );
     }
     if job.cluster.is_some() && !elsewhere.is_empty() {
