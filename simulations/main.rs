@@ -47,3 +47,7 @@ fn usage() -> String {
     let parts = [seeds::USAGE, contact::USAGE, placing::USAGE, trace::USAGE, packing::USAGE];
     format!("usage:\n{}", parts.join("\n"))
 }
+
+/// The binary's: the core's speed is measured here.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -14,7 +14,7 @@ use starling::core::{
     Output, Peer,
 };
 use starling::model::Outcome;
-use starling::model::report::{ContactReport, QueueReport, View};
+use starling::model::report::{MemberView, View};
 
 use super::agenda::Agenda;
 use super::load::Trace;
@@ -26,6 +26,11 @@ use super::{Net, shapes};
 const SYNC: Span = Span::millis(2);
 /// From the order to a running program.
 const START: Span = Span::millis(10);
+
+/// A report that has not changed is told again after this.
+const RETOLD: Span = Span::secs(60);
+/// While no job waits anywhere nothing is decided by a view, and it is renewed this seldom.
+const UNUSED: Span = Span::secs(1_800);
 
 /// Of so many jobs it is said how many are left.
 const LARGE: usize = 20_000;
@@ -39,8 +44,6 @@ pub struct Setting {
     pub trace: bool,
 }
 
-type Told = Arc<(QueueReport, Option<ContactReport>)>;
-
 enum Event {
     Submit(usize),
     Deliver { to: usize, from: usize, message: Box<Message> },
@@ -51,7 +54,7 @@ enum Event {
 
 struct Node {
     core: Peer,
-    told: VecDeque<(Instant, Told)>,
+    told: VecDeque<(Instant, MemberView)>,
     /// Its view shows what was told by then, as of that count of reports.
     seen: (Instant, u64),
     wake: Option<Instant>,
@@ -67,6 +70,8 @@ struct Sim<'a> {
     index: BTreeMap<PeerName, usize>,
     reports: u64,
     left: usize,
+    /// Jobs that have come and not started.
+    waiting: usize,
     setting: Setting,
     times: Times,
     error: Option<String>,
@@ -84,6 +89,7 @@ pub fn run(trace: &Trace, net: &Net, setting: Setting) -> Result<(Times, BTreeMa
         index: (0..trace.sites.len()).map(|i| (shapes::name(i), i)).collect(),
         reports: 0,
         left: trace.jobs.len(),
+        waiting: 0,
         setting,
         times: Times::new(trace.jobs.len()),
         error: None,
@@ -152,10 +158,11 @@ impl Sim<'_> {
             runs_images: false,
             policies: Default::default(),
             pace: Pace {
-                claim_every_max: Span::secs(300),
-                claim_for: Span::secs(900),
-                queue_every: Span::secs(60),
-                places_every: Span::secs(30),
+                claim_every_max: Span::secs(3_600),
+                claim_for: Span::secs(3 * 3_600),
+                queue_every: Span::secs(300),
+                places_every: Span::secs(600),
+                marks_every: Span::secs(3_600),
                 sweep_every: Span::secs(600),
                 idle_every: Span::secs(600),
                 idle_every_max: Span::secs(6 * 3_600),
@@ -168,6 +175,7 @@ impl Sim<'_> {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Submit(n) => {
+                self.waiting += 1;
                 let job = &self.trace.jobs[n];
                 let spec = Box::new(shapes::spec(job, format!("j{n}")));
                 self.input(
@@ -214,19 +222,34 @@ impl Sim<'_> {
         let (at, reports) = self.nodes[i].seen;
         let fresh = Instant(round) > at;
         // Unchanged reports are told again now and then, so that they do not look old.
-        if !fresh || (reports == self.reports && self.now.since(at) < Span::secs(60)) {
+        let unchanged = reports == self.reports && self.now.since(at) < RETOLD;
+        let unused = self.waiting == 0 && at.0 > RETOLD.0 && self.now.since(at) < UNUSED;
+        if !fresh || unchanged || unused {
             return;
         }
         let round = Instant(round);
-        let mut view = View::default();
-        for (k, node) in self.nodes.iter().enumerate() {
+        let mut members = Vec::with_capacity(self.nodes.len());
+        let mut newest = true;
+        for (k, node) in self.nodes.iter_mut().enumerate() {
             let by = if k == i { self.now } else { round - self.net.one_way(k, i) };
-            let told = node.told.iter().rev().find(|(at, _)| *at <= by).map(|(_, told)| told);
-            let (queue, contact) = told.map_or((None, None), |t| (Some(t.0.clone()), t.1.clone()));
+            newest &= node.told.back().is_none_or(|(at, _)| *at <= by);
             let site = &self.trace.sites[k];
-            view.members.insert(shapes::name(k), shapes::member(k, site, queue, contact, round));
+            let member = match node.told.iter_mut().rev().find(|(at, _)| *at <= by) {
+                None => shapes::member(k, site, None, None, round),
+                Some((_, member)) => {
+                    if let Some(report) =
+                        member.report.as_mut().filter(|r| round.since(r.heard_at) > VIEW_EVERY)
+                    {
+                        Arc::make_mut(report).heard_at = round;
+                    }
+                    member.clone()
+                }
+            };
+            members.push((member.peer.clone(), member));
         }
-        self.nodes[i].seen = (round, self.reports);
+        let view = View { members: members.into_iter().collect(), isolated: false };
+        // What was told too late for this round is news in the next.
+        self.nodes[i].seen = (round, if newest { self.reports } else { 0 });
         let now = self.time();
         let out = self.nodes[i].core.step(now, Input::View(Arc::new(view)));
         self.outputs(i, out);
@@ -258,7 +281,7 @@ impl Sim<'_> {
                     self.reports += 1;
                     let now = self.now;
                     let told = &mut self.nodes[i].told;
-                    told.push_back((now, Arc::new((queue, contact))));
+                    told.push_back((now, shapes::member(i, &self.trace.sites[i], Some(queue), contact, now)));
                     // What no view can show any more.
                     while told.len() > 2 && now.since(told[1].0) > VIEW_EVERY.scale(2, 1) {
                         told.pop_front();
@@ -296,6 +319,7 @@ impl Sim<'_> {
         let at = self.now + wrote + START;
         self.times.started[n] = Some(at);
         self.times.site[n] = i;
+        self.waiting -= 1;
         let event = BackendEvent::Started { key, at: WallTime(at.0 / 1000) };
         self.agenda.put(at, Event::Backend(i, Box::new(event)));
         self.agenda.put(at + self.trace.jobs[n].runs, Event::Ends(i, key, n));

@@ -311,6 +311,7 @@ impl World {
                     let t = self.t;
                     self.machines[i].publish(t, |soft| (soft.queue, soft.contact) = (Some(queue), contact));
                 }
+                reply @ Output::Reply { .. } if !reply.waits_for_disk() => self.release(i, vec![reply]),
                 other => batch.after.push(other),
             }
         }

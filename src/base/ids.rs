@@ -1,9 +1,11 @@
 //! Identifiers: validated at the edge, ordered, and cheap to compare.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
-use data_encoding::{BASE32_NOPAD, HEXLOWER};
+use data_encoding::{BASE32_NOPAD, Encoding, HEXLOWER};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -79,7 +81,7 @@ impl Serialize for PeerName {
 }
 impl<'de> Deserialize<'de> for PeerName {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        Self::new(&String::deserialize(d)?).map_err(serde::de::Error::custom)
+        d.deserialize_str(Parsed(PhantomData))
     }
 }
 impl JsonSchema for PeerName {
@@ -95,9 +97,25 @@ impl JsonSchema for PeerName {
     }
 }
 
+/// Reads an identifier from text where that lies, without a copy: a record holds some twenty of them.
+struct Parsed<T>(PhantomData<T>);
+
+impl<T: FromStr<Err = IdError>> serde::de::Visitor<'_> for Parsed<T> {
+    type Value = T;
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<T, E> {
+        text.parse().map_err(E::custom)
+    }
+}
+
+/// Room for the text of any byte identifier.
+type Text = [u8; 32];
+
 /// Writes a fixed-size byte identifier with its text form (used for JSON) and its raw form (wire).
 macro_rules! byte_id {
-    ($(#[$doc:meta])* $name:ident, $len:literal, $what:literal, $encode:expr, $decode:expr) => {
+    ($(#[$doc:meta])* $name:ident, $len:literal, $what:literal, $encoding:expr) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
         pub struct $name(pub [u8; $len]);
@@ -116,8 +134,7 @@ macro_rules! byte_id {
         }
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                let encode: fn(&[u8]) -> String = $encode;
-                f.pad(&encode(&self.0))
+                f.pad(encode(&$encoding, &self.0, &mut Text::default()))
             }
         }
         impl fmt::Debug for $name {
@@ -128,10 +145,7 @@ macro_rules! byte_id {
         impl FromStr for $name {
             type Err = IdError;
             fn from_str(s: &str) -> Result<Self, IdError> {
-                let decode: fn(&str) -> Option<Vec<u8>> = $decode;
-                let bytes = if s.len() <= 4 * $len { decode(s) } else { None };
-                bytes
-                    .and_then(|b| <[u8; $len]>::try_from(b).ok())
+                decode(&$encoding, s)
                     .map(Self)
                     .ok_or_else(|| IdError::Malformed($what, s.chars().take(80).collect()))
             }
@@ -139,7 +153,7 @@ macro_rules! byte_id {
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
                 if s.is_human_readable() {
-                    s.collect_str(self)
+                    s.serialize_str(encode(&$encoding, &self.0, &mut Text::default()))
                 } else {
                     self.0.serialize(s)
                 }
@@ -148,7 +162,7 @@ macro_rules! byte_id {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
                 if d.is_human_readable() {
-                    String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
+                    d.deserialize_str(Parsed(PhantomData))
                 } else {
                     <[u8; $len]>::deserialize(d).map(Self)
                 }
@@ -159,8 +173,7 @@ macro_rules! byte_id {
                 stringify!($name).into()
             }
             fn json_schema(_: &mut SchemaGenerator) -> Schema {
-                let encode: fn(&[u8]) -> String = $encode;
-                let length = encode(&[0; $len]).len();
+                let length = Self::default().to_string().len();
                 json_schema!({
                     "type": "string", "description": $what, "minLength": length, "maxLength": length,
                 })
@@ -169,62 +182,69 @@ macro_rules! byte_id {
     };
 }
 
-fn base32(bytes: &[u8]) -> String {
-    BASE32_NOPAD.encode(bytes).to_ascii_lowercase()
+/// Base32 of RFC 4648 without padding, written in lower case and read in either.
+static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
+    let mut lower = BASE32_NOPAD.specification();
+    lower.symbols.make_ascii_lowercase();
+    lower.translate.from = ('A'..='Z').collect();
+    lower.translate.to = ('a'..='z').collect();
+    lower.encoding().expect("32 distinct symbols")
+});
+
+fn encode<'t>(encoding: &Encoding, bytes: &[u8], text: &'t mut Text) -> &'t str {
+    encoding.encode_mut_str(bytes, &mut text[..encoding.encode_len(bytes.len())])
 }
-fn unbase32(text: &str) -> Option<Vec<u8>> {
-    BASE32_NOPAD.decode(text.to_ascii_uppercase().as_bytes()).ok()
-}
-fn hex(bytes: &[u8]) -> String {
-    HEXLOWER.encode(bytes)
-}
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    HEXLOWER.decode(text.as_bytes()).ok()
+
+fn decode<const N: usize>(encoding: &Encoding, text: &str) -> Option<[u8; N]> {
+    let mut bytes = [0; N];
+    let read =
+        text.len() == encoding.encode_len(N) && encoding.decode_mut(text.as_bytes(), &mut bytes).is_ok();
+    read.then_some(bytes)
 }
 
 byte_id!(
     /// A job's self-certifying id, 32 characters of base32 in text: the first 8 bytes hash
     /// (tenant, minter, sequence) and place it on the ring, the other 12 hash those and the birth
     /// home set, so that no two home sets can both answer for one id.
-    JobId, 20, "job id", base32, unbase32
+    JobId, 20, "job id", BASE32
 );
 byte_id!(
     /// The id of one contact record; hashes its cluster, series number and home set.
-    ContactId, 20, "contact id", base32, unbase32
+    ContactId, 20, "contact id", BASE32
 );
 byte_id!(
     /// The id of a tenant's ledger; hashes the tenant and its home set.
-    LedgerId, 20, "ledger id", base32, unbase32
+    LedgerId, 20, "ledger id", BASE32
 );
 byte_id!(
     /// What is kept of an idempotency key in a record: a hash of its tenant and of the key.
-    KeyId, 20, "key id", base32, unbase32
+    KeyId, 20, "key id", BASE32
 );
 byte_id!(
     /// The id of an incident; hashes what kind it is and what it is about, so that every peer makes the same one.
-    IncidentId, 10, "incident id", base32, unbase32
+    IncidentId, 10, "incident id", BASE32
 );
 byte_id!(
     /// The identity of one peer's disk; a peer that comes back with another one is a new acceptor.
-    StoreId, 16, "store id", hex, unhex
+    StoreId, 16, "store id", HEXLOWER
 );
 byte_id!(
     /// The mesh: a hash of its trust root's certificate.
-    MeshId, 16, "mesh id", hex, unhex
+    MeshId, 16, "mesh id", HEXLOWER
 );
 byte_id!(
     /// A W3C trace id, one for a job's whole life.
-    TraceId, 16, "trace id", hex, unhex
+    TraceId, 16, "trace id", HEXLOWER
 );
 byte_id!(
     /// A W3C span id: one step of a trace.
-    SpanId, 8, "span id", hex, unhex
+    SpanId, 8, "span id", HEXLOWER
 );
 
 impl JobId {
     /// The first characters, enough to tell jobs apart on a screen.
     pub fn short(&self) -> String {
-        base32(&self.0)[..8].to_owned()
+        BASE32.encode(&self.0[..5])
     }
 
     /// The lowest id whose text begins with this one; what is not base32 in it counts as `a`.

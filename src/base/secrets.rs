@@ -87,7 +87,7 @@ fn secret_at(text: &str, lower: &str, at: usize) -> Option<(usize, usize)> {
     let bytes = text.as_bytes();
     let until = |from: usize| bytes[from..].iter().position(|b| ends(*b)).map_or(bytes.len(), |n| from + n);
     let rest = lower.as_bytes().get(at..)?;
-    let starts = |word: &str| rest.starts_with(word.as_bytes());
+    let starts = |word: &str| rest.first() == word.as_bytes().first() && rest.starts_with(word.as_bytes());
     for scheme in ["bearer ", "basic "] {
         if starts(scheme) {
             return Some((at + scheme.len(), until(at + scheme.len())));

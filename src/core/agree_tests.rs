@@ -112,6 +112,7 @@ fn a_home_that_holds_nothing_or_something_else_is_mended() {
     // An end that one home alone missed, which does not own the job: the owner differs, and both read.
     let mut mesh = Mesh::new(&THREE, 3);
     let job = mesh.submit("a");
+    mesh.run(super::later::WAITS);
     let owner = owner_of(&mesh, job);
     let late = mesh.peers.keys().rfind(|p| **p != owner).expect("another").clone();
     mesh.drop = match late.as_str() {
@@ -120,6 +121,7 @@ fn a_home_that_holds_nothing_or_something_else_is_mended() {
         _ => |_, to, m| to == "a" && matches!(m, Message::Register(_)),
     };
     mesh.end(owner.as_str(), job);
+    mesh.run(super::later::WAITS);
     assert!(!mesh.peers[&late].hint(&job).expect("held").state.is_final());
     mesh.drop = |_, _, _| false;
     mesh.run(Span::secs(25));

@@ -89,6 +89,8 @@ pub struct Pace {
     pub queue_every: Span,
     /// Places in the queue are made anew at most this often.
     pub places_every: Span,
+    /// Others are told this often how far this disk has come.
+    pub marks_every: Span,
     /// A part of the records is swept this often.
     pub sweep_every: Span,
     /// A job that does not change is looked at after this, then ever more seldom,
@@ -111,6 +113,7 @@ impl Default for Pace {
             claim_for: Span::secs(60),
             queue_every: Span::secs(1),
             places_every: Span::secs(1),
+            marks_every: Span::secs(2),
             sweep_every: Span::secs(1),
             idle_every: Span::secs(10),
             idle_every_max: Span::secs(300),
@@ -212,7 +215,7 @@ pub enum Output {
     },
     /// Broadcast an urgent hint; may be lost.
     Flash(Flash),
-    /// Answer a user. Always after the writes before it.
+    /// Answer a user. After the writes before it, unless `waits_for_disk` says otherwise.
     Reply {
         /// The request's token.
         token: u64,
@@ -245,6 +248,26 @@ pub enum Output {
         /// Who has seen what.
         why: String,
     },
+}
+
+impl Output {
+    /// It may be carried out only when all writes before it are synced. An answer that says no more than "a majority has
+    /// synced this" does not wait: this disk, where it counted, answered after its own sync like any other.
+    pub fn waits_for_disk(&self) -> bool {
+        match self {
+            Self::Send { durable, .. } => *durable,
+            Self::Reply { response, .. } => !matches!(
+                response,
+                ClientResponse::Submitted { existed: false, .. } | ClientResponse::Published
+            ),
+            Self::Backend(_) | Self::Renewed { .. } => true,
+            Self::Write(_)
+            | Self::Flash(_)
+            | Self::Report { .. }
+            | Self::Event(_)
+            | Self::Quarantine { .. } => false,
+        }
+    }
 }
 
 /// An urgent hint: milliseconds, best effort, never the only copy of a truth.

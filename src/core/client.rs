@@ -149,7 +149,8 @@ impl Peer {
             // This life has given out half a thousand million numbers: the next one begins anew.
             return self.reply_error(token, ClientError::TooMany(self.cfg.jobs_max));
         }
-        let value = Value::job(record.clone());
+        let record = std::sync::Arc::new(record);
+        let value = Value::Job(record.clone());
         // There must be room for where its groups will be placed.
         let groups = record.spec.groups.list.len();
         let later = groups * PLACED_BYTES + groups.min(1) * HOMES_BYTES;
@@ -174,7 +175,8 @@ impl Peer {
             Fresh::Yes
         };
         let task = Task::Create(Box::new(value), fresh);
-        self.propose(origin, task, Purpose::Submit { token, job, begun, existed: false }, PATIENCE);
+        let purpose = Purpose::Submit { token, job, begun, existed: false };
+        self.propose_known(RecordKey::Job(job), origin, task, purpose, PATIENCE);
     }
 
     /// A job that fits nowhere ever is refused at once; one that fits nowhere now waits.
@@ -228,9 +230,6 @@ impl Peer {
                     ];
                     let text = format!("{} taken by {me}", record.spec.name);
                     self.event_with("job.submitted", Some(job), text, spans);
-                }
-                if let Some(owner) = self.owner_of(&record).filter(|o| *o != self.cfg.name) {
-                    self.send(owner, Message::Look { birth: record.birth.clone() }, false);
                 }
                 ClientResponse::Submitted { job, homes: record.homes().to_vec(), existed }
             }
@@ -386,7 +385,7 @@ impl Peer {
             _ => Task::Read,
         };
         let purpose = Purpose::Client { token, job, request: Box::new(request), begun: self.now.wall };
-        self.propose(Origin::Job(birth), task, purpose, PATIENCE);
+        self.propose_known(RecordKey::Job(job), Origin::Job(birth), task, purpose, PATIENCE);
     }
 
     pub(super) fn client_done(
@@ -487,6 +486,9 @@ impl Peer {
             (None, _) => {
                 let why = match self.quota_never(&record.spec) {
                     Some(never) => never,
+                    None if record.held.is_some() => {
+                        format!("`starling job {} release` lets it start", record.id().short())
+                    }
                     None if record.groups.is_some() => self.gathering(record),
                     None => summarize(&clusters),
                 };

@@ -212,6 +212,8 @@ pub(super) struct Executor {
     flashed: Option<(Instant, BTreeMap<String, u32>)>,
     /// When places and estimates were made, and of which state of the queue.
     places_of: Option<(Instant, u64)>,
+    /// Who was told last that it is first in line.
+    told_first: Option<AttemptKey>,
     /// Of whom they are.
     placed: Vec<JobId>,
     priced_at: Option<Instant>,
@@ -268,6 +270,7 @@ impl Executor {
             waiting_below: super::api::Waiting::default(),
             flashed: None,
             places_of: None,
+            told_first: None,
             closed_below: None,
             placed: Vec::new(),
             priced_at: None,

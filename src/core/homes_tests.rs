@@ -721,6 +721,7 @@ fn a_sweep_that_finds_nothing_to_do_makes_no_digest_for_a_record() {
     for _ in 0..20 {
         mesh.submit("a");
     }
+    mesh.run(super::later::WAITS);
     assert_eq!(mesh.held("b"), 20);
     let core = mesh.peers.get_mut(&name("b")).expect("a peer");
     let before = work::done("digest");

@@ -43,7 +43,7 @@ pub struct Ballot {
     /// Compared first.
     pub round: u64,
     /// The proposer (empty only in the zero ballot).
-    pub proposer: String,
+    pub proposer: std::sync::Arc<str>,
     /// Which life of the proposer: its disk and boot.
     pub boot: u64,
 }
@@ -52,7 +52,7 @@ impl Ballot {
     /// Under which the first value of a later generation is accepted. There is only one such value, so
     /// whoever knows it may propose it, without prepare; every other ballot is higher.
     pub fn install() -> Self {
-        Self { round: 1, proposer: String::new(), boot: 0 }
+        Self { round: 1, proposer: "".into(), boot: 0 }
     }
 }
 

@@ -16,6 +16,7 @@ mod durations;
 mod executor;
 mod groups;
 mod keys;
+mod later;
 pub mod message;
 mod moving;
 mod owner;
@@ -48,6 +49,8 @@ pub use peer::Peer;
 mod agree_tests;
 #[cfg(test)]
 mod homes_tests;
+#[cfg(test)]
+mod later_tests;
 #[cfg(test)]
 mod queue_tests;
 #[cfg(test)]

@@ -18,10 +18,8 @@ use super::peer::{Peer, Timer};
 use crate::base::{Instant, PeerName, Span, StoreId};
 use crate::model::report::Liveness;
 
-/// Others are asked again this often while the peer waits for them,
+/// Others are asked again this often while the peer waits for them; after that with the marks, until each has answered once.
 const ASK_EVERY: Span = Span::millis(400);
-/// and after that seldom, until each of them has answered once.
-const TELL_EVERY: Span = Span::secs(2);
 /// A mark is told to so many others at once.
 const TOLD: usize = 4;
 /// Once most of the mesh has answered, the others are waited for so long. What they say later still counts.
@@ -122,7 +120,7 @@ impl Peer {
         self.confirm_disk();
         self.ask_tenants();
         let settled = self.disk_confirmed();
-        self.timer_in(if settled { TELL_EVERY } else { ASK_EVERY }, Timer::Past);
+        self.timer_in(if settled { self.cfg.pace.marks_every } else { ASK_EVERY }, Timer::Past);
         if self.past.over.is_some() {
             return;
         }

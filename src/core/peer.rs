@@ -16,6 +16,7 @@ use super::durations::Durations;
 use super::executor::Executor;
 use super::groups::Gangs;
 use super::keys::Keys;
+use super::later::Later;
 use super::message::{Message, Prospects, RecordKey, SPEAKS_TERMS, Terms};
 use super::owner::Owner;
 use super::past::Past;
@@ -58,6 +59,8 @@ pub(super) enum Timer {
     Sweep,
     /// What others have seen of this disk, and are told of it.
     Past,
+    /// Spare homes are told what was put off.
+    Later,
 }
 
 /// One peer.
@@ -69,6 +72,7 @@ pub struct Peer {
     pub(super) timers: BTreeSet<(Instant, Timer)>,
     pub(super) acceptor: Acceptor,
     pub(super) proposer: Proposer,
+    pub(super) later: Later,
     pub(super) owner: Owner,
     pub(super) agreeing: Agreeing,
     pub(super) exec: Executor,
@@ -108,6 +112,7 @@ impl Peer {
             timers: BTreeSet::new(),
             acceptor: Acceptor::recover(rows(Table::Acceptors))?,
             proposer: Proposer::default(),
+            later: Later::default(),
             owner: Owner::default(),
             agreeing: Agreeing::default(),
             exec: Executor::recover(&cfg, rows(Table::Attempts), rows(Table::Meta), now)?,
@@ -167,6 +172,19 @@ impl Peer {
 
     /// One step. What is to be done comes in order; what is `durable` only after the writes before it.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Output> {
+        self.steps([(now, input)])
+    }
+
+    /// Several steps whose writes go to the disk together, as one commit.
+    pub fn steps(&mut self, inputs: impl IntoIterator<Item = (Now, Input)>) -> Vec<Output> {
+        for (now, input) in inputs {
+            self.take(now, input);
+        }
+        self.count_commit();
+        std::mem::take(&mut self.out)
+    }
+
+    fn take(&mut self, now: Now, input: Input) {
         // The clock is the runtime's; it never runs backwards here.
         self.now = Now { mono: now.mono.max(self.now.mono), wall: now.wall };
         self.placer.tell_time(self.now);
@@ -191,8 +209,6 @@ impl Peer {
         self.flush_asked();
         self.flush_quota();
         self.flush_report();
-        self.count_commit();
-        std::mem::take(&mut self.out)
     }
 
     /// When `step` wants to be called at the latest, with any input. An earlier call does no harm.
@@ -239,6 +255,7 @@ impl Peer {
                 Timer::Attempt(key) => self.attempt_again(key),
                 Timer::Sweep => self.sweep(),
                 Timer::Past => self.on_past_timer(),
+                Timer::Later => self.tell_now(),
             }
         }
     }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::acceptor::{Handled, KEY_TAKEN, Room};
+use super::later::NO_ANSWER;
 use super::message::{
     AnswerBody, Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
 };
@@ -89,8 +90,11 @@ pub(super) enum Phase {
 
 type Accepted = Option<(Ballot, Encoded)>;
 
-/// One operation under way.
-pub struct Op {
+/// One operation under way. It is large, and changes hands with every answer.
+pub type Op = Box<Operation>;
+
+/// What is known of it.
+pub struct Operation {
     pub(super) id: u64,
     /// What its origin certifies, worked out once: that takes several digests.
     pub(super) key: RecordKey,
@@ -166,7 +170,7 @@ const ROUND_MAX: u64 = 1 << 48;
 const RESEND_FIRST: Span = Span::millis(400);
 const RESEND_MAX: Span = Span::secs(4);
 
-impl Op {
+impl Operation {
     pub(super) fn majority(&self) -> usize {
         self.homes.len() / 2 + 1
     }
@@ -202,11 +206,22 @@ impl Proposer {
 impl Peer {
     /// Begins an operation, or puts it in the register's line.
     pub(super) fn propose(&mut self, origin: Origin, task: Task, purpose: Purpose, patience: Span) {
+        self.propose_known(origin.key(), origin, task, purpose, patience);
+    }
+
+    /// The same for a caller who has the key that the origin certifies.
+    pub(super) fn propose_known(
+        &mut self,
+        key: RecordKey,
+        origin: Origin,
+        task: Task,
+        purpose: Purpose,
+        patience: Span,
+    ) {
         self.proposer.counter += 1;
         let id = self.proposer.counter;
-        let key = origin.key();
         let (generation, homes) = self.place_of(&key, &origin);
-        let op = Op {
+        let op = Box::new(Operation {
             id,
             key,
             origin,
@@ -237,7 +252,7 @@ impl Peer {
             fast: false,
             installs: false,
             before: Vec::new(),
-        };
+        });
         match self.proposer.lines.get_mut(&key) {
             Some(line) if line.len() >= LINE_MAX => {
                 self.count("register_line_full");
@@ -268,7 +283,8 @@ impl Peer {
                     op.proposed = Some(((**value).clone(), bytes));
                     // Only the minter proposes under a first-round ballot of its own, and the id is fresh:
                     // no lower ballot exists, so the first accept needs no prepare.
-                    op.ballot = Ballot { round: 1, proposer: self.cfg.name.to_string(), boot: self.life() };
+                    op.ballot =
+                        Ballot { round: 1, proposer: self.cfg.name.as_str().into(), boot: self.life() };
                     self.op_accept(op);
                 }
                 Err(why) => self.op_end(op, OpResult::Rejected(why.to_string())),
@@ -303,7 +319,7 @@ impl Peer {
         self.proposer.round_max = self.proposer.round_max.saturating_add(1);
         op.ballot = Ballot {
             round: self.proposer.round_max.max(2),
-            proposer: self.cfg.name.to_string(),
+            proposer: self.cfg.name.as_str().into(),
             boot: self.life(),
         };
         self.proposer.round_max = op.ballot.round;
@@ -367,6 +383,7 @@ impl Peer {
         self.timers.insert((resend_at, Timer::OpResend(op.id)));
         let mut mine = None;
         let (id, generation) = (op.id, op.generation);
+        let spare = self.spare_homes(&op);
         for home in &op.homes {
             let done = op.promises.contains_key(&home.peer)
                 || op.accepts.contains(&home.peer)
@@ -383,7 +400,10 @@ impl Peer {
             if home.peer == self.cfg.name {
                 // Who tells the others to forget does so itself last, so that it goes on asking until then.
                 mine = (op.phase != Phase::Forgetting).then_some(request);
+            } else if spare.contains(&home.peer) {
+                self.tell_later(home.peer.clone(), request);
             } else {
+                self.tell_before(&home.peer, &request);
                 self.send(home.peer.clone(), Message::Register(request), waits);
             }
         }
@@ -447,7 +467,9 @@ impl Peer {
         }
         let answer =
             RegisterAnswer { op: request.op, key: request.key, store: self.cfg.store, body: handled.answer };
-        self.send(from, Message::Answer(answer), durable);
+        if answer.op != NO_ANSWER {
+            self.send(from, Message::Answer(answer), durable);
+        }
     }
 
     /// An acceptor's answer for an operation of ours.
@@ -751,6 +773,7 @@ impl Peer {
             OpResult::Value { value, .. } => {
                 self.watch_chosen(&key, value);
                 self.note_ledger(value);
+                self.tell_new_owner(&op, value);
             }
             _ => {
                 self.proposer.fast.remove(&key);
@@ -773,6 +796,17 @@ impl Peer {
             None => {
                 self.proposer.lines.remove(&key);
             }
+        }
+    }
+
+    /// The owner of a new job acts on its accept. Only one that is not known to have it is told to look: that costs a read.
+    fn tell_new_owner(&mut self, op: &Op, value: &Value) {
+        if let (Purpose::Submit { .. }, Value::Job(record)) = (&op.purpose, value)
+            && let Some(owner) = self.owner_of(record)
+            && owner != self.cfg.name
+            && !op.accepts.contains(&owner)
+        {
+            self.send(owner, Message::Look { birth: record.birth.clone() }, false);
         }
     }
 

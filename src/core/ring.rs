@@ -20,9 +20,7 @@ pub struct Ring {
 impl Ring {
     /// Follows the member list; cheap when it has not changed.
     pub fn update(&mut self, view: &View) {
-        let same = self.members.len() == view.members.len()
-            && self.members.iter().all(|m| view.members.contains_key(m));
-        if same {
+        if self.members.iter().eq(view.members.keys()) {
             return;
         }
         self.members = view.members.keys().cloned().collect();

@@ -1,5 +1,7 @@
 //! An acceptor's rows on disk.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::acceptor::Slot;
@@ -10,11 +12,13 @@ use crate::base::{Home, JobId};
 
 /// Leads every row.
 const ROW_VERSION: u8 = 1;
+/// Few heads are longer.
+const USUAL_HEAD_BYTES: usize = 600;
 
 /// A row's head; the value's bytes follow it.
 #[derive(Serialize, Deserialize)]
-struct Head {
-    origin: Origin,
+struct Head<'a> {
+    origin: Cow<'a, Origin>,
     promised: Ballot,
     accepted: Option<Ballot>,
     #[serde(default)]
@@ -37,26 +41,24 @@ pub(super) fn key_bytes(key: &RecordKey) -> Vec<u8> {
         RecordKey::Contact(id) => (b'c', id.0),
         RecordKey::Ledger(id) => (b'l', id.0),
     };
-    let mut bytes = vec![tag];
-    bytes.extend_from_slice(&id);
-    bytes
+    [&[tag], &id[..]].concat()
 }
 
 /// A row: version, length of the head, head (JSON), value.
 pub(super) fn encode_row(key: &RecordKey, slot: &Slot) -> Write {
     let head = Head {
-        origin: slot.origin.clone(),
+        origin: Cow::Borrowed(&slot.origin),
         promised: slot.promised.clone(),
         accepted: slot.accepted.as_ref().map(|(ballot, _)| ballot.clone()),
         generation: slot.generation,
         pointer: slot.pointer.clone(),
     };
-    let head = serde_json::to_vec(&head).expect("a head has only plain fields");
     let value = slot.accepted.as_ref().map_or(&[][..], |(_, value)| value);
-    let mut row = Vec::with_capacity(5 + head.len() + value.len());
-    row.push(ROW_VERSION);
-    row.extend_from_slice(&u32::try_from(head.len()).expect("a head is small").to_be_bytes());
-    row.extend_from_slice(&head);
+    let mut row = Vec::with_capacity(USUAL_HEAD_BYTES + value.len());
+    row.extend_from_slice(&[ROW_VERSION, 0, 0, 0, 0]);
+    serde_json::to_writer(&mut row, &head).expect("a head has only plain fields");
+    let length = u32::try_from(row.len() - 5).expect("a head is small");
+    row[1..5].copy_from_slice(&length.to_be_bytes());
     row.extend_from_slice(value);
     Write { table: Table::Acceptors, key: key_bytes(key), value: Some(row) }
 }
@@ -79,5 +81,5 @@ pub(super) fn decode_row(row: &[u8]) -> Result<Slot, ValueError> {
         }
     };
     let Head { origin, promised, generation, pointer, .. } = head;
-    Ok(Slot { origin, generation, pointer, promised, accepted, value: read })
+    Ok(Slot { origin: origin.into_owned(), generation, pointer, promised, accepted, value: read })
 }

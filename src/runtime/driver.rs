@@ -1,7 +1,7 @@
 //! Drives the core: one task owns it, feeds it inputs, and carries its outputs out in order.
 //!
 //! What a step wants on disk goes to the store as one batch; what must wait for it (durable messages,
-//! replies, backend commands, counted renewals) is carried out when that batch and all before it are
+//! most replies, backend commands, counted renewals) is carried out when that batch and all before it are
 //! synced. The rest leaves at once. A store that fails ends the peer: its memory is ahead of its disk,
 //! and nothing it would say could be relied on.
 
@@ -29,6 +29,8 @@ const TURN_MAX: usize = 256;
 const UNSYNCED_MAX: usize = 2_048;
 /// How long a caller waits for the core's answer, which has its own, shorter patience.
 const CALL_PATIENCE: Span = Span::secs(15);
+/// Deadlines this close together are one: it is read off two clocks.
+const TIMER_GRAIN: std::time::Duration = std::time::Duration::from_micros(200);
 
 /// Where outputs go that are not the store's.
 pub trait Outlet: Send + Sync + 'static {
@@ -198,6 +200,9 @@ impl Driver {
         cancel: CancellationToken,
     ) {
         self.carry_out(first).await;
+        // One timer, moved only to sooner: deadlines come and go with every operation, and a tick too early does no harm.
+        let mut alarm = std::pin::pin!(tokio::time::sleep(std::time::Duration::ZERO));
+        let mut cancelled = std::pin::pin!(cancel.cancelled());
         let failure = loop {
             if let Some(why) = self.rolled_back.take() {
                 break Some(StoreError::RolledBack(why.into()));
@@ -206,12 +211,15 @@ impl Driver {
             let mut synced = None;
             if self.own.is_empty() {
                 let room = self.unsynced.len() < UNSYNCED_MAX;
-                let sleep = self.until_deadline();
+                let due = tokio::time::Instant::now() + self.until_deadline().to_std();
+                if alarm.is_elapsed() || due + TIMER_GRAIN < alarm.deadline() {
+                    alarm.as_mut().reset(due);
+                }
                 tokio::select! { biased;
-                    () = cancel.cancelled() => break None,
+                    () = &mut cancelled => break None,
                     Some(result) = done.recv() => synced = Some(result),
                     Some(input) = received.recv(), if room => turn.push(input),
-                    () = tokio::time::sleep(sleep.to_std()), if room => turn.push(Input::Tick),
+                    () = &mut alarm, if room => turn.push(Input::Tick),
                 }
             }
             // Whoever is about to say something comes first: the more one turn takes, the fewer syncs, frames and
@@ -268,10 +276,7 @@ impl Driver {
     }
 
     async fn step(&mut self, inputs: Vec<Input>) {
-        let mut outputs = Vec::new();
-        for input in inputs {
-            outputs.extend(self.peer.step((self.now)(), input));
-        }
+        let outputs = self.peer.steps(inputs.into_iter().map(|input| ((self.now)(), input)));
         self.carry_out(outputs).await;
     }
 
@@ -280,8 +285,10 @@ impl Driver {
         let mut after: Vec<Output> = Vec::new();
         let mut mail: BTreeMap<PeerName, Vec<Message>> = BTreeMap::new();
         for output in outputs {
+            let waits = output.waits_for_disk();
             match output {
                 Output::Write(write) => writes.push(write),
+                Output::Reply { token, response } if !waits => self.reply(token, response),
                 Output::Send { to, message, durable: false } if to != self.name => {
                     mail.entry(to).or_default().push(message);
                 }
@@ -317,12 +324,7 @@ impl Driver {
             match output {
                 Output::Send { to, message, .. } if to == self.name => self.own.push_back(message),
                 Output::Send { to, message, .. } => mail.entry(to).or_default().push(message),
-                Output::Reply { token, response } => {
-                    if let Some((_, caller)) = self.handle.waiting.remove(&token) {
-                        // A caller that went away wants no answer.
-                        let _ = caller.send(response);
-                    }
-                }
+                Output::Reply { token, response } => self.reply(token, response),
                 Output::Backend(command) => self.to_backend(BackendWork::Command(command)).await,
                 Output::Renewed { contact, incarnation, sent_at } => {
                     self.to_backend(BackendWork::Renewed(contact, incarnation, sent_at)).await;
@@ -336,6 +338,13 @@ impl Driver {
         }
         for (to, messages) in mail {
             self.outlet.send(&to, messages);
+        }
+    }
+
+    fn reply(&self, token: u64, response: ClientResponse) {
+        if let Some((_, caller)) = self.handle.waiting.remove(&token) {
+            // A caller that went away wants no answer.
+            let _ = caller.send(response);
         }
     }
 

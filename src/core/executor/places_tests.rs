@@ -126,3 +126,20 @@ fn a_grant_that_was_taken_is_not_looked_behind() {
     // One for each that joined above those that wait.
     assert!(busy <= quiet + 4, "{busy} looks where nothing was given back, {quiet} before");
 }
+
+/// Until its owner knows, nodes may be held for nobody; a claim that stands for long is repeated only every 20 s.
+#[test]
+fn who_has_become_first_hears_so_without_asking() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let runs = mesh.place("a", job(8, 50));
+    mesh.submit("a", job(8, 50));
+    let second = mesh.submit("a", job(8, 40));
+    mesh.run(Span::secs(35));
+    let claims = mesh.claims;
+    mesh.finish(runs);
+    mesh.run(Span::secs(2));
+    let ClientResponse::Why(why) = mesh.ask("a", ClientRequest::Why { job: second }) else {
+        panic!("no why")
+    };
+    assert_eq!((why.clusters[0].claim, mesh.claims), (Some(0), claims));
+}

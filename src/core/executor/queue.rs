@@ -247,6 +247,22 @@ impl Peer {
         }
         self.drop_old_claims();
         self.queue_changed();
+        self.tell_first();
+    }
+
+    /// Whoever has become first in line hears so without asking: its owner may want nodes held here, and as long as it does
+    /// not say so they are held for nobody.
+    fn tell_first(&mut self) {
+        let first = self.exec.sched.in_order(self.now.mono).next();
+        if std::mem::replace(&mut self.exec.told_first, first) != first
+            && let Some(key) = first
+            && let Some(waiting) = self.exec.claims.get_mut(&key.job)
+        {
+            waiting.place = Some(0);
+            waiting.prospects.front.clear();
+            self.exec.placed.push(key.job);
+            self.tell_place(key.job, false);
+        }
     }
 
     /// Grants are over, or something else comes of its own.

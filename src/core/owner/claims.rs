@@ -307,11 +307,13 @@ impl Peer {
         let now = self.now.mono;
         let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
         let Some(laid) = driven.claims.get_mut(from).filter(|l| l.epoch == epoch) else { return };
+        // It has moved up to where nodes could be held for it.
+        let first = laid.lean && ahead == 0 && laid.ahead.is_some_and(|before| before > 0);
         (laid.ahead, laid.tries) = (Some(ahead), 0);
         // Somebody could be sent away for it: who may do so is looked at once all have answered.
         let victims = prospects.victims.is_some_and(|n| n > 0);
         laid.prospects = prospects;
-        let waits = !driven.offers.is_empty() || victims;
+        let waits = !driven.offers.is_empty() || victims || first;
         match refused {
             Some(why) => {
                 laid.refused = Some((now, why));

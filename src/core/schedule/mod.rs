@@ -388,9 +388,9 @@ impl<K: Copy + Ord> Scheduler<K> {
             while rest.peek().is_some_and(|k| self.pinned.contains_key(k)) {
                 rest.next();
             }
-            let of_rest = rest.peek().and_then(|k| self.waiting.get(k)).map(|w| w.request.priority);
+            let mut of_rest = || rest.peek().and_then(|k| self.waiting.get(k)).map(|w| w.request.priority);
             match first.peek() {
-                Some((p, _)) if of_rest.is_none_or(|r| *p >= r) => first.next().map(|(_, k)| k),
+                Some((p, _)) if of_rest().is_none_or(|r| *p >= r) => first.next().map(|(_, k)| k),
                 _ => rest.next(),
             }
         })

@@ -87,7 +87,9 @@ impl<K: Copy + Ord> Queue<K> {
             }
             let mut turn = heap.pop()?;
             let key = turn.first.1;
-            let step = accounts.step(turn.tenant, share(&key));
+            // The last tenant in line takes turns with nobody.
+            let alone = heap.is_empty() && classes.len() == 0;
+            let step = if alone { 0.0 } else { accounts.step(turn.tenant, share(&key)) };
             *extra.entry(turn.tenant).or_default() += step;
             if let Some(next) = turn.rest.next() {
                 turn.first = *next;

@@ -198,33 +198,44 @@ fn is_dry(route: &str, query: &str) -> bool {
 }
 
 /// Around every route: what changes something is written down, also when it was refused.
-pub(super) async fn audited(State(api): State<Api>, request: Request, next: Next) -> Response {
-    let route = request.extensions().get::<axum::extract::MatchedPath>().map(|m| m.as_str().to_owned());
-    let (Some(log), Some(route)) = (api.handle.log(), route) else { return next.run(request).await };
-    let dry = is_dry(&route, request.uri().query().unwrap_or_default());
+pub(super) async fn audited(api: &Api, route: &str, request: Request, next: Next) -> Response {
+    let routed = request.extensions().get::<axum::extract::MatchedPath>().is_some();
+    let Some(log) = api.handle.log().filter(|_| routed) else { return next.run(request).await };
+    let dry = is_dry(route, request.uri().query().unwrap_or_default());
     // A job's own checkpoints stand in its record, and are many.
     let of_a_job = route.ends_with("/checkpoint");
     if matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) || dry || of_a_job {
         return next.run(request).await;
     }
+    // Boxed, so that every other request does not carry this one's state around.
+    Box::pin(noted(api, route, request, next, log)).await
+}
+
+async fn noted(
+    api: &Api,
+    route: &str,
+    request: Request,
+    next: Next,
+    log: crate::runtime::eventlog::EventLog,
+) -> Response {
     let caller = request.extensions().get::<Caller>().cloned();
     let from = came_from(caller.as_ref(), request.extensions().get::<Address>());
     let method = request.method().clone();
-    let mut object = object(&route, request.uri());
+    let mut object = object(route, request.uri());
     // The operator's calls about one job name it in full here, whatever start of its id was given.
-    let job = match route.as_str() {
-        "/v1/reservations/{id}" => resolve::resolve_reservation(&api, &object).await.ok(),
-        route if route.starts_with("/v1/jobs/{id}/") => resolve::resolve(&api, &object).await.ok(),
+    let job = match route {
+        "/v1/reservations/{id}" => resolve::resolve_reservation(api, &object).await.ok(),
+        route if route.starts_with("/v1/jobs/{id}/") => resolve::resolve(api, &object).await.ok(),
         _ => None,
     };
     if let Some(job) = job {
         object = job.to_string();
     }
-    let before = stands(&api, &route, &object, job).await;
+    let before = stands(api, route, &object, job).await;
     let response = next.run(request).await;
     let made = response.headers().get("location").and_then(|v| v.to_str().ok());
     let object = made.and_then(|at| at.rsplit('/').next()).map_or(object, str::to_owned);
-    let after = stands(&api, &route, &object, job).await;
+    let after = stands(api, route, &object, job).await;
     log.audit(AuditNote {
         at_ms: wall_now().0,
         who: caller.as_ref().map_or_else(|| "an unnamed caller".into(), ToString::to_string),

@@ -257,7 +257,8 @@ pub fn submission(headers: &HeaderMap, body: &Bytes, defaults: &SpecDefaults) ->
 
 /// A JSON object with `spec` in it is an envelope; every other text is the spec itself.
 fn envelope(text: &str) -> ApiResult<Option<Envelope>> {
-    if !text.trim_start().starts_with('{') {
+    // Most are not read twice. A name may be spelled with escapes.
+    if !text.trim_start().starts_with('{') || !(text.contains("\"spec\"") || text.contains('\\')) {
         return Ok(None);
     }
     match serde_json::from_str::<Value>(text) {

@@ -9,6 +9,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::history::audited;
 use super::{Api, ApiError, ApiResult};
 use crate::base::PeerName;
 
@@ -112,15 +113,13 @@ fn is_long(route: &str) -> bool {
 
 /// Around every route.
 pub(crate) async fn guard(State(api): State<Api>, request: Request, next: Next) -> Response {
-    let route = request
-        .extensions()
-        .get::<MatchedPath>()
-        .map_or_else(|| "none".to_owned(), |m| m.as_str().to_owned());
-    let response = match admitted(&api, &route, request, next).await {
+    let matched = request.extensions().get::<MatchedPath>().cloned();
+    let route = matched.as_ref().map_or("none", MatchedPath::as_str);
+    let response = match admitted(&api, route, request, next).await {
         Ok(response) => response,
         Err(error) => error.into_response(),
     };
-    api.limits.count(&route, response.status().as_u16());
+    api.limits.count(route, response.status().as_u16());
     response
 }
 
@@ -131,12 +130,14 @@ async fn admitted(api: &Api, route: &str, request: Request, next: Next) -> ApiRe
         return Err(ApiError::Forbidden(format!("{name} is not a member of this mesh")));
     }
     if is_long(route) {
-        return Ok(next.run(request).await);
+        return Ok(audited(api, route, request, next).await);
     }
     let lane = if route.starts_with("/v1/local/") { &api.limits.local } else { &api.limits.requests };
     let _permit = lane.clone().try_acquire_owned().map_err(|_| ApiError::Overloaded)?;
     let bound = Duration::from_secs(REQUEST_SECS);
-    tokio::time::timeout(bound, next.run(request)).await.map_err(|_| ApiError::TooSlow(REQUEST_SECS))
+    tokio::time::timeout(bound, audited(api, route, request, next))
+        .await
+        .map_err(|_| ApiError::TooSlow(REQUEST_SECS))
 }
 
 #[cfg(test)]

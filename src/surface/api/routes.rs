@@ -164,7 +164,6 @@ pub(crate) fn build(api: Api) -> Router {
         .fallback(|request: Request| async move {
             ApiError::NoRoute(request.uri().path().chars().take(120).collect())
         })
-        .layer(axum::middleware::from_fn_with_state(api.clone(), history::audited))
         .layer(axum::middleware::from_fn_with_state(api.clone(), limits::guard))
         .with_state(api)
 }
