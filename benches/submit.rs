@@ -1,10 +1,10 @@
-//! Record commits (one compare-and-swap of a job's record, by the peer that made the last one) and durable submits: 3 peers, every answer after fsync at a majority of the job's homes;
-//! beside puts into three nodes of Debian's `etcd` (a record's size, fsync at a majority as well) and the raw
-//! group commit of one store with 8 and with 64 writers on the same disk, in turn in the same run. With --sbatch also
-//! beside held submissions to Debian's Slurm: `sbatch --hold`, and slurmrestd on connections that stay open.
+//! Record commits (one compare-and-swap of a job's record, by the peer that made the last one) and durable submits: 3 peers,
+//! every answer after fsync at a majority of the job's homes. Beside them, in turn in the same run: puts into three nodes of
+//! Debian's `etcd` (a record's size, fsync at a majority as well), the raw group commit of one store on the same disk and,
+//! with --sbatch, held submissions to Debian's Slurm: `sbatch --hold`, and slurmrestd on connections that stay open.
 //!
-//! One job holds all GPUs of each cluster, so that the others queue: what is measured is taking jobs, not
-//! running them.
+//! Submits are measured held, as Slurm's are, and queued behind a job that holds all GPUs. Every load has servers of its
+//! own, so that none pays for what another left behind. Figures are medians over the rounds.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod common;
@@ -21,6 +21,7 @@ mod sandbox;
 #[path = "common/seen.rs"]
 mod seen;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -42,7 +43,8 @@ const HELP: &str = "submit: rate and latency of durable submits at 3 peers
   --no-etcd         without etcd
   --seeing          instead: with and without events, audit, metrics and alerts, in turn, at peers of this process
   --sbatch          beside a Slurm cluster that this makes; needs root and Slurm's packages
-  --seconds 8       length of each load
+  --only commit,etcd  of commit, etcd, held, queued, sbatch, rest, raw
+  --seconds 4       length of each load
   --rounds 3        of each load, in turn
   --json            one JSON document";
 
@@ -51,206 +53,219 @@ const PEERS: usize = 3;
 const ROW_BYTES: usize = 600;
 const CONFIG: &str =
     "[[nodes]]\nname = \"n\"\ngpu = \"A100-80G\"\ngpus = 8\ncpus = 64\nmemory = \"256GiB\"\n";
-const SPEC: &str =
-    r#"{"name":"bench","run":"true","resources":{"gpus":1,"gpu":"A100-80G","cpus":1,"memory":"1GiB"}}"#;
 
 fn main() -> ExitCode {
-    let known = ["--connections", "--no-etcd", "--sbatch", "--seeing", "--seconds", "--rounds", "--json"];
+    let known =
+        ["--connections", "--no-etcd", "--only", "--sbatch", "--seeing", "--seconds", "--rounds", "--json"];
     let args = Args::read(HELP, &known);
-    common::run(Duration::from_secs(580), bench(args))
+    common::run(Duration::from_secs(1_800), bench(args))
 }
 
 /// What one kind of load did.
+#[derive(Default)]
 struct Load {
-    name: String,
     latency_ms: Sample,
     seconds: f64,
 }
 
 impl Load {
-    fn new(name: String) -> Self {
-        Self { name, latency_ms: Sample::default(), seconds: 0.0 }
-    }
     fn rate(&self) -> f64 {
         self.latency_ms.len() as f64 / self.seconds
     }
+}
+
+/// What is measured.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Commit,
+    Etcd,
+    Held,
+    Queued,
+    Sbatch,
+    Rest,
+    Raw,
+}
+
+impl Kind {
+    const ALL: [Self; 7] =
+        [Self::Commit, Self::Etcd, Self::Held, Self::Queued, Self::Sbatch, Self::Rest, Self::Raw];
+
+    /// For `--only`, and for people.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Commit => ("commit", "record commit"),
+            Self::Etcd => ("etcd", "etcd put"),
+            Self::Held => ("held", "submit, held"),
+            Self::Queued => ("queued", "submit, queued"),
+            Self::Sbatch => ("sbatch", "sbatch --hold"),
+            Self::Rest => ("rest", "slurmrestd, held"),
+            Self::Raw => ("raw", "raw store"),
+        }
+    }
+
+    /// One round on servers that are made for it. Others' servers note their versions.
+    async fn measure(
+        self,
+        clients: usize,
+        span: Duration,
+        versions: &mut BTreeSet<String>,
+    ) -> anyhow::Result<Load> {
+        let mut load = Load::default();
+        match self {
+            Self::Commit | Self::Held | Self::Queued => {
+                let fleet = Fleet::start(PEERS, CONFIG).await?;
+                let peers = &fleet.peers;
+                let running =
+                    if self == Self::Commit { run_idle(peers, clients).await? } else { hold(peers).await? };
+                let asked = match self {
+                    Self::Commit => {
+                        ask_on(peers, clients, span, &mut load, checkpoints(&running, "0".into())).await
+                    }
+                    _ => ask_on(peers, clients, span, &mut load, submits(self == Self::Held)).await,
+                };
+                // Attempts outlive their peer. A drained cluster ends them, and starts none of those that queue.
+                for peer in peers {
+                    post(&peer.client, "/v1/drain", None).await?;
+                }
+                for id in &running {
+                    post(&peers[0].client, &format!("/v1/jobs/{id}/cancel"), None).await?;
+                }
+                asked?;
+            }
+            Self::Etcd => {
+                let etcd = Etcd::start(PEERS).await.context("no etcd; --no-etcd goes on without")?;
+                versions.insert(etcd.version.clone());
+                etcd_puts(&etcd, clients, span, &mut load).await?;
+            }
+            Self::Sbatch | Self::Rest => {
+                let slurm = tokio::task::block_in_place(Held::start)?;
+                versions.insert(slurm.version.clone());
+                match self {
+                    Self::Sbatch => slurm.sbatch(clients, span, &mut load).await?,
+                    _ => slurm.rest(clients, span, &mut load).await?,
+                }
+            }
+            Self::Raw => {
+                let disk = folder()?;
+                let (store, _) = tokio::task::block_in_place(|| Store::open(disk.path()))?;
+                commits(&store, clients, span, &mut load).await?;
+            }
+        }
+        Ok(load)
+    }
+}
+
+/// Ours, theirs, and the goal for the ratio of their rates.
+const BESIDE: [(Kind, Kind, Option<u32>); 5] = [
+    (Kind::Commit, Kind::Etcd, Some(3)),
+    (Kind::Held, Kind::Etcd, None),
+    (Kind::Held, Kind::Sbatch, Some(20)),
+    (Kind::Held, Kind::Rest, None),
+    (Kind::Queued, Kind::Sbatch, None),
+];
+
+/// One figure of each round.
+#[derive(Default)]
+struct Rounds {
+    rate: Sample,
+    p50: Sample,
+    p99: Sample,
+}
+
+fn kinds(args: &Args) -> anyhow::Result<Vec<Kind>> {
+    if let Some(names) = args.text("--only") {
+        let kind = |name| Kind::ALL.into_iter().find(|kind| kind.names().0 == name);
+        return names
+            .split(',')
+            .map(|name| kind(name).with_context(|| format!("no load {name}: see --help")))
+            .collect();
+    }
+    let wanted = |kind: &Kind| match kind {
+        Kind::Etcd => !args.has("--no-etcd"),
+        Kind::Sbatch | Kind::Rest => args.has("--sbatch"),
+        _ => true,
+    };
+    Ok(Kind::ALL.into_iter().filter(wanted).collect())
 }
 
 async fn bench(args: Args) -> anyhow::Result<()> {
     if args.has("--seeing") {
         return seen::seeing(&args).await;
     }
-    let connections = args.numbers("--connections", &[8, 64]);
-    let (rounds, span) = (args.number("--rounds", 3), Duration::from_secs(args.number("--seconds", 8)));
-    let fleet = Fleet::start(PEERS, CONFIG).await?;
-    let holders = hold(&fleet.peers).await?;
-    let running = run_idle(&fleet.peers, connections.iter().copied().max().unwrap_or(1)).await?;
-    let etcd = if args.has("--no-etcd") {
-        Err(anyhow::anyhow!("left out by --no-etcd"))
-    } else {
-        Etcd::start(PEERS).await
-    };
-    if let Err(why) = &etcd {
-        eprintln!("NO COMPARISON WITH ETCD: {why:#}");
-    }
-    // Its start waits; nothing else runs yet.
-    let slurm = if args.has("--sbatch") { Some(tokio::task::block_in_place(Held::start)?) } else { None };
-    let mut held: Vec<(usize, Load)> = Vec::new();
-    if slurm.is_some() {
-        held.extend(connections.iter().map(|n| (*n, Load::new(format!("sbatch --hold, {n} clients")))));
-    }
-    let mut rest: Vec<(usize, Load)> = Vec::new();
-    if slurm.as_ref().is_some_and(Held::has_rest) {
-        rest.extend(
-            connections.iter().map(|n| (*n, Load::new(format!("slurmrestd, held, {n} connections")))),
-        );
-    }
-    let disk = folder()?;
-    let path = disk.path().to_owned();
-    let (store, _) = tokio::task::spawn_blocking(move || Store::open(&path)).await??;
-    let mut submit: Vec<(usize, Load)> = connections
-        .iter()
-        .map(|n| (*n, Load::new(format!("submit, {PEERS} peers, {n} connections"))))
-        .collect();
-    let mut swaps: Vec<(usize, Load)> = connections
-        .iter()
-        .map(|n| (*n, Load::new(format!("record commit, {PEERS} peers, {n} connections"))))
-        .collect();
-    let mut puts: Vec<(usize, Load)> = connections
-        .iter()
-        .filter(|_| etcd.is_ok())
-        .map(|n| (*n, Load::new(format!("etcd put, {PEERS} nodes, {n} connections"))))
-        .collect();
-    let mut raw = [8, 64].map(|writers| (writers, Load::new(format!("raw store, {writers} writers"))));
-    let progress =
-        bar(rounds * (2 + 2 * submit.len() + puts.len() + held.len() + rest.len()) as u64, "loads in turn");
-    for round in 0..rounds {
-        for (writers, load) in &mut raw {
-            commits(&store, *writers, round, span, load).await?;
+    let (connections, kinds) = (args.numbers("--connections", &[8, 64]), kinds(&args)?);
+    let (rounds, span) = (args.number("--rounds", 3), Duration::from_secs(args.number("--seconds", 4)));
+    let progress = bar(rounds * (connections.len() * kinds.len()) as u64, "loads in turn");
+    let (mut all, mut versions) = (BTreeMap::<_, Rounds>::new(), BTreeSet::new());
+    for &clients in (0..rounds).flat_map(|_| &connections) {
+        for &kind in &kinds {
+            let load = kind.measure(clients, span, &mut versions).await.context(kind.names().1)?;
+            let of = all.entry((kind, clients)).or_default();
+            of.rate.add(load.rate());
+            of.p50.add(load.latency_ms.median());
+            of.p99.add(load.latency_ms.quantile(0.99));
             progress.inc(1);
-        }
-        for (n, load) in &mut swaps {
-            let request = checkpoints(&running, round.to_string());
-            ask_on(&fleet.peers, *n, span, load, request).await?;
-            progress.inc(1);
-        }
-        for (n, load) in &mut submit {
-            ask_on(&fleet.peers, *n, span, load, submits()).await?;
-            progress.inc(1);
-        }
-        for (n, load) in &mut puts {
-            if let Ok(etcd) = &etcd {
-                etcd_puts(etcd, *n, span, load).await?;
-            }
-            progress.inc(1);
-        }
-        if let Some(slurm) = &slurm {
-            for (n, load) in &mut held {
-                slurm.sbatch(*n, span, load).await?;
-                progress.inc(1);
-            }
-            for (n, load) in &mut rest {
-                slurm.rest(*n, span, load).await?;
-                progress.inc(1);
-            }
         }
     }
     progress.finish_and_clear();
-    for id in holders.into_iter().chain(running) {
-        post(&fleet.peers[0].client, &format!("/v1/jobs/{id}/cancel"), None).await?;
-    }
-    let all: Vec<&Load> = swaps
-        .iter()
-        .chain(&submit)
-        .chain(&puts)
-        .chain(&held)
-        .chain(&rest)
-        .chain(&raw)
-        .map(|(_, l)| l)
-        .collect();
-    let rows: Vec<Vec<String>> = all
-        .iter()
-        .map(|l| {
-            let number = |x: f64| format!("{x:.2}");
-            vec![
-                l.name.clone(),
-                format!("{:.0}", l.rate()),
-                number(l.latency_ms.median()),
-                number(l.latency_ms.quantile(0.99)),
-            ]
-        })
-        .collect();
-    let beside = |what: &str, (n, mine): &(usize, Load), (_, theirs): &(usize, Load)| {
-        let p99 = mine.latency_ms.quantile(0.99) / theirs.latency_ms.quantile(0.99);
-        json!({ "load": what, "connections": n, "rate_over_etcd": mine.rate() / theirs.rate(), "p99_over_etcd": p99 })
-    };
-    let ratios: Vec<Value> = swaps.iter().zip(&puts).map(|(a, b)| beside("record commit", a, b)).collect();
-    let submits: Vec<Value> = submit.iter().zip(&puts).map(|(a, b)| beside("submit", a, b)).collect();
-    let ratios: Vec<Value> = ratios.into_iter().chain(submits).collect();
-    let over = |what: &str, theirs: &[(usize, Load)]| -> Vec<Value> {
-        let pairs = submit.iter().zip(theirs);
-        pairs
-            .map(|((n, a), (_, b))| json!({ "beside": what, "connections": n, "rate": a.rate() / b.rate() }))
-            .collect()
-    };
-    let against_slurm: Vec<Value> =
-        over("sbatch --hold", &held).into_iter().chain(over("slurmrestd", &rest)).collect();
-    let version = etcd.as_ref().map(|e| e.version.clone()).ok();
-    let head = ["load", "per second", "p50 ms", "p99 ms"];
-    let against: Vec<String> = ratios
-        .iter()
-        .map(|r| {
-            let (rate, p99) = (r["rate_over_etcd"].as_f64(), r["p99_over_etcd"].as_f64());
-            format!(
-                "{}, {} connections: {:.2} x etcd's rate (goal 3), p99 {:.2} x etcd's (goal at most 1)",
-                r["load"].as_str().unwrap_or_default(),
-                r["connections"],
-                rate.unwrap_or(f64::NAN),
-                p99.unwrap_or(f64::NAN)
-            )
-        })
-        .collect();
-    let against = if against.is_empty() { "NO ETCD, NO COMPARISON".to_owned() } else { against.join("\n") };
-    let slurms: String = against_slurm
-        .iter()
-        .map(|r| {
-            format!(
-                "submit, {} connections: {:.1} x the rate of {} (goal 20)\n",
-                r["connections"],
-                r["rate"].as_f64().unwrap_or(f64::NAN),
-                r["beside"].as_str().unwrap_or_default()
-            )
-        })
-        .collect();
-    let shown =
-        format!("{}\n{against}\n{slurms}load average {} on {} cores", table(&head, &rows), load(), cores());
-    let loads: Vec<_> = all
-        .iter()
-        .map(|l| json!({ "name": l.name, "per_second": l.rate(), "p50_ms": l.latency_ms.median(), "p99_ms": l.latency_ms.quantile(0.99), "count": l.latency_ms.len() }))
-        .collect();
-    print(
-        &args,
-        &json!({ "bench": "submit", "loads": loads, "etcd": version, "against_etcd": ratios, "slurm": slurm.as_ref().map(|s| s.version.clone()),
-                "against_slurm": against_slurm, "load": load(), "cores": cores() }),
-        &shown,
-    );
+    report(&args, &all, &versions);
     Ok(())
 }
 
+fn report(args: &Args, all: &BTreeMap<(Kind, usize), Rounds>, versions: &BTreeSet<String>) {
+    let (mut rows, mut loads, mut lines, mut ratios) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for ((kind, clients), ours) in all {
+        let (name, rate, p50, p99) =
+            (kind.names().1, ours.rate.median(), ours.p50.median(), ours.p99.median());
+        let (least, most) = (ours.rate.quantile(0.0), ours.rate.max());
+        rows.push(vec![
+            name.to_owned(),
+            clients.to_string(),
+            format!("{rate:.0}"),
+            format!("{least:.0} to {most:.0}"),
+            format!("{p50:.2}"),
+            format!("{p99:.2}"),
+        ]);
+        loads.push(json!({
+            "name": name, "clients": clients, "per_second": rate, "range": [least, most], "p50_ms": p50, "p99_ms": p99,
+        }));
+        for (_, other, goal) in BESIDE.iter().filter(|(ours, ..)| ours == kind) {
+            let Some(theirs) = all.get(&(*other, *clients)) else { continue };
+            let (other, rate, p99) =
+                (other.names().1, rate / theirs.rate.median(), p99 / theirs.p99.median());
+            let wanted = goal.map_or_else(String::new, |goal| format!(" (goal {goal})"));
+            lines.push(format!(
+                "{name}, {clients} clients: {rate:.2} x the rate of {other}{wanted}, {p99:.2} x its p99"
+            ));
+            ratios.push(json!({ "load": name, "beside": other, "clients": clients, "rate": rate, "p99": p99, "goal": goal }));
+        }
+    }
+    lines.extend(versions.iter().cloned());
+    lines.push(format!("load average {} on {} cores", load(), cores()));
+    let head = ["load", "clients", "per second", "rounds", "p50 ms", "p99 ms"];
+    let document = json!({
+        "bench": "submit", "loads": loads, "ratios": ratios, "versions": versions, "load": load(), "cores": cores(),
+    });
+    print(args, &document, &format!("{}\n{}", table(&head, &rows), lines.join("\n")));
+}
+
 /// Path and body of the nth request of a connection.
-trait Requests: Fn(usize, usize) -> (String, Bytes) + Clone + Send + Sync {}
-impl<F: Fn(usize, usize) -> (String, Bytes) + Clone + Send + Sync> Requests for F {}
+trait Requests: Fn(usize, usize) -> (String, Bytes) + Clone + Send + Sync + 'static {}
+impl<F: Fn(usize, usize) -> (String, Bytes) + Clone + Send + Sync + 'static> Requests for F {}
 
 /// Each connection publishes checkpoints of a running job of its own.
-fn checkpoints(running: &[String], tag: String) -> impl Requests {
+fn checkpoints(running: &[String], tag: String) -> impl Requests + use<> {
+    let running = running.to_vec();
     move |connection, count| {
         let body = json!({ "epoch": 1, "uri": format!("file:///checkpoints/{tag}/{count}") });
         (format!("/v1/jobs/{}/checkpoint", running[connection]), Bytes::from(body.to_string()))
     }
 }
 
-fn submits() -> impl Requests {
-    let body = Bytes::from_static(SPEC.as_bytes());
+fn submits(held: bool) -> impl Requests {
+    let resources = json!({ "gpus": 1, "gpu": "A100-80G", "cpus": 1, "memory": "1GiB" });
+    let body = Bytes::from(
+        json!({ "name": "bench", "run": "true", "hold": held, "resources": resources }).to_string(),
+    );
     move |_, _| ("/v1/jobs".to_owned(), body.clone())
 }
 
@@ -289,13 +304,7 @@ async fn until_running(peers: &[FleetPeer], id: &str) -> anyhow::Result<()> {
 }
 
 /// Writers that each commit one row, wait for the disk, and commit the next.
-async fn commits(
-    store: &Store,
-    writers: usize,
-    round: u64,
-    span: Duration,
-    load: &mut Load,
-) -> anyhow::Result<()> {
+async fn commits(store: &Store, writers: usize, span: Duration, load: &mut Load) -> anyhow::Result<()> {
     let begun = Instant::now();
     let tasks: Vec<_> = (0..writers)
         .map(|writer| {
@@ -303,7 +312,7 @@ async fn commits(
             tokio::spawn(async move {
                 let (mut sample, mut n) = (Sample::default(), 0_u64);
                 while begun.elapsed() < span {
-                    let key = format!("{round}-{writers}-{writer}-{n}").into_bytes();
+                    let key = format!("{writer}-{n}").into_bytes();
                     let at = Instant::now();
                     store
                         .commit(vec![Write { table: Table::Acceptors, key, value: Some(vec![7; ROW_BYTES]) }])
@@ -386,7 +395,8 @@ async fn ask_on(
     let begun = Instant::now();
     let tasks = open.into_iter().enumerate().map(|(n, mut sender)| {
         let request = request.clone();
-        async move {
+        // A task each, as etcd's clients are.
+        tokio::spawn(async move {
             let mut sample = Sample::default();
             while begun.elapsed() < span {
                 let (path, body) = request(n, sample.len());
@@ -405,10 +415,10 @@ async fn ask_on(
                 sample.add(at.elapsed().as_secs_f64() * 1e3);
             }
             Ok::<_, anyhow::Error>(sample)
-        }
+        })
     });
     for sample in futures::future::join_all(tasks).await {
-        load.latency_ms.extend(&sample.context("asking")?);
+        load.latency_ms.extend(&sample?.context("asking")?);
     }
     load.seconds += begun.elapsed().as_secs_f64();
     Ok(())

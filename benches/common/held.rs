@@ -42,11 +42,6 @@ impl Held {
         Ok(Self { cluster, version, rest, _munge: munge, _dir: dir })
     }
 
-    /// True where slurmrestd is there.
-    pub fn has_rest(&self) -> bool {
-        self.rest.is_some()
-    }
-
     /// Clients that each run one `sbatch`, wait for it, and run the next.
     pub async fn sbatch(&self, clients: usize, span: Duration, load: &mut Load) -> anyhow::Result<()> {
         let begun = Instant::now();

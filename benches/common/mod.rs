@@ -34,7 +34,8 @@ impl Args {
         self.0.iter().any(|a| a == name)
     }
 
-    fn text(&self, name: &str) -> Option<&str> {
+    /// What follows the name.
+    pub fn text(&self, name: &str) -> Option<&str> {
         let at = self.0.iter().position(|a| a == name)?;
         self.0.get(at + 1).map(String::as_str)
     }

@@ -59,8 +59,8 @@ pub async fn seeing(args: &Args) -> anyhow::Result<()> {
     let new = |what, n: &usize| Both {
         what,
         connections: *n,
-        without: Load::new(String::new()),
-        with: Load::new(String::new()),
+        without: Load::default(),
+        with: Load::default(),
         ratio: Sample::default(),
     };
     let mut all: Vec<Both> = connections.iter().map(|n| new("record commit", n)).collect();
@@ -76,7 +76,7 @@ pub async fn seeing(args: &Args) -> anyhow::Result<()> {
                 let one = if turn { &mut both.with } else { &mut both.without };
                 let (count, seconds) = (one.latency_ms.len(), one.seconds);
                 if both.what == "submit" {
-                    ask_on(&peers, both.connections, span, one, submits()).await?;
+                    ask_on(&peers, both.connections, span, one, submits(false)).await?;
                 } else {
                     let tag = format!("{round}{turn}");
                     ask_on(&peers, both.connections, span, one, checkpoints(&running, tag)).await?;
