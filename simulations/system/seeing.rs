@@ -30,6 +30,7 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 8] = [
             "keys_asked_anew",
             "keys_found",
             "keys_held_twice",
+            "spare_homes_spared",
             "keys_lost",
             "places_made",
             "queue_passes",

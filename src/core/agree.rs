@@ -15,6 +15,8 @@ use crate::model::JobRecord;
 
 /// Jobs in one word: hashing that many records takes about a millisecond.
 pub const JOBS_MAX: usize = 256;
+/// A home that has said nothing of a job while the others agreed so often may not know it.
+const SILENT_FOR: u8 = 3;
 
 /// Questions of this step, by whom they go to.
 #[derive(Debug, Default)]
@@ -26,16 +28,22 @@ pub(super) struct Agreeing {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Agreed {
     digest: u64,
+    /// A bit for each place in the home set: since the last majority,
     homes: u8,
+    /// and at all.
+    ever: u8,
+    /// Majorities since the silent homes were last thought of.
+    majorities: u8,
 }
 
 impl Driven {
     /// The home at this place holds the same. True once a majority of so many homes is known to.
     fn agrees(&mut self, digest: u64, place: usize, homes: usize) -> bool {
         if self.agreed.digest != digest {
-            self.agreed = Agreed { digest, homes: 0 };
+            self.agreed = Agreed { digest, ..Agreed::default() };
         }
         self.agreed.homes |= 1_u8.checked_shl(u32::try_from(place).unwrap_or(u32::MAX)).unwrap_or_default();
+        self.agreed.ever |= self.agreed.homes;
         let all = self.agreed.homes.count_ones() as usize + 1 > homes / 2;
         if all {
             self.agreed.homes = 0;
@@ -104,6 +112,7 @@ impl Peer {
             {
                 // As good as a read of its own.
                 driven.read_at = Some(now);
+                self.tell_silent_homes(job);
             }
         }
         if let Ok(jobs) = BoundedVec::try_from(differ)
@@ -111,6 +120,21 @@ impl Peer {
         {
             self.count("homes_differed");
             self.send(from.clone(), Message::Homes(HomesWord::Differs { jobs }), false);
+        }
+    }
+
+    /// A home that missed a job's creation never asks about it, and a majority that agrees reads nothing: it is told to look.
+    fn tell_silent_homes(&mut self, job: &JobId) {
+        let Some(agreed) = self.owner.jobs.get_mut(job).map(|driven| &mut driven.agreed) else { return };
+        agreed.majorities = (agreed.majorities + 1) % SILENT_FOR;
+        let (0, spoke, Some(record)) = (agreed.majorities, agreed.ever, self.acceptor.job_shared(job)) else {
+            return;
+        };
+        for (place, home) in record.homes().iter().enumerate() {
+            let silent = spoke & (1 << place) == 0 && home.peer != self.cfg.name;
+            if silent && self.home_alive(home) && !self.home_full(home) {
+                self.send(home.peer.clone(), Message::Look { birth: record.birth.clone() }, false);
+            }
         }
     }
 

@@ -75,3 +75,16 @@ fn a_job_outlives_the_disk_of_the_peer_that_had_yet_to_tell_of_it() {
         assert!(matches!(mesh.ask("a", ClientRequest::Get { job }), ClientResponse::Job(_)));
     }
 }
+
+/// Jobs that waited stayed on two disks for good.
+#[test]
+fn a_home_that_was_never_told_gets_its_copy() {
+    let mut mesh = Mesh::new(&ALL, 3);
+    let jobs: Vec<JobId> = (0..12).map(|_| mesh.submit("a")).collect();
+    mesh.start("a");
+    mesh.views();
+    mesh.run(Span::secs(5));
+    assert!(jobs.iter().all(|job| holders(&mesh, *job).len() == 2));
+    mesh.run(Span::secs(55));
+    assert!(jobs.iter().all(|job| holders(&mesh, *job) == ALL));
+}
