@@ -125,3 +125,15 @@ fn what_is_submitted_held_starts_when_it_is_released_and_can_be_cancelled() {
         assert_eq!(read(&mut solo, dropped).state, JobState::Cancelled, "{shape}");
     }
 }
+
+#[test]
+fn a_released_job_says_what_it_still_waits_for() {
+    let mut solo = Solo::new();
+    let first = taken(solo.submit("{run: x, hold: true}"));
+    let mut spec = Box::new(read(&mut solo, first).spec);
+    spec.after.push(After { birth: read(&mut solo, first).birth, on: On::Ok });
+    let job = taken(solo.ask(ClientRequest::Submit { spec, key: None }));
+    solo.ask(ClientRequest::Release { job, by: "me".into() });
+    solo.pass(5);
+    assert_eq!(read(&mut solo, job).reason, "released by me; waits for 1 jobs to end");
+}

@@ -487,7 +487,7 @@ impl Peer {
                 let why = match self.quota_never(&record.spec) {
                     Some(never) => never,
                     None if record.held.is_some() => {
-                        format!("`starling job {} release` lets it start", record.id().short())
+                        format!("it waits for `starling job {} release`", record.id().short())
                     }
                     None if record.groups.is_some() => self.gathering(record),
                     None => summarize(&clusters),

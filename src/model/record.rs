@@ -773,7 +773,10 @@ impl JobRecord {
                 next.losses_in_a_row = 0;
                 if self.held.is_some() {
                     next.held = None;
-                    next.reason = format!("released by {by}");
+                    next.reason = match self.waits_for().count() {
+                        0 => format!("released by {by}"),
+                        n => format!("released by {by}; waits for {n} jobs to end"),
+                    };
                 }
             }
             Change::Array(change) => next.array_apply(change)?,

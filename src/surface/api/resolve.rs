@@ -204,6 +204,11 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
         None => None,
     };
     match rank.and_then(|rank| record.child_birth(rank)) {
+        Some(_) if record.held.is_some() && record.epoch.0 == 0 && !record.state.is_final() => {
+            Err(ApiError::Conflict(format!(
+                "{array} is held, and its parts are made after `starling job {array} release`"
+            )))
+        }
         Some(birth) => Ok(birth.id()),
         None if record.spec.array.is_some() => Err(ApiError::NoJob(format!("{index} in array {array}"))),
         None if !groups.is_empty() => Err(ApiError::NoJob(format!("{index} among the groups of {array}"))),

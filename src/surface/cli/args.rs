@@ -413,7 +413,7 @@ pub struct JobArgs {
 pub enum JobWord {
     /// Its attempt has stopped for good, although its cluster cannot be asked: run it again
     ConfirmLost,
-    /// It is held after many losses: let it run again
+    /// Let a held job run: one submitted with hold, or after many losses
     Release,
 }
 
