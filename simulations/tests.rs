@@ -10,20 +10,19 @@ mod world;
 use starling::base::{Rng, Span};
 use world::{Bug, FAULTS, Faults, Fixed, Outcomes, RttMatrix, Scenario, World};
 
-/// Planted bugs, and within how many seeds each must be found. Any change to the core draws all seeds anew: so many that
-/// chance misses a bug less than once in 1,000 changes, at the rates of `simulate bugs --count 100`.
+/// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
 const PLANTED: [(Bug, u64); 15] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
-    (Bug::SuspendWithoutBoottime, 20),
+    (Bug::SuspendWithoutBoottime, 10),
     (Bug::LeaseFromReply, 40),
-    (Bug::AnyRenewal, 20),
+    (Bug::AnyRenewal, 10),
     (Bug::Drift, 80),
-    (Bug::LyingDisk, 20),
-    (Bug::AnswersUnsynced, 20),
-    (Bug::NewDiskAsOld, 180),
-    (Bug::BootForgotten, 15),
-    (Bug::ClosedLost, 15),
+    (Bug::LyingDisk, 10),
+    (Bug::AnswersUnsynced, 10),
+    (Bug::NewDiskAsOld, 40),
+    (Bug::BootForgotten, 10),
+    (Bug::ClosedLost, 10),
     (Bug::ForgedAccept, 10),
     (Bug::StaleRead, 30),
     (Bug::NoQuarantine, 60),

@@ -378,6 +378,8 @@ impl Scenario {
             }
             Bug::AnyRenewal => {
                 (self.grace, self.peers) = (Span::secs(12), 7);
+                // It shows only where a cut finds an attempt running: enough jobs to keep seven clusters busy.
+                self.jobs = self.jobs.max(24);
                 self.cut_long(Shape::Halves, Span::secs(25));
             }
             Bug::Drift => {
