@@ -38,7 +38,7 @@ pub struct AuditNote {
     pub before: String,
     /// How it stands after.
     pub after: String,
-    /// Status of the answer.
+    /// Status of the answer; 499 where the call broke off, and may have been carried out all the same.
     pub status: u16,
 }
 

@@ -232,21 +232,31 @@ async fn noted(
         object = job.to_string();
     }
     let before = stands(api, route, &object, job).await;
+    let who = caller.as_ref().map_or_else(|| "an unnamed caller".into(), ToString::to_string);
+    let (what, after) = (format!("{method} {route}"), "not known: the call broke off".into());
+    let mut owed =
+        Owed(log, AuditNote { at_ms: 0, who, from, what, object, before, after, status: UNANSWERED });
     let response = next.run(request).await;
+    let note = &mut owed.1;
+    note.status = response.status().as_u16();
     let made = response.headers().get("location").and_then(|v| v.to_str().ok());
-    let object = made.and_then(|at| at.rsplit('/').next()).map_or(object, str::to_owned);
-    let after = stands(api, route, &object, job).await;
-    log.audit(AuditNote {
-        at_ms: wall_now().0,
-        who: caller.as_ref().map_or_else(|| "an unnamed caller".into(), ToString::to_string),
-        from,
-        what: format!("{method} {route}"),
-        object,
-        before,
-        after,
-        status: response.status().as_u16(),
-    });
+    if let Some(id) = made.and_then(|at| at.rsplit('/').next()) {
+        note.object = id.to_owned();
+    }
+    note.after = stands(api, route, &note.object, job).await;
     response
+}
+
+/// In the place of a status where the caller hung up or the time ran out, as web servers log it.
+const UNANSWERED: u16 = 499;
+
+/// An entry that is written however its call ends: the core makes a change also for a caller who has hung up.
+struct Owed(crate::runtime::eventlog::EventLog, AuditNote);
+
+impl Drop for Owed {
+    fn drop(&mut self) {
+        self.0.audit(AuditNote { at_ms: wall_now().0, ..std::mem::take(&mut self.1) });
+    }
 }
 
 /// What a call is about: the variable part of its path, or the cluster in its query.

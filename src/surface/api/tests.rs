@@ -428,3 +428,18 @@ async fn every_route_is_in_the_document_and_the_reverse() {
         );
     }
 }
+
+/// Whoever hung up before the answer used to leave no entry.
+#[tokio::test]
+async fn a_call_that_breaks_off_is_in_the_audit() {
+    let (fake, folder) = (Fake::new("a"), tempfile::tempdir().expect("a folder"));
+    let log = crate::runtime::eventlog::EventLog::open(folder.path()).expect("opens");
+    fake.state.lock().expect("state").log = Some(log.clone());
+    let app = router(fake);
+    let endless = Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>());
+    assert!(futures::FutureExt::now_or_never(send(&app, "POST", "/v1/jobs", endless)).is_none());
+    let (_, job) = json_of(&app, "POST", "/v1/jobs", JOB).await;
+    let entries = log.audit_entries(9).await.expect("read");
+    let noted: Vec<_> = entries.iter().map(|e| (e.note.status, e.note.object.as_str())).collect();
+    assert_eq!(noted, [(201, job["id"].as_str().expect("an id")), (499, "")]);
+}
