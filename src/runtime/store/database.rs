@@ -17,6 +17,9 @@ use crate::transport::private;
 pub(super) const FILE: &str = "store.redb";
 /// Pages kept in memory; the core keeps its own copy of what it needs.
 const CACHE_BYTES: usize = 16 << 20;
+/// Rows of one transaction of a checkpoint. Ids are random, so each row dirties a page or two, and pages that do not fit the
+/// cache are written, read again for their checksums, and written once more.
+pub(super) const PART_ROWS: usize = 512;
 /// Format of the rows.
 const ROWS_FORMAT: u64 = 1;
 
@@ -114,23 +117,42 @@ fn open_unguarded(dir: &Path, logged: bool) -> Result<(Database, Found), StoreEr
         ("format", ROWS_FORMAT.to_be_bytes().to_vec()),
         ("id", id.0.to_vec()),
         ("boot", boot.to_be_bytes().to_vec()),
+        ("commits", commits.to_be_bytes().to_vec()),
     ];
-    write(&database, &pending, commits, &rows)?;
+    write(&database, &in_order(&pending), &rows)?;
     let image = read_all(&database)?;
     Ok((database, Found { id, boot, commits, image }))
 }
 
 /// Brings rows in, and notes which commit was the last of them.
 pub(super) fn checkpoint(database: &Database, pending: &Pending, commits: u64) -> Result<(), StoreError> {
-    write(database, pending, commits, &[])
+    parts(database, &in_order(pending), commits).collect()
 }
 
-fn write(
+/// The transactions of a checkpoint, each made when it is asked for. Only the last notes the commit: after a crash before
+/// it the log is read from where it was, and puts the same rows in again.
+pub(super) fn parts(
     database: &Database,
-    pending: &Pending,
+    rows: &[Row],
     commits: u64,
-    header_rows: &[(&str, Vec<u8>)],
-) -> Result<(), StoreError> {
+) -> impl Iterator<Item = Result<(), StoreError>> {
+    let (first, last) = rows.split_at(rows.len().saturating_sub(PART_ROWS));
+    let end = move || write(database, last, &[("commits", commits.to_be_bytes().to_vec())]);
+    first.chunks(PART_ROWS).map(|part| write(database, part, &[])).chain(std::iter::once_with(end))
+}
+
+/// Table, key, and the value unless it is removed.
+type Row<'a> = (Table, &'a [u8], Option<&'a [u8]>);
+
+/// Neighbours lie on one page.
+pub(super) fn in_order(pending: &Pending) -> Vec<Row<'_>> {
+    let mut rows: Vec<Row> =
+        pending.iter().map(|((table, key), value)| (*table, &key[..], value.as_deref())).collect();
+    rows.sort_unstable();
+    rows
+}
+
+fn write(database: &Database, rows: &[Row], header_rows: &[(&str, Vec<u8>)]) -> Result<(), StoreError> {
     let mut transaction =
         database.begin_write().map_err(|e| StoreError::redb("beginning a checkpoint", e))?;
     // On disk when it returns, and open again at once after a crash (no walk over all rows).
@@ -138,26 +160,20 @@ fn write(
     transaction
         .set_durability(Durability::Immediate)
         .map_err(|e| StoreError::Corrupt(format!("setting durability: {e}").into()))?;
-    for kind in Table::ALL {
-        let mut of_table: Vec<_> = pending.iter().filter(|((table, _), _)| *table == kind).collect();
-        if of_table.is_empty() {
-            continue;
-        }
-        // Neighbours lie on one page.
-        of_table.sort_unstable_by(|a, b| a.0.1.cmp(&b.0.1));
+    for of_table in rows.chunk_by(|a, b| a.0 == b.0) {
+        let kind = of_table[0].0;
         let mut rows =
             transaction.open_table(definition(kind)).map_err(|e| StoreError::redb("opening a table", e))?;
-        for ((_, key), value) in of_table {
+        for &(_, key, value) in of_table {
             match value {
-                Some(value) => rows.insert(key.as_slice(), value.as_slice()).map(drop),
-                None => rows.remove(key.as_slice()).map(drop),
+                Some(value) => rows.insert(key, value).map(drop),
+                None => rows.remove(key).map(drop),
             }
             .map_err(|e| StoreError::redb("writing a row", e))?;
         }
     }
     let mut header = transaction.open_table(HEADER).map_err(|e| StoreError::redb("opening the header", e))?;
-    let counted = [("commits", commits.to_be_bytes().to_vec())];
-    for (key, value) in header_rows.iter().chain(&counted) {
+    for (key, value) in header_rows {
         header
             .insert(key.as_bytes(), value.as_slice())
             .map_err(|e| StoreError::redb("writing the header", e))?;

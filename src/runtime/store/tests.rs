@@ -507,3 +507,23 @@ fn damaged_pages_of_the_database_are_an_error_and_no_panic() {
     }
     assert!(refused > 3, "{refused}");
 }
+
+#[test]
+fn a_checkpoint_that_broke_off_between_its_parts_loses_nothing() {
+    let keys = (0..3 * database::PART_ROWS).map(|n| n.to_be_bytes().to_vec());
+    let expected: BTreeMap<_, _> = keys.map(|key| (key, vec![7])).collect();
+    let pending: Pending =
+        expected.iter().map(|(key, value)| ((Table::Acceptors, key.clone()), Some(value.clone()))).collect();
+    let live = tempfile::tempdir().expect("temp folder");
+    let (store, _) = open(live.path());
+    store.commit_blocking(expected.iter().map(|(key, value)| put(key, value)).collect()).expect("commits");
+    for done in 0..=3 {
+        let [dir, crashed] = [(); 2].map(|()| tempfile::tempdir().expect("temp folder"));
+        snapshot(live.path(), dir.path());
+        let database = Database::open(dir.path().join(FILE)).expect("opens");
+        let in_order = database::in_order(&pending);
+        assert_eq!(database::parts(&database, &in_order, 1).take(done).filter(Result::is_ok).count(), done);
+        snapshot(dir.path(), crashed.path());
+        assert!(rows(&open(crashed.path()).1, Table::Acceptors) == expected, "after {done} parts");
+    }
+}
