@@ -14,6 +14,7 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::cohort::Cohort;
 use super::handle::CallError;
 use super::store::{Batch, Store, StoreError};
 use crate::base::{ContactId, Instant, PeerName, Span};
@@ -25,6 +26,8 @@ use crate::model::report::{ContactReport, QueueReport};
 const INPUTS_MAX: usize = 16_384;
 /// Inputs taken in one turn, so that their writes share one batch.
 const TURN_MAX: usize = 256;
+/// Few turns take more.
+const USUAL_TURN: usize = 8;
 /// Batches handed to the store and not synced yet; beyond it the core takes no more input.
 const UNSYNCED_MAX: usize = 2_048;
 /// How long a caller waits for the core's answer, which has its own, shorter patience.
@@ -167,6 +170,7 @@ pub fn start(
         synced,
         unsynced: VecDeque::new(),
         own: VecDeque::new(),
+        cohort: Cohort::default(),
         rolled_back: None,
     };
     tracker.spawn(driver.run(first, received, done, failed, cancel));
@@ -186,6 +190,7 @@ struct Driver {
     unsynced: VecDeque<Vec<Output>>,
     /// Messages to itself.
     own: VecDeque<Message>,
+    cohort: Cohort,
     /// The store is an older copy of itself.
     rolled_back: Option<String>,
 }
@@ -207,7 +212,7 @@ impl Driver {
             if let Some(why) = self.rolled_back.take() {
                 break Some(StoreError::RolledBack(why.into()));
             }
-            let mut turn = Vec::new();
+            let mut turn = Vec::with_capacity(USUAL_TURN);
             let mut synced = None;
             if self.own.is_empty() {
                 let room = self.unsynced.len() < UNSYNCED_MAX;
@@ -237,6 +242,10 @@ impl Driver {
             {
                 turn.push(input);
             }
+            let now = (self.now)().mono;
+            let mut turn: Vec<_> =
+                turn.into_iter().filter_map(|input| self.cohort.join(now, input)).collect();
+            turn.extend(self.cohort.leave(now));
             if !turn.is_empty() {
                 self.step(turn).await;
             }
@@ -264,15 +273,16 @@ impl Driver {
                 all = result;
                 break;
             }
-            synced.extend(self.unsynced.pop_front().unwrap_or_default());
+            synced.extend(self.unsynced.pop_front());
         }
-        self.release(synced).await;
+        self.release(synced.into_iter().flatten()).await;
         all
     }
 
     fn until_deadline(&self) -> Span {
         let now = (self.now)().mono;
-        self.peer.next_deadline().map_or(Span::secs(60), |at| at.since(now))
+        let next = self.peer.next_deadline().into_iter().chain(self.cohort.due()).min();
+        next.map_or(Span::secs(60), |at| at.since(now))
     }
 
     async fn step(&mut self, inputs: Vec<Input>) {
@@ -318,7 +328,7 @@ impl Driver {
     }
 
     /// Carries out what waited for the disk.
-    async fn release(&mut self, outputs: Vec<Output>) {
+    async fn release(&mut self, outputs: impl IntoIterator<Item = Output>) {
         let mut mail: BTreeMap<PeerName, Vec<Message>> = BTreeMap::new();
         for output in outputs {
             match output {
@@ -341,7 +351,8 @@ impl Driver {
         }
     }
 
-    fn reply(&self, token: u64, response: ClientResponse) {
+    fn reply(&mut self, token: u64, response: ClientResponse) {
+        self.cohort.answered(token);
         if let Some((_, caller)) = self.handle.waiting.remove(&token) {
             // A caller that went away wants no answer.
             let _ = caller.send(response);

@@ -1,5 +1,6 @@
 //! Drives the core: clock, store, gossip, dispatch, tasks.
 
+mod cohort;
 pub mod driver;
 pub mod eventlog;
 pub mod gossip;
