@@ -40,22 +40,19 @@ pub fn scrub(text: &str, known: &[String]) -> String {
     let text = keys(&text);
     let lower = text.to_ascii_lowercase();
     let mut out = String::with_capacity(text.len());
-    let mut at = 0;
+    let (mut copied, mut at) = (0, 0);
     while at < text.len() {
         match secret_at(&text, &lower, at) {
             Some((begin, end)) if end > begin => {
-                out.push_str(&text[at..begin]);
+                out.push_str(&text[copied..begin]);
                 out.push_str(REDACTED);
-                at = end;
+                (copied, at) = (end, end);
             }
-            _ => {
-                let step = text[at..].chars().next().map_or(1, char::len_utf8);
-                out.push_str(&text[at..at + step]);
-                at += step;
-            }
+            // Every rule begins with an ASCII character, so none holds inside a longer one.
+            _ => at += 1,
         }
     }
-    out
+    out + &text[copied..]
 }
 
 /// The same, and without any address's parameters: where whoever reads it need not know what was asked for.
@@ -219,6 +216,11 @@ mod tests {
         ] {
             assert_eq!(scrub_addresses(text), want);
         }
+    }
+
+    #[test]
+    fn characters_of_several_bytes_stay_whole() {
+        assert_eq!(scrub("训练:é token=密ü 好?é&sig=é", &[]), "训练:é token=REDACTED 好?é&sig=REDACTED");
     }
 
     #[test]

@@ -73,7 +73,8 @@ struct Tombstone {
 /// All that this disk holds as an acceptor.
 #[derive(Debug, Clone, Default)]
 pub struct Acceptor {
-    slots: BTreeMap<RecordKey, Slot>,
+    /// Boxed: ids are random, so each new one shifts its neighbours, and a third of all places is empty.
+    slots: BTreeMap<RecordKey, Box<Slot>>,
     by_time: ByTime,
     jobs_live: usize,
     jobs: usize,
@@ -140,7 +141,7 @@ impl Acceptor {
                 }
                 _ => {
                     let slot = decode_row(row)?;
-                    acceptor.slots.insert(slot.origin.key(), slot);
+                    acceptor.slots.insert(slot.origin.key(), Box::new(slot));
                 }
             }
         }
@@ -152,11 +153,11 @@ impl Acceptor {
         self.jobs = 0;
         self.jobs_live = 0;
         self.by_time = ByTime::default();
-        for slot in self.slots.values() {
+        for (key, slot) in &self.slots {
             let (held, live) = weight(Some(slot));
             self.jobs += held;
             self.jobs_live += live;
-            self.by_time.replace(None, slot.value.as_ref());
+            self.by_time.replace(key, None, slot.value.as_ref());
         }
     }
 
@@ -164,19 +165,19 @@ impl Acceptor {
     fn put(&mut self, key: RecordKey, slot: Option<Slot>) {
         let (held, live) = weight(slot.as_ref());
         let held_value = self.slots.get(&key).and_then(|slot| slot.value.as_ref());
-        self.by_time.replace(held_value, slot.as_ref().and_then(|slot| slot.value.as_ref()));
+        self.by_time.replace(&key, held_value, slot.as_ref().and_then(|slot| slot.value.as_ref()));
         let before = match slot {
-            Some(slot) => self.slots.insert(key, slot),
+            Some(slot) => self.slots.insert(key, Box::new(slot)),
             None => self.slots.remove(&key),
         };
-        let (held_before, live_before) = weight(before.as_ref());
+        let (held_before, live_before) = weight(before.as_deref());
         self.jobs = self.jobs + held - held_before;
         self.jobs_live = self.jobs_live + live - live_before;
     }
 
     /// One register.
     pub fn slot(&self, key: &RecordKey) -> Option<&Slot> {
-        self.slots.get(key)
+        self.slots.get(key).map(Box::as_ref)
     }
 
     /// The last accepted value of a job: a hint, since it may not be chosen.
@@ -419,7 +420,7 @@ impl Acceptor {
                 }
                 self.accept(&request.key, ballot, value, read, next.as_ref())
             }
-            RegisterBody::Forget => match (&request.key, self.slots.get(&request.key)) {
+            RegisterBody::Forget => match (&request.key, self.slot(&request.key)) {
                 (RecordKey::Job(id), Some(Slot { value: Some(Value::Job(record)), .. }))
                     if record.state.is_final() =>
                 {
@@ -450,7 +451,7 @@ impl Acceptor {
     /// A register that was only asked about, and whose value is refused: it would stay empty, and be counted, for ever.
     fn drop_empty(&mut self, register: &RecordKey) -> Vec<Write> {
         let empty = |slot: &Slot| slot.accepted.is_none() && slot.pointer.is_none();
-        if !self.slots.get(register).is_some_and(empty) {
+        if !self.slot(register).is_some_and(empty) {
             return Vec::new();
         }
         self.put(*register, None);
@@ -478,7 +479,7 @@ impl Acceptor {
         }
         let (_, live_before) = weight(Some(slot));
         slot.accepted = Some((ballot.clone(), bytes.clone()));
-        self.by_time.replace(slot.value.as_ref(), Some(&read));
+        self.by_time.replace(key, slot.value.as_ref(), Some(&read));
         slot.value = Some(read);
         let promise =
             next.filter(|n| n.proposer == ballot.proposer && n.boot == ballot.boot).unwrap_or(ballot);
@@ -506,7 +507,12 @@ impl Acceptor {
         }
         let Some(origin) = origin else { return Err(AnswerBody::Unknown) };
         let refuse = |why: &str| Err(AnswerBody::Refused { why: why.into() });
-        if origin.key() != *key {
+        let certified = match (origin, first) {
+            // The value's birth was checked against the key when it was read.
+            (Origin::Job(birth), Some(Value::Job(record))) => *birth == record.birth,
+            _ => origin.key() == *key,
+        };
+        if !certified {
             return refuse("the id does not certify this origin");
         }
         let homes = match (generation, first) {

@@ -9,7 +9,9 @@ use super::message::*;
 use super::testing::{config, name, spec};
 use super::{Input, Message, Peer};
 use crate::base::{Bytes, Home, Instant, JobId, MilliCpu, PeerName, Span, StoreId, WallTime, work};
-use crate::model::report::{BuildReport, HealthReport, Liveness, MemberView, NodeCapacity, Report, View};
+use crate::model::report::{
+    BuildReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
+};
 use crate::model::{JobRecord, JobState};
 
 pub(super) type Filter = fn(&str, &str, &Message) -> bool;
@@ -251,6 +253,22 @@ impl Mesh {
     fn tell_full(&mut self, peer: &str) {
         let health = HealthReport { disk_full: true, ..HealthReport::default() };
         let told = Report { health: Some(health), ..report(peer, peer, SPEAKS) };
+        self.set(peer, |m| m.report = Some(told.clone().into()));
+    }
+
+    /// Of all its links it has measured only this one.
+    pub(super) fn tell_near(&mut self, peer: &str, to: &str) {
+        let (to, at) = (name(to), WallTime(0));
+        let link = LinkSample {
+            to,
+            rtt_us: 1,
+            loss_ppm: 0,
+            bandwidth_bps: None,
+            bandwidth_at: None,
+            at,
+            direct: true,
+        };
+        let told = Report { links: vec![link], ..report(peer, peer, SPEAKS) };
         self.set(peer, |m| m.report = Some(told.clone().into()));
     }
 

@@ -18,7 +18,7 @@ use super::message::{ASKS_KEYS, KeyKnown, KeyWord, Message, RecordKey};
 use super::peer::{Peer, Timer};
 use crate::base::{Instant, JobId, KeyId, PeerName, Span, WallTime};
 use crate::model::JobRecord;
-use crate::model::record::key_id;
+use crate::model::record::{Birth, key_id};
 use crate::model::report::Liveness;
 use crate::model::spec::JobSpec;
 
@@ -27,6 +27,8 @@ pub(super) const KEPT_MS: u64 = 24 * 3600 * 1000;
 const KEPT_AT_LEAST: Span = Span::secs(3600);
 /// and at most so many.
 const ROWS_MAX: usize = 200_000;
+/// Each new key looks at so many others, and ends those that are over.
+const SAMPLED: usize = 16;
 /// Who has not answered is asked again this often,
 const ASK_EVERY: Span = Span::millis(250);
 /// who asks for the same key itself as often, since it is soon done;
@@ -80,7 +82,7 @@ struct Asking {
 /// Keys known here, and those that are asked for.
 #[derive(Default)]
 pub(super) struct Keys {
-    rows: BTreeMap<KeyId, KeyRow>,
+    rows: BTreeMap<KeyId, Box<KeyRow>>,
     asking: BTreeMap<KeyId, Asking>,
     started: Instant,
     counter: u64,
@@ -118,7 +120,7 @@ impl Keys {
             let mut row: KeyRow =
                 serde_json::from_slice(bytes).map_err(|e| ValueError::Malformed(e.to_string()))?;
             (row.since, row.row) = (now, key.clone());
-            keys.rows.insert(key_id(tenant, name), row);
+            keys.rows.insert(key_id(tenant, name), Box::new(row));
         }
         Ok(keys)
     }
@@ -126,6 +128,8 @@ impl Keys {
 
 /// A caller's retry comes within minutes: one step of the time of day must not make it a second job.
 fn is_over(now: Now, at: WallTime, since: Instant) -> bool {
+    #[cfg(test)]
+    crate::base::work::count("key looked at");
     now.wall.0.saturating_sub(at.0) > KEPT_MS && now.mono.since(since) > KEPT_AT_LEAST
 }
 
@@ -154,24 +158,27 @@ impl Peer {
     pub(super) fn remember_key(&mut self, key: &str, record: &JobRecord) {
         let now = self.now;
         let rows = &self.keys.rows;
-        let over = rows.iter().filter(|(_, row)| is_over(now, row.at, row.since)).map(|(id, _)| *id).take(64);
+        let id = key_id(&record.spec.tenant, key);
+        // Ids are hashes: those behind the new one are a fair sample.
+        let sample = rows.range(id..).chain(rows.range(..id)).take(SAMPLED);
+        let over = sample.filter(|(_, row)| is_over(now, row.at, row.since)).map(|(id, _)| *id);
         let excess = rows.keys().next().copied().filter(|_| rows.len() >= ROWS_MAX);
         let gone: Vec<KeyId> = over.chain(excess).collect();
         for row in gone.iter().filter_map(|id| self.keys.rows.remove(id)).collect::<Vec<_>>() {
             self.write(Write { table: Table::Meta, key: row.row, value: None });
         }
-        let (tenant, row) = (&record.spec.tenant, row_key(&record.spec.tenant, key));
+        let row = row_key(&record.spec.tenant, key);
         let (spec_hash, at) = (spec_hash(&record.spec), record.submitted_at);
         let known = KeyRow { record: record.clone(), spec_hash, at, since: now.mono, row };
         let bytes = serde_json::to_vec(&known).expect("a key row has only plain fields");
         self.write(Write { table: Table::Meta, key: known.row.clone(), value: Some(bytes) });
-        self.keys.rows.insert(key_id(tenant, key), known);
+        self.keys.rows.insert(id, Box::new(known));
     }
 
     /// Most homes of this job hold another one of its key, so it is not chosen and never will be: nothing of it stays here.
-    pub(super) fn lost_its_key(&mut self, job: &JobId) {
+    pub(super) fn lost_its_key(&mut self, job: &JobId, birth: &Birth) {
         self.count("keys_lost");
-        let rows = self.keys.rows.iter().filter(|(_, row)| row.record.id() == *job);
+        let rows = self.keys.rows.iter().filter(|(_, row)| row.record.birth == *birth);
         for id in rows.map(|(id, _)| *id).collect::<Vec<_>>() {
             if let Some(row) = self.keys.rows.remove(&id) {
                 self.write(Write { table: Table::Meta, key: row.row, value: None });

@@ -349,3 +349,23 @@ fn of_two_jobs_of_one_key_at_other_homes_both_go_on() {
     let held: BTreeSet<JobId> = mesh.peers[&name("a")].acceptor.jobs().map(JobRecord::id).collect();
     assert_eq!(held, BTreeSet::from([job, other]));
 }
+
+/// Each new key used to look at all others, up to 200,000.
+#[test]
+fn a_new_key_looks_at_few_others_and_old_ones_go_all_the_same() {
+    let mut mesh = Mesh::new(THREE, 3);
+    let (job, _) = submit(&mut mesh, "a", "first");
+    let core = mesh.peers.get_mut(&name("a")).expect("a peer");
+    let mut record = core.hint(&job).expect("a home").clone();
+    let before = crate::base::work::done("key looked at");
+    (0..500).for_each(|n| core.remember_key(&format!("old{n}"), &record));
+    assert!(crate::base::work::done("key looked at") - before <= 500 * SAMPLED as u64);
+    assert_eq!(core.keys.rows.len(), 501);
+    core.now = Now {
+        mono: core.now.mono + Span::millis(2 * KEPT_MS),
+        wall: WallTime(core.now.wall.0 + 2 * KEPT_MS),
+    };
+    record.submitted_at = core.now.wall;
+    (0..200).for_each(|n| core.remember_key(&format!("new{n}"), &record));
+    assert_eq!(core.keys.rows.len(), 200);
+}

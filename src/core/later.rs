@@ -11,6 +11,7 @@ use super::peer::{Peer, Timer};
 use super::propose::{Fresh, Op, Phase, Task};
 use super::value::Value;
 use crate::base::{Home, PeerName, Span};
+use crate::model::JobRecord;
 use crate::model::record::Change;
 
 /// Others are told so much later at most. A job that starts at once has been placed and begun by then: one word for three.
@@ -22,6 +23,11 @@ pub(super) const NO_ANSWER: u64 = 0;
 
 /// The newest accept that each spare home has yet to hear of each record.
 pub(super) type Later = BTreeMap<(PeerName, RecordKey), RegisterRequest>;
+
+/// Its owner has nothing to do for it: it is held, and there is no other job whose failure would end it.
+pub(super) fn rests(record: &JobRecord) -> bool {
+    record.held.is_some() && record.spec.after.is_empty()
+}
 
 impl Peer {
     /// Homes of this operation that need not hear of it at once. None where one of its homes is missing or full, or where
@@ -43,8 +49,13 @@ impl Peer {
             Some((Value::Job(record), _)) => record.placement.as_ref().map(|placement| &placement.cluster),
             _ => None,
         };
-        // Nobody acts on a checkpoint before the next attempt, which reads the record.
-        let urgent = !matches!(op.task, Task::Job(Change::Publish { .. }));
+        let urgent = match &op.task {
+            // Nobody acts on a checkpoint before the next attempt, which reads the record,
+            Task::Job(Change::Publish { .. }) => false,
+            // nor on a held job before its release.
+            Task::Create(value, _) => !matches!(&**value, Value::Job(record) if rests(record)),
+            _ => true,
+        };
         let owner = op.homes.first().map(|home| &home.peer);
         let acts =
             |peer: &PeerName| *peer == self.cfg.name || urgent && [placed, owner].contains(&Some(peer));

@@ -4,10 +4,10 @@ use super::Message;
 use super::api::{ClientRequest, ClientResponse};
 use super::homes_tests::Mesh;
 use super::later::WAITS;
-use super::message::RecordKey;
-use super::testing::name;
+use super::message::{RecordKey, RegisterBody, RegisterRequest};
+use super::testing::{name, spec};
 use crate::base::{JobId, Span};
-use crate::model::JobState;
+use crate::model::{JobSpec, JobState};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
@@ -87,4 +87,71 @@ fn a_home_that_was_never_told_gets_its_copy() {
     assert!(jobs.iter().all(|job| holders(&mesh, *job).len() == 2));
     mesh.run(Span::secs(55));
     assert!(jobs.iter().all(|job| holders(&mesh, *job) == ALL));
+}
+
+fn submit_held(mesh: &mut Mesh) -> JobId {
+    let spec = Box::new(JobSpec { hold: true, ..spec() });
+    match mesh.ask("a", ClientRequest::Submit { spec, key: None }) {
+        ClientResponse::Submitted { job, .. } => job,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn owner(mesh: &Mesh, job: JobId) -> &str {
+    mesh.peers[&name("a")].hint(&job).expect("a home").homes()[0].peer.as_str()
+}
+
+/// Held jobs of which their owner, c, has not heard yet: b is nearer.
+fn held_past_their_owner(mesh: &mut Mesh) -> Vec<JobId> {
+    mesh.tell_near("a", "b");
+    let mut jobs: Vec<JobId> = (0..12).map(|_| submit_held(mesh)).collect();
+    assert!(jobs.iter().all(|job| holders(mesh, *job) == ["a", "b"] && words(mesh, *job) == 2));
+    jobs.retain(|job| owner(mesh, *job) == "c");
+    assert!(!jobs.is_empty());
+    jobs
+}
+
+#[test]
+fn the_owner_of_a_held_job_hears_of_its_release_at_once() {
+    let mut mesh = Mesh::new(&ALL, 3);
+    for job in held_past_their_owner(&mut mesh) {
+        mesh.ask("a", ClientRequest::Release { job, by: "test".into() });
+        assert!(mesh.peers[&name("c")].hint(&job).is_some_and(|record| record.held.is_none()));
+    }
+}
+
+#[test]
+fn an_owner_that_was_never_told_of_a_held_job_gets_its_copy() {
+    let mut mesh = Mesh::new(&ALL, 3);
+    let jobs = held_past_their_owner(&mut mesh);
+    mesh.start("a");
+    mesh.views();
+    mesh.run(Span::secs(60));
+    assert!(jobs.iter().all(|job| holders(&mesh, *job) == ALL));
+}
+
+#[test]
+fn an_origin_goes_only_to_homes_that_may_lack_the_record() {
+    let mut mesh = Mesh::new(&ALL, 3);
+    let job = mesh.submit("a");
+    let had = holders(&mesh, job);
+    mesh.sent.clear();
+    mesh.end("a", job);
+    mesh.run(WAITS);
+    let accepts = mesh.sent.iter().filter_map(|(_, to, message)| match message {
+        Message::Register(RegisterRequest { key, body: RegisterBody::Accept { origin, .. }, .. }) => {
+            (*key == RecordKey::Job(job)).then_some((had.contains(&to.as_str()), origin.is_some()))
+        }
+        _ => None,
+    });
+    assert_eq!(accepts.collect::<Vec<_>>(), [(true, false), (false, true)]);
+}
+
+#[test]
+fn a_holder_that_knows_nothing_gets_the_origin_at_the_resend() {
+    let mut mesh = Mesh::new(&ALL, 3);
+    let job = held_past_their_owner(&mut mesh)[0];
+    mesh.drop = |_, to, _| to == "c";
+    mesh.peers.get_mut(&name("b")).expect("a peer").acceptor = Default::default();
+    mesh.end("a", job);
 }

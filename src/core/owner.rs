@@ -104,7 +104,7 @@ impl Driven {
 /// Soft state of all jobs that this peer drives or might.
 #[derive(Default)]
 pub(super) struct Owner {
-    pub(super) jobs: BTreeMap<JobId, Driven>,
+    pub(super) jobs: BTreeMap<JobId, Box<Driven>>,
     observed: BTreeMap<ContactId, Observed>,
     /// Clusters that refuse or lose what they are given.
     strikes: BTreeMap<PeerName, Strikes>,

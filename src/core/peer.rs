@@ -177,6 +177,9 @@ impl Peer {
 
     /// Several steps whose writes go to the disk together, as one commit.
     pub fn steps(&mut self, inputs: impl IntoIterator<Item = (Now, Input)>) -> Vec<Output> {
+        let inputs = inputs.into_iter();
+        // Outputs are large, and copied whenever their list grows. A change has three: its row, its accept, the own answer.
+        self.out.reserve(3 * inputs.size_hint().0 + 1);
         for (now, input) in inputs {
             self.take(now, input);
         }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::acceptor::{Handled, KEY_TAKEN, Room};
-use super::later::NO_ANSWER;
+use super::later::{NO_ANSWER, rests};
 use super::message::{
     AnswerBody, Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
 };
@@ -130,6 +130,8 @@ pub struct Operation {
     pub(super) conflicts: u32,
     pub(super) resends: u32,
     pub(super) fast: bool,
+    /// Known by the fast right, and used for the first sending alone.
+    holders: Holders,
     /// What is being accepted is the first value of its generation: the task itself comes after it.
     pub(super) installs: bool,
     /// Who held the generation before that one.
@@ -142,7 +144,11 @@ pub(super) struct Fast {
     ballot: Ballot,
     value: Value,
     generation: u32,
+    holders: Holders,
 }
+
+/// For each home, in their order: it has accepted a value of this generation, so it needs no origin to begin with.
+type Holders = [bool; 5];
 
 /// All operations of this peer.
 #[derive(Default)]
@@ -250,6 +256,7 @@ impl Peer {
             conflicts: 0,
             resends: 0,
             fast: false,
+            holders: Holders::default(),
             installs: false,
             before: Vec::new(),
         });
@@ -303,7 +310,7 @@ impl Peer {
                     Ok(bytes) => {
                         op.proposed = Some((value, bytes));
                         op.ballot = fast.ballot;
-                        op.fast = true;
+                        (op.fast, op.holders) = (true, fast.holders);
                         self.op_accept(op);
                     }
                     Err(why) => self.op_end(op, OpResult::Rejected(why.to_string())),
@@ -342,6 +349,7 @@ impl Peer {
 
     /// Sends the present phase's request to every home that has not answered it, and keeps the op.
     pub(super) fn op_send(&mut self, mut op: Op) {
+        let holders = std::mem::take(&mut op.holders);
         if !self.disk_confirmed() {
             // Ballots of this life may have been used before: nobody hears of them yet.
             self.proposer.active.insert(op.id, op);
@@ -369,7 +377,7 @@ impl Peer {
                 ballot: op.ballot.clone(),
                 value: bytes.clone(),
                 next: op.next.clone(),
-                origin: Some(op.origin.clone()),
+                origin: None,
             },
             _ => {
                 self.proposer.active.insert(op.id, op);
@@ -384,19 +392,25 @@ impl Peer {
         let mut mine = None;
         let (id, generation) = (op.id, op.generation);
         let spare = self.spare_homes(&op);
-        for home in &op.homes {
+        for (nth, home) in op.homes.iter().enumerate() {
             let done = op.promises.contains_key(&home.peer)
                 || op.accepts.contains(&home.peer)
                 || op.states.contains_key(&home.peer)
                 || op.forgotten.contains(&home.peer)
                 || op.gone.contains(&home.peer)
-                // In a later generation a home that does not know the record learns it meanwhile.
-                || (op.unknown.contains(&home.peer) && generation == 0);
+                // In a later generation a home that does not know the record learns it meanwhile. One that was taken for a
+                // holder gets the origin this time.
+                || (op.unknown.contains(&home.peer) && generation == 0 && !op.fast);
             if done {
                 continue;
             }
-            let request =
-                RegisterRequest { op: op.id, key, generation, store: home.store, body: body.clone() };
+            let mut body = body.clone();
+            if let RegisterBody::Accept { origin, .. } = &mut body
+                && holders.get(nth) != Some(&true)
+            {
+                *origin = Some(op.origin.clone());
+            }
+            let request = RegisterRequest { op: op.id, key, generation, store: home.store, body };
             if home.peer == self.cfg.name {
                 // Who tells the others to forget does so itself last, so that it goes on asking until then.
                 mine = (op.phase != Phase::Forgetting).then_some(request);
@@ -708,7 +722,14 @@ impl Peer {
                 self.proposer.fast.pop_first();
             }
             if !value.ends() {
-                let fast = Fast { ballot: next, value: value.clone(), generation };
+                let holds =
+                    |nth| op.homes.get(nth).is_some_and(|home: &Home| op.accepts.contains(&home.peer));
+                let fast = Fast {
+                    ballot: next,
+                    value: value.clone(),
+                    generation,
+                    holders: std::array::from_fn(holds),
+                };
                 self.proposer.fast.insert(op.key, fast);
             }
         }
@@ -785,10 +806,11 @@ impl Peer {
                 self.write(write);
             }
         }
-        if let (OpResult::Rejected(why), RecordKey::Job(job)) = (&result, &key)
+        if let (OpResult::Rejected(why), RecordKey::Job(job), Origin::Job(birth)) =
+            (&result, &key, &op.origin)
             && why == KEY_TAKEN
         {
-            self.lost_its_key(job);
+            self.lost_its_key(job, birth);
         }
         self.op_done(op.purpose, result);
         match self.proposer.lines.get_mut(&key).and_then(VecDeque::pop_front) {
@@ -802,6 +824,7 @@ impl Peer {
     /// The owner of a new job acts on its accept. Only one that is not known to have it is told to look: that costs a read.
     fn tell_new_owner(&mut self, op: &Op, value: &Value) {
         if let (Purpose::Submit { .. }, Value::Job(record)) = (&op.purpose, value)
+            && !rests(record)
             && let Some(owner) = self.owner_of(record)
             && owner != self.cfg.name
             && !op.accepts.contains(&owner)

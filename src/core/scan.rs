@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::acceptor::Acceptor;
 use super::api::JobFilter;
+use super::message::RecordKey;
 use super::value::Value;
 use crate::base::{JobId, KeyId, WallTime};
 use crate::model::JobRecord;
@@ -22,17 +23,15 @@ pub(super) struct ByTime {
 
 impl ByTime {
     /// A value takes the place of another one of the same register.
-    pub fn replace(&mut self, before: Option<&Value>, after: Option<&Value>) {
+    pub fn replace(&mut self, register: &RecordKey, before: Option<&Value>, after: Option<&Value>) {
+        let RecordKey::Job(id) = *register else { return };
         let place = |value: Option<&Value>| match value {
-            Some(Value::Job(record)) => Some(((record.submitted_at, record.id()), record.clone())),
+            Some(Value::Job(record)) => Some(((record.submitted_at, id), record.clone())),
             _ => None,
         };
         let same = match (before, after) {
             (Some(Value::Job(a)), Some(Value::Job(b))) => {
-                a.submitted_at == b.submitted_at
-                    && a.spec.tenant == b.spec.tenant
-                    && a.birth == b.birth
-                    && a.key == b.key
+                a.submitted_at == b.submitted_at && a.spec.tenant == b.spec.tenant && a.key == b.key
             }
             (before, after) => before.is_none() && after.is_none(),
         };

@@ -77,8 +77,11 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], limit: usize) -> Result<T, Code
 }
 
 /// The bytes of a `Vec` whose items were encoded one by one.
-pub fn encode_list<'a>(items: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<Vec<u8>, CodecError> {
+pub fn encode_list<'a>(
+    items: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
+) -> Result<Vec<u8>, CodecError> {
     let mut out = encode(&(items.len() as u64))?;
+    out.reserve(items.clone().map(<[u8]>::len).sum());
     for item in items {
         out.extend_from_slice(item);
     }
