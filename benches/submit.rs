@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use axum::http::{Request, header};
 use bytes::Bytes;
-use common::fleet::{Fleet, FleetPeer, folder, post, text};
+use common::fleet::{BUILT, Fleet, FleetPeer, folder, post, text};
 use common::{Args, Sample, bar, cores, load, print, table};
 use etcd::Etcd;
 use held::Held;
@@ -43,7 +43,8 @@ const HELP: &str = "submit: rate and latency of durable submits at 3 peers
   --no-etcd         without etcd
   --seeing          instead: with and without events, audit, metrics and alerts, in turn, at peers of this process
   --sbatch          beside a Slurm cluster that this makes; needs root and Slurm's packages
-  --only commit,etcd  of commit, etcd, held, queued, sbatch, rest, raw
+  --only commit,etcd  of commit, etcd, held, keyed, queued, sbatch, rest, raw
+  --binary PATH     the peers, such as target/starling of deploy/build; else those built with the bench
   --seconds 4       length of each load
   --rounds 3        of each load, in turn
   --json            one JSON document";
@@ -55,8 +56,17 @@ const CONFIG: &str =
     "[[nodes]]\nname = \"n\"\ngpu = \"A100-80G\"\ngpus = 8\ncpus = 64\nmemory = \"256GiB\"\n";
 
 fn main() -> ExitCode {
-    let known =
-        ["--connections", "--no-etcd", "--only", "--sbatch", "--seeing", "--seconds", "--rounds", "--json"];
+    let known = [
+        "--binary",
+        "--connections",
+        "--no-etcd",
+        "--only",
+        "--sbatch",
+        "--seeing",
+        "--seconds",
+        "--rounds",
+        "--json",
+    ];
     let args = Args::read(HELP, &known);
     common::run(Duration::from_secs(1_800), bench(args))
 }
@@ -80,6 +90,7 @@ enum Kind {
     Commit,
     Etcd,
     Held,
+    Keyed,
     Queued,
     Sbatch,
     Rest,
@@ -87,8 +98,16 @@ enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 7] =
-        [Self::Commit, Self::Etcd, Self::Held, Self::Queued, Self::Sbatch, Self::Rest, Self::Raw];
+    const ALL: [Self; 8] = [
+        Self::Commit,
+        Self::Etcd,
+        Self::Held,
+        Self::Keyed,
+        Self::Queued,
+        Self::Sbatch,
+        Self::Rest,
+        Self::Raw,
+    ];
 
     /// For `--only`, and for people.
     fn names(self) -> (&'static str, &'static str) {
@@ -96,6 +115,7 @@ impl Kind {
             Self::Commit => ("commit", "record commit"),
             Self::Etcd => ("etcd", "etcd put"),
             Self::Held => ("held", "submit, held"),
+            Self::Keyed => ("keyed", "submit, held, with a key"),
             Self::Queued => ("queued", "submit, queued"),
             Self::Sbatch => ("sbatch", "sbatch --hold"),
             Self::Rest => ("rest", "slurmrestd, held"),
@@ -103,17 +123,19 @@ impl Kind {
         }
     }
 
-    /// One round on servers that are made for it. Others' servers note their versions.
+    /// One round on servers that are made for it. They note their versions.
     async fn measure(
         self,
+        binary: &str,
         clients: usize,
         span: Duration,
         versions: &mut BTreeSet<String>,
     ) -> anyhow::Result<Load> {
         let mut load = Load::default();
         match self {
-            Self::Commit | Self::Held | Self::Queued => {
-                let fleet = Fleet::start(PEERS, CONFIG).await?;
+            Self::Commit | Self::Held | Self::Keyed | Self::Queued => {
+                versions.insert(format!("peers: {binary}"));
+                let fleet = Fleet::of(binary, PEERS, CONFIG).await?;
                 let peers = &fleet.peers;
                 let running =
                     if self == Self::Commit { run_idle(peers, clients).await? } else { hold(peers).await? };
@@ -121,6 +143,7 @@ impl Kind {
                     Self::Commit => {
                         ask_on(peers, clients, span, &mut load, checkpoints(&running, "0".into())).await
                     }
+                    Self::Keyed => ask_on(peers, clients, span, &mut load, keyed()).await,
                     _ => ask_on(peers, clients, span, &mut load, submits(self == Self::Held)).await,
                 };
                 // Attempts outlive their peer. A drained cluster ends them, and starts none of those that queue.
@@ -156,11 +179,12 @@ impl Kind {
 }
 
 /// Ours, theirs, and the goal for the ratio of their rates.
-const BESIDE: [(Kind, Kind, Option<u32>); 5] = [
+const BESIDE: [(Kind, Kind, Option<u32>); 6] = [
     (Kind::Commit, Kind::Etcd, Some(3)),
     (Kind::Held, Kind::Etcd, None),
     (Kind::Held, Kind::Sbatch, Some(20)),
     (Kind::Held, Kind::Rest, None),
+    (Kind::Keyed, Kind::Sbatch, None),
     (Kind::Queued, Kind::Sbatch, None),
 ];
 
@@ -190,15 +214,17 @@ fn kinds(args: &Args) -> anyhow::Result<Vec<Kind>> {
 
 async fn bench(args: Args) -> anyhow::Result<()> {
     if args.has("--seeing") {
+        anyhow::ensure!(!args.has("--binary"), "--seeing runs its peers in this process: leave --binary out");
         return seen::seeing(&args).await;
     }
     let (connections, kinds) = (args.numbers("--connections", &[8, 64]), kinds(&args)?);
     let (rounds, span) = (args.number("--rounds", 3), Duration::from_secs(args.number("--seconds", 4)));
+    let binary = args.text("--binary").unwrap_or(BUILT);
     let progress = bar(rounds * (connections.len() * kinds.len()) as u64, "loads in turn");
     let (mut all, mut versions) = (BTreeMap::<_, Rounds>::new(), BTreeSet::new());
     for &clients in (0..rounds).flat_map(|_| &connections) {
         for &kind in &kinds {
-            let load = kind.measure(clients, span, &mut versions).await.context(kind.names().1)?;
+            let load = kind.measure(binary, clients, span, &mut versions).await.context(kind.names().1)?;
             let of = all.entry((kind, clients)).or_default();
             of.rate.add(load.rate());
             of.p50.add(load.latency_ms.median());
@@ -261,11 +287,21 @@ fn checkpoints(running: &[String], tag: String) -> impl Requests + use<> {
     }
 }
 
-fn submits(held: bool) -> impl Requests {
+fn job(held: bool) -> String {
     let resources = json!({ "gpus": 1, "gpu": "A100-80G", "cpus": 1, "memory": "1GiB" });
-    let body = Bytes::from(
-        json!({ "name": "bench", "run": "true", "hold": held, "resources": resources }).to_string(),
-    );
+    json!({ "name": "bench", "run": "true", "hold": held, "resources": resources }).to_string()
+}
+
+/// Each under an idempotency key of its own, for which the other peers are asked first.
+fn keyed() -> impl Requests {
+    let job = job(true);
+    move |connection, count| {
+        ("/v1/jobs".to_owned(), format!(r#"{{"spec":{job},"key":"{connection}-{count}"}}"#).into())
+    }
+}
+
+fn submits(held: bool) -> impl Requests {
+    let body = Bytes::from(job(held));
     move |_, _| ("/v1/jobs".to_owned(), body.clone())
 }
 

@@ -12,6 +12,8 @@ use starling::surface::client::{Client, Target};
 
 use super::{bar, boot_us};
 
+/// The binary that was built with the bench.
+pub const BUILT: &str = env!("CARGO_BIN_EXE_starling");
 const UP_WITHIN: Duration = Duration::from_secs(60);
 /// Peers that start at the same time.
 const AT_ONCE: usize = 4;
@@ -105,10 +107,15 @@ pub fn folder() -> anyhow::Result<tempfile::TempDir> {
 impl Fleet {
     /// Starts `count` peers with these lines in their configuration.
     pub async fn start(count: usize, config: &str) -> anyhow::Result<Self> {
+        Self::of(BUILT, count, config).await
+    }
+
+    /// The same with another binary.
+    pub async fn of(binary: &str, count: usize, config: &str) -> anyhow::Result<Self> {
         let begun = Instant::now();
         let dir = folder()?;
         let progress = bar(count as u64 * 2, &format!("starting {count} peers"));
-        let first = start_peer(dir.path(), 0, config, None).await?;
+        let first = start_peer(binary, dir.path(), 0, config, None).await?;
         progress.inc(1);
         let mut peers = vec![first];
         let root = dir.path().to_owned();
@@ -119,7 +126,7 @@ impl Fleet {
                     Client::new(Target::Unix(root.join(format!("p{:02}/api.sock", via(n)))), None, None)?;
                 let made: Value = post(&client, "/v1/tokens", Some("{}")).await?;
                 let join = format!("{}@{}", text(&made, "token")?, text(&made, "listen")?);
-                start_peer(&root, n, config, Some(join)).await
+                start_peer(binary, &root, n, config, Some(join)).await
             }
         });
         let mut starts = std::pin::pin!(starts.buffered(AT_ONCE));
@@ -145,12 +152,18 @@ impl Fleet {
     }
 }
 
-async fn start_peer(root: &Path, n: usize, config: &str, join: Option<String>) -> anyhow::Result<FleetPeer> {
+async fn start_peer(
+    binary: &str,
+    root: &Path,
+    n: usize,
+    config: &str,
+    join: Option<String>,
+) -> anyhow::Result<FleetPeer> {
     let name = format!("p{n:02}");
     let state = root.join(&name);
     let file = root.join(format!("{name}.toml"));
     std::fs::write(&file, format!("name = \"{name}\"\n{config}\n[api]\nlisten = \"off\"\n"))?;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_starling"));
+    let mut command = Command::new(binary);
     command.arg("up").arg("--config").arg(&file).arg("--state").arg(&state);
     command.args(["--listen", "127.0.0.1:0"]);
     if let Some(join) = join {
