@@ -316,6 +316,7 @@ pub struct Health {
 impl Health {
     /// Looks every few seconds; tells the core at once when the disk's state changes.
     pub async fn run(self, cancel: CancellationToken) {
+        self.store.keep_free(self.reserve);
         let mut full = false;
         let mut busy = cpu_times();
         let mut said: Option<HealthReport> = None;

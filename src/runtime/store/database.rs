@@ -5,9 +5,9 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use redb::backends::FileBackend;
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 
-use super::{StoreError, log};
+use super::{StoreError, log, packs};
 use crate::base::StoreId;
 use crate::base::text::words;
 use crate::core::{DiskImage, Table, Write};
@@ -20,8 +20,8 @@ const CACHE_BYTES: usize = 16 << 20;
 /// Rows of one transaction of a checkpoint. Ids are random, so each row dirties a page or two, and pages that do not fit the
 /// cache are written, read again for their checksums, and written once more.
 pub(super) const PART_ROWS: usize = 512;
-/// Format of the rows.
-const ROWS_FORMAT: u64 = 1;
+/// Format of the rows while all are in their tables.
+pub(super) const ROWS_FORMAT: u64 = 1;
 
 type Rows = TableDefinition<'static, &'static [u8], &'static [u8]>;
 const HEADER: Rows = TableDefinition::new("header");
@@ -100,9 +100,9 @@ fn open_unguarded(dir: &Path, logged: bool) -> Result<(Database, Found), StoreEr
         Ok(u64::from_be_bytes(bytes))
     };
     let format = number("format")?;
-    if format > ROWS_FORMAT {
+    if format > packs::FORMAT {
         let found = u32::try_from(format).unwrap_or(u32::MAX);
-        return Err(StoreError::NewerVersion { dir: dir.to_owned(), found, known: super::FORMAT });
+        return Err(StoreError::NewerVersion { dir: dir.to_owned(), found, known: packs::FORMAT as u32 });
     }
     let id = match header.get("id") {
         Some(bytes) => {
@@ -113,36 +113,49 @@ fn open_unguarded(dir: &Path, logged: bool) -> Result<(Database, Found), StoreEr
     };
     let boot = number("boot")? + 1;
     let (commits, pending) = replay(dir, number("commits")?, logged)?;
-    let rows = [
-        ("format", ROWS_FORMAT.to_be_bytes().to_vec()),
-        ("id", id.0.to_vec()),
-        ("boot", boot.to_be_bytes().to_vec()),
-        ("commits", commits.to_be_bytes().to_vec()),
-    ];
-    write(&database, &in_order(&pending), &rows)?;
+    checkpoint(&database, &pending, commits, false)?;
+    write(&database, |transaction| {
+        note(transaction, "format", &format.max(ROWS_FORMAT).to_be_bytes())?;
+        note(transaction, "id", &id.0)?;
+        note(transaction, "boot", &boot.to_be_bytes())
+    })?;
     let image = read_all(&database)?;
     Ok((database, Found { id, boot, commits, image }))
 }
 
-/// Brings rows in, and notes which commit was the last of them.
-pub(super) fn checkpoint(database: &Database, pending: &Pending, commits: u64) -> Result<(), StoreError> {
-    parts(database, &in_order(pending), commits).collect()
+/// Brings rows in, and notes which commit was the last of them: after a crash before that the log is read from where it was,
+/// and puts the same rows in again. `flood`: they came fast.
+pub(super) fn checkpoint(
+    database: &Database,
+    pending: &Pending,
+    commits: u64,
+    flood: bool,
+) -> Result<(), StoreError> {
+    let (all, packed) = (flood && pending.len() > PART_ROWS, packs::packed(database)?);
+    // A packed row would hide a newer one in its table.
+    let (over, plain): (Vec<_>, Vec<_>) =
+        in_order(pending).into_iter().partition(|row| all || packed.contains(&packs::shard_of(row.1)));
+    let end = |transaction: &WriteTransaction| {
+        packs::append(transaction, &over)?;
+        note(transaction, "commits", &commits.to_be_bytes())
+    };
+    parts(database, &plain, end).collect()
 }
 
-/// The transactions of a checkpoint, each made when it is asked for. Only the last notes the commit: after a crash before
-/// it the log is read from where it was, and puts the same rows in again.
+/// The transactions that put rows into their tables, each made when it is asked for. `end` is part of the last.
 pub(super) fn parts(
     database: &Database,
     rows: &[Row],
-    commits: u64,
+    end: impl FnOnce(&WriteTransaction) -> Result<(), StoreError>,
 ) -> impl Iterator<Item = Result<(), StoreError>> {
     let (first, last) = rows.split_at(rows.len().saturating_sub(PART_ROWS));
-    let end = move || write(database, last, &[("commits", commits.to_be_bytes().to_vec())]);
-    first.chunks(PART_ROWS).map(|part| write(database, part, &[])).chain(std::iter::once_with(end))
+    let last = move || write(database, |transaction| put(transaction, last).and_then(|()| end(transaction)));
+    let first = first.chunks(PART_ROWS).map(|part| write(database, |transaction| put(transaction, part)));
+    first.chain(std::iter::once_with(last))
 }
 
 /// Table, key, and the value unless it is removed.
-type Row<'a> = (Table, &'a [u8], Option<&'a [u8]>);
+pub(super) type Row<'a> = (Table, &'a [u8], Option<&'a [u8]>);
 
 /// Neighbours lie on one page.
 pub(super) fn in_order(pending: &Pending) -> Vec<Row<'_>> {
@@ -152,7 +165,11 @@ pub(super) fn in_order(pending: &Pending) -> Vec<Row<'_>> {
     rows
 }
 
-fn write(database: &Database, rows: &[Row], header_rows: &[(&str, Vec<u8>)]) -> Result<(), StoreError> {
+/// One transaction.
+pub(super) fn write(
+    database: &Database,
+    work: impl FnOnce(&WriteTransaction) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
     let mut transaction =
         database.begin_write().map_err(|e| StoreError::redb("beginning a checkpoint", e))?;
     // On disk when it returns, and open again at once after a crash (no walk over all rows).
@@ -160,6 +177,12 @@ fn write(database: &Database, rows: &[Row], header_rows: &[(&str, Vec<u8>)]) -> 
     transaction
         .set_durability(Durability::Immediate)
         .map_err(|e| StoreError::Corrupt(format!("setting durability: {e}").into()))?;
+    work(&transaction)?;
+    transaction.commit().map_err(|e| StoreError::redb("a checkpoint", e))
+}
+
+/// Puts rows into their tables.
+pub(super) fn put(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), StoreError> {
     for of_table in rows.chunk_by(|a, b| a.0 == b.0) {
         let kind = of_table[0].0;
         let mut rows =
@@ -172,14 +195,13 @@ fn write(database: &Database, rows: &[Row], header_rows: &[(&str, Vec<u8>)]) -> 
             .map_err(|e| StoreError::redb("writing a row", e))?;
         }
     }
+    Ok(())
+}
+
+/// Sets a row of the header.
+pub(super) fn note(transaction: &WriteTransaction, key: &str, value: &[u8]) -> Result<(), StoreError> {
     let mut header = transaction.open_table(HEADER).map_err(|e| StoreError::redb("opening the header", e))?;
-    for (key, value) in header_rows {
-        header
-            .insert(key.as_bytes(), value.as_slice())
-            .map_err(|e| StoreError::redb("writing the header", e))?;
-    }
-    drop(header);
-    transaction.commit().map_err(|e| StoreError::redb("a checkpoint", e))
+    header.insert(key.as_bytes(), value).map(drop).map_err(|e| StoreError::redb("writing the header", e))
 }
 
 /// What both log files hold beyond commit `known`, and the number of the last commit.
@@ -227,7 +249,7 @@ fn replay(dir: &Path, known: u64, logged: bool) -> Result<(u64, Pending), StoreE
     Ok((last, pending))
 }
 
-fn header(database: &Database) -> Result<BTreeMap<String, Vec<u8>>, StoreError> {
+pub(super) fn header(database: &Database) -> Result<BTreeMap<String, Vec<u8>>, StoreError> {
     let transaction = database.begin_read().map_err(|e| StoreError::redb("reading the header", e))?;
     let table = match transaction.open_table(HEADER) {
         Ok(table) => table,
@@ -257,6 +279,15 @@ fn read_all(database: &Database) -> Result<DiskImage, StoreError> {
             rows.insert(key.value().to_vec(), value.value().to_vec());
         }
         image.tables.insert(kind, rows);
+    }
+    for shard in 0..packs::SHARDS {
+        for ((table, key), value) in packs::read(database, shard)? {
+            let rows = image.tables.entry(table).or_default();
+            match value {
+                Some(value) => rows.insert(key, value),
+                None => rows.remove(&key),
+            };
+        }
     }
     Ok(image)
 }

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::StoreError;
+use super::database::Row;
 use crate::core::{Table, Write};
 use crate::transport::private;
 
@@ -110,12 +111,12 @@ pub(super) fn frame(room: usize) -> Vec<u8> {
 }
 
 /// Adds a write: `[table u8][key length u32][key][0, or value length + 1 as u32][value]`.
-pub(super) fn add(frame: &mut Vec<u8>, write: &Write) {
+pub(super) fn add(frame: &mut Vec<u8>, (table, key, value): Row) {
     let length = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).to_be_bytes();
-    frame.push(tag(write.table));
-    frame.extend_from_slice(&length(write.key.len()));
-    frame.extend_from_slice(&write.key);
-    match &write.value {
+    frame.push(tag(table));
+    frame.extend_from_slice(&length(key.len()));
+    frame.extend_from_slice(key);
+    match value {
         None => frame.extend_from_slice(&[0; 4]),
         Some(value) => {
             frame.extend_from_slice(&length(value.len() + 1));
@@ -226,7 +227,8 @@ fn one(base: u64, number: u64, bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     (u32_at(frame, 4)? == checksum(base, &frame[8..])).then_some((frame, rest))
 }
 
-fn writes(mut bytes: &[u8]) -> Option<Vec<Write>> {
+/// Reads what `add` wrote.
+pub(super) fn writes(mut bytes: &[u8]) -> Option<Vec<Write>> {
     let mut writes = Vec::new();
     while let Some((&table, rest)) = bytes.split_first() {
         let table = Table::ALL.into_iter().find(|t| tag(*t) == table)?;

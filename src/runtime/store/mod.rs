@@ -7,10 +7,12 @@
 //! dropped the dirty pages and a second fsync would lie), so the store answers everything with an error until the peer
 //! is started again.
 
+mod committer;
 mod database;
 mod error;
 mod log;
 mod metrics;
+mod packs;
 #[cfg(test)]
 mod tests;
 
@@ -19,16 +21,15 @@ use std::io::{Read, Seek, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Instant;
 
-use redb::Database;
 use rustix::fs::{FlockOperation, flock};
 use tokio::sync::mpsc;
 
 pub use error::StoreError;
 pub use metrics::StoreMetrics;
 
-use self::database::{FILE, Pending, sync_dir};
+use self::committer::{Committer, Room};
+use self::database::{FILE, sync_dir};
 use self::log::Log;
 use crate::base::{Bytes, StoreId};
 use crate::core::{DiskImage, Write};
@@ -45,9 +46,6 @@ const FORMAT_PLAIN: u32 = 1;
 const QUEUE_MAX: usize = 4_096;
 /// A thread that waits for a place among them looks again after this.
 const FULL_PAUSE: std::time::Duration = std::time::Duration::from_millis(1);
-/// Batches and bytes that one commit takes at most, so that no batch waits for ever behind a flood.
-const COMMIT_BATCHES_MAX: usize = 1_024;
-const COMMIT_BYTES_MAX: usize = 8 << 20;
 
 /// Writes that are applied together or not at all.
 pub struct Batch {
@@ -74,6 +72,7 @@ pub struct Store {
     id: StoreId,
     boot: u64,
     dir: PathBuf,
+    room: Room,
     metrics: StoreMetrics,
     queue: mpsc::Sender<Batch>,
     // Last, so that the queue is closed by the time the thread is waited for.
@@ -113,17 +112,8 @@ impl Store {
         write_version_file(dir, FORMAT_LOG)?;
         let metrics = StoreMetrics::default();
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
-        let committer = Committer {
-            dir: dir.to_owned(),
-            database: Arc::new(database),
-            log,
-            which: 0,
-            commits: found.commits,
-            pending: Pending::new(),
-            checkpoint: None,
-            metrics: metrics.clone(),
-            poisoned: None,
-        };
+        let committer = Committer::new(dir, database, log, found.commits, metrics.clone());
+        let room = committer.room.clone();
         let thread = std::thread::Builder::new()
             .name("store".into())
             .spawn(move || {
@@ -132,8 +122,15 @@ impl Store {
             })
             .map_err(|e| StoreError::io("starting the store's thread", &e))?;
         let writer = Arc::new(Writer { thread: Some(thread) });
-        let store =
-            Self { id: found.id, boot: found.boot, dir: dir.to_owned(), metrics, queue, _writer: writer };
+        let store = Self {
+            id: found.id,
+            boot: found.boot,
+            dir: dir.to_owned(),
+            room,
+            metrics,
+            queue,
+            _writer: writer,
+        };
         Ok((store, found.image))
     }
 
@@ -195,6 +192,11 @@ impl Store {
         self.boot
     }
 
+    /// Work that can wait leaves so much of the disk free.
+    pub fn keep_free(&self, reserve: Bytes) {
+        self.room.keep_free(reserve);
+    }
+
     /// Its counters.
     pub fn metrics(&self) -> &StoreMetrics {
         &self.metrics
@@ -240,10 +242,13 @@ impl Store {
 
     /// Space that an unprivileged process may still use on the store's file system.
     pub fn disk_free(&self) -> Result<Bytes, StoreError> {
-        let stat =
-            rustix::fs::statvfs(&self.dir).map_err(|e| StoreError::io("reading free space", &e.into()))?;
-        Ok(Bytes(stat.f_bavail.saturating_mul(stat.f_frsize)))
+        disk_free(&self.dir)
     }
+}
+
+fn disk_free(dir: &Path) -> Result<Bytes, StoreError> {
+    let stat = rustix::fs::statvfs(dir).map_err(|e| StoreError::io("reading free space", &e.into()))?;
+    Ok(Bytes(stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
 /// Joins the thread when the last handle goes.
@@ -256,135 +261,6 @@ impl Drop for Writer {
         if let Some(thread) = self.thread.take().filter(|t| t.thread().id() != std::thread::current().id()) {
             // A panic of the thread was reported by its own hook.
             let _ = thread.join();
-        }
-    }
-}
-
-/// The thread that writes.
-struct Committer {
-    dir: PathBuf,
-    database: Arc<Database>,
-    log: Log,
-    /// Which of the two files that is.
-    which: usize,
-    /// Number of the last commit.
-    commits: u64,
-    /// What the present file holds.
-    pending: Pending,
-    /// The other file is being carried over.
-    checkpoint: Option<JoinHandle<Result<(), StoreError>>>,
-    metrics: StoreMetrics,
-    poisoned: Option<Arc<str>>,
-}
-
-impl Committer {
-    fn run(mut self, mut waiting: mpsc::Receiver<Batch>) {
-        while let Some(first) = waiting.blocking_recv() {
-            let mut bytes = first.bytes();
-            let mut group = vec![first];
-            while group.len() < COMMIT_BATCHES_MAX && bytes < COMMIT_BYTES_MAX {
-                let Ok(next) = waiting.try_recv() else { break };
-                bytes += next.bytes();
-                group.push(next);
-            }
-            self.commit(group, bytes);
-        }
-        self.close();
-    }
-
-    #[allow(clippy::disallowed_methods, reason = "how long a commit took is a metric")]
-    fn commit(&mut self, group: Vec<Batch>, bytes: usize) {
-        let started = Instant::now();
-        let result = match &self.poisoned {
-            Some(cause) => Err(StoreError::Poisoned(cause.clone())),
-            None => self.append(&group, bytes),
-        };
-        match &result {
-            Ok(writes) => self.metrics.committed(group.len(), *writes, started.elapsed()),
-            Err(error) => {
-                self.metrics.failed.inc_by(group.len() as u64);
-                self.poison(error);
-            }
-        }
-        let answer = result.map(|_| ());
-        for batch in group {
-            (batch.done)(answer.clone());
-            self.pending.extend(batch.writes.into_iter().map(|w| ((w.table, w.key), w.value)));
-        }
-        if self.poisoned.is_none()
-            && let Err(error) = self.turn_over()
-        {
-            self.poison(&error);
-        }
-    }
-
-    fn poison(&mut self, error: &StoreError) {
-        if self.poisoned.is_none() {
-            tracing::error!(%error, "the store failed: this peer can promise nothing more");
-            self.poisoned = Some(error.to_string().into());
-        }
-    }
-
-    fn append(&mut self, group: &[Batch], bytes: usize) -> Result<usize, StoreError> {
-        let writes = group.iter().map(|b| b.writes.len()).sum();
-        if writes > 0 {
-            let mut frame = log::frame(bytes + 16 * writes);
-            group.iter().flat_map(|b| &b.writes).for_each(|write| log::add(&mut frame, write));
-            self.log.append(self.commits + 1, &mut frame)?;
-            self.commits += 1;
-        }
-        Ok(writes)
-    }
-
-    /// A full file is carried over by a thread of its own, while the other one takes what comes.
-    fn turn_over(&mut self) -> Result<(), StoreError> {
-        if self.log.len() < log::FILE_BYTES {
-            return Ok(());
-        }
-        let behind = self.log.len() < 8 * log::FILE_BYTES;
-        if self.checkpoint.as_ref().is_some_and(|thread| behind && !thread.is_finished()) {
-            return Ok(());
-        }
-        self.checkpointed()?;
-        let next = 1 - self.which;
-        // One number is for the empty commit that says that the other file goes on: who finds it there and the other
-        // file not knows that commits are lost.
-        let log = Log::begin(&self.dir, next, self.commits + 2)?;
-        sync_dir(&self.dir)?;
-        self.log.append(self.commits + 1, &mut log::frame(0))?;
-        self.commits += 1;
-        (self.log, self.which) = (log, next);
-        let (pending, commits, database) =
-            (std::mem::take(&mut self.pending), self.commits, self.database.clone());
-        let thread = std::thread::Builder::new()
-            .name("store checkpoint".into())
-            .spawn(move || database::checkpoint(&database, &pending, commits))
-            .map_err(|e| StoreError::io("starting a checkpoint", &e))?;
-        self.checkpoint = Some(thread);
-        Ok(())
-    }
-
-    /// Waits for a checkpoint that is under way.
-    fn checkpointed(&mut self) -> Result<(), StoreError> {
-        match self.checkpoint.take().map(JoinHandle::join) {
-            None => Ok(()),
-            Some(Ok(done)) => done,
-            Some(Err(_)) => Err(StoreError::Corrupt("a checkpoint panicked".into())),
-        }
-    }
-
-    /// Puts all into the database, so that a binary that knows no log may open the folder.
-    fn close(&mut self) {
-        let done = match self.checkpointed() {
-            Ok(()) if self.poisoned.is_none() => {
-                database::checkpoint(&self.database, &self.pending, self.commits)
-                    .and_then(|()| write_version_file(&self.dir, FORMAT_PLAIN))
-            }
-            other => other,
-        };
-        if let Err(error) = done {
-            // All of it is in the log; the next start reads it.
-            tracing::warn!(%error, "the store was not closed in order");
         }
     }
 }

@@ -195,15 +195,25 @@ fn check_twins(image: &DiskImage) {
 
 #[test]
 fn kill_9_loses_nothing_that_was_answered() {
+    kill_9(12, 100, 1);
+}
+
+/// A log file is full after 520 answers, so the kills come before, in and after a checkpoint that packs.
+#[test]
+fn kill_9_in_a_flood_loses_nothing_that_was_answered() {
+    kill_9(5, 8_000, 490);
+}
+
+fn kill_9(rounds: u64, padding: usize, least: u64) {
     let dir = tempfile::tempdir().expect("temp folder");
     let mut acknowledged = BTreeSet::new();
     let mut boot = 0;
-    for round in 0..12_u64 {
-        let mut child = child(dir.path(), None, 100);
+    for round in 0..rounds {
+        let mut child = child(dir.path(), None, padding);
         let mut lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         let mut seen = 0;
         // Killed after a varied number of answers, at a varied moment between two of them.
-        let enough = 1 + round * 37 % 300;
+        let enough = least + round * 37 % 300;
         while seen < enough {
             let line = lines.next().expect("goes on until killed").expect("reads");
             if let Some(n) = line.strip_prefix("ok ") {
@@ -512,7 +522,7 @@ fn damaged_pages_of_the_database_are_an_error_and_no_panic() {
 fn a_checkpoint_that_broke_off_between_its_parts_loses_nothing() {
     let keys = (0..3 * database::PART_ROWS).map(|n| n.to_be_bytes().to_vec());
     let expected: BTreeMap<_, _> = keys.map(|key| (key, vec![7])).collect();
-    let pending: Pending =
+    let pending: database::Pending =
         expected.iter().map(|(key, value)| ((Table::Acceptors, key.clone()), Some(value.clone()))).collect();
     let live = tempfile::tempdir().expect("temp folder");
     let (store, _) = open(live.path());
@@ -520,10 +530,23 @@ fn a_checkpoint_that_broke_off_between_its_parts_loses_nothing() {
     for done in 0..=3 {
         let [dir, crashed] = [(); 2].map(|()| tempfile::tempdir().expect("temp folder"));
         snapshot(live.path(), dir.path());
-        let database = Database::open(dir.path().join(FILE)).expect("opens");
+        let database = redb::Database::open(dir.path().join(FILE)).expect("opens");
         let in_order = database::in_order(&pending);
-        assert_eq!(database::parts(&database, &in_order, 1).take(done).filter(Result::is_ok).count(), done);
+        let end = |t: &redb::WriteTransaction| database::note(t, "commits", &1_u64.to_be_bytes());
+        assert_eq!(database::parts(&database, &in_order, end).take(done).filter(Result::is_ok).count(), done);
         snapshot(dir.path(), crashed.path());
         assert!(rows(&open(crashed.path()).1, Table::Acceptors) == expected, "after {done} parts");
     }
+}
+
+/// Every row of every table.
+pub(super) type Model = BTreeMap<(Table, Vec<u8>), Vec<u8>>;
+
+/// What a start would read after a power cut now.
+pub(super) fn after_crash(dir: &Path) -> Model {
+    let copy = tempfile::tempdir().expect("temp folder");
+    snapshot(dir, copy.path());
+    let image = database::open(copy.path(), false).expect("opens").1.image;
+    let rows = |(table, rows): (_, BTreeMap<_, _>)| rows.into_iter().map(move |(k, v)| ((table, k), v));
+    image.tables.into_iter().flat_map(rows).collect()
 }

@@ -1,0 +1,161 @@
+//! Checkpoints that append. Ids are random, so in a table each new row rewrites a page or two. While rows come in a flood they
+//! are compressed into blocks instead, which lie over the tables until the store is quiet or closes.
+//!
+//! Rows are spread over shards by their key; a checkpoint adds one block to each, and merges at most one. So no step holds more
+//! than a shard in memory. Why, and what it costs: docs/decisions/store-log.md.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use zstd::bulk::Compressor;
+
+use super::database::{self, Pending, ROWS_FORMAT, Row};
+use super::{StoreError, log};
+
+/// Format of the rows while there are blocks: a binary that would miss them refuses it.
+pub(super) const FORMAT: u64 = 3;
+/// Part of that format.
+pub(super) const SHARDS: u8 = 64;
+/// zstd's; records are so much alike that more effort gains little.
+const LEVEL: i32 = -1;
+
+/// Shard, and the turn of the checkpoint that wrote it.
+type Key = (u8, u64);
+/// A block is one zstd frame of writes, as the log has them.
+const BLOCKS: TableDefinition<Key, &[u8]> = TableDefinition::new("packs");
+/// Checkpoints that were packed so far.
+const TURNS: TableDefinition<(), u64> = TableDefinition::new("packs turns");
+
+fn failed(error: impl Into<redb::Error>) -> StoreError {
+    StoreError::redb("packed rows", error)
+}
+
+fn keys_of(shard: u8) -> RangeInclusive<Key> {
+    (shard, 0)..=(shard, u64::MAX)
+}
+
+fn blocks(database: &Database) -> Result<Option<ReadOnlyTable<Key, &'static [u8]>>, StoreError> {
+    match database.begin_read().map_err(failed)?.open_table(BLOCKS) {
+        Err(redb::TableError::TableDoesNotExist(_)) => Ok(None),
+        table => table.map(Some).map_err(failed),
+    }
+}
+
+/// The shards that have blocks.
+pub(super) fn packed(database: &Database) -> Result<BTreeSet<u8>, StoreError> {
+    let Some(blocks) = blocks(database)? else { return Ok(BTreeSet::new()) };
+    let first = |shard| blocks.range(keys_of(shard))?.next().map(|block| block.map(|_| shard)).transpose();
+    (0..SHARDS).filter_map(|shard| first(shard).transpose()).collect::<Result<_, _>>().map_err(failed)
+}
+
+pub(super) fn shard_of(key: &[u8]) -> u8 {
+    crc32fast::hash(key).to_le_bytes()[0] % SHARDS
+}
+
+/// The newest value of each row that is packed in this shard.
+pub(super) fn read(database: &Database, shard: u8) -> Result<Pending, StoreError> {
+    blocks(database)?.map_or_else(|| Ok(Pending::new()), |blocks| newest(&blocks, shard))
+}
+
+fn newest(blocks: &impl ReadableTable<Key, &'static [u8]>, shard: u8) -> Result<Pending, StoreError> {
+    let mut rows = Pending::new();
+    for block in blocks.range(keys_of(shard)).map_err(failed)? {
+        let bytes = zstd::decode_all(block.map_err(failed)?.1.value()).ok();
+        let writes = bytes.and_then(|bytes| log::writes(&bytes));
+        let writes = writes.ok_or_else(|| StoreError::Corrupt("packed rows fail their checksum".into()))?;
+        rows.extend(writes.into_iter().map(|write| ((write.table, write.key), write.value)));
+    }
+    Ok(rows)
+}
+
+/// Makes blocks, with one context and one buffer for all.
+struct Packer(Compressor<'static>, Vec<u8>);
+
+impl Packer {
+    fn new() -> std::io::Result<Self> {
+        let mut compressor = Compressor::new(LEVEL)?;
+        compressor.include_checksum(true)?;
+        Ok(Self(compressor, Vec::new()))
+    }
+
+    fn block(&mut self, rows: &[Row]) -> std::io::Result<Vec<u8>> {
+        self.1.clear();
+        rows.iter().for_each(|row| log::add(&mut self.1, *row));
+        self.0.compress(&self.1)
+    }
+}
+
+/// Lays rows over all that the database holds.
+pub(super) fn append(transaction: &WriteTransaction, rows: &[Row]) -> Result<(), StoreError> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let mut turns = transaction.open_table(TURNS).map_err(failed)?;
+    let turn = turns.get(()).map_err(failed)?.map_or(0, |turn| turn.value());
+    turns.insert((), turn + 1).map_err(failed)?;
+    let mut shards = vec![Vec::new(); SHARDS.into()];
+    for row in rows {
+        shards[usize::from(shard_of(row.1))].push(*row);
+    }
+    let mut packer = Packer::new().map_err(failed)?;
+    let mut blocks = transaction.open_table(BLOCKS).map_err(failed)?;
+    for (shard, rows) in (0..).zip(shards) {
+        if !rows.is_empty() {
+            blocks.insert((shard, turn), &packer.block(&rows).map_err(failed)?[..]).map_err(failed)?;
+        }
+        if turn % u64::from(SHARDS) == u64::from(shard) && doubled(&blocks, shard)? {
+            let all = newest(&blocks, shard)?;
+            let (kept, removed): (Vec<_>, Vec<_>) =
+                database::in_order(&all).into_iter().partition(|row| row.2.is_some());
+            // Once the table has lost a row too, its removal has nothing left to hide.
+            database::put(transaction, &removed)?;
+            blocks.retain_in(keys_of(shard), |_, _| false).map_err(failed)?;
+            blocks.insert((shard, turn), &packer.block(&kept).map_err(failed)?[..]).map_err(failed)?;
+        }
+    }
+    note_format(transaction, &blocks)
+}
+
+/// As much has come since the last merge as that left: so merging costs a constant for each row, however many there are.
+fn doubled(blocks: &impl ReadableTable<Key, &'static [u8]>, shard: u8) -> Result<bool, StoreError> {
+    let sizes = blocks.range(keys_of(shard)).map_err(failed)?.map(|block| Ok(block?.1.value().len()));
+    let sizes = sizes.collect::<redb::Result<Vec<_>>>().map_err(failed)?;
+    Ok(sizes.split_first().is_some_and(|(merged, since)| since.iter().sum::<usize>() >= *merged))
+}
+
+fn note_format(
+    transaction: &WriteTransaction,
+    blocks: &impl ReadableTable<Key, &'static [u8]>,
+) -> Result<(), StoreError> {
+    let format = if blocks.is_empty().map_err(failed)? { ROWS_FORMAT } else { FORMAT };
+    database::note(transaction, "format", &format.to_be_bytes())
+}
+
+/// Moves packed rows into their tables, as long as `go_on` agrees to each next part; true when none is left. A shard's blocks
+/// go last, and until then say the same as the rows under them: it may break off anywhere.
+pub(super) fn unpack(database: &Database, mut go_on: impl FnMut() -> bool) -> Result<bool, StoreError> {
+    for shard in packed(database)? {
+        if !go_on() {
+            return Ok(false);
+        }
+        let rows = read(database, shard)?;
+        let rows = database::in_order(&rows);
+        let parts = database::parts(database, &rows, |transaction| {
+            let mut blocks = transaction.open_table(BLOCKS).map_err(failed)?;
+            blocks.retain_in(keys_of(shard), |_, _| false).map_err(failed)?;
+            note_format(transaction, &blocks)
+        });
+        for part in parts {
+            part?;
+            if !go_on() {
+                return Ok(packed(database)?.is_empty());
+            }
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+#[path = "packs_tests.rs"]
+mod tests;
