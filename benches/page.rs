@@ -53,7 +53,7 @@ struct Feed {
     held: BTreeMap<PeerName, Vec<JobRecord>>,
     /// What each other answers to a request for its jobs.
     lists: BTreeMap<PeerName, Vec<u8>>,
-    events: broadcast::Sender<Event>,
+    events: broadcast::Sender<Arc<Event>>,
     asked: Mutex<u64>,
 }
 
@@ -301,7 +301,7 @@ impl PeerHandle for Feed {
     fn logs(&self, _: AttemptKey) -> Option<Vec<PathBuf>> {
         None
     }
-    fn events(&self) -> broadcast::Receiver<Event> {
+    fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.events.subscribe()
     }
     fn metrics(&self) -> String {

@@ -204,11 +204,11 @@ impl PeerHandle for Node {
         self.parts.backend.logs(key)
     }
 
-    fn events(&self) -> broadcast::Receiver<Event> {
+    fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.parts.core.events()
     }
 
-    fn journal(&self) -> broadcast::Receiver<Event> {
+    fn journal(&self) -> broadcast::Receiver<Arc<Event>> {
         self.parts.core.journal()
     }
 

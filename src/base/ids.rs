@@ -25,7 +25,7 @@ pub enum IdError {
 /// The name of a peer, and so of the one cluster it fronts: a DNS label, 1 to 63 bytes of
 /// `[a-z0-9-]`, unique in its mesh.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PeerName(std::sync::Arc<str>);
+pub struct PeerName(smol_str::SmolStr);
 
 impl PeerName {
     /// Longest name in bytes.

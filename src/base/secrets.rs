@@ -30,16 +30,15 @@ pub fn scrub(text: &str, known: &[String]) -> String {
     for secret in known {
         text = text.replace(secret.as_str(), REDACTED);
     }
+    if text.contains("-----BEGIN ") {
+        text = keys(&text);
+    }
     // Each rule needs one of these: most texts have none.
     let lower = text.to_ascii_lowercase();
-    if !lower.contains(['=', ':'])
-        && !["stl1-", "bearer ", "basic ", "-----begin "].iter().any(|w| lower.contains(w))
-    {
+    if !lower.contains(['=', ':']) && !["stl1-", "bearer ", "basic "].iter().any(|w| lower.contains(w)) {
         return text;
     }
-    let text = keys(&text);
-    let lower = text.to_ascii_lowercase();
-    let mut out = String::with_capacity(text.len());
+    let mut out = String::new();
     let (mut copied, mut at) = (0, 0);
     while at < text.len() {
         match secret_at(&text, &lower, at) {
@@ -52,7 +51,7 @@ pub fn scrub(text: &str, known: &[String]) -> String {
             _ => at += 1,
         }
     }
-    out + &text[copied..]
+    if copied == 0 { text } else { out + &text[copied..] }
 }
 
 /// The same, and without any address's parameters: where whoever reads it need not know what was asked for.

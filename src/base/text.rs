@@ -33,6 +33,16 @@ pub fn node_list(text: &str) -> String {
     format!("{whole}…")
 }
 
+/// The first so many characters.
+pub fn cut(mut text: String, chars: usize) -> String {
+    if text.len() > chars
+        && let Some((end, _)) = text.char_indices().nth(chars)
+    {
+        text.truncate(end);
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,12 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use super::api::{Table, Write};
 use super::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
+use super::reread::reread;
 use super::rows::{FLOOR_TAG, TOMBSTONE_TAG, decode_row, encode_row, key_bytes, tombstone_key};
 use super::scan::ByTime;
 pub use super::value::{Encoded, Value, ValueError};
 use crate::base::{Home, JobId, LedgerId, PeerName, StoreId};
 use crate::model::JobRecord;
-use crate::model::record::contact_id;
+use crate::model::record::{RECORD_BYTES_MAX, contact_id};
 use crate::model::tenant::{LEDGERS_MAX, LedgerRecord, ledger_id};
 
 /// What this disk holds of one register.
@@ -365,12 +366,9 @@ impl Acceptor {
         }
         let mut decoded = None;
         if let RegisterBody::Accept { value, .. } = &request.body {
-            let birth = match self.slots.get(&request.key).map(|slot| &slot.origin) {
-                Some(Origin::Job(birth)) => Some(birth),
-                _ => None,
-            };
-            debug_assert!(own.is_none() || own == Value::decode(&request.key, value).ok());
-            match own.map_or_else(|| Value::decode_born(&request.key, birth, value), Ok) {
+            let known = own.or_else(|| self.slots.get(&request.key)?.reread(value));
+            debug_assert!(known.is_none() || known == Value::decode(&request.key, value).ok());
+            match known.map_or_else(|| Value::decode(&request.key, value), Ok) {
                 Ok(read) if read.generation() == request.generation => decoded = Some(read),
                 Ok(_) => {
                     return plain(AnswerBody::Refused { why: "the value is of another generation".into() });
@@ -565,6 +563,16 @@ impl Acceptor {
 }
 
 impl Slot {
+    /// The value of these bytes, where they differ little from those accepted here.
+    fn reread(&self, bytes: &[u8]) -> Option<Value> {
+        match (&self.value, &self.accepted) {
+            (Some(Value::Job(known)), Some((_, old))) if bytes.len() <= RECORD_BYTES_MAX => {
+                reread(known, old, bytes).map(Value::job)
+            }
+            _ => None,
+        }
+    }
+
     /// A member that is no home of a record must not end its generation by a word: either this disk has
     /// accepted the seal, or one of the present homes says so.
     fn hands_over_to(&self, from: &PeerName, next: &[Home]) -> bool {
@@ -573,7 +581,7 @@ impl Slot {
     }
 
     /// Who holds the generation that this disk knows.
-    fn homes(&self) -> &[Home] {
+    pub(super) fn homes(&self) -> &[Home] {
         match (&self.pointer, &self.value) {
             (Some(homes), _) => homes,
             (None, Some(value)) if self.generation > 0 => value.homes(),

@@ -48,7 +48,8 @@ fn an_array_runs_a_few_at_a_time_to_its_end() {
     assert_eq!((most, record.epoch), (2, Epoch(0)), "two at a time, and the array itself is never placed");
     // Its jobs are listed when they are asked for.
     assert_eq!(listed(&mut solo, None).len(), 1);
-    let mut names: Vec<String> = listed(&mut solo, Some(array)).into_iter().map(|r| r.spec.name).collect();
+    let mut names: Vec<String> =
+        listed(&mut solo, Some(array)).into_iter().map(|r| r.spec.name.clone()).collect();
     names.sort_unstable();
     assert_eq!(names, ["job-5", "job-6", "job-7", "job-8", "job-9"]);
     assert!(listed(&mut solo, Some(array)).iter().all(|r| r.epoch == Epoch(1)), "each ran once");
@@ -130,7 +131,7 @@ fn what_is_submitted_held_starts_when_it_is_released_and_can_be_cancelled() {
 fn a_released_job_says_what_it_still_waits_for() {
     let mut solo = Solo::new();
     let first = taken(solo.submit("{run: x, hold: true}"));
-    let mut spec = Box::new(read(&mut solo, first).spec);
+    let mut spec = Box::new((*read(&mut solo, first).spec).clone());
     spec.after.push(After { birth: read(&mut solo, first).birth, on: On::Ok });
     let job = taken(solo.ask(ClientRequest::Submit { spec, key: None }));
     solo.ask(ClientRequest::Release { job, by: "me".into() });

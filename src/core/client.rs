@@ -155,14 +155,14 @@ impl Peer {
         let groups = record.spec.groups.list.len();
         let later = groups * PLACED_BYTES + groups.min(1) * HOMES_BYTES;
         let most = crate::model::record::RECORD_BYTES_MAX.saturating_sub(later);
-        match value.encode() {
+        let bytes = match value.encode() {
             Ok(bytes) if bytes.len() > most => {
                 return self.reply_error(token, ClientError::TooLarge(bytes.len() + later));
             }
             Err(ValueError::TooLarge(bytes)) => return self.reply_error(token, ClientError::TooLarge(bytes)),
             Err(_) => return self.reply_error(token, ClientError::TooLarge(0)),
-            Ok(_) => {}
-        }
+            Ok(bytes) => bytes,
+        };
         let (job, origin) = (record.id(), Origin::Job(record.birth.clone()));
         let fresh = if let Some(key) = key {
             self.remember_key(&key, &record);
@@ -174,9 +174,11 @@ impl Peer {
         } else {
             Fresh::Yes
         };
-        let task = Task::Create(Box::new(value), fresh);
+        let task = Task::Create(Box::new(value.clone()), fresh);
         let purpose = Purpose::Submit { token, job, begun, existed: false };
-        self.propose_known(RecordKey::Job(job), origin, task, purpose, PATIENCE);
+        let mut op = self.operation(RecordKey::Job(job), origin, task, purpose, PATIENCE);
+        op.proposed = Some((value, bytes));
+        self.op_enqueue(op);
     }
 
     /// A job that fits nowhere ever is refused at once; one that fits nowhere now waits.

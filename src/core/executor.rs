@@ -583,7 +583,7 @@ impl Peer {
         let row = Row {
             birth: record.birth.clone(),
             epoch: key.epoch,
-            spec: spec.clone(),
+            spec: (**spec).clone(),
             shares,
             binding,
             moving_to: None,

@@ -99,14 +99,14 @@ fn spec_hash(spec: &JobSpec) -> [u8; 32] {
 
 /// The same was asked for. Of a reservation from now on, "now" is another moment at every try.
 fn same_asked(known: &JobRecord, spec: &JobSpec, now: WallTime) -> bool {
-    if known.spec == *spec {
+    if *known.spec == *spec {
         return true;
     }
     let (Some(old), Some(new)) = (&known.spec.reserve, &spec.reserve) else { return false };
     let at_once = old.begins_at_once(known.submitted_at) && new.begins_at_once(now);
     let same_end = old.until == new.until || old.length() == new.length();
     let with_old = JobSpec { reserve: Some(old.clone()), ..spec.clone() };
-    at_once && same_end && old.at == new.at && known.spec == with_old
+    at_once && same_end && old.at == new.at && *known.spec == with_old
 }
 
 impl Keys {

@@ -298,7 +298,7 @@ fn a_reservation_from_now_is_the_same_a_moment_later() {
     let (job, _) = submit(&mut mesh, "a", "k");
     let mut known = mesh.get("a", job).expect("there");
     known.submitted_at = WallTime(1_000_005);
-    known.spec = reserve(1_000_000, 1_060_000);
+    known.spec = reserve(1_000_000, 1_060_000).into();
     let now = WallTime(1_001_010);
     assert!(same_asked(&known, &reserve(1_001_000, 1_061_000), now), "as long");
     assert!(same_asked(&known, &reserve(1_001_000, 1_060_000), now), "until the same moment");
@@ -306,7 +306,7 @@ fn a_reservation_from_now_is_the_same_a_moment_later() {
     assert!(!same_asked(&known, &reserve(1_200_000, 1_260_000), now), "not from now on");
     let other = JobSpec { nodes: 9, ..reserve(1_001_000, 1_061_000) };
     assert!(!same_asked(&known, &other, now), "more of them");
-    known.spec = reserve(1_500_000, 1_560_000);
+    known.spec = reserve(1_500_000, 1_560_000).into();
     assert!(!same_asked(&known, &reserve(1_001_000, 1_061_000), now), "that one begins later");
 }
 

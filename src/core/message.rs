@@ -43,7 +43,7 @@ pub struct Ballot {
     /// Compared first.
     pub round: u64,
     /// The proposer (empty only in the zero ballot).
-    pub proposer: std::sync::Arc<str>,
+    pub proposer: smol_str::SmolStr,
     /// Which life of the proposer: its disk and boot.
     pub boot: u64,
 }

@@ -28,6 +28,7 @@ mod purpose;
 #[cfg(test)]
 mod register_tests;
 mod rehome;
+mod reread;
 pub mod reserve;
 pub mod ring;
 mod rows;

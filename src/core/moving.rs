@@ -45,10 +45,13 @@ impl Peer {
 
     /// Where a register is held now, as far as this peer knows.
     pub(super) fn place_of(&self, key: &RecordKey, origin: &Origin) -> (u32, Vec<Home>) {
-        let told = self.proposer.moved.get(key).cloned();
-        let here = self.acceptor.held_at(key);
-        let birth = (0, origin.homes().to_vec());
-        [told, here].into_iter().flatten().fold(birth, |a, b| if b.0 > a.0 { b } else { a })
+        let told = self.proposer.moved.get(key).map(|(generation, homes)| (*generation, &homes[..]));
+        let here = self.acceptor.slot(key).map(|slot| (slot.generation, slot.homes()));
+        let newest = [told, here]
+            .into_iter()
+            .flatten()
+            .fold((0, origin.homes()), |a, b| if b.0 > a.0 { b } else { a });
+        (newest.0, newest.1.to_vec())
     }
 
     /// Remembers a newer home set; false where it is none.

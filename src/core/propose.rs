@@ -224,10 +224,23 @@ impl Peer {
         purpose: Purpose,
         patience: Span,
     ) {
+        let op = self.operation(key, origin, task, purpose, patience);
+        self.op_enqueue(op);
+    }
+
+    /// One that has not begun. Who has the bytes of a fresh value may put them into `proposed`.
+    pub(super) fn operation(
+        &mut self,
+        key: RecordKey,
+        origin: Origin,
+        task: Task,
+        purpose: Purpose,
+        patience: Span,
+    ) -> Op {
         self.proposer.counter += 1;
         let id = self.proposer.counter;
         let (generation, homes) = self.place_of(&key, &origin);
-        let op = Box::new(Operation {
+        Box::new(Operation {
             id,
             key,
             origin,
@@ -259,7 +272,11 @@ impl Peer {
             holders: Holders::default(),
             installs: false,
             before: Vec::new(),
-        });
+        })
+    }
+
+    pub(super) fn op_enqueue(&mut self, op: Op) {
+        let key = op.key;
         match self.proposer.lines.get_mut(&key) {
             Some(line) if line.len() >= LINE_MAX => {
                 self.count("register_line_full");
@@ -276,26 +293,27 @@ impl Peer {
 
     fn op_begin(&mut self, mut op: Op) {
         self.timers.insert((op.deadline, Timer::OpDeadline(op.id)));
-        // It may have waited in line while the record moved.
-        (op.generation, op.homes) = self.place_of(&op.key, &op.origin);
         // A right is for one change: whatever comes of this one, its ballot is never used for another value.
         let fast = match op.task {
             Task::Job(_) | Task::Contact(_) | Task::Ledger(_) => self.proposer.fast.remove(&op.key),
             _ => None,
         };
         let fast = fast.filter(|f| f.generation == op.generation);
+        let encoded = op.proposed.take().map(|(_, bytes)| bytes);
         match (&op.task, fast) {
-            (Task::Create(value, Fresh::Yes | Fresh::Keyed), _) => match value.encode() {
-                Ok(bytes) => {
-                    op.proposed = Some(((**value).clone(), bytes));
-                    // Only the minter proposes under a first-round ballot of its own, and the id is fresh:
-                    // no lower ballot exists, so the first accept needs no prepare.
-                    op.ballot =
-                        Ballot { round: 1, proposer: self.cfg.name.as_str().into(), boot: self.life() };
-                    self.op_accept(op);
+            (Task::Create(value, Fresh::Yes | Fresh::Keyed), _) => {
+                match encoded.map_or_else(|| value.encode(), Ok) {
+                    Ok(bytes) => {
+                        op.proposed = Some(((**value).clone(), bytes));
+                        // Only the minter proposes under a first-round ballot of its own, and the id is fresh:
+                        // no lower ballot exists, so the first accept needs no prepare.
+                        op.ballot =
+                            Ballot { round: 1, proposer: self.cfg.name.as_str().into(), boot: self.life() };
+                        self.op_accept(op);
+                    }
+                    Err(why) => self.op_end(op, OpResult::Rejected(why.to_string())),
                 }
-                Err(why) => self.op_end(op, OpResult::Rejected(why.to_string())),
-            },
+            }
             (Task::Create(_, Fresh::No) | Task::Settle | Task::SettleAll, _) => self.op_prepare(op),
             (Task::Forget, _) => {
                 op.phase = Phase::Forgetting;
@@ -814,7 +832,11 @@ impl Peer {
         }
         self.op_done(op.purpose, result);
         match self.proposer.lines.get_mut(&key).and_then(VecDeque::pop_front) {
-            Some(next) => self.op_begin(next),
+            Some(mut next) => {
+                // The record may have moved while it waited.
+                (next.generation, next.homes) = self.place_of(&key, &next.origin);
+                self.op_begin(next);
+            }
             None => {
                 self.proposer.lines.remove(&key);
             }

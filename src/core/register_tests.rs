@@ -73,7 +73,7 @@ fn sent(from: usize, out: Vec<Output>) -> VecDeque<(usize, PeerName, Message)> {
     out.into_iter().filter_map(one).collect()
 }
 
-fn record() -> JobRecord {
+pub(super) fn record() -> JobRecord {
     let homes = (0..3).map(|i| Home { peer: name(i), store: StoreId([i as u8; 16]) }).collect::<Vec<_>>();
     let homes = BoundedVec::try_from(homes).expect("three");
     let birth = Birth { tenant: "t".into(), minter: name(0), sequence: 1, homes };

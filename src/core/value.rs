@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::message::RecordKey;
 use crate::base::Home;
-use crate::model::record::{Birth, RECORD_BYTES_MAX, contact_id};
+use crate::model::record::{RECORD_BYTES_MAX, contact_id};
 use crate::model::tenant::{LedgerRecord, ledger_id};
 use crate::model::{ContactRecord, JobRecord};
 
@@ -143,15 +143,6 @@ impl Value {
 
     /// Reads bytes and checks that they are what the key certifies.
     pub fn decode(key: &RecordKey, bytes: &[u8]) -> Result<Value, ValueError> {
-        Self::decode_born(key, None, bytes)
-    }
-
-    /// The same; a job's birth that is known to be the one of this key saves working out its id.
-    pub(super) fn decode_born(
-        key: &RecordKey,
-        birth: Option<&Birth>,
-        bytes: &[u8],
-    ) -> Result<Value, ValueError> {
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(ValueError::TooLarge(bytes.len()));
         }
@@ -172,7 +163,7 @@ impl Value {
                 // Checked as a whole, not each of its hundred names and texts.
                 let text = std::str::from_utf8(rest).map_err(|e| ValueError::Malformed(e.to_string()))?;
                 let record: JobRecord = serde_json::from_str(text).map_err(malformed)?;
-                if birth != Some(&record.birth) && record.id() != *id {
+                if record.id() != *id {
                     return Err(ValueError::NotCertified);
                 }
                 Ok(Value::job(record))

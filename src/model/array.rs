@@ -343,7 +343,7 @@ impl JobRecord {
             array: None,
             after: Vec::new(),
             hold: false,
-            ..self.spec.clone()
+            ..JobSpec::clone(&self.spec)
         };
         let mut child = JobRecord::new(birth, spec, self.child_trace(rank), self.submitted_at);
         child.array_of = Some(ArrayOf { parent: self.id(), index });

@@ -102,7 +102,7 @@ fn a_child_follows_from_its_parent() {
     let late = JobRecord { birth: Birth { sequence: 1 << 29, ..parent.birth.clone() }, ..parent.clone() };
     assert_eq!(late.child_birth(0), None);
     let mut long = parent.clone();
-    long.spec.name = "n".repeat(128);
+    std::sync::Arc::make_mut(&mut long.spec).name = "n".repeat(128);
     assert_eq!(long.child(0).expect("there").spec.name.len(), 128);
 }
 
@@ -158,9 +158,10 @@ fn a_cancelled_array_opens_no_more_and_ends_with_its_last_job() {
 #[test]
 fn a_job_waits_for_others_and_ends_when_they_end_wrong() {
     let mut waits = parent("2");
-    (waits.spec.array, waits.array) = (None, None);
+    (std::sync::Arc::make_mut(&mut waits.spec).array, waits.array) = (None, None);
     let other = parent("3").birth;
-    waits.spec.after = vec![After { birth: other.clone(), on: On::Ok }, After { birth: other, on: On::Any }];
+    std::sync::Arc::make_mut(&mut waits.spec).after =
+        vec![After { birth: other.clone(), on: On::Ok }, After { birth: other, on: On::Any }];
     assert_eq!(waits.waits_for().map(|(i, _)| i).collect::<Vec<_>>(), [0, 1]);
     let one = change(&waits, ArrayChange::Met { which: 0 }).expect("met");
     assert_eq!((one.reason.as_str(), one.waits_for().count()), ("waits for 1 jobs to end", 1));

@@ -195,7 +195,7 @@ impl JobRecord {
             // What a group does at its end is decided by the job's record alone.
             retries: 0,
             hold: false,
-            ..self.spec.clone()
+            ..JobSpec::clone(&self.spec)
         };
         let mut child = JobRecord::new(birth, spec, self.child_trace(index), self.submitted_at);
         child.group_of = Some(GroupOf { parent: self.id(), index, clusters: Vec::new(), halt: None });

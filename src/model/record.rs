@@ -5,6 +5,7 @@
 // tidy: long because the records and every change to them are one meaning, and are reviewed together
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use ring::digest;
 use schemars::JsonSchema;
@@ -268,7 +269,7 @@ pub struct JobRecord {
     /// One more for every chosen change.
     pub version: u64,
     /// What was asked.
-    pub spec: JobSpec,
+    pub spec: Arc<JobSpec>,
     /// Where it stands.
     pub state: JobState,
     /// The newest epoch given out.
@@ -548,7 +549,7 @@ impl JobRecord {
             groups: (!spec.groups.list.is_empty()).then(GroupsState::default),
             group_of: None,
             reserve: spec.reserve.as_ref().map(|_| ReserveState::default()),
-            spec,
+            spec: Arc::new(spec),
             state: JobState::Pending,
             epoch: Epoch(0),
             placement: None,

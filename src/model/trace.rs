@@ -115,7 +115,7 @@ impl SpanNote {
 
     /// With a few words. Spans go to collectors: what opens a door is taken out of them.
     pub fn note(self, note: impl AsRef<str>) -> Self {
-        Self { note: secrets::scrub(note.as_ref(), &[]).chars().take(NOTE_MAX).collect(), ..self }
+        Self { note: crate::base::text::cut(secrets::scrub(note.as_ref(), &[]), NOTE_MAX), ..self }
     }
 
     /// With what was moved.

@@ -60,8 +60,8 @@ pub struct CoreHandle {
     inputs: mpsc::Sender<Input>,
     waiting: Arc<DashMap<u64, oneshot::Sender<ClientResponse>>>,
     tokens: Arc<AtomicU64>,
-    events: broadcast::Sender<Event>,
-    journal: broadcast::Sender<Event>,
+    events: broadcast::Sender<Arc<Event>>,
+    journal: broadcast::Sender<Arc<Event>>,
     name: PeerName,
 }
 
@@ -88,18 +88,19 @@ impl CoreHandle {
     }
 
     /// Events from now on.
-    pub fn events(&self) -> broadcast::Receiver<Event> {
+    pub fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.events.subscribe()
     }
 
     /// The core's own events from now on, without the notes of parts beside it, which are made only while somebody
     /// watches: what listens for good listens here.
-    pub fn journal(&self) -> broadcast::Receiver<Event> {
+    pub fn journal(&self) -> broadcast::Receiver<Arc<Event>> {
         self.journal.subscribe()
     }
 
     /// An event of a part beside the core that is worth keeping.
     pub fn note(&self, event: Event) {
+        let event = Arc::new(event);
         // Nobody may be subscribed.
         if self.events.receiver_count() > 0 {
             let _ = self.events.send(event.clone());
@@ -108,7 +109,7 @@ impl CoreHandle {
     }
 
     /// Where events are sent, for parts beside the core that have some.
-    pub fn event_sender(&self) -> broadcast::Sender<Event> {
+    pub fn event_sender(&self) -> broadcast::Sender<Arc<Event>> {
         self.events.clone()
     }
 
@@ -292,7 +293,7 @@ impl Driver {
 
     async fn carry_out(&mut self, outputs: Vec<Output>) {
         let mut writes: Vec<Write> = Vec::new();
-        let mut after: Vec<Output> = Vec::new();
+        let mut after = Vec::with_capacity(outputs.iter().filter(|output| output.waits_for_disk()).count());
         let mut mail: BTreeMap<PeerName, Vec<Message>> = BTreeMap::new();
         for output in outputs {
             let waits = output.waits_for_disk();

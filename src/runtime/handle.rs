@@ -146,9 +146,9 @@ pub trait PeerHandle: Send + Sync + 'static {
     /// Log files of an attempt at this cluster; none if it never ran here.
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>>;
     /// Events as they come.
-    fn events(&self) -> broadcast::Receiver<Event>;
+    fn events(&self) -> broadcast::Receiver<Arc<Event>>;
     /// The core's own events as they come, without notes that are made only for watchers.
-    fn journal(&self) -> broadcast::Receiver<Event> {
+    fn journal(&self) -> broadcast::Receiver<Arc<Event>> {
         self.events()
     }
     /// Keeps an event of a part that is not the core.

@@ -285,7 +285,7 @@ impl JobDocument {
             reserve: ReservePartDocument::of(record),
             after: AfterDocument::of(record),
             staging: None,
-            spec: with_spec.then(|| record.spec.clone()),
+            spec: with_spec.then(|| (*record.spec).clone()),
         }
     }
 

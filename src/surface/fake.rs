@@ -61,7 +61,7 @@ pub struct Fake {
     pub others: Mutex<BTreeMap<PeerName, Option<Router>>>,
     pub state: Mutex<State>,
     pub logs: Mutex<BTreeMap<AttemptKey, Vec<PathBuf>>>,
-    pub events: broadcast::Sender<Event>,
+    pub events: broadcast::Sender<Arc<Event>>,
 }
 
 impl Fake {
@@ -107,7 +107,7 @@ impl Fake {
         next.version += u64::from(next.version == state.records[&id].version);
         state.records.insert(id, next);
         drop(state);
-        let _ = self.events.send(Event::new("job.changed", Some(id), "changed"));
+        let _ = self.events.send(Event::new("job.changed", Some(id), "changed").into());
     }
 
     pub fn place(&self, id: JobId, cluster: &str) {
@@ -232,7 +232,7 @@ impl Fake {
     fn submit(&self, spec: JobSpec, key: Option<String>) -> ClientResponse {
         if let Some(id) = key.as_ref().and_then(|k| self.state.lock().expect("state").keys.get(k).copied()) {
             let state = self.state.lock().expect("state");
-            if state.records[&id].spec != spec {
+            if *state.records[&id].spec != spec {
                 return ClientResponse::Error(ClientError::KeyReused(id));
             }
             return ClientResponse::Submitted {
@@ -414,7 +414,7 @@ impl PeerHandle for Fake {
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.logs.lock().expect("logs").get(&key).cloned()
     }
-    fn events(&self) -> broadcast::Receiver<Event> {
+    fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.events.subscribe()
     }
     fn log(&self) -> Option<crate::runtime::eventlog::EventLog> {

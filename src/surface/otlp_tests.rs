@@ -76,8 +76,8 @@ async fn a_collector_gets_the_spans_in_otlp_also_when_it_was_busy_at_first() {
     while fake.events.receiver_count() == 0 {
         tokio::task::yield_now().await;
     }
-    fake.events.send(event(job, vec![run(true)])).expect("somebody listens");
-    fake.events.send(Event::new("contact.taken", None, "no span in it")).expect("somebody listens");
+    fake.events.send(event(job, vec![run(true)]).into()).expect("somebody listens");
+    fake.events.send(Event::new("contact.taken", None, "no span in it").into()).expect("somebody listens");
     tokio::time::timeout(LONG, collector.arrived.notified()).await.expect("spans arrive");
     cancel.cancel();
     task.await.expect("ends");
@@ -143,7 +143,7 @@ async fn a_peer_that_stops_sends_what_it_still_has() {
     while fake.events.receiver_count() == 0 {
         tokio::task::yield_now().await;
     }
-    fake.events.send(event(JobId([4; 20]), vec![run(false)])).expect("somebody listens");
+    fake.events.send(event(JobId([4; 20]), vec![run(false)]).into()).expect("somebody listens");
     while !fake.events.is_empty() {
         tokio::task::yield_now().await;
     }

@@ -14,9 +14,6 @@ pub const HEADER_BYTES: usize = 7;
 /// Largest payload.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Most values are shorter, but for what carries a record.
-const USUAL_BYTES: usize = 256;
-
 /// Why bytes could not be written or read. Nothing was taken from them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
@@ -50,9 +47,12 @@ pub enum CodecError {
 
 /// Writes a value.
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
-    bincode::serde::encode_into_std_write(value, &mut bytes, bincode::config::standard())
-        .map_err(|e| CodecError::Unwritable(e.to_string()))?;
+    let unwritable = |e: bincode::error::EncodeError| CodecError::Unwritable(e.to_string());
+    // Measuring is cheaper than growing, which copies a record twice more.
+    let (mut size, config) = (bincode::enc::write::SizeWriter::default(), bincode::config::standard());
+    bincode::serde::encode_into_writer(value, &mut size, config).map_err(unwritable)?;
+    let mut bytes = Vec::with_capacity(size.bytes_written);
+    bincode::serde::encode_into_std_write(value, &mut bytes, config).map_err(unwritable)?;
     Ok(bytes)
 }
 
@@ -139,13 +139,24 @@ impl TryFrom<u8> for Kind {
 
 /// Puts a header before a payload.
 pub fn frame(kind: Kind, payload: &[u8]) -> Result<Vec<u8>, CodecError> {
-    let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= FRAME_BYTES_MAX);
-    let length = length.ok_or(CodecError::TooLarge { got: payload.len(), max: FRAME_BYTES_MAX })?;
-    let mut out = Vec::with_capacity(HEADER_BYTES + payload.len());
+    frame_of(kind, std::iter::once(payload))
+}
+
+/// The frame of what `encode_list` makes, with one copy less.
+pub fn frame_list(kind: Kind, items: &[impl AsRef<[u8]>]) -> Result<Vec<u8>, CodecError> {
+    let count = encode(&(items.len() as u64))?;
+    frame_of(kind, std::iter::once(&count[..]).chain(items.iter().map(AsRef::as_ref)))
+}
+
+fn frame_of<'a>(kind: Kind, parts: impl Iterator<Item = &'a [u8]> + Clone) -> Result<Vec<u8>, CodecError> {
+    let got: usize = parts.clone().map(<[u8]>::len).sum();
+    let length = u32::try_from(got).ok().filter(|_| got <= FRAME_BYTES_MAX);
+    let length = length.ok_or(CodecError::TooLarge { got, max: FRAME_BYTES_MAX })?;
+    let mut out = Vec::with_capacity(HEADER_BYTES + got);
     out.extend_from_slice(&WIRE.to_be_bytes());
     out.push(kind as u8);
     out.extend_from_slice(&length.to_be_bytes());
-    out.extend_from_slice(payload);
+    parts.for_each(|part| out.extend_from_slice(part));
     Ok(out)
 }
 
@@ -323,6 +334,7 @@ mod tests {
     fn a_list_is_its_items_in_a_row() {
         let items: Vec<Vec<u8>> = messages().iter().map(|m| encode(m).expect("writes")).collect();
         let list = encode_list(items.iter().map(Vec::as_slice)).expect("writes");
+        assert_eq!(frame_list(Kind::Core, &items), frame(Kind::Core, &list));
         assert_eq!(list, encode(&messages()).expect("writes"));
     }
 

@@ -238,8 +238,7 @@ impl Link {
             return None;
         }
         drop(queue);
-        let list = codec::encode_list(batch.iter().map(Bytes::as_ref));
-        let frame = list.and_then(|list| codec::frame(Kind::Core, &list));
+        let frame = codec::frame_list(Kind::Core, &batch);
         Some(frame.expect("a batch is well below a frame's limit").into())
     }
 

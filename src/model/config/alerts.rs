@@ -217,7 +217,7 @@ fn notifier(item: Field, webhook: bool, m: &mut Mistakes) -> Option<NotifierConf
     let mut kinds = BTreeSet::new();
     if let Some(field) = t.take("kinds", m) {
         for kind in field.one_or_many(m, AlertKind::ALL.len()) {
-            kinds.extend(kind.read(m, &kinds_want(), AlertKind::named));
+            kinds.extend(kind.read(m, kinds_want(), AlertKind::named));
         }
     }
     let timeout = t.take("timeout", m).and_then(|f| span(f, m, Span::millis(100), Span::secs(300)));

@@ -36,8 +36,8 @@ fn join(path: &str, key: &str) -> String {
     let plain = key.len() <= 64
         && !key.is_empty()
         && key.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
-    let key = if plain { key.to_owned() } else { show(key) };
-    if path.is_empty() { key } else { format!("{path}.{key}") }
+    let key = if plain { key } else { &show(key) };
+    [path, if path.is_empty() { "" } else { "." }, key].concat()
 }
 
 impl Field {
@@ -64,7 +64,12 @@ impl Field {
     }
 
     /// Text that `read` takes; anything else is noted with `want`.
-    pub fn read<T>(self, m: &mut Mistakes, want: &str, read: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+    pub fn read<T>(
+        self,
+        m: &mut Mistakes,
+        want: impl std::fmt::Display,
+        read: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<T> {
         let Value::Text(text) = &self.node.value else {
             let scalar = matches!(self.node.value, Value::Bool(_) | Value::Int(_) | Value::Float(_));
             let hint = if scalar && read(&self.node.spelling).is_some() { ": put it in quotes" } else { "" };
@@ -73,7 +78,7 @@ impl Field {
         };
         let value = read(text);
         if value.is_none() {
-            self.wrong(m, want);
+            self.wrong(m, want.to_string());
         }
         value
     }
@@ -214,8 +219,8 @@ impl Fields {
     /// Takes one key out. A key with nothing behind it is noted.
     pub fn take(&mut self, key: &str, m: &mut Mistakes) -> Option<Field> {
         let at = self.entries.iter().position(|(k, _)| k == key)?;
-        let (_, node) = self.entries.remove(at);
-        self.taken.push(key.to_owned());
+        let (name, node) = self.entries.remove(at);
+        self.taken.push(name);
         let field = Field { path: join(&self.path, key), node };
         if matches!(field.node.value, Value::Null) {
             field.wrong(m, "has no value: give one, or remove the key");

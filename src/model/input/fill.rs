@@ -41,8 +41,7 @@ pub fn memory(field: Field, m: &mut Mistakes) -> Option<Bytes> {
     if zero {
         return Some(Bytes(0));
     }
-    let want = format!("{}, at most {MEMORY_MAX}", words::SIZE);
-    field.read(m, &want, |t| {
+    field.read(m, format_args!("{}, at most {MEMORY_MAX}", words::SIZE), |t| {
         let unit = t.trim().ends_with(|c: char| c.is_ascii_alphabetic());
         t.parse::<Bytes>().ok().filter(|b| unit && *b <= MEMORY_MAX)
     })

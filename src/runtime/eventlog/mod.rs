@@ -84,7 +84,7 @@ impl Entry {
             trace: event.trace.map(|t| t.to_string()),
             took_ms: event.took.map(|t| t.as_millis()),
             spans: event.spans,
-            text: event.text.chars().take(TEXT_MAX).collect(),
+            text: crate::base::text::cut(event.text, TEXT_MAX),
         }
     }
 }
@@ -118,7 +118,7 @@ impl HistoryFilter {
 }
 
 enum Work {
-    Event(Entry),
+    Event(Arc<Event>, WallTime),
     Audit(AuditNote),
     Flush(tokio::sync::oneshot::Sender<()>),
     Head(tokio::sync::oneshot::Sender<std::io::Result<Option<(u64, String)>>>),
@@ -167,8 +167,8 @@ impl EventLog {
     }
 
     /// Takes an event; drops it where the disk is too far behind.
-    pub fn event(&self, event: Event, at: WallTime) {
-        self.send(Work::Event(Entry::new(event, at)));
+    pub fn event(&self, event: impl Into<Arc<Event>>, at: WallTime) {
+        self.send(Work::Event(event.into(), at));
     }
 
     /// Takes an audit entry.
@@ -291,11 +291,12 @@ impl Writer {
     }
 
     fn take(&mut self, work: Work) {
-        if matches!(work, Work::Event(_) | Work::Audit(_)) {
+        if matches!(work, Work::Event(..) | Work::Audit(_)) {
             self.since.get_or_insert_with(Instant::now);
         }
         let done = match work {
-            Work::Event(entry) => {
+            Work::Event(event, at) => {
+                let entry = Entry::new(Arc::unwrap_or_clone(event), at);
                 self.tell_dropped(entry.at_ms);
                 serde_json::to_string(&entry)
                     .map_err(std::io::Error::other)

@@ -128,7 +128,7 @@ pub struct Mesh {
 /// travels, by flash and by gossip.
 #[derive(Clone)]
 struct Notes {
-    to: Arc<OnceLock<broadcast::Sender<Note>>>,
+    to: Arc<OnceLock<broadcast::Sender<Arc<Note>>>>,
     now: NowFn,
 }
 
@@ -139,7 +139,7 @@ impl Notes {
         let at = (self.now)().mono.0;
         let text = format!("{} from {origin} at {at}", what());
         // The last watcher may have gone in between.
-        let _ = to.send(Note::new(kind, None, text));
+        let _ = to.send(Note::new(kind, None, text).into());
     }
 }
 
@@ -237,7 +237,7 @@ impl Mesh {
     }
 
     /// Sends `heard.flash` and `heard.gossip` events there from now on. Only the first call counts.
-    pub fn notes_to(&self, events: broadcast::Sender<Note>) {
+    pub fn notes_to(&self, events: broadcast::Sender<Arc<Note>>) {
         let _already = self.notes.to.set(events);
     }
 

@@ -23,7 +23,7 @@ pub struct EventQuery {
 }
 
 struct Watch {
-    events: Receiver<crate::core::api::Event>,
+    events: Receiver<std::sync::Arc<crate::core::api::Event>>,
     job: Option<JobId>,
     kind: Option<String>,
     _permit: OwnedSemaphorePermit,
@@ -59,10 +59,10 @@ impl Watch {
                 Ok(event) => {
                     let trace = event.trace.map(|t| t.to_string());
                     EventDocument {
-                        kind: event.kind,
+                        kind: event.kind.clone(),
                         job: event.job,
                         trace,
-                        text: event.text,
+                        text: event.text.clone(),
                         at_ms: wall_now().0,
                     }
                 }

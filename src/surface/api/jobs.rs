@@ -87,13 +87,9 @@ pub async fn submit(
 
 fn hints(job: JobId) -> Vec<String> {
     let id = job.short();
-    ["logs -f", "wait", "why"]
-        .iter()
-        .map(|command| {
-            let (verb, flag) = command.split_once(' ').unwrap_or((command, ""));
-            format!("starling {verb} {id} {flag}").trim_end().to_owned()
-        })
-        .collect()
+    [("logs ", " -f"), ("wait ", ""), ("why ", "")]
+        .map(|(verb, flag)| ["starling ", verb, &id, flag].concat())
+        .into()
 }
 
 /// The query of both job lists.

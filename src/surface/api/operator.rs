@@ -41,7 +41,7 @@ pub async fn move_job(
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
     let ClientResponse::Why(why) =
-        api.call(ClientRequest::WhySpec { spec: Box::new(record.spec.clone()) }).await?
+        api.call(ClientRequest::WhySpec { spec: Box::new((*record.spec).clone()) }).await?
     else {
         return Err(ApiError::Internal("why"));
     };

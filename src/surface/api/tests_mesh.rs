@@ -160,7 +160,7 @@ async fn events_stream() {
     let response = router(a.clone()).oneshot(request).await.expect("infallible");
     let mut body = response.into_body().into_data_stream();
     let noise = crate::core::api::Event::new("peer.x", None, "no");
-    a.events.send(noise).expect("a reader");
+    a.events.send(noise.into()).expect("a reader");
     a.place(id, "a");
     let next = tokio::time::timeout(std::time::Duration::from_secs(20), body.next()).await.expect("in time");
     let text = String::from_utf8(next.expect("chunk").expect("bytes").to_vec()).expect("text");

@@ -259,7 +259,7 @@ async fn the_mesh_is_shown() {
         }
         fake.put(Fake::spec("run: x"));
         let event = crate::core::api::Event::new("job.x", None, "told");
-        fake.events.send(event).expect("a reader");
+        fake.events.send(event.into()).expect("a reader");
     };
     assert_eq!(code(tokio::join!(events, told).0), exit::OK);
     peer.end().await;

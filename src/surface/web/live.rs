@@ -23,7 +23,7 @@ const TICK: Duration = Duration::from_secs(2);
 
 struct Watch {
     api: Api,
-    events: Receiver<crate::core::api::Event>,
+    events: Receiver<std::sync::Arc<crate::core::api::Event>>,
     seen: u64,
     ticks: tokio::time::Interval,
     _permit: OwnedSemaphorePermit,
@@ -71,7 +71,7 @@ impl Watch {
     }
 }
 
-fn topics_of(event: Result<crate::core::api::Event, RecvError>) -> Option<Vec<&'static str>> {
+fn topics_of(event: Result<std::sync::Arc<crate::core::api::Event>, RecvError>) -> Option<Vec<&'static str>> {
     match event {
         Ok(event) if event.job.is_some() => Some(vec!["jobs", "events"]),
         Ok(_) => Some(vec!["events"]),
