@@ -48,6 +48,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_cut_counts_characters_and_not_bytes() {
+        for (text, chars, wanted) in [("abc", 2, "ab"), ("üüü", 3, "üüü"), ("üüü", 1, "ü"), ("a", 0, "")]
+        {
+            assert_eq!(cut(text.into(), chars), wanted);
+        }
+    }
+
+    #[test]
     fn words_are_one_short_line() {
         for (text, max, wanted) in [
             ("down (fan)", 10, "down (fan)"),

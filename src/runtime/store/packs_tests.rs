@@ -1,5 +1,12 @@
 //! Packed rows against a plain map.
 
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use redb::StorageBackend;
+use redb::backends::FileBackend;
+
 use super::super::tests::{Model, after_crash};
 use super::*;
 use crate::base::Rng;
@@ -101,4 +108,53 @@ fn a_changed_byte_in_a_block_is_damage() {
     database::write(&database, plant).expect("written");
     assert!(matches!(read(&database, 0), Err(StoreError::Corrupt(_))));
     assert!(matches!(unpack(&database, || true), Err(StoreError::Corrupt(_))));
+}
+
+/// A disk that is full after so many writes, whatever it said was free: a quota.
+#[derive(Debug)]
+struct Quota(FileBackend, Arc<AtomicI64>);
+
+impl StorageBackend for Quota {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)
+    }
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if self.1.fetch_sub(1, Ordering::Relaxed) <= 0 {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        self.0.write(offset, data)
+    }
+}
+
+#[test]
+fn a_disk_that_fills_while_rows_are_unpacked_is_a_typed_error_and_loses_none() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (mut rng, mut model) = (Rng::new(5), Model::new());
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    for flood in [false, true] {
+        database::checkpoint(&database, &changes(&mut rng, &mut model), 0, flood).expect("written");
+    }
+    drop(database);
+    for writes in 0..40 {
+        let copy = tempfile::tempdir().expect("temp folder");
+        let path = copy.path().join(database::FILE);
+        std::fs::copy(dir.path().join(database::FILE), &path).expect("copied");
+        let file = std::fs::File::options().read(true).write(true).open(path).expect("opens");
+        let left = Arc::new(AtomicI64::new(i64::MAX));
+        let disk = Quota(FileBackend::new(file).expect("locks"), left.clone());
+        let database = Database::builder().create_with_backend(disk).expect("opens");
+        left.store(writes, Ordering::Relaxed);
+        let ended = unpack(&database, || true);
+        assert!(matches!(ended, Err(StoreError::NoSpace { .. })), "after {writes} writes: {ended:?}");
+        assert!(after_crash(copy.path()) == model, "after {writes} writes");
+    }
 }
