@@ -174,7 +174,7 @@ impl PeerHandle for Node {
     async fn token_create(&self, ttl: Span) -> Result<String, CallError> {
         let issuer = self.parts.issuer.clone();
         let made = tokio::task::spawn_blocking(move || issuer.create(ttl, true)).await;
-        made.map_err(|_| CallError::Stopping)?.map_err(|e| CallError::Invalid(e.to_string()))
+        made.map_err(|_| CallError::Interrupted)?.map_err(|e| CallError::Invalid(e.to_string()))
     }
 
     async fn member_remove(&self, name: &PeerName) -> Result<(), CallError> {
@@ -188,7 +188,7 @@ impl PeerHandle for Node {
         let (members, identity, name) =
             (self.parts.members.clone(), self.parts.identity.clone(), name.clone());
         let done = tokio::task::spawn_blocking(move || members.remove(&name, &*identity).map(|_| ())).await;
-        done.map_err(|_| CallError::Stopping)?.map_err(|e| CallError::Invalid(e.to_string()))
+        done.map_err(|_| CallError::Interrupted)?.map_err(|e| CallError::Invalid(e.to_string()))
     }
 
     async fn drain(&self, draining: bool) -> Result<(), CallError> {

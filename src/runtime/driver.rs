@@ -76,13 +76,16 @@ impl CoreHandle {
         let token = self.tokens.fetch_add(1, Ordering::Relaxed);
         let (sender, answer) = oneshot::channel();
         self.waiting.insert(token, sender);
-        let asked = self.input(Input::Client { token, request }).await;
-        let response =
-            if asked { tokio::time::timeout(CALL_PATIENCE.to_std(), answer).await } else { Ok(answer.await) };
+        if !self.input(Input::Client { token, request }).await {
+            self.waiting.remove(&token);
+            return Err(CallError::Stopping);
+        }
+        let response = tokio::time::timeout(CALL_PATIENCE.to_std(), answer).await;
         self.waiting.remove(&token);
         match response {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(_)) => Err(CallError::Stopping),
+            // Other homes may have it already: a caller who took this for a refusal would make the job twice.
+            Ok(Err(_)) => Err(CallError::Interrupted),
             Err(_) => Err(CallError::Timeout(self.name.clone(), CALL_PATIENCE)),
         }
     }
@@ -373,5 +376,31 @@ impl Driver {
             (job, _) => tracing::info!(kind = %event.kind, ?job, "{}", event.text),
         }
         self.handle.note(event);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    /// The first was told that nothing had changed; the second was never answered.
+    #[tokio::test]
+    async fn a_stop_leaves_a_call_under_way_unknown_and_refuses_the_next() {
+        let ((inputs, mut received), (events, _)) = (mpsc::channel(1), broadcast::channel(1));
+        let (name, journal) = (PeerName::new("a").expect("a name"), events.clone());
+        let core =
+            CoreHandle { inputs, waiting: Arc::default(), tokens: Arc::default(), events, journal, name };
+        let stop = async {
+            received.recv().await.expect("taken");
+            received.close();
+            core.waiting.clear();
+        };
+        let (under_way, ()) = tokio::join!(core.call(ClientRequest::Tenants), stop);
+        assert!(matches!(under_way, Err(CallError::Interrupted)), "{under_way:?}");
+        let next = core.call(ClientRequest::Tenants).now_or_never();
+        assert!(matches!(next, Some(Err(CallError::Stopping))), "{next:?}");
+        assert!(core.waiting.is_empty());
     }
 }

@@ -54,7 +54,10 @@ pub enum CallError {
     /// It did not answer in time.
     #[error("{0} did not answer within {1}")]
     Timeout(PeerName, Span),
-    /// The peer is going down.
+    /// The peer stopped with the request under way: it may have been done.
+    #[error("this peer stopped before it could answer: the outcome is unknown")]
+    Interrupted,
+    /// The peer is going down, and has not begun the request.
     #[error("this peer is stopping: ask another one")]
     Stopping,
     /// The request may not be made here.

@@ -154,6 +154,16 @@ impl ApiError {
         }
     }
 
+    /// As a caller is told.
+    pub(super) fn into_body(self) -> (StatusCode, ErrorBody) {
+        if let Self::Passed(status, body) = self {
+            return (status, body);
+        }
+        let (status, code, hint) = self.parts();
+        let (message, details) = (self.to_string(), self.details());
+        (status, ErrorBody { code: code.into(), message, hint: hint.into(), details })
+    }
+
     fn details(&self) -> Vec<String> {
         match self {
             Self::InvalidSpec(mistakes) => mistakes.clone(),
@@ -240,6 +250,11 @@ fn call_parts(error: &CallError) -> (StatusCode, &'static str, &'static str) {
             "timeout",
             "the outcome is unknown; ask again with the same idempotency key or id, at any peer; that is safe",
         ),
+        CallError::Interrupted => (
+            S::GATEWAY_TIMEOUT,
+            "outcome_unknown",
+            "ask again with the same idempotency key or id, at another peer; that is safe",
+        ),
         CallError::Stopping => (S::SERVICE_UNAVAILABLE, "stopping", "ask another peer (--peer)"),
         CallError::Invalid(_) => (S::CONFLICT, "refused", "see the message"),
     }
@@ -247,19 +262,7 @@ fn call_parts(error: &CallError) -> (StatusCode, &'static str, &'static str) {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (status, body) = match self {
-            Self::Passed(status, body) => (status, body),
-            other => {
-                let (status, code, hint) = other.parts();
-                let body = ErrorBody {
-                    code: code.into(),
-                    message: other.to_string(),
-                    hint: hint.into(),
-                    details: other.details(),
-                };
-                (status, body)
-            }
-        };
+        let (status, body) = self.into_body();
         (status, Json(ErrorDocument { error: body })).into_response()
     }
 }

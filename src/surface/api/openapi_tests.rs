@@ -92,6 +92,7 @@ fn every_code_is_listed() {
         CallError::NoSuchPeer(peer.clone()),
         CallError::Unreachable(peer.clone(), peer.clone()),
         CallError::Stopping,
+        CallError::Interrupted,
     ];
     let own = [
         super::ApiError::BadRequest("no".into()),
