@@ -37,19 +37,23 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use starling::core::{Table, Write};
 use starling::runtime::store::Store;
+use starling::surface::documents::{BatchDocument, BatchEntry};
 
 const HELP: &str = "submit: rate and latency of durable submits at 3 peers
   --connections 8,64  kept open, spread over the peers
   --no-etcd         without etcd
   --seeing          instead: with and without events, audit, metrics and alerts, in turn, at peers of this process
   --sbatch          beside a Slurm cluster that this makes; needs root and Slurm's packages
-  --only commit,etcd  of commit, etcd, held, keyed, queued, sbatch, rest, raw
+  --only commit,etcd  of commit, etcd, held, batch, keyed, queued, sbatch, rest, raw
   --binary PATH     the peers, such as target/starling of deploy/build; else those built with the bench
   --seconds 4       length of each load
   --rounds 3        of each load, in turn
   --json            one JSON document";
 
 const PEERS: usize = 3;
+/// Jobs in one request: 8 connections then have as many under way as 64 `sbatch` processes.
+const BATCH: usize = 8;
+const BATCH_PATH: &str = "/v1/submissions";
 /// About a job's record.
 const ROW_BYTES: usize = 600;
 const CONFIG: &str =
@@ -90,6 +94,7 @@ enum Kind {
     Commit,
     Etcd,
     Held,
+    Batch,
     Keyed,
     Queued,
     Sbatch,
@@ -98,10 +103,11 @@ enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Commit,
         Self::Etcd,
         Self::Held,
+        Self::Batch,
         Self::Keyed,
         Self::Queued,
         Self::Sbatch,
@@ -115,6 +121,7 @@ impl Kind {
             Self::Commit => ("commit", "record commit"),
             Self::Etcd => ("etcd", "etcd put"),
             Self::Held => ("held", "submit, held"),
+            Self::Batch => ("batch", "submit, held, 8 a request"),
             Self::Keyed => ("keyed", "submit, held, with a key"),
             Self::Queued => ("queued", "submit, queued"),
             Self::Sbatch => ("sbatch", "sbatch --hold"),
@@ -133,7 +140,7 @@ impl Kind {
     ) -> anyhow::Result<Load> {
         let mut load = Load::default();
         match self {
-            Self::Commit | Self::Held | Self::Keyed | Self::Queued => {
+            Self::Commit | Self::Held | Self::Batch | Self::Keyed | Self::Queued => {
                 versions.insert(format!("peers: {binary}"));
                 let fleet = Fleet::of(binary, PEERS, CONFIG).await?;
                 let peers = &fleet.peers;
@@ -143,6 +150,7 @@ impl Kind {
                     Self::Commit => {
                         ask_on(peers, clients, span, &mut load, checkpoints(&running, "0".into())).await
                     }
+                    Self::Batch => ask_on(peers, clients, span, &mut load, batches()).await,
                     Self::Keyed => ask_on(peers, clients, span, &mut load, keyed()).await,
                     _ => ask_on(peers, clients, span, &mut load, submits(self == Self::Held)).await,
                 };
@@ -179,11 +187,13 @@ impl Kind {
 }
 
 /// Ours, theirs, and the goal for the ratio of their rates.
-const BESIDE: [(Kind, Kind, Option<u32>); 6] = [
+const BESIDE: [(Kind, Kind, Option<u32>); 8] = [
     (Kind::Commit, Kind::Etcd, Some(3)),
     (Kind::Held, Kind::Etcd, None),
     (Kind::Held, Kind::Sbatch, Some(20)),
+    (Kind::Batch, Kind::Sbatch, Some(20)),
     (Kind::Held, Kind::Rest, None),
+    (Kind::Batch, Kind::Rest, None),
     (Kind::Keyed, Kind::Sbatch, None),
     (Kind::Queued, Kind::Sbatch, None),
 ];
@@ -303,6 +313,19 @@ fn keyed() -> impl Requests {
 fn submits(held: bool) -> impl Requests {
     let body = Bytes::from(job(held));
     move |_, _| ("/v1/jobs".to_owned(), body.clone())
+}
+
+fn batches() -> impl Requests {
+    let body = Bytes::from(format!(r#"{{"jobs":[{}]}}"#, vec![job(true); BATCH].join(",")));
+    move |_, _| (BATCH_PATH.to_owned(), body.clone())
+}
+
+/// How many jobs a batch made. Its status does not say: all must be there, and new.
+fn made(answer: &[u8]) -> anyhow::Result<usize> {
+    let BatchDocument { jobs } = serde_json::from_slice(answer)?;
+    let new = jobs.iter().filter(|job| matches!(job, BatchEntry::Taken(job) if !job.existed)).count();
+    anyhow::ensure!(new == BATCH, "answered {jobs:?}");
+    Ok(new)
 }
 
 /// Fills every cluster with one job; gives their ids once all run.
@@ -436,6 +459,7 @@ async fn ask_on(
             let mut sample = Sample::default();
             while begun.elapsed() < span {
                 let (path, body) = request(n, sample.len());
+                let batch = path == BATCH_PATH;
                 let request = Request::post(path)
                     .header(header::HOST, "starling")
                     .header(header::CONTENT_TYPE, "application/json")
@@ -448,7 +472,9 @@ async fn ask_on(
                 if !status.is_success() {
                     bail!("answered {status}: {}", String::from_utf8_lossy(&bytes));
                 }
-                sample.add(at.elapsed().as_secs_f64() * 1e3);
+                let waited = at.elapsed().as_secs_f64() * 1e3;
+                let done = if batch { made(&bytes)? } else { 1 };
+                (0..done).for_each(|_| sample.add(waited));
             }
             Ok::<_, anyhow::Error>(sample)
         })

@@ -4,6 +4,7 @@
 
 mod alerts;
 mod bad_input;
+mod batches;
 mod bring;
 mod conforms;
 mod disk;

@@ -40,6 +40,31 @@ pub struct SubmitDocument {
     pub hints: Vec<String>,
 }
 
+/// Jobs in one `POST /v1/submissions`.
+pub const BATCH_JOBS_MAX: usize = 64;
+
+/// Answer to `POST /v1/submissions`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BatchDocument {
+    /// In the order of the request.
+    pub jobs: Vec<BatchEntry>,
+}
+
+/// What `POST /v1/jobs` would have answered for one job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+pub enum BatchEntry {
+    /// It is durable.
+    Taken(SubmitDocument),
+    /// It is not stored, unless the error says that the outcome is unknown.
+    Failed {
+        /// The HTTP status that it would have had alone.
+        status: u16,
+        /// Why.
+        error: ErrorBody,
+    },
+}
+
 /// One execution of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AttemptDocument {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Request, State};
-use axum::http::Method;
+use axum::http::{Extensions, Method};
 use axum::middleware::Next;
 use axum::response::Response;
 use futures::StreamExt;
@@ -211,16 +211,7 @@ pub(super) async fn audited(api: &Api, route: &str, request: Request, next: Next
     Box::pin(noted(api, route, request, next, log)).await
 }
 
-async fn noted(
-    api: &Api,
-    route: &str,
-    request: Request,
-    next: Next,
-    log: crate::runtime::eventlog::EventLog,
-) -> Response {
-    let caller = request.extensions().get::<Caller>().cloned();
-    let from = came_from(caller.as_ref(), request.extensions().get::<Address>());
-    let method = request.method().clone();
+async fn noted(api: &Api, route: &str, request: Request, next: Next, log: EventLog) -> Response {
     let mut object = object(route, request.uri());
     // The operator's calls about one job name it in full here, whatever start of its id was given.
     let job = match route {
@@ -232,12 +223,10 @@ async fn noted(
         object = job.to_string();
     }
     let before = stands(api, route, &object, job).await;
-    let who = caller.as_ref().map_or_else(|| "an unnamed caller".into(), ToString::to_string);
-    let (what, after) = (format!("{method} {route}"), "not known: the call broke off".into());
-    let mut owed =
-        Owed(log, AuditNote { at_ms: 0, who, from, what, object, before, after, status: UNANSWERED });
+    let mut owed = Owed::new(log, request.extensions(), format!("{} {route}", request.method()));
+    (owed.note.object, owed.note.before) = (object, before);
     let response = next.run(request).await;
-    let note = &mut owed.1;
+    let note = &mut owed.note;
     note.status = response.status().as_u16();
     let made = response.headers().get("location").and_then(|v| v.to_str().ok());
     if let Some(id) = made.and_then(|at| at.rsplit('/').next()) {
@@ -251,11 +240,25 @@ async fn noted(
 const UNANSWERED: u16 = 499;
 
 /// An entry that is written however its call ends: the core makes a change also for a caller who has hung up.
-struct Owed(crate::runtime::eventlog::EventLog, AuditNote);
+pub(super) struct Owed {
+    log: EventLog,
+    pub note: AuditNote,
+}
+
+impl Owed {
+    /// Of a call that begins; `request` has what the listener proved of its caller.
+    pub fn new(log: EventLog, request: &Extensions, what: String) -> Self {
+        let caller = request.get::<Caller>();
+        let who = caller.map_or_else(|| "an unnamed caller".into(), ToString::to_string);
+        let (from, after) =
+            (came_from(caller, request.get::<Address>()), "not known: the call broke off".into());
+        Self { log, note: AuditNote { who, from, what, after, status: UNANSWERED, ..AuditNote::default() } }
+    }
+}
 
 impl Drop for Owed {
     fn drop(&mut self) {
-        self.0.audit(AuditNote { at_ms: wall_now().0, ..std::mem::take(&mut self.1) });
+        self.log.audit(AuditNote { at_ms: wall_now().0, ..std::mem::take(&mut self.note) });
     }
 }
 

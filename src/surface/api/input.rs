@@ -236,7 +236,7 @@ fn checked_key(key: Option<String>) -> ApiResult<Option<String>> {
 }
 
 /// Reads a spec document, or `{spec, key}` around one, and the `Idempotency-Key` header.
-pub fn submission(headers: &HeaderMap, body: &Bytes, defaults: &SpecDefaults) -> ApiResult<Submission> {
+pub fn submission(headers: &HeaderMap, body: &[u8], defaults: &SpecDefaults) -> ApiResult<Submission> {
     let text = std::str::from_utf8(body).map_err(|_| ApiError::BadRequest("body: not UTF-8".into()))?;
     let header = key(headers)?;
     let (document, inner) = match envelope(text)? {

@@ -1,6 +1,7 @@
 //! Jobs: submit, list, look, explain, cancel, wait, checkpoint.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -10,19 +11,20 @@ use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
 
 use super::input::{self, Bounded, NoBody, Q, Segment};
 use super::limits::Caller;
 use super::local::{CLAIMS_DEFAULT, report_of};
 use super::{Api, ApiError, ApiResult, resolve};
-use crate::base::{Epoch, JobId, PeerName, Span};
+use crate::base::{Epoch, JobId, PeerName, Span, WallTime};
 use crate::core::api::{AttemptView, JobFilter, Look};
 use crate::core::{ClientRequest, ClientResponse};
 use crate::model::array::After;
 use crate::model::report::{Liveness, View};
 use crate::model::staging::Staging;
-use crate::model::{JobRecord, JobState};
+use crate::model::{Birth, JobRecord, JobSpec, JobState};
 use crate::surface::documents::*;
 
 const LIST_DEFAULT: usize = 100;
@@ -51,16 +53,7 @@ pub async fn submit(
     body: Bounded,
 ) -> ApiResult<Response> {
     let received = wall_now();
-    // What is not well formed is as good as none, as the recommendation says.
-    let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
-    let submission = input::submission(&headers, &body.0, &api.handle.spec_defaults())?;
-    let mut spec = Box::new(submission.spec);
-    for (text, on) in submission.after {
-        // It must be there, so nothing can wait for itself, nor in a circle.
-        let job = resolve::resolve(&api, &text).await?;
-        let birth = resolve::get(&api, job).await?.birth;
-        spec.after.push(After { birth, on });
-    }
+    let (spec, key) = read(&api, &headers, &body.0, &Parents::default()).await?;
     if query.dry_run {
         let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec }).await? else {
             return Err(ApiError::Internal("why"));
@@ -69,18 +62,57 @@ pub async fn submit(
         document.asked = Some(api.handle.about().name);
         return Ok(Json(document).into_response());
     }
-    let request = ClientRequest::SubmitUnder { spec, key: submission.key, parent, received };
-    match api.call(request).await? {
-        ClientResponse::Submitted { job, homes, existed } => {
-            let document = SubmitDocument {
-                id: job,
-                homes: homes.into_iter().map(|home| home.peer).collect(),
-                existed,
-                hints: hints(job),
-            };
-            let location = [("location", format!("/v1/jobs/{job}"))];
-            Ok((StatusCode::CREATED, location, Json(document)).into_response())
-        }
+    let document = take(&api, &headers, spec, key, received).await?;
+    let location = [("location", format!("/v1/jobs/{}", document.id))];
+    Ok((StatusCode::CREATED, location, Json(document)).into_response())
+}
+
+/// Jobs that those of one request wait for. Each is read once: reads of one register wait in a line.
+#[derive(Default)]
+pub(super) struct Parents(Mutex<BTreeMap<String, Arc<OnceCell<ApiResult<Birth>>>>>);
+
+impl Parents {
+    async fn birth(&self, api: &Api, id: &str) -> ApiResult<Birth> {
+        let known = self.0.lock().await.entry(id.to_owned()).or_default().clone();
+        let read = || async { Ok(resolve::get(api, resolve::resolve(api, id).await?).await?.birth) };
+        known.get_or_init(read).await.clone()
+    }
+}
+
+/// A submission's spec, with the jobs that it waits for looked up, and its idempotency key.
+pub(super) async fn read(
+    api: &Api,
+    headers: &HeaderMap,
+    body: &[u8],
+    parents: &Parents,
+) -> ApiResult<(Box<JobSpec>, Option<String>)> {
+    let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
+    let mut spec = Box::new(submission.spec);
+    for (text, on) in submission.after {
+        // It must be there, so nothing can wait for itself, nor in a circle.
+        let birth = parents.birth(api, &text).await?;
+        spec.after.push(After { birth, on });
+    }
+    Ok((spec, submission.key))
+}
+
+/// Answers once most of the job's homes have it on disk.
+pub(super) async fn take(
+    api: &Api,
+    headers: &HeaderMap,
+    spec: Box<JobSpec>,
+    key: Option<String>,
+    received: WallTime,
+) -> ApiResult<SubmitDocument> {
+    // What is not well formed is as good as none, as the recommendation says.
+    let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
+    match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
+        ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
+            id: job,
+            homes: homes.into_iter().map(|home| home.peer).collect(),
+            existed,
+            hints: hints(job),
+        }),
         _ => Err(ApiError::Internal("submit")),
     }
 }

@@ -22,7 +22,7 @@ const STREAMS_MAX: usize = 512;
 /// Requests of other peers, kept apart so that users here cannot starve them.
 const LOCAL_MAX: usize = 256;
 /// An ordinary request ends after this long.
-const REQUEST_SECS: u64 = 30;
+pub(super) const REQUEST_SECS: u64 = 30;
 
 /// Who asks, as the listener proved it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,6 +92,11 @@ impl Limits {
     /// A permit that lives as long as a long answer does.
     pub fn stream(&self) -> ApiResult<OwnedSemaphorePermit> {
         self.streams.clone().try_acquire_owned().map_err(|_| ApiError::Overloaded)
+    }
+
+    /// Permits for a request that does the work of so many more.
+    pub fn requests(&self, count: u32) -> ApiResult<OwnedSemaphorePermit> {
+        self.requests.clone().try_acquire_many_owned(count).map_err(|_| ApiError::Overloaded)
     }
 
     /// Answers so far by route and status.

@@ -3,6 +3,7 @@
 //! One table (`routes::ROUTES`) names every route; the router and the OpenAPI document are built
 //! from it. Handlers see the peer only through `PeerHandle`.
 
+mod batch;
 mod doctor;
 mod error;
 mod events;
@@ -38,6 +39,7 @@ mod tests_mesh;
 use std::sync::Arc;
 
 pub use error::{ApiError, ApiResult};
+pub(crate) use limits::BODY_BYTES_MAX;
 pub use limits::{Address, Caller};
 pub(crate) use local::CLAIMS_MAX;
 pub use proxy::serve_proxy;

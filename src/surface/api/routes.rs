@@ -7,8 +7,8 @@ use axum::extract::Request;
 use axum::routing::{MethodRouter, delete, get, post, put};
 
 use super::{
-    Api, ApiError, doctor, events, history, incidents, jobs, limits, local, logs, mesh, metrics, openapi,
-    operator, reservations, tenants, trace,
+    Api, ApiError, batch, doctor, events, history, incidents, jobs, limits, local, logs, mesh, metrics,
+    openapi, operator, reservations, tenants, trace,
 };
 use crate::runtime::PeerHandle;
 use crate::surface::web::{self, Memory};
@@ -74,6 +74,7 @@ macro_rules! route {
 /// Every route there is.
 pub(crate) const ROUTES: &[Route] = &[
     route!("POST" "/v1/jobs" "Submit a job, or with dry_run explain where it could run" &[("dry_run", "boolean", "explain only; nothing is stored")], JSON, post(jobs::submit)),
+    route!("POST" "/v1/submissions" "Submit up to 64 jobs, with an answer for each" &[], JSON, post(batch::submit)),
     route!("GET" "/v1/jobs" "Jobs of the whole mesh, newest first; says who did not answer" LIST, JSON, get(jobs::list)),
     route!("GET" "/v1/jobs/{id}" "One job, by id or the start of it (4 characters or more)" &[], JSON, get(jobs::get)),
     route!("GET" "/v1/jobs/{id}/trace" "Its trace as one tree: what the record says, and what the peers that answer noted" &[], JSON, get(trace::get)),

@@ -130,6 +130,11 @@ fn submission(schemas: &mut SchemaGenerator) -> Schema {
     json_schema!({ "anyOf": [file, envelope] })
 }
 
+fn batch(schemas: &mut SchemaGenerator) -> Schema {
+    let jobs = json_schema!({ "type": "array", "minItems": 1, "maxItems": BATCH_JOBS_MAX, "items": submission(schemas) });
+    json_schema!({ "type": "object", "required": ["jobs"], "additionalProperties": false, "properties": { "jobs": jobs } })
+}
+
 macro_rules! shapes {
     ($($method:literal $path:literal $(takes $body:expr,)? gives $($status:literal $what:expr),+ $(; fails $($error:literal)+)? ;)*) => {
         &[$(Shape {
@@ -148,6 +153,7 @@ macro_rules! shapes {
 #[rustfmt::skip]
 pub(super) const SHAPES: &[Shape] = shapes! {
     "POST" "/v1/jobs" takes submission, gives 201 of::<SubmitDocument>, 200 of::<WhyDocument>; fails 404 422;
+    "POST" "/v1/submissions" takes batch, gives 200 of::<BatchDocument>;
     "GET" "/v1/jobs" gives 200 of::<JobList>; fails 404 409;
     "GET" "/v1/jobs/{id}" gives 200 of::<JobDocument>;
     "GET" "/v1/jobs/{id}/trace" gives 200 of::<TraceDocument>;

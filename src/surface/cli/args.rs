@@ -60,7 +60,7 @@ pub enum When {
 pub enum Command {
     /// Start this cluster's peer
     Up(UpArgs),
-    /// Submit a job file (YAML or JSON) or an sbatch file; - reads standard input
+    /// Submit job files (YAML or JSON) or sbatch files; - reads standard input
     Submit(SubmitArgs),
     /// Submit a command as a job
     Run(RunArgs),
@@ -224,8 +224,9 @@ fn key_value(text: &str) -> Result<(String, String), String> {
 /// `starling submit`.
 #[derive(Debug, Clone, Args)]
 pub struct SubmitArgs {
-    /// Job file; - reads standard input
-    pub file: PathBuf,
+    /// Job files, a job each; - reads standard input
+    #[arg(required = true, value_name = "FILE")]
+    pub files: Vec<PathBuf>,
     /// Idempotency key: the same key gives the same job
     #[arg(long)]
     pub key: Option<String>,

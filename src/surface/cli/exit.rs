@@ -15,7 +15,10 @@ pub const EXIT_CODES: &[(u8, &str)] = &[
     ),
     (REFUSED, "refused: a conflict, no right, or no room; nothing changed"),
     (UNKNOWN, "outcome unknown or time is up: ask again with the same key or id, at any peer: that is safe"),
-    (PARTIAL, "`jobs --complete`: some members did not answer"),
+    (
+        PARTIAL,
+        "`jobs --complete`: some members did not answer; `submit` of several files: only some were taken",
+    ),
     (FAULT, "a fault of Starling or of this machine: please report it"),
 ];
 
@@ -44,7 +47,7 @@ pub const UNREACHABLE: u8 = 4;
 pub const REFUSED: u8 = 5;
 /// Outcome unknown.
 pub const UNKNOWN: u8 = 6;
-/// Some did not answer.
+/// Some did not answer, or were not taken.
 pub const PARTIAL: u8 = 7;
 /// A fault.
 pub const FAULT: u8 = 8;

@@ -2,6 +2,7 @@
 
 mod args;
 mod audit;
+mod batch;
 mod bundle;
 pub mod exit;
 mod incidents;

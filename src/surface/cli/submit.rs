@@ -5,14 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::http::Method;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
-use super::{Asking, CommandResult, Failure, Reply, exit, jobs, logs, plain, sbatch};
+use super::{Asking, CommandResult, Failure, Reply, batch, exit, jobs, logs, plain, sbatch};
 use crate::model::brought;
 use crate::model::input::Mistake;
 use crate::model::sbatch::CommandLine;
 use crate::model::spec::limits::DOCUMENT_BYTES_MAX;
+use crate::surface::client::{ClientFailure, Payload};
 use crate::surface::documents::{SubmitDocument, WhyDocument};
 
 /// A submission may wait for a majority of homes.
@@ -28,7 +30,8 @@ struct After {
 
 /// `starling submit FILE`
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
-    let document = converted(&args.file, read(&args.file)?)?;
+    let [file] = &args.files[..] else { return batch::submit(asking, args).await };
+    let document = converted(file, read(file)?)?;
     let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
     send(asking, document, after).await
 }
@@ -94,7 +97,7 @@ pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
 
 /// An sbatch file, a Kubernetes Job or a SkyPilot task as a job document; a job document as it is. What is carried over
 /// in another way, or not at all, is said on standard error.
-fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
+pub fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
     let folder = std::env::current_dir().map_err(|e| Failure::Io(e.to_string()))?;
     let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (document, notes, wrong) = if sbatch::is_script(&text) {
@@ -141,7 +144,8 @@ fn finished(file: &Path, made: Result<(Value, Vec<String>), Vec<String>>) -> Res
     Err(Failure::Lines(text, hint.into(), wrong))
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, Failure> {
+/// A job file, bounded.
+pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     let fault = |e: std::io::Error| {
         Failure::usage(
             format!("{}: {e}", file.display()),
@@ -205,19 +209,32 @@ fn name_of(command: &[String]) -> String {
     if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { "run".into() }
 }
 
-async fn send(asking: &Asking, document: Vec<u8>, after: After) -> CommandResult {
+fn payload(document: Vec<u8>) -> Payload {
     let kind = if document.first() == Some(&b'{') { "application/json" } else { "application/yaml" };
-    let payload = Some((kind, document));
+    Some((kind, document))
+}
+
+/// One request that submits.
+pub async fn post<T: DeserializeOwned>(
+    asking: &Asking,
+    path: &str,
+    body: Vec<u8>,
+    key: Option<String>,
+) -> Result<T, ClientFailure> {
+    let mut headers: Vec<_> = key.into_iter().map(|key| ("idempotency-key", key)).collect();
+    // Whoever submits as part of a trace (a pipeline, another job) has its jobs in that trace.
+    headers.extend(std::env::var("TRACEPARENT").ok().filter(|t| t.is_ascii()).map(|t| ("traceparent", t)));
+    asking.client.json(Method::POST, path, payload(body), &headers, SUBMIT_WITHIN).await
+}
+
+async fn send(asking: &Asking, document: Vec<u8>, after: After) -> CommandResult {
     if after.dry_run {
-        let why: WhyDocument = asking.client.send(Method::POST, "/v1/jobs?dry_run=true", payload).await?;
+        let why: WhyDocument =
+            asking.client.send(Method::POST, "/v1/jobs?dry_run=true", payload(document)).await?;
         let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
         return Ok(Reply::new(&why, jobs::why_text(asking, &why)).with_code(code));
     }
-    let mut headers: Vec<_> = after.key.into_iter().map(|key| ("idempotency-key", key)).collect();
-    // Whoever submits as part of a trace (a pipeline, another job) has its jobs in that trace.
-    headers.extend(std::env::var("TRACEPARENT").ok().filter(|t| t.is_ascii()).map(|t| ("traceparent", t)));
-    let taken: SubmitDocument =
-        asking.client.json(Method::POST, "/v1/jobs", payload, &headers, SUBMIT_WITHIN).await?;
+    let taken: SubmitDocument = post(asking, "/v1/jobs", document, after.key).await?;
     let id = taken.id.to_string();
     if after.follow && !asking.json {
         eprintln!("job {id}");
