@@ -78,6 +78,11 @@ pub enum UpError {
     /// The disk failed while it ran.
     #[error("the store failed: {0}; free space or replace the disk, then start the peer again")]
     Store(StoreError),
+    /// The core's task ended without a word: it panicked.
+    #[error(
+        "the core ended by a fault of Starling: start the peer again, and please report it with the lines above"
+    )]
+    Core,
 }
 
 /// Reads both clocks.
@@ -431,14 +436,15 @@ impl Running {
     /// where the settings say so, tells the others, and closes everything.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), UpError> {
         let failed = tokio::select! { biased;
-            failure = &mut self.failure => failure.ok(),
+            failure = &mut self.failure => Some(failure),
             () = stop => None,
         };
         if let Some(error) = failed {
             self.close().await;
             return Err(match error {
-                StoreError::RolledBack(why) => UpError::RolledBack(why.to_string()),
-                error => UpError::Store(error),
+                Ok(StoreError::RolledBack(why)) => UpError::RolledBack(why.to_string()),
+                Ok(error) => UpError::Store(error),
+                Err(_) => UpError::Core,
             });
         }
         if self.settings.on_shutdown == OnShutdown::Move && self.others_alive() {

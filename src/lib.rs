@@ -5,6 +5,14 @@
 //! layers (`simulations/tidy.rs` enforces it) and `app` alone wires them together.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+/// A line on standard error, or none. `eprintln!` panics on a full disk or a closed pipe, and a guard must outlive both.
+macro_rules! say {
+    ($($text:tt)+) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($text)+)));
+    }};
+}
 
 pub mod app;
 pub mod backends;

@@ -25,14 +25,20 @@ fn open_to_others(state: &Path) -> Vec<String> {
     open.map(|path| format!("{:o} {}", mode(path), path.display())).collect()
 }
 
+/// A program that is `starling` after a line of shell.
+fn wrapped(folder: &Path, line: &str) -> PathBuf {
+    let binary = folder.join("wrapped-starling");
+    fs::write(&binary, format!("#!/bin/sh\n{line}\nexec {STARLING} \"$@\"\n")).expect("a program");
+    fs::set_permissions(&binary, Permissions::from_mode(0o755)).expect("ours");
+    binary
+}
+
 /// The store holds every job's environment; an umask of 022 made it readable by everybody.
 #[test]
 fn nobody_else_reads_what_a_peer_keeps() {
     let folder = tempfile::tempdir().expect("a folder");
     // The most open of all umasks; the peer alone must see to it.
-    let binary = folder.path().join("open-starling");
-    fs::write(&binary, format!("#!/bin/sh\numask 0\nexec {STARLING} \"$@\"\n")).expect("a program");
-    fs::set_permissions(&binary, Permissions::from_mode(0o755)).expect("ours");
+    let binary = wrapped(folder.path(), "umask 0");
     let plan = Plan { binary, api: "127.0.0.1:0", ..Plan::new("alpha") };
     let mut peer = PeerProcess::start(folder.path(), plan, None);
     let state = peer.state.clone();
@@ -213,4 +219,18 @@ fn a_mistake_in_a_configuration_tells_no_secret() {
             assert!(!told.contains(secret), "{secret}: {told}");
         }
     }
+}
+
+/// A line that could not be written was a panic: of the core, with exit code 0, so that nobody started the peer again.
+#[test]
+fn a_log_on_a_full_disk_ends_neither_peer_nor_guard() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let binary = wrapped(folder.path(), "exec 2>/dev/full");
+    let guard = |mut starling: std::process::Command| {
+        starling.arg("guard").arg(folder.path().join("none")).output().expect("runs").status
+    };
+    assert_eq!(guard(command_of(&binary)), guard(command()));
+    let mut peer = PeerProcess::start(folder.path(), Plan { binary, ..Plan::new("alpha") }, None);
+    succeeded(&peer.state, &submit(&peer.state, "run: 'true'"));
+    assert!(peer.terminate().success());
 }

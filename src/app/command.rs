@@ -21,7 +21,7 @@ pub fn main(args: UpArgs) -> ExitCode {
     let settings = match settings(args) {
         Ok(settings) => settings,
         Err(why) => {
-            eprint!("{why}");
+            say!("{}", why.trim_end());
             return ExitCode::from(exit::USAGE);
         }
     };
@@ -29,14 +29,14 @@ pub fn main(args: UpArgs) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("starling: cannot start threads: {error}");
+            say!("starling: cannot start threads: {error}");
             return ExitCode::from(exit::UP_FAULT);
         }
     };
     match runtime.block_on(serve(settings)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("starling: {error}");
+            say!("starling: {error}");
             ExitCode::from(code(&error))
         }
     }
@@ -81,7 +81,7 @@ async fn serve(settings: Settings) -> Result<(), UpError> {
         };
         match once(&settings, stop).await {
             Err(UpError::RolledBack(why)) => {
-                eprintln!("starling: {why}; it is put aside, and this peer begins a new disk");
+                say!("starling: {why}; it is put aside, and this peer begins a new disk");
                 super::begin_new_disk(&settings, &why).await?;
             }
             ended => return ended,
@@ -94,7 +94,7 @@ async fn once(
     stop: impl AsyncFnOnce(crate::runtime::driver::CoreHandle),
 ) -> Result<(), UpError> {
     if clock::is_test() {
-        eprintln!(
+        say!(
             "starling: warning: {} is set: this peer goes by a clock that is made for tests; with it a job may run twice",
             clock::TEST_CLOCK
         );
@@ -102,18 +102,14 @@ async fn once(
     let socket = settings.socket();
     let running = super::up(settings.clone()).await?;
     let about = crate::runtime::PeerHandle::about(&*running.node);
-    eprintln!("starling {}: peer {} of mesh {} is up", about.version, about.name, &about.mesh[..8]);
-    eprintln!("  peers    {} (QUIC)", running.quic);
-    eprintln!(
-        "  API      unix:{}{}",
-        socket.display(),
-        running.api.map(|a| format!(", {a}")).unwrap_or_default()
-    );
+    say!("starling {}: peer {} of mesh {} is up", about.version, about.name, &about.mesh[..8]);
+    say!("  peers    {} (QUIC)", running.quic);
+    say!("  API      unix:{}{}", socket.display(), running.api.map(|a| format!(", {a}")).unwrap_or_default());
     if let Some(address) = running.api {
         let link = crate::surface::cli::page_link(&address.to_string(), "localhost", None);
-        eprintln!("  page     {link}   (`starling page` prints it with its token)");
+        say!("  page     {link}   (`starling page` prints it with its token)");
     }
-    eprintln!("  next     starling clusters   |   starling token create   |   starling submit FILE");
+    say!("  next     starling clusters   |   starling token create   |   starling submit FILE");
     let core = running.node.core().clone();
     running.run(stop(core)).await
 }
@@ -146,6 +142,8 @@ fn log() {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| "warn,chitchat=error".into());
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    // It would tell of a line that cannot be written by a panic of whoever logged it.
+    let subscriber = subscriber.log_internal_errors(false);
     // A subscriber may be set already where this is called from a test.
     let _ = subscriber.with_ansi(std::io::stderr().is_terminal()).try_init();
 }
@@ -279,6 +277,19 @@ fn join(text: &str) -> Result<(String, String), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// It was taken for a stop that somebody had asked for.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_core_that_ends_without_a_word_is_a_fault() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut settings = Settings::new(folder.path().join("state"));
+        settings.wish.name = Some(crate::base::PeerName::new("a").expect("a name"));
+        settings.witness = true;
+        let running = crate::app::up(settings).await.expect("starts");
+        running.cancel.cancel();
+        let ended = running.run(std::future::pending()).await;
+        assert_eq!(ended.map_err(|error| code(&error)), Err(exit::UP_FAULT));
+    }
 
     #[test]
     fn a_join_text_is_taken_apart() {

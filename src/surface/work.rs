@@ -142,7 +142,7 @@ pub fn main(command: WorkCommand) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("work: {error}");
+            say!("work: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -160,7 +160,7 @@ pub fn main(command: WorkCommand) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("work: {error}");
+            say!("work: {error}");
             ExitCode::from(error.code())
         }
     }

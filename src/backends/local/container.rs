@@ -75,7 +75,7 @@ pub fn remove(runtime: &Path, names: &[&str]) {
             return;
         }
         if !std::mem::replace(&mut said, true) {
-            eprintln!("starling guard: {} does not let go of {}", runtime.display(), left.join(", "));
+            say!("starling guard: {} does not let go of {}", runtime.display(), left.join(", "));
         }
         std::thread::sleep(Duration::from_millis(500));
     }

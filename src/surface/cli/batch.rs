@@ -61,7 +61,7 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     if !args.wait || reply.code != exit::OK {
         return Ok(reply);
     }
-    eprint!("{}", reply.text);
+    say!("{}", reply.text.trim_end());
     let ids = answers.iter().flatten().map(|job| job.id.to_string()).collect();
     jobs::wait(asking, WaitArgs { ids, timeout: None }).await.or_else(|failure| {
         // Its own code would say that nothing was submitted.

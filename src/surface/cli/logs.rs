@@ -58,7 +58,7 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
         if let Some(epoch) = next {
             if shown.is_some() || part.is_some_and(|(of, _)| of != epoch) {
                 let cluster = job.attempts.last().map(|a| a.cluster.to_string()).unwrap_or_default();
-                eprintln!("-- goes on at {cluster}, epoch {epoch}");
+                say!("-- goes on at {cluster}, epoch {epoch}");
             }
             let before = part.filter(|(of, _)| *of == epoch);
             let mut printed = before.map_or(0, |(_, bytes)| bytes);
@@ -70,7 +70,7 @@ pub async fn logs(asking: &Asking, mut args: LogsArgs) -> CommandResult {
                     if !job.done || before.is_some() && tries < TRIES_AT_END =>
                 {
                     if before.is_none() {
-                        eprintln!("-- the logs of epoch {epoch} broke off");
+                        say!("-- the logs of epoch {epoch} broke off");
                     }
                     part = Some((epoch, printed));
                     tries += u32::from(job.done);

@@ -290,7 +290,7 @@ pub async fn token(asking: &Asking, command: TokenCommand) -> CommandResult {
 
 fn eprintln_unless(quiet: bool, text: &str) {
     if !quiet {
-        eprintln!("{text}");
+        say!("{text}");
     }
 }
 

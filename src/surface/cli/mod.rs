@@ -65,7 +65,7 @@ impl Default for Wiring {
     /// SEAM(app): every one says that it is not there; `app` gives the real ones.
     fn default() -> Self {
         fn missing() -> ExitCode {
-            eprintln!("starling: this binary was built without that command");
+            say!("starling: this binary was built without that command");
             ExitCode::from(exit::FAULT)
         }
         Self {
@@ -282,7 +282,7 @@ fn show(global: &Global, reply: CommandResult) -> ExitCode {
             if global.json {
                 let _ = writeln!(out, "{:#}", serde_json::to_value(&document).unwrap_or(Value::Null));
             } else {
-                eprint!("{}", error_text(&document.error));
+                say!("{}", error_text(&document.error).trim_end());
             }
             failure.code()
         }

@@ -200,12 +200,10 @@ async fn jobs(
     let list: JobList = asking.client.get(&format!("/v1/jobs?limit=1000{tenant}")).await?;
     if !list.unanswered.is_empty() {
         let names: Vec<&str> = list.unanswered.iter().map(|n| n.as_str()).collect();
-        eprintln!("starling: not complete: no answer from {}", names.join(", "));
+        say!("starling: not complete: no answer from {}", names.join(", "));
     }
     if list.truncated {
-        eprintln!(
-            "starling: not complete: these are the newest 1000; starling jobs --before shows older ones"
-        );
+        say!("starling: not complete: these are the newest 1000; starling jobs --before shows older ones");
     }
     Ok(list.jobs)
 }
@@ -261,7 +259,7 @@ async fn sinfo(asking: &Asking, args: SinfoArgs) -> CommandResult {
         list.clusters.retain(|c| c.name.as_str() == wanted);
     }
     if args.node {
-        eprintln!(
+        say!(
             "starling: sinfo --Node: a line per group of alike nodes, by the first one's name: a mesh knows no others"
         );
     }

@@ -125,7 +125,7 @@ pub fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
 
 fn say(file: &Path, notes: &[String]) {
     for note in notes {
-        eprintln!("starling: {}: {}", file.display(), plain(note));
+        say!("starling: {}: {}", file.display(), plain(note));
     }
 }
 
@@ -237,7 +237,7 @@ async fn send(asking: &Asking, document: Vec<u8>, after: After) -> CommandResult
     let taken: SubmitDocument = post(asking, "/v1/jobs", document, after.key).await?;
     let id = taken.id.to_string();
     if after.follow && !asking.json {
-        eprintln!("job {id}");
+        say!("job {id}");
         let args = LogsArgs {
             id: id.clone(),
             follow: true,

@@ -138,12 +138,12 @@ pub async fn run(args: &DemoArgs) -> Result<Acceptance, FleetError> {
     };
     let shape =
         Shape { clusters: args.clusters, nodes: vec![node], attempts_kept: 1_000, ..Shape::default() };
-    let mut fleet = Fleet::start(&shape, args.dir.as_deref(), |text| eprintln!("{text}")).await?;
-    eprintln!("{} peers agree; their GPUs are declared, not real (virtual)", fleet.peers.len());
+    let mut fleet = Fleet::start(&shape, args.dir.as_deref(), |text| say!("{text}")).await?;
+    say!("{} peers agree; their GPUs are declared, not real (virtual)", fleet.peers.len());
     let outcome = all(&mut fleet).await;
     let keep_files = outcome.as_ref().map_or(true, |a| !a.holds());
     if keep_files {
-        eprintln!("logs and ledgers are kept in {}", fleet.dir.display());
+        say!("logs and ledgers are kept in {}", fleet.dir.display());
     }
     fleet.stop(keep_files).await;
     outcome
@@ -152,7 +152,7 @@ pub async fn run(args: &DemoArgs) -> Result<Acceptance, FleetError> {
 async fn all(fleet: &mut Fleet) -> Result<Acceptance, FleetError> {
     let mut out = Acceptance { clusters: fleet.peers.len(), checks: Vec::new(), missing: Vec::new() };
     for name in ["function", "quota", "preemption", "monitoring", "capacity"] {
-        eprintln!("{name} ...");
+        say!("{name} ...");
         let begun = Instant::now();
         let mut yard = Yard::new(fleet, name)?;
         let verdict = match name {

@@ -54,7 +54,7 @@ pub fn main(args: DemoArgs) -> ExitCode {
 }
 
 fn failed(error: &FleetError) -> ExitCode {
-    eprintln!("starling: demo: {error}");
+    say!("starling: demo: {error}");
     ExitCode::from(70)
 }
 
@@ -79,29 +79,29 @@ async fn run(args: &DemoArgs) -> Result<Summary, FleetError> {
     let adapt: Option<&super::Adapt> = if args.keep { Some(&with_page) } else { None };
     let shape =
         Shape { clusters: args.clusters, nodes: nodes(), attempts_kept: 1_000, adapt, ..Shape::default() };
-    let fleet_say = |text: &str| eprintln!("{text}");
+    let fleet_say = |text: &str| say!("{text}");
     let mut fleet = Fleet::start(&shape, args.dir.as_deref(), fleet_say).await?;
-    eprintln!("{} peers agree; their GPUs are declared, not real (virtual)", fleet.peers.len());
+    say!("{} peers agree; their GPUs are declared, not real (virtual)", fleet.peers.len());
     if args.keep {
         say_pages(&fleet).await;
     }
     let outcome = show(&mut fleet, args).await;
     if args.keep {
-        eprintln!("the mesh is left running:");
+        say!("the mesh is left running:");
         for peer in &fleet.peers {
-            eprintln!("  {}", left_running(&peer.name, &peer.dir, peer.is_up()));
+            say!("  {}", left_running(&peer.name, &peer.dir, peer.is_up()));
         }
         say_pages(&fleet).await;
         let pids: Vec<String> =
             fleet.peers.iter().filter_map(FleetPeer::pid).map(|p| p.to_string()).collect();
         if !pids.is_empty() {
-            eprintln!("  stop it with: kill {}", pids.join(" "));
+            say!("  stop it with: kill {}", pids.join(" "));
         }
         fleet.leave();
     } else {
         let keep_files = outcome.as_ref().map_or(true, |s| !s.holds());
         if keep_files {
-            eprintln!("logs and ledgers are kept in {}", fleet.dir.display());
+            say!("logs and ledgers are kept in {}", fleet.dir.display());
         }
         fleet.stop(keep_files).await;
     }
@@ -128,7 +128,7 @@ async fn say_pages(fleet: &Fleet) {
         let token = std::fs::read_to_string(peer.state().join("api.token")).ok();
         if let Some(address) = about.api {
             let link = page_link(&address, "localhost", token.as_deref().map(str::trim));
-            eprintln!("  {:<4} page: {link}", peer.name);
+            say!("  {:<4} page: {link}", peer.name);
         }
     }
 }

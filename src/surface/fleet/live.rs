@@ -33,7 +33,7 @@ impl Live {
             // A terminal that went away is no reason to stop.
             let _ = self.bars.println(text);
         } else {
-            eprintln!("{text}");
+            say!("{text}");
         }
     }
 
@@ -47,7 +47,7 @@ impl Live {
         if !self.tty {
             if ended >= self.said + (self.total.length().unwrap_or(1) / 10).max(1) {
                 self.said = ended;
-                eprintln!("{ended} of {} jobs ended, {text}", self.total.length().unwrap_or(0));
+                say!("{ended} of {} jobs ended, {text}", self.total.length().unwrap_or(0));
             }
             return;
         }

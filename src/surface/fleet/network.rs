@@ -130,7 +130,7 @@ impl Drop for Network {
         for name in names.filter(|n| Path::new(NAMES).join(n).exists()) {
             end_all(&name);
             if let Err(why) = ip(&["netns", "del", &name], "") {
-                eprintln!("starling: network namespace {name} is left behind: {why}");
+                say!("starling: network namespace {name} is left behind: {why}");
             }
         }
     }

@@ -61,11 +61,11 @@ pub fn main(args: ReplayArgs) -> ExitCode {
             if report.summary.holds() { ExitCode::SUCCESS } else { ExitCode::from(1) }
         }
         Err(FleetError::Invalid(why)) => {
-            eprintln!("starling: replay: {why}");
+            say!("starling: replay: {why}");
             ExitCode::from(2)
         }
         Err(error) => {
-            eprintln!("starling: replay: {error}");
+            say!("starling: replay: {error}");
             ExitCode::from(70)
         }
     }
@@ -98,7 +98,7 @@ fn load(args: &ReplayArgs) -> Result<(Vec<TraceJob>, u64), FleetError> {
     let trace =
         read_trace(file).map_err(|e| FleetError::Invalid(format!("{}: {e}", args.trace.display())))?;
     for bad in trace.bad.iter().take(5) {
-        eprintln!("{} line {} left out: {}", args.trace.display(), bad.line, bad.reason);
+        say!("{} line {} left out: {}", args.trace.display(), bad.line, bad.reason);
     }
     let mut jobs = trace.jobs;
     jobs.truncate(limit);
@@ -121,12 +121,12 @@ async fn run(args: &ReplayArgs) -> Result<Report, FleetError> {
         declared: true,
     }];
     let shape = Shape { clusters: args.clusters, nodes, attempts_kept: 100, ..Shape::default() };
-    let fleet = Fleet::start(&shape, args.dir.as_deref(), |text| eprintln!("{text}")).await?;
-    eprintln!("{} peers of {} virtual GPUs each agree", fleet.peers.len(), NODES * GPUS_PER_NODE);
+    let fleet = Fleet::start(&shape, args.dir.as_deref(), |text| say!("{text}")).await?;
+    say!("{} peers of {} virtual GPUs each agree", fleet.peers.len(), NODES * GPUS_PER_NODE);
     let outcome = play(&fleet, args, &jobs, rows_left_out).await;
     let keep_files = outcome.as_ref().map_or(true, |r| !r.summary.holds());
     if keep_files {
-        eprintln!("logs and ledgers are kept in {}", fleet.dir.display());
+        say!("logs and ledgers are kept in {}", fleet.dir.display());
     }
     fleet.stop(keep_files).await;
     outcome

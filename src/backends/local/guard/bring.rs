@@ -183,7 +183,7 @@ fn end(child: &mut Child) {
 fn write(dir: &AttemptDir, staging: Staging) {
     if let Err(error) = dir.write_staging(&staging.bounded()) {
         // Nobody sees how far it has come; it comes all the same.
-        eprintln!("starling guard: how far it has come cannot be written: {error}");
+        say!("starling guard: how far it has come cannot be written: {error}");
     }
 }
 

@@ -72,7 +72,7 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     match done {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("starling guard: {}: {error}", dir.display());
+            say!("starling guard: {}: {error}", dir.display());
             ExitCode::FAILURE
         }
     }
@@ -247,7 +247,7 @@ impl Guard {
         let started = Started { at, nodes: self.nodes() };
         if let Err(error) = self.dir.write_started(&started) {
             // The disk is full: it runs all the same, and `ended` will say since when.
-            eprintln!("starling guard: {} could not be marked as started: {error}", self.spec.key);
+            say!("starling guard: {} could not be marked as started: {error}", self.spec.key);
         }
         self.tell(What::Started(started));
         Ok(())
@@ -444,7 +444,7 @@ impl Guard {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // It is reaped with the other children that are no ranks.
         if let Err(error) = command.spawn() {
-            eprintln!("starling guard: {}: its command for a warning did not start: {error}", self.spec.key);
+            say!("starling guard: {}: its command for a warning did not start: {error}", self.spec.key);
         }
     }
 
@@ -537,7 +537,7 @@ impl Guard {
             let never = Timespec { tv_sec: 0, tv_nsec: 0 };
             let spec = Itimerspec { it_interval: never, it_value: value };
             if let Err(error) = timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &spec) {
-                eprintln!("starling guard: the timer cannot be set: {error}");
+                say!("starling guard: the timer cannot be set: {error}");
             }
         }
         let pidfds: Vec<OwnedFd> = self.ranks.iter().filter_map(Rank::pidfd).collect();
@@ -638,7 +638,7 @@ impl Guard {
         let (mut said, mut gone) = (false, 0);
         while let Err(error) = self.dir.write_ended(&ended) {
             if !std::mem::replace(&mut said, true) {
-                eprintln!("starling guard: {} ended and that cannot be written: {error}", self.spec.key);
+                say!("starling guard: {} ended and that cannot be written: {error}", self.spec.key);
             }
             gone = if matches!(self.dir.path().try_exists(), Ok(false)) { gone + 1 } else { 0 };
             if gone > FOLDER_GONE {

@@ -77,7 +77,7 @@ impl Drop for Disks {
             // Lazily: a process that is about to end may still be in it.
             let done = Command::new("umount").arg("-l").arg(folder).status();
             if !done.is_ok_and(|s| s.success()) {
-                eprintln!("starling: {} is left mounted", folder.display());
+                say!("starling: {} is left mounted", folder.display());
             }
         }
     }

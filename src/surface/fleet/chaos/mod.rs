@@ -83,7 +83,7 @@ pub fn main(args: ChaosArgs) -> ExitCode {
         show(&mut |line| println!("{line}"));
         return ExitCode::SUCCESS;
     }
-    show(&mut |line| eprintln!("{line}"));
+    show(&mut |line| say!("{line}"));
     match block(run(&args, &planned, length.to_std())) {
         Ok(summary) => {
             if args.json {
@@ -94,7 +94,7 @@ pub fn main(args: ChaosArgs) -> ExitCode {
             if summary.violations == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) }
         }
         Err(error) => {
-            eprintln!("starling: chaos: {error}");
+            say!("starling: chaos: {error}");
             ExitCode::from(match error {
                 FleetError::Network(_) | FleetError::Invalid(_) => EXIT_REFUSED,
                 FleetError::Interrupted => EXIT_INTERRUPTED,
@@ -175,7 +175,7 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         if self.keep {
-            eprintln!("logs, ledger and states are in {}", self.path.display());
+            say!("logs, ledger and states are in {}", self.path.display());
         } else {
             // What cannot be removed is only litter.
             let _ = std::fs::remove_dir_all(&self.path);
@@ -201,7 +201,7 @@ async fn perform(
     network: Network,
 ) -> Result<ChaosSummary, FleetError> {
     let mut stage = Stage::set(network, dir, args.seed).await?;
-    eprintln!("{} peers agree, each in its own network namespace; it begins", stage.fleet.peers.len());
+    say!("{} peers agree, each in its own network namespace; it begins", stage.fleet.peers.len());
     let (begun, begun_us) = (Instant::now(), boottime_now().0);
     let diary = Shared::default();
     let yard = Yard {
@@ -213,7 +213,7 @@ async fn perform(
     crate::transport::private::make(&yard.checkpoints).map_err(io(yard.checkpoints.display()))?;
     let clients: Vec<_> = stage.fleet.peers.iter().map(|p| p.client.clone()).collect();
     let troubles = Arc::new(Troubles::default());
-    let say = |text: &str| eprintln!("{:>6.1} s  {text}", begun.elapsed().as_secs_f64());
+    let say = |text: &str| say!("{:>6.1} s  {text}", begun.elapsed().as_secs_f64());
     let Stage { fleet, clocks, network, disks } = &mut stage;
     let faults = async {
         tokio::try_join!(
@@ -254,7 +254,7 @@ async fn perform(
             entries: &entries,
         });
         std::fs::write(file, text).map_err(io(file.display()))?;
-        eprintln!("the report is {}", file.display());
+        say!("the report is {}", file.display());
     }
     if summary.violations > 0 || args.dir.is_some() {
         for (i, peer) in stage.fleet.peers.iter().enumerate() {
