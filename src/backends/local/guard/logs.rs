@@ -2,14 +2,18 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 
 /// Read at once; other streams get their turn in between.
 const CHUNK: usize = 64 << 10;
+
+/// How long the end of an attempt waits for a reader of its echo who takes nothing.
+pub const READER_SECS: i64 = 5;
 
 /// A file that is rotated when it is full: `x`, older `x.1`, oldest `x.n`.
 #[derive(Debug)]
@@ -19,18 +23,23 @@ pub struct RotatingFile {
     size: u64,
     size_max: u64,
     files: u32,
-    echo: Option<Echo>,
+    echo: Option<BorrowedFd<'static>>,
     /// Bytes that could not be written.
     pub lost: u64,
 }
 
-/// The guard's own output, in place of files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Echo {
-    /// Standard output.
-    Out,
-    /// Standard error.
-    Err,
+/// Whether a write of `PIPE_BUF` bytes would return at once, if only with an error; waits so long for that.
+fn has_room(to: BorrowedFd<'_>, seconds: i64) -> bool {
+    let within = Timespec { tv_sec: seconds, tv_nsec: 0 };
+    let ask = || poll(&mut [PollFd::from_borrowed_fd(to, PollFlags::OUT)], Some(&within));
+    rustix::io::retry_on_intr(ask).is_ok_and(|ready| ready > 0)
+}
+
+/// The guard's own words while it has a deadline to keep: left out rather than waited with.
+pub fn note(text: &str) {
+    if has_room(rustix::stdio::stderr(), 0) {
+        let _ = io::stderr().write_all(format!("starling guard: {text:.1000}\n").as_bytes());
+    }
 }
 
 impl RotatingFile {
@@ -48,7 +57,7 @@ impl RotatingFile {
     }
 
     /// No file: the guard's own output.
-    pub fn echo(to: Echo) -> Self {
+    pub fn echo(to: BorrowedFd<'static>) -> Self {
         Self { echo: Some(to), ..Self::new(PathBuf::new(), 1, 1) }
     }
 
@@ -66,10 +75,8 @@ impl RotatingFile {
     }
 
     fn write_some(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self.echo {
-            Some(Echo::Out) => return Ok(rustix::io::write(rustix::stdio::stdout(), bytes)?),
-            Some(Echo::Err) => return Ok(rustix::io::write(rustix::stdio::stderr(), bytes)?),
-            None => {}
+        if let Some(to) = self.echo {
+            return Ok(rustix::io::write(to, bytes)?);
         }
         if self.size >= self.size_max {
             self.rotate()?;
@@ -127,15 +134,45 @@ impl Stream {
     }
 
     /// To wait on; none once it has ended.
-    pub fn fd(&self) -> Option<BorrowedFd<'_>> {
-        self.pipe.as_ref().map(AsFd::as_fd)
+    pub fn awaited(&self) -> Option<PollFd<'_>> {
+        let pipe = self.pipe.as_ref()?;
+        Some(match self.file.echo {
+            Some(to) if !has_room(to, 0) => PollFd::from_borrowed_fd(to, PollFlags::OUT),
+            _ => PollFd::new(pipe, PollFlags::IN),
+        })
     }
 
-    /// Copies what is there, at most one chunk. True if there may be more.
-    pub fn copy(&mut self) -> bool {
+    /// Copies what is there, at most one chunk. Where the reader of an echo stalls, the job waits, never the guard.
+    pub fn copy(&mut self) {
+        let most = self.piece();
+        for _ in 0..CHUNK / most {
+            if !(self.file.echo.is_none_or(|to| has_room(to, 0)) && self.copy_piece()) {
+                return;
+            }
+        }
+    }
+
+    /// Copies the rest once the job is dead. What a reader leaves for so many seconds is counted as lost.
+    pub fn finish(&mut self, seconds: i64) {
+        while self.file.echo.is_none_or(|to| has_room(to, seconds)) {
+            if !self.copy_piece() {
+                return;
+            }
+        }
+        self.file.lost +=
+            self.pipe.take().and_then(|pipe| rustix::io::ioctl_fionread(pipe).ok()).unwrap_or(0);
+    }
+
+    fn piece(&self) -> usize {
+        if self.file.echo.is_some() { rustix::pipe::PIPE_BUF } else { CHUNK }
+    }
+
+    /// True if there may be more.
+    fn copy_piece(&mut self) -> bool {
+        let most = self.piece();
         let Some(pipe) = &mut self.pipe else { return false };
         let mut buffer = [0; CHUNK];
-        match pipe.read(&mut buffer) {
+        match pipe.read(&mut buffer[..most]) {
             Ok(n) if n > 0 => {
                 self.file.write(&buffer[..n]);
                 true
@@ -179,6 +216,30 @@ fn order(name: &str) -> Option<(u32, u8, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The guard stood in a write, and did not end its job at the deadline.
+    #[test]
+    fn a_reader_that_stalls_holds_up_no_guard_and_misses_nothing_when_it_goes_on() {
+        let ((from, mut job), (mut reader, to)) = (io::pipe().expect("a pipe"), io::pipe().expect("a pipe"));
+        let room = rustix::pipe::fcntl_setpipe_size(&to, 1).expect("one page");
+        let to = std::os::fd::AsFd::as_fd(&*Box::leak(Box::new(to)));
+        let mut stream = Stream::new(from.into(), RotatingFile::echo(to)).expect("a stream");
+        let wakes = |stream: &Stream| {
+            poll(&mut [stream.awaited().expect("open")], Some(&Timespec::default())) == Ok(1)
+        };
+        let (text, piece) = ((0..=250).cycle().take(4 * room).collect::<Vec<u8>>(), stream.piece());
+        job.write_all(&text).expect("fits");
+        for wanted in text.chunks(piece).take(2) {
+            assert!(wakes(&stream));
+            stream.copy();
+            assert!(!wakes(&stream), "the guard would spin");
+            let mut got = vec![0; piece];
+            reader.read_exact(&mut got).expect("reads");
+            assert!(got == wanted);
+        }
+        stream.finish(0);
+        assert_eq!(stream.file.lost, (text.len() - 3 * piece) as u64);
+    }
 
     #[test]
     fn files_rotate_and_keep_the_newest() {

@@ -26,7 +26,7 @@ use rustix::time::{
 };
 
 use self::deadline::Deadline;
-use self::logs::{Echo, RotatingFile, Stream};
+use self::logs::{RotatingFile, Stream};
 use self::remote::{Asker, What};
 use self::signals::Signals;
 use super::cgroup::Cgroup;
@@ -236,9 +236,9 @@ impl Guard {
                 let file = RotatingFile::new(path, self.spec.log_bytes, self.spec.log_files);
                 Stream::new(pipe, if self.spec.echo { RotatingFile::echo(to) } else { file })
             };
-            let out = stream(rank.stdout, "out", Echo::Out);
+            let out = stream(rank.stdout, "out", rustix::stdio::stdout());
             let out = out.map_err(|e| format!("its output cannot be read: {e}"))?;
-            let err = stream(rank.stderr, "err", Echo::Err);
+            let err = stream(rank.stderr, "err", rustix::stdio::stderr());
             let err = err.map_err(|e| format!("its errors cannot be read: {e}"))?;
             self.ranks.push(Rank { pid: rank.pid, status: None, streams: [out, err] });
         }
@@ -247,7 +247,7 @@ impl Guard {
         let started = Started { at, nodes: self.nodes() };
         if let Err(error) = self.dir.write_started(&started) {
             // The disk is full: it runs all the same, and `ended` will say since when.
-            say!("starling guard: {} could not be marked as started: {error}", self.spec.key);
+            logs::note(&format!("{} could not be marked as started: {error}", self.spec.key));
         }
         self.tell(What::Started(started));
         Ok(())
@@ -444,7 +444,7 @@ impl Guard {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // It is reaped with the other children that are no ranks.
         if let Err(error) = command.spawn() {
-            say!("starling guard: {}: its command for a warning did not start: {error}", self.spec.key);
+            logs::note(&format!("{}: its command for a warning did not start: {error}", self.spec.key));
         }
     }
 
@@ -537,16 +537,16 @@ impl Guard {
             let never = Timespec { tv_sec: 0, tv_nsec: 0 };
             let spec = Itimerspec { it_interval: never, it_value: value };
             if let Err(error) = timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &spec) {
-                say!("starling guard: the timer cannot be set: {error}");
+                logs::note(&format!("the timer cannot be set: {error}"));
             }
         }
         let pidfds: Vec<OwnedFd> = self.ranks.iter().filter_map(Rank::pidfd).collect();
-        let streams = self.ranks.iter().flat_map(|r| &r.streams).filter_map(Stream::fd);
+        let streams = self.ranks.iter().flat_map(|r| &r.streams).filter_map(Stream::awaited);
         let own = [self.timer.as_fd(), self.wake.as_fd()].into_iter().chain(pidfds.iter().map(AsFd::as_fd));
         let own = own.chain(self.signals.iter().flat_map(Signals::fds));
         let own = own.chain(self.asker.iter().filter_map(Asker::fd));
         let mut fds: Vec<PollFd<'_>> =
-            own.chain(streams).map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+            own.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).chain(streams).collect();
         // Looks by itself now and then, should a wake-up be lost; orphans are reaped then.
         let timeout = Timespec { tv_sec: 10, tv_nsec: 0 };
         let result = poll(&mut fds, Some(&timeout));
@@ -562,12 +562,8 @@ impl Guard {
         self.copy_output();
     }
 
-    fn copy_output(&mut self) -> bool {
-        let mut more = false;
-        for stream in self.ranks.iter_mut().flat_map(|r| &mut r.streams) {
-            more |= stream.copy();
-        }
-        more
+    fn copy_output(&mut self) {
+        self.ranks.iter_mut().flat_map(|r| &mut r.streams).for_each(Stream::copy);
     }
 
     /// Takes the status of whoever ended; the first rank that fails decides for all.
@@ -612,7 +608,10 @@ impl Guard {
             std::thread::sleep(pause.to_std());
             pause = pause.scale(2, 1).min(Span::millis(100));
         }
-        while self.copy_output() {}
+        self.ranks
+            .iter_mut()
+            .flat_map(|r| &mut r.streams)
+            .for_each(|stream| stream.finish(logs::READER_SECS));
         if let Some(cgroup) = &self.cgroup {
             cgroup.remove();
         }
@@ -638,7 +637,7 @@ impl Guard {
         let (mut said, mut gone) = (false, 0);
         while let Err(error) = self.dir.write_ended(&ended) {
             if !std::mem::replace(&mut said, true) {
-                say!("starling guard: {} ended and that cannot be written: {error}", self.spec.key);
+                logs::note(&format!("{} ended and that cannot be written: {error}", self.spec.key));
             }
             gone = if matches!(self.dir.path().try_exists(), Ok(false)) { gone + 1 } else { 0 };
             if gone > FOLDER_GONE {
