@@ -435,10 +435,14 @@ impl Running {
     /// Runs until `stop` resolves or the disk fails, then ends in bounded time: hands its attempts back
     /// where the settings say so, tells the others, and closes everything.
     pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), UpError> {
-        let failed = tokio::select! { biased;
+        let mut failed = tokio::select! { biased;
             failure = &mut self.failure => Some(failure),
             () = stop => None,
         };
+        if failed.is_none() && self.settings.on_shutdown == OnShutdown::Move && self.others_alive() {
+            self.hand_back().await;
+            failed = futures::FutureExt::now_or_never(&mut self.failure);
+        }
         if let Some(error) = failed {
             self.close().await;
             return Err(match error {
@@ -446,9 +450,6 @@ impl Running {
                 Ok(error) => UpError::Store(error),
                 Err(_) => UpError::Core,
             });
-        }
-        if self.settings.on_shutdown == OnShutdown::Move && self.others_alive() {
-            self.hand_back().await;
         }
         self.node.say_goodbye();
         self.close().await;
