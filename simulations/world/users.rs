@@ -1,7 +1,7 @@
 //! Users of the simulated mesh: they submit, read and cancel through any peer, attempts publish
 //! checkpoints, and every answer goes into a history that is checked for linearizability.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling::base::{JobId, Span};
 use starling::core::api::{AttemptKey, ClientError};
@@ -64,6 +64,8 @@ pub struct Users {
     tokens: u64,
     pub by_id: BTreeMap<JobId, usize>,
     pub refused: usize,
+    /// Names of jobs whose one submit was told that nothing was stored: they must never run.
+    pub turned_away: BTreeSet<String>,
     /// The operator's question.
     limit_asked: Option<u64>,
     limit_set: bool,
@@ -344,11 +346,12 @@ impl World {
             ClientResponse::Error(ClientError::Refused(why)) => Told::Refused(why),
             ClientResponse::Error(error) => {
                 // Under a key it may still be another one.
-                if let ClientError::Unknown { job: Some(job), .. } = error
-                    && self.users.jobs[n].ops[op].ask == Ask::Submit
-                    && self.users.jobs[n].key.is_none()
-                {
-                    self.learn(n, job);
+                if self.users.jobs[n].ops[op].ask == Ask::Submit && self.users.jobs[n].key.is_none() {
+                    match error {
+                        ClientError::Unknown { job: Some(job), .. } => self.learn(n, job),
+                        ClientError::Undecided { of, .. } => self.learn(n, of.parse().expect("an id")),
+                        _ => _ = self.users.turned_away.insert(format!("job-{n}")),
+                    }
                 }
                 // Refused before anything was done, or unknown: open for ever, which allows both.
                 self.users.refused += 1;

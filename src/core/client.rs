@@ -235,14 +235,13 @@ impl Peer {
                 }
                 ClientResponse::Submitted { job, homes: record.homes().to_vec(), existed }
             }
-            OpResult::Rejected(why) if why == super::acceptor::DISK_FULL => {
-                ClientResponse::Error(ClientError::DiskFull)
-            }
             OpResult::Rejected(why) if why == super::acceptor::KEY_TAKEN => {
                 let why = "another peer took a job with it at the same moment".into();
                 ClientResponse::Error(ClientError::KeyUndecided(why))
             }
-            OpResult::Rejected(_) => ClientResponse::Error(ClientError::TooMany(self.cfg.jobs_max)),
+            OpResult::Rejected(why) => {
+                ClientResponse::Error(ClientError::Undecided { of: job.to_string(), why })
+            }
             OpResult::Timeout { answered, needed } => {
                 ClientResponse::Error(ClientError::Unknown { answered, needed, job: Some(job) })
             }
@@ -403,8 +402,8 @@ impl Peer {
             OpResult::Timeout { answered, needed } => {
                 return self.reply_error(token, ClientError::Unknown { answered, needed, job: Some(job) });
             }
-            OpResult::Rejected(why) if why == super::acceptor::DISK_FULL => {
-                return self.reply_error(token, ClientError::DiskFull);
+            OpResult::Rejected(why) => {
+                return self.reply_error(token, ClientError::Undecided { of: job.to_string(), why });
             }
             _ => return self.reply_error(token, ClientError::NoSuchJob(job)),
         };

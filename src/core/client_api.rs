@@ -222,6 +222,16 @@ pub enum ClientError {
         /// The id that was tried.
         job: Option<JobId>,
     },
+    /// Most homes refuse it now. One may have accepted it, and makes it chosen when the others can: the outcome is unknown.
+    #[error(
+        "most homes of {of} refuse it for now ({why}), but one may have taken it: the outcome is unknown"
+    )]
+    Undecided {
+        /// The job's id, or the tenant.
+        of: String,
+        /// In a home's words.
+        why: String,
+    },
     /// This peer refuses new records: its disk is nearly full. Existing ones are kept. Try another peer.
     #[error(
         "this peer's disk is nearly full: it refuses new jobs and keeps what it has; submit at another peer or free space"

@@ -1,5 +1,6 @@
 //! Queues of several clusters, in a small mesh of real cores: messages arrive at once, programs run until they are
 //! told to stop, and then take as long as a test says.
+// tidy: long because the small mesh serves all of these tests
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -309,6 +310,30 @@ impl Mesh {
         assert_eq!(self.get(peer, job).state, JobState::Running);
         job
     }
+}
+
+/// It was answered with "submit at another peer", and then both ran.
+#[test]
+fn a_job_that_most_homes_refuse_is_not_called_refused_for_it_may_yet_run() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8)]);
+    let fill = |mesh: &mut Mesh, full| {
+        for peer in ["b", "c"] {
+            mesh.input(&name(peer), Input::DiskFull(full));
+        }
+    };
+    fill(&mut mesh, true);
+    let submit = |_| match mesh.ask("a", ClientRequest::Submit { spec: Box::new(job(1, 50)), key: None }) {
+        ClientResponse::Error(ClientError::Undecided { of, .. }) => of.parse().expect("an id"),
+        told => panic!("{told:?}"),
+    };
+    // Some of them have the one home that took them for their owner.
+    let jobs: Vec<JobId> = (0..12).map(submit).collect();
+    fill(&mut mesh, false);
+    mesh.run(Span::secs(60));
+    let mut read = jobs.into_iter().map(|job| mesh.ask("b", ClientRequest::Get { job }));
+    assert!(
+        read.any(|told| matches!(told, ClientResponse::Job(record) if record.state == JobState::Running))
+    );
 }
 
 /// Three full clusters and one urgent job: one cluster loses one attempt, and the job it was comes back as pending.

@@ -430,9 +430,7 @@ impl Peer {
             OpResult::Timeout { answered, needed } => {
                 ClientResponse::Error(ClientError::Unknown { answered, needed, job: None })
             }
-            OpResult::Rejected(why) if why == super::acceptor::DISK_FULL => {
-                ClientResponse::Error(ClientError::DiskFull)
-            }
+            OpResult::Rejected(why) => ClientResponse::Error(ClientError::Undecided { of: tenant, why }),
             _ => ClientResponse::Error(ClientError::NoSuchTenant(tenant)),
         };
         self.out.push(Output::Reply { token, response });

@@ -188,7 +188,7 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
             "fits_nowhere",
             "ask for less, or see `starling clusters` for what there is",
         ),
-        ClientError::Unknown { .. } => (
+        ClientError::Unknown { .. } | ClientError::Undecided { .. } => (
             S::GATEWAY_TIMEOUT,
             "outcome_unknown",
             "ask again with the same idempotency key or id, at any peer; that is safe",

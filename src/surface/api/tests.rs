@@ -137,6 +137,7 @@ async fn errors_of_the_core_keep_their_meaning() {
     let job = Some(JobId([1; 20]));
     for (error, status, want) in [
         (ClientError::Unknown { answered: 1, needed: 2, job }, 504, "outcome_unknown"),
+        (ClientError::Undecided { of: "j".into(), why: "full".into() }, 504, "outcome_unknown"),
         (ClientError::DiskFull, 503, "disk_full"),
         (ClientError::NoHomes { alive: 1, needed: 3 }, 503, "no_homes"),
         (ClientError::KeyUndecided("b does not answer".into()), 503, "key_undecided"),

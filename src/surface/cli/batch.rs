@@ -116,7 +116,8 @@ fn failed(failure: ClientFailure) -> (u8, ErrorBody) {
         error.hint = "this peer is of an older version: submit one file at a time".into();
     } else if failure.code() == exit::UNKNOWN {
         error.hint =
-            "it may be there: unless it has a `job_id`, look at `starling jobs` before you repeat it".into();
+            "it may be there: unless it has a `job_id`, a repeat may make a second one; see `starling jobs`"
+                .into();
     }
     (failure.code(), error)
 }

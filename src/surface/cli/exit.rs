@@ -64,6 +64,9 @@ pub enum Failure {
     /// Several mistakes of the caller: in short, what to do, and each of them.
     #[error("{0}")]
     Lines(String, String, Vec<String>),
+    /// This id was made, and what followed failed.
+    #[error("{0} was taken, but how it went on is unknown: {1}")]
+    After(String, Box<Failure>),
     /// This machine.
     #[error("{0}")]
     Io(String),
@@ -75,13 +78,18 @@ impl Failure {
         Self::Usage(message.into(), hint.into())
     }
 
+    /// Of a command that has made `id` already: its own code would say that nothing changed.
+    pub fn after(self, id: &str) -> Self {
+        Self::After(id.to_owned(), Box::new(self))
+    }
+
     /// The exit code.
     pub fn code(&self) -> u8 {
         match self {
             Self::Usage(..) | Self::Lines(..) | Self::Client(ClientFailure::Setup(_)) => USAGE,
             Self::Io(_) | Self::Client(ClientFailure::Protocol(..)) => FAULT,
             Self::Client(ClientFailure::Unreachable(..) | ClientFailure::Untrusted(..)) => UNREACHABLE,
-            Self::Client(ClientFailure::Broken(..)) => UNKNOWN,
+            Self::Client(ClientFailure::Broken(..)) | Self::After(..) => UNKNOWN,
             Self::Client(ClientFailure::Api(status, body)) => api_code(*status, &body.code),
         }
     }
@@ -113,6 +121,7 @@ impl Failure {
             }
             Self::Client(ClientFailure::Setup(_)) => ("usage", "see `starling --help`".to_owned()),
             Self::Usage(_, hint) | Self::Lines(_, hint, _) => ("usage", hint.clone()),
+            Self::After(..) => ("outcome_unknown", "do not make it again: ask for this id, at any peer".to_owned()),
             Self::Io(_) => ("io", "see the message".to_owned()),
         };
         let details = if let Self::Lines(_, _, lines) = self { lines.clone() } else { Vec::new() };

@@ -106,7 +106,11 @@ pub async fn reserve(asking: &Asking, args: ReserveArgs) -> CommandResult {
     let path = format!("/v1/reservations/{}", taken.id);
     let asked = tokio::time::Instant::now();
     let found = loop {
-        let document: ReservationDocument = asking.client.get(&path).await?;
+        let document: ReservationDocument = asking
+            .client
+            .get(&path)
+            .await
+            .map_err(|e| super::Failure::from(e).after(&taken.id.to_string()))?;
         let waits = document.state == JobState::Pending && !args.no_wait;
         if !waits || asked.elapsed() >= ANSWERED_WITHIN {
             break document;

@@ -247,11 +247,11 @@ async fn send(asking: &Asking, document: Vec<u8>, after: After) -> CommandResult
             tail: None,
             epoch: None,
         };
-        logs::logs(asking, args).await?;
+        logs::logs(asking, args).await.map_err(|e| e.after(&id))?;
     } else if !after.wait && !after.follow {
         return Ok(Reply::new(&taken, text(asking, &taken)));
     }
-    jobs::wait(asking, WaitArgs { ids: vec![id], timeout: None }).await
+    jobs::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await.map_err(|e| e.after(&id))
 }
 
 fn text(asking: &Asking, taken: &SubmitDocument) -> String {

@@ -309,3 +309,23 @@ fn the_token_of_this_machines_peer_is_for_that_peer() {
         assert_eq!(known(other, &["--token", "given"]), Some("given".into()), "{other}");
     }
 }
+
+/// It ended as if there had been no such job, without its id.
+#[tokio::test]
+async fn a_wait_that_fails_says_which_job_was_taken() {
+    let fake = Fake::new("a");
+    let peer = peer(fake.clone());
+    let forget = async {
+        loop {
+            if let Some((id, _)) = fake.state.lock().expect("state").records.pop_first() {
+                return id;
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    let (ended, id) = tokio::join!(peer.does(&["run", "--wait", "--", "true"]), forget);
+    let Err(failure) = ended else { panic!("nobody ran it") };
+    assert_eq!(failure.code(), exit::UNKNOWN);
+    assert!(failure.to_string().starts_with(&format!("{id} was taken")), "{failure}");
+    peer.end().await;
+}
