@@ -127,7 +127,7 @@ impl Mesh {
             seed: self.boots,
             ..config(peer.as_str(), self.members[&peer].store)
         };
-        let now = self.time();
+        let now = self.time_at(&peer);
         let (core, out) =
             Peer::recover(cfg, self.disks.entry(peer.clone()).or_default(), now).expect("its disk");
         self.peers.insert(peer.clone(), core);
@@ -136,6 +136,12 @@ impl Mesh {
 
     pub(super) fn time(&self) -> Now {
         Now { mono: self.now, wall: WallTime(self.now.0 / 1000) }
+    }
+
+    fn time_at(&self, peer: &PeerName) -> Now {
+        let mut now = self.time();
+        now.wall.0 += self.ahead.get(peer).map_or(0, |ahead| ahead.as_millis());
+        now
     }
 
     pub(super) fn views(&mut self) {
@@ -148,8 +154,7 @@ impl Mesh {
     }
 
     pub(super) fn input(&mut self, peer: &PeerName, input: Input) {
-        let mut now = self.time();
-        now.wall.0 += self.ahead.get(peer).map_or(0, |ahead| ahead.as_millis());
+        let now = self.time_at(peer);
         let Some(core) = self.peers.get_mut(peer) else { return };
         let out = core.step(now, input);
         self.take(peer, out);
@@ -542,6 +547,29 @@ fn a_wrong_clock_makes_nobody_forget() {
     mesh.views();
     mesh.run(Span::secs(180));
     assert_eq!(mesh.get("d", job), Err(ClientError::NoSuchJob(job)));
+}
+
+/// `starling chaos --seed 27`: ten jobs ended at clocks twenty days behind, then two of their homes were set twenty days ahead.
+#[test]
+fn a_step_of_most_clocks_makes_nobody_forget_also_over_a_restart() {
+    let (all, days) = (["a", "b", "c"], |n: u64| Span::secs(n * 86_400));
+    let mut mesh = Mesh::new(&[], 3);
+    mesh.retain = days(30);
+    all.iter().for_each(|peer| mesh.join(peer, peer));
+    let job = mesh.submit("a");
+    mesh.end("a", job);
+    mesh.run(Span::secs(60));
+    mesh.ahead.extend(all.map(|peer| (name(peer), days(40))));
+    for _ in 0..2 {
+        mesh.run(Span::secs(120));
+        assert_eq!(mesh.get("a", job).expect("kept").state, JobState::Cancelled);
+        all.iter().for_each(|peer| mesh.start(peer));
+        mesh.views();
+    }
+    // Ten days of the step were believed at once, and two more on each day since.
+    mesh.now = mesh.now + days(11);
+    mesh.run(Span::secs(180));
+    assert_eq!(mesh.get("a", job), Err(ClientError::NoSuchJob(job)));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! (`runtime::driver`) and the simulator (`simulations/`) drive this very code.
 
 pub mod acceptor;
+mod ageing;
 mod agree;
 pub mod alerts;
 pub mod api;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::acceptor::{Acceptor, ValueError};
+use super::ageing::Ageing;
 use super::agree::Agreeing;
 use super::api::{
     BackendCommand, CoreConfig, DiskImage, Event, Flash, Input, InspectReport, Look, Now, Output, Table,
@@ -80,6 +81,7 @@ pub struct Peer {
     pub(super) clients: Clients,
     pub(super) keys: Keys,
     pub(super) keeper: Keeper,
+    pub(super) ageing: Ageing,
     pub(super) past: Past,
     pub(super) tenants: Tenants,
     pub(super) arrays: Arrays,
@@ -120,6 +122,7 @@ impl Peer {
             clients: Clients::default(),
             keys: Keys::recover(rows(Table::Meta), now.mono)?,
             keeper: Keeper::default(),
+            ageing: Ageing::recover(disk, now),
             tenants: Tenants::recover(rows(Table::Meta))?,
             arrays: Arrays::default(),
             gangs: Gangs::default(),

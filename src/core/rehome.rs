@@ -12,7 +12,7 @@ use super::message::{Origin, RecordKey, RegisterBody, RegisterRequest};
 use super::peer::{Peer, Timer};
 use super::propose::{OpResult, Task};
 use super::purpose::Purpose;
-use crate::base::{Home, Instant, JobId, PeerName, Span};
+use crate::base::{Home, Instant, JobId, PeerName, Span, WallTime};
 use crate::model::JobRecord;
 use crate::model::record::Change;
 use crate::model::report::{Liveness, MemberView};
@@ -64,6 +64,7 @@ impl Peer {
     pub(super) fn sweep(&mut self) {
         self.timer_in(self.cfg.pace.sweep_every, Timer::Sweep);
         self.tend_ledgers();
+        self.ageing.advance(self.now, self.cfg.retain);
         let (mut due, mut ended) = (Vec::new(), Vec::new());
         let (mut count, mut last) = (0, None);
         for (job, record) in self.acceptor.jobs_after(self.keeper.cursor).take(SWEEP_MAX) {
@@ -72,6 +73,11 @@ impl Peer {
             if self.needs_move(&job, record) || (record.state.is_final() && self.kept_long_enough(record)) {
                 due.push(job);
             }
+        }
+        if !ended.is_empty()
+            && let Some(write) = self.ageing.note()
+        {
+            self.write(write);
         }
         self.keeper.cursor = last;
         self.keeper.ended.extend(ended);
@@ -200,9 +206,13 @@ impl Peer {
 
     // Forgetting.
 
+    fn age(&self, ended: WallTime) -> Span {
+        Span::millis(self.ageing.time(self.now, self.cfg.retain).0.saturating_sub(ended.0))
+    }
+
     fn kept_long_enough(&self, record: &JobRecord) -> bool {
         let Some(at) = record.finished_at else { return false };
-        self.now.wall.0.saturating_sub(at.0) >= self.cfg.retain.0 / 1000 || at.0 < self.keeper.cutoff
+        self.age(at) >= self.cfg.retain || at.0 < self.keeper.cutoff
     }
 
     /// Asked to forget what ended a short while ago by the clock here: one peer whose clock is wrong would make the ends of
@@ -210,10 +220,9 @@ impl Peer {
     pub(super) fn too_young(&self, request: &RegisterRequest) -> bool {
         let (RegisterBody::Forget, RecordKey::Job(job)) = (&request.body, &request.key) else { return false };
         let Some(at) = self.acceptor.job(job).and_then(|record| record.finished_at) else { return false };
-        let age = Span::millis(self.now.wall.0.saturating_sub(at.0));
         // Clocks differ a little.
         let few = self.keeper.kept < self.cfg.retain_jobs / 2;
-        few && age < self.cfg.retain.scale(9, 10)
+        few && self.age(at) < self.cfg.retain.scale(9, 10)
     }
 
     fn forget_job(&mut self, job: JobId, record: &JobRecord) {
