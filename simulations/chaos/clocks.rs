@@ -1,7 +1,8 @@
 //! Clocks that are off, and machines that sleep.
 
-use starling::base::Span;
+use starling::base::{ContactId, Span};
 use starling::model::JobState;
+use starling::surface::documents::InspectDocument;
 use starling::surface::fleet::chaos;
 
 use super::ground::*;
@@ -42,11 +43,19 @@ pub async fn clocks_as_far_off_as_they_may_be_break_nothing(ground: &mut Ground)
     ground.true_clocks();
 }
 
+/// A cluster's contacts with their incarnations, as it knows them.
+async fn contacts(ground: &Ground, at: usize) -> Result<Vec<(ContactId, u64)>, String> {
+    let seen: InspectDocument =
+        ground.client(at).get("/v1/local/inspect").await.map_err(|e| e.to_string())?;
+    Ok(seen.core.contacts.into_iter().map(|(id, incarnation, _)| (id, incarnation)).collect())
+}
+
 /// The judge would see it: with a clock that is off by far more than anybody believes, the promise breaks.
 pub async fn a_clock_that_is_off_by_far_more_is_seen(ground: &mut Ground) {
     let spec = ground.training(250, &[]);
     let id = ground.submit(0, &spec).await;
     let at = ground.stepped(&id, 5).await;
+    let before = contacts(ground, at).await.expect("it answers");
     ground.clocks.set(at, -850_000, 0).expect("set");
     let cut = ground.cut(&[at]);
     ground.first_step_after(&id, 2, cut).await;
@@ -58,6 +67,12 @@ pub async fn a_clock_that_is_off_by_far_more_is_seen(ground: &mut Ground) {
     assert!(!ground.verdict(&[&id]).holds());
     ground.true_clocks();
     ground.mend().await;
+    // Its slow timers let it hear late of the takeover: till then it would take the next scenario's job, and give it back.
+    until("it has claimed its contact anew", async || {
+        let now = contacts(ground, at).await?;
+        if now.iter().any(|contact| !before.contains(contact)) { Ok(()) } else { Err(format!("{now:?}")) }
+    })
+    .await;
     let asked = ground.other(&[at]);
     let _ended = ground.cancel(asked, &id).await;
     until("it has ended", async || {

@@ -411,7 +411,8 @@ async fn the_first_rank_that_fails_decides_and_the_others_are_stopped() {
 async fn a_hundred_attempts_at_once() {
     let mut machine = Machine::new();
     let (mut ear, _) = Ear::adopt(&*machine.backend).await;
-    let job = machine.waiting_spec();
+    // A hundred that look fifty times a second starve the machine, and this test with it, for minutes.
+    let job = script("while [ ! -f code ]; do sleep 1; done; exit $(cat code)");
     for n in 0..100 {
         machine.go(start(key(n), job.clone())).await;
     }

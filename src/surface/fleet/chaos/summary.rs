@@ -176,7 +176,8 @@ impl ChaosSummary {
         self.undecided = checked.undecided;
         self.not_linearizable = checked.broken.len() as u64;
         self.violations += self.not_linearizable;
-        self.findings.extend(checked.broken.iter().cloned());
+        // First: all else can be found again in the ledger and the kept states, histories cannot.
+        self.findings.splice(..0, checked.broken.iter().take(FINDINGS_MAX / 2).cloned());
         self.findings.truncate(FINDINGS_MAX);
     }
 
