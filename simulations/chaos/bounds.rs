@@ -1,5 +1,6 @@
 //! How long it takes, measured on the real binary.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use starling::base::Span;
@@ -32,23 +33,46 @@ pub async fn a_clean_stop_moves_jobs_within_5_s(ground: &mut Ground) {
     ground.restart(at).await;
 }
 
-pub async fn a_lost_clusters_job_goes_on_in_time(ground: &mut Ground) {
+/// With jobs of several owners, of which only one can be first to take the contact over; and with a grace so long that
+/// waiting it out twice is beyond the bound.
+pub async fn a_lost_clusters_jobs_go_on_in_time(ground: &mut Ground) {
+    let grace = Span::secs(12);
+    let mut running: BTreeMap<usize, (Vec<String>, BTreeSet<usize>)> = BTreeMap::new();
+    let at = loop {
+        let mut spec = ground.training(6_000, &[]);
+        spec.on_lost_contact.grace = Some(grace);
+        let id = ground.submit(0, &spec).await;
+        let at = ground.stepped(&id, 1).await;
+        let homes = ground.job(0, &id).await.expect("it is there").homes;
+        let (ids, owners) = running.entry(at).or_default();
+        ids.push(id);
+        owners.extend(homes.iter().map(|home| ground.place(home)).find(|home| *home != at));
+        assert!(ids.len() < 20, "the ring gives each peer its share");
+        if owners.len() > 1 {
+            break at;
+        }
+    };
     // The whole machine: the peer, its guards, and so its jobs.
-    let spec = ground.training(60, &[]);
-    let id = ground.submit(0, &spec).await;
-    let at = ground.stepped(&id, 10).await;
-    let asked = ground.other(&[at]);
     let begun = boottime_now();
     ground.fleet.kill(at).await.expect("killed");
     assert!(chaos::kill_guards(&ground.state(at)) > 0, "a guard was there");
     let detection = ground.detected(at, begun).await;
-    let next = ground.first_step_after(&id, 2, begun).await;
-    let bound = bound(GRACE, detection);
-    println!(
-        "measured: {next} from the loss to the next attempt's first step (bound {bound}, detection {detection})"
-    );
-    assert!(next <= bound, "{next} > {bound}");
-    ground.in_state(asked, &id, JobState::Succeeded).await;
-    assert_eq!(ground.judge(&[&id]).moved, 1);
+    let (bound, moved) = (bound(grace, detection), &running[&at].0);
+    for id in moved {
+        let next = ground.first_step_after(id, 2, begun).await;
+        println!(
+            "measured: {next} from the loss to the next attempt's first step (bound {bound}, detection {detection})"
+        );
+        assert!(next <= bound, "{next} > {bound}");
+    }
+    let asked = ground.other(&[at]);
+    let all: Vec<&str> = running.values().flat_map(|(ids, _)| ids).map(String::as_str).collect();
+    for id in &all {
+        ground.cancel(asked, id).await.expect("cancelled");
+        ground.in_state(asked, id, JobState::Cancelled).await;
+    }
+    let verdict = ground.verdict(&all);
+    let wrong = verdict.run_twice + verdict.overlaps + verdict.stale_writes + verdict.gaps + verdict.repeats;
+    assert_eq!((verdict.moved, wrong), (moved.len() as u64, 0), "{verdict:#?}");
     ground.restart(at).await;
 }

@@ -46,7 +46,7 @@ const SCENARIOS: [Scenario; 16] = scenarios![
     clocks::a_machine_sleeps_past_its_grace,
     histories::records_are_linearizable_under_kills_and_cuts,
     bounds::a_clean_stop_moves_jobs_within_5_s,
-    bounds::a_lost_clusters_job_goes_on_in_time,
+    bounds::a_lost_clusters_jobs_go_on_in_time,
     loss::the_owner_of_ten_jobs_is_killed,
     loss::a_disk_is_lost_and_a_second_home_restarts,
     loss::a_member_is_removed_while_it_is_suspected,

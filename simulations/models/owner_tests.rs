@@ -11,7 +11,7 @@ use starling::core::message::{
 };
 use starling::core::value::Value;
 use starling::core::{CoreConfig, DiskImage, Input, Now, Peer};
-use starling::model::record::{Change, contact_id};
+use starling::model::record::{Change, ContactChange, contact_id};
 use starling::model::report::{Liveness, MemberView, View};
 use starling::model::{ContactRecord, JobRecord, Placement};
 
@@ -150,46 +150,107 @@ fn a_contact_that_is_renewed_frees_nothing() {
     renewed_all_the_time(false);
 }
 
-fn renewed_all_the_time(tried: bool) {
-    let mut homes = Homes::new();
-    let held: BoundedVec<Home, 5> = homes.homes.clone().try_into().expect("three");
-    let (cluster, series) = (name("c1"), 1);
-    let contact_origin = Origin::Contact(cluster.clone(), series, homes.homes.clone());
-    let contact = |incarnation, counter, holder: &str| {
-        Value::Contact(Box::new(ContactRecord {
+impl Homes {
+    /// A job of grace 120 s is placed at c1, whose contact all homes hold at its first renewal.
+    fn with_job() -> (Self, RecordKey) {
+        let mut homes = Homes::new();
+        let placement = Placement {
             cluster: name("c1"),
-            series,
-            homes: held.clone(),
-            incarnation,
+            contact: contact_id(&name("c1"), 1, &homes.homes),
+            incarnation: 1,
+            series: 1,
+            contact_homes: homes.held(),
+            at: WallTime(1),
+        };
+        let job = new_job();
+        let placed = job.apply(&Change::Place { placement, epoch: job.epoch.next() }).expect("it is pending");
+        let (origin, key) = (Origin::Job(placed.birth.clone()), RecordKey::Job(placed.id()));
+        homes.contact((1, "c1"), homes.renewal(1), &[0, 1, 2]);
+        homes.accept((1, "h1"), &origin, &Value::job(placed), &[0, 1, 2]);
+        (homes, key)
+    }
+
+    fn held(&self) -> BoundedVec<Home, 5> {
+        self.homes.clone().try_into().expect("three")
+    }
+
+    fn renewal(&self, counter: u64) -> ContactRecord {
+        ContactRecord {
+            cluster: name("c1"),
+            series: 1,
+            homes: self.held(),
+            incarnation: 1,
             nonce: (1, counter),
-            holder: name(holder),
+            holder: name("c1"),
+            taken_after: None,
             ext: BTreeMap::new(),
-        }))
-    };
-    let placement = Placement {
-        cluster: cluster.clone(),
-        contact: contact_id(&cluster, series, &homes.homes),
-        incarnation: 1,
-        series,
-        contact_homes: held.clone(),
-        at: WallTime(1),
-    };
-    let job = new_job();
-    let placed =
-        job.apply(&Change::Place { placement, epoch: job.epoch.next() }).expect("a pending job is placed");
-    let (origin, key) = (Origin::Job(placed.birth.clone()), RecordKey::Job(placed.id()));
-    homes.accept((1, "c1"), &contact_origin, &contact(1, 1, "c1"), &[0, 1, 2]);
-    homes.accept((1, "h1"), &origin, &Value::job(placed.clone()), &[0, 1, 2]);
+        }
+    }
+
+    /// What h2 makes of that renewal.
+    fn takeover(&self, counter: u64) -> ContactRecord {
+        let change =
+            ContactChange::TakeOver { expect: (1, (1, counter)), nonce: (1, 1 << 40), by: name("h2") };
+        self.renewal(counter).apply(&change).expect("it is that renewal")
+    }
+
+    fn contact(&mut self, ballot: (u64, &str), record: ContactRecord, reaches: &[usize]) {
+        let origin = Origin::Contact(name("c1"), 1, self.homes.clone());
+        self.accept(ballot, &origin, &Value::Contact(Box::new(record)), reaches);
+    }
+
+    /// The second in which the job is freed.
+    fn freed_at(&mut self, key: RecordKey) -> u64 {
+        while self.job_at(1, key).losses + self.job_at(2, key).losses == 0 {
+            assert!(self.now < Instant(0) + Span::secs(600), "never");
+            self.pass(Span::millis(500));
+        }
+        self.now.0 / 1_000_000
+    }
+}
+
+fn renewed_all_the_time(tried: bool) {
+    let (mut homes, key) = Homes::with_job();
+    let placed = homes.job_at(1, key);
     homes.pass(Span::secs(2));
     // Another home's takeover, at ballot 2, gets no further than h1.
     if tried {
-        homes.accept((2, "h2"), &contact_origin, &contact(2, 1 << 40, "h2"), &[0]);
+        homes.contact((2, "h2"), homes.takeover(1), &[0]);
     }
     // The cluster goes on renewing, at higher ballots. A majority has each renewal, and h1 hears of it.
     for renewal in 0..40 {
         homes.pass(Span::secs(5));
-        homes.accept((3 + renewal, "c1"), &contact_origin, &contact(1, 2 + renewal, "c1"), &[1, 2, 0]);
+        homes.contact((3 + renewal, "c1"), homes.renewal(2 + renewal), &[1, 2, 0]);
     }
     let now = homes.job_at(1, key);
     assert_eq!((&now.placement, now.losses), (&placed.placement, 0), "{}", now.reason);
+}
+
+/// At second 60 another home, with a job of a shorter grace, takes over after the renewal of second 0.
+#[test]
+fn after_anothers_takeover_the_wait_counts_from_the_last_renewal() {
+    let (mut homes, key) = Homes::with_job();
+    homes.pass(Span::secs(60));
+    homes.contact((9, "h2"), homes.takeover(1), &[0, 1, 2]);
+    assert_eq!(homes.freed_at(key), 125);
+}
+
+/// The last renewal is of second 30, and h1 never sees it: its guard lets the attempt run until second 150.
+#[test]
+fn a_last_renewal_that_was_not_seen_is_not_timed_by_an_older_one() {
+    let (mut homes, key) = Homes::with_job();
+    homes.pass(Span::secs(30));
+    homes.contact((8, "c1"), homes.renewal(2), &[1, 2]);
+    homes.pass(Span::secs(30));
+    homes.contact((9, "h2"), homes.takeover(2), &[0, 1, 2]);
+    assert!((185..=196).contains(&homes.freed_at(key)), "{:?}", homes.now);
+}
+
+/// A build that does not say after which renewal it took over.
+#[test]
+fn after_an_older_builds_takeover_the_wait_begins_anew() {
+    let (mut homes, key) = Homes::with_job();
+    homes.pass(Span::secs(60));
+    homes.contact((9, "h2"), ContactRecord { taken_after: None, ..homes.takeover(1) }, &[0, 1, 2]);
+    assert!((185..=196).contains(&homes.freed_at(key)), "{:?}", homes.now);
 }

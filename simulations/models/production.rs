@@ -261,6 +261,7 @@ fn real_contact(contact: Contact) -> ContactRecord {
         incarnation: u64::from(contact.incarnation),
         nonce: (1, u64::from(contact.nonce)),
         holder: if contact.held { cluster(1) } else { name("h1") },
+        taken_after: None,
         ext: BTreeMap::new(),
     }
 }

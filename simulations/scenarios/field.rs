@@ -19,8 +19,6 @@ use starling::model::spec::JobSpec;
 use starling::model::spec_input::parse_spec;
 use starling::model::{NodeCapacity, Outcome, Report};
 
-/// One way between any two.
-const WAY: Span = Span::millis(20);
 const SYNC: Span = Span::millis(1);
 const VIEW_EVERY: Span = Span::secs(1);
 /// Not heard of for this long: suspect, lost.
@@ -28,8 +26,21 @@ const SUSPECT: Span = Span::secs(2);
 const LOST: Span = Span::secs(5);
 /// The grace of all jobs here.
 pub const GRACE: Span = Span::secs(4);
-/// A job whose cluster has died is free again within this: grace and drift, margin, a look every second.
-pub const FREED: Span = Span::secs(15);
+/// A job whose cluster has died runs again within this.
+pub const FREED: Span = bound(GRACE);
+
+/// What is promised from the loss of a cluster to the next attempt: grace * (1 + 2 rho) + detection + 5 s.
+pub const fn bound(grace: Span) -> Span {
+    Span(grace.0 + grace.0 / 50 + SUSPECT.0 + VIEW_EVERY.0 + Span::secs(5).0)
+}
+
+/// The times that a scenario may choose.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// One way between any two.
+    pub way: Span,
+    pub renew_every: Span,
+}
 
 enum Event {
     Deliver { to: usize, from: usize, message: Box<Message> },
@@ -63,10 +74,17 @@ struct Seat {
     draining: bool,
     dies_when_it_grants: bool,
     heard: Instant,
+    /// What gossip had of its contact then: a later renewal dies with it.
+    told: Option<ContactReport>,
+    /// Its messages reach only this one.
+    reaches: Option<usize>,
+    /// When its last renewal that counted was sent.
+    renewed: Instant,
 }
 
 pub struct Field {
     pub now: Instant,
+    way: Span,
     seq: u64,
     agenda: BTreeMap<(Instant, u64), Event>,
     seats: Vec<Seat>,
@@ -113,8 +131,14 @@ pub fn job(name: &str, nodes: u32, gpus: u32, more: &str) -> JobSpec {
 impl Field {
     /// Clusters with these nodes; none: a witness. Two seconds later they know each other.
     pub fn new(clusters: &[Vec<NodeCapacity>], claims: usize) -> Self {
+        Self::timed(clusters, claims, Timing { way: Span::millis(20), renew_every: Span::secs(1) })
+    }
+
+    /// The same with other times.
+    pub fn timed(clusters: &[Vec<NodeCapacity>], claims: usize, timing: Timing) -> Self {
         let mut field = Field {
             now: Instant(1_000_000),
+            way: timing.way,
             seq: 0,
             agenda: BTreeMap::new(),
             seats: Vec::new(),
@@ -133,7 +157,7 @@ impl Field {
                 boot: 1,
                 first_boot: true,
                 replicas: 3,
-                renew_every: Span::secs(1),
+                renew_every: timing.renew_every,
                 rho_milli: 10,
                 margin: Span::secs(3),
                 grant_for: Span::secs(5),
@@ -160,6 +184,9 @@ impl Field {
                 draining: false,
                 dies_when_it_grants: false,
                 heard: field.now,
+                told: None,
+                reaches: None,
+                renewed: field.now,
             });
             first.push(out);
         }
@@ -232,6 +259,18 @@ impl Field {
         }
     }
 
+    /// From now on only this peer gets its messages; none: all do again.
+    pub fn reach_only(&mut self, i: usize, other: Option<usize>) {
+        self.seats[i].reaches = other;
+    }
+    /// When its last renewal that counted was sent: its guards would live by that.
+    pub fn renewed(&self, i: usize) -> Instant {
+        self.seats[i].renewed
+    }
+    pub fn contact_homes(&self, i: usize) -> Vec<usize> {
+        self.seats[i].soft.1.iter().flat_map(|c| &c.homes).map(|home| index(&home.peer)).collect()
+    }
+
     pub fn drain(&mut self, i: usize, on: bool) {
         self.seats[i].draining = on;
         self.input(i, Input::Drain(on));
@@ -277,7 +316,8 @@ impl Field {
                     && let Some(answer) = refusal(&message)
                 {
                     self.claims_refused += 1;
-                    return self.put(WAY, Event::Deliver { to: from, from: to, message: Box::new(answer) });
+                    return self
+                        .put(self.way, Event::Deliver { to: from, from: to, message: Box::new(answer) });
                 }
                 self.input(to, Input::Message { from: name(from), message: *message });
             }
@@ -303,7 +343,7 @@ impl Field {
         for i in 0..self.seats.len() {
             let seat = &mut self.seats[i];
             if seat.core.is_some() {
-                seat.heard = now;
+                (seat.heard, seat.told) = (now, seat.soft.1.clone());
             }
             let liveness = match now.since(seat.heard) {
                 age if age > LOST => Liveness::Lost,
@@ -328,7 +368,7 @@ impl Field {
                     slurm: None,
                 }),
                 queue,
-                contact: seat.soft.1.clone(),
+                contact: seat.told.clone(),
                 health: Some(HealthReport { boot: 1, ..HealthReport::default() }),
                 build: Some(BuildReport { version: String::new(), wire: SPEAKS }),
                 links: Vec::new(),
@@ -366,8 +406,11 @@ impl Field {
                 Output::Write(_) => wrote = SYNC,
                 Output::Send { to, message, .. } => {
                     let to = index(&to);
+                    if to != i && self.seats[i].reaches.is_some_and(|only| only != to) {
+                        continue;
+                    }
                     let grants = matches!(message, Message::Grant { .. });
-                    let way = if to == i { Span(1) } else { WAY } + wrote;
+                    let way = if to == i { Span(1) } else { self.way } + wrote;
                     self.put(way, Event::Deliver { to, from: i, message: Box::new(message) });
                     if grants && self.seats[i].dies_when_it_grants {
                         self.kill(i);
@@ -377,6 +420,7 @@ impl Field {
                 Output::Reply { token, response } => {
                     self.replies.insert(token, response);
                 }
+                Output::Renewed { sent_at, .. } => self.seats[i].renewed = sent_at,
                 Output::Backend(command) => self.command(i, command),
                 Output::Report { queue, contact } => self.seats[i].soft = (Some(queue), contact),
                 _ => {}

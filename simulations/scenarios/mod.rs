@@ -1,6 +1,7 @@
 //! Scenarios from the field, told by hand and exactly: what people have seen schedulers do wrong.
 
 pub mod field;
+mod loss;
 
 use std::collections::BTreeMap;
 
@@ -42,7 +43,7 @@ fn fifteen_evicted_jobs_land_ten_and_five() {
     field.drain(1, false);
     field.run_for(Span::secs(3));
     field.kill(2);
-    let landed = field.run_until(FREED + Span::secs(5), |f| at(f).values().sum::<usize>() == 15);
+    let landed = field.run_until(FREED, |f| at(f).values().sum::<usize>() == 15);
     assert!(landed.is_some(), "{:?}", at(&field));
     assert_eq!(at(&field), BTreeMap::from([(0, 10), (1, 5)]));
     // Each went straight to where it could stay.

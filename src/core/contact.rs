@@ -245,6 +245,7 @@ impl Peer {
             incarnation: 1,
             nonce,
             holder: me.clone(),
+            taken_after: None,
             ext: BTreeMap::new(),
         };
         let task = Task::Create(Box::new(Value::Contact(Box::new(record.clone()))), Fresh::Yes);

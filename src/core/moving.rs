@@ -75,10 +75,7 @@ impl Peer {
         op.proposed = None;
         op.resends = 0;
         match op.task {
-            Task::Read => {
-                op.phase = Phase::Reading;
-                self.op_send(op);
-            }
+            Task::Read => self.op_read(op),
             Task::Forget => {
                 op.phase = Phase::Forgetting;
                 self.op_send(op);

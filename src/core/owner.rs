@@ -2,27 +2,27 @@
 //!
 //! Every home of a job may do any of this; the ring's order only says who does it first, so that they
 //! do not race. All of it is soft state, rebuilt from the record, and every step is a conditional swap.
-// tidy: long because watching and taking over read the same soft state of one job
 
 mod claims;
 mod firm;
+mod lapse;
 mod offers;
 
 use std::collections::BTreeMap;
 
 use super::acceptor::Value;
 use super::agree::Agreed;
-use super::api::Flash;
 use super::message::{Message, Origin, RecordKey};
 use super::peer::{Peer, Timer};
 use super::propose::{Fresh, OpResult, Task};
 use super::purpose::Purpose;
 use crate::base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
-use crate::model::record::{Change, ContactChange};
+use crate::model::record::Change;
 use crate::model::report::MemberView;
 use crate::model::trace::{self, SpanNote};
 use crate::model::{JobRecord, JobState, Placement};
 use claims::{Laid, Offer, Strikes};
+use lapse::Observed;
 
 /// A claim is repeated this often until its cluster has answered, then ever more seldom.
 const CLAIM_EVERY: Span = Span::secs(2);
@@ -37,24 +37,6 @@ const READ_EVERY_PLACED: Span = Span::secs(5);
 const MOVE_WAITS: Span = Span::secs(60);
 /// Patience of the owner's own operations.
 const PATIENCE: Span = Span::secs(10);
-
-/// What an observer has seen of one contact record.
-#[derive(Debug, Clone)]
-struct Observed {
-    newest: (u64, (u64, u64)),
-    first_seen: Instant,
-    /// When an incarnation was first known to be chosen, so when older ones had ended.
-    incarnations: Vec<(u64, Instant)>,
-    reading: bool,
-    /// The newest nonce for which the record itself was read.
-    read_for: Option<(u64, (u64, u64))>,
-}
-
-impl Observed {
-    fn new(newest: (u64, (u64, u64)), first_seen: Instant) -> Self {
-        Self { newest, first_seen, incarnations: Vec::new(), reading: false, read_for: None }
-    }
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Driven {
@@ -115,54 +97,6 @@ impl Owner {
         format!("driven {:?}", self.jobs.get(job))
     }
 
-    /// A contact's (incarnation, nonce) was heard or accepted here. It may never have been chosen: it makes
-    /// an observer wait longer, never shorter.
-    pub fn observe(&mut self, id: ContactId, incarnation: u64, nonce: (u64, u64), now: Instant) {
-        let seen = (incarnation, nonce);
-        let entry = self.observed.entry(id).or_insert_with(|| Observed::new(seen, now));
-        if seen > entry.newest {
-            entry.newest = seen;
-            entry.first_seen = now;
-        }
-    }
-
-    /// What the record itself says. Only this shows that an incarnation has ended: a takeover that a single
-    /// home accepted may never be chosen, and the old incarnation go on being renewed.
-    fn learned(&mut self, id: ContactId, incarnation: u64, nonce: (u64, u64), now: Instant) {
-        let seen = (incarnation, nonce);
-        let entry = self.observed.entry(id).or_insert_with(|| Observed::new(seen, now));
-        if seen != entry.newest {
-            entry.newest = seen;
-            entry.first_seen = now;
-        }
-        if entry.incarnations.iter().all(|(i, _)| *i < incarnation) {
-            entry.incarnations.push((incarnation, now));
-            if entry.incarnations.len() > 16 {
-                // Forgetting the oldest makes a waiter wait longer, never shorter.
-                entry.incarnations.remove(0);
-            }
-        }
-    }
-
-    /// This observer's own takeover: the old incarnation's last renewal is the one it had timed.
-    fn taken(
-        &mut self,
-        id: ContactId,
-        incarnation: u64,
-        nonce: (u64, u64),
-        timed_from: Instant,
-        now: Instant,
-    ) {
-        self.learned(id, incarnation, nonce, now);
-        if let Some(entry) = self.observed.get_mut(&id) {
-            for (i, at) in &mut entry.incarnations {
-                if *i == incarnation {
-                    *at = timed_from;
-                }
-            }
-        }
-    }
-
     /// Since when a job's record is as it is.
     pub fn waits_since(&mut self, job: &JobId, record: &JobRecord, now: Instant) -> Instant {
         self.jobs.get_mut(job).map_or(now, |driven| driven.since(record, now))
@@ -171,22 +105,6 @@ impl Owner {
     fn claims(&self, job: &JobId) -> Option<&BTreeMap<PeerName, Laid>> {
         self.jobs.get(job).map(|d| &d.claims)
     }
-}
-
-pub(super) enum Lapse {
-    /// Nothing is known of the contact: read it.
-    Unseen,
-    /// Wait until then.
-    Until(Instant),
-    /// This is the newest renewal of the bound incarnation, and it is old enough: take it over.
-    Take {
-        /// That renewal,
-        expect: (u64, (u64, u64)),
-        /// and since when it is known.
-        since: Instant,
-    },
-    /// The bound incarnation ended long enough ago.
-    Over,
 }
 
 impl Peer {
@@ -265,8 +183,7 @@ impl Peer {
                 }
             }
             (RecordKey::Contact(id), Some(Value::Contact(record))) => {
-                let (incarnation, nonce) = (record.incarnation, record.nonce);
-                self.owner.observe(*id, incarnation, nonce, self.now.mono);
+                self.owner.observe(*id, (record.incarnation, record.nonce), self.now.mono);
             }
             _ => {}
         }
@@ -489,8 +406,7 @@ impl Peer {
         self.drive_at(job, next);
     }
 
-    /// Takes the job's cluster over once its contact has been silent for the grace, drift and margin
-    /// included. Returns when to look again.
+    /// Frees the job once its cluster's contact has lapsed. Returns when to look again.
     fn watch_contact(
         &mut self,
         job: JobId,
@@ -499,130 +415,20 @@ impl Peer {
         grace: Span,
     ) -> Instant {
         let now = self.now.mono;
-        let retry = now + Span::secs(1);
-        let freeing = self.owner.jobs.get(&job).is_some_and(|d| d.freeing);
-        if freeing {
-            return retry;
+        if self.owner.jobs.get(&job).is_none_or(|d| !d.freeing) {
+            if let Some(at) = self.follow_lapse(placement, grace, Some(job)) {
+                return at.max(now + Span::millis(20));
+            }
+            self.freeing(job, true);
+            self.free(job, record, placement);
         }
-        let wait = grace.scale(1000 + 2 * self.cfg.rho_milli, 1000) + self.cfg.margin;
-        match self.lapse(placement, wait) {
-            Lapse::Until(at) => {
-                self.read_silent(placement);
-                at.max(now + Span::millis(20)).min(now + self.cfg.renew_every.scale(2, 1))
-            }
-            Lapse::Unseen => {
-                self.observe_contact(placement);
-                retry
-            }
-            Lapse::Take { expect, since } => {
-                self.freeing(job, true);
-                self.count("takeovers_tried");
-                // A nonce of this peer's own making.
-                let nonce = (self.life(), self.rng.u64());
-                let change = ContactChange::TakeOver { expect, nonce, by: self.cfg.name.clone() };
-                let purpose = Purpose::TakeOver(placement.contact, job, since);
-                self.propose(contact_origin(placement), Task::Contact(change), purpose, PATIENCE);
-                retry
-            }
-            Lapse::Over => {
-                self.freeing(job, true);
-                self.free(job, record, placement);
-                retry
-            }
-        }
-    }
-
-    /// Reads a contact of which nothing is known, unless that is under way.
-    pub(super) fn observe_contact(&mut self, placement: &Placement) {
-        if let Some(entry) = self.owner.observed.get_mut(&placement.contact) {
-            if entry.reading {
-                return;
-            }
-            entry.reading = true;
-        }
-        let purpose = Purpose::Observe(placement.contact);
-        self.propose(contact_origin(placement), Task::Read, purpose, PATIENCE);
-    }
-
-    /// A contact that has been silent for a while is read once: what was heard of it may be older than
-    /// what its homes hold, and a takeover that times an old nonce fails and waits all over again.
-    pub(super) fn read_silent(&mut self, placement: &Placement) {
-        let (now, silent) = (self.now.mono, self.cfg.renew_every.scale(3, 2));
-        let Some(seen) = self.owner.observed.get_mut(&placement.contact) else { return };
-        if seen.reading || now.since(seen.first_seen) < silent || seen.read_for == Some(seen.newest) {
-            return;
-        }
-        seen.reading = true;
-        seen.read_for = Some(seen.newest);
-        let purpose = Purpose::Observe(placement.contact);
-        self.propose(contact_origin(placement), Task::Read, purpose, PATIENCE);
+        now + Span::secs(1)
     }
 
     fn freeing(&mut self, job: JobId, on: bool) {
         if let Some(driven) = self.owner.jobs.get_mut(&job) {
             driven.freeing = on;
         }
-    }
-
-    pub(super) fn lapse(&self, placement: &Placement, wait: Span) -> Lapse {
-        let now = self.now.mono;
-        let Some(seen) = self.owner.observed.get(&placement.contact) else { return Lapse::Unseen };
-        let due = |from: Instant, then: Lapse| {
-            if now.since(from) >= wait { then } else { Lapse::Until(from + wait) }
-        };
-        match seen.newest.0.cmp(&placement.incarnation) {
-            std::cmp::Ordering::Less => Lapse::Unseen,
-            std::cmp::Ordering::Equal => {
-                due(seen.first_seen, Lapse::Take { expect: seen.newest, since: seen.first_seen })
-            }
-            std::cmp::Ordering::Greater => {
-                let ended = seen
-                    .incarnations
-                    .iter()
-                    .filter(|(i, _)| *i > placement.incarnation)
-                    .map(|(_, at)| *at)
-                    .min();
-                // Only heard of, so far.
-                ended.map_or(Lapse::Unseen, |at| due(at, Lapse::Over))
-            }
-        }
-    }
-
-    pub(super) fn observe_result(&mut self, contact: ContactId, result: OpResult) {
-        if let Some(entry) = self.owner.observed.get_mut(&contact) {
-            entry.reading = false;
-        }
-        if let OpResult::Value { value: Value::Contact(record), .. } = result {
-            self.owner.learned(contact, record.incarnation, record.nonce, self.now.mono);
-        }
-    }
-
-    /// A takeover on behalf of a job, or of a tenant's ledger. `since` is when the renewal that it was conditional on
-    /// was first seen: where it succeeds that one was the last, whatever this peer's own disk accepted meanwhile.
-    pub(super) fn took_over(
-        &mut self,
-        contact: ContactId,
-        job: Option<JobId>,
-        since: Instant,
-        result: OpResult,
-    ) {
-        if let Some(job) = job {
-            self.freeing(job, false);
-            self.drive_soon(job);
-        }
-        let now = self.now.mono;
-        let OpResult::Value { value: Value::Contact(seen), refused } = result else { return };
-        if refused.is_some() {
-            // A newer renewal, or somebody else's takeover: time that from now on.
-            return self.owner.learned(contact, seen.incarnation, seen.nonce, now);
-        }
-        self.owner.taken(contact, seen.incarnation, seen.nonce, since, now);
-        self.count("takeovers");
-        let cluster = seen.cluster.clone();
-        self.event("contact.taken_over", job, format!("{cluster} was out of contact for its grace"));
-        self.out.push(super::api::Output::Flash(Flash::Suspect { cluster }));
-        // Every job bound there may be due now.
-        self.drive_all();
     }
 
     fn free(&mut self, job: JobId, record: &JobRecord, placement: &Placement) {
@@ -676,8 +482,4 @@ impl Peer {
 /// A majority of the homes has surely heard of it.
 fn begun(record: &JobRecord) -> bool {
     record.version > 1 || record.key.is_none()
-}
-
-pub(super) fn contact_origin(placement: &Placement) -> Origin {
-    Origin::Contact(placement.cluster.clone(), placement.series, placement.contact_homes.to_vec())
 }

@@ -313,8 +313,7 @@ impl Peer {
         self.ask_tenants();
         for member in self.view.members.values() {
             if let Some(contact) = member.report.as_ref().and_then(|r| r.contact.as_ref()) {
-                let (id, incarnation, nonce) = (contact.contact, contact.incarnation, contact.nonce);
-                self.owner.observe(id, incarnation, nonce, self.now.mono);
+                self.owner.observe(contact.contact, (contact.incarnation, contact.nonce), self.now.mono);
             }
         }
         let pairs = || before.members.iter().zip(&self.view.members);

@@ -190,6 +190,11 @@ impl Operation {
         self.repaired.clear();
         self.refusals.clear();
     }
+    /// Every owner of a job at a lost cluster tries this at about the same moment, and it is enough that one gets
+    /// through. So who is overtaken gives way for longer, and then reads, which overtakes nobody.
+    fn gives_way(&self) -> bool {
+        matches!(self.task, Task::Contact(ContactChange::TakeOver { .. }))
+    }
     pub(super) fn answered(&self) -> usize {
         self.promises.len().max(self.accepts.len()).max(self.states.len())
     }
@@ -319,10 +324,7 @@ impl Peer {
                 op.phase = Phase::Forgetting;
                 self.op_send(op);
             }
-            (Task::Read, _) => {
-                op.phase = Phase::Reading;
-                self.op_send(op);
-            }
+            (Task::Read, _) => self.op_read(op),
             (task, Some(fast)) => match apply(task, &fast.value) {
                 Some(Ok(value)) if !reflected(task, &fast.value) => match value.encode() {
                     Ok(bytes) => {
@@ -337,6 +339,12 @@ impl Peer {
             },
             (_, None) => self.op_prepare(op),
         }
+    }
+
+    pub(super) fn op_read(&mut self, mut op: Op) {
+        op.phase = Phase::Reading;
+        op.clear_answers();
+        self.op_send(op);
     }
 
     pub(super) fn op_prepare(&mut self, mut op: Op) {
@@ -506,6 +514,7 @@ impl Peer {
 
     /// An acceptor's answer for an operation of ours.
     pub(super) fn on_answer(&mut self, from: PeerName, answer: RegisterAnswer) {
+        self.sight_answer(&from, &answer);
         let Some(mut op) = self.proposer.active.remove(&answer.op) else { return };
         let speaks = op.homes.iter().any(|h| h.peer == from && h.store == answer.store);
         let other_disk = answer.body == AnswerBody::Unknown && op.homes.iter().any(|h| h.peer == from);
@@ -529,6 +538,10 @@ impl Peer {
                 return self.op_send(op);
             }
             AnswerBody::State { accepted } if op.phase == Phase::Reading => {
+                if let Some((ballot, _)) = accepted.as_ref().filter(|(ballot, _)| ballot.round < ROUND_MAX) {
+                    // So that a change after this read begins above that ballot and its fast right, and is not turned away.
+                    self.proposer.round_max = self.proposer.round_max.max(ballot.round + 1);
+                }
                 op.unknown.remove(&from);
                 op.states.insert(from, accepted);
             }
@@ -580,7 +593,8 @@ impl Peer {
         op.conflicts += 1;
         op.phase = Phase::BackOff;
         let ceiling = 8_000u64 << op.conflicts.min(7);
-        let wait = Span(2_000 + self.rng.below(ceiling));
+        let least = if op.gives_way() { RESEND_FIRST.0 } else { 2_000 };
+        let wait = Span(least + self.rng.below(ceiling));
         self.timers.insert((self.now.mono + wait, Timer::OpRetry(op.id)));
         self.proposer.active.insert(op.id, op);
     }
@@ -667,7 +681,11 @@ impl Peer {
             let bytes = op.states.values().flatten().find(|(b, _)| *b == ballot).map(|(_, v)| v.clone());
             let read = bytes.and_then(|b| Value::decode(&op.key, &b).ok());
             return match read {
-                Some(value) => self.op_value(op, value, None),
+                Some(value) if reflected(&op.task, &value) => self.op_value(op, value, None),
+                Some(value) => match apply(&op.task, &value).and_then(Result::err) {
+                    None => self.op_prepare(op),
+                    refused => self.op_value(op, value, refused),
+                },
                 None => self.op_end(op, OpResult::Rejected("unreadable record".into())),
             };
         }
@@ -878,6 +896,7 @@ impl Peer {
                 let (answered, needed) = (op.answered(), op.majority());
                 self.op_end(op, OpResult::Timeout { answered, needed });
             }
+            Timer::OpRetry(_) if op.phase == Phase::BackOff && op.gives_way() => self.op_read(op),
             Timer::OpRetry(_) if op.phase == Phase::BackOff => self.op_prepare(op),
             Timer::OpRetry(_) if op.phase == Phase::Forgetting => self.op_advance(op),
             Timer::OpResend(_)

@@ -45,8 +45,8 @@ pub enum Purpose {
     Free(JobId),
     /// An observer reads a contact it has not seen yet.
     Observe(ContactId),
-    /// An observer takes an incarnation over on behalf of this job.
-    TakeOver(ContactId, JobId, Instant),
+    /// An observer takes an incarnation over on behalf of this job, or of a tenant's ledger.
+    TakeOver(ContactId, Option<JobId>),
     /// This cluster begins a contact record.
     ContactCreate(Box<ContactRecord>),
     /// This cluster renews.
@@ -128,7 +128,7 @@ impl Peer {
             Purpose::Unsettled(job) => self.unsettled_read(job, result),
             Purpose::Free(job) => self.owner_freed(job, result),
             Purpose::Observe(contact) => self.observe_result(contact, result),
-            Purpose::TakeOver(contact, job, since) => self.took_over(contact, Some(job), since, result),
+            Purpose::TakeOver(contact, job) => self.took_over(contact, job, result),
             Purpose::ContactCreate(record) => self.contact_created(*record, result),
             Purpose::Renew { contact, incarnation, sent_at } => {
                 self.renewed(contact, incarnation, sent_at, result)

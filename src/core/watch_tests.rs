@@ -65,6 +65,7 @@ fn contacts_are_held_against_the_last_ones() {
         incarnation,
         nonce,
         holder: name("a"),
+        taken_after: None,
         ext: BTreeMap::new(),
     };
     let key = RecordKey::Contact(contact_id(&name("a"), 1, &homes()));

@@ -358,6 +358,9 @@ pub struct ContactRecord {
     pub nonce: (u64, u64),
     /// Who wrote the present incarnation: the cluster itself, or the home that took it over.
     pub holder: PeerName,
+    /// The last renewal of the incarnation that was taken over last: whoever has seen it may count from then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken_after: Option<Renewal>,
     /// Fields of later versions; kept as found.
     #[serde(flatten)]
     pub ext: BTreeMap<String, serde_json::Value>,
@@ -953,6 +956,9 @@ impl JobRecord {
     }
 }
 
+/// One value of a contact record: (incarnation, nonce).
+pub type Renewal = (u64, (u64, u64));
+
 /// A change to a contact record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContactChange {
@@ -966,7 +972,7 @@ pub enum ContactChange {
     /// A home that has waited out the grace takes the incarnation over.
     TakeOver {
         /// It must still be exactly this (incarnation, nonce).
-        expect: (u64, (u64, u64)),
+        expect: Renewal,
         /// Fresh.
         nonce: (u64, u64),
         /// The home.
@@ -999,6 +1005,7 @@ impl ContactRecord {
                 next.incarnation = self.incarnation.checked_add(1).ok_or(Refused::Unbound)?;
                 next.nonce = *nonce;
                 next.holder = by.clone();
+                next.taken_after = Some(*expect);
             }
             ContactChange::Claim { above, nonce } => {
                 if self.incarnation <= *above {

@@ -185,6 +185,7 @@ fn contact_changes_are_conditional() {
         incarnation: 1,
         nonce: (1, 1),
         holder: me,
+        taken_after: None,
         ext: BTreeMap::new(),
     };
     let by = PeerName::new("h").expect("a name");
@@ -196,6 +197,11 @@ fn contact_changes_are_conditional() {
     assert_eq!(taken.apply(&ContactChange::Renew { incarnation: 2, nonce: (1, 3) }), Err(Refused::Unbound));
     let claimed = taken.apply(&ContactChange::Claim { above: 1, nonce: (1, 4) }).expect("claims");
     assert_eq!((claimed.incarnation, claimed.holder.as_str()), (3, "c"));
+    // Owners that come later still learn which renewal was the last; until a takeover the bytes are as they were.
+    assert_eq!([taken.taken_after, claimed.taken_after], [Some((1, (1, 2))); 2]);
+    let json = |record: &ContactRecord| serde_json::to_string(record).expect("JSON");
+    assert!(json(&taken).ends_with(r#""holder":"h","taken_after":[1,[1,2]]}"#), "{}", json(&taken));
+    assert!(json(&renewed).ends_with(r#""holder":"c"}"#), "{}", json(&renewed));
 }
 
 fn home(peer: &str) -> Home {
@@ -317,6 +323,7 @@ fn numbers_at_their_end_neither_wrap_nor_repeat() {
         incarnation: u64::MAX,
         nonce: (1, 1),
         holder: PeerName::new("c").expect("a name"),
+        taken_after: None,
         ext: BTreeMap::new(),
     };
     let by = PeerName::new("h").expect("a name");

@@ -156,10 +156,8 @@ pub enum TenantPurpose {
     },
     /// This cluster moves its share.
     Share(String, (u64, u64)),
-    /// A home has read a contact or taken it over, or changed a ledger.
+    /// A home has changed a ledger.
     Tend(LedgerId),
-    /// A home takes a lost cluster's contact over.
-    TakeOver(ContactId, LedgerId, Instant),
     /// This cluster looks at the ledger.
     Look,
 }
@@ -443,10 +441,6 @@ impl Peer {
             TenantPurpose::Share(tenant, nonce) => self.share_moved(&tenant, nonce, result),
             TenantPurpose::Tend(ledger) => {
                 self.tenants.busy.remove(&ledger);
-            }
-            TenantPurpose::TakeOver(contact, ledger, since) => {
-                self.tenants.busy.remove(&ledger);
-                self.took_over(contact, None, since, result);
             }
             TenantPurpose::Look => {}
         }

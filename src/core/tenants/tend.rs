@@ -4,10 +4,8 @@
 //! taken over after the longest grace of what spends it, each on condition that it was not renewed since; then the
 //! share is removed on condition that the cluster has not changed it. Never by time alone.
 
-use super::super::owner::{Lapse, contact_origin};
 use super::*;
 use crate::model::Placement;
-use crate::model::record::ContactChange;
 use crate::model::tenant::{Binding, Share};
 
 /// The acting home of a ledger says where it is this often.
@@ -86,8 +84,7 @@ impl Peer {
         for share in lost {
             // Where some of it never ends by itself, an operator says when it has.
             let Some(grace) = share.grace else { continue };
-            let wait = grace.scale(1000 + 2 * self.cfg.rho_milli, 1000) + self.cfg.margin;
-            let over = share.bindings.iter().all(|binding| self.binding_ended(ledger, &share, binding, wait));
+            let over = share.bindings.iter().all(|binding| self.binding_ended(&share, binding, grace));
             if over {
                 self.count("shares_reclaimed");
                 let text = format!("{} holds no share of tenant {} any more", share.home.peer, ledger.tenant);
@@ -103,7 +100,7 @@ impl Peer {
     }
 
     /// True once everything bound to this incarnation has stopped; takes it over when that is due.
-    fn binding_ended(&mut self, ledger: &LedgerRecord, share: &Share, binding: &Binding, wait: Span) -> bool {
+    fn binding_ended(&mut self, share: &Share, binding: &Binding, grace: Span) -> bool {
         let placement = Placement {
             cluster: share.home.peer.clone(),
             contact: binding.contact,
@@ -112,24 +109,6 @@ impl Peer {
             contact_homes: binding.homes.clone(),
             at: self.now.wall,
         };
-        match self.lapse(&placement, wait) {
-            Lapse::Over => true,
-            Lapse::Until(_) => {
-                self.read_silent(&placement);
-                false
-            }
-            Lapse::Unseen => {
-                self.observe_contact(&placement);
-                false
-            }
-            Lapse::Take { expect, since } => {
-                let nonce = self.fresh_nonce();
-                let change = ContactChange::TakeOver { expect, nonce, by: self.cfg.name.clone() };
-                self.count("takeovers_tried");
-                let purpose = TenantPurpose::TakeOver(binding.contact, ledger.id(), since);
-                self.tend_by(ledger, contact_origin(&placement), Task::Contact(change), purpose);
-                false
-            }
-        }
+        self.follow_lapse(&placement, grace, None).is_none()
     }
 }
