@@ -12,6 +12,7 @@ mod ground;
 mod histories;
 mod isolation;
 mod loss;
+mod packets;
 
 use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
@@ -33,7 +34,7 @@ macro_rules! scenarios {
 }
 
 /// The last ones leave fewer members behind.
-const SCENARIOS: [Scenario; 16] = scenarios![
+const SCENARIOS: [Scenario; 17] = scenarios![
     isolation::finishes_while_cut_off_and_is_run_once,
     isolation::a_blip_moves_nothing,
     isolation::cut_for_long_moves_without_overlap,
@@ -44,6 +45,7 @@ const SCENARIOS: [Scenario; 16] = scenarios![
     clocks::a_clock_that_is_off_by_far_more_is_seen,
     clocks::a_machine_sleeps_for_a_moment,
     clocks::a_machine_sleeps_past_its_grace,
+    packets::jobs_run_once_over_links_that_lose_and_reorder,
     histories::records_are_linearizable_under_kills_and_cuts,
     bounds::a_clean_stop_moves_jobs_within_5_s,
     bounds::a_lost_clusters_jobs_go_on_in_time,

@@ -5,6 +5,7 @@
 pub mod acceptance;
 pub mod chaos;
 pub mod demo;
+pub mod forwarder;
 mod judgement;
 mod live;
 pub mod network;

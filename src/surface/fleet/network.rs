@@ -3,18 +3,23 @@
 //!
 //! A cut is silent and one-way, as on a real network: the sender's entry for the other's hardware address is
 //! one that nobody has. (A blackhole route would tell the sender with an error, and with the reverse
-//! path filter on it would cut both ways.) This kernel has no netem, so packets are never late or doubled here:
-//! that is the simulation's part.
+//! path filter on it would cut both ways.)
+//!
+//! Each host has a *double*: a namespace with the same IP address and another hardware address. On a detour the senders'
+//! entries name the doubles, where the `forwarder` has its sockets.
 
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Where `ip netns` keeps its names.
 const NAMES: &str = "/run/netns";
@@ -53,7 +58,23 @@ pub struct Network {
     /// One per peer.
     pub hosts: Vec<Host>,
     prefix: String,
+    ways: Mutex<Ways>,
+}
+
+/// Where packets go.
+#[derive(Clone, Default)]
+struct Ways {
     cuts: BTreeSet<(usize, usize)>,
+    detour: bool,
+}
+
+impl Ways {
+    /// The line that says where a host's packets to another go: to it, to its double, or to nobody.
+    fn line(&self, from: usize, to: usize) -> String {
+        let cut = self.cuts.contains(&(from, to));
+        let hardware = if cut { "02:de:ad:00:00:00".to_owned() } else { hardware(to, self.detour) };
+        format!("neigh replace {} lladdr {hardware} dev eth0 nud permanent\n", address(to))
+    }
 }
 
 impl Network {
@@ -68,50 +89,69 @@ impl Network {
         // Alone, since this is what fails where it is not allowed.
         ip(&["netns", "add", &hub], "").map_err(NetworkError::NotHere)?;
         // From here on dropping it cleans up.
-        let mut network = Self { hosts: Vec::new(), prefix, cuts: BTreeSet::new() };
+        let mut network = Self { hosts: Vec::new(), prefix, ways: Mutex::default() };
         let mut lines = "link add br0 type bridge\nlink set br0 up\n".to_owned();
         ip(&["-n", &hub, "-batch", "-"], &lines).map_err(NetworkError::NotHere)?;
-        for i in 0..count {
-            let name = network.name(i);
+        for (i, double) in (0..count).flat_map(|i| [(i, false), (i, true)]) {
+            let (name, port) = (network.name(i, double), format!("p{i}-{}", u8::from(double)));
             ip(&["netns", "add", &name], "").map_err(NetworkError::NotHere)?;
-            let netns = Path::new(NAMES).join(&name);
-            network.hosts.push(Host { netns, address: address(i) });
+            if !double {
+                network.hosts.push(Host { netns: Path::new(NAMES).join(&name), address: address(i) });
+            }
             lines = format!(
-                "link add eth0 address {} netns {name} type veth peer name p{i} netns {hub}\n",
-                hardware(i)
+                "link add eth0 address {} netns {name} type veth peer name {port} netns {hub}\n",
+                hardware(i, double)
             );
             ip(&["-batch", "-"], &lines).map_err(NetworkError::NotHere)?;
-            lines = format!("link set p{i} master br0\nlink set p{i} up\n");
+            lines = format!("link set {port} master br0\nlink set {port} up\n");
             ip(&["-n", &hub, "-batch", "-"], &lines).map_err(NetworkError::NotHere)?;
             lines = format!(
                 "addr add {}/24 dev eth0\nlink set lo up\nlink set eth0 up\n{}",
                 address(i),
-                (0..count).filter(|to| *to != i).map(|to| reach(to, false)).collect::<String>()
+                (0..count).filter(|to| *to != i).map(|to| Ways::default().line(i, to)).collect::<String>()
             );
             ip(&["-n", &name, "-batch", "-"], &lines).map_err(NetworkError::NotHere)?;
         }
         Ok(network)
     }
 
-    fn name(&self, i: usize) -> String {
-        format!("{}-c{}", self.prefix, i + 1)
+    fn name(&self, i: usize, double: bool) -> String {
+        format!("{}-{}{}", self.prefix, if double { "d" } else { "c" }, i + 1)
     }
 
     /// From now on exactly these directed pairs (sender, receiver) are cut.
-    pub fn set_cuts(&mut self, cuts: &BTreeSet<(usize, usize)>) -> Result<(), NetworkError> {
+    pub fn set_cuts(&self, cuts: &BTreeSet<(usize, usize)>) -> Result<(), NetworkError> {
+        self.change(|ways| ways.cuts.clone_from(cuts))
+    }
+
+    /// From now on what is not cut goes to the doubles, or straight again.
+    pub(super) fn set_detour(&self, on: bool) -> Result<(), NetworkError> {
+        self.change(|ways| ways.detour = on)
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Ways)) -> Result<(), NetworkError> {
+        let mut old = self.ways.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut new = old.clone();
+        change(&mut new);
         for from in 0..self.hosts.len() {
-            let of = |set: &BTreeSet<(usize, usize)>| -> BTreeSet<usize> {
-                set.iter().filter(|(f, _)| *f == from).map(|(_, to)| *to).collect()
-            };
-            let (old, new) = (of(&self.cuts), of(cuts));
-            let lines: String =
-                old.symmetric_difference(&new).map(|to| reach(*to, new.contains(to))).collect();
+            let differs = |to: &usize| *to != from && old.line(from, *to) != new.line(from, *to);
+            let lines: String = (0..self.hosts.len()).filter(differs).map(|to| new.line(from, to)).collect();
             if !lines.is_empty() {
-                ip(&["-n", &self.name(from), "-batch", "-"], &lines).map_err(NetworkError::Failed)?;
+                ip(&["-n", &self.name(from, false), "-batch", "-"], &lines).map_err(NetworkError::Failed)?;
             }
         }
-        self.cuts.clone_from(cuts);
+        *old = new;
         Ok(())
+    }
+
+    /// A socket in a host's double. It stays in the namespace where it was made; the thread that went there ends.
+    pub(super) fn bind_double(&self, i: usize, at: SocketAddr) -> std::io::Result<UdpSocket> {
+        let netns = std::fs::File::open(Path::new(NAMES).join(self.name(i, true)))?;
+        let bind = move || {
+            move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
+            UdpSocket::bind(at)
+        };
+        std::thread::spawn(bind).join().map_err(|_| std::io::Error::other("its thread panicked"))?
     }
 
     /// Both directions between these and all others.
@@ -126,7 +166,8 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        let names = (0..HOSTS_MAX).map(|i| self.name(i)).chain([format!("{}-hub", self.prefix)]);
+        let names = (0..HOSTS_MAX).flat_map(|i| [self.name(i, false), self.name(i, true)]);
+        let names = names.chain([format!("{}-hub", self.prefix)]);
         for name in names.filter(|n| Path::new(NAMES).join(n).exists()) {
             end_all(&name);
             if let Err(why) = ip(&["netns", "del", &name], "") {
@@ -140,14 +181,8 @@ fn address(i: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, u8::try_from(i + 1).unwrap_or(u8::MAX))
 }
 
-fn hardware(i: usize) -> String {
-    format!("02:00:0a:4d:00:{:02x}", i + 1)
-}
-
-/// The line that says where packets to a host go: to it, or to nobody.
-fn reach(to: usize, cut: bool) -> String {
-    let hardware = if cut { "02:de:ad:00:00:00".to_owned() } else { hardware(to) };
-    format!("neigh replace {} lladdr {hardware} dev eth0 nud permanent\n", address(to))
+fn hardware(i: usize, double: bool) -> String {
+    format!("02:00:0a:4d:{:02x}:{:02x}", u8::from(double), i + 1)
 }
 
 /// Kills what runs in a namespace; only what this program started there can.

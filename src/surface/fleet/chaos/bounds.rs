@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::nemesis::{Act, Diary};
+use super::plan::Lane;
 use super::{GRACE, MARGIN, RHO_MILLI, wait};
 use crate::base::Span;
 use crate::surface::ledger::{Entry, Kind};
@@ -109,10 +110,9 @@ pub fn measure(entries: &[Entry], diary: &Diary, held: Held<'_>) -> Bounds {
     let lives = lives(entries);
     let bound = bound(GRACE, MARGIN);
     // A clock that is set stops nobody.
-    let hurts =
-        |a: &&Act| a.peers.len() > 1 || a.loses.is_some() || a.network || !a.text.contains("time of day");
+    let hurts = |a: &&Act| a.peers.len() > 1 || a.loses.is_some() || !a.text.contains("time of day");
     let disturbed = |from: u64, span: Span, but: Option<&Act>, network: bool| {
-        let mut others = diary.acts.iter().filter(hurts).filter(|a| !network || a.network);
+        let mut others = diary.acts.iter().filter(hurts).filter(|a| !network || a.lane != Lane::Machines);
         others.any(|a| but.is_none_or(|b| !std::ptr::eq(a, b)) && a.from_us < from + span.0 && a.to_us > from)
     };
     let (mut alone, mut all) = (Vec::new(), Vec::new());
@@ -154,7 +154,8 @@ mod tests {
 
     fn act(from_s: u64, to_s: u64, loses: Option<usize>, network: bool) -> Act {
         let (from_us, to_us) = (from_s * 1_000_000, to_s * 1_000_000);
-        Act { from_us, to_us, peers: loses.into_iter().collect(), network, text: "x".into(), loses }
+        let lane = if network { Lane::Cuts } else { Lane::Machines };
+        Act { from_us, to_us, peers: loses.into_iter().collect(), lane, text: "x".into(), loses }
     }
 
     #[test]

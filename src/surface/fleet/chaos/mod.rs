@@ -59,8 +59,7 @@ const EXIT_FAULT: u8 = 8;
 const EXIT_INTERRUPTED: u8 = 130;
 
 /// What is not tried, said each time.
-const LEFT_OUT: [&str; 3] = [
-    "late, doubled and reordered packets (no netem here)",
+const LEFT_OUT: [&str; 2] = [
     "a job that writes in the moment between a machine's waking and its guard's look (only output that compares epochs is safe then)",
     "certificates under a false time of day (the clocks that are set are the peers' and guards', not the TLS library's)",
 ];
@@ -218,6 +217,7 @@ async fn perform(
     let faults = async {
         tokio::try_join!(
             nemesis::cut(network, planned, begun, &diary, &say),
+            nemesis::impair(network, planned, begun, &diary, &say),
             nemesis::strike(fleet, (disks, clocks), planned, begun, &diary, &say),
         )?;
         tokio::time::sleep(length.saturating_sub(begun.elapsed())).await;
@@ -289,8 +289,6 @@ async fn settle(fleet: &mut Fleet, sent: &[Sent], diary: &Shared) -> Result<Vec<
     Ok(jobs)
 }
 
-/// The ledger's verdict: every job that was not ended on somebody's word was done once; none of the others ran twice,
-/// either.
 /// For how long a job was held back after the loss of this epoch: not after one, longer with each further one in a row.
 fn held_after(job: &JobDocument, epoch: u64) -> Span {
     let until = job.attempts.iter().filter(|a| a.epoch <= epoch).rev();
@@ -298,6 +296,8 @@ fn held_after(job: &JobDocument, epoch: u64) -> Span {
     crate::model::record::hold_after(u32::try_from(losses).unwrap_or(u32::MAX))
 }
 
+/// The ledger's verdict: every job that was not ended on somebody's word was done once; none of the others ran twice,
+/// either.
 fn judged(entries: &[Entry], malformed: u64, sent: &[Sent], jobs: &[JobDocument]) -> Verdict {
     let ended: BTreeSet<String> =
         jobs.iter().filter(|j| j.state == JobState::Cancelled).map(|j| j.id.to_string()).collect();

@@ -1,4 +1,4 @@
-//! Does what the plan says: one task cuts the network, one kills processes and fills disks.
+//! Does what the plan says: one task cuts the network, one impairs its links, one kills processes and fills disks.
 
 use std::collections::BTreeSet;
 use std::process::ExitStatus;
@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use super::super::forwarder::{self, Packets};
 use super::super::network::Network;
 use super::super::{Fleet, FleetError, io};
 use super::disks::Disks;
 use super::guards::kill_guards;
 use super::machines::{Clocks, suspend, wake};
-use super::plan::{Fault, HEALED_FOR, Planned, STORM};
+use super::plan::{Fault, HEALED_FOR, Lane, Planned, STORM};
 use crate::base::Span;
 use crate::surface::documents::boottime_now;
 
@@ -32,8 +33,8 @@ pub struct Act {
     pub to_us: u64,
     /// To whom.
     pub peers: Vec<usize>,
-    /// About the network.
-    pub network: bool,
+    /// To what of them.
+    pub lane: Lane,
     /// What, and what came of it.
     pub text: String,
     /// The cluster that was lost by it.
@@ -53,11 +54,13 @@ pub struct Diary {
     pub disk_exits: u64,
     /// Guards that were killed.
     pub guards_killed: u64,
+    /// What impaired links did.
+    pub packets: Packets,
     /// Peers that were told to end: which, when (boot-time microseconds).
     pub stops: Vec<(usize, u64)>,
 }
 
-/// Shared by the two tasks.
+/// Shared by these tasks.
 pub type Shared = Mutex<Diary>;
 
 fn with<T>(diary: &Shared, change: impl FnOnce(&mut Diary) -> T) -> T {
@@ -70,7 +73,7 @@ fn note(diary: &Shared, begun: u64, planned: &Planned, peers: usize, more: &str)
         from_us: begun,
         to_us: boottime_now().0,
         peers: planned.fault.hits(peers),
-        network: planned.fault.cuts(),
+        lane: planned.fault.lane(),
         text,
         loses: planned.fault.loses(),
     };
@@ -86,7 +89,7 @@ async fn at(begun: Instant, when: Span) {
 
 /// The network's part of the plan. All is healed afterwards.
 pub async fn cut(
-    network: &mut Network,
+    network: &Network,
     plan: &[Planned],
     begun: Instant,
     diary: &Shared,
@@ -94,7 +97,7 @@ pub async fn cut(
 ) -> Result<(), FleetError> {
     let peers = network.hosts.len();
     let alone = |i: usize| BTreeSet::from([i]);
-    for planned in plan.iter().filter(|p| p.fault.cuts()) {
+    for planned in plan.iter().filter(|p| p.fault.lane() == Lane::Cuts) {
         at(begun, planned.at).await;
         say(&planned.to_string());
         let from = boottime_now().0;
@@ -129,6 +132,26 @@ pub async fn cut(
     Ok(())
 }
 
+/// The packets' part of the plan.
+pub async fn impair(
+    network: &Network,
+    plan: &[Planned],
+    begun: Instant,
+    diary: &Shared,
+    say: &dyn Fn(&str),
+) -> Result<(), FleetError> {
+    for planned in plan {
+        let Fault::Impair(links) = planned.fault else { continue };
+        at(begun, planned.at).await;
+        say(&planned.to_string());
+        let from = boottime_now().0;
+        let ((), packets) = forwarder::impair(network, links, at(begun, planned.at + planned.lasts)).await?;
+        with(diary, |d| d.packets += packets);
+        note(diary, from, planned, network.hosts.len(), "");
+    }
+    Ok(())
+}
+
 /// The processes' and disks' part of the plan. Afterwards every peer runs.
 pub async fn strike(
     fleet: &mut Fleet,
@@ -139,7 +162,7 @@ pub async fn strike(
     say: &dyn Fn(&str),
 ) -> Result<(), FleetError> {
     let mut keeper = Keeper { fleet, diary, down: BTreeSet::new() };
-    for planned in plan.iter().filter(|p| !p.fault.cuts()) {
+    for planned in plan.iter().filter(|p| p.fault.lane() == Lane::Machines) {
         keeper.until(begun, planned.at).await?;
         say(&planned.to_string());
         let from = boottime_now().0;

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use super::load::Sent;
 use super::nemesis::{Act, Diary};
+use super::plan::Lane;
 use super::summary::ChaosSummary;
 use crate::surface::ledger::{Entry, Kind};
 
@@ -173,7 +174,7 @@ fn timeline(out: &mut String, story: &Story<'_>) {
     let jobs_top = 24.0 + peers as f64 * LANE + 18.0;
     let height = jobs_top + rows.len() as f64 * ROW + 10.0;
 
-    out.push_str("<h2>Faults by peer, attempts by job</h2>\n<div class=\"key\"><span><i style=\"background:var(--net)\"></i>network</span>");
+    out.push_str("<h2>Faults by peer, attempts by job</h2>\n<div class=\"key\"><span><i style=\"background:var(--net)\"></i>cut (thin: packets lost, late, doubled)</span>");
     out.push_str("<span><i style=\"background:var(--proc)\"></i>process or disk</span>");
     for i in 0..peers {
         let _ = write!(out, "<span><i class=\"k{}\"></i>attempt at c{}</span>", i % CLUSTERS.len(), i + 1);
@@ -222,11 +223,15 @@ fn timeline(out: &mut String, story: &Story<'_>) {
 }
 
 fn fault(out: &mut String, act: &Act, x: &impl Fn(u64) -> f64, y: f64) {
-    let (class, dy) = if act.network { ("net", 2.0) } else { ("proc", 12.0) };
+    let (class, dy, height) = match act.lane {
+        Lane::Cuts => ("net", 2.0, 8),
+        Lane::Machines => ("proc", 12.0, 8),
+        Lane::Packets => ("net", 21.0, 2),
+    };
     let width = (x(act.to_us) - x(act.from_us)).max(2.0);
     let _ = write!(
         out,
-        "<rect class=\"{class}\" x=\"{:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"8\" rx=\"1.5\"><title>{}</title></rect>",
+        "<rect class=\"{class}\" x=\"{:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"{height}\" rx=\"1.5\"><title>{}</title></rect>",
         x(act.from_us),
         y + dy,
         plain(&act.text)
@@ -313,7 +318,7 @@ mod tests {
             from_us: 10,
             to_us: 2_000_000,
             peers: vec![1],
-            network: true,
+            lane: Lane::Cuts,
             text: "cut & run".into(),
             loses: None,
         };

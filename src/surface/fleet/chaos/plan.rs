@@ -1,11 +1,12 @@
 //! What goes wrong, and when: a pure function of the seed.
 //!
-//! Two things go on at once, each by itself: cuts of the network, and faults of processes and disks. Every kind
-//! comes up once before any comes up again.
+//! Three things go on at once, each by itself: cuts of the network, impaired links, and faults of processes and disks.
+//! Every kind comes up once before any comes up again.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
+use super::super::forwarder::Impairment;
 use super::RHO_MILLI;
 use crate::base::{Rng, Span};
 
@@ -24,6 +25,8 @@ pub enum Fault {
     Ring,
     /// Cut off, healed for a moment, and cut off again at once.
     Again(usize),
+    /// All links lose, delay, double and reorder.
+    Impair(Impairment),
     /// SIGKILL, and started again at the end.
     Kill(usize),
     /// SIGSTOP, and SIGCONT at the end.
@@ -53,6 +56,19 @@ pub enum Fault {
     },
 }
 
+/// Faults of one lane come one after another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    /// Who reaches whom.
+    Cuts,
+    /// Processes, disks and clocks.
+    Machines,
+    /// What becomes of single packets.
+    Packets,
+}
+
+const LANES: [Lane; 3] = [Lane::Cuts, Lane::Machines, Lane::Packets];
+
 /// Steps of the time of day: seconds, an hour, most of a day, weeks.
 const WALL_STEPS_S: [i64; 4] = [2, 3_600, 72_000, 1_728_000];
 
@@ -67,7 +83,7 @@ impl Fault {
         match self {
             Self::Apart(side) => side.clone(),
             Self::OneWay(a, b) | Self::Pair(a, b) => vec![*a, *b],
-            Self::EachInTurn | Self::Ring | Self::Rolling => (0..peers).collect(),
+            Self::EachInTurn | Self::Ring | Self::Impair(_) | Self::Rolling => (0..peers).collect(),
             Self::Again(p)
             | Self::Kill(p)
             | Self::Pause(p)
@@ -81,17 +97,18 @@ impl Fault {
         }
     }
 
-    /// It is about the network.
-    pub fn cuts(&self) -> bool {
-        matches!(
-            self,
+    /// What it is done to.
+    pub fn lane(&self) -> Lane {
+        match self {
             Self::Apart(_)
-                | Self::OneWay(..)
-                | Self::Pair(..)
-                | Self::EachInTurn
-                | Self::Ring
-                | Self::Again(_)
-        )
+            | Self::OneWay(..)
+            | Self::Pair(..)
+            | Self::EachInTurn
+            | Self::Ring
+            | Self::Again(_) => Lane::Cuts,
+            Self::Impair(_) => Lane::Packets,
+            _ => Lane::Machines,
+        }
     }
 
     /// The directed pairs that a ring of partial cuts leaves out.
@@ -135,6 +152,7 @@ impl fmt::Display for Fault {
             Self::EachInTurn => f.write_str("isolate each peer in turn"),
             Self::Ring => f.write_str("leave each peer its two neighbours only"),
             Self::Again(p) => write!(f, "cut {} off, heal, cut again at once", name(p)),
+            Self::Impair(links) => links.fmt(f),
             Self::Kill(p) => write!(f, "SIGKILL to {}, then start", name(p)),
             Self::Pause(p) => write!(f, "SIGSTOP to {}, then SIGCONT", name(p)),
             Self::DiskFull(p) => write!(f, "fill the disk of {}, then free it", name(p)),
@@ -225,13 +243,15 @@ pub fn plan(seed: u64, length: Span, peers: usize, wait: Span) -> Vec<Planned> {
         let hit = [next, next + ALONE_EVERY].into_iter().find(|a| at < *a + ALONE_FOR && at + lasts > *a);
         hit.filter(|a| *a + ALONE_FOR <= length).map_or(at, |a| a + ALONE_FOR)
     };
-    for network in [true, false] {
+    for lane in LANES {
         let mut rng = rng.fork();
         let mut bag = Vec::new();
-        let mut at = Span::secs(2) + draw(&mut rng, Span::ZERO, Span::secs(3));
+        // Links are sound for most of the time: a race that needs them fast is to be met, too.
+        let slower = if lane == Lane::Packets { 8 } else { 1 };
+        let mut at = draw(&mut rng, Span::secs(2), Span::secs(5)).scale(slower, 1);
         loop {
             if bag.is_empty() {
-                bag = kinds(&mut rng, peers, network);
+                bag = kinds(&mut rng, peers, lane);
             }
             let Some(fault) = bag.pop() else { break };
             let lasts = lasting(&mut rng, &fault, peers, wait);
@@ -240,7 +260,7 @@ pub fn plan(seed: u64, length: Span, peers: usize, wait: Span) -> Vec<Planned> {
                 break;
             }
             all.push(Planned { at, lasts, fault });
-            at = at + lasts + draw(&mut rng, Span::secs(1), Span::secs(5));
+            at = at + lasts + draw(&mut rng, Span::secs(1), Span::secs(5)).scale(slower, 1);
         }
     }
     all.sort_by_key(|p| p.at);
@@ -248,13 +268,18 @@ pub fn plan(seed: u64, length: Span, peers: usize, wait: Span) -> Vec<Planned> {
 }
 
 /// One of each kind, in any order.
-fn kinds(rng: &mut Rng, peers: usize, network: bool) -> Vec<Fault> {
+fn kinds(rng: &mut Rng, peers: usize, lane: Lane) -> Vec<Fault> {
+    if lane == Lane::Packets {
+        let (loss_percent, duplicate_percent) = (1 + rng.below(15), 1 + rng.below(15));
+        let delay = Span::millis(2 + rng.below(74));
+        return vec![Fault::Impair(Impairment { loss_percent, duplicate_percent, delay, seed: rng.u64() })];
+    }
     let mut order: Vec<usize> = (0..peers).collect();
     let mut some = || {
         rng.shuffle(&mut order);
         (order[0], order[1], order.clone())
     };
-    let mut bag = if network {
+    let mut bag = if lane == Lane::Cuts {
         let (a, b, half) = some();
         let (c, d, _) = some();
         let (alone, again, _) = some();
@@ -338,7 +363,7 @@ mod tests {
             let all = plan(1, length, peers, WAIT);
             let kinds: BTreeSet<_> =
                 all.iter().map(|p| format!("{:?}", std::mem::discriminant(&p.fault))).collect();
-            assert_eq!(kinds.len(), 16, "{all:#?}");
+            assert_eq!(kinds.len(), 17, "{all:#?}");
             for p in &all {
                 assert!(p.at + p.lasts <= length, "{p}");
                 assert!(p.fault.hits(peers).iter().all(|i| *i < peers), "{p}");
@@ -352,8 +377,8 @@ mod tests {
                     assert!(p.lasts > WAIT, "{p}");
                 }
             }
-            for network in [true, false] {
-                let one: Vec<_> = all.iter().filter(|p| p.fault.cuts() == network).collect();
+            for lane in LANES {
+                let one: Vec<_> = all.iter().filter(|p| p.fault.lane() == lane).collect();
                 assert!(one.windows(2).all(|w| w[0].at + w[0].lasts < w[1].at), "one after another");
             }
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::super::forwarder::Packets;
 use super::bounds::{Bounds, Spread};
 use super::history::Checked;
 use super::load::Sent;
@@ -73,6 +74,8 @@ pub struct ChaosSummary {
     pub again: u64,
     /// Guards killed.
     pub guards_killed: u64,
+    /// What impaired links did.
+    pub packets: Packets,
     /// Peers that ended because their disk was full.
     pub disk_exits: u64,
     /// Answers that were unknown, and asked again.
@@ -161,6 +164,7 @@ impl ChaosSummary {
             violations: wrong.iter().sum(),
             again: verdict.again,
             guards_killed: diary.guards_killed,
+            packets: diary.packets,
             disk_exits: diary.disk_exits,
             unanswered: unanswered.len() as u64,
             left_out: super::LEFT_OUT.map(str::to_owned).to_vec(),
@@ -202,6 +206,7 @@ impl ChaosSummary {
     pub fn text(&self) -> String {
         let rows = [
             ("faults", self.faults),
+            ("packets late", self.packets.delayed),
             ("submitted", self.submitted),
             ("succeeded", self.succeeded),
             ("moved", self.moved),
