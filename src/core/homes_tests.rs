@@ -384,6 +384,26 @@ fn a_mesh_that_grows_raises_the_homes_of_what_it_has() {
 }
 
 #[test]
+fn replicas_raised_to_five_bear_the_loss_of_two_homes_of_birth() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let job = mesh.submit("a");
+    let born = mesh.get("a", job).expect("there");
+    assert_eq!(born.homes().len(), 3);
+    mesh.replicas = 5;
+    for peer in FIVE {
+        mesh.start(peer);
+        mesh.views();
+        mesh.run(Span::secs(3));
+    }
+    let record = mesh.get("a", job).expect("there");
+    assert_eq!((record.generation, homes(&record)), (1, FIVE.iter().copied().collect()));
+    for home in &born.homes()[..2] {
+        mesh.peers.remove(&home.peer);
+    }
+    mesh.end(born.homes()[2].peer.as_str(), job);
+}
+
+#[test]
 fn all_homes_of_birth_may_go_one_after_the_other() {
     let mut mesh = Mesh::new(&["a", "b", "c"], 3);
     let job = mesh.submit("a");
@@ -552,10 +572,8 @@ fn a_wrong_clock_makes_nobody_forget() {
 /// `starling chaos --seed 27`: ten jobs ended at clocks twenty days behind, then two of their homes were set twenty days ahead.
 #[test]
 fn a_step_of_most_clocks_makes_nobody_forget_also_over_a_restart() {
-    let (all, days) = (["a", "b", "c"], |n: u64| Span::secs(n * 86_400));
-    let mut mesh = Mesh::new(&[], 3);
-    mesh.retain = days(30);
-    all.iter().for_each(|peer| mesh.join(peer, peer));
+    let all = ["a", "b", "c"];
+    let mut mesh = keeping_a_month(&all);
     let job = mesh.submit("a");
     mesh.end("a", job);
     mesh.run(Span::secs(60));
@@ -570,6 +588,51 @@ fn a_step_of_most_clocks_makes_nobody_forget_also_over_a_restart() {
     mesh.now = mesh.now + days(11);
     mesh.run(Span::secs(180));
     assert_eq!(mesh.get("a", job), Err(ClientError::NoSuchJob(job)));
+}
+
+/// Peers that keep ended records for thirty days.
+fn keeping_a_month(names: &[&str]) -> Mesh {
+    let mut mesh = Mesh::new(&[], 3);
+    mesh.retain = days(30);
+    names.iter().for_each(|peer| mesh.join(peer, peer));
+    mesh.run(Span::secs(5));
+    mesh
+}
+
+fn days(n: u64) -> Span {
+    Span::secs(n * 86_400)
+}
+
+#[test]
+fn a_step_and_a_restart_before_any_job_has_ended_make_nobody_forget() {
+    let mut mesh = keeping_a_month(&["a", "b", "c"]);
+    for peer in ["b", "c"] {
+        mesh.ahead.insert(name(peer), days(40));
+        mesh.start(peer);
+        mesh.views();
+    }
+    let job = mesh.submit("a");
+    mesh.end("a", job);
+    mesh.run(Span::secs(120));
+    assert_eq!(mesh.get("a", job).expect("kept").state, JobState::Cancelled);
+}
+
+#[test]
+fn a_home_that_was_stopped_for_days_is_not_asked_to_forget_every_second() {
+    let mut mesh = keeping_a_month(&["a", "b"]);
+    let job = mesh.submit("a");
+    mesh.end("a", job);
+    mesh.peers.remove(&name("b"));
+    mesh.now = mesh.now + days(31);
+    mesh.start("b");
+    mesh.views();
+    mesh.sent.clear();
+    mesh.run(Span::secs(300));
+    let forget = |m: &Message| matches!(m, Message::Register(r) if r.body == RegisterBody::Forget);
+    assert_eq!((mesh.sent.iter().filter(|(.., m)| forget(m)).count(), mesh.held("b")), (1, 1));
+    mesh.now = mesh.now + days(14);
+    mesh.run(Span::secs(60));
+    assert_eq!((mesh.held("a"), mesh.held("b")), (0, 0));
 }
 
 #[test]

@@ -33,6 +33,8 @@ pub(super) struct Keeper {
     cursor: Option<JobId>,
     moving: BTreeSet<JobId>,
     forgetting: BTreeSet<JobId>,
+    /// Records that another home would not forget yet, and when it is asked again.
+    refused: BTreeMap<JobId, Instant>,
     /// Since when a member has been draining or lost.
     away: BTreeMap<PeerName, (bool, Instant)>,
     /// Records of the last whole round that should move and have not: what a leaving member waits for.
@@ -74,9 +76,8 @@ impl Peer {
                 due.push(job);
             }
         }
-        if !ended.is_empty()
-            && let Some(write) = self.ageing.note()
-        {
+        // Also where nothing has ended yet: without the row the next start believes any time of day.
+        if let Some(write) = self.ageing.note() {
             self.write(write);
         }
         self.keeper.cursor = last;
@@ -89,6 +90,7 @@ impl Peer {
         if count < SWEEP_MAX {
             // The round is over.
             self.keeper.cursor = None;
+            self.keeper.refused.retain(|_, again| *again > self.now.mono);
             self.keeper.unsettled = std::mem::take(&mut self.keeper.counting);
             let (mut ended, keep) = (std::mem::take(&mut self.keeper.ended), self.cfg.retain_jobs);
             self.keeper.kept = ended.len();
@@ -226,6 +228,11 @@ impl Peer {
     }
 
     fn forget_job(&mut self, job: JobId, record: &JobRecord) {
+        // One that goes for the number of them does not wait: its room is needed.
+        let crowds = record.finished_at.is_some_and(|at| at.0 < self.keeper.cutoff);
+        if !crowds && self.keeper.refused.contains_key(&job) {
+            return;
+        }
         if self.keeper.forgetting.len() >= FORGETS_MAX || !self.keeper.forgetting.insert(job) {
             return;
         }
@@ -246,8 +253,13 @@ impl Peer {
 
     pub(super) fn job_forgotten(&mut self, job: JobId, result: &OpResult) {
         self.keeper.forgetting.remove(&job);
-        if matches!(result, OpResult::Forgotten) {
-            self.count("records_forgotten");
+        match result {
+            OpResult::Forgotten => self.count("records_forgotten"),
+            // A home that was stopped for days lags for days, and each try is a synced write at every home.
+            OpResult::Rejected(_) => {
+                self.keeper.refused.insert(job, self.now.mono + self.cfg.retain.scale(1, 30));
+            }
+            _ => {}
         }
     }
 
