@@ -70,6 +70,7 @@ async fn serve(settings: Settings) -> Result<(), UpError> {
         (signal(SignalKind::terminate()).map_err(fault)?, signal(SignalKind::interrupt()).map_err(fault)?);
     let mut hangup = signal(SignalKind::hangup()).map_err(fault)?;
     loop {
+        let mut stopped = false;
         let stop = async |core: crate::runtime::driver::CoreHandle| {
             loop {
                 tokio::select! { biased;
@@ -78,11 +79,16 @@ async fn serve(settings: Settings) -> Result<(), UpError> {
                     _ = hangup.recv() => reload(settings.config_file.as_deref(), &core).await,
                 }
             }
+            stopped = true;
         };
         match once(&settings, stop).await {
             Err(UpError::RolledBack(why)) => {
                 say!("starling: {why}; it is put aside, and this peer begins a new disk");
                 super::begin_new_disk(&settings, &why).await?;
+                // Found out while it handed its attempts back: the signal is used up, and was meant.
+                if stopped {
+                    return Ok(());
+                }
             }
             ended => return ended,
         }
