@@ -14,7 +14,7 @@ use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
-               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--threads T] [--trace] [--json]
+               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
@@ -46,6 +46,7 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             "--limited" => ask.fixed.limited = true,
             "--groups" => ask.fixed.groups = true,
             "--reserved" => ask.fixed.reserved = true,
+            "--five" => ask.fixed.five = true,
             "--count" | "--seeds" | "--seed" | "--peers" | "--jobs" | "--threads" | "--rtt" | "--without"
             | "--bug" => {
                 let text = args.next().ok_or(format!("{name} wants a value"))?;
@@ -131,6 +132,7 @@ impl Totals {
             ("executions", seen.executions as u64),
             ("jobs_with_groups", seen.grouped as u64),
             ("jobs_spread_over_clusters", seen.spread as u64),
+            ("jobs_at_five_homes", seen.at_five_homes as u64),
             ("reservations_kept", seen.reserved as u64),
             ("messages", seen.messages),
             ("messages_lost", seen.lost),
@@ -193,7 +195,12 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
     add("--jobs", fixed.jobs.map(|n| n.to_string()));
     add("--bug", fixed.bug.map(|b| b.name().to_owned()));
     add("--rtt", fixed.rtt.as_ref().map(|_| "FILE".to_owned()));
-    let words = [("--groups", fixed.groups), ("--reserved", fixed.reserved), ("--limited", fixed.limited)];
+    let words = [
+        ("--groups", fixed.groups),
+        ("--reserved", fixed.reserved),
+        ("--limited", fixed.limited),
+        ("--five", fixed.five),
+    ];
     for (word, _) in words.iter().filter(|(_, asked)| *asked) {
         line.push_str(&format!(" {word}"));
     }

@@ -103,6 +103,18 @@ fn reservations_hold_under_every_fault() {
     assert!(kept > 40 && inside > 20 && faults > 200, "{kept} {inside} {faults}");
 }
 
+/// Five homes: from the beginning, and raised from three while things go wrong.
+#[test]
+fn five_homes_hold_under_every_fault() {
+    let mut five = [0, 0];
+    for seed in 800..820 {
+        let outcome = run(seed, &Fixed { five: true, ..Fixed::default() });
+        holds(&outcome);
+        five[seed as usize % 2] += outcome.at_five_homes;
+    }
+    assert!(five[0] > 50 && five[1] > 20, "{five:?}");
+}
+
 /// The same runs, judged as if a cluster had fewer GPUs than it has.
 #[test]
 fn the_judge_sees_what_is_promised_and_used_beyond_what_there_is() {

@@ -118,6 +118,30 @@ fn two_clusters_and_a_witness_bear_the_loss_of_one() {
 }
 
 #[test]
+fn a_job_without_a_grace_runs_again_on_an_operators_word_alone() {
+    let mut mesh = Mesh::three();
+    let folder = mesh.folder.path().to_owned();
+    let id = submit(mesh.state("alpha"), &training(&folder, "waits", 100, 50, "never"));
+    let first = in_state(mesh.state("alpha"), &id, &["running"])["cluster"].as_str().expect("one").to_owned();
+    checkpointed(&folder, &id);
+    let lost = mesh.peer_mut(&first);
+    lost.kill();
+    kill_attempts(&lost.state);
+    let other = mesh.state(if first == "alpha" { "beta" } else { "alpha" });
+    until("it is missed", || {
+        let cluster = get(other, &format!("/v1/clusters/{first}"))?;
+        if cluster["liveness"] == "alive" { Err(format!("{cluster}")) } else { Ok(()) }
+    });
+    let warned = cli(other, &["job", &id, "confirm-lost"]);
+    assert!(warned.code == 2 && warned.err.contains("two copies run at once"), "{warned:?}");
+    assert!(warned.err.contains("confirm-lost --epoch 1 --yes"), "{warned:?}");
+    assert_eq!(job_state(other, &id), "running");
+    cli(other, &["job", &id, "confirm-lost", "--epoch", "1", "--yes"]).ok();
+    assert_eq!(of_attempts(&succeeded(other, &id), "epoch"), [json!(1), json!(2)]);
+    verdict_holds(&folder, &[&id], 1);
+}
+
+#[test]
 fn two_peers_cannot_decide_alone_and_say_so() {
     let mut mesh = Mesh::start(["alpha", "beta"].map(Plan::new));
     let folder = mesh.folder.path().to_owned();

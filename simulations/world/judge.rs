@@ -26,6 +26,8 @@ pub struct Outcomes {
     /// Jobs with groups that ran, and those of which groups ran in several clusters.
     pub grouped: usize,
     pub spread: usize,
+    /// Jobs whose record had five homes in the end.
+    pub at_five_homes: usize,
     /// Reservations that some cluster kept, and how often a look at one found an attempt of its tenant inside.
     pub reserved: usize,
     pub inside: usize,
@@ -241,6 +243,7 @@ impl World {
             let apart: std::collections::BTreeSet<usize> =
                 runs.iter().filter(|e| e.parent.is_some()).map(|e| e.peer).collect();
             seen.spread += usize::from(apart.len() > 1);
+            seen.at_five_homes += usize::from(job.last.first().is_some_and(|r| r.homes().len() == 5));
             if job.answered {
                 seen.submitted += 1;
                 self.judge_end(n, &job, finished, &mut seen);

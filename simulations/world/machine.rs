@@ -195,7 +195,7 @@ impl World {
             store: m.store,
             boot: m.boot,
             first_boot: m.starts == 1,
-            replicas: 3,
+            replicas: if self.scenario.five_from_start.is_some_and(|nth| m.starts >= nth) { 5 } else { 3 },
             renew_every: self.scenario.renew_every,
             rho_milli: RHO_MILLI,
             margin: MARGIN,

@@ -41,6 +41,8 @@ pub struct Scenario {
     pub groups: bool,
     /// GPUs are reserved for tenants, two at a time for the same ones.
     pub reserved: bool,
+    /// From which of its starts on a peer wants five homes for each record, not three.
+    pub five_from_start: Option<u64>,
     /// The judge takes so many GPUs of each cluster for missing: it must see that more is promised and used.
     pub judged_less: u32,
     /// Round trips between regions; generated where none is given.
@@ -303,6 +305,8 @@ pub struct Fixed {
     pub groups: bool,
     /// GPUs are reserved.
     pub reserved: bool,
+    /// Records have five homes: from the beginning in even seeds, in odd ones raised as peers start again.
+    pub five: bool,
     pub rtt: Option<Arc<RttMatrix>>,
     pub without: Vec<String>,
     pub trace: bool,
@@ -313,8 +317,8 @@ impl Scenario {
     pub fn draw(seed: u64, fixed: &Fixed) -> Self {
         let mut rng = Rng::new(seed ^ 0x5363_656e_6172_696f);
         let peers = [1, 2, 3, 3, 4, 5, 5, 5, 6, 7][rng.below(10) as usize];
-        // A bug needs a mesh that can be split.
-        let peers = if fixed.bug.is_some() { 5 + peers % 3 } else { peers };
+        // A bug needs a mesh that can be split, and five homes need five peers.
+        let peers = if fixed.bug.is_some() || fixed.five { 5 + peers % 3 } else { peers };
         let peers = fixed.peers.unwrap_or(peers);
         let few = peers < 3;
         let jobs = if few { 3 + rng.below(4) } else { 6 + rng.below(10) };
@@ -357,6 +361,7 @@ impl Scenario {
             limit_told_wrong: 0,
             groups: fixed.groups,
             reserved: fixed.reserved,
+            five_from_start: fixed.five.then_some(1 + seed % 2),
             judged_less: 0,
             rtt: fixed.rtt.clone(),
             trace: fixed.trace,
