@@ -548,6 +548,32 @@ fn a_record_kept_long_enough_is_forgotten_by_all_and_stays_forgotten() {
     assert_eq!(mesh.get("e", live).expect("alive").state, JobState::Pending);
 }
 
+/// Found by the simulation, in two seeds of 60,000: the record was listed at one home, and readable nowhere, for ever.
+#[test]
+fn a_home_that_holds_the_seal_of_a_forgotten_record_forgets_it_too() {
+    let mut mesh = Mesh::new(&["a", "b", "c"], 3);
+    let job = mesh.submit("a");
+    mesh.end("a", job);
+    mesh.run(Span::secs(1));
+    mesh.join("d", "d");
+    // c takes the seal, and hears no more.
+    mesh.drop = |from, to, message| {
+        let old = matches!(message, Message::Register(request) if request.generation == 0);
+        from == "c" || (to == "c" && !old)
+    };
+    mesh.set("c", |m| m.liveness = Liveness::Lost);
+    mesh.run(Span::secs(70));
+    assert!(mesh.peers[&name("c")].acceptor.job(&job).is_some_and(|record| record.sealed.is_some()));
+    mesh.now = mesh.now + mesh.retain;
+    mesh.run(Span::secs(30));
+    assert_eq!(["a", "b", "c", "d"].map(|peer| mesh.held(peer)), [0, 0, 1, 0]);
+    mesh.replace_disk("b", "fresh");
+    mesh.drop = |_, _, _| false;
+    mesh.set("c", |m| m.liveness = Liveness::Alive);
+    mesh.run(Span::secs(60));
+    assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
+}
+
 /// A clock that is forty days ahead makes no end of a job vanish; nor one that is behind where the job ends.
 #[test]
 fn a_wrong_clock_makes_nobody_forget() {

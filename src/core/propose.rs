@@ -619,6 +619,8 @@ impl Peer {
         let settles = match &op.task {
             Task::SettleAll => true,
             Task::Job(Change::Seal { .. }) => self.moves_an_ended_job(&op),
+            // This home missed the rest of the move, and of the record's life.
+            Task::Settle => matches!(op.purpose, Purpose::MoveHomes(_)) && self.moves_an_ended_job(&op),
             _ => false,
         };
         if op.forgotten.len() >= if settles { 1 } else { majority } {
