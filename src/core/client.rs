@@ -132,9 +132,14 @@ impl Peer {
         self.clients.counter += 1;
         let sequence = self.clients.counter;
         // Who holds a job with a key can be told from the key, so that it can be told whether they all may be silent.
-        let ring_key = key_id
-            .map_or_else(|| Birth::ring_key(&spec.tenant, &self.cfg.name, sequence), |key| key.ring_key());
-        let homes = match self.ring.homes(&self.view, ring_key, self.cfg.replicas, None) {
+        let homes = match &key_id {
+            Some(key) => self.homes_of_key(key),
+            None => {
+                let ring_key = Birth::ring_key(&spec.tenant, &self.cfg.name, sequence);
+                self.ring.homes(&self.view, ring_key, self.cfg.replicas, None)
+            }
+        };
+        let homes = match homes {
             Ok(homes) => homes,
             Err((alive, needed)) => return self.reply_error(token, ClientError::NoHomes { alive, needed }),
         };

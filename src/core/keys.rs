@@ -5,6 +5,7 @@
 //! other, and the one whose name sorts first goes first. A home set that could have taken the job unseen, because too many
 //! of it do not answer, is a refusal. See docs/decisions/idempotency-keys.md.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,10 +17,10 @@ use super::api::{ClientError, Now, Table, Write};
 use super::client::Submit;
 use super::message::{ASKS_KEYS, KeyKnown, KeyWord, Message, RecordKey};
 use super::peer::{Peer, Timer};
-use crate::base::{Instant, JobId, KeyId, PeerName, Span, WallTime};
+use crate::base::{Home, Instant, JobId, KeyId, PeerName, Span, WallTime};
 use crate::model::JobRecord;
 use crate::model::record::{Birth, key_id};
-use crate::model::report::Liveness;
+use crate::model::report::{Liveness, MemberView};
 use crate::model::spec::JobSpec;
 
 /// An idempotency key is kept this long by the time of day (milliseconds), and by the clock that nobody sets;
@@ -398,20 +399,32 @@ impl Peer {
         }
     }
 
-    /// True if most homes that the ring proposed for this key while the silent members were there are among these: then
-    /// they may have taken a job that nobody else has heard of.
+    /// The homes of a job with this key. Who is suspected does not count, unless for so long that records leave him:
+    /// two peers that do not hear each other suspect different members, and their jobs must meet at the same homes.
+    pub(super) fn homes_of_key(&self, key: &KeyId) -> Result<Vec<Home>, (usize, usize)> {
+        self.homes_as_if_alive(key, |m| !self.gone_for_long(&Home { peer: m.peer.clone(), store: m.store }))
+    }
+
+    fn homes_as_if_alive(
+        &self,
+        key: &KeyId,
+        counts: impl Fn(&MemberView) -> bool,
+    ) -> Result<Vec<Home>, (usize, usize)> {
+        let mut view = Cow::Borrowed(&*self.view);
+        for member in self.view.members.values().filter(|m| m.liveness != Liveness::Alive && counts(m)) {
+            view.to_mut().members.entry(member.peer.clone()).and_modify(|m| m.liveness = Liveness::Alive);
+        }
+        self.ring.homes(&view, key.ring_key(), self.cfg.replicas, None)
+    }
+
+    /// True if most homes of this key, now or while all members were there, are among the silent: then they may have
+    /// taken a job that nobody else has heard of.
     fn could_hide(&self, key: &KeyId, silent: &[PeerName]) -> bool {
-        if silent.is_empty() {
-            return false;
-        }
-        let mut then = (*self.view).clone();
-        for peer in silent {
-            if let Some(member) = then.members.get_mut(peer) {
-                member.liveness = Liveness::Alive;
-            }
-        }
-        let Ok(homes) = self.ring.homes(&then, key.ring_key(), self.cfg.replicas, None) else { return false };
-        homes.iter().filter(|home| silent.contains(&home.peer)).count() > homes.len() / 2
+        let hide =
+            |homes: Vec<Home>| homes.iter().filter(|h| silent.contains(&h.peer)).count() > homes.len() / 2;
+        !silent.is_empty()
+            && (self.homes_of_key(key).is_ok_and(hide)
+                || self.homes_as_if_alive(key, |_| true).is_ok_and(hide))
     }
 }
 

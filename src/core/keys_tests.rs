@@ -6,7 +6,7 @@ use super::super::homes_tests::Mesh;
 use super::super::message::{Ballot, Origin, RecordKey, RegisterBody, RegisterRequest, SPEAKS_RESERVE};
 use super::super::testing::{name, spec};
 use super::*;
-use crate::base::{Home, Rng};
+use crate::base::Rng;
 use crate::model::reserve::{At, ReserveSpec};
 use std::collections::BTreeSet;
 
@@ -234,6 +234,24 @@ fn of_two_jobs_of_one_key_at_the_same_homes_one_is_dropped() {
         assert!(held.iter().all(|id| *id == job) && held.len() == mesh.held(peer), "at {peer}: {held:?}");
         assert_eq!(submit(&mut mesh, peer, "k"), (job, true), "at {peer}");
     }
+}
+
+/// A simulated key had two jobs: their minters did not hear each other, and each had left out a home that it suspected.
+#[test]
+fn who_suspects_a_home_of_a_key_proposes_it_all_the_same() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let homes = homes_of(&mesh, "k");
+    let born = |mesh: &mut Mesh, key: &str| {
+        let (job, _) = submit(mesh, &homes[1], key);
+        let record = mesh.get(&homes[1], job).expect("taken");
+        record.birth.homes.iter().map(|home| home.peer.to_string()).collect::<Vec<_>>()
+    };
+    let later = (0..).map(|n| format!("k{n}")).find(|key| homes_of(&mesh, key) == homes).expect("some key");
+    lose(&mut mesh, &homes[0]);
+    assert_eq!(born(&mut mesh, "k"), homes);
+    // Once records leave it, new ones do not begin there.
+    mesh.run(Span::secs(61));
+    assert!(!born(&mut mesh, &later).contains(&homes[0]));
 }
 
 /// A simulated job that ran was lost to all: one of its two homes lost its disk, and the third refused it for another job of
