@@ -8,7 +8,7 @@ use serde_json::json;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 
-/// The build before; `deploy/test` makes it from the previous commit and names it here.
+/// The build before; `deploy/test` makes it from the commit before the last change of `src` and names it here.
 fn previous() -> Option<PathBuf> {
     std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from)
 }
@@ -16,7 +16,7 @@ fn previous() -> Option<PathBuf> {
 #[test]
 fn a_running_mesh_is_upgraded_peer_by_peer() {
     let Some(old) = previous() else {
-        println!("not tried: a rolling upgrade: STARLING_PREVIOUS names no build of the previous commit");
+        println!("not tried: a rolling upgrade: STARLING_PREVIOUS names no earlier build");
         return;
     };
     let plan = |name| Plan { binary: old.clone(), ..Plan::new(name) };
