@@ -10,9 +10,16 @@ use super::scenario::Bug;
 use super::{Event, World};
 
 /// Round trips between regions, in microseconds.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct RttMatrix {
     rtt: Vec<Vec<u64>>,
+}
+
+/// A real table has thousands of cells, and a trace begins with its scenario.
+impl std::fmt::Debug for RttMatrix {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} regions, at worst {}", self.regions(), self.worst())
+    }
 }
 
 impl RttMatrix {

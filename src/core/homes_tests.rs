@@ -255,7 +255,7 @@ impl Mesh {
     }
 
     /// The others see that its disk is full.
-    fn tell_full(&mut self, peer: &str) {
+    pub(super) fn tell_full(&mut self, peer: &str) {
         let health = HealthReport { disk_full: true, ..HealthReport::default() };
         let told = Report { health: Some(health), ..report(peer, peer, SPEAKS) };
         self.set(peer, |m| m.report = Some(told.clone().into()));
@@ -572,6 +572,22 @@ fn a_home_that_holds_the_seal_of_a_forgotten_record_forgets_it_too() {
     mesh.set("c", |m| m.liveness = Liveness::Alive);
     mesh.run(Span::secs(60));
     assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
+}
+
+/// Its own read was due only after more than the record's age, so never: it counted on questions that nobody was left to ask.
+#[test]
+fn an_owner_that_nobody_asks_reads_by_itself() {
+    let mut mesh = Mesh::new(&["a", "b", "c"], 3);
+    let job = mesh.submit("a");
+    let owner = mesh.get("a", job).expect("there").homes()[0].peer.clone();
+    mesh.drop = |_, _, message| matches!(message, Message::Homes(_) | Message::Look { .. });
+    mesh.sent.clear();
+    mesh.run(Span::secs(100));
+    let reads = |(from, to, message): &&(PeerName, PeerName, Message)| {
+        let read = |r: &RegisterRequest| r.key == RecordKey::Job(job) && r.body == RegisterBody::Read;
+        *from == owner && *to != owner && matches!(message, Message::Register(r) if read(r))
+    };
+    assert_eq!(mesh.sent.iter().filter(reads).count(), 4, "twice, of both other homes");
 }
 
 /// A clock that is forty days ahead makes no end of a job vanish; nor one that is behind where the job ends.

@@ -292,8 +292,8 @@ impl Peer {
         let every = match (record.state, settled) {
             (JobState::Placed, _) => READ_EVERY_PLACED,
             // The longer nothing changed, the less often.
-            // A little later than the other homes, whose question stands for a read.
-            (_, Some((_, since))) => pace.idle(now.since(since)).scale(5, 4).max(READ_EVERY),
+            // A little later than the other homes, whose question stands for a read: by the age at the last one, as they go.
+            (_, Some((_, since))) => pace.idle(due.since(since)).scale(5, 4).max(READ_EVERY),
             (_, None) => READ_EVERY,
         };
         if now.since(due) >= every {
