@@ -5,7 +5,6 @@
 //! other, and the one whose name sorts first goes first. A home set that could have taken the job unseen, because too many
 //! of it do not answer, is a refusal. See docs/decisions/idempotency-keys.md.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -399,32 +398,31 @@ impl Peer {
         }
     }
 
-    /// The homes of a job with this key. Who is suspected does not count, unless for so long that records leave him:
-    /// two peers that do not hear each other suspect different members, and their jobs must meet at the same homes.
+    /// The homes of a job with this key. Who is suspected, full or draining stays among them until records leave it: two
+    /// peers that do not hear each other see that differently, and their jobs must meet at the same homes.
     pub(super) fn homes_of_key(&self, key: &KeyId) -> Result<Vec<Home>, (usize, usize)> {
-        self.homes_as_if_alive(key, |m| !self.gone_for_long(&Home { peer: m.peer.clone(), store: m.store }))
-    }
-
-    fn homes_as_if_alive(
-        &self,
-        key: &KeyId,
-        counts: impl Fn(&MemberView) -> bool,
-    ) -> Result<Vec<Home>, (usize, usize)> {
-        let mut view = Cow::Borrowed(&*self.view);
-        for member in self.view.members.values().filter(|m| m.liveness != Liveness::Alive && counts(m)) {
-            view.to_mut().members.entry(member.peer.clone()).and_modify(|m| m.liveness = Liveness::Alive);
+        let (place, wanted) = (key.ring_key(), self.cfg.replicas);
+        // A disk may be full for days: where that is why too few of them could take it, others do.
+        let can_take = |homes: &Vec<Home>| {
+            let able = homes.iter().filter(|h| self.home_alive(h) && !self.home_full(h)).count();
+            able > homes.len() / 2 || !homes.iter().any(|h| self.home_full(h))
+        };
+        match self.ring.steady_homes(&self.view, place, wanted, |m| !self.leaves(m)).filter(can_take) {
+            Some(homes) => Ok(homes),
+            None => self.ring.homes(&self.view, place, wanted, None),
         }
-        self.ring.homes(&view, key.ring_key(), self.cfg.replicas, None)
     }
 
-    /// True if most homes of this key, now or while all members were there, are among the silent: then they may have
-    /// taken a job that nobody else has heard of.
+    /// True if most homes of this key, now or before some members left, are among the silent: then they may have taken a
+    /// job that nobody else has heard of.
     fn could_hide(&self, key: &KeyId, silent: &[PeerName]) -> bool {
         let hide =
             |homes: Vec<Home>| homes.iter().filter(|h| silent.contains(&h.peer)).count() > homes.len() / 2;
-        !silent.is_empty()
-            && (self.homes_of_key(key).is_ok_and(hide)
-                || self.homes_as_if_alive(key, |_| true).is_ok_and(hide))
+        let steady = |counts: &dyn Fn(&MemberView) -> bool| {
+            self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas, counts).is_some_and(hide)
+        };
+        let there = |m: &MemberView| silent.contains(&m.peer) || !self.leaves(m);
+        !silent.is_empty() && (self.homes_of_key(key).is_ok_and(hide) || steady(&there) || steady(&|_| true))
     }
 }
 

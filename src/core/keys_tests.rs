@@ -248,10 +248,26 @@ fn who_suspects_a_home_of_a_key_proposes_it_all_the_same() {
     };
     let later = (0..).map(|n| format!("k{n}")).find(|key| homes_of(&mesh, key) == homes).expect("some key");
     lose(&mut mesh, &homes[0]);
+    mesh.set(&homes[2], |m| m.draining = true);
     assert_eq!(born(&mut mesh, "k"), homes);
+    mesh.set(&homes[2], |m| m.draining = false);
     // Once records leave it, new ones do not begin there.
     mesh.run(Span::secs(61));
     assert!(!born(&mut mesh, &later).contains(&homes[0]));
+}
+
+#[test]
+fn full_homes_of_a_key_are_left_out_only_where_too_few_could_take_it() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let homes = homes_of(&mesh, "k");
+    let proposed = |mesh: &Mesh| {
+        let proposed = mesh.peers[&name(&homes[2])].homes_of_key(&key_id("default", "k")).expect("enough");
+        proposed.iter().map(|home| home.peer.to_string()).collect::<Vec<_>>()
+    };
+    mesh.tell_full(&homes[0]);
+    assert_eq!(proposed(&mesh), homes);
+    mesh.tell_full(&homes[1]);
+    assert!(proposed(&mesh).iter().all(|home| !homes[..2].contains(home)), "{:?}", proposed(&mesh));
 }
 
 /// A simulated job that ran was lost to all: one of its two homes lost its disk, and the third refused it for another job of

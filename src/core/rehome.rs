@@ -123,7 +123,7 @@ impl Peer {
     }
 
     /// It has been draining, or lost, long enough to be replaced as a home.
-    fn leaves(&self, member: &MemberView) -> bool {
+    pub(super) fn leaves(&self, member: &MemberView) -> bool {
         self.keeper.away.get(&member.peer).is_some_and(|(lost, since)| {
             let patience = if *lost { self.cfg.rehome_after } else { LEAVES_AFTER };
             self.now.mono.since(*since) >= patience

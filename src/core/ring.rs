@@ -117,12 +117,41 @@ impl Ring {
         wanted: usize,
         avoid: Option<&PeerName>,
     ) -> Result<Vec<Home>, (usize, usize)> {
-        let order = self.order(key);
-        let member = |name: &PeerName| view.members.get(name);
-        let (mut good, rest): (Vec<_>, Vec<_>) =
-            order.iter().filter_map(member).partition(|m| m.liveness == Liveness::Alive && !m.disk_full());
+        let (mut good, rest) = self.parted(view, key, |m| m.liveness == Liveness::Alive && !m.disk_full());
         // A draining cluster's peer still holds records; the others come first, since it may be leaving.
         good.sort_by_key(|m| m.draining);
+        self.choose(&good, &rest, wanted, avoid)
+    }
+
+    /// The same among the members that count, however they are at the moment: so every peer comes to the same set.
+    pub fn steady_homes(
+        &self,
+        view: &View,
+        key: u64,
+        wanted: usize,
+        counts: impl Fn(&MemberView) -> bool,
+    ) -> Option<Vec<Home>> {
+        let (good, rest) = self.parted(view, key, counts);
+        self.choose(&good, &rest, wanted, None).ok()
+    }
+
+    /// The good members and the others, each in the ring's order.
+    fn parted<'v>(
+        &self,
+        view: &'v View,
+        key: u64,
+        good: impl Fn(&MemberView) -> bool,
+    ) -> (Vec<&'v MemberView>, Vec<&'v MemberView>) {
+        self.order(key).iter().filter_map(|name| view.members.get(name)).partition(|m| good(m))
+    }
+
+    fn choose(
+        &self,
+        good: &[&MemberView],
+        rest: &[&MemberView],
+        wanted: usize,
+        avoid: Option<&PeerName>,
+    ) -> Result<Vec<Home>, (usize, usize)> {
         let size = self.set_size(good.len() + rest.len(), wanted);
         let mut chosen: Vec<&MemberView> = Vec::new();
         let mut regions = BTreeSet::new();
