@@ -403,6 +403,27 @@ fn replicas_raised_to_five_bear_the_loss_of_two_homes_of_birth() {
     mesh.end(born.homes()[2].peer.as_str(), job);
 }
 
+/// A simulated peer woke with a view from before a disk was lost, and moved a record to two homes: itself and that disk.
+#[test]
+fn an_old_view_moves_no_record_to_where_it_has_no_majority() {
+    let mut mesh = Mesh::new(&["a", "b", "c"], 3);
+    let mut old = mesh.members.clone();
+    mesh.replace_disk("b", "fresh");
+    let job = mesh.submit("a");
+    old.entry(name("c")).and_modify(|m| m.liveness = Liveness::Lost);
+    let view = |members| Input::View(View { members, isolated: false }.into());
+    // It has missed c for long by the time that it hears of the job's other home as a stranger.
+    mesh.set("c", |m| m.liveness = Liveness::Lost);
+    mesh.run(Span::secs(70));
+    mesh.input(&name("a"), view(old));
+    mesh.run(Span::secs(3));
+    mesh.set("c", |m| m.liveness = Liveness::Alive);
+    mesh.run(Span::secs(30));
+    let record = mesh.get("c", job).expect("a majority");
+    assert_eq!(homes(&record), BTreeSet::from(["a", "b", "c"]));
+    assert!(record.homes().iter().any(|home| home.store == store("fresh")), "{record:?}");
+}
+
 #[test]
 fn all_homes_of_birth_may_go_one_after_the_other() {
     let mut mesh = Mesh::new(&["a", "b", "c"], 3);

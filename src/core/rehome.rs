@@ -168,12 +168,16 @@ impl Peer {
         if next.len() == 4 {
             next.pop();
         }
-        // Members that are merely away stay where too few others are there.
+        // Members that are merely away stay where too few others are there. Never fewer than three where the mesh has them:
+        // this view may be old and name a disk that is lost, and a pair with such a disk decides nothing ever again.
         let gone = |h: &&Home| self.view.members.get(&h.peer).is_none_or(|m| m.store != h.store);
+        let least = size.min(3);
+        let away: Vec<Home> = homes.iter().filter(|h| !gone(h) && !next.contains(h)).cloned().collect();
+        next.extend(away.into_iter().take(least.saturating_sub(next.len())));
         let smaller = next.len() < homes.len() && homes.iter().filter(gone).count() == 0;
         let alive = next.iter().filter(|h| self.home_alive(h)).count();
         let same = next.len() == homes.len() && next.iter().all(|h| homes.contains(h));
-        (!next.is_empty() && !same && !smaller && alive > next.len() / 2).then_some(next)
+        (next.len() >= least && !same && !smaller && alive > next.len() / 2).then_some(next)
     }
 
     fn move_homes(&mut self, job: JobId, record: &JobRecord) {
