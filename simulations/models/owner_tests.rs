@@ -235,13 +235,12 @@ fn after_anothers_takeover_the_wait_counts_from_the_last_renewal() {
     assert_eq!(homes.freed_at(key), 125);
 }
 
-/// The last renewal is of second 30, and h1 never sees it: its guard lets the attempt run until second 150.
+/// The last renewal is of second 60, and is gone before h1 reads again: the guard lets the attempt run until second 180.
 #[test]
 fn a_last_renewal_that_was_not_seen_is_not_timed_by_an_older_one() {
     let (mut homes, key) = Homes::with_job();
-    homes.pass(Span::secs(30));
+    homes.pass(Span::secs(60));
     homes.contact((8, "c1"), homes.renewal(2), &[1, 2]);
-    homes.pass(Span::secs(30));
     homes.contact((9, "h2"), homes.takeover(2), &[0, 1, 2]);
     assert!((185..=196).contains(&homes.freed_at(key)), "{:?}", homes.now);
 }
