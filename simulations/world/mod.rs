@@ -281,7 +281,8 @@ impl World {
                 }
             }
             Event::Wake(i, life) => {
-                if self.machines[i].life == life {
+                // One that an earlier deadline has overtaken sets no other: each would go on beside the rest until the end.
+                if self.machines[i].life == life && self.machines[i].wake_at.is_some_and(|at| at <= self.t) {
                     self.machines[i].wake_at = None;
                     self.input(i, Input::Tick);
                     self.wake_later(i);

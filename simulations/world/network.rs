@@ -173,8 +173,9 @@ impl World {
             copies.push(first + Span::secs(3) + Span(self.rng.below(40_000_000)));
         }
         self.net.repeated += copies.len() as u64 - 1;
-        for delay in copies {
-            self.at(delay, Event::Deliver { to, from, message: Box::new(message.clone()) });
+        let messages = std::iter::repeat_n(Box::new(message), copies.len());
+        for (delay, message) in copies.into_iter().zip(messages) {
+            self.at(delay, Event::Deliver { to, from, message });
         }
     }
 
