@@ -11,6 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::api::{Table, Write};
+use super::keys::Keys;
 use super::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
 use super::reread::reread;
 use super::rows::{FLOOR_TAG, TOMBSTONE_TAG, decode_row, encode_row, key_bytes, tombstone_key};
@@ -315,20 +316,21 @@ impl Acceptor {
         request: &RegisterRequest,
         room: Room,
     ) -> Handled {
-        self.handle_read(me, from, request, None, room)
+        self.handle_read(me, from, request, None, room, &Keys::default())
     }
 
     /// The same with the value that the request asks to accept, where it need not be read from its bytes: that of this
-    /// peer's own proposal.
-    pub fn handle_read(
+    /// peer's own proposal; and with the keys of records that have left this disk.
+    pub(super) fn handle_read(
         &mut self,
         me: (&PeerName, StoreId),
         from: &PeerName,
         request: &RegisterRequest,
         own: Option<Value>,
         room: Room,
+        keys: &Keys,
     ) -> Handled {
-        self.answer(me, from, request, own, room, false)
+        self.answer(me, from, request, own, room, Some(keys))
     }
 
     /// Accepts a job although another one has its key here. Either this peer has just seen a majority of the homes choose it:
@@ -341,9 +343,10 @@ impl Acceptor {
         value: Option<Value>,
         room: Room,
     ) -> Handled {
-        self.answer(me, me.0, request, value, room, true)
+        self.answer(me, me.0, request, value, room, None)
     }
 
+    /// Without `keys`, no job is refused for its key.
     fn answer(
         &mut self,
         me: (&PeerName, StoreId),
@@ -351,7 +354,7 @@ impl Acceptor {
         request: &RegisterRequest,
         own: Option<Value>,
         room: Room,
-        chosen: bool,
+        keys: Option<&Keys>,
     ) -> Handled {
         let store = me.1;
         let plain = |answer| Handled { answer, writes: Vec::new(), accepted: false };
@@ -408,10 +411,8 @@ impl Acceptor {
             }
             RegisterBody::Accept { ballot, value, next, origin } => {
                 let Some(read) = decoded else { return plain(AnswerBody::Unknown) };
-                if !chosen && self.key_taken(&request.key, &read) {
-                    let (answer, writes) =
-                        (AnswerBody::Refused { why: KEY_TAKEN.into() }, self.drop_empty(&request.key));
-                    return Handled { answer, writes, accepted: false };
+                if keys.is_some_and(|keys| self.key_taken(&request.key, &read, keys)) {
+                    return Handled::refused(KEY_TAKEN);
                 }
                 if let Err(refusal) = self.begin(me, from, request, (origin.as_ref(), Some(&read)), room) {
                     return plain(refusal);
@@ -433,27 +434,29 @@ impl Acceptor {
 
     /// A home takes one job of a key: of two that were minted under it by peers that did not hear of each other at most one
     /// can be chosen, as their homes are the same. What a majority has chosen moves on to later generations all the same.
-    fn key_taken(&self, register: &RecordKey, value: &Value) -> bool {
+    fn key_taken(&self, register: &RecordKey, value: &Value, keys: &Keys) -> bool {
         let Value::Job(record) = value else { return false };
         if record.generation > 0 || self.slots.get(register).is_some_and(|slot| slot.value.is_some()) {
             return false;
         }
-        let other = record.key.and_then(|key| self.of_key(&key));
+        let Some(key) = record.key else { return false };
+        if keys.refused.contains(register) {
+            return true;
+        }
         // A key that is over may come again.
-        other.is_some_and(|other| {
+        self.of_key(&key).into_iter().chain(keys.moved(&key)).any(|other| {
             RecordKey::Job(other.id()) != *register
                 && other.submitted_at.0.abs_diff(record.submitted_at.0) <= super::keys::KEPT_MS
         })
     }
 
     /// A register that was only asked about, and whose value is refused: it would stay empty, and be counted, for ever.
-    fn drop_empty(&mut self, register: &RecordKey) -> Vec<Write> {
-        let empty = |slot: &Slot| slot.accepted.is_none() && slot.pointer.is_none();
-        if !self.slot(register).is_some_and(empty) {
-            return Vec::new();
-        }
+    /// Returns what it had promised.
+    pub(super) fn drop_empty(&mut self, register: &RecordKey) -> Option<(Ballot, Write)> {
+        let empty = self.slot(register).filter(|slot| slot.accepted.is_none() && slot.pointer.is_none());
+        let promised = empty?.promised.clone();
         self.put(*register, None);
-        vec![Write { table: Table::Acceptors, key: key_bytes(register), value: None }]
+        Some((promised, Write { table: Table::Acceptors, key: key_bytes(register), value: None }))
     }
 
     fn accept(

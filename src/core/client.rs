@@ -238,6 +238,7 @@ impl Peer {
                     let text = format!("{} taken by {me}", record.spec.name);
                     self.event_with("job.submitted", Some(job), text, spans);
                 }
+                self.move_on(job, &record);
                 ClientResponse::Submitted { job, homes: record.homes().to_vec(), existed }
             }
             OpResult::Rejected(why) if why == super::acceptor::KEY_TAKEN => {

@@ -1,6 +1,6 @@
 //! Idempotency keys: the same key gives the same job, whichever peer is asked.
 //!
-//! A peer knows a key by its own row (it minted or found the job) or by a record that it holds as a home. Before it mints
+//! A peer knows a key by its own row (it minted, found or once held the job) or by a record that it holds as a home. Before it mints
 //! a job under a key that it does not know it asks every other member; two that ask for one key at once hear of each
 //! other, and the one whose name sorts first goes first. A home set that could have taken the job unseen, because too many
 //! of it do not answer, is a refusal. See docs/decisions/idempotency-keys.md.
@@ -16,17 +16,18 @@ use super::api::{ClientError, Now, Table, Write};
 use super::client::Submit;
 use super::message::{ASKS_KEYS, KeyKnown, KeyWord, Message, RecordKey};
 use super::peer::{Peer, Timer};
+use super::refused::Refusals;
 use crate::base::{Home, Instant, JobId, KeyId, PeerName, Span, WallTime};
 use crate::model::JobRecord;
 use crate::model::record::{Birth, key_id};
-use crate::model::report::{Liveness, MemberView};
+use crate::model::report::Liveness;
 use crate::model::spec::JobSpec;
 
 /// An idempotency key is kept this long by the time of day (milliseconds), and by the clock that nobody sets;
 pub(super) const KEPT_MS: u64 = 24 * 3600 * 1000;
 const KEPT_AT_LEAST: Span = Span::secs(3600);
-/// and at most so many.
-const ROWS_MAX: usize = 200_000;
+/// and at most so many: then the oldest of a sample goes.
+const ROWS_MAX: usize = if cfg!(test) { 1_000 } else { 200_000 };
 /// Each new key looks at so many others, and ends those that are over.
 const SAMPLED: usize = 16;
 /// Who has not answered is asked again this often,
@@ -84,12 +85,18 @@ struct Asking {
 pub(super) struct Keys {
     rows: BTreeMap<KeyId, Box<KeyRow>>,
     asking: BTreeMap<KeyId, Asking>,
+    pub refused: Refusals,
     started: Instant,
     counter: u64,
 }
 
 fn row_key(tenant: &str, key: &str) -> Vec<u8> {
     format!("key/{tenant}/{key}").into_bytes()
+}
+
+/// Of a home that has given the record up, and knows only the key's id. The version before passes over it.
+fn left_row_key(key: &KeyId) -> Vec<u8> {
+    format!("key/{key}").into_bytes()
 }
 
 fn spec_hash(spec: &JobSpec) -> [u8; 32] {
@@ -111,18 +118,26 @@ fn same_asked(known: &JobRecord, spec: &JobSpec, now: WallTime) -> bool {
 
 impl Keys {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, now: Instant) -> Result<Self, ValueError> {
-        let mut keys = Keys { started: now, ..Keys::default() };
+        let mut keys = Keys { started: now, refused: Refusals::recover(meta)?, ..Keys::default() };
         for (key, bytes) in meta {
             let Some(rest) = std::str::from_utf8(key).ok().and_then(|k| k.strip_prefix("key/")) else {
                 continue;
             };
-            let Some((tenant, name)) = rest.split_once('/') else { continue };
+            let id = match rest.split_once('/') {
+                Some((tenant, name)) => key_id(tenant, name),
+                None => rest.parse().map_err(|_| ValueError::Malformed(format!("the id of key {rest}")))?,
+            };
             let mut row: KeyRow =
                 serde_json::from_slice(bytes).map_err(|e| ValueError::Malformed(e.to_string()))?;
             (row.since, row.row) = (now, key.clone());
-            keys.rows.insert(key_id(tenant, name), Box::new(row));
+            keys.rows.insert(id, Box::new(row));
         }
         Ok(keys)
+    }
+
+    /// The job of a key that has moved from its first homes. Only what was chosen moves.
+    pub fn moved(&self, key: &KeyId) -> Option<&JobRecord> {
+        self.rows.get(key).map(|row| &row.record).filter(|record| record.generation > 0)
     }
 }
 
@@ -156,18 +171,38 @@ impl Peer {
 
     /// Notes what a key stands for from now on; on disk before any home hears of the job.
     pub(super) fn remember_key(&mut self, key: &str, record: &JobRecord) {
+        let tenant = &record.spec.tenant;
+        self.keep_key(key_id(tenant, key), row_key(tenant, key), record);
+    }
+
+    /// The record has left this home, and its key stays: the next try is decided by the first homes, wherever the job is by then.
+    pub(super) fn remember_left(&mut self, record: &JobRecord) {
+        let Some(id) = record.key.filter(|_| !is_over(self.now, record.submitted_at, self.keys.started))
+        else {
+            return;
+        };
+        let came_again =
+            |other: &JobRecord| other.submitted_at.0.saturating_sub(record.submitted_at.0) > KEPT_MS;
+        let known = self.keys.rows.get(&id);
+        if !known.is_some_and(|known| came_again(&known.record)) {
+            let row = known.map_or_else(|| left_row_key(&id), |known| known.row.clone());
+            self.keep_key(id, row, record);
+        }
+    }
+
+    fn keep_key(&mut self, id: KeyId, row: Vec<u8>, record: &JobRecord) {
         let now = self.now;
         let rows = &self.keys.rows;
-        let id = key_id(&record.spec.tenant, key);
         // Ids are hashes: those behind the new one are a fair sample.
         let sample = rows.range(id..).chain(rows.range(..id)).take(SAMPLED);
-        let over = sample.filter(|(_, row)| is_over(now, row.at, row.since)).map(|(id, _)| *id);
-        let excess = rows.keys().next().copied().filter(|_| rows.len() >= ROWS_MAX);
-        let gone: Vec<KeyId> = over.chain(excess).collect();
+        let over = sample.clone().filter(|(_, row)| is_over(now, row.at, row.since)).map(|(id, _)| *id);
+        let excess =
+            sample.filter(|_| rows.len() >= ROWS_MAX).min_by_key(|(_, row)| row.at).map(|(id, _)| *id);
+        let renamed = rows.get(&id).filter(|known| known.row != row).map(|_| id);
+        let gone: Vec<KeyId> = over.chain(excess).chain(renamed).collect();
         for row in gone.iter().filter_map(|id| self.keys.rows.remove(id)).collect::<Vec<_>>() {
             self.write(Write { table: Table::Meta, key: row.row, value: None });
         }
-        let row = row_key(&record.spec.tenant, key);
         let (spec_hash, at) = (spec_hash(&record.spec), record.submitted_at);
         let known = KeyRow { record: record.clone(), spec_hash, at, since: now.mono, row };
         let bytes = serde_json::to_vec(&known).expect("a key row has only plain fields");
@@ -329,7 +364,10 @@ impl Peer {
         if record.generation > 0 {
             self.learn(RecordKey::Job(job), record.generation, record.homes().to_vec());
         }
-        if let Some(text) = waiting.iter().find_map(|submit| submit.key.clone()) {
+        // What this disk has learned since it asked counts for more.
+        if let Some(text) = waiting.iter().find_map(|submit| submit.key.clone())
+            && self.record_of_key(&key).is_none()
+        {
             self.remember_key(&text, record);
         }
         for submit in waiting {
@@ -398,31 +436,23 @@ impl Peer {
         }
     }
 
-    /// The homes of a job with this key. Who is suspected, full or draining stays among them until records leave it: two
-    /// peers that do not hear each other see that differently, and their jobs must meet at the same homes.
+    /// Where a job with this key begins: the same members however they are at the moment. Two peers that do not hear each other
+    /// see that differently, and their jobs must meet at the same homes. From a member that is leaving it moves on at once.
     pub(super) fn homes_of_key(&self, key: &KeyId) -> Result<Vec<Home>, (usize, usize)> {
-        let (place, wanted) = (key.ring_key(), self.cfg.replicas);
-        // A disk may be full for days: where that is why too few of them could take it, others do.
-        let can_take = |homes: &Vec<Home>| {
-            let able = homes.iter().filter(|h| self.home_alive(h) && !self.home_full(h)).count();
-            able > homes.len() / 2 || !homes.iter().any(|h| self.home_full(h))
-        };
-        match self.ring.steady_homes(&self.view, place, wanted, |m| !self.leaves(m)).filter(can_take) {
-            Some(homes) => Ok(homes),
-            None => self.ring.homes(&self.view, place, wanted, None),
+        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas)?;
+        let able = homes.iter().filter(|h| self.home_alive(h) && !self.home_full(h)).count();
+        let needed = homes.len() / 2 + 1;
+        // Who only looks absent has just answered the question.
+        if able < needed && homes.iter().any(|h| self.home_full(h)) {
+            return Err((able, needed));
         }
+        Ok(homes)
     }
 
-    /// True if most homes of this key, now or before some members left, are among the silent: then they may have taken a
-    /// job that nobody else has heard of.
+    /// True if most homes of this key are among the silent: then they may have taken a job that nobody else has heard of.
     fn could_hide(&self, key: &KeyId, silent: &[PeerName]) -> bool {
-        let hide =
-            |homes: Vec<Home>| homes.iter().filter(|h| silent.contains(&h.peer)).count() > homes.len() / 2;
-        let steady = |counts: &dyn Fn(&MemberView) -> bool| {
-            self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas, counts).is_some_and(hide)
-        };
-        let there = |m: &MemberView| silent.contains(&m.peer) || !self.leaves(m);
-        !silent.is_empty() && (self.homes_of_key(key).is_ok_and(hide) || steady(&there) || steady(&|_| true))
+        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
+        homes.iter().filter(|h| silent.contains(&h.peer)).count() > homes.len() / 2
     }
 }
 

@@ -44,7 +44,11 @@ fn lose(mesh: &mut Mesh, peer: &str) {
 fn homes_of(mesh: &Mesh, key: &str) -> Vec<String> {
     let core = mesh.peers.values().next().expect("a peer");
     let homes = core.ring.homes(&core.view, key_id("default", key).ring_key(), 3, None).expect("enough");
-    homes.into_iter().map(|home| home.peer.to_string()).collect()
+    names(&homes)
+}
+
+fn names(homes: &[Home]) -> Vec<String> {
+    homes.iter().map(|home| home.peer.to_string()).collect()
 }
 
 #[test]
@@ -244,30 +248,110 @@ fn who_suspects_a_home_of_a_key_proposes_it_all_the_same() {
     let born = |mesh: &mut Mesh, key: &str| {
         let (job, _) = submit(mesh, &homes[1], key);
         let record = mesh.get(&homes[1], job).expect("taken");
-        record.birth.homes.iter().map(|home| home.peer.to_string()).collect::<Vec<_>>()
+        names(&record.birth.homes)
     };
     let later = (0..).map(|n| format!("k{n}")).find(|key| homes_of(&mesh, key) == homes).expect("some key");
     lose(&mut mesh, &homes[0]);
     mesh.set(&homes[2], |m| m.draining = true);
     assert_eq!(born(&mut mesh, "k"), homes);
     mesh.set(&homes[2], |m| m.draining = false);
-    // Once records leave it, new ones do not begin there.
+    // Also once records leave it: another peer may not think so yet. It moves on before any sweep.
     mesh.run(Span::secs(61));
-    assert!(!born(&mut mesh, &later).contains(&homes[0]));
+    let (job, _) = submit(&mut mesh, &homes[1], &later);
+    let record = mesh.get(&homes[1], job).expect("taken");
+    assert_eq!(names(&record.birth.homes), homes);
+    assert!(record.homes().len() == 3 && !names(record.homes()).contains(&homes[0]), "{record:?}");
 }
 
 #[test]
-fn full_homes_of_a_key_are_left_out_only_where_too_few_could_take_it() {
+fn a_key_whose_homes_have_no_room_gets_no_others() {
     let mut mesh = Mesh::new(FIVE, 3);
     let homes = homes_of(&mesh, "k");
-    let proposed = |mesh: &Mesh| {
-        let proposed = mesh.peers[&name(&homes[2])].homes_of_key(&key_id("default", "k")).expect("enough");
-        proposed.iter().map(|home| home.peer.to_string()).collect::<Vec<_>>()
-    };
     mesh.tell_full(&homes[0]);
-    assert_eq!(proposed(&mesh), homes);
+    let proposed = mesh.peers[&name(&homes[2])].homes_of_key(&key_id("default", "k"));
+    assert_eq!(proposed.as_deref().map(names), Ok(homes.clone()));
     mesh.tell_full(&homes[1]);
-    assert!(proposed(&mesh).iter().all(|home| !homes[..2].contains(home)), "{:?}", proposed(&mesh));
+    let refused = ClientResponse::Error(ClientError::NoHomes { alive: 1, needed: 2 });
+    assert_eq!(mesh.ask(&homes[2], request("k")), refused);
+    assert!(mesh.peers.values().all(|p| p.acceptor.counts().0 == 0), "nothing was stored");
+}
+
+/// Of the homes of "k" the first is cut off, the second takes a job of it, and the third has given that up since, and started anew.
+fn leave_the_third(mesh: &mut Mesh, homes: &[String]) -> (JobId, Peer) {
+    let first = mesh.peers.remove(&name(&homes[0])).expect("it runs");
+    mesh.set(&homes[2], |m| m.draining = true);
+    mesh.run(Span::secs(31));
+    let (job, _) = submit(mesh, &homes[1], "k");
+    mesh.run(Span::secs(1));
+    let slot = mesh.peers[&name(&homes[2])].acceptor.slot(&RecordKey::Job(job));
+    assert!(slot.is_some_and(|slot| slot.pointer.is_some()), "{slot:?}");
+    mesh.start(&homes[2]);
+    mesh.set(&homes[2], |m| m.draining = false);
+    mesh.run(Span::secs(7));
+    (job, first)
+}
+
+#[test]
+fn a_home_that_a_job_has_left_still_tells_of_its_key() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let homes = homes_of(&mesh, "k");
+    let (job, first) = leave_the_third(&mut mesh, &homes);
+    // Who holds it now is silent; most of the key's homes are not.
+    mesh.peers.retain(|_, core| core.acceptor.job(&job).is_none());
+    mesh.peers.insert(name(&homes[0]), first);
+    let told = mesh.ask(&homes[0], request("k"));
+    let ClientResponse::Error(ClientError::Unknown { job: of, .. }) = told else { panic!("{told:?}") };
+    assert_eq!(of, Some(job));
+}
+
+#[test]
+fn a_home_that_a_job_has_left_takes_no_other_of_its_key() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let homes = homes_of(&mesh, "k");
+    // The first home is left alone with a job of its own.
+    mesh.drop = |_, _, message| matches!(message, Message::Register(_));
+    mesh.input(&name(&homes[0]), Input::Client { token: 900, request: request("k") });
+    mesh.settle();
+    mesh.drop = |_, _, _| false;
+    let (job, first) = leave_the_third(&mut mesh, &homes);
+    let alone = first.acceptor.jobs().map(JobRecord::id).next().expect("its own");
+    assert_ne!(alone, job);
+    mesh.peers.insert(name(&homes[0]), first);
+    mesh.run(Span::secs(30));
+    assert!(mesh.peers.values().all(|core| core.acceptor.job(&alone).is_none()));
+    assert_eq!(submit(&mut mesh, &homes[0], "k"), (job, true));
+}
+
+/// Its minter may count the refusal at any later time, and drop a job that this home has made a chosen one meanwhile.
+#[test]
+fn a_refusal_outlives_the_job_that_caused_it_until_the_refused_one_is_seen_chosen() {
+    let mut mesh = Mesh::new(THREE, 3);
+    mesh.drop = |_, _, message| matches!(message, Message::Register(_));
+    mesh.input(&name("a"), Input::Client { token: 900, request: request("k") });
+    mesh.settle();
+    mesh.drop = |from, to, _| from == "a" || to == "a";
+    let (job, _) = submit(&mut mesh, "b", "k");
+    let of_job = |(from, to, message): &&(PeerName, PeerName, Message)| {
+        let accept = |r: &RegisterRequest| matches!(r.body, RegisterBody::Accept { .. });
+        (from.as_str(), to.as_str()) == ("b", "a")
+            && matches!(message, Message::Register(r) if r.key == RecordKey::Job(job) && accept(r))
+    };
+    mesh.run(Span::secs(1));
+    let (from, a, message) = mesh.sent.iter().find(of_job).cloned().expect("it was sent");
+    let held = |mesh: &Mesh| mesh.peers[&a].acceptor.jobs().map(JobRecord::id).collect::<Vec<_>>();
+    mesh.input(&a, Input::Message { from: from.clone(), message: message.clone() });
+    assert!(!held(&mesh).contains(&job));
+    // It learns that its own is refused, and nothing of the other.
+    mesh.drop = |_, to, message| to == "a" && !matches!(message, Message::Answer(_) | Message::Disk(_));
+    mesh.run(Span::secs(3));
+    assert_eq!(held(&mesh), []);
+    mesh.start("a");
+    mesh.views();
+    mesh.run(Span::secs(7));
+    mesh.input(&a, Input::Message { from, message });
+    assert_eq!(held(&mesh), []);
+    mesh.settle();
+    assert_eq!(held(&mesh), [job]);
 }
 
 /// A simulated job that ran was lost to all: one of its two homes lost its disk, and the third refused it for another job of
@@ -402,4 +486,22 @@ fn a_new_key_looks_at_few_others_and_old_ones_go_all_the_same() {
     record.submitted_at = core.now.wall;
     (0..200).for_each(|n| core.remember_key(&format!("new{n}"), &record));
     assert_eq!(core.keys.rows.len(), 200);
+}
+
+/// The smallest id used to go, so that most new keys were gone with the next one.
+#[test]
+fn of_too_many_keys_old_ones_go() {
+    let mut mesh = Mesh::new(&["a"], 1);
+    let (job, _) = submit(&mut mesh, "a", "first");
+    let core = mesh.peers.get_mut(&name("a")).expect("a peer");
+    let mut record = core.hint(&job).expect("a home").clone();
+    let all = 5 * ROWS_MAX;
+    for n in 0..all {
+        record.submitted_at.0 += 1;
+        core.remember_key(&format!("k{n}"), &record);
+    }
+    assert_eq!(core.keys.rows.len(), ROWS_MAX);
+    assert!(
+        (all - ROWS_MAX / 10..all).all(|n| core.keys.rows.contains_key(&key_id("default", &format!("k{n}"))))
+    );
 }

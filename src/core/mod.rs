@@ -26,6 +26,7 @@ pub mod peer;
 pub mod placement;
 mod propose;
 mod purpose;
+mod refused;
 #[cfg(test)]
 mod register_tests;
 mod rehome;

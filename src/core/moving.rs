@@ -112,6 +112,9 @@ impl Peer {
         let stays = value.homes().iter().any(|h| h.peer == self.cfg.name && h.store == self.cfg.store);
         if !stays && let Some(write) = self.acceptor.point(key, value.generation(), value.homes()) {
             self.write(write);
+            if let Value::Job(record) = value {
+                self.remember_left(record);
+            }
         }
     }
 

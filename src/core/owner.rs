@@ -298,7 +298,7 @@ impl Peer {
         };
         if now.since(due) >= every {
             driven.read_at = Some(now);
-            self.propose(Origin::Job(record.birth.clone()), Task::Read, Purpose::OwnerRead, PATIENCE);
+            self.read_with(record, None);
         }
     }
 

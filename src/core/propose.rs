@@ -481,17 +481,14 @@ impl Peer {
         let room = Room { disk_full: self.disk_full, jobs_max: self.cfg.jobs_max };
         let me = self.cfg.name.clone();
         self.watch_accept(&request);
-        let again = value.clone();
         let mut handled = match self.too_young(&request) {
             true => Handled::refused("it ended a short while ago by the clock here"),
-            false => self.acceptor.handle_read((&me, self.cfg.store), &from, &request, value, room),
+            false => {
+                self.acceptor.handle_read((&me, self.cfg.store), &from, &request, value, room, &self.keys)
+            }
         };
-        if handled.key_taken() && self.home_lost(&request) {
-            self.count("keys_held_twice");
-            let held = self.acceptor.hold_chosen((&me, self.cfg.store), &request, again, room);
-            // The register that was dropped as empty comes back.
-            let writes = std::mem::take(&mut handled.writes).into_iter().chain(held.writes).collect();
-            handled = Handled { writes, ..held };
+        if handled.key_taken() {
+            handled = self.refuse_for_key(&from, &request, handled);
         }
         // Every answer speaks of what this disk holds, so it waits for the writes before it even when it
         // writes nothing itself: a repeated accept, or a read, may find a value that is not synced yet.
@@ -783,31 +780,17 @@ impl Peer {
         self.op_value(op, value, refused)
     }
 
-    /// A disk of this record's first homes is gone. It may have been the one that made a majority of it, and a job that was
-    /// answered for must not be lost: what it shares its key with does not keep it out any more.
-    fn home_lost(&self, request: &RegisterRequest) -> bool {
-        let RegisterBody::Accept { origin: Some(origin), .. } = &request.body else { return false };
-        let gone = |home: &Home| {
-            home.peer != self.cfg.name
-                && self.view.members.get(&home.peer).is_none_or(|member| member.store != home.store)
-        };
-        !self.view.members.is_empty() && origin.homes().iter().any(gone)
-    }
-
     /// The home here refused it for its key's sake; the others have chosen it all the same.
     fn hold_chosen(&mut self, op: &Op, value: &Value, bytes: Encoded) {
         let (ballot, next, origin) = (op.ballot.clone(), op.next.clone(), Some(op.origin.clone()));
         let body = RegisterBody::Accept { ballot, value: bytes, next, origin };
         let (generation, store) = (op.generation, self.cfg.store);
         let request = RegisterRequest { op: op.id, key: op.key, generation, store, body };
-        let room = Room { disk_full: self.disk_full, jobs_max: self.cfg.jobs_max };
-        let me = self.cfg.name.clone();
-        let handled = self.acceptor.hold_chosen((&me, store), &request, Some(value.clone()), room);
+        let Some(handled) = self.hold_refused(&request, Some(value.clone())) else { return };
         for write in handled.writes {
             self.write(write);
         }
         if handled.accepted {
-            self.count("keys_held_twice");
             self.on_accepted(&op.key);
         }
     }

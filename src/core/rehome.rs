@@ -123,7 +123,7 @@ impl Peer {
     }
 
     /// It has been draining, or lost, long enough to be replaced as a home.
-    pub(super) fn leaves(&self, member: &MemberView) -> bool {
+    fn leaves(&self, member: &MemberView) -> bool {
         self.keeper.away.get(&member.peer).is_some_and(|(lost, since)| {
             let patience = if *lost { self.cfg.rehome_after } else { LEAVES_AFTER };
             self.now.mono.since(*since) >= patience
@@ -178,6 +178,13 @@ impl Peer {
         let alive = next.iter().filter(|h| self.home_alive(h)).count();
         let same = next.len() == homes.len() && next.iter().all(|h| homes.contains(h));
         (next.len() >= least && !same && !smaller && alive > next.len() / 2).then_some(next)
+    }
+
+    /// A job with a key begins at the key's homes, also at one that is leaving. Many of them would outrun the sweep.
+    pub(super) fn move_on(&mut self, job: JobId, record: &JobRecord) {
+        if record.key.is_some() && self.needs_move(&job, record) {
+            self.move_homes(job, record);
+        }
     }
 
     fn move_homes(&mut self, job: JobId, record: &JobRecord) {

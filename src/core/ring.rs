@@ -123,16 +123,10 @@ impl Ring {
         self.choose(&good, &rest, wanted, avoid)
     }
 
-    /// The same among the members that count, however they are at the moment: so every peer comes to the same set.
-    pub fn steady_homes(
-        &self,
-        view: &View,
-        key: u64,
-        wanted: usize,
-        counts: impl Fn(&MemberView) -> bool,
-    ) -> Option<Vec<Home>> {
-        let (good, rest) = self.parted(view, key, counts);
-        self.choose(&good, &rest, wanted, None).ok()
+    /// The same among all members, however they are at the moment: so every peer comes to the same set.
+    pub fn steady_homes(&self, view: &View, key: u64, wanted: usize) -> Result<Vec<Home>, (usize, usize)> {
+        let (all, none) = self.parted(view, key, |_| true);
+        self.choose(&all, &none, wanted, None)
     }
 
     /// The good members and the others, each in the ring's order.
