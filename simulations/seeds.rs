@@ -134,6 +134,8 @@ impl Totals {
             ("jobs_spread_over_clusters", seen.spread as u64),
             ("jobs_at_five_homes", seen.at_five_homes as u64),
             ("reservations_kept", seen.reserved as u64),
+            ("keys_run_twice_after_a_lost_disk", seen.twice_by_loss as u64),
+            ("keys_run_twice_after_forgetting", seen.twice_forgotten as u64),
             ("messages", seen.messages),
             ("messages_lost", seen.lost),
             ("messages_repeated", seen.repeated),
@@ -253,6 +255,11 @@ pub fn seeds(args: &[String]) -> Result<ExitCode, String> {
             sum("moved"),
             sum("executions"),
             sum("linearizable_ops"),
+        );
+        println!(
+            "stated limits: a second job of a key ran {} times after a lost disk, {} times after the first was forgotten",
+            sum("keys_run_twice_after_a_lost_disk"),
+            sum("keys_run_twice_after_forgetting"),
         );
         println!(
             "settled within {:.1} s of healing at worst (seed {}; {:.0} % of the seed's bound)",

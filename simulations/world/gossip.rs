@@ -42,21 +42,24 @@ impl World {
                 *heard = (by, soft);
             }
         }
-        let view = self.view(i);
-        self.input(i, Input::View(view.into()));
+        let mut view = std::mem::take(&mut self.machines[i].views[0]);
+        self.renew(i, Arc::make_mut(&mut view));
+        self.machines[i].views[0] = view.clone();
+        self.machines[i].views.swap(0, 1);
+        self.input(i, Input::View(view));
     }
 
-    fn view(&self, me: usize) -> View {
+    /// In place, where the core has let go of it: making each report anew took a tenth of a run.
+    fn renew(&self, me: usize, view: &mut View) {
         let m = &self.machines[me];
         let (every, lag) = (self.view_every(), self.scenario.faults.stale_gossip);
         let (suspect, lost) =
             (Span::secs(2) + every.scale(3, 1) + lag, Span::secs(7) + every.scale(5, 1) + lag);
-        let mut view = View::default();
         let mut reached = 0;
         for (i, other) in self.machines.iter().enumerate() {
             let heard = match i == me {
-                true => m.published.back().cloned().map(|(_, soft)| (self.t, soft)),
-                false => m.heard.get(&i).cloned(),
+                true => m.published.back().map(|(_, soft)| (self.t, soft)),
+                false => m.heard.get(&i).map(|(at, soft)| (*at, soft)),
             };
             let age = heard.as_ref().map_or(Span::FOREVER, |(at, _)| self.t.since(*at));
             let liveness = match age {
@@ -66,30 +69,28 @@ impl World {
                 _ => Liveness::Lost,
             };
             reached += usize::from(i != me && liveness == Liveness::Alive);
-            let draining = heard.as_ref().is_some_and(|(_, soft)| soft.draining);
-            let report = heard.map(|(at, soft)| Report {
-                peer: other.name.clone(),
-                store: other.store,
-                capacity: Some(shapes::capacity(self.net.region[i])),
-                queue: soft.queue.clone(),
-                contact: soft.contact.clone(),
-                health: Some(HealthReport { disk_full: soft.disk_full, ..HealthReport::default() }),
-                build: Some(BuildReport { version: String::new(), wire: starling::core::message::SPEAKS }),
-                links: Vec::new(),
-                data: None,
-                images: None,
-                alerts: None,
-                heard_at: m.clock(at),
-            });
-            let member = MemberView {
+            let member = view.members.entry(other.name.clone()).or_insert_with(|| MemberView {
                 peer: other.name.clone(),
                 store: other.store,
                 witness: false,
                 liveness,
-                draining,
-                report: report.map(Arc::new),
-            };
-            view.members.insert(other.name.clone(), member);
+                draining: false,
+                report: None,
+            });
+            (member.store, member.liveness) = (other.store, liveness);
+            member.draining = heard.is_some_and(|(_, soft)| soft.draining);
+            let old = member.report.take();
+            member.report = heard.map(|(at, soft)| {
+                let mut shared = old.unwrap_or_else(|| self.steady_report(i).into());
+                let report = Arc::make_mut(&mut shared);
+                if report.queue.as_ref() != soft.queue.as_deref() {
+                    report.queue = soft.queue.as_deref().cloned();
+                }
+                report.contact.clone_from(&soft.contact);
+                report.health = Some(HealthReport { disk_full: soft.disk_full, ..HealthReport::default() });
+                (report.store, report.heard_at) = (other.store, m.clock(at));
+                shared
+            });
         }
         view.isolated = reached == 0 && self.machines.len() > 1;
         if view.isolated {
@@ -97,6 +98,23 @@ impl World {
                 member.liveness = Liveness::Suspect;
             }
         }
-        view
+    }
+
+    /// What never changes of a peer's report.
+    fn steady_report(&self, i: usize) -> Report {
+        Report {
+            peer: self.machines[i].name.clone(),
+            store: self.machines[i].store,
+            capacity: Some(shapes::capacity(self.net.region[i])),
+            queue: None,
+            contact: None,
+            health: None,
+            build: Some(BuildReport { version: String::new(), wire: starling::core::message::SPEAKS }),
+            links: Vec::new(),
+            data: None,
+            images: None,
+            alerts: None,
+            heard_at: Instant(0),
+        }
     }
 }

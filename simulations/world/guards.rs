@@ -133,6 +133,7 @@ impl World {
         let limited = running.tenant == super::shapes::TENANT && self.knows_the_limit(i);
         let parent = start.spec.env.get("STARLING_GROUP_JOB_ID").and_then(|id| id.parse().ok());
         self.check_groups(i, key, parent);
+        self.check_one_job(&start.spec.name, parent.unwrap_or(job));
         let (from, until, finished) = (self.t, None, false);
         let begins = Execution { job, parent, epoch, peer: i, from, until, finished, gpus, limited };
         self.ledger.push(begins);

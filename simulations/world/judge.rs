@@ -31,6 +31,9 @@ pub struct Outcomes {
     /// Reservations that some cluster kept, and how often a look at one found an attempt of its tenant inside.
     pub reserved: usize,
     pub inside: usize,
+    /// Keys under which a second job ran, where that is a stated limit: a disk was lost, or the first one forgotten.
+    pub twice_by_loss: usize,
+    pub twice_forgotten: usize,
     /// Faults injected, by kind; lost and repeated messages are counted apart.
     pub faults: BTreeMap<&'static str, u64>,
     pub messages: u64,
@@ -166,6 +169,26 @@ impl World {
         }
     }
 
+    /// One key is one job, also where nobody was told of the first. The two stated limits are counted.
+    pub(super) fn check_one_job(&mut self, name: &str, job: JobId) {
+        let ran = self.users.ran_as.entry(name.to_owned()).or_default();
+        if ran.contains(&job) {
+            return;
+        }
+        ran.push(job);
+        let first = ran[0];
+        if first == job {
+            return;
+        }
+        if self.machines.iter().any(|m| m.replaced_at.is_some()) {
+            self.users.twice_by_loss += 1;
+        } else if self.scenario.retain.is_some() && self.is_over(&first) {
+            self.users.twice_forgotten += 1;
+        } else {
+            self.violation(format!("S2: {name} ran as {first}, and runs as {job}"));
+        }
+    }
+
     pub(super) fn newest(&self, job: &JobId) -> Option<&JobRecord> {
         let hints = self.machines.iter().filter_map(|m| m.core.as_ref()?.hint(job));
         hints.max_by_key(|r| (r.version, r.state.is_final()))
@@ -226,6 +249,8 @@ impl World {
             settle_bound: self.scenario.settle_bound(),
             reserved: self.reserved.kept.len(),
             inside: self.reserved.inside,
+            twice_by_loss: self.users.twice_by_loss,
+            twice_forgotten: self.users.twice_forgotten,
             ..Outcomes::default()
         };
         (0..self.machines.len()).for_each(|i| self.count_violations(i));

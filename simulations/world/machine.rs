@@ -8,7 +8,7 @@ use starling::base::{ContactId, Instant, PeerName, Span, StoreId, WallTime};
 use starling::core::api::{AttemptKey, Flash, Pace};
 use starling::core::{BackendEvent, CoreConfig, DiskImage, Input, Now, Output, Peer, Table, Write};
 use starling::model::Outcome;
-use starling::model::report::{ContactReport, QueueReport};
+use starling::model::report::{ContactReport, QueueReport, View};
 
 use super::guards::Running;
 use super::scenario::{Bug, MARGIN, RHO_MILLI};
@@ -23,7 +23,7 @@ pub struct Batch {
 /// What a peer says of itself to gossip.
 #[derive(Debug, Clone, Default)]
 pub struct Soft {
-    pub queue: Option<QueueReport>,
+    pub queue: Option<Arc<QueueReport>>,
     pub contact: Option<ContactReport>,
     pub disk_full: bool,
     pub draining: bool,
@@ -81,6 +81,8 @@ pub struct Machine {
     /// What it told gossip, newest last.
     pub published: VecDeque<(Instant, Arc<Soft>)>,
     pub heard: BTreeMap<usize, (Instant, Arc<Soft>)>,
+    /// The last two views that it was given, the older first: most of that one is used again.
+    pub views: [Arc<View>; 2],
     pub wake_at: Option<Instant>,
 }
 
@@ -117,6 +119,7 @@ impl Machine {
             leases: BTreeMap::new(),
             published: VecDeque::new(),
             heard: BTreeMap::new(),
+            views: Default::default(),
             wake_at: None,
         }
     }
@@ -309,7 +312,8 @@ impl World {
                 }
                 Output::Report { queue, contact } => {
                     let t = self.t;
-                    self.machines[i].publish(t, |soft| (soft.queue, soft.contact) = (Some(queue), contact));
+                    self.machines[i]
+                        .publish(t, |soft| (soft.queue, soft.contact) = (Some(queue.into()), contact));
                 }
                 reply @ Output::Reply { .. } if !reply.waits_for_disk() => self.release(i, vec![reply]),
                 other => batch.after.push(other),

@@ -26,6 +26,7 @@ use starling::core::message::DiskWord;
 use starling::core::{BackendEvent, Input, Message};
 use starling::model::Outcome;
 
+use crate::trace::agenda::Agenda;
 use guards::{Execution, GAP};
 pub use judge::Outcomes;
 use machine::Machine;
@@ -123,8 +124,7 @@ pub struct World {
     /// For faults that came later, so that the others of a seed come when they came before.
     more: Rng,
     t: Instant,
-    seq: u64,
-    events: BTreeMap<(Instant, u64), Event>,
+    events: Agenda<Event>,
     machines: Vec<Machine>,
     index: BTreeMap<PeerName, usize>,
     net: Network,
@@ -187,8 +187,7 @@ impl World {
             rng,
             more: Rng::new(scenario.seed ^ 0x6472_6169),
             t: Instant(0),
-            seq: 0,
-            events: BTreeMap::new(),
+            events: Agenda::new(),
             machines,
             index,
             net,
@@ -207,8 +206,7 @@ impl World {
     }
 
     fn at(&mut self, span: Span, event: Event) {
-        self.seq += 1;
-        self.events.insert((self.t + span, self.seq), event);
+        self.events.put(self.t + span, event);
     }
 
     /// A line of the trace, where one is wanted.
@@ -232,7 +230,7 @@ impl World {
         self.at(self.scenario.chaos_for, Event::HealAll);
         let mut budget = EVENTS_PER_SECOND * (self.machines.len() as u64 + self.scenario.jobs as u64);
         budget *= (self.scenario.chaos_for + self.scenario.settle_bound()).0 / 1_000_000 + 60;
-        while let Some(((at, _), event)) = self.events.pop_first() {
+        while let Some((at, event)) = self.events.next() {
             budget -= 1;
             if budget == 0 {
                 self.violation(format!("S4: the peers spin: too many events by {at:?}"));

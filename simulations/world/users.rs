@@ -66,6 +66,11 @@ pub struct Users {
     pub refused: usize,
     /// Names of jobs whose one submit was told that nothing was stored: they must never run.
     pub turned_away: BTreeSet<String>,
+    /// The jobs that ran under each name, the first one first,
+    pub ran_as: BTreeMap<String, Vec<JobId>>,
+    /// and second ones that came with a lost disk, or after the first was forgotten.
+    pub twice_by_loss: usize,
+    pub twice_forgotten: usize,
     /// The operator's question.
     limit_asked: Option<u64>,
     limit_set: bool,
