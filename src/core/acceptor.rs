@@ -230,7 +230,20 @@ impl Acceptor {
         })
     }
 
-    /// The same from an id on.
+    /// Job registers after one id, in order, with the origin of those that are only a forward pointer.
+    pub(super) fn pointers_after(
+        &self,
+        cursor: Option<JobId>,
+    ) -> impl Iterator<Item = (JobId, Option<&Origin>)> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let from = cursor.map_or(Unbounded, |id| Excluded(RecordKey::Job(id)));
+        self.slots.range((from, Unbounded)).map_while(|(key, slot)| match key {
+            RecordKey::Job(id) => Some((*id, slot.pointer.as_ref().map(|_| &slot.origin))),
+            _ => None,
+        })
+    }
+
+    /// Jobs from an id on.
     pub(super) fn jobs_from(&self, id: JobId) -> impl Iterator<Item = (JobId, &JobRecord)> {
         self.slots.range(RecordKey::Job(id)..).filter_map(|(key, slot)| match (key, &slot.value) {
             (RecordKey::Job(id), Some(Value::Job(record))) => Some((*id, &**record)),

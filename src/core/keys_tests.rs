@@ -284,6 +284,35 @@ fn a_home_that_a_job_has_left_still_tells_of_its_key() {
     assert_eq!(of, Some(job));
 }
 
+/// Each job of its keys left one at a member that drains, for ever.
+#[test]
+fn forward_pointers_go_when_their_records_are_forgotten() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let keys: Vec<String> = (0..)
+        .map(|n| format!("k{n}"))
+        .filter(|key| homes_of(&mesh, key).contains(&"e".into()))
+        .take(20)
+        .collect();
+    mesh.set("e", |m| m.draining = true);
+    mesh.run(Span::secs(31));
+    let jobs: Vec<JobId> = keys.iter().map(|key| submit(&mut mesh, "a", key).0).collect();
+    mesh.run(Span::secs(2));
+    let pointers = |mesh: &Mesh| {
+        let all = mesh.peers[&name("e")].acceptor.pointers_after(None);
+        all.filter_map(|(job, origin)| origin.and(Some(job))).collect::<Vec<_>>()
+    };
+    assert_eq!(pointers(&mesh).len(), jobs.len());
+    for core in mesh.peers.values_mut() {
+        core.cfg.retain = Span::secs(5);
+    }
+    jobs[1..].iter().for_each(|job| mesh.end("a", *job));
+    mesh.run(Span::secs(20));
+    assert_eq!(pointers(&mesh).len(), jobs.len());
+    mesh.now = mesh.now + Span::secs(3600);
+    mesh.run(Span::secs(5));
+    assert_eq!(pointers(&mesh), jobs[..1]);
+}
+
 #[test]
 fn peers_of_the_version_before_are_not_asked() {
     let mut mesh = Mesh::new(&["a"], 3);

@@ -24,6 +24,8 @@ const MOVES_MAX: usize = 16;
 const FORGETS_MAX: usize = 16;
 /// A member that drains for this long is leaving, and is no home any more where others can be.
 const LEAVES_AFTER: Span = Span::secs(30);
+/// Pause between two rounds over the forward pointers.
+const POINTERS_EVERY: Span = Span::secs(3600);
 /// Patience of these operations; the next round tries again.
 const PATIENCE: Span = Span::secs(10);
 
@@ -46,6 +48,9 @@ pub(super) struct Keeper {
     cutoff: u64,
     /// Ended records of the last whole round.
     kept: usize,
+    /// When the round over the forward pointers is due, and how far it has come.
+    pointers_due: Option<Instant>,
+    pointers_cursor: Option<JobId>,
 }
 
 impl Peer {
@@ -66,6 +71,7 @@ impl Peer {
     pub(super) fn sweep(&mut self) {
         self.timer_in(self.cfg.pace.sweep_every, Timer::Sweep);
         self.tend_ledgers();
+        self.sweep_pointers();
         self.ageing.advance(self.now, self.cfg.retain);
         let (mut due, mut ended) = (Vec::new(), Vec::new());
         let (mut count, mut last) = (0, None);
@@ -96,6 +102,30 @@ impl Peer {
             self.keeper.kept = ended.len();
             let over = ended.len().checked_sub(keep).filter(|over| *over > 0);
             self.keeper.cutoff = over.map_or(0, |over| *ended.select_nth_unstable(over).1);
+        }
+    }
+
+    /// Nobody tells an old home that a record was forgotten, and one that drains gets a pointer for every job of its keys.
+    /// So it reads them: a read that finds the record forgotten leaves a tombstone, and those are bounded.
+    fn sweep_pointers(&mut self) {
+        let now = self.now.mono;
+        if now < *self.keeper.pointers_due.get_or_insert(now + POINTERS_EVERY) {
+            return;
+        }
+        let (mut origins, mut last) = (Vec::new(), None);
+        for (job, origin) in self.acceptor.pointers_after(self.keeper.pointers_cursor).take(SWEEP_MAX) {
+            last = Some(job);
+            origins.extend(origin.cloned());
+            if origins.len() >= FORGETS_MAX {
+                break;
+            }
+        }
+        self.keeper.pointers_cursor = last;
+        if last.is_none() {
+            self.keeper.pointers_due = None;
+        }
+        for origin in origins {
+            self.propose(origin, Task::Read, Purpose::Nothing, PATIENCE);
         }
     }
 
