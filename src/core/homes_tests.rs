@@ -595,6 +595,27 @@ fn a_home_that_holds_the_seal_of_a_forgotten_record_forgets_it_too() {
     assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
 }
 
+/// Found in one seed of a million: an old home listed as running, for ever, what had ended and was forgotten elsewhere.
+#[test]
+fn a_home_that_missed_the_end_of_a_forgotten_record_forgets_it_too() {
+    let mut mesh = Mesh::new(&["a", "b", "c"], 3);
+    let job = mesh.submit("a");
+    mesh.run(Span::secs(1));
+    mesh.join("d", "d");
+    mesh.drop = |from, to, _| from == "c" || to == "c";
+    mesh.set("c", |m| m.liveness = Liveness::Lost);
+    mesh.run(Span::secs(70));
+    mesh.end("a", job);
+    mesh.now = mesh.now + mesh.retain;
+    mesh.run(Span::secs(30));
+    assert_eq!(["a", "b", "c", "d"].map(|peer| mesh.held(peer)), [0, 0, 1, 0]);
+    mesh.replace_disk("b", "fresh");
+    mesh.drop = |_, _, _| false;
+    mesh.set("c", |m| m.liveness = Liveness::Alive);
+    mesh.run(Span::secs(60));
+    assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
+}
+
 /// Its own read was due only after more than the record's age, so never: it counted on questions that nobody was left to ask.
 #[test]
 fn an_owner_that_nobody_asks_reads_by_itself() {

@@ -95,6 +95,7 @@ impl Peer {
             if !op.repaired.insert(home.peer.clone()) {
                 continue;
             }
+            op.sent_origin = true;
             let body = RegisterBody::Accept {
                 ballot: ballot.clone(),
                 value: value.clone(),

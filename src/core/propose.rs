@@ -118,6 +118,8 @@ pub struct Operation {
     /// Prepare begins the register at homes that missed its creation.
     pub(super) begins: bool,
     pub(super) forgotten: BTreeSet<PeerName>,
+    /// Some home was sent the origin. Only then may "forgotten" be the word of a floor, and not of this record's tombstone.
+    pub(super) sent_origin: bool,
     pub(super) refusals: BTreeMap<PeerName, String>,
     pub(super) proposed: Option<(Value, Encoded)>,
     pub(super) refused: Option<Refused>,
@@ -260,6 +262,7 @@ impl Peer {
             states: BTreeMap::new(),
             unknown: BTreeSet::new(),
             forgotten: BTreeSet::new(),
+            sent_origin: false,
             gone: BTreeSet::new(),
             repaired: BTreeSet::new(),
             begins: false,
@@ -410,6 +413,7 @@ impl Peer {
                 return;
             }
         };
+        op.sent_origin |= creates || op.begins || op.phase == Phase::Accepting;
         let resend_at = self.now.mono + op.resend_every;
         if let Some(before) = op.resend_at.replace(resend_at) {
             self.timers.remove(&(before, Timer::OpResend(op.id)));
@@ -620,7 +624,11 @@ impl Peer {
             Task::Settle => matches!(op.purpose, Purpose::MoveHomes(_)) && self.moves_an_ended_job(&op),
             _ => false,
         };
-        if op.forgotten.len() >= if settles { 1 } else { majority } {
+        // A tombstone says that it has ended, whatever is held here. With lost disks no majority will ever say so.
+        let buried = !op.sent_origin
+            && !matches!(op.purpose, Purpose::Client { .. })
+            && op.forgotten.len() + op.gone.len() >= majority;
+        if op.forgotten.len() >= if settles || buried { 1 } else { majority } {
             return self.op_end(op, OpResult::Forgotten);
         }
         if op.generation > 0 {
