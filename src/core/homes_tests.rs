@@ -595,7 +595,7 @@ fn a_home_that_holds_the_seal_of_a_forgotten_record_forgets_it_too() {
     assert_eq!((mesh.held("c"), mesh.get("d", job)), (0, Err(ClientError::NoSuchJob(job))));
 }
 
-/// Found in one seed of a million: an old home listed as running, for ever, what had ended and was forgotten elsewhere.
+/// Found by the simulation: an old home listed as running, for ever, what had ended and was forgotten elsewhere.
 #[test]
 fn a_home_that_missed_the_end_of_a_forgotten_record_forgets_it_too() {
     let mut mesh = Mesh::new(&["a", "b", "c"], 3);
