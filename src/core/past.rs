@@ -230,11 +230,16 @@ impl Peer {
                 m.store != life.store && self.past.others.get(from).is_some_and(|r| r.store == m.store)
             }),
         };
+        let before = held.filter(|seen| (seen.boot, seen.nonce) != (new.boot, new.nonce));
         if !keep {
             self.past.others.insert(from.clone(), Remembered { store: life.store, seen: new });
-            self.past.unnoted.insert(from.clone());
+            match before {
+                // It gives away every copy from before this start, however old, and starts are rare.
+                Some(_) => self.note_disk(from),
+                None => _ = self.past.unnoted.insert(from.clone()),
+            }
         }
-        held.filter(|seen| (seen.boot, seen.nonce) != (new.boot, new.nonce))
+        before
     }
 
     fn note_disk(&mut self, peer: &PeerName) {
@@ -390,6 +395,20 @@ mod tests {
         // Nor does the copy's own word replace it.
         says(&mut b, at(32), "a", DiskWord::Mark { life: copy, mark: 500 });
         assert_eq!(b.past.others[&name("a")].seen.mark, 70);
+    }
+
+    /// A simulated job ran twice: the one witness that answered had heard of the later start, and crashed with it in memory.
+    #[test]
+    fn another_start_of_a_disk_is_written_down_at_once() {
+        let mut b = started("b", 1, 0, &["a", "b"]);
+        let mut noted = |ms, boot, mark| {
+            let life = DiskLife { store: STORE, boot, nonce: boot, start: mark };
+            let out = says(&mut b, at(ms), "a", DiskWord::Mark { life, mark });
+            out.iter().any(|o| matches!(o, Output::Write(write) if write.key == b"seen/a"))
+        };
+        noted(10, 1, 29);
+        assert!(!noted(20, 1, 38), "a mark alone costs no commit");
+        assert!(noted(30, 2, 43));
     }
 
     #[test]
