@@ -5,7 +5,7 @@
 //! other, and the one whose name sorts first goes first. A home set that could have taken the job unseen, because too many
 //! of it do not answer, is a refusal. See docs/decisions/idempotency-keys.md.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ring::digest;
@@ -20,7 +20,7 @@ use super::refused::Refusals;
 use crate::base::{Home, Instant, JobId, KeyId, PeerName, Span, WallTime};
 use crate::model::JobRecord;
 use crate::model::record::{Birth, key_id};
-use crate::model::report::Liveness;
+use crate::model::report::{Liveness, View};
 use crate::model::spec::JobSpec;
 
 /// An idempotency key is kept this long by the time of day (milliseconds), and by the clock that nobody sets;
@@ -40,6 +40,8 @@ const SILENT_AFTER: Span = Span::secs(1);
 const YIELD_FOR: Span = Span::secs(6);
 /// A peer that wakes this late has slept.
 const SLEPT: Span = Span::millis(500);
+/// Once all members have been there this long, what a lost disk held is taken to have its new homes.
+const MENDED_AFTER: Span = Span::secs(60);
 /// Submits that wait for one key's question.
 const WAITING_MAX: usize = 256;
 /// Members that are named in a refusal.
@@ -86,6 +88,9 @@ pub(super) struct Keys {
     rows: BTreeMap<KeyId, Box<KeyRow>>,
     asking: BTreeMap<KeyId, Asking>,
     pub refused: Refusals,
+    /// Members that came back with another disk, and since when all members are there.
+    replaced: BTreeSet<PeerName>,
+    whole_since: Option<Instant>,
     started: Instant,
     counter: u64,
 }
@@ -305,6 +310,10 @@ impl Peer {
             KeyWord::Ask { .. } if !self.disk_confirmed() => {}
             KeyWord::Ask { key, number } => {
                 let knows = self.key_answer(&from, &key);
+                if knows == KeyKnown::Nothing && self.lost_disk_could_hide(&key) {
+                    // The asker may not know of that disk: it may be the new one.
+                    return;
+                }
                 // A job that is told of must be on this disk, or a crash here makes it a job that nobody knows.
                 let durable = matches!(knows, KeyKnown::Job { .. });
                 self.send(from, Message::Key(KeyWord::Told { key, number, knows }), durable);
@@ -449,10 +458,40 @@ impl Peer {
         Ok(homes)
     }
 
-    /// True if most homes of this key are among the silent: then they may have taken a job that nobody else has heard of.
+    /// True if most homes of this key are silent, or have lost what they held while another one is: then they may have taken
+    /// a job that nobody else has heard of.
     fn could_hide(&self, key: &KeyId, silent: &[PeerName]) -> bool {
         let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
-        homes.iter().filter(|h| silent.contains(&h.peer)).count() > homes.len() / 2
+        let unsure = |h: &&Home| silent.contains(&h.peer) || self.keys.replaced.contains(&h.peer);
+        homes.iter().any(|h| silent.contains(&h.peer))
+            && homes.iter().filter(unsure).count() > homes.len() / 2
+    }
+
+    /// The same as gossip shows it, where it is a lost disk that makes it so.
+    fn lost_disk_could_hide(&self, key: &KeyId) -> bool {
+        if self.keys.replaced.is_empty() {
+            return false;
+        }
+        let away = self.view.members.values().filter(|m| m.liveness != Liveness::Alive);
+        self.could_hide(key, &away.map(|m| m.peer.clone()).collect::<Vec<_>>())
+    }
+
+    /// Follows whose disk is another one than in the view before; called with every view.
+    pub(super) fn note_replaced(&mut self, before: &View) {
+        let (now, keys) = (self.now.mono, &mut self.keys);
+        // Views come when something changes: the last one has held until now.
+        if keys.whole_since.is_some_and(|since| now.since(since) >= MENDED_AFTER) {
+            keys.replaced.clear();
+        }
+        let mut whole = true;
+        for member in self.view.members.values() {
+            if before.members.get(&member.peer).is_some_and(|old| old.store != member.store) {
+                keys.replaced.insert(member.peer.clone());
+                keys.whole_since = None;
+            }
+            whole &= member.liveness == Liveness::Alive;
+        }
+        keys.whole_since = whole.then(|| keys.whole_since.unwrap_or(now));
     }
 }
 

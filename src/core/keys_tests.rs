@@ -313,6 +313,30 @@ fn forward_pointers_go_when_their_records_are_forgotten() {
     assert_eq!(pointers(&mesh), jobs[..1]);
 }
 
+/// A simulated key was answered with two jobs: one of the first job's two disks was lost, and the other one slept.
+#[test]
+fn a_new_disk_does_not_speak_for_the_old_one_while_another_home_is_silent() {
+    for asked in ["b", "c"] {
+        let mut mesh = Mesh::new(THREE, 3);
+        mesh.drop = |from, to, _| from == "c" || to == "c";
+        let (job, _) = submit(&mut mesh, "a", "k");
+        let asleep = mesh.peers.remove(&name("a")).expect("it runs");
+        mesh.set("a", |m| m.liveness = Liveness::Suspect);
+        mesh.drop = |_, _, _| false;
+        mesh.replace_disk("b", "fresh");
+        mesh.run(Span::secs(70));
+        let told = mesh.ask(asked, request("k"));
+        assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "at {asked}: {told:?}");
+        mesh.peers.insert(name("a"), asleep);
+        mesh.set("a", |m| m.liveness = Liveness::Alive);
+        mesh.run(Span::secs(61));
+        // It is mended: one of three may be dead again.
+        lose(&mut mesh, "a");
+        assert_eq!(submit(&mut mesh, asked, "k"), (job, true));
+        assert!(!submit(&mut mesh, asked, "new").1);
+    }
+}
+
 #[test]
 fn peers_of_the_version_before_are_not_asked() {
     let mut mesh = Mesh::new(&["a"], 3);
