@@ -501,9 +501,8 @@ impl Keeper {
     }
 
     /// What must be known to remove an attempt's objects: its mark, by which they are ours.
-    pub(super) fn to_remove(&self, key: AttemptKey) -> Option<Kept> {
-        let dir = self.dir(key);
-        read_json(&dir.file("remove.json")).or_else(|_| read_json(&dir.file("kubernetes.json"))).ok()
+    pub(super) fn to_remove(&self, key: AttemptKey) -> io::Result<Option<Kept>> {
+        super::remove::described(&self.dir(key), read_json)
     }
 
     /// Kubernetes has nothing of it any more.

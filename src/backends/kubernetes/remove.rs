@@ -1,6 +1,8 @@
 //! Ending an attempt's pods, and taking away what Kubernetes has of it.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use serde_json::json;
@@ -9,11 +11,23 @@ use super::api::ApiError;
 use super::names;
 use super::objects::{Job, Meta};
 use super::run::Watch;
+use crate::backends::local::files::{AttemptDir, optional};
 use crate::base::Span;
 use crate::core::api::AttemptKey;
 
 /// Between two tries to remove what is not needed any more.
 const REMOVE_AGAIN: Span = Span::secs(5);
+
+/// An attempt's description, which may be renamed at this very moment. Read in the order of that move it is never missed.
+pub(super) fn described<T>(
+    dir: &AttemptDir,
+    mut read: impl FnMut(&Path) -> io::Result<T>,
+) -> io::Result<Option<T>> {
+    match optional(read(&dir.file("kubernetes.json")))? {
+        None => optional(read(&dir.file("remove.json"))),
+        found => Ok(found),
+    }
+}
 
 impl Watch {
     /// Of the Job with this identity only, where it is known.
@@ -61,7 +75,13 @@ impl Watch {
             return;
         }
         loop {
-            match self.remove_once(key).await {
+            let removed = match self.keeper.to_remove(key) {
+                Ok(Some(kept)) => self.remove_once(key, &kept.mark).await.map_err(|e| e.to_string()),
+                Ok(None) => Ok(true),
+                // Unread is not the same as gone.
+                Err(error) => Err(error.to_string()),
+            };
+            match removed {
                 Ok(true) => break self.keeper.removed(key),
                 Ok(false) => {}
                 Err(error) => {
@@ -76,15 +96,14 @@ impl Watch {
     }
 
     /// True where nothing of ours is there under its name.
-    async fn remove_once(&self, key: AttemptKey) -> Result<bool, ApiError> {
-        let Some(kept) = self.keeper.to_remove(key) else { return Ok(true) };
+    async fn remove_once(&self, key: AttemptKey, mark: &str) -> Result<bool, ApiError> {
         let (jobs, name) = (self.jobs_folder(), names::native_name(key));
         let job: Job = match self.api.get(&jobs, &name).await {
             Ok(job) => job,
             Err(ApiError::Absent) => return Ok(true),
             Err(other) => return Err(other),
         };
-        let ours = self.keeper.labels(key, &kept.mark);
+        let ours = self.keeper.labels(key, mark);
         if ours.iter().any(|(k, v)| job.metadata.labels.get(k) != Some(v)) {
             // Somebody else's of the same name: untouched.
             return Ok(true);
@@ -94,7 +113,7 @@ impl Watch {
             self.api.delete(&jobs, &name, &meta.uid).await?;
             if meta.finalizers.iter().any(|f| f == names::FINALIZER) {
                 // Deleted just now: its version has changed.
-                return Box::pin(self.remove_once(key)).await;
+                return Box::pin(self.remove_once(key, mark)).await;
             }
         }
         match self.let_go(&name, meta).await {
@@ -129,5 +148,35 @@ impl Watch {
             return self.let_go(&name, job.metadata).await;
         }
         self.suspend(key, Some(&job.metadata.uid), true).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A Job stayed for ever: its result was kept between the two reads, which then came in the other order.
+    #[test]
+    fn a_description_is_found_whenever_it_is_renamed() {
+        for before_read in 0..3 {
+            let folder = tempfile::tempdir().expect("a folder");
+            let dir = AttemptDir::new(folder.path().to_owned());
+            std::fs::write(dir.file("kubernetes.json"), "mark").expect("writes");
+            let mut reads = 0..;
+            let found = described(&dir, |path| {
+                if reads.next() == Some(before_read) {
+                    std::fs::rename(dir.file("kubernetes.json"), dir.file("remove.json"))?;
+                }
+                std::fs::read_to_string(path)
+            });
+            assert_eq!(found.expect("reads").as_deref(), Some("mark"), "renamed before read {before_read}");
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_not_taken_for_removed() {
+        let dir = AttemptDir::new("nowhere".into());
+        assert!(described::<()>(&dir, |_| Err(io::ErrorKind::OutOfMemory.into())).is_err());
+        assert!(matches!(described::<()>(&dir, |_| Err(io::ErrorKind::NotFound.into())), Ok(None)));
     }
 }
