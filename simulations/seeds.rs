@@ -134,7 +134,6 @@ impl Totals {
             ("jobs_spread_over_clusters", seen.spread as u64),
             ("jobs_at_five_homes", seen.at_five_homes as u64),
             ("reservations_kept", seen.reserved as u64),
-            ("keys_run_twice_after_a_lost_disk", seen.twice_by_loss as u64),
             ("keys_run_twice_after_forgetting", seen.twice_forgotten as u64),
             ("messages", seen.messages),
             ("messages_lost", seen.lost),
@@ -257,8 +256,7 @@ pub fn seeds(args: &[String]) -> Result<ExitCode, String> {
             sum("linearizable_ops"),
         );
         println!(
-            "stated limits: a second job of a key ran {} times after a lost disk, {} times after the first was forgotten",
-            sum("keys_run_twice_after_a_lost_disk"),
+            "stated limit: a second job of a key ran {} times after the first was forgotten",
             sum("keys_run_twice_after_forgetting"),
         );
         println!(

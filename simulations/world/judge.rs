@@ -31,8 +31,7 @@ pub struct Outcomes {
     /// Reservations that some cluster kept, and how often a look at one found an attempt of its tenant inside.
     pub reserved: usize,
     pub inside: usize,
-    /// Keys under which a second job ran, where that is a stated limit: a disk was lost, or the first one forgotten.
-    pub twice_by_loss: usize,
+    /// Keys under which a second job ran, where that is a stated limit: the first one was forgotten.
     pub twice_forgotten: usize,
     /// Faults injected, by kind; lost and repeated messages are counted apart.
     pub faults: BTreeMap<&'static str, u64>,
@@ -169,7 +168,7 @@ impl World {
         }
     }
 
-    /// One key is one job, also where nobody was told of the first. The two stated limits are counted.
+    /// One key is one job, also where nobody was told of the first. One after the first was forgotten is counted.
     pub(super) fn check_one_job(&mut self, name: &str, job: JobId) {
         let ran = self.users.ran_as.entry(name.to_owned()).or_default();
         if ran.contains(&job) {
@@ -180,9 +179,7 @@ impl World {
         if first == job {
             return;
         }
-        if self.machines.iter().any(|m| m.replaced_at.is_some()) {
-            self.users.twice_by_loss += 1;
-        } else if self.scenario.retain.is_some() && self.is_over(&first) {
+        if self.scenario.retain.is_some() && self.is_over(&first) {
             self.users.twice_forgotten += 1;
         } else {
             self.violation(format!("S2: {name} ran as {first}, and runs as {job}"));
@@ -249,7 +246,6 @@ impl World {
             settle_bound: self.scenario.settle_bound(),
             reserved: self.reserved.kept.len(),
             inside: self.reserved.inside,
-            twice_by_loss: self.users.twice_by_loss,
             twice_forgotten: self.users.twice_forgotten,
             ..Outcomes::default()
         };

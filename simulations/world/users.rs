@@ -68,8 +68,7 @@ pub struct Users {
     pub turned_away: BTreeSet<String>,
     /// The jobs that ran under each name, the first one first,
     pub ran_as: BTreeMap<String, Vec<JobId>>,
-    /// and second ones that came with a lost disk, or after the first was forgotten.
-    pub twice_by_loss: usize,
+    /// and second ones that came after the first was forgotten.
     pub twice_forgotten: usize,
     /// The operator's question.
     limit_asked: Option<u64>,

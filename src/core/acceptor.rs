@@ -43,6 +43,8 @@ pub struct Slot {
 pub const DISK_FULL: &str = "disk nearly full";
 /// Why a home takes no second job under one idempotency key, word for word as well.
 pub const KEY_TAKEN: &str = "another job has its key";
+/// The same where that job proves that this one was never chosen: no lost disk changes this answer.
+pub const KEY_OUTRANKED: &str = "a job of higher rank has its key";
 
 impl Origin {
     /// Who holds the register.
@@ -452,13 +454,20 @@ impl Acceptor {
         if record.generation > 0 || self.slots.get(register).is_some_and(|slot| slot.value.is_some()) {
             return false;
         }
-        let Some(key) = record.key else { return false };
-        if keys.refused.contains(register) {
-            return true;
-        }
-        // A key that is over may come again.
-        self.of_key(&key).into_iter().chain(keys.moved(&key)).any(|other| {
-            RecordKey::Job(other.id()) != *register
+        keys.refused.contains(register)
+            || keys.promises.bar(record)
+            || self.rivals(record, keys).next().is_some()
+    }
+
+    /// Other jobs of this one's key that this disk holds or held. A key that is over may come again.
+    pub(super) fn rivals<'a>(
+        &'a self,
+        record: &'a JobRecord,
+        keys: &'a Keys,
+    ) -> impl Iterator<Item = &'a JobRecord> {
+        let known = record.key.iter().flat_map(|key| self.all_of_key(key).chain(keys.moved(key)));
+        known.filter(|other| {
+            other.birth != record.birth
                 && other.submitted_at.0.abs_diff(record.submitted_at.0) <= super::keys::KEPT_MS
         })
     }

@@ -106,7 +106,7 @@ impl Peer {
 
     pub(super) fn submit(&mut self, submit: Submit) {
         let Some(key) = submit.key.as_ref().map(|key| key_id(&submit.spec.tenant, key)) else {
-            return self.mint(submit, None);
+            return self.mint(submit, None, 0);
         };
         let Some((record, same)) = self.key_known(&key, &submit.spec) else {
             return self.ask_for_key(key, submit);
@@ -118,12 +118,16 @@ impl Peer {
         // The same record under the same id: whether the first try was chosen or not, this settles it.
         let begun = (submit.received.min(self.now.wall), self.now.wall);
         let origin = Origin::Job(record.birth.clone());
-        let task = Task::Create(Box::new(Value::job(record)), Fresh::No);
+        // With a disk lost its homes let it past other jobs of its key, since it may have been chosen: not if none of them has it.
+        let task = match record.generation == 0 && self.home_lost(&origin) {
+            true => Task::Settle,
+            false => Task::Create(Box::new(Value::job(record)), Fresh::No),
+        };
         self.propose(origin, task, Purpose::Submit { token, job, begun, existed: true }, PATIENCE);
     }
 
     /// Makes a new job; of one with a key nobody knows yet.
-    pub(super) fn mint(&mut self, submit: Submit, key_id: Option<KeyId>) {
+    pub(super) fn mint(&mut self, submit: Submit, key_id: Option<KeyId>, rank: u32) {
         let Submit { token, spec, key, parent, received } = submit;
         let begun = (received.min(self.now.wall), self.now.wall);
         if let Err(error) = self.can_take(&spec) {
@@ -149,7 +153,7 @@ impl Peer {
         let trace = parent.map_or_else(|| TraceId(self.rng.bytes16()), |p| p.trace);
         let mut record = JobRecord::new(birth, spec, trace, self.now.wall);
         record.trace_parent = parent.map(|p| p.span);
-        record.key = key_id;
+        (record.key, record.key_rank) = (key_id, rank);
         if record.children() > 0 && record.child_birth(0).is_none() {
             // This life has given out half a thousand million numbers: the next one begins anew.
             return self.reply_error(token, ClientError::TooMany(self.cfg.jobs_max));
@@ -245,6 +249,9 @@ impl Peer {
                 let why = "another peer took a job with it at the same moment".into();
                 ClientResponse::Error(ClientError::KeyUndecided(why))
             }
+            OpResult::Missing => ClientResponse::Error(ClientError::KeyUndecided(
+                "an earlier try with it came to nothing".into(),
+            )),
             OpResult::Rejected(why) => {
                 ClientResponse::Error(ClientError::Undecided { of: job.to_string(), why })
             }

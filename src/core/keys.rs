@@ -3,7 +3,9 @@
 //! A peer knows a key by its own row (it minted, found or once held the job) or by a record that it holds as a home. Before it mints
 //! a job under a key that it does not know it asks every other member; two that ask for one key at once hear of each
 //! other, and the one whose name sorts first goes first. A home set that could have taken the job unseen, because too many
-//! of it do not answer, is a refusal. See docs/decisions/idempotency-keys.md.
+//! of it do not answer, is a refusal; beside fewer that are silent a job takes a rank (`key_ranks`).
+//! See docs/decisions/idempotency-keys.md.
+// tidy: long because one question about a key is followed from its first word to the job or the refusal
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,13 +16,15 @@ use serde::{Deserialize, Serialize};
 use super::acceptor::{Value, ValueError};
 use super::api::{ClientError, Now, Table, Write};
 use super::client::Submit;
-use super::message::{ASKS_KEYS, KeyKnown, KeyWord, Message, RecordKey};
+use super::key_ranks::{Promises, Ranked, Ranking};
+use super::message::{ASKS_KEYS, KeyKnown, KeyWord, Message, RANKS_KEYS, RecordKey};
+use super::new_disks::NewDisks;
 use super::peer::{Peer, Timer};
 use super::refused::Refusals;
 use crate::base::{Home, Instant, JobId, KeyId, PeerName, Span, WallTime};
 use crate::model::JobRecord;
 use crate::model::record::{Birth, key_id};
-use crate::model::report::{Liveness, View};
+use crate::model::report::Liveness;
 use crate::model::spec::JobSpec;
 
 /// An idempotency key is kept this long by the time of day (milliseconds), and by the clock that nobody sets;
@@ -40,8 +44,8 @@ const SILENT_AFTER: Span = Span::secs(1);
 const YIELD_FOR: Span = Span::secs(6);
 /// A peer that wakes this late has slept.
 const SLEPT: Span = Span::millis(500);
-/// Once all members have been there this long, what a lost disk held is taken to have its new homes.
-const MENDED_AFTER: Span = Span::secs(60);
+/// Tries that came to nothing, remembered.
+const GIVEN_UP_MAX: usize = 4_096;
 /// Submits that wait for one key's question.
 const WAITING_MAX: usize = 256;
 /// Members that are named in a refusal.
@@ -80,6 +84,9 @@ struct Asking {
     waiting: Vec<Submit>,
     /// By member: the number of the newest question, and what was answered to that one.
     heard: BTreeMap<PeerName, (u64, Heard)>,
+    ranking: Ranking,
+    /// Jobs that were told of, and taken for tries that came to nothing.
+    passed_over: BTreeSet<JobId>,
 }
 
 /// Keys known here, and those that are asked for.
@@ -88,9 +95,10 @@ pub(super) struct Keys {
     rows: BTreeMap<KeyId, Box<KeyRow>>,
     asking: BTreeMap<KeyId, Asking>,
     pub refused: Refusals,
-    /// Members that came back with another disk, and since when all members are there.
-    replaced: BTreeSet<PeerName>,
-    whole_since: Option<Instant>,
+    pub promises: Promises,
+    pub disks: NewDisks,
+    /// Jobs that came to nothing; who does not know that yet still tells of them.
+    given_up: BTreeSet<JobId>,
     started: Instant,
     counter: u64,
 }
@@ -123,7 +131,9 @@ fn same_asked(known: &JobRecord, spec: &JobSpec, now: WallTime) -> bool {
 
 impl Keys {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, now: Instant) -> Result<Self, ValueError> {
-        let mut keys = Keys { started: now, refused: Refusals::recover(meta)?, ..Keys::default() };
+        let (refused, promises) = (Refusals::recover(meta)?, Promises::recover(meta)?);
+        let disks = NewDisks::recover(meta, now)?;
+        let mut keys = Keys { started: now, refused, promises, disks, ..Keys::default() };
         for (key, bytes) in meta {
             let Some(rest) = std::str::from_utf8(key).ok().and_then(|k| k.strip_prefix("key/")) else {
                 continue;
@@ -153,6 +163,14 @@ fn is_over(now: Now, at: WallTime, since: Instant) -> bool {
     now.wall.0.saturating_sub(at.0) > KEPT_MS && now.mono.since(since) > KEPT_AT_LEAST
 }
 
+fn tell_of(record: &JobRecord) -> KeyKnown {
+    match Value::job(record.clone()).encode() {
+        Ok(value) => KeyKnown::Job { job: record.id(), value },
+        // It was encoded before.
+        Err(_) => KeyKnown::Asks,
+    }
+}
+
 impl Peer {
     /// The job of a key, as far as is known here, and whether this spec is the one that it was given with.
     pub(super) fn key_known(&self, key: &KeyId, spec: &JobSpec) -> Option<(JobRecord, bool)> {
@@ -167,11 +185,21 @@ impl Peer {
 
     fn record_of_key(&self, key: &KeyId) -> Option<&JobRecord> {
         let row = self.keys.rows.get(key).filter(|row| !is_over(self.now, row.at, row.since));
-        let held = || {
-            let record = self.acceptor.of_key(key)?;
-            (!is_over(self.now, record.submitted_at, self.keys.started)).then_some(record)
-        };
-        row.map(|row| &row.record).or_else(held)
+        row.map(|row| &row.record).or_else(|| self.held_of_key(key))
+    }
+
+    /// The job that this disk has accepted as a home. A mere row may be of a try that came to nothing.
+    fn held_of_key(&self, key: &KeyId) -> Option<&JobRecord> {
+        self.acceptor
+            .of_key(key)
+            .into_iter()
+            .chain(self.keys.moved(key))
+            .find(|record| self.key_holds(record))
+    }
+
+    /// The job has a key, and that is not over.
+    pub(super) fn key_holds(&self, record: &JobRecord) -> bool {
+        record.key.is_some() && !is_over(self.now, record.submitted_at, self.keys.started)
     }
 
     /// Notes what a key stands for from now on; on disk before any home hears of the job.
@@ -182,8 +210,7 @@ impl Peer {
 
     /// The record has left this home, and its key stays: the next try is decided by the first homes, wherever the job is by then.
     pub(super) fn remember_left(&mut self, record: &JobRecord) {
-        let Some(id) = record.key.filter(|_| !is_over(self.now, record.submitted_at, self.keys.started))
-        else {
+        let Some(id) = record.key.filter(|_| self.key_holds(record)) else {
             return;
         };
         let came_again =
@@ -218,14 +245,21 @@ impl Peer {
     /// Most homes of this job hold another one of its key, so it is not chosen and never will be: nothing of it stays here.
     pub(super) fn lost_its_key(&mut self, job: &JobId, birth: &Birth) {
         self.count("keys_lost");
+        self.give_up_try(job, birth);
+        self.drop_refused(job);
+    }
+
+    /// The key does not stand for this job any more.
+    pub(super) fn give_up_try(&mut self, job: &JobId, birth: &Birth) {
+        if self.keys.given_up.len() >= GIVEN_UP_MAX {
+            self.keys.given_up.pop_first();
+        }
+        self.keys.given_up.insert(*job);
         let rows = self.keys.rows.iter().filter(|(_, row)| row.record.birth == *birth);
         for id in rows.map(|(id, _)| *id).collect::<Vec<_>>() {
             if let Some(row) = self.keys.rows.remove(&id) {
                 self.write(Write { table: Table::Meta, key: row.row, value: None });
             }
-        }
-        for write in self.acceptor.forget(job) {
-            self.write(write);
         }
     }
 
@@ -244,10 +278,12 @@ impl Peer {
             next: None,
             waiting: vec![submit],
             heard: BTreeMap::new(),
+            ranking: Ranking::default(),
+            passed_over: BTreeSet::new(),
         };
         self.keys.asking.insert(key, asking);
         self.ask_key_again(key, ASK_EVERY);
-        self.key_check(key);
+        self.key_check(key, false);
     }
 
     /// Of an older version, it would not understand the question: keys of jobs that it took are its own.
@@ -288,7 +324,7 @@ impl Peer {
         if asking.next.is_none_or(|due| now.since(due) < SLEPT) {
             return false;
         }
-        (asking.begun, asking.heard) = (now, BTreeMap::new());
+        (asking.begun, asking.heard, asking.ranking) = (now, BTreeMap::new(), Ranking::default());
         self.count("keys_asked_anew");
         self.ask_key_again(key, ASK_EVERY);
         true
@@ -301,17 +337,17 @@ impl Peer {
         let Some(asking) = self.keys.asking.get(&key) else { return };
         let yields = asking.heard.values().any(|(_, heard)| *heard == Heard::Asks);
         self.ask_key_again(key, if yields { YIELD_EVERY } else { ASK_EVERY });
-        self.key_check(key);
+        self.key_check(key, true);
     }
 
     pub(super) fn on_key_word(&mut self, from: PeerName, word: KeyWord) {
         match word {
             // What it holds may be an older copy of what it held: its "nothing" would be a lie.
-            KeyWord::Ask { .. } if !self.disk_confirmed() => {}
+            _ if !self.disk_confirmed()
+                && !matches!(word, KeyWord::Told { .. } | KeyWord::Promise { .. }) => {}
             KeyWord::Ask { key, number } => {
                 let knows = self.key_answer(&from, &key);
-                if knows == KeyKnown::Nothing && self.lost_disk_could_hide(&key) {
-                    // The asker may not know of that disk: it may be the new one.
+                if knows == KeyKnown::Nothing && self.older_asker_would_err(&from, &key) {
                     return;
                 }
                 // A job that is told of must be on this disk, or a crash here makes it a job that nobody knows.
@@ -319,33 +355,56 @@ impl Peer {
                 self.send(from, Message::Key(KeyWord::Told { key, number, knows }), durable);
             }
             KeyWord::Told { key, number, knows } => self.on_key_told(&from, key, number, knows),
+            KeyWord::Prepare { key, rank, homes } => {
+                let word = match self.held_of_key(&key) {
+                    Some(record) => KeyWord::Told { key, number: 0, knows: tell_of(record) },
+                    None => self.on_key_prepare(&from, key, rank, &homes),
+                };
+                self.send(from, Message::Key(word), true);
+            }
+            KeyWord::Promise { key, rank, doubted } => {
+                let Some(asking) = self.keys.asking.get_mut(&key) else { return };
+                asking.ranking.promised(from, rank, doubted);
+                self.key_check(key, false);
+            }
+            KeyWord::AskMended { disk } => self.on_ask_mended(from, disk),
+            KeyWord::Mended { disk } => self.on_mended(from, &disk),
         }
     }
 
     fn key_answer(&mut self, from: &PeerName, key: &KeyId) -> KeyKnown {
         if let Some(record) = self.record_of_key(key) {
-            let job = record.id();
-            return match Value::job(record.clone()).encode() {
-                Ok(value) => KeyKnown::Job { job, value },
-                // It was encoded before.
-                Err(_) => KeyKnown::Asks,
-            };
+            return tell_of(record);
         }
         let me = self.cfg.name.clone();
-        let Some(asking) = self.keys.asking.get_mut(key) else { return KeyKnown::Nothing };
+        let rank = self.keys.promises.rank(key);
+        let ranks = rank > 0 && self.wire_of(from).is_some_and(|wire| wire >= RANKS_KEYS);
+        let nothing = if ranks { KeyKnown::Promised { rank } } else { KeyKnown::Nothing };
+        let Some(asking) = self.keys.asking.get_mut(key) else { return nothing };
         if me < *from {
             return KeyKnown::Asks;
         }
         // It goes first. What it said before it asked is worth nothing now: it is asked anew, under a new number.
         self.keys.counter += 1;
         asking.heard.insert(from.clone(), (self.keys.counter, Heard::Asks));
-        KeyKnown::Nothing
+        nothing
     }
 
     fn on_key_told(&mut self, from: &PeerName, key: KeyId, number: u64, knows: KeyKnown) {
         let Some(asking) = self.keys.asking.get_mut(&key) else { return };
         let tenant = asking.tenant.clone();
         let Some((asked, heard)) = asking.heard.get_mut(from) else { return };
+        let knows = match knows {
+            // It may hold another one behind that: only promises say that none is chosen.
+            KeyKnown::Job { job, .. } if self.keys.given_up.contains(&job) => {
+                asking.passed_over.insert(job);
+                KeyKnown::Promised { rank: 0 }
+            }
+            other => other,
+        };
+        if let KeyKnown::Promised { rank } = knows {
+            asking.ranking.above(rank);
+        }
         match knows {
             KeyKnown::Job { job, value } => {
                 let Ok(Value::Job(record)) = Value::decode(&RecordKey::Job(job), &value) else { return };
@@ -357,11 +416,11 @@ impl Peer {
             _ if *asked != number => {}
             KeyKnown::Asks => {
                 *heard = Heard::Asks;
-                self.key_check(key);
+                self.key_check(key, false);
             }
-            KeyKnown::Nothing => {
+            KeyKnown::Nothing | KeyKnown::Promised { .. } => {
                 *heard = Heard::Nothing;
-                self.key_check(key);
+                self.key_check(key, false);
             }
         }
     }
@@ -394,7 +453,7 @@ impl Peer {
     }
 
     /// Mints the job once nobody can know of one, or refuses where that cannot be known.
-    fn key_check(&mut self, key: KeyId) {
+    fn key_check(&mut self, key: KeyId, again: bool) {
         // A home of it by now.
         if self.record_of_key(&key).is_some() {
             for submit in self.key_asked(&key).unwrap_or_default() {
@@ -423,25 +482,43 @@ impl Peer {
             return;
         }
         silent.extend(first.iter().cloned());
-        let undecided = !first.is_empty() || self.could_hide(&key, &silent);
-        let Some(waiting) = self.key_asked(&key) else { return };
-        if undecided {
-            self.count("keys_undecided");
-            let named: Vec<&str> = silent.iter().take(NAMED_MAX).map(PeerName::as_str).collect();
-            let more = silent.len() - named.len();
-            let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            let why = format!("{}{more} do not answer and may hold a job of it", named.join(", "));
-            for submit in waiting {
-                self.reply_error(submit.token, ClientError::KeyUndecided(why.clone()));
+        let ranked = if !first.is_empty() || self.could_hide(&key, &silent) {
+            Ranked::Undecided(silent)
+        } else {
+            let Some(mut asking) = self.keys.asking.remove(&key) else { return };
+            let ranked = self.rank_key(key, &mut asking.ranking, &silent, again);
+            self.keys.asking.insert(key, asking);
+            ranked
+        };
+        match ranked {
+            Ranked::Wait => {}
+            Ranked::Undecided(silent) => self.key_undecided(&key, &silent),
+            Ranked::Mint(rank) => {
+                for submit in self.key_asked(&key).unwrap_or_default() {
+                    // The first that may be taken is the job; the others are told of it.
+                    match self.record_of_key(&key) {
+                        Some(_) => self.submit(submit),
+                        None => self.mint(submit, Some(key), rank),
+                    }
+                }
             }
-            return;
         }
-        for submit in waiting {
-            // The first that may be taken is the job; the others are told of it.
-            match self.record_of_key(&key) {
-                Some(_) => self.submit(submit),
-                None => self.mint(submit, Some(key)),
-            }
+    }
+
+    fn key_undecided(&mut self, key: &KeyId, silent: &[PeerName]) {
+        self.count("keys_undecided");
+        // One may have come to something since: the next try looks again.
+        for job in self.keys.asking.get(key).iter().flat_map(|asking| &asking.passed_over) {
+            self.keys.given_up.remove(job);
+        }
+        let named: Vec<&str> = silent.iter().take(NAMED_MAX).map(PeerName::as_str).collect();
+        let why = match silent.len() - named.len() {
+            _ if silent.is_empty() => "another peer asks for it at the same moment".into(),
+            0 => format!("{} do not answer and may hold a job of it", named.join(", ")),
+            more => format!("{} and {more} more do not answer and may hold a job of it", named.join(", ")),
+        };
+        for submit in self.key_asked(key).unwrap_or_default() {
+            self.reply_error(submit.token, ClientError::KeyUndecided(why.clone()));
         }
     }
 
@@ -462,36 +539,17 @@ impl Peer {
     /// a job that nobody else has heard of.
     fn could_hide(&self, key: &KeyId, silent: &[PeerName]) -> bool {
         let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
-        let unsure = |h: &&Home| silent.contains(&h.peer) || self.keys.replaced.contains(&h.peer);
+        let doubted = self.doubted(&homes);
+        let unsure = |h: &&Home| silent.contains(&h.peer) || doubted.contains(&h.peer);
         homes.iter().any(|h| silent.contains(&h.peer))
             && homes.iter().filter(unsure).count() > homes.len() / 2
     }
 
-    /// The same as gossip shows it, where it is a lost disk that makes it so.
-    fn lost_disk_could_hide(&self, key: &KeyId) -> bool {
-        if self.keys.replaced.is_empty() {
-            return false;
-        }
+    /// One of the version before asks for no promise, so it does not hear whose disk is doubted: this peer stays silent instead.
+    fn older_asker_would_err(&self, asker: &PeerName, key: &KeyId) -> bool {
         let away = self.view.members.values().filter(|m| m.liveness != Liveness::Alive);
-        self.could_hide(key, &away.map(|m| m.peer.clone()).collect::<Vec<_>>())
-    }
-
-    /// Follows whose disk is another one than in the view before; called with every view.
-    pub(super) fn note_replaced(&mut self, before: &View) {
-        let (now, keys) = (self.now.mono, &mut self.keys);
-        // Views come when something changes: the last one has held until now.
-        if keys.whole_since.is_some_and(|since| now.since(since) >= MENDED_AFTER) {
-            keys.replaced.clear();
-        }
-        let mut whole = true;
-        for member in self.view.members.values() {
-            if before.members.get(&member.peer).is_some_and(|old| old.store != member.store) {
-                keys.replaced.insert(member.peer.clone());
-                keys.whole_since = None;
-            }
-            whole &= member.liveness == Liveness::Alive;
-        }
-        keys.whole_since = whole.then(|| keys.whole_since.unwrap_or(now));
+        self.wire_of(asker).is_some_and(|wire| wire < RANKS_KEYS)
+            && self.could_hide(key, &away.map(|m| m.peer.clone()).collect::<Vec<_>>())
     }
 }
 

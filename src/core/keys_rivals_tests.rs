@@ -2,19 +2,38 @@
 
 use super::*;
 
-#[test]
-fn of_two_jobs_of_one_key_at_the_same_homes_one_is_dropped() {
+/// A mesh of three in which `a` has minted a job that only it holds; its caller was told that the outcome is unknown.
+fn a_holds_one_alone() -> (Mesh, JobId) {
     let mut mesh = Mesh::new(THREE, 3);
-    // It is cut off while it makes the job: it holds it alone, and its caller is told that the outcome is unknown.
     mesh.drop = |_, _, message| matches!(message, Message::Register(_) | Message::Answer(_));
     mesh.input(&name("a"), Input::Client { token: 900, request: request("k") });
     mesh.run(Span::secs(12));
     let told = mesh.replies.remove(&900);
-    assert!(matches!(told, Some(ClientResponse::Error(ClientError::Unknown { .. }))), "{told:?}");
+    let Some(ClientResponse::Error(ClientError::Unknown { job: Some(job), .. })) = told else {
+        panic!("{told:?}")
+    };
     mesh.drop = |from, to, _| from == "a" || to == "a";
-    let alone: Vec<JobId> = mesh.peers[&name("a")].acceptor.jobs().map(JobRecord::id).collect();
+    (mesh, job)
+}
+
+/// All jobs that any disk holds.
+fn all_held(mesh: &Mesh) -> BTreeSet<JobId> {
+    mesh.peers.values().flat_map(|core| core.acceptor.jobs().map(JobRecord::id)).collect()
+}
+
+/// The homes promise, and the asker never hears of it.
+fn promises_for_nothing(mesh: &mut Mesh, asker: &str) {
+    mesh.drop = |from, to, m| from == "a" || to == "a" || matches!(m, Message::Key(KeyWord::Promise { .. }));
+    let told = mesh.ask(asker, request("k"));
+    assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "{told:?}");
+    mesh.drop = |_, _, _| false;
+}
+
+#[test]
+fn of_two_jobs_of_one_key_at_the_same_homes_one_is_dropped() {
+    let (mut mesh, alone) = a_holds_one_alone();
     let (job, _) = submit(&mut mesh, "b", "k");
-    assert!(alone.len() == 1 && alone[0] != job);
+    assert_eq!(all_held(&mesh), BTreeSet::from([alone, job]));
     mesh.drop = |_, _, _| false;
     mesh.run(Span::secs(30));
     for peer in THREE {
@@ -79,11 +98,7 @@ fn a_refusal_outlives_the_job_that_caused_it_until_the_refused_one_is_seen_chose
 /// its key, one that nobody else had ever taken.
 #[test]
 fn a_job_whose_key_another_has_outlives_a_lost_disk() {
-    let mut mesh = Mesh::new(THREE, 3);
-    mesh.drop = |_, _, message| matches!(message, Message::Register(_) | Message::Answer(_));
-    mesh.input(&name("a"), Input::Client { token: 900, request: request("k") });
-    mesh.run(Span::secs(12));
-    mesh.drop = |from, to, _| from == "a" || to == "a";
+    let (mut mesh, _) = a_holds_one_alone();
     let (job, _) = submit(&mut mesh, "b", "k");
     let held = |mesh: &Mesh, peer: &str| mesh.peers[&name(peer)].acceptor.job(&job).is_some();
     assert!(!held(&mesh, "a") && held(&mesh, "b") && held(&mesh, "c"));
@@ -95,6 +110,104 @@ fn a_job_whose_key_another_has_outlives_a_lost_disk() {
         assert_eq!(mesh.get(peer, job).map(|record| record.id()), Ok(job), "at {peer}");
     }
     mesh.end("c", job);
+}
+
+/// In one simulated run of 2,800 both ran: each of the two homes that were left held one, and either might have been chosen.
+#[test]
+fn after_a_lost_disk_the_rank_says_which_of_two_jobs_was_never_chosen() {
+    let (mut mesh, _) = a_holds_one_alone();
+    let (job, _) = submit(&mut mesh, "b", "k");
+    mesh.replace_disk("c", "fresh");
+    mesh.drop = |_, _, _| false;
+    mesh.run(Span::secs(90));
+    assert_eq!(all_held(&mesh), BTreeSet::from([job]));
+    for peer in THREE {
+        assert_eq!(submit(&mut mesh, peer, "k"), (job, true), "at {peer}");
+    }
+}
+
+/// A promise alone proves nothing: the other homes may have given none.
+#[test]
+fn a_chosen_job_passes_a_promise_once_a_disk_is_lost_but_not_beside_that_disks_last_answer() {
+    let mut mesh = Mesh::new(THREE, 3);
+    mesh.drop = |from, to, m| (from == "b" || to == "b") && !matches!(m, Message::Key(_));
+    let (job, _) = submit(&mut mesh, "a", "k");
+    mesh.run(Span::secs(1));
+    let of_job = |m: &Message| matches!(m, Message::Register(r) if r.key == RecordKey::Job(job));
+    let first = mesh.sent.iter().find(|(_, to, m)| to.as_str() == "b" && of_job(m)).cloned();
+    let (from, b, message) = first.expect("its first accept");
+    let prepare = KeyWord::Prepare { key: key_id("default", "k"), rank: 1, homes: Vec::new() };
+    mesh.input(&b, Input::Message { from: name("c"), message: Message::Key(prepare) });
+    mesh.replace_disk("c", "fresh");
+    mesh.input(&b, Input::Message { from, message });
+    assert!(mesh.peers[&b].acceptor.job(&job).is_none());
+    mesh.drop = |_, _, _| false;
+    mesh.run(Span::secs(30));
+    assert_eq!(mesh.get("b", job).map(|record| record.id()), Ok(job));
+}
+
+#[test]
+fn promises_outlive_a_restart_keep_a_lower_job_out_and_let_the_next_try_in() {
+    let (mut mesh, alone) = a_holds_one_alone();
+    promises_for_nothing(&mut mesh, "b");
+    for peer in ["b", "c"] {
+        mesh.start(peer);
+    }
+    mesh.views();
+    mesh.run(Span::secs(60));
+    assert_eq!(all_held(&mesh), BTreeSet::new());
+    let (job, existed) = submit(&mut mesh, "a", "k");
+    assert!(job != alone && !existed);
+    assert_eq!(mesh.get("c", job).expect("taken").key_rank, 2);
+}
+
+#[test]
+fn a_key_costs_no_promise_while_every_member_answers() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    submit(&mut mesh, "a", "k");
+    assert!(!mesh.sent.iter().any(|(.., m)| matches!(m, Message::Key(KeyWord::Prepare { .. }))));
+}
+
+#[test]
+fn homes_of_the_version_before_are_asked_for_no_promise() {
+    let mut mesh = Mesh::new(&["a", "c"], 3);
+    mesh.wire.insert(name("b"), ASKS_KEYS);
+    mesh.join("b", "b");
+    lose(&mut mesh, "a");
+    let (job, _) = submit(&mut mesh, "c", "k");
+    assert_eq!(mesh.get("c", job).expect("taken").key_rank, 0);
+    assert!(!mesh.sent.iter().any(|(.., m)| matches!(m, Message::Key(KeyWord::Prepare { .. }))));
+}
+
+/// Its minter is no home, and nobody asks it again: it tells of the job as long as the key holds.
+#[test]
+fn a_try_that_no_home_has_does_not_block_its_key() {
+    for lost_disk in [false, true] {
+        let mut mesh = Mesh::new(FIVE, 3);
+        let key = (0..).map(|n| format!("k{n}")).find(|key| !homes_of(&mesh, key).contains(&"a".into()));
+        let key = key.expect("some key");
+        let homes = homes_of(&mesh, &key);
+        mesh.drop = |_, _, message| matches!(message, Message::Register(_));
+        mesh.input(&name("a"), Input::Client { token: 900, request: request(&key) });
+        mesh.run(Span::secs(12));
+        mesh.drop = |_, _, _| false;
+        let prepare = KeyWord::Prepare { key: key_id("default", &key), rank: 1, homes: Vec::new() };
+        for home in &homes[..2] {
+            mesh.input(
+                &name(home),
+                Input::Message { from: name(&homes[2]), message: Message::Key(prepare.clone()) },
+            );
+        }
+        if lost_disk {
+            mesh.replace_disk(&homes[2], "fresh");
+        }
+        let told = mesh.ask(&homes[0], request(&key));
+        assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "{lost_disk}: {told:?}");
+        let (job, existed) = submit(&mut mesh, &homes[0], &key);
+        assert!(!existed);
+        mesh.run(Span::secs(60));
+        assert_eq!(all_held(&mesh), BTreeSet::from([job]));
+    }
 }
 
 /// Two peers that proposed other homes for one key may each have had a job of it chosen. The home that both have in common keeps
@@ -135,4 +248,51 @@ fn of_two_jobs_of_one_key_at_other_homes_both_go_on() {
     mesh.run(Span::secs(60));
     let held: BTreeSet<JobId> = mesh.peers[&name("a")].acceptor.jobs().map(JobRecord::id).collect();
     assert_eq!(held, BTreeSet::from([job, other]));
+}
+
+/// Five peers and a key of which `a` is no home. It has minted a job that only the first home holds.
+fn a_minted_for_others() -> (Mesh, String) {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let key =
+        (0..).map(|n| format!("k{n}")).find(|key| homes_of(&mesh, key) == ["b", "c", "d"]).expect("some key");
+    mesh.drop = |from, to, message| matches!(message, Message::Register(_)) && (from, to) != ("a", "b");
+    mesh.input(&name("a"), Input::Client { token: 900, request: request(&key) });
+    mesh.run(Span::secs(12));
+    (mesh, key)
+}
+
+/// Its minter was told "no such job" at every try, and so was whoever heard of it there.
+#[test]
+fn the_tombstone_of_an_outranked_job_does_not_keep_its_key() {
+    let (mut mesh, key) = a_minted_for_others();
+    mesh.drop = |from, to, _| ["a", "b"].contains(&from) || ["a", "b"].contains(&to);
+    let (job, _) = submit(&mut mesh, "c", &key);
+    mesh.replace_disk("d", "fresh");
+    mesh.drop = |_, _, _| false;
+    mesh.run(Span::secs(90));
+    assert_eq!(all_held(&mesh), BTreeSet::from([job]));
+    let told = mesh.ask("a", request(&key));
+    assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "{told:?}");
+    assert_eq!(submit(&mut mesh, "a", &key), (job, true));
+}
+
+#[test]
+fn a_try_that_was_given_up_and_chosen_all_the_same_is_found_again() {
+    let (mut mesh, key) = a_minted_for_others();
+    mesh.drop = |_, _, _| false;
+    let (job, _) = submit(&mut mesh, "a", &key);
+    mesh.peers.get_mut(&name("e")).expect("it runs").keys.given_up.insert(job);
+    let told = mesh.ask("e", request(&key));
+    assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "{told:?}");
+    assert_eq!(submit(&mut mesh, "e", &key), (job, true));
+}
+
+#[test]
+fn a_promise_is_passed_also_where_a_home_of_the_version_before_is_back() {
+    let mut mesh = Mesh::new(&["b", "c"], 3);
+    mesh.wire.insert(name("a"), ASKS_KEYS);
+    mesh.join("a", "a");
+    promises_for_nothing(&mut mesh, "b");
+    let (job, _) = submit(&mut mesh, "c", "k");
+    assert_eq!(mesh.get("c", job).expect("taken").key_rank, 2);
 }

@@ -324,11 +324,21 @@ fn a_new_disk_does_not_speak_for_the_old_one_while_another_home_is_silent() {
         mesh.set("a", |m| m.liveness = Liveness::Suspect);
         mesh.drop = |_, _, _| false;
         mesh.replace_disk("b", "fresh");
+        // What the third home has seen of it is on its disk.
+        mesh.start("c");
+        mesh.views();
         mesh.run(Span::secs(70));
         let told = mesh.ask(asked, request("k"));
         assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "at {asked}: {told:?}");
         mesh.peers.insert(name("a"), asleep);
+        // That it is there mends nothing: its job must have left the old disk.
+        mesh.drop = |_, _, message| matches!(message, Message::Register(_));
         mesh.set("a", |m| m.liveness = Liveness::Alive);
+        mesh.run(Span::secs(120));
+        mesh.drop = |from, to, _| from == "a" || to == "a";
+        let told = mesh.ask(asked, request("k"));
+        assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "at {asked}: {told:?}");
+        mesh.drop = |_, _, _| false;
         mesh.run(Span::secs(61));
         // It is mended: one of three may be dead again.
         lose(&mut mesh, "a");

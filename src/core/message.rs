@@ -11,8 +11,9 @@ use crate::model::record::Birth;
 /// The newest of these messages that this peer reads; gossiped as `build.wire`. Frames still begin with the version of
 /// `transport::codec`. From 0x5302 on `ClaimWith` and `ClaimStateWith` are read, from 0x5303 on `Tenants`, from 0x5304
 /// on `TenantsWord`, from 0x5305 on records of jobs with groups, from 0x5306 on reservations, from
-/// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds; others are sent the plain forms. See docs/decisions/messages-that-grow.md.
-pub const SPEAKS: u16 = AGREES;
+/// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds, from 0x5309 on ranks of keys;
+/// others are sent the plain forms. See docs/decisions/messages-that-grow.md.
+pub const SPEAKS: u16 = RANKS_KEYS;
 /// From here on terms and tenants are read,
 pub const SPEAKS_TERMS: u16 = 0x5303;
 /// and from here on the question which tenants there are.
@@ -25,6 +26,8 @@ pub const SPEAKS_RESERVE: u16 = 0x5306;
 pub const ASKS_KEYS: u16 = 0x5307;
 /// From here on a home tells what it holds, instead of reading.
 pub const AGREES: u16 = 0x5308;
+/// From here on a home promises a rank for a key, and says whether a lost disk is mended.
+pub const RANKS_KEYS: u16 = 0x5309;
 
 /// Which register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -207,6 +210,34 @@ pub enum KeyWord {
         /// What.
         knows: KeyKnown,
     },
+    /// To a home: unless you know a job of this key, take none below this rank. Else `Told` is the answer.
+    Prepare {
+        /// Which key.
+        key: KeyId,
+        /// The rank of the job that is to come.
+        rank: u32,
+        /// Its homes.
+        homes: Vec<Home>,
+    },
+    /// Promised, and on disk.
+    Promise {
+        /// Echoed.
+        key: KeyId,
+        /// Echoed.
+        rank: u32,
+        /// Homes whose disks may not hold what their peers once did.
+        doubted: Vec<PeerName>,
+    },
+    /// Have all your jobs with a key that I am a home of left this member's older disks? No is not answered.
+    AskMended {
+        /// The member and its new disk.
+        disk: Home,
+    },
+    /// They have.
+    Mended {
+        /// Echoed.
+        disk: Home,
+    },
 }
 
 /// What a peer knows of an idempotency key.
@@ -222,6 +253,11 @@ pub enum KeyKnown {
         job: JobId,
         /// and its record as the sender has it.
         value: Encoded,
+    },
+    /// No job, but it has promised to take none below a rank.
+    Promised {
+        /// This one.
+        rank: u32,
     },
 }
 

@@ -24,8 +24,6 @@ const ASK_EVERY: Span = Span::millis(400);
 const TOLD: usize = 4;
 /// Once most of the mesh has answered, the others are waited for so long. What they say later still counts.
 const PATIENCE: Span = Span::secs(5);
-/// Marks that were heard go to this disk along with its own commits, at most this often.
-const NOTE_EVERY: Span = Span::secs(2);
 
 /// A disk that was ever used holds it: the core writes it with its first commit.
 pub(super) const MARK_KEY: &[u8] = b"mark";
@@ -52,9 +50,6 @@ pub(super) struct Past {
     /// Since when most of the mesh has answered.
     most_since: Option<Instant>,
     others: BTreeMap<PeerName, Remembered>,
-    /// Those of them that this disk does not hold yet, and when they may go there.
-    unnoted: BTreeSet<PeerName>,
-    note_at: Instant,
 }
 
 impl Past {
@@ -100,15 +95,10 @@ impl Peer {
         self.past.confirmed && self.past.over.is_none()
     }
 
-    /// At the end of each step: its writes are one commit more.
+    /// At the end of each step: its writes are one commit more. What is only seen of others is none, or marks would cause marks.
     pub(super) fn count_commit(&mut self) {
-        if self.out.iter().any(|o| matches!(o, Output::Write(_))) {
-            if !self.past.unnoted.is_empty() && self.now.mono >= self.past.note_at {
-                self.past.note_at = self.now.mono + NOTE_EVERY;
-                for peer in std::mem::take(&mut self.past.unnoted) {
-                    self.note_disk(&peer);
-                }
-            }
+        let seen = |write: &Write| write.table == Table::Meta && write.key.starts_with(SEEN_PREFIX);
+        if self.out.iter().any(|o| matches!(o, Output::Write(write) if !seen(write))) {
             self.past.mark += 1;
             let value = Some(self.past.mark.to_be_bytes().to_vec());
             self.write(Write { table: Table::Meta, key: MARK_KEY.to_vec(), value });
@@ -132,6 +122,7 @@ impl Peer {
         }
         if settled {
             self.tell_mark();
+            self.ask_about_disks();
         }
     }
 
@@ -232,37 +223,27 @@ impl Peer {
         };
         let before = held.filter(|seen| (seen.boot, seen.nonce) != (new.boot, new.nonce));
         if !keep {
-            self.past.others.insert(from.clone(), Remembered { store: life.store, seen: new });
-            match before {
-                // It gives away every copy from before this start, however old, and starts are rare.
-                Some(_) => self.note_disk(from),
-                None => _ = self.past.unnoted.insert(from.clone()),
-            }
+            // At once: this may be the one witness that answers, after a crash of its own.
+            self.note_disk(from, Some(Remembered { store: life.store, seen: new }));
         }
         before
     }
 
-    fn note_disk(&mut self, peer: &PeerName) {
-        let Some(remembered) = self.past.others.get(peer) else { return };
-        let value = serde_json::to_vec(remembered).expect("what was seen has only plain fields");
+    fn note_disk(&mut self, peer: &PeerName, seen: Option<Remembered>) {
+        let value = seen.as_ref().map(|seen| serde_json::to_vec(seen).expect("it has only plain fields"));
         let key = [SEEN_PREFIX, peer.as_str().as_bytes()].concat();
-        self.write(Write { table: Table::Meta, key, value: Some(value) });
+        self.write(Write { table: Table::Meta, key, value });
+        match seen {
+            Some(seen) => self.past.others.insert(peer.clone(), seen),
+            None => self.past.others.remove(peer),
+        };
     }
 
-    /// Who goes away may come back with an older disk, and this peer may have been started anew by then.
-    pub(super) fn note_disks_of_absent(&mut self) {
-        let away = |p: &PeerName| self.view.members.get(p).is_none_or(|m| m.liveness != Liveness::Alive);
-        let gone: Vec<PeerName> = self.past.others.keys().filter(|p| away(p)).cloned().collect();
-        for peer in gone {
-            if self.view.members.contains_key(&peer) {
-                if self.past.unnoted.remove(&peer) {
-                    self.note_disk(&peer);
-                }
-            } else if !self.view.members.is_empty() {
-                self.past.others.remove(&peer);
-                let key = [SEEN_PREFIX, peer.as_str().as_bytes()].concat();
-                self.write(Write { table: Table::Meta, key, value: None });
-            }
+    /// Nothing is kept of who is no member any more.
+    pub(super) fn forget_disks_of_removed(&mut self) {
+        let removed = |p: &&PeerName| !self.view.members.is_empty() && !self.view.members.contains_key(*p);
+        for peer in self.past.others.keys().filter(removed).cloned().collect::<Vec<_>>() {
+            self.note_disk(&peer, None);
         }
     }
 }
@@ -370,12 +351,8 @@ mod tests {
     fn what_was_seen_outlives_the_one_who_saw_it() {
         let mut b = started("b", 1, 0, &["a", "b"]);
         let first = DiskLife { store: STORE, boot: 3, nonce: 9, start: 40 };
-        says(&mut b, at(10), "a", DiskWord::Mark { life: first, mark: 70 });
-        says(&mut b, at(11), "a", DiskWord::Mark { life: first, mark: 60 });
-        // The peer goes away: that is when its mark is put on the disk at the latest.
-        let mut away = view(&["a", "b"]);
-        away.members.get_mut(&name("a")).expect("a").liveness = Liveness::Lost;
-        let out = b.step(at(20), Input::View(away.into()));
+        let mut out = says(&mut b, at(10), "a", DiskWord::Mark { life: first, mark: 70 });
+        out.extend(says(&mut b, at(11), "a", DiskWord::Mark { life: first, mark: 60 }));
         let mut disk = DiskImage::default();
         for output in out {
             if let Output::Write(Write { table, key, value: Some(value) }) = output {
@@ -397,18 +374,19 @@ mod tests {
         assert_eq!(b.past.others[&name("a")].seen.mark, 70);
     }
 
-    /// A simulated job ran twice: the one witness that answered had heard of the later start, and crashed with it in memory.
+    /// Two simulated jobs ran twice: the one witness that answered had crashed with a later start, or a higher mark, in memory.
     #[test]
-    fn another_start_of_a_disk_is_written_down_at_once() {
+    fn every_mark_is_written_down_at_once_and_causes_no_other() {
         let mut b = started("b", 1, 0, &["a", "b"]);
+        let own = b.past.mark;
         let mut noted = |ms, boot, mark| {
             let life = DiskLife { store: STORE, boot, nonce: boot, start: mark };
             let out = says(&mut b, at(ms), "a", DiskWord::Mark { life, mark });
             out.iter().any(|o| matches!(o, Output::Write(write) if write.key == b"seen/a"))
         };
-        noted(10, 1, 29);
-        assert!(!noted(20, 1, 38), "a mark alone costs no commit");
-        assert!(noted(30, 2, 43));
+        assert!(noted(10, 1, 29) && noted(20, 1, 38) && noted(30, 2, 43));
+        assert!(!noted(40, 2, 43), "nothing new");
+        assert_eq!(b.past.mark, own);
     }
 
     #[test]

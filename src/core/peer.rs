@@ -309,7 +309,7 @@ impl Peer {
         let before = std::mem::replace(&mut self.view, view);
         self.exec.elsewhere_due = true;
         self.note_away();
-        self.note_replaced(&before);
+        self.note_disks();
         self.confirm_disk();
         self.ask_tenants();
         for member in self.view.members.values() {
@@ -326,7 +326,7 @@ impl Peer {
         }
         if !same {
             self.contacts_follow_members();
-            self.note_disks_of_absent();
+            self.forget_disks_of_removed();
         }
         self.clients_retry_locates();
     }

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::acceptor::{Handled, KEY_TAKEN, Room};
+use super::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room};
 use super::later::{NO_ANSWER, rests};
 use super::message::{
     AnswerBody, Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
@@ -485,15 +485,13 @@ impl Peer {
         let room = Room { disk_full: self.disk_full, jobs_max: self.cfg.jobs_max };
         let me = self.cfg.name.clone();
         self.watch_accept(&request);
-        let mut handled = match self.too_young(&request) {
+        let handled = match self.too_young(&request) {
             true => Handled::refused("it ended a short while ago by the clock here"),
             false => {
                 self.acceptor.handle_read((&me, self.cfg.store), &from, &request, value, room, &self.keys)
             }
         };
-        if handled.key_taken() {
-            handled = self.refuse_for_key(&from, &request, handled);
-        }
+        let handled = self.mind_keys(&from, &request, handled);
         // Every answer speaks of what this disk holds, so it waits for the writes before it even when it
         // writes nothing itself: a repeated accept, or a read, may find a value that is not synced yet.
         let durable = true;
@@ -638,9 +636,16 @@ impl Peer {
         }
         if op.refusals.len() > homes - majority {
             // That its key is taken says something for good only where all of them say it.
-            let other = op.refusals.values().find(|why| *why != KEY_TAKEN);
-            let why = other.or(op.refusals.values().next()).cloned().unwrap_or_default();
+            let other = op.refusals.values().find(|why| !for_its_key(why));
+            let why = other.map_or(KEY_TAKEN, String::as_str).to_owned();
             return self.op_end(op, OpResult::Rejected(why));
+        }
+        let outranked = |home: &Home| op.refusals.get(&home.peer).is_some_and(|why| why == KEY_OUTRANKED);
+        if op.homes.iter().any(outranked)
+            && op.homes.iter().filter(|home| outranked(home) || self.disk_gone(home)).count()
+                > homes - majority
+        {
+            return self.op_end(op, OpResult::Rejected(KEY_TAKEN.into()));
         }
         let enough = if matches!(op.task, Task::SettleAll) { homes } else { majority };
         match op.phase {
@@ -715,6 +720,12 @@ impl Peer {
         });
         let Some((_, bytes)) = newest else {
             return match op.task.clone() {
+                // As in `submit`: its homes would let it past another job of its key.
+                Task::Create(_, Fresh::Keyed | Fresh::No)
+                    if matches!(op.purpose, Purpose::Submit { .. }) && self.home_lost(&op.origin) =>
+                {
+                    self.op_end(op, OpResult::Missing);
+                }
                 Task::Create(value, _) => match value.encode() {
                     Ok(bytes) => {
                         op.proposed = Some((*value, bytes));
@@ -756,7 +767,7 @@ impl Peer {
         let Some((value, bytes)) = op.proposed.take() else {
             return self.op_end(op, OpResult::Rejected("nothing was proposed".into()));
         };
-        if op.refusals.get(&self.cfg.name).is_some_and(|why| why == KEY_TAKEN) {
+        if op.refusals.get(&self.cfg.name).is_some_and(|why| for_its_key(why)) {
             self.hold_chosen(&op, &value, bytes);
         }
         let generation = op.generation;
@@ -841,6 +852,11 @@ impl Peer {
         {
             self.lost_its_key(job, birth);
         }
+        if let (OpResult::Missing, Purpose::Submit { job, .. }, Origin::Job(birth)) =
+            (&result, &op.purpose, &op.origin)
+        {
+            self.give_up_try(job, birth);
+        }
         self.op_done(op.purpose, result);
         match self.proposer.lines.get_mut(&key).and_then(VecDeque::pop_front) {
             Some(mut next) => {
@@ -916,6 +932,10 @@ impl Peer {
             }
         }
     }
+}
+
+fn for_its_key(why: &str) -> bool {
+    why == KEY_TAKEN || why == KEY_OUTRANKED
 }
 
 /// The changed value, a refusal, or none where the task changes nothing.

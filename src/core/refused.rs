@@ -1,21 +1,24 @@
 //! Jobs that this home has refused because another one has their idempotency key.
 //!
 //! Who is refused by most homes drops the job, so a refusal must hold for good: also when the other job is dropped in its turn,
-//! or after a restart. Only two things lift it: this peer sees the job chosen all the same, or a disk of its homes is lost.
+//! or after a restart. Only two things lift it: this peer sees the job chosen all the same, or a disk of its homes is lost
+//! and no job of higher rank proves that it was never chosen.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::acceptor::{Handled, Room, Value, ValueError};
+use super::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room, Value, ValueError};
 use super::api::{Table, Write};
-use super::message::{Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
+use super::message::{AnswerBody, Ballot, Origin, RANKS_KEYS, RecordKey, RegisterBody, RegisterRequest};
 use super::peer::Peer;
+use super::rows::read_named;
 use crate::base::{Home, Instant, JobId, PeerName, Span, WallTime};
+use crate::model::JobRecord;
 
 const PREFIX: &str = "refused/";
 /// Refusals kept; the oldest goes first. Each takes two peers that mint one key and do not hear each other.
-const KEPT_MAX: usize = 4_096;
+const KEPT_MAX: usize = if cfg!(test) { 64 } else { 4_096 };
 /// A job that others go on sending is read this often: it may be chosen without this home.
 const LOOK_EVERY: Span = Span::secs(10);
 
@@ -24,13 +27,23 @@ struct Refusal {
     at: WallTime,
     /// What its empty register had promised: that is not kept.
     promised: Ballot,
+    /// Not lifted by a lost disk.
+    #[serde(default)]
+    outranked: bool,
+    /// It was held here once, and has a tombstone.
+    #[serde(default)]
+    dropped: bool,
     #[serde(skip)]
     looked: Option<Instant>,
 }
 
 /// All of this disk.
 #[derive(Debug, Default)]
-pub(super) struct Refusals(BTreeMap<JobId, Refusal>);
+pub(super) struct Refusals {
+    jobs: BTreeMap<JobId, Refusal>,
+    /// Ballots that were promised for jobs not held here, when a disk of theirs was lost already: that one has no part in them.
+    after_loss: BTreeMap<JobId, Ballot>,
+}
 
 fn row(job: &JobId, refusal: Option<&Refusal>) -> Write {
     let value = refusal.map(|refusal| serde_json::to_vec(refusal).expect("a refusal has only plain fields"));
@@ -39,50 +52,66 @@ fn row(job: &JobId, refusal: Option<&Refusal>) -> Write {
 
 impl Refusals {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
-        let read = |(job, bytes): (&[u8], &Vec<u8>)| {
-            let job = std::str::from_utf8(job).ok().and_then(|job| job.parse().ok());
-            job.zip(serde_json::from_slice(bytes).ok())
-                .ok_or_else(|| ValueError::Malformed("a refusal".into()))
-        };
-        let rows = meta.iter().filter_map(|(key, bytes)| Some((key.strip_prefix(PREFIX.as_bytes())?, bytes)));
-        rows.map(read).collect::<Result<_, _>>().map(Self)
+        Ok(Self { jobs: read_named(meta, PREFIX)?, after_loss: BTreeMap::new() })
+    }
+
+    /// The refusal of this job; a new one may push the oldest out.
+    fn entry(&mut self, job: JobId, at: WallTime, writes: &mut Vec<Write>) -> &mut Refusal {
+        if !self.jobs.contains_key(&job) && self.jobs.len() >= KEPT_MAX {
+            let oldest = self.jobs.iter().min_by_key(|(_, refusal)| refusal.at).map(|(job, _)| *job);
+            writes.extend(oldest.inspect(|job| _ = self.jobs.remove(job)).map(|job| row(&job, None)));
+        }
+        self.jobs.entry(job).or_insert(Refusal {
+            at,
+            promised: Ballot::default(),
+            outranked: false,
+            dropped: false,
+            looked: None,
+        })
     }
 
     pub fn contains(&self, register: &RecordKey) -> bool {
-        matches!(register, RecordKey::Job(job) if self.0.contains_key(job))
+        matches!(register, RecordKey::Job(job) if self.jobs.contains_key(job))
     }
+}
+
+/// Most of the lower one's homes had promised not to take it.
+fn outranks(high: &JobRecord, low: &JobRecord) -> bool {
+    let (ours, theirs) = (&high.birth.homes, &low.birth.homes);
+    high.key_rank > low.key_rank
+        && ours.len() == theirs.len()
+        && ours.iter().all(|home| theirs.iter().any(|other| other.peer == home.peer))
 }
 
 impl Peer {
     /// The acceptor has refused an accept for its key's sake. What is answered, and what must be on disk before.
-    pub(super) fn refuse_for_key(
+    fn refuse_for_key(
         &mut self,
         from: &PeerName,
         request: &RegisterRequest,
         mut refused: Handled,
     ) -> Handled {
-        let (RecordKey::Job(job), RegisterBody::Accept { origin, .. }) = (request.key, &request.body) else {
+        let (RecordKey::Job(job), RegisterBody::Accept { origin, ballot, value, .. }) =
+            (request.key, &request.body)
+        else {
             return refused;
         };
-        if origin.as_ref().is_some_and(|origin| self.home_lost(origin))
+        let Ok(Value::Job(record)) = Value::decode(&request.key, value) else { return refused };
+        let outranked = self.keys.refused.jobs.get(&job).is_some_and(|refusal| refusal.outranked)
+            || self.acceptor.rivals(&record, &self.keys).any(|other| outranks(other, &record));
+        // Not together with the lost disk's last answer: that would be a majority of which the other job's homes know nothing.
+        if outranked {
+            refused = self.refuse_for_good(from);
+        } else if self.keys.refused.after_loss.get(&job) == Some(ballot)
+            && origin.as_ref().is_some_and(|origin| self.home_lost(origin))
             && let Some(held) = self.hold_refused(request, None)
         {
             return held;
         }
-        let now = self.now;
-        let refusals = &mut self.keys.refused.0;
-        if !refusals.contains_key(&job) && refusals.len() >= KEPT_MAX {
-            let oldest = refusals.iter().min_by_key(|(_, refusal)| refusal.at).map(|(job, _)| *job);
-            refused.writes.extend(oldest.inspect(|job| _ = refusals.remove(job)).map(|job| row(&job, None)));
-        }
-        let new = !refusals.contains_key(&job);
-        let refusal = refusals.entry(job).or_insert(Refusal {
-            at: now.wall,
-            promised: Ballot::default(),
-            looked: None,
-        });
+        let (now, new) = (self.now, !self.keys.refused.jobs.contains_key(&job));
+        let refusal = self.keys.refused.entry(job, now.wall, &mut refused.writes);
         let dropped = self.acceptor.drop_empty(&request.key);
-        if new || dropped.is_some() {
+        if outranked != std::mem::replace(&mut refusal.outranked, outranked) || new || dropped.is_some() {
             let (promised, write) = dropped.unzip();
             refusal.promised = promised.unwrap_or_default().max(refusal.promised.clone());
             refused.writes.extend(write.into_iter().chain([row(&job, Some(refusal))]));
@@ -97,14 +126,67 @@ impl Peer {
         refused
     }
 
+    /// The version before knows only the plain refusal, and would keep its job for ever.
+    fn refuse_for_good(&self, to: &PeerName) -> Handled {
+        let older = *to != self.cfg.name && self.wire_of(to).is_some_and(|wire| wire < RANKS_KEYS);
+        Handled::refused(if older { KEY_TAKEN } else { KEY_OUTRANKED })
+    }
+
+    /// This home gives up a job that has lost its key.
+    pub(super) fn drop_refused(&mut self, job: &JobId) {
+        let mut writes = self.acceptor.forget(job);
+        if !writes.is_empty() {
+            let refusal = self.keys.refused.entry(*job, self.now.wall, &mut writes);
+            (refusal.outranked, refusal.dropped) = (true, true);
+            writes.push(row(job, Some(refusal)));
+        }
+        for write in writes {
+            self.write(write);
+        }
+    }
+
+    /// What the acceptor has answered, with what keys add to it.
+    pub(super) fn mind_keys(
+        &mut self,
+        from: &PeerName,
+        request: &RegisterRequest,
+        handled: Handled,
+    ) -> Handled {
+        let RecordKey::Job(job) = &request.key else { return handled };
+        if handled.key_taken() {
+            return self.refuse_for_key(from, request, handled);
+        }
+        // Its tombstone must not be taken for that of a job that ran: the key would stand for it all day.
+        if handled.answer == AnswerBody::Forgotten
+            && matches!(request.body, RegisterBody::Prepare { .. } | RegisterBody::Accept { .. })
+            && self.keys.refused.jobs.get(job).is_some_and(|refusal| refusal.dropped)
+        {
+            return self.refuse_for_good(from);
+        }
+        let register = &request.key;
+        if let AnswerBody::Promise { ballot, accepted: None } = &handled.answer
+            && self.acceptor.slot(register).is_some_and(|slot| self.home_lost(&slot.origin))
+        {
+            let after_loss = &mut self.keys.refused.after_loss;
+            if after_loss.len() >= KEPT_MAX {
+                after_loss.pop_first();
+            }
+            after_loss.insert(*job, ballot.clone());
+        }
+        handled
+    }
+
+    /// The home's disk is not its member's any more.
+    pub(super) fn disk_gone(&self, home: &Home) -> bool {
+        home.peer != self.cfg.name
+            && !self.view.members.is_empty()
+            && self.view.members.get(&home.peer).is_none_or(|member| member.store != home.store)
+    }
+
     /// A disk of this record's first homes is gone. It may have been the one that made a majority of it, and a job that was
     /// answered for must not be lost: what it shares its key with does not keep it out any more.
-    fn home_lost(&self, origin: &Origin) -> bool {
-        let gone = |home: &Home| {
-            home.peer != self.cfg.name
-                && self.view.members.get(&home.peer).is_none_or(|member| member.store != home.store)
-        };
-        !self.view.members.is_empty() && origin.homes().iter().any(gone)
+    pub(super) fn home_lost(&self, origin: &Origin) -> bool {
+        origin.homes().iter().any(|home| self.disk_gone(home))
     }
 
     /// Accepts what was refused for its key; not below what was promised meanwhile.
@@ -116,15 +198,30 @@ impl Peer {
         let (RecordKey::Job(job), RegisterBody::Accept { ballot, .. }) = (request.key, &request.body) else {
             return None;
         };
-        if self.keys.refused.0.get(&job).is_some_and(|refusal| *ballot < refusal.promised) {
+        if self.keys.refused.jobs.get(&job).is_some_and(|refusal| *ballot < refusal.promised) {
             return None;
         }
         let room = Room { disk_full: self.disk_full, jobs_max: self.cfg.jobs_max };
         let mut held = self.acceptor.hold_chosen((&self.cfg.name, self.cfg.store), request, value, room);
         if held.accepted {
             self.count("keys_held_twice");
-            held.writes.extend(self.keys.refused.0.remove(&job).map(|_| row(&job, None)));
+            held.writes.extend(self.keys.refused.jobs.remove(&job).map(|_| row(&job, None)));
         }
         Some(held)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_too_many_refusals_the_oldest_goes() {
+        let (mut refusals, mut writes) = (Refusals::default(), Vec::new());
+        let job = |n: usize| JobId([(KEPT_MAX - n) as u8; 20]);
+        for n in 0..=KEPT_MAX {
+            refusals.entry(job(n), WallTime(n as u64), &mut writes);
+        }
+        assert_eq!((refusals.jobs.len(), writes), (KEPT_MAX, vec![row(&job(0), None)]));
     }
 }

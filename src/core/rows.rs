@@ -83,3 +83,17 @@ pub(super) fn decode_row(row: &[u8]) -> Result<Slot, ValueError> {
     let Head { origin, promised, generation, pointer, .. } = head;
     Ok(Slot { origin: origin.into_owned(), generation, pointer, promised, accepted, value: read })
 }
+
+/// The peer's own rows under one prefix: the rest of each key names what the row is about.
+pub(super) fn read_named<K: std::str::FromStr + Ord, V: serde::de::DeserializeOwned>(
+    meta: &std::collections::BTreeMap<Vec<u8>, Vec<u8>>,
+    prefix: &str,
+) -> Result<std::collections::BTreeMap<K, V>, ValueError> {
+    let read = |(name, bytes): (&[u8], &Vec<u8>)| {
+        let name = std::str::from_utf8(name).ok().and_then(|name| name.parse().ok());
+        name.zip(serde_json::from_slice(bytes).ok())
+            .ok_or_else(|| ValueError::Malformed(format!("a row under {prefix}")))
+    };
+    let from = meta.range(prefix.as_bytes().to_vec()..);
+    from.map_while(|(key, bytes)| Some((key.strip_prefix(prefix.as_bytes())?, bytes))).map(read).collect()
+}

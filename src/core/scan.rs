@@ -74,9 +74,13 @@ impl ByTime {
 impl Acceptor {
     /// The newest job of an idempotency key, as this disk accepted it last. A key may come again once it is over.
     pub fn of_key(&self, key: &KeyId) -> Option<&JobRecord> {
+        self.all_of_key(key).max_by_key(|record| (record.submitted_at, record.id()))
+    }
+
+    /// All jobs of a key that this disk holds.
+    pub(super) fn all_of_key(&self, key: &KeyId) -> impl Iterator<Item = &JobRecord> {
         let of_key = (*key, JobId([0; 20]))..=(*key, JobId([0xff; 20]));
-        let jobs = self.by_time().by_key.range(of_key).filter_map(|(_, id)| self.job(id));
-        jobs.max_by_key(|record| (record.submitted_at, record.id()))
+        self.by_time().by_key.range(of_key).filter_map(|(_, id)| self.job(id))
     }
 
     /// The newest jobs that the filter lets through, as this disk accepted them last.

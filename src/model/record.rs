@@ -338,6 +338,9 @@ pub struct JobRecord {
     /// The idempotency key that it was submitted with, hashed: every home knows by it that the job is there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyId>,
+    /// Above 0: most homes had promised to take no job of its key below this, before they knew of any.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub key_rank: u32,
     /// Fields of later versions; kept as found.
     #[serde(flatten)]
     pub ext: BTreeMap<String, serde_json::Value>,
@@ -574,6 +577,7 @@ impl JobRecord {
             moved_to: None,
             sealed: None,
             key: None,
+            key_rank: 0,
             ext: BTreeMap::new(),
         }
     }

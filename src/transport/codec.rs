@@ -378,6 +378,7 @@ mod tests {
             );
         }
         let tell = TenantsWord::Tell { cards: Vec::new(), more: false, told: true };
+        let disk = Home { peer: "a".parse().expect("a name"), store: StoreId([7; 16]) };
         let hold = crate::core::reserve::ReserveWord::Held { id: JobId([9; 20]), round: 1 };
         for (message, bytes) in [
             (Message::Disk(DiskWord::Seen { nonce: 7, seen: None }), "0c020700"),
@@ -396,6 +397,31 @@ mod tests {
                 Message::Key(KeyWord::Told { key: KeyId([9; 20]), number: 5, knows: KeyKnown::Asks }),
                 "100109090909090909090909090909090909090909090501",
             ),
+            (
+                Message::Key(KeyWord::Told {
+                    key: KeyId([9; 20]),
+                    number: 5,
+                    knows: KeyKnown::Promised { rank: 2 },
+                }),
+                "10010909090909090909090909090909090909090909050302",
+            ),
+            (
+                Message::Key(KeyWord::Prepare { key: KeyId([9; 20]), rank: 2, homes: vec![disk.clone()] }),
+                "100209090909090909090909090909090909090909090201016107070707070707070707070707070707",
+            ),
+            (
+                Message::Key(KeyWord::Promise {
+                    key: KeyId([9; 20]),
+                    rank: 2,
+                    doubted: vec![disk.peer.clone()],
+                }),
+                "1003090909090909090909090909090909090909090902010161",
+            ),
+            (
+                Message::Key(KeyWord::AskMended { disk: disk.clone() }),
+                "1004016107070707070707070707070707070707",
+            ),
+            (Message::Key(KeyWord::Mended { disk }), "1005016107070707070707070707070707070707"),
             (
                 Message::Homes(HomesWord::Holds {
                     jobs: vec![(JobId([9; 20]), 0x0102_0304_0506_0708)].try_into().expect("fits"),
