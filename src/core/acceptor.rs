@@ -303,6 +303,13 @@ impl Acceptor {
         writes
     }
 
+    /// Takes a tombstone back.
+    pub(super) fn unbury(&mut self, id: &JobId) -> Option<Write> {
+        let tombstone = self.tombstones.remove(id)?;
+        self.by_minter.remove(&(tombstone.minter, tombstone.sequence, *id));
+        Some(Write { table: Table::Acceptors, key: tombstone_key(id), value: None })
+    }
+
     fn bury(&mut self, id: JobId, tombstone: Tombstone) {
         self.by_minter.insert((tombstone.minter.clone(), tombstone.sequence, id));
         self.tombstones.insert(id, tombstone);

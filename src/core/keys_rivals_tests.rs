@@ -296,3 +296,37 @@ fn a_promise_is_passed_also_where_a_home_of_the_version_before_is_back() {
     let (job, _) = submit(&mut mesh, "c", "k");
     assert_eq!(mesh.get("c", job).expect("taken").key_rank, 2);
 }
+
+/// It took the homes of the try for whole, and made a job of it beside the one that had been let in meanwhile.
+#[test]
+fn a_peer_with_a_new_disk_revives_no_try_of_its_old_one() {
+    let (mut mesh, key) = a_minted_for_others();
+    mesh.drop = |from, to, m| {
+        let away = |peer| ["a", "b"].contains(&peer);
+        away(from) || away(to) || matches!(m, Message::Register(_))
+    };
+    mesh.input(&name("e"), Input::Client { token: 901, request: request(&key) });
+    mesh.run(Span::secs(12));
+    let first = all_held(&mesh);
+    mesh.drop = |_, _, _| false;
+    mesh.replace_disk("d", "fresh");
+    mesh.run(Span::secs(60));
+    // The minter of the second try is the first to answer.
+    mesh.drop = |from, _, m| from != "e" && matches!(m, Message::Key(KeyWord::Told { .. }));
+    let told = mesh.ask("d", request(&key));
+    mesh.run(Span::secs(60));
+    assert_eq!((first.len(), all_held(&mesh)), (1, first), "{told:?}");
+}
+
+#[test]
+fn a_home_takes_back_what_it_dropped_once_that_is_chosen() {
+    let mut mesh = Mesh::new(FIVE, 5);
+    let (job, _) = submit(&mut mesh, "a", "k");
+    mesh.run(Span::secs(1));
+    let birth = mesh.get("a", job).expect("taken").birth;
+    let owner = mesh.peers.get_mut(&birth.homes[0].peer).expect("it runs");
+    owner.lost_its_key(&job, &birth);
+    assert!(owner.acceptor.forgotten(&job));
+    mesh.run(Span::secs(60));
+    assert!(mesh.peers[&birth.homes[0].peer].acceptor.job(&job).is_some());
+}

@@ -562,6 +562,10 @@ impl Peer {
             {
                 return self.op_restart(op);
             }
+            // After a lost disk it is let in, but only under a ballot that was prepared since.
+            AnswerBody::Refused { why } if op.fast && why == KEY_TAKEN && self.home_lost(&op.origin) => {
+                return self.op_prepare(op);
+            }
             AnswerBody::Refused { why } if op.phase != Phase::Reading => {
                 op.refusals.insert(from, why);
             }
@@ -767,7 +771,9 @@ impl Peer {
         let Some((value, bytes)) = op.proposed.take() else {
             return self.op_end(op, OpResult::Rejected("nothing was proposed".into()));
         };
-        if op.refusals.get(&self.cfg.name).is_some_and(|why| for_its_key(why)) {
+        if op.refusals.get(&self.cfg.name).is_some_and(|why| for_its_key(why))
+            || self.keys.refused.was_dropped(&op.key)
+        {
             self.hold_chosen(&op, &value, bytes);
         }
         let generation = op.generation;

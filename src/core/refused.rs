@@ -70,6 +70,11 @@ impl Refusals {
         })
     }
 
+    /// This home held it, and gave it up for its key's sake.
+    pub fn was_dropped(&self, register: &RecordKey) -> bool {
+        matches!(register, RecordKey::Job(job) if self.jobs.get(job).is_some_and(|refusal| refusal.dropped))
+    }
+
     pub fn contains(&self, register: &RecordKey) -> bool {
         matches!(register, RecordKey::Job(job) if self.jobs.contains_key(job))
     }
@@ -100,9 +105,14 @@ impl Peer {
         let outranked = self.keys.refused.jobs.get(&job).is_some_and(|refusal| refusal.outranked)
             || self.acceptor.rivals(&record, &self.keys).any(|other| outranks(other, &record));
         // Not together with the lost disk's last answer: that would be a majority of which the other job's homes know nothing.
+        let let_in = self.keys.refused.after_loss.get(&job);
         if outranked {
             refused = self.refuse_for_good(from);
-        } else if self.keys.refused.after_loss.get(&job) == Some(ballot)
+        } else if let Some(promised) = let_in.filter(|promised| *promised > ballot).cloned() {
+            // A refusal would have this proposer drop what the other one is about to get chosen.
+            refused.answer = AnswerBody::Higher { promised };
+            return refused;
+        } else if let_in == Some(ballot)
             && origin.as_ref().is_some_and(|origin| self.home_lost(origin))
             && let Some(held) = self.hold_refused(request, None)
         {
@@ -134,10 +144,12 @@ impl Peer {
 
     /// This home gives up a job that has lost its key.
     pub(super) fn drop_refused(&mut self, job: &JobId) {
+        let promised = self.acceptor.slot(&RecordKey::Job(*job)).map(|slot| slot.promised.clone());
         let mut writes = self.acceptor.forget(job);
-        if !writes.is_empty() {
+        if let Some(promised) = promised {
             let refusal = self.keys.refused.entry(*job, self.now.wall, &mut writes);
             (refusal.outranked, refusal.dropped) = (true, true);
+            refusal.promised = promised.max(refusal.promised.clone());
             writes.push(row(job, Some(refusal)));
         }
         for write in writes {
@@ -158,8 +170,8 @@ impl Peer {
         }
         // Its tombstone must not be taken for that of a job that ran: the key would stand for it all day.
         if handled.answer == AnswerBody::Forgotten
-            && matches!(request.body, RegisterBody::Prepare { .. } | RegisterBody::Accept { .. })
-            && self.keys.refused.jobs.get(job).is_some_and(|refusal| refusal.dropped)
+            && matches!(request.body, RegisterBody::Prepare { .. })
+            && self.keys.refused.was_dropped(&request.key)
         {
             return self.refuse_for_good(from);
         }
@@ -178,8 +190,10 @@ impl Peer {
 
     /// The home's disk is not its member's any more.
     pub(super) fn disk_gone(&self, home: &Home) -> bool {
-        home.peer != self.cfg.name
-            && !self.view.members.is_empty()
+        if home.peer == self.cfg.name {
+            return home.store != self.cfg.store;
+        }
+        !self.view.members.is_empty()
             && self.view.members.get(&home.peer).is_none_or(|member| member.store != home.store)
     }
 
@@ -202,6 +216,12 @@ impl Peer {
             return None;
         }
         let room = Room { disk_full: self.disk_full, jobs_max: self.cfg.jobs_max };
+        // Of five homes the others may have let in what this one has dropped, once a disk was lost.
+        if self.keys.refused.was_dropped(&request.key)
+            && let Some(write) = self.acceptor.unbury(&job)
+        {
+            self.write(write);
+        }
         let mut held = self.acceptor.hold_chosen((&self.cfg.name, self.cfg.store), request, value, room);
         if held.accepted {
             self.count("keys_held_twice");
