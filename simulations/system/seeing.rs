@@ -32,6 +32,7 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 8] = [
             "keys_held_twice",
             "spare_homes_spared",
             "keys_lost",
+            "keys_ranked",
             "places_made",
             "queue_passes",
             "policies_set",

@@ -1,4 +1,5 @@
 //! What cores say to each other. Each may be lost, repeated, delayed or reordered.
+// tidy: long because the order of all variants is the wire format, and is reviewed in one place
 
 use serde::{Deserialize, Serialize};
 
