@@ -226,6 +226,31 @@ pub fn without_a_guard_exit_codes_are_the_kubelets() {
     });
 }
 
+/// The request had been given up, or its peer had died, and the server carried it out all the same.
+pub fn a_creation_that_lands_after_its_attempt_is_forgotten_is_removed() {
+    block_on(async {
+        let ground = Ground::make().await;
+        let mut desk = Desk::new(&ground, &ground.url, "late", |_| {}).await;
+        let (mut ear, _) = Ear::adopt(&*desk.backend).await;
+        desk.go(key(1), script("true")).await;
+        assert_eq!(ear.ended(key(1)).await, Outcome::Exited(0));
+        let (folder, name) = (format!("/apis/batch/v1/namespaces/{NAMESPACE}/jobs"), native_name(key(1)));
+        let ours = call(&ground.admin, "GET", &format!("{folder}/{name}"), None).await.expect("its Job");
+        let (labels, finalizers) = (&ours["metadata"]["labels"], &ours["metadata"]["finalizers"]);
+        let late = json!({ "apiVersion": "batch/v1", "kind": "Job",
+            "metadata": { "name": name, "labels": labels, "finalizers": finalizers }, "spec": { "suspend": true,
+            "template": { "spec": { "restartPolicy": "Never", "containers": [{ "name": "x", "image": "x" }] } } } });
+        desk.backend.command(BackendCommand::Forget { key: key(1) }).await;
+        none_left(&ground).await;
+        call(&ground.admin, "POST", &folder, Some(&late)).await.expect("made");
+        none_left(&ground).await;
+        desk.restart().await;
+        call(&ground.admin, "POST", &folder, Some(&late)).await.expect("made");
+        let _ear = Ear::adopt(&*desk.backend).await;
+        none_left(&ground).await;
+    });
+}
+
 pub fn somebody_elses_job_of_the_same_name_is_not_touched() {
     block_on(async {
         let ground = Ground::make().await;

@@ -56,6 +56,7 @@ const SCENARIOS: &[Scenario] = &scenarios![
     backend::a_gang_begins_together_and_its_first_failure_counts,
     backend::a_pod_that_is_started_twice_runs_once,
     backend::without_a_guard_exit_codes_are_the_kubelets,
+    backend::a_creation_that_lands_after_its_attempt_is_forgotten_is_removed,
     backend::somebody_elses_job_of_the_same_name_is_not_touched,
     backend::an_image_that_never_comes_is_given_back,
     told::what_it_waits_for_and_how_long,

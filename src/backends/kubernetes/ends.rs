@@ -92,7 +92,12 @@ impl Keeper {
     }
 
     pub(super) fn job_seen(&self, job: &Job, there: bool) {
-        let Some(key) = self.of_job(job) else { return };
+        let Some(key) = self.of_job(job) else {
+            if there {
+                self.stray_seen(job);
+            }
+            return;
+        };
         let mut all = open(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
         if there {

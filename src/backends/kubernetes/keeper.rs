@@ -500,16 +500,6 @@ impl Keeper {
         }
     }
 
-    /// What must be known to remove an attempt's objects: its mark, by which they are ours.
-    pub(super) fn to_remove(&self, key: AttemptKey) -> io::Result<Option<Kept>> {
-        super::remove::described(&self.dir(key), read_json)
-    }
-
-    /// Kubernetes has nothing of it any more.
-    pub(super) fn removed(&self, key: AttemptKey) {
-        let _ = fs::remove_file(self.dir(key).file("remove.json"));
-    }
-
     /// Writes the end, and says it as soon as the output is read.
     pub(super) fn write_end(&self, key: AttemptKey, ended: Ended) {
         let note = open(&self.live).get(&key).and_then(|l| l.note.clone());

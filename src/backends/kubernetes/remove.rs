@@ -1,17 +1,18 @@
 //! Ending an attempt's pods, and taking away what Kubernetes has of it.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::api::ApiError;
+use super::keeper::{Act, Keeper};
 use super::names;
 use super::objects::{Job, Meta};
 use super::run::Watch;
-use crate::backends::local::files::{AttemptDir, optional};
+use crate::backends::hold::open;
+use crate::backends::local::files::{AttemptDir, optional, read_json, write_json};
 use crate::base::Span;
 use crate::core::api::AttemptKey;
 
@@ -23,9 +24,42 @@ pub(super) fn described<T>(
     dir: &AttemptDir,
     mut read: impl FnMut(&Path) -> io::Result<T>,
 ) -> io::Result<Option<T>> {
-    match optional(read(&dir.file("kubernetes.json")))? {
-        None => optional(read(&dir.file("remove.json"))),
-        found => Ok(found),
+    for name in ["kubernetes.json", "remove.json", "removed.json"] {
+        if let Some(found) = optional(read(&dir.file(name)))? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+/// The part of a description by which its objects are known as ours. It holds no secret, and outlives the rest.
+#[derive(Serialize, Deserialize)]
+struct Marked {
+    mark: String,
+}
+
+impl Keeper {
+    /// The mark of an attempt's objects.
+    fn to_remove(&self, key: AttemptKey) -> io::Result<Option<String>> {
+        Ok(described(&self.dir(key), read_json::<Marked>)?.map(|marked| marked.mark))
+    }
+
+    /// Kubernetes has nothing of it now. A creation that is under way may still land.
+    fn removed(&self, key: AttemptKey) -> io::Result<()> {
+        let dir = self.dir(key);
+        let Some(marked) = optional(read_json::<Marked>(&dir.file("remove.json")))? else { return Ok(()) };
+        write_json(&dir.file("removed.json"), &marked)?;
+        std::fs::remove_file(dir.file("remove.json"))
+    }
+
+    /// A Job is there that is of no living attempt: that of a forgotten one goes.
+    pub(super) fn stray_seen(&self, job: &Job) {
+        let Some((key, _)) = names::read_labels(&job.metadata.labels) else { return };
+        let forgotten = ["remove.json", "removed.json"].iter().any(|name| self.dir(key).file(name).exists());
+        let kept = job.metadata.finalizers.iter().any(|f| f == names::FINALIZER);
+        if forgotten && (kept || job.metadata.deletion_timestamp.is_none()) {
+            self.out.act(Act::Remove(key));
+        }
     }
 }
 
@@ -67,32 +101,40 @@ impl Watch {
 
     /// Until Kubernetes has nothing of it, or the peer stops; the next run goes on with it.
     pub(super) async fn remove(&self, key: AttemptKey) {
-        let held = |set: &Mutex<BTreeSet<AttemptKey>>, add: bool| {
-            let mut set = set.lock().unwrap_or_else(PoisonError::into_inner);
-            if add { set.insert(key) } else { set.remove(&key) }
-        };
-        if !held(&self.removing, true) {
+        if open(&self.removing).insert(key, true).is_some() {
             return;
         }
         loop {
-            let removed = match self.keeper.to_remove(key) {
-                Ok(Some(kept)) => self.remove_once(key, &kept.mark).await.map_err(|e| e.to_string()),
-                Ok(None) => Ok(true),
-                // Unread is not the same as gone.
-                Err(error) => Err(error.to_string()),
-            };
-            match removed {
-                Ok(true) => break self.keeper.removed(key),
+            open(&self.removing).insert(key, false);
+            match self.remove_all(key).await {
+                Ok(true) => {
+                    let mut removing = open(&self.removing);
+                    // Who asked meanwhile may have seen a Job that came after this look.
+                    if removing.get(&key) == Some(&false) {
+                        removing.remove(&key);
+                        return;
+                    }
+                    continue;
+                }
                 Ok(false) => {}
                 Err(error) => {
                     tracing::info!(%key, trace = self.keeper.dir(key).trace(), %error, "an attempt's Job could not be removed")
                 }
             }
             if self.pause(REMOVE_AGAIN).await {
-                break;
+                return;
             }
         }
-        held(&self.removing, false);
+    }
+
+    async fn remove_all(&self, key: AttemptKey) -> io::Result<bool> {
+        // Unread is not the same as gone.
+        let Some(mark) = self.keeper.to_remove(key)? else { return Ok(true) };
+        if !self.remove_once(key, &mark).await.map_err(|error| io::Error::other(error.to_string()))? {
+            return Ok(false);
+        }
+        let keeper = self.keeper.clone();
+        tokio::task::spawn_blocking(move || keeper.removed(key)).await?.map(|()| true)
     }
 
     /// True where nothing of ours is there under its name.

@@ -1,6 +1,6 @@
 //! The loops between the book and the API server.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
@@ -45,7 +45,8 @@ pub(super) struct Watch {
     pods: Arc<Mirror<PodRow>>,
     jobs: Arc<Mirror<Job>>,
     follows: Arc<Semaphore>,
-    pub(super) removing: Arc<Mutex<BTreeSet<AttemptKey>>>,
+    /// What is being removed, and whether that was asked for again since the last look.
+    pub(super) removing: Arc<Mutex<BTreeMap<AttemptKey, bool>>>,
 }
 
 impl Watch {
