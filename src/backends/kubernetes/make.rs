@@ -259,6 +259,7 @@ impl Whole<'_> {
         let own =
             if spec.image.is_some() { PathBuf::new() } else { PathBuf::from(FOLDER).join("attempt/run") };
         GuardSpec {
+            version: Default::default(),
             key: self.command.key,
             ranks: vec![RankSpec { argv, env: self.env(&cookie), container: None }],
             workdir: spec.workdir.as_ref().map_or(own, PathBuf::from),

@@ -62,6 +62,7 @@ pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, 
         .map(|rank| rank_spec(command, host, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
     Ok(GuardSpec {
+        version: Default::default(),
         key: command.key,
         containers: spec.image.as_ref().and(host.runtime).map(Path::to_owned),
         image: spec.image.clone(),

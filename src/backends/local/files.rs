@@ -26,9 +26,36 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// Space kept for the last file, so that an attempt can be closed on a full disk.
 const ENDED_BYTES: usize = 4_096;
 
+/// Of a guard's spec. A guard in an image, or on a scheduler's node, may be older than the peer: it passes over fields that it does
+/// not know, so one that must not be passed over raises this.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
+pub struct SpecVersion;
+
+impl From<SpecVersion> for u32 {
+    fn from(_: SpecVersion) -> u32 {
+        1
+    }
+}
+
+impl TryFrom<u32> for SpecVersion {
+    type Error = String;
+    fn try_from(version: u32) -> Result<Self, String> {
+        match version {
+            1 => Ok(Self),
+            _ => Err(format!(
+                "this guard does not know version {version} of a spec: upgrade it to the peer's build"
+            )),
+        }
+    }
+}
+
 /// What the guard is told, once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardSpec {
+    /// Specs of before have none, and are of the first.
+    #[serde(default)]
+    pub version: SpecVersion,
     /// The attempt.
     pub key: AttemptKey,
     /// One program with its arguments per rank.

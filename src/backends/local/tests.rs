@@ -224,6 +224,31 @@ async fn daemons(cgroups: bool) {
     assert_eq!(with_text(&mark), 0, "after a stop");
 }
 
+/// Found out without the code under test.
+fn has_cgroup_kill() -> bool {
+    let script = r#"own=$(sed -n 's/^0:://p' /proc/self/cgroup); root=$(awk '$3 == "cgroup2" { print $2; exit }' /proc/mounts)
+        test -n "$root" && mkdir "$root$own/probe-$$" || exit; test -e "$root$own/probe-$$/cgroup.kill"; has=$?
+        rmdir "$root$own/probe-$$"; exit $has"#;
+    let has = std::process::Command::new("sh").args(["-c", script]).output().expect("sh").status.success();
+    if !has {
+        println!("not tried: cgroup.kill: no cgroup can be made here");
+    }
+    has
+}
+
+#[tokio::test]
+async fn a_guard_refuses_a_spec_of_a_later_version() {
+    let machine = Machine::new();
+    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    assert_eq!(run(&*machine.backend, &mut ear, key(1), script("true")).await, Outcome::Exited(0));
+    let file = machine.attempt(key(1)).file("spec.json");
+    let text = std::fs::read_to_string(&file).expect("its spec");
+    for (version, known) in [("", true), ("\"version\":2,", false)] {
+        std::fs::write(&file, text.replacen("\"version\":1,", version, 1)).expect("writes");
+        assert_eq!(machine.attempt(key(1)).spec().is_ok(), known, "{version}");
+    }
+}
+
 #[tokio::test]
 async fn a_killed_guard_takes_its_attempt_along() {
     for (peer_is_there, cgroups) in [(true, true), (false, true), (true, false), (false, false)] {
@@ -237,7 +262,11 @@ async fn a_killed_guard_takes_its_attempt_along() {
         // The shell says "forked" before it has begun its own last sleep.
         wait_until("all three processes", || with_text(&mark) == 3).await;
         let guarded = machine.attempt(key(1)).guarded().expect("reads").expect("was written");
-        assert!(cgroups || guarded.cgroup.is_none());
+        assert_eq!(guarded.cgroup.is_some(), cgroups && has_cgroup_kill());
+        if let Some(group) = &guarded.cgroup {
+            let inside = std::fs::read_to_string(group.join("cgroup.procs")).expect("its group");
+            assert_eq!(inside.lines().count(), 3);
+        }
         if !peer_is_there {
             machine.stop_peer().await;
         }

@@ -197,6 +197,7 @@ impl Whole<'_> {
         }
         let own = if part.is_empty() { attempt.to_owned() } else { attempt.join(part) };
         GuardSpec {
+            version: Default::default(),
             key: command.key,
             ranks: vec![RankSpec { argv, env, container: None }],
             workdir: spec.workdir.as_ref().map_or_else(|| own.join("run"), PathBuf::from),
