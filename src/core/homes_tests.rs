@@ -310,6 +310,21 @@ fn a_removed_home_is_replaced_and_the_record_goes_on() {
 }
 
 #[test]
+fn a_peer_moves_sixteen_records_at_a_time() {
+    let mut mesh = Mesh::new(&["a", "b", "c"], 3);
+    let jobs: Vec<JobId> = (0..120).map(|_| mesh.submit("a")).collect();
+    mesh.run(Span::secs(1));
+    mesh.drop = |_, _, message| matches!(message, Message::Answer(_));
+    mesh.replace_disk("c", "fresh");
+    mesh.run(Span::secs(8));
+    let moving = |peer: &str| mesh.peers[&name(peer)].moves_under_way();
+    assert_eq!([moving("a"), moving("b")], [16, 16]);
+    mesh.drop = |_, _, _| false;
+    mesh.run(Span::secs(60));
+    assert!(jobs.iter().all(|job| mesh.get("c", *job).is_ok_and(|record| record.generation == 1)));
+}
+
+#[test]
 fn a_disk_that_was_lost_is_another_acceptor() {
     let mut mesh = Mesh::new(FIVE, 3);
     let job = mesh.submit("a");

@@ -59,4 +59,8 @@ mod later_tests;
 #[cfg(test)]
 mod queue_tests;
 #[cfg(test)]
+mod retry_tests;
+#[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod value_tests;

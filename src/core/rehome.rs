@@ -217,6 +217,11 @@ impl Peer {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn moves_under_way(&self) -> usize {
+        self.keeper.moving.len()
+    }
+
     fn move_homes(&mut self, job: JobId, record: &JobRecord) {
         if self.keeper.moving.len() >= MOVES_MAX || !self.keeper.moving.insert(job) {
             return;

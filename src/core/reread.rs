@@ -2,15 +2,17 @@
 //! whose bytes differ are parsed. It is a short cut and no second meaning: where it gives a record, that is what reading the
 //! whole would give; whatever else comes is left to that.
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::model::JobRecord;
+use crate::model::later::spells;
 
 /// The record that `new` spells, where `old` spells `known` (both as `Value::encode` writes them), they have the same members in
 /// the same order, and only those differ that the life of an attempt changes. Never its birth: so it is certified as `known` is.
 pub(super) fn reread(known: &JobRecord, old: &[u8], new: &[u8]) -> Option<JobRecord> {
     let (head @ [_version, b'{'], mut old) = old.split_first_chunk()? else { return None };
-    let mut new = new.strip_prefix(head)?;
+    let mut new = new.strip_prefix(head).filter(|_| known.later.is_empty())?;
     let mut record = known.clone();
     while !old.is_empty() {
         let (was, is);
@@ -38,8 +40,9 @@ pub(super) fn reread(known: &JobRecord, old: &[u8], new: &[u8]) -> Option<JobRec
     new.is_empty().then_some(record)
 }
 
-fn parse<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
-    serde_json::from_str(std::str::from_utf8(value).ok()?).ok()
+/// None also where it has fields of a later version.
+fn parse<T: DeserializeOwned + Serialize>(value: &[u8]) -> Option<T> {
+    serde_json::from_str(std::str::from_utf8(value).ok()?).ok().filter(|read| spells(read, value))
 }
 
 /// The first member of an object with the `,` or `}` that ends it, and the rest. Right for well-formed JSON, and checks nothing.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::message::RecordKey;
 use crate::base::Home;
+use crate::model::later::Later;
 use crate::model::record::{RECORD_BYTES_MAX, contact_id};
 use crate::model::tenant::{LedgerRecord, ledger_id};
 use crate::model::{ContactRecord, JobRecord};
@@ -130,7 +131,7 @@ impl Value {
             _ => VALUE_VERSION,
         });
         let written = match self {
-            Value::Job(record) => serde_json::to_writer(&mut bytes, record),
+            Value::Job(record) => record.later.write(record, &mut bytes),
             Value::Contact(record) => serde_json::to_writer(&mut bytes, record),
             Value::Ledger(record) => serde_json::to_writer(&mut bytes, record),
         };
@@ -162,10 +163,11 @@ impl Value {
             ) => {
                 // Checked as a whole, not each of its hundred names and texts.
                 let text = std::str::from_utf8(rest).map_err(|e| ValueError::Malformed(e.to_string()))?;
-                let record: JobRecord = serde_json::from_str(text).map_err(malformed)?;
+                let mut record: JobRecord = serde_json::from_str(text).map_err(malformed)?;
                 if record.id() != *id {
                     return Err(ValueError::NotCertified);
                 }
+                record.later = Later::find(&record, rest);
                 Ok(Value::job(record))
             }
             (Some((&VALUE_VERSION, rest)), RecordKey::Contact(id)) => {

@@ -9,6 +9,7 @@ pub mod gpu;
 pub mod groups;
 pub mod input;
 pub mod invariants;
+pub mod later;
 #[cfg(test)]
 mod pages_tests;
 pub mod partitions;

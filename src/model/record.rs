@@ -27,7 +27,7 @@ pub const ATTEMPTS_KEPT: usize = 16;
 /// A job that could not be started so often in a row, over about half a minute and wherever it fits, is
 /// given up: its program is missing everywhere.
 pub const NOT_STARTED_MAX: usize = 8;
-/// A job whose attempts lost their cluster so often in a row, with no new checkpoint in between, may be
+/// A job whose attempts lost their cluster so often in a row, with no checkpoint published in between, may be
 /// what kills them: it is held until somebody releases it.
 pub const LOSSES_MAX: u32 = 8;
 
@@ -344,6 +344,9 @@ pub struct JobRecord {
     /// Fields of later versions; kept as found.
     #[serde(flatten)]
     pub ext: BTreeMap<String, serde_json::Value>,
+    /// Those inside its members.
+    #[serde(skip)]
+    pub later: super::later::Later,
 }
 
 /// A cluster's contact record.
@@ -579,6 +582,7 @@ impl JobRecord {
             key: None,
             key_rank: 0,
             ext: BTreeMap::new(),
+            later: Default::default(),
         }
     }
 
@@ -912,7 +916,7 @@ impl JobRecord {
             }
             Outcome::Stopped(_) if self.moving.is_some() => {
                 let to = self.moving.as_ref().map(|m| m.to.to_string()).unwrap_or_default();
-                self.reason = format!("stopped at {cluster} to go on at {to}");
+                self.reason = format!("stopped at {cluster} to go on at {to} from {}", self.goes_on_from());
             }
             Outcome::Stopped(why) => {
                 self.reason =

@@ -286,6 +286,21 @@ fn a_move_names_its_cluster_until_the_next_placement() {
 }
 
 #[test]
+fn a_job_that_is_interrupted_says_where_it_begins_again() {
+    let intent = MoveIntent { to: PeerName::new("d").expect("a name"), by: "ann".into(), at: WallTime(5) };
+    let stopped = || close(1, Outcome::Stopped("drain".into()));
+    for ends in [vec![free(1)], vec![stopped()], vec![Change::Move { intent }, stopped()]] {
+        for (spec, from) in [
+            ("run: x", "from the beginning, since it has no checkpoint"),
+            ("{run: x, checkpoint: {path: /c}}", "from its checkpoint"),
+        ] {
+            let reason = after(after(record(spec), &[place(1)]), &ends).reason;
+            assert!(reason.ends_with(from), "{reason}");
+        }
+    }
+}
+
+#[test]
 fn a_job_that_takes_its_machines_down_is_held_until_it_is_released() {
     let mut job = record("run: x");
     for n in 1..=u64::from(LOSSES_MAX) {

@@ -15,6 +15,8 @@ pub(in crate::core) struct Solo {
     token: u64,
     disk: DiskImage,
     pub running: Vec<AttemptKey>,
+    /// What the newest attempt was told to begin from.
+    pub checkpoint: Option<String>,
     answers: BTreeMap<u64, ClientResponse>,
     asks: Vec<(PeerName, Message)>,
 }
@@ -45,6 +47,7 @@ impl Solo {
             token: 0,
             disk: DiskImage::default(),
             running: Vec::new(),
+            checkpoint: None,
             answers: BTreeMap::new(),
             asks: Vec::new(),
         };
@@ -67,7 +70,7 @@ impl Solo {
         self.give(Input::View(view.into()));
     }
 
-    fn give(&mut self, input: Input) {
+    pub(in crate::core) fn give(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             let now = Now { mono: Instant(self.now), wall: WallTime(self.now / 1000) };
@@ -87,6 +90,7 @@ impl Solo {
                     Output::Reply { token, response } => drop(self.answers.insert(token, response)),
                     Output::Backend(BackendCommand::Start(start)) if !self.running.contains(&start.key) => {
                         self.running.push(start.key);
+                        self.checkpoint = start.checkpoint;
                         let at = WallTime(self.now / 1000);
                         inputs.push_back(Input::Backend(BackendEvent::Started { key: start.key, at }));
                     }
