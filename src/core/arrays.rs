@@ -5,6 +5,7 @@
 //! through its register, now and then, and at once where this peer holds it and sees it end.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::acceptor::Value;
 use super::message::Origin;
@@ -39,6 +40,8 @@ struct Opening {
     in_flight: usize,
     ended: BTreeMap<u32, End>,
     changing: bool,
+    /// The newest value of its record that is known to be chosen.
+    chosen: Option<Arc<JobRecord>>,
 }
 
 /// Soft state of the arrays and waiting jobs that this peer drives.
@@ -99,7 +102,6 @@ impl Peer {
 
     /// One look at an array. Its own record is never placed.
     pub(super) fn drive_array(&mut self, job: JobId, record: &JobRecord) {
-        let (Some(spec), Some(state)) = (&record.spec.array, &record.array) else { return };
         let now = self.now.mono;
         if record.cancel.is_none() {
             if !self.after_met(job, record) {
@@ -110,6 +112,10 @@ impl Peer {
                 return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
             }
         }
+        let Some(record) = &self.chosen_array(job, record) else {
+            return self.drive_at(job, now + LOOK_EVERY);
+        };
+        let (Some(spec), Some(state)) = (&record.spec.array, &record.array) else { return };
         let opening = self.arrays.open.entry(job).or_default();
         for rank in opening.ids.len() as u32..state.opened {
             opening.ids.extend(record.child_birth(rank).map(|birth| birth.id()));
@@ -168,6 +174,34 @@ impl Peer {
         self.drive_at(job, now + LOOK_EVERY);
     }
 
+    /// Its jobs are records of their own, which nothing takes back: they are made and cancelled only on the word of a chosen value.
+    fn chosen_array(&mut self, job: JobId, held: &JobRecord) -> Option<Arc<JobRecord>> {
+        let opening = self.arrays.open.entry(job).or_default();
+        if let Some(chosen) = opening.chosen.clone().filter(|chosen| chosen.version >= held.version) {
+            // Else this home is about to learn that there is nothing to do.
+            let waits = chosen.held.is_some() && chosen.cancel.is_none();
+            return (!chosen.state.is_final() && chosen.sealed.is_none() && !waits).then_some(chosen);
+        }
+        if !std::mem::replace(&mut opening.changing, true) {
+            self.propose(Origin::Job(held.birth.clone()), Task::Settle, Purpose::ArraySettled(job), PATIENCE);
+        }
+        None
+    }
+
+    pub(super) fn array_settled(&mut self, job: JobId, result: &OpResult) {
+        let Some(opening) = self.arrays.open.get_mut(&job) else { return };
+        opening.changing = false;
+        if let OpResult::Value { value: Value::Job(record), .. } = result {
+            let state = record.array.as_ref();
+            opening.ended.retain(|rank, _| state.is_some_and(|s| !s.has_ended(*rank)));
+            opening.asked.retain(|rank, _| state.is_some_and(|s| !s.has_ended(*rank)));
+            if opening.chosen.as_ref().is_none_or(|known| known.version < record.version) {
+                opening.chosen = Some(record.clone());
+                self.drive_soon(job);
+            }
+        }
+    }
+
     fn ask_child(&mut self, job: JobId, record: &JobRecord, rank: u32, task: Task) {
         let Some(birth) = record.child_birth(rank) else { return };
         self.propose(Origin::Job(birth), task, Purpose::ArrayChild { job, rank }, PATIENCE);
@@ -197,14 +231,7 @@ impl Peer {
     }
 
     pub(super) fn array_changed(&mut self, job: JobId, result: OpResult) {
-        if let Some(opening) = self.arrays.open.get_mut(&job) {
-            opening.changing = false;
-            if let OpResult::Value { value: Value::Job(record), .. } = &result {
-                let state = record.array.as_ref();
-                opening.ended.retain(|rank, _| state.is_some_and(|s| !s.has_ended(*rank)));
-                opening.asked.retain(|rank, _| state.is_some_and(|s| !s.has_ended(*rank)));
-            }
-        }
+        self.array_settled(job, &result);
         if let OpResult::Value { value: Value::Job(record), refused: None } = &result
             && record.state.is_final()
         {

@@ -95,6 +95,8 @@ pub enum Purpose {
     },
     /// The owner changed an array, or a job that waits.
     ArrayChanged(JobId),
+    /// Which value of an array's record is chosen.
+    ArraySettled(JobId),
     /// About a tenant's ledger.
     Tenant(TenantPurpose),
     /// About a reservation.
@@ -143,6 +145,7 @@ impl Peer {
             Purpose::Forgotten(job) => self.job_forgotten(job, &result),
             Purpose::After { job, which } => self.after_read(job, which, result),
             Purpose::ArrayChild { job, rank } => self.child_asked(job, rank, result),
+            Purpose::ArraySettled(job) => self.array_settled(job, &result),
             Purpose::ArrayChanged(job) => self.array_changed(job, result),
             Purpose::Tenant(purpose) => self.tenant_done(purpose, result),
             Purpose::Reserve(purpose) => self.reserve_done(purpose, result),
