@@ -34,7 +34,7 @@ impl Peer {
     fn broken(&mut self, invariants: impl IntoIterator<Item = Invariant>, what: &dyn std::fmt::Display) {
         for invariant in invariants {
             self.count(invariant.counter());
-            self.event("invariant.violated", None, format!("{invariant:?}: {what}"));
+            self.event(crate::model::invariants::EVENT, None, format!("{invariant:?}: {what}"));
         }
     }
 

@@ -10,6 +10,9 @@ use std::collections::BTreeSet;
 use super::record::{ContactRecord, JobRecord, JobState};
 use super::tenant::{Amount, Escrow, LedgerRecord};
 
+/// The kind of the event that says that one is broken.
+pub const EVENT: &str = "invariant.violated";
+
 /// One invariant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {

@@ -372,6 +372,9 @@ impl Driver {
     fn event(&self, event: Event) {
         // A job's lines all carry its trace.
         match (&event.job, &event.trace) {
+            _ if event.kind == crate::model::invariants::EVENT => {
+                tracing::error!(kind = %event.kind, "{}", event.text)
+            }
             (Some(job), Some(trace)) => tracing::info!(kind = %event.kind, %job, %trace, "{}", event.text),
             (job, _) => tracing::info!(kind = %event.kind, ?job, "{}", event.text),
         }

@@ -240,6 +240,10 @@ async fn perform(
     // Nobody asks any more.
     let histories = Arc::into_inner(troubles).map(|t| t.histories.check()).unwrap_or_default();
     summary.histories(&histories);
+    for peer in &stage.fleet.peers {
+        let log = std::fs::read(peer.dir.join("log")).map_err(io("a peer's log"))?;
+        summary.log(peer.name.as_str(), &String::from_utf8_lossy(&log));
+    }
     let by_id: BTreeMap<String, &JobDocument> = jobs.iter().map(|job| (job.id.to_string(), job)).collect();
     let held = |job: &str, epoch: u64| by_id.get(job).map_or(Span::ZERO, |job| held_after(job, epoch));
     summary.bounds = bounds::measure(&entries, &diary, &held);

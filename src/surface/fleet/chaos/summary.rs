@@ -17,7 +17,7 @@ use crate::surface::ledger::{Entry, Kind, Verdict};
 /// Findings shown.
 const FINDINGS_MAX: usize = 50;
 
-/// The summary. Only `not_final` and `records_succeeded` come from Starling's own records.
+/// The summary. Only `not_final`, `records_succeeded` and `invariants_broken` are Starling's own word.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ChaosSummary {
     /// Of the faults and the jobs.
@@ -64,6 +64,8 @@ pub struct ChaosSummary {
     pub not_linearizable: u64,
     /// Histories that were too long to decide.
     pub undecided: u64,
+    /// Lines of the peers' logs that tell of a broken invariant.
+    pub invariants_broken: u64,
     /// Peers that ended by themselves, other than for a full disk.
     pub crashes: u64,
     /// All that must be 0, added up.
@@ -185,6 +187,16 @@ impl ChaosSummary {
         self.findings.truncate(FINDINGS_MAX);
     }
 
+    /// What a peer has found broken itself, in any of its lives.
+    pub fn log(&mut self, peer: &str, log: &str) {
+        for line in log.lines().filter(|line| line.contains(crate::model::invariants::EVENT)) {
+            self.invariants_broken += 1;
+            self.violations += 1;
+            self.findings.push(format!("{peer}: {line}"));
+        }
+        self.findings.truncate(FINDINGS_MAX);
+    }
+
     /// Counts attempts, and how long jobs stood still between two of them.
     pub fn measure(&mut self, entries: &[Entry]) {
         let mut ends: BTreeMap<(&str, u64), (u64, Option<u64>)> = BTreeMap::new();
@@ -220,6 +232,8 @@ impl ChaosSummary {
             ("crashes", self.crashes),
             ("operations", self.operations),
             ("unexplained", self.not_linearizable),
+            ("undecided", self.undecided),
+            ("invariants", self.invariants_broken),
             ("violations", self.violations),
         ];
         let mut text = String::new();
@@ -244,5 +258,17 @@ impl ChaosSummary {
             text.push_str(&format!("  left out: {what}\n"));
         }
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broken_invariant_in_a_log_is_a_violation() {
+        let mut summary = ChaosSummary::default();
+        summary.log("c1", "WARN disk nearly full\nERROR I2: epoch 1 after 2 kind=invariant.violated\n");
+        assert_eq!((summary.invariants_broken, summary.violations, summary.findings.len()), (1, 1, 1));
     }
 }
