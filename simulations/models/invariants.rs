@@ -18,9 +18,13 @@ pub const I7: &str = "I7";
 pub const I8: &str = "I8";
 /// No home holds a living copy of what another home has forgotten.
 pub const I8_COPY: &str = "I8-copy";
+/// At most one job of an idempotency key is chosen.
+pub const K1: &str = "K1";
+/// No home drops a job that was chosen with it.
+pub const K2: &str = "K2";
 
 /// Every id with its sentence.
-pub const ALL: [(&str, &str); 9] = [
+pub const ALL: [(&str, &str); 11] = [
     (I1, "a chosen value is the base of every later proposal, across generations too"),
     (I2, "what runs is of no older epoch than any chosen placement"),
     (I3, "at most one attempt of a job runs"),
@@ -30,6 +34,8 @@ pub const ALL: [(&str, &str); 9] = [
     (I7, "a generation has one sealed value"),
     (I8, "after the end nothing else is chosen, and nothing runs"),
     (I8_COPY, "no home holds a living copy of what another home has forgotten"),
+    (K1, "at most one job of an idempotency key is chosen"),
+    (K2, "no home drops a job that was chosen with it"),
 ];
 
 /// The sentence of an id.

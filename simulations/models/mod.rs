@@ -10,6 +10,7 @@ mod check;
 mod command;
 mod forgetting;
 mod invariants;
+mod keys;
 mod lease;
 mod moving;
 pub mod production;
@@ -23,7 +24,8 @@ pub use command::command;
 pub use invariants::{ALL, sentence};
 
 use forgetting::Forgetting;
-use invariants::{I1, I2, I4, I5, I5_SHARE, I8, I8_COPY};
+use invariants::{I1, I2, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2};
+use keys::Keys;
 use lease::{Lease, Sizes};
 use moving::Moving;
 use quarantine::Quarantine;
@@ -73,6 +75,14 @@ pub enum Bug {
     MarksForgotten,
     CopyTooYoung,
     StartsAreEnough,
+    TwoJobsAtOneHome,
+    RankNotKept,
+    NewDiskBelieved,
+    LetInUnprepared,
+    LetInAtOnce,
+    DroppedThoughOvertaken,
+    UnrankedBesideNewDisk,
+    RetryUnawareOfLoss,
 }
 
 /// A bug, the model that it is put into, and the invariant that it must break there.
@@ -94,9 +104,9 @@ const fn known(
     Known { bug, name, model, breaks, says }
 }
 
-/// All of them, in the design's order; after those what the models found in production, those of quotas and of disks that
-/// are put back (the last two are limits that the protocol states).
-pub const BUGS: [Known; 39] = [
+/// All of them, in the design's order; after those what the models found in production, those of quotas, of disks that
+/// are put back, and of keys. Some are limits that the protocol states.
+pub const BUGS: [Known; 47] = [
     known(
         Bug::NoBallotCheck,
         "no-ballot-check",
@@ -328,10 +338,60 @@ pub const BUGS: [Known; 39] = [
         I1,
         "a later start that was seen counts as more than the copy holds, and the copy is started twice (a limit, too)",
     ),
+    known(Bug::TwoJobsAtOneHome, "two-jobs-at-one-home", "keys", K1, "a home takes a second job of a key"),
+    known(
+        Bug::RankNotKept,
+        "rank-not-kept",
+        "keys",
+        K1,
+        "a home takes a job below the rank that it promised",
+    ),
+    known(
+        Bug::NewDiskBelieved,
+        "new-disk-believed",
+        "keys",
+        K1,
+        "a new disk's promise counts as the old one's",
+    ),
+    known(
+        Bug::LetInUnprepared,
+        "let-in-unprepared",
+        "keys",
+        K1,
+        "after a loss a refused job is let in under any ballot",
+    ),
+    known(
+        Bug::LetInAtOnce,
+        "let-in-at-once",
+        "keys",
+        K1,
+        "a refused job is let in while the lost disk's answers still count",
+    ),
+    known(
+        Bug::DroppedThoughOvertaken,
+        "dropped-though-overtaken",
+        "keys",
+        K2,
+        "refusals drop a job that a later ballot counts on",
+    ),
+    known(
+        Bug::UnrankedBesideNewDisk,
+        "unranked-beside-new-disk",
+        "keys",
+        K1,
+        "a job takes no rank since all answer, a new disk among them",
+    ),
+    known(
+        Bug::RetryUnawareOfLoss,
+        "retry-unaware-of-loss",
+        "keys",
+        K1,
+        "a try that no home has is made again after a loss (a stated limit)",
+    ),
 ];
 
 /// The models by name: what runs them, small or large, with a bug or without.
-pub const MODELS: [&str; 14] = [
+pub const MODELS: [&str; 15] = [
     "register",
     "lease",
     "lease-register",
@@ -346,6 +406,7 @@ pub const MODELS: [&str; 14] = [
     "forgetting",
     "quota",
     "quarantine",
+    "keys",
 ];
 
 fn lease(name: &str, large: bool) -> Sizes {
@@ -406,6 +467,10 @@ pub fn run(name: &str, bug: Option<&Known>, large: bool) -> Option<Report> {
         "forgetting" => run.check(Forgetting { ballots: if large { 6 } else { 4 }, bug }),
         "quarantine" => run.check(Quarantine { ballots: if large { 4 } else { 3 }, starts: 3, bug }),
         "quota" => run.check(Quota { changes: if large { 4 } else { 2 }, bug }),
+        "keys" if large => {
+            run.check(Keys { cases: &[[(0, 2), (1, 2)], [(1, 2), (1, 2)], [(1, 2), (2, 2)]], bug })
+        }
+        "keys" => run.check(Keys { cases: &[[(0, 2), (1, 1)], [(0, 1), (1, 2)], [(1, 2), (1, 1)]], bug }),
         other => run.check(Lease { sizes: lease(other, large), bug }),
     })
 }

@@ -14,7 +14,7 @@ use models::production::{
 use models::{ALL, BUGS, Known, MODELS, run};
 
 /// States below which a run would have tried too little, for each model in its small size.
-const AT_LEAST: [(&str, usize); 14] = [
+const AT_LEAST: [(&str, usize); 15] = [
     ("register", 9_000),
     ("lease", 21_000),
     ("lease-register", 270_000),
@@ -29,6 +29,7 @@ const AT_LEAST: [(&str, usize); 14] = [
     ("forgetting", 19_000),
     ("quota", 110_000),
     ("quarantine", 1_000),
+    ("keys", 700_000),
 ];
 
 fn holds(name: &str) {
@@ -89,6 +90,17 @@ fn quotas_hold() {
 fn the_quarantine_holds() {
     holds("quarantine");
     finds(&["quarantine"]);
+}
+
+/// One key is one job, also when a disk is lost.
+#[test]
+fn keys_hold() {
+    holds("keys");
+}
+
+#[test]
+fn bugs_of_keys_are_found() {
+    finds(&["keys"]);
 }
 
 #[test]

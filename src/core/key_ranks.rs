@@ -136,10 +136,11 @@ impl Peer {
         {
             ranking.above(own.rank);
         }
-        if silent.is_empty() && !ranking.needed {
+        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
+        // A lost disk is silent too: what it minted, or was promised for, may still be under way.
+        if silent.is_empty() && !ranking.needed && self.doubted(&homes).is_empty() {
             return Ranked::Mint(0);
         }
-        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
         let is_older =
             |peer: &PeerName| *peer != me && self.wire_of(peer).is_some_and(|wire| wire < RANKS_KEYS);
         let (older, there): (Vec<PeerName>, Vec<PeerName>) =

@@ -1,6 +1,7 @@
 //! Two jobs of one key, minted by peers that did not hear each other.
 
 use super::*;
+use crate::core::message::AnswerBody;
 
 /// A mesh of three in which `a` has minted a job that only it holds; its caller was told that the outcome is unknown.
 fn a_holds_one_alone() -> (Mesh, JobId) {
@@ -329,4 +330,124 @@ fn a_home_takes_back_what_it_dropped_once_that_is_chosen() {
     assert!(owner.acceptor.forgotten(&job));
     mesh.run(Span::secs(60));
     assert!(mesh.peers[&birth.homes[0].peer].acceptor.job(&job).is_some());
+}
+
+/// Its owner made its jobs on the word of its own disk alone; they had no key, and ran beside those of the other.
+#[test]
+fn an_array_that_loses_its_key_has_made_no_jobs() {
+    let mut mesh = Mesh::new(THREE, 3);
+    let key = (0..).map(|n| format!("k{n}")).find(|key| homes_of(&mesh, key)[0] == "a").expect("some key");
+    let spec = crate::model::spec_input::parse_spec(b"{run: x, array: 2}").expect("a spec").spec;
+    let array = ClientRequest::Submit {
+        spec: Box::new(JobSpec { array: spec.array, ..super::spec() }),
+        key: Some(key),
+    };
+    mesh.drop = |_, _, message| matches!(message, Message::Register(_));
+    mesh.input(&name("a"), Input::Client { token: 900, request: array.clone() });
+    mesh.run(Span::secs(12));
+    mesh.drop = |from, to, _| from == "a" || to == "a";
+    let (job, _) = taken(mesh.ask("b", array));
+    // Its refusals are slow.
+    mesh.drop = |_, to, message| {
+        to == "a" && matches!(message, Message::Answer(a) if matches!(a.body, AnswerBody::Refused { .. }))
+    };
+    mesh.run(Span::secs(15));
+    mesh.drop = |_, _, _| false;
+    mesh.run(Span::secs(60));
+    let array = mesh.get("a", job).expect("taken");
+    let children = (0..2).filter_map(|rank| array.child_birth(rank)).map(|birth| birth.id());
+    assert_eq!(all_held(&mesh), children.chain([job]).collect());
+}
+
+/// `a` has minted a job that only it holds, and is still at it; the others have promised a higher rank. Its create, as sent to `b`.
+fn a_is_barred() -> (Mesh, RegisterRequest) {
+    let mut mesh = Mesh::new(THREE, 3);
+    mesh.run(Span::secs(12));
+    mesh.drop = |_, _, message| matches!(message, Message::Register(_));
+    mesh.input(&name("a"), Input::Client { token: 900, request: request("k") });
+    mesh.run(Span::secs(1));
+    let prepare = KeyWord::Prepare { key: key_id("default", "k"), rank: 1, homes: Vec::new() };
+    for home in ["b", "c"] {
+        mesh.input(&name(home), Input::Message { from: name("a"), message: Message::Key(prepare.clone()) });
+    }
+    let create = mesh.sent.iter().find_map(|(_, to, message)| match message {
+        Message::Register(r) if to.as_str() == "b" && matches!(r.key, RecordKey::Job(_)) => Some(r.clone()),
+        _ => None,
+    });
+    (mesh, create.expect("it was sent"))
+}
+
+/// A prepare and an accept of the same job under a higher ballot reach this home.
+fn proposed_again(mesh: &mut Mesh, home: &str, create: &RegisterRequest, round: u64) {
+    let RegisterBody::Accept { value, origin, .. } = create.body.clone() else { panic!("{create:?}") };
+    let ballot = Ballot { round, proposer: "c".into(), boot: 1 };
+    let prepare = RegisterBody::Prepare { ballot: ballot.clone(), origin: origin.clone() };
+    for body in [prepare, RegisterBody::Accept { ballot, value, next: None, origin }] {
+        let request = RegisterRequest { store: mesh.peers[&name(home)].cfg.store, body, ..create.clone() };
+        mesh.input(&name(home), Input::Message { from: name("c"), message: Message::Register(request) });
+    }
+}
+
+/// The model's `let-in-at-once`.
+#[test]
+fn nothing_is_let_in_while_an_answer_of_the_lost_disk_may_still_count() {
+    let (mut mesh, create) = a_is_barred();
+    mesh.replace_disk("c", "fresh");
+    for (round, waited, held) in [(100, 0, 0), (200, 10, 0), (300, 1, 1)] {
+        mesh.run(Span::secs(waited));
+        proposed_again(&mut mesh, "b", &create, round);
+        assert_eq!(mesh.peers[&name("b")].acceptor.jobs().count(), held, "round {round}");
+    }
+}
+
+/// The model's `dropped-though-overtaken`.
+#[test]
+fn refusals_drop_no_job_that_a_later_ballot_counts_on() {
+    for overtaken in [false, true] {
+        let (mut mesh, create) = a_is_barred();
+        if overtaken {
+            proposed_again(&mut mesh, "a", &create, 100);
+        }
+        mesh.drop = |_, _, message| matches!(message, Message::Register(r) if matches!(r.body, RegisterBody::Prepare { .. }));
+        mesh.run(Span::secs(5));
+        let told = mesh.replies.remove(&900);
+        assert!(matches!(told, Some(ClientResponse::Error(ClientError::KeyUndecided(_)))), "{told:?}");
+        assert_eq!(all_held(&mesh).len(), usize::from(overtaken));
+        mesh.drop = |_, _, _| false;
+        mesh.run(Span::secs(60));
+        assert_eq!(all_held(&mesh), BTreeSet::new(), "a later round of its own drops it");
+    }
+}
+
+/// The model's `unranked-beside-new-disk`.
+#[test]
+fn beside_a_doubted_disk_a_job_takes_a_rank_though_all_answer() {
+    let mut mesh = Mesh::new(THREE, 3);
+    mesh.replace_disk("c", "fresh");
+    for (key, rank) in [("doubted", 1), ("mended", 0)] {
+        let (job, _) = submit(&mut mesh, "a", key);
+        assert_eq!(mesh.get("a", job).expect("taken").key_rank, rank, "{key}");
+        mesh.run(Span::secs(61));
+    }
+}
+
+/// With the new disk it would be most of the key's homes, and neither has ever heard of the job.
+#[test]
+fn a_home_that_a_job_left_unseen_goes_on_doubting() {
+    let mut mesh = Mesh::new(FIVE, 3);
+    let homes = homes_of(&mesh, "k");
+    let away = mesh.peers.remove(&name(&homes[1])).expect("it runs");
+    mesh.set(&homes[1], |m| (m.liveness, m.draining) = (Liveness::Lost, true));
+    let (job, _) = submit(&mut mesh, &homes[0], "k");
+    mesh.run(Span::secs(70));
+    mesh.peers.insert(name(&homes[1]), away);
+    mesh.set(&homes[1], |m| m.liveness = Liveness::Alive);
+    mesh.replace_disk(&homes[2], "fresh");
+    mesh.run(Span::secs(120));
+    assert_eq!(mesh.get(&homes[0], job).expect("taken").generation, 2);
+    let doubts = |peer: &str| {
+        let core = &mesh.peers[&name(peer)];
+        core.doubted(&core.homes_of_key(&key_id("default", "k")).expect("homes"))
+    };
+    assert_eq!([doubts(&homes[0]), doubts(&homes[1])], [vec![], vec![name(&homes[2])]]);
 }

@@ -12,12 +12,15 @@ use super::message::{KeyWord, Message, RANKS_KEYS};
 use super::peer::Peer;
 use super::rows::read_named;
 use crate::base::{Home, Instant, PeerName, Span, StoreId};
+use crate::model::report::{MemberView, View};
 
 const PREFIX: &str = "disk/";
 /// Members are first asked this long after the change: whoever still counted the old disk's answers has given up by then.
 const ASK_AFTER: Span = Span::secs(30);
 /// Then this often; each question is a walk over the records there.
 const ASK_EVERY: Span = Span::secs(10);
+/// An operation on a job's register counts answers for 10 s; with room for clocks that drift.
+const OPERATIONS_END: Span = Span::secs(11);
 /// Disks of removed members are remembered too, as a name may join again; beyond so many they go.
 const REMOVED_MAX: usize = 1_024;
 
@@ -40,6 +43,8 @@ struct Mending {
 pub(super) struct NewDisks {
     known: BTreeMap<PeerName, Disk>,
     mending: BTreeMap<PeerName, Mending>,
+    /// When a disk was last seen to go, or this peer started.
+    last_loss: Instant,
 }
 
 impl Mending {
@@ -53,7 +58,12 @@ impl NewDisks {
         let known: BTreeMap<PeerName, Disk> = read_named(meta, PREFIX)?;
         let doubted = known.iter().filter(|(_, disk)| disk.doubted);
         let mending = doubted.map(|(peer, _)| (peer.clone(), Mending::new(now))).collect();
-        Ok(Self { known, mending })
+        Ok(Self { known, mending, last_loss: now })
+    }
+
+    /// No proposer counts an answer of a disk that is known here to be lost.
+    pub fn losses_are_old(&self, now: Instant) -> bool {
+        now.since(self.last_loss) >= OPERATIONS_END
     }
 }
 
@@ -70,8 +80,12 @@ impl Peer {
     }
 
     /// Follows the members' disks; called with every view.
-    pub(super) fn note_disks(&mut self) {
+    pub(super) fn note_disks(&mut self, before: &View) {
         let view = self.view.clone();
+        let stays = |old: &MemberView| view.members.get(&old.peer).is_some_and(|now| now.store == old.store);
+        if before.members.is_empty() || !before.members.values().all(stays) {
+            self.keys.disks.last_loss = self.now.mono;
+        }
         for member in view.members.values() {
             let known = self.keys.disks.known.get(&member.peer).map(|disk| disk.store);
             if known != Some(member.store) && member.peer != self.cfg.name {
@@ -125,13 +139,14 @@ impl Peer {
         others.filter(|m| !mending.clear.contains(*m)).cloned().collect()
     }
 
-    /// Answers only once no job with a key here has the asker and an older disk of that member among its homes.
+    /// Answers only once no job with a key here has the asker and an older disk of that member among its homes; nor had both, and
+    /// left the asker, who may never have heard of it.
     pub(super) fn on_ask_mended(&mut self, from: PeerName, disk: Home) {
         let old = |home: &Home| home.peer == disk.peer && home.store != disk.store;
+        let asker = |home: &Home| home.peer == from;
         let left = self.acceptor.jobs().any(|record| {
-            self.key_holds(record)
-                && record.homes().iter().any(old)
-                && record.homes().iter().any(|home| home.peer == from)
+            let homes = if record.homes().iter().any(asker) { record.homes() } else { &record.birth.homes };
+            self.key_holds(record) && homes.iter().any(old) && homes.iter().any(asker)
         });
         if !left {
             self.send(from, Message::Key(KeyWord::Mended { disk }), true);

@@ -309,7 +309,7 @@ impl Peer {
         let before = std::mem::replace(&mut self.view, view);
         self.exec.elsewhere_due = true;
         self.note_away();
-        self.note_disks();
+        self.note_disks(&before);
         self.confirm_disk();
         self.ask_tenants();
         for member in self.view.members.values() {

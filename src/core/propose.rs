@@ -517,7 +517,9 @@ impl Peer {
         let Some(mut op) = self.proposer.active.remove(&answer.op) else { return };
         let speaks = op.homes.iter().any(|h| h.peer == from && h.store == answer.store);
         let other_disk = answer.body == AnswerBody::Unknown && op.homes.iter().any(|h| h.peer == from);
-        if op.key != answer.key || !(speaks || other_disk) {
+        // After a sleep answers come before the timers; `new_disks` relies on the deadline.
+        let late = matches!(op.key, RecordKey::Job(_)) && self.now.mono > op.deadline;
+        if op.key != answer.key || !(speaks || other_disk) || late {
             self.count("answers_ignored");
             self.proposer.active.insert(op.id, op);
             return;
@@ -856,7 +858,12 @@ impl Peer {
             (&result, &key, &op.origin)
             && why == KEY_TAKEN
         {
-            self.lost_its_key(job, birth);
+            // A later ballot may count on this home, and be let in where this one was refused.
+            let later = |promised: &Ballot| *promised > op.ballot && Some(promised) != op.next.as_ref();
+            match self.acceptor.slot(&key).is_some_and(|slot| later(&slot.promised)) {
+                true => self.give_up_try(job, birth),
+                false => self.lost_its_key(job, birth),
+            }
         }
         if let (OpResult::Missing, Purpose::Submit { job, .. }, Origin::Job(birth)) =
             (&result, &op.purpose, &op.origin)

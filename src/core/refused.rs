@@ -41,7 +41,7 @@ struct Refusal {
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     jobs: BTreeMap<JobId, Refusal>,
-    /// Ballots that were promised for jobs not held here, when a disk of theirs was lost already: that one has no part in them.
+    /// Ballots that were promised for jobs not held here, when a disk of theirs was lost a while ago: that one has no part in them.
     after_loss: BTreeMap<JobId, Ballot>,
 }
 
@@ -178,6 +178,8 @@ impl Peer {
         let register = &request.key;
         if let AnswerBody::Promise { ballot, accepted: None } = &handled.answer
             && self.acceptor.slot(register).is_some_and(|slot| self.home_lost(&slot.origin))
+            // It may be a late copy, of a ballot that the lost disk has accepted.
+            && self.keys.disks.losses_are_old(self.now.mono)
         {
             let after_loss = &mut self.keys.refused.after_loss;
             if after_loss.len() >= KEPT_MAX {
