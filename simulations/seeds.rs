@@ -1,6 +1,6 @@
 //! `simulate seeds` and `simulate bugs`: many independent runs on all cores, and what they add up to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -116,6 +116,8 @@ struct Totals {
     /// The largest share of its stated bound that a seed needed.
     worst_share: f64,
     failing: BTreeMap<u64, Vec<String>>,
+    /// Where a key ran again after its first job was forgotten.
+    run_again: BTreeSet<u64>,
 }
 
 impl Totals {
@@ -149,6 +151,7 @@ impl Totals {
             self.worst = self.worst.max((settled, seen.seed));
             self.worst_share = self.worst_share.max(settled.as_secs_f64() / seen.settle_bound.as_secs_f64());
         }
+        self.run_again.extend((seen.twice_forgotten > 0).then_some(seen.seed));
         if !seen.violations.is_empty() {
             self.failing.insert(seen.seed, seen.violations);
         }
@@ -159,6 +162,7 @@ impl Totals {
             "seeds": self.seeds,
             "violations": self.failing.values().map(Vec::len).sum::<usize>(),
             "failing_seeds": self.failing.keys().collect::<Vec<_>>(),
+            "seeds_with_a_key_run_twice": self.run_again,
             "faults": self.faults.values().sum::<u64>(),
             "faults_by_kind": self.faults,
             "simulated_s": self.simulated.round(),
@@ -247,13 +251,14 @@ pub fn seeds(args: &[String]) -> Result<ExitCode, String> {
             sum("messages_lost")
         );
         println!(
-            "{} jobs: {} succeeded, {} cancelled, {} ran more than once; {} executions; {} operations linearizable",
+            "{} jobs: {} succeeded, {} cancelled, {} ran more than once; {} executions; {} operations linearizable, {} histories undecided",
             sum("submitted"),
             sum("succeeded"),
             sum("cancelled"),
             sum("moved"),
             sum("executions"),
             sum("linearizable_ops"),
+            sum("histories_undecided"),
         );
         println!(
             "stated limit: a second job of a key ran {} times after the first was forgotten",

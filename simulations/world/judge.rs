@@ -179,7 +179,8 @@ impl World {
         if first == job {
             return;
         }
-        if self.scenario.retain.is_some() && self.is_over(&first) {
+        if self.scenario.retain.is_some() && self.is_over(&first) && self.users.buried.contains(&first) {
+            self.note(|_| format!("LIMIT {name} ran as {first}, was forgotten, and runs as {job}"));
             self.users.twice_forgotten += 1;
         } else {
             self.violation(format!("S2: {name} ran as {first}, and runs as {job}"));

@@ -296,6 +296,11 @@ impl World {
                 Output::Write(write) => {
                     self.hash = fnv(self.hash, &write.key);
                     self.hash = fnv(self.hash, write.value.as_deref().unwrap_or_default());
+                    if let (Table::Acceptors, [b't', id @ ..], Some(_)) =
+                        (write.table, &*write.key, &write.value)
+                    {
+                        self.users.buried.extend(id.try_into().map(starling::base::JobId));
+                    }
                     batch.writes.push(write);
                 }
                 Output::Send { durable: false, to, message } => self.post(i, &to, message),

@@ -70,6 +70,8 @@ pub struct Users {
     pub ran_as: BTreeMap<String, Vec<JobId>>,
     /// and second ones that came after the first was forgotten.
     pub twice_forgotten: usize,
+    /// Jobs of which some disk was given a tombstone.
+    pub buried: BTreeSet<JobId>,
     /// The operator's question.
     limit_asked: Option<u64>,
     limit_set: bool,
