@@ -51,6 +51,9 @@ impl Plane {
         let key = rcgen::KeyPair::generate().expect("a key");
         let (key_file, tokens) = (folder.join("sa.key"), folder.join("tokens.csv"));
         fs::write(&key_file, key.serialize_pem()).expect("a key");
+        // It finds no public key in a private one of this form.
+        let public = folder.join("sa.pub");
+        fs::write(&public, key.public_key_pem()).expect("a key");
         fs::write(&tokens, TOKENS).expect("tokens");
         let certs = folder.join("certs");
         let api = spawn(
@@ -62,7 +65,7 @@ impl Plane {
                 format!("--secure-port={secure}"),
                 format!("--cert-dir={}", certs.display()),
                 "--service-account-issuer=https://localhost".into(),
-                format!("--service-account-key-file={}", key_file.display()),
+                format!("--service-account-key-file={}", public.display()),
                 format!("--service-account-signing-key-file={}", key_file.display()),
                 format!("--token-auth-file={}", tokens.display()),
                 "--authorization-mode=RBAC".into(),
@@ -83,10 +86,10 @@ impl Plane {
             }
             there
         };
-        let secure = |n: u16| format!("--secure-port={n}");
+        let no_port = || "--secure-port=0".to_owned();
         let controllers = "--controllers=job,garbage-collector-controller,namespace-controller";
-        let has_jobs = more("kube-controller-manager", &[own.clone(), controllers.into(), secure(port())]);
-        let has_scheduler = more("kube-scheduler", &[own, secure(port())]);
+        let has_jobs = more("kube-controller-manager", &[own.clone(), controllers.into(), no_port()]);
+        let has_scheduler = more("kube-scheduler", &[own, no_port()]);
         Self { children, url, has_jobs, has_scheduler }
     }
 }
