@@ -46,8 +46,10 @@ impl Cgroup {
 
     /// Nobody is in it, or it is gone.
     pub fn empty(&self) -> bool {
-        fs::read_to_string(self.0.join("cgroup.events"))
-            .map_or(true, |e| e.lines().any(|l| l == "populated 0"))
+        match fs::read_to_string(self.0.join("cgroup.events")) {
+            Ok(events) => events.lines().any(|l| l == "populated 0"),
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        }
     }
 
     /// Removes it; it must be empty.

@@ -334,9 +334,18 @@ impl AttemptDir {
             Err(e) => Err(e),
         }
     }
-    /// Somebody has, or had, the right to run.
+    /// Somebody has, or had, the right to run; or that cannot be seen.
     pub fn token_taken(&self) -> bool {
-        self.file("run-token.taken").exists()
+        self.try_token_taken().unwrap_or(true)
+    }
+    /// The same for whom doubt is a no.
+    pub fn try_token_taken(&self) -> io::Result<bool> {
+        self.file("run-token.taken").try_exists()
+    }
+
+    /// The folder is not there. One that cannot be looked at may be.
+    pub fn is_absent(&self) -> bool {
+        matches!(self.0.try_exists(), Ok(false))
     }
 
     /// The folder is not there, or [`Self::prepare`] did not make it: nothing ever ran in it.
@@ -389,6 +398,10 @@ impl AttemptDir {
     /// Replaces what the attempt follows.
     pub fn rebind(&self, binding: Binding) -> io::Result<()> {
         write_json(&self.file("binding"), &binding)
+    }
+    /// It follows nothing until it is bound anew: no renewal counts. Takes no space.
+    pub fn unbind(&self) -> io::Result<()> {
+        optional(fs::remove_file(self.file("binding"))).map(drop)
     }
     /// Reads the peer's wish.
     pub fn stop(&self) -> io::Result<Option<Stop>> {

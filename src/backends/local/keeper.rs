@@ -199,7 +199,8 @@ impl Keeper {
         let mut used = leases.take().unwrap_or_default();
         for (_, dir) in running {
             let contacts = self.config.contacts();
-            let leases = dir.binding()?.each().map(|b| files::lease_path(&contacts, b));
+            let Some(binding) = files::optional(dir.binding())? else { continue };
+            let leases = binding.each().map(|b| files::lease_path(&contacts, b));
             used.extend(leases.flat_map(|path| [path.with_extension("tmp"), path]));
         }
         for entry in fs::read_dir(self.config.contacts())? {
@@ -232,7 +233,11 @@ impl Keeper {
                 match dir.rebind(Binding { and, ..Binding::to(to) }) {
                     Ok(()) => dir.wake(),
                     Err(error) => {
-                        tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be bound to a new contact")
+                        tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be bound to a new contact");
+                        // The record may name the new contact soon: renewals of the old one must not keep it alive.
+                        if let Err(error) = dir.unbind() {
+                            tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt stays bound to its old contact");
+                        }
                     }
                 }
             }
@@ -268,7 +273,7 @@ impl Keeper {
     /// True if a guard is wanted. What is known already is said again.
     fn prepare(&self, start: &StartCommand, dir: &AttemptDir) -> Result<bool, String> {
         let key = start.key;
-        if dir.path().exists() {
+        if !dir.is_absent() {
             match dir.ended() {
                 Ok(Some(ended)) => self.say_ended(key, ended),
                 Ok(None) if open(&self.live).contains_key(&key) => {
@@ -329,7 +334,7 @@ impl Keeper {
                 return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
             }
         }
-        let unstarted = !dir.path().exists() || dir.revoke_token().unwrap_or(false);
+        let unstarted = dir.is_absent() || dir.revoke_token().unwrap_or(false);
         if unstarted {
             if let Some(child) = open(&self.live).remove(&key).and_then(|l| l.child) {
                 open(&self.ended).push(child);

@@ -45,7 +45,7 @@ fn end_tree(spec: &GuardSpec, guarded: &Guarded) -> io::Result<()> {
         if let Some(cgroup) = &cgroup {
             cgroup.kill();
         }
-        let left = processes::leftovers(guarded.guard, &spec.cookie);
+        let left = processes::leftovers(guarded.guard, &spec.cookie)?;
         processes::kill_all(&left);
         empty = if left.is_empty() && cgroup.as_ref().is_none_or(Cgroup::empty) { empty + 1 } else { 0 };
         if empty == EMPTY_SCANS {

@@ -1,8 +1,9 @@
 //! Processes: who they are, who descends from whom, and killing exactly those.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeMap;
+use std::{fs, io};
 
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +61,23 @@ impl Drop for OwnGroup {
 
 /// Reads one process.
 pub fn read(pid: i32) -> Option<Process> {
-    parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    try_read(pid).ok().flatten()
+}
+
+fn try_read(pid: i32) -> io::Result<Option<Process>> {
+    // Its name need not be UTF-8.
+    Ok(file_of(pid, "stat")?.and_then(|stat| parse(pid, &String::from_utf8_lossy(&stat))))
+}
+
+/// None where the process is gone or another user's. An error, such as no descriptor left, says nothing of it.
+fn file_of(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
+    match fs::read(format!("/proc/{pid}/{name}")) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) => match Errno::from_io_error(&error) {
+            Some(Errno::NOENT | Errno::SRCH | Errno::ACCESS | Errno::PERM) => Ok(None),
+            _ => Err(error),
+        },
+    }
 }
 
 fn parse(pid: i32, stat: &str) -> Option<Process> {
@@ -73,7 +90,8 @@ fn parse(pid: i32, stat: &str) -> Option<Process> {
         parent: number(1)?,
         group: number(2)?,
         session: number(3)?,
-        zombie: matches!(*fields.first()?, "Z" | "X"),
+        // The state is its first thread's, which may leave before the others.
+        zombie: matches!(*fields.first()?, "Z" | "X") && number(17)? <= 1,
     })
 }
 
@@ -84,12 +102,17 @@ pub fn own() -> std::io::Result<ProcessId> {
 }
 
 /// All processes, a picture that was taken while they went on.
+/// What cannot be read is left out.
 pub fn all() -> Vec<Process> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries.flatten().filter_map(|e| read(e.file_name().to_str()?.parse().ok()?)).collect()
+    pids().unwrap_or_default().into_iter().filter_map(read).collect()
 }
 
-/// All that descend from `root`, which must be a subreaper: none can leave its tree.
+fn pids() -> io::Result<Vec<i32>> {
+    let pid = |entry: fs::DirEntry| entry.file_name().to_str()?.parse().ok();
+    fs::read_dir("/proc")?.filter_map(|entry| entry.map(pid).transpose()).collect()
+}
+
+/// All that descend from `root`, parents first. It must be a subreaper: none can leave its tree.
 pub fn descendants(root: i32) -> Vec<Process> {
     let processes = all();
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
@@ -107,26 +130,28 @@ pub fn descendants(root: i32) -> Vec<Process> {
 }
 
 /// What is left of an attempt whose guard is dead: processes that carry its cookie, and members of the
-/// session that only its guard made.
-pub fn leftovers(guard: ProcessId, cookie: &str) -> Vec<Process> {
-    let processes = all();
+/// session that only its guard made. None is taken for a proof, so what cannot be read is an error.
+pub fn leftovers(guard: ProcessId, cookie: &str) -> io::Result<Vec<Process>> {
+    let processes: Vec<Process> =
+        pids()?.into_iter().filter_map(|pid| try_read(pid).transpose()).collect::<io::Result<_>>()?;
     // A session's number is not given out again while a member lives; if its leader is another process now,
     // no member of the old session was left.
     let reused = processes.iter().any(|p| p.id.pid == guard.pid && p.id.start != guard.start);
     let of_session = |p: &Process| !reused && p.session == guard.pid && p.id.start >= guard.start;
     let own = rustix::process::getpid().as_raw_nonzero().get();
-    processes
-        .into_iter()
-        .filter(|p| {
-            !p.zombie && p.id.pid != own && p.id != guard && (of_session(p) || has_cookie(p.id.pid, cookie))
-        })
-        .collect()
+    let mut left = Vec::new();
+    for process in processes.into_iter().filter(|p| !p.zombie && p.id.pid != own && p.id != guard) {
+        if of_session(&process) || has_cookie(process.id.pid, cookie)? {
+            left.push(process);
+        }
+    }
+    Ok(left)
 }
 
-fn has_cookie(pid: i32, cookie: &str) -> bool {
+fn has_cookie(pid: i32, cookie: &str) -> io::Result<bool> {
     let wanted = format!("{COOKIE_VARIABLE}={cookie}");
-    fs::read(format!("/proc/{pid}/environ"))
-        .is_ok_and(|all| all.split(|b| *b == 0).any(|entry| entry == wanted.as_bytes()))
+    let all = file_of(pid, "environ")?.unwrap_or_default();
+    Ok(all.split(|b| *b == 0).any(|entry| entry == wanted.as_bytes()))
 }
 
 /// Sends a signal to this very process, never to a later one of its number.
@@ -147,11 +172,10 @@ pub fn signal_group(leader: i32, signal: Signal) {
     }
 }
 
-/// Kills all of them.
+/// Kills all of them, in this order: a shell that outlives its child may exit with 0.
 pub fn kill_all<'a>(processes: impl IntoIterator<Item = &'a Process>) {
-    let killed: BTreeSet<ProcessId> = processes.into_iter().filter(|p| !p.zombie).map(|p| p.id).collect();
-    for id in killed {
-        signal(id, Signal::KILL);
+    for process in processes.into_iter().filter(|p| !p.zombie) {
+        signal(process.id, Signal::KILL);
     }
 }
 
@@ -169,6 +193,31 @@ mod tests {
             assert_eq!(parse(1, bad), None, "{bad:?}");
         }
         assert!(own().is_ok());
+    }
+
+    #[test]
+    fn a_process_whose_first_thread_has_left_is_not_dead() {
+        let line =
+            |threads| format!("17 (a) Z 4 17 3 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 {threads} 0 12345 1 1");
+        assert_eq!([1, 2].map(|threads| parse(17, &line(threads)).expect("parses").zombie), [true, false]);
+    }
+
+    /// The kernel cuts a name after 15 bytes, also inside a character.
+    #[test]
+    fn a_process_whose_name_is_no_text_is_found() {
+        let script = r"printf '\377' > /proc/self/comm; echo; read line";
+        let piped = std::process::Stdio::piped;
+        let mut child = std::process::Command::new("sh")
+            .args(["-c", script])
+            .stdin(piped())
+            .stdout(piped())
+            .spawn()
+            .expect("starts");
+        io::Read::read_exact(child.stdout.as_mut().expect("piped"), &mut [0]).expect("it has its name");
+        let pid = i32::try_from(child.id()).expect("a pid");
+        assert_eq!(file_of(pid, "comm").expect("reads"), Some(b"\xff\n".to_vec()));
+        assert!(all().iter().any(|process| process.id.pid == pid));
+        child.wait().expect("ends with its input");
     }
 
     #[test]

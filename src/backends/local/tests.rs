@@ -5,6 +5,8 @@
 mod limits;
 #[path = "tests/machine.rs"]
 mod machine;
+#[path = "tests/stalled.rs"]
+mod stalled;
 #[path = "tests/warned.rs"]
 mod warned;
 

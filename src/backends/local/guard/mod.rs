@@ -1,6 +1,6 @@
 //! `starling guard`: stands between the peer and one attempt, and holds the deadline by itself.
 //!
-//! A small synchronous process with one thread and one wait. It outlives the peer, lets the attempt live only
+//! A small synchronous process with one loop and one wait, and a `watchdog` beside them. It outlives the peer, lets the attempt live only
 //! while its contact is renewed, ends the whole tree of processes before anyone may think that it has
 //! ended, and leaves on disk how it was.
 // tidy: long because it is one loop over one state, and each voice that it hears changes it
@@ -12,6 +12,7 @@ mod pod;
 mod rank;
 pub mod remote;
 mod signals;
+mod watchdog;
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,18 +22,17 @@ use std::process::{Command, ExitCode, Stdio};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, wait};
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
-};
+use rustix::time::{TimerfdClockId, TimerfdFlags, Timespec, timerfd_create};
 
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
 use self::remote::{Asker, What};
 use self::signals::Signals;
+use self::watchdog::{Tree, Watchdog, set_timer};
 use super::cgroup::Cgroup;
 use super::files::{AttemptDir, Ended, GuardSpec, Guarded, NoticeTo, Started, Stop, lease_path, poke};
 use super::lease::Lease;
-use super::{clock, container, processes};
+use super::{clock, processes};
 use crate::base::text::node_list;
 use crate::base::{Instant, Span, WallTime};
 use crate::core::api::StopReason;
@@ -134,6 +134,7 @@ struct Guard {
     wake: File,
     timer: OwnedFd,
     deadline: Option<Deadline>,
+    watchdog: Option<Watchdog>,
     cgroup: Option<Cgroup>,
     ranks: Vec<Rank>,
     running_since: Option<(Instant, WallTime)>,
@@ -164,6 +165,7 @@ impl Guard {
             wake,
             timer,
             deadline,
+            watchdog: None,
             cgroup,
             ranks: Vec::new(),
             running_since: None,
@@ -184,6 +186,11 @@ impl Guard {
             while self.ranks.iter().any(|r| r.status.is_none()) {
                 self.look();
                 if self.kill_at().is_some_and(|at| clock::now() >= at) {
+                    // The look may have taken until now: what is killed here has not ended by itself.
+                    self.reap();
+                    if self.ranks.iter().any(|r| r.status.is_none()) {
+                        self.lose_contact();
+                    }
                     break;
                 }
                 self.wait();
@@ -195,6 +202,20 @@ impl Guard {
             (_, Some(stopping)) => stopping.outcome,
             (Err(reason), None) => Outcome::NotStarted(reason),
             (Ok(()), None) => Outcome::Exited(0),
+        }
+    }
+
+    /// Without notice, where there is no other reason yet: its time is over.
+    fn lose_contact(&mut self) {
+        let outcome = Outcome::Stopped(LOST_CONTACT.into());
+        self.stopping.get_or_insert(Stopping { outcome, kill_at: clock::now() });
+    }
+
+    fn tree(&self) -> Tree {
+        let names = self.spec.ranks.iter().filter_map(|r| r.container.clone()).collect();
+        Tree {
+            cgroup: self.cgroup.clone(),
+            containers: self.spec.containers.clone().map(|runtime| (runtime, names)),
         }
     }
 
@@ -220,6 +241,14 @@ impl Guard {
         let guarded = Guarded { guard: own, cgroup };
         self.dir.write_guarded(&guarded).map_err(|e| format!("its guard cannot write: {e}"))?;
         self.bring()?;
+        if let Some(deadline) = self.deadline {
+            // Writing may have taken any time.
+            if clock::now() >= deadline.kill_at() {
+                return Err("its contact ran out before it began".into());
+            }
+            let watchdog = Watchdog::start(deadline.kill_at(), self.tree());
+            self.watchdog = Some(watchdog.map_err(|e| format!("its guard gets no second thread: {e}"))?);
+        }
         let mut starting = Vec::new();
         for index in 0..self.spec.ranks.len() {
             let rank = rank::start(&self.dir, index, self.spec.inherit)
@@ -316,18 +345,21 @@ impl Guard {
         let now = clock::now();
         self.read_signals(now);
         self.read_lease(now);
+        if let (Some(watchdog), Some(deadline)) = (&self.watchdog, self.deadline) {
+            watchdog.put_off(deadline.kill_at());
+        }
         self.read_stop(now);
         let Some((since, _)) = self.running_since else { return };
         if let Some(deadline) = self.deadline.filter(|d| now >= d.notice_at()) {
             // A renewal after this does not help: the job was told, and ends as it was told.
-            self.stop(Outcome::Stopped(LOST_CONTACT.into()), deadline.kill_at().since(now), now);
+            self.interrupt(Outcome::Stopped(LOST_CONTACT.into()), deadline.kill_at().since(now), now);
         }
         if self.warn_at().is_some_and(|at| now >= at) {
             self.echo_due = self.spec.remote.is_some() && self.spec.notice_to != NoticeTo::All;
             self.warn();
         }
         if self.spec.max_runtime.is_some_and(|max| now >= since + max) {
-            self.stop(Outcome::TimedOut, self.spec.notice, now);
+            self.interrupt(Outcome::TimedOut, self.spec.notice, now);
         }
     }
 
@@ -357,8 +389,13 @@ impl Guard {
         if self.signals.is_none() {
             return;
         }
-        let likely = matches!(outcome, Outcome::Signaled(9 | 15) | Outcome::Exited(137 | 143));
-        let until = clock::now() + if likely { Span::millis(300) } else { Span::ZERO };
+        let patience = match outcome {
+            Outcome::Signaled(9 | 15) | Outcome::Exited(137 | 143) => Span::millis(300),
+            // It may have caught the signal and saved its progress; every success waits this long.
+            Outcome::Exited(0) => Span::millis(30),
+            _ => Span::ZERO,
+        };
+        let until = clock::now() + patience;
         loop {
             let now = clock::now();
             self.read_signals(now);
@@ -491,7 +528,14 @@ impl Guard {
         {
             stopping.outcome = outcome.clone();
         }
-        self.stop(outcome, stop.notice, now);
+        self.interrupt(outcome, stop.notice, now);
+    }
+
+    /// Stops it, unless it has ended by itself while the loop stood still: that must not be run again.
+    fn interrupt(&mut self, outcome: Outcome, notice: Span, now: Instant) {
+        if self.ranks.is_empty() || !self.ranks.iter().all(Rank::has_ended) {
+            self.stop(outcome, notice, now);
+        }
     }
 
     /// Gives notice, once; a later word may only make the end come sooner.
@@ -530,15 +574,8 @@ impl Guard {
 
     /// Waits for output, an end, the peer or the clock.
     fn wait(&mut self) {
-        if let Some(at) = self.next_look() {
-            // Zero would disarm it.
-            let at = clock::machine_time(at).0.max(1);
-            let value = Timespec { tv_sec: (at / 1_000_000) as i64, tv_nsec: (at % 1_000_000 * 1_000) as _ };
-            let never = Timespec { tv_sec: 0, tv_nsec: 0 };
-            let spec = Itimerspec { it_interval: never, it_value: value };
-            if let Err(error) = timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &spec) {
-                logs::note(&format!("the timer cannot be set: {error}"));
-            }
+        if let Some(Err(error)) = self.next_look().map(|at| set_timer(&self.timer, at)) {
+            logs::note(&format!("the timer cannot be set: {error}"));
         }
         let pidfds: Vec<OwnedFd> = self.ranks.iter().filter_map(Rank::pidfd).collect();
         let streams = self.ranks.iter().flat_map(|r| &r.streams).filter_map(Stream::awaited);
@@ -573,7 +610,10 @@ impl Guard {
                 continue;
             }
             let outcome = outcome_of(status);
-            if outcome != Outcome::Exited(0) && self.stopping.is_none() {
+            if outcome != Outcome::Exited(0) && self.watchdog.as_ref().is_some_and(Watchdog::fired) {
+                self.lose_contact();
+            }
+            if self.stopping.is_none() {
                 self.hear_scheduler(&outcome);
             }
             let Some(rank) = self.ranks.iter_mut().find(|r| r.pid == pid) else { continue };
@@ -586,11 +626,9 @@ impl Guard {
 
     /// Kills whatever is left, until nothing is; what cannot be killed keeps the attempt open.
     fn end_tree(&mut self) {
-        let containers: Vec<&str> = self.spec.ranks.iter().filter_map(|r| r.container.as_deref()).collect();
-        if let Some(runtime) = &self.spec.containers {
-            // The client is in our tree, the container may be a daemon's.
-            processes::kill_all(&processes::descendants(rustix::process::getpid().as_raw_nonzero().get()));
-            container::remove(runtime, &containers);
+        if self.spec.containers.is_some() {
+            self.watchdog = None;
+            self.tree().kill();
         }
         let own = rustix::process::getpid().as_raw_nonzero().get();
         let mut pause = Span::millis(1);
@@ -608,6 +646,7 @@ impl Guard {
             std::thread::sleep(pause.to_std());
             pause = pause.scale(2, 1).min(Span::millis(100));
         }
+        self.watchdog = None;
         self.ranks
             .iter_mut()
             .flat_map(|r| &mut r.streams)
@@ -666,6 +705,11 @@ fn notice_of(spec: &GuardSpec) -> Span {
 }
 
 impl Rank {
+    /// Also before it is reaped.
+    fn has_ended(&self) -> bool {
+        self.status.is_some() || processes::read(self.pid.as_raw_nonzero().get()).is_some_and(|p| p.zombie)
+    }
+
     fn pidfd(&self) -> Option<OwnedFd> {
         let alive = self.status.is_none();
         alive

@@ -360,7 +360,8 @@ impl Asker {
 }
 
 fn told(answer: Answer, asked_at: Instant) -> Told {
-    let renewed_at = answer.age_us.map(|age| Instant(asked_at.0.saturating_sub(age)));
+    // One from before this machine started has no place on its clock, and does not count.
+    let renewed_at = answer.age_us.and_then(|age| asked_at.0.checked_sub(age)).map(Instant);
     Told { renewed_at, stop: answer.stop, may: answer.may, master: answer.master }
 }
 
@@ -401,7 +402,7 @@ mod tests {
         let answer = Answer { age_us: Some(3_000_000), ..Answer::default() };
         assert_eq!(told(answer, Instant(10_000_000)).renewed_at, Some(Instant(7_000_000)));
         assert_eq!(told(Answer::default(), Instant(10_000_000)).renewed_at, None);
-        let old = Answer { age_us: Some(u64::MAX), ..Answer::default() };
-        assert_eq!(told(old, Instant(10)).renewed_at, Some(Instant(0)));
+        let before_its_boot = Answer { age_us: Some(300_000_000), ..Answer::default() };
+        assert_eq!(told(before_its_boot, Instant(60_000_000)).renewed_at, None);
     }
 }
