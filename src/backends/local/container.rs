@@ -11,6 +11,27 @@ pub fn find(path: &std::ffi::OsStr) -> Option<PathBuf> {
     candidates.into_iter().find(|p| p.is_file())
 }
 
+/// These decide which daemon or which storage the runtime's client turns to. It must be the one that the guard asks whether the
+/// container is gone, so a job's values are for the container alone.
+pub const STEER_THE_CLIENT: [&str; 16] = [
+    "PATH",
+    "HOME",
+    "USER",
+    "TMPDIR",
+    "LD_LIBRARY_PATH",
+    "XDG_CONFIG_HOME",
+    "XDG_DATA_HOME",
+    "XDG_RUNTIME_DIR",
+    "DBUS_SESSION_BUS_ADDRESS",
+    "DOCKER_CONFIG",
+    "DOCKER_CONTEXT",
+    "DOCKER_HOST",
+    "CONTAINER_CONNECTION",
+    "CONTAINER_HOST",
+    "CONTAINERS_CONF",
+    "CONTAINERS_STORAGE_CONF",
+];
+
 /// What one container is started with.
 pub struct ContainerRun<'a> {
     /// Its name, one per rank.
@@ -37,8 +58,7 @@ pub fn command(runtime: &Path, run: &ContainerRun<'_>) -> Vec<String> {
     let mut argv: Vec<String> = vec![runtime.display().to_string(), "run".into(), "--rm".into()];
     argv.extend(["--name".into(), run.name.into(), "--network".into(), "host".into()]);
     for (key, value) in run.env {
-        // These would change the runtime's client, so they are given openly.
-        let open = matches!(key.as_str(), "PATH" | "HOME" | "USER" | "TMPDIR" | "LD_LIBRARY_PATH");
+        let open = STEER_THE_CLIENT.contains(&key.as_str());
         argv.extend(["-e".into(), if open { format!("{key}={value}") } else { key.clone() }]);
     }
     for folder in std::iter::once(run.workdir).chain(run.checkpoint) {

@@ -1,4 +1,4 @@
-//! What a job sees: its command line and its environment, one per rank. Pure, but for looking at paths.
+//! What a job sees: its command line and its environment, one per rank. Pure, but for looking at paths, and a container's folder for checkpoints.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
@@ -245,9 +245,7 @@ fn rank_spec(
         .runtime
         .ok_or_else(|| format!("image {image} needs podman or docker, and this cluster has neither"))?;
     let name = format!("starling-{}-{rank}", command.key);
-    let checkpoint = env.iter().find(|(n, _)| n == "CHECKPOINT_PATH").map(|(_, v)| PathBuf::from(v));
-    // A folder for checkpoints is shared as it is; it must be there before the container starts.
-    let checkpoint = checkpoint.filter(|p| p.is_absolute() && p.is_dir());
+    let checkpoint = checkpoints_to_share(command)?;
     let data: Vec<&Path> =
         spec.data.iter().filter_map(|name| host.config.datasets.get(name).map(PathBuf::as_path)).collect();
     let run = ContainerRun {
@@ -260,11 +258,22 @@ fn rank_spec(
         data: &data,
         gpus: if host.gpus.is_some() { &gpus } else { &[] },
     };
-    Ok(RankSpec {
-        argv: container::command(runtime, &run),
-        env: inherit(env, INHERITED.iter().chain(&CLIENT)),
-        container: Some(name),
-    })
+    let argv = container::command(runtime, &run);
+    env.retain(|(name, _)| !container::STEER_THE_CLIENT.contains(&name.as_str()));
+    Ok(RankSpec { argv, env: inherit(env, INHERITED.iter().chain(&CLIENT)), container: Some(name) })
+}
+
+/// What a container must see of this machine to read and write checkpoints: else they would go with it. The job's own place is
+/// made a folder where there is nothing yet; a checkpoint that was published outside of it is shared instead, where it is there.
+fn checkpoints_to_share(command: &StartCommand) -> Result<Option<PathBuf>, String> {
+    let own = command.spec.checkpoint.as_ref().map(|c| Path::new(&c.path)).filter(|path| path.is_absolute());
+    let outside = |path: &&Path| path.is_absolute() && own.is_none_or(|own| !path.starts_with(own));
+    let published = command.checkpoint.as_deref().map(Path::new).filter(outside).filter(|path| path.exists());
+    if let Some(own) = own.filter(|own| published.is_none() && !own.exists()) {
+        std::fs::create_dir_all(own)
+            .map_err(|e| format!("its folder for checkpoints, {}: {e}", own.display()))?;
+    }
+    Ok(published.or(own).map(Path::to_owned))
 }
 
 /// Adds what is inherited, where the job does not say otherwise.
@@ -277,4 +286,30 @@ fn inherit<'a>(mut env: Env, names: impl IntoIterator<Item = &'a &'static str>) 
         }
     }
     env
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backends::conformance::{key, script, start};
+    use crate::model::spec::CheckpointSpec;
+
+    #[test]
+    fn a_container_gets_its_folder_for_checkpoints_and_its_client_none_of_the_jobs_daemon() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let saved = folder.path().join("not/yet").display().to_string();
+        let mut spec = script("true");
+        spec.image = Some("image".into());
+        spec.checkpoint = Some(CheckpointSpec { path: saved.clone(), every: None });
+        spec.env.insert("DOCKER_HOST".into(), "tcp://other".into());
+        let config =
+            LocalConfig::new(folder.path().into(), "/bin/true".into(), PeerName::new("a").expect("a name"));
+        let host =
+            Host { config: &config, dir: folder.path(), runtime: Some(Path::new("docker")), gpus: None };
+        let command = StartCommand { checkpoint: Some(format!("{saved}/step-7")), ..start(key(1), spec) };
+        let rank = guard_spec(&command, &host).expect("it can run").ranks.remove(0);
+        assert!(rank.argv.contains(&format!("{saved}:{saved}")) && Path::new(&saved).is_dir(), "{rank:?}");
+        assert!(rank.argv.contains(&"DOCKER_HOST=tcp://other".into()), "{rank:?}");
+        assert!(rank.env.iter().all(|(_, value)| value != "tcp://other"), "{rank:?}");
+    }
 }
