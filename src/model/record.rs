@@ -949,10 +949,21 @@ impl JobRecord {
         self.reason = format!("{what}; retry {} of {} in {}", self.failures, self.spec.retries, self.hold);
     }
 
+    /// It has a checkpoint, or a place for them.
+    fn saves(&self) -> bool {
+        self.checkpoint.is_some() || self.spec.checkpoint.is_some()
+    }
+
+    /// This attempt had begun, and was lost or stopped with nothing saved. Of a job with checkpoints that is never said: which
+    /// steps they hold is not known here.
+    pub fn lost_its_work(&self, attempt: &AttemptSummary) -> bool {
+        let interrupted = matches!(attempt.outcome, Some(Outcome::Lost | Outcome::Stopped(_)));
+        interrupted && attempt.started_at.is_some() && !self.saves()
+    }
+
     /// Where its next attempt begins, in words.
     fn goes_on_from(&self) -> &'static str {
-        let saves = self.checkpoint.is_some() || self.spec.checkpoint.is_some();
-        if saves { "its checkpoint" } else { "the beginning, since it has no checkpoint" }
+        if self.saves() { "its checkpoint" } else { "the beginning, since it has no checkpoint" }
     }
 
     pub(super) fn finish(&mut self, state: JobState, reason: String, at: WallTime) {

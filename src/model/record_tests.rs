@@ -301,6 +301,23 @@ fn a_job_that_is_interrupted_says_where_it_begins_again() {
 }
 
 #[test]
+fn what_was_lost_is_still_known_when_the_job_runs_again() {
+    let lost = |spec, changes: &[Change]| {
+        let job = after(after(record(spec), &[place(1)]), changes);
+        job.attempts.iter().map(|attempt| job.lost_its_work(attempt)).collect::<Vec<_>>()
+    };
+    let started = || Change::Started { epoch: Epoch(1), at: WallTime(2), nodes: None };
+    let publish = Change::Publish { checkpoint: Checkpoint { epoch: Epoch(1), uri: "u".into() } };
+    for end in [free(1), close(1, Outcome::Stopped("drain".into()))] {
+        assert_eq!(lost("run: x", &[started(), end.clone(), place(2)]), [true, false]);
+        assert_eq!(lost("run: x", std::slice::from_ref(&end)), [false], "it had not begun");
+        assert_eq!(lost("run: x", &[started(), publish.clone(), end.clone()]), [false]);
+        assert_eq!(lost("{run: x, checkpoint: {path: /c}}", &[started(), end]), [false]);
+    }
+    assert_eq!(lost("run: x", &[started(), free(1), close(1, Outcome::Exited(0))]), [false], "told late");
+}
+
+#[test]
 fn a_job_that_takes_its_machines_down_is_held_until_it_is_released() {
     let mut job = record("run: x");
     for n in 1..=u64::from(LOSSES_MAX) {

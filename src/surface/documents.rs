@@ -86,6 +86,9 @@ pub struct AttemptDocument {
     /// The nodes that it ran on, in the names of its cluster's scheduler; none where it names none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<String>,
+    /// It was lost or stopped and the job has no checkpoint: all that it had done is lost.
+    #[serde(default)]
+    pub work_lost: bool,
 }
 
 /// A published checkpoint.
@@ -298,7 +301,7 @@ impl JobDocument {
                 .checkpoint
                 .as_ref()
                 .map(|c| CheckpointDocument { epoch: c.epoch.0, uri: c.uri.clone() }),
-            attempts: record.attempts.iter().map(AttemptDocument::from).collect(),
+            attempts: record.attempts.iter().map(|attempt| AttemptDocument::new(record, attempt)).collect(),
             failures: record.failures,
             losses: record.losses,
             homes: record.homes().iter().map(|home| home.peer.clone()).collect(),
@@ -323,8 +326,8 @@ impl JobDocument {
     }
 }
 
-impl From<&crate::model::AttemptSummary> for AttemptDocument {
-    fn from(a: &crate::model::AttemptSummary) -> Self {
+impl AttemptDocument {
+    fn new(record: &JobRecord, a: &crate::model::AttemptSummary) -> Self {
         Self {
             epoch: a.epoch.0,
             cluster: a.cluster.clone(),
@@ -334,7 +337,15 @@ impl From<&crate::model::AttemptSummary> for AttemptDocument {
             outcome: a.outcome.clone(),
             note: a.note.clone(),
             nodes: a.nodes.clone(),
+            work_lost: record.lost_its_work(a),
         }
+    }
+
+    /// What follows the words for its outcome, in brackets; empty where there is nothing to say.
+    pub fn remarks(&self) -> String {
+        let lost = self.work_lost.then_some("no checkpoint: its work is lost");
+        let all: Vec<&str> = self.note.as_deref().into_iter().chain(lost).collect();
+        if all.is_empty() { String::new() } else { format!(" ({})", all.join("; ")) }
     }
 }
 

@@ -125,8 +125,11 @@ impl Fake {
     }
 
     pub fn close(&self, id: JobId, code: i32) {
+        self.end(id, crate::model::Outcome::Exited(code));
+    }
+
+    pub fn end(&self, id: JobId, outcome: crate::model::Outcome) {
         let epoch = self.state.lock().expect("state").records[&id].epoch;
-        let outcome = crate::model::Outcome::Exited(code);
         self.change(
             id,
             Change::Close { epoch, outcome, started_at: None, at: WallTime(3_000), note: None, nodes: None },

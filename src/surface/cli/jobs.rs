@@ -195,13 +195,12 @@ fn attempt_row(a: &AttemptDocument, now: u64) -> [String; 5] {
     let started = a.started_at_ms.map(|at| format!("{} ago", brief(now.saturating_sub(at))));
     let dash = || "-".to_owned();
     let outcome = a.outcome.as_ref().map_or_else(|| "runs".into(), outcome_text);
-    let note = a.note.as_ref().map_or_else(String::new, |note| format!(" ({})", plain(note)));
     [
         a.epoch.to_string(),
         a.cluster.to_string(),
         started.unwrap_or_else(dash),
         ran.unwrap_or_else(dash),
-        outcome + &note,
+        outcome + &plain(&a.remarks()),
     ]
 }
 

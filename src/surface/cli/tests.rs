@@ -153,10 +153,15 @@ async fn a_job_from_submit_to_its_end() {
     let attempt = peer.does(&["job", short]).await.expect("job").document["attempts"][0].clone();
     assert_eq!((&attempt["nodes"], &attempt["started_at_ms"]), (&json!("n[1-2]"), &json!(2_100)));
     assert_eq!(code(peer.does(&["cancel", short]).await), exit::REFUSED);
+    assert!(attempt["work_lost"] == false && !shown.contains("its work is lost"), "{shown}");
     let ran = peer.does(&["run", "--key", "r", "--", "true"]).await.expect("taken");
     let job = ran.document["id"].as_str().expect("id").parse().expect("an id");
     fake.place(job, "a");
+    fake.end(job, crate::model::Outcome::Lost);
+    fake.place(job, "a");
     fake.close(job, 0);
+    let shown = peer.does(&["job", &job.to_string()]).await.expect("job").text;
+    assert!(shown.contains("contact lost (no checkpoint: its work is lost)"), "{shown}");
     assert_eq!(code(peer.does(&["run", "--key", "r", "--wait", "--", "true"]).await), exit::OK);
     peer.end().await;
 }

@@ -141,7 +141,7 @@ fn acts(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Str
 
 fn outcome(attempt: &AttemptDocument) -> (String, &'static str) {
     let (text, class) = outcome_alone(attempt);
-    (attempt.note.as_ref().map_or(text.clone(), |note| format!("{text} ({note})")), class)
+    (text + &attempt.remarks(), class)
 }
 
 fn outcome_alone(attempt: &AttemptDocument) -> (String, &'static str) {
