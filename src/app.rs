@@ -8,6 +8,7 @@ mod quarantine;
 mod seeing;
 mod settings;
 mod tasks;
+mod whereabouts;
 
 pub use node::Node;
 pub use open::{OpenError, Opened, Wish};
@@ -32,7 +33,7 @@ use crate::backends::slurm::{self, SlurmBackend, SlurmConfig};
 use crate::base::{Bytes, PeerName, Span, WallTime};
 use crate::core::api::Pace;
 use crate::core::message::SPEAKS;
-use crate::core::{CoreConfig, Input, Now, Peer};
+use crate::core::{CoreConfig, Input, Now, Peer, Table};
 use crate::model::config::BackendKind;
 use crate::model::gpu;
 use crate::model::report::{BuildReport, CapacityReport, Inventory, Item, Liveness, NodesOut};
@@ -116,6 +117,8 @@ pub async fn begin_new_disk(settings: &Settings, why: &str) -> Result<(), UpErro
 /// Starts a peer. Returns when it serves.
 pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let opened = open::open(&settings).await?;
+    let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
+    whereabouts::keep(&settings, has_attempts).map_err(OpenError::Whereabouts)?;
     let (tracker, cancel) = (TaskTracker::new(), CancellationToken::new());
     let (store, identity, members) = (opened.store.clone(), opened.identity.clone(), opened.members.clone());
     let name = identity.name().clone();
@@ -207,7 +210,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let (core, failure) = driver::start(parts, &tracker, cancel.clone());
     mesh.notes_to(core.event_sender());
 
-    tracker.spawn(tasks::backend_work(backend.clone(), work));
+    let (adopted, adoption) = tokio::sync::oneshot::channel();
+    tracker.spawn(tasks::backend_work(backend.clone(), work, adoption));
     let (events, backend_events) = mpsc::channel(4_096);
     tracker.spawn(tasks::views(core.clone(), mesh.view(), cancel.clone()));
     let mut labels = settings.labels.clone();
@@ -286,6 +290,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     tracker.spawn(health.run(cancel.clone()));
     // Adoption ends before users are served: what ran before is accounted for first.
     backend.adopt(events).await.map_err(|e| UpError::Backend(kind, e))?;
+    // Nobody waits where the core has ended already.
+    let _ = adopted.send(());
     let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
     let listeners = listeners(&settings, net.identity(), api_listener)?;
     api_tasks.spawn(serve_api(listeners, router, api_cancel.clone()));
@@ -389,7 +395,7 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
     config.datasets = places(settings);
     config.notice_signal = slurm::signal_number(&wish.notice_signal);
-    config.notice = settings.notice;
+    (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
     config.logs = settings.logs;
     config.attempts_kept = settings.attempts_kept;
     Ok(Arc::new(SlurmBackend::new(config)?))
@@ -420,7 +426,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     (config.pending_max, config.pull_max) = (wish.pending_max, wish.pull_max);
     (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
     config.datasets = places(settings);
-    config.notice = settings.notice;
+    (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
     config.logs = settings.logs;
     config.attempts_kept = settings.attempts_kept;
     Ok(Arc::new(KubernetesBackend::new(config)?))

@@ -30,7 +30,7 @@ struct Homes {
 }
 
 impl Homes {
-    fn new() -> Self {
+    fn new(rho_milli: u64) -> Self {
         let homes = new_job().birth.homes.to_vec();
         let cfg = CoreConfig {
             name: homes[0].peer.clone(),
@@ -39,7 +39,7 @@ impl Homes {
             first_boot: true,
             replicas: 3,
             renew_every: Span::secs(5),
-            rho_milli: 10,
+            rho_milli,
             margin: Span::secs(3),
             grant_for: Span::secs(5),
             claims_max: 3,
@@ -153,7 +153,11 @@ fn a_contact_that_is_renewed_frees_nothing() {
 impl Homes {
     /// A job of grace 120 s is placed at c1, whose contact all homes hold at its first renewal.
     fn with_job() -> (Self, RecordKey) {
-        let mut homes = Homes::new();
+        Self::with_job_and_drift(10)
+    }
+
+    fn with_job_and_drift(rho_milli: u64) -> (Self, RecordKey) {
+        let mut homes = Homes::new(rho_milli);
         let placement = Placement {
             cluster: name("c1"),
             contact: contact_id(&name("c1"), 1, &homes.homes),
@@ -252,4 +256,11 @@ fn after_an_older_builds_takeover_the_wait_begins_anew() {
     homes.pass(Span::secs(60));
     homes.contact((9, "h2"), ContactRecord { taken_after: None, ..homes.takeover(1) }, &[0, 1, 2]);
     assert!((185..=196).contains(&homes.freed_at(key)), "{:?}", homes.now);
+}
+
+/// A guard that is a tenth slow stops after 133.3 s, which a home that is a tenth fast sees as 146.7; the margin comes after that.
+#[test]
+fn a_fast_home_waits_out_a_slow_guard() {
+    let (mut homes, key) = Homes::with_job_and_drift(100);
+    assert_eq!(homes.freed_at(key), 150);
 }

@@ -50,6 +50,9 @@ pub enum OpenError {
     /// Rows that cannot be read.
     #[error("the store's rows: {0}")]
     Rows(String),
+    /// Its attempts are not where it was told to look, or that is not known.
+    #[error("backend: {0:#}")]
+    Whereabouts(anyhow::Error),
     /// The folder belongs to a peer of another name.
     #[error("this state folder belongs to {0}, not to {1}: give it its own --state")]
     Name(PeerName, PeerName),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::open::{Opened, Wish};
 use crate::backends::local::LogLimits;
-use crate::base::{Bytes, Span};
+use crate::base::{Bytes, Leeway, Span};
 use crate::model::NodeCapacity;
 use crate::model::config::{
     AlertsConfig, BackendKind, DatasetConfig, KubernetesBackendConfig, SlurmBackendConfig,
@@ -160,8 +160,8 @@ impl Settings {
             replicas: 3,
             schedule: Default::default(),
             renew_every: Span::secs(5),
-            rho_milli: 10,
-            margin: Span::secs(3),
+            rho_milli: Leeway::DEFAULT.rho_milli,
+            margin: Leeway::DEFAULT.margin,
             grant_for: Span::secs(5),
             claims: 3,
             jobs_max: 1_000_000,
@@ -201,6 +201,11 @@ impl Settings {
     /// The folder of keys and certificates.
     pub fn identity(&self) -> PathBuf {
         self.state.join("identity")
+    }
+
+    /// For guards on the nodes of Slurm or Kubernetes. Who lowers the margin has seldom measured a kill there.
+    pub(super) fn leeway_for_nodes(&self) -> Leeway {
+        Leeway { rho_milli: self.rho_milli, margin: self.margin.max(Leeway::DEFAULT.margin) }
     }
 
     /// What others compare with their own.

@@ -6,7 +6,7 @@ use axum::Router;
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -14,7 +14,7 @@ use super::node::{PROXY_HEAD_BYTES_MAX, ProxyHead};
 use crate::backends::Backend;
 use crate::base::{Bytes, Instant, PeerName, Span};
 use crate::core::api::{Event, Flash, NodesNews};
-use crate::core::{BackendEvent, Input, Message};
+use crate::core::{BackendCommand, BackendEvent, Input, Message};
 use crate::model::report::{CapacityReport, ContactReport, HealthReport, Inventory, Item, QueueReport, View};
 use crate::runtime::driver::{BackendWork, CoreHandle, Outlet};
 use crate::runtime::eventlog::EventLog;
@@ -71,11 +71,25 @@ impl Outlet for MeshOutlet {
     }
 }
 
-/// Carries out what the core wants of the backend, in order, until the core is gone.
-pub async fn backend_work(backend: Arc<dyn Backend>, mut work: mpsc::Receiver<BackendWork>) {
+/// Carries out what the core wants of the backend, in order, until the core is gone. A start or a stop waits for `adopted`,
+/// and all behind it: before that the backend does not know what of an attempt still runs.
+pub async fn backend_work(
+    backend: Arc<dyn Backend>,
+    mut work: mpsc::Receiver<BackendWork>,
+    adopted: oneshot::Receiver<()>,
+) {
+    let mut adopted = Some(adopted);
     while let Some(work) = work.recv().await {
         match work {
-            BackendWork::Command(command) => backend.command(command).await,
+            BackendWork::Command(command) => {
+                let may_end = matches!(command, BackendCommand::Start(_) | BackendCommand::Stop { .. });
+                if let Some(adopted) = adopted.take_if(|_| may_end)
+                    && adopted.await.is_err()
+                {
+                    return;
+                }
+                backend.command(command).await;
+            }
             BackendWork::Renewed(contact, incarnation, sent_at) => {
                 backend.renewed(contact, incarnation, sent_at).await
             }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::local::files::{Binding, Stop};
 use super::local::guard::remote::Answer;
-use crate::base::{ContactId, Instant, Span};
+use crate::base::{ContactId, Instant, Leeway, Span};
 use crate::core::BackendEvent;
 use crate::core::api::{AttemptKey, StopReason};
 
@@ -108,9 +108,9 @@ impl Hold {
     }
 
     /// Whether what its guard may believe is over. Never without a grace.
-    pub fn is_over(&self, grace: Option<Span>, now: Instant) -> bool {
+    pub fn is_over(&self, grace: Option<Span>, leeway: Leeway, now: Instant) -> bool {
         // The guard counts from when it asked, which was before we answered.
-        grace.is_some_and(|grace| now >= self.leased_at + grace.scale(1_020, 1_000) + Span::secs(3))
+        grace.is_some_and(|grace| now >= self.leased_at + leeway.outlast(grace))
     }
 }
 
@@ -199,9 +199,11 @@ mod tests {
         );
         assert_eq!(hold.answer("n".into(), None, &renewals, at(110)).age_us, None);
         assert_eq!(hold.leased_at, at(100));
-        let grace = Some(Span::secs(100));
-        assert!(!hold.is_over(grace, at(204)) && hold.is_over(grace, at(205)));
-        assert!(!hold.is_over(None, at(1_000_000)), "never without an operator's word");
+        let over = |leeway, second| hold.is_over(Some(Span::secs(100)), leeway, at(second));
+        assert!(!over(Leeway::DEFAULT, 205) && over(Leeway::DEFAULT, 206));
+        let wide = Leeway { rho_milli: 100, margin: Span::secs(60) };
+        assert!(!over(wide, 282) && over(wide, 283));
+        assert!(!hold.is_over(None, wide, at(1_000_000)), "never without an operator's word");
     }
 
     #[test]

@@ -16,5 +16,5 @@ pub use ids::{
     TraceId,
 };
 pub use rng::Rng;
-pub use time::{Instant, Span, WallTime};
+pub use time::{Instant, Leeway, Span, WallTime};
 pub use units::{Bytes, MilliCpu};

@@ -64,6 +64,26 @@ impl Span {
     }
 }
 
+/// What is allowed for where one machine waits out a time that another one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Leeway {
+    /// Each clock may run so many thousandths fast or slow.
+    pub rho_milli: u64,
+    /// For what follows at the other one, such as a kill, plus safety.
+    pub margin: Span,
+}
+
+impl Leeway {
+    /// Unless `timing` says otherwise.
+    pub const DEFAULT: Self = Self { rho_milli: 10, margin: Span::secs(3) };
+
+    /// How long the fastest clock counts until the slowest has counted `span`, and the margin. Not `1 + 2 rho`: at 1 % that
+    /// falls short by 17 s a day.
+    pub fn outlast(self, span: Span) -> Span {
+        span.scale(1_000 + self.rho_milli, 1_000_u64.saturating_sub(self.rho_milli)) + self.margin
+    }
+}
+
 impl From<std::time::Duration> for Span {
     fn from(d: std::time::Duration) -> Self {
         Self(u64::try_from(d.as_micros()).unwrap_or(u64::MAX))
@@ -160,6 +180,19 @@ impl std::str::FromStr for Span {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_fastest_clock_outlasts_the_slowest_for_any_grace_and_drift() {
+        let margin = Span::millis(100);
+        for rho_milli in [0, 1, 10, 100] {
+            for grace in [1, 120, 86_400, 30 * 86_400].map(Span::secs) {
+                let rho = rho_milli as f64 / 1e3;
+                let waited = Leeway { rho_milli, margin }.outlast(grace).as_secs_f64() / (1.0 + rho);
+                let spare = waited - grace.as_secs_f64() / (1.0 - rho);
+                assert!((0.09..0.101).contains(&spare), "{grace} at {rho}: {spare} s");
+            }
+        }
+    }
 
     #[test]
     fn spans_read_and_print() {

@@ -10,15 +10,13 @@ use std::sync::Arc;
 use super::acceptor::Value;
 use super::message::Origin;
 use super::peer::Peer;
-use super::propose::{Fresh, OpResult, Task};
+use super::propose::{Fresh, OpResult, PATIENCE, Task};
 use super::purpose::Purpose;
 use crate::base::{Instant, JobId, Span};
 use crate::model::array::{ArrayChange, End};
 use crate::model::record::{CancelIntent, Change};
 use crate::model::{JobRecord, JobState};
 
-/// Patience of these operations; they are tried again.
-const PATIENCE: Span = Span::secs(10);
 /// The owner looks over an array this often,
 const LOOK_EVERY: Span = Span::secs(1);
 /// asks about one of its jobs again after this long,

@@ -9,7 +9,7 @@ use super::message::{Message, Origin, RecordKey};
 use super::peer::{Peer, Timer};
 use super::placement;
 use super::placement::groups::GroupPlan;
-use super::propose::{Fresh, OpResult, Task};
+use super::propose::{Fresh, OpResult, PATIENCE, Task};
 use super::purpose::Purpose;
 use crate::base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
 use crate::model::groups::{HOMES_BYTES, PLACED_BYTES};
@@ -19,8 +19,6 @@ use crate::model::spec::JobSpec;
 use crate::model::trace::{self, SpanNote, TraceParent};
 use crate::model::{JobRecord, JobState};
 
-/// Patience of a user's operation.
-const PATIENCE: Span = Span::secs(10);
 /// A search asks the ring's first members, then everybody, then gives up.
 const LOCATE_WIDEN: Span = Span::millis(300);
 const LOCATE_GIVE_UP: Span = Span::secs(3);

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::acceptor::{Value, ValueError};
@@ -40,6 +41,8 @@ pub(super) struct MyContact {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Contacts {
     pub mine: Vec<MyContact>,
+    /// Those that went, oldest first: a placement may still come under one of them.
+    former: Vec<ContactId>,
     pub(super) counter: u64,
     /// When the next renewal is due; timers of other moments are void, or every failure would add one for ever.
     pub(super) due: Instant,
@@ -49,16 +52,19 @@ pub(super) struct Contacts {
 }
 
 const META_KEY: &[u8] = b"contacts";
+const FORMER_KEY: &[u8] = b"former contacts";
+/// A placement under an older one waits for its takeover.
+const FORMER_MAX: usize = 64;
 /// A renewal without an answer is given up and sent anew after this many renewal periods.
 const PATIENCE_PERIODS: u64 = 3;
 
 impl Contacts {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
-        let mine = match meta.get(META_KEY) {
-            Some(row) => serde_json::from_slice(row).map_err(|e| ValueError::Malformed(e.to_string()))?,
-            None => Vec::new(),
-        };
-        Ok(Self { mine, ..Self::default() })
+        fn list<T: DeserializeOwned>(row: Option<&Vec<u8>>) -> Result<Vec<T>, ValueError> {
+            let read = row.map_or(Ok(Vec::new()), |row| serde_json::from_slice(row));
+            read.map_err(|e| ValueError::Malformed(e.to_string()))
+        }
+        Ok(Self { mine: list(meta.get(META_KEY))?, former: list(meta.get(FORMER_KEY))?, ..Self::default() })
     }
 
     /// The contact that new attempts are bound to.
@@ -79,6 +85,11 @@ impl Contacts {
 }
 
 impl Peer {
+    /// This disk holds the contact or once did, so it has a row of every open attempt that began under it.
+    pub fn answers_for(&self, contact: &ContactId) -> bool {
+        self.contacts.get(contact).is_some() || self.contacts.former.contains(contact)
+    }
+
     /// The newest contact if its last renewal is fresh enough to begin an attempt under it.
     pub(super) fn contact_fresh(&self) -> Option<&MyContact> {
         let limit = self.cfg.renew_every.scale(2, 1) + Span::secs(1);
@@ -282,10 +293,15 @@ impl Peer {
     /// Older series go when no attempt is bound to them any more.
     fn drop_unused_contacts(&mut self) {
         let Some(newest) = self.contacts.newest().map(|c| c.id) else { return };
-        let before = self.contacts.mine.len();
-        let exec = &self.exec;
-        self.contacts.mine.retain(|c| c.id == newest || c.busy || exec.bound_to(&c.id));
-        if self.contacts.mine.len() != before {
+        let (Contacts { mine, former, .. }, exec) = (&mut self.contacts, &self.exec);
+        let before = former.len();
+        former.extend(
+            mine.extract_if(.., |c| c.id != newest && !c.busy && !exec.bound_to(&c.id)).map(|c| c.id),
+        );
+        if former.len() != before {
+            former.drain(..former.len().saturating_sub(FORMER_MAX));
+            let row = serde_json::to_vec(former).expect("ids are plain");
+            self.write(Write { table: Table::Meta, key: FORMER_KEY.to_vec(), value: Some(row) });
             self.contacts_write();
         }
         self.rebind_attempts();

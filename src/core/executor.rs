@@ -24,7 +24,7 @@ use super::api::{
 };
 use super::message::{Claim, Message, Origin, Prospects, Terms};
 use super::peer::{Peer, Timer};
-use super::propose::{OpResult, Task};
+use super::propose::{OpResult, PATIENCE, Task};
 use super::purpose::Purpose;
 use super::schedule::{Request, Scheduler};
 use crate::base::text::{WORDS_MAX, node_list, words};
@@ -35,8 +35,6 @@ use crate::model::staging::{PartState, Staging};
 use crate::model::trace::{self, SpanNote};
 use crate::model::{AttemptSummary, JobRecord, Outcome, Placement};
 
-/// Patience of the executor's own operations; they are repeated until they are done.
-const PATIENCE: Span = Span::secs(10);
 /// Time between notice and kill of a drain, a cancel.
 const NOTICE: Span = Span::secs(10);
 
@@ -195,6 +193,8 @@ pub(super) struct Executor {
     /// They run and this peer's disk knows nothing of them (it is a new one): until they have been stopped,
     /// nobody knows what is free here, and their epochs are not to be answered for.
     strays: BTreeSet<AttemptKey>,
+    /// Without a row here, and the backend has said that they have ended.
+    ended_unknown: Done,
     /// Closed lately, so that a late read cannot start one again within this run.
     done: Done,
     /// The scheduler below takes nothing new; why.
@@ -261,6 +261,7 @@ impl Executor {
             released: false,
             looking: BTreeSet::new(),
             strays: BTreeSet::new(),
+            ended_unknown: Done::default(),
             done: Done::default(),
             report_dirty: true,
             elsewhere_due: false,
@@ -504,7 +505,10 @@ impl Peer {
             return;
         }
         if !self.exec.attempts.contains_key(&key) {
-            if !self.exec.done.contains(&key) && self.may_begin_under(&placement, &record.spec) {
+            // What an earlier disk began may run where this one cannot see it: to refuse it would free the job at once. Its
+            // takeover does that, or an operator.
+            let known = self.answers_for(&placement.contact) || self.exec.ended_unknown.contains(&key);
+            if known && !self.exec.done.contains(&key) && self.may_begin_under(&placement, &record.spec) {
                 self.admit(key, &record, &placement);
             }
             return;
@@ -749,6 +753,7 @@ impl Peer {
                 if self.exec.attempts.get(&key).is_some_and(|a| a.phase != Phase::Closed) {
                     self.ended(key, outcome, started_at, at);
                 } else if !self.exec.attempts.contains_key(&key) {
+                    self.exec.ended_unknown.note(key);
                     if self.exec.strays.remove(&key) {
                         self.exec.report_dirty = true;
                     }

@@ -17,15 +17,13 @@ use std::sync::Arc;
 use super::acceptor::Value;
 use super::message::{Claim, Message, Origin, Prospects, SPEAKS_GROUPS, Terms};
 use super::peer::Peer;
-use super::propose::{Fresh, OpResult, Task};
+use super::propose::{Fresh, OpResult, PATIENCE, Task};
 use super::purpose::Purpose;
 use crate::base::{BoundedVec, ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
 use crate::model::groups::GroupsChange;
 use crate::model::record::{Change, contact_id};
 use crate::model::{JobRecord, JobState, Outcome, Placement};
 
-/// Patience of these operations; they are tried again.
-const PATIENCE: Span = Span::secs(10);
 /// A claim is repeated this often until it is granted,
 const CLAIM_EVERY: Span = Span::secs(2);
 /// and a grant is kept by repeating it after this part of its time.

@@ -4,14 +4,11 @@
 use super::api::Output;
 use super::message::{Ballot, Message, Origin, RecordKey, RegisterBody, RegisterRequest};
 use super::peer::Peer;
-use super::propose::{MOVED_MAX, Op, OpResult, Phase, SEARCH_AT, Task};
+use super::propose::{MOVED_MAX, Op, OpResult, PATIENCE, Phase, SEARCH_AT, Task};
 use super::purpose::Purpose;
 use super::value::Value;
-use crate::base::{Home, PeerName, Span};
+use crate::base::{Home, PeerName};
 use crate::model::record::Refused;
-
-/// Patience of a read that checks what somebody said of a newer generation.
-const HELD_PATIENCE: Span = Span::secs(10);
 
 impl Peer {
     /// A value is chosen: the end of the operation, or of the generation that it was chosen in.
@@ -139,7 +136,7 @@ impl Peer {
             && let Some(origin) = self.acceptor.slot(&key).map(|slot| slot.origin.clone())
         {
             // This disk holds an older generation: a read finds out whether it is over.
-            self.propose(origin, Task::Read, Purpose::OwnerRead, HELD_PATIENCE);
+            self.propose(origin, Task::Read, Purpose::OwnerRead, PATIENCE);
         }
         if ids.is_empty() || !self.learn(key, generation, homes) {
             return;

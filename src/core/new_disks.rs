@@ -10,8 +10,9 @@ use super::acceptor::ValueError;
 use super::api::{Table, Write};
 use super::message::{KeyWord, Message, RANKS_KEYS};
 use super::peer::Peer;
+use super::propose::PATIENCE;
 use super::rows::read_named;
-use crate::base::{Home, Instant, PeerName, Span, StoreId};
+use crate::base::{Home, Instant, Leeway, PeerName, Span, StoreId};
 use crate::model::report::{MemberView, View};
 
 const PREFIX: &str = "disk/";
@@ -19,8 +20,8 @@ const PREFIX: &str = "disk/";
 const ASK_AFTER: Span = Span::secs(30);
 /// Then this often; each question is a walk over the records there.
 const ASK_EVERY: Span = Span::secs(10);
-/// An operation on a job's register counts answers for 10 s; with room for clocks that drift.
-const OPERATIONS_END: Span = Span::secs(11);
+/// Beyond an operation's patience and the drift of clocks.
+const SAFETY: Span = Span::secs(1);
 /// Disks of removed members are remembered too, as a name may join again; beyond so many they go.
 const REMOVED_MAX: usize = 1_024;
 
@@ -62,8 +63,8 @@ impl NewDisks {
     }
 
     /// No proposer counts an answer of a disk that is known here to be lost.
-    pub fn losses_are_old(&self, now: Instant) -> bool {
-        now.since(self.last_loss) >= OPERATIONS_END
+    pub fn losses_are_old(&self, now: Instant, rho_milli: u64) -> bool {
+        now.since(self.last_loss) >= Leeway { rho_milli, margin: SAFETY }.outlast(PATIENCE)
     }
 }
 
@@ -162,5 +163,19 @@ impl Peer {
         {
             self.set_disk(&disk.peer, Some(Disk { store: disk.store, doubted: false }));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A proposer a tenth slow counts answers for 11.1 s, which a home a tenth fast sees as 12.2.
+    #[test]
+    fn a_loss_is_old_only_when_the_slowest_proposer_has_given_up() {
+        let old =
+            |ms, rho_milli| NewDisks::default().losses_are_old(Instant(0) + Span::millis(ms), rho_milli);
+        assert!(!old(11_000, 10) && old(11_300, 10));
+        assert!(!old(13_000, 100) && old(13_300, 100));
     }
 }

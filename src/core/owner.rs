@@ -14,7 +14,7 @@ use super::acceptor::Value;
 use super::agree::Agreed;
 use super::message::{Message, Origin, RecordKey};
 use super::peer::{Peer, Timer};
-use super::propose::{Fresh, OpResult, Task};
+use super::propose::{Fresh, OpResult, PATIENCE, Task};
 use super::purpose::Purpose;
 use crate::base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
 use crate::model::record::Change;
@@ -35,8 +35,6 @@ const READ_EVERY: Span = Span::secs(30);
 const READ_EVERY_PLACED: Span = Span::secs(5);
 /// A job that moves waits so long for the cluster it shall move to; then it runs anywhere.
 const MOVE_WAITS: Span = Span::secs(60);
-/// Patience of the owner's own operations.
-const PATIENCE: Span = Span::secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Driven {

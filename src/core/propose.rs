@@ -164,6 +164,8 @@ pub struct Proposer {
     pub(super) moved: BTreeMap<RecordKey, (u32, Vec<Home>)>,
 }
 
+/// How long an operation counts answers, but for a cluster's renewals. `new_disks` waits it out after a lost disk.
+pub(super) const PATIENCE: Span = Span::secs(10);
 /// Moved home sets remembered; who is forgotten here is found again by its forward pointers.
 pub(super) const MOVED_MAX: usize = 65_536;
 /// An operation that hears no majority asks everybody who holds the record at this resend.

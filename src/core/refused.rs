@@ -179,7 +179,7 @@ impl Peer {
         if let AnswerBody::Promise { ballot, accepted: None } = &handled.answer
             && self.acceptor.slot(register).is_some_and(|slot| self.home_lost(&slot.origin))
             // It may be a late copy, of a ballot that the lost disk has accepted.
-            && self.keys.disks.losses_are_old(self.now.mono)
+            && self.keys.disks.losses_are_old(self.now.mono, self.cfg.rho_milli)
         {
             let after_loss = &mut self.keys.refused.after_loss;
             if after_loss.len() >= KEPT_MAX {

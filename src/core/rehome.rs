@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::message::{Origin, RecordKey, RegisterBody, RegisterRequest};
 use super::peer::{Peer, Timer};
-use super::propose::{OpResult, Task};
+use super::propose::{OpResult, PATIENCE, Task};
 use super::purpose::Purpose;
 use crate::base::{Home, Instant, JobId, PeerName, Span, WallTime};
 use crate::model::JobRecord;
@@ -26,8 +26,6 @@ const FORGETS_MAX: usize = 16;
 const LEAVES_AFTER: Span = Span::secs(30);
 /// Pause between two rounds over the forward pointers.
 const POINTERS_EVERY: Span = Span::secs(3600);
-/// Patience of these operations; the next round tries again.
-const PATIENCE: Span = Span::secs(10);
 
 /// What the sweep remembers.
 #[derive(Debug, Default)]

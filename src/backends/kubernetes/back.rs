@@ -59,7 +59,7 @@ impl Keeper {
                 let dir = self.dir(key);
                 match dir.take_token() {
                     // Taken by an earlier try, and not revoked by a stop.
-                    Ok(taken) => taken || dir.token_taken(),
+                    Ok(taken) => taken || dir.try_token_taken().unwrap_or(false),
                     Err(error) => {
                         tracing::warn!(%key, trace = dir.trace(), %error, "that an attempt may run could not be written");
                         false

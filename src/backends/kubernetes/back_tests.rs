@@ -241,3 +241,18 @@ fn a_deleted_job_is_let_go_so_that_its_pods_are_collected() {
     desk.weigh(None, vec![], true);
     assert_eq!(desk.ended(), Some(Outcome::Cancelled));
 }
+
+#[test]
+fn an_end_that_could_not_be_written_is_told_once_it_can() {
+    let desk = Desk::new(true, |_| {});
+    let in_the_way = desk.keeper.dir(key(1)).file("ended");
+    std::fs::create_dir(&in_the_way).expect("made");
+    let outcome = Outcome::Exited(0);
+    let ended =
+        crate::backends::local::files::Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
+    desk.keeper.part_ended(key(1), 0, ended);
+    assert_eq!(desk.ended(), None);
+    std::fs::remove_dir(&in_the_way).expect("removed");
+    desk.look(true);
+    assert_eq!(desk.ended(), Some(Outcome::Exited(0)));
+}

@@ -8,7 +8,7 @@ use super::names;
 use super::nodes::Load;
 use super::objects::Job;
 use super::pods::{PodView, Trouble};
-use super::waits::{failed_with, overdue, told, waits};
+use super::waits::{overdue, part_failed_with, told, waits};
 use crate::backends::hold::open;
 use crate::backends::local::clock;
 use crate::backends::local::files::{Ended, write_json};
@@ -406,7 +406,7 @@ impl Keeper {
         if live.hold.fence(why, now) {
             tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its guard's time is over");
         }
-        if !live.hold.is_over(live.kept.grace, now) {
+        if !live.hold.is_over(live.kept.grace, self.config.leeway, now) {
             return;
         }
         let why = live.hold.fenced.as_ref().map_or(why.to_owned(), |(_, why)| why.clone());
@@ -435,6 +435,11 @@ impl Keeper {
         let now = clock::now();
         let mut all = open(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
+        if live.parts.len() >= live.kept.parts.max(1) as usize {
+            // Its end could not be written.
+            drop(all);
+            return self.finish(key);
+        }
         if let Some((_, at)) = live.hold.stop
             && now > at + END_AFTER
             && sight.fresh
@@ -563,7 +568,12 @@ impl Keeper {
         }
         let quiet = |n: &u32| live.heard.get(n).is_none_or(|at| now.since(*at) > SILENT);
         let known = |uid: &String| live.pods.get(uid).is_some_and(|p| !p.over);
-        let lost = begun.pods.iter().find(|(n, uid)| !live.parts.contains_key(n) && !known(uid) && quiet(n));
+        let job = live.job.as_ref().filter(|_| over);
+        let code_of = |index: u32| job.and_then(|job| part_failed_with(job, index, live.kept.parts));
+        let lost =
+            begun.pods.iter().filter(|(n, uid)| !live.parts.contains_key(n) && !known(uid) && quiet(n));
+        // First the one that failed: a fence ends all the others alike.
+        let lost = lost.min_by_key(|(n, _)| code_of(**n).is_none());
         let Some((index, uid)) = lost.map(|(n, uid)| (*n, uid.clone())) else {
             // A guard that speaks lives.
             if live.hold.fenced.is_some() && live.kept.guarded {
@@ -571,7 +581,7 @@ impl Keeper {
             }
             return;
         };
-        if let Some(code) = live.job.as_ref().filter(|_| over).and_then(failed_with) {
+        if let Some(code) = code_of(index) {
             // The pod is gone, and its Job still says how it ended.
             drop(all);
             let outcome = Outcome::Exited(code);

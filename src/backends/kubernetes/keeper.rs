@@ -357,8 +357,8 @@ impl Keeper {
 
     fn rebind(&self, key: AttemptKey, binding: Binding) {
         if let Err(error) = self.dir(key).rebind(binding) {
-            // It lives by the old one, which is no longer renewed: safe, and it will end.
-            return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be bound to a new contact");
+            // It holds all the same: the record may name the new contact soon, while the old one is still renewed.
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt's new contact could not be written down");
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.hold.binding = binding;
@@ -443,7 +443,7 @@ impl Keeper {
                 return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
             }
         }
-        if !dir.path().exists() || dir.revoke_token().unwrap_or(false) {
+        if dir.is_absent() || dir.revoke_token().unwrap_or(false) {
             return self.close_unstarted(key, guard::stopped_by(stop.reason));
         }
         let (for_ever, unguarded, uid) = {

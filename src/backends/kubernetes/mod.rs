@@ -42,7 +42,7 @@ use self::objects::Node;
 use super::local::LogLimits;
 use super::local::files::{optional, read_json, write_json};
 use super::{Backend, Discovery, line};
-use crate::base::{ContactId, Instant, PeerName, Span};
+use crate::base::{ContactId, Instant, Leeway, PeerName, Span};
 use crate::core::api::AttemptKey;
 use crate::core::{BackendCommand, BackendEvent};
 use crate::model::NodeCapacity;
@@ -90,6 +90,8 @@ pub struct KubernetesConfig {
     pub host: Option<String>,
     /// Time between notice and kill where a stop does not say otherwise.
     pub notice: Span,
+    /// Added to the grace of a guard that is out of reach, before its attempt counts as ended.
+    pub leeway: Leeway,
     /// Where the datasets that are declared here lie in pods, by name.
     pub datasets: BTreeMap<String, PathBuf>,
     /// Output kept per stream.
@@ -122,6 +124,7 @@ impl KubernetesConfig {
             listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             host: None,
             notice: Span::secs(30),
+            leeway: Leeway::DEFAULT,
             datasets: BTreeMap::new(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,

@@ -187,6 +187,14 @@ pub(super) fn failed_with(job: &Job) -> Option<i32> {
     after.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
+/// The same where they are about this one of so many parts. Another pod's end does not say that this one has ended.
+pub(super) fn part_failed_with(job: &Job, index: u32, parts: u32) -> Option<i32> {
+    // `… for pod NAMESPACE/JOB-INDEX-SUFFIX failed with …`
+    let (pod, _) = job.is("Failed")?.message.split_once(" failed with exit code ")?;
+    let named = pod.rsplit('-').nth(1).and_then(|index| index.parse().ok());
+    failed_with(job).filter(|_| parts == 1 || named == Some(index))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -203,5 +211,8 @@ mod tests {
         assert_eq!(failed_with(&job(words)), Some(42));
         assert_eq!(failed_with(&job("Job has reached the specified backoff limit")), None);
         assert_eq!(failed_with(&Job::default()), None);
+        assert_eq!(part_failed_with(&job(words), 0, 1), Some(42));
+        let of_a_gang = job(&words.replace("x-0", "x-0-1-bcdfg"));
+        assert_eq!([0, 1].map(|index| part_failed_with(&of_a_gang, index, 2)), [None, Some(42)]);
     }
 }

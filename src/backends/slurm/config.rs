@@ -1,6 +1,7 @@
 //! What the Slurm backend is told, and where its files lie.
 
 use super::*;
+use crate::base::Leeway;
 
 /// What the Slurm backend is told.
 #[derive(Debug, Clone)]
@@ -41,6 +42,8 @@ pub struct SlurmConfig {
     pub notice_signal: Option<i32>,
     /// Time between notice and kill where a stop does not say otherwise.
     pub notice: Span,
+    /// Added to the grace of a guard that is out of reach, before its attempt counts as ended.
+    pub leeway: Leeway,
     /// Where the datasets that are declared here lie, by name.
     pub datasets: BTreeMap<String, PathBuf>,
     /// Output kept per stream.
@@ -71,6 +74,7 @@ impl SlurmConfig {
             host: None,
             notice_signal: None,
             notice: Span::secs(30),
+            leeway: Leeway::DEFAULT,
             datasets: BTreeMap::new(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,

@@ -275,8 +275,8 @@ impl Keeper {
 
     fn rebind(&self, key: AttemptKey, binding: Binding) {
         if let Err(error) = self.dir(key).rebind(binding) {
-            // It lives by the old one, which is no longer renewed: safe, and it will end.
-            return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be bound to a new contact");
+            // It holds all the same: the record may name the new contact soon, while the old one is still renewed.
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt's new contact could not be written down");
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.hold.binding = binding;
@@ -414,7 +414,7 @@ impl Keeper {
                 return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
             }
         }
-        if !dir.path().exists() || dir.revoke_token().unwrap_or(false) {
+        if dir.is_absent() || dir.revoke_token().unwrap_or(false) {
             let native = open(&self.live).get(&key).and_then(Live::number);
             if let Some(id) = native {
                 self.cancel(key, id);
@@ -702,7 +702,7 @@ impl Keeper {
         // What was told to end before it was fenced, and has no time that could be over, ends by that word alone.
         let told = live.hold.stop.map(|(stop, _)| stop.reason);
         let told = told.filter(|reason| live.hold.for_ever(live.kept.grace, *reason));
-        if told.is_none() && !live.hold.is_over(live.kept.grace, now) {
+        if told.is_none() && !live.hold.is_over(live.kept.grace, self.config.leeway, now) {
             return;
         }
         drop(all);

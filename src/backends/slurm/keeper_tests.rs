@@ -352,6 +352,9 @@ fn a_lease_is_as_old_as_the_older_of_two_contacts() {
     assert!(ask(&desk).is_some(), "the renewal that came with the command");
     let other = ContactId([7; 20]);
     let contact = crate::backends::conformance::CONTACT;
+    // Also where that cannot be written down.
+    let file = desk.keeper.dir(key(1)).file("binding");
+    std::fs::remove_file(&file).and_then(|()| std::fs::create_dir(&file)).expect("in the way");
     desk.keeper.command(BackendCommand::Rebind { key: key(1), to: (other, 1), and: Some((contact, 1)) });
     assert_eq!(ask(&desk), None, "the new one was never renewed");
     desk.keeper.renewed(other, 1, Instant(clock::now().0 - 5_000_000));

@@ -347,3 +347,29 @@ fn a_scheduler_that_never_answered_is_told_though_there_is_no_node() {
     let own = "has not heard yet which tenants are limited".to_owned();
     assert_eq!(told(60_000, None), Some(Some(own)), "and that it answers now");
 }
+
+/// The state folder of a peer in front of Slurm was lost; its batch jobs run on, and the new one knows none of them.
+#[test]
+fn a_new_disk_does_not_close_what_an_older_one_may_have_begun() {
+    let contact = ContactId([8; 20]);
+    let contact_homes = BoundedVec::default();
+    let placement =
+        Placement { cluster: name("a"), contact, incarnation: 1, series: 1, contact_homes, at: WallTime(1) };
+    let place = Change::Place { placement, epoch: Epoch(1) };
+    let record = crate::core::register_tests::record().apply(&place).expect("it is pending");
+    let key = AttemptKey { job: record.id(), epoch: record.epoch };
+    let closes = |peer: &mut Peer| {
+        peer.looked(key.job, OpResult::Value { value: Value::job(record.clone()), refused: None });
+        peer.exec.attempts.get(&key).map(|attempt| attempt.phase) == Some(Phase::Closed)
+    };
+    let (mut new, ..) = peer();
+    new.on_backend(BackendEvent::Adopted { running: Vec::new() });
+    assert!(!closes(&mut new));
+    new.on_backend(BackendEvent::Ended { key, outcome: Outcome::Lost, started_at: None, at: WallTime(2) });
+    assert!(closes(&mut new), "its backend has seen it end");
+
+    let (mut old, ..) = peer();
+    let meta = [(b"former contacts".to_vec(), serde_json::to_vec(&[contact]).expect("plain"))].into();
+    old.contacts = crate::core::contact::Contacts::recover(&meta).expect("reads");
+    assert!(closes(&mut old), "it would have a row of it");
+}

@@ -7,6 +7,7 @@
 use super::super::api::{Flash, Output};
 use super::super::message::{AnswerBody, RegisterAnswer};
 use super::*;
+use crate::base::Leeway;
 use crate::model::ContactRecord;
 use crate::model::record::{ContactChange, Renewal};
 use crate::model::report::Liveness;
@@ -104,7 +105,7 @@ impl Peer {
         job: Option<JobId>,
     ) -> Option<Instant> {
         let now = self.now.mono;
-        let wait = grace.scale(1000 + 2 * self.cfg.rho_milli, 1000) + self.cfg.margin;
+        let wait = Leeway { rho_milli: self.cfg.rho_milli, margin: self.cfg.margin }.outlast(grace);
         let seen = self.owner.observed.get(&placement.contact);
         let ended = seen.and_then(|seen| seen.ends.range(placement.incarnation..).map(|(_, at)| *at).min());
         let timed = seen.filter(|seen| seen.newest.0 == placement.incarnation);

@@ -8,7 +8,7 @@ use crate::base::{Instant, Span};
 use crate::core::acceptor::Value;
 use crate::core::books::fits_empty;
 use crate::core::message::{Message, Origin};
-use crate::core::propose::Task;
+use crate::core::propose::{PATIENCE, Task};
 use crate::core::purpose::Purpose;
 use crate::model::record::Change;
 use crate::model::report::{Liveness, MemberView};
@@ -28,7 +28,6 @@ const TRIES_MAX: u32 = 4;
 const GIVE_UP: Span = Span::secs(60);
 /// A cluster that does not say that it keeps its part is told to look, this often.
 const LOOK_EVERY: Span = Span::secs(10);
-const PATIENCE: Span = Span::secs(10);
 /// Bytes of a cluster's reason.
 const WHY_BYTES_MAX: usize = 300;
 

@@ -13,7 +13,7 @@ use crate::core::acceptor::{Value, ValueError};
 use crate::core::api::{NodeShare, Now, Table, Write};
 use crate::core::books::fits_empty;
 use crate::core::message::{Message, Origin};
-use crate::core::propose::Task;
+use crate::core::propose::{PATIENCE, Task};
 use crate::core::purpose::Purpose;
 use crate::core::schedule::promised::{PROMISES_MAX, Promise, Short};
 use crate::model::record::Change;
@@ -32,7 +32,6 @@ const UNSURE_MAX: Span = Span::secs(3_600);
 const SHARE_AHEAD: Span = Span::secs(60);
 /// Reservations that the report names; a facet is bounded.
 const TOLD_MAX: usize = 24;
-const PATIENCE: Span = Span::secs(10);
 
 /// Durable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -23,7 +23,7 @@ use super::acceptor::{Value, ValueError};
 use super::api::{ClientError, ClientResponse, Output, Table, Write};
 use super::message::{Claim, Message, Origin, RecordKey};
 use super::peer::Peer;
-use super::propose::{Fresh, OpResult, Task};
+use super::propose::{Fresh, OpResult, PATIENCE, Task};
 use super::purpose::Purpose;
 use crate::base::{BoundedVec, ContactId, Home, Instant, LedgerId, PeerName, Span};
 use crate::model::spec::JobSpec;
@@ -34,8 +34,6 @@ use spend::Spender;
 pub(super) use spend::{Room, TenantRoom};
 use told::Told;
 
-/// Patience of an operator's operation.
-const PATIENCE: Span = Span::secs(10);
 /// Cards in one message.
 const CARDS_MAX: usize = 16;
 

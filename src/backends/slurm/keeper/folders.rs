@@ -213,7 +213,7 @@ pub(super) fn may_run(node: &AttemptDir) -> bool {
 
 /// Whether the guard of a folder lives, by its lock; none where that cannot be known.
 pub(super) fn lives(dir: &AttemptDir) -> Option<bool> {
-    if dir.file("no-lock").exists() { None } else { dir.locked().ok() }
+    if dir.file("no-lock").try_exists().ok()? { None } else { dir.locked().ok() }
 }
 
 /// The end of what the batch script itself wrote.
