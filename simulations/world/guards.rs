@@ -35,6 +35,8 @@ pub struct Running {
     pub and: Option<(ContactId, u64)>,
     pub ledger: usize,
     pub ending: bool,
+    /// In Slurm or a pod, and the folder that knew of it is lost: the backend neither finds it nor hears of its end.
+    pub unseen: bool,
     pub started_at: WallTime,
     /// When its work is done, in true time; later by every suspend.
     pub done_at: Instant,
@@ -67,7 +69,7 @@ impl World {
     }
 
     fn stop_attempt(&mut self, i: usize, key: AttemptKey, reason: StopReason, notice: Span) {
-        if let Some(running) = self.machines[i].attempts.get_mut(&key) {
+        if let Some(running) = self.machines[i].attempts.get_mut(&key).filter(|r| !r.unseen) {
             if !running.ending {
                 running.ending = true;
                 let outcome = match reason {
@@ -116,6 +118,7 @@ impl World {
             and: None,
             ledger: self.ledger.len(),
             ending: false,
+            unseen: false,
             started_at: wall,
             done_at: self.t,
         };
@@ -208,6 +211,9 @@ impl World {
             format!("{} ENDS {} epoch {}: {outcome:?}", w.machines[i].name, key.job.short(), key.epoch)
         });
         self.ledger[running.ledger].until = Some(self.t);
+        if running.unseen {
+            return;
+        }
         let wall = WallTime(self.t.0 / 1000);
         self.machines[i].ended.insert(key, (outcome, Some(running.started_at), wall));
         self.report_end(i, key);

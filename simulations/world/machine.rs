@@ -232,7 +232,8 @@ impl World {
         if std::mem::take(&mut self.machines[i].draining) {
             self.machines[i].publish(t, |soft| soft.draining = false);
         }
-        let running: Vec<AttemptKey> = self.machines[i].attempts.keys().copied().collect();
+        let seen = self.machines[i].attempts.iter().filter(|(_, running)| !running.unseen);
+        let running: Vec<AttemptKey> = seen.map(|(key, _)| *key).collect();
         let ended: Vec<AttemptKey> = self.machines[i].ended.keys().copied().collect();
         if self.machines[i].full {
             self.input(i, Input::DiskFull(true));

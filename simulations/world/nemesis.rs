@@ -143,9 +143,14 @@ impl World {
         let store = StoreId(self.rng.bytes16());
         let t = self.t;
         let as_old = self.scenario.bug == Some(Bug::NewDiskAsOld);
+        let unseen = !machine_too && self.rng.chance(0.5);
         let m = &mut self.machines[i];
         (m.disk, m.flushed) = (DiskImage::default(), DiskImage::default());
-        if machine_too {
+        for running in m.attempts.values_mut().filter(|_| unseen) {
+            // The scheduler below keeps their GPUs apart.
+            (running.unseen, running.gpus) = (true, 0);
+        }
+        if machine_too || unseen {
             m.ended.clear();
             m.ever_started.clear();
         }
@@ -155,7 +160,9 @@ impl World {
             (m.store, m.boot, m.starts) = (store, 1, 1);
         }
         m.published.clear();
-        self.note(|w| format!("{} LOSES ITS DISK, machine too: {machine_too}", w.machines[i].name));
+        self.note(|w| {
+            format!("{} LOSES ITS DISK, machine too: {machine_too}, unseen: {unseen}", w.machines[i].name)
+        });
         let back = Span::millis(200) + self.around(Span::secs(6));
         self.at(back, Event::Restart(i));
     }

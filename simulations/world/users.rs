@@ -176,8 +176,8 @@ impl World {
             let runs = m.attempts.contains_key(&key);
             let ran = self.ledger.iter().any(|e| e.job == job && e.epoch == epoch.0 && e.until.is_some());
             // It will never be started, either: whoever was to do so has forgotten all.
-            let replaced = m.replaced_at.is_some_and(|then| placed.at.0 < then.0 / 1_000)
-                || m.core.as_ref().is_some_and(|core| !core.answers_for(&placed.contact));
+            let of_old_disk = m.core.as_ref().is_some_and(|core| !core.answers_for(&placed.contact));
+            let replaced = m.replaced_at.is_some_and(|then| placed.at.0 < then.0 / 1_000 || of_old_disk);
             let lies = self.scenario.bug == Some(Bug::ConfirmedAlive);
             if (runs && lies) || (!runs && (ran || replaced)) {
                 let Some(i) = self.any_peer() else { continue };

@@ -390,13 +390,14 @@ impl Peer {
         let creates = matches!(op.task, Task::Create(..));
         // What must be on this disk before anybody hears of it: the row of an idempotency key; that an attempt lives
         // by two contacts from now on, since after a crash in between it would live by the one it had left; what a
-        // cluster's share was lowered to.
+        // cluster's share was lowered to; a new contact, before its first renewal lets jobs be placed under it.
+        let unrenewed = |contact| self.contacts.get(contact).is_some_and(|mine| mine.renewed.is_none());
         let waits = matches!(
             op.task,
             Task::Create(_, Fresh::Keyed | Fresh::No)
                 | Task::Job(Change::Rebind { .. })
                 | Task::Ledger(LedgerChange::Share { .. })
-        );
+        ) || matches!(&op.purpose, Purpose::Renew { contact, .. } if unrenewed(contact));
         let body = match (op.phase, &op.proposed) {
             (Phase::Reading, _) => RegisterBody::Read,
             (Phase::Forgetting, _) => RegisterBody::Forget,

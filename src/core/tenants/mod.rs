@@ -379,8 +379,10 @@ impl Peer {
         let Some(card) = self.tenants.cards.get(&tenant) else {
             return self.tenant_error(token, ClientError::NoSuchTenant(tenant));
         };
-        let share =
-            self.tenants.seen.get(&tenant).and_then(|l| l.shares.iter().find(|s| s.home.peer == *cluster));
+        let shares = self.tenants.seen.get(&tenant).into_iter().flat_map(|ledger| ledger.shares.iter());
+        // Of a cluster that came back with a new disk the old one's is meant: the new one spends its own.
+        let present = self.view.members.get(cluster).map(|member| member.store);
+        let share = shares.filter(|s| s.home.peer == *cluster).min_by_key(|s| Some(s.home.store) == present);
         let Some(share) = share else {
             return self.tenant_error(token, ClientError::NoShare(tenant, cluster.clone()));
         };
