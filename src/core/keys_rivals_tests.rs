@@ -393,7 +393,7 @@ fn proposed_again(mesh: &mut Mesh, home: &str, create: &RegisterRequest, round: 
 fn nothing_is_let_in_while_an_answer_of_the_lost_disk_may_still_count() {
     let (mut mesh, create) = a_is_barred();
     mesh.replace_disk("c", "fresh");
-    for (round, waited, held) in [(100, 0, 0), (200, 10, 0), (300, 1, 1)] {
+    for (round, waited, held) in [(100, 0, 0), (200, 11, 0), (300, 1, 1)] {
         mesh.run(Span::secs(waited));
         proposed_again(&mut mesh, "b", &create, round);
         assert_eq!(mesh.peers[&name("b")].acceptor.jobs().count(), held, "round {round}");
