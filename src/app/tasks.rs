@@ -402,3 +402,31 @@ fn share_milli(before: (u64, u64), after: (u64, u64)) -> u32 {
     let (busy, total) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
     u32::try_from(busy * 1000 / total.max(1)).unwrap_or(1000).min(1000)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backends::conformance::{key, stop};
+    use crate::backends::fake::FakeBackend;
+    use crate::core::api::StopReason;
+
+    #[tokio::test]
+    async fn nothing_is_ended_before_the_adoption_is_over() {
+        for over in [false, true] {
+            let backend = Arc::new(FakeBackend::new(Vec::new()));
+            let ((events, mut heard), (core, work)) = (mpsc::channel(8), mpsc::channel(1));
+            backend.adopt(events).await.expect("adopts");
+            core.send(BackendWork::Command(stop(key(1), Span::ZERO, StopReason::Drain))).await.expect("room");
+            drop(core);
+            let (adopted, adoption) = oneshot::channel();
+            if over {
+                adopted.send(()).expect("it waits")
+            } else {
+                drop(adopted)
+            }
+            backend_work(backend, work, adoption).await;
+            let mut said = std::iter::from_fn(|| heard.try_recv().ok());
+            assert_eq!(said.any(|event| matches!(event, BackendEvent::Ended { .. })), over);
+        }
+    }
+}

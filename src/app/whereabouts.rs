@@ -5,13 +5,16 @@ use anyhow::{Context, ensure};
 use super::Settings;
 use crate::backends::local::files::{optional, read_json, write_json};
 use crate::model::config::BackendKind;
+use crate::transport::private;
 
 const FILE: &str = "backend.json";
 
 /// Refuses another place than that of the last start while attempts are on the books; else notes this one.
 pub(super) fn keep(settings: &Settings, has_attempts: bool) -> anyhow::Result<()> {
     let (file, now) = (settings.state.join(FILE), place(settings));
-    let before: Option<String> = optional(read_json(&file)).with_context(|| file.display().to_string())?;
+    let before: Option<String> = private::tighten(&file)
+        .and_then(|_| optional(read_json(&file)))
+        .with_context(|| file.display().to_string())?;
     match before {
         Some(before) if before == now => return Ok(()),
         Some(before) => ensure!(
