@@ -158,15 +158,13 @@ fn small_meshes_hold() {
 fn fifty_peers_hold() {
     let fixed = Fixed { peers: Some(50), jobs: Some(40), ..Fixed::default() };
     // Who is not answered until the healing gives up, and a single draw may have many of them.
-    let answered = |seed| {
-        let outcome =
-            World::new(Scenario { chaos_for: Span::secs(20), ..Scenario::draw(seed, &fixed) }).run();
+    let mut submitted = Vec::new();
+    for seed in [7, 8, 9] {
+        let scenario = Scenario { chaos_for: Span::secs(25), ..Scenario::draw(seed, &fixed) };
+        let outcome = World::new(scenario).run();
         holds(&outcome);
-        outcome.submitted
-    };
-    // In this one cuts overlap nearly all the time, and most submits are rightly refused.
-    assert!(answered(7) > 0);
-    let submitted = [8, 9, 10].map(answered);
+        submitted.push(outcome.submitted);
+    }
     assert!(submitted.iter().all(|n| *n >= 20), "{submitted:?}");
     assert!(submitted.iter().sum::<usize>() >= 3 * 30, "{submitted:?}");
 }
