@@ -35,6 +35,9 @@ pub(super) struct MyContact {
     pub nonce: (u64, u64),
     #[serde(skip)]
     pub busy: bool,
+    /// A grant named it, and its placement may come until then.
+    #[serde(skip)]
+    offered_until: Instant,
 }
 
 /// The contact records of this cluster, newest series last.
@@ -70,6 +73,12 @@ impl Contacts {
     /// The contact that new attempts are bound to.
     pub fn newest(&self) -> Option<&MyContact> {
         self.mine.last()
+    }
+    /// The contact that a grant names: the newest that an attempt could begin under. It is kept until then.
+    pub fn offer(&mut self, until: Instant) -> Option<&MyContact> {
+        let contact = self.mine.iter_mut().rfind(|c| c.renewed.is_some())?;
+        contact.offered_until = contact.offered_until.max(until);
+        Some(contact)
     }
     pub fn get(&self, id: &ContactId) -> Option<&MyContact> {
         self.mine.iter().find(|c| c.id == *id)
@@ -284,20 +293,22 @@ impl Peer {
             renewed: None,
             nonce: record.nonce,
             busy: false,
+            offered_until: Instant::default(),
         });
         self.contacts_write();
         self.renew_one(id);
         self.rebind_attempts();
     }
 
-    /// Older series go when no attempt is bound to them any more.
+    /// Older series go when no attempt is bound to them any more, and none is on its way. A peer that leaves causes both at
+    /// once: its jobs are placed here, and a contact that it was a home of is replaced.
     fn drop_unused_contacts(&mut self) {
         let Some(newest) = self.contacts.newest().map(|c| c.id) else { return };
         let (Contacts { mine, former, .. }, exec) = (&mut self.contacts, &self.exec);
         let before = former.len();
-        former.extend(
-            mine.extract_if(.., |c| c.id != newest && !c.busy && !exec.bound_to(&c.id)).map(|c| c.id),
-        );
+        let now = self.now.mono;
+        let used = |c: &MyContact| c.id == newest || c.busy || now < c.offered_until || exec.bound_to(&c.id);
+        former.extend(mine.extract_if(.., |c| !used(c)).map(|c| c.id));
         if former.len() != before {
             former.drain(..former.len().saturating_sub(FORMER_MAX));
             let row = serde_json::to_vec(former).expect("ids are plain");

@@ -387,7 +387,8 @@ impl Peer {
         let (Some(grant), Some(waiting)) = (self.exec.grants.get(job), self.exec.claims.get(job)) else {
             return;
         };
-        let Some(contact) = self.contacts.newest() else { return };
+        // An owner may take it at its last moment, and the swap takes its time.
+        let Some(contact) = self.contacts.offer(grant.until + PATIENCE) else { return };
         let message = Message::Grant {
             job: *job,
             epoch: grant.epoch,

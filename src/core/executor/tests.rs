@@ -373,3 +373,61 @@ fn a_new_disk_does_not_close_what_an_older_one_may_have_begun() {
     old.contacts = crate::core::contact::Contacts::recover(&meta).expect("reads");
     assert!(closes(&mut old), "it would have a row of it");
 }
+
+/// A peer stopped, its job was granted here, and the contact that it was a home of was replaced while the owner placed the job.
+#[test]
+fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
+    let (mut peer, key, birth) = peer();
+    let begin = |peer: &mut Peer, series| {
+        let homes = birth.homes.clone();
+        let id = crate::model::record::contact_id(&name("a"), series, &homes);
+        let record = crate::model::ContactRecord {
+            cluster: name("a"),
+            series,
+            homes,
+            incarnation: 1,
+            nonce: (1, 1),
+            holder: name("a"),
+            taken_after: None,
+            ext: BTreeMap::new(),
+        };
+        let chosen = OpResult::Value { value: Value::Contact(Box::new(record.clone())), refused: None };
+        peer.contact_created(record, chosen.clone());
+        (id, chosen)
+    };
+    let (old, chosen) = begin(&mut peer, 1);
+    peer.renewed(old, 1, peer.now.mono, chosen.clone());
+    begin(&mut peer, 2);
+    let (since, until) = (peer.now.mono, peer.now.mono + Span::secs(4));
+    let claim = Claim {
+        birth: birth.clone(),
+        epoch: Epoch(2),
+        nodes: 1,
+        resources: Resources::default(),
+        priority: 50,
+        image: false,
+        max_runtime: None,
+    };
+    let waiting = Waiting {
+        claim,
+        terms: Terms::default(),
+        owner: name("b"),
+        arrived: since,
+        heard: since,
+        prospects: Prospects::default(),
+        place: None,
+        own_victims: 0,
+    };
+    peer.exec.claims.insert(key.job, waiting);
+    peer.exec.grants.insert(key.job, Granted { epoch: Epoch(2), since, until });
+    peer.out.clear();
+    peer.send_grant(&key.job);
+    let names_old = |o: &Output| matches!(o, Output::Send { message: Message::Grant { contact, .. }, .. } if *contact == old);
+    assert!(peer.out.iter().any(names_old), "the new one has no renewal yet: {:?}", peer.out);
+    for (now, kept) in [(since, true), (until + Span::secs(9), true), (until + PATIENCE, false)] {
+        peer.now.mono = now;
+        peer.renew();
+        assert_eq!(peer.contacts.get(&old).is_some(), kept, "at {now:?}");
+        peer.renewed(old, 1, now, chosen.clone());
+    }
+}
