@@ -27,6 +27,8 @@ const PATIENCE: Span = Span::secs(5);
 
 /// A disk that was ever used holds it: the core writes it with its first commit.
 pub(super) const MARK_KEY: &[u8] = b"mark";
+/// Why this disk is an older copy. Its own later commits hide what showed it, so the verdict is kept.
+const OVER_KEY: &[u8] = b"older copy";
 const SEEN_PREFIX: &[u8] = b"seen/";
 
 /// What this peer has seen of another one's disk.
@@ -71,8 +73,14 @@ impl Past {
             others.insert(name, seen);
         }
         let life = DiskLife { store: cfg.store, boot: cfg.boot, nonce, start: mark };
+        let over = meta.get(OVER_KEY).map(|why| String::from_utf8_lossy(why).into_owned());
         // A disk that was never used before has no past.
-        Ok(Self { life, mark, confirmed: cfg.first_boot, others, ..Self::default() })
+        Ok(Self { life, mark, confirmed: cfg.first_boot, over, others, ..Self::default() })
+    }
+
+    /// An earlier start found it out, and ended before the store was put aside.
+    pub fn found_out(&self) -> Option<Output> {
+        self.over.clone().map(|why| Output::Quarantine { why })
     }
 }
 
@@ -204,6 +212,11 @@ impl Peer {
         let why = format!("disk {} is an older copy: {why} ({by} says)", self.cfg.store);
         self.count("disk_rolled_back");
         self.event("disk.rolled_back", None, why.clone());
+        self.write(Write {
+            table: Table::Meta,
+            key: OVER_KEY.to_vec(),
+            value: Some(why.clone().into_bytes()),
+        });
         self.past.over = Some(why.clone());
         self.out.push(Output::Quarantine { why });
     }
@@ -300,6 +313,16 @@ mod tests {
         core.step(now, Input::Message { from: name(from), message: Message::Disk(word) })
     }
 
+    fn written(out: Vec<Output>) -> DiskImage {
+        let mut disk = DiskImage::default();
+        for output in out {
+            if let Output::Write(Write { table, key, value: Some(value) }) = output {
+                disk.tables.entry(table).or_default().insert(key, value);
+            }
+        }
+        disk
+    }
+
     fn life(core: &Peer) -> DiskLife {
         core.past.life
     }
@@ -337,6 +360,22 @@ mod tests {
         assert!(out.iter().any(|o| matches!(o, Output::Quarantine { .. })));
     }
 
+    /// By then it has more commits than the witness ever saw.
+    #[test]
+    fn an_older_copy_that_is_started_again_is_one_still() {
+        let mut core = started("a", 2, 90, &["a", "b"]);
+        let seen = Some(SeenDisk { boot: 1, nonce: 3, mark: 91 });
+        let more = DiskWord::Seen { nonce: life(&core).nonce, seen };
+        let disk = written(says(&mut core, at(10), "b", more));
+        let cfg = CoreConfig { boot: 3, first_boot: false, ..config("a", STORE) };
+        let (mut core, out) = Peer::recover(cfg, &disk, at(20)).expect("its disk");
+        assert!(out.iter().any(|o| matches!(o, Output::Quarantine { why } if why.contains("91 commits"))));
+        core.step(at(20), Input::View(view(&["a", "b"]).into()));
+        let same = DiskWord::Seen { nonce: life(&core).nonce, seen };
+        says(&mut core, at(21), "b", same);
+        assert!(!core.disk_confirmed());
+    }
+
     #[test]
     fn what_is_more_than_it_can_have_grown_out_of() {
         let life = DiskLife { store: STORE, boot: 5, nonce: 7, start: 100 };
@@ -353,14 +392,8 @@ mod tests {
         let first = DiskLife { store: STORE, boot: 3, nonce: 9, start: 40 };
         let mut out = says(&mut b, at(10), "a", DiskWord::Mark { life: first, mark: 70 });
         out.extend(says(&mut b, at(11), "a", DiskWord::Mark { life: first, mark: 60 }));
-        let mut disk = DiskImage::default();
-        for output in out {
-            if let Output::Write(Write { table, key, value: Some(value) }) = output {
-                disk.tables.entry(table).or_default().insert(key, value);
-            }
-        }
         let cfg = CoreConfig { boot: 2, first_boot: false, ..config("b", StoreId([2; 16])) };
-        let (mut b, _) = Peer::recover(cfg, &disk, at(30)).expect("its disk");
+        let (mut b, _) = Peer::recover(cfg, &written(out), at(30)).expect("its disk");
         // It knows no members yet, and says what it knows.
         let copy = DiskLife { store: STORE, boot: 3, nonce: 10, start: 20 };
         let out = says(&mut b, at(31), "a", DiskWord::Ask { life: copy });

@@ -151,6 +151,7 @@ impl Peer {
         peer.timers.insert((now.mono, Timer::Past));
         peer.restart_attempts();
         peer.note_untold();
+        peer.out.extend(peer.past.found_out());
         peer.count_commit();
         let out = std::mem::take(&mut peer.out);
         Ok((peer, out))

@@ -48,8 +48,8 @@ const OPENING: &str = "store opening";
 /// Opens the database, carries into it what the log holds beyond it, and counts one boot; all durable. `logged`: the
 /// folder says that there is a log.
 pub(super) fn open(dir: &Path, logged: bool) -> Result<(Database, Found), StoreError> {
-    // redb trusts a file that was closed in order, or whose last commit is whole, and panics on pages that were damaged since. A
-    // thread of its own, so that its panics alone are kept from standard error: the error says what there is to say.
+    // redb may panic on a damaged page before it comes to its checksum. A thread of its own, so that its panics alone are kept
+    // from standard error: the error says what there is to say.
     quiet_panics();
     std::thread::scope(|scope| {
         let work = || {
@@ -90,6 +90,8 @@ fn open_unguarded(dir: &Path, logged: bool) -> Result<(Database, Found), StoreEr
     let file = FileBackend::new(file).map_err(|e| StoreError::redb("opening the database", e))?;
     let database = Database::builder()
         .set_cache_size(CACHE_BYTES)
+        // Else no checksum is ever looked at: a changed digit would be a lower promise, and soon get a checksum of its own.
+        .set_check_integrity_on_open(true)
         .create_with_backend(file)
         .map_err(|e| StoreError::redb("opening the database", e))?;
     let header = header(&database)?;
@@ -172,7 +174,7 @@ pub(super) fn write(
 ) -> Result<(), StoreError> {
     let mut transaction =
         database.begin_write().map_err(|e| StoreError::redb("beginning a checkpoint", e))?;
-    // On disk when it returns, and open again at once after a crash (no walk over all rows).
+    // In two phases: so a last commit that fails its checksum is damage, and is not taken for one that broke off.
     transaction.set_quick_repair(true);
     transaction
         .set_durability(Durability::Immediate)
@@ -222,16 +224,10 @@ fn replay(dir: &Path, known: u64, logged: bool) -> Result<(u64, Pending), StoreE
                 newest.last()
             )));
         }
-        Some(newest)
-            if logged && newest.base > known + 1 && newest.commits.is_empty() && files.len() == 1 =>
-        {
-            return Err(lost(format!(
-                "the log goes on with commit {} after {known}: some are missing",
-                newest.base
-            )));
-        }
         _ => {}
     }
+    // A second file is begun before the first one ends with its empty commit.
+    let reached = files.last().filter(|_| logged).map_or(0, |f| f.base.saturating_sub(files.len() as u64));
     let (mut last, mut pending) = (known, Pending::new());
     for file in files {
         for (number, writes) in (file.base..).zip(file.commits) {
@@ -245,6 +241,11 @@ fn replay(dir: &Path, known: u64, logged: bool) -> Result<(u64, Pending), StoreE
             last = number;
             pending.extend(writes.into_iter().map(|Write { table, key, value }| ((table, key), value)));
         }
+    }
+    if last < reached {
+        return Err(lost(format!(
+            "the log ends with commit {last} and had come to {reached}: some are missing"
+        )));
     }
     Ok((last, pending))
 }

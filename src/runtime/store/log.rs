@@ -192,14 +192,32 @@ pub(super) fn read(dir: &Path, which: usize, known: u64) -> Result<Option<Read>,
             None => {
                 // The tail of a commit that nobody was told of. A whole commit *behind* it would mean that the disk
                 // has lost one that somebody was told of.
-                let behind = u32_at(rest, 0).and_then(|n| rest.get(FRAME_HEAD + n as usize..));
-                if behind.is_some_and(|rest| one(base, number + 1, rest).is_some()) {
+                if any_after(base, number, rest) {
                     return Err(broken(which, number));
                 }
                 return Ok(Some(Read { which, base, commits }));
             }
         }
     }
+}
+
+/// A whole commit with a higher number lies somewhere in these bytes. Anywhere: what is damaged may be the very length that
+/// says where.
+fn any_after(base: u64, number: u64, bytes: &[u8]) -> bool {
+    let later = number.saturating_add(1)..=number.saturating_add((bytes.len() / FRAME_HEAD) as u64);
+    // Most of what follows the last commit is zeroes, and no number is.
+    let mut at = 0;
+    while let Some(rest) = bytes.get(at..).filter(|rest| rest.len() >= FRAME_HEAD) {
+        if rest.starts_with(&[0; 256]) {
+            at += 256 - FRAME_HEAD;
+            continue;
+        }
+        if number_at(rest, 8).is_some_and(|n| later.contains(&n) && one(base, n, rest).is_some()) {
+            return true;
+        }
+        at += 1;
+    }
+    false
 }
 
 /// The number of the last commit in bytes whose base is not known: the first frame's own number is the base.

@@ -164,13 +164,18 @@ impl Store {
             return Err(failed(e));
         }
         let (store, _) = Self::open(&making)?;
+        // The same copy may be put back twice.
+        let name = format!("{}-boot-{}-before-{}", old.id, old.boot, store.id);
         store.commit_blocking(rows(old.id, &old.image))?;
-        // Closed in order: all of it is in its database.
         drop(store);
+        // Only its database is taken, so all must be in there. Without the member list it would be a mesh of its own.
+        if check_version_file(&making)? != FORMAT_PLAIN {
+            return Err(failed(std::io::Error::other("it could not be closed in order")));
+        }
         let note = || -> std::io::Result<()> {
             let mut file =
                 private::options().create(true).truncate(true).write(true).open(making.join(ASIDE))?;
-            write!(file, "{}-boot-{}", old.id, old.boot)?;
+            file.write_all(name.as_bytes())?;
             file.sync_all()
         };
         note().map_err(failed)?;

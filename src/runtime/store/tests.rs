@@ -342,11 +342,21 @@ fn a_changed_byte_inside_the_log_is_damage_and_not_an_end() {
     let dir = tempfile::tempdir().expect("temp folder");
     killed(dir.path(), 6);
     let whole = fs::read(dir.path().join("store.0.log")).expect("a log");
-    let mut damaged = whole.clone();
-    damaged[20 + 129 * 2 + 60] ^= 1;
-    fs::write(dir.path().join("store.0.log"), damaged).expect("writes");
-    let error = unlocked(dir.path()).map(|_| ()).expect_err("damaged");
-    assert!(matches!(error, StoreError::Corrupt(_)), "{error}");
+    let refused = |what: String, damage: &dyn Fn(&mut [u8])| {
+        let mut damaged = whole.clone();
+        damage(&mut damaged);
+        fs::write(dir.path().join("store.0.log"), damaged).expect("writes");
+        let error = unlocked(dir.path()).map(|_| ()).expect_err(&what);
+        assert!(matches!(error, StoreError::Corrupt(_)), "{what}: {error}");
+    };
+    // The third commit's length, checksum and number, and one of its rows.
+    for at in (0..16).chain([60]) {
+        refused(format!("byte {at}"), &|log| log[20 + 129 * 2 + at] ^= 1);
+    }
+    // A sector takes several commits with it.
+    for from in [20, 100, 140, 153] {
+        refused(format!("zeroes from {from}"), &|log| log[from..from + 512].fill(0));
+    }
     fs::write(dir.path().join("store.0.log"), whole).expect("writes");
     let (_, image) = open(dir.path());
     assert_eq!(rows(&image, Table::Acceptors).len(), 6);
@@ -459,6 +469,12 @@ fn the_file_that_goes_on_is_missed_and_the_one_that_does_not_is_not() {
         let error = unlocked(copy.path()).map(|_| ()).expect_err("lost");
         assert!(matches!(error, StoreError::Corrupt(_)), "{damage}: {error}");
     }
+    // The second was just begun, and the first has lost its end.
+    again();
+    fs::write(&second, &whole[..20]).expect("writes");
+    fs::write(copy.path().join("store.0.log"), &before[1][..3 << 20]).expect("writes");
+    let error = unlocked(copy.path()).map(|_| ()).expect_err("cut");
+    assert!(matches!(error, StoreError::Corrupt(_)), "{error}");
     again();
     let (store, image) = open(copy.path());
     assert_eq!(rows(&image, Table::Acceptors).len(), 3);
@@ -493,7 +509,7 @@ fn a_start_that_broke_off_is_gone_on_with() {
 fn damaged_pages_of_the_database_are_an_error_and_no_panic() {
     let dir = tempfile::tempdir().expect("temp folder");
     killed(dir.path(), 400);
-    drop(open(dir.path()));
+    let held = open(dir.path()).1;
     let names = ["store.redb", "format"];
     let whole = names.map(|name| fs::read(dir.path().join(name)).expect("a file"));
     let mut refused = 0;
@@ -506,7 +522,7 @@ fn damaged_pages_of_the_database_are_an_error_and_no_panic() {
         damaged[at..end].iter_mut().for_each(|b| *b ^= 0xff);
         fs::write(dir.path().join("store.redb"), damaged).expect("writes");
         // A page that nothing uses may change.
-        if let Err(error) = unlocked(dir.path()).map(|_| ()) {
+        if let Err(error) = unlocked(dir.path()).map(|(_, image)| assert!(image == held, "at {at}")) {
             refused += 1;
             let typed = matches!(
                 error,
@@ -516,6 +532,55 @@ fn damaged_pages_of_the_database_are_an_error_and_no_panic() {
         }
     }
     assert!(refused > 3, "{refused}");
+}
+
+/// Neither is the row believed, nor is the commit before it gone back to.
+#[test]
+fn a_changed_digit_in_the_database_is_damage_and_not_a_lower_promise() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    open(dir.path()).0.commit_blocking(vec![put(b"job", b"promised 7")]).expect("commits");
+    let mut bytes = fs::read(dir.path().join(FILE)).expect("a database");
+    let at = bytes.windows(10).position(|row| row == b"promised 7").expect("the row");
+    bytes[at + 9] = b'3';
+    fs::write(dir.path().join(FILE), bytes).expect("writes");
+    let error = unlocked(dir.path()).map(|_| ()).expect_err("damaged");
+    assert!(matches!(error, StoreError::Corrupt(_)), "{error}");
+}
+
+/// As `unlocked`.
+fn anew(dir: &Path, meanwhile: impl Fn()) -> Result<PathBuf, StoreError> {
+    let rows = |_, _: &DiskImage| {
+        meanwhile();
+        vec![put(b"member", b"1")]
+    };
+    loop {
+        match Store::begin_anew(dir, rows) {
+            Err(StoreError::Locked { .. }) => std::thread::yield_now(),
+            done => return done,
+        }
+    }
+}
+
+#[test]
+fn a_new_store_that_was_not_closed_in_order_replaces_nothing() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let id = open(dir.path()).0.id();
+    let block = || fs::create_dir(dir.path().join("store.making/format.tmp")).expect("a folder");
+    anew(dir.path(), block).expect_err("it cannot be closed");
+    assert_eq!(open(dir.path()).0.id(), id);
+}
+
+#[test]
+fn a_copy_that_is_put_back_twice_is_put_aside_twice() {
+    let (dir, copy) = (tempfile::tempdir().expect("temp folder"), tempfile::tempdir().expect("temp folder"));
+    killed(copy.path(), 3);
+    let mut kept = BTreeSet::new();
+    for _ in 0..2 {
+        snapshot(copy.path(), dir.path());
+        kept.insert(anew(dir.path(), || ()).expect("begins"));
+        assert_eq!(rows(&open(dir.path()).1, Table::Acceptors).len(), 1);
+    }
+    assert_eq!(kept.iter().filter(|aside| aside.join(FILE).exists()).count(), 2);
 }
 
 #[test]
