@@ -189,3 +189,18 @@ pub async fn an_owner_that_is_alone_kills_nothing(ground: &mut Ground) {
     }
     ground.judge(&owned.iter().chain(&others).map(String::as_str).collect::<Vec<_>>());
 }
+
+/// It answers for nothing until most of the mesh has spoken of its disk, and here that goes through the one peer that it reaches.
+pub async fn a_peer_behind_a_gateway_works_after_a_restart(ground: &mut Ground) {
+    let (gateway, behind) = (0, 4);
+    let cuts = (1..behind).flat_map(|other| [(behind, other), (other, behind)]).collect();
+    ground.fleet.kill(behind).await.expect("killed");
+    ground.network.set_cuts(&cuts).expect("a cut");
+    ground.fleet.spawn(behind, None).expect("it starts");
+    ground.fleet.ready(behind).await.expect("it answers");
+    let spec = ground.patient(3, &[behind]);
+    let id = ground.submit(gateway, &spec).await;
+    ground.in_state(gateway, &id, JobState::Succeeded).await;
+    ground.judge(&[&id]);
+    ground.mend().await;
+}

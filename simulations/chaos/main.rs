@@ -34,13 +34,14 @@ macro_rules! scenarios {
 }
 
 /// The last ones leave fewer members behind.
-const SCENARIOS: [Scenario; 17] = scenarios![
+const SCENARIOS: [Scenario; 18] = scenarios![
     isolation::finishes_while_cut_off_and_is_run_once,
     isolation::a_blip_moves_nothing,
     isolation::cut_for_long_moves_without_overlap,
     isolation::healed_and_cut_again_at_once,
     isolation::a_result_that_is_reported_late_counts,
     isolation::an_owner_that_is_alone_kills_nothing,
+    isolation::a_peer_behind_a_gateway_works_after_a_restart,
     clocks::clocks_as_far_off_as_they_may_be_break_nothing,
     clocks::a_clock_that_is_off_by_far_more_is_seen,
     clocks::a_machine_sleeps_for_a_moment,

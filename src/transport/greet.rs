@@ -157,6 +157,8 @@ async fn answer(shared: &Arc<Shared>, connection: &Connection) -> Result<(Met, R
     let Greeting::Ready = read_greeting(&mut recv).await? else {
         return Err(Failed::Broken("it was not ready".into()));
     };
+    // The caller chose how long that took, and a removal meanwhile has closed only the links that stood.
+    shared.admits(&hello).map_err(Failed::Refused)?;
     Ok((met(connection, hello, false, &proven, send, clock_ahead_ms), recv))
 }
 

@@ -40,7 +40,7 @@ pub(super) mod close {
 }
 
 /// Core messages written as one frame, at most.
-const BATCH_BYTES_MAX: usize = 256 * 1024;
+pub(super) const BATCH_BYTES_MAX: usize = 256 * 1024;
 /// Gossip messages that wait for one peer: older ones are worthless, and a backlog would feed itself.
 const GOSSIP_WAITING_MAX: usize = 4;
 /// A gossip message that is not acknowledged by then is given up.

@@ -19,7 +19,7 @@ use super::api::{
 use super::codec::{self, FRAME_BYTES_MAX, Kind};
 use super::identity::{Identity, Issued};
 use super::inbox::Arrivals;
-use super::link::{Item, Lane, close};
+use super::link::{BATCH_BYTES_MAX, Item, Lane, close};
 use super::shared::{Parts, Shared, lock};
 use super::{certs, dial, flash, greet, relay, tls, upkeep};
 use crate::base::{PeerName, Span, WallTime};
@@ -89,7 +89,7 @@ impl Net {
 
     fn try_send_core(&self, to: &PeerName, mut messages: Vec<Message>) -> bool {
         let link = self.shared.pool.link(to);
-        if !link.as_ref().is_some_and(|link| link.knows_disks) {
+        if link.as_ref().is_some_and(|link| !link.knows_disks) {
             // A peer of an older build cannot read them, and would close the link. What it has seen of a disk it cannot
             // say: that is its answer.
             let asks = messages.iter().find_map(|message| match message {
@@ -97,7 +97,7 @@ impl Net {
                 _ => None,
             });
             messages.retain(|message| !matches!(message, Message::Disk(_)));
-            if let (Some(nonce), true) = (asks, link.is_some()) {
+            if let Some(nonce) = asks {
                 let nothing = Message::Disk(DiskWord::Seen { nonce, seen: None });
                 let (from, messages) = (to.clone(), vec![nothing]);
                 self.shared.inbox.try_put(Incoming::Core { from, via: None, messages });
@@ -124,11 +124,20 @@ impl Net {
         }
     }
 
+    /// In frames as a link makes them: what one turn has for a peer may be more than a frame holds.
     fn relay_core(&self, to: &PeerName, encoded: &[Vec<u8>]) -> bool {
-        let list = codec::encode_list(encoded.iter().map(Vec::as_slice));
-        list.is_ok_and(|list| {
-            list.len() + RELAY_ROOM <= FRAME_BYTES_MAX && relay::send(&self.shared, to, Kind::Core, &list)
-        })
+        let mut size = encoded.first().map_or(0, Vec::len);
+        let batches = encoded.chunk_by(|_, next| {
+            let fits = size + next.len() <= BATCH_BYTES_MAX;
+            size = next.len() + if fits { size } else { 0 };
+            fits
+        });
+        let shed = batches.filter(|batch| {
+            !codec::encode_list(batch.iter().map(Vec::as_slice)).is_ok_and(|list| {
+                list.len() + RELAY_ROOM <= FRAME_BYTES_MAX && relay::send(&self.shared, to, Kind::Core, &list)
+            })
+        });
+        shed.count() == 0
     }
 
     /// The same for one gossip message. A peer that is slow to take them loses the oldest ones.

@@ -159,8 +159,8 @@ impl Members {
         self.sign_and_keep(entry, ca).map(Some)
     }
 
-    /// Names another disk of a member: the old one is out, as after a removal, and a new one was admitted. None if
-    /// nothing differs.
+    /// Names another disk of a member: the old one is out. None if nothing differs. One generation on and no more, so that a
+    /// removal which the member has not heard of wins.
     pub fn rehouse(
         &self,
         name: &PeerName,
@@ -173,7 +173,7 @@ impl Members {
         if entry.store == store {
             return Ok(None);
         }
-        (entry.generation, entry.revision, entry.store) = (entry.generation + 2, 0, store);
+        (entry.generation, entry.revision, entry.store) = (entry.generation + 1, 0, store);
         self.sign_and_keep(entry, ca).map(Some)
     }
 
@@ -286,6 +286,19 @@ pub(crate) mod tests {
         );
         members.admit(candidate("a", 2), &ca).expect("the name is free again");
         assert_eq!(members.list().member(&name).map(|e| e.generation), Some(3));
+    }
+
+    #[test]
+    fn a_new_disk_does_not_undo_a_removal_that_it_has_not_heard_of() {
+        let (_, ca, members) = fresh();
+        let away = Members::load(Arc::new(MemoryKv::default()), ca.public()).expect("empty");
+        let name = candidate("a", 1).name;
+        away.offer(vec![members.admit(candidate("a", 1), &ca).expect("a free name")]).expect("keeps");
+        let removed = members.remove(&name, &ca).expect("a member");
+        let rehoused = away.rehouse(&name, StoreId([9; 16]), &ca).expect("a member").expect("another disk");
+        members.offer(vec![rehoused]).expect("keeps");
+        away.offer(vec![removed]).expect("keeps");
+        assert!(members.list().member(&name).is_none() && away.list().member(&name).is_none());
     }
 
     #[test]

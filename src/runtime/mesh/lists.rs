@@ -153,7 +153,9 @@ impl Task {
         }
         let settled = now.since(lists.changed_at) >= SETTLED_AFTER + self.per_member(SAY_EVERY).scale(2, 1);
         let since = if settled { Instant::default() } else { lists.changed_at };
-        let differing = self.picture.differing(&lists.hash, since);
+        let mut differing = self.picture.differing(&lists.hash, since);
+        // The gossip of a peer that is on no list here is not heard, and the question that greeted it may have been lost.
+        differing.extend(self.connected.iter().filter(|peer| self.list.entry(peer).is_none()).cloned());
         let Some(peer) = self.rng.pick(&differing) else { return };
         self.lists.asked_at = Some(now);
         self.lists.asked += 1;

@@ -93,7 +93,8 @@ impl Admission for Roster {
         let newer = self.members.list().would_take(&line) == Merge::Taken
             && line.entry().is_some_and(|e| e.name == *name && e.store == *store && !e.removed);
         if !newer {
-            return Err(refused);
+            // It may have been taken this moment.
+            return self.admitted(name, store);
         }
         let members = self.members.clone();
         // It writes to the disk; this call must not wait for it.

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "these tests run in real time")]
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::base::{Span, StoreId, WallTime};
@@ -22,6 +23,8 @@ struct Node {
     cancel: CancellationToken,
     tracker: TaskTracker,
     folder: tempfile::TempDir,
+    /// The next lines of a member list that come are lost.
+    loses: Arc<AtomicBool>,
 }
 
 fn name(text: &str) -> PeerName {
@@ -120,10 +123,16 @@ impl Node {
         let issuer =
             Arc::new(TokenIssuer::new(IssuerParts { identity: identity.clone(), members, book, now }));
         net.set_join_handler(Some(issuer.clone()));
-        let pump = mesh.clone();
+        let (pump, loses) = (mesh.clone(), Arc::new(AtomicBool::new(false)));
+        let lose = loses.clone();
         tracker.spawn(async move {
             while let Some(arrived) = incoming.recv().await {
                 match arrived {
+                    Incoming::Gossip { bytes, .. }
+                        if matches!(
+                            Frame::read(bytes.clone()),
+                            Some(Frame::Exchange(Exchange::Lines { .. }))
+                        ) && lose.swap(false, Ordering::Relaxed) => {}
                     Incoming::Gossip { from, via, bytes } => drop(pump.receive(from, via.as_ref(), bytes)),
                     Incoming::Flash { origin, flash, .. } => pump.note_flash(&origin, &flash),
                     _ => {}
@@ -131,7 +140,7 @@ impl Node {
             }
         });
         mesh.publish(Facet::Build(BuildReport { version: name.to_string(), wire: 1 })).expect("sane");
-        Self { name, net, mesh, identity, issuer, cancel, tracker, folder }
+        Self { name, net, mesh, identity, issuer, cancel, tracker, folder, loses }
     }
 
     fn token(&self) -> String {
@@ -352,4 +361,20 @@ async fn a_restarted_peer_is_found_at_its_new_address_with_its_new_reports() {
     for node in nodes {
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_newcomer_is_asked_again_where_nobody_else_can_tell_of_it() {
+    let mut nodes = mesh_of(2).await;
+    let (away, first) = (nodes.remove(1), nodes.remove(0));
+    away.net.block(&first.name);
+    away.net.block(&name("new"));
+    let new = Node::join("new", &first, &first.token()).await.expect("a good token");
+    first.stop().await;
+    away.loses.store(true, Ordering::Relaxed);
+    away.net.unblock(&new.name);
+    away.until("the newcomer", |v| v.members.contains_key(&new.name)).await;
+    assert!(!away.loses.load(Ordering::Relaxed), "an answer was lost");
+    away.stop().await;
+    new.stop().await;
 }

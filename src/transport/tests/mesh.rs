@@ -191,6 +191,19 @@ async fn a_cut_pair_goes_through_a_third() {
     assert!(
         matches!(b.next().await, Incoming::Flash { from: who, origin, .. } if origin == from && who == *c.name())
     );
+    // So does the question of a peer that starts, and a turn that is more than a frame.
+    let ask = Message::Disk(crate::core::message::DiskWord::Ask { life: Default::default() });
+    let refused = Some("x".repeat(60 << 10));
+    let long = Message::ClaimState { job: JobId([1; 20]), epoch: crate::base::Epoch(1), ahead: 0, refused };
+    for sent in [vec![ask], vec![long; 20]] {
+        assert!(a.net.send_core(&to, sent.clone()));
+        let mut came = Vec::new();
+        while came.len() < sent.len() {
+            let Incoming::Core { messages, .. } = b.next().await else { panic!("messages") };
+            came.extend(messages);
+        }
+        assert!(came == sent);
+    }
     // A relay that loses the far side says so, and nothing hangs.
     c.net.block(&to);
     eventually("nobody reaches b", || a.net.reached_through(&to).is_empty()).await;

@@ -40,6 +40,8 @@ fn message(n: u8) -> Message {
 struct Book {
     addresses: Mutex<BTreeMap<PeerName, SocketAddr>>,
     stores: Mutex<BTreeMap<PeerName, StoreId>>,
+    /// It is removed as soon as it was let in.
+    once: Mutex<Option<PeerName>>,
 }
 
 impl Directory for Book {
@@ -49,8 +51,10 @@ impl Directory for Book {
 }
 impl Admission for Book {
     fn admitted(&self, name: &PeerName, store: &StoreId) -> Result<(), String> {
-        match lock(&self.stores).get(name) {
-            Some(known) if known == store => Ok(()),
+        let mut stores = lock(&self.stores);
+        let last = lock(&self.once).as_ref() == Some(name);
+        match if last { stores.remove(name) } else { stores.get(name).copied() } {
+            Some(known) if known == *store => Ok(()),
             Some(_) => Err(format!("{name} was admitted with another disk")),
             None => Err(format!("{name} is not a member")),
         }

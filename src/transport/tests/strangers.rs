@@ -247,3 +247,13 @@ async fn the_join_channel_answers_those_who_know_the_mesh() {
     assert!(refused > 5, "one address asks only so often: {refused}");
     assert_eq!((a.count("links_up"), a.count("garbage")), (0, 0));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_is_removed_while_it_greets_gets_no_link() {
+    let mesh = Mesh::new(|_| {});
+    let (called, caller) = (mesh.peer("called", 1), mesh.peer("caller", 2));
+    *lock(&mesh.book.once) = Some(name("caller"));
+    caller.net.set_members(vec![name("called")]);
+    eventually("it is decided", || called.count("refused") + called.count("links_up") > 0).await;
+    assert_eq!(called.count("links_up"), 0);
+}
