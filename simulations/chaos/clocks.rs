@@ -52,7 +52,9 @@ async fn contacts(ground: &Ground, at: usize) -> Result<Vec<(ContactId, u64)>, S
 
 /// The judge would see it: with a clock that is off by far more than anybody believes, the promise breaks.
 pub async fn a_clock_that_is_off_by_far_more_is_seen(ground: &mut Ground) {
-    let spec = ground.training(250, &[]);
+    let mut spec = ground.training(250, &[]);
+    // A checkpoint's fence could stop the old attempt before the new one's first line.
+    spec.checkpoint = None;
     let id = ground.submit(0, &spec).await;
     let at = ground.stepped(&id, 5).await;
     let before = contacts(ground, at).await.expect("it answers");

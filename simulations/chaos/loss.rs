@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rustix::process::Signal;
-use starling::base::Span;
+use starling::base::{MilliCpu, Span};
 use starling::model::JobState;
 use starling::model::spec::Run;
 use starling::surface::documents::{JobList, boottime_now};
@@ -19,6 +19,8 @@ pub async fn the_owner_of_ten_jobs_is_killed(ground: &mut Ground) {
     for n in 0..150 {
         let mut spec = ground.training(1, &[0, 1]);
         spec.run = Run::Script("echo hello from $STARLING_JOB_ID; exec sleep 600".into());
+        // However many it takes until one peer owns ten, all of them run at once.
+        (spec.resources.gpus, spec.resources.cpus) = (0, MilliCpu(10));
         let id = ground.submit(n % PEERS, &spec).await;
         let owner = ground.place(&ground.job(0, &id).await.expect("it is there").homes[0]);
         all.push(id.clone());
