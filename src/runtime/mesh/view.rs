@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::{Instant, PeerName, StoreId};
+use crate::base::{Instant, PeerName, Span, StoreId};
 use crate::core::api::Flash;
 use crate::model::report::{LinkSample, Liveness, MemberView, QueueReport, Report, View};
 use crate::runtime::gossip::{Facet, Heard, Sight};
 use crate::runtime::liveness::{Evidence, Rules, Verdict, judge};
 use crate::runtime::members::MemberList;
+
+/// A flash may come after the gossip that is newer than it, and gossip does not repeat itself: so a flash counts only so long.
+const FLASH_COUNTS: Span = Span::secs(30);
 
 /// What one peer says of itself, and what was noticed about it.
 #[derive(Debug, Clone, Default)]
@@ -18,6 +21,8 @@ struct Soft {
     parts: Option<Arc<Report>>,
     links: BTreeMap<usize, Vec<LinkSample>>,
     draining: bool,
+    /// The queue as gossip told it, while a flash lies over it; and when the last one came.
+    gossiped: Option<(QueueReport, Instant)>,
     /// Of its member list, and when it was heard.
     members_hash: Option<(String, Instant)>,
     connected: bool,
@@ -26,6 +31,28 @@ struct Soft {
     /// Said goodbye in this generation.
     left: Option<u64>,
     first_known: Instant,
+}
+
+impl Soft {
+    /// What to go back to, if a flash is taken now.
+    fn under_flash(&self, now: Instant) -> Option<(QueueReport, Instant)> {
+        let gossiped = self.gossiped.as_ref().map(|(queue, _)| queue);
+        Some((gossiped.or(self.parts.as_ref()?.queue.as_ref())?.clone(), now))
+    }
+
+    /// True if it went back to what gossip told.
+    fn flash_ends(&mut self, now: Instant) -> bool {
+        let over = self.gossiped.take_if(|(_, at)| now.since(*at) >= FLASH_COUNTS);
+        let (Some((queue, _)), Some(report)) = (over, &mut self.parts) else { return false };
+        // Another reason to be closed hides a drain.
+        self.draining = drains(&queue) || (self.draining && queue.closed.is_some());
+        Arc::make_mut(report).queue = Some(queue);
+        true
+    }
+}
+
+fn drains(queue: &QueueReport) -> bool {
+    queue.closed.as_deref().is_some_and(|why| why.contains("drain"))
 }
 
 /// Everything behind [`View`].
@@ -107,6 +134,7 @@ impl Picture {
             // What an earlier life said is over, except for its place.
             (soft.generation, soft.parts, soft.draining) = (heard.generation, None, false);
             soft.links.clear();
+            soft.gossiped = None;
         }
         let peer = heard.peer.clone();
         let report = Arc::make_mut(soft.parts.get_or_insert_with(|| Arc::new(blank(peer, store))));
@@ -114,7 +142,7 @@ impl Picture {
         match heard.facet {
             Facet::Capacity(v) => report.capacity = Some(v),
             Facet::Queue(v) => {
-                soft.draining = v.closed.as_deref().is_some_and(|why| why.contains("drain"));
+                (soft.draining, soft.gossiped) = (drains(&v), None);
                 report.queue = Some(v);
             }
             Facet::Contact(v) => report.contact = Some(v),
@@ -156,8 +184,12 @@ impl Picture {
                 if facet.write().is_err() {
                     return false;
                 }
-                let generation = self.soft.get(origin).map_or(0, |s| s.generation);
+                let (generation, gossiped) =
+                    self.soft.get(origin).map_or((0, None), |s| (s.generation, s.under_flash(now)));
                 self.hear(Heard { peer: origin.clone(), generation, facet }, store, now);
+                if let Some(soft) = self.soft.get_mut(origin) {
+                    soft.gossiped = gossiped;
+                }
             }
             Flash::Suspect { cluster } if *cluster != self.me && cluster != origin => {
                 let Some(soft) = self.soft.get_mut(cluster) else { return false };
@@ -166,7 +198,7 @@ impl Picture {
             Flash::Drain { cluster, draining } if cluster == origin => {
                 let Some(soft) = self.soft.get_mut(cluster) else { return false };
                 self.changed |= soft.draining != *draining;
-                soft.draining = *draining;
+                (soft.draining, soft.gossiped) = (*draining, soft.under_flash(now));
             }
             Flash::Leaving { peer } if peer == origin && *peer != self.me => {
                 let seen = self.sight.get(peer).map_or(0, |s| s.generation);
@@ -217,6 +249,9 @@ impl Picture {
 
     /// The view, if it differs from the last one that was given out.
     pub fn refresh(&mut self, list: &MemberList, now: Instant) -> Option<View> {
+        for soft in self.soft.values_mut() {
+            self.changed |= soft.flash_ends(now);
+        }
         let verdict = self.judge(now);
         if verdict.isolated {
             self.alone_at = now;
@@ -265,5 +300,39 @@ fn blank(peer: PeerName, store: StoreId) -> Report {
         images: None,
         alerts: None,
         heard_at: Instant::default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A cluster drained for a moment and is idle since: it has nothing new to gossip, and nobody claims there.
+    #[test]
+    fn a_flash_that_gossip_has_overtaken_does_not_close_a_cluster_for_good() {
+        let (cluster, store) = (PeerName::new("x").expect("a name"), StoreId([1; 16]));
+        let queue = QueueReport { closed: Some("drains".into()), ..QueueReport::default() };
+        let late = [
+            Flash::Capacity { cluster: cluster.clone(), queue },
+            Flash::Drain { cluster: cluster.clone(), draining: true },
+        ];
+        for flashes in [&late[..1], &late[1..], &late[..]] {
+            let rules = Rules { suspect_after: Span::secs(1), lost_after: Span::secs(10) };
+            let mut picture = Picture::new(PeerName::new("me").expect("a name"), rules);
+            picture.soft.insert(cluster.clone(), Soft::default());
+            let open =
+                Heard { peer: cluster.clone(), generation: 1, facet: Facet::Queue(QueueReport::default()) };
+            picture.hear(open, store, Instant(0));
+            assert!(flashes.iter().all(|flash| picture.flash(&cluster, flash, store, Instant(1))));
+            picture.refresh(&MemberList::default(), Instant(0) + FLASH_COUNTS);
+            assert!(picture.soft[&cluster].draining);
+            assert!(picture.refresh(&MemberList::default(), Instant(1) + FLASH_COUNTS).is_some());
+            let soft = &picture.soft[&cluster];
+            assert!(!soft.draining);
+            assert_eq!(
+                soft.parts.as_ref().and_then(|report| report.queue.clone()),
+                Some(QueueReport::default())
+            );
+        }
     }
 }
