@@ -233,6 +233,22 @@ fn an_sbatch_array_and_what_waits_for_it_run_where_no_slurm_is() {
     assert_eq!(sorted, "2 of 3, 2 to 6\n4 of 3, 2 to 6\n6 of 3, 2 to 6\n");
 }
 
+#[test]
+fn a_job_of_an_array_is_waited_for_before_its_turn() {
+    let mesh = Mesh::start([Plan::new("alpha")]);
+    let state = mesh.state("alpha");
+    let (script, gate) = (mesh.folder.path().join("sweep.sbatch"), mesh.folder.path().join("gate"));
+    let text =
+        format!("#!/bin/sh\n#SBATCH --array=0-2%1\nuntil [ -e {} ]; do sleep 0.1; done\n", gate.display());
+    fs::write(&script, text).expect("written");
+    let array = cli(state, &["slurm", "sbatch", "--parsable", &script.display().to_string()]).ok().out;
+    let last = format!("{}.2", array.trim());
+    let early = cli(state, &["cancel", &last]);
+    assert!(early.code == 5 && early.err.contains("not made yet"), "{early:?}");
+    fs::write(&gate, "").expect("written");
+    cli(state, &["wait", &last]).ok();
+}
+
 /// The verbs with the options that fingers know; what cannot be done is named.
 #[test]
 fn slurms_verbs_take_slurms_options() {

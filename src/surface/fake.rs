@@ -258,6 +258,7 @@ impl Fake {
             filter.prefix.as_ref().is_none_or(|p| r.id().to_string().starts_with(p.as_str()))
                 && filter.tenant.as_ref().is_none_or(|t| r.spec.tenant == *t)
                 && (filter.states.is_empty() || filter.states.contains(&r.state))
+                && filter.before.is_none_or(|before| (r.submitted_at, r.id()) < before)
         };
         let mut jobs: Vec<JobRecord> = state.records.values().filter(keep).cloned().collect();
         jobs.sort_by_key(|r| std::cmp::Reverse(r.submitted_at));
@@ -320,6 +321,9 @@ impl PeerHandle for Fake {
         };
         let members = others.iter().chain([&self.me]).map(|p| (p.clone(), member(p))).collect();
         Arc::new(View { members, isolated })
+    }
+    fn settings(&self) -> crate::runtime::handle::PeerSettings {
+        crate::runtime::handle::PeerSettings { replicas: 3, ..Default::default() }
     }
     fn members(&self) -> Vec<MemberInfo> {
         let state = self.state.lock().expect("state");

@@ -30,6 +30,12 @@ pub enum ApiError {
     /// Nothing starts with this id.
     #[error("no job {0}")]
     NoJob(String),
+    /// So many are silent that a job with this start of an id may be at them alone.
+    #[error("which job {0} is cannot be known now: no answer from {1}")]
+    Unanswered(String, String),
+    /// A job of an array whose turn has not come.
+    #[error("job {0} is not made yet: it runs when enough of those before it have ended")]
+    NotMadeYet(String),
     /// Nothing is reserved under this id.
     #[error("no reservation {0}")]
     NoReservation(String),
@@ -98,6 +104,16 @@ impl ApiError {
                 S::NOT_FOUND,
                 "no_such_job",
                 "list them with `starling jobs`; finished jobs are forgotten after a while",
+            ),
+            Self::Unanswered(..) => (
+                S::GATEWAY_TIMEOUT,
+                "timeout",
+                "it may well be there: ask again, or at a peer that reaches them",
+            ),
+            Self::NotMadeYet(_) => (
+                S::CONFLICT,
+                "not_made_yet",
+                "`starling wait` waits for it; only the whole array can be cancelled now",
             ),
             Self::NoReservation(_) => (
                 S::NOT_FOUND,
@@ -170,6 +186,7 @@ impl ApiError {
             Self::Ambiguous { matches, .. } => {
                 matches.iter().map(|(id, name)| format!("{id} {name}")).collect()
             }
+            Self::Core(ClientError::Unknown { job: Some(job), .. }) => vec![format!("job {job}")],
             _ => Vec::new(),
         }
     }
@@ -234,7 +251,11 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
             "key_undecided",
             "try again with the same key, at any peer; if you never used it before, another key may do at once",
         ),
-        ClientError::KeyReused(_) => (S::CONFLICT, "key_reused", "use a fresh key for another job"),
+        ClientError::KeyReused(_) => (
+            S::CONFLICT,
+            "key_reused",
+            "look at that job first: a repeat from another folder, or at a peer with other defaults, differs too; another job needs a fresh key",
+        ),
     }
 }
 

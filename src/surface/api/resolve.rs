@@ -18,6 +18,8 @@ use crate::surface::documents::{ErrorDocument, JobDocument, JobList};
 pub const LIST_MAX: usize = 10_000;
 /// Shortest prefix of an id.
 const PREFIX_MIN: usize = 4;
+/// One of this length is not by chance the start of another id, too.
+const PREFIX_SURE: usize = 8;
 /// Peers asked at once.
 const ASKED_AT_ONCE: usize = 16;
 /// A peer that has not answered by then is named in `unanswered`.
@@ -203,12 +205,15 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
         Some(array) => number.and_then(|index| array.rank(index)),
         None => None,
     };
+    let goes_on = record.cancel.is_none() && !record.state.is_final();
+    let comes = goes_on && record.array.as_ref().zip(rank).is_some_and(|(array, rank)| rank >= array.opened);
     match rank.and_then(|rank| record.child_birth(rank)) {
         Some(_) if record.held.is_some() && record.epoch.0 == 0 && !record.state.is_final() => {
             Err(ApiError::Conflict(format!(
                 "{array} is held, and its parts are made after `starling job {array} release`"
             )))
         }
+        Some(_) if comes => Err(ApiError::NotMadeYet(text.to_owned())),
         Some(birth) => Ok(birth.id()),
         None if record.spec.array.is_some() => Err(ApiError::NoJob(format!("{index} in array {array}"))),
         None if !groups.is_empty() => Err(ApiError::NoJob(format!("{index} among the groups of {array}"))),
@@ -244,16 +249,28 @@ async fn resolve_among(api: &Api, text: &str, reservations: bool) -> ApiResult<J
     }
     let filter = JobFilter { prefix: Some(text.clone()), limit: 20, reservations, ..JobFilter::default() };
     let found = list(api, &filter).await?;
+    let silent = found.unanswered.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ");
+    let hidden = !silent.is_empty() && found.unanswered.len() >= holders_min(api);
     match found.jobs.as_slice() {
-        [] if found.unanswered.is_empty() => Err(none(text)),
-        [] => {
-            let silent: Vec<&str> = found.unanswered.iter().map(PeerName::as_str).collect();
-            Err(none(format!("{text} at the peers that answered ({} did not)", silent.join(", "))))
-        }
+        // "No such job" would have it submitted again.
+        [] if hidden => Err(ApiError::Unanswered(text, silent)),
+        [_] if hidden && text.len() < PREFIX_SURE => Err(ApiError::Unanswered(text, silent)),
+        [] if silent.is_empty() => Err(none(text)),
+        [] => Err(none(format!("{text} at the peers that answered ({silent} did not)"))),
         [one] => Ok(one.id),
         many => {
             let matches = many.iter().map(|job| (job.id, job.name.clone())).collect();
             Err(ApiError::Ambiguous { prefix: text, matches })
         }
+    }
+}
+
+/// So many peers hold each job at least: a majority of 1, 2, 3 or 5 homes.
+fn holders_min(api: &Api) -> usize {
+    let members = api.handle.members().iter().filter(|m| !m.removed).count();
+    match api.handle.settings().replicas.min(members) {
+        ..=1 => 1,
+        2..=4 => 2,
+        5.. => 3,
     }
 }

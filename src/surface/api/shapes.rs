@@ -44,7 +44,7 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
         ],
     ),
     (405, "NoSuchMethod", &["method_not_allowed"]),
-    (409, "Conflict", &["ambiguous", "refused", "key_reused", "still_home"]),
+    (409, "Conflict", &["ambiguous", "refused", "key_reused", "still_home", "not_made_yet"]),
     (413, "TooLarge", &["too_large"]),
     (
         422,

@@ -401,7 +401,7 @@ pub struct JobArgs {
     /// Say something about it instead of showing it
     #[arg(value_enum)]
     pub word: Option<JobWord>,
-    /// The attempt that is meant (confirm-lost); default is the present one
+    /// The attempt that is meant (confirm-lost); needed for all but the first
     #[arg(long)]
     pub epoch: Option<u64>,
     /// Do it: what confirm-lost risks has been understood

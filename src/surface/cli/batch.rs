@@ -115,9 +115,7 @@ fn failed(failure: ClientFailure) -> (u8, ErrorBody) {
     if error.code == "no_route" {
         error.hint = "this peer is of an older version: submit one file at a time".into();
     } else if failure.code() == exit::UNKNOWN {
-        error.hint =
-            "it may be there: unless it has a `job_id`, a repeat may make a second one; see `starling jobs`"
-                .into();
+        error.hint = super::submit::MAY_BE_THERE.into();
     }
     (failure.code(), error)
 }

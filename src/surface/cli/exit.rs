@@ -17,7 +17,7 @@ pub const EXIT_CODES: &[(u8, &str)] = &[
     (UNKNOWN, "outcome unknown or time is up: ask again with the same key or id, at any peer: that is safe"),
     (
         PARTIAL,
-        "`jobs --complete`: some members did not answer; `submit` of several files: only some were taken",
+        "`jobs --complete`: some members did not answer; `submit` of several files, `slurm scancel`: done only for some",
     ),
     (FAULT, "a fault of Starling or of this machine: please report it"),
 ];

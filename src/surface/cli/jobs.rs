@@ -268,15 +268,25 @@ async fn wait_one(
     id: &str,
     deadline: Option<Instant>,
 ) -> Result<Option<JobDocument>, Failure> {
-    let mut misses = 0;
+    let (mut id, mut misses, mut comes) = (id.to_owned(), 0, false);
     loop {
         let left = deadline.map(|d| d.saturating_duration_since(Instant::now()).as_millis().max(1));
         let poll_ms = left.map_or(u128::from(POLL_SECS) * 1_000, |ms| ms.min(u128::from(POLL_SECS) * 1_000));
-        let path = format!("/v1/jobs/{}/wait?timeout={poll_ms}ms", escape(id));
+        let path = format!("/v1/jobs/{}/wait?timeout={poll_ms}ms", escape(&id));
         let within = Duration::from_secs(POLL_SECS + 30);
         match asking.client.json::<WaitDocument>(Method::GET, &path, None, &[], within).await {
             Ok(answer) if answer.done => return Ok(Some(answer.job)),
-            Ok(_) => misses = 0,
+            // The whole id needs only the job's own homes.
+            Ok(answer) => (id, misses, comes) = (answer.job.id.to_string(), 0, false),
+            Err(ClientFailure::Api(409, body)) if body.code == "not_made_yet" => {
+                (misses, comes) = (0, true);
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            // Its turn has come, and its record follows.
+            Err(ClientFailure::Api(404, _)) if comes && misses < 20 => {
+                misses += 1;
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
             Err(error @ (ClientFailure::Unreachable(..) | ClientFailure::Broken(..))) if misses >= 20 => {
                 return Err(error.into());
             }

@@ -13,10 +13,9 @@ use crate::surface::documents::JobDocument;
 /// `starling job ID [confirm-lost|release]`
 pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
     match args.word {
-        None if args.epoch.is_some() || args.yes => Err(Failure::usage(
-            "--epoch and --yes belong to confirm-lost",
-            "starling job ID confirm-lost --yes",
-        )),
+        None if args.epoch.is_some() || args.yes => {
+            Err(Failure::usage("--epoch and --yes belong to confirm-lost", "starling job ID confirm-lost"))
+        }
         None => jobs::show(asking, &args.id).await,
         Some(JobWord::ConfirmLost) => confirm_lost(asking, args).await,
         Some(JobWord::Release) => {
@@ -27,7 +26,7 @@ pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
     }
 }
 
-/// Says what it risks first; nothing is done without --yes.
+/// Says what it risks first; nothing is done without --yes, nor to a later attempt that is not named.
 async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
     let path = format!("/v1/jobs/{}", escape(&args.id));
     let job: JobDocument = asking.client.get(&path).await?;
@@ -36,7 +35,8 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
         return Err(Failure::usage(text, format!("starling job {}", job.id.short())));
     };
     let epoch = args.epoch.unwrap_or(job.epoch);
-    if !args.yes {
+    // A command that is repeated must not speak of the attempt that it has caused itself.
+    if !args.yes || (args.epoch.is_none() && job.epoch > 1) {
         let text = format!(
             "this makes job {} run again although attempt {epoch} at {cluster} may still be running: if it is, two \
              copies run at once and can overwrite each other's files. Make sure that its machines are off or its \

@@ -1,13 +1,15 @@
 //! `starling slurm …`: the verbs that fingers know, over the whole mesh. A cluster takes the place of a partition, a
 //! tenant that of a user.
 
+use std::collections::BTreeSet;
+
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::output::{Style, Table, plain};
 use super::squeue_format::Format;
-use super::{Asking, CommandResult, Failure, Reply, submit};
+use super::{Asking, CommandResult, Failure, Reply, exit, submit};
 use crate::model::sbatch::CommandLine;
 use crate::model::{JobState, Outcome, timestamp};
 use crate::surface::api::escape;
@@ -208,6 +210,23 @@ async fn jobs(
     Ok(list.jobs)
 }
 
+/// Every job that has not ended, however old; and the members that did not say theirs.
+async fn unfinished(
+    asking: &Asking,
+    tenant: Option<&str>,
+) -> Result<(Vec<JobDocument>, BTreeSet<String>), Failure> {
+    let tenant = tenant.map(|t| format!("&tenant={}", escape(t))).unwrap_or_default();
+    let (mut all, mut silent, mut before) = (Vec::new(), BTreeSet::new(), String::new());
+    loop {
+        let path = format!("/v1/jobs?limit=1000&state=pending,placed,running{tenant}{before}");
+        let list: JobList = asking.client.get(&path).await?;
+        all.extend(list.jobs);
+        silent.extend(list.unanswered.iter().map(ToString::to_string));
+        let Some(next) = list.next else { return Ok((all, silent)) };
+        before = format!("&before={}", escape(&next));
+    }
+}
+
 fn named(job: &JobDocument, names: Option<&str>) -> bool {
     names.is_none_or(|all| all.split(',').any(|n| n == job.name))
 }
@@ -316,10 +335,14 @@ async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
     let mut ids: Vec<String> = ids.map(|id| id.replace('_', ".")).collect();
     let tenant = args.user.as_deref().or(args.me.then_some(OWN));
     let filters = tenant.is_some() || args.name.is_some() || state.is_some();
+    let mut silent = BTreeSet::new();
     if filters {
         // All of them must hold, as in Slurm.
-        let given = (!ids.is_empty()).then(|| ids.join(","));
-        let all = jobs(asking, given.as_deref(), tenant).await?;
+        let all;
+        (all, silent) = match ids.is_empty() {
+            true => unfinished(asking, tenant).await?,
+            false => (jobs(asking, Some(&ids.join(",")), tenant).await?, silent),
+        };
         let wanted = |job: &&JobDocument| {
             let (long, short) = word(job);
             !job.done
@@ -329,13 +352,26 @@ async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
         };
         ids = all.iter().filter(wanted).map(|job| job.id.to_string()).collect();
     }
-    let mut done = Vec::new();
+    let (mut done, mut code) = (Vec::new(), exit::OK);
+    if !silent.is_empty() {
+        say!("starling: not complete: no answer from {}", Vec::from_iter(silent).join(", "));
+        code = exit::PARTIAL;
+    }
+    let alone = ids.len() == 1;
     for id in ids {
         let path = format!("/v1/jobs/{}/cancel", escape(&id));
-        let answer: serde_json::Value = asking.client.send(Method::POST, &path, None).await?;
-        done.push(answer);
+        match asking.client.send::<serde_json::Value>(Method::POST, &path, None).await.map_err(Failure::from)
+        {
+            Ok(answer) => done.push(answer),
+            Err(failure) if alone || failure.code() == exit::UNREACHABLE => return Err(failure),
+            // One that cannot be ended is no reason to leave the others running.
+            Err(failure) => {
+                say!("starling: {}: {}", plain(&id), plain(&failure.to_string()));
+                code = exit::PARTIAL;
+            }
+        }
     }
-    Ok(Reply::new(&json!({ "cancelled": done }), String::new()))
+    Ok(Reply::new(&json!({ "cancelled": done }), String::new()).with_code(code))
 }
 
 /// Milliseconds since 1970 of what `sacct -S` takes.

@@ -15,10 +15,14 @@ use crate::model::input::Mistake;
 use crate::model::sbatch::CommandLine;
 use crate::model::spec::limits::DOCUMENT_BYTES_MAX;
 use crate::surface::client::{ClientFailure, Payload};
-use crate::surface::documents::{SubmitDocument, WhyDocument};
+use crate::surface::documents::{ErrorBody, SubmitDocument, WhyDocument};
 
 /// A submission may wait for a majority of homes.
 const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
+
+/// Of a submission without a key whose outcome is unknown.
+pub const MAY_BE_THERE: &str =
+    "it may be there: unless it has a `job_id`, a repeat may make a second one; see `starling jobs`";
 
 /// What to do with a job once it is taken.
 struct After {
@@ -234,7 +238,15 @@ async fn send(asking: &Asking, document: Vec<u8>, after: After) -> CommandResult
         let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
         return Ok(Reply::new(&why, jobs::why_text(asking, &why)).with_code(code));
     }
-    let taken: SubmitDocument = post(asking, "/v1/jobs", document, after.key).await?;
+    let keyed = after.key.is_some();
+    let taken: SubmitDocument =
+        match post(asking, "/v1/jobs", document, after.key).await.map_err(Failure::from) {
+            Err(failure) if failure.code() == exit::UNKNOWN && !keyed => {
+                let error = ErrorBody { hint: MAY_BE_THERE.into(), ..failure.document().error };
+                return Err(ClientFailure::Api(504, error).into());
+            }
+            answer => answer?,
+        };
     let id = taken.id.to_string();
     if after.follow && !asking.json {
         say!("job {id}");

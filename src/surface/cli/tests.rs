@@ -185,6 +185,7 @@ async fn failures_have_their_codes() {
         (&["drain", "gone"], exit::UNREACHABLE),
         (&["jobs", "--states", "pending,running"], exit::OK),
         (&["jobs", "--complete"], exit::PARTIAL),
+        (&["slurm", "scancel", "--me"], exit::PARTIAL),
         (&["--peer", "unix:/no/such.sock", "peer"], exit::UNREACHABLE),
         (&["--peer", "ftp://x:1", "peer"], exit::USAGE),
         (&["--peer", "https://10.0.0.1:1", "peer"], exit::USAGE),
@@ -196,6 +197,68 @@ async fn failures_have_their_codes() {
     fake.state.lock().expect("state").fails =
         Some(crate::core::api::ClientError::Unknown { answered: 1, needed: 2, job: None });
     assert_eq!(code(peer.does(&["run", "--", "true"]).await), exit::UNKNOWN);
+    peer.end().await;
+}
+
+/// Each of these would lead a careful user to a second copy.
+#[tokio::test]
+async fn what_is_not_known_is_not_called_gone_or_safe() {
+    use crate::base::JobId;
+    let fake = Fake::new("a");
+    let here = fake.put(Fake::spec("run: 'true'")).to_string();
+    fake.knows("gone", None);
+    fake.knows("too", None);
+    let peer = peer(fake.clone());
+    for (id, want) in [("zzzzzzzz", exit::UNKNOWN), (&here[..4], exit::UNKNOWN), (&here[..8], exit::OK)] {
+        assert_eq!(code(peer.does(&["job", id]).await), want, "{id}");
+    }
+    let job = JobId([7; 20]);
+    fake.state.lock().expect("state").fails =
+        Some(crate::core::api::ClientError::Unknown { answered: 1, needed: 2, job: Some(job) });
+    for (line, safe) in [(&["run", "--", "true"][..], false), (&["run", "--key", "k", "--", "true"], true)] {
+        let error = peer.does(line).await.err().expect("unknown").document().error;
+        assert_eq!(error.hint.contains("safe"), safe, "{error:?}");
+        assert!(error_text(&error).contains(&job.to_string()), "{error:?}");
+    }
+    peer.end().await;
+}
+
+#[tokio::test]
+async fn a_word_that_is_repeated_does_not_end_the_next_attempt() {
+    let fake = Fake::new("a");
+    let id = fake.put(Fake::spec("run: 'true'"));
+    fake.place(id, "gone");
+    fake.end(id, crate::model::Outcome::Lost);
+    fake.place(id, "too");
+    let peer = peer(fake);
+    let warned =
+        peer.does(&["job", &id.to_string(), "confirm-lost", "--yes"]).await.err().expect("a warning");
+    assert!(
+        warned.code() == exit::USAGE && warned.document().error.hint.contains("--epoch 2 --yes"),
+        "{warned}"
+    );
+    peer.end().await;
+}
+
+#[tokio::test]
+async fn scancel_finds_old_jobs_and_goes_on_after_one_that_is_not_there() {
+    let fake = Fake::new("a");
+    let [old, other] =
+        ["name: old\nrun: 'true'", "run: 'true'"].map(|text| fake.put(Fake::spec(text)).to_string());
+    let newer = Fake::spec("run: 'true'");
+    (0..1_000).for_each(|_| _ = fake.put(newer.clone()));
+    let peer = peer(fake);
+    for (line, id, want) in [
+        (&["slurm", "scancel", "-n", "old"], &old, exit::OK),
+        (&["slurm", "scancel", "zzzzzzzz", &other], &other, exit::PARTIAL),
+    ] {
+        let reply = peer.does(line).await.expect("an answer");
+        assert!(
+            reply.code == want && reply.document["cancelled"].to_string().contains(id),
+            "{}",
+            reply.document
+        );
+    }
     peer.end().await;
 }
 
