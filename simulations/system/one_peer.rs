@@ -245,6 +245,7 @@ fn a_job_of_an_array_is_waited_for_before_its_turn() {
     let last = format!("{}.2", array.trim());
     let early = cli(state, &["cancel", &last]);
     assert!(early.code == 5 && early.err.contains("not made yet"), "{early:?}");
+    assert_eq!(cli(state, &["wait", "--timeout", "1s", &last]).code, 6, "time is up");
     fs::write(&gate, "").expect("written");
     cli(state, &["wait", &last]).ok();
 }

@@ -31,7 +31,7 @@ pub enum ApiError {
     #[error("no job {0}")]
     NoJob(String),
     /// So many are silent that a job with this start of an id may be at them alone.
-    #[error("which job {0} is cannot be known now: no answer from {1}")]
+    #[error("what {0} is the start of cannot be known now: no answer from {1}")]
     Unanswered(String, String),
     /// A job of an array whose turn has not come.
     #[error("job {0} is not made yet: it runs when enough of those before it have ended")]

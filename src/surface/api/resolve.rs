@@ -7,7 +7,7 @@ use futures::StreamExt;
 
 use super::{Api, ApiError, ApiResult};
 use crate::base::{JobId, PeerName, WallTime};
-use crate::core::api::JobFilter;
+use crate::core::api::{ClientError, JobFilter};
 use crate::core::{ClientRequest, ClientResponse};
 use crate::model::report::Liveness;
 use crate::model::{JobRecord, JobState};
@@ -18,8 +18,6 @@ use crate::surface::documents::{ErrorDocument, JobDocument, JobList};
 pub const LIST_MAX: usize = 10_000;
 /// Shortest prefix of an id.
 const PREFIX_MIN: usize = 4;
-/// One of this length is not by chance the start of another id, too.
-const PREFIX_SURE: usize = 8;
 /// Peers asked at once.
 const ASKED_AT_ONCE: usize = 16;
 /// A peer that has not answered by then is named in `unanswered`.
@@ -206,14 +204,21 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
         None => None,
     };
     let goes_on = record.cancel.is_none() && !record.state.is_final();
-    let comes = goes_on && record.array.as_ref().zip(rank).is_some_and(|(array, rank)| rank >= array.opened);
+    let due = record.array.as_ref().zip(rank).filter(|(array, rank)| goes_on && !array.has_ended(*rank));
     match rank.and_then(|rank| record.child_birth(rank)) {
         Some(_) if record.held.is_some() && record.epoch.0 == 0 && !record.state.is_final() => {
             Err(ApiError::Conflict(format!(
                 "{array} is held, and its parts are made after `starling job {array} release`"
             )))
         }
-        Some(_) if comes => Err(ApiError::NotMadeYet(text.to_owned())),
+        Some(_) if due.is_some_and(|(array, rank)| rank >= array.opened) => {
+            Err(ApiError::NotMadeYet(text.to_owned()))
+        }
+        // Its record comes a moment after its turn.
+        Some(birth) if due.is_some() => match get(api, birth.id()).await {
+            Err(ApiError::Core(ClientError::NoSuchJob(_))) => Err(ApiError::NotMadeYet(text.to_owned())),
+            _ => Ok(birth.id()),
+        },
         Some(birth) => Ok(birth.id()),
         None if record.spec.array.is_some() => Err(ApiError::NoJob(format!("{index} in array {array}"))),
         None if !groups.is_empty() => Err(ApiError::NoJob(format!("{index} among the groups of {array}"))),
@@ -254,7 +259,6 @@ async fn resolve_among(api: &Api, text: &str, reservations: bool) -> ApiResult<J
     match found.jobs.as_slice() {
         // "No such job" would have it submitted again.
         [] if hidden => Err(ApiError::Unanswered(text, silent)),
-        [_] if hidden && text.len() < PREFIX_SURE => Err(ApiError::Unanswered(text, silent)),
         [] if silent.is_empty() => Err(none(text)),
         [] => Err(none(format!("{text} at the peers that answered ({silent} did not)"))),
         [one] => Ok(one.id),

@@ -268,7 +268,7 @@ async fn wait_one(
     id: &str,
     deadline: Option<Instant>,
 ) -> Result<Option<JobDocument>, Failure> {
-    let (mut id, mut misses, mut comes) = (id.to_owned(), 0, false);
+    let (mut id, mut misses) = (id.to_owned(), 0);
     loop {
         let left = deadline.map(|d| d.saturating_duration_since(Instant::now()).as_millis().max(1));
         let poll_ms = left.map_or(u128::from(POLL_SECS) * 1_000, |ms| ms.min(u128::from(POLL_SECS) * 1_000));
@@ -277,15 +277,14 @@ async fn wait_one(
         match asking.client.json::<WaitDocument>(Method::GET, &path, None, &[], within).await {
             Ok(answer) if answer.done => return Ok(Some(answer.job)),
             // The whole id needs only the job's own homes.
-            Ok(answer) => (id, misses, comes) = (answer.job.id.to_string(), 0, false),
+            Ok(answer) => (id, misses) = (answer.job.id.to_string(), 0),
             Err(ClientFailure::Api(409, body)) if body.code == "not_made_yet" => {
-                (misses, comes) = (0, true);
+                misses = 0;
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
-            // Its turn has come, and its record follows.
-            Err(ClientFailure::Api(404, _)) if comes && misses < 20 => {
-                misses += 1;
-                tokio::time::sleep(Duration::from_millis(500)).await;
+            // The start of an id that nobody has shown to be one may be a slip of the finger.
+            Err(error @ ClientFailure::Api(504, _)) if misses >= 4 && id.len() < 32 => {
+                return Err(error.into());
             }
             Err(error @ (ClientFailure::Unreachable(..) | ClientFailure::Broken(..))) if misses >= 20 => {
                 return Err(error.into());

@@ -357,16 +357,15 @@ async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
         say!("starling: not complete: no answer from {}", Vec::from_iter(silent).join(", "));
         code = exit::PARTIAL;
     }
-    let alone = ids.len() == 1;
-    for id in ids {
-        let path = format!("/v1/jobs/{}/cancel", escape(&id));
+    for (n, id) in ids.iter().enumerate() {
+        let path = format!("/v1/jobs/{}/cancel", escape(id));
         match asking.client.send::<serde_json::Value>(Method::POST, &path, None).await.map_err(Failure::from)
         {
             Ok(answer) => done.push(answer),
-            Err(failure) if alone || failure.code() == exit::UNREACHABLE => return Err(failure),
+            Err(failure) if done.is_empty() && n + 1 == ids.len() => return Err(failure),
             // One that cannot be ended is no reason to leave the others running.
             Err(failure) => {
-                say!("starling: {}: {}", plain(&id), plain(&failure.to_string()));
+                say!("starling: {}: {}", plain(id), plain(&failure.to_string()));
                 code = exit::PARTIAL;
             }
         }

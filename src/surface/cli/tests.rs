@@ -209,8 +209,12 @@ async fn what_is_not_known_is_not_called_gone_or_safe() {
     fake.knows("gone", None);
     fake.knows("too", None);
     let peer = peer(fake.clone());
-    for (id, want) in [("zzzzzzzz", exit::UNKNOWN), (&here[..4], exit::UNKNOWN), (&here[..8], exit::OK)] {
-        assert_eq!(code(peer.does(&["job", id]).await), want, "{id}");
+    for (line, want) in [
+        (["job", "zzzzzzzz"], exit::UNKNOWN),
+        (["wait", "zzzzzzzz"], exit::UNKNOWN),
+        (["job", &here[..4]], exit::OK),
+    ] {
+        assert_eq!(code(peer.does(&line).await), want, "{line:?}");
     }
     let job = JobId([7; 20]);
     fake.state.lock().expect("state").fails =
