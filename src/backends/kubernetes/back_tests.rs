@@ -8,7 +8,7 @@ use super::super::KubernetesConfig;
 use super::super::ends::{Made, Sight};
 use super::super::features::Feature;
 use super::super::feed::Mirror;
-use super::super::keeper::Act;
+use super::super::keeper::{Act, Seen};
 use super::super::nodes::Load;
 use super::*;
 use crate::backends::conformance::{key, script, start, stop};
@@ -255,4 +255,31 @@ fn an_end_that_could_not_be_written_is_told_once_it_can() {
     std::fs::remove_dir(&in_the_way).expect("removed");
     desk.look(true);
     assert_eq!(desk.ended(), Some(Outcome::Exited(0)));
+}
+
+/// What was seen is read by whichever of two tasks comes by.
+#[test]
+fn a_short_pod_has_a_start_whoever_reads_of_it_and_though_nobody_saw_it_run() {
+    let states = [json!({ "running": {} }), json!({ "terminated": { "exitCode": 6 } })];
+    for round in 0..10 {
+        let desk = Desk::new(true, |_| {});
+        for state in &states[usize::from(round == 0)..] {
+            desk.keeper.note(Seen::Pod(Box::new(desk.pod(Some(NODE), state.clone())), true));
+        }
+        let both = std::sync::Barrier::new(2);
+        let read = || {
+            both.wait();
+            desk.keeper.digest();
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(read);
+            read();
+        });
+        desk.keeper.output_read(key(1), "p1");
+        let said: Vec<BackendEvent> = std::iter::from_fn(|| desk.keeper.out.next_event()).collect();
+        assert!(
+            matches!(said.last(), Some(BackendEvent::Ended { started_at: Some(_), .. })),
+            "{round}: {said:?}"
+        );
+    }
 }

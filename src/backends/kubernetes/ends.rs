@@ -67,6 +67,7 @@ pub(super) struct Sight<'a> {
 impl Keeper {
     /// Reads what Kubernetes said meanwhile.
     pub(super) fn digest(&self) {
+        let _alone = open(&self.digesting);
         while let Some(seen) = self.next_seen() {
             match seen {
                 Seen::Job(job, there) => self.job_seen(&job, there),
@@ -189,7 +190,9 @@ impl Keeper {
         if !mine {
             return;
         }
-        if pod.running && !guarded {
+        // A short one may be over before its kubelet has said that it runs.
+        let ran = pod.ended.is_some() && matches!(pod.trouble, None | Some(Trouble::OutOfMemory));
+        if (pod.running || ran) && !guarded {
             self.started(key, at);
         }
         if pod.running || pod.ended.is_some() {

@@ -147,6 +147,8 @@ pub struct Keeper {
     pub(super) features: Mutex<Features>,
     line: Mutex<Option<LineFile>>,
     seen: Mutex<VecDeque<Seen>>,
+    /// Held by the one thread that reads it: with two, a pod's end may overtake its start.
+    pub(super) digesting: Mutex<()>,
 }
 
 /// Something that Kubernetes said.
@@ -177,6 +179,7 @@ impl Keeper {
             features: Mutex::default(),
             line: Mutex::default(),
             seen: Mutex::default(),
+            digesting: Mutex::default(),
         })
     }
 
