@@ -338,7 +338,7 @@ impl Keeper {
             return;
         }
         live.doing = "running".into();
-        drop(all);
+        // Under the lock: its end must find the file, and be said after this.
         if let Err(error) =
             self.dir(key).write_started(&crate::backends::local::files::Started { at, nodes: None })
         {
@@ -519,7 +519,10 @@ impl Keeper {
         if live.kept.queued && ended.outcome != Outcome::Exited(0) {
             self.out.act(Act::Withdraw(key));
         }
-        let pods: Vec<PodView> = live.pods.into_values().filter(|p| p.running || p.ended.is_some()).collect();
+        // A guard may tell of the end before its kubelet has told of the start.
+        let asked = live.kept.guarded && live.begun.is_some();
+        let pods: Vec<PodView> =
+            live.pods.into_values().filter(|p| asked || p.running || p.ended.is_some()).collect();
         let running = |uid: &String| live.begun.as_ref().is_none_or(|b| b.pods.values().any(|u| u == uid));
         let mut waits = false;
         for pod in pods.into_iter().filter(|p| running(&p.uid)) {

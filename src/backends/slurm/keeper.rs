@@ -415,7 +415,8 @@ impl Keeper {
             }
         }
         if dir.is_absent() || dir.revoke_token().unwrap_or(false) {
-            let native = open(&self.live).get(&key).and_then(Live::number);
+            // Out of the book at once: a submission that returns from now on takes its job back itself.
+            let native = open(&self.live).remove(&key).as_ref().and_then(Live::number);
             if let Some(id) = native {
                 self.cancel(key, id);
             }
