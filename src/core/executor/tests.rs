@@ -45,10 +45,8 @@ fn peer() -> (Peer, AttemptKey, Birth) {
     (peer, key, birth)
 }
 
-#[test]
-fn a_job_that_ended_here_is_not_claimed_again_before_that_is_told() {
-    let (mut peer, key, birth) = peer();
-    let claim = Claim {
+fn second_claim(birth: Birth) -> Claim {
+    Claim {
         birth,
         epoch: Epoch(2),
         nodes: 1,
@@ -56,7 +54,13 @@ fn a_job_that_ended_here_is_not_claimed_again_before_that_is_told() {
         priority: 50,
         image: false,
         max_runtime: None,
-    };
+    }
+}
+
+#[test]
+fn a_job_that_ended_here_is_not_claimed_again_before_that_is_told() {
+    let (mut peer, key, birth) = peer();
+    let claim = second_claim(birth);
     peer.on_claim(name("b"), claim.clone(), Terms::default());
     let said = peer.out.iter().find_map(|o| match o {
         Output::Send { message: Message::ClaimState { refused, .. }, .. } => refused.clone(),
@@ -399,15 +403,7 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
     peer.renewed(old, 1, peer.now.mono, chosen.clone());
     begin(&mut peer, 2);
     let (since, until) = (peer.now.mono, peer.now.mono + Span::secs(4));
-    let claim = Claim {
-        birth: birth.clone(),
-        epoch: Epoch(2),
-        nodes: 1,
-        resources: Resources::default(),
-        priority: 50,
-        image: false,
-        max_runtime: None,
-    };
+    let claim = second_claim(birth.clone());
     let waiting = Waiting {
         claim,
         terms: Terms::default(),
