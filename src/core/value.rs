@@ -133,7 +133,7 @@ impl Value {
         let written = match self {
             Value::Job(record) => record.later.write(record, &mut bytes),
             Value::Contact(record) => serde_json::to_writer(&mut bytes, record),
-            Value::Ledger(record) => serde_json::to_writer(&mut bytes, record),
+            Value::Ledger(record) => record.later.write(record, &mut bytes),
         };
         written.map_err(|e| ValueError::Malformed(e.to_string()))?;
         if bytes.len() > RECORD_BYTES_MAX {
@@ -178,10 +178,11 @@ impl Value {
                 Ok(Value::Contact(Box::new(record)))
             }
             (Some((&VALUE_VERSION, rest)), RecordKey::Ledger(id)) => {
-                let record: LedgerRecord = serde_json::from_slice(rest).map_err(malformed)?;
+                let mut record: LedgerRecord = serde_json::from_slice(rest).map_err(malformed)?;
                 if ledger_id(&record.tenant, &record.homes) != *id {
                     return Err(ValueError::NotCertified);
                 }
+                record.later = Later::find(&record, rest);
                 Ok(Value::Ledger(Box::new(record)))
             }
             (Some((version, _)), _) => Err(ValueError::Version(*version)),

@@ -10,8 +10,9 @@ use super::rows::{decode_row, encode_row};
 use super::testing::name;
 use super::value::{Value, ValueError};
 use crate::base::{Epoch, WallTime};
-use crate::model::record::{Birth, Change, Checkpoint};
-use crate::model::{JobRecord, Outcome, Placement};
+use crate::model::record::{Birth, Change, Checkpoint, ContactChange, contact_id};
+use crate::model::tenant::{Amount, Binding, LedgerChange, LedgerRecord, Limits};
+use crate::model::{ContactRecord, JobRecord, Outcome, Placement};
 
 /// A running job's row as version 1 wrote it: the head, and the record.
 const GOLDEN: &str = include_str!("value_tests.golden");
@@ -87,6 +88,57 @@ fn fields_of_a_later_version_stay_as_long_as_what_they_are_in() {
     let outcome = Outcome::Stopped("drain".into());
     let close = Change::Close { epoch, outcome, started_at: None, at, note: None, nodes: None };
     assert_eq!(change(&[close, place(2)]), PLACES[..4]);
+}
+
+/// Else an older peer that moves its share lifts a limit that only newer ones know.
+#[test]
+fn a_ledger_keeps_the_limits_and_shares_of_a_later_version() {
+    let homes = record().birth.homes;
+    let share = |nth: usize, gpus| {
+        let contact = Default::default();
+        let bindings = vec![Binding { contact, series: 1, homes: homes.clone(), incarnation: 1 }];
+        let (home, held) = (homes[nth].clone(), Amount { gpus, ..Amount::ZERO });
+        LedgerChange::Share { home, held, spent: 0, bindings, adopts: None, nonce: (1, gpus) }
+    };
+    let ledger = LedgerRecord::new("t", homes.clone()).apply(&share(1, 1)).expect("applies");
+    let mut json = serde_json::to_value(&ledger).expect("json");
+    for place in ["", "/limits", "/shares/0"] {
+        json.pointer_mut(place).expect(place)["new"] = json!(1);
+    }
+    let mut bytes = [&[1], json.to_string().as_bytes()].concat();
+    let mut change = |change: LedgerChange| {
+        let Ok(Value::Ledger(read)) = Value::decode(&RecordKey::Ledger(ledger.id()), &bytes) else {
+            panic!("unreadable");
+        };
+        let changed = Value::Ledger(Box::new(read.apply(&change).expect("applies")));
+        bytes = changed.encode().expect("encodes").to_vec();
+        let json: Json = serde_json::from_slice(&bytes[1..]).expect("json");
+        ["", "/limits", "/shares/0", "/shares/1"].map(|at| json.pointer(&format!("{at}/new")).is_some())
+    };
+    assert_eq!(change(share(1, 2)), [true, true, true, false]);
+    assert_eq!(change(share(0, 3)), [true, true, false, true], "another share comes before it");
+    let limits = Box::new(Limits { gpus: Some(9), ..Limits::default() });
+    let set = LedgerChange::Limits { limits, removed: false, reset_hours: false, expect: 0, nonce: (1, 4) };
+    assert_eq!(change(set), [true, true, false, true]);
+    let gone = LedgerChange::Reclaim { home: homes[1].clone(), nonce: (1, 2) };
+    assert_eq!(change(gone), [true, true, false, false]);
+}
+
+#[test]
+fn a_contact_keeps_the_fields_of_a_later_version() {
+    let homes = record().birth.homes;
+    let key = RecordKey::Contact(contact_id(&name("b"), 1, &homes));
+    let json = json!({
+        "cluster": "b", "series": 1, "homes": homes, "incarnation": 1, "nonce": [1, 1], "holder": "b", "new": [7],
+    });
+    let Ok(Value::Contact(read)) = Value::decode(&key, &[&[1], json.to_string().as_bytes()].concat()) else {
+        panic!("unreadable");
+    };
+    let take = ContactChange::TakeOver { expect: (1, (1, 1)), nonce: (2, 1), by: name("a") };
+    let taken: ContactRecord = read.apply(&take).expect("applies");
+    let bytes = Value::Contact(Box::new(taken)).encode().expect("encodes");
+    let json: Json = serde_json::from_slice(&bytes[1..]).expect("json");
+    assert_eq!((&json["incarnation"], &json["new"]), (&json!(2), &json!([7])));
 }
 
 /// Whoever carries a sealed value over writes it under one ballot: the peer that changed it, and one that has only read it.

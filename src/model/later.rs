@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 /// Members that a change may replace by another of their kind, and the field that tells two of them apart.
-const TOLD_APART_BY: [(&str, &str); 4] =
-    [("attempts", "epoch"), ("placement", "at"), ("checkpoint", "uri"), ("moving", "at")];
+const TOLD_APART_BY: [(&str, &str); 5] =
+    [("attempts", "epoch"), ("placement", "at"), ("checkpoint", "uri"), ("moving", "at"), ("shares", "home")];
 
 /// What this version does not know of one record.
 #[derive(Debug, Clone, Default)]

@@ -341,6 +341,9 @@ pub struct LedgerRecord {
     /// Fields of later versions; kept as found.
     #[serde(flatten)]
     pub ext: BTreeMap<String, serde_json::Value>,
+    /// Those inside its limits and shares.
+    #[serde(skip)]
+    pub later: super::later::Later,
 }
 
 /// The id of a tenant's ledger.
@@ -434,6 +437,7 @@ impl LedgerRecord {
             moved_to: None,
             sealed: None,
             ext: BTreeMap::new(),
+            later: Default::default(),
         }
     }
 
