@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 
 use super::Settings;
-use crate::backends::local::files::{optional, read_json, write_json};
+use crate::backends::local::files::{optional, read_json, sync, write_json};
 use crate::model::config::BackendKind;
 use crate::transport::private;
 
@@ -25,7 +25,7 @@ pub(super) fn keep(settings: &Settings, has_attempts: bool) -> anyhow::Result<()
         ),
         None => {}
     }
-    write_json(&file, &now).with_context(|| file.display().to_string())
+    write_json(&file, &now).and_then(|()| sync(&settings.state)).with_context(|| file.display().to_string())
 }
 
 fn place(settings: &Settings) -> String {

@@ -538,6 +538,7 @@ pub(super) fn private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+/// Makes the names in a folder durable.
+pub fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
