@@ -54,8 +54,9 @@ fn seeds_hold_under_every_fault() {
         ops += outcome.linear_ops;
     }
     // What was tried: every kind of fault, jobs that moved, cancels, and enough operations to compare.
-    assert!(kinds.len() >= 12, "only {kinds:?}");
-    for kind in ["roll-back", "quarantine", "lost-disk", "drain", "confirm-lost"] {
+    let all = "churn confirm-lost crash crash-at-write cut-one-way cut-pair cut-ring cut-sides drain flap full-disk lost-disk \
+               quarantine roll-back slow-disk stall suspend torn-write";
+    for kind in all.split(' ') {
         assert!(kinds.contains(kind), "{kind} never came: {kinds:?}");
     }
     assert!(faults > 300 && moved > 30 && cancelled > 5 && ops > 2_000, "{faults} {moved} {cancelled} {ops}");

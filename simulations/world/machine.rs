@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use starling::base::{ContactId, Instant, PeerName, Span, StoreId, WallTime};
+use starling::base::{ContactId, Instant, PeerName, Rng, Span, StoreId, WallTime};
 use starling::core::api::{AttemptKey, Flash, Pace};
 use starling::core::{BackendEvent, CoreConfig, DiskImage, Input, Now, Output, Peer, Table, Write};
 use starling::model::Outcome;
 use starling::model::report::{ContactReport, QueueReport, View};
+use starling::runtime::store::LogImage;
 
 use super::guards::Running;
 use super::scenario::{Bug, MARGIN, RHO_MILLI};
@@ -258,12 +259,9 @@ impl World {
             true => 0,
             false => self.rng.below(self.machines[i].unsynced.len() as u64 + 1) as usize,
         };
+        self.tear(i, keep);
         let bug = self.scenario.bug;
         let m = &mut self.machines[i];
-        // A batch is one transaction: wholly there, or not at all; and never a later one without it.
-        for batch in m.unsynced.drain(..).take(keep) {
-            apply(&mut m.disk, &batch.writes);
-        }
         m.core = None;
         m.life += 1;
         m.stalled = false;
@@ -277,6 +275,47 @@ impl World {
             m.ended.clear();
         }
         self.users_lose(i);
+    }
+
+    /// Of the batches that were not synced `keep` reach the log; the others are the commit under way, of which any part may be
+    /// there. The disk gets what the store's own recovery finds.
+    fn tear(&mut self, i: usize, keep: usize) {
+        const SECTOR: usize = 512;
+        let mut batches = std::mem::take(&mut self.machines[i].unsynced);
+        let under_way: Vec<Write> = batches.drain(keep..).flat_map(|batch| batch.writes).collect();
+        let mut whole: Vec<Vec<Write>> =
+            batches.into_iter().map(|batch| batch.writes).filter(|writes| !writes.is_empty()).collect();
+        let mut log = LogImage::default();
+        whole.iter().for_each(|writes| log.append(writes));
+        if !under_way.is_empty() {
+            let from = log.bytes.len();
+            log.append(&under_way);
+            let meant = log.bytes.clone();
+            // Dice of its own: how a write is torn changes nothing else of a seed.
+            let mut dice = Rng::new(self.hash);
+            let at = from + dice.below((meant.len() - from) as u64) as usize;
+            let sector = (at / SECTOR * SECTOR).max(from)..(at / SECTOR * SECTOR + SECTOR).min(meant.len());
+            match dice.below(4) {
+                0 => log.bytes.truncate(at),
+                1 => log.bytes[at..].fill(0),
+                2 => log.bytes[sector].fill(0),
+                _ => log.bytes[sector].fill_with(|| dice.u64() as u8),
+            }
+            if log.bytes == meant {
+                whole.push(under_way);
+            } else {
+                self.fault("torn-write");
+            }
+        }
+        match log.recover() {
+            Ok(found) => {
+                if found != whole {
+                    self.violation(format!("peer {i} finds other commits in its log than the whole ones"));
+                }
+                found.iter().for_each(|writes| apply(&mut self.machines[i].disk, writes));
+            }
+            Err(why) => self.violation(format!("peer {i} cannot read its log after a crash: {why}")),
+        }
     }
 
     pub(super) fn input(&mut self, i: usize, input: Input) {

@@ -169,7 +169,7 @@ pub(super) fn read(dir: &Path, which: usize, known: u64) -> Result<Option<Read>,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(StoreError::io("reading a log", &e)),
     };
-    let Some((header, mut rest)) = bytes.split_at_checked(HEADER) else { return Ok(None) };
+    let Some((header, rest)) = bytes.split_at_checked(HEADER) else { return Ok(None) };
     let (Some(base), Some(sum)) = (number_at(header, 8), u32_at(header, 16)) else { return Ok(None) };
     if header[..8] != *MAGIC || sum != checksum(0, &header[..16]) {
         // Commits that the database has not, behind a header that is none: a crash while it was written leaves only
@@ -181,6 +181,11 @@ pub(super) fn read(dir: &Path, which: usize, known: u64) -> Result<Option<Read>,
             _ => Ok(None),
         };
     }
+    Ok(Some(Read { which, base, commits: commits(which, base, rest)? }))
+}
+
+/// The whole commits of the bytes behind a header.
+fn commits(which: usize, base: u64, mut rest: &[u8]) -> Result<Vec<Vec<Write>>, StoreError> {
     let mut commits = Vec::new();
     loop {
         let number = base + commits.len() as u64;
@@ -195,9 +200,35 @@ pub(super) fn read(dir: &Path, which: usize, known: u64) -> Result<Option<Read>,
                 if any_after(base, number, rest) {
                     return Err(broken(which, number));
                 }
-                return Ok(Some(Read { which, base, commits }));
+                return Ok(commits);
             }
         }
+    }
+}
+
+/// Frames as a log has them, in memory: the disk of a simulation tears these.
+#[derive(Debug, Default)]
+pub struct LogImage {
+    /// What would follow the file's header.
+    pub bytes: Vec<u8>,
+    commits: u64,
+}
+
+impl LogImage {
+    /// Appends one commit.
+    pub fn append<'a>(&mut self, writes: impl IntoIterator<Item = &'a Write>) {
+        let mut frame = frame(0);
+        writes
+            .into_iter()
+            .for_each(|write| add(&mut frame, (write.table, &write.key, write.value.as_deref())));
+        self.commits += 1;
+        seal(1, self.commits, &mut frame);
+        self.bytes.extend(frame);
+    }
+
+    /// The commits that a store finds there when it opens.
+    pub fn recover(&self) -> Result<Vec<Vec<Write>>, StoreError> {
+        commits(0, 1, &self.bytes)
     }
 }
 

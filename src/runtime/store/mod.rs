@@ -26,6 +26,7 @@ use rustix::fs::{FlockOperation, flock};
 use tokio::sync::mpsc;
 
 pub use error::StoreError;
+pub use log::LogImage;
 pub use metrics::StoreMetrics;
 
 use self::committer::{Committer, Room};
