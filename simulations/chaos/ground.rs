@@ -271,7 +271,9 @@ impl Ground {
     }
 }
 
-/// The longest time from the loss of a cluster to the first step elsewhere.
+/// The longest time from the loss of a cluster to the first step elsewhere. Detection takes some 6 s; a slow one
+/// must not excuse itself.
 pub fn bound(grace: Span, detection: Span) -> Span {
+    let detection = detection.min(Span::secs(15));
     grace + grace.scale(2 * chaos::RHO_MILLI, 1_000) + detection + Span::secs(5)
 }

@@ -146,11 +146,10 @@ pub async fn a_result_that_is_reported_late_counts(ground: &mut Ground) {
     done(ground, &id).expect("it had finished long before");
     lasts(wait()).await;
     ground.mend().await;
-    // Its work is done once. The record does not always know: when all is healed, a new claim there may be
-    // faster than the report, and then an attempt begins that finds nothing to do.
-    ground.in_state(1, &id, JobState::Succeeded).await;
+    // A new claim there is refused until the end is recorded.
+    let job = ground.in_state(1, &id, JobState::Succeeded).await;
     let verdict = ground.judge(&[&id]);
-    println!("measured: {} of 1 results were overtaken by a new attempt", verdict.again);
+    assert_eq!((job.attempts.len(), job.losses, ground.begins(&id), verdict.again), (1, 0, 1, 0), "{job:?}");
 }
 
 pub async fn an_owner_that_is_alone_kills_nothing(ground: &mut Ground) {

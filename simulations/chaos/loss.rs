@@ -101,6 +101,12 @@ pub async fn a_disk_is_lost_and_a_second_home_restarts(ground: &mut Ground) {
     ground.fleet.spawn(first, None).expect("it starts");
     let refused = ground.fleet.ready(first).await.expect_err("it must not start").to_string();
     assert!(refused.contains("ended with exit status: 5"), "{refused}");
+    // One home of the first job is gone, one is away: its record has to wait for that one, and is not lost.
+    ground.fleet.kill(second).await.expect("killed");
+    ground.fleet.spawn(second, None).expect("it starts");
+    ground.fleet.ready(second).await.expect("it answers");
+    let job = until("the two that are left have it", async || ground.job(second, &ids[0]).await).await;
+    assert_eq!(job.homes.iter().map(|h| ground.place(h)).collect::<Vec<_>>(), homes, "it has not moved yet");
     // Then as the message says: removed, and joined with an empty folder.
     let asked = ground.other(&[first, second]);
     ground.delete(asked, &format!("/v1/members/{name}?force=true")).await;
@@ -109,7 +115,7 @@ pub async fn a_disk_is_lost_and_a_second_home_restarts(ground: &mut Ground) {
     ground.fleet.spawn(first, Some(&join)).expect("it starts");
     ground.fleet.ready(first).await.expect("it has joined");
     ground.fleet.agree().await.expect("all see its report");
-    // One home of the first job is gone, one is away: its record has to wait for that one, and is not lost.
+    // Once more, while records move off the lost disk.
     ground.fleet.kill(second).await.expect("killed");
     ground.restart(second).await;
     for id in &ids {

@@ -44,6 +44,29 @@ fn a_killed_peers_job_goes_on_elsewhere_from_its_checkpoint() {
 }
 
 #[test]
+fn a_job_that_is_moved_goes_on_where_it_was() {
+    let mesh = Mesh::three();
+    let folder = mesh.folder.path().to_owned();
+    let id = submit(mesh.state("alpha"), &training(&folder, "moved", 200, 50, "60s"));
+    let first = cluster(&in_state(mesh.state("alpha"), &id, &["running"]));
+    checkpointed(&folder, &id);
+    let to = &mesh.peers.iter().find(|p| p.name != first).expect("another").name;
+    cli(mesh.state("alpha"), &["move", &id, to]).ok();
+    let job = succeeded(mesh.state("alpha"), &id);
+    assert_eq!(of_attempts(&job, "cluster"), [json!(first), json!(to)], "{job:#}");
+    verdict_holds(&folder, &[&id], 1);
+    let ledger = fs::read_to_string(folder.join("ledger")).expect("a ledger");
+    let lines: Vec<Value> = ledger.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let step = |epoch: u64, kind: &str| {
+        let line = lines.iter().find(|line| line["epoch"] == epoch && line["kind"] == kind);
+        line.and_then(|line| line["step"].as_u64())
+            .unwrap_or_else(|| panic!("no {kind} of {epoch}: {ledger}"))
+    };
+    assert!(step(1, "stopped") >= 5, "{ledger}");
+    assert_eq!(step(2, "begin"), step(1, "stopped"), "no step is lost");
+}
+
+#[test]
 fn a_peer_that_is_back_inside_the_grace_adopts_its_job() {
     let mut mesh = Mesh::three();
     let folder = mesh.folder.path().to_owned();
