@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use starling::base::{JobId, Span};
 use starling::core::api::AttemptKey;
+use starling::model::linear::Verdict;
+use starling::model::linear::job::JobHistory;
 use starling::model::{JobRecord, JobState};
-use starling::surface::linear::Verdict;
-use starling::surface::linear::job::JobHistory;
 
 use super::guards::Execution;
 use super::users::Act;

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling::base::{JobId, Span};
 use starling::core::api::{AttemptKey, ClientError};
 use starling::core::{ClientRequest, ClientResponse, Input};
+use starling::model::linear::Interval;
+use starling::model::linear::job::{Ask, Op, Told};
 use starling::model::tenant::LimitsPatch;
 use starling::model::{JobRecord, JobState};
-use starling::surface::linear::Interval;
-use starling::surface::linear::job::{Ask, Op, Told};
 
 use super::scenario::Bug;
 use super::{Event, World, shapes};

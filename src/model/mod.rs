@@ -10,6 +10,7 @@ pub mod groups;
 pub mod input;
 pub mod invariants;
 pub mod later;
+pub mod linear;
 #[cfg(test)]
 mod pages_tests;
 pub mod partitions;

@@ -15,11 +15,11 @@ use super::super::submit;
 use super::load::Sent;
 use crate::base::Rng;
 use crate::model::JobRecord;
+use crate::model::linear::job::{Ask, JobHistory, Op, Told};
+use crate::model::linear::{Interval, Verdict};
 use crate::model::spec::JobSpec;
 use crate::surface::client::{Client, ClientFailure};
 use crate::surface::documents::{CancelDocument, boottime_now};
-use crate::surface::linear::job::{Ask, JobHistory, Op, Told};
-use crate::surface::linear::{Interval, Verdict};
 
 /// A user's patience with one request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);

@@ -10,13 +10,13 @@ use tokio::task::JoinSet;
 use super::super::{FleetError, submit};
 use super::history::{self, Begun, Histories};
 use crate::base::{Bytes, MilliCpu, PeerName, Rng, Span};
+use crate::model::linear::job::{Ask, Told};
 use crate::model::spec::{
     CheckpointSpec, JobSpec, OnLostContact, PlacementSpec, Policy, Resources, Run, Then,
 };
 use crate::model::spec_input::parse_spec;
 use crate::surface::client::{Client, ClientFailure};
 use crate::surface::documents::boottime_now;
-use crate::surface::linear::job::{Ask, Told};
 
 /// A caller's patience with one request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
