@@ -1,5 +1,6 @@
 //! The sole place that wires the layers: a peer from its settings, and its orderly end.
 
+mod backends;
 pub mod command;
 mod datasets;
 mod node;
@@ -16,7 +17,6 @@ pub use settings::{OnShutdown, Settings};
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::net::TcpListener;
@@ -25,24 +25,19 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::backends::Backend;
-use crate::backends::kubernetes::api::Access;
-use crate::backends::kubernetes::nodes::Rules;
-use crate::backends::kubernetes::{KubernetesBackend, KubernetesConfig};
-use crate::backends::local::{LocalBackend, LocalConfig, clock};
-use crate::backends::slurm::{self, SlurmBackend, SlurmConfig};
-use crate::base::{Bytes, PeerName, Span, WallTime};
+use crate::backends::local::clock;
+use crate::base::{Span, WallTime};
 use crate::core::api::Pace;
 use crate::core::message::SPEAKS;
 use crate::core::{CoreConfig, Input, Now, Peer, Table};
-use crate::model::config::BackendKind;
-use crate::model::gpu;
-use crate::model::report::{BuildReport, CapacityReport, Inventory, Item, Liveness, NodesOut};
+use crate::model::report::{BuildReport, CapacityReport, Inventory, Liveness, NodesOut};
 use crate::runtime::driver::{self, DriverParts};
 use crate::runtime::eventlog::EventLog;
 use crate::runtime::gossip::Facet;
 use crate::runtime::gossip::GossipConfig;
 use crate::runtime::handle::PeerHandle;
 use crate::runtime::mesh::{Mesh, MeshConfig, MeshParts};
+use crate::runtime::reactor::Reactor;
 use crate::runtime::store::StoreError;
 use crate::runtime::tokens::{IssuerParts, TokenBook, TokenIssuer};
 use crate::surface::serve::{self, ApiListeners};
@@ -70,6 +65,9 @@ pub enum UpError {
         "cannot serve the API at {0}: {1}; set [api] listen to another address, or to \"off\" for the socket alone"
     )]
     Api(String, std::io::Error),
+    /// The thread of commits.
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
     /// The event log.
     #[error("cannot write the event log in {0}: {1}")]
     Log(String, std::io::Error),
@@ -107,6 +105,7 @@ pub struct Running {
     api_cancel: CancellationToken,
     failure: oneshot::Receiver<StoreError>,
     seeing: Seeing,
+    _reactor: Reactor,
 }
 
 /// Puts a store that is an older copy of itself aside, and begins a new one. The peer must have ended.
@@ -124,7 +123,13 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let name = identity.name().clone();
     let clocks: Arc<dyn Fn() -> Now + Send + Sync> = Arc::new(now);
 
-    let bind = |config| Net::bind(config, identity.clone(), opened.roster.clone(), opened.roster.clone());
+    let reactor = Reactor::start().map_err(UpError::Threads)?;
+    // Where the start fails, the core must know before the reactor's timers end under it.
+    let failing = cancel.clone().drop_guard();
+    let bind = |config| {
+        let _there = reactor.handle().enter();
+        Net::bind(config, identity.clone(), opened.roster.clone(), opened.roster.clone())
+    };
     let mut net_config = settings.net(&opened);
     let (net, incoming) = match bind(net_config.clone()) {
         // The free port that was picked before the join has been taken since: any other, which is announced below.
@@ -158,7 +163,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
 
     let kind = settings.backend.as_str();
     let datasets = measure(&settings.datasets).await;
-    let backend = backend(&settings, &name, &identity.mesh().to_string(), &datasets)
+    let backend = backends::make(&settings, &name, &identity.mesh().to_string(), &datasets)
         .map_err(|e| UpError::Backend(kind, e))?;
     let found = backend.discover().await.map_err(|e| UpError::Backend(kind, e))?;
     for note in &found.notes {
@@ -207,7 +212,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         now: clocks,
         backend: backend_work,
     };
-    let (core, failure) = driver::start(parts, &tracker, cancel.clone());
+    let (core, failure) = driver::start(parts, &reactor, &tracker, cancel.clone());
     mesh.notes_to(core.event_sender());
 
     let (adopted, adoption) = tokio::sync::oneshot::channel();
@@ -278,7 +283,9 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         tracker.spawn(export);
     }
     let router = crate::surface::api::router_with(node.clone(), watched);
-    tracker.spawn(tasks::incoming(core.clone(), mesh.clone(), router.clone(), incoming, cancel.clone()));
+    let asked = (router.clone(), tokio::runtime::Handle::current());
+    let incoming = tasks::incoming(core.clone(), mesh.clone(), asked, incoming, cancel.clone());
+    tracker.spawn_on(incoming, reactor.handle());
     let health = tasks::Health {
         core,
         mesh,
@@ -294,7 +301,9 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let _ = adopted.send(());
     let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
     let listeners = listeners(&settings, net.identity(), api_listener)?;
+    let listeners = ApiListeners { reactor: Some(reactor.handle().clone()), ..listeners };
     api_tasks.spawn(serve_api(listeners, router, api_cancel.clone()));
+    failing.disarm();
     Ok(Running {
         node,
         quic,
@@ -307,6 +316,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         api_cancel,
         failure,
         seeing,
+        _reactor: reactor,
     })
 }
 
@@ -338,98 +348,6 @@ fn listeners(
         }
     }
     Ok(listeners)
-}
-
-fn backend(
-    settings: &Settings,
-    name: &PeerName,
-    mesh: &str,
-    datasets: &[Item],
-) -> anyhow::Result<Arc<dyn Backend>> {
-    let exe = match &settings.self_exe {
-        Some(exe) => exe.clone(),
-        None => std::env::current_exe()?,
-    };
-    match settings.backend {
-        BackendKind::Local => local(settings, name, exe, datasets),
-        BackendKind::Slurm => slurm(settings, name, exe),
-        BackendKind::Kubernetes => kubernetes(settings, name, mesh),
-    }
-}
-
-/// Where the datasets that are declared here lie.
-fn places(settings: &Settings) -> std::collections::BTreeMap<String, PathBuf> {
-    settings.datasets.iter().filter_map(|d| Some((d.name.clone(), d.path.clone()?))).collect()
-}
-
-fn local(
-    settings: &Settings,
-    name: &PeerName,
-    exe: PathBuf,
-    datasets: &[Item],
-) -> anyhow::Result<Arc<dyn Backend>> {
-    let mut config = LocalConfig::new(settings.state.clone(), exe, name.clone());
-    config.declared = settings.nodes.clone();
-    config.logs = settings.logs;
-    config.cgroups = settings.cgroups;
-    config.notice = settings.notice;
-    config.attempts_kept = settings.attempts_kept;
-    config.container_runtime.clone_from(&settings.container_runtime);
-    config.datasets = places(settings);
-    config.dataset_bytes = datasets.iter().map(|item| (item.name.clone(), item.size)).collect();
-    config.canonical_gpu = |name: &str, memory: Bytes| gpu::canonical_measured(name, memory).ok();
-    Ok(Arc::new(LocalBackend::new(config)?))
-}
-
-fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<Arc<dyn Backend>> {
-    let wish = &settings.slurm;
-    let shared = wish.shared.clone().unwrap_or_else(|| settings.state.join("slurm"));
-    let mut config = SlurmConfig::new(shared, exe, name.clone());
-    (config.bin, config.conf) = (wish.bin.clone(), wish.conf.clone());
-    (config.rest, config.token) = (wish.rest.clone(), wish.token.clone());
-    (config.partition, config.account, config.qos) =
-        (wish.partition.clone(), wish.account.clone(), wish.qos.clone());
-    config.options = wish.options.clone().into_iter().collect();
-    config.gpu_names.clone_from(&wish.gpu_names);
-    (config.interval, config.pending_max) = (wish.interval, wish.pending_max);
-    (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
-    config.datasets = places(settings);
-    config.notice_signal = slurm::signal_number(&wish.notice_signal);
-    (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
-    config.logs = settings.logs;
-    config.attempts_kept = settings.attempts_kept;
-    Ok(Arc::new(SlurmBackend::new(config)?))
-}
-
-fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Result<Arc<dyn Backend>> {
-    let wish = &settings.kubernetes;
-    let mesh = mesh.chars().take(16).collect();
-    let mut config = KubernetesConfig::new(settings.state.join("kubernetes"), name.clone(), mesh);
-    config.access = Access {
-        kubeconfig: wish.kubeconfig.clone(),
-        context: wish.context.clone(),
-        namespace: wish.namespace.clone(),
-        page: None,
-    };
-    (config.image, config.guard_image) = (wish.image.clone(), wish.guard_image.clone());
-    (config.queue, config.pod_groups) = (wish.queue.clone(), wish.pod_groups);
-    (config.scheduler, config.priority_class) = (wish.scheduler.clone(), wish.priority_class.clone());
-    (config.runtime_class, config.service_account) =
-        (wish.runtime_class.clone(), wish.service_account.clone());
-    config.pull_secrets.clone_from(&wish.pull_secrets);
-    config.rules = Rules {
-        selector: wish.node_selector.clone(),
-        tolerations: wish.tolerations.clone(),
-        gpu_names: wish.gpu_names.clone(),
-    };
-    config.interval = wish.interval;
-    (config.pending_max, config.pull_max) = (wish.pending_max, wish.pull_max);
-    (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
-    config.datasets = places(settings);
-    (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
-    config.logs = settings.logs;
-    config.attempts_kept = settings.attempts_kept;
-    Ok(Arc::new(KubernetesBackend::new(config)?))
 }
 
 impl Running {

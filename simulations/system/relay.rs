@@ -1,8 +1,9 @@
-//! A cut pair of peers: everything between them goes through the third one.
+//! Peers inside this process: a cut pair works through the third peer, and a submit needs nothing of the pool.
 
 use std::path::Path;
 use std::sync::Arc;
 
+use axum::http::Method;
 use serde_json::json;
 use starling::app::{Node, Settings, Wish, up};
 use starling::base::{Bytes, MilliCpu, PeerName, Span};
@@ -51,6 +52,24 @@ async fn start(folder: &Path, who: &str, join: Option<(String, std::net::SocketA
     Inside { node, listen, stop, ended }
 }
 
+async fn three(folder: &Path) -> Vec<Inside> {
+    let mut peers = vec![start(folder, "alpha", None).await];
+    for who in ["beta", "gamma"] {
+        let token = peers[0].node.token_create(Span::secs(60)).await.expect("a token");
+        let at = peers[0].listen.parse().expect("an address");
+        peers.push(start(folder, who, Some((token, at))).await);
+    }
+    peers
+}
+
+async fn stop(peers: Vec<Inside>) {
+    for peer in peers {
+        // It ends by itself if it has failed; the join says so.
+        let _ = peer.stop.send(());
+        peer.ended.await.expect("no panic");
+    }
+}
+
 /// Kills what is left under the folders, also when a check fails.
 struct Leftovers<'a>(&'a Path);
 
@@ -61,7 +80,6 @@ impl Drop for Leftovers<'_> {
 }
 
 #[test]
-
 fn a_cut_pair_works_through_the_third() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path();
@@ -71,15 +89,7 @@ fn a_cut_pair_works_through_the_third() {
         .enable_all()
         .build()
         .expect("a runtime");
-    let peers: Vec<Inside> = runtime.block_on(async {
-        let mut peers = vec![start(path, "alpha", None).await];
-        for who in ["beta", "gamma"] {
-            let token = peers[0].node.token_create(Span::secs(60)).await.expect("a token");
-            let at = peers[0].listen.parse().expect("an address");
-            peers.push(start(path, who, Some((token, at))).await);
-        }
-        peers
-    });
+    let peers = runtime.block_on(three(path));
     let state = |who: &str| path.join(who);
     let sees_all = |who: &str| {
         until(&format!("{who} sees all"), || {
@@ -123,11 +133,25 @@ fn a_cut_pair_works_through_the_third() {
     });
     cli(&state("alpha"), &["cancel", &id]).ok();
     assert_eq!(ended(&state("alpha"), &id)["state"], "cancelled");
-    runtime.block_on(async {
-        for peer in peers {
-            // It ends by itself if it has failed; the join says so.
-            let _ = peer.stop.send(());
-            peer.ended.await.expect("no panic");
-        }
-    });
+    runtime.block_on(stop(peers));
+}
+
+/// Two slow pages on two cores held up every commit.
+#[test]
+fn jobs_are_taken_while_the_pool_stands_still() {
+    let folder = tempfile::tempdir().expect("a folder");
+    // Its tasks run only inside `block_on`.
+    let pool = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let peers = pool.block_on(three(folder.path()));
+    let held = |state: &Path| {
+        let spec = Some(&b"run: 'true'\nhold: true\n"[..]);
+        let answer = ask(state, Method::POST, "/v1/jobs", spec, &[]).map_err(|e| format!("{e:?}"))?;
+        if answer["homes"].as_array().map(Vec::len) == Some(3) { Ok(()) } else { Err(answer.to_string()) }
+    };
+    let alpha = folder.path().join("alpha");
+    let state = alpha.clone();
+    let formed = pool.spawn_blocking(move || until("a job has three homes", || held(&state)));
+    pool.block_on(formed).expect("no panic");
+    assert_eq!(held(&alpha), Ok(()));
+    pool.block_on(stop(peers));
 }

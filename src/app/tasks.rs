@@ -253,7 +253,7 @@ pub async fn peers(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cance
 pub async fn incoming(
     core: CoreHandle,
     mesh: Mesh,
-    router: Router,
+    (router, pool): (Router, tokio::runtime::Handle),
     mut incoming: Arrivals,
     cancel: CancellationToken,
 ) {
@@ -283,12 +283,7 @@ pub async fn incoming(
             }
             Some(Incoming::Request { head, send, .. }) => {
                 let (router, cancel) = (router.clone(), cancel.clone());
-                requests.spawn(async move {
-                    tokio::select! { biased;
-                        () = cancel.cancelled() => {}
-                        () = answer(router, head, send) => {}
-                    }
-                });
+                requests.spawn_on(cancel.run_until_cancelled_owned(answer(router, head, send)), &pool);
             }
         }
     }

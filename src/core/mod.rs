@@ -10,6 +10,7 @@ pub mod alerts;
 pub mod api;
 mod arrays;
 pub mod books;
+mod brief;
 pub mod client;
 mod client_api;
 mod contact;
@@ -61,6 +62,6 @@ mod queue_tests;
 #[cfg(test)]
 mod retry_tests;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 #[cfg(test)]
 mod value_tests;

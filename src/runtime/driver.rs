@@ -16,6 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::cohort::Cohort;
 use super::handle::CallError;
+use super::reactor::Reactor;
 use super::store::{Batch, Store, StoreError};
 use crate::base::{ContactId, Instant, PeerName, Span};
 use crate::core::api::{Event, Flash};
@@ -26,8 +27,6 @@ use crate::model::report::{ContactReport, QueueReport};
 const INPUTS_MAX: usize = 16_384;
 /// Inputs taken in one turn, so that their writes share one batch.
 const TURN_MAX: usize = 256;
-/// Few turns take more.
-const USUAL_TURN: usize = 8;
 /// Batches handed to the store and not synced yet; beyond it the core takes no more input.
 const UNSYNCED_MAX: usize = 2_048;
 /// How long a caller waits for the core's answer, which has its own, shorter patience.
@@ -143,10 +142,11 @@ pub struct DriverParts {
     pub backend: mpsc::Sender<BackendWork>,
 }
 
-/// Starts the core's task. It ends on `cancel`, or by itself when the store fails: `failed` then says
-/// why, and `cancel` is cancelled.
+/// Starts the core's task on the reactor. It ends on `cancel`, or by itself when the store fails: `failed`
+/// then says why, and `cancel` is cancelled.
 pub fn start(
     parts: DriverParts,
+    reactor: &Reactor,
     tracker: &TaskTracker,
     cancel: CancellationToken,
 ) -> (CoreHandle, oneshot::Receiver<StoreError>) {
@@ -177,7 +177,7 @@ pub fn start(
         cohort: Cohort::default(),
         rolled_back: None,
     };
-    tracker.spawn(driver.run(first, received, done, failed, cancel));
+    tracker.spawn_on(driver.run(first, received, done, failed, cancel), reactor.handle());
     (handle, failure)
 }
 
@@ -216,8 +216,7 @@ impl Driver {
             if let Some(why) = self.rolled_back.take() {
                 break Some(StoreError::RolledBack(why.into()));
             }
-            let mut turn = Vec::with_capacity(USUAL_TURN);
-            let mut synced = None;
+            let (mut input, mut synced) = (None, None);
             if self.own.is_empty() {
                 let room = self.unsynced.len() < UNSYNCED_MAX;
                 let due = tokio::time::Instant::now() + self.until_deadline().to_std();
@@ -227,8 +226,8 @@ impl Driver {
                 tokio::select! { biased;
                     () = &mut cancelled => break None,
                     Some(result) = done.recv() => synced = Some(result),
-                    Some(input) = received.recv(), if room => turn.push(input),
-                    () = &mut alarm, if room => turn.push(Input::Tick),
+                    Some(next) = received.recv(), if room => input = Some(next),
+                    () = &mut alarm, if room => input = Some(Input::Tick),
                 }
             }
             // Whoever is about to say something comes first: the more one turn takes, the fewer syncs, frames and
@@ -239,6 +238,9 @@ impl Driver {
             }
             // All at once: one batch more at most, so that what waits for the disk stays bounded.
             let from = &self.name;
+            // Inputs are large, and copied whenever their list grows.
+            let mut turn = Vec::with_capacity(1 + self.own.len() + received.len().min(TURN_MAX));
+            turn.extend(input);
             turn.extend(self.own.drain(..).map(|message| Input::Message { from: from.clone(), message }));
             while self.unsynced.len() < UNSYNCED_MAX
                 && turn.len() < TURN_MAX
@@ -290,7 +292,7 @@ impl Driver {
     }
 
     async fn step(&mut self, inputs: Vec<Input>) {
-        let outputs = self.peer.steps(inputs.into_iter().map(|input| ((self.now)(), input)));
+        let outputs = steps(&mut self.peer, &*self.now, inputs);
         self.carry_out(outputs).await;
     }
 
@@ -382,11 +384,56 @@ impl Driver {
     }
 }
 
+/// One turn of the core. Where it may be long, the reactor's other tasks go on beside it.
+fn steps(peer: &mut Peer, clock: &dyn Fn() -> Now, inputs: Vec<Input>) -> Vec<Output> {
+    let now = clock();
+    if peer.is_brief(now.mono, &inputs) {
+        // All at this moment, so that no timer of before falls due among them.
+        return peer.steps(inputs.into_iter().map(|input| (now, input)));
+    }
+    // Links must not fall silent meanwhile: that would change the view, and so begin the next long turn.
+    tokio::task::block_in_place(|| peer.steps(inputs.into_iter().map(|input| (clock(), input))))
+}
+
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use futures::FutureExt;
 
     use super::*;
+    use crate::base::{JobId, StoreId, WallTime};
+    use crate::core::api::DiskImage;
+
+    /// Whether another task of the reactor ran in the middle of this turn, which begins so long after the core's last one.
+    async fn makes_way(input: Input, after: Span) -> bool {
+        let at = |mono| Now { mono, wall: WallTime(1) };
+        let config = crate::core::testing::config("a", StoreId([1; 16]));
+        let (mut peer, _) = Peer::recover(config, &DiskImage::default(), at(Instant(1))).expect("empty");
+        peer.step(at(Instant(1)), Input::Tick);
+        let reactor = Reactor::start().expect("starts");
+        let turn = reactor.handle().spawn(async move {
+            let ((tell, told), begun, ran) =
+                (std::sync::mpsc::sync_channel(1), Cell::new(false), Cell::new(false));
+            tokio::spawn(async move { tell.send(()) });
+            // Read again, it is read inside the turn.
+            let clock = || {
+                ran.set(begun.replace(true) && told.recv_timeout(Span::secs(60).to_std()).is_ok());
+                at(Instant(1) + after)
+            };
+            steps(&mut peer, &clock, vec![input]);
+            ran.get()
+        });
+        turn.await.expect("no panic")
+    }
+
+    #[tokio::test]
+    async fn a_turn_that_may_be_long_leaves_the_reactor_to_the_links() {
+        let get = || Input::Client { token: 1, request: ClientRequest::Get { job: JobId([1; 20]) } };
+        assert!(!makes_way(get(), Span::ZERO).await, "brief, so all at one moment");
+        assert!(makes_way(get(), Span::secs(60)).await, "timers are due");
+        assert!(makes_way(Input::View(Arc::default()), Span::ZERO).await);
+    }
 
     /// The first was told that nothing had changed; the second was never answered.
     #[tokio::test]

@@ -8,6 +8,7 @@ pub mod handle;
 pub mod liveness;
 pub mod members;
 pub mod mesh;
+pub mod reactor;
 pub mod store;
 pub mod tokens;
 

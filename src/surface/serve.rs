@@ -9,17 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
-use axum::http::{HeaderMap, Request, header};
+use axum::body::{Body, HttpBody};
+use axum::http::{HeaderMap, Method, Request, header};
 use axum::response::IntoResponse;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ring::hmac;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tower::ServiceExt;
 
 use super::api::{Address, ApiError, Caller};
@@ -33,6 +34,8 @@ const CONNECTIONS_MAX: usize = 1_024;
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 /// After the shutdown signal, open answers may go on for this long.
 const DRAIN_WITHIN: Duration = Duration::from_secs(3);
+/// A longer body is read in the pool.
+const BRIEF_BYTES_MAX: u64 = 8 * 1024;
 
 /// Sockets to listen on; each may be left out.
 #[derive(Default)]
@@ -43,6 +46,8 @@ pub struct ApiListeners {
     pub loopback: Option<(TcpListener, String)>,
     /// TLS over TCP, and the token that stands in for a client certificate.
     pub tls: Option<(TcpListener, Arc<ServerConfig>, String)>,
+    /// Where connections without TLS and their brief requests are served. All else is, where `serve` runs.
+    pub reactor: Option<Handle>,
 }
 
 /// Makes the socket with mode 0600, replacing one that nobody listens on any more. Fails with
@@ -162,12 +167,18 @@ pub async fn serve(listeners: ApiListeners, router: Router, shutdown: Cancellati
         shutdown: shutdown.clone(),
         tasks: TaskTracker::new(),
         seats: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        pool: Handle::current(),
     };
-    if let Some(unix) = listeners.unix {
-        server.tasks.spawn(server.clone().accept_unix(unix));
-    }
-    if let Some((tcp, token)) = listeners.loopback {
-        server.tasks.spawn(server.clone().accept_tcp(tcp, None, Token::new(&token)?));
+    {
+        // A socket is watched by the runtime that it was made in.
+        let _there = listeners.reactor.as_ref().map(Handle::enter);
+        if let Some(unix) = listeners.unix {
+            server.tasks.spawn(server.clone().accept_unix(UnixListener::from_std(unix.into_std()?)?));
+        }
+        if let Some((tcp, token)) = listeners.loopback {
+            let tcp = TcpListener::from_std(tcp.into_std()?)?;
+            server.tasks.spawn(server.clone().accept_tcp(tcp, None, Token::new(&token)?));
+        }
     }
     if let Some((tcp, tls, token)) = listeners.tls {
         server.tasks.spawn(server.clone().accept_tcp(tcp, Some(tls), Token::new(&token)?));
@@ -184,6 +195,7 @@ struct Server {
     shutdown: CancellationToken,
     tasks: TaskTracker,
     seats: Arc<Semaphore>,
+    pool: Handle,
 }
 
 impl Server {
@@ -254,9 +266,10 @@ impl Server {
         (gate, address): (Gate, Option<SocketAddr>),
         plain: bool,
     ) {
-        let router = self.router;
+        let (router, pool) = (self.router, self.pool);
         let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
             let (router, gate) = (router.clone(), gate.clone());
+            let pool = (!is_brief(&request)).then(|| pool.clone());
             async move {
                 if let Some(why) = web::guard::refusal(request.headers(), plain) {
                     return Ok(ApiError::Forbidden(why.into()).into_response());
@@ -275,7 +288,12 @@ impl Server {
                 if let Some(address) = address {
                     request.extensions_mut().insert(Address(address));
                 }
-                router.oneshot(request).await
+                let Ok(response) = match pool {
+                    None => router.oneshot(request).await,
+                    // It ends when its caller hangs up; its panic ends the connection.
+                    Some(pool) => AbortOnDropHandle::new(pool.spawn(router.oneshot(request))).await?,
+                };
+                Ok::<_, tokio::task::JoinError>(response)
             }
         });
         let mut builder = hyper::server::conn::http1::Builder::new();
@@ -288,6 +306,14 @@ impl Server {
         connection.as_mut().graceful_shutdown();
         let _ = tokio::time::timeout(DRAIN_WITHIN, connection).await;
     }
+}
+
+/// It comes in floods, and is little more than a commit.
+fn is_brief(request: &Request<impl HttpBody>) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::POST
+        && (matches!(path, "/v1/jobs" | "/v1/submissions") || path.ends_with("/checkpoint"))
+        && request.body().size_hint().upper().is_some_and(|bytes| bytes <= BRIEF_BYTES_MAX)
 }
 
 /// A client certificate was checked against the mesh's root by rustls; its SAN says whose it is.

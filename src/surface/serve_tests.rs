@@ -247,3 +247,36 @@ impl rustls::client::danger::ServerCertVerifier for AnyServer {
         rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
     }
 }
+
+/// Where each kind of request is worked on.
+#[tokio::test]
+async fn only_brief_requests_are_served_on_the_reactor() {
+    use crate::runtime::reactor::{Reactor, THREAD};
+    let (reactor, shutdown) = (Reactor::start().expect("starts"), CancellationToken::new());
+    let tcp = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let address = tcp.local_addr().expect("address");
+    let there = Some(reactor.handle().clone());
+    let listeners = ApiListeners { loopback: Some((tcp, "t".into())), reactor: there, ..Default::default() };
+    let named = async |_: axum::body::Bytes| format!("{}", std::thread::current().name() == Some(THREAD));
+    let router = Router::new().fallback(named);
+    let running = Running(shutdown.clone(), tokio::spawn(serve(listeners, router, shutdown)));
+    let sized = |bytes: usize| format!("content-length: {bytes}\r\n\r\n{}", " ".repeat(bytes));
+    for (line, rest, brief) in [
+        ("POST /v1/jobs", sized(8_192), true),
+        ("POST /v1/submissions", sized(2), true),
+        ("POST /v1/jobs/abcd/checkpoint", sized(2), true),
+        ("POST /v1/jobs", sized(8_193), false),
+        ("POST /v1/jobs", "transfer-encoding: chunked\r\n\r\n0\r\n\r\n".into(), false),
+        ("GET /v1/jobs", sized(0), false),
+        ("POST /v1/tokens", sized(0), false),
+        ("GET /", sized(0), false),
+    ] {
+        let mut stream = tokio::net::TcpStream::connect(address).await.expect("connect");
+        let head = "HTTP/1.1\r\nhost: x\r\nauthorization: Bearer t\r\nconnection: close";
+        stream.write_all(format!("{line} {head}\r\n{rest}").as_bytes()).await.expect("write");
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.expect("read");
+        assert!(answer.ends_with(&brief.to_string()), "{line}: {answer}");
+    }
+    running.stop().await;
+}

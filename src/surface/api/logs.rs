@@ -126,8 +126,14 @@ pub async fn local_logs(State(api): State<Api>, id: Segment, Q(query): Q<LogQuer
 }
 
 /// Log files as they stand now, by rank and stream, oldest part first.
-fn listing(api: &Api, key: AttemptKey, query: &LogQuery) -> Option<BTreeMap<(u32, Source), Vec<PathBuf>>> {
-    let mut found = sources(&api.handle.logs(key)?);
+async fn listing(
+    api: &Api,
+    key: AttemptKey,
+    query: &LogQuery,
+) -> Option<BTreeMap<(u32, Source), Vec<PathBuf>>> {
+    // They may lie on a shared file system that hangs, and an answer's body is made on the thread for commits.
+    let handle = api.handle.clone();
+    let mut found = sources(&tokio::task::spawn_blocking(move || handle.logs(key)).await.ok()??);
     found.retain(|(rank, source), _| {
         query.rank.is_none_or(|r| r == *rank) && query.stream.is_none_or(|s| s == *source)
     });
@@ -140,7 +146,7 @@ async fn stream_here(
     query: &LogQuery,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> ApiResult<Response> {
-    let start = listing(api, key, query);
+    let start = listing(api, key, query).await;
     if start.is_none() && !(query.follow && lives(api, key, false).await) {
         let here = api.handle.about().name;
         return Err(ApiError::NotFound(format!("logs of attempt {key} at {here}")));
@@ -189,7 +195,7 @@ impl Streaming {
             } else {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
-            if let Some(listing) = listing(&self.api, self.key, &self.query) {
+            if let Some(listing) = listing(&self.api, self.key, &self.query).await {
                 self.reader.set(listing);
             }
         }

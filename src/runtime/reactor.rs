@@ -1,0 +1,61 @@
+//! One thread for all that a commit passes through: the API's connections, the core, QUIC. They wake each other without a
+//! system call. Nothing here may block or compute for long, the bodies of streamed answers included: pages, lists, gossip and
+//! backends stay in the *pool*, the runtime that the peer was started in.
+//!
+//! Why, and what it costs: docs/decisions/one-thread-commits.md.
+
+use std::io;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Name of its threads.
+pub const THREAD: &str = "reactor";
+
+/// The thread. Dropping this ends its tasks, and waits for that.
+pub struct Reactor {
+    handle: Handle,
+    runtime: Option<Runtime>,
+}
+
+impl Reactor {
+    /// Fails where the system gives no more descriptors.
+    pub fn start() -> io::Result<Self> {
+        // Of this flavour, so that `block_in_place` can pass the other tasks on to a fresh thread.
+        let runtime =
+            Builder::new_multi_thread().worker_threads(1).thread_name(THREAD).enable_all().build()?;
+        Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
+    }
+
+    /// To start tasks and open sockets there.
+    pub fn handle(&self) -> &Handle {
+        &self.handle
+    }
+}
+
+impl Drop for Reactor {
+    fn drop(&mut self) {
+        // One of its tasks may hold the store last, which must be closed before the process ends. And tokio lets no thread
+        // that runs tasks wait for a runtime.
+        let runtime = self.runtime.take();
+        std::thread::scope(|scope| drop(scope.spawn(|| drop(runtime))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_its_tasks_held_is_let_go_when_it_is_dropped() {
+        let (reactor, held) = (Reactor::start().expect("starts"), Arc::new(()));
+        let theirs = held.clone();
+        reactor.handle().spawn(async move {
+            std::future::pending::<()>().await;
+            drop(theirs);
+        });
+        drop(reactor);
+        assert_eq!(Arc::strong_count(&held), 1);
+    }
+}
