@@ -119,6 +119,8 @@ pub(super) struct Link {
     pub stop: CancellationToken,
     control: tokio::sync::Mutex<SendStream>,
     lanes: [Mutex<Queue>; Lane::COUNT],
+    /// The stream of the last flash, which may be a goodbye.
+    flashed: Mutex<Option<SendStream>>,
 }
 
 /// Polls once, without anybody being woken later: true when it is done. Whatever waits must be polled again.
@@ -156,6 +158,7 @@ impl Link {
             stop: shared.stop.child_token(),
             control: tokio::sync::Mutex::new(met.control),
             lanes: Default::default(),
+            flashed: Mutex::default(),
         })
     }
 
@@ -177,6 +180,14 @@ impl Link {
             let queue = lock(lane);
             queue.items.is_empty() && !queue.writing
         })
+    }
+
+    /// Waits until the last flash that was written is acknowledged, or the link is down.
+    pub async fn flash_arrives(&self) {
+        let stream = lock(&self.flashed).take();
+        if let Some(stream) = stream {
+            let _either = stream.stopped().await;
+        }
     }
 
     /// Queues all of these or none; false when they do not fit or the link is down.
@@ -290,6 +301,9 @@ impl Link {
                 let mut stream = self.stream(lane).await?;
                 stream.write_chunk(frame).await?;
                 stream.finish()?;
+                if lane == Lane::Flash {
+                    *lock(&self.flashed) = Some(stream);
+                }
             }
         }
         Ok(true)

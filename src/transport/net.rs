@@ -270,7 +270,8 @@ impl Net {
 
     /// Sends what waits, closes every link and the socket, ends every task; at most this long.
     pub async fn shutdown(&self, deadline: Span) {
-        let deadline = Instant::now() + deadline.to_std();
+        let (now, span) = (Instant::now(), deadline.to_std());
+        let (halfway, deadline) = (now + span / 2, now + span);
         self.shared.endpoint.set_server_config(None);
         let flushed = async {
             while !self.shared.pool.all_links().iter().all(|link| link.flushed()) {
@@ -278,6 +279,10 @@ impl Net {
             }
         };
         let _late = timeout_at(deadline, flushed).await;
+        // Written is not sent, and closing drops what is not.
+        for link in self.shared.pool.all_links() {
+            let _late = timeout_at(halfway, link.flash_arrives()).await;
+        }
         self.shared.endpoint.close(VarInt::from_u32(close::DONE), b"stopping");
         self.shared.stop.cancel();
         self.shared.tracker.close();

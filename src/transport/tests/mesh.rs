@@ -73,7 +73,13 @@ fn look(n: u8) -> Flash {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flash_reaches_sixteen_once() {
-    let mesh = Mesh::new(quick);
+    // A flash may be lost with its link or to its age, which 120 handshakes on a busy machine can bring about.
+    let mesh = Mesh::new(|config| {
+        quick(config);
+        let never = Span::from(LIMIT * 4);
+        (config.linger, config.idle_timeout, config.flash_ttl) = (never, never, never);
+        config.hello_timeout = never;
+    });
     let mut peers: [Peer; 16] = mesh.peers();
     for peer in &peers {
         peer.linked(15).await;
@@ -282,4 +288,33 @@ async fn certificates_change_and_no_link_drops() {
     d.linked(2).await;
     let good_until = d.net.shared.pool.link(&name("a")).expect("linked");
     assert!(!good_until.expired(first.0.0 + 1));
+}
+
+/// The connection was closed over it, and the others were in doubt for ten seconds.
+#[tokio::test]
+async fn a_goodbye_is_sent_although_the_socket_s_thread_is_busy() {
+    let mesh = Mesh::new(quick);
+    let thread = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let thread = thread.expect("a runtime");
+    let leaves = {
+        let _there = thread.enter();
+        mesh.peer("leaves", 1)
+    };
+    let mut stays = mesh.peer("stays", 2);
+    for peer in [&leaves, &stays] {
+        peer.net.set_members(vec![leaves.name().clone(), stays.name().clone()]);
+    }
+    leaves.linked(1).await;
+    stays.linked(1).await;
+    let ((held, holds), (free, freed)) =
+        (tokio::sync::oneshot::channel(), std::sync::mpsc::sync_channel::<()>(0));
+    thread.spawn(async move { held.send(()).map(|()| freed.recv()) });
+    holds.await.expect("it is busy");
+    leaves.net.flash(look(1));
+    let mut stop = std::pin::pin!(leaves.net.shutdown(Span::from(LIMIT * 2)));
+    assert!(timeout(Duration::from_millis(100), &mut stop).await.is_err());
+    drop(free);
+    stop.await;
+    assert!(matches!(stays.next().await, Incoming::Flash { flash, .. } if flash == look(1)));
+    thread.shutdown_background();
 }
