@@ -245,7 +245,7 @@ impl Mesh {
         Self::start(["alpha", "beta", "gamma"].map(Plan::new))
     }
 
-    /// Waits until each sees all alive, with their reports.
+    /// Waits until each sees all alive, with their reports, and past the moment for which a new cluster is closed.
     pub fn agree(&self) {
         for peer in &self.peers {
             until(&format!("{} sees all", peer.name), || {
@@ -253,6 +253,7 @@ impl Mesh {
                 let clusters = list["clusters"].as_array().cloned().unwrap_or_default();
                 let good = |c: &&Value| {
                     c["liveness"] == "alive"
+                        && c["closed"] != "has not heard yet which tenants are limited"
                         && (c["witness"] == true || !c["gpus"].as_object().is_none_or(|g| g.is_empty()))
                 };
                 let alive = clusters.iter().filter(good).count();
