@@ -73,13 +73,8 @@ fn look(n: u8) -> Flash {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flash_reaches_sixteen_once() {
-    // A flash may be lost with its link or to its age, which 120 handshakes on a busy machine can bring about.
-    let mesh = Mesh::new(|config| {
-        quick(config);
-        let never = Span::from(LIMIT * 4);
-        (config.linger, config.idle_timeout, config.flash_ttl) = (never, never, never);
-        config.hello_timeout = never;
-    });
+    // Of each pair one calls. Where both do, `linked` holds before one connection is retired, and a flash may go with it.
+    let mesh = Mesh::new(|config| config.dial_stagger = LIMIT.into());
     let mut peers: [Peer; 16] = mesh.peers();
     for peer in &peers {
         peer.linked(15).await;

@@ -69,7 +69,9 @@ struct Peer {
 
 impl Peer {
     async fn next(&mut self) -> Incoming {
-        timeout(LIMIT, self.incoming.recv()).await.expect("in time").expect("the peer runs")
+        let next = timeout(LIMIT, self.incoming.recv()).await;
+        next.unwrap_or_else(|_| panic!("nothing came to {}: {:?}", self.name(), self.net.counters()))
+            .expect("the peer runs")
     }
     fn name(&self) -> &PeerName {
         self.net.identity().name()
