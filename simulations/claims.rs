@@ -4,20 +4,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use starling::base::units::{Bytes, MilliCpu};
-use starling::base::{Instant, JobId, PeerName, Rng, Span, StoreId, WallTime};
-use starling::core::api::{AttemptKey, BackendEvent};
-use starling::core::message::SPEAKS;
-use starling::core::{
-    BackendCommand, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now, Output, Peer,
-    Write,
-};
-use starling::model::report::{
+use starling_base::units::{Bytes, MilliCpu};
+use starling_base::{Instant, JobId, PeerName, Rng, Span, StoreId, WallTime};
+use starling_core::Peer;
+use starling_model::report::{
     BuildReport, CapacityReport, ContactReport, Inventory, Item, LinkSample, Liveness, MemberView,
     NodeCapacity, QueueReport, Report, Terms, View,
 };
-use starling::model::spec_input::parse_spec;
-use starling::model::{JobRecord, JobState, Outcome};
+use starling_model::spec_input::parse_spec;
+use starling_model::{JobRecord, JobState, Outcome};
+use starling_protocol::api::{AttemptKey, BackendEvent};
+use starling_protocol::message::SPEAKS;
+use starling_protocol::{
+    BackendCommand, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now, Output, Write,
+};
 
 enum Event {
     Message(PeerName, PeerName, Box<Message>),
@@ -511,9 +511,9 @@ fn a_job_waits_for_its_data_where_moving_it_takes_longer() {
 #[test]
 fn other_weights_are_taken_at_once_and_said() {
     let mut net = Net::new(&[("a", 1), ("b", 9), ("c", 9)]);
-    let mut policies = starling::model::Policies::default();
+    let mut policies = starling_model::Policies::default();
     // Only load counts for balanced jobs from now on.
-    policies.0[0] = starling::model::Weights([0, 0, 0, 0, 0, 1_000]);
+    policies.0[0] = starling_model::Weights([0, 0, 0, 0, 0, 1_000]);
     for peer in ["a", "b", "c"] {
         net.input(&name(peer), Input::Policies(Box::new(policies.clone())));
     }

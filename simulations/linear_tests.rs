@@ -1,12 +1,11 @@
 //! The checker itself: what it accepts, what it refuses, and that it agrees with trying every order.
 
-use starling::base::{BoundedVec, Epoch, Home, PeerName, Rng, Span, StoreId, TraceId, WallTime};
-use starling::model::record::{Birth, CancelIntent, Change, Refused};
-use starling::model::spec::{Communication, JobSpec, OnLostContact, PlacementSpec, Run, Then};
-use starling::model::{JobRecord, JobState, Outcome, Placement, Resources};
-
-use starling::model::linear::job::{Ask, JobHistory, Op, Told, one_change};
-use starling::model::linear::{Interval, Register, RegisterOp, Sequential, Verdict, check};
+use starling_base::{BoundedVec, Epoch, Home, PeerName, Rng, Span, StoreId, TraceId, WallTime};
+use starling_model::linear::job::{Ask, JobHistory, Op, Told, one_change};
+use starling_model::linear::{Interval, Register, RegisterOp, Sequential, Verdict, check};
+use starling_model::record::{Birth, CancelIntent, Change, Refused};
+use starling_model::spec::{Communication, JobSpec, OnLostContact, PlacementSpec, Run, Then};
+use starling_model::{JobRecord, JobState, Outcome, Placement, Resources};
 
 fn span(call: u64, ret: u64) -> Interval {
     Interval { call, ret: Some(ret) }

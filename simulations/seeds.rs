@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
-use starling::base::Span;
+use starling_base::Span;
 
 use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 

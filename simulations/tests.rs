@@ -7,7 +7,7 @@ mod scenarios;
 mod trace;
 mod world;
 
-use starling::base::{Rng, Span};
+use starling_base::{Rng, Span};
 use world::{Bug, FAULTS, Faults, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.

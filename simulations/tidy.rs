@@ -1,4 +1,4 @@
-//! What no compiler checks: imports go one way, files say what they are and stay small, bincode stays in
+//! Rules that no compiler checks: the core does no I/O, files say what they are and stay small, bincode stays in
 //! the codec, and nothing outside the tests unwraps.
 
 #[path = "deploy.rs"]
@@ -7,9 +7,10 @@ mod deploy;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Lowest first: a file imports only its own or lower layers. `app` wires them; only main.rs knows it.
-const LAYERS: [&str; 9] =
-    ["base", "model", "core", "transport", "runtime", "backends", "data", "surface", "app"];
+/// The crates that do no I/O. Cargo keeps imports going one way.
+const PURE: [&str; 6] = ["base", "model", "scheduler", "protocol", "alerts", "core"];
+/// Source files with an `impl Peer` block. New subsystems borrow a `Context` instead, so this only shrinks.
+const IMPL_PEER_FILES: usize = 36;
 const LINES_MAX: usize = 500;
 /// The words of a file that is longer, in front of its reason.
 const EXCUSE: &str = "// tidy: long because ";
@@ -137,43 +138,9 @@ fn is_test(path: &str) -> bool {
     })
 }
 
-fn layer(path: &str) -> Option<usize> {
-    let first = path.split('/').next().unwrap_or_default().trim_end_matches(".rs");
-    LAYERS.iter().position(|l| *l == first)
-}
-
-/// The layers that code names as `crate::layer`, with their lines; also those in `use crate::{…}`.
-fn imports(code: &str) -> Vec<(usize, usize)> {
-    let mut found = Vec::new();
-    for root in ["crate::", "starling::"] {
-        for (at, _) in code.match_indices(root) {
-            let line = code[..at].lines().count().max(1);
-            let after = &code[at + root.len()..];
-            let names: Vec<&str> = match after.strip_prefix('{') {
-                None => vec![after],
-                Some(list) => {
-                    let mut depth = 0;
-                    let split = |c: char| {
-                        match c {
-                            '{' => depth += 1,
-                            '}' => depth -= 1,
-                            _ => {}
-                        }
-                        c == ',' && depth == 0 || depth < 0
-                    };
-                    let group = &list[..list.find(';').unwrap_or(list.len())];
-                    group.split(split).map(str::trim).collect()
-                }
-            };
-            for name in names {
-                let word: String = name.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-                if let Some(layer) = LAYERS.iter().position(|l| *l == word) {
-                    found.push((line, layer));
-                }
-            }
-        }
-    }
-    found
+/// The crate that a file belongs to.
+fn member(path: &str) -> &str {
+    path.split('/').next().unwrap_or_default()
 }
 
 fn lines_with<'a>(code: &'a str, words: &'a str) -> impl Iterator<Item = usize> + 'a {
@@ -184,25 +151,6 @@ fn report(what: &str, wrong: Vec<String>) {
     assert!(wrong.is_empty(), "{what}:\n  {}", wrong.join("\n  "));
 }
 
-#[test]
-fn imports_go_one_way() {
-    let mut wrong = Vec::new();
-    let mut seen = 0;
-    for source in sources().iter().filter(|s| !is_test(&s.path)) {
-        // main.rs and lib.rs belong to no layer: the one starts the program, the other names the layers.
-        let Some(own) = layer(&source.path) else { continue };
-        for (line, theirs) in imports(&source.code) {
-            seen += 1;
-            if theirs > own {
-                let (path, own, theirs) = (&source.path, LAYERS[own], LAYERS[theirs]);
-                wrong.push(format!("src/{path}:{line}: {own} imports {theirs}"));
-            }
-        }
-    }
-    assert!(seen > 200, "saw only {seen} imports");
-    report("a file imports only its own or lower layers", wrong);
-}
-
 /// The core and what it stands on do no I/O, wait for nothing and read no clock.
 #[test]
 fn the_core_is_a_function() {
@@ -210,12 +158,41 @@ fn the_core_is_a_function() {
         ["tokio", "std::fs", "std::net::Tcp", "std::net::Udp", "std::thread", "std::process", "std::env"];
     let clocks = ["std::time::Instant", "SystemTime", ".await", "async "];
     let mut wrong = Vec::new();
-    for source in sources().iter().filter(|s| layer(&s.path).is_some_and(|l| l <= 2) && !is_test(&s.path)) {
+    for source in sources().iter().filter(|s| PURE.contains(&member(&s.path)) && !is_test(&s.path)) {
         for word in banned.iter().chain(&clocks) {
             wrong.extend(lines_with(&source.code, word).map(|l| format!("src/{}:{l}: {word}", source.path)));
         }
     }
-    report("base, model and core take time, randomness and messages from their caller", wrong);
+    report("the pure crates take time, randomness and messages from their caller", wrong);
+}
+
+/// An edit to the core must rebuild little, and the simulator must build without the network code.
+#[test]
+fn only_the_driver_and_the_node_depend_on_the_core() {
+    let uses_core = |s: &&Source| s.path.contains('/') && s.code.contains("starling_core");
+    let sources = sources();
+    let mut users: Vec<&str> = sources.iter().filter(uses_core).map(|s| member(&s.path)).collect();
+    users.dedup();
+    assert_eq!(users, ["driver", "node"]);
+}
+
+/// A member that is missing from `default-members` is silently left out of `cargo test`.
+#[test]
+fn cargo_test_covers_every_member() {
+    let manifest = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml")).unwrap();
+    let manifest: toml::Table = manifest.parse().unwrap();
+    let list = |key: &str| manifest["workspace"][key].as_array().unwrap().clone();
+    let missing = list("members").into_iter().filter(|m| !list("default-members").contains(m));
+    report("every member is a default member", missing.map(|m| m.to_string()).collect());
+}
+
+#[test]
+fn no_new_file_extends_peer() {
+    let files = sources().iter().filter(|s| !is_test(&s.path) && s.code.contains("impl Peer {")).count();
+    assert_eq!(
+        files, IMPL_PEER_FILES,
+        "give a new subsystem a `Context`; lower the number when one is converted"
+    );
 }
 
 #[test]
@@ -243,10 +220,10 @@ fn long_files_say_why() {
 #[test]
 fn bincode_stays_in_the_codec() {
     let mut wrong = Vec::new();
-    for source in sources().iter().filter(|s| s.path != "transport/codec.rs") {
+    for source in sources().iter().filter(|s| s.path != "protocol/codec.rs") {
         wrong.extend(lines_with(&source.code, "bincode").map(|l| format!("src/{}:{l}", source.path)));
     }
-    report("only transport/codec.rs knows bincode", wrong);
+    report("only protocol/codec.rs knows bincode", wrong);
 }
 
 #[test]
@@ -265,8 +242,8 @@ fn the_walk_sees_what_it_should() {
          fn f<'a>(x: &'a str) { g('\"', '\\'', '\\u{41}'); crate::core::h() }\n\
          #[cfg(test)]\nmod tests { use crate::surface; fn t() { x.unwrap(); } }\n/* crate::data */ crate::runtime::x()",
     ));
-    let seen: Vec<(usize, &str)> = imports(&code).into_iter().map(|(l, i)| (l, LAYERS[i])).collect();
-    assert_eq!(seen, [(1, "base"), (1, "model"), (3, "core"), (6, "runtime")]);
+    assert_eq!(lines_with(&code, "crate::").collect::<Vec<_>>(), [1, 3, 6]);
+    assert!(["crate::app", "crate::surface", "crate::data"].iter().all(|hidden| !code.contains(hidden)));
     assert_eq!(lines_with(&code, ".unwrap()").count(), 0);
     assert_eq!(lines_with("a\nb.unwrap()", ".unwrap()").collect::<Vec<_>>(), [2]);
     assert!(is_test("surface/api/tests_mesh.rs") && is_test("core/tests/x.rs") && !is_test("core/peer.rs"));

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling::base::{Bytes, Instant, MilliCpu, PeerName, Span, StoreId, WallTime};
-use starling::core::message::{AnswerBody, RecordKey, RegisterBody, SPEAKS};
-use starling::core::{
-    BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
-    Output, Peer,
-};
-use starling::model::report::{
+use starling_base::{Bytes, Instant, MilliCpu, PeerName, Span, StoreId, WallTime};
+use starling_core::Peer;
+use starling_model::report::{
     BuildReport, CapacityReport, ContactReport, HealthReport, Liveness, MemberView, QueueReport, View,
 };
-use starling::model::spec::JobSpec;
-use starling::model::spec_input::parse_spec;
-use starling::model::{NodeCapacity, Report};
-use starling::transport::codec;
+use starling_model::spec::JobSpec;
+use starling_model::spec_input::parse_spec;
+use starling_model::{NodeCapacity, Report};
+use starling_protocol::message::{AnswerBody, RecordKey, RegisterBody, SPEAKS};
+use starling_protocol::{
+    BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
+    Output, codec,
+};
 
 use super::{Cost, Load};
 use crate::trace::agenda::Agenda;

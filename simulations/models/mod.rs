@@ -21,9 +21,8 @@ mod whole;
 
 use check::{Report, Run};
 pub use command::command;
-pub use invariants::{ALL, sentence};
-
 use forgetting::Forgetting;
+pub use invariants::{ALL, sentence};
 use invariants::{I1, I2, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2};
 use keys::Keys;
 use lease::{Lease, Sizes};

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use starling::base::{BoundedVec, Home, Instant, PeerName, Span, StoreId, WallTime};
-use starling::core::acceptor::{Acceptor, Room};
-use starling::core::api::Output;
-use starling::core::api::Pace;
-use starling::core::message::{
+use starling_base::{BoundedVec, Home, Instant, PeerName, Span, StoreId, WallTime};
+use starling_core::Peer;
+use starling_core::register::acceptor::{Acceptor, Room};
+use starling_model::record::{Change, ContactChange, contact_id};
+use starling_model::report::{Liveness, MemberView, View};
+use starling_model::{ContactRecord, JobRecord, Placement};
+use starling_protocol::api::{Output, Pace};
+use starling_protocol::message::{
     Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
 };
-use starling::core::value::Value;
-use starling::core::{CoreConfig, DiskImage, Input, Now, Peer};
-use starling::model::record::{Change, ContactChange, contact_id};
-use starling::model::report::{Liveness, MemberView, View};
-use starling::model::{ContactRecord, JobRecord, Placement};
+use starling_protocol::value::Value;
+use starling_protocol::{CoreConfig, DiskImage, Input, Now};
 
 use super::models::production::new_job;
 

@@ -10,15 +10,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::OnceLock;
 
-use starling::base::{BoundedVec, ContactId, Epoch, Home, PeerName, StoreId, TraceId, WallTime};
-use starling::core::acceptor::{Acceptor, Room};
-use starling::core::message::{AnswerBody, Ballot, Origin, RegisterBody, RegisterRequest};
-use starling::core::value::{Encoded, Value};
-use starling::model::record::{Change, ContactChange, contact_id};
-use starling::model::spec_input::parse_spec;
-use starling::model::{
+use starling_base::{BoundedVec, ContactId, Epoch, Home, PeerName, StoreId, TraceId, WallTime};
+use starling_core::register::acceptor::{Acceptor, Room};
+use starling_model::record::{Change, ContactChange, contact_id};
+use starling_model::spec_input::parse_spec;
+use starling_model::{
     AttemptSummary, Birth, Checkpoint, ContactRecord, JobRecord, JobState, Outcome, Placement,
 };
+use starling_protocol::message::{AnswerBody, Ballot, Origin, RegisterBody, RegisterRequest};
+use starling_protocol::value::{Encoded, Value};
 
 /// A job's record as far as the models tell records apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
@@ -442,7 +442,7 @@ pub fn contact_is_certified() -> bool {
     let contact = real_contact(Contact { incarnation: 1, nonce: 1, held: true });
     let id = contact_id(&contact.cluster, contact.series, &contact.homes);
     Origin::Contact(contact.cluster, contact.series, contact.homes.to_vec()).key()
-        == starling::core::message::RecordKey::Contact(id)
+        == starling_protocol::message::RecordKey::Contact(id)
 }
 
 /// One real acceptor's answers to requests in a row, and where they leave it.

@@ -5,8 +5,8 @@
 //! steps. The lease is taken as its rule (what "lease" establishes): an incarnation is taken over only when nothing
 //! bound to it runs, and nothing begins under one that was. Each job wants one GPU; the limit is two.
 
-use starling::base::{BoundedVec, ContactId, Home, PeerName, StoreId};
-use starling::model::tenant::{Amount, Binding, Escrow, LedgerChange, LedgerRecord, Limits};
+use starling_base::{BoundedVec, ContactId, Home, PeerName, StoreId};
+use starling_model::tenant::{Amount, Binding, Escrow, LedgerChange, LedgerRecord, Limits};
 use stateright::{Model, Property};
 
 use super::Bug;
@@ -126,7 +126,7 @@ fn ledger(rows: &[Option<Row>; CLUSTERS]) -> LedgerRecord {
     let mut ledger = LedgerRecord::new("t", homes).apply(&set).expect("limits");
     for (c, row) in rows.iter().enumerate() {
         if let Some(row) = row {
-            let share = starling::model::tenant::Share {
+            let share = starling_model::tenant::Share {
                 home: home(c),
                 held: gpus(row.held),
                 spent: 0,

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use starling::base::Rng;
-use starling::base::units::{Bytes, MilliCpu};
-use starling::core::books::{Books, Need, WHOLE};
-use starling::model::NodeCapacity;
+use starling_base::Rng;
+use starling_base::units::{Bytes, MilliCpu};
+use starling_model::NodeCapacity;
+use starling_scheduler::books::{Books, Need, WHOLE};
 
 /// Rows of one table that are read.
 const ROWS_MAX: usize = 1_000_000;

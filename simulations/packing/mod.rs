@@ -16,12 +16,11 @@ use std::process::ExitCode;
 
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
-use serde_json::json;
-use starling::base::Rng;
-use starling::core::books::{Books, Need, WHOLE};
-use starling::core::schedule::nodes::{Choice, Fit, Mix, fit};
-
 use load::{Node, Pod};
+use serde_json::json;
+use starling_base::Rng;
+use starling_scheduler::books::{Books, Need, WHOLE};
+use starling_scheduler::schedule::nodes::{Choice, Fit, Mix, fit};
 
 pub const USAGE: &str = "simulate packing [--nodes FILE --jobs FILE] [--peers 16] [--claims 3] [--first] [--load 1.3] [--seed S] [--seeds N]
                [--count N] [--only NAME,NAME] [--svg FILE] [--json]";

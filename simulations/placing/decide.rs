@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Instant as Clock;
 
 use serde_json::json;
-use starling::base::{Bytes, Instant, Rng, Span, WallTime};
-use starling::core::placement::{Ask, Index};
-use starling::model::JobSpec;
-use starling::model::report::{Inventory, Item, LinkSample, View};
+use starling_base::{Bytes, Instant, Rng, Span, WallTime};
+use starling_model::JobSpec;
+use starling_model::report::{Inventory, Item, LinkSample, View};
+use starling_scheduler::placement::{Ask, Index};
 
 use super::{Args, edit, job, member, node};
 

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use starling::base::units::{Bytes, MilliCpu};
-use starling::base::{Instant, PeerName, StoreId};
-use starling::model::report::{
+use starling_base::units::{Bytes, MilliCpu};
+use starling_base::{Instant, PeerName, StoreId};
+use starling_model::report::{
     CapacityReport, Inventory, Liveness, MemberView, NodeCapacity, QueueReport, Report, Terms,
 };
-use starling::model::spec_input::parse_spec;
-use starling::model::{JobSpec, Resources};
+use starling_model::spec_input::parse_spec;
+use starling_model::{JobSpec, Resources};
 
 pub const USAGE: &str =
     "simulate decide [--clusters N] [--nodes N] [--decisions N] [--classes N] [--seed S] [--json]

@@ -10,13 +10,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use starling::base::{Bytes, Instant, Rng, Span, WallTime};
-use starling::core::placement::score::USD_PER_GPU_HOUR;
-use starling::core::placement::{Ask, Index, Pick};
-use starling::model::JobSpec;
-use starling::model::policy::{POLICIES, Policies, Term, Weights};
-use starling::model::report::{Inventory, Item, LinkSample, MemberView, View};
-use starling::model::spec::Policy;
+use starling_base::{Bytes, Instant, Rng, Span, WallTime};
+use starling_model::JobSpec;
+use starling_model::policy::{POLICIES, Policies, Term, Weights};
+use starling_model::report::{Inventory, Item, LinkSample, MemberView, View};
+use starling_model::spec::Policy;
+use starling_scheduler::placement::score::USD_PER_GPU_HOUR;
+use starling_scheduler::placement::{Ask, Index, Pick};
 
 use super::picture::{Panel, svg};
 use super::tables::Tables;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling::base::Rng;
+use starling_base::Rng;
 
 /// Regions, and what lies between each two of them.
 pub struct Tables {

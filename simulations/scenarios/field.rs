@@ -4,20 +4,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling::base::units::{Bytes, MilliCpu};
-use starling::base::{Instant, JobId, PeerName, Span, StoreId, WallTime};
-use starling::core::api::{AttemptKey, Pace, StopReason};
-use starling::core::message::SPEAKS;
-use starling::core::{
-    BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
-    Output, Peer,
-};
-use starling::model::report::{
+use starling_base::units::{Bytes, MilliCpu};
+use starling_base::{Instant, JobId, PeerName, Span, StoreId, WallTime};
+use starling_core::Peer;
+use starling_model::report::{
     BuildReport, CapacityReport, ContactReport, HealthReport, Liveness, MemberView, QueueReport, View,
 };
-use starling::model::spec::JobSpec;
-use starling::model::spec_input::parse_spec;
-use starling::model::{NodeCapacity, Outcome, Report};
+use starling_model::spec::JobSpec;
+use starling_model::spec_input::parse_spec;
+use starling_model::{NodeCapacity, Outcome, Report};
+use starling_protocol::api::{AttemptKey, Pace, StopReason};
+use starling_protocol::message::SPEAKS;
+use starling_protocol::{
+    BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
+    Output,
+};
 
 const SYNC: Span = Span::millis(1);
 const VIEW_EVERY: Span = Span::secs(1);

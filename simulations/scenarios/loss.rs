@@ -2,7 +2,7 @@
 //!
 //! Chaos on the real binary found jobs that took two graces: their owners had not been the first to take the contact over.
 
-use starling::base::Span;
+use starling_base::Span;
 
 use super::field::{Field, Timing, bound, job};
 use super::{HOUR, gpus};

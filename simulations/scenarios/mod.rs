@@ -5,12 +5,11 @@ mod loss;
 
 use std::collections::BTreeMap;
 
-use starling::base::Span;
-use starling::core::{ClientRequest, ClientResponse};
-use starling::model::tenant::LimitsPatch;
-use starling::model::{JobState, NodeCapacity};
-
 use field::{FREED, Field, job, name, nodes};
+use starling_base::Span;
+use starling_model::tenant::LimitsPatch;
+use starling_model::{JobState, NodeCapacity};
+use starling_protocol::{ClientRequest, ClientResponse};
 
 const MODEL: &str = "A100-80G";
 const HOUR: Span = Span::secs(3_600);
@@ -172,7 +171,7 @@ fn the_model_that_was_asked_for_is_the_one_that_runs_it() {
     let wanted = "resources: {gpus: 8, gpu: A100-80G}\n";
     let spec = |name: &str| {
         let mut spec = job(name, 1, 8, "");
-        let parsed = starling::model::spec_input::parse_spec(format!("run: work\n{wanted}").as_bytes());
+        let parsed = starling_model::spec_input::parse_spec(format!("run: work\n{wanted}").as_bytes());
         spec.resources = parsed.expect("a job file").spec.resources;
         spec
     };

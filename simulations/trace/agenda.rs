@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
-use starling::base::Instant;
+use starling_base::Instant;
 
 struct Entry<E> {
     at: Instant,

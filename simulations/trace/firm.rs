@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling::base::Span;
-use starling::core::schedule::elsewhere::{Elsewhere, Keep};
+use starling_base::Span;
+use starling_scheduler::schedule::elsewhere::{Elsewhere, Keep};
 
 use super::load::Site;
 use super::rivals::Sim;

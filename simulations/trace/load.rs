@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use starling::base::{Instant, Rng, Span};
-use starling::model::timestamp;
+use starling_base::{Instant, Rng, Span};
+use starling_model::timestamp;
 
 /// GPUs of a node, where the table does not say.
 pub const NODE_GPUS: u32 = 8;

@@ -7,14 +7,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use starling::base::{Instant, PeerName, Rng, Span, WallTime};
-use starling::core::api::{AttemptKey, Pace};
-use starling::core::{
+use starling_base::{Instant, PeerName, Rng, Span, WallTime};
+use starling_core::Peer;
+use starling_model::Outcome;
+use starling_model::report::{MemberView, View};
+use starling_protocol::api::{AttemptKey, Pace};
+use starling_protocol::{
     BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Message, Now,
-    Output, Peer,
+    Output,
 };
-use starling::model::Outcome;
-use starling::model::report::{MemberView, View};
 
 use super::agenda::Agenda;
 use super::load::Trace;

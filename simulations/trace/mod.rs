@@ -17,12 +17,12 @@ use std::process::ExitCode;
 
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
-use starling::base::{Rng, Span};
-
-use crate::world::RttMatrix;
 use load::Trace;
 use result::{Row, words};
 use rivals::Rival;
+use starling_base::{Rng, Span};
+
+use crate::world::RttMatrix;
 
 pub const USAGE: &str =
     "simulate trace [--jobs FILE --nodes FILE] [--months 10,11|all] [--rtt FILE] [--load 0.9] [--scale nodes|arrivals]

@@ -1,7 +1,7 @@
 //! What a run comes to: times of all jobs, and how they stand beside the central scheduler's.
 
 use serde_json::{Value, json};
-use starling::base::{Instant, Span};
+use starling_base::{Instant, Span};
 
 use super::load::Trace;
 

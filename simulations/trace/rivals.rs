@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use starling::base::{Instant, PeerName, Rng, Span};
-use starling::core::placement;
-use starling::core::schedule::{Config, Decision, Request, Scheduler};
-use starling::model::NodeCapacity;
-use starling::model::report::{QueueReport, View};
+use starling_base::{Instant, PeerName, Rng, Span};
+use starling_model::NodeCapacity;
+use starling_model::report::{QueueReport, View};
+use starling_scheduler::placement;
+use starling_scheduler::schedule::{Config, Decision, Request, Scheduler};
 
 use super::agenda::Agenda;
 use super::firm::{Firm, ROUND_EVERY};

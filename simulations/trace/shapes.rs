@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling::base::units::{Bytes, MilliCpu};
-use starling::base::{Instant, PeerName, Span, StoreId};
-use starling::core::message::SPEAKS;
-use starling::model::report::{
+use starling_base::units::{Bytes, MilliCpu};
+use starling_base::{Instant, PeerName, Span, StoreId};
+use starling_model::report::{
     BuildReport, CapacityReport, ContactReport, HealthReport, Liveness, MemberView, QueueReport,
 };
-use starling::model::spec::JobSpec;
-use starling::model::spec_input::parse_spec;
-use starling::model::{NodeCapacity, Report, Resources};
+use starling_model::spec::JobSpec;
+use starling_model::spec_input::parse_spec;
+use starling_model::{NodeCapacity, Report, Resources};
+use starling_protocol::message::SPEAKS;
 
 use super::load::{Job, Site};
 

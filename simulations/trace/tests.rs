@@ -1,12 +1,13 @@
 //! A small trace, generated: what must hold for the large ones, in seconds.
 
+use starling_base::{Rng, Span};
+
 use super::load::{Scale, Site, gang, generate, read};
 use super::mesh::Setting;
 use super::result::Row;
 use super::rivals::Rival;
 use super::{Net, one};
 use crate::world::RttMatrix;
-use starling::base::{Rng, Span};
 
 fn setting(seed: u64) -> Setting {
     Setting { replicas: 1, claims: 3, seed, trace: false }

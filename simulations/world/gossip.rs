@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use starling::base::{Instant, Span};
-use starling::core::Input;
-use starling::model::Report;
-use starling::model::report::{BuildReport, HealthReport, Liveness, MemberView, View};
+use starling_base::{Instant, Span};
+use starling_model::Report;
+use starling_model::report::{BuildReport, HealthReport, Liveness, MemberView, View};
+use starling_protocol::Input;
 
 use super::{Event, World, shapes};
 
@@ -109,7 +109,7 @@ impl World {
             queue: None,
             contact: None,
             health: None,
-            build: Some(BuildReport { version: String::new(), wire: starling::core::message::SPEAKS }),
+            build: Some(BuildReport { version: String::new(), wire: starling_protocol::message::SPEAKS }),
             links: Vec::new(),
             data: None,
             images: None,

@@ -1,10 +1,10 @@
 //! Attempts as a machine runs them, each under a guard with its own deadline; and the ledger of every
 //! execution, which is judged without asking Starling.
 
-use starling::base::{ContactId, Instant, JobId, Span, WallTime};
-use starling::core::api::{AttemptKey, StartCommand, StopReason};
-use starling::core::{BackendCommand, BackendEvent};
-use starling::model::Outcome;
+use starling_base::{ContactId, Instant, JobId, Span, WallTime};
+use starling_model::Outcome;
+use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
+use starling_protocol::{BackendCommand, BackendEvent};
 
 use super::scenario::Bug;
 use super::{Event, World};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use starling::base::{JobId, Span};
-use starling::core::api::AttemptKey;
-use starling::model::linear::Verdict;
-use starling::model::linear::job::JobHistory;
-use starling::model::{JobRecord, JobState};
+use starling_base::{JobId, Span};
+use starling_model::linear::Verdict;
+use starling_model::linear::job::JobHistory;
+use starling_model::{JobRecord, JobState};
+use starling_protocol::api::AttemptKey;
 
 use super::guards::Execution;
 use super::users::Act;
@@ -242,7 +242,7 @@ impl World {
             lost: self.net.lost,
             repeated: self.net.repeated,
             trace_hash: self.hash,
-            simulated: self.t.since(starling::base::Instant(0)),
+            simulated: self.t.since(starling_base::Instant(0)),
             settled: self.settled,
             settle_bound: self.scenario.settle_bound(),
             reserved: self.reserved.kept.len(),

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use starling::base::{ContactId, Instant, PeerName, Rng, Span, StoreId, WallTime};
-use starling::core::api::{AttemptKey, Flash, Pace};
-use starling::core::{BackendEvent, CoreConfig, DiskImage, Input, Now, Output, Peer, Table, Write};
-use starling::model::Outcome;
-use starling::model::report::{ContactReport, QueueReport, View};
-use starling::runtime::store::LogImage;
+use starling_base::{ContactId, Instant, PeerName, Rng, Span, StoreId, WallTime};
+use starling_core::Peer;
+use starling_model::Outcome;
+use starling_model::report::{ContactReport, QueueReport, View};
+use starling_protocol::api::{AttemptKey, Flash, Pace};
+use starling_protocol::{BackendEvent, CoreConfig, DiskImage, Input, Now, Output, Table, Write};
+use starling_store::LogImage;
 
 use super::guards::Running;
 use super::scenario::{Bug, MARGIN, RHO_MILLI};
@@ -339,7 +340,7 @@ impl World {
                     if let (Table::Acceptors, [b't', id @ ..], Some(_)) =
                         (write.table, &*write.key, &write.value)
                     {
-                        self.users.buried.extend(id.try_into().map(starling::base::JobId));
+                        self.users.buried.extend(id.try_into().map(starling_base::JobId));
                     }
                     batch.writes.push(write);
                 }

@@ -20,13 +20,6 @@ mod users;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use starling::base::{Instant, PeerName, Rng, Span, StoreId};
-use starling::core::api::{AttemptKey, Flash};
-use starling::core::message::DiskWord;
-use starling::core::{BackendEvent, Input, Message};
-use starling::model::Outcome;
-
-use crate::trace::agenda::Agenda;
 use guards::{Execution, GAP};
 pub use judge::Outcomes;
 use machine::Machine;
@@ -36,7 +29,14 @@ pub use network::RttMatrix;
 #[allow(unused_imports, reason = "the command draws its faults")]
 pub use scenario::Faults;
 pub use scenario::{Bug, FAULTS, Fixed, Scenario};
+use starling_base::{Instant, PeerName, Rng, Span, StoreId};
+use starling_model::Outcome;
+use starling_protocol::api::{AttemptKey, Flash};
+use starling_protocol::message::DiskWord;
+use starling_protocol::{BackendEvent, Input, Message};
 use users::{Act, Users};
+
+use crate::trace::agenda::Agenda;
 
 /// What happens at one time.
 #[derive(Debug, Clone)]

@@ -1,7 +1,7 @@
 //! Faults, each from a process of its own that draws when, where and for how long from the seed.
 
-use starling::base::{Instant, Rng, Span, StoreId};
-use starling::core::{DiskImage, Input, Write};
+use starling_base::{Instant, Rng, Span, StoreId};
+use starling_protocol::{DiskImage, Input, Write};
 
 use super::network::Cut;
 use super::scenario::{Bug, Shape};
@@ -218,7 +218,7 @@ impl World {
         let rows = m.disk.tables.iter().flat_map(|(table, rows)| {
             rows.iter().map(|(k, v)| Write { table: *table, key: k.clone(), value: Some(v.clone()) })
         });
-        let kept: Vec<Write> = rows.filter(starling::core::outlives_quarantine).collect();
+        let kept: Vec<Write> = rows.filter(starling_core::outlives_quarantine).collect();
         let mut disk = DiskImage::default();
         super::machine::apply(&mut disk, &kept);
         (m.disk, m.flushed) = (disk.clone(), disk);

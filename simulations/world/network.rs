@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use starling::base::{PeerName, Rng, Span};
-use starling::core::Message;
-use starling::core::message::{AnswerBody, DiskWord, RegisterAnswer, RegisterBody};
+use starling_base::{PeerName, Rng, Span};
+use starling_protocol::Message;
+use starling_protocol::message::{AnswerBody, DiskWord, RegisterAnswer, RegisterBody};
 
 use super::scenario::Bug;
 use super::{Event, World};

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
-use starling::base::{Instant, JobId, Rng, Span, WallTime};
-use starling::core::api::NodeShare;
-use starling::core::{ClientRequest, ClientResponse, Input, Table};
-use starling::model::JobState;
-use starling::model::record::Birth;
-use starling::model::reserve::{Asked, At, reservation};
+use starling_base::{Instant, JobId, Rng, Span, WallTime};
+use starling_model::JobState;
+use starling_model::record::Birth;
+use starling_model::reserve::{Asked, At, reservation};
+use starling_protocol::api::NodeShare;
+use starling_protocol::{ClientRequest, ClientResponse, Input, Table};
 
 use super::users::Act;
 use super::{Event, World, shapes};
@@ -73,7 +73,7 @@ impl World {
     }
 
     /// A job of a world with reservations: some are of tenants that reserve, some may be stopped, some say when they end.
-    pub(super) fn reserving_shape(&self, spec: &mut starling::model::JobSpec, shape: &mut Rng) {
+    pub(super) fn reserving_shape(&self, spec: &mut starling_model::JobSpec, shape: &mut Rng) {
         if !self.scenario.reserved {
             return;
         }

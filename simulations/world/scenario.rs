@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use starling::base::{Rng, Span};
+use starling_base::{Rng, Span};
 
 use super::network::RttMatrix;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use starling::base::Span;
-use starling::base::units::{Bytes, MilliCpu};
-use starling::model::report::CapacityReport;
-use starling::model::spec::{Communication, Group, Groups, JobSpec, OnLostContact, PlacementSpec, Run, Then};
-use starling::model::{NodeCapacity, Resources};
+use starling_base::Span;
+use starling_base::units::{Bytes, MilliCpu};
+use starling_model::report::CapacityReport;
+use starling_model::spec::{Communication, Group, Groups, JobSpec, OnLostContact, PlacementSpec, Run, Then};
+use starling_model::{NodeCapacity, Resources};
 
 /// Whose all jobs are.
 pub const TENANT: &str = "default";

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling::base::{JobId, Span};
-use starling::core::api::{AttemptKey, ClientError};
-use starling::core::{ClientRequest, ClientResponse, Input};
-use starling::model::linear::Interval;
-use starling::model::linear::job::{Ask, Op, Told};
-use starling::model::tenant::LimitsPatch;
-use starling::model::{JobRecord, JobState};
+use starling_base::{JobId, Span};
+use starling_model::linear::Interval;
+use starling_model::linear::job::{Ask, Op, Told};
+use starling_model::tenant::LimitsPatch;
+use starling_model::{JobRecord, JobState};
+use starling_protocol::api::{AttemptKey, ClientError};
+use starling_protocol::{ClientRequest, ClientResponse, Input};
 
 use super::scenario::Bug;
 use super::{Event, World, shapes};
@@ -195,7 +195,7 @@ impl World {
         // What is not on disk yet may be forgotten in a crash.
         let row = format!("card/{}", shapes::TENANT).into_bytes();
         let noted = |m: &super::machine::Machine| {
-            let row = m.disk.tables.get(&starling::core::Table::Meta).and_then(|meta| meta.get(&row));
+            let row = m.disk.tables.get(&starling_protocol::Table::Meta).and_then(|meta| meta.get(&row));
             let card = row.and_then(|row| serde_json::from_slice::<serde_json::Value>(row).ok());
             // It begins without limits.
             card.is_some_and(|card| card["removed"] == false)
@@ -234,7 +234,7 @@ impl World {
             return;
         }
         let Some(i) = self.any_peer() else { return };
-        let mut shape = starling::base::Rng::new(self.scenario.seed ^ (n as u64) << 32);
+        let mut shape = starling_base::Rng::new(self.scenario.seed ^ (n as u64) << 32);
         let gpus = [1, 1, 2, 4, 8][shape.below(5) as usize];
         let key = shape.chance(0.5).then(|| format!("key-{n}"));
         let never = self.scenario.never_of;

@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn ids_are_in_the_order_of_their_bytes() {
-        let mut rng = crate::base::Rng::new(1);
+        let mut rng = crate::Rng::new(1);
         for _ in 0..10_000 {
             // Mostly equal, so that every byte decides now and then.
             let mut one = || {

@@ -177,6 +177,15 @@ impl std::str::FromStr for Span {
     }
 }
 
+/// The time of one step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Now {
+    /// For every decision.
+    pub mono: Instant,
+    /// For people.
+    pub wall: WallTime,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,4 +1,4 @@
-//! Work that tests count: a cost is held to what it may grow with, never to time.
+//! Counts operations for tests, so that a test can bound an algorithm's cost without measuring time.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -16,24 +16,24 @@ mod why;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
-
-use super::acceptor::{Value, ValueError};
-use super::api::{
+use starling_base::text::{WORDS_MAX, node_list, words};
+use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, TraceId, WallTime};
+use starling_model::record::{Birth, Change, NOTE_MAX};
+use starling_model::spec::JobSpec;
+use starling_model::staging::{PartState, Staging};
+use starling_model::trace::{self, SpanNote};
+use starling_model::{AttemptSummary, JobRecord, Outcome, Placement};
+use starling_protocol::api::{
     AttemptKey, AttemptView, BackendCommand, BackendEvent, ClaimView, CoreConfig, Flash, NodeShare, Now,
     Output, StartCommand, StopReason, Table, Write,
 };
-use super::message::{Claim, Message, Origin, Prospects, Terms};
+use starling_protocol::message::{Claim, Message, Origin, Prospects, Terms};
+use starling_scheduler::schedule::{Request, Scheduler};
+
 use super::peer::{Peer, Timer};
-use super::propose::{OpResult, PATIENCE, Task};
-use super::purpose::Purpose;
-use super::schedule::{Request, Scheduler};
-use crate::base::text::{WORDS_MAX, node_list, words};
-use crate::base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, TraceId, WallTime};
-use crate::model::record::{Birth, Change, NOTE_MAX};
-use crate::model::spec::JobSpec;
-use crate::model::staging::{PartState, Staging};
-use crate::model::trace::{self, SpanNote};
-use crate::model::{AttemptSummary, JobRecord, Outcome, Placement};
+use crate::completion::Purpose;
+use crate::register::acceptor::{Value, ValueError};
+use crate::register::proposer::{OpResult, PATIENCE, Task};
 
 /// Time between notice and kill of a drain, a cancel.
 const NOTICE: Span = Span::secs(10);
@@ -208,7 +208,7 @@ pub(super) struct Executor {
     /// GPUs of all claims.
     queued_gpus: u64,
     /// What others wait for in the queue of the scheduler below.
-    waiting_below: super::api::Waiting,
+    waiting_below: starling_protocol::api::Waiting,
     flashed: Option<(Instant, BTreeMap<String, u32>)>,
     /// When places and estimates were made, and of which state of the queue.
     places_of: Option<(Instant, u64)>,
@@ -268,7 +268,7 @@ impl Executor {
             kept: Vec::new(),
             reported: None,
             queued_gpus: 0,
-            waiting_below: super::api::Waiting::default(),
+            waiting_below: starling_protocol::api::Waiting::default(),
             flashed: None,
             places_of: None,
             told_first: None,
@@ -404,7 +404,7 @@ impl Executor {
 
     pub fn attempts_view(&self, now: Instant) -> Vec<AttemptView> {
         #[cfg(test)]
-        crate::base::work::count("attempts_view");
+        starling_base::work::count("attempts_view");
         let view = |(key, a): (&AttemptKey, &Attempt)| AttemptView {
             job: key.job,
             epoch: key.epoch,

@@ -3,35 +3,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::acceptor::{Acceptor, ValueError};
-use super::ageing::Ageing;
-use super::agree::Agreeing;
-use super::api::{
-    BackendCommand, CoreConfig, DiskImage, Event, Flash, Input, InspectReport, Look, Now, Output, Table,
-    Write,
+use starling_base::{Home, Instant, JobId, PeerName, Rng, Span};
+use starling_model::policy::Policies;
+use starling_model::report::{Liveness, View};
+use starling_model::trace::SpanNote;
+use starling_protocol::api::{
+    BackendCommand, CoreConfig, DiskImage, Durations, Event, Flash, Input, InspectReport, Look, Now, Output,
+    Table, Write,
 };
-use super::arrays::Arrays;
-use super::client::Clients;
-use super::contact::Contacts;
-use super::durations::Durations;
+use starling_protocol::message::{Message, Prospects, RecordKey, SPEAKS_TERMS, Terms};
+use starling_protocol::ring::Ring;
+use starling_scheduler::placement::Index;
+
 use super::executor::Executor;
-use super::groups::Gangs;
-use super::keys::Keys;
-use super::later::Later;
-use super::message::{Message, Prospects, RecordKey, SPEAKS_TERMS, Terms};
-use super::owner::Owner;
-use super::past::Past;
-use super::placement::Index;
-use super::propose::Proposer;
-use super::rehome::Keeper;
-use super::reserve::{Gatherings, Keeping};
-use super::ring::Ring;
-use super::tenants::Tenants;
-use super::watch::Watch;
-use crate::base::{Home, Instant, JobId, PeerName, Rng, Span};
-use crate::model::policy::Policies;
-use crate::model::report::{Liveness, View};
-use crate::model::trace::SpanNote;
+use crate::idempotency::Keys;
+use crate::invariant_monitor::Watch;
+use crate::jobs::arrays::Arrays;
+use crate::jobs::groups::Gangs;
+use crate::jobs::owner::Owner;
+use crate::jobs::requests::Clients;
+use crate::lease::Contacts;
+use crate::quota::Tenants;
+use crate::register::acceptor::{Acceptor, ValueError};
+use crate::register::anti_entropy::Agreeing;
+use crate::register::deferred_replication::Later;
+use crate::register::proposer::Proposer;
+use crate::register::repair::Keeper;
+use crate::register::retention_clock::Ageing;
+use crate::register::rollback_detection::Past;
+use crate::reservations::{Gatherings, Keeping};
 
 /// What wakes the core.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,9 +53,9 @@ pub(super) enum Timer {
     /// A search for a job's homes ends.
     Locate(u64),
     /// A key's question goes out again, or ends.
-    Key(crate::base::KeyId),
+    Key(starling_base::KeyId),
     /// The executor tries a close or a start report again.
-    Attempt(super::api::AttemptKey),
+    Attempt(starling_protocol::api::AttemptKey),
     /// Home sets that are not what they should be, and records that were kept long enough.
     Sweep,
     /// What others have seen of this disk, and are told of it.
@@ -140,7 +140,7 @@ impl Peer {
         };
         peer.begin_life();
         let live: Vec<JobId> =
-            peer.acceptor.jobs().filter(|r| !r.state.is_final()).map(crate::model::JobRecord::id).collect();
+            peer.acceptor.jobs().filter(|r| !r.state.is_final()).map(starling_model::JobRecord::id).collect();
         for job in live {
             peer.drive_soon(job);
         }
@@ -229,7 +229,7 @@ impl Peer {
     }
 
     /// A home's last accepted record: a hint.
-    pub fn hint(&self, job: &JobId) -> Option<&crate::model::JobRecord> {
+    pub fn hint(&self, job: &JobId) -> Option<&starling_model::JobRecord> {
         self.acceptor.job(job)
     }
 
@@ -357,10 +357,14 @@ impl Peer {
         let key = RecordKey::Job(job);
         let origin = self.acceptor.slot(&key).map(|slot| slot.origin.clone());
         match (origin, self.acceptor.held_at(&key)) {
-            (Some(super::message::Origin::Job(birth)), Some((generation, homes))) if generation > 0 => {
+            (Some(starling_protocol::message::Origin::Job(birth)), Some((generation, homes)))
+                if generation > 0 =>
+            {
                 Message::Held { birth, generation, homes }
             }
-            (Some(super::message::Origin::Job(birth)), _) => Message::Located { job, birth: Some(birth) },
+            (Some(starling_protocol::message::Origin::Job(birth)), _) => {
+                Message::Located { job, birth: Some(birth) }
+            }
             _ => Message::Located { job, birth: None },
         }
     }

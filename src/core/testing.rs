@@ -1,8 +1,8 @@
 //! What the core's own tests begin with.
 
-use super::api::{CoreConfig, Pace};
-use crate::base::{PeerName, Span, StoreId};
-use crate::model::spec::JobSpec;
+use starling_base::{PeerName, Span, StoreId};
+use starling_model::spec::JobSpec;
+use starling_protocol::api::{CoreConfig, Pace};
 
 /// A peer's name.
 pub fn name(text: &str) -> PeerName {
@@ -38,5 +38,5 @@ pub fn config(peer: &str, store: StoreId) -> CoreConfig {
 /// A small job.
 pub fn spec() -> JobSpec {
     let text = b"name: waits\nrun: sleep 1\nresources: {cpus: 1}\non_lost_contact: {grace: never}";
-    crate::model::spec_input::parse_spec(text).expect("a spec").spec
+    starling_model::spec_input::parse_spec(text).expect("a spec").spec
 }

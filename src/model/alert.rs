@@ -6,8 +6,7 @@
 use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::base::{IncidentId, Span, WallTime};
+use starling_base::{IncidentId, Span, WallTime};
 
 /// What can be wrong. The text of each is stable: in the configuration, the API and the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
@@ -316,8 +315,9 @@ impl AlertsReport {
 
 #[cfg(test)]
 mod tests {
+    use starling_base::text::words;
+
     use super::*;
-    use crate::base::text::words;
 
     #[test]
     fn ids_are_the_same_everywhere_and_kinds_read_back() {

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::{JobId, TraceId, WallTime};
 
 use super::record::{Birth, JobRecord, JobState, Refused};
 use super::spec::JobSpec;
-use crate::base::{JobId, TraceId, WallTime};
 
 /// Indices of one array: a bit of each is kept in its record, which is written again with every change.
 pub const INDICES_MAX: usize = 10_000;

@@ -1,9 +1,10 @@
 //! Index lists, what a child is, and how an array and a waiting job come to their ends.
 
+use starling_base::{BoundedVec, Home, PeerName, StoreId};
+
 use super::*;
-use crate::base::{BoundedVec, Home, PeerName, StoreId};
-use crate::model::record::{CancelIntent, Change};
-use crate::model::spec_input::parse_spec;
+use crate::record::{CancelIntent, Change};
+use crate::spec_input::parse_spec;
 
 fn array(text: &str) -> ArraySpec {
     ArraySpec::parse(text).unwrap_or_else(|e| panic!("{text}: {e}"))

@@ -21,11 +21,11 @@ pub use alerts::{AlertsConfig, NotifierConfig, Through};
 pub use keys::SECTIONS;
 pub use kubernetes::KubernetesBackendConfig;
 pub use schedule::{GpuSets, ScheduleConfig};
+use starling_base::{Bytes, PeerName, Span};
 
 use super::input::Mistake;
 use super::policy::Policies;
 use super::report::{Item, NodeCapacity, Terms};
-use crate::base::{Bytes, PeerName, Span};
 
 /// Bytes of a configuration file.
 pub const DOCUMENT_BYTES_MAX: usize = 256 * 1024;

@@ -4,7 +4,7 @@
 //! names only. A name that is not in the catalogue is kept as it is, so any accelerator can be
 //! scheduled by its name. Form factors (SXM, PCIe) are not part of a name; where one matters, use a label.
 
-use crate::base::Bytes;
+use starling_base::Bytes;
 
 /// Bytes of a name.
 pub const NAME_BYTES_MAX: usize = 63;

@@ -12,11 +12,11 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::{BoundedVec, Epoch, Home, JobId, PeerName, Span, WallTime};
 
 use super::array::ArraySpec;
 use super::record::{AttemptSummary, JobRecord, JobState, Outcome, Placement, Refused};
 use super::spec::JobSpec;
-use crate::base::{BoundedVec, Epoch, Home, JobId, PeerName, Span, WallTime};
 
 /// Bytes that the placement of one group may take in the record: asked for at submission, so that it can be placed later.
 pub const PLACED_BYTES: usize = 1_200;

@@ -1,9 +1,10 @@
 //! What each change to a job with groups does, and that no order of them, by owners that know little, lets two epochs run.
 
+use starling_base::{BoundedVec, ContactId, Home, PeerName, Rng, StoreId, TraceId};
+
 use super::*;
-use crate::base::{BoundedVec, ContactId, Home, PeerName, Rng, StoreId, TraceId};
-use crate::model::record::{Birth, CancelIntent, Change};
-use crate::model::spec_input::parse_spec;
+use crate::record::{Birth, CancelIntent, Change};
+use crate::spec_input::parse_spec;
 
 const SPEC: &str = "name: pair\nrun: x\ncommunication: async\nretries: 2\ngroups:\n- {name: left, nodes: 2, resources: \
                     {gpus: 4}}\n- {name: right, resources: {gpus: 1}}\n- {name: third}\n";

@@ -11,7 +11,7 @@ use super::spec::{JobSpec, Run};
 use super::spec_input::{self, parse_spec};
 
 fn docs(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(path)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(path)
 }
 
 fn read(path: &Path) -> String {

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::text::{node_list, words};
+use starling_base::{
+    BoundedVec, ContactId, Epoch, Home, JobId, KeyId, PeerName, Span, SpanId, TraceId, WallTime,
+};
 
 use super::array::{ArrayChange, ArrayOf, ArrayState};
 use super::groups::{GroupOf, GroupsChange, GroupsState};
 use super::reserve::{ReserveChange, ReserveState};
 use super::spec::JobSpec;
-use crate::base::text::{node_list, words};
-use crate::base::{
-    BoundedVec, ContactId, Epoch, Home, JobId, KeyId, PeerName, Span, SpanId, TraceId, WallTime,
-};
 
 /// Largest encoded record.
 pub const RECORD_BYTES_MAX: usize = 64 * 1024;
@@ -45,8 +45,9 @@ pub struct Birth {
 }
 
 fn hash(parts: &[&[u8]]) -> [u8; 32] {
-    #[cfg(test)]
-    crate::base::work::count("digest");
+    // Counted in debug builds, so that tests in other crates can bound the number of digests.
+    #[cfg(debug_assertions)]
+    starling_base::work::count("digest");
     let mut ctx = digest::Context::new(&digest::SHA256);
     for part in parts {
         ctx.update(&(part.len() as u64).to_be_bytes());
@@ -162,7 +163,7 @@ pub struct Placement {
 }
 
 /// Bytes of what a cluster says of an end.
-pub(crate) const NOTE_MAX: usize = 300;
+pub const NOTE_MAX: usize = 300;
 
 /// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -1,8 +1,9 @@
 //! What each change to a job's record does, and what it refuses.
 
+use starling_base::StoreId;
+
 use super::*;
-use crate::base::StoreId;
-use crate::model::spec_input::parse_spec;
+use crate::spec_input::parse_spec;
 
 fn record(spec: &str) -> JobRecord {
     let home = Home { peer: PeerName::new("a").expect("a name"), store: StoreId([1; 16]) };

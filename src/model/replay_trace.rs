@@ -2,9 +2,10 @@
 
 use std::io::{self, Read};
 
+use starling_base::{Rng, Span};
+
 use super::input::{show, words};
 use super::timestamp;
-use crate::base::{Rng, Span};
 
 /// Bytes of a trace file.
 pub const BYTES_MAX: u64 = 256 << 20;

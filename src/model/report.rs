@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use super::partitions::SlurmReport;
-use crate::base::text::words;
-use crate::base::{
+use starling_base::text::words;
+use starling_base::{
     Bytes, ContactId, Epoch, Home, Instant, JobId, MilliCpu, PeerName, Span, StoreId, WallTime,
 };
+
+use super::partitions::SlurmReport;
 
 /// One node, or several alike.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -287,7 +287,8 @@ fn is_zero_8(n: &u8) -> bool {
     *n == 0
 }
 
-pub(crate) mod queue_flash;
+#[doc(hidden)]
+pub mod queue_flash;
 
 /// Facet `contact`: the contact record that new attempts are bound to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

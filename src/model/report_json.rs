@@ -6,12 +6,11 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::{Span, WallTime};
 
-use super::gpu;
 use super::input::{Field, Fields, Key, Mistake, Mistakes, from_json, words};
 use super::report::Report;
-use super::timestamp;
-use crate::base::{Span, WallTime};
+use super::{gpu, timestamp};
 
 /// Bytes of a status report document.
 pub const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
@@ -149,9 +148,10 @@ fn read(root: Field, m: &mut Mistakes) -> Option<StatusReport> {
 
 #[cfg(test)]
 mod tests {
+    use starling_base::{Bytes, Instant, MilliCpu, PeerName, StoreId};
+
     use super::*;
-    use crate::base::{Bytes, Instant, MilliCpu, PeerName, StoreId};
-    use crate::model::report::{CapacityReport, HealthReport, NodeCapacity, QueueReport};
+    use crate::report::{CapacityReport, HealthReport, NodeCapacity, QueueReport};
 
     const SEED: &str = r#"{ "cluster_id": "cn-huawei-beijing-01", "gpu_nodes": 32, "gpu_busy": 12, "gpu_free": 20,
         "gpu_models": ["A100-80G", "A800-40G"], "queued_jobs": 3, "avg_cpu_usage": 0.42, "avg_gpu_usage": 0.35,

@@ -6,11 +6,11 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::{MilliCpu, PeerName, Span, WallTime};
 
 use super::record::Refused;
 use super::spec::{JobSpec, OnLostContact, PlacementSpec, Resources, Run, limits};
 use super::{JobRecord, JobState};
-use crate::base::{MilliCpu, PeerName, Span, WallTime};
 
 /// Clusters of one reservation.
 pub const CLUSTERS_MAX: usize = 8;
@@ -328,9 +328,10 @@ impl JobRecord {
 
 #[cfg(test)]
 mod tests {
+    use starling_base::{BoundedVec, Home, StoreId, TraceId};
+
     use super::*;
-    use crate::base::{BoundedVec, Home, StoreId, TraceId};
-    use crate::model::record::{Birth, CancelIntent, Change};
+    use crate::record::{Birth, CancelIntent, Change};
 
     fn name(text: &str) -> PeerName {
         PeerName::new(text).expect("a name")

@@ -1,7 +1,8 @@
 //! `#SBATCH` lines: what they say, by line and long name. Pure; what is made of them is decided elsewhere.
 
+use starling_base::Span;
+
 use super::spec::{Run, WarnSignal};
-use crate::base::Span;
 
 /// One option of one `#SBATCH` line.
 #[derive(Debug, Clone, PartialEq, Eq)]

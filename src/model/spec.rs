@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::{Bytes, MilliCpu, PeerName, Span};
 
 use super::array::{After, ArraySpec};
-use crate::base::{Bytes, MilliCpu, PeerName, Span};
 
 /// Limits that a spec must keep; `spec_input` refuses what exceeds them, naming the field.
 pub mod limits {

@@ -3,9 +3,8 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::base::text::words;
-use crate::base::{Bytes, Span, WallTime, secrets};
+use starling_base::text::words;
+use starling_base::{Bytes, Span, WallTime, secrets};
 
 /// Parts that are told of one attempt.
 pub const PARTS_MAX: usize = 64;

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 use ring::digest;
 use serde::{Deserialize, Serialize};
+use starling_base::{BoundedVec, Bytes, ContactId, Home, LedgerId, MilliCpu, PeerName, Span};
 
 use super::record::{Birth, Refused};
 use super::spec::{JobSpec, Resources};
-use crate::base::{BoundedVec, Bytes, ContactId, Home, LedgerId, MilliCpu, PeerName, Span};
 
 /// Clusters that may stand in one ledger, and those of them that may hold something at once; what they take stays
 /// within a record's size.

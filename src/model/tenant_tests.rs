@@ -1,7 +1,8 @@
 //! The ledger and the cluster's half of a share, alone and together under crashes.
 
+use starling_base::{Rng, StoreId};
+
 use super::*;
-use crate::base::{Rng, StoreId};
 
 fn home(n: u8) -> Home {
     Home { peer: PeerName::new(&format!("p{n}")).expect("a name"), store: StoreId([n; 16]) }
@@ -123,7 +124,7 @@ fn a_share_lives_as_long_as_its_longest_grace() {
 
 #[test]
 fn limits_say_what_is_wrong_with_them_and_what_never_fits() {
-    let job = |text: &str| crate::model::spec_input::parse_spec(text.as_bytes()).expect("a spec").spec;
+    let job = |text: &str| crate::spec_input::parse_spec(text.as_bytes()).expect("a spec").spec;
     let limits = Limits { gpus: Some(8), guaranteed: 2, borrow: Some(2), ..Limits::default() };
     assert_eq!(limits.ceiling()[0], Some(4));
     let big = job("{run: x, nodes: 2, resources: {gpus: 4}}");
@@ -173,7 +174,7 @@ fn a_full_ledger_stays_within_a_records_size() {
         full = full.apply(&change).expect("room");
     }
     let bytes = serde_json::to_vec(&full).expect("json").len();
-    assert!(bytes < crate::model::record::RECORD_BYTES_MAX, "{bytes} bytes");
+    assert!(bytes < crate::record::RECORD_BYTES_MAX, "{bytes} bytes");
     for held in [gpus(1), Amount::ZERO] {
         let refused = full.apply(&moves(201, held, 1, 1)).expect_err("one cluster too many").to_string();
         assert!(refused.contains("clusters"), "{refused}");

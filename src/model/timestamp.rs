@@ -1,9 +1,8 @@
 //! Dates as people and traces write them, in UTC.
 
+use starling_base::WallTime;
 use time::format_description::well_known::Rfc3339;
 use time::{Date, Month, OffsetDateTime, PrimitiveDateTime, Time};
-
-use crate::base::WallTime;
 
 /// `2025-06-01T12:00:00Z`: whole seconds, UTC.
 pub fn to_rfc3339(at: WallTime) -> String {

@@ -9,9 +9,9 @@ use std::str::FromStr;
 use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::{Bytes, Epoch, JobId, PeerName, SpanId, TraceId, WallTime, secrets};
 
 use super::record::{AttemptSummary, JobRecord};
-use crate::base::{Bytes, Epoch, JobId, PeerName, SpanId, TraceId, WallTime, secrets};
 
 /// The job's whole life, from its submission to its end.
 pub const JOB: &str = "job";
@@ -115,7 +115,7 @@ impl SpanNote {
 
     /// With a few words. Spans go to collectors: what opens a door is taken out of them.
     pub fn note(self, note: impl AsRef<str>) -> Self {
-        Self { note: crate::base::text::cut(secrets::scrub(note.as_ref(), &[]), NOTE_MAX), ..self }
+        Self { note: starling_base::text::cut(secrets::scrub(note.as_ref(), &[]), NOTE_MAX), ..self }
     }
 
     /// With what was moved.

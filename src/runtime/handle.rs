@@ -8,15 +8,15 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::Stream;
 use serde::{Deserialize, Serialize};
+use starling_base::{PeerName, Span, StoreId, WallTime};
+use starling_model::alert::AlertsReport;
+use starling_model::report::View;
+use starling_model::spec_input::SpecDefaults;
+use starling_protocol::api::{AttemptKey, Event};
+use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::sync::broadcast;
 
 use super::eventlog::EventLog;
-use crate::base::{PeerName, Span, StoreId, WallTime};
-use crate::core::api::{AttemptKey, Event};
-use crate::core::{ClientRequest, ClientResponse};
-use crate::model::alert::AlertsReport;
-use crate::model::report::View;
-use crate::model::spec_input::SpecDefaults;
 
 /// An API request that this peer passes to another, whose router answers it as its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

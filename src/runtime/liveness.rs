@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::{Instant, PeerName, Span};
-use crate::model::report::Liveness;
+use starling_base::{Instant, PeerName, Span};
+use starling_model::report::Liveness;
 
 /// What is known of one other member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use async_trait::async_trait;
 use bytes::Bytes;
 pub use quinn::{RecvStream, SendStream};
-
-use crate::base::{PeerName, Span, StoreId};
-use crate::core::api::Flash;
-use crate::core::message::Message;
+use starling_base::{PeerName, Span, StoreId};
+use starling_protocol::api::Flash;
+use starling_protocol::message::Message;
 
 /// Largest head of a request.
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;

@@ -20,13 +20,13 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use starling_base::{MeshId, PeerName, Span, WallTime};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::oid_registry::OID_SIG_ED25519;
 
 use super::identity::{IdentityError, Issued};
 use super::keys::{PublicKey, SecretKey};
-use crate::base::{MeshId, PeerName, Span, WallTime};
 
 /// The DNS name in every certificate: constant, so that the stock verifier runs and nothing is told.
 pub(super) const DNS_NAME: &str = "mesh.internal";

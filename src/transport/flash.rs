@@ -11,16 +11,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_base::PeerName;
+use starling_protocol::api::Flash;
+use starling_protocol::codec::{self, CodecError, Kind};
 use tokio::time::Instant;
 
 use super::api::Incoming;
-use super::codec::{self, CodecError, Kind};
 use super::inbox::Room;
 use super::link::{Item, Lane, Link};
 use super::shared::{Shared, lock};
 use super::wire::{Control, FlashFrame, FrameError};
-use crate::base::PeerName;
-use crate::core::api::Flash;
 
 /// Flashes of one origin that may overtake each other.
 const WINDOW: u64 = 1_024;

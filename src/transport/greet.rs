@@ -8,16 +8,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream, VarInt};
+use starling_base::PeerName;
+use starling_base::text::words;
+use starling_protocol::codec::{self, Kind};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use super::codec::{self, Kind};
 use super::link::{Met, close};
 use super::shared::{GREETINGS_MAX, Shared};
 use super::wire::{FrameError, Greeting, HELLO_BYTES_MAX, Hello, read_frame, write_value};
 use super::{certs, join, tls};
-use crate::base::PeerName;
-use crate::base::text::words;
 
 /// So begins why a dial failed, where the other side is of this mesh and takes no link from this peer: its words follow.
 pub const REFUSES: &str = "it refuses this peer: ";

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use arc_swap::ArcSwap;
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use starling_base::{MeshId, PeerName, Span, WallTime};
+use starling_host::private;
 use tracing::info;
 
 use super::certs::{self, Authority, Proven};
 use super::keys::{PublicKey, SecretKey};
-use super::private;
 use super::state::{read_optional, unpem, write_atomic};
-use crate::base::{MeshId, PeerName, Span, WallTime};
 
 /// Certificates live this long unless configured otherwise.
 pub const LIFETIME: Span = Span::secs(30 * 86_400);

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use starling_protocol::codec::FRAME_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::api::Incoming;
-use super::codec::FRAME_BYTES_MAX;
 
 /// Items that may wait on either way in; bytes are bounded apart.
 const ITEMS_MAX: usize = 4_096;

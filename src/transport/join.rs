@@ -6,16 +6,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, VarInt};
+use starling_base::Span;
+use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::api::{JOIN_ANSWER_BYTES_MAX, JOIN_BYTES_MAX, JoinHandler, NetError};
-use super::codec::{self, Kind};
 use super::link::close;
 use super::shared::{Shared, lock};
 use super::wire::{self, FrameError};
 use super::{certs, tls};
-use crate::base::Span;
 
 /// Questions answered at once.
 const AT_ONCE_MAX: usize = 8;

@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, SendStream, VarInt};
+use starling_base::{PeerName, StoreId};
+use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::codec::{self, Kind};
 use super::shared::{Shared, lock};
 use super::wire::{FrameError, Hello};
-use crate::base::{PeerName, StoreId};
 
 /// Why a connection was closed, as its other end reads it.
 pub(super) mod close {

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{RecvStream, VarInt};
+use starling_base::{PeerName, Span, WallTime};
+use starling_model::report::LinkSample;
+use starling_protocol::codec::{self, CodecError, Kind};
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
 use super::certs;
-use super::codec::{self, CodecError, Kind};
 use super::link::{Link, close};
 use super::shared::{Shared, lock};
 use super::wire::{Control, FrameError};
-use crate::base::{PeerName, Span, WallTime};
-use crate::model::report::LinkSample;
 
 /// Smallest and largest probe.
 const PROBE_BYTES: std::ops::RangeInclusive<u64> = 256 * 1024..=4 * 1024 * 1024;
@@ -306,10 +306,10 @@ mod tests {
     fn probes_keep_within_their_share_of_any_link() {
         let net = super::super::NetConfig::new(
             "127.0.0.1:0".parse().expect("an address"),
-            crate::base::StoreId([1; 16]),
+            starling_base::StoreId([1; 16]),
             1,
         );
-        let settings = crate::model::config::Config::default().timing;
+        let settings = starling_model::config::Config::default().timing;
         assert_eq!((net.probe_share_milli, settings.probe_share_milli), (5, 5));
         assert_eq!(Some(net.probe_every), settings.probe_every);
         for every in [net.probe_every, Span::secs(1)] {

@@ -9,6 +9,11 @@ use bytes::Bytes;
 use prometheus_client::registry::{Registry, Unit};
 use quinn::VarInt;
 use ring::rand::SecureRandom as _;
+use starling_base::{PeerName, Span, WallTime};
+use starling_model::report::LinkSample;
+use starling_protocol::api::Flash;
+use starling_protocol::codec::{self, FRAME_BYTES_MAX, Kind};
+use starling_protocol::message::{DiskWord, Message};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -16,16 +21,11 @@ use super::api::{
     Admission, Directory, GOSSIP_BYTES_MAX, HEAD_BYTES_MAX, Incoming, JoinHandler, NetConfig, NetError,
     RecvStream, SendStream,
 };
-use super::codec::{self, FRAME_BYTES_MAX, Kind};
 use super::identity::{Identity, Issued};
 use super::inbox::Arrivals;
 use super::link::{BATCH_BYTES_MAX, Item, Lane, close};
 use super::shared::{Parts, Shared, lock};
 use super::{certs, dial, flash, greet, relay, tls, upkeep};
-use crate::base::{PeerName, Span, WallTime};
-use crate::core::api::Flash;
-use crate::core::message::{DiskWord, Message};
-use crate::model::report::LinkSample;
 
 /// Room in a frame for a relay's head.
 const RELAY_ROOM: usize = 1_024;

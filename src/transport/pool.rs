@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use starling_base::{PeerName, StoreId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -12,7 +13,6 @@ use super::link::Link;
 use super::meter::Meter;
 use super::shared::lock;
 use super::wire::Hello;
-use crate::base::{PeerName, StoreId};
 
 /// A link that ends earlier was none.
 const LIVED_MIN: Duration = Duration::from_secs(5);

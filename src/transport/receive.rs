@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
+use starling_base::PeerName;
+use starling_protocol::codec::{self, CodecError, FRAME_BYTES_MAX, Kind};
+use starling_protocol::message::Message;
 use tokio::time::timeout;
 use tracing::info;
 
 use super::api::{GOSSIP_BYTES_MAX, HEAD_BYTES_MAX, Incoming};
-use super::codec::{self, CodecError, FRAME_BYTES_MAX, Kind};
 use super::inbox::Room;
 use super::link::{Link, close};
 use super::shared::{Shared, lock};
 use super::wire::{self, CONTROL_BYTES_MAX, Control, FrameError};
 use super::{dial, flash, meter, relay};
-use crate::base::PeerName;
-use crate::core::message::Message;
 
 /// A frame that takes longer than this to arrive is given up.
 const STREAM_DEADLINE: Duration = Duration::from_secs(30);

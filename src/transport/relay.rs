@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream, VarInt};
+use starling_base::PeerName;
+use starling_protocol::codec::{self, Kind};
 use tokio::time::timeout;
 use tracing::debug;
 
 use super::api::{HEAD_BYTES_MAX, Incoming, NetError};
-use super::codec::{self, Kind};
 use super::inbox::Room;
 use super::link::{Item, Lane, Link, close};
 use super::receive;
 use super::shared::{Shared, lock};
 use super::wire::{self, FrameError, RelayHead};
-use crate::base::PeerName;
 
 /// Relays tried for one request.
 const RELAYS_TRIED_MAX: usize = 3;

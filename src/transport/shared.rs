@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use prometheus_client::metrics::histogram::Histogram;
 use serde::Serialize;
+use starling_base::{PeerName, Rng};
+use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -12,10 +15,6 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
 use super::api::{Admission, Directory, NetConfig, NetError};
-use super::certs;
-use super::codec::{self, Kind};
-use prometheus_client::metrics::histogram::Histogram;
-
 use super::counters::Counters;
 use super::flash::Flashes;
 use super::identity::{Identity, Issued};
@@ -24,8 +23,7 @@ use super::join::Gate;
 use super::link::{Item, Lane, Link, Met, close};
 use super::pool::Pool;
 use super::wire::{Control, FrameError, Hello, Proof};
-use super::{receive, tls};
-use crate::base::{PeerName, Rng};
+use super::{certs, receive, tls};
 
 /// Requests passed on for others at once.
 const RELAYED_REQUESTS_MAX: usize = 64;

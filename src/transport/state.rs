@@ -6,9 +6,9 @@ use std::path::Path;
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
+use starling_host::private;
 
 use super::identity::IdentityError;
-use crate::transport::private;
 
 /// No key or certificate file is larger.
 const FILE_BYTES_MAX: u64 = 64 * 1024;

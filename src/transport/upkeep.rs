@@ -4,15 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_base::WallTime;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 
-use super::certs;
 use super::link::close;
-use super::meter;
 use super::shared::{Shared, lock};
 use super::wire::Control;
-use crate::base::WallTime;
+use super::{certs, meter};
 
 /// Losses within this time are told together.
 const REACH_PAUSE: Duration = Duration::from_millis(50);

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quinn::{ReadExactError, ReadToEndError, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
-
-use super::codec::{self, CodecError, HEADER_BYTES, Kind};
-use crate::base::{PeerName, StoreId};
-use crate::core::api::Flash;
+use starling_base::{PeerName, StoreId};
+use starling_protocol::api::Flash;
+use starling_protocol::codec::{self, CodecError, HEADER_BYTES, Kind};
 
 /// Largest hello.
 pub(super) const HELLO_BYTES_MAX: usize = 16 * 1024;

@@ -1,11 +1,12 @@
 //! A cluster that is not this peer's alone: its scheduler says what there is, and the books follow.
 
+use starling_protocol::api::ClusterState;
+
 use super::*;
-use crate::core::api::ClusterState;
 
 impl Peer {
     /// What kept this cluster closed is over.
-    pub(in crate::core) fn cluster_opened(&mut self) {
+    pub(crate) fn cluster_opened(&mut self) {
         self.exec.report_dirty = true;
         self.queue_changed();
     }

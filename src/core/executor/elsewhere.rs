@@ -1,12 +1,13 @@
 //! What this cluster holds for whom, for the others; and what they hold, for its queue.
 
+use starling_model::QueueReport;
+use starling_model::report::{KeepReport, Liveness};
+use starling_scheduler::schedule::elsewhere::{Elsewhere, Keep};
+
 use super::*;
-use crate::core::schedule::elsewhere::{Elsewhere, Keep};
-use crate::model::QueueReport;
-use crate::model::report::{KeepReport, Liveness};
 
 /// What is told at most: one for each reservation.
-const TOLD_MAX: usize = crate::core::schedule::RESERVATIONS_MAX;
+const TOLD_MAX: usize = starling_scheduler::schedule::RESERVATIONS_MAX;
 
 impl Peer {
     /// Tells the queue what the last view shows.

@@ -1,10 +1,11 @@
 //! A cluster's queue: claims in, grants and places out, and what it tells the others of both.
 
+use starling_model::report::{Liveness, QueueReport};
+use starling_scheduler::schedule::Decision;
+use starling_scheduler::schedule::outlook::FRONT;
+
 use super::quota::Promises;
 use super::*;
-use crate::core::schedule::Decision;
-use crate::core::schedule::outlook::FRONT;
-use crate::model::report::{Liveness, QueueReport};
 
 /// What this cluster says of itself changes at most this often.
 const REPORT_EVERY: Span = Span::millis(50);
@@ -24,7 +25,7 @@ const GATHERED_MAX: Span = Span::secs(40);
 const WAITED_MAX: Span = Span::secs(30 * 86_400);
 
 impl Peer {
-    pub(in crate::core) fn on_claim(&mut self, from: PeerName, claim: Claim, mut terms: Terms) {
+    pub(crate) fn on_claim(&mut self, from: PeerName, claim: Claim, mut terms: Terms) {
         if let Some(card) = terms.card.take() {
             self.learn_card(&card);
         }
@@ -200,7 +201,7 @@ impl Peer {
         if claim.image && !self.cfg.runs_images {
             return Some("runs no images".into());
         }
-        if !crate::core::books::fits_empty(&self.cfg.nodes, claim.nodes, &claim.resources) {
+        if !starling_scheduler::books::fits_empty(&self.cfg.nodes, claim.nodes, &claim.resources) {
             return Some("does not fit this cluster even when it is empty".into());
         }
         if self.exec.sched.beyond_buffer(&self.request_of_claim(claim, &Terms::default()), claim.epoch.0 > 1)
@@ -213,7 +214,7 @@ impl Peer {
         (self.exec.claims.len() >= CLAIMS_MAX).then(|| "the queue is full".into())
     }
 
-    pub(in crate::core) fn closed_for(&self) -> Option<String> {
+    pub(crate) fn closed_for(&self) -> Option<String> {
         match (self.draining, self.disk_full, self.exec.strays.is_empty()) {
             _ if self.exec.closed_below.is_some() => self.exec.closed_below.clone(),
             (true, ..) => Some("drains".into()),
@@ -223,7 +224,7 @@ impl Peer {
         }
     }
 
-    pub(in crate::core) fn on_withdraw(&mut self, from: &PeerName, job: JobId, epoch: Epoch) {
+    pub(crate) fn on_withdraw(&mut self, from: &PeerName, job: JobId, epoch: Epoch) {
         let theirs = |w: &Waiting| w.owner == *from && w.claim.epoch <= epoch;
         let Some(key) = self.exec.claims.get(&job).filter(|w| theirs(w)).map(|w| w.key(job)) else { return };
         // Each job that starts is withdrawn everywhere else, where mostly nobody waited for its sake.
@@ -238,7 +239,7 @@ impl Peer {
         }
     }
 
-    pub(in crate::core) fn on_queue_timer(&mut self) {
+    pub(crate) fn on_queue_timer(&mut self) {
         self.timer_in(self.cfg.pace.queue_every, Timer::Queue);
         self.tend_shares();
         self.tend_reservations();
@@ -266,7 +267,7 @@ impl Peer {
     }
 
     /// Grants are over, or something else comes of its own.
-    pub(in crate::core) fn on_grants_timer(&mut self) {
+    pub(crate) fn on_grants_timer(&mut self) {
         let released = std::mem::take(&mut self.exec.released);
         if self.drop_old_claims() || released {
             self.queue_changed();
@@ -293,7 +294,7 @@ impl Peer {
     }
 
     /// Grants what may start now, in order.
-    pub(in crate::core) fn queue_changed(&mut self) {
+    pub(crate) fn queue_changed(&mut self) {
         self.decide(None);
     }
 
@@ -361,7 +362,7 @@ impl Peer {
         self.send_away(victims, &format!("preempted for {} of priority {priority}", key.job));
     }
 
-    pub(in crate::core) fn send_away(&mut self, victims: Vec<AttemptKey>, why: &str) {
+    pub(crate) fn send_away(&mut self, victims: Vec<AttemptKey>, why: &str) {
         let mut granted = false;
         for victim in victims {
             self.count("preemptions");
@@ -403,7 +404,7 @@ impl Peer {
     }
 
     /// Says what is free when it changed: to gossip always, by flash when the GPUs did and not too often.
-    pub(in crate::core) fn flush_report(&mut self) {
+    pub(crate) fn flush_report(&mut self) {
         // A scheduler that has not answered yet has told of no nodes: that it does not is said all the same.
         let silent = self.exec.closed_below.is_none() && self.exec.reported.is_none();
         if !self.exec.report_dirty || (self.cfg.nodes.is_empty() && silent) {

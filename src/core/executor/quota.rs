@@ -1,10 +1,11 @@
-//! What tenants hold at this cluster, and claims that their limits hold back. `tenants` decides whether they may
+//! What tenants hold at this cluster, and claims that their limits hold back. `crate::quota` decides whether they may
 //! hold more.
 
+use starling_model::tenant::Amount;
+use starling_scheduler::schedule::{Decision, Running, Scheduler, Standings};
+
 use super::*;
-use crate::core::schedule::{Decision, Running, Scheduler, Standings};
-use crate::core::tenants::{Room, TenantRoom};
-use crate::model::tenant::Amount;
+use crate::quota::{Room, TenantRoom};
 
 /// Claims that were held back of which it is found, in one pass, whether they would fit.
 const HELD_MAX: usize = 32;
@@ -115,7 +116,7 @@ impl Executor {
 
     /// GPUs that nothing holds.
     pub fn gpus_free(&self) -> u64 {
-        let mut report = crate::model::QueueReport::default();
+        let mut report = starling_model::QueueReport::default();
         self.sched.books().report(&mut report);
         report.gpus_free.values().map(|n| u64::from(*n)).sum()
     }

@@ -8,7 +8,7 @@ impl Peer {
     ///
     /// From before the swap leaves until its outcome is known the attempt lives by the older of both contacts'
     /// renewals: the record may name either, and its homes time that one alone.
-    pub(in crate::core) fn rebind_attempts(&mut self) {
+    pub(crate) fn rebind_attempts(&mut self) {
         let pending = |a: &Attempt| a.phase != Phase::Closed && a.row.moving_to.is_some() && !a.rebinding;
         let again: Vec<AttemptKey> =
             self.exec.attempts.iter().filter(|(_, a)| pending(a)).map(|(k, _)| *k).collect();
@@ -59,7 +59,7 @@ impl Peer {
         self.propose(origin, Task::Job(change), Purpose::Rebind(key, to), PATIENCE);
     }
 
-    pub(in crate::core) fn rebound(&mut self, key: AttemptKey, to: (ContactId, u64), result: OpResult) {
+    pub(crate) fn rebound(&mut self, key: AttemptKey, to: (ContactId, u64), result: OpResult) {
         let Some(attempt) = self.exec.attempts.get_mut(&key) else { return };
         attempt.rebinding = false;
         match result {

@@ -1,11 +1,12 @@
 //! What a cluster does with an attempt that has ended and whose record does not say so yet.
 
+use starling_base::{BoundedVec, StoreId};
+use starling_model::Resources;
+use starling_protocol::api::{DiskImage, Now};
+
 use super::*;
-use crate::base::{BoundedVec, StoreId};
-use crate::core::api::{DiskImage, Now};
-use crate::core::past::MARK_KEY;
-use crate::core::testing::{config, name, spec};
-use crate::model::Resources;
+use crate::register::rollback_detection::MARK_KEY;
+use crate::testing::{config, name, spec};
 
 const STORE: StoreId = StoreId([1; 16]);
 
@@ -80,8 +81,8 @@ fn a_job_that_ended_here_is_not_claimed_again_before_that_is_told() {
 
 #[test]
 fn how_far_it_has_come_is_bounded_shown_while_it_starts_and_in_its_spans() {
-    use crate::base::Bytes;
-    use crate::model::staging::{Part, PartKind, PartState, Staging};
+    use starling_base::Bytes;
+    use starling_model::staging::{Part, PartKind, PartState, Staging};
     let (mut peer, key, _) = peer();
     let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
     let trail = Trail { trace: TraceId([5; 16]), placed_at: WallTime(1_000), from: None };
@@ -172,7 +173,7 @@ fn what_a_backend_says_of_an_end_is_kept_with_it_and_bounded() {
 /// with the last one, which says that the cluster is open.
 #[test]
 fn the_words_of_a_scheduler_are_told_as_one_short_line() {
-    use crate::core::api::ClusterState;
+    use starling_protocol::api::ClusterState;
     let (mut peer, key, _) = peer();
     let fits = |why: &str| why.len() <= 512 && !why.contains(char::is_control);
     let long = format!("unknown: Slurm does not answer (\u{1b}[2J\n{})", "né ".repeat(1_000));
@@ -286,9 +287,9 @@ fn a_start_does_not_look_at_all_attempts() {
     }
     peer.now.mono = Instant(7_000_001);
     peer.out.clear();
-    let before = crate::base::work::done("attempts_view");
+    let before = starling_base::work::done("attempts_view");
     peer.on_backend(BackendEvent::Started { key, at: WallTime(7_000) });
-    assert_eq!(crate::base::work::done("attempts_view"), before);
+    assert_eq!(starling_base::work::done("attempts_view"), before);
     let took = peer.out.iter().find_map(|o| match o {
         Output::Event(e) if e.kind == "attempt.started" => e.took,
         _ => None,
@@ -307,9 +308,9 @@ fn an_admission_is_held_against_its_own_nodes() {
         attempt.row.shares = vec![NodeShare { node: u32::from(n), gpus: vec![0, 1] }];
         peer.exec.attempts.insert(other, attempt);
     }
-    let before = crate::base::work::done("gpus gathered");
+    let before = starling_base::work::done("gpus gathered");
     peer.watch_admit(key, &[NodeShare { node: 3, gpus: vec![2] }]);
-    assert_eq!(crate::base::work::done("gpus gathered") - before, 2);
+    assert_eq!(starling_base::work::done("gpus gathered") - before, 2);
     assert_eq!(peer.counters().get("invariant_I6_violated"), None);
     peer.watch_admit(key, &[NodeShare { node: 3, gpus: vec![1] }]);
     assert_eq!(peer.counters().get("invariant_I6_violated"), Some(&1));
@@ -338,9 +339,9 @@ fn a_scheduler_that_never_answered_is_told_though_there_is_no_node() {
     let (mut peer, _) = Peer::recover(config("a", STORE), &DiskImage::default(), at(1)).expect("empty");
     let mut told = |ms, closed: Option<&str>| {
         let state =
-            crate::core::api::ClusterState { closed: closed.map(str::to_owned), ..Default::default() };
-        let event = crate::core::BackendEvent::Cluster(Box::new(state));
-        let out = peer.step(at(ms), crate::core::Input::Backend(event));
+            starling_protocol::api::ClusterState { closed: closed.map(str::to_owned), ..Default::default() };
+        let event = starling_protocol::BackendEvent::Cluster(Box::new(state));
+        let out = peer.step(at(ms), starling_protocol::Input::Backend(event));
         out.into_iter().find_map(|o| match o {
             Output::Report { queue, .. } => Some(queue.closed),
             _ => None,
@@ -360,7 +361,7 @@ fn a_new_disk_does_not_close_what_an_older_one_may_have_begun() {
     let placement =
         Placement { cluster: name("a"), contact, incarnation: 1, series: 1, contact_homes, at: WallTime(1) };
     let place = Change::Place { placement, epoch: Epoch(1) };
-    let record = crate::core::register_tests::record().apply(&place).expect("it is pending");
+    let record = crate::tests::register::record().apply(&place).expect("it is pending");
     let key = AttemptKey { job: record.id(), epoch: record.epoch };
     let closes = |peer: &mut Peer| {
         peer.looked(key.job, OpResult::Value { value: Value::job(record.clone()), refused: None });
@@ -374,7 +375,7 @@ fn a_new_disk_does_not_close_what_an_older_one_may_have_begun() {
 
     let (mut old, ..) = peer();
     let meta = [(b"former contacts".to_vec(), serde_json::to_vec(&[contact]).expect("plain"))].into();
-    old.contacts = crate::core::contact::Contacts::recover(&meta).expect("reads");
+    old.contacts = crate::lease::Contacts::recover(&meta).expect("reads");
     assert!(closes(&mut old), "it would have a row of it");
 }
 
@@ -384,8 +385,8 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
     let (mut peer, key, birth) = peer();
     let begin = |peer: &mut Peer, series| {
         let homes = birth.homes.clone();
-        let id = crate::model::record::contact_id(&name("a"), series, &homes);
-        let record = crate::model::ContactRecord {
+        let id = starling_model::record::contact_id(&name("a"), series, &homes);
+        let record = starling_model::ContactRecord {
             cluster: name("a"),
             series,
             homes,

@@ -1,18 +1,19 @@
 //! Why each claim waits, in words and numbers: for people who look at this cluster's queue.
 
+use starling_model::report::Liveness;
+use starling_protocol::api::Look;
+use starling_scheduler::placement::Reason;
+use starling_scheduler::schedule::stand::{Looked, Stand};
+
 use super::*;
-use crate::core::api::Look;
-use crate::core::placement::Reason;
-use crate::core::schedule::stand::{Looked, Stand};
-use crate::core::tenants::Room;
-use crate::model::report::Liveness;
+use crate::quota::Room;
 
 /// Of the first so many in line that hold no grant it is said.
 const SAID_MAX: usize = 256;
 
 impl Peer {
     /// The claims: those that hold a grant, then the others in order.
-    pub(in crate::core) fn queue_view(&self, look: Look) -> Vec<ClaimView> {
+    pub(crate) fn queue_view(&self, look: Look) -> Vec<ClaimView> {
         let (exec, now) = (&self.exec, self.now.mono);
         let made = exec.places_of.map_or(now, |(at, _)| at);
         let mut why = Why::new(self, look);
@@ -84,7 +85,7 @@ impl<'a> Why<'a> {
         let Some(left) = self.left.checked_sub(1) else { return String::new() };
         self.left = left;
         #[cfg(test)]
-        crate::base::work::count("reasons of claims");
+        starling_base::work::count("reasons of claims");
         if let Some(why) = &self.of_all {
             return why.clone();
         }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
+use starling_base::Bytes;
 
 use super::place::Place;
 use super::{Keys, Note, Refuse, Said, Table, empty, items, quantity, quoted, text};
-use crate::base::Bytes;
-use crate::model::gpu::{self, Vendor};
-use crate::model::input::words::{self, size_text};
-use crate::model::input::{Field, Mistake, Value};
-use crate::model::spec::limits;
+use crate::gpu::{self, Vendor};
+use crate::input::words::{self, size_text};
+use crate::input::{Field, Mistake, Value};
+use crate::spec::limits;
 
 /// What Huawei's plugin counts under one name.
 pub(super) const ASCEND_910: &[&str] = &["Ascend-910A", "Ascend-910B", "Ascend-910C"];

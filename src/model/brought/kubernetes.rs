@@ -5,9 +5,9 @@ use serde_json::{Map, Value as Json, json};
 use super::container::{self, Index};
 use super::place::{self, Place};
 use super::{Keys, Note, Refuse, Said, Table, items, name, text};
-use crate::model::array::AT_ONCE_MAX;
-use crate::model::input::{Field, Value};
-use crate::model::spec::limits;
+use crate::array::AT_ONCE_MAX;
+use crate::input::{Field, Value};
+use crate::spec::limits;
 
 /// What Kubernetes does where the Job does not say.
 const BACKOFF_DEFAULT: u32 = 6;
@@ -161,8 +161,8 @@ const META_OF_POD: &Table = &[
     ("creationTimestamp", Note, "a cluster wrote it"),
 ];
 
-fn missing(key: &str, line: Option<u32>, want: &str) -> crate::model::input::Mistake {
-    crate::model::input::Mistake { key: key.into(), line, value: None, want: want.into() }
+fn missing(key: &str, line: Option<u32>, want: &str) -> crate::input::Mistake {
+    crate::input::Mistake { key: key.into(), line, value: None, want: want.into() }
 }
 
 /// True for a job that waits until somebody lets it start.

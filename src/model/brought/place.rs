@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::{Keys, Said, items, text};
-use crate::model::gpu;
-use crate::model::input::{Field, Value};
+use crate::gpu;
+use crate::input::{Field, Value};
 
 /// What selectors say.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::{Keys, Note, Refuse, Said, Table, child, empty, name, pairs, text, wish};
-use crate::model::input::{Field, Mistake, Node, Value};
+use crate::input::{Field, Mistake, Node, Value};
 
 /// Keys at the top that only SkyPilot has.
 const ITS_TOP: &[&str] = &[
@@ -71,7 +71,7 @@ const LEFT: &Table = &[
 pub(super) fn is_task(node: &Node) -> bool {
     let top = pairs(node);
     let ours = |key: &str| {
-        let known = crate::model::spec_input::JOB.iter().any(|k| k.name == key);
+        let known = crate::spec_input::JOB.iter().any(|k| k.name == key);
         known && !SHARED.contains(&key)
     };
     let resources = child(node, "resources").map(pairs).unwrap_or_default();
@@ -91,7 +91,7 @@ pub(super) fn task(mut root: Keys, folder: &str, said: &mut Said) -> Map<String,
     let named = root.text("name", said);
     out.insert("name".into(), json!(name(named.as_deref().unwrap_or("task"))));
     if let Some(field) = root.take("num_nodes") {
-        let nodes = field.whole32(&mut said.wrong, 1..=crate::model::spec::limits::NODES_MAX);
+        let nodes = field.whole32(&mut said.wrong, 1..=crate::spec::limits::NODES_MAX);
         out.insert("nodes".into(), json!(nodes.unwrap_or(1)));
     }
     let resources = root.take("resources");

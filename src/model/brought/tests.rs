@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::model::spec::{JobSpec, Run};
+use crate::spec::{JobSpec, Run};
 
 fn made(text: &str) -> (JobSpec, Vec<String>) {
     match bring(text.as_bytes(), "/home/u") {
@@ -40,9 +40,9 @@ fn manifest(job: &str, pod: &str, container: &str) -> String {
 fn a_job_of_one_pod() {
     let (spec, notes) = made(include_str!("../../../docs/examples/bring/train-job.yaml"));
     assert_eq!((spec.name.as_str(), spec.nodes, spec.retries), ("finetune", 1, 2));
-    assert_eq!(spec.max_runtime, Some(crate::base::Span::secs(86_400)));
+    assert_eq!(spec.max_runtime, Some(starling_base::Span::secs(86_400)));
     assert_eq!((spec.resources.gpus, spec.resources.gpu.as_slice()), (8, &["A100-80G".to_owned()][..]));
-    assert_eq!((spec.resources.cpus.0, spec.resources.memory), (32_000, crate::base::Bytes::gib(512)));
+    assert_eq!((spec.resources.cpus.0, spec.resources.memory), (32_000, starling_base::Bytes::gib(512)));
     assert_eq!(spec.image.as_deref(), Some("registry.example.com/nlp/finetune:1.4"));
     assert_eq!(spec.env["EPOCHS"], "3");
     let Run::Argv(run) = &spec.run else { panic!("{:?}", spec.run) };
@@ -492,7 +492,7 @@ fn our_own_files_stay_ours() {
         assert_eq!(bring(text.as_bytes(), "/w"), None, "{text}");
     }
     for file in ["awk.yaml", "gang.yaml", "placed.yaml", "retry.yaml", "train.yaml", "seed-request.json"] {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/examples").join(file);
+        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/examples").join(file);
         assert_eq!(bring(&std::fs::read(path).expect("there"), "/w"), None, "{file}");
     }
 }
@@ -502,7 +502,7 @@ fn a_task_of_skypilot() {
     let (spec, notes) = made(include_str!("../../../docs/examples/bring/skypilot.yaml"));
     assert_eq!((spec.name.as_str(), spec.nodes, spec.resources.gpus), ("pretrain", 2, 2));
     assert_eq!(spec.resources.gpu, ["A100-80G", "H100"]);
-    assert_eq!((spec.resources.cpus.0, spec.resources.memory), (8_000, crate::base::Bytes::gib(64)));
+    assert_eq!((spec.resources.cpus.0, spec.resources.memory), (8_000, starling_base::Bytes::gib(64)));
     assert_eq!((spec.preemptible, spec.env["STEPS"].as_str()), (Some(true), "1000"));
     for (line, key) in [(8, "resources.use_spot"), (12, "setup"), (14, "run")] {
         assert!(
@@ -563,7 +563,7 @@ fn what_a_task_wishes_of_machines() {
     );
     assert_eq!(
         (spec.placement.labels["cloud"].as_str(), spec.resources.memory),
-        ("aws", crate::base::Bytes::gib(16))
+        ("aws", starling_base::Bytes::gib(16))
     );
     for (infra, regions, zones) in [
         ("aws/us-east-1/us-east-1a", vec!["us-east-1"], vec!["us-east-1a"]),

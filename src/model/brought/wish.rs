@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value as Json, json};
 
 use super::{Keys, Note, Refuse, Said, Table, items, text};
-use crate::model::gpu;
-use crate::model::input::{Field, Value};
+use crate::gpu;
+use crate::input::{Field, Value};
 
 const LEFT: &Table = &[
     ("disk_size", Note, "disk is not counted"),
@@ -291,7 +291,7 @@ fn recovery(field: Field, wish: &mut Wish, said: &mut Said) {
     }
     let mut keys = Keys::open_some(Some(field), said);
     if let Some(n) = keys.take("max_restarts_on_errors") {
-        wish.retries = n.whole32(&mut said.wrong, 0..=crate::model::spec::limits::RETRIES_MAX);
+        wish.retries = n.whole32(&mut said.wrong, 0..=crate::spec::limits::RETRIES_MAX);
     }
     keys.leave(
         said,

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use starling_base::{Bytes, Span};
 use toml::{Table, Value};
 
 use super::keys::{ALERTS, COMMANDS, WEBHOOKS};
-use crate::base::{Bytes, Span};
-use crate::model::alert::{AlertKind, AlertsReport, Severity};
-use crate::model::input::fill::{memory, span};
-use crate::model::input::words::{self, size_text, span_text};
-use crate::model::input::{Field, Fields, Mistakes};
+use crate::alert::{AlertKind, AlertsReport, Severity};
+use crate::input::fill::{memory, span};
+use crate::input::words::{self, size_text, span_text};
+use crate::input::{Field, Fields, Mistakes};
 
 /// Longest address of a webhook, bytes.
 const URL_BYTES_MAX: usize = 2_048;
@@ -240,7 +240,7 @@ fn read_webhook(t: &mut Fields, m: &mut Mistakes) -> Option<Through> {
     let want = "must be http://HOST[:PORT]/PATH or https://HOST[:PORT]/PATH of at most 2048 characters";
     // Whoever knows a webhook's address, or what its headers say, may send to it.
     let secret = |f: Field, m: &mut Mistakes, want: &str, good: &dyn Fn(&str) -> bool| match &f.node.value {
-        crate::model::input::Value::Text(text) if good(text) => Some(text.clone()),
+        crate::input::Value::Text(text) if good(text) => Some(text.clone()),
         _ => {
             f.wrong_secret(m, want);
             None
@@ -375,7 +375,7 @@ pub(super) fn write(c: &AlertsConfig) -> Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::config::Config;
+    use crate::config::Config;
 
     const GOOD: &str = "[alerts]\nnotify_after = \"5s\"\nlink_loss = 0.1\n[alerts.for]\ncluster = \"1s\"\nlink = \"30s\"\n\
         [[alerts.webhooks]]\nname = \"ops\"\nurl = \"https://hooks.example.com:8443/T0/secret-path?key=k3y\"\nseverity = \"critical\"\n\

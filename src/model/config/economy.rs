@@ -1,13 +1,14 @@
 //! What a place costs, what it holds, and what the policies weigh.
 
+use starling_base::Bytes;
+
 use super::keys::{DATASETS, IMAGES, PLACEMENT, WEIGHTS};
 use super::read::{path, set, table};
 use super::{Config, DatasetConfig};
-use crate::base::Bytes;
-use crate::model::input::{Field, Fields, Mistakes, words};
-use crate::model::policy::{POLICIES, Term, Weights};
-use crate::model::report::Item;
-use crate::model::spec::limits::LIST_MAX;
+use crate::input::{Field, Fields, Mistakes, words};
+use crate::policy::{POLICIES, Term, Weights};
+use crate::report::Item;
+use crate::spec::limits::LIST_MAX;
 
 /// Datasets or images of one cluster.
 const HELD_MAX: usize = 4_096;
@@ -73,7 +74,7 @@ fn twice<'a>(key: &str, names: impl Iterator<Item = &'a str>, m: &mut Mistakes) 
     for name in names {
         if !seen.insert(name) {
             let (value, want) = (Some(name.to_owned()), "is there twice: keep one of them".to_owned());
-            m.add(crate::model::input::Mistake { key: key.to_owned(), line: None, value, want });
+            m.add(crate::input::Mistake { key: key.to_owned(), line: None, value, want });
         }
     }
 }

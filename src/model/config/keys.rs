@@ -1,6 +1,6 @@
 //! Every key of a configuration.
 
-use crate::model::input::Key;
+use crate::input::Key;
 
 const fn key(name: &'static str) -> Key {
     Key { name, ready: true }

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use starling_base::Span;
 use toml::{Table, Value as Toml};
 
 use super::keys::KUBERNETES;
 use super::read::{address, path, set};
-use crate::base::Span;
-use crate::model::input::fill::{labels, span};
-use crate::model::input::words::span_text;
-use crate::model::input::{Fields, Mistakes};
-use crate::model::spec::limits::LIST_MAX;
+use crate::input::fill::{labels, span};
+use crate::input::words::span_text;
+use crate::input::{Fields, Mistakes};
+use crate::spec::limits::LIST_MAX;
 
 /// The Kubernetes backend.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,17 +3,18 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use starling_base::{Bytes, MilliCpu, PeerName, Span};
+
 use super::keys::{API, CERTIFICATE, FAMILIAR, LIMITS, LOCAL, NODES, SHUTDOWN, SLURM, TIMING, TOP, TRACE};
 use super::{
     BackendKind, Config, ConfigMistake, DOCUMENT_BYTES_MAX, GpuSets, ShutdownJobs, SlurmBackendConfig,
     alerts, schedule,
 };
-use crate::base::{Bytes, MilliCpu, PeerName, Span};
-use crate::model::gpu;
-use crate::model::input::fill::{cpus, labels, memory, span};
-use crate::model::input::{Field, Fields, Mistake, Mistakes, Value, from_toml, words};
-use crate::model::report::NodeCapacity;
-use crate::model::spec::limits::{GPUS_PER_NODE_MAX, LIST_MAX, NODES_MAX};
+use crate::gpu;
+use crate::input::fill::{cpus, labels, memory, span};
+use crate::input::{Field, Fields, Mistake, Mistakes, Value, from_toml, words};
+use crate::report::NodeCapacity;
+use crate::spec::limits::{GPUS_PER_NODE_MAX, LIST_MAX, NODES_MAX};
 
 const MINUTE: Span = Span::secs(60);
 const DAY: Span = Span::secs(86_400);

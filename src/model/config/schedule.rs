@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use starling_base::Span;
 use toml::{Table, Value};
 
 use super::keys::SCHEDULE;
-use crate::base::Span;
-use crate::model::input::fill::span;
-use crate::model::input::words::{self, span_text};
-use crate::model::input::{Fields, Mistakes};
-use crate::model::topology::{GPUS_MAX, NUMA, NVLINK, PCIE};
+use crate::input::fill::span;
+use crate::input::words::{self, span_text};
+use crate::input::{Fields, Mistakes};
+use crate::topology::{GPUS_MAX, NUMA, NVLINK, PCIE};
 
 /// Tenants that may have a weight.
 pub const WEIGHTS_MAX: usize = 1_024;
@@ -152,7 +152,7 @@ pub(super) fn write_sets(sets: &GpuSets) -> Vec<(String, Value)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::config::Config;
+    use crate::config::Config;
 
     #[test]
     fn weights_and_links_are_read_and_written_back() {

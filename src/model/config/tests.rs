@@ -1,9 +1,9 @@
 //! What a configuration may say, and what is said about a wrong one.
 
 use proptest::prelude::*;
+use starling_base::MilliCpu;
 
 use super::*;
-use crate::base::MilliCpu;
 
 fn mistakes(text: &str) -> Vec<String> {
     Config::check(text).expect_err(text).iter().map(ToString::to_string).collect()

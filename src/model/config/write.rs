@@ -1,12 +1,12 @@
 //! From a configuration to text.
 
+use starling_base::Span;
 use toml::{Table, Value};
 
 use super::{Config, DatasetConfig, GpuSets, ShutdownJobs, alerts, schedule};
-use crate::base::Span;
-use crate::model::input::words::{size_text, span_text};
-use crate::model::policy::{POLICIES, Term, Weights};
-use crate::model::report::{Item, NodeCapacity};
+use crate::input::words::{size_text, span_text};
+use crate::policy::{POLICIES, Term, Weights};
+use crate::report::{Item, NodeCapacity};
 
 fn text(value: impl Into<String>) -> Value {
     Value::String(value.into())

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use starling_base::{Bytes, MilliCpu, Span};
+
 use super::{Field, Mistakes, Value, words};
-use crate::base::{Bytes, MilliCpu, Span};
-use crate::model::spec::limits;
+use crate::spec::limits;
 
 /// Most CPU of one node: 10,000 cores.
 pub const CPU_MAX: MilliCpu = MilliCpu(10_000_000);

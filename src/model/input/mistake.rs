@@ -3,8 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::secrets::scrub_addresses;
+use starling_base::secrets::scrub_addresses;
 
 /// Mistakes that are named; more are counted only.
 pub const MISTAKES_MAX: usize = 50;

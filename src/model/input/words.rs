@@ -1,6 +1,6 @@
 //! The alphabets of what people name: one rule each, used by job files and configurations.
 
-use crate::base::{Bytes, Span};
+use starling_base::{Bytes, Span};
 
 /// Bytes of a path, URI or image reference.
 pub const REFERENCE_BYTES_MAX: usize = 1_024;
@@ -32,7 +32,7 @@ fn of(text: &str, max: usize, extra: &str) -> bool {
 
 /// See [`NAME`].
 pub fn name(text: &str) -> bool {
-    of(text, crate::model::spec::limits::NAME_BYTES_MAX, "._-")
+    of(text, crate::spec::limits::NAME_BYTES_MAX, "._-")
 }
 /// See [`PLACE`].
 pub fn place(text: &str) -> bool {

@@ -5,12 +5,13 @@
 //! from what was known: by the production's own `JobRecord::apply` where nothing lies in between, else by
 //! the invariants that every chain of changes keeps.
 
+use starling_base::Epoch;
+
 use super::{Interval, Sequential, Verdict, check};
-use crate::base::Epoch;
-use crate::model::groups::GroupsChange;
-use crate::model::invariants::{JobMark, job_follows};
-use crate::model::record::{CancelIntent, Change, Checkpoint, Refused};
-use crate::model::{JobRecord, JobState};
+use crate::groups::GroupsChange;
+use crate::invariants::{JobMark, job_follows};
+use crate::record::{CancelIntent, Change, Checkpoint, Refused};
+use crate::{JobRecord, JobState};
 
 /// What a user asked.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! `array` and `after`: many jobs from one document, and jobs that wait for others.
 
 use super::keys::AFTER;
-use crate::model::array::{AFTER_MAX, ArraySpec, On};
-use crate::model::input::{Field, Fields, Mistakes, Value};
+use crate::array::{AFTER_MAX, ArraySpec, On};
+use crate::input::{Field, Fields, Mistakes, Value};
 
 const ID: &str = "must be a job id, or its first 4 or more characters; ID.7 is job 7 of an array";
 pub(super) const WORDS: [(&str, On); 3] = [("ok", On::Ok), ("fail", On::Fail), ("any", On::Any)];
@@ -68,7 +68,7 @@ pub fn after(field: Field, m: &mut Mistakes) -> Vec<(String, On)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::spec_input::{SpecErrors, parse_spec, render_spec};
+    use crate::spec_input::{SpecErrors, parse_spec, render_spec};
 
     #[test]
     fn arrays_and_what_comes_before_are_read() {

@@ -1,11 +1,12 @@
 //! Task groups of a job and what they send each other.
 
+use starling_base::Bytes;
+
 use super::keys::{GROUPS, TRAFFIC};
 use super::parts;
-use crate::base::Bytes;
-use crate::model::Resources;
-use crate::model::input::{Field, Fields, Mistakes, words};
-use crate::model::spec::{Group, Groups, Traffic, limits};
+use crate::Resources;
+use crate::input::{Field, Fields, Mistakes, words};
+use crate::spec::{Group, Groups, Traffic, limits};
 
 /// Most bytes per second between two groups.
 const RATE_MAX: Bytes = Bytes(1 << 50);

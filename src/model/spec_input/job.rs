@@ -1,10 +1,11 @@
 //! The document's top level.
 
+use starling_base::Span;
+
 use super::keys::{FAMILIAR_JOB, JOB};
 use super::{ParsedSpec, SpecDefaults, later, parts};
-use crate::base::Span;
-use crate::model::input::{Field, Fields, Mistakes, Value, words};
-use crate::model::spec::{CheckpointSpec, Communication, JobSpec, OnLostContact, Run, Then, limits};
+use crate::input::{Field, Fields, Mistakes, Value, words};
+use crate::spec::{CheckpointSpec, Communication, JobSpec, OnLostContact, Run, Then, limits};
 
 /// Longest `max_runtime` and `grace`.
 pub const SPAN_MAX: Span = Span::secs(10 * 366 * 86_400);
@@ -122,7 +123,7 @@ fn priority(field: Field, m: &mut Mistakes) -> Option<u8> {
     None
 }
 
-fn resources(fields: &mut Fields, m: &mut Mistakes) -> crate::model::Resources {
+fn resources(fields: &mut Fields, m: &mut Mistakes) -> crate::Resources {
     let ours = fields.take("resources", m);
     let request = fields.take("gpu", m);
     if let (Some(_), Some(field)) = (&ours, &request) {
@@ -190,7 +191,7 @@ fn argv(field: Field, m: &mut Mistakes) -> Option<Run> {
         let want =
             format!("must name a program first, with no NUL, in at most {} bytes", limits::RUN_BYTES_MAX);
         let value = Some(format!("{count} arguments, {bytes} bytes"));
-        m.add(crate::model::input::Mistake { key: path, line, value, want });
+        m.add(crate::input::Mistake { key: path, line, value, want });
     }
     (good && args.len() == count).then_some(Run::Argv(args))
 }
@@ -211,7 +212,7 @@ fn max_runtime(fields: &mut Fields, m: &mut Mistakes) -> Option<Span> {
         field.wrong(m, "says the same as max_runtime: keep one of them");
     }
     match (ours, seconds) {
-        (Some(field), _) => crate::model::input::fill::span(field, m, Span::secs(1), SPAN_MAX),
+        (Some(field), _) => crate::input::fill::span(field, m, Span::secs(1), SPAN_MAX),
         (None, Some(field)) => field.whole(m, 1..=SPAN_MAX.0 / 1_000_000).map(Span::secs),
         (None, None) => None,
     }

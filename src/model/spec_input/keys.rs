@@ -1,6 +1,6 @@
 //! Every key that a job file may have, and what other tools call the same thing.
 
-use crate::model::input::Key;
+use crate::input::Key;
 
 /// A key of another tool, and what to write here.
 pub type Familiar = (&'static str, &'static str);

@@ -1,6 +1,6 @@
 //! Keys whose machinery comes later: their shape is checked, and they are refused, never ignored.
 
-use crate::model::input::{Field, Fields, Mistakes, Value};
+use crate::input::{Field, Fields, Mistakes, Value};
 
 const NOT_YET: &str = "not supported by this peer yet: remove it";
 
@@ -40,7 +40,7 @@ pub fn refuse(key: &str, field: &Field, m: &mut Mistakes) {
 }
 
 /// Takes every such key out of a mapping and refuses it.
-pub fn refuse_all(fields: &mut Fields, keys: &[crate::model::input::Key], m: &mut Mistakes) {
+pub fn refuse_all(fields: &mut Fields, keys: &[crate::input::Key], m: &mut Mistakes) {
     for key in keys.iter().filter(|k| !k.ready) {
         if let Some(field) = fields.take(key.name, m) {
             refuse(key.name, &field, m);
@@ -51,7 +51,7 @@ pub fn refuse_all(fields: &mut Fields, keys: &[crate::model::input::Key], m: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::spec_input::SECTIONS;
+    use crate::spec_input::SECTIONS;
 
     #[test]
     fn every_later_key_has_a_shape() {

@@ -16,19 +16,18 @@ mod tests;
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
 pub use keys::{
     AFTER, CHECKPOINT, DATA, Familiar, GROUPS, JOB, LOST_CONTACT, PLACEMENT, RESOURCES, SECTIONS, SEED_GPU,
     TRAFFIC,
 };
 pub use render::render_spec;
 pub use schema::schema;
+use serde::{Deserialize, Serialize};
+use starling_base::Span;
 
 use super::array::On;
 use super::input::{Field, Mistake, Mistakes, Node, SyntaxError, from_json, from_yaml};
 use super::spec::{JobSpec, OnLostContact, limits};
-use crate::base::Span;
 
 /// A job file that was read.
 #[derive(Debug, Clone, PartialEq, Eq)]

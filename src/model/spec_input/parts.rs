@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use starling_base::{Bytes, MilliCpu, PeerName, Span};
+
 use super::job::SPAN_MAX;
 use super::keys::{
     CHECKPOINT, DATA, FAMILIAR_CHECKPOINT, FAMILIAR_PLACEMENT, FAMILIAR_RESOURCES, LOST_CONTACT, PLACEMENT,
     RESOURCES, SEED_GPU, WARN,
 };
 use super::later;
-use crate::base::{Bytes, MilliCpu, PeerName, Span};
-use crate::model::gpu;
-use crate::model::input::fill::{cpus, labels, memory, span, span_want};
-use crate::model::input::{Field, Fields, Mistakes, Value, words};
-use crate::model::spec::{
+use crate::gpu;
+use crate::input::fill::{cpus, labels, memory, span, span_want};
+use crate::input::{Field, Fields, Mistakes, Value, words};
+use crate::spec::{
     CheckpointSpec, OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits,
 };
 
@@ -157,7 +158,7 @@ pub fn env(field: Field, m: &mut Mistakes) -> BTreeMap<String, String> {
             "at most {} bytes in all are passed on: put large values into a file",
             limits::ENV_BYTES_MAX
         );
-        m.add(crate::model::input::Mistake { key: path, line, value: Some(format!("{bytes} bytes")), want });
+        m.add(crate::input::Mistake { key: path, line, value: Some(format!("{bytes} bytes")), want });
     }
     out
 }
@@ -268,7 +269,7 @@ pub fn lost_contact(field: Field, mut out: OnLostContact, m: &mut Mistakes) -> O
     Some(out)
 }
 
-pub use crate::model::policy::POLICIES;
+pub use crate::policy::POLICIES;
 
 /// `placement`.
 pub fn placement(field: Field, m: &mut Mistakes) -> Option<PlacementSpec> {

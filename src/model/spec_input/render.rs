@@ -1,12 +1,12 @@
 //! A job as a YAML document that reads back to the same job.
 
 use serde_json::{Map, Value, json};
+use starling_base::{Bytes, MilliCpu};
 
 use super::parts::POLICIES;
-use crate::base::{Bytes, MilliCpu};
-use crate::model::array::After;
-use crate::model::input::words::{size_text, span_text};
-use crate::model::spec::{Communication, Group, JobSpec, PlacementSpec, Resources, Run, Then, Traffic};
+use crate::array::After;
+use crate::input::words::{size_text, span_text};
+use crate::spec::{Communication, Group, JobSpec, PlacementSpec, Resources, Run, Then, Traffic};
 
 /// Writes a job as YAML. `parse_spec` of it gives the same job; defaults are left out.
 pub fn render_spec(spec: &JobSpec) -> String {

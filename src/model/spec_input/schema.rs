@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::model::policy::POLICIES;
-use crate::model::spec::limits;
+use crate::policy::POLICIES;
+use crate::spec::limits;
 
 fn text(what: &str) -> Value {
     json!({ "type": "string", "description": what })
@@ -200,14 +200,14 @@ mod tests {
                     at = &mut at[key];
                 }
                 *at = value.clone();
-                let taken = crate::model::spec_input::parse_spec(spec.to_string().as_bytes()).is_ok();
+                let taken = crate::spec_input::parse_spec(spec.to_string().as_bytes()).is_ok();
                 let said = kinds.iter().any(|kind| types.iter().any(|t| t == kind));
                 assert_eq!(taken, said, "{path:?}: {value}");
             }
         }
         let with =
             |stage: bool| json!({"run": "true", "data": {"uri": "s3://a/b", "stage": stage}}).to_string();
-        let taken = |stage| crate::model::spec_input::parse_spec(with(stage).as_bytes()).is_ok();
+        let taken = |stage| crate::spec_input::parse_spec(with(stage).as_bytes()).is_ok();
         assert_eq!((taken(false), taken(true)), (true, false));
         assert_eq!(schema["properties"]["data"]["properties"]["stage"], json!({"const": false}));
     }

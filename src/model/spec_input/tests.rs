@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use starling_base::{Bytes, MilliCpu, PeerName, Span};
 
 use super::*;
-use crate::base::{Bytes, MilliCpu, PeerName, Span};
-use crate::model::spec::{
+use crate::spec::{
     CheckpointSpec, Communication, Groups, OnLostContact, PlacementSpec, Policy, Resources, Run, Then,
     WarnSignal, WarnSpec,
 };
@@ -309,7 +309,7 @@ fn garbage_has_a_typed_answer() {
     assert!(parse_spec(deep.as_bytes()).is_err());
     assert!(parse_spec(format!("{{\"env\":{}", "[".repeat(20_000)).as_bytes()).is_err());
     let many = (0..3_000).map(|i| format!("k{i}: 1\n")).collect::<String>();
-    assert_eq!(mistakes(&many).len(), crate::model::input::MISTAKES_MAX + 1);
+    assert_eq!(mistakes(&many).len(), crate::input::MISTAKES_MAX + 1);
     let e = parse_spec("name: \"\\x1b[31m\"\nrun: x".as_bytes()).expect_err("control characters");
     assert!(!e.to_string().contains('\u{1b}'));
 }

@@ -8,8 +8,7 @@ use std::io;
 use std::path::Path;
 
 use ring::digest;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+pub use starling_protocol::history::{AuditEntry, AuditNote, Verdict};
 
 use super::lines::{self, Lines};
 
@@ -20,52 +19,6 @@ const FILES: usize = 64;
 const PREFIX: &str = "audit";
 /// What the first entry names as the one before.
 const NOTHING: &str = "0000000000000000000000000000000000000000000000000000000000000000";
-
-/// A change that somebody asked for.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct AuditNote {
-    /// When it was answered, milliseconds since 1970.
-    pub at_ms: u64,
-    /// Who, as the listener proved it.
-    pub who: String,
-    /// How they came in: `unix`, `token`, `certificate`, `peer`.
-    pub from: String,
-    /// Which call: `POST /v1/jobs/{id}/cancel`.
-    pub what: String,
-    /// On what: a job, a member, a cluster.
-    pub object: String,
-    /// How it stood before, where that is known.
-    pub before: String,
-    /// How it stands after.
-    pub after: String,
-    /// Status of the answer; 499 where the call broke off, and may have been carried out all the same.
-    pub status: u16,
-}
-
-/// The same in its place in the chain.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct AuditEntry {
-    /// One more with each.
-    pub seq: u64,
-    /// Hash of the line before.
-    pub prev: String,
-    /// What happened.
-    #[serde(flatten)]
-    pub note: AuditNote,
-}
-
-/// What a check of the chain found.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Verdict {
-    /// Entries that were read.
-    pub entries: u64,
-    /// Number of the oldest; above 1 where older ones have rotated away.
-    pub first: u64,
-    /// Number and hash of the newest: note them elsewhere to see later that nothing was cut off.
-    pub head: Option<(u64, String)>,
-    /// What is wrong, with file and line; nothing where the chain holds.
-    pub broken: Option<String>,
-}
 
 fn hash(json: &str) -> String {
     data_encoding::HEXLOWER.encode(digest::digest(&digest::SHA256, json.as_bytes()).as_ref())

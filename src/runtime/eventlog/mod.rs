@@ -18,15 +18,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
 pub use audit::{AuditEntry, AuditNote, Verdict};
 pub use lines::Lines;
-
-use crate::base::{JobId, WallTime};
-use crate::core::api::Event;
-use crate::model::trace::SpanNote;
+use starling_base::{JobId, WallTime};
+use starling_protocol::api::Event;
+pub use starling_protocol::history::Entry;
 
 /// Bytes of one file of events.
 const FILE_BYTES: u64 = 1 << 20;
@@ -44,50 +40,6 @@ const GATHER: Duration = Duration::from_millis(10);
 pub const QUERY_MAX: usize = 10_000;
 /// So far apart two neighbouring lines may be in the wrong order.
 const OUT_OF_ORDER_MS: u64 = 600_000;
-/// Longest text of an event that is kept, characters.
-const TEXT_MAX: usize = 1_000;
-
-/// One event, as it is kept.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Entry {
-    /// When this peer noted it, milliseconds since 1970.
-    pub at_ms: u64,
-    /// Stable name, `job.placed`.
-    pub kind: String,
-    /// The job, where it is about one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub job: Option<JobId>,
-    /// Its tenant, where this peer knows it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tenant: Option<String>,
-    /// Its trace, where this peer knows it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub trace: Option<String>,
-    /// How long what it ends had taken, milliseconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub took_ms: Option<u64>,
-    /// Spans of the job's trace that ended with it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub spans: Vec<SpanNote>,
-    /// One sentence.
-    pub text: String,
-}
-
-impl Entry {
-    /// An event at its time.
-    pub fn new(event: Event, at: WallTime) -> Self {
-        Self {
-            at_ms: at.0,
-            kind: event.kind,
-            job: event.job,
-            tenant: event.tenant,
-            trace: event.trace.map(|t| t.to_string()),
-            took_ms: event.took.map(|t| t.as_millis()),
-            spans: event.spans,
-            text: crate::base::text::cut(event.text, TEXT_MAX),
-        }
-    }
-}
 
 /// Which events.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -366,8 +318,9 @@ impl Writer {
 
 #[cfg(test)]
 mod tests {
+    use starling_base::TraceId;
+
     use super::*;
-    use crate::base::TraceId;
 
     fn event(kind: &str, job: Option<JobId>, tenant: &str) -> Event {
         let tenant = Some(tenant.to_owned());

@@ -8,15 +8,14 @@
 use data_encoding::BASE64_NOPAD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::base::{MeshId, PeerName, WallTime};
-use crate::model::alert::AlertsReport;
-use crate::model::report::{
+use starling_base::{MeshId, PeerName, WallTime};
+use starling_model::alert::AlertsReport;
+use starling_model::report::{
     BuildReport, CapacityReport, ContactReport, HealthReport, Inventory, KeepReport, LinkSample, QueueReport,
     ReservedReport,
 };
-use crate::transport::PublicKey;
-use crate::transport::keys::SIGNATURE_BYTES;
+use starling_transport::PublicKey;
+use starling_transport::keys::SIGNATURE_BYTES;
 
 /// Longest text of one key. chitchat blocks a node for ever on a value over 65,503 bytes.
 pub const VALUE_BYTES_MAX: usize = 16_384;
@@ -416,12 +415,12 @@ pub trait FacetSigner: Send + Sync + 'static {
     /// The signature of these bytes in this context.
     fn sign_facet(&self, context: &str, bytes: &[u8]) -> Vec<u8>;
 }
-impl FacetSigner for crate::transport::Identity {
+impl FacetSigner for starling_transport::Identity {
     fn sign_facet(&self, context: &str, bytes: &[u8]) -> Vec<u8> {
         self.sign_bytes(context, bytes)
     }
 }
-impl FacetSigner for crate::transport::keys::SecretKey {
+impl FacetSigner for starling_transport::keys::SecretKey {
     fn sign_facet(&self, context: &str, bytes: &[u8]) -> Vec<u8> {
         self.sign_bytes(context, bytes)
     }
@@ -429,10 +428,11 @@ impl FacetSigner for crate::transport::keys::SecretKey {
 
 #[cfg(test)]
 mod tests {
+    use starling_base::Bytes;
+    use starling_model::report::Item;
+    use starling_transport::keys::SecretKey;
+
     use super::*;
-    use crate::base::Bytes;
-    use crate::model::report::Item;
-    use crate::transport::keys::SecretKey;
 
     fn queue(free: u32, total: u32) -> QueueReport {
         QueueReport {
@@ -493,8 +493,8 @@ mod tests {
 
     #[test]
     fn all_that_a_large_slurm_says_of_its_nodes_fits_its_facet() {
-        use crate::model::partitions::{NodeOf, NodeSet, SlurmReport};
-        use crate::model::report::{NodeCapacity, NodesOut};
+        use starling_model::partitions::{NodeOf, NodeSet, SlurmReport};
+        use starling_model::report::{NodeCapacity, NodesOut};
         let names: Vec<String> = (0..500).map(|n| format!("feature-of-a-rack-{n:04}")).collect();
         let of = NodeOf { partitions: &names, features: &names, up: true, gpus: 8 };
         let why = "x".repeat(500);
@@ -504,7 +504,7 @@ mod tests {
             gpu_model: Some("H100-80G".into()),
             gpus: 8,
             gpu_memory: Bytes::gib(80),
-            cpus: crate::base::MilliCpu(192_000),
+            cpus: starling_base::MilliCpu(192_000),
             memory: Bytes::gib(2_048),
             declared: false,
         });
@@ -536,8 +536,8 @@ mod tests {
     /// Groups that differ in little may fill a value nearly alone.
     #[test]
     fn what_explains_gives_way_where_a_capacity_is_too_large() {
-        use crate::model::partitions::{NodeOf, SlurmReport};
-        use crate::model::report::{NodeCapacity, NodesOut};
+        use starling_model::partitions::{NodeOf, SlurmReport};
+        use starling_model::report::{NodeCapacity, NodesOut};
         let names: Vec<String> = (0..500).map(|n| format!("feature-of-a-rack-{n:04}")).collect();
         let of = NodeOf { partitions: &names, features: &names, up: true, gpus: 8 };
         let why = "x".repeat(500);
@@ -547,7 +547,7 @@ mod tests {
             gpu_model: Some("H100-80G".into()),
             gpus: 8,
             gpu_memory: Bytes::gib(80),
-            cpus: crate::base::MilliCpu(192_000),
+            cpus: starling_base::MilliCpu(192_000),
             memory: Bytes(1 << 40 | u64::from(n)),
             declared: false,
         };

@@ -8,16 +8,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use chitchat::{ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable};
+use starling_base::{PeerName, Rng};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::envelope;
 use super::facet::Place;
 use super::screen::{Heard, Screen, pseudo_addr};
 use super::socket::{LinkTransport, Names};
-use super::{GossipConfig, GossipParts, Shared, Sight, Sighting};
-use crate::base::{PeerName, Rng};
+use super::{GossipConfig, GossipParts, Shared, Sight, Sighting, envelope};
 
 /// Screened messages that may wait for chitchat.
 const SCREENED_MAX: usize = 16;
@@ -260,7 +259,7 @@ impl Loop {
 
     /// Learns how far apart a member's heartbeats come. As chitchat's detector does, a mean of the last ten or so, that
     /// begins with what a quiet mesh delivers.
-    fn note_beats(&self, now: crate::base::Instant, beats: &BTreeMap<PeerName, u64>) {
+    fn note_beats(&self, now: starling_base::Instant, beats: &BTreeMap<PeerName, u64>) {
         let mut seen = self.shared.beats.lock().unwrap_or_else(PoisonError::into_inner);
         seen.retain(|name, _| beats.contains_key(name));
         for (name, beat) in beats {

@@ -17,21 +17,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chitchat::{ChitchatConfig, ChitchatId, FailureDetectorConfig};
+pub use facet::{Facet, FacetError, FacetSigner};
+use life::Loop;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+use screen::{Dropped, Screen};
+pub use screen::{Heard, pseudo_addr};
+pub use socket::GossipLink;
+use socket::{Pace, Sent};
+use starling_base::{Instant, MeshId, PeerName, Rng};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use facet::{Facet, FacetError, FacetSigner};
-pub use screen::{Heard, pseudo_addr};
-pub use socket::GossipLink;
-
-use crate::base::{Instant, MeshId, PeerName, Rng};
-use crate::runtime::members::MemberList;
-use life::Loop;
-use screen::{Dropped, Screen};
-use socket::{Pace, Sent};
+use crate::members::MemberList;
 
 /// Reads the peer's clock.
 pub type Clock = Arc<dyn Fn() -> Instant + Send + Sync>;
@@ -278,7 +277,7 @@ impl Gossip {
 }
 
 /// The share of a channel's places that are taken.
-pub(crate) fn fill<T>(channel: &mpsc::Sender<T>) -> f64 {
+pub fn fill<T>(channel: &mpsc::Sender<T>) -> f64 {
     1.0 - channel.capacity() as f64 / channel.max_capacity().max(1) as f64
 }
 

@@ -19,11 +19,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use chitchat::{ChitchatId, NodeState};
 use ring::digest::{SHA256, digest};
+use starling_base::{MeshId, PeerName};
 
 use super::envelope::{DigestEntry, Envelope, NodeDelta};
 use super::facet::{Facet, KEYS_MAX, Place, VALUE_BYTES_MAX, key_is_sane};
-use crate::base::{MeshId, PeerName};
-use crate::runtime::members::MemberList;
+use crate::members::MemberList;
 
 /// Past this many bytes of digest no further node is let in; chitchat breaks near 65,400.
 const DIGEST_BYTES_MAX: usize = 60_000;
@@ -239,7 +239,7 @@ impl Screen {
         name: &PeerName,
         place: &Place<'_>,
         value: &str,
-        key: &crate::transport::PublicKey,
+        key: &starling_transport::PublicKey,
         own: (&ChitchatId, u64),
         news: &mut Vec<Heard>,
     ) -> bool {
@@ -349,7 +349,7 @@ impl Screen {
 }
 
 fn digest_len(id: &ChitchatId) -> usize {
-    id.node_id.len() + crate::runtime::members::DIGEST_ENTRY_BYTES
+    id.node_id.len() + crate::members::DIGEST_ENTRY_BYTES
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
 //! Attacks and accidents on one screen.
 
+use starling_base::StoreId;
+use starling_transport::keys::SecretKey;
+
 use super::super::envelope::KeyWrite;
 use super::*;
-use crate::base::StoreId;
-use crate::runtime::members::{Entry, SignedEntry};
-use crate::transport::keys::SecretKey;
+use crate::members::{Entry, SignedEntry};
 
 impl Version for u64 {
     fn version(&self) -> u64 {

@@ -30,10 +30,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Serializable};
+use starling_base::PeerName;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-
-use crate::base::PeerName;
 
 /// Where gossip leaves this process.
 pub trait GossipLink: Send + Sync + 'static {

@@ -4,13 +4,13 @@
 
 use std::collections::HashMap;
 
+use starling_base::StoreId;
+use starling_model::report::{BuildReport, HealthReport, Inventory, Item};
+use starling_transport::keys::SecretKey;
 use tokio::sync::mpsc::Receiver;
 
 use super::*;
-use crate::base::StoreId;
-use crate::model::report::{BuildReport, HealthReport, Inventory, Item};
-use crate::runtime::members::{Entry, MemberList, SignedEntry};
-use crate::transport::keys::SecretKey;
+use crate::members::{Entry, MemberList, SignedEntry};
 
 const MESH: MeshId = MeshId([3; 16]);
 const LONG: Duration = Duration::from_secs(30);
@@ -250,7 +250,7 @@ async fn quiet_nodes_are_not_starved_by_big_ones() {
         let mut rng = Rng::new(salt);
         let noise = |rng: &mut Rng| {
             let name = |rng: &mut Rng| (0..30).map(|_| format!("{:016x}", rng.u64())).collect();
-            let items = (0..28).map(|_| Item { name: name(rng), size: crate::base::Bytes(1) }).collect();
+            let items = (0..28).map(|_| Item { name: name(rng), size: starling_base::Bytes(1) }).collect();
             Inventory { items, more: 0 }
         };
         p.gossip.publish(&Facet::Data(noise(&mut rng))).expect("sane");

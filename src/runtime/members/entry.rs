@@ -1,11 +1,11 @@
 //! One signed line of the member list.
 
 use serde::{Deserialize, Serialize};
+use starling_base::{PeerName, StoreId};
+use starling_transport::Identity;
+use starling_transport::keys::{PublicKey, SIGNATURE_BYTES, SecretKey};
 
 use super::MembersError;
-use crate::base::{PeerName, StoreId};
-use crate::transport::Identity;
-use crate::transport::keys::{PublicKey, SIGNATURE_BYTES, SecretKey};
 
 /// Signs with the mesh's CA key, if it is here.
 pub trait CaSigner: Send + Sync {
@@ -28,8 +28,7 @@ impl CaSigner for SecretKey {
 pub(crate) mod hex {
     use data_encoding::HEXLOWER;
     use serde::{Deserialize, Deserializer, Serializer};
-
-    use crate::transport::keys::PublicKey;
+    use starling_transport::keys::PublicKey;
 
     pub fn serialize<S: Serializer>(key: &PublicKey, s: S) -> Result<S::Ok, S::Error> {
         s.serialize_str(&HEXLOWER.encode(&key.0))

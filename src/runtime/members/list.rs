@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest::{SHA256, digest};
+use starling_base::PeerName;
 
 use super::entry::{Entry, SignedEntry};
-use crate::base::PeerName;
 
 /// Names a mesh may have, removed ones included: none is admitted beyond.
 pub const MEMBERS_MAX: usize = 1_000;
@@ -129,11 +129,11 @@ fn mark(line: &SignedEntry) -> [u8; 8] {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use starling_base::StoreId;
+    use starling_transport::PublicKey;
+    use starling_transport::keys::SecretKey;
 
     use super::*;
-    use crate::base::StoreId;
-    use crate::transport::PublicKey;
-    use crate::transport::keys::SecretKey;
 
     fn fresh_key() -> SecretKey {
         SecretKey::generate().expect("random")
@@ -179,7 +179,7 @@ mod tests {
             let all = merged(&lines);
             let mut shuffled = lines.clone();
             shuffled.extend(lines.iter().cloned());
-            crate::base::Rng::new(seed).shuffle(&mut shuffled);
+            starling_base::Rng::new(seed).shuffle(&mut shuffled);
             prop_assert_eq!(merged(&shuffled).hash(), all.hash());
             let (left, right) = lines.split_at(lines.len() / 2);
             let mut grouped = merged(left);

@@ -21,8 +21,7 @@ pub use kv::{DurableKv, MemoryKv};
 pub use list::{MEMBERS_MAX, MemberList, Merge};
 pub(crate) use service::DIGEST_ENTRY_BYTES;
 pub use service::{Candidate, Members, Offer};
-
-use crate::base::PeerName;
+use starling_base::PeerName;
 
 /// Why the member list did not take a change. Unless it says otherwise, nothing changed.
 #[derive(Debug, thiserror::Error)]

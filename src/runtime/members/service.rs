@@ -3,14 +3,14 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use starling_base::{PeerName, StoreId};
+use starling_transport::PublicKey;
 use tokio::sync::watch;
 
 use super::MembersError;
 use super::entry::{CaSigner, Entry, SignedEntry};
 use super::kv::DurableKv;
 use super::list::{MEMBERS_MAX, MemberList, Merge};
-use crate::base::{PeerName, StoreId};
-use crate::transport::PublicKey;
 
 /// Rows of the member list start with this.
 const PREFIX: &[u8] = b"member/";
@@ -234,9 +234,10 @@ impl Members {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use starling_transport::keys::SecretKey;
+
     use super::super::kv::MemoryKv;
     use super::*;
-    use crate::transport::keys::SecretKey;
 
     pub(crate) fn candidate(name: &str, salt: u8) -> Candidate {
         Candidate {

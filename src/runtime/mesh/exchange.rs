@@ -12,9 +12,9 @@
 use bytes::Bytes;
 use data_encoding::BASE64_NOPAD;
 use serde::{Deserialize, Serialize};
+use starling_base::PeerName;
 
-use crate::base::PeerName;
-use crate::runtime::members::{MemberList, SignedEntry};
+use crate::members::{MemberList, SignedEntry};
 
 /// First byte of chitchat's messages.
 const GOSSIP: u8 = 0;
@@ -124,11 +124,12 @@ impl Exchange {
 
 #[cfg(test)]
 mod tests {
+    use starling_base::StoreId;
+    use starling_transport::PublicKey;
+    use starling_transport::keys::SecretKey;
+
     use super::*;
-    use crate::base::StoreId;
-    use crate::runtime::members::Entry;
-    use crate::transport::PublicKey;
-    use crate::transport::keys::SecretKey;
+    use crate::members::Entry;
 
     #[test]
     fn a_full_list_travels_in_pages_that_fit() {

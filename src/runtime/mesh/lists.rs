@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use starling_base::{Instant, PeerName, Span};
+
 use super::exchange::Exchange;
 use super::task::Task;
-use crate::base::{Instant, PeerName, Span};
-use crate::runtime::gossip::Facet;
-use crate::runtime::members::SignedEntry;
+use crate::gossip::Facet;
+use crate::members::SignedEntry;
 
 /// Linked peers to whom a line that came from another peer is passed on, once.
 const PASS_ON: usize = 3;

@@ -16,22 +16,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use exchange::{Exchange, Frame};
+pub use roster::Roster;
+use starling_base::{Instant, PeerName, Rng};
+use starling_model::report::{LinkSample, View};
+use starling_protocol::api::{Event as Note, Flash, Now};
+use starling_transport::Net;
+use task::{Task, resolve_loop};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-pub use roster::Roster;
-
-use crate::base::{Instant, PeerName, Rng};
-use crate::core::api::{Event as Note, Flash, Now};
-use crate::model::report::{LinkSample, View};
-use crate::runtime::gossip::{Facet, FacetError, FacetSigner, Gossip, GossipConfig, GossipLink, GossipParts};
-use crate::runtime::liveness::Rules;
-use crate::runtime::members::Members;
-use crate::transport::Net;
-use exchange::{Exchange, Frame};
-use task::{Task, resolve_loop};
 use view::Picture;
+
+use crate::gossip::{Facet, FacetError, FacetSigner, Gossip, GossipConfig, GossipLink, GossipParts};
+use crate::liveness::Rules;
+use crate::members::Members;
 
 /// Reads both clocks of the peer.
 pub type NowFn = Arc<dyn Fn() -> Now + Send + Sync>;
@@ -276,7 +275,7 @@ impl Mesh {
 
     /// Shares of the queues here that are taken, by name.
     pub fn fills(&self) -> [(&'static str, f64); 2] {
-        [("gossip", self.gossip.fill()), ("mesh", crate::runtime::gossip::fill(&self.events))]
+        [("gossip", self.gossip.fill()), ("mesh", crate::gossip::fill(&self.events))]
     }
 
     /// Named counters for metrics.

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use starling_base::{PeerName, StoreId};
+use starling_transport::{Admission, Directory};
 
-use crate::base::{PeerName, StoreId};
-use crate::runtime::members::{MemberList, Members, Merge, SignedEntry};
-use crate::transport::{Admission, Directory};
+use crate::members::{MemberList, Members, Merge, SignedEntry};
 
 /// The member list in the form of the transport's callbacks. Both answer from memory.
 pub struct Roster {

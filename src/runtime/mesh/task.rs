@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use starling_base::{Instant, PeerName, Rng, Span};
+use starling_model::report::{LinkSample, View};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -12,10 +14,8 @@ use super::exchange::Exchange;
 use super::lists::{Lists, Offered};
 use super::view::Picture;
 use super::{Counters, Event, MeshConfig, MeshParts, Notes, Roster};
-use crate::base::{Instant, PeerName, Rng, Span};
-use crate::model::report::{LinkSample, View};
-use crate::runtime::gossip::{Facet, Gossip, Heard};
-use crate::runtime::members::{MemberList, Members};
+use crate::gossip::{Facet, Gossip, Heard};
+use crate::members::{MemberList, Members};
 
 /// Between looks at the clock, and the shortest time between two views for gossip's sake.
 const TICK: Duration = Duration::from_millis(100);

@@ -4,12 +4,13 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use starling_base::{Span, StoreId, WallTime};
+use starling_model::report::{BuildReport, HealthReport, Liveness, QueueReport};
+use starling_transport::{Identity, Incoming, NetConfig};
+
 use super::*;
-use crate::base::{Span, StoreId, WallTime};
-use crate::model::report::{BuildReport, HealthReport, Liveness, QueueReport};
-use crate::runtime::members::{Candidate, MemoryKv};
-use crate::runtime::tokens::{IssuerParts, JoinError, Joiner, TokenBook, TokenIssuer, join};
-use crate::transport::{Identity, Incoming, NetConfig};
+use crate::members::{Candidate, MemoryKv};
+use crate::tokens::{IssuerParts, JoinError, Joiner, TokenBook, TokenIssuer, join};
 
 const LONG: Duration = Duration::from_secs(60);
 const LIFETIME: Span = Span::secs(86_400);
@@ -187,7 +188,7 @@ async fn mesh_of(n: usize) -> Vec<Node> {
 }
 
 fn all_alive(view: &View, n: usize) -> bool {
-    let said = |m: &crate::model::report::MemberView| {
+    let said = |m: &starling_model::report::MemberView| {
         let build = m.report.as_ref().and_then(|r| r.build.as_ref());
         m.liveness == Liveness::Alive && build.is_some_and(|b| b.version == m.peer.as_str())
     };

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::{Instant, PeerName, Span, StoreId};
-use crate::core::api::Flash;
-use crate::model::report::{LinkSample, Liveness, MemberView, QueueReport, Report, View};
-use crate::runtime::gossip::{Facet, Heard, Sight};
-use crate::runtime::liveness::{Evidence, Rules, Verdict, judge};
-use crate::runtime::members::MemberList;
+use starling_base::{Instant, PeerName, Span, StoreId};
+use starling_model::report::{LinkSample, Liveness, MemberView, QueueReport, Report, View};
+use starling_protocol::api::Flash;
+
+use crate::gossip::{Facet, Heard, Sight};
+use crate::liveness::{Evidence, Rules, Verdict, judge};
+use crate::members::MemberList;
 
 /// A flash may come after the gossip that is newer than it, and gossip does not repeat itself: so a flash counts only so long.
 const FLASH_COUNTS: Span = Span::secs(30);
@@ -265,7 +266,7 @@ impl Picture {
 
     fn view(&self, list: &MemberList) -> View {
         let verdict = &self.verdict;
-        let member = |entry: &crate::runtime::members::Entry| {
+        let member = |entry: &crate::members::Entry| {
             let soft = self.soft.get(&entry.name);
             let liveness = if entry.name == self.me {
                 Liveness::Alive

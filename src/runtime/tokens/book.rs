@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
+use starling_base::{Instant, Span, WallTime};
+use starling_protocol::api::Now;
 
 use super::{TTL_MAX, Token};
-use crate::base::{Instant, Span, WallTime};
-use crate::core::api::Now;
-use crate::runtime::members::DurableKv;
+use crate::members::DurableKv;
 
 /// Tokens of this peer that may be open at once.
 const OPEN_MAX: usize = 1_000;
@@ -223,7 +223,7 @@ impl TokenBook {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::members::MemoryKv;
+    use crate::members::MemoryKv;
 
     fn at(seconds: u64) -> Now {
         Now { mono: Instant(seconds * 1_000_000), wall: WallTime(1_790_000_000_000 + seconds * 1_000) }

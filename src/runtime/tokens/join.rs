@@ -11,14 +11,14 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
+use starling_base::text::words;
+use starling_base::{PeerName, Span, StoreId};
+use starling_protocol::api::Now;
+use starling_transport::{Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call};
 
 use super::{Token, TokenBook, TokenError};
-use crate::base::text::words;
-use crate::base::{PeerName, Span, StoreId};
-use crate::core::api::Now;
-use crate::runtime::members::entry::hex;
-use crate::runtime::members::{Candidate, Members, MembersError, SignedEntry};
-use crate::transport::{Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call};
+use crate::members::entry::hex;
+use crate::members::{Candidate, Members, MembersError, SignedEntry};
 
 /// Bytes of member lines in an answer; the rest comes by the members' exchange.
 const LINES_BYTES_MAX: usize = 512 * 1024;
@@ -235,9 +235,10 @@ pub async fn join(joiner: Joiner<'_>) -> Result<Joined, JoinError> {
 
 #[cfg(test)]
 mod tests {
+    use starling_base::{Instant, WallTime};
+
     use super::*;
-    use crate::base::{Instant, WallTime};
-    use crate::runtime::members::{DurableKv, MemoryKv};
+    use crate::members::{DurableKv, MemoryKv};
 
     struct Issuer {
         _folder: tempfile::TempDir,

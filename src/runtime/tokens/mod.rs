@@ -10,12 +10,10 @@ mod book;
 pub mod join;
 
 pub use book::{TokenBook, TokenError};
-pub use join::{IssuerParts, JoinError, Joined, Joiner, TokenIssuer, join};
-
 use data_encoding::BASE32_NOPAD;
+pub use join::{IssuerParts, JoinError, Joined, Joiner, TokenIssuer, join};
 use ring::digest::{SHA256, digest};
-
-use crate::base::Span;
+use starling_base::Span;
 
 /// No token lives longer.
 pub const TTL_MAX: Span = Span::secs(3600);

@@ -1,8 +1,8 @@
 //! Which links stand, how full they get, what is measured on them.
 
 use super::*;
-use crate::transport::link::close;
-use crate::transport::wire::FlashFrame;
+use crate::link::close;
+use crate::wire::FlashFrame;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_that_call_at_once_keep_one_connection() {
@@ -141,7 +141,7 @@ fn flash(origin: &str, sequence: u64, stamp_ms: u64, hops: u8) -> Vec<u8> {
         hops,
         stamp_ms,
         left_ms: 60_000,
-        flash: crate::core::api::Flash::Leaving { peer: name(origin) },
+        flash: starling_protocol::api::Flash::Leaving { peer: name(origin) },
     };
     codec::frame(Kind::Flash, &codec::encode(&frame).expect("writes")).expect("fits")
 }

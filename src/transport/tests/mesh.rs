@@ -1,9 +1,10 @@
 //! What honest peers do together.
 
+use starling_protocol::api::Flash;
+
 use super::*;
-use crate::core::api::Flash;
-use crate::transport::flash;
-use crate::transport::link::Link;
+use crate::flash;
+use crate::link::Link;
 
 fn quick(config: &mut NetConfig) {
     config.dial_stagger = Span::millis(200);
@@ -193,9 +194,9 @@ async fn a_cut_pair_goes_through_a_third() {
         matches!(b.next().await, Incoming::Flash { from: who, origin, .. } if origin == from && who == *c.name())
     );
     // So does the question of a peer that starts, and a turn that is more than a frame.
-    let ask = Message::Disk(crate::core::message::DiskWord::Ask { life: Default::default() });
+    let ask = Message::Disk(starling_protocol::message::DiskWord::Ask { life: Default::default() });
     let refused = Some("x".repeat(60 << 10));
-    let long = Message::ClaimState { job: JobId([1; 20]), epoch: crate::base::Epoch(1), ahead: 0, refused };
+    let long = Message::ClaimState { job: JobId([1; 20]), epoch: starling_base::Epoch(1), ahead: 0, refused };
     for sent in [vec![ask], vec![long; 20]] {
         assert!(a.net.send_core(&to, sent.clone()));
         let mut came = Vec::new();
@@ -267,7 +268,7 @@ async fn certificates_change_and_no_link_drops() {
     let id = |peer: &Peer, to: &str| peer.net.shared.pool.link(&name(to)).map(|l| l.connection.stable_id());
     let before = id(&a, "b").expect("linked");
     // a holds the mesh's key and renews by itself; b is given new ones; c goes without.
-    eventually("b's are due", || b.net.identity().renewal_due(crate::base::WallTime(certs::now()))).await;
+    eventually("b's are due", || b.net.identity().renewal_due(starling_base::WallTime(certs::now()))).await;
     let issued = a.net.identity().sign(&b.net.identity().public(), b.name()).expect("signs");
     b.net.install(issued).expect("takes them");
     eventually("a renews", || a.count("renewals") > 0).await;

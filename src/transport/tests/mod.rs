@@ -9,16 +9,15 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use starling_base::{JobId, PeerName, Span, StoreId};
+use starling_protocol::codec::{self, Kind};
+use starling_protocol::message::Message;
 use tokio::time::timeout;
 
-use super::certs;
-use super::codec::{self, Kind};
 use super::identity::LIFETIME;
 use super::shared::lock;
 use super::wire::{self, Greeting, HELLO_BYTES_MAX, Hello};
-use super::*;
-use crate::base::{JobId, PeerName, Span, StoreId};
-use crate::core::message::Message;
+use super::{certs, *};
 
 /// Failure bound of every wait.
 const LIMIT: Duration = Duration::from_secs(30);
@@ -110,7 +109,7 @@ impl Mesh {
     fn identity(&self, text: &str, with_key: bool) -> (Identity, tempfile::TempDir) {
         let folder = tempfile::tempdir().expect("temp");
         let key = Identity::joining_key(folder.path()).expect("made");
-        let now = crate::base::WallTime(certs::now());
+        let now = starling_base::WallTime(certs::now());
         let issued = self.root.authority().issue(&key, &name(text), now, self.lifetime).expect("signs");
         let ca_key = self.root.ca_key().filter(|_| with_key);
         let identity =

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
 use super::*;
-use crate::transport::api::{JOIN_BYTES_MAX, JoinHandler};
-use crate::transport::link::close;
-use crate::transport::tls::{ALPN_JOIN, ALPN_MESH};
-use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use crate::api::{JOIN_BYTES_MAX, JoinHandler};
+use crate::link::close;
+use crate::tls::{ALPN_JOIN, ALPN_MESH};
 
 /// Believes any server, and keeps what it showed.
 #[derive(Debug, Default)]
@@ -100,7 +100,7 @@ async fn a_stranger_gets_nothing_not_even_a_name() {
     let other = Mesh::new(|_| {});
     let (foreign, _f1) = other.identity("very-secret-name", true);
     let (expired, _f2) = mesh.identity("was-a-member", true);
-    let long_ago = crate::base::WallTime(certs::now() - 10_000_000);
+    let long_ago = starling_base::WallTime(certs::now() - 10_000_000);
     let stale = mesh.root.authority().issue(&expired.public(), expired.name(), long_ago, Span::secs(60));
     let stale = stale.expect("signs").named;
     let nameless = expired.issued().nameless;

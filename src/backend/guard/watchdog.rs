@@ -1,0 +1,111 @@
+//! Keeps the deadline while the guard's loop stands still: in a name lookup, on a line to a silent peer, in a file system
+//! that hangs. A thread of its own, which touches none of these, and sleeps until the kill is overdue.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+};
+use starling_base::{Instant, Span};
+use starling_host::{clock, processes};
+
+use super::super::cgroup::Cgroup;
+use super::super::container;
+use crate::hold::open;
+
+/// The loop has this long to kill by itself, or, after a stop of the whole process, to read the renewals that came meanwhile.
+/// Half of the least that lies between a kill and the end of its grace.
+const HEAD_START: Span = Span::millis(50);
+/// Between kills, for what was forked meanwhile.
+const AGAIN: Span = Span::millis(200);
+
+/// All that an attempt runs.
+pub struct Tree {
+    /// Its cgroup, where there is one.
+    pub cgroup: Option<Cgroup>,
+    /// The runtime and the names of its containers, which may be a daemon's children.
+    pub containers: Option<(PathBuf, Vec<String>)>,
+}
+
+impl Tree {
+    /// Kills what is there now, and waits until its containers are gone.
+    pub fn kill(&self) {
+        if let Some(cgroup) = &self.cgroup {
+            cgroup.kill();
+        }
+        processes::kill_all(&processes::descendants(rustix::process::getpid().as_raw_nonzero().get()));
+        if let Some((runtime, names)) = &self.containers {
+            container::remove(runtime, &names.iter().map(String::as_str).collect::<Vec<_>>());
+        }
+    }
+}
+
+/// Locked throughout a kill, so that it is over before the loop starts commands of the runtime itself.
+struct State {
+    /// None once the loop ends the tree itself.
+    kill_at: Option<Instant>,
+    fired: bool,
+}
+
+/// Watches until it is dropped.
+pub struct Watchdog(Arc<Mutex<State>>);
+
+impl Watchdog {
+    /// Kills `tree` shortly after `kill_at`.
+    pub fn start(kill_at: Instant, tree: Tree) -> io::Result<Self> {
+        let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
+        let state = Arc::new(Mutex::new(State { kill_at: Some(kill_at), fired: false }));
+        let shared = state.clone();
+        std::thread::Builder::new().name("watchdog".into()).spawn(move || watch(&shared, &timer, &tree))?;
+        Ok(Self(state))
+    }
+
+    /// A renewal was counted. After a kill it changes nothing.
+    pub fn put_off(&self, kill_at: Instant) {
+        let mut state = open(&self.0);
+        if !state.fired {
+            state.kill_at = Some(kill_at);
+        }
+    }
+
+    /// It has killed.
+    pub fn fired(&self) -> bool {
+        open(&self.0).fired
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        open(&self.0).kill_at = None;
+    }
+}
+
+fn watch(state: &Mutex<State>, timer: &OwnedFd, tree: &Tree) {
+    loop {
+        let Some(at) = open(state).kill_at else { return };
+        // Where the timer fails, the pause below is the beat.
+        if set_timer(timer, at).is_ok() {
+            let _ = rustix::io::read(timer, &mut [0; 8]);
+        }
+        std::thread::sleep(HEAD_START.to_std());
+        let mut state = open(state);
+        if state.kill_at.is_some_and(|at| clock::now() >= at) {
+            state.fired = true;
+            tree.kill();
+            drop(state);
+            std::thread::sleep(AGAIN.to_std());
+        }
+    }
+}
+
+/// Makes a timer of the boot clock readable at `at`.
+pub fn set_timer(timer: &OwnedFd, at: Instant) -> rustix::io::Result<()> {
+    // Zero would disarm it.
+    let at = clock::machine_time(at).0.max(1);
+    let value = Timespec { tv_sec: (at / 1_000_000) as i64, tv_nsec: (at % 1_000_000 * 1_000) as _ };
+    let spec = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
+    timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &spec).map(drop)
+}

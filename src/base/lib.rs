@@ -1,0 +1,22 @@
+//! Types that every crate shares: identifiers, time, units, seeded randomness and bounded collections.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod bounded;
+pub mod ids;
+pub mod rng;
+pub mod secrets;
+pub mod text;
+pub mod time;
+pub mod units;
+#[doc(hidden)]
+pub mod work;
+
+pub use bounded::{BoundedVec, Full};
+pub use ids::{
+    ContactId, Epoch, Home, IdError, IncidentId, JobId, KeyId, LedgerId, MeshId, PeerName, SpanId, StoreId,
+    TraceId,
+};
+pub use rng::Rng;
+pub use time::{Instant, Leeway, Now, Span, WallTime};
+pub use units::{Bytes, MilliCpu};

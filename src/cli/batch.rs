@@ -1,0 +1,186 @@
+//! `starling submit FILE FILE…`: in batches, with an answer for each file.
+
+use std::path::{Path, PathBuf};
+
+use indicatif::ProgressBar;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use starling_client::client::ClientFailure;
+use starling_client::documents::{BATCH_JOBS_MAX, BatchDocument, BatchEntry, ErrorBody, SubmitDocument};
+use starling_client::limits::BODY_BYTES_MAX;
+use starling_host::say;
+
+use super::args::{SubmitArgs, WaitArgs};
+use super::submit::{converted, post, read};
+use super::{Asking, CommandResult, Failure, Reply, Table, exit, jobs, plain};
+
+/// What became of one file; an error has its exit code.
+type Answer = Result<SubmitDocument, (u8, ErrorBody)>;
+
+/// One job, as it is sent alone and as it stands in a batch.
+struct Job {
+    document: String,
+    entry: String,
+}
+
+impl Job {
+    fn new(document: String) -> Self {
+        let object =
+            document.trim_start().starts_with('{') && serde_json::from_str::<IgnoredAny>(&document).is_ok();
+        let entry = if object { document.clone() } else { json!({ "spec": document }).to_string() };
+        Self { document, entry }
+    }
+
+    fn read(file: &Path) -> Result<Self, Failure> {
+        let text = String::from_utf8(converted(file, read(file)?)?);
+        text.map(Self::new)
+            .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "job files are UTF-8"))
+    }
+}
+
+/// Reads all files before it sends any; sends no more after a request that failed as a whole, or left an outcome unknown.
+pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
+    if args.key.is_some() || args.follow || args.dry_run {
+        let hint =
+            "name one file; with several, `job_id` in place of `name` makes the retry of a job file safe";
+        return Err(Failure::usage("--key, --follow and --dry-run are for one job", hint));
+    }
+    let all = args.files.iter().map(|file| Job::read(file)).collect::<Result<Vec<_>, _>>()?;
+    let (mut answers, progress) = (Vec::new(), ProgressBar::new(all.len() as u64));
+    while answers.len() < all.len() {
+        let batch = next_batch(&all[answers.len()..]);
+        let said = send(asking, batch).await.map_err(failed);
+        let go_on = said.as_ref().is_ok_and(|said| code(said) != exit::UNKNOWN);
+        answers.extend(said.unwrap_or_else(|error| vec![Err(error); batch.len()]));
+        if !go_on {
+            answers.resize(all.len(), Err(not_sent()));
+        }
+        progress.set_position(answers.len() as u64);
+    }
+    progress.finish_and_clear();
+    let reply = reply(asking, &args.files, &answers);
+    if !args.wait || reply.code != exit::OK {
+        return Ok(reply);
+    }
+    say!("{}", reply.text.trim_end());
+    let ids = answers.iter().flatten().map(|job| job.id.to_string()).collect();
+    jobs::wait(asking, WaitArgs { ids, timeout: None }).await.or_else(|failure| {
+        // Its own code would say that nothing was submitted.
+        let text = format!(
+            "all were taken, but the wait broke off: {}; go on with `starling wait ID…`\n",
+            plain(&failure.to_string())
+        );
+        Ok(Reply { text, code: exit::UNKNOWN, ..reply })
+    })
+}
+
+fn body(batch: &[Job]) -> String {
+    format!(r#"{{"jobs":[{}]}}"#, batch.iter().map(|job| &*job.entry).collect::<Vec<_>>().join(","))
+}
+
+/// As many of the first as one request holds, and one at least.
+fn next_batch(jobs: &[Job]) -> &[Job] {
+    let mut bytes = body(&[]).len();
+    let fit = jobs.iter().take(BATCH_JOBS_MAX).take_while(|job| {
+        bytes += job.entry.len() + 1;
+        bytes <= BODY_BYTES_MAX
+    });
+    &jobs[..fit.count().max(1)]
+}
+
+async fn send(asking: &Asking, batch: &[Job]) -> Result<Vec<Answer>, ClientFailure> {
+    // As it is: quoted, a large one may be more than a request holds.
+    if let [job] = batch {
+        return match post(asking, "/v1/jobs", job.document.clone().into(), None).await {
+            Err(refused @ ClientFailure::Api(400 | 404 | 409 | 413 | 422, _)) => {
+                Ok(vec![Err(failed(refused))])
+            }
+            taken => Ok(vec![Ok(taken?)]),
+        };
+    }
+    let BatchDocument { jobs } = post(asking, "/v1/submissions", body(batch).into(), None).await?;
+    if jobs.len() != batch.len() {
+        let text = format!("{} answers to {} jobs", jobs.len(), batch.len());
+        return Err(ClientFailure::Protocol(asking.client.target().clone(), text));
+    }
+    let answer = |entry| match entry {
+        BatchEntry::Taken(job) => Ok(job),
+        BatchEntry::Failed { status, error } => Err(failed(ClientFailure::Api(status, error))),
+    };
+    Ok(jobs.into_iter().map(answer).collect())
+}
+
+fn failed(failure: ClientFailure) -> (u8, ErrorBody) {
+    let failure = Failure::from(failure);
+    let mut error = failure.document().error;
+    if error.code == "no_route" {
+        error.hint = "this peer is of an older version: submit one file at a time".into();
+    } else if failure.code() == exit::UNKNOWN {
+        error.hint = super::submit::MAY_BE_THERE.into();
+    }
+    (failure.code(), error)
+}
+
+/// The failure before it gives the exit code.
+fn not_sent() -> (u8, ErrorBody) {
+    let (message, hint) = ("not sent, after the failure before it".into(), "submit it again".into());
+    (exit::OK, ErrorBody { code: "not_sent".into(), message, hint, details: Vec::new() })
+}
+
+/// A code that says "nothing changed" is given only where that holds of every file.
+fn code(answers: &[Answer]) -> u8 {
+    match answers.iter().filter_map(|answer| Some(answer.as_ref().err()?.0)).max() {
+        None => exit::OK,
+        Some(worst) if worst < exit::UNKNOWN && answers.iter().any(Result::is_ok) => exit::PARTIAL,
+        Some(worst) => worst,
+    }
+}
+
+fn reply(asking: &Asking, files: &[PathBuf], answers: &[Answer]) -> Reply {
+    let (mut table, mut entries) = (Table::new(asking.style, &["FILE", "JOB"]), Vec::new());
+    for (file, answer) in files.iter().zip(answers) {
+        let (mut entry, lines) = match answer {
+            Ok(job) if job.existed => (json!(job), vec![format!("{} (was there already)", job.id)]),
+            Ok(job) => (json!(job), vec![job.id.to_string()]),
+            Err((_, error)) => {
+                let first = format!("error: {}; {}", error.message, error.hint);
+                (json!({ "error": error }), [vec![first], error.details.clone()].concat())
+            }
+        };
+        let mut name = file.display().to_string();
+        entry["file"] = json!(name);
+        entries.push(entry);
+        for line in lines {
+            table.row([plain(&std::mem::take(&mut name)), plain(&line)]);
+        }
+    }
+    let text = format!("{}{} of {} taken\n", table.render(), answers.iter().flatten().count(), answers.len());
+    Reply::new(&json!({ "jobs": entries }), text).with_code(code(answers))
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::JobId;
+
+    use super::*;
+
+    #[test]
+    fn a_batch_is_bounded_by_count_and_by_quoted_bytes() {
+        for (text, wanted) in [("x".repeat(9), 64), ("x".repeat(16_000), 4), ("\n".repeat(16_000), 2)] {
+            let jobs: Vec<_> = (0..70).map(|_| Job::new(text.clone())).collect();
+            assert_eq!(next_batch(&jobs).len(), wanted);
+            assert!(body(next_batch(&jobs)).len() <= BODY_BYTES_MAX);
+        }
+    }
+
+    #[test]
+    fn the_exit_code_hides_neither_a_job_that_was_taken_nor_one_that_may_be() {
+        let taken =
+            || Ok(SubmitDocument { id: JobId([1; 20]), homes: vec![], existed: false, hints: vec![] });
+        let with = |code| Err((code, not_sent().1));
+        assert_eq!(code(&[taken(), taken()]), exit::OK);
+        assert_eq!(code(&[taken(), with(exit::REFUSED)]), exit::PARTIAL);
+        assert_eq!(code(&[taken(), with(exit::UNKNOWN), with(exit::USAGE)]), exit::UNKNOWN);
+        assert_eq!(code(&[with(exit::UNREACHABLE), Err(not_sent())]), exit::UNREACHABLE);
+    }
+}

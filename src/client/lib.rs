@@ -1,0 +1,8 @@
+//! The HTTP API as its callers see it: the JSON documents, the limits, and a client.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod client;
+pub mod documents;
+pub mod limits;
+pub mod spans;

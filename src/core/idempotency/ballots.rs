@@ -1,0 +1,250 @@
+//! Ballots ("ranks") for an idempotency key: phase 1 of Paxos, used when a job is created while a member is silent.
+//!
+//! The silent one may have minted a job that no other has heard of. So most homes of the key first promise, on disk and while they
+//! know no job of it, to take none below a rank; the new job bears that rank. From then on the job itself is the proof that no
+//! lower one was chosen, and a lost disk does not take that proof along. See docs/decisions/idempotency-keys.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Home, Instant, KeyId, PeerName, Span};
+use starling_model::JobRecord;
+use starling_protocol::api::{Table, Write};
+use starling_protocol::message::{KeyKnown, KeyWord, Message, RANKS_KEYS};
+
+use crate::peer::Peer;
+use crate::register::acceptor::ValueError;
+use crate::register::rows::read_named;
+
+const PREFIX: &str = "rank/";
+/// Promises kept; the oldest goes first. One is needed until its job is here, or its asker has given up.
+const KEPT_MAX: usize = if cfg!(test) { 64 } else { 16_384 };
+/// The homes have this long to promise.
+const PATIENCE: Span = Span::secs(4);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Promise {
+    rank: u32,
+    to: PeerName,
+    /// Its place among those of this disk.
+    nth: u64,
+}
+
+/// What this disk has promised.
+#[derive(Debug, Default)]
+pub(crate) struct Promises {
+    by_key: BTreeMap<KeyId, Promise>,
+    by_age: BTreeMap<u64, KeyId>,
+}
+
+fn row(key: &KeyId, promise: Option<&Promise>) -> Write {
+    let value = promise.map(|promise| serde_json::to_vec(promise).expect("a promise has only plain fields"));
+    Write { table: Table::Meta, key: format!("{PREFIX}{key}").into_bytes(), value }
+}
+
+impl Promises {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
+        let by_key: BTreeMap<KeyId, Promise> = read_named(meta, PREFIX)?;
+        let by_age = by_key.iter().map(|(key, promise)| (promise.nth, *key)).collect();
+        Ok(Self { by_key, by_age })
+    }
+
+    /// No job of this key below it is taken; 0 where nothing was promised.
+    pub fn rank(&self, key: &KeyId) -> u32 {
+        self.by_key.get(key).map_or(0, |promise| promise.rank)
+    }
+
+    /// This job is below what was promised for its key.
+    pub fn bar(&self, record: &JobRecord) -> bool {
+        record.key.is_some_and(|key| record.key_rank < self.rank(&key))
+    }
+
+    /// The rows to write; none where somebody else has this rank or a higher one.
+    fn give(&mut self, key: KeyId, rank: u32, to: &PeerName) -> Option<Vec<Write>> {
+        match self.by_key.get(&key) {
+            Some(held) if held.rank == rank && held.to == *to => return Some(Vec::new()),
+            Some(held) if held.rank >= rank => return None,
+            _ => {}
+        }
+        let nth = self.by_age.last_key_value().map_or(0, |(nth, _)| nth + 1);
+        let promise = Promise { rank, to: to.clone(), nth };
+        let mut writes = vec![row(&key, Some(&promise))];
+        if let Some(before) = self.by_key.insert(key, promise) {
+            self.by_age.remove(&before.nth);
+        }
+        self.by_age.insert(nth, key);
+        if self.by_age.len() > KEPT_MAX
+            && let Some((_, oldest)) = self.by_age.pop_first()
+        {
+            self.by_key.remove(&oldest);
+            writes.push(row(&oldest, None));
+        }
+        Some(writes)
+    }
+}
+
+/// The asker's side, for one key.
+#[derive(Debug, Default)]
+pub(crate) struct Ranking {
+    /// The highest rank that is known to be taken.
+    taken: u32,
+    /// Set where a rank is needed although everybody answers.
+    needed: bool,
+    since: Option<Instant>,
+    round: Option<Round>,
+}
+
+#[derive(Debug)]
+struct Round {
+    rank: u32,
+    homes: Vec<Home>,
+    promised: BTreeSet<PeerName>,
+    /// Homes whose disks, as one of the others says, do not speak for those before them.
+    doubted: BTreeSet<PeerName>,
+}
+
+/// What may be done about a key of which nobody who answers knows a job.
+pub(crate) enum Ranked {
+    /// A job of this rank may be made.
+    Mint(u32),
+    /// The homes are being asked.
+    Wait,
+    /// Too few have promised: these have not.
+    Undecided(Vec<PeerName>),
+}
+
+impl Ranking {
+    /// Some home has promised this rank; or, with 0, may hold more than it has told of.
+    pub fn above(&mut self, rank: u32) {
+        (self.taken, self.needed) = (self.taken.max(rank), true);
+    }
+}
+
+impl Peer {
+    /// Goes on with the ranking of a key. Words go out at its beginning, and then only `again`, by the clock: two that outbid
+    /// each other take turns.
+    pub(crate) fn rank_key(
+        &mut self,
+        key: KeyId,
+        ranking: &mut Ranking,
+        silent: &[PeerName],
+        again: bool,
+    ) -> Ranked {
+        let me = self.cfg.name.clone();
+        if let Some(own) = self.keys.promises.by_key.get(&key)
+            && (own.to != me || ranking.round.is_none())
+        {
+            ranking.above(own.rank);
+        }
+        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
+        // A lost disk is silent too: what it minted, or was promised for, may still be under way.
+        if silent.is_empty() && !ranking.needed && self.doubted(&homes).is_empty() {
+            return Ranked::Mint(0);
+        }
+        let is_older =
+            |peer: &PeerName| *peer != me && self.wire_of(peer).is_some_and(|wire| wire < RANKS_KEYS);
+        let (older, there): (Vec<PeerName>, Vec<PeerName>) =
+            homes.iter().map(|h| h.peer.clone()).filter(|p| !silent.contains(p)).partition(is_older);
+        // Homes of the version before promise nothing; but what the others have promised already must be passed.
+        if homes.is_empty() || (!older.is_empty() && ranking.taken == 0 && ranking.round.is_none()) {
+            return Ranked::Mint(0);
+        }
+        ranking.needed = true;
+        let (first, since) = (ranking.since.is_none(), *ranking.since.get_or_insert(self.now.mono));
+        let stale = ranking.round.as_ref().is_none_or(|r| r.rank <= ranking.taken || r.homes != homes);
+        if stale && (first || again) {
+            let highest = ranking.round.as_ref().map_or(0, |round| round.rank).max(ranking.taken);
+            let (promised, doubted) = Default::default();
+            ranking.round =
+                Some(Round { rank: highest.saturating_add(1), homes: homes.clone(), promised, doubted });
+        }
+        let Some(round) = &mut ranking.round else { return Ranked::Wait };
+        if first || again {
+            for peer in
+                there.iter().filter(|peer| !round.promised.contains(*peer)).cloned().collect::<Vec<_>>()
+            {
+                if peer != me {
+                    let word = KeyWord::Prepare { key, rank: round.rank, homes: homes.clone() };
+                    self.send(peer, Message::Key(word), false);
+                } else if self.disk_confirmed() && self.promise_rank(key, round.rank, &me) {
+                    // On disk before any home hears of the job, as its row is.
+                    round.promised.insert(peer);
+                }
+            }
+        }
+        round.doubted.extend(self.doubted(&homes));
+        // A new disk's word counts where nobody is left who could have chosen a job with the old one.
+        let all = homes.iter().all(|home| round.promised.contains(&home.peer));
+        let sure = round.promised.difference(&round.doubted).count();
+        if round.homes == homes && round.rank > ranking.taken && (all || sure > homes.len() / 2) {
+            self.count("keys_ranked");
+            return Ranked::Mint(round.rank);
+        }
+        let waits = there.iter().any(|peer| !round.promised.contains(peer)) || round.rank <= ranking.taken;
+        if waits && self.now.mono.since(since) < PATIENCE {
+            return Ranked::Wait;
+        }
+        let mut missing: Vec<PeerName> = homes.into_iter().map(|home| home.peer).collect();
+        missing.retain(|peer| !round.promised.contains(peer));
+        Ranked::Undecided(missing)
+    }
+
+    fn promise_rank(&mut self, key: KeyId, rank: u32, to: &PeerName) -> bool {
+        let Some(writes) = self.keys.promises.give(key, rank, to) else { return false };
+        for write in writes {
+            self.write(write);
+        }
+        true
+    }
+
+    /// What a home that knows no job of the key answers; after its writes.
+    pub(crate) fn on_key_prepare(
+        &mut self,
+        from: &PeerName,
+        key: KeyId,
+        rank: u32,
+        homes: &[Home],
+    ) -> KeyWord {
+        if self.promise_rank(key, rank, from) {
+            return KeyWord::Promise { key, rank, doubted: self.doubted(homes) };
+        }
+        KeyWord::Told { key, number: 0, knows: KeyKnown::Promised { rank: self.keys.promises.rank(&key) } }
+    }
+}
+
+impl Ranking {
+    /// A home has promised.
+    pub fn promised(&mut self, from: PeerName, rank: u32, doubted: Vec<PeerName>) {
+        let Some(round) = self.round.as_mut().filter(|round| round.rank == rank) else { return };
+        let is_home = |peer: &PeerName| round.homes.iter().any(|home| home.peer == *peer);
+        if is_home(&from) {
+            round.doubted.extend(doubted.into_iter().filter(is_home));
+            round.promised.insert(from);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::name;
+
+    #[test]
+    fn a_rank_goes_to_one_asker_and_the_oldest_promises_go_first() {
+        let (mut promises, mut meta) = (Promises::default(), BTreeMap::new());
+        let mut give = |promises: &mut Promises, n: usize, rank, to| {
+            let writes = promises.give(KeyId([n as u8; 20]), rank, &name(to));
+            for Write { key, value, .. } in writes.iter().flatten().cloned() {
+                _ = value.map(|value| meta.insert(key.clone(), value)).or_else(|| Some(meta.remove(&key)));
+            }
+            *promises = Promises::recover(&meta).expect("its rows");
+            writes.is_some()
+        };
+        assert!(give(&mut promises, 0, 2, "a") && give(&mut promises, 0, 2, "a"));
+        assert!(!give(&mut promises, 0, 2, "b") && !give(&mut promises, 0, 1, "a"));
+        assert!((1..KEPT_MAX).all(|n| give(&mut promises, n, 1, "a")));
+        assert!(give(&mut promises, 0, 3, "b") && give(&mut promises, KEPT_MAX, 1, "a"));
+        assert_eq!([0, 1, 2].map(|n| promises.rank(&KeyId([n; 20]))), [3, 0, 1]);
+        assert_eq!(meta.len(), KEPT_MAX);
+    }
+}

@@ -1,0 +1,251 @@
+//! Remembers the jobs that this replica rejected because another job has their idempotency key.
+//!
+//! Who is refused by most homes drops the job, so a refusal must hold for good: also when the other job is dropped in its turn,
+//! or after a restart. Only two things lift it: this peer sees the job chosen all the same, or a disk of its homes is lost
+//! and no job of higher rank proves that it was never chosen.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Home, Instant, JobId, PeerName, Span, WallTime};
+use starling_model::JobRecord;
+use starling_protocol::api::{Table, Write};
+use starling_protocol::message::{
+    AnswerBody, Ballot, Origin, RANKS_KEYS, RecordKey, RegisterBody, RegisterRequest,
+};
+
+use crate::peer::Peer;
+use crate::register::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room, Value, ValueError};
+use crate::register::rows::read_named;
+
+const PREFIX: &str = "refused/";
+/// Refusals kept; the oldest goes first. Each takes two peers that mint one key and do not hear each other.
+const KEPT_MAX: usize = if cfg!(test) { 64 } else { 4_096 };
+/// A job that others go on sending is read this often: it may be chosen without this home.
+const LOOK_EVERY: Span = Span::secs(10);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Refusal {
+    at: WallTime,
+    /// What its empty register had promised: that is not kept.
+    promised: Ballot,
+    /// Not lifted by a lost disk.
+    #[serde(default)]
+    outranked: bool,
+    /// It was held here once, and has a tombstone.
+    #[serde(default)]
+    dropped: bool,
+    #[serde(skip)]
+    looked: Option<Instant>,
+}
+
+/// All of this disk.
+#[derive(Debug, Default)]
+pub(crate) struct Refusals {
+    jobs: BTreeMap<JobId, Refusal>,
+    /// Ballots that were promised for jobs not held here, when a disk of theirs was lost a while ago: that one has no part in them.
+    after_loss: BTreeMap<JobId, Ballot>,
+}
+
+fn row(job: &JobId, refusal: Option<&Refusal>) -> Write {
+    let value = refusal.map(|refusal| serde_json::to_vec(refusal).expect("a refusal has only plain fields"));
+    Write { table: Table::Meta, key: format!("{PREFIX}{job}").into_bytes(), value }
+}
+
+impl Refusals {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
+        Ok(Self { jobs: read_named(meta, PREFIX)?, after_loss: BTreeMap::new() })
+    }
+
+    /// The refusal of this job; a new one may push the oldest out.
+    fn entry(&mut self, job: JobId, at: WallTime, writes: &mut Vec<Write>) -> &mut Refusal {
+        if !self.jobs.contains_key(&job) && self.jobs.len() >= KEPT_MAX {
+            let oldest = self.jobs.iter().min_by_key(|(_, refusal)| refusal.at).map(|(job, _)| *job);
+            writes.extend(oldest.inspect(|job| _ = self.jobs.remove(job)).map(|job| row(&job, None)));
+        }
+        self.jobs.entry(job).or_insert(Refusal {
+            at,
+            promised: Ballot::default(),
+            outranked: false,
+            dropped: false,
+            looked: None,
+        })
+    }
+
+    /// This home held it, and gave it up for its key's sake.
+    pub fn was_dropped(&self, register: &RecordKey) -> bool {
+        matches!(register, RecordKey::Job(job) if self.jobs.get(job).is_some_and(|refusal| refusal.dropped))
+    }
+
+    pub fn contains(&self, register: &RecordKey) -> bool {
+        matches!(register, RecordKey::Job(job) if self.jobs.contains_key(job))
+    }
+}
+
+/// Most of the lower one's homes had promised not to take it.
+fn outranks(high: &JobRecord, low: &JobRecord) -> bool {
+    let (ours, theirs) = (&high.birth.homes, &low.birth.homes);
+    high.key_rank > low.key_rank
+        && ours.len() == theirs.len()
+        && ours.iter().all(|home| theirs.iter().any(|other| other.peer == home.peer))
+}
+
+impl Peer {
+    /// The acceptor has refused an accept for its key's sake. What is answered, and what must be on disk before.
+    fn refuse_for_key(
+        &mut self,
+        from: &PeerName,
+        request: &RegisterRequest,
+        mut refused: Handled,
+    ) -> Handled {
+        let (RecordKey::Job(job), RegisterBody::Accept { origin, ballot, value, .. }) =
+            (request.key, &request.body)
+        else {
+            return refused;
+        };
+        let Ok(Value::Job(record)) = Value::decode(&request.key, value) else { return refused };
+        let outranked = self.keys.refused.jobs.get(&job).is_some_and(|refusal| refusal.outranked)
+            || self.acceptor.rivals(&record, &self.keys).any(|other| outranks(other, &record));
+        // Not together with the lost disk's last answer: that would be a majority of which the other job's homes know nothing.
+        let let_in = self.keys.refused.after_loss.get(&job);
+        if outranked {
+            refused = self.refuse_for_good(from);
+        } else if let Some(promised) = let_in.filter(|promised| *promised > ballot).cloned() {
+            // A refusal would have this proposer drop what the other one is about to get chosen.
+            refused.answer = AnswerBody::Higher { promised };
+            return refused;
+        } else if let_in == Some(ballot)
+            && origin.as_ref().is_some_and(|origin| self.home_lost(origin))
+            && let Some(held) = self.hold_refused(request, None)
+        {
+            return held;
+        }
+        let (now, new) = (self.now, !self.keys.refused.jobs.contains_key(&job));
+        let refusal = self.keys.refused.entry(job, now.wall, &mut refused.writes);
+        let dropped = self.acceptor.drop_empty(&request.key);
+        if outranked != std::mem::replace(&mut refusal.outranked, outranked) || new || dropped.is_some() {
+            let (promised, write) = dropped.unzip();
+            refusal.promised = promised.unwrap_or_default().max(refusal.promised.clone());
+            refused.writes.extend(write.into_iter().chain([row(&job, Some(refusal))]));
+        }
+        let looks =
+            *from != self.cfg.name && refusal.looked.is_none_or(|at| now.mono.since(at) >= LOOK_EVERY);
+        // At the first refusal its minter is still at it.
+        if let (true, false, Some(Origin::Job(birth))) = (looks, new, origin) {
+            refusal.looked = Some(now.mono);
+            self.on_look(birth.clone());
+        }
+        refused
+    }
+
+    /// The version before knows only the plain refusal, and would keep its job for ever.
+    fn refuse_for_good(&self, to: &PeerName) -> Handled {
+        let older = *to != self.cfg.name && self.wire_of(to).is_some_and(|wire| wire < RANKS_KEYS);
+        Handled::refused(if older { KEY_TAKEN } else { KEY_OUTRANKED })
+    }
+
+    /// This home gives up a job that has lost its key.
+    pub(crate) fn drop_refused(&mut self, job: &JobId) {
+        let promised = self.acceptor.slot(&RecordKey::Job(*job)).map(|slot| slot.promised.clone());
+        let mut writes = self.acceptor.forget(job);
+        if let Some(promised) = promised {
+            let refusal = self.keys.refused.entry(*job, self.now.wall, &mut writes);
+            (refusal.outranked, refusal.dropped) = (true, true);
+            refusal.promised = promised.max(refusal.promised.clone());
+            writes.push(row(job, Some(refusal)));
+        }
+        for write in writes {
+            self.write(write);
+        }
+    }
+
+    /// What the acceptor has answered, with what keys add to it.
+    pub(crate) fn mind_keys(
+        &mut self,
+        from: &PeerName,
+        request: &RegisterRequest,
+        handled: Handled,
+    ) -> Handled {
+        let RecordKey::Job(job) = &request.key else { return handled };
+        if handled.key_taken() {
+            return self.refuse_for_key(from, request, handled);
+        }
+        // Its tombstone must not be taken for that of a job that ran: the key would stand for it all day.
+        if handled.answer == AnswerBody::Forgotten
+            && matches!(request.body, RegisterBody::Prepare { .. })
+            && self.keys.refused.was_dropped(&request.key)
+        {
+            return self.refuse_for_good(from);
+        }
+        let register = &request.key;
+        if let AnswerBody::Promise { ballot, accepted: None } = &handled.answer
+            && self.acceptor.slot(register).is_some_and(|slot| self.home_lost(&slot.origin))
+            // It may be a late copy, of a ballot that the lost disk has accepted.
+            && self.keys.disks.losses_are_old(self.now.mono, self.cfg.rho_milli)
+        {
+            let after_loss = &mut self.keys.refused.after_loss;
+            if after_loss.len() >= KEPT_MAX {
+                after_loss.pop_first();
+            }
+            after_loss.insert(*job, ballot.clone());
+        }
+        handled
+    }
+
+    /// The home's disk is not its member's any more.
+    pub(crate) fn disk_gone(&self, home: &Home) -> bool {
+        if home.peer == self.cfg.name {
+            return home.store != self.cfg.store;
+        }
+        !self.view.members.is_empty()
+            && self.view.members.get(&home.peer).is_none_or(|member| member.store != home.store)
+    }
+
+    /// A disk of this record's first homes is gone. It may have been the one that made a majority of it, and a job that was
+    /// answered for must not be lost: what it shares its key with does not keep it out any more.
+    pub(crate) fn home_lost(&self, origin: &Origin) -> bool {
+        origin.homes().iter().any(|home| self.disk_gone(home))
+    }
+
+    /// Accepts what was refused for its key; not below what was promised meanwhile.
+    pub(crate) fn hold_refused(
+        &mut self,
+        request: &RegisterRequest,
+        value: Option<Value>,
+    ) -> Option<Handled> {
+        let (RecordKey::Job(job), RegisterBody::Accept { ballot, .. }) = (request.key, &request.body) else {
+            return None;
+        };
+        if self.keys.refused.jobs.get(&job).is_some_and(|refusal| *ballot < refusal.promised) {
+            return None;
+        }
+        let room = Room { disk_full: self.disk_full, jobs_max: self.cfg.jobs_max };
+        // Of five homes the others may have let in what this one has dropped, once a disk was lost.
+        if self.keys.refused.was_dropped(&request.key)
+            && let Some(write) = self.acceptor.unbury(&job)
+        {
+            self.write(write);
+        }
+        let mut held = self.acceptor.hold_chosen((&self.cfg.name, self.cfg.store), request, value, room);
+        if held.accepted {
+            self.count("keys_held_twice");
+            held.writes.extend(self.keys.refused.jobs.remove(&job).map(|_| row(&job, None)));
+        }
+        Some(held)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_too_many_refusals_the_oldest_goes() {
+        let (mut refusals, mut writes) = (Refusals::default(), Vec::new());
+        let job = |n: usize| JobId([(KEPT_MAX - n) as u8; 20]);
+        for n in 0..=KEPT_MAX {
+            refusals.entry(job(n), WallTime(n as u64), &mut writes);
+        }
+        assert_eq!((refusals.jobs.len(), writes), (KEPT_MAX, vec![row(&job(0), None)]));
+    }
+}

@@ -1,0 +1,181 @@
+//! Members that came back with another disk. That such a one knows no job of a key says little: its old disk and one other
+//! home may have chosen one. The homes beside it remember the change, and doubt its word until every member has said that no
+//! job with a key is left on the old disk's account.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Home, Instant, Leeway, PeerName, Span, StoreId};
+use starling_model::report::{MemberView, View};
+use starling_protocol::api::{Table, Write};
+use starling_protocol::message::{KeyWord, Message, RANKS_KEYS};
+
+use crate::peer::Peer;
+use crate::register::acceptor::ValueError;
+use crate::register::proposer::PATIENCE;
+use crate::register::rows::read_named;
+
+const PREFIX: &str = "disk/";
+/// Members are first asked this long after the change: whoever still counted the old disk's answers has given up by then.
+const ASK_AFTER: Span = Span::secs(30);
+/// Then this often; each question is a walk over the records there.
+const ASK_EVERY: Span = Span::secs(10);
+/// Beyond an operation's patience and the drift of clocks.
+const SAFETY: Span = Span::secs(1);
+/// Disks of removed members are remembered too, as a name may join again; beyond so many they go.
+const REMOVED_MAX: usize = 1_024;
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Disk {
+    store: StoreId,
+    doubted: bool,
+}
+
+/// Of one doubted disk.
+#[derive(Debug)]
+struct Mending {
+    ask_at: Instant,
+    /// Who holds nothing of the old one.
+    clear: BTreeSet<PeerName>,
+}
+
+/// Each member's disk, as this one knows it.
+#[derive(Debug, Default)]
+pub(crate) struct NewDisks {
+    known: BTreeMap<PeerName, Disk>,
+    mending: BTreeMap<PeerName, Mending>,
+    /// When a disk was last seen to go, or this peer started.
+    last_loss: Instant,
+}
+
+impl Mending {
+    fn new(now: Instant) -> Self {
+        Self { ask_at: now + ASK_AFTER, clear: BTreeSet::new() }
+    }
+}
+
+impl NewDisks {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, now: Instant) -> Result<Self, ValueError> {
+        let known: BTreeMap<PeerName, Disk> = read_named(meta, PREFIX)?;
+        let doubted = known.iter().filter(|(_, disk)| disk.doubted);
+        let mending = doubted.map(|(peer, _)| (peer.clone(), Mending::new(now))).collect();
+        Ok(Self { known, mending, last_loss: now })
+    }
+
+    /// No proposer counts an answer of a disk that is known here to be lost.
+    pub fn losses_are_old(&self, now: Instant, rho_milli: u64) -> bool {
+        now.since(self.last_loss) >= Leeway { rho_milli, margin: SAFETY }.outlast(PATIENCE)
+    }
+}
+
+impl Peer {
+    /// Those of these homes whose disks may not hold what their peers once did.
+    pub(crate) fn doubted(&self, homes: &[Home]) -> Vec<PeerName> {
+        let sure = |home: &Home| match home.peer == self.cfg.name {
+            true => home.store == self.cfg.store,
+            false => {
+                self.keys.disks.known.get(&home.peer).is_some_and(|d| d.store == home.store && !d.doubted)
+            }
+        };
+        homes.iter().filter(|home| !sure(home)).map(|home| home.peer.clone()).collect()
+    }
+
+    /// Follows the members' disks; called with every view.
+    pub(crate) fn note_disks(&mut self, before: &View) {
+        let view = self.view.clone();
+        let stays = |old: &MemberView| view.members.get(&old.peer).is_some_and(|now| now.store == old.store);
+        if before.members.is_empty() || !before.members.values().all(stays) {
+            self.keys.disks.last_loss = self.now.mono;
+        }
+        for member in view.members.values() {
+            let known = self.keys.disks.known.get(&member.peer).map(|disk| disk.store);
+            if known != Some(member.store) && member.peer != self.cfg.name {
+                self.set_disk(&member.peer, Some(Disk { store: member.store, doubted: known.is_some() }));
+            }
+        }
+        if !view.members.is_empty() && self.keys.disks.known.len() > view.members.len() + REMOVED_MAX {
+            let removed = self.keys.disks.known.keys().filter(|peer| !view.members.contains_key(*peer));
+            for peer in removed.cloned().collect::<Vec<_>>() {
+                self.set_disk(&peer, None);
+            }
+        }
+    }
+
+    fn set_disk(&mut self, peer: &PeerName, disk: Option<Disk>) {
+        let disks = &mut self.keys.disks;
+        disks.known.remove(peer);
+        disks.mending.remove(peer);
+        disks.known.extend(disk.map(|disk| (peer.clone(), disk)));
+        disks.mending.extend(disk.filter(|d| d.doubted).map(|_| (peer.clone(), Mending::new(self.now.mono))));
+        let value = disk.map(|disk| serde_json::to_vec(&disk).expect("a disk has only plain fields"));
+        self.write(Write { table: Table::Meta, key: format!("{PREFIX}{peer}").into_bytes(), value });
+    }
+
+    /// Asks those who may still hold something of an old disk; called every few seconds.
+    pub(crate) fn ask_about_disks(&mut self) {
+        let now = self.now.mono;
+        let due = self.keys.disks.mending.iter().filter(|(_, mending)| mending.ask_at <= now);
+        for peer in due.map(|(peer, _)| peer.clone()).collect::<Vec<_>>() {
+            let Some(store) = self.keys.disks.known.get(&peer).map(|disk| disk.store) else { continue };
+            let open = self.not_clear(&peer);
+            if let Some(mending) = self.keys.disks.mending.get_mut(&peer) {
+                mending.ask_at = now + ASK_EVERY;
+            }
+            if open.is_empty() && !self.view.members.is_empty() {
+                self.set_disk(&peer, Some(Disk { store, doubted: false }));
+            }
+            for member in open {
+                if self.wire_of(&member).is_some_and(|wire| wire >= RANKS_KEYS) {
+                    let disk = Home { peer: peer.clone(), store };
+                    self.send(member, Message::Key(KeyWord::AskMended { disk }), false);
+                }
+            }
+        }
+    }
+
+    /// One of an older version cannot say it: the doubt stays until it is upgraded.
+    fn not_clear(&self, peer: &PeerName) -> Vec<PeerName> {
+        let Some(mending) = self.keys.disks.mending.get(peer) else { return Vec::new() };
+        let others = self.view.members.keys().filter(|m| *m != peer && **m != self.cfg.name);
+        others.filter(|m| !mending.clear.contains(*m)).cloned().collect()
+    }
+
+    /// Answers only once no job with a key here has the asker and an older disk of that member among its homes; nor had both, and
+    /// left the asker, who may never have heard of it.
+    pub(crate) fn on_ask_mended(&mut self, from: PeerName, disk: Home) {
+        let old = |home: &Home| home.peer == disk.peer && home.store != disk.store;
+        let asker = |home: &Home| home.peer == from;
+        let left = self.acceptor.jobs().any(|record| {
+            let homes = if record.homes().iter().any(asker) { record.homes() } else { &record.birth.homes };
+            self.key_holds(record) && homes.iter().any(old) && homes.iter().any(asker)
+        });
+        if !left {
+            self.send(from, Message::Key(KeyWord::Mended { disk }), true);
+        }
+    }
+
+    pub(crate) fn on_mended(&mut self, from: PeerName, disk: &Home) {
+        let disks = &mut self.keys.disks;
+        if disks.known.get(&disk.peer).is_some_and(|known| known.store == disk.store)
+            && let Some(mending) = disks.mending.get_mut(&disk.peer)
+            && mending.clear.insert(from)
+            && self.not_clear(&disk.peer).is_empty()
+        {
+            self.set_disk(&disk.peer, Some(Disk { store: disk.store, doubted: false }));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A proposer a tenth slow counts answers for 11.1 s, which a home a tenth fast sees as 12.2.
+    #[test]
+    fn a_loss_is_old_only_when_the_slowest_proposer_has_given_up() {
+        let old =
+            |ms, rho_milli| NewDisks::default().losses_are_old(Instant(0) + Span::millis(ms), rho_milli);
+        assert!(!old(11_000, 10) && old(11_300, 10));
+        assert!(!old(13_000, 100) && old(13_300, 100));
+    }
+}

@@ -1,0 +1,25 @@
+//! The peer as one state machine: `step(now, input)` returns outputs, with no I/O, async code or clock of its own.
+//!
+//! The real peer (`starling-node`) and the simulator drive this same code. Its inputs and outputs are defined in
+//! `starling-protocol`. Start reading at [`peer`].
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod completion;
+mod executor;
+mod idempotency;
+mod invariant_monitor;
+pub mod jobs;
+mod lease;
+pub mod peer;
+pub mod quota;
+pub mod register;
+pub mod reservations;
+mod step_cost;
+#[doc(hidden)]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use peer::Peer;
+pub use register::rollback_detection::outlives_quarantine;

@@ -1,0 +1,72 @@
+//! Reservations: GPUs kept for a tenant for a time, at one cluster or several.
+//!
+//! `participant` is a cluster's half: it pins GPUs, puts that on disk, and ends it by its own clock. `coordinator` is the owner's: it
+//! asks the clusters one after the other and confirms with one swap. What a record's changes mean is `model::reserve`;
+//! what the queue makes of what is pinned, `schedule::promised`. docs/reservations.md has the messages and the faults.
+
+mod coordinator;
+mod participant;
+
+pub(super) use coordinator::Gatherings;
+pub(super) use participant::Keeping;
+use starling_base::{JobId, PeerName, WallTime};
+use starling_model::record::Birth;
+use starling_model::reserve::{Asked, At};
+use starling_model::spec::JobSpec;
+use starling_protocol::api::ClientError;
+use starling_protocol::message::SPEAKS_RESERVE;
+pub use starling_protocol::reservations::ReserveWord;
+
+use super::peer::Peer;
+use crate::register::proposer::OpResult;
+
+/// Why a reservation's record was asked.
+#[derive(Debug, Clone, Copy)]
+pub enum ReservePurpose {
+    /// The owner changed it.
+    Changed(JobId),
+    /// A cluster that keeps a part reads it, or lets go.
+    Seen(JobId),
+}
+
+impl Peer {
+    pub(super) fn reserve_done(&mut self, purpose: ReservePurpose, result: OpResult) {
+        match purpose {
+            ReservePurpose::Changed(job) => self.reservation_changed(job, result),
+            ReservePurpose::Seen(job) => self.reservation_read(job, result),
+        }
+    }
+
+    /// It reads words about reservations.
+    fn reads_reservations(&self, peer: &PeerName) -> bool {
+        *peer == self.cfg.name || self.wire_of(peer).is_some_and(|wire| wire >= SPEAKS_RESERVE)
+    }
+
+    /// Why a reservation cannot be taken; nothing is stored then.
+    pub(super) fn can_reserve(&mut self, spec: &JobSpec) -> Result<(), ClientError> {
+        let Some(reserve) = &spec.reserve else { return Ok(()) };
+        let refuse = |why: String| Err(ClientError::NoReservation(why));
+        let older: Vec<&str> =
+            self.view.members.keys().filter(|p| !self.reads_reservations(p)).map(PeerName::as_str).collect();
+        if !older.is_empty() {
+            return refuse(format!(
+                "{} run a version that knows no reservations, or have not said which: upgrade them first",
+                older.join(", ")
+            ));
+        }
+        if let At::Named(names) = &reserve.at {
+            let unknown = names.iter().find(|n| self.view.members.get(*n).is_none_or(|m| m.witness));
+            if let Some(name) = unknown {
+                return refuse(format!("{name} is no cluster of this mesh"));
+            }
+        }
+        let all = u64::from(spec.nodes).saturating_mul(reserve.at.count() as u64);
+        if let Some(most) = self.gpus_at_once(&spec.tenant).filter(|most| all > *most) {
+            let tenant = &spec.tenant;
+            return Err(ClientError::OverQuota(format!(
+                "tenant {tenant} may use {most} GPUs at most, the reservation asks for {all}"
+            )));
+        }
+        Ok(())
+    }
+}

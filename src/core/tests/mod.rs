@@ -1,0 +1,9 @@
+//! Tests that drive whole cores, alone or in a small mesh.
+
+pub(crate) mod anti_entropy;
+pub(crate) mod deferred_replication;
+pub(crate) mod queue;
+pub(crate) mod register;
+pub(crate) mod replicas;
+pub(crate) mod retry;
+pub(crate) mod value;

@@ -1,0 +1,198 @@
+//! What is stored: its bytes, its versions, and that an id certifies it.
+
+use serde_json::{Value as Json, json};
+use starling_base::{Epoch, WallTime};
+use starling_model::record::{Birth, Change, Checkpoint, ContactChange, contact_id};
+use starling_model::tenant::{Amount, Binding, LedgerChange, LedgerRecord, Limits};
+use starling_model::{ContactRecord, JobRecord, Outcome, Placement};
+use starling_protocol::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
+use starling_protocol::value::{Value, ValueError};
+
+use super::register::record;
+use crate::register::acceptor::{Acceptor, Room};
+use crate::register::incremental_decode::reread;
+use crate::register::rows::{decode_row, encode_row};
+use crate::testing::name;
+
+/// A running job's row as version 1 wrote it: the head, and the record.
+const GOLDEN: &str = include_str!("value.golden");
+
+fn place(epoch: u64) -> Change {
+    let (contact, contact_homes) = Default::default();
+    let at = WallTime(epoch * 10);
+    let placement = Placement { cluster: name("b"), contact, incarnation: 1, series: 1, contact_homes, at };
+    Change::Place { placement, epoch: Epoch(epoch) }
+}
+
+fn publish(uri: &str) -> Change {
+    Change::Publish { checkpoint: Checkpoint { epoch: Epoch(1), uri: uri.into() } }
+}
+
+fn after(record: &JobRecord, changes: &[Change]) -> JobRecord {
+    changes.iter().fold(record.clone(), |record, change| record.apply(change).expect("applies"))
+}
+
+fn written(record: &JobRecord) -> Vec<u8> {
+    Value::job(record.clone()).encode().expect("encodes").to_vec()
+}
+
+fn read(bytes: &[u8]) -> Result<JobRecord, ValueError> {
+    match Value::decode(&RecordKey::Job(record().id()), bytes)? {
+        Value::Job(record) => Ok((*record).clone()),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn golden_row() -> Vec<u8> {
+    let (head, value) = GOLDEN.trim_end().split_once('\n').expect("two lines");
+    [&[1], &(head.len() as u32).to_be_bytes()[..], head.as_bytes(), &[1], value.as_bytes()].concat()
+}
+
+#[test]
+fn a_row_of_version_1_is_read_and_written_as_it_was() {
+    let slot = decode_row(&golden_row()).expect("reads");
+    let running = after(&record(), &[place(1), publish("one")]);
+    assert_eq!(slot.value, Some(Value::job(running.clone())));
+    assert_eq!(encode_row(&RecordKey::Job(running.id()), &slot).value, Some(golden_row()));
+    assert!(golden_row().ends_with(&written(&running)));
+}
+
+#[test]
+fn rows_and_values_of_an_unknown_version_are_refused() {
+    let (mut row, mut value) = (golden_row(), written(&record()));
+    (row[0], value[0]) = (2, 200);
+    assert_eq!(decode_row(&row).err(), Some(ValueError::Version(2)));
+    assert_eq!(read(&value), Err(ValueError::Version(200)));
+}
+
+#[test]
+fn fields_of_a_later_version_stay_as_long_as_what_they_are_in() {
+    const PLACES: [&str; 6] = ["", "/spec", "/spec/resources", "/attempts/0", "/placement", "/checkpoint"];
+    let running = after(&record(), &[place(1), publish("one")]);
+    let mut json = serde_json::to_value(&running).expect("json");
+    for place in PLACES {
+        json.pointer_mut(place).expect(place)["new"] = json!({ "in": place });
+    }
+    let mut bytes = [&[1], json.to_string().as_bytes()].concat();
+    let mut change = |changes: &[Change]| {
+        bytes = written(&after(&read(&bytes).expect("reads"), changes));
+        let json: Json = serde_json::from_slice(&bytes[1..]).expect("json");
+        let kept = |place: &&str| json.pointer(place).is_some_and(|at| at["new"] == json!({ "in": place }));
+        let kept: Vec<&str> = PLACES.into_iter().filter(kept).collect();
+        assert_eq!(json.to_string().matches("\"new\"").count(), kept.len(), "nowhere else: {json}");
+        kept
+    };
+    let (epoch, at) = (Epoch(1), WallTime(11));
+    assert_eq!(change(&[Change::Started { epoch, at, nodes: None }]), PLACES);
+    assert_eq!(change(&[publish("two")]), PLACES[..5]);
+    let outcome = Outcome::Stopped("drain".into());
+    let close = Change::Close { epoch, outcome, started_at: None, at, note: None, nodes: None };
+    assert_eq!(change(&[close, place(2)]), PLACES[..4]);
+}
+
+/// Else an older peer that moves its share lifts a limit that only newer ones know.
+#[test]
+fn a_ledger_keeps_the_limits_and_shares_of_a_later_version() {
+    let homes = record().birth.homes;
+    let share = |nth: usize, gpus| {
+        let contact = Default::default();
+        let bindings = vec![Binding { contact, series: 1, homes: homes.clone(), incarnation: 1 }];
+        let (home, held) = (homes[nth].clone(), Amount { gpus, ..Amount::ZERO });
+        LedgerChange::Share { home, held, spent: 0, bindings, adopts: None, nonce: (1, gpus) }
+    };
+    let ledger = LedgerRecord::new("t", homes.clone()).apply(&share(1, 1)).expect("applies");
+    let mut json = serde_json::to_value(&ledger).expect("json");
+    for place in ["", "/limits", "/shares/0"] {
+        json.pointer_mut(place).expect(place)["new"] = json!(1);
+    }
+    let mut bytes = [&[1], json.to_string().as_bytes()].concat();
+    let mut change = |change: LedgerChange| {
+        let Ok(Value::Ledger(read)) = Value::decode(&RecordKey::Ledger(ledger.id()), &bytes) else {
+            panic!("unreadable");
+        };
+        let changed = Value::Ledger(Box::new(read.apply(&change).expect("applies")));
+        bytes = changed.encode().expect("encodes").to_vec();
+        let json: Json = serde_json::from_slice(&bytes[1..]).expect("json");
+        ["", "/limits", "/shares/0", "/shares/1"].map(|at| json.pointer(&format!("{at}/new")).is_some())
+    };
+    assert_eq!(change(share(1, 2)), [true, true, true, false]);
+    assert_eq!(change(share(0, 3)), [true, true, false, true], "another share comes before it");
+    let limits = Box::new(Limits { gpus: Some(9), ..Limits::default() });
+    let set = LedgerChange::Limits { limits, removed: false, reset_hours: false, expect: 0, nonce: (1, 4) };
+    assert_eq!(change(set), [true, true, false, true]);
+    let gone = LedgerChange::Reclaim { home: homes[1].clone(), nonce: (1, 2) };
+    assert_eq!(change(gone), [true, true, false, false]);
+}
+
+#[test]
+fn a_contact_keeps_the_fields_of_a_later_version() {
+    let homes = record().birth.homes;
+    let key = RecordKey::Contact(contact_id(&name("b"), 1, &homes));
+    let json = json!({
+        "cluster": "b", "series": 1, "homes": homes, "incarnation": 1, "nonce": [1, 1], "holder": "b", "new": [7],
+    });
+    let Ok(Value::Contact(read)) = Value::decode(&key, &[&[1], json.to_string().as_bytes()].concat()) else {
+        panic!("unreadable");
+    };
+    let take = ContactChange::TakeOver { expect: (1, (1, 1)), nonce: (2, 1), by: name("a") };
+    let taken: ContactRecord = read.apply(&take).expect("applies");
+    let bytes = Value::Contact(Box::new(taken)).encode().expect("encodes");
+    let json: Json = serde_json::from_slice(&bytes[1..]).expect("json");
+    assert_eq!((&json["incarnation"], &json["new"]), (&json!(2), &json!([7])));
+}
+
+/// Whoever carries a sealed value over writes it under one ballot: the peer that changed it, and one that has only read it.
+#[test]
+fn a_record_that_was_changed_and_one_that_was_read_are_the_same_bytes() {
+    let text = String::from_utf8(written(&after(&record(), &[place(1), publish("one")]))).expect("text");
+    let with = |field: &str| read(text.replace("\"uri\":", &format!("{field},\"uri\":")).as_bytes());
+    let started = Change::Started { epoch: Epoch(1), at: WallTime(11), nodes: None };
+    for change in [started, publish("two")] {
+        let changed = after(&with("\"new\":1").expect("reads"), &[change]);
+        let anew = read(&written(&changed)).expect("reads");
+        assert_eq!((&anew, written(&anew)), (&changed, written(&changed)));
+    }
+    assert!(with("\"new\":1e999").is_ok());
+}
+
+#[test]
+fn the_short_cut_passes_over_no_field() {
+    let (old, new) = (record(), after(&record(), &[place(1)]));
+    let later =
+        String::from_utf8(written(&new)).expect("text").replace("\"series\":", "\"new\":1,\"series\":");
+    assert!(reread(&old, &written(&old), &written(&new)).is_some());
+    assert_eq!(reread(&old, &written(&old), later.as_bytes()), None);
+    assert!(!read(later.as_bytes()).expect("reads").later.is_empty());
+}
+
+/// Who could name other homes for an id could have a second value of it chosen there.
+#[test]
+fn a_home_begins_no_register_under_a_birth_that_is_not_the_ids() {
+    let honest = record();
+    let home = honest.birth.homes[0].clone();
+    let birth = Birth { homes: vec![home.clone()].try_into().expect("one"), ..honest.birth.clone() };
+    let forged = JobRecord { birth, ..honest.clone() };
+    assert_eq!(read(&written(&forged)), Err(ValueError::NotCertified));
+    let ballot = || Ballot { round: 2, proposer: "a".into(), boot: 1 };
+    let origin = |of: &JobRecord| Some(Origin::Job(of.birth.clone()));
+    let prepare = |born| RegisterBody::Prepare { ballot: ballot(), origin: origin(born) };
+    let accept = |born, value| RegisterBody::Accept {
+        ballot: ballot(),
+        value: written(value).into(),
+        next: None,
+        origin: origin(born),
+    };
+    let begins = |body| {
+        let key = RecordKey::Job(honest.id());
+        let request = RegisterRequest { op: 1, key, generation: 0, store: home.store, body };
+        let mut acceptor = Acceptor::default();
+        let room = Room { disk_full: false, jobs_max: 10 };
+        let handled = acceptor.handle((&home.peer, home.store), &name("b"), &request, room);
+        assert_eq!(matches!(handled.answer, AnswerBody::Refused { .. }), acceptor.slot(&key).is_none());
+        !handled.writes.is_empty()
+    };
+    assert_eq!([prepare(&honest), accept(&honest, &honest)].map(begins), [true; 2]);
+    let lies =
+        [prepare(&forged), accept(&forged, &honest), accept(&honest, &forged), accept(&forged, &forged)];
+    assert_eq!(lies.map(begins), [false; 4]);
+}

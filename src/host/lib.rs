@@ -1,0 +1,27 @@
+//! Access to the machine that several crates share: clocks, processes, private files and standard error.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod clock;
+pub mod private;
+pub mod processes;
+
+/// Prints a line on standard error and ignores failure. `eprintln!` panics on a full disk or a closed pipe, and a
+/// guard must outlive both.
+#[macro_export]
+macro_rules! say {
+    ($($text:tt)+) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($text)+)));
+    }};
+}
+
+/// What `starling guard` is asked for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GuardEntry {
+    /// Guard the attempt in the folder, which the peer made.
+    Attempt,
+    /// Put a copy of this binary into the folder.
+    Install,
+    /// Make the attempt's folder of what this one says, then guard it.
+    Pod(std::path::PathBuf),
+}

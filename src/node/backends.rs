@@ -1,0 +1,109 @@
+//! The backend that the settings name, from these settings.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use starling_backend::Backend;
+use starling_backend::local::{LocalBackend, LocalConfig};
+use starling_base::{Bytes, PeerName};
+use starling_kubernetes::api::Access;
+use starling_kubernetes::nodes::Rules;
+use starling_kubernetes::{KubernetesBackend, KubernetesConfig};
+use starling_model::config::BackendKind;
+use starling_model::gpu;
+use starling_model::report::Item;
+use starling_slurm::{self as slurm, SlurmBackend, SlurmConfig};
+
+use super::Settings;
+
+pub(super) fn make(
+    settings: &Settings,
+    name: &PeerName,
+    mesh: &str,
+    datasets: &[Item],
+) -> anyhow::Result<Arc<dyn Backend>> {
+    let exe = match &settings.self_exe {
+        Some(exe) => exe.clone(),
+        None => std::env::current_exe()?,
+    };
+    match settings.backend {
+        BackendKind::Local => local(settings, name, exe, datasets),
+        BackendKind::Slurm => slurm(settings, name, exe),
+        BackendKind::Kubernetes => kubernetes(settings, name, mesh),
+    }
+}
+
+/// Where the datasets that are declared here lie.
+fn places(settings: &Settings) -> std::collections::BTreeMap<String, PathBuf> {
+    settings.datasets.iter().filter_map(|d| Some((d.name.clone(), d.path.clone()?))).collect()
+}
+
+fn local(
+    settings: &Settings,
+    name: &PeerName,
+    exe: PathBuf,
+    datasets: &[Item],
+) -> anyhow::Result<Arc<dyn Backend>> {
+    let mut config = LocalConfig::new(settings.state.clone(), exe, name.clone());
+    config.declared = settings.nodes.clone();
+    config.logs = settings.logs;
+    config.cgroups = settings.cgroups;
+    config.notice = settings.notice;
+    config.attempts_kept = settings.attempts_kept;
+    config.container_runtime.clone_from(&settings.container_runtime);
+    config.datasets = places(settings);
+    config.dataset_bytes = datasets.iter().map(|item| (item.name.clone(), item.size)).collect();
+    config.canonical_gpu = |name: &str, memory: Bytes| gpu::canonical_measured(name, memory).ok();
+    Ok(Arc::new(LocalBackend::new(config)?))
+}
+
+fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<Arc<dyn Backend>> {
+    let wish = &settings.slurm;
+    let shared = wish.shared.clone().unwrap_or_else(|| settings.state.join("slurm"));
+    let mut config = SlurmConfig::new(shared, exe, name.clone());
+    (config.bin, config.conf) = (wish.bin.clone(), wish.conf.clone());
+    (config.rest, config.token) = (wish.rest.clone(), wish.token.clone());
+    (config.partition, config.account, config.qos) =
+        (wish.partition.clone(), wish.account.clone(), wish.qos.clone());
+    config.options = wish.options.clone().into_iter().collect();
+    config.gpu_names.clone_from(&wish.gpu_names);
+    (config.interval, config.pending_max) = (wish.interval, wish.pending_max);
+    (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
+    config.datasets = places(settings);
+    config.notice_signal = slurm::signal_number(&wish.notice_signal);
+    (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
+    config.logs = settings.logs;
+    config.attempts_kept = settings.attempts_kept;
+    Ok(Arc::new(SlurmBackend::new(config)?))
+}
+
+fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Result<Arc<dyn Backend>> {
+    let wish = &settings.kubernetes;
+    let mesh = mesh.chars().take(16).collect();
+    let mut config = KubernetesConfig::new(settings.state.join("kubernetes"), name.clone(), mesh);
+    config.access = Access {
+        kubeconfig: wish.kubeconfig.clone(),
+        context: wish.context.clone(),
+        namespace: wish.namespace.clone(),
+        page: None,
+    };
+    (config.image, config.guard_image) = (wish.image.clone(), wish.guard_image.clone());
+    (config.queue, config.pod_groups) = (wish.queue.clone(), wish.pod_groups);
+    (config.scheduler, config.priority_class) = (wish.scheduler.clone(), wish.priority_class.clone());
+    (config.runtime_class, config.service_account) =
+        (wish.runtime_class.clone(), wish.service_account.clone());
+    config.pull_secrets.clone_from(&wish.pull_secrets);
+    config.rules = Rules {
+        selector: wish.node_selector.clone(),
+        tolerations: wish.tolerations.clone(),
+        gpu_names: wish.gpu_names.clone(),
+    };
+    config.interval = wish.interval;
+    (config.pending_max, config.pull_max) = (wish.pending_max, wish.pull_max);
+    (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
+    config.datasets = places(settings);
+    (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
+    config.logs = settings.logs;
+    config.attempts_kept = settings.attempts_kept;
+    Ok(Arc::new(KubernetesBackend::new(config)?))
+}

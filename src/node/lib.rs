@@ -1,0 +1,418 @@
+//! Assembles a running peer from the other crates, and shuts it down in order.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod backends;
+pub mod command;
+mod datasets;
+mod node;
+mod open;
+mod quarantine;
+mod seeing;
+mod settings;
+mod tasks;
+mod whereabouts;
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use datasets::measure;
+pub use node::Node;
+pub use open::{OpenError, Opened, Wish};
+use seeing::Seeing;
+pub use settings::{OnShutdown, Settings};
+use starling_backend::Backend;
+use starling_base::{Span, WallTime};
+use starling_core::Peer;
+use starling_driver::DriverParts;
+use starling_host::clock;
+use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, NodesOut};
+use starling_protocol::api::Pace;
+use starling_protocol::message::SPEAKS;
+use starling_protocol::{CoreConfig, Input, Now, Table};
+use starling_runtime::eventlog::EventLog;
+use starling_runtime::gossip::{Facet, GossipConfig};
+use starling_runtime::handle::PeerHandle;
+use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts};
+use starling_runtime::reactor::Reactor;
+use starling_runtime::tokens::{IssuerParts, TokenBook, TokenIssuer};
+use starling_server::serve::{self, ApiListeners};
+use starling_store::StoreError;
+use starling_transport::{Identity, Net, NetError};
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Why a peer did not start or did not go on. What is on disk is as it was last synced.
+#[derive(Debug, thiserror::Error)]
+pub enum UpError {
+    /// State, identity or join.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The network.
+    #[error("{0}")]
+    Net(#[from] NetError),
+    /// The backend.
+    #[error("backend {0}: {1}")]
+    Backend(&'static str, anyhow::Error),
+    /// The records on disk cannot be read.
+    #[error("records on disk: {0}; this peer does not start without them")]
+    Records(#[from] starling_core::register::acceptor::ValueError),
+    /// A listening socket of the API.
+    #[error(
+        "cannot serve the API at {0}: {1}; set [api] listen to another address, or to \"off\" for the socket alone"
+    )]
+    Api(String, std::io::Error),
+    /// The thread of commits.
+    #[error("cannot start threads: {0}")]
+    Threads(io::Error),
+    /// The event log.
+    #[error("cannot write the event log in {0}: {1}")]
+    Log(String, std::io::Error),
+    /// The store is an older copy of itself: begin a new one with [`begin_new_disk`].
+    #[error("{0}")]
+    RolledBack(String),
+    /// The disk failed while it ran.
+    #[error("the store failed: {0}; free space or replace the disk, then start the peer again")]
+    Store(StoreError),
+    /// The core's task ended without a word: it panicked.
+    #[error(
+        "the core ended by a fault of Starling: start the peer again, and please report it with the lines above"
+    )]
+    Core,
+}
+
+/// Reads both clocks.
+pub fn now() -> Now {
+    Now { mono: clock::now(), wall: clock::wall() }
+}
+
+/// A running peer.
+pub struct Running {
+    /// What the surface sees.
+    pub node: Arc<Node>,
+    /// Where QUIC listens.
+    pub quic: SocketAddr,
+    /// Where the HTTP API listens on TCP, if it does.
+    pub api: Option<SocketAddr>,
+    settings: Settings,
+    backend: Arc<dyn Backend>,
+    tracker: TaskTracker,
+    api_tasks: TaskTracker,
+    cancel: CancellationToken,
+    api_cancel: CancellationToken,
+    failure: oneshot::Receiver<StoreError>,
+    seeing: Seeing,
+    _reactor: Reactor,
+}
+
+/// Puts a store that is an older copy of itself aside, and begins a new one. The peer must have ended.
+pub async fn begin_new_disk(settings: &Settings, why: &str) -> Result<(), UpError> {
+    Ok(quarantine::begin(settings, why, clock::wall()).await?)
+}
+
+/// Starts a peer. Returns when it serves.
+pub async fn up(settings: Settings) -> Result<Running, UpError> {
+    let opened = open::open(&settings).await?;
+    let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
+    whereabouts::keep(&settings, has_attempts).map_err(OpenError::Whereabouts)?;
+    let (tracker, cancel) = (TaskTracker::new(), CancellationToken::new());
+    let (store, identity, members) = (opened.store.clone(), opened.identity.clone(), opened.members.clone());
+    let name = identity.name().clone();
+    let clocks: Arc<dyn Fn() -> Now + Send + Sync> = Arc::new(now);
+
+    let reactor = Reactor::start().map_err(UpError::Threads)?;
+    // Where the start fails, the core must know before the reactor's timers end under it.
+    let failing = cancel.clone().drop_guard();
+    let bind = |config| {
+        let _there = reactor.handle().enter();
+        Net::bind(config, identity.clone(), opened.roster.clone(), opened.roster.clone())
+    };
+    let mut net_config = settings.net(&opened);
+    let (net, incoming) = match bind(net_config.clone()) {
+        // The free port that was picked before the join has been taken since: any other, which is announced below.
+        Err(NetError::Bind(_, e)) if settings.listen.port() == 0 && e.kind() == ErrorKind::AddrInUse => {
+            net_config.listen.set_port(0);
+            bind(net_config)?
+        }
+        bound => bound?,
+    };
+    let quic = net.local_addr();
+    open::announce(&settings, &opened, quic).await?;
+
+    let seed = open::seed()?;
+    let mut gossip = GossipConfig::new(identity.mesh(), name.clone(), opened.boot, seed);
+    (gossip.fast, gossip.slow) = settings.gossip;
+    let mut mesh_config = MeshConfig::new(gossip);
+    mesh_config.rules = settings.liveness;
+    let parts = MeshParts {
+        link: Arc::new(net.clone()),
+        signer: identity.clone(),
+        members: members.clone(),
+        roster: opened.roster.clone(),
+        now: clocks.clone(),
+    };
+    let mesh = Mesh::start(mesh_config, parts, &tracker, cancel.clone());
+    let book = TokenBook::load(opened.kv.clone(), now()).map_err(|e| OpenError::Rows(e.to_string()))?;
+    let issuer_parts =
+        IssuerParts { identity: identity.clone(), members: members.clone(), book, now: clocks.clone() };
+    let issuer = Arc::new(TokenIssuer::new(issuer_parts));
+    net.set_join_handler(Some(issuer.clone()));
+
+    let kind = settings.backend.as_str();
+    let datasets = measure(&settings.datasets).await;
+    let backend = backends::make(&settings, &name, &identity.mesh().to_string(), &datasets)
+        .map_err(|e| UpError::Backend(kind, e))?;
+    let found = backend.discover().await.map_err(|e| UpError::Backend(kind, e))?;
+    for note in &found.notes {
+        tracing::info!("{note}");
+    }
+    // A witness uses nothing of it anyway.
+    for warning in found.warnings.iter().filter(|_| !settings.witness) {
+        tracing::warn!("{warning}");
+    }
+    let nodes = if settings.witness { Vec::new() } else { found.nodes.clone() };
+    let mut schedule = settings.schedule.clone();
+    for (group, topology) in backend.topologies() {
+        schedule.topologies.entry(group).or_insert(topology);
+    }
+    let core_config = CoreConfig {
+        name: name.clone(),
+        store: store.id(),
+        boot: opened.boot,
+        first_boot: store.boot() == 1,
+        replicas: settings.replicas,
+        renew_every: settings.renew_every,
+        rho_milli: settings.rho_milli,
+        margin: settings.margin,
+        grant_for: settings.grant_for,
+        claims_max: settings.claims,
+        jobs_max: settings.jobs_max,
+        rehome_after: settings.rehome_after,
+        retain: settings.retain,
+        retain_jobs: settings.retain_jobs,
+        nodes: nodes.clone(),
+        schedule,
+        runs_images: found.container_runtime.is_some(),
+        policies: settings.policies.clone(),
+        pace: Pace::default(),
+        seed,
+    };
+    let core = Peer::recover(core_config, &opened.image, now())?;
+    let (backend_work, work) = mpsc::channel(4_096);
+    let outlet =
+        Arc::new(tasks::MeshOutlet { net: net.clone(), mesh: mesh.clone(), contact: Default::default() });
+    let parts = DriverParts {
+        core,
+        name: name.clone(),
+        store: store.clone(),
+        outlet,
+        now: clocks,
+        backend: backend_work,
+    };
+    let (core, failure) = starling_driver::start(parts, &reactor, &tracker, cancel.clone());
+    mesh.notes_to(core.event_sender());
+
+    let (adopted, adoption) = tokio::sync::oneshot::channel();
+    tracker.spawn(tasks::backend_work(backend.clone(), work, adoption));
+    let (events, backend_events) = mpsc::channel(4_096);
+    tracker.spawn(tasks::views(core.clone(), mesh.view(), cancel.clone()));
+    let mut labels = settings.labels.clone();
+    // What a job may ask for without anybody's having said it here.
+    labels.entry("scheduler".into()).or_insert_with(|| backend.kind().into());
+    let capacity = CapacityReport {
+        backend: backend.kind().into(),
+        region: settings.region.clone(),
+        zone: settings.zone.clone(),
+        labels,
+        price_milli: settings.price_milli,
+        pue_milli: settings.pue_milli,
+        nodes,
+        container_runtime: found.container_runtime,
+        terms: settings.terms.clone(),
+        nodes_out: NodesOut::default(),
+        slurm: None,
+    };
+    let build = BuildReport { version: env!("CARGO_PKG_VERSION").into(), wire: SPEAKS };
+    let data = Inventory::of(datasets);
+    let images = Inventory::of(settings.images.iter().cloned().chain(found.images));
+    let held = (settings.images.clone(), images.clone());
+    let facets =
+        [Facet::Capacity(capacity.clone()), Facet::Build(build), Facet::Data(data), Facet::Images(images)];
+    for facet in facets {
+        if let Err(error) = mesh.publish(facet) {
+            tracing::error!("cannot report: {error}");
+        }
+    }
+    let events_on = tasks::BackendEvents { core: core.clone(), mesh: mesh.clone(), capacity, images: held };
+    tracker.spawn(events_on.run(backend_events, cancel.clone()));
+
+    let log = EventLog::open(&settings.state)
+        .map_err(|e| UpError::Log(settings.state.join("events").display().to_string(), e))?;
+    let api_listener = match settings.api {
+        None => None,
+        Some(address) => {
+            Some(TcpListener::bind(address).await.map_err(|e| UpError::Api(address.to_string(), e))?)
+        }
+    };
+    let api = api_listener.as_ref().and_then(|l| l.local_addr().ok());
+    let node = Arc::new(Node::new(node::NodeParts {
+        core: core.clone(),
+        net: net.clone(),
+        mesh: mesh.clone(),
+        members,
+        identity,
+        issuer,
+        backend: backend.clone(),
+        store: store.clone(),
+        log: log.clone(),
+        api,
+        started_at: clock::wall(),
+        settings: settings.compared(),
+    }));
+    let people = (settings.alerts.clone(), settings.state.clone());
+    let mut seeing = Seeing::new(node.clone(), log, people, tracker.clone());
+    if !settings.unwatched {
+        seeing.begin(&cancel);
+    }
+    let watched = seeing.watched.clone();
+    if let Some(to) = settings.otlp.clone() {
+        let export =
+            starling_server::otlp::export(node.clone(), to, watched.exported.clone(), cancel.clone());
+        tracker.spawn(export);
+    }
+    let router = starling_server::api::router_with(node.clone(), watched);
+    let asked = (router.clone(), tokio::runtime::Handle::current());
+    let incoming = tasks::incoming(core.clone(), mesh.clone(), asked, incoming, cancel.clone());
+    tracker.spawn_on(incoming, reactor.handle());
+    let health = tasks::Health {
+        core,
+        mesh,
+        store,
+        backend: backend.clone(),
+        reserve: settings.disk_reserve,
+        disk_note: opened.disk_note,
+    };
+    tracker.spawn(health.run(cancel.clone()));
+    // Adoption ends before users are served: what ran before is accounted for first.
+    backend.adopt(events).await.map_err(|e| UpError::Backend(kind, e))?;
+    // Nobody waits where the core has ended already.
+    let _ = adopted.send(());
+    let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
+    let listeners = listeners(&settings, net.identity(), api_listener)?;
+    let listeners = ApiListeners { reactor: Some(reactor.handle().clone()), ..listeners };
+    api_tasks.spawn(serve_api(listeners, router, api_cancel.clone()));
+    failing.disarm();
+    Ok(Running {
+        node,
+        quic,
+        api,
+        settings,
+        backend,
+        tracker,
+        api_tasks,
+        cancel,
+        api_cancel,
+        failure,
+        seeing,
+        _reactor: reactor,
+    })
+}
+
+async fn serve_api(listeners: ApiListeners, router: axum::Router, cancel: CancellationToken) {
+    if let Err(error) = serve::serve(listeners, router, cancel).await {
+        tracing::error!("the API stopped: {error}");
+    }
+}
+
+fn listeners(
+    settings: &Settings,
+    identity: &Arc<Identity>,
+    tcp: Option<TcpListener>,
+) -> Result<ApiListeners, UpError> {
+    let socket = settings.socket();
+    let unix = serve::bind_unix(&socket).map_err(|e| UpError::Api(socket.display().to_string(), e))?;
+    let mut listeners = ApiListeners { unix: Some(unix), ..ApiListeners::default() };
+    if let Some(tcp) = tcp {
+        let path = settings.state.join("api.token");
+        let token =
+            serve::load_or_create_token(&path).map_err(|e| UpError::Api(path.display().to_string(), e))?;
+        let local = tcp.local_addr().is_ok_and(|a| a.ip().is_loopback());
+        if local {
+            listeners.loopback = Some((tcp, token));
+        } else {
+            let tls = serve::tls_config(identity.clone());
+            let tls = tls.map_err(|e| UpError::Api("tls".into(), io::Error::other(e)))?;
+            listeners.tls = Some((tcp, Arc::new(tls), token));
+        }
+    }
+    Ok(listeners)
+}
+
+impl Running {
+    /// Begins, or ends, all that is watched, counted and written down for people: only to measure what it costs.
+    pub fn see(&mut self, on: bool) {
+        if on { self.seeing.begin(&self.cancel) } else { self.seeing.end() }
+    }
+
+    /// Runs until `stop` resolves or the disk fails, then ends in bounded time: hands its attempts back
+    /// where the settings say so, tells the others, and closes everything.
+    pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), UpError> {
+        let mut failed = tokio::select! { biased;
+            failure = &mut self.failure => Some(failure),
+            () = stop => None,
+        };
+        if failed.is_none() && self.settings.on_shutdown == OnShutdown::Move && self.others_alive() {
+            self.hand_back().await;
+            failed = futures::FutureExt::now_or_never(&mut self.failure);
+        }
+        if let Some(error) = failed {
+            self.close().await;
+            return Err(match error {
+                Ok(StoreError::RolledBack(why)) => UpError::RolledBack(why.to_string()),
+                Ok(error) => UpError::Store(error),
+                Err(_) => UpError::Core,
+            });
+        }
+        self.node.say_goodbye();
+        self.close().await;
+        Ok(())
+    }
+
+    fn others_alive(&self) -> bool {
+        let me = self.node.about().name;
+        self.node.view().members.values().any(|m| m.peer != me && m.liveness == Liveness::Alive && !m.witness)
+    }
+
+    /// Drains and waits until no attempt is left here and their ends are in the records.
+    async fn hand_back(&self) {
+        let begun = clock::now();
+        self.node.core().input(Input::Drain(true)).await;
+        while clock::now().since(begun) < self.settings.shutdown_deadline {
+            if self.node.attempts().await == Some(0) {
+                return;
+            }
+            tokio::time::sleep(Span::millis(50).to_std()).await;
+        }
+        tracing::warn!("attempts are left at the shutdown deadline: they go on under their guards");
+    }
+
+    async fn close(self) {
+        self.api_cancel.cancel();
+        self.api_tasks.close();
+        let bound = Span::secs(5).to_std();
+        let _late = tokio::time::timeout(bound, self.api_tasks.wait()).await;
+        self.node.net().shutdown(Span::secs(2)).await;
+        self.cancel.cancel();
+        self.backend.shutdown().await;
+        self.tracker.close();
+        let _late = tokio::time::timeout(bound, self.tracker.wait()).await;
+    }
+
+    /// When its certificate ends, for the log.
+    pub fn certificate_until(&self) -> WallTime {
+        self.node.about().certificate.1
+    }
+}

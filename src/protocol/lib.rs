@@ -1,0 +1,22 @@
+//! The types that cross the core's boundary: its inputs and outputs, the messages between peers, and their encoding.
+//!
+//! Everything around the core depends on this crate and not on the core, so an edit to the core rebuilds little.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod api;
+mod client_api;
+pub mod codec;
+mod durations;
+pub mod history;
+pub mod message;
+pub mod reservations;
+pub mod ring;
+pub mod tenants;
+pub mod value;
+
+pub use api::{
+    BackendCommand, BackendEvent, ClientRequest, ClientResponse, CoreConfig, DiskImage, Input, Now, Output,
+    Table, Write,
+};
+pub use message::Message;

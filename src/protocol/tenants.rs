@@ -1,0 +1,88 @@
+//! Summaries of tenants' quota records, as peers exchange them and as the API reports them.
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Home, LedgerId};
+use starling_model::tenant::{Amount, LedgerRecord, Limits, ledger_id};
+
+use crate::message::Origin;
+
+/// What every peer knows of a tenant that has a ledger: where it is, and the limits.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Card {
+    /// The tenant.
+    pub tenant: String,
+    /// Who held the ledger from birth; certifies its id.
+    pub homes: Vec<Home>,
+    /// The newest generation that is known,
+    pub generation: u32,
+    /// and who holds that.
+    pub held_by: Vec<Home>,
+    /// What the tenant may use.
+    pub limits: Limits,
+    /// Grows with every change of the limits.
+    pub limits_version: u64,
+    /// Nothing is limited any more.
+    pub removed: bool,
+    /// Which time of being limited it is.
+    pub era: u32,
+}
+
+impl Card {
+    /// The summary of a quota record.
+    pub fn of(ledger: &LedgerRecord) -> Self {
+        Card {
+            tenant: ledger.tenant.clone(),
+            homes: ledger.homes.to_vec(),
+            generation: ledger.generation,
+            held_by: ledger.homes().to_vec(),
+            limits: ledger.limits.clone(),
+            limits_version: ledger.limits_version,
+            removed: ledger.removed,
+            era: ledger.era,
+        }
+    }
+    /// The ledger's id.
+    pub fn id(&self) -> LedgerId {
+        ledger_id(&self.tenant, &self.homes)
+    }
+    /// What certifies the quota record to an acceptor.
+    pub fn origin(&self) -> Origin {
+        Origin::Ledger(self.tenant.clone(), self.homes.clone())
+    }
+    /// It says something that the other one of the same ledger does not.
+    pub fn is_newer(&self, other: &Card) -> bool {
+        self.limits_version > other.limits_version || self.generation > other.generation
+    }
+    /// Whether a summary that came from another peer is within its limits.
+    pub fn sound(&self) -> bool {
+        let set = |homes: &[Home]| !homes.is_empty() && homes.len() <= 5;
+        set(&self.homes)
+            && set(&self.held_by)
+            && self.tenant.len() <= starling_model::spec::limits::NAME_BYTES_MAX
+            && self.limits.mistake().is_none()
+    }
+}
+
+/// What this cluster holds of a tenant's ledger, for people.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SpendReport {
+    /// What may be spent without asking.
+    pub share: Amount,
+    /// What attempts and grants hold.
+    pub used: Amount,
+    /// GPU time used up here since ever, milliseconds.
+    pub spent: u64,
+    /// Why it has not got more.
+    pub waits: Option<String>,
+}
+
+/// A tenant, for people.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TenantReport {
+    /// What every peer knows.
+    pub card: Card,
+    /// The ledger as a quorum holds it; none in lists.
+    pub ledger: Option<LedgerRecord>,
+    /// This cluster's part.
+    pub here: SpendReport,
+}

@@ -1,0 +1,14 @@
+//! The peer's services around the core: gossip, membership, join tokens, liveness and the event log.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod eventlog;
+pub mod gossip;
+pub mod handle;
+pub mod liveness;
+pub mod members;
+pub mod mesh;
+pub mod reactor;
+pub mod tokens;
+
+pub use handle::{CallError, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo};

@@ -1,0 +1,102 @@
+//! Where a job may and should run: filter, estimate, score; pure functions over a view, explained in words and numbers.
+//!
+//! - `reason`: why not, typed. `filter`: finds the reasons. `estimate`: seconds, bytes, USD, kWh. `score`: weighs them.
+//! - `index`: the same, kept between decisions. `groups`: task groups over the link matrix.
+
+pub mod estimate;
+mod filter;
+pub mod groups;
+mod index;
+mod reason;
+pub mod score;
+mod site;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub use estimate::Estimate;
+pub use filter::REPORT_AGE_MAX;
+pub use index::{Ask, Explained, Index, Pick};
+pub use reason::{Reason, reserved_words};
+use serde::{Deserialize, Serialize};
+use starling_base::{Instant, PeerName, Span};
+use starling_model::policy::Term;
+use starling_model::report::View;
+use starling_model::spec::JobSpec;
+
+/// All clusters for one job, best first, by the default weights: those that could ever run it, then the rest.
+/// `assigned` is what was given out there and the report does not show yet, in GPUs.
+pub fn candidates(
+    spec: &JobSpec,
+    view: &View,
+    assigned: &BTreeMap<PeerName, u64>,
+    now: Instant,
+) -> Vec<Candidate> {
+    let mut index = Index::default();
+    index.update(&Arc::new(view.clone()));
+    for (cluster, gpus) in assigned {
+        index.give(cluster, *gpus, now);
+    }
+    explained(&mut index, spec, now, &[])
+}
+
+/// The same from an index that is kept, knowing when some clusters would start this very job.
+pub fn explained(
+    index: &mut Index,
+    spec: &JobSpec,
+    now: Instant,
+    told: &[(PeerName, Span)],
+) -> Vec<Candidate> {
+    let heard: BTreeMap<PeerName, Instant> = index.heard();
+    let row = |e: Explained| {
+        let (estimate, terms, score) = match e.figures {
+            Some((estimate, terms, score)) => (Some(estimate), terms, Some(score)),
+            None => (None, [0.0; 6], None),
+        };
+        let terms = Term::ALL.iter().zip(terms).filter(|_| score.is_some());
+        Candidate {
+            report_age: heard.get(&e.cluster).map(|at| now.since(*at)),
+            cluster: e.cluster,
+            fits_ever: e.fits_ever,
+            fits_now: e.fits_now,
+            reasons: e.reasons,
+            score,
+            terms: terms.map(|(term, value)| (term.as_str().to_owned(), value)).collect(),
+            estimate,
+            claim: None,
+        }
+    };
+    index.explain(spec, now, told).into_iter().map(row).collect()
+}
+
+/// One cluster, for or against one job.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Candidate {
+    /// Which.
+    pub cluster: PeerName,
+    /// It could ever run it.
+    pub fits_ever: bool,
+    /// It could start it now, as far as is known here.
+    pub fits_now: bool,
+    /// Reasons against, and what its claim's cluster said; empty when it fits now and no claim stands.
+    pub reasons: Vec<Reason>,
+    /// Lower is better; none where it cannot ever run.
+    pub score: Option<f64>,
+    /// The score's weighed terms by name; they add up to it.
+    pub terms: BTreeMap<String, f64>,
+    /// What it would take, none where it cannot ever run.
+    pub estimate: Option<Estimate>,
+    /// A claim stands there: place in that queue if it said so.
+    pub claim: Option<u32>,
+    /// How old the figures are.
+    pub report_age: Option<Span>,
+}
+
+impl Candidate {
+    /// The reasons in words.
+    pub fn words(&self) -> String {
+        self.reasons.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+    }
+}

@@ -1,0 +1,18 @@
+//! The HTTP API, the web UI, metrics, trace export and incident notifications.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod api;
+pub mod incidents;
+pub mod measure;
+pub mod otlp;
+pub mod seams;
+pub mod serve;
+pub mod web;
+
+#[cfg(any(test, feature = "test-util"))]
+#[doc(hidden)]
+pub mod fake;
+
+pub use api::{router, serve_proxy};
+pub use serve::{ApiListeners, serve};

@@ -1,0 +1,309 @@
+//! The store's own thread: appends to the log, and says when the database is brought up to date.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "time is a metric here, and says how rows are kept, never which"
+)]
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use redb::Database;
+use starling_base::Bytes;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::database::{self, Pending, sync_dir};
+use super::log::{self, Log};
+use super::{Batch, FORMAT_PLAIN, StoreError, StoreMetrics, disk_free, packs, write_version_file};
+
+/// Batches and bytes that one commit takes at most, so that no batch waits for ever behind a flood.
+const COMMIT_BATCHES_MAX: usize = 1_024;
+const COMMIT_BYTES_MAX: usize = 8 << 20;
+/// A log file that fills sooner than this is a flood; the store is quiet while one lasts longer.
+const QUIET: Duration = Duration::from_secs(10);
+/// A stop unpacks for so long at most: it comes out of the grace of the jobs that run.
+const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+/// What one part of the largest rows may take in their tables.
+const PART_ROOM: Bytes = Bytes::mib(64);
+
+/// Whether packed rows may be unpacked, which takes many times their space.
+#[derive(Clone)]
+pub(super) struct Room {
+    dir: PathBuf,
+    reserve: Arc<AtomicU64>,
+}
+
+impl Room {
+    pub fn keep_free(&self, reserve: Bytes) {
+        self.reserve.store(reserve.0, Ordering::Relaxed);
+    }
+
+    fn enough(&self) -> bool {
+        let needed = self.reserve.load(Ordering::Relaxed).saturating_add(PART_ROOM.0);
+        disk_free(&self.dir).is_ok_and(|free| free.0 >= needed)
+    }
+}
+
+/// The thread that writes.
+pub(super) struct Committer {
+    dir: PathBuf,
+    database: Arc<Database>,
+    log: Log,
+    /// Which of the two files that is.
+    which: usize,
+    /// Since when.
+    begun: Instant,
+    /// Number of the last commit.
+    commits: u64,
+    /// What the present file holds.
+    pending: Pending,
+    /// The other file is being carried over, or rows are unpacked.
+    checkpoint: Option<JoinHandle<Result<(), StoreError>>>,
+    /// Ends the unpacking that is under way.
+    unpacking: CancellationToken,
+    /// When it is next looked for packed rows.
+    quiet_at: Instant,
+    pub room: Room,
+    metrics: StoreMetrics,
+    poisoned: Option<Arc<str>>,
+}
+
+impl Committer {
+    /// `log` is the first file, begun after so many commits.
+    pub fn new(dir: &Path, database: Database, log: Log, commits: u64, metrics: StoreMetrics) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            database: Arc::new(database),
+            log,
+            which: 0,
+            begun: Instant::now(),
+            commits,
+            pending: Pending::new(),
+            checkpoint: None,
+            unpacking: CancellationToken::new(),
+            quiet_at: Instant::now() + QUIET,
+            room: Room { dir: dir.to_owned(), reserve: Arc::default() },
+            metrics,
+            poisoned: None,
+        }
+    }
+
+    /// Until the queue is closed and empty.
+    pub fn run(mut self, mut waiting: mpsc::Receiver<Batch>) {
+        while let Some(first) = waiting.blocking_recv() {
+            let mut bytes = first.bytes();
+            let mut group = vec![first];
+            while group.len() < COMMIT_BATCHES_MAX && bytes < COMMIT_BYTES_MAX {
+                let Ok(next) = waiting.try_recv() else { break };
+                bytes += next.bytes();
+                group.push(next);
+            }
+            self.commit(group, bytes, Instant::now());
+        }
+        if let Err(error) = self.close(Instant::now() + CLOSE_WITHIN) {
+            // All of it is in the log; the next start reads it.
+            tracing::warn!(%error, "the store was not closed in order");
+        }
+    }
+
+    fn commit(&mut self, group: Vec<Batch>, bytes: usize, started: Instant) {
+        let result = match &self.poisoned {
+            Some(cause) => Err(StoreError::Poisoned(cause.clone())),
+            None => self.append(&group, bytes),
+        };
+        match &result {
+            Ok(writes) => self.metrics.committed(group.len(), *writes, started.elapsed()),
+            Err(error) => {
+                self.metrics.failed.inc_by(group.len() as u64);
+                self.poison(error);
+            }
+        }
+        let answer = result.map(|_| ());
+        for batch in group {
+            (batch.done)(answer.clone());
+            self.pending.extend(batch.writes.into_iter().map(|w| ((w.table, w.key), w.value)));
+        }
+        if self.poisoned.is_none()
+            && let Err(error) = self.turn_over(started)
+        {
+            self.poison(&error);
+        }
+    }
+
+    fn poison(&mut self, error: &StoreError) {
+        if self.poisoned.is_none() {
+            tracing::error!(%error, "the store failed: this peer can promise nothing more");
+            self.poisoned = Some(error.to_string().into());
+        }
+    }
+
+    fn append(&mut self, group: &[Batch], bytes: usize) -> Result<usize, StoreError> {
+        let writes = group.iter().map(|b| b.writes.len()).sum();
+        if writes > 0 {
+            let mut frame = log::frame(bytes + 16 * writes);
+            group
+                .iter()
+                .flat_map(|b| &b.writes)
+                .for_each(|w| log::add(&mut frame, (w.table, &w.key, w.value.as_deref())));
+            self.log.append(self.commits + 1, &mut frame)?;
+            self.commits += 1;
+        }
+        Ok(writes)
+    }
+
+    /// A full file is carried over by a thread of its own, while the other one takes what comes.
+    fn turn_over(&mut self, now: Instant) -> Result<(), StoreError> {
+        if self.log.len() < log::FILE_BYTES {
+            return self.unpack_if_quiet(now);
+        }
+        self.unpacking.cancel();
+        if self.busy() && self.log.len() < 8 * log::FILE_BYTES {
+            return Ok(());
+        }
+        self.checkpointed()?;
+        let next = 1 - self.which;
+        // One number is for the empty commit that says that the other file goes on: who finds it there and the other
+        // file not knows that commits are lost.
+        let log = Log::begin(&self.dir, next, self.commits + 2)?;
+        sync_dir(&self.dir)?;
+        self.log.append(self.commits + 1, &mut log::frame(0))?;
+        self.commits += 1;
+        (self.log, self.which) = (log, next);
+        let flood = now < std::mem::replace(&mut self.begun, now) + QUIET && self.room.enough();
+        let (pending, commits) = (std::mem::take(&mut self.pending), self.commits);
+        self.quiet_at = now + QUIET;
+        self.beside(move |database| database::checkpoint(database, &pending, commits, flood))
+    }
+
+    /// What a flood has left packed goes into the tables now, so that a stop need not wait for that.
+    fn unpack_if_quiet(&mut self, now: Instant) -> Result<(), StoreError> {
+        if now < self.quiet_at || self.busy() {
+            return Ok(());
+        }
+        self.quiet_at = now + QUIET;
+        self.checkpointed()?;
+        if packs::packed(&self.database)?.is_empty() {
+            return Ok(());
+        }
+        self.unpacking = CancellationToken::new();
+        let (stop, room) = (self.unpacking.clone(), self.room.clone());
+        self.beside(move |database| {
+            if packs::unpack(database, || !stop.is_cancelled() && room.enough())? {
+                tracing::info!("the store has no packed rows any more");
+            }
+            Ok(())
+        })
+    }
+
+    fn busy(&self) -> bool {
+        self.checkpoint.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
+    fn beside(
+        &mut self,
+        work: impl FnOnce(&Database) -> Result<(), StoreError> + Send + 'static,
+    ) -> Result<(), StoreError> {
+        let database = self.database.clone();
+        let thread = std::thread::Builder::new()
+            .name("store checkpoint".into())
+            .spawn(move || work(&database))
+            .map_err(|e| StoreError::io("starting a checkpoint", &e))?;
+        self.checkpoint = Some(thread);
+        Ok(())
+    }
+
+    /// Waits for a checkpoint that is under way.
+    fn checkpointed(&mut self) -> Result<(), StoreError> {
+        match self.checkpoint.take().map(JoinHandle::join) {
+            None => Ok(()),
+            Some(Ok(done)) => done,
+            Some(Err(_)) => Err(StoreError::Corrupt("a checkpoint panicked".into())),
+        }
+    }
+
+    /// Puts all into the tables, so that an older binary may open the folder.
+    fn close(&mut self, until: Instant) -> Result<(), StoreError> {
+        self.unpacking.cancel();
+        self.checkpointed()?;
+        if self.poisoned.is_some() {
+            return Ok(());
+        }
+        database::checkpoint(&self.database, &self.pending, self.commits, false)?;
+        if !packs::unpack(&self.database, || Instant::now() < until && self.room.enough())? {
+            tracing::warn!(
+                "rows stay packed, for want of time or space: before going back to an older binary, see docs/operating.md, Disk"
+            );
+        }
+        write_version_file(&self.dir, FORMAT_PLAIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_protocol::{Table, Write};
+
+    use super::*;
+
+    /// Rows that fill a log file.
+    const FULL: u32 = 1_024;
+
+    fn committer() -> (tempfile::TempDir, Committer) {
+        let dir = tempfile::tempdir().expect("temp folder");
+        let (database, _) = database::open(dir.path(), false).expect("opens");
+        let log = Log::begin(dir.path(), 0, 1).expect("begins");
+        let committer = Committer::new(dir.path(), database, log, 0, StoreMetrics::default());
+        (dir, committer)
+    }
+
+    fn packed(store: &Committer) -> bool {
+        !packs::packed(&store.database).expect("reads").is_empty()
+    }
+
+    /// Commits so long after the present file was begun; are rows packed afterwards?
+    fn packed_after(store: &mut Committer, seconds: u64, rows: u32) -> bool {
+        let row =
+            |n: u32| Write { table: Table::Meta, key: n.to_be_bytes().into(), value: Some(vec![7; 4_096]) };
+        let batch = Batch::new((0..rows).map(row).collect(), |done| done.expect("commits"));
+        store.commit(vec![batch], 0, store.begun + Duration::from_secs(seconds));
+        store.checkpointed().expect("carried over");
+        packed(store)
+    }
+
+    #[test]
+    fn a_flood_is_packed_until_the_store_is_quiet_and_a_trickle_is_not() {
+        let (_dir, mut store) = committer();
+        assert!(!packed_after(&mut store, 10, FULL));
+        assert!(packed_after(&mut store, 9, FULL));
+        assert!(packed_after(&mut store, 9, 1));
+        assert!(!packed_after(&mut store, 10, 1));
+    }
+
+    #[test]
+    fn the_reserve_is_left_alone_and_unpacking_goes_on_when_there_is_room() {
+        let (_dir, mut store) = committer();
+        assert!(packed_after(&mut store, 1, FULL));
+        store.room.keep_free(Bytes(u64::MAX));
+        assert!(packed_after(&mut store, 10, 1));
+        store.room.keep_free(Bytes(0));
+        assert!(!packed_after(&mut store, 20, 1));
+        store.room.keep_free(Bytes(u64::MAX));
+        assert!(
+            !packed_after(&mut store, 21, FULL) && !packed_after(&mut store, 1, FULL),
+            "no way back, no packing"
+        );
+    }
+
+    #[test]
+    fn a_stop_unpacks_as_long_as_it_may_and_loses_nothing() {
+        for (seconds, left) in [(0, true), (86_400, false)] {
+            let (dir, mut store) = committer();
+            assert!(packed_after(&mut store, 1, FULL));
+            store.close(Instant::now() + Duration::from_secs(seconds)).expect("closes");
+            assert_eq!(packed(&store), left);
+            assert_eq!(super::super::tests::after_crash(dir.path()).len(), FULL as usize);
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Packed rows against a plain map.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use redb::StorageBackend;
+use redb::backends::FileBackend;
+use starling_base::Rng;
+use starling_protocol::Table;
+
+use super::super::tests::{Model, after_crash};
+use super::*;
+
+/// More than one part of changes to 2,000 rows, a third of them removals.
+fn changes(rng: &mut Rng, model: &mut Model) -> Pending {
+    let mut pending = Pending::new();
+    while pending.len() <= database::PART_ROWS {
+        let key = (Table::ALL[rng.below(2) as usize], rng.below(1_000).to_be_bytes().to_vec());
+        let value = (rng.below(3) > 0).then(|| rng.bytes16()[..rng.below(17) as usize].to_vec());
+        match &value {
+            Some(value) => model.insert(key.clone(), value.clone()),
+            None => model.remove(&key),
+        };
+        pending.insert(key, value);
+    }
+    pending
+}
+
+fn format(database: &Database) -> u64 {
+    u64::from_be_bytes(database::header(database).expect("reads")["format"][..].try_into().expect("a number"))
+}
+
+#[test]
+fn floods_merges_and_unpacking_that_breaks_off_leave_the_newest_of_every_row() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    let (mut rng, mut model) = (Rng::new(1), Model::new());
+    for turn in 0..12 {
+        database::checkpoint(&database, &changes(&mut rng, &mut model), 0, turn % 2 == 1).expect("written");
+        assert_eq!(format(&database), if turn == 0 { ROWS_FORMAT } else { FORMAT });
+        if turn % 4 == 3 {
+            let mut asked = 0..turn;
+            assert!(!unpack(&database, || asked.next().is_some()).expect("breaks off"));
+        }
+        assert!(after_crash(dir.path()) == model, "turn {turn}");
+    }
+    assert!(unpack(&database, || true).expect("unpacks"));
+    assert_eq!((format(&database), packed(&database).expect("reads").len()), (ROWS_FORMAT, 0));
+    assert!(after_crash(dir.path()) == model);
+}
+
+#[test]
+fn a_flood_that_never_ends_keeps_a_bounded_number_of_blocks() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    let (mut rng, mut model, shards) = (Rng::new(2), Model::new(), u64::from(SHARDS));
+    for turn in 0..=2 * shards {
+        database::checkpoint(&database, &changes(&mut rng, &mut model), 0, turn > 0).expect("written");
+    }
+    let kept = redb::ReadableTableMetadata::len(&blocks(&database).expect("reads").expect("packed"));
+    assert!(kept.expect("counts") <= shards * (shards + 1) / 2);
+    assert!(after_crash(dir.path()) == model);
+}
+
+#[test]
+fn the_log_lies_over_packed_rows() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (mut rng, mut model) = (Rng::new(3), Model::new());
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    database::checkpoint(&database, &changes(&mut rng, &mut model), 0, true).expect("written");
+    let mut frame = log::frame(0);
+    database::in_order(&changes(&mut rng, &mut model)).into_iter().for_each(|row| log::add(&mut frame, row));
+    log::Log::begin(dir.path(), 0, 1).expect("begins").append(1, &mut frame).expect("appends");
+    assert!(after_crash(dir.path()) == model);
+}
+
+#[test]
+fn a_shard_of_several_parts_keeps_its_blocks_to_the_last_and_stays_unpacked() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    let keys = (0_u32..).map(|n| n.to_be_bytes().to_vec());
+    let of = |shard| keys.clone().filter(move |key| shard_of(key) == shard).take(3 * database::PART_ROWS);
+    let model: Model = of(0).chain(of(1)).map(|key| ((Table::Meta, key), vec![7])).collect();
+    let pending = model.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+    database::checkpoint(&database, &pending, 0, true).expect("written");
+    for parts in 1..=3 {
+        let mut asked = 0..parts;
+        assert!(!unpack(&database, || asked.next().is_some()).expect("breaks off"));
+        assert_eq!(packed(&database).expect("reads").contains(&0), parts < 3);
+        assert!(after_crash(dir.path()) == model, "after {parts} parts");
+    }
+    database::checkpoint(&database, &pending, 0, false).expect("written");
+    assert_eq!(packed(&database).expect("reads"), [1].into());
+}
+
+#[test]
+fn a_changed_byte_in_a_block_is_damage() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    let value = Rng::new(4).bytes16();
+    let mut block = Packer::new().expect("made").block(&[(Table::Meta, b"k", Some(&value))]).expect("packs");
+    let at = block.windows(16).position(|bytes| bytes == value).expect("random bytes stay as they are");
+    block[at] ^= 1;
+    let plant = |t: &WriteTransaction| {
+        t.open_table(BLOCKS).map_err(failed)?.insert((0, 0), &block[..]).map(drop).map_err(failed)
+    };
+    database::write(&database, plant).expect("written");
+    assert!(matches!(read(&database, 0), Err(StoreError::Corrupt(_))));
+    assert!(matches!(unpack(&database, || true), Err(StoreError::Corrupt(_))));
+}
+
+/// A disk that is full after so many writes, whatever it said was free: a quota.
+#[derive(Debug)]
+struct Quota(FileBackend, Arc<AtomicI64>);
+
+impl StorageBackend for Quota {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, out)
+    }
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if self.1.fetch_sub(1, Ordering::Relaxed) <= 0 {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        self.0.write(offset, data)
+    }
+}
+
+#[test]
+fn a_disk_that_fills_while_rows_are_unpacked_is_a_typed_error_and_loses_none() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (mut rng, mut model) = (Rng::new(5), Model::new());
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    for flood in [false, true] {
+        database::checkpoint(&database, &changes(&mut rng, &mut model), 0, flood).expect("written");
+    }
+    drop(database);
+    for writes in 0..40 {
+        let copy = tempfile::tempdir().expect("temp folder");
+        let path = copy.path().join(database::FILE);
+        std::fs::copy(dir.path().join(database::FILE), &path).expect("copied");
+        let file = std::fs::File::options().read(true).write(true).open(path).expect("opens");
+        let left = Arc::new(AtomicI64::new(i64::MAX));
+        let disk = Quota(FileBackend::new(file).expect("locks"), left.clone());
+        let database = Database::builder().create_with_backend(disk).expect("opens");
+        left.store(writes, Ordering::Relaxed);
+        let ended = unpack(&database, || true);
+        assert!(matches!(ended, Err(StoreError::NoSpace { .. })), "after {writes} writes: {ended:?}");
+        assert!(after_crash(copy.path()) == model, "after {writes} writes");
+    }
+}
