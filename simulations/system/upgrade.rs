@@ -1,64 +1,180 @@
-//! A rolling upgrade of a running mesh: every peer in turn goes from the build before to this one, under
-//! work, and back again one of them goes.
+//! A rolling upgrade from the release in `deploy/baseline` to this build, with every kind of record in use,
+//! followed by a rollback of one peer.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 
-/// The build before; `deploy/test` makes it from the commit before the last change of `src` and names it here.
-fn previous() -> Option<PathBuf> {
-    std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from)
+const PEERS: [&str; 3] = ["alpha", "beta", "gamma"];
+
+enum Stop {
+    Clean,
+    Kill,
+}
+
+/// Stops a peer and starts it again with another binary.
+fn switch(mesh: &mut Mesh, name: &str, stop: Stop, binary: &Path) {
+    let peer = mesh.peer_mut(name);
+    match stop {
+        Stop::Clean => assert!(peer.terminate().success(), "{}", peer.words()),
+        Stop::Kill => peer.kill(),
+    }
+    peer.replan(|plan| plan.binary = binary.into());
+    peer.restart();
+    mesh.agree();
+}
+
+/// Runs `starling WORDS --json` against a peer.
+fn run(state: &Path, words: &str) -> Value {
+    cli(state, &words.split(' ').chain(["--json"]).collect::<Vec<_>>()).ok().json()
+}
+
+/// A submission with an idempotency key, and the job that it made.
+struct Submitted {
+    key: String,
+    spec: String,
+    id: String,
+}
+
+/// The work that goes on during the upgrade.
+struct Work {
+    folder: PathBuf,
+    submitted: Vec<Submitted>,
+    /// One line for each program that must have run, exactly once, by the end.
+    runs: Vec<String>,
+}
+
+impl Work {
+    /// Submits a job whose programs, one for each of `parts`, note that they ran and then run `script`.
+    fn submit(&mut self, state: &Path, name: &str, fields: &str, parts: &[&str], script: &str) -> String {
+        let spec = format!(
+            "name: {name}\n{fields}\non_lost_contact: {{grace: 5m}}\nworkdir: {}\n\
+             run: |\n  echo {name}/$STARLING_ARRAY_INDEX$STARLING_GROUP >>runs\n  {script}\n",
+            self.folder.display()
+        );
+        let id = submit_once(state, &spec, name);
+        self.runs.extend(parts.iter().map(|part| format!("{name}/{part}")));
+        self.submitted.push(Submitted { key: name.into(), spec, id: id.clone() });
+        id
+    }
+
+    /// Submits a limited tenant's job, an array and a job with groups, each through another peer.
+    fn submit_each_kind(&mut self, mesh: &Mesh, turn: usize, name: &str, script: &str) -> [String; 3] {
+        let state = |n: usize| mesh.state(PEERS[(turn + n) % PEERS.len()]);
+        let groups = "communication: async\ngroups:\n- {name: left, resources: {gpus: 1}}\n\
+                      - {name: right, resources: {gpus: 1}}";
+        [
+            self.submit(
+                state(0),
+                &format!("{name}-job"),
+                "tenant: vision\nresources: {gpus: 1}",
+                &[""],
+                script,
+            ),
+            self.submit(state(1), &format!("{name}-array"), "array: 0-2%2", &["0", "1", "2"], script),
+            self.submit(state(2), &format!("{name}-groups"), groups, &["left", "right"], script),
+        ]
+    }
+
+    /// Every peer, whatever its version, knows what was stored so far, and new work of each kind runs.
+    fn goes_on(&mut self, mesh: &Mesh, turn: usize, reservation: &str) {
+        for state in PEERS.map(|name| mesh.state(name)) {
+            for Submitted { key, spec, id } in &self.submitted {
+                assert_eq!(&submit_once(state, spec, key), id, "{key} at {}", state.display());
+            }
+            until("the tenant's limit is known", || {
+                let tenant = get(state, "/v1/tenants/vision")?;
+                if tenant["limits"]["gpus"] == 2 + turn { Ok(()) } else { Err(tenant.to_string()) }
+            });
+            until("every cluster keeps its reserved GPU", || {
+                let kept = get(state, &format!("/v1/reservations/{reservation}"))?;
+                let parts = kept["clusters"].as_array().into_iter().flatten();
+                let confirmed = parts.filter(|part| part["says"]["confirmed"] == true).count();
+                if confirmed == PEERS.len() { Ok(()) } else { Err(kept.to_string()) }
+            });
+        }
+        let state = mesh.state(PEERS[turn % PEERS.len()]);
+        run(state, &format!("tenant set vision --gpus {}", 3 + turn));
+        for id in self.submit_each_kind(mesh, turn, &format!("turn{turn}"), "true") {
+            succeeded(state, &id);
+        }
+        let brief = run(state, "reserve --tenant speech --gpus 1 --clusters 1 --for 1h");
+        assert_eq!(brief["state"], "running", "{brief:#}");
+        run(state, &format!("unreserve {}", brief["id"].as_str().expect("an id")));
+    }
+
+    fn ran(&self) -> Vec<String> {
+        let text = fs::read_to_string(self.folder.join("runs")).unwrap_or_default();
+        let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+        lines.sort();
+        lines
+    }
+}
+
+/// Submits with a key. Just after a restart a peer may answer "ask again", which the key makes safe.
+fn submit_once(state: &Path, spec: &str, key: &str) -> String {
+    until(&format!("{key} is accepted"), || match try_submit(state, spec, Some(key)) {
+        Err((503 | 504, error)) => Err(error.message),
+        answer => Ok(answer.unwrap_or_else(|error| panic!("{key} was refused: {error:?}"))),
+    })
 }
 
 #[test]
 fn a_running_mesh_is_upgraded_peer_by_peer() {
-    let Some(old) = previous() else {
-        println!("not tried: a rolling upgrade: STARLING_PREVIOUS names no earlier build");
+    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
+        println!(
+            "not tried: a rolling upgrade: set STARLING_PREVIOUS to the output of deploy/build-baseline"
+        );
         return;
     };
-    let plan = |name| Plan { binary: old.clone(), ..Plan::new(name) };
-    let mut mesh = Mesh::start(["alpha", "beta", "gamma"].map(plan));
-    let folder = mesh.folder.path().to_owned();
-    let long: Vec<String> = ["alpha", "beta", "gamma"]
-        .iter()
-        .map(|name| submit(mesh.state(name), &training(&folder, &format!("long-{name}"), 400, 50, "60s")))
-        .collect();
-    for id in &long {
-        in_state(mesh.state("alpha"), id, &["running"]);
+    let today = Path::new(STARLING);
+    let mut mesh =
+        Mesh::start(PEERS.map(|name| Plan { binary: release.clone(), gpus: 8, ..Plan::new(name) }));
+    let mut work = Work { folder: mesh.folder.path().into(), submitted: Vec::new(), runs: Vec::new() };
+    let [alpha, beta, _] = PEERS.map(|name| mesh.state(name).to_owned());
+
+    // The release starts work of every kind, which runs or waits until the file `finish` appears.
+    run(&alpha, "tenant set vision --gpus 2");
+    let reservation = run(&beta, "reserve --tenant speech --gpus 1 --clusters 3 --for 1h");
+    let reservation = reservation["id"].as_str().expect("an id");
+    let wait = "until [ -e finish ]; do sleep 0.5; done";
+    let mut lasting = work.submit_each_kind(&mesh, 0, "lasting", wait).to_vec();
+    for name in PEERS {
+        let place = format!("placement: {{clusters: [{name}]}}");
+        lasting.push(work.submit(mesh.state(name), &format!("at-{name}"), &place, &[""], wait));
     }
-    let mut all = long.clone();
-    for (n, name) in ["alpha", "beta", "gamma"].into_iter().enumerate() {
-        let peer = mesh.peer_mut(name);
-        assert!(peer.terminate().success(), "{}", peer.words());
-        peer.replan(|plan| plan.binary = STARLING.into());
-        peer.restart();
-        mesh.agree();
-        // Old and new homes, owners and clusters work on the same records now, whoever is asked.
-        for (m, asked) in ["alpha", "beta", "gamma"].into_iter().enumerate() {
-            let spec = training(&folder, &format!("mixed-{n}-{m}"), 10, 20, "60s");
-            let id = submit(mesh.state(asked), &spec);
-            all.push(id);
+    let held = work.submit(&alpha, "held", "hold: true", &[""], "true");
+    let dependent = work.submit(&beta, "dependent", &format!("after: {}", lasting[0]), &[""], "true");
+    // One job, two of the array's three, two groups, and one job at each cluster.
+    until("the lasting work runs", || match work.ran() {
+        ran if ran.len() == 8 => Ok(()),
+        ran => Err(format!("{ran:?}")),
+    });
+
+    let steps = [
+        ("alpha", Stop::Clean, today),
+        ("beta", Stop::Kill, today),
+        ("gamma", Stop::Clean, today),
+        // A rollback: the release reads what this build wrote.
+        ("beta", Stop::Clean, &release),
+    ];
+    for (turn, (name, stop, binary)) in steps.into_iter().enumerate() {
+        switch(&mut mesh, name, stop, binary);
+        work.goes_on(&mesh, turn, reservation);
+    }
+
+    fs::write(work.folder.join("finish"), "").expect("a file");
+    run(&beta, &format!("job {held} release"));
+    for id in lasting.iter().chain([&held, &dependent]) {
+        for name in PEERS {
+            let job = succeeded(mesh.state(name), id);
+            assert_eq!((&job["failures"], &job["losses"]), (&json!(0), &json!(0)), "{job:#}");
         }
-        for id in all.iter().rev().take(3) {
-            succeeded(mesh.state("gamma"), id);
-        }
     }
-    for id in &long {
-        let job = succeeded(mesh.state("beta"), id);
-        assert_eq!((of_attempts(&job, "epoch"), &job["losses"]), (vec![json!(1)], &json!(0)), "{job:#}");
-    }
-    // One goes back, as after an upgrade that somebody regrets: it reads what the new build wrote.
-    let peer = mesh.peer_mut("beta");
-    assert!(peer.terminate().success(), "{}", peer.words());
-    peer.replan(|plan| plan.binary.clone_from(&old));
-    peer.restart();
-    mesh.agree();
-    let id = submit(mesh.state("beta"), &training(&folder, "back", 10, 20, "60s"));
-    succeeded(mesh.state("alpha"), &id);
-    all.push(id);
-    let ids: Vec<&str> = all.iter().map(String::as_str).collect();
-    verdict_holds(&folder, &ids, 0);
+    work.runs.sort();
+    assert_eq!(work.ran(), work.runs, "every program runs exactly once");
 }
