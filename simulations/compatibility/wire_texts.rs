@@ -1,0 +1,39 @@
+//! Texts that one process sends and another compares, so that rewording them breaks a mesh of mixed versions.
+
+use axum::http::Method;
+use starling::backends::local::guard::{BY_SCHEDULER, LOST_CONTACT};
+use starling::core::acceptor::{DISK_FULL, KEY_OUTRANKED, KEY_TAKEN};
+use starling::transport::{OTHER_DISK, REFUSES, STARTED_SINCE};
+
+use super::harness::{ask, get, until};
+use super::peer::Peer;
+
+#[test]
+fn refusals_keep_their_wording() {
+    // A replica's refusal of a write. The proposer acts on the first two.
+    assert_eq!(KEY_TAKEN, "another job has its key");
+    assert_eq!(KEY_OUTRANKED, "a job of higher rank has its key");
+    assert_eq!(DISK_FULL, "disk nearly full");
+    // A refused connection. `doctor` recognises a duplicate identity by these.
+    assert_eq!(REFUSES, "it refuses this peer: ");
+    assert_eq!(STARTED_SINCE, " has started again since");
+    assert_eq!(OTHER_DISK, " is linked already with disk");
+}
+
+/// Guards outlive an upgrade of their peer, and a guard in an image may be of any release.
+#[test]
+fn a_guards_reasons_for_stopping_keep_their_wording() {
+    assert_eq!(BY_SCHEDULER, "ended by its scheduler");
+    assert_eq!(LOST_CONTACT, "lost contact");
+}
+
+/// Released peers learn that a cluster is draining by finding "drain" in its gossiped reason for being closed.
+#[test]
+fn a_draining_cluster_reports_the_word_that_others_look_for() {
+    let peer = Peer::fresh();
+    ask(&peer.state, Method::POST, "/v1/drain", None, &[]).expect("the peer drains");
+    until("the cluster reports that it is draining", || {
+        let closed = get(&peer.state, "/v1/clusters/alpha")?["closed"].to_string();
+        if closed.contains("drain") { Ok(()) } else { Err(closed) }
+    });
+}

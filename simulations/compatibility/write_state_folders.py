@@ -1,0 +1,266 @@
+#!/usr/bin/env python3
+"""Write the state folder fixtures with a released binary. Needs Python 3.9, zstd, and a few minutes.
+
+    ./write_state_folders.py "$(../../deploy/build-baseline)" FOLDER
+
+Each archive holds a peer's state folder (state/), its configuration (starling.toml), and what the peer's API answered
+just before it stopped (expected.json). state_folders.rs opens them with today's binary.
+"""
+
+import http.client
+import json
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+import time
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+# State folders contain absolute paths, so they are written at a path that says nothing about the machine.
+ROOT = Path("/tmp/starling-fixture")
+BINARY = ROOT / "starling"
+
+# The certificate lives for the shortest time allowed, so that the tests meet an expired one from the first day on.
+CONFIG = """\
+name = "{name}"
+listen = "127.0.0.1:0"
+replicas = 1
+[api]
+listen = "off"
+[[nodes]]
+name = "pool"
+gpu = "A100-80G"
+gpus = 4
+cpus = 16
+memory = "64G"
+[timing]
+renew_every = "500ms"
+margin = "1s"
+probe_every = "never"
+[certificate]
+lifetime = "10m"
+[local]
+cgroups = false
+"""
+
+
+def until(what, look):
+    deadline = time.monotonic() + 90
+    while not (found := look()):
+        if time.monotonic() > deadline:
+            sys.exit(f"gave up waiting until {what}")
+        time.sleep(0.1)
+    return found
+
+
+class Peer:
+    """A running peer and its API."""
+
+    def __init__(self, state, process):
+        self.state, self.process = state, process
+
+    def ask(self, method, path, body=None, key=None):
+        headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
+        connection = http.client.HTTPConnection("localhost")
+        with socket.socket(socket.AF_UNIX) as connection.sock:
+            connection.sock.connect(str(self.state / "api.sock"))
+            connection.request(method, path, body and json.dumps(body), headers)
+            answer = connection.getresponse()
+            text = answer.read().decode()
+        if answer.status >= 300:
+            raise OSError(f"{method} {path}: {answer.status} {text}")
+        return json.loads(text) if "json" in answer.getheader("Content-Type") else text
+
+    def get(self, path):
+        return self.ask("GET", path)
+
+    def is_open(self, count):
+        try:
+            clusters = self.get("/v1/clusters")["clusters"]
+        except OSError:
+            return False
+        return sum(c["liveness"] == "alive" and bool(c["gpus"]) and not c.get("closed") for c in clusters) == count
+
+    def stop(self):
+        self.process.terminate()
+        if self.process.wait() != 0:
+            sys.exit("the peer did not stop cleanly")
+
+    def await_state(self, path, state):
+        until(f"{path} is {state}", lambda: self.get(path)["state"] == state)
+
+
+@contextmanager
+def running(name, state, *flags):
+    config = state.with_suffix(".toml")
+    config.write_text(CONFIG.format(name=name))
+    command = [BINARY, "up", "--config", config, "--state", state, *flags]
+    environment = {"PATH": "/usr/bin:/bin", "RUST_LOG": "error"}
+    process = subprocess.Popen(command, cwd=ROOT, env=environment)
+    try:
+        yield Peer(state, process)
+    finally:
+        process.kill()
+        process.wait()
+
+
+class Workload:
+    """The work that a fixture holds, by name, and the requests that made it."""
+
+    def __init__(self, peer):
+        self.peer, self.jobs, self.keyed = peer, {}, []
+
+    def submit(self, name, state, **spec):
+        self.jobs[name] = self.create("/v1/jobs", {"name": name, "run": f"echo {name} ran", **spec})
+        self.peer.await_state(f"/v1/jobs/{self.jobs[name]}", state)
+
+    def create(self, path, request):
+        key = f"key-{request['name']}"
+        made = self.peer.ask("POST", path, request, key)["id"]
+        self.keyed.append({"path": path, "key": key, "request": request, "id": made})
+        return made
+
+    def move_a_record(self):
+        """Store a job on a second peer and remove that peer, which moves the record to the first."""
+        alpha = self.peer
+        join = f"{alpha.ask('POST', '/v1/tokens')['token']}@{alpha.get('/v1/peer')['listen']}"
+        with running("beta", ROOT / "beta", "--join", join) as beta:
+            until("two clusters are open", lambda: alpha.is_open(2) and beta.is_open(2))
+            while True:
+                spec = {"name": "moved", "run": "echo moved ran", "placement": {"clusters": "alpha"}}
+                job = beta.ask("POST", "/v1/jobs", spec)["id"]
+                alpha.await_state(f"/v1/jobs/{job}", "succeeded")
+                if alpha.get(f"/v1/jobs/{job}")["homes"] == ["beta"]:
+                    break
+            beta.ask("POST", "/v1/drain")
+            until("the record has moved", lambda: alpha.get(f"/v1/jobs/{job}")["homes"] == ["alpha"])
+            until("beta holds nothing", lambda: not beta.get("/v1/local/jobs")["jobs"])
+            alpha.ask("DELETE", "/v1/members/beta")
+        self.jobs["moved"] = job
+
+    def fill(self):
+        gpu = {"gpus": 1}
+        groups = [{"name": "learner", "resources": gpu}, {"name": "actors", "resources": gpu}]
+        self.peer.ask("PUT", "/v1/tenants/vision", {"gpus": 3, "weight": 2})
+        self.submit("succeeded", "succeeded", tenant="vision", resources=gpu, env={"GREETING": "grüß dich"})
+        self.submit("failed", "failed", run="echo failed ran; exit 3", retries=1)
+        self.submit("array", "succeeded", array=3, resources=gpu)
+        self.submit("groups", "succeeded", groups=groups)
+        self.submit("dependent", "succeeded", after=self.jobs["succeeded"])
+        # A guard's spec is deleted with the end of its attempt, so keep a copy of one.
+        self.submit("cancelled", "running", run="exec sleep 600")
+        self.guard_spec = (self.peer.state / f"attempts/{self.jobs['cancelled']}-1/spec.json").read_text()
+        # These wait for `held` to be released,
+        self.submit("held", "pending", hold=True, tenant="vision", resources=gpu)
+        self.submit("waiting-dependent", "pending", after=self.jobs["held"])
+        self.submit("waiting-groups", "pending", after=self.jobs["held"], groups=groups)
+        # and these for the reservation to end.
+        request = {"name": "kept", "tenant": "speech", "gpus": 2, "cluster": "alpha", "from": "now", "for": "30d"}
+        self.reservation = self.create("/v1/reservations", request)
+        self.peer.await_state(f"/v1/reservations/{self.reservation}", "running")
+        self.submit("waiting", "pending", resources={"gpus": 4})
+        self.submit("waiting-array", "running", array="0-2%2", resources={"gpus": 4})
+        until("the array has opened", lambda: len(self.members("waiting-array")) == 2)
+
+    def members(self, array):
+        return [job["id"] for job in self.peer.get(f"/v1/jobs?array={self.jobs[array]}")["jobs"]]
+
+    def change(self):
+        """Rewrite rows that are in the database already, so that a reader must prefer the log or the packs."""
+        self.peer.ask("POST", f"/v1/jobs/{self.jobs['cancelled']}/cancel")
+        self.peer.await_state(f"/v1/jobs/{self.jobs['cancelled']}", "cancelled")
+        self.peer.ask("PUT", "/v1/tenants/vision", {"gpus": 2})
+        until("the tenant holds nothing", lambda: self.peer.get("/v1/tenants/vision")["held"]["gpus"] == 0)
+
+    def flood(self):
+        """Fill a log file. The store packs its rows if they are more than 512 and came within ten seconds."""
+
+        def headers():
+            logs = sorted(self.peer.state.glob("store.?.log"))
+            with ExitStack() as files:
+                return [files.enter_context(log.open("rb")).read(20) for log in logs]
+
+        def checkpoint_runs():
+            try:
+                threads = Path(f"/proc/{self.peer.process.pid}/task").glob("*/comm")
+                return any(thread.read_text().startswith("store check") for thread in threads)
+            except OSError:
+                return True
+
+        ballast = {"name": "ballast", "hold": True, "run": ": " + "x" * 6_000}
+        before, turned = headers(), False
+        while not turned:
+            # One more commit after the turn, so that the checkpoint has begun and the new log is not empty.
+            turned = headers() != before
+            self.peer.ask("POST", "/v1/submissions", {"jobs": [ballast] * 10})
+        until("the checkpoint is done", lambda: not checkpoint_runs())
+
+    def expected(self):
+        jobs = [*self.jobs.values(), *self.members("array"), *self.members("waiting-array")]
+        jobs += [f"{self.jobs['groups']}.{group}" for group in ("learner", "actors")]
+        paths = [f"/v1/jobs/{job}{view}" for job in jobs for view in ("", "/record")]
+        paths += [f"/v1/reservations/{self.reservation}", "/v1/tenants/vision", "/v1/members", "/v1/jobs?limit=1000"]
+        return {
+            "written_at_ms": int(time.time() * 1000),
+            "jobs": self.jobs,
+            "reservation": self.reservation,
+            "keyed": self.keyed,
+            "guard_spec": json.loads(self.guard_spec),
+            "logs": {
+                job: self.peer.get(f"/v1/jobs/{job}/logs") for job in (self.jobs["succeeded"], self.jobs["failed"])
+            },
+            "answers": {path: self.peer.get(path) for path in paths},
+        }
+
+
+def write(kind, archive):
+    state = ROOT / "state"
+    with running("alpha", state) as peer:
+        until("the cluster is open", lambda: peer.is_open(1))
+        work = Workload(peer)
+        work.move_a_record()
+        work.fill()
+        peer.stop()
+    # The clean stop has moved every row into the database. What follows lies over that, in the log or in packs.
+    begun = time.monotonic()
+    with running("alpha", state) as work.peer:
+        until("the cluster is open", lambda: work.peer.is_open(1))
+        work.change()
+        if kind == "packed":
+            work.flood()
+            if time.monotonic() - begun > 10:
+                sys.exit("the log filled too slowly for its rows to be packed: try again on an idle machine")
+        expected = work.expected()
+        if kind == "stopped":
+            work.peer.stop()
+    (ROOT / "expected.json").write_text(json.dumps(expected, indent=1))
+
+    def anonymous(entry):
+        entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
+        return entry if entry.isfile() or entry.isdir() else None
+
+    with tarfile.open(ROOT / "fixture.tar", "w", format=tarfile.GNU_FORMAT) as tar:
+        tar.add(state, "state", filter=anonymous)
+        tar.add(ROOT / "state.toml", "starling.toml", filter=anonymous)
+        tar.add(ROOT / "expected.json", "expected.json", filter=anonymous)
+    subprocess.run(["zstd", "-q", "-f", "-12", "--long=25", ROOT / "fixture.tar", "-o", archive], check=True)
+
+
+def main():
+    if len(sys.argv) < 3:
+        sys.exit("usage: write_state_folders.py BINARY FOLDER [stopped|killed|packed]...")
+    for kind in sys.argv[3:] or ("stopped", "killed", "packed"):
+        # Fails if the folder exists, so that nothing of somebody else's is removed below.
+        ROOT.mkdir(mode=0o700)
+        try:
+            shutil.copy(sys.argv[1], BINARY)
+            write(kind, Path(sys.argv[2]) / f"{kind}.tar.zst")
+        finally:
+            shutil.rmtree(ROOT)
+        print(f"wrote {kind}.tar.zst")
+
+
+if __name__ == "__main__":
+    main()
