@@ -1,9 +1,8 @@
 //! Named scenarios on the real binary: peers in network namespaces of their own, cut off, killed, stopped and
 //! started, with jobs whose ledger is judged without asking Starling.
 //!
-//! One after another on one mesh, since a mesh takes seconds to start; after a failure the next one gets a new
-//! mesh. So this is a program of its own that speaks the test harness's words. Needs root and iproute2;
-//! elsewhere it says `not tried:`.
+//! They run one after another on one mesh, because a mesh takes seconds to start. They need root and iproute2, and are
+//! ignored elsewhere. All of them depend on a grace of a few seconds, so no other suite may run beside them.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod bounds;
@@ -13,6 +12,8 @@ mod histories;
 mod isolation;
 mod loss;
 mod packets;
+#[path = "../runner.rs"]
+mod runner;
 
 use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
@@ -23,18 +24,20 @@ use futures::future::LocalBoxFuture;
 use starling::surface::fleet::network::Network;
 
 use ground::Ground;
+use runner::{Arguments, Report, Verdict, scenarios};
 
-/// A scenario: what it is called, and what it does on a mesh of five that agree.
-type Scenario = (&'static str, for<'a> fn(&'a mut Ground) -> LocalBoxFuture<'a, ()>);
+/// A scenario works on a mesh of five peers that agree.
+type Scenario = runner::Scenario<for<'a> fn(&'a mut Ground) -> LocalBoxFuture<'a, ()>>;
 
-macro_rules! scenarios {
-    ($($module:ident::$name:ident),* $(,)?) => {
-        [$((concat!(stringify!($module), "::", stringify!($name)), |g| $module::$name(g).boxed_local())),*]
+macro_rules! boxed {
+    ($path:path) => {
+        |ground| $path(ground).boxed_local()
     };
 }
 
 /// The last ones leave fewer members behind.
-const SCENARIOS: [Scenario; 18] = scenarios![
+const SCENARIOS: &[Scenario] = &scenarios![boxed;
+    isolation::cut_for_half_an_hour_moves_without_overlap: Long,
     isolation::finishes_while_cut_off_and_is_run_once,
     isolation::a_blip_moves_nothing,
     isolation::cut_for_long_moves_without_overlap,
@@ -55,41 +58,11 @@ const SCENARIOS: [Scenario; 18] = scenarios![
     loss::a_member_is_removed_while_it_is_suspected,
 ];
 
-/// Too long for every day: these run when they are named.
-const BY_HAND: [Scenario; 1] = scenarios![isolation::cut_for_half_an_hour_moves_without_overlap];
-
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let wanted: Vec<&String> = args.iter().filter(|a| !a.starts_with('-')).collect();
-    let chosen: Vec<&Scenario> = SCENARIOS
-        .iter()
-        .filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|w| name.contains(w.as_str())))
-        .chain(BY_HAND.iter().filter(|(name, _)| wanted.iter().any(|w| *w == name)))
-        .collect();
-    if args.iter().any(|a| a == "--list") {
-        chosen.iter().for_each(|(name, _)| println!("{name}: test"));
-        return ExitCode::SUCCESS;
-    }
-    println!("\nrunning {} tests", chosen.len());
-    let (mut passed, mut failed, mut ignored) = (0, 0, 0);
-    let begun = Instant::now();
-    match Network::new(1).map(drop) {
-        Err(why) => {
-            ignored = chosen.len();
-            for (name, _) in &chosen {
-                println!("test {name} ... ignored");
-            }
-            println!("not tried: chaos scenarios on the real binary: {why}");
-        }
-        Ok(()) => (passed, failed) = run(&chosen),
-    }
-    let filtered = (SCENARIOS.len() + BY_HAND.len()) - chosen.len();
-    println!(
-        "\ntest result: {}. {passed} passed; {failed} failed; {ignored} ignored; 0 measured; {filtered} filtered out; finished in {:.2}s\n",
-        if failed == 0 { "ok" } else { "FAILED" },
-        begun.elapsed().as_secs_f64()
-    );
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::from(101) }
+    runner::main(&Arguments::read(), SCENARIOS, |chosen, report| match Network::new(1).map(drop) {
+        Err(why) => report.skip(chosen, &why.to_string()),
+        Ok(()) => run(chosen, report),
+    })
 }
 
 /// What a panic said, in one line: a log of which only such lines are kept still tells why.
@@ -100,40 +73,36 @@ fn words(why: &(dyn std::any::Any + Send)) -> String {
     line.chars().take(2_000).collect()
 }
 
-fn run(chosen: &[&Scenario]) -> (usize, usize) {
+/// After a failure, the next scenario gets a new mesh.
+fn run(chosen: &[&Scenario], report: &Report) {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let all = async {
-            let (mut passed, mut failed) = (0, 0);
             let mut ground: Option<Ground> = None;
-            for (name, scenario) in chosen {
+            for scenario in chosen {
                 let begun = Instant::now();
                 let mut here = match ground.take() {
                     Some(here) => here,
                     None => Ground::make().await,
                 };
-                let went = AssertUnwindSafe(scenario(&mut here)).catch_unwind().await;
-                let seconds = begun.elapsed().as_secs_f64();
+                let went = AssertUnwindSafe((scenario.run)(&mut here)).catch_unwind().await;
                 match went {
                     Ok(()) => {
-                        println!("test {name} ... ok ({seconds:.1} s)");
-                        passed += 1;
+                        report.record(scenario.name, Verdict::Passed, begun.elapsed());
                         ground = Some(here);
                     }
                     Err(why) => {
-                        println!("test {name} ... FAILED");
-                        println!("error: {name}: {}", words(why.as_ref()));
-                        failed += 1;
+                        report.record(scenario.name, Verdict::Failed, begun.elapsed());
+                        println!("error: {}: {}", scenario.name, words(why.as_ref()));
                         here.keep();
                     }
                 }
             }
-            (passed, failed)
         };
         tokio::select! {
-            counts = all => counts,
-            // The mesh and its namespaces go with the future.
-            _ = tokio::signal::ctrl_c() => (0, chosen.len()),
+            () = all => {}
+            // Dropping the future ends the mesh and removes its namespaces.
+            _ = tokio::signal::ctrl_c() => {}
         }
-    })
+    });
 }

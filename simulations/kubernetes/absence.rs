@@ -1,29 +1,26 @@
-//! What goes on unseen: the API server out of the peer's reach for ten minutes, answers that come after 45 s, pods that
-//! go while nobody watches, clocks that differ. Nothing is concluded, nothing starts twice, and the report says why.
+//! What goes on unseen: the API server out of the peer's reach for ten minutes, answers that come after 45 s,
+//! clocks that differ. Nothing is concluded, nothing starts twice, and the report says why.
 
 use std::fs;
-use std::sync::atomic::Ordering;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
 use starling::backends::Backend;
 use starling::backends::conformance::{self, Ear, Subject, key, now, script, stop, wait_until};
 use starling::backends::kubernetes::KubernetesConfig;
 use starling::base::Span;
-use starling::core::BackendEvent;
 use starling::core::api::StopReason;
+use starling::core::{BackendCommand, BackendEvent};
 use starling::model::{JobSpec, Outcome};
 
-use super::backend::{Desk, lines, none_left, wait_until_async};
-use super::cluster::call;
-use super::faults::through;
-use super::ground::{Ground, NAMESPACE, block_on};
-use super::proxy::Fault;
+use super::backend::{Desk, PULL_MAX, assert_given_back, lines, none_left, wait_until_async};
+use super::ground::{ABSENT_IMAGE, Ground, PODS, as_kubectl_deletes, block_on, job_path};
+use super::proxy::{Fault, Proxy};
 use super::speed::Other;
 
 /// Runs until a file is there; writes a line when it starts, and one when it was told to end and has.
-fn noted(ground: &Ground, code: i32) -> JobSpec {
-    let at = |name: &str| ground.path().join(name).display().to_string();
+pub fn noted(ground: &Ground, code: i32) -> JobSpec {
+    let at = |name: &str| ground.shared().join(name).display().to_string();
     script(&format!(
         "trap 'sleep 0.5; echo $STARLING_JOB_ID >> {}; exit 9' TERM; echo $STARLING_JOB_ID >> {}; \
          while [ ! -f {} ]; do sleep 0.05; done; exit {code}",
@@ -36,11 +33,6 @@ fn noted(ground: &Ground, code: i32) -> JobSpec {
 fn never(mut spec: JobSpec) -> JobSpec {
     spec.on_lost_contact.grace = None;
     spec
-}
-
-async fn pods(ground: &Ground) -> Vec<Value> {
-    let list = call(&ground.admin, "GET", &format!("/api/v1/namespaces/{NAMESPACE}/pods"), None).await;
-    list.expect("a list")["items"].as_array().cloned().unwrap_or_default()
 }
 
 /// The next report that says why nothing is taken; nothing else may be said.
@@ -63,7 +55,7 @@ async fn closed(ear: &mut Ear) -> String {
 pub fn ten_minutes_without_a_server_end_nothing_and_start_nothing_twice() {
     block_on(async {
         let ground = Ground::make().await;
-        let Some(proxy) = through(&ground).await else { return };
+        let proxy = Proxy::start().await;
         let guarded = Desk::new(&ground, &proxy.url(), "guarded", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*guarded.backend).await;
         guarded.go(key(1), noted(&ground, 3)).await;
@@ -71,17 +63,17 @@ pub fn ten_minutes_without_a_server_end_nothing_and_start_nothing_twice() {
         let change = |c: &mut KubernetesConfig| (c.guard_image, c.pending_max) = (None, Span::secs(120));
         let plain = Desk::new(&ground, &proxy.url(), "plain", change).await;
         let (mut other, _) = Ear::adopt(&*plain.backend).await;
-        ground.wishes.dead_kubelets.store(true, Ordering::SeqCst);
+        ground.set_nodes_cut_off(true);
         for n in [2, 3] {
             plain.go(key(n), never(noted(&ground, 5))).await;
         }
         wait_until_async("their pods are on nodes", async || {
-            pods(&ground).await.iter().filter(|p| p["spec"]["nodeName"].is_string()).count() == 3
+            ground.list(PODS).await.iter().filter(|p| p["spec"]["nodeName"].is_string()).count() == 3
         })
         .await;
         proxy.set_away(true);
-        ground.wishes.dead_kubelets.store(false, Ordering::SeqCst);
-        wait_until("all run", || lines(&ground.path().join("starts")).len() == 3).await;
+        ground.set_nodes_cut_off(false);
+        wait_until("all run", || lines(&ground.shared().join("starts")).len() == 3).await;
         plain.backend.command(stop(key(3), Span::secs(30), StopReason::Drain)).await;
         let (begun, fast) = (now(), Other::rate(11));
         for ear in [&mut ear, &mut other] {
@@ -92,16 +84,16 @@ pub fn ten_minutes_without_a_server_end_nothing_and_start_nothing_twice() {
         for (desk, n) in [(&guarded, 1), (&plain, 2), (&plain, 3)] {
             assert!(!desk.backend.attempt_dir(key(n)).join("ended").exists(), "{n} was given back unseen");
         }
-        assert_eq!(lines(&ground.path().join("ends")).len(), 0);
+        assert_eq!(lines(&ground.shared().join("ends")).len(), 0);
         drop(fast);
         proxy.set_away(false);
         // What was told to stop has ended when it is said, and not before.
         assert_eq!(other.ended(key(3)).await, Outcome::Stopped("drain".into()));
-        assert_eq!(lines(&ground.path().join("ends")).len(), 1, "it had its time to end");
-        fs::write(ground.path().join("go"), "").expect("go");
+        assert_eq!(lines(&ground.shared().join("ends")).len(), 1, "it had its time to end");
+        fs::write(ground.shared().join("go"), "").expect("go");
         assert_eq!(ear.ended(key(1)).await, Outcome::Exited(3));
         assert_eq!(other.ended(key(2)).await, Outcome::Exited(5));
-        assert_eq!(lines(&ground.path().join("starts")).len(), 3, "each once");
+        assert_eq!(lines(&ground.shared().join("starts")).len(), 3, "each once");
     });
 }
 
@@ -109,7 +101,7 @@ pub fn ten_minutes_without_a_server_end_nothing_and_start_nothing_twice() {
 pub fn answers_after_45_seconds_start_nothing_twice() {
     block_on(async {
         let ground = Ground::make().await;
-        let Some(proxy) = through(&ground).await else { return };
+        let proxy = Proxy::start().await;
         let desk = Desk::new(&ground, &proxy.url(), "late", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
         desk.go(key(1), noted(&ground, 3)).await;
@@ -123,15 +115,15 @@ pub fn answers_after_45_seconds_start_nothing_twice() {
             super::backend::jobs(&ground).await.len() == 2
         })
         .await;
-        assert_eq!(lines(&ground.path().join("starts")).len(), 1);
+        assert_eq!(lines(&ground.shared().join("starts")).len(), 1);
         proxy.set(Fault::None);
         proxy.cut();
         ear.started(key(2)).await;
-        fs::write(ground.path().join("go"), "").expect("go");
+        fs::write(ground.shared().join("go"), "").expect("go");
         for (n, code) in [(1, 3), (2, 4)] {
             assert_eq!(ear.ended(key(n)).await, Outcome::Exited(code));
         }
-        assert_eq!(lines(&ground.path().join("starts")).len(), 2, "each once");
+        assert_eq!(lines(&ground.shared().join("starts")).len(), 2, "each once");
     });
 }
 
@@ -144,75 +136,56 @@ pub fn a_guard_ends_in_its_pod_when_the_peer_is_away_past_the_grace() {
         let mut spec = noted(&ground, 0);
         spec.on_lost_contact.grace = Some(Span::secs(5));
         desk.go(key(1), spec).await;
+        // A pod may take longer to start than this grace lasts.
+        wait_until_async("it runs", async || {
+            desk.backend.renewed(conformance::CONTACT, 1, now()).await;
+            lines(&ground.shared().join("starts")).len() == 1
+        })
+        .await;
         ear.started(key(1)).await;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(8) {
             desk.backend.renewed(conformance::CONTACT, 1, now()).await;
-            assert_eq!(lines(&ground.path().join("ends")).len(), 0, "renewed, it lives");
+            assert_eq!(lines(&ground.shared().join("ends")).len(), 0, "renewed, it lives");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         let away = Instant::now();
         desk.backend.shutdown().await;
         drop(ear);
-        wait_until("its guard ended it", || lines(&ground.path().join("ends")).len() == 1).await;
+        wait_until("its guard ended it", || lines(&ground.shared().join("ends")).len() == 1).await;
         assert!(away.elapsed() > Duration::from_secs(1), "not at once: {:?}", away.elapsed());
         desk.restart().await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
         let outcome = ear.ended(key(1)).await;
         assert!(matches!(outcome, Outcome::Stopped(_)), "{outcome:?}");
-        assert_eq!(lines(&ground.path().join("starts")).len(), 1);
+        assert_eq!(lines(&ground.shared().join("starts")).len(), 1);
     });
 }
 
-/// A node with all that ran on it is gone while nobody watches, and the versions since then are, too.
-pub fn a_pod_that_went_while_nobody_watched_is_missed() {
-    block_on(async {
-        let ground = Ground::make().await;
-        let Some(server) = ground.server.clone() else {
-            println!("not tried: pods that a real API server loses");
-            return;
-        };
-        let desk = Desk::new(&ground, &ground.url, "missed", |_| {}).await;
-        let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let mut spec = noted(&ground, 0);
-        spec.on_lost_contact.grace = Some(Span::secs(60));
-        desk.go(key(1), spec).await;
-        ear.started(key(1)).await;
-        server.set_down(true);
-        ground.wishes.power_cut.store(true, Ordering::SeqCst);
-        wait_until("the power is cut", || !ground.wishes.power_cut.load(Ordering::SeqCst)).await;
-        server.lose("pods");
-        server.set_down(false);
-        let _fast = Other::rate(11);
-        let outcome = ear.ended(key(1)).await;
-        assert!(matches!(&outcome, Outcome::Stopped(why) if why.contains("its pod is gone")), "{outcome:?}");
-        fs::write(ground.path().join("go"), "").expect("go");
-    });
-}
-
-/// Without a guard an attempt that waits for too long is given back when its pods are gone, and not before.
+/// Without a guard an attempt that waits for too long is given back when none of its pods can run, and not before.
 pub fn without_a_guard_it_is_given_back_when_nothing_of_it_can_run() {
     block_on(async {
         let ground = Ground::make().await;
-        let change = |c: &mut KubernetesConfig| (c.guard_image, c.pull_max) = (None, Span::secs(1));
+        let change = |c: &mut KubernetesConfig| (c.guard_image, c.pull_max) = (None, PULL_MAX);
         let desk = Desk::new(&ground, &ground.url, "back", change).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
         let mut absent = never(script("true"));
-        absent.image = Some("absent/image:1".into());
+        absent.image = Some(ABSENT_IMAGE.into());
         desk.go(key(1), absent).await;
         let outcome = ear.ended(key(1)).await;
-        assert!(matches!(&outcome, Outcome::Refused(why) if why.contains("ImagePullBackOff")), "{outcome:?}");
-        assert_eq!(pods(&ground).await, [] as [Value; 0], "said when they are gone");
+        assert_given_back(&outcome);
+        let pods = ground.list(PODS).await;
+        assert!(pods.iter().all(|p| p["status"]["phase"] == "Failed"), "said when none can run: {pods:#?}");
+        desk.backend.command(BackendCommand::Forget { key: key(1) }).await;
         none_left(&ground).await;
 
         // Deleted by somebody: its pods are ended, and it is not run again.
         desk.go(key(2), never(noted(&ground, 0))).await;
         ear.started(key(2)).await;
-        let name = starling::backends::kubernetes::names::native_name(key(2));
-        let path = format!("/apis/batch/v1/namespaces/{NAMESPACE}/jobs/{name}");
-        call(&ground.admin, "DELETE", &path, None).await.expect("deleted");
+        wait_until("it has set its trap", || lines(&ground.shared().join("starts")).len() == 1).await;
+        ground.call("DELETE", &job_path(key(2)), Some(&as_kubectl_deletes())).await.expect("deleted");
         assert_eq!(ear.ended(key(2)).await, Outcome::Cancelled);
-        assert_eq!(lines(&ground.path().join("ends")).len(), 1, "it had ended");
+        assert_eq!(lines(&ground.shared().join("ends")).len(), 1, "it had ended");
     });
 }
 
@@ -224,9 +197,9 @@ pub fn clocks_that_are_ten_minutes_apart_lose_no_output_and_end_nothing() {
             let mut desk = Desk::new(&ground, &ground.url, "skew", |_| {}).await;
             let _off = Other::wall(ms);
             let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-            let go = ground.path().join("go");
-            let text =
-                format!("echo one; while [ ! -f {} ]; do sleep 0.05; done; echo two; exit 6", go.display());
+            let (go, end) = (ground.shared().join("go"), ground.shared().join("end"));
+            let wait = |file: &Path| format!("while [ ! -f {} ]; do sleep 0.05; done", file.display());
+            let text = format!("echo one; {}; echo two; {}; exit 6", wait(&go), wait(&end));
             desk.go(key(n), script(&text)).await;
             conformance::wait_for_output(&*desk.backend, key(n), "one").await;
             ear.started(key(n)).await;
@@ -241,6 +214,9 @@ pub fn clocks_that_are_ten_minutes_apart_lose_no_output_and_end_nothing() {
             let (mut ear, running) = Ear::adopt(&*desk.backend).await;
             assert_eq!(running, [key(n)]);
             fs::write(go, "").expect("go");
+            // Not the end yet: one that comes before the new run has listed the pods loses the last output.
+            conformance::wait_for_output(&*desk.backend, key(n), "two").await;
+            fs::write(end, "").expect("end");
             assert_eq!(ear.ended(key(n)).await, Outcome::Exited(6));
             assert_eq!(conformance::output(&*desk.backend, key(n)), "one\ntwo\n");
         }

@@ -1,10 +1,10 @@
-//! deploy/kubernetes as `kubectl kustomize` renders it: what the account may is what the backend does, and no more.
+//! Tests deploy/kubernetes: its account may do what the backend does and no more, and its peer runs jobs.
 
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::process::Command;
+use std::fs;
+use std::os::unix::fs::chown;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling::backends::Backend;
 use starling::backends::conformance::{Ear, key, script, stop};
 use starling::base::Span;
@@ -13,19 +13,24 @@ use starling::core::api::StopReason;
 use starling::model::Outcome;
 use starling::model::config::Config;
 
-use super::backend::{Desk, none_left};
-use super::ground::{Ground, block_on};
+use super::backend::{Desk, PULL_MAX, assert_given_back, none_left};
+use super::cluster::{MANIFESTS, kubectl};
+use super::ground::{ABSENT_IMAGE, GUARD_IMAGE, Ground, SHELL_IMAGE, block_on, runtime};
+use super::harness::{cli, get, submit, succeeded, until};
+use super::kueue::VOLCANO;
+use super::proxy::{Proxy, Right};
 
-/// (verb, group, resource).
-type Right = (String, String, String);
+/// The user of the peer's pod.
+const PEER_USER: u32 = 65_532;
 
-/// Every call that the backend makes, as the recorded server saw it.
+/// Every call that the backend makes, as the proxy saw it.
 async fn used() -> BTreeSet<Right> {
     let ground = Ground::make().await;
-    let server = ground.server.clone().expect("recorded");
-    server.add_group(("scheduling.volcano.sh", "v1beta1"), &["podgroups"]);
-    server.add_group(("scheduling.x-k8s.io", "v1alpha1"), &["podgroups"]);
-    let desk = Desk::new(&ground, &ground.url, "rights", |_| {}).await;
+    let proxy = Proxy::start().await;
+    ground.define(VOLCANO, "PodGroup").await;
+    // Volcano's own scheduler is not installed.
+    let desk =
+        Desk::new(&ground, &proxy.url(), "rights", |c| c.scheduler = Some("default-scheduler".into())).await;
     let (mut ear, _) = Ear::adopt(&*desk.backend).await;
     desk.go(key(1), script("true")).await;
     assert_eq!(ear.ended(key(1)).await, Outcome::Exited(0));
@@ -40,17 +45,17 @@ async fn used() -> BTreeSet<Right> {
     }
     // Without a guard: its environment in a Secret, and proofs before anything is given back.
     let change = |c: &mut starling::backends::kubernetes::KubernetesConfig| {
-        (c.guard_image, c.pull_max) = (None, Span::millis(500));
+        (c.guard_image, c.pull_max) = (None, PULL_MAX);
     };
-    let plain = Desk::new(&ground, &ground.url, "plain", change).await;
+    let plain = Desk::new(&ground, &proxy.url(), "plain", change).await;
     let (mut ear, _) = Ear::adopt(&*plain.backend).await;
     let mut absent = script("true");
-    (absent.image, absent.on_lost_contact.grace) = (Some("absent/image:1".into()), None);
+    (absent.image, absent.on_lost_contact.grace) = (Some(ABSENT_IMAGE.into()), None);
     plain.go(key(3), absent).await;
-    assert!(matches!(ear.ended(key(3)).await, Outcome::Refused(_)));
+    assert_given_back(&ear.ended(key(3)).await);
     plain.backend.command(BackendCommand::Forget { key: key(3) }).await;
     none_left(&ground).await;
-    let mut all = server.asked();
+    let mut all = proxy.asked();
     // The coscheduling plugin's kind is the same under another name; what is used depends on the cluster.
     let plugin: Vec<Right> = all
         .iter()
@@ -66,22 +71,7 @@ fn words(value: &Value) -> Vec<String> {
 }
 
 pub fn the_account_may_what_the_backend_does_and_no_more() {
-    if super::real::binaries().is_some() {
-        println!("not tried: the rights, which the recorded server notes");
-        return;
-    }
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/kubernetes");
-    let rendered = match Command::new("kubectl").arg("kustomize").arg(&folder).output() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            println!(
-                "not tried: deploy/kubernetes, because kubectl is not installed (Debian's kubernetes-client)"
-            );
-            return;
-        }
-        rendered => rendered.expect("kubectl"),
-    };
-    assert!(rendered.status.success(), "{}", String::from_utf8_lossy(&rendered.stderr));
-    let text = String::from_utf8(rendered.stdout).expect("UTF-8");
+    let text = kubectl(&["kustomize", MANIFESTS]).expect("the manifests are rendered");
     let objects: Vec<Value> = text
         .split("\n---\n")
         .map(|one| serde_saphyr::from_str(one).unwrap_or_else(|e| panic!("{e}:\n{one}")))
@@ -140,4 +130,55 @@ pub fn the_account_may_what_the_backend_does_and_no_more() {
     assert!(ports.contains(&u64::from(config.listen.port())), "peers reach it: {ports:?}");
     let host = config.kubernetes.guard_host.expect("a name that stays");
     assert!(host.starts_with("starling-0.starling."), "{host}");
+}
+
+/// `kubectl apply -k`, with only the names of the images changed. The peer finds the API server through its pod's
+/// account, and its guards find it by its Service's name.
+pub fn the_image_drives_the_cluster_it_runs_in() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (manifests, state) = (ground.folder("manifests"), ground.folder("state"));
+    for file in fs::read_dir(MANIFESTS).expect("the manifests") {
+        let file = file.expect("a manifest");
+        let text = fs::read_to_string(file.path())
+            .expect("a manifest")
+            .replace("image: starling", &format!("image: {GUARD_IMAGE}"))
+            .replace("guard_image = \"starling\"", &format!("guard_image = \"{GUARD_IMAGE}\""));
+        fs::write(manifests.join(file.file_name()), text).expect("written");
+    }
+    // The cluster has no storage class, and a kubelet does not change the owner of a host's folder.
+    chown(&state, Some(PEER_USER), Some(PEER_USER)).expect("the peer's");
+    let volume = json!({ "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": "state" }, "spec": {
+        "capacity": { "storage": "10Gi" }, "accessModes": ["ReadWriteOnce"], "hostPath": { "path": state } } });
+    runtime.block_on(ground.call("POST", "/api/v1/persistentvolumes", Some(&volume))).expect("a volume");
+    kubectl(&["apply", "-k", manifests.to_str().expect("UTF-8")]).expect("applied");
+
+    let log = || kubectl(&["logs", "starling-0"]).unwrap_or_else(|why| why);
+    kubectl(&["rollout", "status", "statefulset/starling", "--timeout=90s"])
+        .unwrap_or_else(|why| panic!("{why}\n{}", log()));
+    until("it sees its GPUs", || {
+        let seen = get(&state, "/v1/clusters")?;
+        if seen["clusters"][0]["gpus"]["H100"]["free"] == 12 { Ok(()) } else { Err(seen.to_string()) }
+    });
+    let spec =
+        format!("image: {SHELL_IMAGE}\nresources: {{gpus: 4, gpu: H100}}\nrun: echo on $STARLING_CLUSTER\n");
+    let id = submit(&state, &spec);
+    succeeded(&state, &id);
+    assert!(cli(&state, &["logs", &id]).ok().out.contains("on kubernetes"));
+
+    // A finalizer keeps the pod until its exit code has been read.
+    let finalizers = |list: &str| {
+        let patch = format!("{{\"metadata\": {{\"finalizers\": {list}}}}}");
+        kubectl(&["patch", "pod/starling-0", "--type=merge", "-p", &patch]).expect("patched");
+    };
+    finalizers("[\"starling/test\"]");
+    kubectl(&["delete", "statefulset/starling", "--wait=false"]).expect("deleted");
+    let code = until("the peer has stopped", || {
+        let field = "jsonpath={.status.containerStatuses[0].state.terminated.exitCode}";
+        Some(kubectl(&["get", "pod/starling-0", "-o", field])?)
+            .filter(|c| !c.is_empty())
+            .ok_or("it runs".into())
+    });
+    assert_eq!(code, "0", "{}", log());
+    finalizers("null");
 }

@@ -7,31 +7,20 @@ use std::time::Duration;
 
 use starling::backends::Backend;
 use starling::backends::conformance::{self, Ear, key, script};
-use starling::backends::kubernetes::names::native_name;
 use starling::core::BackendEvent;
 use starling::model::Outcome;
 
-use super::backend::{Desk, jobs, lines};
-use super::cluster::call;
-use super::ground::{Ground, NAMESPACE, block_on};
+use super::backend::{Desk, jobs, lines, wait_until_async};
+use super::ground::{Ground, PODS, block_on, has_condition, job_path};
 use super::proxy::{Fault, Proxy};
-
-/// A real server speaks TLS, which this proxy does not.
-pub async fn through(ground: &Ground) -> Option<std::sync::Arc<Proxy>> {
-    if ground.server.is_none() {
-        println!("not tried: faults on the way to a real API server");
-        return None;
-    }
-    Some(Proxy::start(&ground.url).await)
-}
 
 pub fn a_bad_network_loses_nothing_and_starts_nothing_twice() {
     block_on(async {
         let ground = Ground::make().await;
-        let Some(proxy) = through(&ground).await else { return };
+        let proxy = Proxy::start().await;
         let desk = Desk::new(&ground, &proxy.url(), "network", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let (starts, go) = (ground.path().join("starts"), ground.path().join("go"));
+        let (starts, go) = (ground.shared().join("starts"), ground.shared().join("go"));
         let text = format!(
             "echo $STARLING_JOB_ID >> {}; while [ ! -f {} ]; do sleep 0.05; done; exit 3",
             starts.display(),
@@ -60,15 +49,14 @@ pub fn a_bad_network_loses_nothing_and_starts_nothing_twice() {
             tracing::info!(n, "healed");
             ear.started(key(n)).await;
         }
-        let server = ground.server.as_ref().expect("recorded");
         // Every watch is too old now, and the server asks for patience.
-        proxy.set(Fault::EmptyLists);
-        server.compact();
+        proxy.set(Fault::CompactedAndEmpty);
+        proxy.cut();
         let from = proxy.requests.load(Ordering::SeqCst);
         conformance::wait_until("lists were asked for", || proxy.requests.load(Ordering::SeqCst) > from + 10)
             .await;
-        server.throttle(5);
-        conformance::wait_until("it was told to wait", || server.throttled.load(Ordering::SeqCst) >= 5).await;
+        proxy.throttle(5);
+        conformance::wait_until("it was told to wait", || proxy.throttled.load(Ordering::SeqCst) >= 5).await;
         proxy.set(Fault::None);
         fs::write(&go, "").expect("go");
         for n in 1..=7 {
@@ -84,18 +72,15 @@ pub fn a_bad_network_loses_nothing_and_starts_nothing_twice() {
 pub fn a_server_that_is_away_ends_nothing() {
     block_on(async {
         let ground = Ground::make().await;
-        let Some(server) = ground.server.clone() else {
-            println!("not tried: a real API server that is away");
-            return;
-        };
-        let desk = Desk::new(&ground, &ground.url, "away", |_| {}).await;
+        let proxy = Proxy::start().await;
+        let desk = Desk::new(&ground, &proxy.url(), "away", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let (starts, go) = (ground.path().join("starts"), ground.path().join("go"));
+        let (starts, go) = (ground.shared().join("starts"), ground.shared().join("go"));
         let text =
             format!("echo x >> {}; while [ ! -f {} ]; do sleep 0.05; done", starts.display(), go.display());
         desk.go(key(1), script(&text)).await;
         ear.started(key(1)).await;
-        server.set_down(true);
+        proxy.set_away(true);
         let why = loop {
             match ear.next().await {
                 BackendEvent::Cluster(state) => {
@@ -110,7 +95,7 @@ pub fn a_server_that_is_away_ends_nothing() {
         assert!(why.starts_with("unknown: Kubernetes does not answer"), "{why}");
         // It ends while the server is away: its guard says so.
         fs::write(&go, "").expect("go");
-        server.set_down(false);
+        proxy.set_away(false);
         assert_eq!(ear.ended(key(1)).await, Outcome::Exited(0));
         assert_eq!(lines(&starts).len(), 1);
     });
@@ -122,7 +107,7 @@ pub fn a_ttl_that_deletes_what_finished_runs_nothing_again() {
         let ground = Ground::make().await;
         let mut desk = Desk::new(&ground, &ground.url, "ttl", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let (starts, go) = (ground.path().join("starts"), ground.path().join("go"));
+        let (starts, go) = (ground.shared().join("starts"), ground.shared().join("go"));
         let text = format!(
             "echo x >> {}; while [ ! -f {} ]; do sleep 0.05; done; exit 4",
             starts.display(),
@@ -133,25 +118,15 @@ pub fn a_ttl_that_deletes_what_finished_runs_nothing_again() {
         drop(ear);
         desk.backend.shutdown().await;
         fs::write(&go, "").expect("go");
-        let path = format!("/apis/batch/v1/namespaces/{NAMESPACE}/jobs/{}", native_name(key(1)));
-        for n in 0.. {
-            let job = call(&ground.admin, "GET", &path, None).await.expect("its Job");
-            if job["status"]["conditions"][0]["type"] == "Failed" {
-                break;
-            }
-            assert!(n < 600, "{job}");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let path = job_path(key(1));
+        wait_until_async("its Job has failed", async || {
+            has_condition(&ground.call("GET", &path, None).await.expect("its Job"), "Failed")
+        })
+        .await;
         // As the TTL controller does: dependents first, then the Job, which our finalizer keeps.
-        let pods = call(&ground.admin, "GET", &format!("/api/v1/namespaces/{NAMESPACE}/pods"), None)
-            .await
-            .expect("pods");
-        for pod in pods["items"].as_array().into_iter().flatten() {
-            let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-            let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/{name}?gracePeriodSeconds=0");
-            call(&ground.admin, "DELETE", &path, None).await.expect("deleted");
-        }
-        call(&ground.admin, "DELETE", &path, None).await.expect("deleted");
+        ground.call("DELETE", PODS, None).await.expect("deleted");
+        wait_until_async("its pod is gone", async || ground.list(PODS).await.is_empty()).await;
+        ground.call("DELETE", &path, None).await.expect("deleted");
         conformance::Subject::restart(&mut desk).await;
         let (mut ear, running) = Ear::adopt(&*desk.backend).await;
         assert_eq!(running, [key(1)]);

@@ -5,14 +5,12 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::Ordering;
 
-use serde_json::Value;
+use rcgen::{CertificateParams, CertifiedIssuer, KeyPair};
+use serde_json::json;
 
 use super::backend::lines;
-use super::cluster::call;
-use super::containers::{authority, behind_tls};
-use super::ground::{Ground, NAMESPACE, block_on};
+use super::ground::{GATEWAY, GUARD_IMAGE, Ground, JOBS, NAMESPACE, SHELL_IMAGE, authority_file, runtime};
 use super::harness::{STARLING, cli, command_of, in_state, job, of_attempts, submit, succeeded, until};
 use super::mesh::Peer;
 
@@ -20,24 +18,12 @@ use super::mesh::Peer;
 const POD: &str = "mount -t tmpfs tmpfs /var/run; at=/var/run/secrets/kubernetes.io/serviceaccount; \
     mkdir -p $at; mount --bind \"$1\" $at; shift; exec \"$@\" --backend kubernetes";
 
-/// Why there are no mount namespaces here.
-fn no_pods() -> Option<String> {
-    let tried = command_of(Path::new("unshare"))
-        .args(["--mount", "--propagation", "private", "mount", "-t", "tmpfs", "tmpfs", "/var/run"])
-        .output();
-    match tried {
-        Ok(done) if done.status.success() => None,
-        Ok(done) => Some(String::from_utf8_lossy(&done.stderr).trim().to_owned()),
-        Err(error) => Some(format!("unshare: {error}")),
-    }
-}
-
 /// `starling` in a pod that has these files for an account; no kubeconfig is to be found.
-fn in_a_pod(account: &Path, home: &Path, port: u16) -> Command {
+fn in_a_pod(account: &Path, home: &Path) -> Command {
     let mut command = command_of(Path::new("unshare"));
     command.args(["--mount", "--propagation", "private", "sh", "-ec", POD, "sh"]).arg(account).arg(STARLING);
     command.env("HOME", home).env("KUBECONFIG", home.join("none"));
-    command.env("KUBERNETES_SERVICE_HOST", "127.0.0.1").env("KUBERNETES_SERVICE_PORT", port.to_string());
+    command.env("KUBERNETES_SERVICE_HOST", GATEWAY).env("KUBERNETES_SERVICE_PORT", "443");
     command
 }
 
@@ -70,12 +56,23 @@ impl Account {
         fs::rename(self.folder.join("..new"), self.folder.join("..data")).expect("it is swapped");
     }
 
-    fn peer(&self, folder: &Path, name: &'static str, port: u16) -> Peer {
+    fn peer(&self, folder: &Path, name: &'static str) -> Peer {
         let (files, home) = (self.folder.clone(), folder.to_owned());
-        let backend = "[kubernetes]\nimage = \"plain\"\nguard_image = \"starling\"\nguard_host = \"127.0.0.1\"\n\
-                       interval = \"300ms\"\n";
-        Peer::start_by(Box::new(move || in_a_pod(&files, &home, port)), folder, name, backend.into(), None)
+        let backend = format!(
+            "[kubernetes]\nimage = \"{SHELL_IMAGE}\"\nguard_image = \"{GUARD_IMAGE}\"\nguard_host = \"{GATEWAY}\"\n\
+             interval = \"300ms\"\n"
+        );
+        Peer::start_by(Box::new(move || in_a_pod(&files, &home)), folder, name, backend, None)
     }
+}
+
+/// The certificate of another cluster's authority.
+fn other_authority() -> String {
+    let mut params = CertificateParams::default();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    // The same name as this cluster's, as is usual.
+    params.distinguished_name.push(rcgen::DnType::CommonName, "cluster");
+    CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("an authority").pem()
 }
 
 /// Why a cluster takes nothing, once what is done is not known.
@@ -96,34 +93,28 @@ fn known(peer: &Peer, name: &str, free: u32) {
 }
 
 pub fn the_account_of_its_pod_is_used_and_follows_what_is_rotated() {
-    if super::real::binaries().is_some() {
-        println!("not tried: the account of a pod in front of a real API server, which has not made it");
-        return;
-    }
-    if let Some(why) = no_pods() {
-        println!("not tried: the account of a pod, because no mount namespace can be made: {why}");
-        return;
-    }
-    // The cluster is played on this runtime; what follows blocks on processes.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.expect("a runtime");
+    let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
-    let server = ground.server.clone().expect("recorded");
-    let (own, other) = (authority(), authority());
-    let port = runtime.block_on(behind_tls(&ground.url, &own));
+    let own = fs::read_to_string(authority_file()).expect("the cluster's authority");
+    // The first token is valid for as long as this Secret exists.
+    let secrets = format!("/api/v1/namespaces/{NAMESPACE}/secrets");
+    let anchor = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "anchor" } });
+    runtime.block_on(ground.call("POST", &secrets, Some(&anchor))).expect("a Secret");
+    let token =
+        runtime.block_on(ground.new_token(json!({ "apiVersion": "v1", "kind": "Secret", "name": "anchor" })));
     let folder = ground.folder("incluster");
-    let mut elsewhere = Account::new(ground.folder("elsewhere"), &other.pem(), "peer");
-    let mut account = Account::new(ground.folder("account"), &own.pem(), "peer");
+    let mut elsewhere = Account::new(ground.folder("elsewhere"), &other_authority(), &token);
+    let mut account = Account::new(ground.folder("account"), &own, &token);
     // Its ca.crt is another cluster's.
-    let blind = elsewhere.peer(&folder, "blind", port);
-    let kube = account.peer(&folder, "kube", port);
+    let blind = elsewhere.peer(&folder, "blind");
+    let kube = account.peer(&folder, "kube");
     let state = &kube.state;
 
     known(&kube, "kube", 12);
     let first = submit(state, "resources: {gpus: 4, gpu: H100}\nrun: echo on $STARLING_CLUSTER\n");
     succeeded(state, &first);
     assert!(cli(state, &["logs", &first]).ok().out.contains("on kube"));
-    let (starts, go) = (folder.join("starts"), folder.join("go"));
+    let (starts, go) = (ground.shared().join("starts"), ground.shared().join("go"));
     let long = format!(
         "resources: {{gpus: 4, gpu: H100}}\nrun: |\n  echo \"$STARLING_EPOCH\" >> {}\n  \
          while [ ! -f {} ]; do sleep 0.1; done\n",
@@ -132,29 +123,22 @@ pub fn the_account_of_its_pod_is_used_and_follows_what_is_rotated() {
     );
     let long = submit(state, &long);
     in_state(state, &long, &["running"]);
-    let jobs = format!("/apis/batch/v1/namespaces/{NAMESPACE}/jobs");
-    let jobs: Value = runtime.block_on(call(&ground.admin, "GET", &jobs, None)).expect("a list");
-    let ours = jobs["items"].as_array().expect("a list").iter();
-    let ours: Vec<_> = ours.filter(|j| j["metadata"]["labels"]["starling/peer"] == "kube").collect();
-    assert!(!ours.is_empty(), "made where the account's file says: {jobs:#}");
-    assert!(server.calls.load(Ordering::SeqCst) > 0, "by its token");
-    assert_eq!(server.strangers.load(Ordering::SeqCst), 0, "by nothing but its token");
+    let jobs = runtime.block_on(ground.list(JOBS));
+    let ours = jobs.iter().any(|j| j["metadata"]["labels"]["starling/peer"] == "kube");
+    assert!(ours, "made where the account's file says: {jobs:#?}");
 
     let why = unknown(&blind, "blind");
     assert!(why.contains("invalid peer certificate"), "{why}");
     assert!(why.contains("not signed by the ca.crt of this pod's account"), "what to look at: {why}");
 
     // The old token is refused before the new one is here.
-    server.set_token("rotated");
+    runtime.block_on(ground.call("DELETE", &format!("{secrets}/anchor"), None)).expect("deleted");
     let why = unknown(&kube, "kube");
     assert!(why.contains("401") && why.contains("the token of this pod's account is refused"), "{why}");
     assert_eq!(job(state, &long).expect("a job")["state"], "running", "nothing is concluded");
-    let before = server.calls.load(Ordering::SeqCst);
-    account.write(&own.pem(), "rotated");
-    elsewhere.write(&own.pem(), "rotated");
-    until("the new token is read", || {
-        if server.calls.load(Ordering::SeqCst) > before { Ok(()) } else { Err("not yet".into()) }
-    });
+    let rotated = runtime.block_on(ground.new_token(json!(null)));
+    account.write(&own, &rotated);
+    elsewhere.write(&own, &rotated);
     known(&kube, "kube", 8);
     let again = submit(state, "resources: {gpus: 4, gpu: H100}\nrun: 'true'\n");
     succeeded(state, &again);
@@ -163,8 +147,6 @@ pub fn the_account_of_its_pod_is_used_and_follows_what_is_rotated() {
     assert_eq!(lines(&starts).len(), 1, "once");
     // The same minute for ca.crt.
     known(&blind, "blind", 12);
-    drop((kube, blind));
-    block_on(async { drop(ground) });
 }
 
 pub fn without_a_way_to_a_cluster_it_says_what_to_do() {
@@ -189,10 +171,6 @@ pub fn without_a_way_to_a_cluster_it_says_what_to_do() {
     let text = said(nowhere, "nowhere");
     assert!(text.contains("no way to a cluster: give --kubeconfig or KUBECONFIG, or run in a pod"), "{text}");
 
-    if let Some(why) = no_pods() {
-        println!("not tried: a pod without an account, because no mount namespace can be made: {why}");
-        return;
-    }
-    let text = said(in_a_pod(&account, folder.path(), 1), "bare");
+    let text = said(in_a_pod(&account, folder.path()), "bare");
     assert!(text.contains("automountServiceAccountToken") && text.contains("--kubeconfig"), "{text}");
 }

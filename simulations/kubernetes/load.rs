@@ -9,20 +9,18 @@ use starling::model::Outcome;
 
 use super::backend::{Desk, lines};
 use super::ground::{Ground, NODES, block_on};
+use super::proxy::{Fault, Proxy};
 
 pub fn lists_come_in_pages() {
     block_on(async {
         let ground = Ground::make().await;
-        let Some(server) = ground.server.clone() else {
-            println!("not tried: how many pages a real API server gives");
-            return;
-        };
-        let desk = Desk::new(&ground, &ground.url, "pages", |c| c.access.page = Some(2)).await;
+        let proxy = Proxy::start().await;
+        let desk = Desk::new(&ground, &proxy.url(), "pages", |c| c.access.page = Some(2)).await;
         let found = desk.backend.discover().await.expect("finds Kubernetes");
         assert_eq!(found.nodes.iter().map(|n| n.count).sum::<u32>(), NODES);
-        assert!(server.pages.load(Ordering::SeqCst) >= 2, "the third node is on a page of its own");
+        assert!(proxy.pages.load(Ordering::SeqCst) >= 2, "the third node is on a page of its own");
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let go = ground.path().join("go");
+        let go = ground.shared().join("go");
         let wait = format!("while [ ! -f {} ]; do sleep 0.05; done; exit $STARLING_EPOCH", go.display());
         let keys = [1, 2, 3].map(key);
         for key in keys {
@@ -30,10 +28,12 @@ pub fn lists_come_in_pages() {
             ear.started(key).await;
         }
         // Every list is taken again, and what it began with is gone before its second page: again, from the start.
-        let before = server.pages.load(Ordering::SeqCst);
-        server.expire(3);
-        server.lose("what there is none of");
-        wait_until("lists went on", || server.pages.load(Ordering::SeqCst) >= before + 3).await;
+        let before = proxy.pages.load(Ordering::SeqCst);
+        proxy.expire_pages(3);
+        proxy.set(Fault::Compacted);
+        proxy.cut();
+        wait_until("lists went on", || proxy.pages.load(Ordering::SeqCst) >= before + 6).await;
+        proxy.set(Fault::None);
         std::fs::write(&go, "").expect("go");
         for key in keys {
             let code = i32::try_from(key.epoch.0).expect("a code");
@@ -45,13 +45,10 @@ pub fn lists_come_in_pages() {
 pub fn reads_do_not_grow_with_jobs() {
     block_on(async {
         let ground = Ground::make().await;
-        let Some(server) = ground.server.clone() else {
-            println!("not tried: how often a real API server is asked");
-            return;
-        };
-        let desk = Desk::new(&ground, &ground.url, "reads", |c| c.interval = Span::millis(200)).await;
+        let proxy = Proxy::start().await;
+        let desk = Desk::new(&ground, &proxy.url(), "reads", |c| c.interval = Span::millis(200)).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let (starts, go) = (ground.path().join("starts"), ground.path().join("go"));
+        let (starts, go) = (ground.shared().join("starts"), ground.shared().join("go"));
         let text =
             format!("echo x >> {}; while [ ! -f {} ]; do sleep 0.3; done", starts.display(), go.display());
         let mut running = 0;
@@ -65,7 +62,7 @@ pub fn reads_do_not_grow_with_jobs() {
             running = wanted;
             wait_until("all run", || lines(&starts).len() == usize::from(wanted)).await;
             // What their start asks for is over when looks alone are left.
-            let count = || (server.calls.load(Ordering::SeqCst), server.pulses.load(Ordering::SeqCst));
+            let count = || (proxy.calls.load(Ordering::SeqCst), proxy.pulses.load(Ordering::SeqCst));
             let mut last = count();
             wait_until("only looks are left", || {
                 let (calls, pulses) = count();

@@ -1,8 +1,8 @@
-//! The Kubernetes backend in front of an API server, and a mesh with it; pods' commands really run, as processes.
+//! Tests the Kubernetes backend on real clusters with real kubelets, which `cluster.sh` starts on this machine.
 //!
-//! Where KUBEBUILDER_ASSETS names a folder with etcd and kube-apiserver, that one is started and asked; everywhere
-//! else a server with recorded behaviour (`server.rs`), and the run says so, loudly. What stands around it (Job
-//! controller, scheduler, kubelets) is played (`cluster.rs`).
+//! `cargo test --test kubernetes -- --run` runs them, as `deploy/test kubernetes` does. Without `--run`, only the
+//! scenarios of `fake` run, and the others are ignored. Each scenario is a process of its own in the network of a
+//! cluster, and has that cluster to itself while it runs.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod absence;
@@ -10,6 +10,7 @@ mod backend;
 mod cluster;
 mod containers;
 mod deploy;
+mod fake;
 mod faults;
 mod ground;
 #[allow(dead_code, reason = "shared with the system tests, which use more of it")]
@@ -19,42 +20,41 @@ mod incluster;
 mod kueue;
 mod load;
 mod mesh;
-#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
-#[path = "../system/podman.rs"]
-mod podman;
 mod proxy;
-mod real;
-mod server;
+mod request;
+#[path = "../runner.rs"]
+mod runner;
 mod speed;
 mod told;
 
 use std::process::{Command, ExitCode};
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use cluster::Cluster;
+use runner::{Arguments, Report, Verdict, scenarios};
 
 /// The argument with which this program runs the scenario named next, and nothing else.
 const ALONE: &str = "--alone";
-/// So many at once: they wait for clocks most of the time.
-const AT_ONCE: usize = 2;
+/// Clusters that run at once. Scenarios spend most of their time waiting for kubelets.
+const CLUSTERS: usize = 2;
 
-type Scenario = (&'static str, fn());
+type Scenario = runner::Scenario<fn()>;
 
-macro_rules! scenarios {
-    ($($module:ident::$name:ident),* $(,)?) => {
-        [$((concat!(stringify!($module), "::", stringify!($name)), $module::$name as fn())),*]
+macro_rules! function {
+    ($path:path) => {
+        $path
     };
 }
 
-const SCENARIOS: &[Scenario] = &scenarios![
+const SCENARIOS: &[Scenario] = &scenarios![function;
     // The longest first, so that none of them is the last alone.
     incluster::the_account_of_its_pod_is_used_and_follows_what_is_rotated,
-    absence::ten_minutes_without_a_server_end_nothing_and_start_nothing_twice,
+    absence::ten_minutes_without_a_server_end_nothing_and_start_nothing_twice: Long,
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,
-    mesh::jobs_over_kubernetes_and_a_local_cluster,
     backend::it_keeps_the_contract,
     backend::it_runs_programs,
     backend::a_gang_begins_together_and_its_first_failure_counts,
-    backend::a_pod_that_is_started_twice_runs_once,
     backend::without_a_guard_exit_codes_are_the_kubelets,
     backend::a_creation_that_lands_after_its_attempt_is_forgotten_is_removed,
     backend::somebody_elses_job_of_the_same_name_is_not_touched,
@@ -69,7 +69,6 @@ const SCENARIOS: &[Scenario] = &scenarios![
     faults::a_ttl_that_deletes_what_finished_runs_nothing_again,
     absence::answers_after_45_seconds_start_nothing_twice,
     absence::a_guard_ends_in_its_pod_when_the_peer_is_away_past_the_grace,
-    absence::a_pod_that_went_while_nobody_watched_is_missed,
     absence::without_a_guard_it_is_given_back_when_nothing_of_it_can_run,
     absence::clocks_that_are_ten_minutes_apart_lose_no_output_and_end_nothing,
     absence::a_line_without_an_end_is_cut_and_what_follows_comes,
@@ -79,9 +78,13 @@ const SCENARIOS: &[Scenario] = &scenarios![
     kueue::a_queue_says_when_and_takes_back,
     kueue::without_a_guard_a_queue_starts_it_once,
     containers::a_guard_enters_any_image,
-    containers::the_image_drives_the_cluster_it_runs_in,
     incluster::without_a_way_to_a_cluster_it_says_what_to_do,
     deploy::the_account_may_what_the_backend_does_and_no_more,
+    deploy::the_image_drives_the_cluster_it_runs_in,
+    // Last, because it kills the API server, and controllers take a while to find it again.
+    mesh::jobs_over_kubernetes_and_a_local_cluster,
+    fake::a_pod_that_is_started_twice_runs_once,
+    fake::a_pod_that_went_while_nobody_watched_is_missed,
 ];
 
 fn main() -> ExitCode {
@@ -89,67 +92,70 @@ fn main() -> ExitCode {
     if let [alone, name] = args.as_slice()
         && alone == ALONE
     {
-        return one(name);
+        return run_here(name);
     }
-    let wanted: Vec<&String> = args.iter().filter(|a| !a.starts_with('-')).collect();
-    let chosen: Vec<&Scenario> = SCENARIOS
-        .iter()
-        .filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|w| name.contains(w.as_str())))
-        .collect();
-    if args.iter().any(|a| a == "--list") {
-        chosen.iter().for_each(|(name, _)| println!("{name}: test"));
-        return ExitCode::SUCCESS;
+    let arguments = Arguments::read();
+    runner::main(&arguments, SCENARIOS, |chosen, report| {
+        let (fake, real): (Vec<&Scenario>, Vec<&Scenario>) =
+            chosen.iter().copied().partition(|s| s.name.starts_with("fake::"));
+        for scenario in fake {
+            run_in_a_process(Command::new(this_program()), scenario, report);
+        }
+        let possible = if arguments.has("--run") {
+            cluster::check()
+        } else {
+            Err("deploy/test kubernetes runs it".into())
+        };
+        if let Err(why) = possible {
+            return report.skip(&real, &why);
+        }
+        let queue = Mutex::new(real.into_iter());
+        let next = || queue.lock().expect("a queue").next();
+        std::thread::scope(|scope| {
+            for _ in 0..CLUSTERS {
+                scope.spawn(|| run_on_a_cluster(std::iter::from_fn(next), report));
+            }
+        });
+    })
+}
+
+fn this_program() -> std::path::PathBuf {
+    std::env::current_exe().expect("this program")
+}
+
+/// Runs scenarios one after another on one cluster. After a failure, the next one gets a new cluster.
+fn run_on_a_cluster<'a>(scenarios: impl Iterator<Item = &'a Scenario>, report: &Report) {
+    let mut running = None;
+    for scenario in scenarios {
+        let mut cluster = match running.take().map_or_else(Cluster::start, Ok) {
+            Ok(cluster) => cluster,
+            Err(why) => {
+                println!("the cluster did not start: {why}");
+                return report.record(scenario.name, Verdict::Failed, Duration::ZERO);
+            }
+        };
+        if run_in_a_process(cluster.command(&this_program()), scenario, report) {
+            running = Some(cluster);
+        } else {
+            cluster.keep_logs();
+        }
     }
-    println!("\nrunning {} tests", chosen.len());
-    match real::binaries() {
-        Some(folder) => println!("kubernetes: against the REAL kube-apiserver of {}", folder.display()),
-        None => println!(
-            "not tried: kubernetes against a real kube-apiserver (KUBEBUILDER_ASSETS names none): this run is against \
-             the RECORDED-BEHAVIOUR server of the tests"
-        ),
-    }
+}
+
+/// Runs one scenario through `command`, which starts this program, and says whether it passed.
+fn run_in_a_process(mut command: Command, scenario: &Scenario, report: &Report) -> bool {
     let begun = Instant::now();
-    let next = Mutex::new(chosen.iter());
-    let failed = Mutex::new(0);
-    let lane = || {
-        loop {
-            let taken = next.lock().expect("a queue").next();
-            let Some((name, _)) = taken else { return };
-            let begun = Instant::now();
-            let (ok, said) = in_a_process(name);
-            let seconds = begun.elapsed().as_secs_f64();
-            let mut failed = failed.lock().expect("a count");
-            // In one piece, for another one may end at the same moment.
-            println!("{said}test {name} ... {} ({seconds:.1} s)", if ok { "ok" } else { "FAILED" });
-            *failed += usize::from(!ok);
-        }
-    };
-    std::thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(lane))));
-    let failed = failed.into_inner().expect("a count");
-    let passed = chosen.len() - failed;
-    println!(
-        "\ntest result: {}. {passed} passed; {failed} failed; 0 ignored; 0 measured; {} filtered out; finished in {:.2}s\n",
-        if failed == 0 { "ok" } else { "FAILED" },
-        SCENARIOS.len() - chosen.len(),
-        begun.elapsed().as_secs_f64()
-    );
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::from(101) }
+    let ended = command.args([ALONE, scenario.name]).output().expect("this program starts");
+    // The lock keeps the output and the verdict together when another scenario ends at the same moment.
+    let _together = std::io::stdout().lock();
+    print!("{}", String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()));
+    let passed = ended.status.success();
+    report.record(scenario.name, if passed { Verdict::Passed } else { Verdict::Failed }, begun.elapsed());
+    passed
 }
 
-/// Runs one scenario in a process of its own: whether it held, and what it said.
-fn in_a_process(name: &str) -> (bool, String) {
-    let ended = std::env::current_exe().and_then(|this| Command::new(this).args([ALONE, name]).output());
-    match ended {
-        Ok(ended) => {
-            let said = [ended.stdout, ended.stderr].concat();
-            (ended.status.success(), String::from_utf8_lossy(&said).into_owned())
-        }
-        Err(e) => (false, format!("{name}: {e}\n")),
-    }
-}
-
-/// One scenario, in this process, whose clock is its own.
-fn one(name: &str) -> ExitCode {
+/// Runs one scenario in this process, which gets a clock of its own. A failure is a panic.
+fn run_here(name: &str) -> ExitCode {
     if !speed::has_clock() {
         return speed::with_clock();
     }
@@ -157,8 +163,6 @@ fn one(name: &str) -> ExitCode {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     }
-    let Some((_, scenario)) = SCENARIOS.iter().find(|(n, _)| *n == name) else { return ExitCode::from(2) };
-    // It ends by a panic where it fails.
-    scenario();
+    (SCENARIOS.iter().find(|s| s.name == name).expect("a scenario of that name").run)();
     ExitCode::SUCCESS
 }

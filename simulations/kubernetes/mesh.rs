@@ -3,16 +3,16 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::Ordering;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::backend::lines;
-use super::cluster::call;
-use super::ground::{Ground, block_on};
+use super::cluster::control;
+use super::ground::{Ground, runtime};
 use super::harness::{
     cli, command, ended, exited, get, in_state, job, kill_attempts, of_attempts, submit, succeeded, until,
 };
+use super::told::HUNGRY;
 
 /// One peer; dropping it kills it.
 pub struct Peer {
@@ -26,7 +26,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    fn start(folder: &Path, name: &'static str, backend: String, join: Option<&Peer>) -> Self {
+    /// Starts a peer whose configuration file goes on with `backend`, and lets it join another.
+    pub fn start(folder: &Path, name: &'static str, backend: String, join: Option<&Peer>) -> Self {
         Self::start_by(Box::new(command), folder, name, backend, join)
     }
 
@@ -54,7 +55,7 @@ impl Peer {
         self.state.with_extension("log")
     }
 
-    fn spawn(&mut self, join: Option<&str>) {
+    pub fn spawn(&mut self, join: Option<&str>) {
         let text = format!(
             "name = \"{0}\"\nregion = \"{0}\"\nlisten = \"{1}\"\n{2}\n[api]\nlisten = \"off\"\n\
              [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"never\"\n",
@@ -83,7 +84,7 @@ impl Peer {
         });
     }
 
-    fn kill(&mut self) {
+    pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("killed");
             child.wait().expect("ends");
@@ -114,20 +115,10 @@ impl Drop for Peer {
 }
 
 pub fn jobs_over_kubernetes_and_a_local_cluster() {
-    // The cluster is played on this runtime; what follows blocks on processes.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .expect("a runtime");
+    let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
     let folder = ground.folder("mesh");
-    let backend = format!(
-        "backend = \"kubernetes\"\n[kubernetes]\nkubeconfig = \"{}\"\nimage = \"plain\"\nguard_image = \"starling\"\n\
-         guard_host = \"127.0.0.1\"\ninterval = \"300ms\"\n",
-        ground.peer_config(&ground.url).display()
-    );
-    let mut kube = Peer::start(&folder, "kube", backend, None);
+    let mut kube = Peer::start(&folder, "kube", ground.peer_settings(), None);
     let pool = "[[nodes]]\nname = \"pool\"\ngpu = \"A100-80G\"\ngpus = 2\ncpus = 4\nmemory = \"8G\"\n";
     let local = Peer::start(&folder, "loc", pool.into(), Some(&kube));
     let loc = &local.state;
@@ -155,9 +146,11 @@ pub fn jobs_over_kubernetes_and_a_local_cluster() {
     );
 
     // Why it waits there, and how it ended beside its signal, are to be seen anywhere.
-    ground.wishes.full.store(true, Ordering::SeqCst);
-    let waits =
-        submit(loc, "name: waits\nplacement: {clusters: [kube]}\nimage: hungry/x:1\nrun: kill -9 $$\n");
+    runtime.block_on(ground.set_full(true));
+    let waits = submit(
+        loc,
+        &format!("name: waits\nplacement: {{clusters: [kube]}}\nresources: {{memory: 64M}}\nrun: {HUNGRY}\n"),
+    );
     until("the job says why it waits", || {
         let text = cli(loc, &["job", &waits]).ok().out;
         if text.contains("room in Kubernetes: waits") && text.contains("Unschedulable: 0/3 nodes") {
@@ -168,7 +161,7 @@ pub fn jobs_over_kubernetes_and_a_local_cluster() {
     });
     let why = cli(loc, &["why", &waits]).ok().out;
     assert!(why.contains("Unschedulable: 0/3 nodes"), "{why}");
-    ground.wishes.full.store(false, Ordering::SeqCst);
+    runtime.block_on(ground.set_full(false));
     let killed = ended(loc, &waits);
     let reason = killed["reason"].as_str().unwrap_or_default();
     assert!(reason.starts_with("ended by signal 9 at kube (killed for memory: OOMKilled"), "{killed:#}");
@@ -177,22 +170,18 @@ pub fn jobs_over_kubernetes_and_a_local_cluster() {
     assert!(cli(loc, &["job", &waits]).ok().out.contains("signal 9 (killed for memory"));
 
     // A node that takes nothing any more, with the reason.
-    let node = |name: &str, change: Value| {
-        let path = format!("/api/v1/nodes/{name}");
-        runtime.block_on(call(&ground.admin, "PATCH", &path, Some(&change))).expect("a node");
-    };
-    node("n2", json!({ "spec": { "unschedulable": true } }));
+    runtime.block_on(ground.set_cordoned("node3", true));
     until("the view names it", || {
         let text = cli(loc, &["clusters", "kube"]).ok().out;
         if text.contains("TAKES NOTHING") && text.contains("cordoned") { Ok(()) } else { Err(text) }
     });
-    node("n2", json!({ "spec": { "unschedulable": false } }));
+    runtime.block_on(ground.set_cordoned("node3", false));
 
     let noted = |name: &str, then: &str| {
         let text = format!(
             "name: noted\nplacement: {{clusters: [kube]}}\non_lost_contact: {{grace: 60s}}\nrun: |\n  \
              echo \"$STARLING_JOB_ID $STARLING_EPOCH\" >> {}\n  {then}\n",
-            folder.join(name).display()
+            ground.shared().join(name).display()
         );
         submit(loc, &text)
     };
@@ -202,22 +191,16 @@ pub fn jobs_over_kubernetes_and_a_local_cluster() {
     assert_eq!(ended(loc, &long)["state"], "cancelled");
 
     // The peer dies in the middle, and so does the API server: both come back, and nothing is run again.
-    let go = folder.join("go");
+    let go = ground.shared().join("go");
     let wait = format!("while [ ! -f {} ]; do sleep 0.1; done", go.display());
     let ids: Vec<String> = (0..3).map(|_| noted("starts", &wait)).collect();
-    until(
-        "all run",
-        || if lines(&folder.join("starts")).len() == 3 { Ok(()) } else { Err("not yet".into()) },
-    );
+    until("all run", || {
+        if lines(&ground.shared().join("starts")).len() == 3 { Ok(()) } else { Err("not yet".into()) }
+    });
     kube.kill();
-    if let Some(server) = &ground.server {
-        server.set_down(true);
-    }
+    control("stop", &["apiserver"]);
     kube.spawn(None);
     until("the view says why nothing is taken", || {
-        if ground.server.is_none() {
-            return Ok(());
-        }
         let cluster = local.cluster("kube")?;
         let unknown = cluster["closed"].as_str().is_some_and(|why| why.contains("unknown"));
         if unknown { Ok(()) } else { Err(cluster.to_string()) }
@@ -225,14 +208,10 @@ pub fn jobs_over_kubernetes_and_a_local_cluster() {
     for id in &ids {
         assert_eq!(job(loc, id).expect("a job")["state"], "running", "nothing is concluded");
     }
-    if let Some(server) = &ground.server {
-        server.set_down(false);
-    }
+    control("start", &["apiserver"]);
     fs::write(&go, "").expect("go");
     for id in &ids {
         assert_eq!(of_attempts(&succeeded(loc, id), "epoch").len(), 1);
     }
-    assert_eq!(lines(&folder.join("starts")).len(), 3, "each once");
-    drop((kube, local));
-    block_on(async { drop(ground) });
+    assert_eq!(lines(&ground.shared().join("starts")).len(), 3, "each once");
 }

@@ -1,18 +1,22 @@
 //! What the backend tells while an attempt waits, how it ends beside its outcome, and what the nodes have.
 
-use std::sync::atomic::Ordering;
-
-use serde_json::json;
-use starling::backends::conformance::{self, Ear, key, script, wait_until};
+use starling::backends::conformance::{self, Ear, key, script};
 use starling::base::{Bytes, WallTime};
 use starling::core::BackendEvent;
 use starling::core::api::{AttemptKey, NodesNews};
 use starling::model::Outcome;
 use starling::model::staging::{Part, PartKind, PartState};
 
-use super::backend::{Desk, lines};
-use super::cluster::call;
-use super::ground::{Ground, block_on};
+use super::backend::{Desk, lines, wait_until_async};
+use super::cluster::control;
+use super::ground::{GATEWAY, Ground, PODS, SHELL_IMAGE, block_on};
+
+/// Only node1 has it.
+const RARE_IMAGE: &str = "localhost/rare:1";
+
+/// A script that the kernel kills for its memory. A child goes first, because containerd may drop the reason when it
+/// learns of the kill and of the container's end at the same moment.
+pub const HUNGRY: &str = "dd if=/dev/zero of=/dev/null bs=500M count=1; sleep 3; kill -9 $$";
 
 /// The next that is told of such a part of an attempt, and of which this is true.
 async fn part(ear: &mut Ear, of: AttemptKey, kind: PartKind, wanted: impl Fn(&Part) -> bool) -> Part {
@@ -28,21 +32,20 @@ async fn part(ear: &mut Ear, of: AttemptKey, kind: PartKind, wanted: impl Fn(&Pa
 pub fn what_it_waits_for_and_how_long() {
     block_on(async {
         let ground = Ground::make().await;
-        ground.wishes.full.store(true, Ordering::SeqCst);
         for (n, guard) in [(1, true), (2, false)] {
             let desk = Desk::new(&ground, &ground.url, &format!("waits-{n}"), |c| {
                 c.guard_image = c.guard_image.take().filter(|_| guard);
             })
             .await;
             let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-            ground.wishes.full.store(true, Ordering::SeqCst);
+            ground.set_full(true).await;
             let mut spec = script("exit 6");
             spec.on_lost_contact.grace = spec.on_lost_contact.grace.filter(|_| guard);
             desk.go(key(n), spec).await;
             let waits = part(&mut ear, key(n), PartKind::Room, |_| true).await;
             assert_eq!((waits.state, waits.to), (PartState::Waits, None), "{waits:?}");
             assert!(waits.note.starts_with("Unschedulable: 0/3 nodes are available"), "{waits:?}");
-            ground.wishes.full.store(false, Ordering::SeqCst);
+            ground.set_full(false).await;
             let (started_at, ended) = ear
                 .first(|event| match event {
                     BackendEvent::Ended { key: k, outcome, started_at, at } if *k == key(n) => {
@@ -68,8 +71,8 @@ pub fn that_it_was_killed_for_memory() {
             })
             .await;
             let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-            let mut spec = script("kill -9 $$");
-            (spec.image, spec.resources.memory) = (Some("hungry/x:1".into()), Bytes::mib(40));
+            let mut spec = script(HUNGRY);
+            spec.resources.memory = Bytes::mib(64);
             spec.on_lost_contact.grace = spec.on_lost_contact.grace.filter(|_| guard);
             desk.go(key(n), spec).await;
             // Again after a restart of the peer: the end may not have been taken yet.
@@ -86,7 +89,7 @@ pub fn that_it_was_killed_for_memory() {
                         _ => None,
                     })
                     .await;
-                assert_eq!(note, "killed for memory: OOMKilled; it may take 40 MiB");
+                assert_eq!(note, "killed for memory: OOMKilled; it may take 64 MiB");
                 assert_eq!(ear.ended(key(n)).await, Outcome::Signaled(9));
             }
         }
@@ -99,18 +102,27 @@ pub fn a_gang_waits_for_an_image_that_is_late_on_one_node() {
         let ground = Ground::make().await;
         let desk = Desk::new(&ground, &ground.url, "late", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let starts = ground.path().join("starts");
+        // Two nodes have the image. The third asks a registry that never answers.
+        let registry = std::net::TcpListener::bind((GATEWAY, 0)).expect("a port");
+        let image = format!("{}/late:1", registry.local_addr().expect("an address"));
+        let give = |node: &str| control("ctr", &[node, "images", "tag", SHELL_IMAGE, &image]);
+        give("node1");
+        give("node2");
+        let starts = ground.shared().join("starts");
         let mut gang = script(&format!("echo $RANK >> {}", starts.display()));
-        (gang.nodes, gang.resources.gpus, gang.image) = (3, 4, Some("late/x:1".into()));
+        (gang.nodes, gang.resources.gpus, gang.image) = (3, 4, Some(image.clone()));
         desk.go(key(1), gang).await;
         let comes = part(&mut ear, key(1), PartKind::Image, |_| true).await;
-        assert_eq!((comes.state, comes.name.as_str()), (PartState::Comes, "late/x:1"));
-        wait_until("the other two are there", || ground.wishes.started.lock().expect("a lock").len() == 2)
-            .await;
+        assert_eq!((comes.state, &comes.name), (PartState::Comes, &image));
+        wait_until_async("the other two run", async || {
+            ground.list(PODS).await.iter().filter(|p| p["status"]["phase"] == "Running").count() == 2
+        })
+        .await;
         // Their guards have asked at least once more by then.
         tokio::time::sleep(std::time::Duration::from_secs(2)).await;
         assert_eq!(lines(&starts), [] as [&str; 0], "none begins before all can");
-        ground.wishes.late_came.store(true, Ordering::SeqCst);
+        give("node3");
+        drop(registry);
         assert_eq!(ear.ended(key(1)).await, Outcome::Exited(0));
         assert_eq!(lines(&starts).len(), 3);
     });
@@ -125,29 +137,24 @@ pub fn nodes_and_images_as_they_change() {
             BackendEvent::Nodes(news) => Some((**news).clone()),
             _ => None,
         };
-        assert_eq!(ear.first(news).await, NodesNews::default());
-        let images = json!({ "status": { "images": [{ "names": ["x/train:1"], "sizeBytes": 5_000_000 }] } });
-        for n in ["n0", "n1"] {
-            call(&ground.admin, "PATCH", &format!("/api/v1/nodes/{n}/status"), Some(&images))
-                .await
-                .expect("images");
+        let size = |told: &NodesNews, name: &str| told.images.iter().find(|i| i.name == name).map(|i| i.size);
+        let told = ear.first(|e| news(e).filter(|n| size(n, SHELL_IMAGE).is_some())).await;
+        assert_eq!((size(&told, RARE_IMAGE), told.out.is_empty()), (None, true), "{told:?}");
+        // The nodes that lack the rare image take nothing any more.
+        for node in ["node2", "node3"] {
+            ground.set_cordoned(node, true).await;
         }
-        // The third has none, and takes nothing any more.
-        let cordoned = json!({ "spec": { "unschedulable": true } });
-        call(&ground.admin, "PATCH", "/api/v1/nodes/n2", Some(&cordoned)).await.expect("cordoned");
-        let told = ear.first(|e| news(e).filter(|n| !n.images.is_empty() && !n.out.is_empty())).await;
-        assert_eq!((told.images[0].name.as_str(), told.images[0].size), ("x/train:1", Bytes(5_000_000)));
+        let told = ear.first(|e| news(e).filter(|n| n.out.nodes.len() == 2)).await;
         let out: Vec<_> = told.out.nodes.iter().map(|n| (n.name.as_str(), n.why.as_str())).collect();
-        assert_eq!(out, [("n2", "cordoned")]);
-        call(
-            &ground.admin,
-            "PATCH",
-            "/api/v1/nodes/n2",
-            Some(&json!({ "spec": { "unschedulable": false } })),
-        )
-        .await
-        .expect("back");
-        let told = ear.first(|e| news(e).filter(|n| n.out.is_empty())).await;
-        assert!(told.images.is_empty(), "not every node has it: {told:?}");
+        assert_eq!(out, [("node2", "cordoned"), ("node3", "cordoned")]);
+        let node = ground.call("GET", "/api/v1/nodes/node1", None).await.expect("a node");
+        let mut images = node["status"]["images"].as_array().into_iter().flatten();
+        let rare = images.find(|i| i["names"].to_string().contains(RARE_IMAGE)).expect("the rare image");
+        assert_eq!(size(&told, RARE_IMAGE), Some(Bytes(rare["sizeBytes"].as_u64().expect("a size"))));
+        for node in ["node2", "node3"] {
+            ground.set_cordoned(node, false).await;
+        }
+        let told = ear.first(|e| news(e).filter(|n| n.out.is_empty() && !n.images.is_empty())).await;
+        assert_eq!(size(&told, RARE_IMAGE), None, "not every node has it: {told:?}");
     });
 }
