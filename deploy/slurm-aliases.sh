@@ -1,4 +1,5 @@
 # Slurm's verbs for the whole mesh, in this shell: . deploy/slurm-aliases.sh
+# shellcheck shell=sh
 # The native commands stay reachable with a backslash or `command`: \squeue, command sbatch.
 alias squeue='starling slurm squeue'
 alias sinfo='starling slurm sinfo'

@@ -1,0 +1,79 @@
+# shellcheck shell=bash disable=SC2154  # deploy/test sets $logs
+# Runs stages in the background, each with a log, and waits for them. The stage NAME is the function stage_NAME.
+
+# The process group of each stage that has begun. Signalling the group also reaches cargo's compilers.
+declare -A group_of=()
+
+# among WORD 'WORD WORD...'
+among() { [[ " $2 " == *" $1 "* ]]; }
+
+under_way() { [[ ! -e $logs/$1.ended ]] && kill -0 "${group_of[$1]}" 2>/dev/null; }
+
+# Runs a stage, and writes its exit code and its seconds to NAME.ended.
+# No call that leads here may stand in a condition, because that would switch `set -e` off inside the stage.
+attempt() {
+    local stage=$1 begun=$SECONDS
+    (
+        set -e
+        "stage_${stage//-/_}"
+    ) >"$logs/$stage.log" 2>&1
+    echo "$? $((SECONDS - begun))" >"$logs/$stage.ending"
+    mv "$logs/$stage.ending" "$logs/$stage.ended"
+}
+
+# begin [--idle] NAME...: starts these stages one after another. Idle ones get only the CPU time that nobody else wants.
+begin() {
+    local idle=false name
+    if [[ $1 == --idle ]]; then
+        # Without chrt they would compete with the tests, so they wait for their turn.
+        command -v chrt >/dev/null || return 0
+        idle=true
+        shift
+    fi
+    # A process group rather than a session: the kernel gives each session an equal share, however idle it is.
+    set -m
+    (
+        if $idle; then chrt --idle --pid 0 "$BASHPID"; fi
+        for name; do attempt "$name"; done
+    ) &
+    set +m
+    for name; do group_of[$name]=$!; done
+}
+
+# Gives an idle stage a normal share, now that the run waits for it.
+hurry() {
+    local pid
+    for pid in $(pgrep -g "${group_of[$1]}"); do chrt --all-tasks --other --pid 0 "$pid" >/dev/null 2>&1; done
+}
+
+# Waits for a stage, and starts it first unless it has begun. Once a minute it shows the stage's latest line.
+await() {
+    local shown=$SECONDS
+    if [[ -z ${group_of[$1]:-} ]]; then
+        begin "$1"
+    elif under_way "$1"; then
+        hurry "$1"
+    fi
+    while under_way "$1"; do
+        sleep 0.2
+        if ((SECONDS - shown >= 60)); then
+            shown=$SECONDS
+            echo "    at $SECONDS s: $(grep . "$logs/$1.log" 2>/dev/null | tail -n 1 | cut -c1-140)"
+        fi
+    done
+}
+
+# Interrupts what still runs, so that it can clean up, and terminates it if it has not ended after five seconds.
+stop_stages() {
+    local name running=()
+    for name in "${!group_of[@]}"; do
+        if under_way "$name"; then running+=("-${group_of[$name]}"); fi
+    done
+    ((${#running[@]})) || return 0
+    kill -INT -- "${running[@]}" 2>/dev/null
+    for _ in {1..25}; do
+        kill -0 -- "${running[@]}" 2>/dev/null || return 0
+        sleep 0.2
+    done
+    kill -TERM -- "${running[@]}" 2>/dev/null
+}

@@ -1,0 +1,44 @@
+#!/usr/bin/env bash
+# shellcheck disable=SC2034  # the sourced files read these variables
+# Checks that deploy/test counts skipped tests as skipped and that its checks can fail. The stage `scripts` runs it.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+logs=$(mktemp -d)
+trap 'rm -r "$logs"' EXIT
+stage=example
+failed_stages=()
+source deploy/test.d/results.sh
+source deploy/test.d/stages.sh
+
+# ends_with CI LINE CODE: the last line and the exit code of a run with the results so far.
+ends_with() {
+    local code=0 last
+    last=$(CI=$1 summarise | tail -n 1) || code=$?
+    [[ $last == "$2" && $code == "$3" ]] || fail "with CI=$1, expected '$2' and code $3, but got '$last' and code $code"
+}
+
+tally slurm <<'END'
+test absence::ten_minutes ... ignored, it runs in deploy/test long
+test mesh::jobs ... ok (3.0 s)
+test result: ok. 1 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 3.00s
+END
+ends_with true "1 passed, 0 failed, 1 skipped" 0
+
+tally page <<'END'
+successes:
+---- in_a_browser stdout ----
+not tried: no browser
+not tried: no driver either
+successes:
+test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s
+END
+ends_with false "2 passed, 0 failed, 2 skipped" 0
+ends_with true "2 passed, 1 failed, 2 skipped" 1
+
+# The stage `replay` must refuse a summary that lacks a figure or has an impossible one.
+good='{"wait_s_mean": 12.5, "completion_s_mean": 90, "utilisation": {"c1": 0.25, "c2": 0, "c3": 1e-3}}'
+[[ $(jq "$replay_holds" <<<"$good") == true ]] || fail "replay refuses a good summary"
+for damage in 'del(.wait_s_mean)' 'del(.completion_s_mean)' '.wait_s_mean = -1' '.completion_s_mean = 12' \
+    'del(.utilisation.c3)' '.utilisation.c1 = 1.5' '.utilisation[] = 0'; do
+    [[ $(jq "$damage | $replay_holds" <<<"$good") == false ]] || fail "replay accepts a summary after $damage"
+done

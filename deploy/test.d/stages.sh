@@ -1,0 +1,210 @@
+# shellcheck shell=bash disable=SC2154  # deploy/test sets $logs and $target, and attempt sets $stage
+# The stages of deploy/test. Each runs with `set -e`, so its first failing command fails it.
+
+# The first of the fresh seeds. The gate's seeds are far below it.
+seed=${STARLING_SEED:-$((1000000 + RANDOM * 32768 + RANDOM))}
+
+# ---- Preparation
+
+stage_packages() {
+    command -v cargo >/dev/null || fail "Rust 1.90 or newer is needed: see https://rustup.rs"
+    local missing=() pair
+    # PROGRAM:PACKAGE. The tests start their own Slurm, Prometheus and podman, and use no system service.
+    for pair in cc:gcc strip:binutils awk:mawk jq:jq pgrep:procps mount:mount ip:iproute2 openssl:openssl \
+        /usr/bin/python3:python3 shellcheck:shellcheck systemd-analyze:systemd promtool:prometheus chromium:chromium \
+        chromedriver:chromium-driver podman:podman runc:runc busybox:busybox-static slurmctld:slurmctld slurmd:slurmd \
+        sbatch:slurm-client slurmrestd:slurmrestd munged:munge; do
+        PATH=$PATH:/usr/sbin command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
+    done
+    command -v cc >/dev/null || missing+=(libc6-dev)
+    compgen -G '/usr/lib/*/slurm*/auth_jwt.so' >/dev/null || missing+=(slurm-wlm-jwt-plugin)
+    if ((${#missing[@]})); then install_packages "${missing[@]}"; fi
+    if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
+        rustup component add rustfmt clippy
+    fi
+    cargo --version
+    cargo fetch --locked
+}
+
+install_packages() {
+    if [[ $(id -u) != 0 ]] || ! command -v apt-get >/dev/null; then
+        fail "these Debian packages are missing. Install them, or run this as root: $*"
+    fi
+    DEBIAN_FRONTEND=noninteractive apt-get update -qq
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
+}
+
+# Where no cluster can run, the stage `kubernetes` reports its scenarios as skipped, with the reason.
+stage_kubernetes_tools() {
+    if simulations/kubernetes/cluster.sh check; then simulations/kubernetes/cluster.sh fetch; fi
+}
+
+# The unit tests, the binary, and every test target except the simulator's.
+stage_compile() {
+    local targets
+    # shellcheck disable=SC2016  # $simulator is jq's
+    targets=$(metadata '.packages[] | select(.name != $simulator) | .targets[] | select(.kind == ["test"]) | "--test=" + .name')
+    mapfile -t targets <<<"$targets"
+    build_programs programs --lib --bins "${targets[@]}"
+}
+
+# The binary of the released commit, for the rolling upgrade.
+stage_baseline() { deploy/build-baseline; }
+
+# ---- Static checks
+
+stage_format() { cargo fmt --all --check; }
+stage_lint() { cargo clippy --locked --workspace --all-targets -- -D warnings; }
+stage_docs() { RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps; }
+
+stage_scripts() {
+    deploy/test.d/self-test.sh
+    command -v shellcheck >/dev/null || { skip "shellcheck is not installed"; return; }
+    local scripts
+    mapfile -t scripts < <({
+        find .ci deploy simulations -type f -name '*.sh'
+        grep -rlIE '^#!/.*[/ ](ba)?sh$' .ci deploy simulations --exclude='*.rs' --exclude='*.py'
+    } | sort -u)
+    shellcheck --external-sources "${scripts[@]}"
+}
+
+# Checks the alert rules and tries them on made-up series.
+stage_alerts() {
+    command -v promtool >/dev/null || { skip "promtool is not installed (Debian's prometheus)"; return; }
+    promtool check rules deploy/prometheus/rules.yml
+    promtool test rules deploy/prometheus/rules_test.yml
+}
+
+# Checks the systemd units, with a program that exists in place of ours, and how much they expose.
+stage_units() {
+    command -v systemd-analyze >/dev/null || { skip "systemd-analyze is not installed (Debian's systemd)"; return; }
+    local folder=$logs/units unit said
+    mkdir -p "$folder"
+    for unit in deploy/*.service; do
+        sed 's#^ExecStart=/usr/local/bin/starling #ExecStart=/bin/true #' "$unit" >"$folder/${unit##*/}"
+    done
+    if ! said=$(systemd-analyze verify "$folder"/*.service 2>&1) || [[ -n $said ]]; then fail "systemd-analyze verify: $said"; fi
+    # No user's program runs under the Slurm peer, so its unit must expose little.
+    systemd-analyze security --offline=true --threshold=30 "$folder/starling-slurm.service" | tail -n 1
+    systemd-analyze security --offline=true "$folder/starling.service" | tail -n 1
+}
+
+# ---- Test programs
+
+# Every test program that has no stage of its own, so a new one needs no change here.
+stage_ordinary() {
+    [[ -e $logs/programs ]] || stage_compile
+    run_listed programs is_ordinary
+}
+
+stage_system() {
+    STARLING_PREVIOUS=$(deploy/build-baseline)
+    STARLING_PREVIOUS=$(realpath "$STARLING_PREVIOUS")
+    export STARLING_PREVIOUS
+    suite system
+}
+
+stage_smoke() { suite system one_peer:: three_peers::; }
+stage_faults() { suite chaos; }
+stage_faults_long() { suite chaos --ignored; }
+stage_slurm_untimed() { suite slurm --run --untimed; }
+stage_slurm_timed() { suite slurm --run --timed; }
+stage_slurm_long() { suite slurm --run --ignored; }
+stage_kubernetes() { suite kubernetes --run; }
+stage_kubernetes_long() { suite kubernetes --run --ignored; }
+
+# Builds the binary of deploy/Containerfile, and runs it as a peer and as the guard in jobs' images.
+stage_static() {
+    local triple
+    triple=$(uname -m)-unknown-linux-musl
+    command -v musl-gcc >/dev/null || install_packages musl-tools
+    rustc --print target-libdir --target "$triple" | xargs test -d || rustup target add "$triple"
+    cargo build --locked --profile dist --bin starling --target "$triple"
+    STARLING_STATIC=$(realpath "$target/$triple/dist/starling")
+    export STARLING_STATIC
+    suite system peer_image::
+    suite kubernetes --run containers:: deploy::the_image
+}
+
+# ---- The simulator
+
+# Optimises our own crates and keeps their assertions. The dependencies are those that `compile` built.
+stage_build() {
+    local targets
+    # shellcheck disable=SC2016  # $simulator is jq's
+    targets=$(metadata '.packages[] | select(.name == $simulator) | .targets[] | select(.kind == ["test"]) | "--test=" + .name')
+    mapfile -t targets <<<"$targets"
+    local optimised=(--config profile.dev.opt-level=2 --config 'profile.dev.package."*".opt-level=0')
+    cargo build --locked --workspace "${optimised[@]}" --example simulate "${targets[@]}"
+    # A copy, because a plain `cargo test` puts an unoptimised one at the same path.
+    cp "$target/debug/examples/simulate" "$logs/simulate"
+    build_programs optimised "${optimised[@]}" "${targets[@]}"
+}
+
+# The simulator's and the models' tests, which include the planted bugs.
+stage_pure() {
+    [[ -e $logs/optimised ]] || stage_build
+    run_listed optimised true
+}
+
+# expect FILTER COMMAND...: runs a command whose last line is a JSON summary, of which the jq filter must be true.
+expect() {
+    local summary
+    echo "Running ${*:2}"
+    "${@:2}" | tee "$logs/$stage.output"
+    summary=$(tail -n 1 "$logs/$stage.output")
+    show "$(cut -c1-200 <<<"$summary")"
+    [[ $(jq "$1" <<<"$summary") == true ]] || fail "this does not hold: $1"
+}
+
+# seeds FIRST COUNT [FORM]
+seeds() {
+    local check=".seeds == $2 and .violations == 0"
+    # The plain form must also show that the seeds did something, and that every history was decided.
+    (($# == 3)) || check+=" and .histories_undecided == 0 and .faults > $2 and .succeeded > $2"
+    [[ -e $logs/optimised ]] || stage_build
+    show "simulate seeds --seed $1 --count $2 ${3:-}"
+    expect "$check" "$logs/simulate" seeds --seed "$1" --count "$2" "${@:3}" --json
+}
+
+# all_forms FIRST COUNT: also with a limited tenant, groups over clusters, reservations, and five replicas.
+all_forms() {
+    local form
+    seeds "$1" "$2"
+    for form in --limited --groups --reserved --five; do seeds "$1" $(($2 / 4)) "$form"; done
+}
+
+stage_simulation_short() { seeds 1 200; }
+stage_simulation() { all_forms 1 2000; }
+stage_simulation_fresh() { all_forms "$seed" 20000; }
+
+# ---- The binary's own demonstrations
+
+jobs_hold='.submitted > 0 and .succeeded == .submitted and .lost == 0 and .run_twice == 0'
+
+# starling FILTER ARGUMENT...: `expect` with the binary under test.
+starling() {
+    [[ -e $logs/programs ]] || stage_compile
+    expect "$jobs_hold and $1" "$target/debug/starling" "${@:2}" --json
+}
+
+# A peer is killed half way, so a job moves.
+stage_demo() { starling '.moved >= 1' demo; }
+
+# Waiting is a part of a job's time. Every cluster is between idle and full, and not all are idle.
+replay_holds='.wait_s_mean >= 0 and .completion_s_mean > .wait_s_mean
+    and (.utilisation | [.c1, .c2, .c3] | all(. >= 0 and . <= 1) and add > 0)'
+stage_replay() { starling "$replay_holds" replay generated --clusters 3 --limit 60 --speed 20000; }
+
+# chaos SEED MINUTES
+chaos() {
+    if ! { [[ $(id -u) == 0 ]] && ip netns add "starling-test-$$" && ip netns del "starling-test-$$"; }; then
+        skip "starling chaos needs root and network namespaces"
+        return
+    fi
+    show "starling chaos --seed $1 --minutes $2"
+    starling '.violations == 0 and .overlaps == 0 and .faults >= 5' chaos --seed "$1" --minutes "$2"
+}
+
+stage_chaos() { chaos 1 1; }
+stage_chaos_fresh() { chaos "$seed" 10; }
