@@ -201,7 +201,11 @@ impl Net {
                     self.at(Span::millis(10), Event::Ended(from.clone(), key));
                 }
                 Output::Quarantine { .. } => panic!("nothing was put back here"),
-                Output::Backend(_) | Output::Flash(_) | Output::Renewed { .. } | Output::Event(_) => {}
+                Output::Backend(_)
+                | Output::Data(_)
+                | Output::Flash(_)
+                | Output::Renewed { .. }
+                | Output::Event(_) => {}
             }
         }
         let deadline = self.machines.get(from).and_then(|m| m.core.as_ref()).and_then(Peer::next_deadline);

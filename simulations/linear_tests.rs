@@ -105,6 +105,7 @@ fn record() -> JobRecord {
         warn: None,
         preemptible: None,
         hold: false,
+        files: None,
         reserve: None,
     };
     JobRecord::new(birth, spec, TraceId::default(), WallTime(1))

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// The crates that do no I/O. Cargo keeps imports going one way.
 const PURE: [&str; 6] = ["base", "model", "scheduler", "protocol", "alerts", "core"];
 /// Source files with an `impl Peer` block. New subsystems borrow a `Context` instead, so this only shrinks.
-const IMPL_PEER_FILES: usize = 36;
+const IMPL_PEER_FILES: usize = 35;
 const LINES_MAX: usize = 500;
 /// The words of a file that is longer, in front of its reason.
 const EXCUSE: &str = "// tidy: long because ";

@@ -67,6 +67,7 @@ pub fn spec(name: &str, gpus: u32, grace: Option<Span>) -> JobSpec {
         warn: None,
         preemptible: None,
         hold: false,
+        files: None,
         reserve: None,
     }
 }

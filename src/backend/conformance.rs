@@ -60,6 +60,7 @@ pub fn spec(run: Run) -> JobSpec {
         warn: None,
         preemptible: None,
         hold: false,
+        files: None,
         reserve: None,
     }
 }
@@ -82,6 +83,7 @@ pub fn start(key: AttemptKey, spec: JobSpec) -> StartCommand {
     let shares = (0..spec.nodes).map(|node| NodeShare { node, gpus: Vec::new() }).collect();
     let renewed_at = starling_host::clock::now();
     StartCommand {
+        code_from: Vec::new(),
         key,
         spec,
         shares,

@@ -8,6 +8,7 @@ pub mod rng;
 pub mod secrets;
 pub mod text;
 pub mod time;
+mod tree_id;
 pub mod units;
 #[doc(hidden)]
 pub mod work;
@@ -19,4 +20,5 @@ pub use ids::{
 };
 pub use rng::Rng;
 pub use time::{Instant, Leeway, Now, Span, WallTime};
+pub use tree_id::TreeId;
 pub use units::{Bytes, MilliCpu};

@@ -1,5 +1,6 @@
 //! Routes the result of a finished register operation to the subsystem that started it.
 
+use crate::files::FilesPurpose;
 use starling_base::{ContactId, Instant, JobId, WallTime};
 use starling_model::record::ContactRecord;
 use starling_protocol::api::{AttemptKey, ClientRequest};
@@ -100,6 +101,8 @@ pub enum Purpose {
     ArraySettled(JobId),
     /// About a tenant's ledger.
     Tenant(TenantPurpose),
+    /// About a job's files.
+    Files(FilesPurpose),
     /// About a reservation.
     Reserve(ReservePurpose),
     /// The owner changed or read the record of a job with groups.
@@ -150,6 +153,7 @@ impl Peer {
             Purpose::ArrayChanged(job) => self.array_changed(job, result),
             Purpose::Tenant(purpose) => self.tenant_done(purpose, result),
             Purpose::Reserve(purpose) => self.reserve_done(purpose, result),
+            Purpose::Files(purpose) => self.with(|parts, cx| parts.files.on_result(cx, purpose, &result)),
             Purpose::GroupsJob(job) => self.groups_read(job, result),
             Purpose::GroupsPlace(job) => self.groups_placed(job, result),
             Purpose::Group { job, index } => self.group_asked(job, index, result),

@@ -651,6 +651,7 @@ impl Peer {
                 .map(|c| c.uri.clone())
                 .or_else(|| spec.checkpoint.as_ref().map(|c| c.path.clone())),
             trace: record.trace,
+            code_from: crate::files::code_sources(&self.view, record, &spec),
             spec,
         };
         let now = self.now.wall;
@@ -757,7 +758,7 @@ impl Peer {
                     if self.exec.strays.remove(&key) {
                         self.exec.report_dirty = true;
                     }
-                    self.backend(BackendCommand::Forget { key });
+                    self.forget_attempt(key);
                 }
             }
         }
@@ -906,6 +907,7 @@ impl Peer {
                     spans.extend(trace::whole(&record));
                     self.event_with("job.closed", Some(key.job), record.reason.clone(), spans);
                 }
+                self.with(|parts, cx| parts.files.attempt_closed(cx, key, &record));
                 self.drop_attempt(key);
                 if let Some(owner) = self.owner_of(&record).filter(|o| *o != self.cfg.name) {
                     // A hint: the owner may be a home that has not accepted this value yet.
@@ -928,7 +930,14 @@ impl Peer {
         self.exec.attempts.remove(&key);
         self.exec.done.note(key);
         self.write(Write { table: Table::Attempts, key: row_key(&key), value: None });
-        self.backend(BackendCommand::Forget { key });
+        self.forget_attempt(key);
+    }
+
+    /// Lets the backend remove the attempt's folder. If outputs are still to be collected from it, the collector does that later.
+    fn forget_attempt(&mut self, key: AttemptKey) {
+        if !self.parts.files.needs_folder(&key) {
+            self.backend(BackendCommand::Forget { key });
+        }
     }
 
     pub(super) fn on_drain(&mut self, draining: bool) {

@@ -6,7 +6,9 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod completion;
+mod context;
 mod executor;
+mod files;
 mod idempotency;
 mod invariant_monitor;
 pub mod jobs;

@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use starling_base::{Home, Instant, JobId, PeerName, Rng, Span};
+pub(crate) use crate::context::Timer;
+use crate::context::{self, Context};
+use crate::files::Files;
+use starling_base::{Home, Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::policy::Policies;
-use starling_model::report::{Liveness, View};
+use starling_model::report::View;
 use starling_model::trace::SpanNote;
 use starling_protocol::api::{
     BackendCommand, CoreConfig, DiskImage, Durations, Event, Flash, Input, InspectReport, Look, Now, Output,
@@ -26,42 +29,17 @@ use crate::lease::Contacts;
 use crate::quota::Tenants;
 use crate::register::acceptor::{Acceptor, ValueError};
 use crate::register::anti_entropy::Agreeing;
-use crate::register::deferred_replication::Later;
-use crate::register::proposer::Proposer;
+use crate::register::deferred_replication::Deferred;
+use crate::register::proposer::{PATIENCE, Proposer};
 use crate::register::repair::Keeper;
 use crate::register::retention_clock::Ageing;
 use crate::register::rollback_detection::Past;
 use crate::reservations::{Gatherings, Keeping};
 
-/// What wakes the core.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Timer {
-    /// An operation's requests go out again.
-    OpResend(u64),
-    /// An operation prepares anew after a conflict.
-    OpRetry(u64),
-    /// An operation gives up.
-    OpDeadline(u64),
-    /// The owner looks at a job.
-    Drive(JobId),
-    /// The contact is renewed.
-    Renew,
-    /// The queue drops what expired and grants what fits; comes again by itself.
-    Queue,
-    /// The same once: a grant expires, or a report is due.
-    Grants,
-    /// A search for a job's homes ends.
-    Locate(u64),
-    /// A key's question goes out again, or ends.
-    Key(starling_base::KeyId),
-    /// The executor tries a close or a start report again.
-    Attempt(starling_protocol::api::AttemptKey),
-    /// Home sets that are not what they should be, and records that were kept long enough.
-    Sweep,
-    /// What others have seen of this disk, and are told of it.
-    Past,
-    /// Spare homes are told what was put off.
-    Later,
+/// The subsystems that borrow a [`Context`] instead of extending [`Peer`]. New ones go here.
+pub(crate) struct Subsystems {
+    pub deferred: Deferred,
+    pub files: Files,
 }
 
 /// One peer.
@@ -73,7 +51,7 @@ pub struct Peer {
     pub(super) timers: BTreeSet<(Instant, Timer)>,
     pub(super) acceptor: Acceptor,
     pub(super) proposer: Proposer,
-    pub(super) later: Later,
+    pub(super) parts: Subsystems,
     pub(super) owner: Owner,
     pub(super) agreeing: Agreeing,
     pub(super) exec: Executor,
@@ -114,7 +92,7 @@ impl Peer {
             timers: BTreeSet::new(),
             acceptor: Acceptor::recover(rows(Table::Acceptors))?,
             proposer: Proposer::default(),
-            later: Later::default(),
+            parts: Subsystems { deferred: Deferred::default(), files: Files::recover(rows(Table::Meta))? },
             owner: Owner::default(),
             agreeing: Agreeing::default(),
             exec: Executor::recover(&cfg, rows(Table::Attempts), rows(Table::Meta), now)?,
@@ -211,6 +189,7 @@ impl Peer {
             }
             Input::Drain(draining) => self.on_drain(draining),
             Input::Policies(policies) => self.on_policies(*policies),
+            Input::Data(event) => self.with(|parts, cx| parts.files.on_event(cx, event)),
         }
         self.run_timers();
         self.flush_asked();
@@ -238,6 +217,11 @@ impl Peer {
         format!("{} {} {}", self.owner.explain(job), self.exec.explain(job), self.proposer.explain(job))
     }
 
+    /// The trees that the data service must keep. It reads this once after a start, and follows `DataCommand`s from then on.
+    pub fn pinned_trees(&self) -> BTreeSet<TreeId> {
+        self.parts.files.pinned()
+    }
+
     /// Named counters since this start, for the surface and the simulator.
     pub fn counters(&self) -> &BTreeMap<&'static str, u64> {
         &self.counters
@@ -262,7 +246,7 @@ impl Peer {
                 Timer::Attempt(key) => self.attempt_again(key),
                 Timer::Sweep => self.sweep(),
                 Timer::Past => self.on_past_timer(),
-                Timer::Later => self.tell_now(),
+                Timer::Later => self.with(|parts, cx| parts.deferred.flush(cx)),
             }
         }
     }
@@ -302,6 +286,7 @@ impl Peer {
             Message::Reserve(word) => self.on_reserve_word(from, word),
             Message::Key(word) => self.on_key_word(from, word),
             Message::Homes(word) => self.on_homes_word(&from, word),
+            Message::Files(hint) => self.with(|parts, cx| parts.files.on_hint(cx, hint)),
         }
     }
 
@@ -369,6 +354,26 @@ impl Peer {
         }
     }
 
+    /// Lends the context to a subsystem, and then starts the register operations that it asked for.
+    pub(super) fn with<T>(&mut self, call: impl FnOnce(&mut Subsystems, &mut Context) -> T) -> T {
+        let mut cx = Context {
+            cfg: &self.cfg,
+            now: self.now,
+            view: &self.view,
+            disk_full: self.disk_full,
+            proposer: &self.proposer,
+            out: &mut self.out,
+            timers: &mut self.timers,
+            counters: &mut self.counters,
+            proposals: Vec::new(),
+        };
+        let result = call(&mut self.parts, &mut cx);
+        for (origin, task, purpose) in cx.proposals {
+            self.propose(origin, task, purpose, PATIENCE);
+        }
+        result
+    }
+
     // Small helpers of all parts.
 
     pub(super) fn send(&mut self, to: PeerName, message: Message, durable: bool) {
@@ -420,11 +425,7 @@ impl Peer {
 
     /// This home is there: its peer looks alive, and has the disk that the record was born on.
     pub(super) fn home_alive(&self, home: &Home) -> bool {
-        if home.peer == self.cfg.name {
-            return home.store == self.cfg.store;
-        }
-        let member = self.view.members.get(&home.peer);
-        member.is_some_and(|m| m.store == home.store && m.liveness == Liveness::Alive)
+        context::home_alive(&self.cfg, &self.view, home)
     }
 
     pub(super) fn inspect(&self, look: Look) -> InspectReport {
@@ -432,6 +433,7 @@ impl Peer {
         let mut counters: BTreeMap<String, u64> =
             self.counters.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
         counters.insert("disk_confirmed".into(), u64::from(self.disk_confirmed()));
+        counters.insert("files_orphaned".into(), self.parts.files.orphans() as u64);
         counters.insert("queue_passes".into(), self.exec.queue_passes());
         counters.insert("records_unsettled".into(), self.unsettled() as u64);
         counters.insert("register_in_flight".into(), self.proposer.in_flight() as u64);

@@ -18,6 +18,7 @@ use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_core::Peer;
 use starling_model::report::{ContactReport, QueueReport};
 use starling_protocol::api::{Event, Flash};
+use starling_protocol::data::DataCommand;
 use starling_protocol::{BackendCommand, ClientRequest, ClientResponse, Input, Message, Now, Output, Write};
 use starling_runtime::handle::CallError;
 use starling_runtime::reactor::Reactor;
@@ -56,6 +57,8 @@ pub enum BackendWork {
     Command(BackendCommand),
     /// Let guards know of a renewal.
     Renewed(ContactId, u64, Instant),
+    /// For the data service, which works on attempts' folders and so shares the backend's order.
+    Data(DataCommand),
 }
 
 /// Gives inputs to the core and waits for answers. Cheap to clone.
@@ -347,6 +350,7 @@ impl Driver {
                 Output::Send { to, message, .. } => mail.entry(to).or_default().push(message),
                 Output::Reply { token, response } => self.reply(token, response),
                 Output::Backend(command) => self.to_backend(BackendWork::Command(command)).await,
+                Output::Data(command) => self.to_backend(BackendWork::Data(command)).await,
                 Output::Renewed { contact, incarnation, sent_at } => {
                     self.to_backend(BackendWork::Renewed(contact, incarnation, sent_at)).await;
                 }

@@ -31,7 +31,7 @@ pub enum Invariant {
     I6,
     /// One sealed value per generation: it is the last of it, and generations never fall.
     I7,
-    /// Nothing follows a final state, but that its record moves to other homes.
+    /// Nothing follows a final state, except that its record moves to other homes and its files are copied.
     I8,
 }
 

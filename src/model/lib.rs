@@ -6,6 +6,7 @@ pub mod alert;
 pub mod array;
 pub mod brought;
 pub mod config;
+pub mod files;
 pub mod gpu;
 pub mod gres;
 pub mod groups;

@@ -16,6 +16,7 @@ use starling_base::{
 };
 
 use super::array::{ArrayChange, ArrayOf, ArrayState};
+use super::files::{Files, FilesChange};
 use super::groups::{GroupOf, GroupsChange, GroupsState};
 use super::reserve::{ReserveChange, ReserveState};
 use super::spec::JobSpec;
@@ -342,6 +343,9 @@ pub struct JobRecord {
     /// Above 0: most homes had promised to take no job of its key below this, before they knew of any.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub key_rank: u32,
+    /// Its code, outputs and logs, and who keeps copies of them.
+    #[serde(default, skip_serializing_if = "Files::is_empty")]
+    pub files: Files,
     /// Fields of later versions; kept as found.
     #[serde(flatten)]
     pub ext: BTreeMap<String, serde_json::Value>,
@@ -412,6 +416,9 @@ pub enum Refused {
     /// A tenant's limit does not allow it.
     #[error("{0}")]
     Quota(String),
+    /// The copy that the change names is not listed, or the list has changed since.
+    #[error("the job's list of stored files has changed")]
+    NoCopy,
 }
 
 /// A change to a job's record. Each is conditional on what it names; `apply` is the one meaning.
@@ -522,6 +529,8 @@ pub enum Change {
     Groups(GroupsChange),
     /// A reservation goes on.
     Reserve(ReserveChange),
+    /// Its list of trees and copies changes.
+    Files(FilesChange),
 }
 
 fn is_zero(n: &u32) -> bool {
@@ -582,6 +591,7 @@ impl JobRecord {
             sealed: None,
             key: None,
             key_rank: 0,
+            files: Files::default(),
             ext: BTreeMap::new(),
             later: Default::default(),
         }
@@ -632,7 +642,7 @@ impl JobRecord {
             next.version = self.version.saturating_add(1);
             return Ok(next);
         }
-        if self.state.is_final() {
+        if self.state.is_final() && !matches!(change, Change::Files(_)) {
             return Err(Refused::Final(self.state));
         }
         match change {
@@ -645,6 +655,9 @@ impl JobRecord {
                 }
                 if let Some(why) = &self.held {
                     return Err(Refused::Held(why.clone()));
+                }
+                if self.files.awaits_code() {
+                    return Err(Refused::Held("its code is still being copied".into()));
                 }
                 if self.array.is_some() {
                     return Err(Refused::Held("it is an array: its jobs are placed".into()));
@@ -701,6 +714,7 @@ impl JobRecord {
                 }
                 next.ran_on(*epoch, nodes.as_deref());
                 next.close(*epoch, outcome.clone(), *started_at, *at);
+                next.expect_outputs(*epoch, outcome);
                 if let Some(note) = note {
                     next.noted(*epoch, note);
                 }
@@ -795,6 +809,7 @@ impl JobRecord {
             Change::Array(change) => next.array_apply(change)?,
             Change::Groups(change) => next.groups_apply(change)?,
             Change::Reserve(change) => next.reserve_apply(change)?,
+            Change::Files(change) => next.files_apply(change)?,
             Change::Seal { .. } => {}
         }
         next.version = self.version.saturating_add(1);
@@ -831,6 +846,7 @@ impl JobRecord {
             Change::Array(change) => self.array_reflects(change),
             Change::Groups(change) => self.groups_reflects(change),
             Change::Reserve(change) => self.reserve_reflects(change),
+            Change::Files(change) => self.files_reflects(change),
             Change::Seal { generation, next } => {
                 self.generation > *generation || self.sealed.as_deref() == Some(next.as_slice())
             }

@@ -226,6 +226,7 @@ pub fn reservation(
         warn: None,
         preemptible: None,
         hold: false,
+        files: None,
         reserve: Some(ReserveSpec { at, from: asked.from, until: asked.until }),
     })
 }

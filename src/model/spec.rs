@@ -96,6 +96,9 @@ pub struct JobSpec {
     /// It waits until somebody releases it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hold: bool,
+    /// The folder that was uploaded for it and the outputs to keep. None means that no files travel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<super::files::FilesSpec>,
 }
 
 /// How a job is told that its end comes, so that it can save its progress.

@@ -95,6 +95,7 @@ pub async fn backend_work(
             BackendWork::Renewed(contact, incarnation, sent_at) => {
                 backend.renewed(contact, incarnation, sent_at).await
             }
+            BackendWork::Data(command) => tracing::debug!(?command, "this peer has no data service"),
         }
     }
 }

@@ -20,6 +20,7 @@ pub use super::client_api::{
     AttemptView, Candidate, ClaimView, ClientError, ClientRequest, ClientResponse, InspectReport, JobFilter,
     Look, WhyReport,
 };
+use super::data::{DataCommand, DataEvent};
 pub use super::durations::{BOUNDS_MS, Durations};
 use super::message::Message;
 
@@ -188,6 +189,8 @@ pub enum Input {
     Drain(bool),
     /// Other weights of the placement policies, from now on.
     Policies(Box<Policies>),
+    /// News from the data service.
+    Data(DataEvent),
 }
 
 /// Something to do, in order. Whatever is `durable` leaves only when every write before it is on disk.
@@ -239,6 +242,8 @@ pub enum Output {
         /// Who has seen what.
         why: String,
     },
+    /// A command for the data service, always after the writes before it.
+    Data(DataCommand),
 }
 
 impl Output {
@@ -251,7 +256,7 @@ impl Output {
                 response,
                 ClientResponse::Submitted { existed: false, .. } | ClientResponse::Published
             ),
-            Self::Backend(_) | Self::Renewed { .. } => true,
+            Self::Backend(_) | Self::Data(_) | Self::Renewed { .. } => true,
             Self::Write(_)
             | Self::Flash(_)
             | Self::Report { .. }
@@ -409,6 +414,8 @@ pub struct StartCommand {
     pub checkpoint: Option<String>,
     /// For TRACEPARENT.
     pub trace: starling_base::TraceId,
+    /// The peers that may have the job's code, in the order to try.
+    pub code_from: Vec<PeerName>,
 }
 
 /// From the backend.

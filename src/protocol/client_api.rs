@@ -276,6 +276,9 @@ pub enum ClientError {
     /// The idempotency key was used for another spec.
     #[error("the idempotency key was used for another job ({0})")]
     KeyReused(JobId),
+    /// The mesh cannot keep the job's files now. Nothing was stored.
+    #[error("{0}")]
+    NoStorage(String),
 }
 
 /// Why a job is where it is.

@@ -7,6 +7,7 @@
 pub mod api;
 mod client_api;
 pub mod codec;
+pub mod data;
 mod durations;
 pub mod history;
 pub mod message;

@@ -13,9 +13,10 @@ use crate::reservations::ReserveWord;
 /// The newest of these messages that this peer reads; gossiped as `build.wire`. Frames still begin with the version of
 /// `transport::codec`. From 0x5302 on `ClaimWith` and `ClaimStateWith` are read, from 0x5303 on `Tenants`, from 0x5304
 /// on `TenantsWord`, from 0x5305 on records of jobs with groups, from 0x5306 on reservations, from
-/// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds, from 0x5309 on ranks of keys;
+/// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds, from 0x5309 on ranks of keys,
+/// from 0x530a on records of jobs with files and hints about them;
 /// others are sent the plain forms. See docs/decisions/messages-that-grow.md.
-pub const SPEAKS: u16 = RANKS_KEYS;
+pub const SPEAKS: u16 = starling_model::files::WIRE_FILES;
 /// From here on terms and tenants are read,
 pub const SPEAKS_TERMS: u16 = 0x5303;
 /// and from here on the question which tenants there are.
@@ -200,6 +201,8 @@ pub enum Message {
     Key(KeyWord),
     /// Between homes of jobs that do not change. Only to peers that read it.
     Homes(HomesWord),
+    /// A hint to read a job's record because its list of copies concerns the receiver. Only to peers that read it.
+    Files(#[serde(with = "named")] crate::data::FilesHint),
 }
 
 /// Words about what homes hold of jobs that do not change.

@@ -109,6 +109,9 @@ const VALUE_VERSION_GROUPS: u8 = 4;
 const VALUE_VERSION_RESERVE: u8 = 5;
 /// Leads the record of a job that was submitted held: an older binary would drop that from its spec, and start an array.
 const VALUE_VERSION_HOLD: u8 = 6;
+/// Leads the record of a job with code or outputs: an older binary would run it without them. A list of logs alone needs
+/// no new version, because older binaries keep fields that they do not know.
+const VALUE_VERSION_FILES: u8 = 7;
 /// Leads a record that moves or has moved: an older binary would miss the seal, so it must not read it.
 const VALUE_VERSION_MOVED: u8 = 2;
 /// Few values are longer.
@@ -123,6 +126,7 @@ impl Value {
             |r: &JobRecord| r.spec.array.is_some() || r.array_of.is_some() || !r.spec.after.is_empty();
         let mut bytes = Vec::with_capacity(USUAL_BYTES);
         bytes.push(match self {
+            Value::Job(record) if record.spec.files.is_some() => VALUE_VERSION_FILES,
             Value::Job(record) if record.spec.hold => VALUE_VERSION_HOLD,
             Value::Job(record) if record.is_reservation() => VALUE_VERSION_RESERVE,
             Value::Job(record) if with_groups(record) => VALUE_VERSION_GROUPS,
@@ -156,7 +160,8 @@ impl Value {
                     | VALUE_VERSION_ARRAY
                     | VALUE_VERSION_GROUPS
                     | VALUE_VERSION_RESERVE
-                    | VALUE_VERSION_HOLD),
+                    | VALUE_VERSION_HOLD
+                    | VALUE_VERSION_FILES),
                     rest,
                 )),
                 RecordKey::Job(id),

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
@@ -157,11 +158,15 @@ impl Peer {
             // This life has given out half a thousand million numbers: the next one begins anew.
             return self.reply_error(token, ClientError::TooMany(self.cfg.jobs_max));
         }
+        let for_files = match files::prepare(&self.view, &mut record) {
+            Ok(room) => room,
+            Err(error) => return self.reply_error(token, error),
+        };
         let record = std::sync::Arc::new(record);
         let value = Value::Job(record.clone());
         // There must be room for where its groups will be placed.
         let groups = record.spec.groups.list.len();
-        let later = groups * PLACED_BYTES + groups.min(1) * HOMES_BYTES;
+        let later = groups * PLACED_BYTES + groups.min(1) * HOMES_BYTES + for_files;
         let most = starling_model::record::RECORD_BYTES_MAX.saturating_sub(later);
         let bytes = match value.encode() {
             Ok(bytes) if bytes.len() > most => {
@@ -242,6 +247,9 @@ impl Peer {
                     self.event_with("job.submitted", Some(job), text, spans);
                 }
                 self.move_on(job, &record);
+                if record.files.awaits_code() {
+                    self.with(|_, cx| files::hint_holders(cx, &record, false));
+                }
                 ClientResponse::Submitted { job, homes: record.homes().to_vec(), existed }
             }
             OpResult::Rejected(why) if why == crate::register::acceptor::KEY_TAKEN => {
@@ -497,7 +505,7 @@ impl Peer {
             (None, _) if record.group_of.is_some() => record.reason.clone(),
             (Some(placement), _) => format!("runs at {} as epoch {}", placement.cluster, record.epoch),
             (None, _) => {
-                let why = match self.quota_never(&record.spec) {
+                let why = match self.quota_never(&record.spec).or_else(|| files::waits(&self.view, record)) {
                     Some(never) => never,
                     None if record.held.is_some() => {
                         format!("it waits for `starling job {} release`", record.id().short())

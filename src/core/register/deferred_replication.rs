@@ -13,7 +13,7 @@ use starling_protocol::message::{Message, RecordKey, RegisterBody, RegisterReque
 use starling_protocol::value::Value;
 
 use super::proposer::{Fresh, Op, Phase, Task};
-use crate::peer::{Peer, Timer};
+use crate::context::{Context, Timer, home_alive, home_full};
 
 /// Others are told so much later at most. A job that starts at once has been placed and begun by then: one word for three.
 pub(crate) const WAITS: Span = Span::millis(50);
@@ -23,91 +23,91 @@ const WORDS_MAX: usize = 4_096;
 pub(crate) const NO_ANSWER: u64 = 0;
 
 /// The newest accept that each spare home has yet to hear of each record.
-pub(crate) type Later = BTreeMap<(PeerName, RecordKey), RegisterRequest>;
+#[derive(Default)]
+pub(crate) struct Deferred(BTreeMap<(PeerName, RecordKey), RegisterRequest>);
 
 /// Its owner has nothing to do for it: it is held, and there is no other job whose failure would end it.
 pub(crate) fn rests(record: &JobRecord) -> bool {
     record.held.is_some() && record.spec.after.is_empty()
 }
 
-impl Peer {
-    /// Homes of this operation that need not hear of it at once. None where one of its homes is missing or full, or where
-    /// somebody waits for all of them.
-    pub(crate) fn spare_homes(&self, op: &Op) -> Vec<PeerName> {
-        let plain = match op.task {
-            // Whoever moves a record wants its old homes to know.
-            Task::Job(Change::Seal { .. }) => false,
-            Task::Job(_) | Task::Create(_, Fresh::Yes | Fresh::Keyed) => true,
-            _ => false,
-        };
-        let first = op.phase == Phase::Accepting && op.resends == 0 && op.conflicts == 0 && !op.installs;
-        let ready = |home: &Home| self.home_alive(home) && !self.home_full(home);
-        if !(plain && first && op.homes.len() >= 3 && op.homes.iter().all(ready)) {
-            return Vec::new();
+/// Homes of this operation that need not hear of it at once. None where one of its homes is missing or full, or where
+/// somebody waits for all of them.
+pub(crate) fn spare_homes(cx: &Context, op: &Op) -> Vec<PeerName> {
+    let plain = match op.task {
+        // Whoever moves a record wants its old homes to know.
+        Task::Job(Change::Seal { .. }) => false,
+        Task::Job(_) | Task::Create(_, Fresh::Yes | Fresh::Keyed) => true,
+        _ => false,
+    };
+    let first = op.phase == Phase::Accepting && op.resends == 0 && op.conflicts == 0 && !op.installs;
+    let ready =
+        |home: &Home| home_alive(cx.cfg, cx.view, home) && !home_full(cx.cfg, cx.view, cx.disk_full, home);
+    if !(plain && first && op.homes.len() >= 3 && op.homes.iter().all(ready)) {
+        return Vec::new();
+    }
+    // Who acts on the change hears of it: the job's owner, and the cluster that runs it.
+    let placed = match &op.proposed {
+        Some((Value::Job(record), _)) => record.placement.as_ref().map(|placement| &placement.cluster),
+        _ => None,
+    };
+    let urgent = match &op.task {
+        // Nobody acts on a checkpoint before the next attempt, which reads the record,
+        Task::Job(Change::Publish { .. }) => false,
+        // nor on a held job before its release.
+        Task::Create(value, _) => !matches!(&**value, Value::Job(record) if rests(record)),
+        _ => true,
+    };
+    let owner = op.homes.first().map(|home| &home.peer);
+    let acts = |peer: &PeerName| *peer == cx.cfg.name || urgent && [placed, owner].contains(&Some(peer));
+    let me = cx.view.members.get(&cx.cfg.name).and_then(|me| me.report.as_ref());
+    let rtt = |peer: &PeerName| {
+        let link = me.and_then(|me| me.links.iter().find(|link| link.to == *peer));
+        link.map_or(u64::MAX, |link| link.rtt_us)
+    };
+    let (told, mut spare): (Vec<_>, Vec<_>) = op.homes.iter().map(|h| &h.peer).partition(|peer| acts(peer));
+    // Then the nearest, until they are a majority.
+    spare.sort_by_key(|peer| rtt(peer));
+    spare.into_iter().skip(op.majority().saturating_sub(told.len())).cloned().collect()
+}
+
+impl Deferred {
+    /// Defers an accept. It replaces an older one for the same replica and record.
+    pub fn defer(&mut self, cx: &mut Context, to: PeerName, request: RegisterRequest) {
+        if self.0.is_empty() {
+            cx.timer_in(WAITS, Timer::Later);
         }
-        // Who acts on the change hears of it: the job's owner, and the cluster that runs it.
-        let placed = match &op.proposed {
-            Some((Value::Job(record), _)) => record.placement.as_ref().map(|placement| &placement.cluster),
-            _ => None,
-        };
-        let urgent = match &op.task {
-            // Nobody acts on a checkpoint before the next attempt, which reads the record,
-            Task::Job(Change::Publish { .. }) => false,
-            // nor on a held job before its release.
-            Task::Create(value, _) => !matches!(&**value, Value::Job(record) if rests(record)),
-            _ => true,
-        };
-        let owner = op.homes.first().map(|home| &home.peer);
-        let acts =
-            |peer: &PeerName| *peer == self.cfg.name || urgent && [placed, owner].contains(&Some(peer));
-        let me = self.view.members.get(&self.cfg.name).and_then(|me| me.report.as_ref());
-        let rtt = |peer: &PeerName| {
-            let link = me.and_then(|me| me.links.iter().find(|link| link.to == *peer));
-            link.map_or(u64::MAX, |link| link.rtt_us)
-        };
-        let (told, mut spare): (Vec<_>, Vec<_>) =
-            op.homes.iter().map(|h| &h.peer).partition(|peer| acts(peer));
-        // Then the nearest, until they are a majority.
-        spare.sort_by_key(|peer| rtt(peer));
-        spare.into_iter().skip(op.majority().saturating_sub(told.len())).cloned().collect()
+        if self.0.insert((to, request.key), request).is_some() {
+            cx.count("spare_homes_spared");
+        }
+        if self.0.len() >= WORDS_MAX {
+            self.flush(cx);
+        }
     }
 
-    /// Puts a word off. An older one about the record is not needed any more.
-    pub(crate) fn tell_later(&mut self, to: PeerName, request: RegisterRequest) {
-        if self.later.is_empty() {
-            self.timer_in(WAITS, Timer::Later);
-        }
-        if self.later.insert((to, request.key), request).is_some() {
-            self.count("spare_homes_spared");
-        }
-        if self.later.len() >= WORDS_MAX {
-            self.tell_now();
-        }
-    }
-
-    /// A home is asked at once: what it has yet to hear of the record goes first, or not at all where this is newer.
-    pub(crate) fn tell_before(&mut self, to: &PeerName, request: &RegisterRequest) {
-        if self.later.is_empty() {
+    /// Call this before sending a request at once. The deferred accept goes first, unless the request supersedes it.
+    pub fn overtake(&mut self, cx: &mut Context, to: &PeerName, request: &RegisterRequest) {
+        if self.0.is_empty() {
             return;
         }
-        let word = self.later.remove(&(to.clone(), request.key));
-        if let Some(word) = word.filter(|_| !matches!(request.body, RegisterBody::Accept { .. })) {
-            self.tell_spare(to.clone(), word);
+        let deferred = self.0.remove(&(to.clone(), request.key));
+        if let Some(deferred) = deferred.filter(|_| !matches!(request.body, RegisterBody::Accept { .. })) {
+            send(cx, to.clone(), deferred);
         }
     }
 
-    /// All that was put off leaves.
-    pub(crate) fn tell_now(&mut self) {
-        for ((to, _), word) in std::mem::take(&mut self.later) {
-            self.tell_spare(to, word);
+    /// Sends everything that was deferred.
+    pub fn flush(&mut self, cx: &mut Context) {
+        for ((to, _), request) in std::mem::take(&mut self.0) {
+            send(cx, to, request);
         }
     }
+}
 
-    fn tell_spare(&mut self, to: PeerName, mut word: RegisterRequest) {
-        if !self.proposer.active.contains_key(&word.op) {
-            word.op = NO_ANSWER;
-        }
-        // Behind this disk's writes: whatever had to be on it before others heard of the change is.
-        self.send(to, Message::Register(word), true);
+fn send(cx: &mut Context, to: PeerName, mut request: RegisterRequest) {
+    if !cx.proposer.active.contains_key(&request.op) {
+        request.op = NO_ANSWER;
     }
+    // It waits for this disk's writes, because some changes must be stored here before others hear of them.
+    cx.send(to, Message::Register(request), true);
 }

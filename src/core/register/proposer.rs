@@ -17,7 +17,7 @@ use starling_protocol::message::{
 use starling_protocol::value::{Encoded, Value};
 
 use super::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room};
-use super::deferred_replication::{NO_ANSWER, rests};
+use super::deferred_replication::{NO_ANSWER, rests, spare_homes};
 use crate::completion::Purpose;
 use crate::peer::{Peer, Timer};
 
@@ -425,7 +425,7 @@ impl Peer {
         self.timers.insert((resend_at, Timer::OpResend(op.id)));
         let mut mine = None;
         let (id, generation) = (op.id, op.generation);
-        let spare = self.spare_homes(&op);
+        let spare = self.with(|_, cx| spare_homes(cx, &op));
         for (nth, home) in op.homes.iter().enumerate() {
             let done = op.promises.contains_key(&home.peer)
                 || op.accepts.contains(&home.peer)
@@ -449,9 +449,9 @@ impl Peer {
                 // Who tells the others to forget does so itself last, so that it goes on asking until then.
                 mine = (op.phase != Phase::Forgetting).then_some(request);
             } else if spare.contains(&home.peer) {
-                self.tell_later(home.peer.clone(), request);
+                self.with(|parts, cx| parts.deferred.defer(cx, home.peer.clone(), request));
             } else {
-                self.tell_before(&home.peer, &request);
+                self.with(|parts, cx| parts.deferred.overtake(cx, &home.peer, &request));
                 self.send(home.peer.clone(), Message::Register(request), waits);
             }
         }
@@ -637,7 +637,10 @@ impl Peer {
             && !matches!(op.purpose, Purpose::Client { .. })
             && op.forgotten.len() + op.gone.len() >= majority;
         if op.forgotten.len() >= if settles || buried { 1 } else { majority } {
-            return self.op_end(op, OpResult::Forgotten);
+            // A retention floor is no proof that the record has ended, and a holder deletes files on that proof alone.
+            let unproven = op.sent_origin && matches!(op.purpose, Purpose::Files(_));
+            let doubt = OpResult::Timeout { answered: 0, needed: majority };
+            return self.op_end(op, if unproven { doubt } else { OpResult::Forgotten });
         }
         if op.generation > 0 {
             self.op_repair(&mut op);

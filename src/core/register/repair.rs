@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::files;
 use starling_base::{Home, Instant, JobId, PeerName, Span, WallTime};
 use starling_model::JobRecord;
 use starling_model::record::Change;
@@ -70,6 +71,13 @@ impl Peer {
     pub(crate) fn sweep(&mut self) {
         self.timer_in(self.cfg.pace.sweep_every, Timer::Sweep);
         self.tend_ledgers();
+        let away = self
+            .keeper
+            .away
+            .keys()
+            .filter(|peer| self.view.members.get(*peer).is_some_and(|m| self.leaves(m)));
+        let leaving = away.cloned().collect();
+        self.with(|parts, cx| parts.files.tick(cx, leaving));
         self.sweep_pointers();
         self.ageing.advance(self.now, self.cfg.retain);
         let (mut due, mut ended) = (Vec::new(), Vec::new());
@@ -225,7 +233,11 @@ impl Peer {
         if self.keeper.moving.len() >= MOVES_MAX || !self.keeper.moving.insert(job) {
             return;
         }
-        let next = self.next_homes(record.homes(), job.ring_key());
+        // A record with files would be stuck on replicas that cannot read it.
+        let readable = |next: &Vec<Home>| {
+            record.spec.files.is_none() || files::older_majority(&self.view, next).is_none()
+        };
+        let next = self.next_homes(record.homes(), job.ring_key()).filter(readable);
         let task = match (&record.sealed, next) {
             // Somebody sealed it and did not get to the end. A majority does: one of these homes may be gone for good.
             (Some(_), _) => Task::Settle,
@@ -290,6 +302,7 @@ impl Peer {
         if let OpResult::Value { value: super::acceptor::Value::Job(record), .. } = result
             && record.state.is_final()
         {
+            self.with(|_, cx| files::hint_holders(cx, &record, true));
             let origin = Origin::Job(record.birth.clone());
             return self.propose(origin, Task::Forget, Purpose::Forgotten(job), PATIENCE);
         }

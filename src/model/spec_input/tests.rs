@@ -441,6 +441,7 @@ fn spec() -> impl Strategy<Value = JobSpec> {
             }),
             reserve: None,
             hold: priority % 2 == 1,
+            files: None,
             max_runtime: limit,
             workdir: at,
             name,

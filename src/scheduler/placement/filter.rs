@@ -59,7 +59,7 @@ pub(super) fn hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String
 pub(super) fn needs_capacity(spec: &JobSpec) -> bool {
     let wish = &spec.placement;
     let any = !(wish.regions.is_empty() && wish.zones.is_empty() && wish.labels.is_empty());
-    any || !wish.compliance.is_empty() || wish.price_max_milli.is_some()
+    any || !wish.compliance.is_empty() || wish.price_max_milli.is_some() || spec.files.is_some()
 }
 
 /// As `hard`; none once the sink has enough.
@@ -72,6 +72,9 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     let wish = &spec.placement;
     if !wish.clusters.is_empty() && !wish.clusters.contains(&member.peer) {
         no(Reason::NotChosen)?;
+    }
+    if spec.files.is_some() && member.predates_files() {
+        no(Reason::NeedsUpgrade)?;
     }
     let Some(capacity) = member.report.as_ref().and_then(|r| r.capacity.as_ref()) else { return Some(()) };
     if !wish.regions.is_empty() && !wish.regions.contains(&capacity.region) {

@@ -552,6 +552,7 @@ fn key_of(spec: &JobSpec) -> JobSpec {
         workdir: None,
         checkpoint: None,
         warn: None,
+        files: spec.files.as_ref().map(|_| Default::default()),
         retries: 0,
         on_lost_contact: starling_model::spec::OnLostContact::default(),
         preemptible: Some(spec.may_be_preempted()),
@@ -581,6 +582,7 @@ fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
         && key.preemptible == Some(spec.may_be_preempted())
         && key.placement == spec.placement
         && key.groups == spec.groups
+        && key.files.is_some() == spec.files.is_some()
 }
 
 /// FNV-1a over the parts that differ most between jobs; equality is checked beside it.
@@ -604,6 +606,9 @@ fn hash(spec: &JobSpec) -> u64 {
     }
     for name in &spec.placement.clusters {
         eat(name.as_str().as_bytes());
+    }
+    if spec.files.is_some() {
+        eat(b"files");
     }
     eat(&spec.max_runtime.map_or(0, |s| s.0).to_le_bytes());
     if let Run::Script(lines) = run_of(&spec.run) {

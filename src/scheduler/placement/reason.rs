@@ -228,6 +228,8 @@ pub enum Reason {
         /// Place in its queue from 0, once it has answered.
         ahead: Option<u32>,
     },
+    /// The job has files, and the cluster runs a version that cannot move them.
+    NeedsUpgrade,
 }
 
 impl Reason {
@@ -243,6 +245,7 @@ impl Reason {
             Self::Feature { .. } => "feature",
             Self::Compliance { .. } => "compliance",
             Self::NoImages => "no-images",
+            Self::NeedsUpgrade => "needs-upgrade",
             Self::GpuModel { .. } => "gpu-model",
             Self::GpusPerNode { .. } => "gpus-per-node",
             Self::GpusTotal { .. } => "gpus-total",
@@ -287,7 +290,11 @@ impl Reason {
             Self::GpuModel { .. } => 6,
             Self::NotChosen => 5,
             Self::Region { .. } | Self::Compliance { .. } => 4,
-            Self::Zone { .. } | Self::NoImages | Self::Partition { .. } | Self::Feature { .. } => 3,
+            Self::Zone { .. }
+            | Self::NoImages
+            | Self::NeedsUpgrade
+            | Self::Partition { .. }
+            | Self::Feature { .. } => 3,
             Self::Label { .. } | Self::DataAbsent { cut: false, .. } => 2,
             Self::GpusPerNode { .. }
             | Self::GpusTotal { .. }
@@ -354,6 +361,7 @@ impl fmt::Display for Reason {
             Self::Compliance { wanted, have } => {
                 write!(f, "must stay in compliance domain {wanted}; is in: {}", or_none(have))
             }
+            Self::NeedsUpgrade => f.write_str("runs a version that cannot move a job's files: upgrade it"),
             Self::NoImages => f.write_str("runs no images: neither podman nor docker is installed"),
             Self::GpuModel { wanted, have } => {
                 let have = if have.is_empty() { "no GPU".to_owned() } else { have.join(", ") };

@@ -239,6 +239,11 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
             "no_reservation",
             "see `starling clusters` for what there is, `starling reservations` for what is taken",
         ),
+        ClientError::NoStorage(_) => (
+            S::UNPROCESSABLE_ENTITY,
+            "no_storage",
+            "see `starling clusters` for each cluster's version, region and state",
+        ),
         ClientError::NoSuchTenant(_) => (
             S::NOT_FOUND,
             "no_such_tenant",

@@ -10,11 +10,12 @@ mod primary_claim;
 
 use std::collections::BTreeMap;
 
+use crate::{context, files};
 use claims::{Laid, Offer, Strikes};
 use lease_expiry::Observed;
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
+use starling_model::files::FilesChange;
 use starling_model::record::Change;
-use starling_model::report::MemberView;
 use starling_model::trace::{self, SpanNote};
 use starling_model::{JobRecord, JobState, Placement};
 use starling_protocol::message::{Message, Origin, RecordKey};
@@ -36,6 +37,8 @@ const READ_EVERY: Span = Span::secs(30);
 const READ_EVERY_PLACED: Span = Span::secs(5);
 /// A job that moves waits so long for the cluster it shall move to; then it runs anywhere.
 const MOVE_WAITS: Span = Span::secs(60);
+/// A job whose code has made no progress towards its holders for this long was never acknowledged, and fails.
+const UPLOAD_WAITS: Span = Span::secs(3_600);
 
 #[derive(Debug, Default)]
 pub(crate) struct Driven {
@@ -109,33 +112,33 @@ impl Owner {
 impl Peer {
     /// The members' order in driving a job; the first alive one acts.
     pub(crate) fn acts_for(&self, record: &JobRecord) -> bool {
-        self.acts_for_homes(record.homes())
+        !(self.view.isolated && record.homes().len() > 1)
+            && self.owner_of(record).is_some_and(|o| o == self.cfg.name)
     }
 
     pub(crate) fn acts_for_homes(&self, homes: &[Home]) -> bool {
         if self.view.isolated && homes.len() > 1 {
             return false;
         }
-        self.acting(homes).is_some_and(|h| h.peer == self.cfg.name)
+        self.acting(homes.iter()).is_some_and(|h| h.peer == self.cfg.name)
     }
 
     /// Who acts as the job's owner, seen from here.
     pub(crate) fn owner_of(&self, record: &JobRecord) -> Option<PeerName> {
-        self.acting(record.homes()).map(|h| h.peer.clone())
+        // A replica of an older version cannot read the record of a job with files, so it does not hold it.
+        let reads = |home: &&Home| record.spec.files.is_none() || !files::predates(&self.view, &home.peer);
+        self.acting(record.homes().iter().filter(reads)).map(|h| h.peer.clone())
     }
 
     /// The first that is alive and, where one has, that has room on its disk: one without may never have taken the record.
-    fn acting<'h>(&self, homes: &'h [Home]) -> Option<&'h Home> {
-        let mut alive = homes.iter().filter(|h| self.home_alive(h));
+    fn acting<'h>(&self, homes: impl Iterator<Item = &'h Home> + Clone) -> Option<&'h Home> {
+        let mut alive = homes.filter(|h| self.home_alive(h));
         alive.clone().find(|h| !self.home_full(h)).or_else(|| alive.next())
     }
 
     /// Its disk has no room for records, as far as it said.
     pub(crate) fn home_full(&self, home: &Home) -> bool {
-        match home.peer == self.cfg.name {
-            true => self.disk_full,
-            false => self.view.members.get(&home.peer).is_some_and(MemberView::disk_full),
-        }
+        context::home_full(&self.cfg, &self.view, self.disk_full, home)
     }
 
     /// Other limits of a tenant may let those of its jobs begin that they had forbidden.
@@ -211,6 +214,7 @@ impl Peer {
             return self.idle(job, &record);
         }
         match record.placement.clone() {
+            None if record.files.awaits_code() => self.drive_upload(job, &record),
             None if record.is_reservation() => self.drive_reservation(job, &record),
             None if record.array.is_some() => self.drive_array(job, &record),
             None if record.groups.is_some() => self.drive_groups(job, &record),
@@ -312,6 +316,19 @@ impl Peer {
         }
     }
 
+    /// The code is not on enough disks yet. The submitting peer may have died, so the owner reminds the holders.
+    fn drive_upload(&mut self, job: JobId, record: &JobRecord) {
+        let now = self.now.mono;
+        let waited = now.since(self.owner.waits_since(&job, record, now));
+        if waited >= UPLOAD_WAITS {
+            let change = Change::Files(FilesChange::Abandon { at: self.now.wall });
+            self.propose(Origin::Job(record.birth.clone()), Task::Job(change), Purpose::OwnerRead, PATIENCE);
+        } else if waited >= CLAIM_EVERY {
+            self.with(|_, cx| files::hint_holders(cx, record, false));
+        }
+        self.drive_at(job, now + waited.max(CLAIM_EVERY).min(READ_EVERY));
+    }
+
     fn drive_pending(&mut self, job: JobId, record: &JobRecord) {
         let now = self.now.mono;
         if !self.after_met(job, record) {
@@ -323,7 +340,7 @@ impl Peer {
             return self.drive_at(job, now + CLAIM_EVERY);
         }
         let from = driven.since(record, now);
-        if record.held.is_some() {
+        if record.held.is_some() || files::waits(&self.view, record).is_some() {
             self.withdraw_all(job, None);
             return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }
@@ -348,6 +365,9 @@ impl Peer {
         let wanted = match &record.moving {
             // Refused a moment ago: asked again later, not at once.
             Some(intent) if self.rests_for(&job, &intent.to) => Vec::new(),
+            Some(intent) if record.spec.files.is_some() && files::predates(&self.view, &intent.to) => {
+                Vec::new()
+            }
             Some(intent) => vec![intent.to.clone()],
             None => self.choose_claims(job, record, now.since(from)),
         };

@@ -1,0 +1,303 @@
+//! A holder's duties for the copies that records list on its disk: pin, fetch, confirm, repair and unpin.
+//!
+//! Every decision rests on a value that a majority of the record's replicas holds. A pin is removed only when such a
+//! value has dropped its number, or when the record has a tombstone. Silence and timeouts prove nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Instant, JobId, PeerName, Span, StoreId, TreeId};
+use starling_model::JobRecord;
+use starling_model::files::{COPIES, FilesChange, StoredTree, holders};
+use starling_model::record::{Birth, Change};
+use starling_model::report::{Liveness, MemberView};
+use starling_protocol::value::{Value, ValueError};
+
+use super::pins::{Pins, Presence};
+use super::{FilesPurpose, hint, hint_holders, rows, sources};
+use crate::completion::Purpose;
+use crate::context::{Context, home_alive};
+use crate::register::proposer::{OpResult, Task};
+
+const ROW_PREFIX: &[u8] = b"pins/";
+/// The most records that are read or changed at once.
+const IN_FLIGHT_MAX: usize = 32;
+/// The most jobs that wait for their first read. More hints are ignored; their senders repeat them.
+const HINTED_MAX: usize = 4_096;
+/// A record with unfinished copies is read again after this long. The pause doubles up to the second value.
+const BUSY_PAUSE: (Span, Span) = (Span::secs(1), Span::secs(60));
+/// The same for a record that needs nothing. These reads only make up for lost hints.
+const IDLE_PAUSE: (Span, Span) = (Span::secs(1_800), Span::secs(6 * 3_600));
+
+/// A job's pins on disk.
+#[derive(Debug, Serialize, Deserialize)]
+struct Row {
+    birth: Birth,
+    /// The tree of each copy number.
+    pins: BTreeMap<u64, TreeId>,
+}
+
+#[derive(Debug)]
+struct Followed {
+    row: Row,
+    /// The other holders, as last read.
+    partners: BTreeSet<PeerName>,
+    /// A tree has too few good copies, so any new cluster is of interest.
+    short: bool,
+    /// The record was not found, and there was no tombstone either.
+    orphan: bool,
+    /// When the record is read next. None while an operation is under way.
+    due: Option<Instant>,
+    /// Something happened during the operation that is under way, so its result may be out of date.
+    again: bool,
+    /// The last pause, and whether it followed a record that needed nothing.
+    pause: (Span, bool),
+}
+
+/// What matters about a member for repairs: its disk, whether it is being replaced, and whether it takes new copies.
+type Standing = (StoreId, bool, bool);
+
+/// The jobs whose records list this disk, or may.
+#[derive(Debug, Default)]
+pub(super) struct Holder {
+    jobs: BTreeMap<JobId, Followed>,
+    queue: BTreeSet<(Instant, JobId)>,
+    in_flight: usize,
+    /// Jobs without a pin so far.
+    hinted: BTreeSet<JobId>,
+    leaving: BTreeSet<PeerName>,
+    members: BTreeMap<PeerName, Standing>,
+}
+
+impl Holder {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, pins: &mut Pins) -> Result<Self, ValueError> {
+        let mut holder = Self::default();
+        for row in rows::<Row>(meta, ROW_PREFIX) {
+            let row = row?;
+            let job = row.birth.id();
+            row.pins.values().for_each(|tree| pins.restore(*tree, job));
+            holder.follow(job, row, Instant(0));
+        }
+        Ok(holder)
+    }
+
+    pub fn orphans(&self) -> usize {
+        self.jobs.values().filter(|followed| followed.orphan).count()
+    }
+
+    fn follow(&mut self, job: JobId, row: Row, due: Instant) {
+        let (partners, pause) = (BTreeSet::new(), (Span::ZERO, false));
+        let followed =
+            Followed { row, partners, short: false, orphan: false, due: Some(due), again: false, pause };
+        self.jobs.insert(job, followed);
+        self.queue.insert((due, job));
+    }
+
+    /// Somebody says that this job's record concerns this disk.
+    pub fn hinted(&mut self, cx: &mut Context, birth: Birth, ending: bool) {
+        let job = birth.id();
+        match self.jobs.get_mut(&job) {
+            // The tombstone may be a moment late, so the pauses start over from the shortest.
+            Some(followed) if ending => followed.pause = (BUSY_PAUSE.0, true),
+            Some(_) => {}
+            None if ending || self.hinted.len() >= HINTED_MAX => return,
+            None => {
+                self.hinted.insert(job);
+                self.follow(job, Row { birth, pins: BTreeMap::new() }, cx.now.mono);
+            }
+        }
+        self.wake(cx, [job]);
+    }
+
+    /// Pins what a chosen value lists for this disk, and goes on from a fresh read.
+    pub fn adopt(&mut self, cx: &mut Context, pins: &mut Pins, record: &JobRecord) {
+        let job = record.id();
+        if !self.jobs.contains_key(&job) {
+            self.follow(job, Row { birth: record.birth.clone(), pins: BTreeMap::new() }, cx.now.mono);
+        }
+        self.match_pins(cx, pins, job, record);
+        self.wake(cx, [job]);
+    }
+
+    /// Reads these jobs' records as soon as possible.
+    pub fn wake(&mut self, cx: &mut Context, jobs: impl IntoIterator<Item = JobId>) {
+        for job in jobs {
+            let Some(followed) = self.jobs.get_mut(&job) else { continue };
+            match followed.due {
+                None => followed.again = true,
+                Some(due) => {
+                    self.queue.remove(&(due, job));
+                    self.schedule(job, due.min(cx.now.mono));
+                }
+            }
+        }
+        self.start_reads(cx);
+    }
+
+    pub fn tick(&mut self, cx: &mut Context, leaving: BTreeSet<PeerName>) {
+        self.leaving = leaving;
+        if self.jobs.is_empty() {
+            return;
+        }
+        let standing = |m: &MemberView| {
+            let takes = m.liveness != Liveness::Lost && !m.draining && !m.disk_full() && m.serves_files();
+            (m.peer.clone(), (m.store, self.leaving.contains(&m.peer), takes))
+        };
+        let members: BTreeMap<PeerName, Standing> = cx.view.members.values().map(standing).collect();
+        let before = std::mem::replace(&mut self.members, members);
+        let mut concerned = Vec::new();
+        if before != self.members {
+            let place = |of: &BTreeMap<PeerName, Standing>, peer| of.get(peer).map(|s| (s.0, s.1));
+            let moved = |peer| place(&before, peer) != place(&self.members, peer);
+            let me = moved(&cx.cfg.name);
+            let jobs = self.jobs.iter().filter(|(_, f)| me || f.short || f.partners.iter().any(moved));
+            concerned.extend(jobs.map(|(job, _)| *job));
+        }
+        self.wake(cx, concerned);
+    }
+
+    fn schedule(&mut self, job: JobId, due: Instant) {
+        if let Some(followed) = self.jobs.get_mut(&job) {
+            followed.due = Some(due);
+            self.queue.insert((due, job));
+        }
+    }
+
+    fn start_reads(&mut self, cx: &mut Context) {
+        while self.in_flight < IN_FLIGHT_MAX
+            && let Some(&(due, job)) = self.queue.first().filter(|(due, _)| *due <= cx.now.mono)
+        {
+            self.queue.remove(&(due, job));
+            self.start(cx, job, Task::Read);
+        }
+    }
+
+    fn start(&mut self, cx: &mut Context, job: JobId, task: Task) {
+        let Some(followed) = self.jobs.get_mut(&job) else { return };
+        (followed.due, followed.again) = (None, false);
+        self.in_flight += 1;
+        cx.propose(&followed.row.birth, task, Purpose::Files(FilesPurpose::Hold(job)));
+    }
+
+    pub fn on_result(&mut self, cx: &mut Context, pins: &mut Pins, job: JobId, result: &OpResult) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.hinted.remove(&job);
+        match result {
+            OpResult::Value { value: Value::Job(record), refused } => {
+                self.match_pins(cx, pins, job, record);
+                match self.next_change(cx, pins, record).filter(|_| refused.is_none()) {
+                    Some(change) => self.start(cx, job, Task::Job(Change::Files(change))),
+                    None => self.rest(cx, job, record),
+                }
+            }
+            OpResult::Forgotten => {
+                self.keep_pins(cx, pins, job, BTreeMap::new());
+                self.pause(cx, job, true);
+            }
+            other => {
+                let missing = matches!(other, OpResult::Missing);
+                if let Some(followed) = self.jobs.get_mut(&job) {
+                    followed.orphan |= missing;
+                }
+                self.pause(cx, job, missing);
+            }
+        }
+        self.start_reads(cx);
+    }
+
+    /// Pins the copies that the record lists for this disk, and unpins those that it has dropped.
+    fn match_pins(&mut self, cx: &mut Context, pins: &mut Pins, job: JobId, record: &JobRecord) {
+        let Some(followed) = self.jobs.get(&job) else { return };
+        let mut kept = followed.row.pins.clone();
+        kept.retain(|number, _| !record.files.dropped(*number));
+        let mine = record.files.copies().filter(|(_, copy)| cx.is_me(&copy.holder));
+        kept.extend(mine.map(|(stored, copy)| (copy.number, stored.tree.id)));
+        self.keep_pins(cx, pins, job, kept);
+    }
+
+    fn keep_pins(&mut self, cx: &mut Context, pins: &mut Pins, job: JobId, kept: BTreeMap<u64, TreeId>) {
+        let Some(row) = self.jobs.get_mut(&job).map(|f| &mut f.row).filter(|row| row.pins != kept) else {
+            return;
+        };
+        let before = std::mem::replace(&mut row.pins, kept);
+        let bytes =
+            (!row.pins.is_empty()).then(|| serde_json::to_vec(row).expect("a row has only plain fields"));
+        cx.write_meta([ROW_PREFIX, &job.0].concat(), bytes);
+        row.pins.values().for_each(|tree| pins.acquire(cx, *tree, job));
+        before.into_values().for_each(|tree| pins.release(cx, tree, job));
+    }
+
+    /// Starts the fetches that are needed, and returns the next change that this holder should make to the record.
+    fn next_change(&self, cx: &mut Context, pins: &mut Pins, record: &JobRecord) -> Option<FilesChange> {
+        let mut change = None;
+        for (stored, copy) in record.files.copies() {
+            if !cx.is_me(&copy.holder) {
+                continue;
+            }
+            let (tree, number) = (stored.tree.id, copy.number);
+            match pins.presence(&tree) {
+                Presence::Stored if !copy.confirmed => {
+                    change = Some(FilesChange::Report { number, problem: None })
+                }
+                Presence::Unchecked if copy.confirmed => {}
+                Presence::Failed { why, .. } if copy.problem.is_none() => {
+                    change = Some(FilesChange::Report { number, problem: Some(why) });
+                }
+                _ => pins.fetch(cx, tree, sources(cx.view, record, stored.role)),
+            }
+        }
+        change.or_else(|| self.repair(cx, record))
+    }
+
+    /// The first live holder of a confirmed copy replaces the others when they are gone.
+    fn repair(&self, cx: &mut Context, record: &JobRecord) -> Option<FilesChange> {
+        // A view without this peer is not loaded yet, and an isolated peer believes everybody else to be lost.
+        if cx.view.isolated || !cx.view.members.contains_key(&cx.cfg.name) {
+            return None;
+        }
+        let leads = |stored: &&StoredTree| {
+            stored.holders().find(|home| home_alive(cx.cfg, cx.view, home)).is_some_and(|home| cx.is_me(home))
+        };
+        let (stored, plan) = record.files.trees.iter().filter(leads).find_map(|stored| {
+            Some((stored, holders::repair_plan(cx.view, &record.spec.placement, stored, &self.leaving)?))
+        })?;
+        for copy in stored.copies.iter().filter(|copy| plan.drop.contains(&copy.number)) {
+            hint(cx, &copy.holder.peer, record, true);
+        }
+        Some(FilesChange::Replan { role: stored.role, based_on: record.files.next, plan })
+    }
+
+    /// Nothing is to be changed now. Reminds the other holders, and decides when to read the record again.
+    fn rest(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let Some(followed) = self.jobs.get_mut(&job) else { return };
+        let holds = |stored: &&StoredTree| stored.copies.iter().any(|copy| cx.is_me(&copy.holder));
+        let mine: Vec<&StoredTree> = record.files.trees.iter().filter(holds).collect();
+        let copies = || mine.iter().flat_map(|stored| &stored.copies);
+        followed.partners = copies().map(|copy| copy.holder.peer.clone()).collect();
+        followed.short = mine.iter().any(|stored| {
+            stored.holders().filter(|home| !self.leaving.contains(&home.peer)).count() < usize::from(COPIES)
+        });
+        followed.orphan = false;
+        let settled = mine.iter().all(|stored| stored.durable) && copies().all(|copy| copy.confirmed);
+        // Only a holder that is done reminds others. Two that both wait would otherwise wake each other without end.
+        if !settled && record.files.copies().all(|(_, copy)| copy.confirmed || !cx.is_me(&copy.holder)) {
+            hint_holders(cx, record, false);
+        }
+        self.pause(cx, job, settled);
+    }
+
+    /// Schedules the next read, or stops following a job of which nothing is pinned.
+    fn pause(&mut self, cx: &mut Context, job: JobId, idle: bool) {
+        let Some(followed) = self.jobs.get_mut(&job) else { return };
+        if followed.row.pins.is_empty() && !followed.again {
+            self.jobs.remove(&job);
+            return;
+        }
+        let (first, most) = if idle { IDLE_PAUSE } else { BUSY_PAUSE };
+        let (last, was_idle) = followed.pause;
+        let next = if was_idle == idle && last > Span::ZERO { last.scale(2, 1).min(most) } else { first };
+        followed.pause = (next, idle);
+        let due = if followed.again { cx.now.mono } else { cx.now.mono + next };
+        self.schedule(job, due);
+    }
+}

@@ -1,0 +1,209 @@
+//! Keeps copies of jobs' code, outputs and logs on the disks that their records name.
+//!
+//! `holder` follows the records that list this disk: it pins, fetches and confirms copies, replaces lost ones, and unpins
+//! what a record has dropped. `collector` turns the results of ended attempts into trees. `pins` is the table of pinned
+//! trees that both use. The bytes themselves are moved by the data service, outside the core. See docs/files.md.
+
+mod collector;
+mod holder;
+mod pins;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use collector::Collector;
+use holder::Holder;
+use pins::Pins;
+use starling_base::{Home, JobId, PeerName, TreeId};
+use starling_model::files::{RECORD_ROOM_BYTES, Role, holders};
+use starling_model::report::{Liveness, MemberView, View};
+use starling_model::{JobRecord, JobSpec};
+use starling_protocol::api::{AttemptKey, ClientError};
+use starling_protocol::data::{DataEvent, FilesHint};
+use starling_protocol::message::Message;
+use starling_protocol::value::{Value, ValueError};
+
+use crate::context::Context;
+use crate::register::proposer::OpResult;
+
+/// The most peers that are asked for a tree which the record does not say they have.
+const GUESSES_MAX: usize = 16;
+
+/// What a register operation of this subsystem is for.
+#[derive(Debug, Clone, Copy)]
+pub enum FilesPurpose {
+    /// A holder reads or changes a job's list of copies.
+    Hold(JobId),
+    /// An attempt's outputs or logs are added to the record.
+    Add(AttemptKey),
+}
+
+/// All that this peer does for jobs' files.
+pub(crate) struct Files {
+    pins: Pins,
+    holder: Holder,
+    collector: Collector,
+}
+
+impl Files {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
+        let mut pins = Pins::default();
+        Ok(Self { holder: Holder::recover(meta, &mut pins)?, collector: Collector::recover(meta)?, pins })
+    }
+
+    /// Every tree that must not be garbage-collected.
+    pub fn pinned(&self) -> BTreeSet<TreeId> {
+        self.pins.trees().collect()
+    }
+
+    /// The number of jobs whose copies are kept although their records cannot be found.
+    pub fn orphans(&self) -> usize {
+        self.holder.orphans()
+    }
+
+    /// Does what is due. `leaving` names the members that have been lost or draining long enough to be replaced.
+    pub fn tick(&mut self, cx: &mut Context, leaving: BTreeSet<PeerName>) {
+        self.holder.tick(cx, leaving);
+        self.collector.tick(cx);
+    }
+
+    pub fn on_hint(&mut self, cx: &mut Context, hint: FilesHint) {
+        self.holder.hinted(cx, hint.birth, hint.ending);
+    }
+
+    /// The record has an attempt's exit, so its results can be collected.
+    pub fn attempt_closed(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
+        self.collector.begin(cx, key, record);
+    }
+
+    /// Whether the backend must still keep this attempt's folder.
+    pub fn needs_folder(&self, key: &AttemptKey) -> bool {
+        self.collector.needs_folder(key)
+    }
+
+    pub fn on_event(&mut self, cx: &mut Context, event: DataEvent) {
+        let jobs = match event {
+            DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
+            DataEvent::Damaged(tree) => self.pins.damaged(tree),
+            DataEvent::Collected { key, outputs, note, logs } => {
+                return self.collector.collected(cx, &mut self.pins, key, (outputs, note), logs);
+            }
+        };
+        self.holder.wake(cx, jobs);
+    }
+
+    pub fn on_result(&mut self, cx: &mut Context, purpose: FilesPurpose, result: &OpResult) {
+        match purpose {
+            FilesPurpose::Hold(job) => self.holder.on_result(cx, &mut self.pins, job, result),
+            FilesPurpose::Add(key) => {
+                // The durable pin is written before the collector lets go of its own.
+                if let OpResult::Value { value: Value::Job(record), .. } = result {
+                    hint_holders(cx, record, false);
+                    self.holder.adopt(cx, &mut self.pins, record);
+                }
+                self.collector.on_result(cx, &mut self.pins, key, result);
+            }
+        }
+    }
+}
+
+/// Tells a peer to read a job's record, unless its version would not understand that.
+fn hint(cx: &mut Context, to: &PeerName, record: &JobRecord, ending: bool) {
+    if cx.view.members.get(to).is_some_and(MemberView::serves_files) {
+        let hint = FilesHint { birth: record.birth.clone(), ending };
+        cx.send(to.clone(), Message::Files(hint), false);
+    }
+}
+
+/// Tells the holders that have yet to confirm their copy, or all of them if the record is about to be forgotten.
+pub(crate) fn hint_holders(cx: &mut Context, record: &JobRecord, ending: bool) {
+    let concerned = record.files.copies().filter(|(_, copy)| ending || !copy.confirmed);
+    let peers: BTreeSet<&PeerName> = concerned.map(|(_, copy)| &copy.holder.peer).collect();
+    for peer in peers {
+        hint(cx, peer, record, ending);
+    }
+}
+
+/// Lists a new job's code in its record, and returns the room that the record must leave for later trees.
+pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, ClientError> {
+    if record.spec.files.is_none() {
+        return Ok(0);
+    }
+    if let Some(older) = older_majority(view, record.homes()) {
+        return Err(ClientError::NoStorage(format!(
+            "{older} must be upgraded before jobs can take files along or bring outputs back"
+        )));
+    }
+    if let Some(code) = record.spec.code().copied() {
+        let plan = holders::first_plan(view, &record.spec.placement, &code.id, &record.birth.minter);
+        if plan.add.is_empty() {
+            let why =
+                "no reachable cluster within the job's regions and compliance domains can store its files";
+            return Err(ClientError::NoStorage(why.into()));
+        }
+        record.files.add(Role::Code, code, &plan);
+    }
+    Ok(RECORD_ROOM_BYTES)
+}
+
+/// The names of the replicas that cannot read a record with files, if the others are not a majority.
+pub(crate) fn older_majority(view: &View, homes: &[Home]) -> Option<String> {
+    let older: Vec<&str> =
+        homes.iter().filter(|h| predates(view, &h.peer)).map(|h| h.peer.as_str()).collect();
+    (2 * older.len() >= homes.len()).then(|| older.join(", "))
+}
+
+/// Whether a member is known to run a version without files.
+pub(crate) fn predates(view: &View, peer: &PeerName) -> bool {
+    view.members.get(peer).is_some_and(MemberView::predates_files)
+}
+
+/// Why the job cannot start for want of its code, if so.
+pub(crate) fn waits(view: &View, record: &JobRecord) -> Option<String> {
+    let code = record.files.tree(Role::Code)?;
+    let reachable = |home: &Home| {
+        view.members.get(&home.peer).is_some_and(|m| m.store == home.store && m.liveness != Liveness::Lost)
+    };
+    let names = || code.copies.iter().map(|copy| copy.holder.peer.as_str()).collect::<Vec<_>>().join(", ");
+    match (code.durable, code.holders().any(reachable)) {
+        (false, _) => Some(format!("its code is being copied to {}", names())),
+        (true, false) => {
+            Some(format!("no cluster that has its code can be reached (it was stored at {})", names()))
+        }
+        (true, true) => None,
+    }
+}
+
+/// The peers to ask for a job's code. A job of an array or group lists no copies of its own, so the peers that its parent
+/// would have chosen follow those that the record names.
+pub(crate) fn code_sources(view: &View, record: &JobRecord, spec: &JobSpec) -> Vec<PeerName> {
+    let Some(code) = spec.code() else { return Vec::new() };
+    let mut from = sources(view, record, Role::Code);
+    let guesses = holders::candidates(view, &spec.placement, &code.id, &record.birth.minter);
+    let guesses: Vec<PeerName> =
+        guesses.iter().map(|m| m.peer.clone()).filter(|p| !from.contains(p)).take(GUESSES_MAX).collect();
+    from.extend(guesses);
+    from
+}
+
+/// The peers that the record says may have a tree: those that are alive first, and confirmed copies before others.
+fn sources(view: &View, record: &JobRecord, role: Role) -> Vec<PeerName> {
+    let copies = record.files.tree(role).into_iter().flat_map(|stored| &stored.copies);
+    let mut listed: Vec<(bool, &PeerName)> =
+        copies.map(|copy| (!copy.confirmed, &copy.holder.peer)).collect();
+    if let Role::Outputs(epoch) | Role::Logs(epoch) = role {
+        let origin = record.cluster_of(epoch).filter(|origin| listed.iter().all(|(_, peer)| peer != origin));
+        listed.extend(origin.map(|origin| (true, origin)));
+    }
+    let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
+    listed.sort_by_key(|(unconfirmed, peer)| (!alive(peer), *unconfirmed));
+    listed.into_iter().map(|(_, peer)| peer.clone()).collect()
+}
+
+/// The rows of the meta table under one key prefix.
+fn rows<'m, T: serde::de::DeserializeOwned>(
+    meta: &'m BTreeMap<Vec<u8>, Vec<u8>>,
+    prefix: &'static [u8],
+) -> impl Iterator<Item = Result<T, ValueError>> + 'm {
+    let mine = meta.range(prefix.to_vec()..).take_while(move |(key, _)| key.starts_with(prefix));
+    mine.map(|(_, row)| serde_json::from_slice(row).map_err(|e| ValueError::Malformed(e.to_string())))
+}

@@ -1,0 +1,167 @@
+//! The changes to a record's list of trees. Unlike other changes they also apply after the job has ended.
+
+use serde::{Deserialize, Serialize};
+use starling_base::text::words;
+use starling_base::{Epoch, Home, WallTime};
+
+use super::holders::Plan;
+use super::{
+    COPIES_MAX, Files, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, Role, StoredTree, Tree, TreeCopy,
+};
+use crate::record::Refused;
+use crate::{JobRecord, JobState, Outcome};
+
+/// A change to the files of a job's record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FilesChange {
+    /// The cluster of an ended attempt lists its outputs, or reports that there are none.
+    AddOutputs {
+        /// The attempt.
+        epoch: Epoch,
+        /// The tree and its first holders.
+        tree: Option<(Tree, Plan)>,
+        /// What is missing, and why.
+        note: Option<String>,
+    },
+    /// The cluster of an ended attempt lists its logs.
+    AddLogs {
+        /// The attempt.
+        epoch: Epoch,
+        /// The tree.
+        tree: Tree,
+        /// Its first holders.
+        plan: Plan,
+    },
+    /// A holder adds and drops copies of one tree.
+    Replan {
+        /// The tree.
+        role: Role,
+        /// The value of [`Files::next`] on which the plan rests.
+        based_on: u64,
+        /// What changes.
+        plan: Plan,
+    },
+    /// A holder reports on its copy, which must still be listed.
+    Report {
+        /// The copy.
+        number: u64,
+        /// None confirms the copy; otherwise this says why the holder does not have it.
+        problem: Option<String>,
+    },
+    /// The job fails because its code never reached enough disks. Its submit was never acknowledged.
+    Abandon {
+        /// When.
+        at: WallTime,
+    },
+}
+
+impl Files {
+    /// Lists a tree with unconfirmed copies on the holders of `plan`.
+    pub fn add(&mut self, role: Role, tree: Tree, plan: &Plan) {
+        let copies = plan.add.iter().take(COPIES_MAX).map(|holder| self.enter(holder)).collect();
+        self.trees.push(StoredTree { role, tree, wanted: plan.wanted.max(1), durable: false, copies });
+    }
+
+    fn enter(&mut self, holder: &Home) -> TreeCopy {
+        let number = self.next;
+        self.next = number.saturating_add(1);
+        TreeCopy { number, holder: holder.clone(), confirmed: false, problem: None }
+    }
+
+    fn replan(&mut self, role: Role, plan: &Plan) -> Result<(), Refused> {
+        let added: Vec<TreeCopy> = plan.add.iter().map(|holder| self.enter(holder)).collect();
+        self.next = self.next.saturating_add(1);
+        let stored = self.trees.iter_mut().find(|stored| stored.role == role).ok_or(Refused::NoCopy)?;
+        let confirmed = stored.holders().count();
+        stored.wanted = plan.wanted.max(1);
+        stored.copies.retain(|copy| !plan.drop.contains(&copy.number));
+        stored.copies.extend(added);
+        // A planner's view of the mesh may be stale, so the record itself refuses to lose its last confirmed copy.
+        let loses_last = confirmed > 0 && stored.holders().next().is_none();
+        if loses_last || stored.copies.len() > COPIES_MAX { Err(Refused::NoCopy) } else { Ok(()) }
+    }
+
+    fn logs(&self) -> impl Iterator<Item = Epoch> {
+        self.trees.iter().filter_map(|stored| match stored.role {
+            Role::Logs(epoch) => Some(epoch),
+            _ => None,
+        })
+    }
+}
+
+impl JobRecord {
+    pub(crate) fn files_apply(&mut self, change: &FilesChange) -> Result<(), Refused> {
+        let files = &mut self.files;
+        match change {
+            FilesChange::AddOutputs { epoch, tree, note } => {
+                if files.collecting != Some(*epoch) {
+                    return Err(Refused::Stale(*epoch));
+                }
+                files.collecting = None;
+                files.outputs_note = note.as_deref().map(|note| words(note, NOTE_BYTES_MAX));
+                files.trees.retain(|stored| !matches!(stored.role, Role::Outputs(_)));
+                if let Some((tree, plan)) = tree {
+                    files.add(Role::Outputs(*epoch), *tree, plan);
+                }
+            }
+            FilesChange::AddLogs { epoch, tree, plan } => {
+                if *epoch > self.epoch || files.logs().filter(|kept| kept > epoch).count() >= LOGS_KEPT {
+                    return Err(Refused::Stale(*epoch));
+                }
+                files.add(Role::Logs(*epoch), *tree, plan);
+                if let Some(oldest) = files.logs().min().filter(|_| files.logs().count() > LOGS_KEPT) {
+                    files.trees.retain(|stored| stored.role != Role::Logs(oldest));
+                }
+            }
+            FilesChange::Replan { role, based_on, plan } => {
+                if files.next != *based_on {
+                    return Err(Refused::NoCopy);
+                }
+                files.replan(*role, plan)?;
+            }
+            FilesChange::Report { number, problem } => {
+                let mut copies = files.trees.iter_mut().flat_map(|stored| &mut stored.copies);
+                let copy = copies.find(|copy| copy.number == *number).ok_or(Refused::NoCopy)?;
+                copy.confirmed = problem.is_none();
+                copy.problem = problem.as_deref().map(|why| words(why, PROBLEM_BYTES_MAX));
+            }
+            FilesChange::Abandon { at } => {
+                if self.state.is_final() || !files.awaits_code() {
+                    return Err(Refused::NoCopy);
+                }
+                let why = "its upload never completed, so it was not accepted; submit it again";
+                self.finish(JobState::Failed, why.into(), *at);
+            }
+        }
+        for stored in &mut self.files.trees {
+            stored.durable |= stored.holders().count() >= usize::from(stored.wanted);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn files_reflects(&self, change: &FilesChange) -> bool {
+        let files = &self.files;
+        match change {
+            FilesChange::AddOutputs { epoch, .. } => files.collecting != Some(*epoch),
+            FilesChange::AddLogs { epoch, .. } => files.tree(Role::Logs(*epoch)).is_some(),
+            // Either this plan or a competing one was applied. The planner looks at the result in both cases.
+            FilesChange::Replan { based_on, .. } => files.next > *based_on,
+            FilesChange::Report { number, problem } => files.copies().any(|(_, copy)| {
+                copy.number == *number
+                    && copy.confirmed == problem.is_none()
+                    && copy.problem.is_some() == problem.is_some()
+            }),
+            FilesChange::Abandon { .. } => self.state.is_final(),
+        }
+    }
+
+    /// Notes, in the same change as the exit, that outputs will follow. Only an attempt that ends its job has outputs;
+    /// a task group cannot know that, so each of its attempts that ran to an end replaces the outputs of the last.
+    pub(crate) fn expect_outputs(&mut self, epoch: Epoch, outcome: &Outcome) {
+        let started = self.attempts.iter().any(|a| a.epoch == epoch && a.started_at.is_some());
+        let last = self.state.is_final() || (self.group_of.is_some() && *outcome != Outcome::Lost);
+        if self.spec.files.is_some() && started && last {
+            self.files.collecting = Some(epoch);
+        }
+    }
+}

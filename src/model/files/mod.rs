@@ -1,0 +1,171 @@
+//! The files that belong to a job (its code, outputs and logs), and which disks keep copies of them.
+//!
+//! Files are stored as immutable, content-addressed trees outside the record; the record only names them. Every copy
+//! is first entered in the record under a number that is never reused, then pinned and stored by its holder, and then
+//! confirmed by a change that requires the entry. A holder unpins only after it has seen its number dropped, so a late
+//! confirmation can never name deleted bytes. docs/files.md explains the protocol.
+
+mod change;
+pub mod holders;
+#[cfg(test)]
+mod tests;
+
+pub use change::FilesChange;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_base::{Bytes, Epoch, Home, PeerName, TreeId};
+
+use crate::{JobRecord, JobSpec};
+
+/// The first wire version whose peers store trees and read records of jobs with files.
+pub const WIRE_FILES: u16 = 0x530a;
+/// How many copies of a tree are kept, where that many clusters may store it.
+pub const COPIES: u8 = 2;
+/// The most copies that a record lists for one tree, including those on unreachable or failing holders.
+pub const COPIES_MAX: usize = 5;
+/// The number of attempts whose logs a record lists. Older ones are dropped.
+pub const LOGS_KEPT: usize = 3;
+/// The longest note on a tree, in bytes.
+pub const NOTE_BYTES_MAX: usize = 500;
+/// The longest description of a holder's problem, in bytes.
+pub const PROBLEM_BYTES_MAX: usize = 200;
+/// The room that a new record leaves for listing its trees and their copies.
+pub const RECORD_ROOM_BYTES: usize = 8 * 1024;
+
+/// What a job takes along and what it brings back.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct FilesSpec {
+    /// The uploaded folder, in a copy of which the job runs. If the spec also has a `workdir`, the job runs in that
+    /// folder instead at clusters that share it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<Tree>,
+    /// The paths to keep, relative to the working folder. If empty, the new and changed files of `code` are kept.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outputs: Vec<String>,
+}
+
+/// A content-addressed tree of files, and its size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Tree {
+    /// The hash of its manifest.
+    pub id: TreeId,
+    /// The number of files and symbolic links.
+    pub files: u64,
+    /// The size of all files together.
+    pub bytes: Bytes,
+}
+
+/// What a tree is to its job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case", tag = "kind", content = "epoch")]
+pub enum Role {
+    /// The uploaded folder.
+    Code,
+    /// The outputs of this attempt.
+    Outputs(Epoch),
+    /// The logs of this attempt.
+    Logs(Epoch),
+}
+
+/// One disk's copy of a tree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct TreeCopy {
+    /// Identifies the copy within its record, and is never reused.
+    pub number: u64,
+    /// The peer and disk that keep it.
+    pub holder: Home,
+    /// The holder has verified, synced and pinned it.
+    pub confirmed: bool,
+    /// Why the holder could not store it so far.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// A tree that a record needs, and its copies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StoredTree {
+    /// What it is to the job.
+    pub role: Role,
+    /// The tree.
+    pub tree: Tree,
+    /// How many confirmed copies make it durable: two, or one where only one cluster is eligible.
+    pub wanted: u8,
+    /// It has had `wanted` confirmed copies at some time. This never becomes false again.
+    pub durable: bool,
+    /// Its copies.
+    pub copies: Vec<TreeCopy>,
+}
+
+impl StoredTree {
+    /// The disks with a confirmed copy.
+    pub fn holders(&self) -> impl Iterator<Item = &Home> {
+        self.copies.iter().filter(|copy| copy.confirmed).map(|copy| &copy.holder)
+    }
+}
+
+/// The part of a job's record that lists its trees.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Files {
+    /// The next copy number. It also rises with every change of plan, which makes such changes conditional.
+    pub next: u64,
+    /// The trees.
+    pub trees: Vec<StoredTree>,
+    /// The attempt that has ended and whose cluster has yet to store its outputs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub collecting: Option<Epoch>,
+    /// What is missing from the outputs, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outputs_note: Option<String>,
+}
+
+impl Files {
+    /// Whether the record has never had a tree.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The tree with this role.
+    pub fn tree(&self, role: Role) -> Option<&StoredTree> {
+        self.trees.iter().find(|stored| stored.role == role)
+    }
+
+    /// The outputs of the last attempt that left some.
+    pub fn outputs(&self) -> Option<&StoredTree> {
+        self.trees.iter().find(|stored| matches!(stored.role, Role::Outputs(_)))
+    }
+
+    /// Every copy, with its tree.
+    pub fn copies(&self) -> impl Iterator<Item = (&StoredTree, &TreeCopy)> {
+        self.trees.iter().flat_map(|stored| stored.copies.iter().map(move |copy| (stored, copy)))
+    }
+
+    /// Whether the record has given this number out and no longer lists it. Only then may its holder unpin.
+    pub fn dropped(&self, number: u64) -> bool {
+        number < self.next && self.copies().all(|(_, copy)| copy.number != number)
+    }
+
+    /// Whether the job's own code is still on too few disks. Until it is not, the job is neither placed nor acknowledged.
+    pub fn awaits_code(&self) -> bool {
+        self.tree(Role::Code).is_some_and(|code| !code.durable)
+    }
+
+    /// Whether outputs are still being collected or copied to a second cluster.
+    pub fn copying_outputs(&self) -> bool {
+        self.collecting.is_some() || self.outputs().is_some_and(|outputs| !outputs.durable)
+    }
+}
+
+impl JobSpec {
+    /// The uploaded folder, if the job has one.
+    pub fn code(&self) -> Option<&Tree> {
+        self.files.as_ref()?.code.as_ref()
+    }
+}
+
+impl JobRecord {
+    /// The cluster that ran this attempt, while the record remembers it.
+    pub fn cluster_of(&self, epoch: Epoch) -> Option<&PeerName> {
+        self.attempts.iter().rfind(|attempt| attempt.epoch == epoch).map(|attempt| &attempt.cluster)
+    }
+}

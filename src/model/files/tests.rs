@@ -1,0 +1,1 @@
+//! Tests of the list of trees and of the choice of holders.
