@@ -1,0 +1,162 @@
+//! Writes a tree into a plain folder that may already have content.
+//!
+//! The tree is assembled in a hidden folder inside the target and then renamed into place, so a
+//! final name never holds a partial file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use futures::{Stream, TryStreamExt};
+use rustix::fs::{FileType, Stat};
+
+use crate::assembly::Assembly;
+use crate::error::{Error, ErrorKind, Result, blocking, lock};
+use crate::folder::{Folder, file_type, is_executable, try_lock};
+use crate::manifest::{Entry, Kind, Manifest};
+use crate::progress::Meter;
+use crate::reader::holds;
+
+/// The start of the name of a staging folder.
+pub(crate) const STAGING_PREFIX: &str = ".starling-partial-";
+
+/// What happens to an entry.
+#[derive(Clone, Copy, PartialEq)]
+enum Step {
+    /// The target already has it.
+    Keep,
+    Move,
+    /// It moves with a folder above it.
+    Follow,
+}
+
+struct State {
+    assembly: Assembly,
+    target: Folder,
+    steps: Vec<Step>,
+    durable: bool,
+}
+
+/// A tree on its way into a folder.
+pub(crate) struct Checkout(Arc<Mutex<State>>);
+
+impl Checkout {
+    /// Fails before anything is written if something is in the way.
+    pub async fn begin(manifest: Arc<Manifest>, path: &Path, durable: bool) -> Result<Self> {
+        let path = path.to_owned();
+        blocking(move || {
+            let opened = std::fs::create_dir_all(&path).and_then(|()| Folder::open(&path));
+            let mut target = opened.map_err(|e| Error::io("create the folder", &path, e))?;
+            let steps = plan(&manifest, &mut target)?;
+            let name = PathBuf::from(format!("{STAGING_PREFIX}{:.32}", manifest.id()));
+            let fresh = target.make_folder(&name).map_err(|e| target.error("create", &name, e))?;
+            let staging = target.subfolder(&name).map_err(|e| target.error("open", &name, e))?;
+            if !try_lock(&staging) {
+                let message = format!("another process is writing the same files to {path:?}. Wait for it");
+                return Err(Error::new(ErrorKind::Busy, message));
+            }
+            let assembly = Assembly::begin(manifest, staging, !fresh, durable, |at| steps[at] == Step::Keep)?;
+            target.require_space(assembly.unwritten())?;
+            Ok(Self(Arc::new(Mutex::new(State { assembly, target, steps, durable }))))
+        })
+        .await
+    }
+
+    pub async fn missing(&self) -> Result<Vec<u32>> {
+        let state = self.0.clone();
+        blocking(move || Ok(lock(&state).assembly.missing())).await
+    }
+
+    pub async fn write(
+        &self,
+        mut batches: impl Stream<Item = Result<bytes::Bytes>> + Unpin,
+        meter: &Meter,
+    ) -> Result<()> {
+        while let Some(batch) = batches.try_next().await? {
+            let state = self.0.clone();
+            meter.add(blocking(move || lock(&state).assembly.write(batch)).await?);
+        }
+        Ok(())
+    }
+
+    /// Moves the files into place. Nothing may be missing.
+    pub async fn finish(self) -> Result<()> {
+        blocking(move || {
+            let State { assembly, target, steps, durable } = &mut *lock(&self.0);
+            assembly.sync()?;
+            let moving =
+                assembly.manifest.entries().iter().zip(&*steps).filter(|(_, step)| **step == Step::Move);
+            let mut parents = std::collections::BTreeSet::from([Path::new("")]);
+            for (entry, _) in moving {
+                let mut rename = || {
+                    let (old, new) = (assembly.folder.locate(&entry.path)?, target.locate(&entry.path)?);
+                    io::Result::Ok(rustix::fs::renameat(old.0, old.1, new.0, new.1)?)
+                };
+                rename().map_err(|e| target.error("create", &entry.path, e))?;
+                parents.extend(entry.path.parent());
+            }
+            let staging = assembly.folder.path();
+            std::fs::remove_dir_all(staging).map_err(|e| Error::io("remove", staging, e))?;
+            for parent in parents.into_iter().filter(|_| *durable) {
+                let synced = target.directory(parent).and_then(|fd| Ok(rustix::fs::fsync(fd)?));
+                synced.map_err(|e| target.error("sync", parent, e))?;
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+fn plan(manifest: &Manifest, target: &mut Folder) -> Result<Vec<Step>> {
+    let (mut steps, mut buffer) = (Vec::new(), Vec::new());
+    let mut moved: Option<&Path> = None;
+    for entry in manifest.entries() {
+        if moved.is_some_and(|folder| entry.path.starts_with(folder)) {
+            steps.push(Step::Follow);
+            continue;
+        }
+        let found = target.stat(&entry.path).map_err(|e| target.error("read", &entry.path, e))?;
+        steps.push(match found {
+            Some(stat) if (file_type(&stat) == FileType::Directory) != (entry.kind == Kind::Folder) => {
+                return Err(in_the_way(&target.path().join(&entry.path), &stat));
+            }
+            Some(stat) if is_same(manifest, entry, &stat, target, &mut buffer) => Step::Keep,
+            _ => {
+                moved = Some(&entry.path);
+                Step::Move
+            }
+        });
+    }
+    Ok(steps)
+}
+
+fn is_same(
+    manifest: &Manifest,
+    entry: &Entry,
+    stat: &Stat,
+    target: &mut Folder,
+    buffer: &mut Vec<u8>,
+) -> bool {
+    match &entry.kind {
+        Kind::Folder => true,
+        Kind::Symlink { .. } => false,
+        Kind::File { size, executable } => {
+            file_type(stat) == FileType::RegularFile
+                && (stat.st_size as u64, is_executable(stat)) == (*size, *executable)
+                && target
+                    .read(&entry.path)
+                    .is_ok_and(|file| entry.chunks.clone().all(|at| holds(&file, manifest.chunk(at), buffer)))
+        }
+    }
+}
+
+fn in_the_way(path: &Path, stat: &Stat) -> Error {
+    let (found, needed) = match file_type(stat) {
+        FileType::Directory => ("a folder", "a file"),
+        FileType::Symlink => ("a symlink", "a folder"),
+        _ => ("a file", "a folder"),
+    };
+    let message =
+        format!("{path:?} is {found}, but {needed} belongs there. Move it, or choose another folder");
+    Error::new(ErrorKind::InTheWay, message)
+}

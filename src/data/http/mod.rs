@@ -1,0 +1,24 @@
+//! Moves trees over HTTP/1.1, on any stream that the caller provides.
+//!
+//! There are four requests, all `POST PREFIX/TREE/ACTION`. Bodies are sequences of [`wire`] frames.
+//!
+//! | action | request | answer |
+//! |---|---|---|
+//! | `pages` | the hashes of wanted manifest pages | those pages |
+//! | `chunks` | the positions of wanted chunks | batches of those chunks |
+//! | `offer` | manifest pages | the pages or chunks that the store wants next, or that it is done |
+//! | `upload` | batches of chunks | nothing |
+//!
+//! A writer repeats `offer`, and sends what it is asked for, until the store says that it is done.
+
+mod connection;
+mod idle;
+mod remote;
+mod route;
+mod server;
+pub(crate) mod wire;
+
+pub use self::remote::Remote;
+pub use self::route::Route;
+pub use self::server::{handle, serve};
+pub use self::wire::Body;

@@ -1,0 +1,159 @@
+//! Answers requests for the trees of a store.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::idle::{IDLE, Watched};
+use super::route::{Action, Route};
+use super::wire::{self, Body, CHUNKS_WANTED_MAX, Frame, MEDIA_TYPE, UPLOAD_BYTES, unexpected};
+use crate::error::{Error, ErrorKind, Result, blocking};
+use crate::limits::Limits;
+use crate::manifest::pages::WANTED_MAX;
+use crate::progress::Meter;
+use crate::reader::BATCH_BYTES_MAX;
+use crate::store::{Need, Receiver, Store};
+
+const HEARTBEAT: Duration = Duration::from_secs(5);
+/// An hour of heartbeats; a disk that takes longer is taken to be stuck.
+const HEARTBEATS_MAX: u32 = 720;
+/// Pages of an offer beyond this size are dropped, and asked for again in the next round.
+const OFFER_BYTES_MAX: usize = 8 << 20;
+
+type Frames = BoxStream<'static, Result<Frame>>;
+
+/// Answers one request that the caller has allowed. `limits` apply to a tree that is written.
+///
+/// Bodies are streamed in both directions, so the caller must not buffer them or limit their time.
+pub async fn handle<B>(store: &Store, route: Route, limits: Limits, body: B) -> Response<Body>
+where
+    B: hyper::body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    match answer(store, route, limits, wire::frames(wire::boxed(body), IDLE)).await {
+        Ok(body) => {
+            let mut response = Response::new(body);
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
+            response
+        }
+        Err(error) => error.response(),
+    }
+}
+
+/// Serves HTTP/1.1 on one stream until it closes or is silent for a minute.
+pub async fn serve<S, F, Fut>(stream: S, answer: F) -> Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+    F: Fn(Request<Incoming>) -> Fut,
+    Fut: Future<Output = Response<Body>>,
+{
+    let service = service_fn(move |request| futures::FutureExt::map(answer(request), Ok::<_, Infallible>));
+    let stream = TokioIo::new(Watched::new(stream, IDLE, Arc::default()));
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    builder.auto_date_header(false);
+    builder.serve_connection(stream, service).await.map_err(|error| wire::broken(&error))
+}
+
+async fn answer(store: &Store, route: Route, limits: Limits, mut request: Frames) -> Result<Body> {
+    match route.action {
+        Action::Pages => {
+            let Frame::WantPages(hashes) = only_frame(request).await? else { return Err(unexpected()) };
+            let manifest = store.hold_for_reading(route.tree)?.manifest().await?;
+            blocking(move || {
+                let mut bytes = 0;
+                let pages = hashes.iter().take(WANTED_MAX).filter_map(|hash| manifest.pages().get(hash));
+                let fitting = pages.take_while(|page| {
+                    bytes += page.len();
+                    bytes <= OFFER_BYTES_MAX
+                });
+                Ok(wire::whole(fitting.map(Frame::Page)))
+            })
+            .await
+        }
+        Action::Chunks => {
+            let Frame::WantChunks(chunks) = only_frame(request).await? else { return Err(unexpected()) };
+            let reader = store.hold_for_reading(route.tree)?.reader().await?;
+            if chunks.last().is_some_and(|last| *last as usize >= reader.manifest.chunks().len()) {
+                return Err(unexpected());
+            }
+            let batches = reader.stream(chunks);
+            Ok(wire::body(
+                batches.map(|batch| batch.map_or_else(Frame::Failed, |batch| Frame::Batch(batch.bytes))),
+            ))
+        }
+        Action::Offer => {
+            let (mut pages, mut bytes) = (Vec::new(), 0);
+            while let Some(frame) = request.try_next().await? {
+                let page = frame.into_page()?;
+                bytes += page.len() + size_of::<Bytes>();
+                if bytes <= OFFER_BYTES_MAX {
+                    pages.push(page);
+                } else if bytes as u64 > UPLOAD_BYTES {
+                    return Err(too_long());
+                }
+            }
+            Ok(offer(store.receiver(route.tree, limits).await?, pages))
+        }
+        Action::Upload => {
+            let mut bytes = 0;
+            let mut batches = request.and_then(move |frame| {
+                std::future::ready(frame.into_batch().and_then(|batch| {
+                    bytes += batch.len() as u64 + 1;
+                    if bytes > UPLOAD_BYTES + 2 * BATCH_BYTES_MAX as u64 {
+                        Err(too_long())
+                    } else {
+                        Ok(batch)
+                    }
+                }))
+            });
+            let receiver = store.receiver(route.tree, limits).await?;
+            let written = receiver.write(&mut batches, &Meter::new(|_| {})).await;
+            // A client that is cut off while it sends would see a reset in place of the error.
+            while written.is_err() && matches!(batches.next().await, Some(Ok(_))) {}
+            written.map(|()| wire::whole([]))
+        }
+    }
+}
+
+fn too_long() -> Error {
+    Error::new(ErrorKind::TooLarge, "the request is larger than the tree protocol allows")
+}
+
+async fn only_frame(mut request: Frames) -> Result<Frame> {
+    match (request.try_next().await?, request.try_next().await?) {
+        (Some(frame), None) => Ok(frame),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Reusing and syncing a large tree can take minutes, so heartbeats precede the answer.
+fn offer(receiver: Receiver, pages: Vec<Bytes>) -> Body {
+    let work = Box::pin(async move {
+        match receiver.advance(pages).await {
+            Ok(Need::Pages(hashes)) => Frame::WantPages(hashes),
+            Ok(Need::Chunks(_, mut chunks)) => {
+                chunks.truncate(CHUNKS_WANTED_MAX);
+                Frame::WantChunks(chunks)
+            }
+            Ok(Need::Nothing(_)) => Frame::Done,
+            Err(error) => Frame::Failed(error),
+        }
+    });
+    wire::body(stream::unfold(Some((work, 0)), |state| async move {
+        let (mut work, beats) = state?;
+        Some(match tokio::time::timeout(HEARTBEAT, &mut work).await {
+            Ok(answer) => (answer, None),
+            Err(_) if beats < HEARTBEATS_MAX => (Frame::Heartbeat, Some((work, beats + 1))),
+            Err(_) => (Frame::Failed(Error::new(ErrorKind::Io, "the store's disk does not answer")), None),
+        })
+    }))
+}

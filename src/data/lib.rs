@@ -1,0 +1,35 @@
+//! Content-addressed trees of files: their manifest, their store, and their transfer over HTTP.
+//!
+//! A tree is an immutable folder, named by the hash of its [`Manifest`]. A [`Scan`] describes a
+//! folder as a tree. A [`Store`] keeps complete trees on disk. A [`Remote`] moves trees to and from
+//! a store that is served by [`handle`]. Only missing chunks travel, every chunk is verified
+//! whenever it is read or received, and an interrupted transfer resumes.
+//!
+//! The crate knows nothing of jobs or peers. Its `async` functions need a tokio runtime and do
+//! their file I/O on blocking threads; dropping one cancels it.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod assembly;
+mod checkout;
+mod chunker;
+mod error;
+mod folder;
+mod http;
+mod limits;
+mod manifest;
+mod progress;
+mod reader;
+mod scan;
+mod store;
+#[cfg(test)]
+mod tests;
+
+pub use error::{Error, ErrorKind, Result};
+pub use http::{Body, Remote, Route, handle, serve};
+pub use limits::Limits;
+pub use manifest::{Entry, Kind, Manifest};
+pub use progress::{Progress, Transfer};
+pub use reader::FileStream;
+pub use scan::{Outputs, Scan, SkipReason, Skipped, UploadOptions, scan_files, scan_outputs, scan_upload};
+pub use store::{Collected, Hold, Store, StoreConfig, StoredTree};

@@ -1,0 +1,200 @@
+//! Reads verified chunks from the files of a tree, in batches.
+//!
+//! A batch is a sequence of chunks, each preceded by its `u32` position in the manifest. It is the
+//! unit of disk work and of the wire, so many small files cost one thread switch and one frame.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use rustix::io::Errno;
+
+use crate::chunker::{CHUNK_MAX, hash};
+use crate::error::{Error, ErrorKind, Result};
+use crate::folder::Folder;
+use crate::manifest::{Chunk, Entry, Kind, Manifest};
+
+/// A batch ends with the chunk that takes it to this size, or to [`BATCH_CHUNKS`].
+const BATCH_BYTES: usize = 1 << 20;
+const BATCH_CHUNKS: usize = 512;
+pub(crate) const BATCH_BYTES_MAX: usize = BATCH_BYTES + 4 + CHUNK_MAX;
+
+/// The verified content of one file.
+pub type FileStream = BoxStream<'static, Result<Bytes>>;
+
+/// Where the files of a tree are.
+pub(crate) enum Files {
+    /// At their paths below one folder.
+    Folder(Folder),
+    /// Anywhere: the file on disk for each path in the tree.
+    Listed(Arc<BTreeMap<PathBuf, PathBuf>>),
+}
+
+/// Makes the error for a file that does not match the manifest.
+pub(crate) type OnMismatch = Box<dyn Fn(&Path) -> Error + Send>;
+
+/// Reads the chunks of one tree.
+pub(crate) struct Reader {
+    pub manifest: Arc<Manifest>,
+    pub files: Files,
+    mismatch: OnMismatch,
+    open: Option<(u32, File)>,
+}
+
+impl Reader {
+    pub fn new(manifest: Arc<Manifest>, files: Files, mismatch: OnMismatch) -> Self {
+        Self { manifest, files, mismatch, open: None }
+    }
+
+    /// Fills `buffer`, which has the chunk's length, and verifies it.
+    pub fn read(&mut self, chunk: &Chunk, buffer: &mut [u8]) -> Result<()> {
+        let read = self.file(chunk).and_then(|file| file.read_exact_at(buffer, chunk.offset));
+        let path = &self.manifest.file_of(chunk).path;
+        match read {
+            Ok(()) if hash(buffer) == chunk.hash => Ok(()),
+            Err(error) if !is_mismatch(&error) => Err(Error::io("read", path, error)),
+            _ => Err((self.mismatch)(path)),
+        }
+    }
+
+    fn file(&mut self, chunk: &Chunk) -> io::Result<&File> {
+        let path = &self.manifest.file_of(chunk).path;
+        let file = match (self.open.take(), &mut self.files) {
+            (Some((entry, file)), _) if entry == chunk.entry => file,
+            (_, Files::Folder(folder)) => folder.read(path)?,
+            (_, Files::Listed(files)) => open_listed(files.get(path).ok_or(Errno::NOENT)?)?,
+        };
+        Ok(&self.open.insert((chunk.entry, file)).1)
+    }
+
+    /// Reads a batch from the start of `chunks`, and says how many chunks it holds.
+    fn batch(&mut self, chunks: &[u32]) -> Result<(Batch, usize)> {
+        let manifest = self.manifest.clone();
+        let (mut count, mut size) = (0, 0);
+        while count < chunks.len().min(BATCH_CHUNKS) && size < BATCH_BYTES {
+            size += 4 + manifest.chunk(chunks[count]).len as usize;
+            count += 1;
+        }
+        let (mut bytes, mut at) = (vec![0; size], 0);
+        for index in &chunks[..count] {
+            let chunk = manifest.chunk(*index);
+            let end = at + 4 + chunk.len as usize;
+            bytes[at..at + 4].copy_from_slice(&index.to_be_bytes());
+            self.read(chunk, &mut bytes[at + 4..end])?;
+            at = end;
+        }
+        Ok((Batch { bytes: bytes.into(), content: (size - 4 * count) as u64 }, count))
+    }
+
+    /// Streams these chunks. One batch is read ahead, and no thread waits for a slow consumer.
+    pub fn stream(self, chunks: Vec<u32>) -> impl Stream<Item = Result<Batch>> + Send + Unpin + 'static {
+        let chunks: Arc<[u32]> = chunks.into();
+        let start = move |mut reader: Self, from: usize| {
+            let chunks = chunks.clone();
+            (from < chunks.len()).then(|| {
+                tokio::task::spawn_blocking(move || {
+                    reader.batch(&chunks[from..]).map(|(batch, count)| (batch, reader, from + count))
+                })
+            })
+        };
+        Box::pin(stream::try_unfold((start(self, 0), start), |(reading, start)| async move {
+            let Some(reading) = reading else { return Ok(None) };
+            let (batch, reader, next) = reading.await??;
+            Ok(Some((batch, (start(reader, next), start))))
+        }))
+    }
+}
+
+/// Opens a file that the caller named by its own path. A link at the end is not followed, because a
+/// job could replace its log with one.
+pub(crate) fn open_listed(path: &Path) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
+/// Whether a failed read says something about the file, unlike a lack of descriptors or permission.
+pub(crate) fn is_mismatch(error: &io::Error) -> bool {
+    use Errno as E;
+    let about_the_file = [E::NOENT, E::NOTDIR, E::ISDIR, E::LOOP, E::SPIPE, E::NXIO, E::IO];
+    error.kind() == io::ErrorKind::UnexpectedEof
+        || Errno::from_io_error(error).is_some_and(|errno| about_the_file.contains(&errno))
+}
+
+/// A batch and the size of its chunks.
+pub(crate) struct Batch {
+    pub bytes: Bytes,
+    pub content: u64,
+}
+
+/// Splits a batch from an untrusted source into verified chunks.
+pub(crate) fn unpack(manifest: &Manifest, mut batch: Bytes) -> Result<Vec<(u32, Bytes)>> {
+    let mut chunks = Vec::new();
+    while !batch.is_empty() {
+        let found = batch.try_get_u32().ok().and_then(|at| Some((at, manifest.chunks().get(at as usize)?)));
+        let (index, chunk) = found
+            .filter(|(_, chunk)| chunk.len as usize <= batch.len())
+            .ok_or_else(|| Error::invalid("the sender sent a chunk that the tree does not have"))?;
+        let bytes = batch.split_to(chunk.len as usize);
+        if hash(&bytes) != chunk.hash {
+            let path = &manifest.file_of(chunk).path;
+            let message = format!("a chunk of {path:?} arrived corrupt and was discarded. Try again");
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
+        chunks.push((index, bytes));
+    }
+    Ok(chunks)
+}
+
+/// Whether an open file holds this chunk.
+pub(crate) fn holds(file: &File, chunk: &Chunk, buffer: &mut Vec<u8>) -> bool {
+    let buffer = sized(buffer, chunk);
+    file.read_exact_at(buffer, chunk.offset).is_ok() && hash(buffer) == chunk.hash
+}
+
+/// A part of a reusable buffer with the length of a chunk.
+pub(crate) fn sized<'a>(buffer: &'a mut Vec<u8>, chunk: &Chunk) -> &'a mut [u8] {
+    if buffer.len() < chunk.len as usize {
+        *buffer = vec![0; (chunk.len as usize).next_power_of_two()];
+    }
+    &mut buffer[..chunk.len as usize]
+}
+
+/// The chunks of a file from the one that holds `offset`.
+pub(crate) fn chunks_from(manifest: &Manifest, path: &Path, offset: u64) -> Result<Vec<u32>> {
+    let Some(Entry { kind: Kind::File { .. }, chunks, .. }) = manifest.entry(path) else {
+        return Err(Error::new(ErrorKind::NotFound, format!("the tree has no file {path:?}")));
+    };
+    let ends_later = |chunk: &Chunk| chunk.offset + u64::from(chunk.len) > offset;
+    Ok(chunks.clone().filter(|index| ends_later(manifest.chunk(*index))).collect())
+}
+
+/// Turns the batches of [`chunks_from`] into the file's bytes. A stream that ends early is an error.
+pub(crate) fn file_stream(
+    manifest: Arc<Manifest>,
+    chunks: Vec<u32>,
+    offset: u64,
+    batches: BoxStream<'static, Result<Bytes>>,
+) -> FileStream {
+    let verifying = manifest.clone();
+    let verified = batches.and_then(move |batch| {
+        let manifest = verifying.clone();
+        crate::error::blocking(move || Ok(stream::iter(unpack(&manifest, batch)?.into_iter().map(Ok))))
+    });
+    let state = (verified.try_flatten().boxed(), chunks.into_iter(), manifest);
+    stream::try_unfold(state, move |(mut arriving, mut expected, manifest)| async move {
+        let Some(wanted) = expected.next() else { return Ok(None) };
+        let arrived: Result<Option<(u32, Bytes)>> = arriving.try_next().await;
+        let Some((_, bytes)) = arrived?.filter(|(index, _)| *index == wanted) else {
+            return Err(Error::new(ErrorKind::Network, "the file did not arrive whole. Try again"));
+        };
+        let skip = offset.saturating_sub(manifest.chunk(wanted).offset) as usize;
+        Ok(Some((bytes.slice(skip..), (arriving, expected, manifest))))
+    })
+    .boxed()
+}

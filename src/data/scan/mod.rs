@@ -1,0 +1,153 @@
+//! Describes files on disk as a tree: a folder to upload, a job's outputs, or a list of files.
+
+mod outputs;
+mod report;
+mod rules;
+mod upload;
+mod walk;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Seek};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use starling_base::TreeId;
+
+pub use self::outputs::{Outputs, scan_files, scan_outputs};
+use self::report::Report;
+pub use self::report::{SkipReason, Skipped};
+pub use self::upload::{UploadOptions, scan_upload};
+use crate::chunker::{Chunker, Hash};
+use crate::error::{Error, ErrorKind, Result};
+use crate::folder::Folder;
+use crate::manifest::{Kind, Manifest, write_entry};
+use crate::progress::Progress;
+use crate::reader::{Files, Reader};
+
+/// A file that changes while it is hashed is read this many times before it is given up.
+const HASH_TRIES: u32 = 3;
+
+/// A tree whose content is still in the files that were scanned.
+///
+/// Those files are verified again when they are sent. One that was overwritten, truncated or
+/// removed by then fails the upload. One that only grew, like a log, is sent as it was scanned.
+#[derive(Debug, Clone)]
+pub struct Scan {
+    manifest: Arc<Manifest>,
+    origin: Origin,
+    report: Arc<Report>,
+}
+
+#[derive(Debug, Clone)]
+enum Origin {
+    Folder(PathBuf),
+    Listed(Arc<BTreeMap<PathBuf, PathBuf>>),
+}
+
+/// An entry with the lengths and hashes of its chunks.
+type Hashed = (Kind, Vec<(u32, Hash)>);
+
+impl Scan {
+    /// The tree's name.
+    pub fn id(&self) -> TreeId {
+        self.manifest.id()
+    }
+
+    /// What the tree holds.
+    pub fn manifest(&self) -> &Arc<Manifest> {
+        &self.manifest
+    }
+
+    /// Up to 1,000 paths that were left out, losses first. A skipped folder is one item.
+    pub fn skipped(&self) -> &[Skipped] {
+        self.report.items()
+    }
+
+    /// How many paths were left out, including those that [`Self::skipped`] does not list.
+    pub fn skipped_count(&self) -> u64 {
+        self.report.count()
+    }
+
+    /// Blocks.
+    pub(crate) fn reader(&self) -> Result<Reader> {
+        let files = match &self.origin {
+            Origin::Listed(files) => Files::Listed(files.clone()),
+            Origin::Folder(path) => {
+                Files::Folder(Folder::open(path).map_err(|e| Error::io("open", path, e))?)
+            }
+        };
+        Ok(Reader::new(self.manifest.clone(), files, Box::new(Error::changed)))
+    }
+
+    fn new(entries: BTreeMap<PathBuf, Hashed>, origin: Origin, report: Report) -> Result<Self> {
+        let mut records = Vec::new();
+        for (path, (kind, chunks)) in entries {
+            write_entry(&mut records, &path, &kind, &chunks);
+        }
+        Ok(Self {
+            manifest: Arc::new(Manifest::from_records(records.into())?),
+            origin,
+            report: Arc::new(report),
+        })
+    }
+}
+
+/// Opens the folder to scan under its real path.
+fn open_root(path: &Path) -> Result<Folder> {
+    path.canonicalize().and_then(|real| Folder::open(&real)).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+            Error::new(ErrorKind::NotFound, format!("there is no folder {path:?}. Check the path"))
+        }
+        _ => Error::io("open", path, error),
+    })
+}
+
+/// Hashes files and reports the progress.
+struct Hasher<'a> {
+    chunker: Chunker,
+    progress: Progress,
+    report: &'a dyn Fn(Progress),
+}
+
+impl<'a> Hasher<'a> {
+    fn new(total: u64, report: &'a dyn Fn(Progress)) -> Self {
+        Self { chunker: Chunker::new(), progress: Progress { done: 0, total }, report }
+    }
+
+    /// Hashes an entry that a walk found. `None` means that it keeps changing.
+    fn entry(&mut self, folder: &mut Folder, path: &Path, kind: Kind) -> io::Result<Option<Hashed>> {
+        match kind {
+            Kind::File { .. } => self.file(folder.read(path)?),
+            other => Ok(Some((other, Vec::new()))),
+        }
+    }
+
+    fn file(&mut self, mut file: File) -> io::Result<Option<Hashed>> {
+        let version = |meta: &std::fs::Metadata| (meta.len(), meta.mtime(), meta.mtime_nsec());
+        let done = self.progress.done;
+        for _ in 0..HASH_TRIES {
+            let before = file.metadata()?;
+            if !before.is_file() {
+                break;
+            }
+            let mut chunks = Vec::new();
+            let read = self.chunker.cut(&file, before.len(), |len, hash| {
+                chunks.push((len, hash));
+                self.progress.done = self.progress.total.min(self.progress.done + u64::from(len));
+                (self.report)(self.progress);
+            });
+            match read {
+                Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
+                Ok(()) if version(&file.metadata()?) == version(&before) => {
+                    let kind = Kind::File { size: before.len(), executable: before.mode() & 0o100 != 0 };
+                    return Ok(Some((kind, chunks)));
+                }
+                _ => file.rewind()?,
+            }
+            self.progress.done = done;
+        }
+        Ok(None)
+    }
+}

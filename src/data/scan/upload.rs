@@ -1,0 +1,145 @@
+//! Scans a project folder for upload.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use starling_base::Bytes;
+
+use super::rules::{Ignores, is_secret, is_state_folder};
+use super::walk::{Filter, Walk};
+use super::{Hasher, Origin, Scan, SkipReason, open_root};
+use crate::error::{Error, ErrorKind, Result};
+use crate::limits::{Limits, Size};
+use crate::manifest::Kind;
+use crate::progress::Progress;
+
+/// How many of the largest entries an error names.
+const LARGEST_NAMED: usize = 5;
+
+/// How a folder is scanned for upload.
+#[derive(Debug, Clone)]
+pub struct UploadOptions {
+    /// The user did not name the folder: credentials are skipped, and a home folder or `/` is refused.
+    pub implicit: bool,
+    /// A larger folder is an error.
+    pub limits: Limits,
+    /// The user's home folder, by default `$HOME`.
+    pub home: Option<PathBuf>,
+}
+
+impl Default for UploadOptions {
+    fn default() -> Self {
+        Self { implicit: false, limits: Limits::default(), home: std::env::home_dir() }
+    }
+}
+
+/// Lists and hashes a folder. Blocks.
+///
+/// `.gitignore` and `.starlingignore` apply, and `.git` and peers' state folders are left out. The
+/// limits are checked before any file is read.
+pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Progress)) -> Result<Scan> {
+    let root = open_root(folder)?;
+    check_root(root.path(), options)?;
+    let mut filter = UploadFilter { ignores: Ignores::above(root.path())?, implicit: options.implicit };
+    let mut walk = Walk::new(root, options.limits);
+    walk.descend(Path::new(""), &mut filter)?;
+    let size = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size()));
+    if walk.truncated || options.limits.check(size).is_err() {
+        return Err(too_large(&walk, size, options.limits));
+    }
+    let mut hasher = Hasher::new(size.bytes, &progress);
+    let mut entries = BTreeMap::new();
+    for (path, kind) in walk.found {
+        let hashed = hasher.entry(&mut walk.root, &path, kind).map_err(|e| unreadable(&path, e))?;
+        let hashed = hashed.ok_or_else(|| Error::changed(&path))?;
+        entries.insert(path, hashed);
+    }
+    let scan = Scan::new(entries, Origin::Folder(walk.root.path().to_owned()), walk.report)?;
+    // Files may have grown since the walk.
+    options.limits.check(scan.manifest.size())?;
+    Ok(scan)
+}
+
+fn check_root(root: &Path, options: &UploadOptions) -> Result<()> {
+    let refused = |message: String| Err(Error::new(ErrorKind::Refused, message));
+    if let Some(state) = root.ancestors().find(|folder| is_state_folder(folder)) {
+        let why = "which holds the peer's keys and is never uploaded";
+        return refused(format!("{root:?} is in the state folder {state:?}, {why}. Use another folder"));
+    }
+    let own_home = options.home.as_ref().and_then(|home| home.canonicalize().ok());
+    let is_home = own_home.is_some_and(|home| home.starts_with(root))
+        || ["/", "/home", "/root"].iter().any(|path| root == Path::new(path))
+        || root.parent() == Some(Path::new("/home"));
+    if options.implicit && is_home {
+        let next = "Change to the project's folder, or name a folder with --workdir";
+        return refused(format!("{root:?} is or holds a home folder, so it is not uploaded unasked. {next}"));
+    }
+    Ok(())
+}
+
+struct UploadFilter {
+    ignores: Ignores,
+    implicit: bool,
+}
+
+impl Filter for UploadFilter {
+    fn enter(&mut self, folder: &Path) -> Result<()> {
+        self.ignores.enter(folder)
+    }
+
+    fn skip(&self, _: &Path, name: &OsStr, is_folder: bool) -> Option<SkipReason> {
+        if name == ".git" {
+            return Some(SkipReason::Git);
+        }
+        let secret = || (self.implicit && is_secret(name)).then_some(SkipReason::Secret);
+        self.ignores.reason(name, is_folder).or_else(secret)
+    }
+
+    fn unreadable(&self, path: &Path, error: io::Error) -> Result<()> {
+        Err(unreadable(path, error))
+    }
+}
+
+fn unreadable(path: &Path, error: io::Error) -> Error {
+    if error.kind() == io::ErrorKind::NotFound {
+        return Error::changed(path);
+    }
+    let next = "Make it readable, or list it in .starlingignore";
+    Error::new(ErrorKind::Io, format!("cannot read {path:?}: {error}. {next}"))
+}
+
+/// Names the top-level entries that take most of whichever limit was passed.
+fn too_large(walk: &Walk, size: Size, limits: Limits) -> Error {
+    let by_bytes = size.bytes > limits.bytes;
+    // For each top-level name: the deepest path that holds all of its files, and their size.
+    let mut tops: BTreeMap<&OsStr, (Option<&Path>, Size)> = BTreeMap::new();
+    for (path, kind) in &walk.found {
+        let (common, sum) = tops.entry(path.iter().next().unwrap_or_default()).or_default();
+        *sum = sum.plus(kind.size());
+        if *kind != Kind::Folder {
+            *common = common.unwrap_or(path).ancestors().find(|above| path.starts_with(above));
+        }
+    }
+    let mut tops: Vec<_> =
+        tops.into_iter().map(|(top, (path, sum))| (path.unwrap_or(top.as_ref()), sum)).collect();
+    tops.sort_by_key(|(_, sum)| {
+        std::cmp::Reverse(if by_bytes { sum.bytes } else { sum.files + sum.folders })
+    });
+    let describe = |(path, sum): &(&Path, Size)| match sum.files {
+        1 => format!("{path:?} ({})", Bytes(sum.bytes)),
+        files => format!("{path:?} ({} in {files} files)", Bytes(sum.bytes)),
+    };
+    let largest: Vec<String> = tops.iter().take(LARGEST_NAMED).map(describe).collect();
+    let excess = match limits.check(size) {
+        Err(error) if !walk.truncated => error.message,
+        _ => format!("the upload has over {} entries; the limit is {} files", walk.found.len(), limits.files),
+    };
+    let next =
+        "List what the job does not need in .starlingignore, or raise the limit in the peer's [data] section";
+    Error::new(
+        ErrorKind::TooLarge,
+        format!("{excess}. The largest entries are {}. {next}", largest.join(", ")),
+    )
+}

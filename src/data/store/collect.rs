@@ -1,0 +1,153 @@
+//! Deletes the trees that are neither pinned, held nor recently used.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use starling_base::TreeId;
+
+use super::{COMPLETE, INCOMING, Slot, State, Store, TRASH, modified, now, trees_in};
+use crate::error::{Error, Result, lock};
+use crate::folder::sync_path;
+
+/// An interrupted transfer can be resumed for this long, or for the cache time if that is shorter.
+const RESUME_TIME: Duration = Duration::from_secs(3600);
+
+/// What a collection deleted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Collected {
+    /// The number of complete trees.
+    pub trees: u64,
+    /// The sum of their sizes. Less is freed where other trees share their files.
+    pub bytes: u64,
+}
+
+fn age(time: SystemTime) -> Duration {
+    now().duration_since(time).unwrap_or_default()
+}
+
+impl State {
+    fn is_unpinned(&self, tree: &TreeId) -> bool {
+        self.pins_known && !self.pinned.contains(tree)
+    }
+
+    fn is_cache(&self, tree: &TreeId, slot: &Slot) -> bool {
+        self.is_unpinned(tree) && Arc::strong_count(&slot.holds) == 1
+    }
+}
+
+impl Store {
+    /// Deletes cached trees that are too old or exceed the cache's size, and the leftovers of
+    /// interrupted transfers. Blocks.
+    pub fn collect(&self) -> Result<Collected> {
+        self.save_times_of_use();
+        self.evict(0)
+    }
+
+    /// The same, and at least `extra` bytes of the cache if it has them.
+    pub(super) fn evict(&self, extra: u64) -> Result<Collected> {
+        let config = self.0.config;
+        let state = lock(&self.0.state);
+        let cache = state.trees.iter().filter(|(tree, slot)| state.is_cache(tree, slot));
+        let mut cache: Vec<_> = cache.map(|(tree, slot)| (slot.used, slot.bytes, *tree)).collect();
+        drop(state);
+        cache.sort_unstable();
+        let total: u64 =
+            cache.iter().map(|(_, bytes, _)| bytes).fold(0, |sum, bytes| sum.saturating_add(*bytes));
+        let excess = total.saturating_sub(config.cache_bytes).max(extra);
+        let mut collected = Collected::default();
+        for (used, bytes, tree) in cache {
+            if (collected.bytes < excess || age(used) >= config.cache_time) && self.remove(tree)? {
+                collected.trees += 1;
+                collected.bytes = collected.bytes.saturating_add(bytes);
+            }
+        }
+        if collected.trees > 0 {
+            self.index_collected();
+            // Otherwise a crash could bring back a tree whose files are deleted.
+            sync_path(&self.0.folder.join(COMPLETE))?;
+        }
+        self.remove_leftovers(if extra > 0 { Duration::ZERO } else { RESUME_TIME.min(config.cache_time) })?;
+        self.empty_trash()?;
+        Ok(collected)
+    }
+
+    /// Checks again under the lock, so that a tree is either held or gone, never both.
+    fn remove(&self, tree: TreeId) -> Result<bool> {
+        let mut renames = lock(&self.0.renames);
+        let mut state = lock(&self.0.state);
+        let unused = |slot: &Slot| state.is_cache(&tree, slot) && age(slot.used) >= self.0.config.grace;
+        if !state.trees.get(&tree).is_some_and(unused) {
+            return Ok(false);
+        }
+        state.trees.remove(&tree);
+        drop(state);
+        self.move_to_trash(&self.path(COMPLETE, tree), &mut renames).map(|()| true)
+    }
+
+    fn remove_leftovers(&self, older_than: Duration) -> Result<()> {
+        for (tree, path) in trees_in(&self.0.folder.join(INCOMING))? {
+            let sessions = self.live_sessions();
+            let unpinned = lock(&self.0.state).is_unpinned(&tree);
+            if sessions.contains_key(&tree) {
+                set_modified(&path, now());
+            } else if unpinned && age(modified(&path)) >= older_than.max(self.0.config.grace) {
+                self.move_to_trash(&path, &mut lock(&self.0.renames))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Does nothing if the path does not exist.
+    pub(super) fn move_to_trash(&self, path: &Path, renames: &mut u64) -> Result<()> {
+        let target = loop {
+            *renames += 1;
+            let target = self.0.folder.join(TRASH).join(renames.to_string());
+            if !target.exists() {
+                break target;
+            }
+        };
+        match fs::rename(path, target) {
+            // A full disk may refuse even the rename. Without its manifest, a half-deleted tree opens as damaged.
+            Err(_) if path.exists() => {
+                let _ = fs::remove_file(path.join(super::MANIFEST));
+                fs::remove_dir_all(path).map_err(|e| Error::io("remove", path, e))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn empty_trash(&self) -> Result<()> {
+        let trash = self.0.folder.join(TRASH);
+        for entry in fs::read_dir(&trash).map_err(|e| Error::io("read", &trash, e))?.flatten() {
+            match fs::remove_dir_all(entry.path()) {
+                // Another thread is emptying the trash too.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                removed => removed.map_err(|e| Error::io("remove", &entry.path(), e))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts a hold as a use, and writes down the times of use for the next start.
+    fn save_times_of_use(&self) {
+        let mut changed = Vec::new();
+        for (tree, slot) in &mut lock(&self.0.state).trees {
+            if Arc::strong_count(&slot.holds) > 1 {
+                slot.used = now();
+            }
+            if std::mem::replace(&mut slot.saved, slot.used) != slot.used {
+                changed.push((*tree, slot.used));
+            }
+        }
+        for (tree, used) in changed {
+            set_modified(&self.path(COMPLETE, tree), used);
+        }
+    }
+}
+
+/// A failure only makes a tree look older than it is.
+fn set_modified(path: &Path, time: SystemTime) {
+    let _ = File::open(path).and_then(|folder| folder.set_modified(time));
+}

@@ -1,0 +1,183 @@
+//! The store: round trips, checkouts into used folders, corruption and collection.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+
+use futures::TryStreamExt;
+
+use super::*;
+
+#[tokio::test]
+async fn every_kind_of_entry_and_name_survives_a_restart() {
+    let (folder, disk) = (awkward_folder(), Disk::new());
+    write(folder.path(), "zeros", vec![0; 9 * MIB]);
+    let scan = disk.add(folder.path()).await;
+    let restarted = disk.restarted();
+    restarted.assert_has(&scan, folder.path()).await;
+    assert_eq!(restarted.store.list(), disk.store.list());
+    assert_fails(Store::open(disk.folder.path(), Disk::EAGER), ErrorKind::Busy, "another process");
+
+    let empty = temporary();
+    disk.assert_has(&disk.add(empty.path()).await, empty.path()).await;
+}
+
+#[tokio::test]
+async fn stored_trees_share_files_but_checkouts_do_not() {
+    let (folder, disk, target) = (folder_with(&["same", "old"]), Disk::new(), temporary());
+    let first = disk.add(folder.path()).await;
+    fs::rename(folder.path().join("old"), folder.path().join("new")).expect("renames");
+    let second = disk.add(folder.path()).await;
+    let inode = |scan, name| disk.stored(scan).join("files").join(name).metadata().expect("exists").ino();
+    assert_eq!(
+        [inode(&first, "same"), inode(&first, "old")],
+        [inode(&second, "same"), inode(&second, "new")]
+    );
+    let hold = disk.store.hold(second.id()).expect("is stored");
+    hold.checkout(target.path()).await.expect("checks out");
+    write(target.path(), "same", "a job writes here");
+    hold.verify().await.expect("is untouched");
+}
+
+#[tokio::test]
+async fn a_checkout_never_writes_through_a_link() {
+    let (disk, outside, target) = (Disk::new(), folder_with(&["victim"]), folder_with(&["mine", "stale"]));
+    let scan = disk.add(folder_with(&["file", "hard", "out/victim", "stale/x"]).path()).await;
+    let (hold, before) = (disk.store.hold(scan.id()).expect("is stored"), snapshot(outside.path()));
+    link(target.path(), "file", outside.path().join("victim"));
+    fs::hard_link(outside.path().join("victim"), target.path().join("hard")).expect("links");
+    link(target.path(), "out", outside.path());
+    for (name, words) in [("out", "out\" is a symlink"), ("stale", "stale\" is a file")] {
+        let untouched = snapshot(target.path());
+        assert_fails(hold.checkout(target.path()).await, ErrorKind::InTheWay, words);
+        assert_eq!(snapshot(target.path()), untouched);
+        fs::remove_file(target.path().join(name)).expect("removes");
+    }
+    // The staging folder's name is predictable, so links there must not be followed either.
+    let staging = target.path().join(format!(".starling-partial-{:.32}", scan.id()));
+    fs::create_dir(&staging).expect("makes a folder");
+    link(&staging, "file", outside.path().join("victim"));
+    link(&staging, "out", outside.path());
+    assert_fails(hold.checkout(target.path()).await, ErrorKind::Io, "out/victim");
+    fs::remove_file(staging.join("out")).expect("removes");
+    hold.checkout(target.path()).await.expect("checks out");
+    assert_eq!(snapshot(outside.path()), before);
+    assert_eq!(
+        snapshot(target.path()),
+        snapshot(folder_with(&["file", "hard", "mine", "out/victim", "stale/x"]).path())
+    );
+}
+
+#[tokio::test]
+async fn one_file_is_read_from_any_offset() {
+    let (folder, disk, content) = (folder_with(&["a/b"]), Disk::new(), noise("log", 5 * MIB));
+    write(folder.path(), "log", &content);
+    let hold = disk.store.import(&scan(folder.path())).await.expect("imports");
+    for offset in [0, 3 * MIB + 1, 5 * MIB, 6 * MIB] {
+        let stream = hold.read_file(Path::new("log"), offset as u64).await.expect("opens");
+        let parts: Vec<_> = stream.try_collect().await.expect("reads");
+        assert!(parts.concat() == content[offset.min(content.len())..], "{offset}");
+    }
+    for path in ["a", "absent", "../manifest"] {
+        assert_fails(hold.read_file(Path::new(path), 0).await, ErrorKind::NotFound, path);
+    }
+}
+
+#[tokio::test]
+async fn corruption_is_found_remembered_and_repaired() {
+    let damages: [fn(&Path); 4] = [
+        |tree| flip_byte(&tree.join("files/a"), 0),
+        |tree| flip_byte(&tree.join("manifest"), 28),
+        |tree| fs::remove_file(tree.join("files/b")).expect("removes"),
+        |tree| fs::write(tree.join("files/b"), "").expect("truncates"),
+    ];
+    for damage in damages {
+        let (folder, disk, target) = (folder_with(&["a", "b"]), Disk::new(), temporary());
+        let scan = disk.add(folder.path()).await;
+        damage(&disk.stored(&scan));
+        let hold = disk.store.hold(scan.id()).expect("nothing has read it yet");
+        assert_fails(hold.checkout(target.path()).await, ErrorKind::Corrupt, "is corrupt");
+        assert!(!target.path().join("a").exists());
+        assert!(disk.store.hold(scan.id()).is_none() && disk.restarted().store.list()[0].damaged);
+        disk.add(folder.path()).await;
+        disk.store.set_pinned(BTreeSet::new());
+        assert_eq!(disk.store.collect().expect("collects").trees, 0, "the old hold still counts");
+        hold.verify().await.expect("is repaired");
+        disk.restarted().assert_has(&scan, folder.path()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_corrupt_file_is_not_reused_for_a_new_tree() {
+    let (folder, disk) = (folder_with(&["a"]), Disk::new());
+    let first = disk.add(folder.path()).await;
+    flip_byte(&disk.stored(&first).join("files/a"), 0);
+    write(folder.path(), "b", "b");
+    disk.assert_has(&disk.add(folder.path()).await, folder.path()).await;
+}
+
+#[tokio::test]
+async fn only_trees_that_are_neither_pinned_nor_held_are_collected() {
+    let disk = Disk::new();
+    let pinned = disk.add(folder_with(&["shared", "pinned"]).path()).await;
+    let held = disk.add(folder_with(&["shared", "held"]).path()).await;
+    let cached = disk.add(folder_with(&["shared", "cached"]).path()).await;
+    disk.store.pin(cached.id());
+    let hold = disk.store.hold(held.id()).expect("is stored");
+    assert_eq!(disk.store.collect().expect("collects"), Collected::default(), "the pins are not known yet");
+    disk.store.set_pinned([cached.id()].into());
+    disk.store.pin(pinned.id());
+    disk.store.unpin(cached.id());
+    assert_eq!(disk.store.collect().expect("collects"), Collected { trees: 1, bytes: 12 });
+    assert!(disk.store.hold(cached.id()).is_none() && !disk.stored(&cached).exists());
+    hold.verify().await.expect("is whole");
+    drop(hold);
+    // A reader's last thread may outlive its stream for a moment, so the rest is checked on a copy.
+    let disk = disk.restarted();
+    disk.store.set_pinned([pinned.id()].into());
+    assert_eq!(disk.store.collect().expect("collects").trees, 1);
+    disk.assert_has(&pinned, folder_with(&["shared", "pinned"]).path()).await;
+    assert_eq!(fs::read_dir(disk.folder.path().join("trash")).expect("lists").count(), 0);
+}
+
+#[tokio::test]
+async fn the_cache_gives_up_its_least_recently_used_trees_but_not_new_ones() {
+    let hour = Duration::from_secs(3600);
+    for (grace, kept) in [(Duration::ZERO, [true, false, true]), (hour, [true; 3])] {
+        let disk = Disk::with(StoreConfig { cache_bytes: 2, cache_time: hour, grace, keep_free: 0 });
+        let mut trees = Vec::new();
+        for name in ["a", "b", "c"] {
+            trees.push(disk.add(folder_with(&[name]).path()).await.id());
+        }
+        drop(disk.store.hold(trees[0]));
+        disk.store.set_pinned(BTreeSet::new());
+        disk.store.collect().expect("collects");
+        assert_eq!(trees.iter().map(|tree| disk.store.hold(*tree).is_some()).collect::<Vec<_>>(), kept);
+    }
+}
+
+#[tokio::test]
+async fn a_hold_that_races_with_collection_is_whole_or_absent() {
+    let (folder, disk) = (folder_with(&["a", "b/c"]), Disk::new());
+    disk.store.set_pinned(BTreeSet::new());
+    for _ in 0..30 {
+        let (scan, store) = (disk.add(folder.path()).await, disk.store.clone());
+        let collecting = std::thread::spawn(move || store.collect().expect("collects"));
+        std::thread::yield_now();
+        let hold = disk.store.hold(scan.id());
+        let collected = collecting.join().expect("does not panic");
+        assert!(hold.is_some() || collected.trees == 1);
+        if let Some(hold) = hold {
+            hold.verify().await.expect("a held tree is whole");
+        }
+    }
+}
+
+#[test]
+fn a_failed_write_on_a_full_disk_has_its_own_kind() {
+    let error = fs::write("/dev/full", "x").expect_err("is always full");
+    assert_fails::<()>(
+        Err(Error::io("write", Path::new("x"), error)),
+        ErrorKind::DiskFull,
+        "Free some space",
+    );
+}
