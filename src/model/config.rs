@@ -4,6 +4,7 @@
 //! reference page is docs/reference/config.md; a test compares its tables with the keys here.
 
 mod alerts;
+mod data;
 mod economy;
 mod keys;
 mod kubernetes;
@@ -18,6 +19,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 pub use alerts::{AlertsConfig, NotifierConfig, Through};
+pub use data::DataConfig;
 pub use keys::SECTIONS;
 pub use kubernetes::KubernetesBackendConfig;
 pub use schedule::{GpuSets, ScheduleConfig};
@@ -82,6 +84,8 @@ pub struct Config {
     pub witness: bool,
     /// How much is taken and kept.
     pub limits: LimitsConfig,
+    /// How the files of jobs are stored and moved.
+    pub data: DataConfig,
     /// How the queue is ordered.
     pub schedule: ScheduleConfig,
     /// How often and how long.
@@ -331,6 +335,7 @@ impl Default for Config {
                 retain: Span::secs(30 * 86_400),
                 retain_jobs: 100_000,
             },
+            data: DataConfig::default(),
             schedule: ScheduleConfig::default(),
             timing: TimingConfig {
                 renew_every: Span::secs(5),

@@ -29,6 +29,7 @@ pub(super) const TOP: &[Key] = &[
     key("replicas"),
     key("witness"),
     key("limits"),
+    key("data"),
     key("schedule"),
     key("timing"),
     key("alerts"),
@@ -67,6 +68,16 @@ pub(super) const LIMITS: &[Key] = &[
     key("attempts_kept"),
     key("retain"),
     key("retain_jobs"),
+];
+pub(super) const DATA: &[Key] = &[
+    key("upload_bytes"),
+    key("upload_files"),
+    key("output_bytes"),
+    key("output_files"),
+    key("cache_bytes"),
+    key("cache_time"),
+    key("tcp"),
+    key("udp_rate"),
 ];
 pub(super) const SCHEDULE: &[Key] = &[
     key("weights"),
@@ -167,6 +178,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("placement", PLACEMENT),
     ("weights", WEIGHTS),
     ("limits", LIMITS),
+    ("data", DATA),
     ("schedule", SCHEDULE),
     ("timing", TIMING),
     ("alerts", ALERTS),
@@ -190,7 +202,6 @@ pub(super) const FAMILIAR: &[(&str, &str)] = &[
     ("peers", "peers are found by joining: starling up --join TOKEN@HOST:PORT"),
     ("seeds", "peers are found by joining: starling up --join TOKEN@HOST:PORT"),
     ("price", "write price_per_gpu_hour"),
-    ("data", "write [[datasets]]"),
     ("dataset", "write [[datasets]]"),
     ("policies", "write [placement.balanced] and so on"),
     ("weights", "write [placement.balanced] and so on"),

@@ -8,7 +8,7 @@ use starling_base::{Bytes, MilliCpu, PeerName, Span};
 use super::keys::{API, CERTIFICATE, FAMILIAR, LIMITS, LOCAL, NODES, SHUTDOWN, SLURM, TIMING, TOP, TRACE};
 use super::{
     BackendKind, Config, ConfigMistake, DOCUMENT_BYTES_MAX, GpuSets, ShutdownJobs, SlurmBackendConfig,
-    alerts, schedule,
+    alerts, data, schedule,
 };
 use crate::gpu;
 use crate::input::fill::{cpus, labels, memory, span};
@@ -237,6 +237,9 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     }
     if let Some(table) = table(fields, "limits", m) {
         limits(config, table, m);
+    }
+    if let Some(table) = table(fields, "data", m) {
+        data::read(&mut config.data, table, m);
     }
     if let Some(table) = table(fields, "schedule", m) {
         schedule::read(&mut config.schedule, table, m);

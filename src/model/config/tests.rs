@@ -55,6 +55,11 @@ gpus = 2
 name = "cpu"
 [limits]
 jobs = 5
+[data]
+upload_bytes = "5GiB"
+output_files = 7
+cache_bytes = 0
+tcp = false
 [timing]
 renew_every = "500ms"
 rho = 0.02
@@ -165,6 +170,8 @@ fn wrong_values_are_refused_by_name() {
     );
     wrong("nodes = 3", &["a list"]);
     wrong("[limits]\nlog_bytes = \"1B\"", &["from 64KiB"]);
+    wrong("[data]\nupload_files = 0", &["data.upload_files"]);
+    wrong("[data]\nudp_rate = \"1KiB\"", &["from 64KiB"]);
     wrong("[limits]\njobs = 0", &["limits.jobs"]);
     wrong("[limits]\nretain = \"0s\"", &["limits.retain"]);
     wrong("[limits]\nretain_jobs = 0", &["limits.retain_jobs"]);

@@ -97,6 +97,7 @@ pub(super) fn write(c: &Config) -> String {
             ]))),
         ),
         ("limits", Some(Value::Table(limits(c)))),
+        ("data", Some(Value::Table(data(c)))),
         ("schedule", Some(Value::Table(schedule::write(&c.schedule)))),
         ("timing", Some(Value::Table(timing(c)))),
         ("alerts", Some(Value::Table(alerts::write(&c.alerts)))),
@@ -175,6 +176,20 @@ fn limits(c: &Config) -> Table {
         ("attempts_kept", Some(whole(l.attempts_kept))),
         ("retain", Some(text(span_text(l.retain)))),
         ("retain_jobs", Some(whole(l.retain_jobs))),
+    ])
+}
+
+fn data(c: &Config) -> Table {
+    let d = &c.data;
+    table([
+        ("upload_bytes", Some(text(size_text(d.upload_bytes)))),
+        ("upload_files", Some(whole(d.upload_files))),
+        ("output_bytes", Some(text(size_text(d.output_bytes)))),
+        ("output_files", Some(whole(d.output_files))),
+        ("cache_bytes", Some(text(size_text(d.cache_bytes)))),
+        ("cache_time", Some(text(span_text(d.cache_time)))),
+        ("tcp", Some(Value::Boolean(d.tcp))),
+        ("udp_rate", Some(text(size_text(d.udp_rate)))),
     ])
 }
 
