@@ -1,7 +1,11 @@
 //! What is stored: its bytes, its versions, and that an id certifies it.
 
+use std::sync::Arc;
+
 use serde_json::{Value as Json, json};
-use starling_base::{Epoch, WallTime};
+use starling_base::{Bytes, Epoch, TreeId, WallTime};
+use starling_model::files::holders::Plan;
+use starling_model::files::{FilesChange, FilesSpec, Role, Tree};
 use starling_model::record::{Birth, Change, Checkpoint, ContactChange, contact_id};
 use starling_model::tenant::{Amount, Binding, LedgerChange, LedgerRecord, Limits};
 use starling_model::{ContactRecord, JobRecord, Outcome, Placement};
@@ -55,6 +59,21 @@ fn a_row_of_version_1_is_read_and_written_as_it_was() {
     assert_eq!(slot.value, Some(Value::job(running.clone())));
     assert_eq!(encode_row(&RecordKey::Job(running.id()), &slot).value, Some(golden_row()));
     assert!(golden_row().ends_with(&written(&running)));
+}
+
+#[test]
+fn a_value_of_version_7_is_read_and_written_as_it_was() {
+    let golden = [&[7], include_str!("value_files.golden").trim_end().as_bytes()].concat();
+    let tree = Tree { id: TreeId::from_bytes([7; 32]), files: 2, bytes: Bytes(10) };
+    let mut record = record();
+    Arc::make_mut(&mut record.spec).files = Some(FilesSpec { code: Some(tree), outputs: vec!["out".into()] });
+    let plan = Plan { add: record.homes()[..2].to_vec(), drop: Vec::new(), wanted: 2 };
+    record.files.add(Role::Code, tree, &plan);
+    record.files.add(Role::Logs(Epoch(1)), tree, &plan);
+    record.files.collecting = Some(Epoch(1));
+    let record = after(&record, &[Change::Files(FilesChange::Report { number: 0, problem: None })]);
+    assert_eq!(String::from_utf8_lossy(&written(&record)), String::from_utf8_lossy(&golden));
+    assert_eq!(read(&golden), Ok(record));
 }
 
 #[test]

@@ -30,7 +30,7 @@ pub const NOTE_BYTES_MAX: usize = 500;
 /// The longest description of a holder's problem, in bytes.
 pub const PROBLEM_BYTES_MAX: usize = 200;
 /// The room that a new record leaves for listing its trees and their copies.
-pub const RECORD_ROOM_BYTES: usize = 8 * 1024;
+pub const RECORD_ROOM_BYTES: usize = 12 * 1024;
 
 /// What a job takes along and what it brings back.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

@@ -5,6 +5,8 @@
 //! from what was known: by the production's own `JobRecord::apply` where nothing lies in between, else by
 //! the invariants that every chain of changes keeps.
 
+use crate::files::holders::Plan;
+use crate::files::{FilesChange, Role};
 use starling_base::Epoch;
 
 use super::{Interval, Sequential, Verdict, check};
@@ -313,6 +315,42 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         tries.push(Change::Groups(GroupsChange::Seen { epoch: new.epoch, started, ended, at }));
         tries.push(Change::Groups(GroupsChange::Over { at: new.finished_at.unwrap_or_default() }));
     }
+    tries.extend(files_changes(old, new).map(Change::Files));
     let installed = old.installed().is_some_and(|first| first == *new);
     installed || tries.iter().any(|change| old.apply(change).as_ref() == Ok(new))
+}
+
+/// The changes that could explain how two records' lists of trees differ.
+fn files_changes(old: &JobRecord, new: &JobRecord) -> impl Iterator<Item = FilesChange> {
+    let note = new.files.outputs_note.clone();
+    let mut tries = vec![FilesChange::Abandon { at: new.finished_at.unwrap_or_default() }];
+    tries.extend(old.files.collecting.map(|epoch| FilesChange::AddOutputs {
+        epoch,
+        tree: None,
+        note: note.clone(),
+    }));
+    for stored in &new.files.trees {
+        let added = stored.copies.iter().filter(|copy| copy.number >= old.files.next);
+        let before = old.files.tree(stored.role).into_iter().flat_map(|stored| &stored.copies);
+        let plan = Plan {
+            add: added.map(|copy| copy.holder.clone()).collect(),
+            drop: before.map(|copy| copy.number).filter(|number| new.files.dropped(*number)).collect(),
+            wanted: stored.wanted,
+        };
+        tries.push(FilesChange::Replan { role: stored.role, based_on: old.files.next, plan: plan.clone() });
+        match stored.role {
+            Role::Code => {}
+            Role::Logs(epoch) => tries.push(FilesChange::AddLogs { epoch, tree: stored.tree, plan }),
+            Role::Outputs(epoch) => {
+                tries.push(FilesChange::AddOutputs {
+                    epoch,
+                    tree: Some((stored.tree, plan)),
+                    note: note.clone(),
+                });
+            }
+        }
+        let reports = stored.copies.iter().map(|copy| (copy.number, copy.problem.clone()));
+        tries.extend(reports.map(|(number, problem)| FilesChange::Report { number, problem }));
+    }
+    tries.into_iter()
 }
