@@ -20,7 +20,7 @@ use serde_json::Value as Json;
 
 use super::input::{Field, Mistake, Mistakes, Node, Value, from_json, from_yaml};
 use super::spec::limits::DOCUMENT_BYTES_MAX;
-use super::spec_input::{SpecErrors, parse_spec};
+use super::spec_input::{SpecErrors, is_relative, parse_spec};
 
 /// Documents of one file that are looked at.
 const DOCUMENTS_MAX: usize = 64;
@@ -110,6 +110,15 @@ pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
     } else {
         Err(Refused { kind, lines: said.wrong.into_vec(), notes })
     })
+}
+
+/// Whether this is a SkyPilot task whose `workdir` is relative. [`bring`] makes the path absolute, so that the task runs in
+/// place at clusters that share the folder; the caller uploads the folder for the other clusters.
+pub fn uploads_workdir(bytes: &[u8]) -> bool {
+    let text = std::str::from_utf8(bytes).ok().filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
+    let all = text.and_then(|text| trees(text.trim_start_matches('\u{feff}'))).unwrap_or_default();
+    all.iter()
+        .any(|(kind, node)| *kind == Some(Kind::SkyPilot) && scalar(node, "workdir").is_some_and(is_relative))
 }
 
 /// The documents of a file with what they are. None where one is not well-formed, or there are too many.

@@ -40,7 +40,7 @@ const ITS_RESOURCES: &[&str] = &[
     "network_tier",
 ];
 /// Keys of both, at the top.
-const SHARED: &[&str] = &["name", "workdir", "resources", "run", "service"];
+const SHARED: &[&str] = &["name", "workdir", "resources", "setup", "run", "outputs", "service"];
 /// The variables that a task gets here.
 const KNOWN: &[&str] = &[
     "SKYPILOT_NODE_RANK",
@@ -64,7 +64,6 @@ const LEFT: &Table = &[
         "name what they hold under data: or checkpoint: in a job file, by a path that every cluster has",
     ),
     ("inputs", Note, "it says nothing about what is run"),
-    ("outputs", Note, "it says nothing about what is run"),
 ];
 
 /// True if only SkyPilot can have written it: a key that only its tasks have, and none that only our jobs have.
@@ -80,9 +79,16 @@ pub(super) fn is_task(node: &Node) -> bool {
         return false;
     }
     let at_least = |n: &Node| matches!(&n.value, Value::Text(t) if t.trim_end().ends_with('+'));
-    top.iter().any(|(k, _)| ITS_TOP.contains(&k.as_str()))
+    // Job files have `setup` too. It marks a task unless `outputs` is written as only job files write it.
+    let our_outputs = child(node, "outputs").is_some_and(lists_paths);
+    top.iter().any(|(k, _)| ITS_TOP.contains(&k.as_str()) && !(k == "setup" && our_outputs))
         || resources.iter().any(|(k, n)| ITS_RESOURCES.contains(&k.as_str()) || at_least(n))
         || matches!(child(node, "run").map(|n| &n.value), Some(Value::Text(t)) if t.contains("SKYPILOT_"))
+}
+
+/// Whether `outputs` names paths to keep. SkyPilot's own key of that name is a mapping of estimated sizes.
+fn lists_paths(outputs: &Node) -> bool {
+    matches!(outputs.value, Value::List(_) | Value::Text(_))
 }
 
 /// Reads the task.
@@ -112,6 +118,14 @@ pub(super) fn task(mut root: Keys, folder: &str, said: &mut Said) -> Map<String,
     }
     if let Some(field) = root.take("workdir") {
         workdir(field, folder, &mut out, said);
+    }
+    match root.take("outputs") {
+        Some(field) if lists_paths(&field.node) => {
+            let paths = field.one_or_many(&mut said.wrong, super::KEYS_MAX);
+            out.insert("outputs".into(), paths.into_iter().filter_map(|path| text(path, said)).collect());
+        }
+        Some(field) => said.note(&field, "it says nothing about what is run"),
+        None => {}
     }
     for (_, field) in
         root.take("file_mounts").and_then(|f| f.pairs(&mut said.wrong, super::KEYS_MAX)).unwrap_or_default()
@@ -171,17 +185,18 @@ fn workdir(field: Field, folder: &str, out: &mut Map<String, Json>, said: &mut S
     let shown = Field { path: field.path.clone(), node: field.node.clone() };
     let given = text(field, said).unwrap_or_default();
     if given.contains("://") || given.starts_with('~') || given.contains("${") {
-        return said.refuse(&shown, "name an absolute path that every cluster has");
+        return said
+            .refuse(&shown, "name a relative path to upload, or an absolute path that every cluster has");
     }
     let path = match given.as_str() {
         "." | "./" => folder.to_owned(),
-        _ if given.starts_with('/') => given,
+        _ if given.starts_with('/') => {
+            let note = "is not uploaded, so it must exist at the cluster; a relative path would be uploaded";
+            said.tell(&shown, note);
+            given
+        }
         _ => format!("{}/{}", folder.trim_end_matches('/'), given.trim_start_matches("./")),
     };
-    said.tell(
-        &shown,
-        format!("nothing is uploaded: it starts in {path}, which must be there at the cluster"),
-    );
     out.insert("workdir".into(), json!(path));
 }
 
@@ -193,7 +208,7 @@ fn mount_why(field: &Field) -> &'static str {
     if remote {
         "buckets are not mounted: list the URI under data: in a job file, and read it from STARLING_DATA"
     } else {
-        "nothing is uploaded: put it where every cluster has it"
+        "only workdir is uploaded: move it there, or put it where every cluster has it"
     }
 }
 

@@ -618,10 +618,21 @@ fn what_a_task_cannot_have_is_refused() {
     assert!(wrong.len() == 7 && !wrong.iter().any(|w| w.contains("hush")), "{wrong:#?}");
     let (spec, notes) = made("workdir: .\nresources: {cpus: 2+}\nrun: x\n");
     assert_eq!(spec.workdir.as_deref(), Some("/home/u"));
-    assert!(notes[0].contains("nothing is uploaded"), "{notes:?}");
+    assert!(notes.is_empty(), "{notes:?}");
     let two = refused("name: p\n---\nname: a\nresources: {cpus: 2+}\nrun: x\n");
     assert!(two[0].contains("pipeline"), "{two:?}");
     assert!(refused("setup: x\n")[0].contains("run: is missing"));
+}
+
+#[test]
+fn a_task_uploads_a_relative_workdir_and_may_keep_outputs() {
+    assert!(uploads_workdir(b"---\nworkdir: src\nsetup: a\nrun: b\n---\n"));
+    assert!(!uploads_workdir(b"workdir: /src\nsetup: a\nrun: b\n"));
+    let (spec, _) = made("num_nodes: 1\noutputs: [out]\nrun: b\n");
+    assert_eq!(spec.files.expect("outputs").outputs, ["out"]);
+    let (spec, notes) = made("setup: a\noutputs: {'s3://b': 10}\nrun: b\n");
+    assert!(spec.files.is_none() && notes.iter().any(|note| note.contains("outputs")), "{notes:?}");
+    assert_eq!(bring(b"setup: a\noutputs: [out]\nrun: b\n", "/w"), None, "it is a job file");
 }
 
 /// Trees of the words of both kinds, so that random ones go deep.

@@ -27,16 +27,15 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let resources = resources(&mut fields, m);
     let nodes = fields.take("nodes", m).and_then(|f| f.whole32(m, 1..=limits::NODES_MAX));
     let image = fields.take("image", m).and_then(|f| image(f, m));
-    let run = run(&mut fields, m);
+    let mut run = run(&mut fields, m);
+    if let Some(setup) = fields.take("setup", m) {
+        run = run.and_then(|run| super::setup::before(&setup, run, m));
+    }
     let mut env = fields.take("env", m).map(|f| parts::env(f, m)).unwrap_or_default();
     if let Some(kind) = fields.take("task_type", m).and_then(|f| named(f, m)) {
         env.entry("TASK_TYPE".into()).or_insert(kind);
     }
-    let workdir = fields.take("workdir", m).and_then(|f| {
-        f.read(m, "must be an absolute path at the cluster (local folders are not uploaded)", |t| {
-            words::absolute(t).then(|| t.to_owned())
-        })
-    });
+    let (workdir, files) = super::files::read(&mut fields, m);
     let (data, data_sizes) =
         either(&mut fields, "data", "dataset", m).map(|f| parts::data(f, m)).unwrap_or_default();
     let checkpoint = checkpoint(&mut fields, m);
@@ -76,6 +75,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         run: run?,
         env,
         workdir,
+        files,
         image,
         data,
         checkpoint,

@@ -23,6 +23,9 @@ pub const JOB: &[Key] = &[
     ready("run"),
     ready("env"),
     ready("workdir"),
+    ready("setup"),
+    ready("outputs"),
+    ready("code"),
     ready("image"),
     ready("data"),
     ready("checkpoint"),
@@ -58,6 +61,8 @@ pub const SEED_GPU: &[Key] = &[ready("count"), ready("model")];
 pub const DATA: &[Key] = &[ready("uri"), ready("size"), later("stage")];
 /// Keys of `checkpoint`.
 pub const CHECKPOINT: &[Key] = &[ready("path"), ready("every")];
+/// Keys of `code`.
+pub const CODE: &[Key] = &[ready("tree"), ready("files"), ready("bytes")];
 /// Keys of `warn`.
 pub const WARN: &[Key] = &[ready("signal"), ready("command"), ready("before")];
 /// Keys of `on_lost_contact`.
@@ -89,6 +94,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("checkpoint", CHECKPOINT),
     ("on_lost_contact", LOST_CONTACT),
     ("warn", WARN),
+    ("code", CODE),
     ("after", AFTER),
     ("placement", PLACEMENT),
     ("groups", GROUPS),
@@ -98,7 +104,8 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
 pub(super) const FAMILIAR_JOB: &[Familiar] = &[
     ("num_nodes", "write nodes"),
     ("ntasks", "write nodes (one rank per node starts)"),
-    ("setup", "put it at the start of run, or into the image"),
+    ("artifacts", "write outputs: a list of paths"),
+    ("results", "write outputs: a list of paths"),
     ("envs", "write env"),
     ("environment", "write env"),
     ("secrets", "not supported by this peer yet; keep secrets at the cluster"),
@@ -108,9 +115,9 @@ pub(super) const FAMILIAR_JOB: &[Familiar] = &[
     ("args", "write run: a list of program and arguments"),
     ("script", "write run"),
     ("entrypoint", "write run: a list of program and arguments"),
-    ("working_dir", "write workdir: an absolute path at the cluster"),
-    ("chdir", "write workdir: an absolute path at the cluster"),
-    ("file_mounts", "write data: a list of URIs; local files are not uploaded"),
+    ("working_dir", "write workdir"),
+    ("chdir", "write workdir"),
+    ("file_mounts", "write workdir to upload a folder, or data: a list of URIs"),
     ("volumes", "write data: a list of URIs"),
     ("storage", "write data: a list of URIs"),
     ("datasets", "write data: a list of URIs"),

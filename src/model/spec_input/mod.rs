@@ -4,6 +4,7 @@
 //! the plain job request (`job_id`, `gpu: {count, model}`, `dataset`…) are taken beside them.
 
 mod array;
+mod files;
 mod groups;
 mod job;
 mod keys;
@@ -11,11 +12,14 @@ mod later;
 mod parts;
 mod render;
 mod schema;
+mod setup;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 
+pub(crate) use files::is_relative;
+pub use files::{folder_to_upload, output_path, parse_before_upload, with_code};
 pub use keys::{
     AFTER, CHECKPOINT, DATA, Familiar, GROUPS, JOB, LOST_CONTACT, PLACEMENT, RESOURCES, SECTIONS, SEED_GPU,
     TRAFFIC,
@@ -23,6 +27,7 @@ pub use keys::{
 pub use render::render_spec;
 pub use schema::schema;
 use serde::{Deserialize, Serialize};
+pub use setup::split_setup;
 use starling_base::Span;
 
 use super::array::On;
@@ -118,7 +123,10 @@ pub fn parse_spec(bytes: &[u8]) -> Result<ParsedSpec, SpecErrors> {
 
 /// As `parse_spec`, with a peer's own defaults.
 pub fn parse_spec_with(bytes: &[u8], defaults: &SpecDefaults) -> Result<ParsedSpec, SpecErrors> {
-    let node = read_tree(bytes)?;
+    read_job(read_tree(bytes)?, defaults)
+}
+
+fn read_job(node: Node, defaults: &SpecDefaults) -> Result<ParsedSpec, SpecErrors> {
     let mut mistakes = Mistakes::default();
     let parsed = job::read(Field { path: String::new(), node }, defaults, &mut mistakes);
     match parsed {

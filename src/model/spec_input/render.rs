@@ -42,7 +42,11 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
             put("traffic", spec.groups.traffic.iter().map(traffic).collect());
         }
     }
-    match &spec.run {
+    let (setup, run) = super::split_setup(&spec.run);
+    if let Some(setup) = setup {
+        put("setup", json!(setup));
+    }
+    match run {
         Run::Script(script) => put("run", json!(script)),
         Run::Argv(args) => put("run", json!(args)),
         Run::Image => {}
@@ -54,6 +58,12 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         if let Some(text) = text {
             put(key, json!(text));
         }
+    }
+    if let Some(code) = spec.code() {
+        put("code", super::files::code_value(code));
+    }
+    if let Some(files) = spec.files.as_ref().filter(|files| !files.outputs.is_empty()) {
+        put("outputs", json!(files.outputs));
     }
     if !spec.data.is_empty() {
         let entry = |uri: &String| match spec.data_sizes.get(uri) {
@@ -200,7 +210,7 @@ fn scalar(value: &Value) -> String {
 }
 
 /// Plain where no YAML reader could take it for anything but this text.
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     let safe = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "_./-".contains(c))
         && !["true", "false", "null", "yes", "no", "on", "off", "y", "n"]

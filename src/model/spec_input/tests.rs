@@ -268,7 +268,7 @@ fn spellings_of_other_tools_get_a_hint() {
         ("num_nodes: 2\nrun: x", "write nodes"),
         ("cpus-per-task: 2\nrun: x", "write resources: {cpus: 4}"),
         ("resources: {accelerators: A100:8}\nrun: x", "write gpus"),
-        ("setup: pip install\nrun: x", "start of run"),
+        ("artifacts: [out]\nrun: x", "write outputs"),
         ("run: x\ncommands: [y]", "write run"),
         ("run: x\nmax_duration: 1h", "write max_runtime"),
         ("run: x\ngres: gpu:8", "A100-80G:8"),
