@@ -59,6 +59,7 @@ const FLAGS: &[&str] = &[
     "ignore-pbs",
     "no-kill",
     "no-requeue",
+    "no-upload",
     "overcommit",
     "oversubscribe",
     "parsable",
