@@ -90,7 +90,6 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         reserve: None,
         warn,
         hold: hold.unwrap_or(false),
-        files: None,
         name: name.clone(),
     };
     Some(ParsedSpec { spec, key: job_id.then_some(name), after })
