@@ -265,6 +265,7 @@ fn the_kubernetes_peer_is_the_image_s() {
     };
     let wanted = [
         (u64::from(config.listen.port()), "UDP".to_owned()),
+        (u64::from(config.listen.port()), "TCP".to_owned()),
         (u64::from(config.kubernetes.guard_listen.port()), "TCP".to_owned()),
     ];
     assert_eq!(ports(&peer["ports"], "containerPort"), wanted);

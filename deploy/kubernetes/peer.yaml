@@ -11,6 +11,7 @@ spec:
     app: starling
   ports:
   - {name: peers, port: 7420, protocol: UDP}
+  - {name: files, port: 7420, protocol: TCP}
   - {name: guards, port: 7425, protocol: TCP}
 ---
 apiVersion: apps/v1
@@ -48,6 +49,7 @@ spec:
           valueFrom: {secretKeyRef: {name: starling-join, key: join, optional: true}}
         ports:
         - {name: peers, containerPort: 7420, protocol: UDP}
+        - {name: files, containerPort: 7420, protocol: TCP}
         - {name: guards, containerPort: 7425, protocol: TCP}
         # Whether it answers. It has no liveness probe: a disk or an API server that is slow is no reason to kill it.
         readinessProbe:

@@ -413,6 +413,10 @@ fn the_doctor_says_what_is_wrong() {
     ] {
         assert!(about.contains(wanted), "{wanted}: {well:#}");
     }
+    until("both other peers are reached over TCP", || {
+        let out = cli(mesh.state("alpha"), &["doctor"]);
+        if out.out.contains("listens on TCP, and reaches 2 others") { Ok(()) } else { Err(out.out) }
+    });
     mesh.peer_mut("gamma").kill();
     until("the lost peer is named", || {
         let out = cli(mesh.state("alpha"), &["doctor"]);

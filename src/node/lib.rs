@@ -27,10 +27,11 @@ use starling_base::{Span, WallTime};
 use starling_core::Peer;
 use starling_driver::DriverParts;
 use starling_host::clock;
-use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, NodesOut};
+use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, MemberView, NodesOut};
 use starling_protocol::api::Pace;
 use starling_protocol::message::SPEAKS;
 use starling_protocol::{CoreConfig, Input, Now, Table};
+use starling_runtime::data::{DataParts, DataService, DataThreads};
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::{Facet, GossipConfig};
 use starling_runtime::handle::PeerHandle;
@@ -105,6 +106,7 @@ pub struct Running {
     api_cancel: CancellationToken,
     failure: oneshot::Receiver<StoreError>,
     seeing: Seeing,
+    _data_threads: DataThreads,
     _reactor: Reactor,
 }
 
@@ -160,6 +162,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         IssuerParts { identity: identity.clone(), members: members.clone(), book, now: clocks.clone() };
     let issuer = Arc::new(TokenIssuer::new(issuer_parts));
     net.set_join_handler(Some(issuer.clone()));
+
+    let (data, data_threads) = start_data(&settings, &net, &mesh)?;
 
     let kind = settings.backend.as_str();
     let datasets = measure(&settings.datasets).await;
@@ -236,11 +240,15 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         slurm: None,
     };
     let build = BuildReport { version: env!("CARGO_PKG_VERSION").into(), wire: SPEAKS };
-    let data = Inventory::of(datasets);
+    let inventory = Inventory::of(datasets);
     let images = Inventory::of(settings.images.iter().cloned().chain(found.images));
     let held = (settings.images.clone(), images.clone());
-    let facets =
-        [Facet::Capacity(capacity.clone()), Facet::Build(build), Facet::Data(data), Facet::Images(images)];
+    let facets = [
+        Facet::Capacity(capacity.clone()),
+        Facet::Build(build),
+        Facet::Data(inventory),
+        Facet::Images(images),
+    ];
     for facet in facets {
         if let Err(error) = mesh.publish(facet) {
             tracing::error!("cannot report: {error}");
@@ -267,6 +275,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         issuer,
         backend: backend.clone(),
         store: store.clone(),
+        data: data.clone(),
         log: log.clone(),
         api,
         started_at: clock::wall(),
@@ -285,7 +294,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     }
     let router = starling_server::api::router_with(node.clone(), watched);
     let asked = (router.clone(), tokio::runtime::Handle::current());
-    let incoming = tasks::incoming(core.clone(), mesh.clone(), asked, incoming, cancel.clone());
+    let incoming = tasks::incoming(core.clone(), mesh.clone(), data.clone(), asked, incoming, cancel.clone());
     tracker.spawn_on(incoming, reactor.handle());
     let health = tasks::Health {
         core,
@@ -298,6 +307,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     tracker.spawn(health.run(cancel.clone()));
     // Adoption ends before users are served: what ran before is accounted for first.
     backend.adopt(events).await.map_err(|e| UpError::Backend(kind, e))?;
+    // After the API and the backend have their ports: either may be configured with this number.
+    data.listen();
     // Nobody waits where the core has ended already.
     let _ = adopted.send(());
     let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
@@ -317,7 +328,23 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         api_cancel,
         failure,
         seeing,
+        _data_threads: data_threads,
         _reactor: reactor,
+    })
+}
+
+fn start_data(settings: &Settings, net: &Net, mesh: &Mesh) -> Result<(DataService, DataThreads), UpError> {
+    let view = mesh.view();
+    let parts = DataParts {
+        state: settings.state.clone(),
+        config: settings.data,
+        keep_free: settings.disk_reserve,
+        net: net.clone(),
+        serves: Arc::new(move |peer| view.borrow().members.get(peer).is_some_and(MemberView::serves_files)),
+    };
+    DataService::start(parts).map_err(|error| {
+        OpenError::Store(StoreError::Folder { dir: settings.state.clone(), text: error.message.into() })
+            .into()
     })
 }
 

@@ -15,6 +15,7 @@ use starling_model::report::View;
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event, Flash, Look};
 use starling_protocol::{ClientRequest, ClientResponse, Input, codec};
+use starling_runtime::data::DataService;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::{
@@ -48,6 +49,7 @@ pub(super) struct NodeParts {
     pub issuer: Arc<TokenIssuer>,
     pub backend: Arc<dyn Backend>,
     pub store: Store,
+    pub data: DataService,
     pub log: EventLog,
     pub api: Option<SocketAddr>,
     pub started_at: WallTime,
@@ -230,6 +232,10 @@ impl PeerHandle for Node {
         seen.then(|| self.parts.log.clone())
     }
 
+    fn data(&self) -> Option<DataService> {
+        Some(self.parts.data.clone())
+    }
+
     fn refusals(&self) -> Vec<(PeerName, String)> {
         let said = |(peer, why): (PeerName, String)| {
             let at = why.find(REFUSES)? + REFUSES.len();
@@ -242,6 +248,7 @@ impl PeerHandle for Node {
         self.parts.store.metrics().register(&mut registry);
         self.parts.net.register(&mut registry);
         self.parts.mesh.register(&mut registry);
+        self.parts.data.register(&mut registry);
         let mut text = String::new();
         if prometheus_client::encoding::text::encode_registry(&mut text, &registry).is_err() {
             tracing::error!("the store's metrics could not be written");

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ring::rand::SecureRandom;
@@ -239,12 +239,15 @@ async fn lookup(host: &str) -> Result<SocketAddr, OpenError> {
 }
 
 /// A joining peer says where it is reached before it listens, so port 0 becomes a real one now.
+/// It prefers a number that is also free for TCP, where the data service will listen.
 fn pick_port(listen: SocketAddr) -> Result<SocketAddr, OpenError> {
     if listen.port() != 0 {
         return Ok(listen);
     }
     let failed = |e| OpenError::Listen(listen, e);
-    UdpSocket::bind(listen).and_then(|s| s.local_addr()).map_err(failed)
+    let free_for_both = |_| UdpSocket::bind(TcpListener::bind(listen).ok()?.local_addr().ok()?).ok();
+    let socket = (0..16).find_map(free_for_both).map_or_else(|| UdpSocket::bind(listen), Ok);
+    socket.and_then(|s| s.local_addr()).map_err(failed)
 }
 
 fn host_text() -> String {

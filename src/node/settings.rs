@@ -9,7 +9,7 @@ use starling_backend::local::LogLimits;
 use starling_base::{Bytes, Leeway, Span};
 use starling_model::NodeCapacity;
 use starling_model::config::{
-    AlertsConfig, BackendKind, DatasetConfig, KubernetesBackendConfig, SlurmBackendConfig,
+    AlertsConfig, BackendKind, DataConfig, DatasetConfig, KubernetesBackendConfig, SlurmBackendConfig,
 };
 use starling_model::policy::Policies;
 use starling_model::report::{Item, Terms};
@@ -92,6 +92,8 @@ pub struct Settings {
     pub rehome_after: Span,
     /// New jobs are refused below this much free disk.
     pub disk_reserve: Bytes,
+    /// How the files of jobs are stored and moved.
+    pub data: DataConfig,
     /// Logs kept.
     pub logs: LogLimits,
     /// Ended attempts whose logs are kept.
@@ -170,6 +172,7 @@ impl Settings {
             retain_jobs: 100_000,
             rehome_after: Span::secs(600),
             disk_reserve: Bytes::mib(256),
+            data: DataConfig::default(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,
             grace: Span::secs(120),

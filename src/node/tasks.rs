@@ -12,13 +12,14 @@ use starling_model::report::{
 };
 use starling_protocol::api::{Event, Flash, NodesNews};
 use starling_protocol::{BackendCommand, BackendEvent, Input, Message, codec};
+use starling_runtime::data::DataService;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::ProxyRequest;
 use starling_runtime::mesh::Mesh;
 use starling_server::api::serve_proxy;
 use starling_store::Store;
-use starling_transport::{Arrivals, Incoming, Net, SendStream};
+use starling_transport::{Arrivals, Incoming, Net, SendStream, TUNNEL_HEAD};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -256,6 +257,7 @@ pub async fn peers(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cance
 pub async fn incoming(
     core: CoreHandle,
     mesh: Mesh,
+    data: DataService,
     (router, pool): (Router, tokio::runtime::Handle),
     mut incoming: Arrivals,
     cancel: CancellationToken,
@@ -283,6 +285,9 @@ pub async fn incoming(
             Some(Incoming::Flash { origin, flash, .. }) => {
                 mesh.note_flash(&origin, &flash);
                 core.input(Input::Flash(flash)).await;
+            }
+            Some(Incoming::Request { from, head, send, recv, .. }) if head == TUNNEL_HEAD => {
+                data.accept_tunnel(from, send, recv);
             }
             Some(Incoming::Request { head, send, .. }) => {
                 let (router, cancel) = (router.clone(), cancel.clone());

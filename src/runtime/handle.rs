@@ -166,6 +166,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn log(&self) -> Option<EventLog> {
         None
     }
+    /// Its store of files and its transfers; none where it has no data service.
+    fn data(&self) -> Option<crate::data::DataService> {
+        None
+    }
     /// Members that take no link from this peer, and why they say so.
     fn refusals(&self) -> Vec<(PeerName, String)> {
         Vec::new()

@@ -1,7 +1,8 @@
-//! The peer's services around the core: gossip, membership, join tokens, liveness and the event log.
+//! The peer's services around the core: gossip, membership, join tokens, liveness, the event log and files.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod data;
 pub mod eventlog;
 pub mod gossip;
 pub mod handle;

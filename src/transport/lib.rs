@@ -9,6 +9,7 @@
 //!   `receive`, `inbox` (bounded way to the runtime)
 //! - services on links: `flash`, `relay`, `meter` (RTT, loss, bandwidth), `join` (strangers with a token),
 //!   `upkeep` (what happens by the clock), `counters`
+//! - bulk data: `tcp` (TLS over TCP between members), `tunnel` (the fallback inside a link)
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
@@ -30,9 +31,11 @@ mod receive;
 mod relay;
 mod shared;
 mod state;
+mod tcp;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod tunnel;
 mod upkeep;
 mod wire;
 
@@ -44,4 +47,6 @@ pub use join::join_call;
 pub use keys::PublicKey;
 pub use net::Net;
 pub use pool::{OTHER_DISK, STARTED_SINCE};
+pub use tcp::MemberStream;
 pub use tls::server_certificate;
+pub use tunnel::{TUNNEL_HEAD, Tunnels};

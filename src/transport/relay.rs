@@ -16,9 +16,9 @@ use tracing::debug;
 use super::api::{HEAD_BYTES_MAX, Incoming, NetError};
 use super::inbox::Room;
 use super::link::{Item, Lane, Link, close};
-use super::receive;
 use super::shared::{Shared, lock};
 use super::wire::{self, FrameError, RelayHead};
+use super::{receive, tunnel};
 
 /// Relays tried for one request.
 const RELAYS_TRIED_MAX: usize = 3;
@@ -149,6 +149,9 @@ pub(super) async fn receive_request(
             let onward = RelayHead::From(link.peer.clone(), kind);
             let Ok((far_send, far_recv)) = open_with(&far, &onward, &head).await else { return Ok(()) };
             send.write_all(&[ACCEPTED]).await?;
+            if head == tunnel::TUNNEL_HEAD {
+                let _closed = [&send, &far_send].map(|stream| stream.set_priority(tunnel::PRIORITY));
+            }
             shared.counters.relayed_requests.add(1);
             tokio::select! {
                 biased;

@@ -1,4 +1,4 @@
-//! TLS 1.3 for QUIC: what each side shows and whom it believes.
+//! TLS 1.3 for QUIC and TCP: what each side shows and whom it believes.
 //!
 //! No session is ever resumed: a resumed one would skip the look at the other side's certificate.
 
@@ -70,7 +70,25 @@ pub fn server_certificate(identity: Arc<Identity>) -> Result<Arc<dyn ResolvesSer
     Ok(Arc::new(OfTheMoment { identity, key }))
 }
 
-/// The listening side.
+/// The listening side on TCP, without its protocols.
+pub(super) fn server_for_members(identity: &Arc<Identity>) -> Result<rustls::ServerConfig, NetError> {
+    server_showing(identity, server_certificate(identity.clone()).map_err(failed)?)
+}
+
+fn server_showing(
+    identity: &Identity,
+    shown: Arc<dyn ResolvesServerCert>,
+) -> Result<rustls::ServerConfig, NetError> {
+    let mut tls = rustls::ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(failed)?
+        .with_client_cert_verifier(identity.authority().clients())
+        .with_cert_resolver(shown);
+    tls.send_tls13_tickets = 0;
+    Ok(tls)
+}
+
+/// The listening side on QUIC.
 pub(super) fn server_config(
     identity: &Identity,
     config: &NetConfig,
@@ -83,13 +101,8 @@ pub(super) fn server_config(
         mesh: Arc::new(CertifiedKey::new(vec![leaf], key.clone())),
         join: Arc::new(CertifiedKey::new(chain, key)),
     };
-    let mut tls = rustls::ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(failed)?
-        .with_client_cert_verifier(identity.authority().clients())
-        .with_cert_resolver(Arc::new(shown));
+    let mut tls = server_showing(identity, Arc::new(shown))?;
     tls.alpn_protocols = vec![ALPN_MESH.to_vec(), ALPN_JOIN.to_vec()];
-    tls.send_tls13_tickets = 0;
     let mut quic =
         quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).map_err(failed)?));
     quic.migration(false).max_incoming(256).incoming_buffer_size_total(4 << 20);
@@ -102,6 +115,13 @@ pub(super) fn client_config(
     identity: &Identity,
     config: &NetConfig,
 ) -> Result<quinn::ClientConfig, NetError> {
+    let mut tls = client_for_members(identity)?;
+    tls.alpn_protocols = vec![ALPN_MESH.to_vec()];
+    finish_client(tls, transport(config)?)
+}
+
+/// What QUIC and TCP share of that, which is all but the protocols.
+pub(super) fn client_for_members(identity: &Identity) -> Result<rustls::ClientConfig, NetError> {
     let key = PrivatePkcs8KeyDer::from(identity.key().pkcs8().to_vec());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -110,9 +130,8 @@ pub(super) fn client_config(
         .with_custom_certificate_verifier(identity.authority().servers())
         .with_client_auth_cert(vec![CertificateDer::from(identity.issued().named)], key.into())
         .map_err(failed)?;
-    tls.alpn_protocols = vec![ALPN_MESH.to_vec()];
     tls.resumption = rustls::client::Resumption::disabled();
-    finish_client(tls, transport(config)?)
+    Ok(tls)
 }
 
 /// The calling side of a stranger that knows the mesh by its fingerprint only.

@@ -3,6 +3,7 @@
 //! Every finding is from what this peer sees now; asked at another peer it may look different, which is a finding too.
 
 mod compare;
+mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,7 +50,8 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     let me = mesh::peer(State(api.clone())).await.0;
     let mut findings = vec![members(&clusters.clusters, clusters.isolated, &me.name), size(&api)];
     findings.extend(link_findings(&clusters.clusters, &links));
-    findings.extend(peers(&api, &me).await);
+    let (of_peers, of_transfers) = tokio::join!(peers(&api, &me), transfers::check(&api, &me.name));
+    findings.extend(of_peers.into_iter().chain(of_transfers));
     findings.push(versions(&clusters.clusters));
     findings.extend(clusters.clusters.iter().filter_map(closed));
     findings.push(disk(&api.handle.metrics()));

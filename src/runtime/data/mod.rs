@@ -1,0 +1,230 @@
+//! The peer's data service: it stores trees of files and exchanges them with other members.
+//!
+//! It runs on threads of its own, never on the commit thread. Members reach it over TLS on the TCP
+//! port with the number of `listen`, and otherwise through a tunnel in their QUIC link.
+
+mod fetch;
+mod metrics;
+mod routes;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use prometheus_client::registry::Registry;
+use starling_base::{Bytes, PeerName, TreeId};
+use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
+use starling_model::config::DataConfig;
+use starling_transport::{Net, RecvStream, SendStream};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio_util::task::AbortOnDropHandle;
+
+use self::fetch::Fetcher;
+use self::metrics::Metrics;
+use self::routes::Routes;
+use self::server::Server;
+
+/// The name of the store's folder inside the state folder.
+pub const FOLDER: &str = "trees";
+
+const COLLECT_EVERY: Duration = Duration::from_secs(60);
+const WORKERS_MAX: usize = 4;
+const BLOCKING_THREADS_MAX: usize = 64;
+/// How long a stop waits for disk work. What is cut off resumes after the next start.
+const STOP_WITHIN: Duration = Duration::from_secs(2);
+
+/// Says whether a member is known to run a data service. It must not block.
+pub type Serves = Arc<dyn Fn(&PeerName) -> bool + Send + Sync>;
+
+/// What a data service is made of.
+pub struct DataParts {
+    /// The peer's state folder.
+    pub state: PathBuf,
+    /// The `[data]` section.
+    pub config: DataConfig,
+    /// Trees must leave this much of the disk free, because records need it.
+    pub keep_free: Bytes,
+    /// The peer's identity, member list and QUIC links.
+    pub net: Net,
+    /// Older peers have no data service, and no tunnel is opened to them.
+    pub serves: Serves,
+}
+
+/// A handle to the data service. It is cheap to clone.
+#[derive(Clone)]
+pub struct DataService(Arc<Shared>);
+
+struct Shared {
+    store: Store,
+    config: DataConfig,
+    runtime: Handle,
+    routes: Arc<Routes>,
+    server: Arc<Server>,
+    fetcher: Fetcher,
+    metrics: Metrics,
+}
+
+/// The service's threads. Dropping this ends its tasks and closes its port.
+pub struct DataThreads(Option<Runtime>);
+
+impl Drop for DataThreads {
+    fn drop(&mut self) {
+        // Tokio does not let a thread that runs tasks wait for a runtime.
+        if let Some(runtime) = self.0.take() {
+            std::thread::scope(|scope| drop(scope.spawn(|| runtime.shutdown_timeout(STOP_WITHIN))));
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl DataService {
+    /// Opens the store and starts the threads. It does not [`listen`](Self::listen) yet. Blocks.
+    pub fn start(parts: DataParts) -> Result<(Self, DataThreads)> {
+        let DataParts { state, config, keep_free, net, serves } = parts;
+        let store_config = StoreConfig {
+            cache_bytes: config.cache_bytes.0,
+            cache_time: config.cache_time.to_std(),
+            keep_free: keep_free.0,
+            ..StoreConfig::default()
+        };
+        let store = Store::open(&state.join(FOLDER), store_config)?;
+        let threads = Builder::new_multi_thread()
+            .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX))
+            .max_blocking_threads(BLOCKING_THREADS_MAX)
+            .thread_name("data")
+            .enable_all()
+            .build()
+            .map_err(|error| Error::new(ErrorKind::Io, format!("cannot start threads: {error}")))?;
+        let (runtime, metrics) = (threads.handle().clone(), Metrics::default());
+        let routes = Arc::new(Routes::new(net, &config, serves, runtime.clone(), metrics.clone()));
+        // A member may pass on either an upload or outputs.
+        let limits = Limits {
+            bytes: config.upload_bytes.max(config.output_bytes).0,
+            files: config.upload_files.max(config.output_files),
+        };
+        let server = Arc::new(Server::new(store.clone(), limits, routes.clone()));
+        let fetcher = Fetcher::new(store.clone(), routes.clone(), metrics.clone());
+        runtime.spawn(collect(store.clone(), metrics.clone()));
+        let shared = Shared { store, config, runtime, routes, server, fetcher, metrics };
+        Ok((Self(Arc::new(shared)), DataThreads(Some(threads))))
+    }
+
+    /// Listens on TCP, unless that is switched off. If the port is taken, it warns and keeps trying.
+    pub fn listen(&self) {
+        if self.0.config.tcp {
+            let _there = self.0.runtime.enter();
+            self.0.server.listen();
+        }
+    }
+
+    /// Serves a request on a QUIC link whose head is `TUNNEL_HEAD`. Returns at once.
+    pub fn accept_tunnel(&self, from: PeerName, send: SendStream, recv: RecvStream) {
+        self.0.runtime.spawn(self.0.server.clone().serve_tunnel(from, send, recv));
+    }
+
+    /// The trees on this peer's disk.
+    pub fn store(&self) -> &Store {
+        &self.0.store
+    }
+
+    /// The limits on a folder that is uploaded through this peer.
+    pub fn upload_limits(&self) -> Limits {
+        Limits { bytes: self.0.config.upload_bytes.0, files: self.0.config.upload_files }
+    }
+
+    /// The limits on the outputs of an attempt at this cluster.
+    pub fn output_limits(&self) -> Limits {
+        Limits { bytes: self.0.config.output_bytes.0, files: self.0.config.output_files }
+    }
+
+    /// The runtime for bulk work.
+    pub fn runtime(&self) -> &Handle {
+        &self.0.runtime
+    }
+
+    /// Whether a member is known to run a data service.
+    pub fn serves(&self, peer: &PeerName) -> bool {
+        self.0.routes.serves(peer)
+    }
+
+    /// Holds the local copy of a tree, after fetching or repairing it from the first of `from` that
+    /// can give it. On return the tree is verified and synced.
+    ///
+    /// The work runs on the service's threads, so this may be awaited anywhere. Concurrent calls for
+    /// one tree share one transfer. It stops when all are dropped, and a later call resumes it.
+    pub async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<Hold> {
+        if let Some(hold) = self.0.store.hold(tree) {
+            return Ok(hold);
+        }
+        let (shared, from) = (self.0.clone(), self.others(from));
+        AbortOnDropHandle::new(self.0.runtime.spawn(async move { shared.fetcher.fetch(tree, from).await }))
+            .await?
+    }
+
+    /// How far a running [`fetch`](Self::fetch) has come, once the tree's size is known.
+    pub fn progress(&self, tree: TreeId) -> Option<Progress> {
+        self.0.fetcher.progress(tree)
+    }
+
+    /// Another member's store. It connects on first use, and its TLS runs on the runtime of the task
+    /// that uses it, which therefore must not be the commit thread's.
+    pub fn remote(&self, peer: &PeerName) -> Remote {
+        self.0.routes.remote(peer)
+    }
+
+    /// The first of `from` that has a tree, to read it from there without storing it here.
+    pub async fn locate(&self, tree: TreeId, from: &[PeerName]) -> Result<Remote> {
+        let mut failures = Vec::new();
+        for peer in self.others(from) {
+            let remote = self.remote(&peer);
+            match remote.has(tree).await {
+                Ok(true) => return Ok(remote),
+                Ok(false) => failures.push((peer, Error::new(ErrorKind::NotFound, "it has no copy"))),
+                Err(error) => failures.push((peer, error)),
+            }
+        }
+        Err(fetch::from_nobody(tree, &failures))
+    }
+
+    /// Whether the configuration allows TCP.
+    pub fn uses_tcp(&self) -> bool {
+        self.0.config.tcp
+    }
+
+    /// Why this peer cannot listen on its TCP port, if it has tried and cannot.
+    pub fn listen_failure(&self) -> Option<String> {
+        self.0.server.listen_failure()
+    }
+
+    /// Tries TCP to a member now. The error names the address and the cause.
+    pub async fn check_tcp(&self, peer: &PeerName) -> std::result::Result<(), String> {
+        self.0.routes.check_tcp(peer).await
+    }
+
+    /// Adds the service's metrics, with the store's size as it is now.
+    pub fn register(&self, registry: &mut Registry) {
+        self.0.metrics.register(&self.0.store, registry);
+    }
+
+    fn others(&self, peers: &[PeerName]) -> Vec<PeerName> {
+        peers.iter().filter(|peer| *peer != self.0.routes.net.identity().name()).cloned().collect()
+    }
+}
+
+async fn collect(store: Store, metrics: Metrics) {
+    loop {
+        tokio::time::sleep(COLLECT_EVERY).await;
+        let store = store.clone();
+        match tokio::task::spawn_blocking(move || store.collect()).await {
+            Ok(Ok(collected)) => drop(metrics.collected.inc_by(collected.trees)),
+            Ok(Err(error)) => tracing::warn!("cannot delete unused files: {error}"),
+            Err(error) => tracing::debug!("a collection of unused files was stopped: {error}"),
+        }
+    }
+}
