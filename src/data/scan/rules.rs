@@ -19,8 +19,9 @@ const IGNORE_FILES: [(&str, SkipReason); 2] =
 
 /// Whether a folder holds a peer's record store or its private key.
 pub(super) fn is_state_folder(folder: &Path) -> bool {
-    let markers = ["store.redb", "store.next/store.redb", "identity/peer.key"];
-    markers.iter().any(|marker| folder.join(marker).symlink_metadata().is_ok())
+    let has = |name: &str| folder.join(name).symlink_metadata().is_ok();
+    // Another program may call its database `store.redb` too.
+    has("identity/peer.key") || has("store.redb") && (has("format") || has("lock"))
 }
 
 /// Whether a name is one that credentials usually have.

@@ -45,7 +45,7 @@ fn a_link_inside_the_folder_brings_its_target() {
 
 #[tokio::test]
 async fn only_new_and_changed_files_are_implicit_outputs() {
-    let state = folder_with(&["store.redb"]);
+    let state = folder_with(&["store.redb", "lock"]);
     let (disk, work) = (Disk::new(), state.path().join("job"));
     let base = disk.add(awkward_folder().path()).await;
     disk.store.hold(base.id()).expect("is stored").checkout(&work).await.expect("checks out");

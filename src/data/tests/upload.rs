@@ -39,11 +39,18 @@ fn ignore_files_above_apply_only_inside_a_repository() {
 
 #[test]
 fn a_state_folder_is_never_taken() {
-    let folder = folder_with(&["a.py", "one/store.redb", "one/sub/x", "deep/two/identity/peer.key"]);
+    let folder = folder_with(&[
+        "a.py",
+        "db/store.redb",
+        "one/store.redb",
+        "one/format",
+        "one/sub/x",
+        "deep/two/identity/peer.key",
+    ]);
     write(folder.path(), ".starlingignore", "!one\n");
     link(folder.path(), "shortcut", "one/sub");
     let scan = scan(folder.path());
-    assert_eq!(files(&scan), [".starlingignore", "a.py", "shortcut"]);
+    assert_eq!(files(&scan), [".starlingignore", "a.py", "db/store.redb", "shortcut"]);
     assert_eq!(skipped(&scan), [("deep/two", StateFolder), ("one", StateFolder)]);
     for root in ["one", "one/sub", "shortcut", "deep/two/identity"] {
         let scanned = scan_upload(&folder.path().join(root), &UploadOptions::default(), |_| {});
