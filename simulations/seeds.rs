@@ -14,7 +14,7 @@ use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
-               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--threads T] [--trace] [--json]
+               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
@@ -46,6 +46,7 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             "--limited" => ask.fixed.limited = true,
             "--groups" => ask.fixed.groups = true,
             "--reserved" => ask.fixed.reserved = true,
+            "--files" => ask.fixed.files = true,
             "--five" => ask.fixed.five = true,
             "--count" | "--seeds" | "--seed" | "--peers" | "--jobs" | "--threads" | "--rtt" | "--without"
             | "--bug" => {
@@ -137,6 +138,8 @@ impl Totals {
             ("jobs_at_five_homes", seen.at_five_homes as u64),
             ("reservations_kept", seen.reserved as u64),
             ("keys_run_twice_after_forgetting", seen.twice_forgotten as u64),
+            ("copies_made", seen.copies_made as u64),
+            ("copies_deleted", seen.copies_deleted as u64),
             ("messages", seen.messages),
             ("messages_lost", seen.lost),
             ("messages_repeated", seen.repeated),
@@ -205,6 +208,7 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
         ("--reserved", fixed.reserved),
         ("--limited", fixed.limited),
         ("--five", fixed.five),
+        ("--files", fixed.files),
     ];
     for (word, _) in words.iter().filter(|(_, asked)| *asked) {
         line.push_str(&format!(" {word}"));

@@ -11,7 +11,7 @@ use starling_base::{Rng, Span};
 use world::{Bug, FAULTS, Faults, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 15] = [
+const PLANTED: [(Bug, u64); 19] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -27,6 +27,10 @@ const PLANTED: [(Bug, u64); 15] = [
     (Bug::StaleRead, 30),
     (Bug::NoQuarantine, 60),
     (Bug::ConfirmedAlive, 10),
+    (Bug::PinsForgotten, 10),
+    (Bug::ConfirmsUnfetched, 40),
+    (Bug::UnpinsOnSilence, 20),
+    (Bug::NeverUnpins, 10),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {
@@ -88,6 +92,18 @@ fn groups_hold_under_every_fault() {
         grouped > 100 && spread > 40 && moved > 30 && faults > 200,
         "{grouped} {spread} {moved} {faults}"
     );
+}
+
+/// Files: confirmed copies exist, lost ones are replaced, and nothing is kept that no record lists.
+#[test]
+fn files_hold_under_every_fault() {
+    let (mut made, mut deleted) = (0, 0);
+    for seed in 800..=830 {
+        let outcome = run(seed, &Fixed { files: true, groups: seed % 3 == 0, ..Fixed::default() });
+        holds(&outcome);
+        (made, deleted) = (made + outcome.copies_made, deleted + outcome.copies_deleted);
+    }
+    assert!(made > 400 && deleted > 40, "{made} {deleted}");
 }
 
 /// Reservations: no cluster promises more than it has, nobody else runs on what is reserved past his notice, and in the end

@@ -22,9 +22,13 @@ pub const I8_COPY: &str = "I8-copy";
 pub const K1: &str = "K1";
 /// No home drops a job that was chosen with it.
 pub const K2: &str = "K2";
+/// A confirmed copy of a tree is on its disk.
+pub const F1: &str = "F1";
+/// A record never drops the last confirmed copy of a tree.
+pub const F2: &str = "F2";
 
 /// Every id with its sentence.
-pub const ALL: [(&str, &str); 11] = [
+pub const ALL: [(&str, &str); 13] = [
     (I1, "a chosen value is the base of every later proposal, across generations too"),
     (I2, "what runs is of no older epoch than any chosen placement"),
     (I3, "at most one attempt of a job runs"),
@@ -36,6 +40,8 @@ pub const ALL: [(&str, &str); 11] = [
     (I8_COPY, "no home holds a living copy of what another home has forgotten"),
     (K1, "at most one job of an idempotency key is chosen"),
     (K2, "no home drops a job that was chosen with it"),
+    (F1, "a confirmed copy of a tree is on its disk"),
+    (F2, "a record never drops the last confirmed copy of a tree"),
 ];
 
 /// The sentence of an id.

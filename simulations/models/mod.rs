@@ -8,6 +8,7 @@
 
 mod check;
 mod command;
+mod copies;
 mod forgetting;
 mod invariants;
 mod keys;
@@ -21,9 +22,10 @@ mod whole;
 
 use check::{Report, Run};
 pub use command::command;
+use copies::Copies;
 use forgetting::Forgetting;
 pub use invariants::{ALL, sentence};
-use invariants::{I1, I2, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2};
+use invariants::{F1, F2, I1, I2, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2};
 use keys::Keys;
 use lease::{Lease, Sizes};
 use moving::Moving;
@@ -82,6 +84,12 @@ pub enum Bug {
     DroppedThoughOvertaken,
     UnrankedBesideNewDisk,
     RetryUnawareOfLoss,
+    UnpinOnSilence,
+    PinLostInCrash,
+    ConfirmWithoutEntry,
+    CopyNumberReused,
+    RestoredDiskAsOld,
+    LastCopyDropped,
 }
 
 /// A bug, the model that it is put into, and the invariant that it must break there.
@@ -104,8 +112,8 @@ const fn known(
 }
 
 /// All of them, in the design's order; after those what the models found in production, those of quotas, of disks that
-/// are put back, and of keys. Some are limits that the protocol states.
-pub const BUGS: [Known; 47] = [
+/// are put back, of keys, and of copies of files. Some are limits that the protocol states.
+pub const BUGS: [Known; 53] = [
     known(
         Bug::NoBallotCheck,
         "no-ballot-check",
@@ -387,10 +395,46 @@ pub const BUGS: [Known; 47] = [
         K1,
         "a try that no home has is made again after a loss (a stated limit)",
     ),
+    known(
+        Bug::UnpinOnSilence,
+        "unpin-on-silence",
+        "copies",
+        F1,
+        "a holder unpins when its read times out, or on a retention floor",
+    ),
+    known(
+        Bug::PinLostInCrash,
+        "pin-lost-in-crash",
+        "copies",
+        F1,
+        "a copy is confirmed before its pin is on disk",
+    ),
+    known(
+        Bug::ConfirmWithoutEntry,
+        "confirm-without-entry",
+        "copies",
+        F1,
+        "a late confirmation lists a dropped copy again",
+    ),
+    known(
+        Bug::CopyNumberReused,
+        "copy-number-reused",
+        "copies",
+        F1,
+        "a new copy gets the number of a dropped one",
+    ),
+    known(
+        Bug::RestoredDiskAsOld,
+        "restored-disk-as-old",
+        "copies",
+        F1,
+        "a disk that is restored from a backup keeps its id",
+    ),
+    known(Bug::LastCopyDropped, "last-copy-dropped", "copies", F2, "two planners each drop the other copy"),
 ];
 
 /// The models by name: what runs them, small or large, with a bug or without.
-pub const MODELS: [&str; 15] = [
+pub const MODELS: [&str; 16] = [
     "register",
     "lease",
     "lease-register",
@@ -406,6 +450,7 @@ pub const MODELS: [&str; 15] = [
     "quota",
     "quarantine",
     "keys",
+    "copies",
 ];
 
 fn lease(name: &str, large: bool) -> Sizes {
@@ -465,6 +510,7 @@ pub fn run(name: &str, bug: Option<&Known>, large: bool) -> Option<Report> {
         "moving-lost-disk" => run.check(Moving { lost_disk: true, ballots: small, ..moving }),
         "forgetting" => run.check(Forgetting { ballots: if large { 6 } else { 4 }, bug }),
         "quarantine" => run.check(Quarantine { ballots: if large { 4 } else { 3 }, starts: 3, bug }),
+        "copies" => run.check(Copies { numbers: if large { 8 } else { 5 }, bug }),
         "quota" => run.check(Quota { changes: if large { 4 } else { 2 }, bug }),
         "keys" if large => {
             run.check(Keys { cases: &[[(0, 2), (1, 2)], [(1, 2), (1, 2)], [(1, 2), (2, 2)]], bug })

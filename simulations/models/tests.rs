@@ -14,7 +14,7 @@ use models::production::{
 use models::{ALL, BUGS, Known, MODELS, run};
 
 /// States below which a run would have tried too little, for each model in its small size.
-const AT_LEAST: [(&str, usize); 15] = [
+const AT_LEAST: [(&str, usize); 16] = [
     ("register", 9_000),
     ("lease", 21_000),
     ("lease-register", 270_000),
@@ -30,6 +30,7 @@ const AT_LEAST: [(&str, usize); 15] = [
     ("quota", 110_000),
     ("quarantine", 1_000),
     ("keys", 700_000),
+    ("copies", 55_000),
 ];
 
 fn holds(name: &str) {
@@ -96,6 +97,13 @@ fn the_quarantine_holds() {
 #[test]
 fn keys_hold() {
     holds("keys");
+}
+
+/// A confirmed copy is never deleted, whatever is late, dropped or restored.
+#[test]
+fn copies_hold() {
+    holds("copies");
+    finds(&["copies"]);
 }
 
 #[test]

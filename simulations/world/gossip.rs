@@ -109,7 +109,7 @@ impl World {
             queue: None,
             contact: None,
             health: None,
-            build: Some(BuildReport { version: String::new(), wire: starling_protocol::message::SPEAKS }),
+            build: Some(BuildReport { version: String::new(), wire: self.wire_of(i) }),
             links: Vec::new(),
             data: None,
             images: None,

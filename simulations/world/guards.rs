@@ -131,6 +131,7 @@ impl World {
             return self.report_end(i, key);
         }
         self.check_start(i, key, running.gpus);
+        self.check_code(i, &start);
         let (job, epoch) = (key.job, key.epoch.0);
         let gpus = running.gpus;
         let limited = running.tenant == super::shapes::TENANT && self.knows_the_limit(i);

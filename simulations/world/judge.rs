@@ -31,6 +31,9 @@ pub struct Outcomes {
     /// Reservations that some cluster kept, and how often a look at one found an attempt of its tenant inside.
     pub reserved: usize,
     pub inside: usize,
+    /// Copies of trees that were made, and that were deleted again.
+    pub copies_made: usize,
+    pub copies_deleted: usize,
     /// Keys under which a second job ran, where that is a stated limit: the first one was forgotten.
     pub twice_forgotten: usize,
     /// Faults injected, by kind; lost and repeated messages are counted apart.
@@ -208,6 +211,7 @@ impl World {
     pub(super) fn look_over(&mut self) -> bool {
         let since = self.t.since(self.healed_at);
         self.check_kept();
+        let files_settled = self.reading_since.is_some() && self.users.last_open == 0 && self.files_settled();
         match self.reading_since {
             None if self.all_final() && !self.submits_wait() => {
                 // As far as the homes' last accepted values show; only reads through the register count.
@@ -219,7 +223,7 @@ impl World {
                     self.user(Act::LastRead(n));
                 }
             }
-            Some(_) if self.users.last_open == 0 => {
+            Some(_) if files_settled => {
                 self.settled = Some(since);
                 return false;
             }
@@ -247,10 +251,13 @@ impl World {
             settle_bound: self.scenario.settle_bound(),
             reserved: self.reserved.kept.len(),
             inside: self.reserved.inside,
+            copies_made: self.files.fetched,
+            copies_deleted: self.files.deleted,
             twice_forgotten: self.users.twice_forgotten,
             ..Outcomes::default()
         };
         (0..self.machines.len()).for_each(|i| self.count_violations(i));
+        self.judge_files();
         let jobs = std::mem::take(&mut self.users.jobs);
         for (n, job) in jobs.into_iter().enumerate() {
             let Some(id) = job.id else { continue };

@@ -12,6 +12,7 @@ use starling_protocol::api::{AttemptKey, Flash, Pace};
 use starling_protocol::{BackendEvent, CoreConfig, DiskImage, Input, Now, Output, Table, Write};
 use starling_store::LogImage;
 
+use super::files::Trees;
 use super::guards::Running;
 use super::scenario::{Bug, MARGIN, RHO_MILLI};
 use super::{Event, World, fnv, shapes};
@@ -80,6 +81,8 @@ pub struct Machine {
     /// What guards know: the newest counted renewal, and how long the machine had slept then.
     pub leases: BTreeMap<(ContactId, u64), (Instant, Span)>,
 
+    pub trees: Trees,
+
     /// What it told gossip, newest last.
     pub published: VecDeque<(Instant, Arc<Soft>)>,
     pub heard: BTreeMap<usize, (Instant, Arc<Soft>)>,
@@ -119,6 +122,7 @@ impl Machine {
             ever_started: BTreeSet::new(),
             ended: BTreeMap::new(),
             leases: BTreeMap::new(),
+            trees: Trees::default(),
             published: VecDeque::new(),
             heard: BTreeMap::new(),
             views: Default::default(),
@@ -221,6 +225,7 @@ impl World {
             Ok((core, out)) => {
                 m.core = Some(core);
                 self.note(|w| format!("{} boots, store {}", w.machines[i].name, w.machines[i].store));
+                self.boot_trees(i);
                 self.outputs(i, out);
                 self.adopt(i);
             }
@@ -432,6 +437,7 @@ impl World {
                 Output::Send { to, message, .. } => self.post(i, &to, message),
                 Output::Reply { token, response } => self.reply(token, response),
                 Output::Backend(command) => self.command(i, command),
+                Output::Data(command) => self.data_command(i, command),
                 Output::Renewed { contact, incarnation, sent_at } => {
                     let from_reply = self.scenario.bug == Some(Bug::LeaseFromReply);
                     let t = self.t;

@@ -6,6 +6,7 @@
 //! then everything heals, then all jobs must end within a stated bound.
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
+mod files;
 mod gossip;
 mod guards;
 mod judge;
@@ -47,6 +48,7 @@ pub enum Event {
     Synced(usize, u64),
     View(usize),
     Backend(usize, Box<BackendEvent>),
+    Data(usize, u64, Box<files::DataWork>),
     WorkDone(usize, AttemptKey),
     GuardLooks(usize, AttemptKey),
     Killed(usize, AttemptKey, Outcome),
@@ -74,7 +76,9 @@ impl Event {
     fn needs(&self) -> Option<(usize, bool)> {
         match self {
             Event::Deliver { to, .. } | Event::Flash { to, .. } => Some((*to, true)),
-            Event::Wake(i, _) | Event::Synced(i, _) | Event::Backend(i, _) => Some((*i, true)),
+            Event::Wake(i, _) | Event::Synced(i, _) | Event::Backend(i, _) | Event::Data(i, ..) => {
+                Some((*i, true))
+            }
             Event::WorkDone(i, _)
             | Event::GuardLooks(i, _)
             | Event::Killed(i, ..)
@@ -112,6 +116,7 @@ impl Event {
             Event::RollBack(i) => (24, *i),
             Event::Quarantine(i, _) => (25, *i),
             Event::DrainOver(i) => (26, *i),
+            Event::Data(i, ..) => (27, *i),
         };
         [kind, i as u8, (i >> 8) as u8]
     }
@@ -130,6 +135,7 @@ pub struct World {
     net: Network,
     users: Users,
     reserved: reserved::Reservations,
+    files: files::FilesSeen,
     ledger: Vec<Execution>,
     violations: Vec<String>,
     faults: BTreeMap<&'static str, u64>,
@@ -193,6 +199,7 @@ impl World {
             net,
             users: Users::default(),
             reserved: reserved::Reservations::default(),
+            files: files::FilesSeen::default(),
             ledger: Vec::new(),
             violations: Vec::new(),
             faults: BTreeMap::new(),
@@ -294,8 +301,14 @@ impl World {
             Event::View(i) => {
                 self.check_reserved(i);
                 self.gossip(i);
+                self.unpin_on_silence(i);
             }
             Event::Backend(i, event) => self.input(i, Input::Backend(*event)),
+            Event::Data(i, life, work) => {
+                if self.machines[i].life == life {
+                    self.data_done(i, *work);
+                }
+            }
             Event::WorkDone(i, key) => self.work_done(i, key),
             Event::GuardLooks(i, key) => self.guard_looks(i, key),
             Event::Killed(i, key, outcome) => self.end_attempt(i, key, outcome),

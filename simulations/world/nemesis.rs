@@ -146,6 +146,7 @@ impl World {
         let unseen = !machine_too && self.rng.chance(0.5);
         let m = &mut self.machines[i];
         (m.disk, m.flushed) = (DiskImage::default(), DiskImage::default());
+        m.trees = Default::default();
         for running in m.attempts.values_mut().filter(|_| unseen) {
             // The scheduler below keeps their GPUs apart.
             (running.unseen, running.gpus) = (true, 0);

@@ -41,6 +41,8 @@ pub struct Scenario {
     pub groups: bool,
     /// GPUs are reserved for tenants, two at a time for the same ones.
     pub reserved: bool,
+    /// Most jobs have code and outputs, and logs are copied. Without it, peers announce a version that has no files.
+    pub files: bool,
     /// From which of its starts on a peer wants five homes for each record, not three.
     pub five_from_start: Option<u64>,
     /// The judge takes so many GPUs of each cluster for missing: it must see that more is promised and used.
@@ -230,10 +232,18 @@ pub enum Bug {
     NoQuarantine,
     /// An operator says of attempts that run that they have stopped for good.
     ConfirmedAlive,
+    /// After a restart the data service collects garbage before it knows the pins.
+    PinsForgotten,
+    /// A fetch that failed is reported as done.
+    ConfirmsUnfetched,
+    /// A peer that hears nobody deletes its copies.
+    UnpinsOnSilence,
+    /// Unpinned trees are never deleted.
+    NeverUnpins,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 15] = [
+    pub const ALL: [Bug; 19] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -249,6 +259,10 @@ impl Bug {
         Bug::StaleRead,
         Bug::NoQuarantine,
         Bug::ConfirmedAlive,
+        Bug::PinsForgotten,
+        Bug::ConfirmsUnfetched,
+        Bug::UnpinsOnSilence,
+        Bug::NeverUnpins,
     ];
 
     pub fn name(self) -> &'static str {
@@ -268,6 +282,10 @@ impl Bug {
             Bug::StaleRead => "stale-read",
             Bug::NoQuarantine => "no-quarantine",
             Bug::ConfirmedAlive => "confirmed-alive",
+            Bug::PinsForgotten => "pins-forgotten",
+            Bug::ConfirmsUnfetched => "confirms-unfetched",
+            Bug::UnpinsOnSilence => "unpins-on-silence",
+            Bug::NeverUnpins => "never-unpins",
         }
     }
 
@@ -305,6 +323,8 @@ pub struct Fixed {
     pub groups: bool,
     /// GPUs are reserved.
     pub reserved: bool,
+    /// Most jobs have code and outputs.
+    pub files: bool,
     /// Records have five homes: from the beginning in even seeds, in odd ones raised as peers start again.
     pub five: bool,
     pub rtt: Option<Arc<RttMatrix>>,
@@ -361,6 +381,7 @@ impl Scenario {
             limit_told_wrong: 0,
             groups: fixed.groups,
             reserved: fixed.reserved,
+            files: fixed.files,
             five_from_start: fixed.five.then_some(1 + seed % 2),
             judged_less: 0,
             rtt: fixed.rtt.clone(),
@@ -405,6 +426,11 @@ impl Scenario {
                 self.faults.lost_disk = Span::ZERO;
             }
             Bug::ConfirmedAlive => self.never_of = 1,
+            Bug::PinsForgotten => self.files = true,
+            Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => {
+                (self.files, self.faults.partition) = (true, Span::secs(5))
+            }
+            Bug::NeverUnpins => (self.files, self.retain) = (true, Some(Span::secs(5))),
             Bug::ForgedAccept | Bug::StaleRead => self.faults.partition = Span::secs(8),
         }
         self
@@ -440,6 +466,8 @@ impl Scenario {
             + self.work_max.scale(rounds, 1)
             + turn.scale(turns, 1)
             + (self.work_max + Span::secs(60)).scale(gathered, 1)
+            // Jobs bound to one region may run one after another, and holders pause up to a minute between tries.
+            + if self.files { Span::secs(150) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
             // The last one begins half a minute after it was asked for, and lasts 100 s; what waited for its end runs then.
             + if self.reserved { Span::secs(260) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
     }

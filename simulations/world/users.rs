@@ -31,6 +31,8 @@ pub enum Act {
     Limit,
     /// An operator looks for attempts without a grace that have stopped for good, and says so.
     Operate,
+    /// Users look after their jobs' code.
+    TendFiles,
 }
 
 /// A job as its users know it.
@@ -90,6 +92,9 @@ impl World {
         if self.scenario.never_of > 0 {
             self.at(Span::secs(5), Event::User(Act::Operate));
         }
+        if self.scenario.files {
+            self.at(Span::secs(3), Event::User(Act::TendFiles));
+        }
         self.users.jobs = vec![UserJob::default(); self.scenario.jobs];
         for n in 0..self.scenario.jobs {
             let when = Span::secs(3) + Span(self.rng.below(chaos.0.saturating_sub(4_000_000).max(1)));
@@ -122,6 +127,7 @@ impl World {
             Act::Unreserve(n) => self.unreserve(n),
             Act::Limit => self.limit(),
             Act::Operate => self.operate(),
+            Act::TendFiles => self.tend_files(),
             Act::Read(n) | Act::LastRead(n) => {
                 let Some(job) = self.users.jobs[n].id else { return };
                 let last = matches!(act, Act::LastRead(_));
@@ -252,6 +258,9 @@ impl World {
             *spec = shapes::with_groups(*spec, sizes[shape.below(4) as usize]);
         }
         self.reserving_shape(&mut spec, &mut shape);
+        if !self.upload(i, &mut spec, &mut shape) {
+            return self.at(Span::secs(1), Event::User(Act::Submit(n)));
+        }
         if key.is_some() {
             self.users.jobs[n].key = key.clone();
             let again = Span::secs(11) + Span(self.rng.below(4_000_000));

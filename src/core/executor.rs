@@ -493,6 +493,10 @@ impl Peer {
         if record.is_reservation() {
             return self.reservation_seen(&record);
         }
+        let awaited = record.files.collecting.map(|epoch| AttemptKey { job, epoch });
+        if let Some(key) = awaited.filter(|key| !self.exec.attempts.contains_key(key)) {
+            self.with(|parts, cx| parts.files.outputs_awaited(cx, key, &record));
+        }
         let mine = record.placement.clone().filter(|p| p.cluster == self.cfg.name);
         let current = mine.as_ref().map(|_| AttemptKey { job, epoch: record.epoch });
         let others: Vec<AttemptKey> =

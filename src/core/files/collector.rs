@@ -84,7 +84,7 @@ impl Collector {
         let outputs = record.files.collecting == Some(key.epoch);
         let ran = record.attempts.iter().any(|a| a.epoch == key.epoch && a.started_at.is_some());
         let logs = ran && self.0.len() < PENDING_MAX && copies_logs(cx, record);
-        if outputs || logs {
+        if (outputs || logs) && !self.0.contains_key(&key) {
             let row = Row {
                 birth: record.birth.clone(),
                 epoch: key.epoch,
@@ -96,7 +96,7 @@ impl Collector {
                 row_key(&key),
                 Some(serde_json::to_vec(&row).expect("a row has only plain fields")),
             );
-            self.0.entry(key).or_insert((row, Phase::New));
+            self.0.insert(key, (row, Phase::New));
             self.advance(cx, key);
         }
     }

@@ -26,7 +26,7 @@ const IN_FLIGHT_MAX: usize = 32;
 const HINTED_MAX: usize = 4_096;
 /// A record with unfinished copies is read again after this long. The pause doubles up to the second value.
 const BUSY_PAUSE: (Span, Span) = (Span::secs(1), Span::secs(60));
-/// The same for a record that needs nothing. These reads only make up for lost hints.
+/// The same for a record that needs nothing. These reads only make up for lost hints. A short retention shortens the first.
 const IDLE_PAUSE: (Span, Span) = (Span::secs(1_800), Span::secs(6 * 3_600));
 
 /// A job's pins on disk.
@@ -52,6 +52,8 @@ struct Followed {
     again: bool,
     /// The last pause, and whether it followed a record that needed nothing.
     pause: (Span, bool),
+    /// When the other holders were last reminded, since this one last changed the record.
+    reminded: Option<Instant>,
 }
 
 /// What matters about a member for repairs: its disk, whether it is being replaced, and whether it takes new copies.
@@ -87,8 +89,16 @@ impl Holder {
 
     fn follow(&mut self, job: JobId, row: Row, due: Instant) {
         let (partners, pause) = (BTreeSet::new(), (Span::ZERO, false));
-        let followed =
-            Followed { row, partners, short: false, orphan: false, due: Some(due), again: false, pause };
+        let followed = Followed {
+            row,
+            partners,
+            short: false,
+            orphan: false,
+            due: Some(due),
+            again: false,
+            pause,
+            reminded: None,
+        };
         self.jobs.insert(job, followed);
         self.queue.insert((due, job));
     }
@@ -175,6 +185,9 @@ impl Holder {
     fn start(&mut self, cx: &mut Context, job: JobId, task: Task) {
         let Some(followed) = self.jobs.get_mut(&job) else { return };
         (followed.due, followed.again) = (None, false);
+        if matches!(task, Task::Job(_)) {
+            (followed.pause, followed.reminded) = ((Span::ZERO, false), None);
+        }
         self.in_flight += 1;
         cx.propose(&followed.row.birth, task, Purpose::Files(FilesPurpose::Hold(job)));
     }
@@ -279,8 +292,9 @@ impl Holder {
         });
         followed.orphan = false;
         let settled = mine.iter().all(|stored| stored.durable) && copies().all(|copy| copy.confirmed);
-        // Only a holder that is done reminds others. Two that both wait would otherwise wake each other without end.
-        if !settled && record.files.copies().all(|(_, copy)| copy.confirmed || !cx.is_me(&copy.holder)) {
+        // Reminders are paced, because two holders that both wait would otherwise wake each other without end.
+        if !settled && followed.reminded.is_none_or(|at| cx.now.mono.since(at) >= followed.pause.0) {
+            followed.reminded = Some(cx.now.mono);
             hint_holders(cx, record, false);
         }
         self.pause(cx, job, settled);
@@ -294,6 +308,7 @@ impl Holder {
             return;
         }
         let (first, most) = if idle { IDLE_PAUSE } else { BUSY_PAUSE };
+        let first = first.min(cx.cfg.retain.max(BUSY_PAUSE.0));
         let (last, was_idle) = followed.pause;
         let next = if was_idle == idle && last > Span::ZERO { last.scale(2, 1).min(most) } else { first };
         followed.pause = (next, idle);

@@ -13,8 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use collector::Collector;
 use holder::Holder;
 use pins::Pins;
-use starling_base::{Home, JobId, PeerName, TreeId};
-use starling_model::files::{RECORD_ROOM_BYTES, Role, holders};
+use starling_base::{Home, JobId, PeerName, Span, TreeId};
+use starling_model::files::{FilesChange, RECORD_ROOM_BYTES, Role, holders};
+use starling_model::record::Change;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{AttemptKey, ClientError};
@@ -22,11 +23,14 @@ use starling_protocol::data::{DataEvent, FilesHint};
 use starling_protocol::message::Message;
 use starling_protocol::value::{Value, ValueError};
 
+use crate::completion::Purpose;
 use crate::context::Context;
-use crate::register::proposer::OpResult;
+use crate::register::proposer::{OpResult, Task};
 
 /// The most peers that are asked for a tree which the record does not say they have.
 const GUESSES_MAX: usize = 16;
+/// A cluster that is not in the view so long after it ran a job was removed, and has not merely just joined.
+const MEMBERS_KNOWN_AFTER: Span = Span::secs(60);
 
 /// What a register operation of this subsystem is for.
 #[derive(Debug, Clone, Copy)]
@@ -75,6 +79,14 @@ impl Files {
         self.collector.begin(cx, key, record);
     }
 
+    /// The record waits for outputs of an attempt that ran here and has no row any more. If this disk is a new one, it
+    /// knows nothing of them, and collects whatever is left.
+    pub fn outputs_awaited(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
+        if record.cluster_of(key.epoch) == Some(&cx.cfg.name) {
+            self.collector.begin(cx, key, record);
+        }
+    }
+
     /// Whether the backend must still keep this attempt's folder.
     pub fn needs_folder(&self, key: &AttemptKey) -> bool {
         self.collector.needs_folder(key)
@@ -120,6 +132,21 @@ pub(crate) fn hint_holders(cx: &mut Context, record: &JobRecord, ending: bool) {
     let peers: BTreeSet<&PeerName> = concerned.map(|(_, copy)| &copy.holder.peer).collect();
     for peer in peers {
         hint(cx, peer, record, ending);
+    }
+}
+
+/// A replica's part while a record waits for outputs: it reminds their holders or the attempt's cluster, or gives up
+/// if that cluster was removed.
+pub(crate) fn chase_outputs(cx: &mut Context, record: &JobRecord) {
+    let Some(epoch) = record.files.collecting else { return hint_holders(cx, record, false) };
+    let Some(attempt) = record.attempts.iter().rfind(|attempt| attempt.epoch == epoch) else { return };
+    let waited = Span::millis(cx.now.wall.0.saturating_sub(attempt.ended_at.unwrap_or_default().0));
+    if cx.view.members.contains_key(&attempt.cluster) {
+        cx.send(attempt.cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
+    } else if waited >= MEMBERS_KNOWN_AFTER && cx.view.members.contains_key(&cx.cfg.name) {
+        let note = Some(format!("{} left the mesh before it had stored the outputs", attempt.cluster));
+        let change = Change::Files(FilesChange::AddOutputs { epoch, tree: None, note });
+        cx.propose(&record.birth, Task::Job(change), Purpose::Nothing);
     }
 }
 

@@ -26,6 +26,8 @@ const MOVES_MAX: usize = 16;
 const FORGETS_MAX: usize = 16;
 /// A member that drains for this long is leaving, and is no home any more where others can be.
 const LEAVES_AFTER: Span = Span::secs(30);
+/// A record that waits for outputs is chased in one sweep out of this many.
+const CHASE_ONE_IN: u64 = 20;
 /// Pause between two rounds over the forward pointers.
 const POINTERS_EVERY: Span = Span::secs(3600);
 
@@ -80,7 +82,7 @@ impl Peer {
         self.with(|parts, cx| parts.files.tick(cx, leaving));
         self.sweep_pointers();
         self.ageing.advance(self.now, self.cfg.retain);
-        let (mut due, mut ended) = (Vec::new(), Vec::new());
+        let (mut due, mut ended, mut collecting) = (Vec::new(), Vec::new(), Vec::new());
         let (mut count, mut last) = (0, None);
         for (job, record) in self.acceptor.jobs_after(self.keeper.cursor).take(SWEEP_MAX) {
             (count, last) = (count + 1, Some(job));
@@ -88,6 +90,7 @@ impl Peer {
             if self.needs_move(&job, record) || (record.state.is_final() && self.kept_long_enough(record)) {
                 due.push(job);
             }
+            collecting.extend(record.files.copying_outputs().then_some(job));
         }
         // Also where nothing has ended yet: without the row the next start believes any time of day.
         if let Some(write) = self.ageing.note() {
@@ -98,6 +101,13 @@ impl Peer {
         for job in due {
             if let Some(record) = self.acceptor.job_shared(&job) {
                 self.sweep_one(job, &record);
+            }
+        }
+        for job in collecting {
+            // Any replica may, because the owner may have missed the exit. It is seldom needed, so it is seldom done.
+            if let Some(record) = self.acceptor.job_shared(&job).filter(|_| self.rng.below(CHASE_ONE_IN) == 0)
+            {
+                self.with(|_, cx| files::chase_outputs(cx, &record));
             }
         }
         if count < SWEEP_MAX {

@@ -1,0 +1,299 @@
+//! Each machine's data service, and what the judge requires of jobs' code, outputs and logs.
+//!
+//! Garbage collection is as harsh as the protocol allows: a tree is deleted the moment nothing pins it.
+
+use std::collections::BTreeSet;
+
+use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
+use starling_model::files::{COPIES, FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
+use starling_model::{JobRecord, JobSpec};
+use starling_protocol::Input;
+use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_protocol::data::{DataCommand, DataEvent};
+use starling_protocol::message::RANKS_KEYS;
+
+use super::scenario::Bug;
+use super::users::Act;
+use super::{Event, World};
+
+/// The trees on one machine.
+#[derive(Debug, Default)]
+pub struct Trees {
+    /// Pinned trees that have been fetched. Only these count as copies.
+    pub kept: BTreeSet<TreeId>,
+    /// Trees that were uploaded or collected here. Others can fetch them.
+    pub made: BTreeSet<TreeId>,
+    pinned: BTreeSet<TreeId>,
+}
+
+/// Work of a data service that ends later.
+#[derive(Debug, Clone)]
+pub enum DataWork {
+    Fetch(TreeId, Vec<PeerName>),
+    Collect(AttemptKey, bool, bool),
+}
+
+/// What the judge remembers.
+#[derive(Debug, Default)]
+pub struct FilesSeen {
+    /// Jobs whose code was seen confirmed on two disks: no single fault may lose it.
+    safe: BTreeSet<JobId>,
+    /// Every peer was restarted after the jobs had ended, which makes it check all of its pins.
+    audited: bool,
+    pub fetched: usize,
+    pub deleted: usize,
+}
+
+fn tree(kind: u8, name: &[u8], epoch: u64) -> Tree {
+    let mut bytes = [kind; 32];
+    bytes[1..=name.len()].copy_from_slice(name);
+    bytes[24..].copy_from_slice(&epoch.to_be_bytes());
+    Tree { id: TreeId::from_bytes(bytes), files: 1, bytes: Bytes(1) }
+}
+
+impl World {
+    /// The wire version that a peer announces. In every fourth seed one peer of a large mesh is not upgraded yet.
+    pub(super) fn wire_of(&self, i: usize) -> u16 {
+        let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
+        if self.scenario.files && !older { WIRE_FILES } else { RANKS_KEYS }
+    }
+
+    /// Gives most jobs code, which several of them share, and uploads it as the API of peer `i` would.
+    pub(super) fn upload(&mut self, i: usize, spec: &mut JobSpec, shape: &mut Rng) -> bool {
+        if !self.scenario.files || shape.chance(0.25) {
+            return true;
+        }
+        let code = tree(1, &[], shape.below(4));
+        spec.files = Some(FilesSpec { code: Some(code), outputs: Vec::new() });
+        if shape.chance(0.3) && spec.groups.list.is_empty() {
+            spec.placement.regions = vec![format!("r{}", self.net.region[0])];
+        }
+        let m = &self.machines[i];
+        let first = holders::candidates(&m.views[1], &spec.placement, &code.id, &m.name);
+        let Some(at) = first.first().map(|member| self.index[&member.peer]) else { return false };
+        if !self.runs(at) || self.wire_of(i) < WIRE_FILES {
+            return false;
+        }
+        self.machines[at].trees.made.insert(code.id);
+        true
+    }
+
+    /// The data service starts with the core's pins, and deletes everything else.
+    pub(super) fn boot_trees(&mut self, i: usize) {
+        let m = &mut self.machines[i];
+        let pinned = m.core.as_ref().map(|core| core.pinned_trees()).unwrap_or_default();
+        if self.scenario.bug == Some(Bug::PinsForgotten) {
+            m.trees.kept.clear();
+        }
+        if self.scenario.bug != Some(Bug::NeverUnpins) {
+            m.trees.kept.retain(|tree| pinned.contains(tree));
+        }
+        m.trees.pinned = pinned;
+    }
+
+    pub(super) fn data_command(&mut self, i: usize, command: DataCommand) {
+        self.note(|w| format!("{} {command:?}", w.machines[i].name).chars().take(200).collect());
+        let work = match command {
+            DataCommand::Pin(tree) => {
+                self.machines[i].trees.pinned.insert(tree);
+                return;
+            }
+            DataCommand::Unpin(tree) => {
+                let trees = &mut self.machines[i].trees;
+                trees.pinned.remove(&tree);
+                if self.scenario.bug != Some(Bug::NeverUnpins) {
+                    self.files.deleted += usize::from(trees.kept.remove(&tree));
+                }
+                return;
+            }
+            DataCommand::Fetch { tree, from } => DataWork::Fetch(tree, from),
+            DataCommand::Collect { key, outputs, logs } => DataWork::Collect(key, outputs.is_some(), logs),
+        };
+        let slow = !self.healed && self.rng.chance(0.1);
+        let takes = Span(1_000 + self.rng.below(if slow { 8_000_000 } else { 200_000 }));
+        self.at(takes, Event::Data(i, self.machines[i].life, Box::new(work)));
+    }
+
+    pub(super) fn data_done(&mut self, i: usize, work: DataWork) {
+        let event = match work {
+            DataWork::Fetch(tree, from) => {
+                let has = |at: usize| self.machines[at].trees.has(&tree);
+                let mut sources = from.iter().map(|peer| self.index[peer]);
+                let found = has(i) || sources.any(|at| has(at) && self.runs(at) && !self.cut(at, i));
+                let stored = found && !self.machines[i].full;
+                let trees = &mut self.machines[i].trees;
+                if stored && trees.pinned.contains(&tree) {
+                    self.files.fetched += usize::from(trees.kept.insert(tree));
+                }
+                let confirms = stored || self.scenario.bug == Some(Bug::ConfirmsUnfetched);
+                DataEvent::Fetched { tree, problem: (!confirms).then(|| "no source, or no room".into()) }
+            }
+            DataWork::Collect(key, outputs, logs) => {
+                let faults = &self.scenario.faults;
+                let folders_last = faults.lost_disk == Span::ZERO && faults.roll_back == Span::ZERO;
+                if outputs && folders_last && !self.machines[i].ended.contains_key(&key) {
+                    self.violation(format!(
+                        "F4: the folder of {key} was removed before its outputs were stored"
+                    ));
+                }
+                let made = |kind, wanted: bool| wanted.then(|| tree(kind, &key.job.0, key.epoch.0));
+                let (outputs, logs) = (made(2, outputs), made(3, logs));
+                self.machines[i].trees.made.extend(outputs.iter().chain(&logs).map(|tree| tree.id));
+                DataEvent::Collected { key, outputs, note: None, logs }
+            }
+        };
+        self.input(i, Input::Data(event));
+    }
+
+    /// The planted bug: a peer that hears nobody takes that for proof that its copies are not needed.
+    pub(super) fn unpin_on_silence(&mut self, i: usize) {
+        let m = &mut self.machines[i];
+        if self.scenario.bug == Some(Bug::UnpinsOnSilence) && m.views[1].isolated {
+            m.trees.kept.clear();
+        }
+    }
+
+    /// An attempt with files starts only at an upgraded peer, and is told where its code is.
+    pub(super) fn check_code(&mut self, i: usize, start: &StartCommand) {
+        let Some(code) = start.spec.code() else { return };
+        if self.wire_of(i) < WIRE_FILES {
+            self.violation(format!("F5: {} starts at peer {i}, which cannot move files", start.key));
+        }
+        let named = start.code_from.iter().any(|peer| self.machines[self.index[peer]].trees.has(&code.id));
+        // A job of a group lists no holders, and its cluster's view may be cut off from them.
+        let exact = !start.spec.env.contains_key("STARLING_GROUP_JOB_ID");
+        if exact && !named && self.files.safe.contains(&start.key.job) {
+            self.violation(format!(
+                "F2: {} starts, and none of {:?} has its code",
+                start.key, start.code_from
+            ));
+        }
+    }
+
+    /// Watches jobs' code. Where its only disk is lost, as it may be, the user gives the job up.
+    pub(super) fn tend_files(&mut self) {
+        self.at(Span::secs(2), Event::User(Act::TendFiles));
+        for n in 0..self.users.jobs.len() {
+            let Some(record) = self.users.jobs[n].id.and_then(|id| self.newest(&id)) else { continue };
+            let Some(code) = record.files.tree(Role::Code).filter(|_| !record.state.is_final()) else {
+                continue;
+            };
+            let (job, twice, lost) = (record.id(), code.holders().count() >= 2, self.is_lost(code));
+            self.files.safe.extend(twice.then_some(job));
+            match (lost, self.files.safe.contains(&job)) {
+                (true, false) => self.user(Act::Cancel(n)),
+                (true, true) if self.healed => self.violation(format!("F2: the code of job {n} is lost")),
+                _ => {}
+            }
+        }
+    }
+
+    /// No listed disk has the tree.
+    fn is_lost(&self, stored: &StoredTree) -> bool {
+        !stored.copies.iter().any(|copy| {
+            let m = &self.machines[self.index[&copy.holder.peer]];
+            m.store == copy.holder.store && m.trees.has(&stored.tree.id)
+        })
+    }
+
+    /// The newest value of a record that most of its replicas hold.
+    fn chosen(&self, job: &JobId) -> Option<&JobRecord> {
+        let hints: Vec<&JobRecord> =
+            self.machines.iter().filter_map(|m| m.core.as_ref()?.hint(job)).collect();
+        let held_by_most =
+            |r: &&&JobRecord| 2 * hints.iter().filter(|other| other == r).count() > r.homes().len();
+        hints.iter().filter(held_by_most).max_by_key(|r| r.version).copied()
+    }
+
+    /// Whether the files have settled after the jobs' end. The first time they have, all peers restart.
+    pub(super) fn files_settled(&mut self) -> bool {
+        if !self.scenario.files {
+            return true;
+        }
+        if self.unsettled_copies().is_some() {
+            return false;
+        }
+        if !std::mem::replace(&mut self.files.audited, true) {
+            for i in 0..self.machines.len() {
+                self.stop_process(i);
+                self.boot(i);
+            }
+            return false;
+        }
+        self.leaked_pin().is_none()
+    }
+
+    /// What is wrong with the files at the end of a run in which the jobs themselves have ended.
+    pub(super) fn judge_files(&mut self) {
+        if self.scenario.files && self.reading_since.is_some() && self.settled.is_none() {
+            let wrong = self.unsettled_copies().or_else(|| self.leaked_pin());
+            wrong.into_iter().for_each(|wrong| self.violation(wrong));
+        }
+    }
+
+    fn unsettled_copies(&self) -> Option<String> {
+        let submitted = self.users.jobs.iter().filter_map(|job| job.id);
+        let jobs: BTreeSet<JobId> = submitted.chain(self.ledger.iter().map(|run| run.job)).collect();
+        jobs.iter().filter_map(|job| self.chosen(job)).find_map(|record| {
+            let job = record.id();
+            let collector = record.files.collecting.and_then(|epoch| record.cluster_of(epoch));
+            if let Some(at) = collector {
+                return Some(format!("F4: {at} never lists the outputs of {job}"));
+            }
+            let wrong = record.files.trees.iter().find_map(|stored| self.unsettled_tree(record, stored));
+            wrong.map(|what| format!("{what}: job {job}, {:?}", record.files))
+        })
+    }
+
+    fn unsettled_tree(&self, record: &JobRecord, stored: &StoredTree) -> Option<&'static str> {
+        let regions = &record.spec.placement.regions;
+        let eligible = |i: usize| {
+            self.wire_of(i) >= WIRE_FILES
+                && (regions.is_empty() || regions.contains(&format!("r{}", self.net.region[i])))
+        };
+        let mut good = 0;
+        for copy in &stored.copies {
+            let i = self.index[&copy.holder.peer];
+            if !eligible(i) {
+                return Some("F5: a copy is outside the job's regions, or at a peer that cannot store it");
+            }
+            if copy.confirmed && self.machines[i].store == copy.holder.store {
+                if !self.machines[i].trees.kept.contains(&stored.tree.id) {
+                    return Some("F1: a confirmed copy is not on its disk");
+                }
+                good += 1;
+            }
+        }
+        let wanted = (0..self.machines.len()).filter(|i| eligible(*i)).count().min(COPIES.into());
+        let short = good < wanted || !stored.durable;
+        // A job that was cancelled before its code was durable needs no copies.
+        let needed = stored.durable || stored.role != Role::Code;
+        (short && needed && !self.is_lost(stored)).then_some("F2: a tree has too few copies")
+    }
+
+    fn leaked_pin(&self) -> Option<String> {
+        let submitted = self.users.jobs.iter().filter_map(|job| job.id);
+        let jobs: BTreeSet<JobId> = submitted.chain(self.ledger.iter().map(|run| run.job)).collect();
+        // Any replica's value will do: a record that some of them still hold is not proven to be forgotten.
+        let cores = || self.machines.iter().filter_map(|m| m.core.as_ref());
+        let records: Vec<&JobRecord> =
+            cores().flat_map(|core| jobs.iter().filter_map(|job| core.hint(job))).collect();
+        self.machines.iter().find_map(|m| {
+            let listed = |tree: &TreeId| {
+                let mut copies = records.iter().flat_map(|record| record.files.copies());
+                copies.any(|(stored, copy)| stored.tree.id == *tree && copy.holder.store == m.store)
+            };
+            // Code may also be pinned for a job of which no user was told and which never ran.
+            let unknown_job =
+                |tree: &TreeId| tree.as_bytes()[0] == 1 && self.users.jobs.iter().any(|job| !job.answered);
+            let leaked = m.trees.kept.iter().find(|tree| !listed(tree) && !unknown_job(tree))?;
+            Some(format!("F3: {} keeps {leaked}, which no record lists there", m.name))
+        })
+    }
+}
+
+impl Trees {
+    fn has(&self, tree: &TreeId) -> bool {
+        self.kept.contains(tree) || self.made.contains(tree)
+    }
+}
