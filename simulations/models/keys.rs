@@ -1,6 +1,6 @@
 //! Two jobs of one idempotency key whose minters do not hear each other, at three homes of which one may lose its disk.
 //!
-//! All of it is rules, after `core/key_ranks.rs`, `core/refused.rs` and `core/new_disks.rs`. A job's register has one value, the job;
+//! All of it is rules, after `core/idempotency/`. A job's register has one value, the job;
 //! ballot 1 is its create, and the others are retries and owners, which prepare. Only the first job may be minted without a
 //! rank: the minter of the other would have heard of it, or found somebody silent.
 

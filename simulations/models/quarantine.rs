@@ -2,7 +2,7 @@
 //!
 //! One register with three homes that are the whole mesh. The first home's disk may be copied, and put back later
 //! while its peer is down; its commits are counted (the mark), the mark is told to the other two, and a peer that
-//! starts asks them before it answers for anything (`core/past.rs`). Acceptors are production's; who asks whom, and
+//! starts asks them before it answers for anything (`core/register/rollback_detection.rs`). Acceptors are production's; who asks whom, and
 //! what contradicts, are rules. From the quarantine on the home is another disk, and answers for this record never.
 //!
 //! The premise is the page's: both others have heard of more than the copy holds.
@@ -148,7 +148,7 @@ impl Quarantine {
         from == of
     }
 
-    /// `core/past.rs`: what was seen is more than this life can have grown out of.
+    /// `core/register/rollback_detection.rs`: what was seen is more than this life can have grown out of.
     fn contradicts(state: &State, seen: Seen) -> bool {
         seen.boot > state.boot
             || (seen.boot == state.boot && seen.life != state.life)

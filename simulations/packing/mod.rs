@@ -4,7 +4,7 @@
 //! the GPUs. Then every GPU that is not given out is lost to fragmentation. *Central* has all nodes in one set of books;
 //! *starling* has them cut over many peers, each with its own books and its own idea of the mix, and a pod only
 //! goes to where one of its few claims is granted: claims at some clusters, and one more where it fits now if none of
-//! these can take it, as `core::owner` does. Both choose nodes with production's own code.
+//! these can take it, as `core::jobs::owner` does. Both choose nodes with production's own code.
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
 pub mod load;

@@ -1,5 +1,5 @@
 //! The schedulers that Starling is held against, each with the queue, the books and the backfill of production
-//! (`core::schedule`): a central one that knows everything at once and whose word costs no time, and others that know
+//! (`scheduler::schedule`): a central one that knows everything at once and whose word costs no time, and others that know
 //! as much as they would.
 
 use std::collections::BTreeMap;

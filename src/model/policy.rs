@@ -2,7 +2,7 @@
 //!
 //! The terms are physical first and then brought to one scale, hours of the job: an hour until the first step is
 //! 1, an hour of moving data is 1, and so is the money (or energy) that an hour of the job's own GPUs costs
-//! (see `core::placement::score`). Weights say what one such hour is worth against another.
+//! (see `scheduler::placement::score`). Weights say what one such hour is worth against another.
 
 use serde::{Deserialize, Serialize};
 

@@ -172,7 +172,7 @@ fn child(dir: &Path, wrapper: Option<&str>, padding: usize) -> Child {
     command
         .args([
             "--exact",
-            "runtime::store::tests::child_process",
+            "tests::child_process",
             "--ignored",
             "--nocapture",
             "--test-threads=1",

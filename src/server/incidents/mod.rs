@@ -1,5 +1,5 @@
 //! The alerts of a peer at work: looks at the view every second ([`watch`]), keeps incidents, tells people through
-//! notifiers, and answers who asks. The rules are pure and lie in `core::alerts`; docs/alerts.md says what is promised.
+//! notifiers, and answers who asks. The rules are pure and lie in `starling_alerts`; docs/alerts.md says what is promised.
 
 mod durable;
 mod facts;

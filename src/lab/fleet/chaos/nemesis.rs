@@ -21,7 +21,7 @@ use super::plan::{Fault, HEALED_FOR, Lane, Planned, STORM};
 const ENDS_WITHIN: Duration = Duration::from_secs(25);
 /// What looks after the processes looks this often, and starts one again that ended.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How `up` ends when its disk fails (app/command.rs): the one end that a peer may choose for itself.
+/// How `up` ends when its disk fails (node/command.rs): the one end that a peer may choose for itself.
 const EXIT_DISK: i32 = 74;
 
 /// Something that was done to peers. Times are boot-time microseconds.
