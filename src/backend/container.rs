@@ -87,6 +87,14 @@ pub fn command(runtime: &Path, run: &ContainerRun<'_>) -> Vec<String> {
     argv
 }
 
+/// The arguments of a run that makes a folder accessible to every user, whoever wrote into it.
+pub fn reclaim_arguments(image: &str, folder: &Path) -> Vec<String> {
+    let volume = format!("{}:/starling-work", folder.display());
+    let run =
+        ["run", "--rm", "--pull=never", "--network=none", "--user=0", "-v", &volume, "--entrypoint=chmod"];
+    run.into_iter().chain([image, "-R", "a+rwX", "/starling-work"]).map(str::to_owned).collect()
+}
+
 /// Ends these containers and comes back when the runtime says that none of them is left.
 pub fn remove(runtime: &Path, names: &[&str]) {
     let mut said = false;

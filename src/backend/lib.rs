@@ -11,11 +11,13 @@ pub mod fake;
 pub mod files;
 pub mod guard;
 pub mod hold;
+pub mod job_files;
 pub mod lease;
 pub mod line;
 pub mod local;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use starling_base::{ContactId, Instant};
@@ -25,6 +27,8 @@ use starling_model::topology::Topology;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::mpsc;
+
+use self::job_files::{SentOutputs, Trees, Workspace};
 
 /// What a backend found at its start.
 #[derive(Debug, Clone, Default)]
@@ -76,4 +80,17 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The log files of an attempt, newest part last; one per rank and stream, none if unknown.
     fn logs(&self, key: AttemptKey) -> Option<Vec<std::path::PathBuf>>;
+
+    /// Where attempts with code or outputs have their working folders. Without one, such attempts are refused.
+    fn workspace(&self) -> Option<Workspace> {
+        None
+    }
+
+    /// Gives the backend the trees that its guards fetch and send. Called once, before `adopt`.
+    fn serve_trees(&self, _trees: Arc<dyn Trees>) {}
+
+    /// With a remote workspace: waits until each rank of an ended attempt has sent its outputs or never will.
+    async fn sent_outputs(&self, _key: AttemptKey) -> Vec<SentOutputs> {
+        Vec::new()
+    }
 }

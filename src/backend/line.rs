@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::files::{read_json, write_json};
 use crate::guard::remote::{Answer, From, LINE_BYTES_MAX, LineFile, Question, claimed, open, seal};
+use crate::job_files::channel::TLS_FIRST_BYTE;
 
 /// Guards that may be connected at once; more use the files.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -30,6 +31,8 @@ pub trait Hears: Send + Sync + 'static {
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>>;
     /// A guard spoke, and proved that it is one.
     fn heard(&self, question: Question) -> Answer;
+    /// Takes a connection on which a guard wants to move files. By default it is closed.
+    fn transfer(self: Arc<Self>, _stream: std::net::TcpStream) {}
 }
 
 /// Listens where the last run of the peer did, if that is free: guards know that address.
@@ -102,6 +105,12 @@ async fn converse(
     mut wake: broadcast::Receiver<AttemptKey>,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    let mut first = [0];
+    tokio::time::timeout(SILENCE, stream.peek(&mut first)).await??;
+    if first == [TLS_FIRST_BYTE] {
+        keeper.transfer(stream.into_std()?);
+        return Ok(());
+    }
     let (reader, mut writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let mut about: Option<AttemptKey> = None;

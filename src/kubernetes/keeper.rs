@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::DirBuilderExt;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
@@ -33,6 +33,7 @@ use super::make::{self, Kept};
 use super::nodes::{Load, NodeMap};
 use super::objects::Job;
 use super::pods::PodView;
+use super::transfers::Server;
 use super::waits::unknown_features;
 use super::{KubernetesConfig, follow, names};
 
@@ -149,6 +150,8 @@ pub struct Keeper {
     seen: Mutex<VecDeque<Seen>>,
     /// Held by the one thread that reads it: with two, a pod's end may overtake its start.
     pub(super) digesting: Mutex<()>,
+    /// Moves files to and from pods.
+    pub(super) server: Server,
 }
 
 /// Something that Kubernetes said.
@@ -168,6 +171,7 @@ impl Keeper {
         private.recursive(true).mode(0o700);
         private.create(config.attempts())?;
         Ok(Self {
+            server: Server::open(&config.folder.join("transfer-key.json"))?,
             config,
             out: Outbox::default(),
             live: Mutex::default(),
@@ -243,6 +247,7 @@ impl Keeper {
         }
         match what {
             What::Ask | What::Begin => {}
+            What::Outputs(report) => answer.may = Some(self.outputs_reported(key, index, &guard, report)),
             What::Started(started) => {
                 if index == 0 && self.has_right(key, index, &guard) {
                     self.started(key, started.at);
@@ -398,7 +403,8 @@ impl Keeper {
         };
         self.renewals.first(start.binding, start.renewed_at);
         let line = open(&self.line).clone();
-        match make::prepare(start, &self.config, &self.map(), gangs, line.as_ref(), &dir) {
+        let transfers = self.server.transfers(&start.spec);
+        match make::prepare(start, &self.config, &self.map(), gangs, line.as_ref(), transfers, &dir) {
             Ok(Some(kept)) => {
                 let mut live = Live::new(kept, Binding::to(start.binding));
                 live.busy = true;
@@ -488,6 +494,7 @@ impl Keeper {
             }
             self.out.act(Act::Remove(key));
         }
+        self.server.forget(key);
         follow::forget(&dir.logs());
         if let Err(error) = dir.forget() {
             return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be cleaned up");
@@ -676,6 +683,9 @@ impl Hears for Keeper {
     fn heard(&self, question: Question) -> Answer {
         self.guard_spoke(question)
     }
+    fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {
+        self.serve_files(stream);
+    }
 }
 
 impl Live {
@@ -738,6 +748,7 @@ mod tests {
             include_str!("keeper.rs"),
             include_str!("remove.rs"),
             include_str!("run.rs"),
+            include_str!("transfers.rs"),
         ];
         let mut about = 0;
         for line in sources.iter().flat_map(|s| s.split("tracing::").skip(1)) {

@@ -25,15 +25,17 @@ pub mod pods;
 mod remove;
 mod run;
 pub mod stream;
+mod transfers;
 mod waits;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use starling_backend::files::{optional, read_json, write_json};
+use starling_backend::job_files::{SentOutputs, Trees, Workspace};
 use starling_backend::local::LogLimits;
 use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant, Leeway, PeerName, Span};
@@ -165,6 +167,7 @@ pub struct Gangs {
 pub struct KubernetesBackend {
     keeper: Arc<Keeper>,
     api: tokio::sync::OnceCell<Arc<Api>>,
+    watch: OnceLock<run::Watch>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -178,6 +181,7 @@ impl KubernetesBackend {
         Ok(Self {
             keeper: Arc::new(keeper),
             api: tokio::sync::OnceCell::new(),
+            watch: OnceLock::new(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         })
@@ -274,6 +278,7 @@ impl Backend for KubernetesBackend {
         self.tasks.spawn(serve);
         let watch = run::Watch::new(self.keeper.clone(), api, self.tasks.clone(), self.stop.clone(), wake);
         watch.feed();
+        self.watch.get_or_init(|| watch.clone());
         self.tasks.spawn(watch.clone().look());
         self.tasks.spawn(watch.pass_on(events));
         Ok(())
@@ -299,6 +304,21 @@ impl Backend for KubernetesBackend {
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.keeper.logs(key)
+    }
+
+    fn workspace(&self) -> Option<Workspace> {
+        Some(Workspace::remote(self.keeper.config.attempts()))
+    }
+
+    fn serve_trees(&self, trees: Arc<dyn Trees>) {
+        self.keeper.server.trees.get_or_init(|| trees);
+    }
+
+    async fn sent_outputs(&self, key: AttemptKey) -> Vec<SentOutputs> {
+        match self.watch.get() {
+            Some(watch) => watch.sent_outputs(key).await,
+            None => Vec::new(),
+        }
     }
 }
 

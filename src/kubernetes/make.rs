@@ -5,14 +5,17 @@
 //! collected when the Job goes. What the job's environment holds is in the Secret alone.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use starling_backend::environment::{Warning, common_env};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
+use starling_backend::guard::pod_spec_text;
 use starling_backend::guard::remote::LineFile;
+use starling_backend::job_files::channel::Transfers;
+use starling_backend::job_files::run_in;
 use starling_base::{Bytes, Instant, MilliCpu, Span};
 use starling_host::clock::TEST_CLOCK;
 use starling_model::spec::Run;
@@ -32,6 +35,8 @@ pub(super) const VOLCANO: (&str, &str) = ("scheduling.volcano.sh", "v1beta1");
 pub(super) const COSCHEDULING: (&str, &str) = ("scheduling.x-k8s.io", "v1alpha1");
 /// Folder of the guard in a pod.
 const FOLDER: &str = "/starling";
+/// The working folder of a job with uploaded code, and of one that has neither a `workdir` nor an image.
+const RUN: &str = "/starling/attempt/run";
 /// Folder of the Secret.
 const SECRET: &str = "/starling-secret";
 /// Where a container leaves its last word.
@@ -68,6 +73,9 @@ pub struct Kept {
     pub files: BTreeMap<String, String>,
     /// The PodGroup and its folder.
     pub group: Option<(String, Value)>,
+    /// The files that its guards move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transfers: Option<Transfers>,
 }
 
 /// Makes the attempt's folder. `Ok(None)`: its name was taken before. The error says why this cluster cannot run it.
@@ -77,8 +85,14 @@ pub fn prepare(
     map: &NodeMap,
     gangs: Gangs,
     line: Option<&LineFile>,
+    transfers: Option<Transfers>,
     dir: &AttemptDir,
 ) -> Result<Option<Kept>, String> {
+    let mut command = command.clone();
+    if command.spec.code().is_some() {
+        run_in(&mut command.spec, Path::new(RUN));
+    }
+    let command = &command;
     let spec = &command.spec;
     let Some(image) = spec.image.as_ref().or(config.image.as_ref()) else {
         return Err(
@@ -88,7 +102,7 @@ pub fn prepare(
     };
     let argv = program(spec);
     let guarded = config.guard_image.is_some() && line.is_some() && argv.is_some();
-    if !guarded && spec.on_lost_contact.grace.is_some() {
+    if !guarded && (spec.on_lost_contact.grace.is_some() || spec.files.is_some()) {
         let why = match (argv.is_some(), config.guard_image.is_some()) {
             (false, _) => {
                 "it runs its image's own entry point, which no guard can start (or give its command)"
@@ -96,9 +110,17 @@ pub fn prepare(
             (_, false) => "no guard stands in this cluster's pods (kubernetes.guard_image is not set)",
             _ => "this peer cannot be asked from pods",
         };
+        if spec.files.is_some() {
+            return Err(format!(
+                "{why}: only a guard can bring a job's code and outputs, so submit it without them"
+            ));
+        }
         return Err(format!(
             "{why}: submit it with on_lost_contact: {{grace: never}}, so that it is run again only on an operator's word"
         ));
+    }
+    if spec.files.is_some() && transfers.is_none() {
+        return Err("this peer serves no files to its pods".into());
     }
     let needs = requests(spec, map)?;
     let whole = Whole {
@@ -116,7 +138,7 @@ pub fn prepare(
     let text = |v: Result<String, serde_json::Error>| v.map_err(|e| e.to_string());
     let mut files = BTreeMap::new();
     if let Some(line) = line.filter(|_| guarded) {
-        files.insert("spec.json".to_owned(), text(serde_json::to_string(&guard))?);
+        files.insert("spec.json".to_owned(), text(pod_spec_text(&guard, transfers.as_ref()))?);
         files.insert("binding".to_owned(), text(serde_json::to_string(&binding))?);
         files.insert("line.json".to_owned(), text(serde_json::to_string(line))?);
     } else {
@@ -135,9 +157,9 @@ pub fn prepare(
         job: whole.job(argv.as_deref()),
         files,
         group: whole.group(),
+        transfers,
     };
-    let more =
-        |aside: &std::path::Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);
+    let more = |aside: &Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);
     match dir.prepare_with(&guard, binding, &more) {
         Ok(true) => Ok(Some(kept)),
         Ok(false) => Ok(None),
@@ -255,8 +277,7 @@ impl Whole<'_> {
         let warning = Warning::of(spec);
         let cookie = HEXLOWER.encode(&rand::random::<[u8; 16]>());
         // Without a workdir it starts where its image says; a plain job of the cluster's image in a folder of its own.
-        let own =
-            if spec.image.is_some() { PathBuf::new() } else { PathBuf::from(FOLDER).join("attempt/run") };
+        let own = if spec.image.is_some() { PathBuf::new() } else { PathBuf::from(RUN) };
         GuardSpec {
             version: Default::default(),
             key: self.command.key,

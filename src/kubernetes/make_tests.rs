@@ -26,11 +26,21 @@ fn made(change: impl FnOnce(&mut JobSpec, &mut KubernetesConfig, &mut Gangs)) ->
     let line = LineFile { addresses: vec!["here:1".into()], boot: String::new(), port: 1 };
     let dir = AttemptDir::new(folder.path().join("x"));
     let command = start(key(1), spec);
-    prepare(&command, &config, &map(), gangs, Some(&line), &dir).map(|kept| kept.expect("a new name"))
+    prepare(&command, &config, &map(), gangs, Some(&line), None, &dir).map(|kept| kept.expect("a new name"))
 }
 
 fn pod(kept: &Kept) -> &Value {
     &kept.job["spec"]["template"]["spec"]
+}
+
+#[test]
+fn a_job_with_files_needs_a_guard() {
+    let refused = made(|spec, config, _| {
+        (spec.files, spec.on_lost_contact.grace) = (Some(Default::default()), None);
+        config.guard_image = None;
+    });
+    let why = refused.expect_err("it would run without its files");
+    assert!(why.contains("kubernetes.guard_image") && why.contains("code and outputs"), "{why}");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use super::follow::Follower;
 use super::keeper::{Act, Keeper, Seen};
 use super::nodes::{Load, NodeMap};
 use super::objects::{Event, Job, Meta, Node, Pod};
-use super::pods::PodView;
+use super::pods::{PodView, Trouble};
 use super::{make, names};
 
 /// Without an answer for so long, nothing new is taken.
@@ -348,6 +348,14 @@ impl Watch {
 
     fn fresh(&self) -> bool {
         self.nodes.fresh(FRESH) && self.pods.fresh(FRESH) && self.jobs.fresh(FRESH)
+    }
+
+    /// Whether a pod is known to have ended, to be gone, or to have lost its node.
+    pub(super) fn pod_is_over(&self, uid: &str) -> bool {
+        let runs = |pod: &PodView| pod.ended.is_none() && !pod.over && pod.trouble != Some(Trouble::NodeLost);
+        let known = self.pods.lists() > 0 && self.pods.fresh(FRESH);
+        known
+            && !self.pods.read().values().filter_map(|(_, pod)| pod.as_ref()).any(|p| p.uid == uid && runs(p))
     }
 
     fn why_old(&self) -> String {

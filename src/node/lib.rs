@@ -4,6 +4,7 @@
 
 mod backends;
 pub mod command;
+mod data_work;
 mod datasets;
 mod node;
 mod open;
@@ -17,6 +18,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use data_work::DataWork;
 use datasets::measure;
 pub use node::Node;
 pub use open::{OpenError, Opened, Wish};
@@ -205,6 +207,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         seed,
     };
     let core = Peer::recover(core_config, &opened.image, now())?;
+    let pinned = core.0.pinned_trees();
     let (backend_work, work) = mpsc::channel(4_096);
     let outlet =
         Arc::new(tasks::MeshOutlet { net: net.clone(), mesh: mesh.clone(), contact: Default::default() });
@@ -220,7 +223,9 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     mesh.notes_to(core.event_sender());
 
     let (adopted, adoption) = tokio::sync::oneshot::channel();
-    tracker.spawn(tasks::backend_work(backend.clone(), work, adoption));
+    let data_work = DataWork::start(backend.clone(), data.clone(), core.clone(), pinned, cancel.clone());
+    let worker = data_work.clone();
+    tracker.spawn(tasks::backend_work(move |work| worker.clone().carry_out(work), work, adoption));
     let (events, backend_events) = mpsc::channel(4_096);
     tracker.spawn(tasks::views(core.clone(), mesh.view(), cancel.clone()));
     let mut labels = settings.labels.clone();
@@ -311,6 +316,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     data.listen();
     // Nobody waits where the core has ended already.
     let _ = adopted.send(());
+    data_work.adopted();
     let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
     let listeners = listeners(&settings, net.identity(), api_listener)?;
     let listeners = ApiListeners { reactor: Some(reactor.handle().clone()), ..listeners };

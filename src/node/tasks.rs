@@ -76,28 +76,21 @@ impl Outlet for MeshOutlet {
 
 /// Carries out what the core wants of the backend, in order, until the core is gone. A start or a stop waits for `adopted`,
 /// and all behind it: before that the backend does not know what of an attempt still runs.
-pub async fn backend_work(
-    backend: Arc<dyn Backend>,
+pub async fn backend_work<F: Future<Output = ()>>(
+    carry_out: impl Fn(BackendWork) -> F,
     mut work: mpsc::Receiver<BackendWork>,
     adopted: oneshot::Receiver<()>,
 ) {
     let mut adopted = Some(adopted);
     while let Some(work) = work.recv().await {
-        match work {
-            BackendWork::Command(command) => {
-                let may_end = matches!(command, BackendCommand::Start(_) | BackendCommand::Stop { .. });
-                if let Some(adopted) = adopted.take_if(|_| may_end)
-                    && adopted.await.is_err()
-                {
-                    return;
-                }
-                backend.command(command).await;
-            }
-            BackendWork::Renewed(contact, incarnation, sent_at) => {
-                backend.renewed(contact, incarnation, sent_at).await
-            }
-            BackendWork::Data(command) => tracing::debug!(?command, "this peer has no data service"),
+        let may_end =
+            matches!(work, BackendWork::Command(BackendCommand::Start(_) | BackendCommand::Stop { .. }));
+        if let Some(adopted) = adopted.take_if(|_| may_end)
+            && adopted.await.is_err()
+        {
+            return;
         }
+        carry_out(work).await;
     }
 }
 
@@ -428,7 +421,12 @@ mod tests {
             } else {
                 drop(adopted)
             }
-            backend_work(backend, work, adoption).await;
+            let carry_out = |work| async {
+                if let BackendWork::Command(command) = work {
+                    backend.command(command).await;
+                }
+            };
+            backend_work(carry_out, work, adoption).await;
             let mut said = std::iter::from_fn(|| heard.try_recv().ok());
             assert_eq!(said.any(|event| matches!(event, BackendEvent::Ended { .. })), over);
         }

@@ -29,6 +29,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use rustix::process::Signal;
 use starling_backend::files::{optional, read_json};
+use starling_backend::job_files::Workspace;
 use starling_backend::local::LogLimits;
 use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
@@ -217,6 +218,10 @@ impl Backend for SlurmBackend {
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.keeper.logs(key)
+    }
+
+    fn workspace(&self) -> Option<Workspace> {
+        Some(Workspace::shared(self.keeper.config.attempts(), None))
     }
 }
 

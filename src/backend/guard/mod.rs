@@ -12,6 +12,7 @@ mod pod;
 mod rank;
 pub mod remote;
 mod signals;
+mod transfer;
 mod watchdog;
 
 use std::fs::File;
@@ -32,11 +33,15 @@ use starling_protocol::api::StopReason;
 
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
+pub use self::pod::spec_text as pod_spec_text;
 use self::remote::{Asker, What};
 use self::signals::Signals;
 use self::watchdog::{Tree, Watchdog, set_timer};
 use super::cgroup::Cgroup;
-use super::files::{AttemptDir, Ended, GuardSpec, Guarded, NoticeTo, Started, Stop, lease_path, poke};
+use super::files::{
+    AttemptDir, Ended, GuardSpec, Guarded, NoticeTo, Started, Stop, lease_path, optional, poke, read_json,
+};
+use super::job_files::channel::Transfers;
 use super::lease::Lease;
 
 /// Words of an attempt that was stopped by its own guard. The peer's core and people know it by them.
@@ -53,6 +58,9 @@ const EXEC_TIME_MAX: Span = Span::secs(30);
 pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(rank) = std::env::var(rank::RANK_VARIABLE) {
         return rank::become_program(dir, &rank);
+    }
+    if let Ok(step) = std::env::var(transfer::STEP_VARIABLE) {
+        return transfer::main(dir, &step);
     }
     let done = match entry {
         Entry::Attempt => guard(AttemptDir::new(dir.to_owned())),
@@ -92,9 +100,11 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     }
     let scheduled = spec.remote.is_some();
     let mut guard = Guard::new(dir, spec, lock)?;
-    let ended = guard.run();
-    let code = if scheduled { code_of(&ended) } else { 0 };
-    guard.close(ended);
+    let outcome = guard.fetch_code().err().unwrap_or_else(|| guard.run());
+    let code = if scheduled { code_of(&outcome) } else { 0 };
+    if let Some(ended) = guard.close(outcome) {
+        guard.send_outputs(&ended);
+    }
     Ok(ExitCode::from(code))
 }
 
@@ -134,6 +144,10 @@ struct Guard {
     echo_due: bool,
     asker: Option<Asker>,
     signals: Option<Signals>,
+    /// The scheduler has sent SIGTERM.
+    terminated: bool,
+    /// The files that it moves itself, because it shares no disk with its peer.
+    transfers: Option<Transfers>,
     _lock: Option<File>,
 }
 
@@ -149,6 +163,7 @@ impl Guard {
         let signals = spec.remote.as_ref().map(|_| Signals::new()).transpose()?;
         let name = format!("starling-{}-{}", spec.key, spec.cookie.get(..8).unwrap_or_default());
         let cgroup = spec.cgroup.then(|| Cgroup::create(&name)).flatten();
+        let transfers = optional(read_json(&dir.file(transfer::TRANSFERS)))?;
         let guard = Self {
             dir,
             spec,
@@ -164,6 +179,8 @@ impl Guard {
             echo_due: false,
             asker,
             signals,
+            terminated: false,
+            transfers,
             _lock: lock,
         };
         Ok(guard)
@@ -357,6 +374,7 @@ impl Guard {
     fn read_signals(&mut self, now: Instant) {
         for signal in self.signals.as_mut().map(Signals::take).unwrap_or_default() {
             if signal == Signal::TERM {
+                self.terminated = true;
                 let wait = self.spec.remote.as_ref().map_or(Span::ZERO, |r| r.kill_wait);
                 let notice = wait.scale(3, 4).min(self.spec.notice.max(Span::secs(1)));
                 self.stop(Outcome::Stopped(BY_SCHEDULER.into()), notice, now);
@@ -659,7 +677,7 @@ impl Guard {
 
     /// Writes how it ended, as often as it takes: nobody else can say it. Where the attempt's whole folder was
     /// taken away, nobody will ever read it: then the guard ends, too.
-    fn close(&mut self, outcome: Outcome) {
+    fn close(&mut self, outcome: Outcome) -> Option<Ended> {
         let output_lost = self.ranks.iter().flat_map(|r| &r.streams).map(|s| s.file.lost).sum();
         let started_at = self.running_since.map(|(_, wall)| wall);
         let ended = Ended { outcome, started_at, at: clock::wall(), output_lost };
@@ -670,7 +688,7 @@ impl Guard {
             }
             gone = if matches!(self.dir.path().try_exists(), Ok(false)) { gone + 1 } else { 0 };
             if gone > FOLDER_GONE {
-                return;
+                return None;
             }
             std::thread::sleep(Span::secs(1).to_std());
         }
@@ -678,7 +696,8 @@ impl Guard {
             // What cannot be written there is said over the line.
             let _ = std::fs::write(path, serde_json::to_vec(&ended).unwrap_or_default());
         }
-        self.tell(What::Ended(ended));
+        self.tell(What::Ended(ended.clone()));
+        Some(ended)
     }
 
     fn tell(&mut self, what: What) {

@@ -4,13 +4,38 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
 
+use serde_json::Value;
+
 use super::super::environment::set;
 use super::super::files::{AttemptDir, Binding, GuardSpec, read_json, write_json};
+use super::transfer::TRANSFERS;
+use crate::job_files::channel::Transfers;
 
 /// What Kubernetes tells a pod of an Indexed Job.
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// Port of the first node of a gang; each pod has an address of its own.
 const MASTER_PORT: u16 = 29_500;
+
+/// The version of a spec with [`Transfers`]. An older guard refuses it, rather than run the job without its files.
+const VERSION_WITH_FILES: u32 = 2;
+
+/// The text of `spec.json` in a pod's Secret. It has version 1 unless the guard must move files.
+pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json::Result<String> {
+    let Some(transfers) = transfers else { return serde_json::to_string(spec) };
+    let mut spec = serde_json::to_value(spec)?;
+    spec["version"] = VERSION_WITH_FILES.into();
+    spec["files"] = serde_json::to_value(transfers)?;
+    serde_json::to_string(&spec)
+}
+
+fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Option<Transfers>)> {
+    let mut transfers = None;
+    if spec["version"] == VERSION_WITH_FILES {
+        transfers = Some(serde_json::from_value(spec["files"].take())?);
+        spec["version"] = 1.into();
+    }
+    Ok((serde_json::from_value(spec)?, transfers))
+}
 
 /// Puts a copy of this binary into a folder that the other containers of the pod see.
 pub fn install(dir: &Path) -> io::Result<()> {
@@ -22,7 +47,7 @@ pub fn install(dir: &Path) -> io::Result<()> {
 
 /// The attempt's folder in `work`, of `spec.json` and `binding` in `secret`; which rank it is says the environment.
 pub fn folder(secret: &Path, work: &Path) -> io::Result<AttemptDir> {
-    let mut spec: GuardSpec = read_json(&secret.join("spec.json"))?;
+    let (mut spec, transfers) = parse_spec(read_json(&secret.join("spec.json"))?)?;
     let binding: Binding = read_json(&secret.join("binding"))?;
     let index: u32 = std::env::var(INDEX_VARIABLE).ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     let dir = AttemptDir::new(work.join("attempt"));
@@ -43,7 +68,8 @@ pub fn folder(secret: &Path, work: &Path) -> io::Result<AttemptDir> {
         spec.workdir = std::env::current_dir()?;
     }
     // False where this container was started again: then the right to run is taken.
-    dir.prepare(&spec, binding)?;
+    let more = |aside: &Path| transfers.iter().try_for_each(|all| write_json(&aside.join(TRANSFERS), all));
+    dir.prepare_with(&spec, binding, &more)?;
     Ok(dir)
 }
 
@@ -63,6 +89,21 @@ pub fn address(dir: &AttemptDir, spec: &mut GuardSpec, master: Option<&str>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_spec_with_files_has_a_version_that_older_guards_refuse() {
+        let stored: Value = serde_json::from_str(include_str!("fixtures/spec-2.json")).expect("JSON");
+        let (spec, transfers) = parse_spec(stored.clone()).expect("version 2 is read");
+        assert_eq!(transfers.as_ref().map(|t| t.outputs.clone()), Some(vec!["out".into()]));
+        let written = |transfers| serde_json::from_str::<Value>(&spec_text(&spec, transfers).expect("text"));
+        assert_eq!(written(transfers.as_ref()).expect("JSON"), stored);
+        // An older guard reads the text as a plain spec.
+        let refusal = serde_json::from_value::<GuardSpec>(stored).expect_err("it is refused").to_string();
+        assert!(refusal.contains("does not know version 2"), "{refusal}");
+        let plain = written(None).expect("JSON");
+        assert_eq!((&plain["version"], plain.get("files")), (&1.into(), None));
+        assert_eq!(parse_spec(plain).expect("version 1 is read"), (spec.clone(), None));
+    }
 
     #[test]
     fn the_binary_is_copied_whole() {

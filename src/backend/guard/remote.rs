@@ -20,6 +20,7 @@ use starling_host::clock;
 use starling_protocol::api::AttemptKey;
 
 use super::super::files::{AttemptDir, Ended, Remote, Started, Stop, read_json, write_json_unsynced};
+use crate::job_files::channel::OutputsReport;
 
 /// Bytes of one line, either way.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
@@ -41,6 +42,8 @@ pub enum What {
     Started(Started),
     /// No process of it is left.
     Ended(Ended),
+    /// It is about to send its outputs, or has done so. The answer's `may` says whether all ranks are done.
+    Outputs(OutputsReport),
 }
 
 /// One line of a guard.
@@ -242,13 +245,16 @@ impl Asker {
 
     /// Says what happened; the files in the folder say it too, only later.
     pub fn tell(&mut self, what: What) {
+        self.confirm(what);
+    }
+
+    /// The same, and returns the answer if the peer has heard it.
+    pub(super) fn confirm(&mut self, what: What) -> Option<Told> {
         // A line that broke since the last question is only noticed now.
-        for _ in 0..2 {
+        (0..2).find_map(|_| {
             self.line_again = Instant(0);
-            if self.exchange(what.clone()).is_some() {
-                return;
-            }
-        }
+            self.exchange(what.clone())
+        })
     }
 
     fn exchange(&mut self, what: What) -> Option<Told> {

@@ -108,7 +108,7 @@ impl Keeper {
         open(&self.live).keys().copied().collect()
     }
 
-    fn runtime(&self) -> Option<PathBuf> {
+    pub(super) fn runtime(&self) -> Option<PathBuf> {
         let find = || std::env::var_os("PATH").and_then(|path| container::find(&path));
         self.runtime.get_or_init(|| self.config.container_runtime.clone().or_else(find)).clone()
     }

@@ -26,6 +26,7 @@ use self::discovery::CanonicalGpu;
 use self::keeper::Keeper;
 use super::{Backend, Discovery};
 use crate::guard;
+use crate::job_files::Workspace;
 
 /// How much output is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +46,7 @@ impl Default for LogLimits {
 /// What the local backend is told.
 #[derive(Debug, Clone)]
 pub struct LocalConfig {
-    /// The peer's state folder; `attempts/`, `contacts/` and `news` in it are this backend's.
+    /// The peer's state folder; `attempts/`, `work/`, `contacts/` and `news` in it are this backend's.
     pub state_dir: PathBuf,
     /// The `starling` binary, run as `starling guard DIR`.
     pub self_exe: PathBuf,
@@ -183,6 +184,10 @@ impl Backend for LocalBackend {
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         guard::logs::list(&self.keeper.dir(key).logs()).ok()
+    }
+
+    fn workspace(&self) -> Option<Workspace> {
+        Some(Workspace::shared(self.keeper.config.attempts(), self.keeper.runtime()))
     }
 }
 

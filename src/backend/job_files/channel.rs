@@ -1,0 +1,150 @@
+//! The encrypted channel on which a guard without a shared disk fetches code and sends outputs.
+//!
+//! It is TLS on the port of the guards' line, so it needs no further firewall rule. The guard trusts only the
+//! certificate in its spec, and shows a token that is derived from its attempt's secret.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use data_encoding::{BASE64, HEXLOWER};
+use ring::hmac;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
+use serde::{Deserialize, Serialize};
+use starling_base::TreeId;
+use starling_data::{Error, ErrorKind, Limits, Remote};
+use starling_protocol::api::AttemptKey;
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::files::{optional, read_json, sync, write_json};
+use crate::local::parse_key;
+
+/// The first byte of a TLS handshake. A question on the line begins with `{`.
+pub(crate) const TLS_FIRST_BYTE: u8 = 0x16;
+/// The longest time for connecting and for the handshake.
+pub const CONNECT_TIME: Duration = Duration::from_secs(10);
+const SERVER_NAME: &str = "starling-peer";
+
+/// What a guard must move. It is the part that version 2 adds to a guard's spec, under the key `files`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transfers {
+    /// The tree to fetch into the working folder before the program starts.
+    pub code: Option<TreeId>,
+    /// The paths to send afterwards. If there are none, the new and changed files are sent.
+    pub outputs: Vec<PathBuf>,
+    /// The limit on the outputs. The peer enforces it too.
+    pub limits: Limits,
+    /// The peer's certificate, as DER in base64.
+    pub certificate: String,
+}
+
+/// What a guard says about its rank's outputs, before it sends them and again afterwards.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct OutputsReport {
+    /// The only tree that it may write.
+    pub tree: Option<TreeId>,
+    /// What is missing, and why.
+    pub note: Option<String>,
+    /// It will send nothing more.
+    pub done: bool,
+}
+
+/// The peer's key and self-signed certificate, as DER in base64.
+#[derive(Serialize, Deserialize)]
+pub struct ServerKey {
+    key: String,
+    /// What guards are told to trust.
+    pub certificate: String,
+}
+
+impl ServerKey {
+    /// Reads the key, or makes it. It must outlive the process, because running guards trust only this one. Blocks.
+    pub fn open(file: &Path) -> io::Result<Self> {
+        if let Some(key) = optional(read_json(file))? {
+            return Ok(key);
+        }
+        let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
+        let key = BASE64.encode(&made.signing_key.serialize_der());
+        let key = Self { key, certificate: BASE64.encode(made.cert.der()) };
+        write_json(file, &key)?;
+        file.parent().map_or(Ok(()), sync)?;
+        Ok(key)
+    }
+
+    /// Accepts guards' connections.
+    pub fn acceptor(&self) -> io::Result<TlsAcceptor> {
+        let (chain, key) =
+            (vec![decode(&self.certificate)?.into()], PrivatePkcs8KeyDer::from(decode(&self.key)?));
+        let config = rustls::ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key.into()));
+        Ok(Arc::new(config.map_err(io::Error::other)?).into())
+    }
+}
+
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn decode(text: &str) -> io::Result<Vec<u8>> {
+    BASE64.decode(text.as_bytes()).map_err(io::Error::other)
+}
+
+/// The peer's store, as the holder of this token may use it. The addresses are tried in order.
+pub fn connect(addresses: Vec<String>, certificate: &str, token: &str) -> Result<Remote, Error> {
+    let connector = connector(certificate)
+        .map_err(|e| Error::new(ErrorKind::Invalid, format!("the peer's certificate is unusable: {e}")))?;
+    let remote = Remote::new(move || {
+        let (addresses, connector) = (addresses.clone(), connector.clone());
+        async move {
+            let mut last = io::Error::other("the peer has no address");
+            for address in addresses {
+                let handshake = async {
+                    let stream = TcpStream::connect(&address).await?;
+                    stream.set_nodelay(true)?;
+                    connector
+                        .connect(ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?, stream)
+                        .await
+                };
+                match tokio::time::timeout(CONNECT_TIME, handshake)
+                    .await
+                    .unwrap_or_else(|late| Err(late.into()))
+                {
+                    Ok(stream) => return Ok(stream),
+                    Err(error) => last = io::Error::new(error.kind(), format!("{address}: {error}")),
+                }
+            }
+            Err(last)
+        }
+    });
+    remote.token(token)
+}
+
+fn connector(certificate: &str) -> io::Result<TlsConnector> {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from(decode(certificate)?)).map_err(io::Error::other)?;
+    let builder = rustls::ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(io::Error::other)?;
+    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
+}
+
+fn signed(key: AttemptKey) -> String {
+    format!("starling files 1\n{key}")
+}
+
+/// The bearer token of an attempt with this secret.
+pub fn token(key: AttemptKey, secret: &[u8]) -> String {
+    let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), signed(key).as_bytes());
+    format!("{key}.{}", HEXLOWER.encode(mac.as_ref()))
+}
+
+/// The attempt that a token belongs to, if `secret_of` still knows its secret.
+pub fn verify(token: &str, secret_of: impl FnOnce(AttemptKey) -> Option<Vec<u8>>) -> Option<AttemptKey> {
+    let (key, mac) = token.rsplit_once('.')?;
+    let (key, mac) = (parse_key(key)?, HEXLOWER.decode(mac.as_bytes()).ok()?);
+    hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &secret_of(key)?), signed(key).as_bytes(), &mac).ok()?;
+    Some(key)
+}

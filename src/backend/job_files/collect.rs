@@ -1,0 +1,200 @@
+//! Stores the outputs and logs of an ended attempt as trees.
+
+use std::path::{Path, PathBuf};
+
+use starling_base::Bytes;
+use starling_base::text::words;
+use starling_data::{Error, Hold, Limits, Manifest, Outputs, Scan, SkipReason, scan_files, scan_outputs};
+use starling_model::JobSpec;
+use starling_model::files::{NOTE_BYTES_MAX, Tree};
+use starling_protocol::api::AttemptKey;
+use starling_protocol::data::DataEvent;
+
+use super::{JobFiles, Workspace, blocking};
+
+/// How many lost paths a note names, and in how many bytes each.
+const LOSSES_NAMED: usize = 3;
+const PATH_BYTES_MAX: usize = 60;
+
+/// The outputs of an attempt, and what the user must know about them.
+#[derive(Default)]
+struct Collected {
+    tree: Option<Tree>,
+    notes: Vec<String>,
+}
+
+impl JobFiles {
+    /// Stores an attempt's logs, and its outputs if `outputs` has its spec. It always answers, and may be repeated.
+    /// Run it on the runtime for bulk work.
+    pub async fn collect(&self, key: AttemptKey, outputs: Option<&JobSpec>, logs: bool) -> DataEvent {
+        let Collected { tree, notes } = match (outputs, &self.workspace) {
+            (Some(spec), Some(workspace)) if workspace.shared => {
+                self.outputs_here(workspace, key, spec).await
+            }
+            (Some(spec), Some(workspace)) => self.outputs_sent(workspace, key, spec).await,
+            _ => Collected::default(),
+        };
+        let logs = if logs { self.store_logs(key).await } else { Ok(None) };
+        let logs = logs.unwrap_or_else(|error| {
+            tracing::warn!(%key, "an attempt's logs stay at this cluster only: {error}");
+            None
+        });
+        let note = (!notes.is_empty()).then(|| words(&notes.join("; "), NOTE_BYTES_MAX));
+        DataEvent::Collected { key, outputs: tree, note, logs }
+    }
+
+    async fn outputs_here(&self, workspace: &Workspace, key: AttemptKey, spec: &JobSpec) -> Collected {
+        let (here, workdir) = (workspace.clone(), spec.workdir.clone());
+        let found = blocking(move || {
+            // What lies in the folder of an attempt that never ran is not its outputs.
+            Ok(match (here.attempt(key).token_taken(), here.has(key)) {
+                (false, _) => None,
+                (true, true) => Some((here.files(key), true)),
+                (true, false) => workdir.map(|workdir| (PathBuf::from(workdir), false)),
+            })
+        });
+        let Ok(Some((folder, own))) = found.await else { return Collected::default() };
+        let paths = declared(spec);
+        if paths.is_empty() && !own {
+            return Collected::default();
+        }
+        let _permit = self.outputs.acquire().await;
+        workspace.reclaim(key).await;
+        self.store_folder(workspace, key, folder, paths).await
+    }
+
+    /// Takes over what the guards have sent, and merges the trees of a gang.
+    async fn outputs_sent(&self, workspace: &Workspace, key: AttemptKey, spec: &JobSpec) -> Collected {
+        let sent = self.backend.sent_outputs(key).await;
+        if let [only] = &sent[..] {
+            return Collected {
+                tree: only.tree.as_ref().and_then(describe),
+                notes: Vec::from_iter(only.note.clone()),
+            };
+        }
+        let note = |(rank, sent): (usize, &super::SentOutputs)| {
+            Some(format!("rank {rank}: {}", sent.note.as_ref()?))
+        };
+        let mut notes: Vec<String> = sent.iter().enumerate().filter_map(note).collect();
+        if sent.iter().all(|sent| sent.tree.is_none()) {
+            return Collected { tree: None, notes };
+        }
+        let _permit = self.outputs.acquire().await;
+        if let Err(error) = workspace.create(key, None, None).await {
+            notes.insert(0, format!("only one rank's outputs were kept: {error}"));
+            return Collected {
+                tree: sent.iter().filter_map(|sent| sent.tree.as_ref()).find_map(describe),
+                notes,
+            };
+        }
+        let folder = workspace.files(key);
+        // The lowest rank goes last, so that its file wins where two ranks wrote the same name.
+        for (rank, sent) in sent.iter().enumerate().rev() {
+            if let Some(tree) = &sent.tree
+                && let Err(error) = tree.checkout(&folder).await
+            {
+                notes.push(format!("rank {rank}: its outputs could not be merged: {error}"));
+            }
+        }
+        let paths =
+            Some(declared(spec)).filter(|paths| !paths.is_empty()).unwrap_or_else(|| vec![".".into()]);
+        let mut merged = self.store_folder(workspace, key, folder, paths).await;
+        merged.notes.append(&mut notes);
+        merged
+    }
+
+    async fn store_folder(
+        &self,
+        workspace: &Workspace,
+        key: AttemptKey,
+        folder: PathBuf,
+        paths: Vec<PathBuf>,
+    ) -> Collected {
+        let limits = self.trees.output_limits();
+        let (here, scanned) = (workspace.clone(), folder.clone());
+        let stored = async {
+            let scan = blocking(move || {
+                let code = if paths.is_empty() { here.code(key)? } else { None };
+                scan_working_folder(&scanned, &paths, code.as_ref(), limits)
+            });
+            let scan = scan.await?;
+            Ok::<_, Error>((self.import(&scan).await?, scan))
+        };
+        let (tree, note, left_behind) = match stored.await {
+            Ok((tree, scan)) => {
+                let exists =
+                    |reason: SkipReason| !matches!(reason, SkipReason::Missing | SkipReason::Outside);
+                let left = scan.skipped().iter().any(|path| path.reason.is_loss() && exists(path.reason));
+                (tree, losses(&scan, limits, true), left)
+            }
+            Err(error) => (None, Some(format!("the outputs could not be stored: {error}")), true),
+        };
+        let mut notes = Vec::from_iter(note);
+        let here = workspace.clone();
+        if left_behind && blocking(move || Ok(here.keep(key))).await.unwrap_or(false) {
+            notes.push(format!("the files remain at the cluster in {}", folder.display()));
+        }
+        Collected { tree, notes }
+    }
+
+    async fn store_logs(&self, key: AttemptKey) -> Result<Option<Tree>, Error> {
+        let _permit = self.logs.acquire().await;
+        let backend = self.backend.clone();
+        let scan = blocking(move || {
+            let named = |path: PathBuf| Some((PathBuf::from(path.file_name()?), path));
+            let files: Vec<_> = backend.logs(key).into_iter().flatten().filter_map(named).collect();
+            // The backend has bounded them already.
+            scan_files(&files, Limits::NONE)
+        });
+        let scan = scan.await?;
+        if scan.manifest().bytes() == 0 { Ok(None) } else { self.import(&scan).await }
+    }
+
+    async fn import(&self, scan: &Scan) -> Result<Option<Tree>, Error> {
+        if scan.manifest().files() == 0 {
+            return Ok(None);
+        }
+        Ok(describe(&self.trees.store().import(scan).await?))
+    }
+}
+
+fn declared(spec: &JobSpec) -> Vec<PathBuf> {
+    spec.files.iter().flat_map(|files| &files.outputs).map(PathBuf::from).collect()
+}
+
+/// A tree without files counts as none.
+fn describe(tree: &Hold) -> Option<Tree> {
+    (tree.files() > 0).then(|| Tree { id: tree.id(), files: tree.files(), bytes: Bytes(tree.bytes()) })
+}
+
+/// Scans the declared paths or, if there are none, what is new since `code` was checked out. Blocks.
+pub(crate) fn scan_working_folder(
+    folder: &Path,
+    paths: &[PathBuf],
+    code: Option<&Manifest>,
+    limits: Limits,
+) -> Result<Scan, Error> {
+    let outputs = code.filter(|_| paths.is_empty()).map_or(Outputs::Paths(paths), Outputs::ChangedSince);
+    scan_outputs(folder, outputs, limits, |_| {})
+}
+
+/// Names the outputs that a scan left out. One rank of a gang passes `missing: false`, because another rank may have
+/// written them.
+pub(crate) fn losses(scan: &Scan, limits: Limits, missing: bool) -> Option<String> {
+    let counts = |reason: SkipReason| reason.is_loss() && (missing || reason != SkipReason::Missing);
+    let lost: Vec<_> = scan.skipped().iter().filter(|path| counts(path.reason)).collect();
+    let named = lost.iter().take(LOSSES_NAMED);
+    let named =
+        named.map(|l| format!("\"{}\" ({})", words(&l.path.to_string_lossy(), PATH_BYTES_MAX), l.reason));
+    let mut note = format!("not kept: {}", named.collect::<Vec<_>>().join(", "));
+    if lost.len() > LOSSES_NAMED {
+        note.push_str(" and more");
+    }
+    if lost.iter().any(|path| path.reason == SkipReason::OverLimit) {
+        let (bytes, files) = (Bytes(limits.bytes), limits.files);
+        note.push_str(&format!(
+            "; the limit is {bytes} and {files} files (data.output_bytes, data.output_files)"
+        ));
+    }
+    (!lost.is_empty()).then_some(note)
+}

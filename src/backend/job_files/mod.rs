@@ -1,0 +1,150 @@
+//! Brings a job's uploaded code to its attempt, and stores the attempt's outputs and logs as trees.
+//!
+//! [`JobFiles`] stands between the core and a backend, so that all backends share one implementation. A backend only
+//! says where working folders belong ([`Workspace`]). If its nodes share no disk with the peer, its guards move the
+//! files themselves over a [`channel`].
+
+pub mod channel;
+mod collect;
+mod staging;
+#[cfg(test)]
+mod tests;
+mod workspace;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use starling_base::{JobId, PeerName, Span, TreeId};
+use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_protocol::api::AttemptKey;
+use starling_protocol::{BackendCommand, BackendEvent};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::collect::{losses, scan_working_folder};
+use self::staging::Stage;
+pub use self::staging::run_in;
+pub use self::workspace::Workspace;
+use crate::Backend;
+use crate::hold::open;
+
+/// How many attempts may check out their code at once. The same number may store outputs, and logs.
+const COPIES_AT_ONCE: usize = 4;
+
+/// What backends need of the peer's data service.
+#[async_trait]
+pub trait Trees: Send + Sync + 'static {
+    /// The peer's own trees.
+    fn store(&self) -> &Store;
+    /// The limit on one attempt's outputs.
+    fn output_limits(&self) -> Limits;
+    /// The runtime for bulk work.
+    fn runtime(&self) -> &tokio::runtime::Handle;
+    /// The local copy of a tree, fetched first if necessary.
+    async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<Hold, Error>;
+    /// How far a running fetch has come.
+    fn progress(&self, _tree: TreeId) -> Option<Progress> {
+        None
+    }
+    /// The list of a tree's files, without fetching their content.
+    async fn manifest(&self, tree: TreeId, from: &[PeerName]) -> Result<Arc<Manifest>, Error>;
+}
+
+/// The way back to the core.
+#[async_trait]
+pub trait Core: Send + Sync + 'static {
+    /// Reports an event in the backend's name.
+    async fn report(&self, event: BackendEvent);
+    /// Asks the core to read the job's record, and to repeat `Start` if the attempt is still wanted.
+    async fn start_again(&self, job: JobId);
+}
+
+/// What one rank has sent from a node that shares no disk with the peer.
+#[derive(Default)]
+pub struct SentOutputs {
+    /// Its outputs, if they arrived.
+    pub tree: Option<Hold>,
+    /// What is missing from them, and why.
+    pub note: Option<String>,
+}
+
+/// Passes the core's commands to a backend, and handles the files of jobs on the way.
+pub struct JobFiles {
+    backend: Arc<dyn Backend>,
+    trees: Arc<dyn Trees>,
+    core: Arc<dyn Core>,
+    workspace: Option<Workspace>,
+    /// How long a failing fetch of code is retried.
+    patience: Span,
+    stages: Mutex<BTreeMap<AttemptKey, Stage>>,
+    checkouts: Semaphore,
+    /// Separate from the checkouts, so that storing results never delays a start.
+    outputs: Semaphore,
+    logs: Semaphore,
+    cancel: CancellationToken,
+}
+
+impl JobFiles {
+    /// Call this before the backend's `adopt`. Background work ends with `cancel`.
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        trees: Arc<dyn Trees>,
+        core: Arc<dyn Core>,
+        cancel: CancellationToken,
+    ) -> Self {
+        backend.serve_trees(trees.clone());
+        Self {
+            workspace: backend.workspace(),
+            backend,
+            trees,
+            core,
+            patience: Span::secs(60),
+            stages: Mutex::default(),
+            checkouts: Semaphore::new(COPIES_AT_ONCE),
+            outputs: Semaphore::new(COPIES_AT_ONCE),
+            logs: Semaphore::new(COPIES_AT_ONCE),
+            cancel,
+        }
+    }
+
+    /// Carries out one command. Commands must come one at a time; none of them waits for bulk work.
+    pub async fn command(self: &Arc<Self>, command: BackendCommand) {
+        match command {
+            BackendCommand::Start(start) if start.spec.files.is_some() => self.start(start).await,
+            // The backend does not know the attempt yet, and the next `Start` will carry the new binding.
+            BackendCommand::Rebind { key, .. }
+                if open(&self.stages).get(&key).is_some_and(Stage::is_early) => {}
+            BackendCommand::Stop { key, .. } => {
+                open(&self.stages).remove(&key);
+                self.backend.command(command).await;
+            }
+            BackendCommand::Forget { key } => {
+                open(&self.stages).remove(&key);
+                self.backend.command(command).await;
+                if let Some(workspace) = self.workspace.clone() {
+                    self.spawn(&self.cancel, async move { workspace.remove(key).await });
+                }
+            }
+            other => self.backend.command(other).await,
+        }
+    }
+
+    /// Removes working folders that a crash left behind, and kept ones whose attempt's logs are gone.
+    pub async fn sweep(&self) {
+        if let Some(workspace) = &self.workspace {
+            workspace.sweep().await;
+        }
+    }
+
+    fn spawn(&self, until: &CancellationToken, work: impl Future<Output = ()> + Send + 'static) {
+        self.trees.runtime().spawn(until.clone().run_until_cancelled_owned(work));
+    }
+}
+
+/// Runs file I/O on a blocking thread.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    tokio::task::spawn_blocking(work).await.map_err(|e| Error::new(ErrorKind::Io, e.to_string()))?
+}

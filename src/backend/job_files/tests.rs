@@ -1,0 +1,338 @@
+//! Staging and collection in front of a backend that runs nothing, with real stores.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use starling_base::{Bytes, ContactId, Instant};
+use starling_data::{StoreConfig, UploadOptions, scan_upload};
+use starling_model::files::{FilesSpec, Tree};
+use starling_model::{JobSpec, Outcome};
+use starling_protocol::api::{StartCommand, StopReason};
+use starling_protocol::data::DataEvent;
+use tokio::sync::mpsc;
+
+use super::*;
+use crate::Discovery;
+use crate::conformance::{key, script, start, stop};
+use crate::fake::FakeBackend;
+
+struct Stub {
+    fake: FakeBackend,
+    workspace: Workspace,
+    sent: Mutex<Vec<SentOutputs>>,
+}
+
+#[async_trait]
+impl Backend for Stub {
+    fn kind(&self) -> &'static str {
+        "stub"
+    }
+    async fn discover(&self) -> anyhow::Result<Discovery> {
+        self.fake.discover().await
+    }
+    async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {
+        self.fake.adopt(events).await
+    }
+    async fn command(&self, command: BackendCommand) {
+        if let BackendCommand::Start(start) = &command {
+            write(&self.workspace.attempt(start.key).file("run-token.taken"), "");
+        }
+        self.fake.command(command).await;
+    }
+    async fn renewed(&self, _: ContactId, _: u64, _: Instant) {}
+    fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
+        self.fake.logs(key)
+    }
+    fn workspace(&self) -> Option<Workspace> {
+        Some(self.workspace.clone())
+    }
+    async fn sent_outputs(&self, _: AttemptKey) -> Vec<SentOutputs> {
+        std::mem::take(&mut *open(&self.sent))
+    }
+}
+
+/// A data service whose fetches wait for a permit, and find only what is in its store.
+struct Service {
+    store: Store,
+    runtime: tokio::runtime::Handle,
+    gate: Semaphore,
+}
+
+#[async_trait]
+impl Trees for Service {
+    fn store(&self) -> &Store {
+        &self.store
+    }
+    fn output_limits(&self) -> Limits {
+        Limits { bytes: 100, files: 10 }
+    }
+    fn runtime(&self) -> &tokio::runtime::Handle {
+        &self.runtime
+    }
+    async fn fetch(&self, tree: TreeId, _: &[PeerName]) -> Result<Hold, Error> {
+        let _permit = self.gate.acquire().await;
+        self.store.hold(tree).ok_or_else(|| Error::new(ErrorKind::NotFound, "no holder has it"))
+    }
+    async fn manifest(&self, tree: TreeId, _: &[PeerName]) -> Result<Arc<Manifest>, Error> {
+        self.store.hold(tree).expect("the tree is stored").manifest().await
+    }
+}
+
+/// Passes on ends, and `None` for each request to start again.
+struct Ear(mpsc::Sender<Option<Outcome>>);
+
+#[async_trait]
+impl Core for Ear {
+    async fn report(&self, event: BackendEvent) {
+        if let BackendEvent::Ended { outcome, .. } = event {
+            let _ = self.0.send(Some(outcome)).await;
+        }
+    }
+    async fn start_again(&self, _: JobId) {
+        let _ = self.0.send(None).await;
+    }
+}
+
+struct Desk {
+    files: Arc<JobFiles>,
+    backend: Arc<Stub>,
+    service: Arc<Service>,
+    heard: mpsc::Receiver<Option<Outcome>>,
+    folder: tempfile::TempDir,
+}
+
+fn write(path: &Path, text: &str) {
+    fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+    fs::write(path, text).expect("written");
+}
+
+fn job(code: Option<Tree>, outputs: &[&str]) -> JobSpec {
+    let outputs = outputs.iter().map(|path| (*path).to_owned()).collect();
+    JobSpec { files: Some(FilesSpec { code, outputs }), ..script("true") }
+}
+
+impl Desk {
+    fn new(shared: bool) -> Self {
+        let folder = tempfile::tempdir().expect("a folder");
+        let config = StoreConfig { keep_free: 0, ..StoreConfig::default() };
+        let store = Store::open(&folder.path().join("trees"), config).expect("a store");
+        let runtime = tokio::runtime::Handle::current();
+        let service = Arc::new(Service { store, runtime, gate: Semaphore::new(1) });
+        let workspace = Workspace::shared(folder.path().join("attempts"), None);
+        let workspace = if shared { workspace } else { Workspace::remote(folder.path().join("attempts")) };
+        let backend = Arc::new(Stub { fake: FakeBackend::default(), workspace, sent: Mutex::default() });
+        let (files, heard) = Self::files(&backend, &service);
+        Self { files, backend, service, heard, folder }
+    }
+
+    fn files(
+        backend: &Arc<Stub>,
+        service: &Arc<Service>,
+    ) -> (Arc<JobFiles>, mpsc::Receiver<Option<Outcome>>) {
+        let (ear, heard) = mpsc::channel(64);
+        let files =
+            JobFiles::new(backend.clone(), service.clone(), Arc::new(Ear(ear)), CancellationToken::new());
+        (Arc::new(JobFiles { patience: Span::ZERO, ..files }), heard)
+    }
+
+    /// Writes a folder of this name, and stores it.
+    async fn tree(&self, name: &str, files: &[(&str, &str)]) -> (Tree, Hold) {
+        let folder = self.folder.path().join(name);
+        files.iter().for_each(|(path, text)| write(&folder.join(path), text));
+        let scan = scan_upload(&folder, &UploadOptions::default(), |_| {}).expect("scanned");
+        let hold = self.service.store.import(&scan).await.expect("stored");
+        (Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) }, hold)
+    }
+
+    async fn code(&self) -> Option<Tree> {
+        Some(self.tree("project", &[("train.py", "code"), ("data/a", "a"), ("old.log", "")]).await.0)
+    }
+
+    async fn start(&self, start: StartCommand) {
+        self.files.command(BackendCommand::Start(Box::new(start))).await;
+    }
+
+    /// Does what the core does, and returns the spec that the backend got.
+    async fn run(&mut self, n: u8, spec: &JobSpec) -> JobSpec {
+        while self.heard.try_recv().is_ok() {}
+        self.start(start(key(n), spec.clone())).await;
+        while !self.backend.fake.running().contains(&key(n)) {
+            assert_eq!(self.heard.recv().await, Some(None));
+            self.start(start(key(n), spec.clone())).await;
+        }
+        self.backend.fake.starts().pop().expect("it started").spec
+    }
+
+    async fn run_in(&mut self, n: u8, spec: &JobSpec) -> PathBuf {
+        self.run(n, spec).await.workdir.expect("a working folder").into()
+    }
+
+    /// The files of a tree, each with its content.
+    async fn content(&self, tree: Option<Tree>) -> Vec<String> {
+        let Some(tree) = tree else { return Vec::new() };
+        let (hold, to) =
+            (self.service.store.hold(tree.id).expect("stored"), tempfile::tempdir().expect("a folder"));
+        hold.checkout(to.path()).await.expect("checked out");
+        let manifest = hold.manifest().await.expect("a manifest");
+        let read = |path: &Path| {
+            Some(format!("{}={}", path.display(), fs::read_to_string(to.path().join(path)).ok()?))
+        };
+        manifest.entries().iter().filter_map(|entry| read(&entry.path)).collect()
+    }
+
+    async fn outputs(&self, n: u8, spec: &JobSpec) -> (Vec<String>, String) {
+        let DataEvent::Collected { outputs, note, .. } = self.files.collect(key(n), Some(spec), false).await
+        else {
+            panic!("another event");
+        };
+        (self.content(outputs).await, note.unwrap_or_default())
+    }
+}
+
+#[tokio::test]
+async fn only_the_start_that_follows_staging_reaches_the_backend() {
+    let mut desk = Desk::new(true);
+    let spec = job(desk.code().await, &[]);
+    let service = desk.service.clone();
+    let slow = service.gate.acquire().await;
+    desk.start(start(key(1), spec.clone())).await;
+    desk.start(start(key(1), spec.clone())).await;
+    desk.start(start(key(2), script("a job without files does not wait"))).await;
+    drop(slow);
+    assert_eq!(desk.heard.recv().await, Some(None));
+    assert_eq!(desk.backend.fake.running(), [key(2)], "the lease of the first start may be stale by now");
+    let binding = (ContactId([5; 20]), 2);
+    desk.start(StartCommand { binding, ..start(key(1), spec.clone()) }).await;
+    assert_eq!(desk.backend.fake.binding(key(1)), Some(binding));
+
+    // After a restart of the peer, the folder of the running attempt is left alone.
+    let folder = desk.backend.workspace.files(key(1));
+    write(&folder.join("progress"), "1");
+    (desk.files, desk.heard) = Desk::files(&desk.backend, &desk.service);
+    desk.start(start(key(1), spec.clone())).await;
+    assert!(!open(&desk.files.stages)[&key(1)].is_early());
+    assert_eq!(desk.backend.fake.starts().len(), 2);
+    assert_eq!(desk.outputs(1, &spec).await.0, ["progress=1"]);
+}
+
+#[tokio::test]
+async fn a_stop_during_staging_wins() {
+    let desk = Desk::new(true);
+    let spec = job(desk.code().await, &["out"]);
+    let _slow = desk.service.gate.acquire().await;
+    desk.start(start(key(1), spec.clone())).await;
+    desk.files.command(stop(key(1), Span::ZERO, StopReason::Cancel)).await;
+    assert!(open(&desk.files.stages).is_empty());
+    assert!(desk.backend.fake.starts().is_empty());
+    assert_eq!(desk.outputs(1, &spec).await, (Vec::new(), String::new()));
+}
+
+#[tokio::test]
+async fn code_that_cannot_be_fetched_is_a_refusal() {
+    let mut desk = Desk::new(true);
+    let spec = job(Some(Tree { id: TreeId::from_bytes([1; 32]), files: 1, bytes: Bytes(1) }), &[]);
+    for _ in 0..2 {
+        desk.start(start(key(1), spec.clone())).await;
+        let outcome = desk.heard.recv().await.flatten();
+        assert!(
+            matches!(&outcome, Some(Outcome::Refused(why)) if why.contains("no holder has it")),
+            "{outcome:?}"
+        );
+    }
+    assert!(desk.backend.fake.starts().is_empty());
+}
+
+#[tokio::test]
+async fn a_half_made_folder_is_replaced_and_new_files_are_the_outputs() {
+    let mut desk = Desk::new(true);
+    let spec = job(desk.code().await, &[]);
+    write(&desk.backend.workspace.files(key(1)).join("leftover"), "x");
+    let folder = desk.run_in(1, &spec).await;
+    assert_eq!(fs::read_to_string(folder.join("train.py")).expect("the code"), "code");
+    write(&folder.join("data/a"), "b");
+    write(&folder.join("out/model"), "m");
+    for _ in 0..2 {
+        assert_eq!(
+            desk.outputs(1, &spec).await,
+            (vec!["data/a=b".into(), "out/model=m".into()], String::new())
+        );
+    }
+    desk.backend.workspace.remove(key(1)).await;
+    assert!(!desk.backend.workspace.has(key(1)));
+}
+
+#[tokio::test]
+async fn lost_outputs_are_named_and_what_did_not_fit_stays_at_the_cluster() {
+    let mut desk = Desk::new(true);
+    let spec = job(None, &["small", "big", "absent", "link"]);
+    let folder = desk.run_in(1, &spec).await;
+    write(&folder.join("small"), "s");
+    write(&folder.join("big"), &"b".repeat(101));
+    std::os::unix::fs::symlink(desk.folder.path(), folder.join("link")).expect("a link");
+    let (kept, note) = desk.outputs(1, &spec).await;
+    assert_eq!(kept, ["small=s"]);
+    let place = folder.display().to_string();
+    for part in
+        ["\"big\" (it is over", "\"absent\" (it does not", "\"link\" (it is outside", "output_bytes", &place]
+    {
+        assert!(note.contains(part), "{part} is in: {note}");
+    }
+    desk.backend.workspace.remove(key(1)).await;
+    desk.files.sweep().await;
+    assert!(folder.join("big").exists());
+    fs::remove_dir_all(desk.backend.workspace.attempt(key(1)).path()).expect("its logs expire");
+    desk.files.sweep().await;
+    assert!(!desk.backend.workspace.has(key(1)));
+}
+
+#[tokio::test]
+async fn a_job_runs_in_place_only_where_its_folder_is_shared() {
+    let mut desk = Desk::new(true);
+    let project = desk.folder.path().join("project");
+    let mut spec = job(desk.code().await, &[]);
+    spec.workdir = Some(project.display().to_string());
+    spec.env.insert("PWD".into(), project.display().to_string());
+    fs::remove_file(project.join("old.log")).expect("removed");
+    assert_eq!(desk.run_in(1, &spec).await, project);
+    write(&project.join("new"), "n");
+    assert_eq!(desk.outputs(1, &spec).await, (Vec::new(), String::new()), "only declared outputs count");
+    let declared = JobSpec { workdir: spec.workdir.clone(), ..job(spec.code().copied(), &["new"]) };
+    assert_eq!(desk.outputs(1, &declared).await.0, ["new=n"]);
+    desk.backend.workspace.remove(key(1)).await;
+    assert!(project.join("new").exists());
+
+    // Another folder under the same path.
+    fs::remove_file(project.join("train.py")).expect("removed");
+    let started = desk.run(2, &spec).await;
+    let copy = desk.backend.workspace.files(key(2)).display().to_string();
+    assert_eq!((started.workdir.as_ref(), &started.env["SLURM_SUBMIT_DIR"]), (Some(&copy), &copy));
+    assert_eq!(started.env["PWD"], copy);
+}
+
+#[tokio::test]
+async fn the_outputs_of_ranks_are_merged_and_the_lowest_rank_wins() {
+    let desk = Desk::new(false);
+    let first = desk.tree("0", &[("out/a", "0"), ("out/both", "0")]).await.1;
+    let second = desk.tree("1", &[("out/b", "1"), ("out/both", "1"), ("only", "1")]).await.1;
+    let lost = SentOutputs { tree: None, note: Some("its pod is gone".into()) };
+    let sent = |tree| SentOutputs { tree: Some(tree), note: None };
+    *open(&desk.backend.sent) = vec![sent(first), sent(second), lost];
+    let (kept, note) = desk.outputs(1, &job(None, &["out", "only", "absent"])).await;
+    assert_eq!(kept, ["only=1", "out/a=0", "out/b=1", "out/both=0"]);
+    assert_eq!(note, "not kept: \"absent\" (it does not exist); rank 2: its pod is gone");
+}
+
+#[tokio::test]
+async fn logs_become_a_flat_tree_unless_they_are_empty() {
+    let desk = Desk::new(true);
+    let files =
+        ["node-0/logs/rank-0.out", "node-1/logs/rank-1.err"].map(|name| desk.folder.path().join(name));
+    desk.backend.fake.set_logs(key(1), files.to_vec());
+    for (text, wanted) in [("", vec![]), ("x", vec!["rank-0.out=x", "rank-1.err=x"])] {
+        files.iter().for_each(|file| write(file, text));
+        let DataEvent::Collected { logs, .. } = desk.files.collect(key(1), None, true).await else {
+            panic!("another event");
+        };
+        assert_eq!(desk.content(logs).await, wanted);
+    }
+}

@@ -1,0 +1,235 @@
+//! The working folders of attempts that have code or outputs.
+//!
+//! ```text
+//! work/ATTEMPT/files/          where the program runs; all ranks share it
+//! work/ATTEMPT/code.manifest   the code as it was checked out, to tell new files from old ones
+//! work/ATTEMPT/image           the image that ran there, if any
+//! work/ATTEMPT/disposable      renamed to `keep` if some outputs could not be stored
+//! ```
+//!
+//! An attempt that runs in its own `workdir` has no such folder.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
+use starling_protocol::api::AttemptKey;
+
+use super::blocking;
+use crate::container;
+use crate::files::{AttemptDir, optional};
+use crate::local::parse_key_of;
+
+const FILES: &str = "files";
+const MANIFEST: &str = "code.manifest";
+const IMAGE: &str = "image";
+const DISPOSABLE: &str = "disposable";
+const KEEP: &str = "keep";
+/// How long a container may take to make its files accessible to the peer.
+const RECLAIM_TIME_MAX: Duration = Duration::from_secs(600);
+
+/// Where a backend's attempts have their working folders.
+#[derive(Debug, Clone)]
+pub struct Workspace {
+    attempts: PathBuf,
+    root: PathBuf,
+    /// Whether the nodes see these folders.
+    pub(super) shared: bool,
+    container_runtime: Option<PathBuf>,
+}
+
+impl Workspace {
+    /// For a backend whose nodes see its folder of attempts. Working folders lie beside that folder.
+    pub fn shared(attempts: PathBuf, container_runtime: Option<PathBuf>) -> Self {
+        Self { root: attempts.with_file_name("work"), attempts, shared: true, container_runtime }
+    }
+
+    /// For a backend whose guards fetch code and send outputs themselves. The peer uses working folders only to merge
+    /// the outputs of several ranks.
+    pub fn remote(attempts: PathBuf) -> Self {
+        Self { shared: false, ..Self::shared(attempts, None) }
+    }
+
+    pub(super) fn attempt(&self, key: AttemptKey) -> AttemptDir {
+        AttemptDir::new(self.attempts.join(key.to_string()))
+    }
+
+    fn home(&self, key: AttemptKey) -> PathBuf {
+        self.root.join(key.to_string())
+    }
+
+    /// The folder in which the program runs.
+    pub(super) fn files(&self, key: AttemptKey) -> PathBuf {
+        self.home(key).join(FILES)
+    }
+
+    /// Whether the attempt was given a working folder. Blocks.
+    pub(super) fn has(&self, key: AttemptKey) -> bool {
+        self.home(key).exists()
+    }
+
+    /// The code that was checked out, if any. Blocks.
+    pub(super) fn code(&self, key: AttemptKey) -> Result<Option<Manifest>, Error> {
+        let path = self.home(key).join(MANIFEST);
+        let bytes = optional(fs::read(&path)).map_err(|e| failed("read", &path, &e))?;
+        bytes.map(|bytes| Manifest::decode(&bytes)).transpose()
+    }
+
+    /// Makes a fresh working folder that holds this code.
+    pub(super) async fn create(
+        &self,
+        key: AttemptKey,
+        code: Option<&Hold>,
+        image: Option<String>,
+    ) -> Result<(), Error> {
+        let (home, files) = (self.home(key), self.files(key));
+        let at = home.clone();
+        blocking(move || {
+            let make = || {
+                // An earlier run of the peer may have left half of one.
+                optional(fs::remove_dir_all(&at))?;
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(&at)?;
+                fs::write(at.join(DISPOSABLE), "")?;
+                fs::create_dir(at.join(FILES))
+            };
+            make().map_err(|e| failed("create", &at, &e))
+        })
+        .await?;
+        let mut manifest = None;
+        if let Some(code) = code {
+            code.checkout(&files).await?;
+            manifest = Some(code.manifest().await?);
+        }
+        blocking(move || {
+            let finish = || {
+                if let Some(manifest) = &manifest {
+                    fs::write(home.join(MANIFEST), manifest.encode())?;
+                }
+                let Some(image) = image else { return Ok(()) };
+                fs::write(home.join(IMAGE), image)?;
+                open_to_any_user(&files, manifest.as_deref())
+            };
+            finish().map_err(|e| failed("write to", &home, &e))
+        })
+        .await
+    }
+
+    /// Keeps the folder for as long as the attempt's logs. It is a rename, so it works on a full disk. Blocks.
+    pub(super) fn keep(&self, key: AttemptKey) -> bool {
+        let home = self.home(key);
+        fs::rename(home.join(DISPOSABLE), home.join(KEEP)).is_ok() || home.join(KEEP).exists()
+    }
+
+    /// Makes what a container wrote as another user accessible to the peer. Only a container can do that.
+    pub(super) async fn reclaim(&self, key: AttemptKey) {
+        let Some(runtime) = self.container_runtime.as_ref().filter(|_| !rustix::process::geteuid().is_root())
+        else {
+            return;
+        };
+        let (home, files) = (self.home(key), self.files(key));
+        let foreign = move || Ok(fs::read_to_string(home.join(IMAGE)).ok().filter(|_| unlock(&home)));
+        let Ok(Some(image)) = blocking(foreign).await else { return };
+        let mut command = tokio::process::Command::new(runtime);
+        command.args(container::reclaim_arguments(&image, &files)).stdin(Stdio::null()).kill_on_drop(true);
+        let problem = match tokio::time::timeout(RECLAIM_TIME_MAX, command.output()).await {
+            Ok(Ok(output)) if output.status.success() => return,
+            Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(%key, "cannot make the files that a container wrote accessible: {problem:.300}");
+    }
+
+    /// Removes an attempt's working folder, unless it is kept.
+    pub(super) async fn remove(&self, key: AttemptKey) {
+        let home = self.home(key);
+        if blocking(move || Ok(home.exists() && !home.join(KEEP).exists())).await.unwrap_or(false) {
+            self.delete(key).await;
+        }
+    }
+
+    async fn delete(&self, key: AttemptKey) {
+        self.reclaim(key).await;
+        let home = self.home(key);
+        let deleted = blocking(move || {
+            // The markers go last, so that a sweep can finish after a crash.
+            let delete = || [home.join(FILES), home.clone()].iter().try_for_each(|p| remove_all(p));
+            let again = |_| {
+                unlock(&home);
+                delete()
+            };
+            delete().or_else(again).map_err(|e| failed("remove", &home, &e))
+        });
+        if let Err(error) = deleted.await {
+            tracing::warn!(%key, "{error}");
+        }
+    }
+
+    pub(super) async fn sweep(&self) {
+        let this = self.clone();
+        let stale = blocking(move || {
+            let entries = fs::read_dir(&this.root).into_iter().flatten().flatten();
+            let is_stale = |key: &AttemptKey| match this.home(*key).join(KEEP).exists() {
+                true => this.attempt(*key).is_absent(),
+                false => this.attempt(*key).forgotten().is_some(),
+            };
+            Ok(entries.filter_map(|entry| parse_key_of(&entry.path())).filter(is_stale).collect::<Vec<_>>())
+        });
+        for key in stale.await.unwrap_or_default() {
+            self.delete(key).await;
+        }
+    }
+}
+
+fn remove_all(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        // The job replaced its folder with a file, which goes with the folder above.
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+/// An image may run as any user. The folder above this one is private, so the host's other users gain nothing.
+fn open_to_any_user(files: &Path, code: Option<&Manifest>) -> io::Result<()> {
+    for entry in code.iter().flat_map(|code| code.entries()) {
+        let mode = match entry.kind {
+            Kind::Folder | Kind::File { executable: true, .. } => 0o777,
+            Kind::File { .. } => 0o666,
+            Kind::Symlink { .. } => continue,
+        };
+        fs::set_permissions(files.join(&entry.path), Permissions::from_mode(mode))?;
+    }
+    fs::set_permissions(files, Permissions::from_mode(0o777))
+}
+
+/// Makes the peer's own read-only folders below `root` writable. Returns whether anything belongs to another user.
+fn unlock(root: &Path) -> bool {
+    let own = rustix::process::geteuid().as_raw();
+    let (mut folders, mut foreign) = (vec![root.to_owned()], false);
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
+            let Ok(meta) = entry.metadata() else { continue };
+            foreign |= meta.uid() != own;
+            if meta.is_dir() {
+                if meta.mode() & 0o700 != 0o700 {
+                    // If this fails, so does the removal, which reports it.
+                    let _ = fs::set_permissions(entry.path(), Permissions::from_mode(meta.mode() | 0o700));
+                }
+                folders.push(entry.path());
+            }
+        }
+    }
+    foreign
+}
+
+fn failed(verb: &str, path: &Path, error: &io::Error) -> Error {
+    let full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    let kind = if full { ErrorKind::DiskFull } else { ErrorKind::Io };
+    Error::new(kind, format!("cannot {verb} {}: {error}", path.display()))
+}

@@ -1,0 +1,174 @@
+//! Carries out the core's commands for the backend and the data service, and checks the pinned trees.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use starling_backend::Backend;
+use starling_backend::job_files::{Core, JobFiles, Trees};
+use starling_base::{JobId, PeerName, Span, TreeId};
+use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_driver::{BackendWork, CoreHandle};
+use starling_host::clock;
+use starling_protocol::api::Flash;
+use starling_protocol::data::{DataCommand, DataEvent};
+use starling_protocol::{BackendEvent, Input};
+use starling_runtime::data::DataService;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+/// How many copies are fetched at once. The code of starting attempts does not wait behind them.
+const FETCHES_AT_ONCE: usize = 8;
+/// Damage that a read has found is reported this often.
+const CHECK_EVERY: Span = Span::secs(10);
+/// Every pinned tree is read back once in this many checks, which is a day.
+const CHECKS_PER_SCRUB: u64 = 8_640;
+/// Stale working folders are looked for less often, because they may lie on a busy shared file system.
+const CHECKS_PER_SWEEP: u64 = 60;
+
+/// The data service as backends see it.
+struct Service(DataService);
+
+#[async_trait]
+impl Trees for Service {
+    fn store(&self) -> &Store {
+        self.0.store()
+    }
+    fn output_limits(&self) -> Limits {
+        self.0.output_limits()
+    }
+    fn runtime(&self) -> &tokio::runtime::Handle {
+        self.0.runtime()
+    }
+    async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<Hold, Error> {
+        self.0.fetch(tree, from).await
+    }
+    fn progress(&self, tree: TreeId) -> Option<Progress> {
+        self.0.progress(tree)
+    }
+    async fn manifest(&self, tree: TreeId, from: &[PeerName]) -> Result<Arc<Manifest>, Error> {
+        match self.0.store().hold(tree) {
+            Some(hold) => hold.manifest().await,
+            None => self.0.locate(tree, from).await?.manifest(tree).await,
+        }
+    }
+}
+
+struct ToCore(CoreHandle);
+
+#[async_trait]
+impl Core for ToCore {
+    async fn report(&self, event: BackendEvent) {
+        self.0.input(Input::Backend(event)).await;
+    }
+    async fn start_again(&self, job: JobId) {
+        self.0.input(Input::Flash(Flash::Look { job })).await;
+    }
+}
+
+/// The peer's work on jobs' files.
+#[derive(Clone)]
+pub struct DataWork {
+    backend: Arc<dyn Backend>,
+    files: Arc<JobFiles>,
+    data: DataService,
+    core: CoreHandle,
+    fetches: Arc<Semaphore>,
+    /// Cancelled once the backend knows its attempts again.
+    adopted: CancellationToken,
+    cancel: CancellationToken,
+}
+
+impl DataWork {
+    /// `pinned` must be what the core had pinned before it gave its first command.
+    pub fn start(
+        backend: Arc<dyn Backend>,
+        data: DataService,
+        core: CoreHandle,
+        pinned: BTreeSet<TreeId>,
+        cancel: CancellationToken,
+    ) -> Self {
+        data.store().set_pinned(pinned);
+        let (trees, to_core) = (Arc::new(Service(data.clone())), Arc::new(ToCore(core.clone())));
+        let files = Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()));
+        let fetches = Arc::new(Semaphore::new(FETCHES_AT_ONCE));
+        let this = Self { backend, files, data, core, fetches, adopted: CancellationToken::new(), cancel };
+        this.spawn(this.clone().check());
+        this
+    }
+
+    /// Lets collections begin. Call it after the backend's `adopt`.
+    pub fn adopted(&self) {
+        self.adopted.cancel();
+    }
+
+    /// Takes one item of the backend's queue. That queue also carries lease renewals, so bulk work is only started here.
+    pub async fn carry_out(self, work: BackendWork) {
+        match work {
+            BackendWork::Command(command) => self.files.command(command).await,
+            BackendWork::Renewed(contact, incarnation, sent_at) => {
+                self.backend.renewed(contact, incarnation, sent_at).await;
+            }
+            BackendWork::Data(command) => self.command(command),
+        }
+    }
+
+    fn command(&self, command: DataCommand) {
+        let this = self.clone();
+        match command {
+            DataCommand::Pin(tree) => self.data.store().pin(tree),
+            DataCommand::Unpin(tree) => self.data.store().unpin(tree),
+            DataCommand::Fetch { tree, from } => self.spawn(async move {
+                let problem = this.fetch(tree, &from).await.err().map(|error| error.to_string());
+                this.core.input(Input::Data(DataEvent::Fetched { tree, problem })).await;
+            }),
+            DataCommand::Collect { key, outputs, logs } => self.spawn(async move {
+                this.adopted.cancelled().await;
+                let collected = this.files.collect(key, outputs.as_deref(), logs).await;
+                this.core.input(Input::Data(collected)).await;
+            }),
+        }
+    }
+
+    async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<(), Error> {
+        // A tree that is here must not wait behind slow transfers.
+        if self.data.store().hold(tree).is_none() {
+            let _permit = self.fetches.acquire().await;
+            self.data.fetch(tree, from).await?;
+        }
+        Ok(())
+    }
+
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.data.runtime().spawn(self.cancel.clone().run_until_cancelled_owned(work));
+    }
+
+    /// Reads each pinned tree back once a day, reports damaged ones, and removes stale working folders.
+    async fn check(self) {
+        // Counted from the time of day, so that a peer that restarts often still reaches every tree.
+        for round in clock::wall().0 / CHECK_EVERY.as_millis().. {
+            for tree in self.data.store().list().into_iter().filter(|tree| tree.pinned) {
+                let due = scrub_round(tree.id) == round % CHECKS_PER_SCRUB;
+                if tree.damaged || (due && self.is_damaged(tree.id).await) {
+                    self.core.input(Input::Data(DataEvent::Damaged(tree.id))).await;
+                }
+            }
+            if round.is_multiple_of(CHECKS_PER_SWEEP) {
+                self.files.sweep().await;
+            }
+            tokio::time::sleep(CHECK_EVERY.to_std()).await;
+        }
+    }
+
+    async fn is_damaged(&self, tree: TreeId) -> bool {
+        let Some(hold) = self.data.store().hold(tree) else { return true };
+        let Err(error) = hold.verify().await else { return false };
+        tracing::warn!(%tree, "a stored tree failed its check: {error}");
+        matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound)
+    }
+}
+
+/// Spreads the trees evenly over the day.
+fn scrub_round(tree: TreeId) -> u64 {
+    u64::from_be_bytes(tree.as_bytes().first_chunk().copied().unwrap_or_default()) % CHECKS_PER_SCRUB
+}
