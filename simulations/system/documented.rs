@@ -85,6 +85,10 @@ fn every_answer_is_as_the_document_says() {
     let quick = a.id(&mesh, json!({"spec": quick, "key": "k"}));
     assert_eq!(a.get(&mesh, &format!("/v1/jobs/{quick}/wait?timeout=60s"))["done"], true);
     a.post(&mesh, "/v1/submissions", json!({"jobs": [{"run": "true"}, {"spec": "speed: 9"}]}));
+    let kept = a.id(&mesh, json!({"run": "echo 1 >out", "outputs": ["out"]}));
+    assert_eq!(a.get(&mesh, &format!("/v1/jobs/{kept}/wait?timeout=60s"))["done"], true);
+    a.get(&mesh, &format!("/v1/jobs/{kept}/outputs"));
+    a.get(&mesh, "/v1/uploads");
     let failed = a.id(&mesh, json!({"run": "exit 3", "retries": 1}));
     ended(mesh.state("alpha"), &failed);
     let moved = a.id(

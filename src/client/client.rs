@@ -15,6 +15,7 @@ use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use serde::de::DeserializeOwned;
+use starling_data::Remote;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
@@ -184,6 +185,20 @@ impl Client {
     /// Whom it asks.
     pub fn target(&self) -> &Target {
         &self.target
+    }
+
+    /// The trees that the peer serves under the path `prefix`, for uploads and downloads.
+    pub fn trees(&self, prefix: &str) -> starling_data::Result<Remote> {
+        let client = self.clone();
+        let connect = move || {
+            let client = client.clone();
+            async move { client.wire().await.map_err(std::io::Error::other) }
+        };
+        let remote = Remote::new(connect).prefix(prefix);
+        match &self.token {
+            Some(token) => remote.token(token),
+            None => Ok(remote),
+        }
     }
 
     async fn wire(&self) -> Result<Box<dyn Wire>, ClientFailure> {
@@ -387,8 +402,13 @@ impl ServerCertVerifier for MeshVerifier {
 
 /// Escapes a query value.
 pub fn escape(text: &str) -> String {
+    escape_bytes(text.as_bytes())
+}
+
+/// Escapes a query value that need not be UTF-8.
+pub fn escape_bytes(bytes: &[u8]) -> String {
     let keep = |b: u8| b.is_ascii_alphanumeric() || b"-._~".contains(&b);
-    text.bytes().map(|b| if keep(b) { char::from(b).to_string() } else { format!("%{b:02X}") }).collect()
+    bytes.iter().map(|&b| if keep(b) { char::from(b).to_string() } else { format!("%{b:02X}") }).collect()
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 // tidy: long because it is a list of documents, each of them short
 
+mod files;
 mod incidents;
 mod mesh;
 mod reservations;
@@ -11,6 +12,7 @@ mod trace;
 
 use std::collections::BTreeMap;
 
+pub use files::*;
 pub use incidents::*;
 pub use mesh::*;
 pub use reservations::*;
@@ -270,6 +272,9 @@ pub struct JobDocument {
     /// How far what its attempt needs has come, before that starts; only of one job, and where its cluster answers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<Staging>,
+    /// Its code, outputs and stored logs, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<FilesDocument>,
     /// What was asked; left out of lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<JobSpec>,
@@ -311,6 +316,7 @@ impl JobDocument {
             reserve: ReservePartDocument::of(record),
             after: AfterDocument::of(record),
             staging: None,
+            files: FilesDocument::of(record),
             spec: with_spec.then(|| (*record.spec).clone()),
         }
     }
@@ -364,7 +370,7 @@ pub struct JobList {
 /// Answer to `GET /v1/jobs/{id}/wait`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WaitDocument {
-    /// The job has ended; otherwise the time was up.
+    /// The job has ended and is not copying outputs; otherwise the time was up.
     pub done: bool,
     /// The job.
     pub job: JobDocument,

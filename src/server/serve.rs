@@ -21,7 +21,7 @@ use starling_transport::{Identity, server_certificate};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tower::ServiceExt;
@@ -268,9 +268,13 @@ impl Server {
         plain: bool,
     ) {
         let (router, pool) = (self.router, self.pool);
-        let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+        let (mover, mut moves) = mpsc::channel(1);
+        let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
             let (router, gate) = (router.clone(), gate.clone());
             let pool = (!is_brief(&request)).then(|| pool.clone());
+            if pool.is_some() {
+                request.extensions_mut().insert(MoveConnection(mover.clone()));
+            }
             async move {
                 if let Some(why) = web::guard::refusal(request.headers(), plain) {
                     return Ok(ApiError::Forbidden(why.into()).into_response());
@@ -299,13 +303,33 @@ impl Server {
         });
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN).max_buf_size(64 * 1024);
-        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-        tokio::select! { biased;
-            () = self.shutdown.cancelled() => {}
-            _ = connection.as_mut() => return,
-        }
-        connection.as_mut().graceful_shutdown();
-        let _ = tokio::time::timeout(DRAIN_WITHIN, connection).await;
+        let shutdown = self.shutdown;
+        let mut served = Box::pin(async move {
+            let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
+            tokio::select! { biased;
+                () = shutdown.cancelled() => {}
+                _ = connection.as_mut() => return,
+            }
+            connection.as_mut().graceful_shutdown();
+            let _ = tokio::time::timeout(DRAIN_WITHIN, connection).await;
+        });
+        let runtime: Handle = tokio::select! { biased;
+            Some(runtime) = moves.recv() => runtime,
+            () = &mut served => return,
+        };
+        let _ = AbortOnDropHandle::new(runtime.spawn(served)).await;
+    }
+}
+
+/// Lets a handler move its connection to another runtime, which then does all of its reading and writing. The runtime
+/// that accepted the socket only reports when it is ready.
+#[derive(Clone)]
+pub(crate) struct MoveConnection(mpsc::Sender<Handle>);
+
+impl MoveConnection {
+    /// Moves the connection for good. Later calls change nothing.
+    pub fn to(&self, runtime: Handle) {
+        let _ = self.0.try_send(runtime);
     }
 }
 

@@ -280,3 +280,29 @@ async fn only_brief_requests_are_served_on_the_reactor() {
     }
     running.stop().await;
 }
+
+/// The task of a connection polls the body of its answer, so the body shows which thread writes to the socket.
+#[tokio::test]
+async fn a_moved_connection_leaves_the_reactor() {
+    use starling_runtime::reactor::{Reactor, THREAD};
+    let (reactor, shutdown) = (Reactor::start().expect("starts"), CancellationToken::new());
+    let dir = tempfile::tempdir().expect("dir");
+    let unix = Some(bind_unix(&dir.path().join("api.sock")).expect("bind"));
+    let listeners = ApiListeners { unix, reactor: Some(reactor.handle().clone()), ..Default::default() };
+    let router = Router::new().fallback(async |request: Request<Body>| {
+        if request.uri().path() == "/bulk" {
+            request.extensions().get::<MoveConnection>().expect("a mover").to(Handle::current());
+        }
+        let thread = async {
+            io::Result::Ok(format!("on reactor: {}", std::thread::current().name() == Some(THREAD)))
+        };
+        Body::from_stream(futures::stream::once(thread))
+    });
+    let running = Running(shutdown.clone(), tokio::spawn(serve(listeners, router, shutdown)));
+    for (path, wanted) in [("/other", "on reactor: true"), ("/bulk", "on reactor: false")] {
+        let stream = tokio::net::UnixStream::connect(dir.path().join("api.sock")).await.expect("connect");
+        let answer = talk(stream, &format!("{path} HTTP/1.1")).await;
+        assert!(answer.contains(wanted), "{path}: {answer}");
+    }
+    running.stop().await;
+}

@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 use starling_client::documents::{BATCH_JOBS_MAX, BatchDocument, BatchEntry, wall_now};
 use tokio::time::Instant;
 
+use super::files::upload;
 use super::history::Owed;
 use super::input::{self, Bounded, Q};
 use super::limits::REQUEST_SECS;
@@ -67,9 +68,17 @@ async fn one(
     let received = wall_now();
     let taken = tokio::time::timeout_at(until, async {
         let (spec, key) = jobs::read(api, &head.headers, job.get().as_bytes(), parents).await?;
-        jobs::take(api, &head.headers, spec, key, received).await
+        let code = spec.code().copied();
+        Ok((jobs::take(api, &head.headers, spec, key, received).await?, code))
     });
-    let (status, id, entry) = match taken.await.unwrap_or(Err(ApiError::TooSlow(JOB_SECS))) {
+    let durable = async {
+        let (job, code) = taken.await.unwrap_or(Err(ApiError::TooSlow(JOB_SECS)))?;
+        if let Some(code) = code {
+            Box::pin(upload::await_code(api, job.id, &code, head.extensions.get())).await?;
+        }
+        Ok::<_, ApiError>(job)
+    };
+    let (status, id, entry) = match durable.await {
         Ok(job) => (StatusCode::CREATED, job.id.to_string(), BatchEntry::Taken(job)),
         Err(error) => {
             let (status, error) = error.into_body();

@@ -22,8 +22,9 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
 
+use super::files::{download, upload};
 use super::input::{self, Bounded, NoBody, Q, Segment};
-use super::limits::Caller;
+use super::limits::{Caller, MoreTime};
 use super::local::{CLAIMS_DEFAULT, report_of};
 use super::{Api, ApiError, ApiResult, resolve};
 
@@ -50,6 +51,7 @@ pub async fn submit(
     State(api): State<Api>,
     Q(query): Q<SubmitQuery>,
     headers: HeaderMap,
+    more_time: Option<Extension<MoreTime>>,
     body: Bounded,
 ) -> ApiResult<Response> {
     let received = wall_now();
@@ -62,7 +64,12 @@ pub async fn submit(
         document.asked = Some(api.handle.about().name);
         return Ok(Json(document).into_response());
     }
+    let code = spec.code().copied();
     let document = take(&api, &headers, spec, key, received).await?;
+    if let Some(code) = code {
+        // Boxed, so that jobs without files do not carry this state around.
+        Box::pin(upload::await_code(&api, document.id, &code, more_time.as_deref())).await?;
+    }
     let location = [("location", format!("/v1/jobs/{}", document.id))];
     Ok((StatusCode::CREATED, location, Json(document)).into_response())
 }
@@ -104,6 +111,7 @@ pub(super) async fn take(
     key: Option<String>,
     received: WallTime,
 ) -> ApiResult<SubmitDocument> {
+    upload::check_code(api, &spec).await?;
     // What is not well formed is as good as none, as the recommendation says.
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
     match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
@@ -185,7 +193,7 @@ pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobDocum
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
     let staging = staging(&api, &record).await;
-    Ok(Json(JobDocument { staging, ..JobDocument::new(&record, true) }))
+    Ok(Json(JobDocument { staging, ..api.job_document(&record, true) }))
 }
 
 /// How far what its attempt needs has come, as its cluster says; none where it runs or does not answer in time.
@@ -285,7 +293,7 @@ pub struct WaitQuery {
     timeout: Option<String>,
 }
 
-/// `GET /v1/jobs/{id}/wait`: answers when the job is final or the time is up.
+/// `GET /v1/jobs/{id}/wait`: answers when the job is final and its outputs are durable, or the time is up.
 pub async fn wait(
     State(api): State<Api>,
     id: Segment,
@@ -300,10 +308,11 @@ pub async fn wait(
     let mut events = api.handle.events();
     let job = resolve::resolve(&api, &id.0).await?;
     // Events hurry it up; the register is asked anyway, ever more seldom, since events may be lost.
-    let mut pause = Duration::from_millis(250);
+    let (mut pause, mut copying) = (Duration::from_millis(250), false);
     loop {
-        let record = match resolve::get(&api, job).await {
-            Ok(record) => record,
+        let look = async { download::awaited(&api, &resolve::get(&api, job).await?).await };
+        let document = match look.await {
+            Ok(document) => document,
             // Too few homes answer just now: that may pass while we wait.
             Err(error @ ApiError::Core(starling_protocol::api::ClientError::Unknown { .. })) => {
                 if Instant::now() + pause >= deadline {
@@ -314,9 +323,13 @@ pub async fn wait(
             }
             Err(error) => return Err(error),
         };
-        let done = record.state.is_final();
+        let done = document.done && document.outputs_state() != OutputsState::Copying;
         if done || Instant::now() >= deadline {
-            return Ok(Json(WaitDocument { done, job: JobDocument::new(&record, true) }));
+            return Ok(Json(WaitDocument { done, job: document }));
+        }
+        if document.done && !std::mem::replace(&mut copying, true) {
+            // Small outputs are durable within moments.
+            pause = Duration::from_millis(20);
         }
         let until = deadline.min(Instant::now() + pause);
         let touched = async {

@@ -1,10 +1,12 @@
 //! How much at once, how long, by whom: the middleware around every route.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request, State};
+use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use starling_base::PeerName;
@@ -112,7 +114,18 @@ impl Limits {
 
 /// Routes that hold their answer open and take a stream permit themselves.
 fn is_long(route: &str) -> bool {
-    ["/logs", "/wait", "/v1/events", "/page/live"].iter().any(|end| route.ends_with(end))
+    ["/logs", "/output", "/wait", "/v1/events", "/page/live"].iter().any(|end| route.ends_with(end))
+}
+
+/// Lets a submit outlast the usual time limit of a request while the job's code is copied.
+#[derive(Clone, Default)]
+pub(crate) struct MoreTime(Arc<AtomicU64>);
+
+impl MoreTime {
+    /// Allows a wait of this length, and then the usual time again to conclude.
+    pub fn allow(&self, wait: Duration) {
+        self.0.fetch_max(wait.as_secs() + REQUEST_SECS, Ordering::Relaxed);
+    }
 }
 
 /// Around every route.
@@ -127,21 +140,33 @@ pub(crate) async fn guard(State(api): State<Api>, request: Request, next: Next) 
     response
 }
 
-async fn admitted(api: &Api, route: &str, request: Request, next: Next) -> ApiResult<Response> {
+async fn admitted(api: &Api, route: &str, mut request: Request, next: Next) -> ApiResult<Response> {
     if let Some(Caller::Member(name)) = request.extensions().get::<Caller>()
         && !api.handle.members().iter().any(|m| m.name == *name && !m.removed)
     {
         return Err(ApiError::Forbidden(format!("{name} is not a member of this mesh")));
+    }
+    // The steps of a transfer take a stream permit themselves. They change no job, so the audit leaves them out.
+    if route.ends_with("/{tree}/{action}") {
+        return Ok(next.run(request).await);
     }
     if is_long(route) {
         return Ok(audited(api, route, request, next).await);
     }
     let lane = if route.starts_with("/v1/local/") { &api.limits.local } else { &api.limits.requests };
     let _permit = lane.clone().try_acquire_owned().map_err(|_| ApiError::Overloaded)?;
-    let bound = Duration::from_secs(REQUEST_SECS);
-    tokio::time::timeout(bound, audited(api, route, request, next))
+    let more_time = MoreTime::default();
+    if request.method() == Method::POST {
+        request.extensions_mut().insert(more_time.clone());
+    }
+    let mut answer = std::pin::pin!(audited(api, route, request, next));
+    if let Ok(response) = tokio::time::timeout(Duration::from_secs(REQUEST_SECS), &mut answer).await {
+        return Ok(response);
+    }
+    let more = more_time.0.load(Ordering::Relaxed);
+    tokio::time::timeout(Duration::from_secs(more), answer)
         .await
-        .map_err(|_| ApiError::TooSlow(REQUEST_SECS))
+        .map_err(|_| ApiError::TooSlow(REQUEST_SECS + more))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use starling_base::{PeerName, Span};
-use starling_client::documents::{InspectDocument, JobDocument, JobList, WhyDocument};
+use starling_client::documents::{InspectDocument, JobList, WhyDocument};
 pub use starling_client::limits::CLAIMS_MAX;
 use starling_protocol::api::{InspectReport, JobFilter, Look};
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -27,7 +27,7 @@ pub async fn jobs(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<J
     let records = resolve::local_jobs(&api, filter).await?;
     let truncated = records.len() >= limit;
     let next = records.last().filter(|_| truncated).map(|r| place_text(r.submitted_at.0, r.id()));
-    let jobs = records.iter().take(limit).map(|record| JobDocument::new(record, false)).collect();
+    let jobs = records.iter().take(limit).map(|record| api.job_document(record, false)).collect();
     Ok(Json(JobList { jobs, truncated, unanswered: Vec::new(), next }))
 }
 

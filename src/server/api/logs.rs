@@ -1,6 +1,7 @@
-//! Logs of an attempt, present or past, streamed from the cluster that has it through any peer.
+//! Logs of an attempt, present or past, streamed through any peer from its cluster or from their stored copy.
 
 mod follow;
+mod stored;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,9 +16,13 @@ use follow::{Reader, Source, sources};
 use serde::Deserialize;
 use starling_base::{Epoch, JobId, PeerName};
 use starling_client::documents::JobDocument;
+use starling_model::files::Role;
+use starling_model::report::Liveness;
 use starling_protocol::api::{AttemptKey, Look};
 use starling_runtime::ProxyRequest;
+use starling_runtime::data::DataService;
 
+use super::files::{Bulk, OpenTree};
 use super::input::{Q, Segment};
 use super::{Api, ApiError, ApiResult, local, resolve};
 
@@ -26,6 +31,10 @@ const TAIL_LINES_MAX: u64 = 100_000;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// And every so many looks it is asked whether the attempt still lives.
 const LOOKS_PER_ASK: u32 = 5;
+/// If the attempt's cluster has not answered by then, the stored copy is used.
+const CLUSTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+const TEXT: [(header::HeaderName, &str); 2] =
+    [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-store")];
 
 #[derive(Deserialize, Clone, Default)]
 #[serde(deny_unknown_fields)]
@@ -48,6 +57,10 @@ impl LogQuery {
         }
     }
 
+    fn wants(&self, rank: u32, source: Source) -> bool {
+        self.rank.is_none_or(|wanted| wanted == rank) && self.stream.is_none_or(|wanted| wanted == source)
+    }
+
     fn uri(&self, job: JobId, epoch: Epoch) -> String {
         let mut uri = format!("/v1/local/jobs/{job}/logs?epoch={epoch}&follow={}", self.follow);
         if let Some(rank) = self.rank {
@@ -64,11 +77,17 @@ impl LogQuery {
 }
 
 /// `GET /v1/jobs/{id}/logs`
-pub async fn logs(State(api): State<Api>, id: Segment, Q(query): Q<LogQuery>) -> ApiResult<Response> {
+pub async fn logs(
+    State(api): State<Api>,
+    id: Segment,
+    Q(query): Q<LogQuery>,
+    bulk: Bulk,
+) -> ApiResult<Response> {
     query.check()?;
     let permit = api.limits.stream()?;
     let job = resolve::resolve(&api, &id.0).await?;
-    let document = JobDocument::new(&resolve::get(&api, job).await?, false);
+    let record = resolve::get(&api, job).await?;
+    let document = JobDocument::new(&record, false);
     if !document.groups.is_empty() {
         let names: Vec<&str> = document.groups.iter().map(|g| g.name.as_str()).collect();
         let short = job.short();
@@ -93,10 +112,30 @@ pub async fn logs(State(api): State<Api>, id: Segment, Q(query): Q<LogQuery>) ->
         return Err(ApiError::NotFound(format!("rank {rank} in job {}: {ranks}", job.short())));
     }
     let epoch = Epoch(attempt.epoch);
-    if attempt.cluster == api.handle.about().name {
-        return stream_here(&api, AttemptKey { job, epoch }, &query, permit).await;
+    let from_cluster = async {
+        if attempt.cluster == api.handle.about().name {
+            return stream_here(&api, AttemptKey { job, epoch }, &query, permit).await;
+        }
+        passed_on(&api, &attempt.cluster, query.uri(job, epoch), permit).await
+    };
+    let Some(copy) = record.files.tree(Role::Logs(epoch)).cloned() else { return from_cluster.await };
+    if api
+        .handle
+        .view()
+        .members
+        .get(&attempt.cluster)
+        .is_some_and(|member| member.liveness == Liveness::Alive)
+        && let Ok(Ok(response)) = tokio::time::timeout(CLUSTER_ANSWERS_WITHIN, from_cluster).await
+        && response.status().is_success()
+    {
+        return Ok(response);
     }
-    passed_on(&api, &attempt.cluster, query.uri(job, epoch), permit).await
+    let (own, query) = (api.clone(), query.clone());
+    let work = move |data: DataService| async move {
+        let tree = OpenTree::open(&own, &data, &copy).await?;
+        Ok((TEXT, stored::body(tree, &query).await?).into_response())
+    };
+    bulk.answer(&api, api.limits.stream()?, work).await
 }
 
 async fn passed_on(
@@ -134,9 +173,7 @@ async fn listing(
     // They may lie on a shared file system that hangs, and an answer's body is made on the thread for commits.
     let handle = api.handle.clone();
     let mut found = sources(&tokio::task::spawn_blocking(move || handle.logs(key)).await.ok()??);
-    found.retain(|(rank, source), _| {
-        query.rank.is_none_or(|r| r == *rank) && query.stream.is_none_or(|s| s == *source)
-    });
+    found.retain(|&(rank, source), _| query.wants(rank, source));
     Some(found)
 }
 
@@ -161,8 +198,7 @@ async fn stream_here(
         let next = chunk.is_ok().then_some(state);
         Some((chunk, next))
     });
-    let head = [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-store")];
-    Ok((head, Body::from_stream(body)).into_response())
+    Ok((TEXT, Body::from_stream(body)).into_response())
 }
 
 struct Streaming {

@@ -7,6 +7,7 @@ mod batch;
 mod doctor;
 mod error;
 mod events;
+pub(crate) mod files;
 pub(crate) mod history;
 mod incidents;
 pub(crate) mod input;

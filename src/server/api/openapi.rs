@@ -7,6 +7,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use starling_client::documents::ErrorDocument;
+use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
 
 use super::routes::{ROUTES, Route};
 use super::shapes::{ERRORS, SHAPES, Shape};
@@ -96,6 +97,13 @@ fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Val
             json!({ "name": "Idempotency-Key", "in": "header", "schema": { "type": "string", "maxLength": 128 } }),
         );
     }
+    if route.path.starts_with("/v1/uploads") {
+        parameters
+            .extend([(REGIONS_HEADER, "regions"), (COMPLIANCE_HEADER, "compliance")].map(|(name, key)| {
+            let meaning = format!("the job's placement.{key}, with commas between");
+            json!({ "name": name, "in": "header", "description": meaning, "schema": { "type": "string" } })
+        }));
+    }
     let mut responses = Map::new();
     for (status, make) in shape.iter().flat_map(|s| s.gives) {
         let schema = make(&mut schemas.written);
@@ -117,7 +125,8 @@ fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Val
     });
     if let Some(make) = shape.and_then(|s| s.body) {
         let schema = make(&mut schemas.read);
-        let mut content = json!({ "application/json": { "schema": schema } });
+        let media_type = schema.get("contentMediaType").and_then(Value::as_str).unwrap_or("application/json");
+        let mut content = json!({ media_type: { "schema": schema } });
         if route.path == "/v1/jobs" {
             content["application/yaml"] = json!({ "schema": schema });
         }

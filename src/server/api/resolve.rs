@@ -90,7 +90,7 @@ pub async fn list(api: &Api, filter: &JobFilter) -> ApiResult<JobList> {
     // Of who holds more than it could say, nothing is known below the last that it said.
     let mut floor = own.last().filter(|_| truncated).map(|r| (r.submitted_at.0, r.id()));
     let mut newest: BTreeMap<JobId, JobDocument> =
-        own.iter().map(|record| (record.id(), JobDocument::new(record, false))).collect();
+        own.iter().map(|record| (record.id(), api.job_document(record, false))).collect();
     let uri = local_uri(&wide);
     let mut answers = futures::stream::iter(asked)
         .map(|peer| async {

@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::routing::{MethodRouter, delete, get, post, put};
 use starling_runtime::PeerHandle;
 
+use super::files::{download, upload};
 use super::{
     Api, ApiError, batch, doctor, events, history, incidents, jobs, limits, local, logs, mesh, metrics,
     openapi, operator, reservations, tenants, trace,
@@ -26,6 +27,11 @@ pub(crate) struct Route {
 }
 
 const JSON: &str = "application/json";
+const BYTES: &str = "application/octet-stream";
+const OUTPUTS: &[(&str, &str, &str)] = &[
+    ("offset", "integer", "skip this many files"),
+    ("limit", "integer", "at most this many (1 to 10000, default 1000)"),
+];
 const LIST: &[(&str, &str, &str)] = &[
     ("tenant", "string", "only of this tenant"),
     ("state", "string", "only in these states, with commas between"),
@@ -80,8 +86,13 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/jobs/{id}/trace" "Its trace as one tree: what the record says, and what the peers that answer noted" &[], JSON, get(trace::get)),
     route!("GET" "/v1/jobs/{id}/why" "Each cluster with the reasons for or against it" &[], JSON, get(jobs::why)),
     route!("GET" "/v1/jobs/{id}/record" "The job's whole record, as a majority of its homes holds it" &[], JSON, get(jobs::record)),
-    route!("GET" "/v1/jobs/{id}/logs" "Logs of an attempt, from the cluster that has them" LOGS, "text/plain", get(logs::logs)),
-    route!("GET" "/v1/jobs/{id}/wait" "Answers when the job has ended or the time is up" &[("timeout", "string", "such as 30s; at most 10m, default 1m")], JSON, get(jobs::wait)),
+    route!("GET" "/v1/jobs/{id}/logs" "Logs of an attempt, from its cluster or else from their stored copy" LOGS, "text/plain", get(logs::logs)),
+    route!("GET" "/v1/jobs/{id}/wait" "Answers when the job has ended and its outputs are durable, or the time is up" &[("timeout", "string", "such as 30s; at most 10m, default 1m")], JSON, get(jobs::wait)),
+    route!("GET" "/v1/jobs/{id}/outputs" "List the files among a job's outputs" OUTPUTS, JSON, get(download::list)),
+    route!("GET" "/v1/jobs/{id}/output" "Download one output file" &[("path", "string", "its path, percent-encoded; required")], BYTES, get(download::file)),
+    route!("POST" "/v1/jobs/{id}/trees/{tree}/{action}" "Read a tree of a job with the tree protocol; the action is pages or chunks" &[], BYTES, post(download::read)),
+    route!("GET" "/v1/uploads" "The limits of an upload, if a cluster can store it" &[], JSON, get(upload::limits)),
+    route!("POST" "/v1/uploads/{tree}/{action}" "Upload a folder with the tree protocol; the action is offer or upload" &[], BYTES, post(upload::write)),
     route!("POST" "/v1/jobs/{id}/cancel" "End a job" &[], JSON, post(jobs::cancel)),
     route!("POST" "/v1/jobs/{id}/move" "Stop a job with notice and go on at another cluster" &[], JSON, post(operator::move_job)),
     route!("POST" "/v1/jobs/{id}/confirm-lost" "An operator's word that an attempt out of contact has stopped for good" &[], JSON, post(operator::confirm_lost)),

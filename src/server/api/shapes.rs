@@ -38,13 +38,19 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
             "no_such_reservation",
             "no_such_incident",
             "no_share",
+            "no_such_tree",
+            "no_outputs",
             "not_found",
             "no_such_peer",
             "no_route",
         ],
     ),
     (405, "NoSuchMethod", &["method_not_allowed"]),
-    (409, "Conflict", &["ambiguous", "refused", "key_reused", "still_home", "not_made_yet"]),
+    (
+        409,
+        "Conflict",
+        &["ambiguous", "refused", "key_reused", "still_home", "not_made_yet", "outputs_not_ready"],
+    ),
     (413, "TooLarge", &["too_large"]),
     (
         422,
@@ -55,7 +61,17 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
     (
         503,
         "Unavailable",
-        &["overloaded", "disk_full", "too_many_jobs", "no_homes", "key_undecided", "unreachable", "stopping"],
+        &[
+            "overloaded",
+            "disk_full",
+            "too_many_jobs",
+            "no_homes",
+            "key_undecided",
+            "unreachable",
+            "stopping",
+            "no_storage",
+            "code_not_stored",
+        ],
     ),
     (504, "Unknown", &["outcome_unknown", "timeout"]),
 ];
@@ -84,6 +100,10 @@ fn either<A: JsonSchema, B: JsonSchema>(schemas: &mut SchemaGenerator) -> Schema
 
 fn text(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "string" })
+}
+
+fn binary(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({ "type": "string", "contentMediaType": "application/octet-stream" })
 }
 
 fn object(_: &mut SchemaGenerator) -> Schema {
@@ -161,6 +181,11 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/jobs/{id}/record" gives 200 of::<JobRecord>;
     "GET" "/v1/jobs/{id}/logs" gives 200 text;
     "GET" "/v1/jobs/{id}/wait" gives 200 of::<WaitDocument>;
+    "GET" "/v1/jobs/{id}/outputs" gives 200 of::<OutputList>;
+    "GET" "/v1/jobs/{id}/output" gives 200 binary;
+    "POST" "/v1/jobs/{id}/trees/{tree}/{action}" takes binary, gives 200 binary;
+    "GET" "/v1/uploads" gives 200 of::<UploadLimitsDocument>;
+    "POST" "/v1/uploads/{tree}/{action}" takes binary, gives 200 binary;
     "POST" "/v1/jobs/{id}/cancel" gives 200 of::<CancelDocument>;
     "POST" "/v1/jobs/{id}/move" takes of::<operator::MoveBody>, gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/confirm-lost" takes of::<operator::ConfirmBody>, gives 200 of::<JobDocument>;

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use axum::extract::State;
 use serde_json::json;
 use starling_client::documents::{
-    AttemptDocument, CandidateDocument, JobDocument, TraceDocument, WhyDocument, wall_now,
+    AttemptDocument, CandidateDocument, JobDocument, OutputsState, TraceDocument, WhyDocument, wall_now,
 };
 use starling_model::spec_input::render_spec;
 use starling_model::staging::PartState;
@@ -26,7 +26,7 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Answe
         let id = resolve::resolve(&api, &id?.0).await?;
         let record = resolve::get(&api, id).await?;
         let staging = jobs::staging(&api, &record).await;
-        let job = JobDocument { staging, ..JobDocument::new(&record, false) };
+        let job = JobDocument { staging, ..api.job_document(&record, false) };
         let why = if job.done {
             None
         } else {
@@ -36,6 +36,7 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Answe
         body += &heading(&record, &job, why.as_ref());
         body.push_str(&staged(&job));
         body.push_str(&timeline(&job));
+        body.push_str(&super::files::files(&api, &record, &job).await);
         let _ = write!(body, "<div class=\"pair wide\">{}{}</div>", logs(&job), facts(&record, &job));
         if let Some(why) = &why {
             body.push_str(&candidates(why));
@@ -49,7 +50,8 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Answe
             "<section class=panel><details><summary>Job file</summary><pre class=spec>{}</pre></details></section>",
             esc(&render_spec(&record.spec))
         );
-        let live = if job.done { "" } else { "jobs tick" };
+        let settled = job.done && job.outputs_state() != OutputsState::Copying;
+        let live = if settled { "" } else { "jobs tick" };
         Ok(Page { title: format!("Job {}", id.short()), menu: "/jobs", live, body })
     };
     let page = page.await;
@@ -57,7 +59,7 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Answe
 }
 
 fn heading(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> String {
-    let says = why.map_or(job.reason.as_str(), |w| w.summary.as_str());
+    let says = why.map_or_else(|| job.summary(), |w| w.summary.clone());
     let mut held = String::new();
     if let Some(text) = &record.held {
         let _ = write!(held, "<p class=late>Held: {}</p>", esc(text));
@@ -69,7 +71,7 @@ fn heading(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> 
         html::state(job.state).replace("class=\"state", "class=\"state big"),
         job.id,
         acts(record, job, why),
-        esc(&capital(says)),
+        esc(&capital(&says)),
     )
 }
 

@@ -241,7 +241,7 @@ fn table(query: &JobsQuery, shown: &[&JobDocument]) -> String {
             cut(&job.tenant, 24),
             number(job.gpus),
             job.epoch,
-            cut(&job.reason, 140),
+            cut(&job.summary(), 140),
             id = job.id,
             short = job.id.short(),
         );

@@ -6,6 +6,7 @@
 
 mod cluster;
 mod events;
+mod files;
 pub(crate) mod guard;
 mod html;
 mod incidents;

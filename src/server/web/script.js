@@ -258,11 +258,39 @@
     refresh();
   }
 
+  // A plain link cannot carry the token, so the file is fetched first and then handed to the browser.
+  async function download(link) {
+    const name = link.download;
+    toast(`Downloading ${name}…`);
+    try {
+      const response = await ask(link.getAttribute("href"));
+      if (!response.ok) {
+        const answer = await response.json().catch(() => null);
+        toast(answer?.error?.message ?? `status ${response.status}`, true);
+        return;
+      }
+      const total = Number(response.headers.get("Content-Length"));
+      let done = 0;
+      const count = new TransformStream({ transform(chunk, out) {
+        done += chunk.length;
+        toast(`Downloading ${name}: ${Math.floor((100 * done) / total)} %`);
+        out.enqueue(chunk);
+      } });
+      const blob = await new Response(response.body.pipeThrough(count), { headers: { "Content-Type": "application/octet-stream" } }).blob();
+      const save = Object.assign(document.createElement("a"), { href: URL.createObjectURL(blob), download: name });
+      save.click();
+      setTimeout(() => URL.revokeObjectURL(save.href), 60000);
+      toast(`Downloaded ${name}.`);
+    } catch { toast(`The download of ${name} failed. Try again, or use starling get, which resumes.`, true); }
+  }
+
   // ---- listening ----
   document.addEventListener("click", (e) => {
     const button = e.target.closest("button[data-act]");
     if (button) { act(button); return; }
     if (e.target.closest("#theme")) { theme(true); return; }
+    const file = e.target.closest("a[download]");
+    if (file) { if (token) { e.preventDefault(); download(file); } return; }
     const row = e.target.closest("tr[data-href]");
     const link = e.target.closest("a[href]");
     const href = link?.getAttribute("href") ?? (row && !getSelection().toString() ? row.dataset.href : null);

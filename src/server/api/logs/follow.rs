@@ -94,52 +94,23 @@ impl Reader {
     pub fn finish(&mut self) -> Bytes {
         let mut out = BytesMut::new();
         for ((rank, _), tailed) in &mut self.open {
-            if !tailed.line.is_empty() {
-                let prefix = if self.ranks { format!("[{rank}] ") } else { String::new() };
-                tailed.end_line(prefix.as_bytes(), &mut out);
-            }
+            let prefix = if self.ranks { format!("[{rank}] ") } else { String::new() };
+            tailed.line.flush(prefix.as_bytes(), &mut out);
         }
         out.freeze()
     }
 }
 
-/// One rank's stream over its parts.
-struct Tailed {
-    parts: Vec<PathBuf>,
-    file: Option<(File, u64)>,
-    tail: Option<u64>,
+/// Assembles lines of bounded length from blocks of bytes.
+#[derive(Default)]
+pub struct LineBuffer {
     line: Vec<u8>,
     cut: bool,
 }
 
-impl Tailed {
-    fn new(tail: Option<u64>) -> Self {
-        Self { parts: Vec::new(), file: None, tail, line: Vec::new(), cut: false }
-    }
-
-    fn read(&mut self, prefix: &[u8], out: &mut BytesMut) -> std::io::Result<()> {
-        let mut block = vec![0; BLOCK];
-        let mut budget = BLOCK;
-        while budget > 0 {
-            let Some((file, _)) = &mut self.file else {
-                if !self.first()? {
-                    return Ok(());
-                }
-                continue;
-            };
-            match file.read(&mut block)? {
-                0 if self.advance()? => {}
-                0 => return Ok(()),
-                n => {
-                    budget = budget.saturating_sub(n);
-                    self.take(&block[..n], prefix, out);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn take(&mut self, bytes: &[u8], prefix: &[u8], out: &mut BytesMut) {
+impl LineBuffer {
+    /// Writes the lines that these bytes complete to `out`, each after `prefix`.
+    pub fn push(&mut self, bytes: &[u8], prefix: &[u8], out: &mut BytesMut) {
         for piece in bytes.split_inclusive(|b| *b == b'\n') {
             let (text, ends) = match piece.split_last() {
                 Some((b'\n', text)) => (text, true),
@@ -163,6 +134,49 @@ impl Tailed {
         out.extend_from_slice(b"\n");
         self.line.clear();
         self.cut = false;
+    }
+
+    /// Writes what is left of a line that never ended.
+    pub fn flush(&mut self, prefix: &[u8], out: &mut BytesMut) {
+        if !self.line.is_empty() {
+            self.end_line(prefix, out);
+        }
+    }
+}
+
+/// One rank's stream over its parts.
+struct Tailed {
+    parts: Vec<PathBuf>,
+    file: Option<(File, u64)>,
+    tail: Option<u64>,
+    line: LineBuffer,
+}
+
+impl Tailed {
+    fn new(tail: Option<u64>) -> Self {
+        Self { parts: Vec::new(), file: None, tail, line: LineBuffer::default() }
+    }
+
+    fn read(&mut self, prefix: &[u8], out: &mut BytesMut) -> std::io::Result<()> {
+        let mut block = vec![0; BLOCK];
+        let mut budget = BLOCK;
+        while budget > 0 {
+            let Some((file, _)) = &mut self.file else {
+                if !self.first()? {
+                    return Ok(());
+                }
+                continue;
+            };
+            match file.read(&mut block)? {
+                0 if self.advance()? => {}
+                0 => return Ok(()),
+                n => {
+                    budget = budget.saturating_sub(n);
+                    self.line.push(&block[..n], prefix, out);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Opens where reading starts; false while there is no file.

@@ -1,0 +1,250 @@
+//! The documents about a job's code, outputs and stored logs.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_base::{Bytes, PeerName, TreeId, WallTime};
+use starling_model::JobRecord;
+use starling_model::files::{Role, StoredTree};
+use starling_model::report::{Liveness, View};
+
+/// If collecting the outputs takes longer than this, the user is told.
+const COLLECTED_WITHIN_MS: u64 = 60_000;
+
+/// Answer to `GET /v1/uploads`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UploadLimitsDocument {
+    /// The largest folder that this peer accepts, in bytes.
+    pub bytes_max: u64,
+    /// The most files in such a folder.
+    pub files_max: u64,
+}
+
+/// A job's files and the clusters that keep them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct FilesDocument {
+    /// The uploaded folder. For a job of an array or a group, its parent lists the copies.
+    pub code: Option<StoredDocument>,
+    /// The outputs, once they have been collected.
+    pub outputs: Option<StoredDocument>,
+    /// How far the outputs have come.
+    pub outputs_state: OutputsState,
+    /// What is missing from the outputs, and why.
+    pub outputs_note: Option<String>,
+    /// Why the outputs are held up or lost, as the peer that answers sees it.
+    pub outputs_problem: Option<String>,
+    /// The logs of ended attempts.
+    pub logs: Vec<StoredDocument>,
+}
+
+/// How far a job's outputs have come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OutputsState {
+    /// The job keeps no outputs, because it has no uploaded folder and names none.
+    NotKept,
+    /// It is an array or has groups, and each of its jobs has its own outputs.
+    InParts,
+    /// The job has not ended.
+    Pending,
+    /// The job has ended, and its outputs are being collected or copied to a second cluster.
+    Copying,
+    /// The outputs are durable.
+    Stored,
+    /// The job has ended without outputs.
+    Empty,
+    /// Every cluster that had the outputs has left the mesh.
+    Lost,
+}
+
+/// A stored tree of files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StoredDocument {
+    /// Its id.
+    pub tree: TreeId,
+    /// The attempt that wrote it; none for code.
+    pub epoch: Option<u64>,
+    /// The number of files and symbolic links.
+    pub files: u64,
+    /// The size of all files together.
+    pub bytes: u64,
+    /// It has reached two clusters, or the only one that may store it.
+    pub durable: bool,
+    /// Its copies.
+    pub copies: Vec<CopyDocument>,
+}
+
+/// One cluster's copy of a tree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CopyDocument {
+    /// The cluster.
+    pub cluster: PeerName,
+    /// The copy is verified and on its disk.
+    pub confirmed: bool,
+    /// Why the cluster could not store it so far.
+    pub problem: Option<String>,
+}
+
+/// Answer to `GET /v1/jobs/{id}/outputs`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OutputList {
+    /// The tree of the outputs.
+    pub tree: TreeId,
+    /// The number of files and symbolic links on all pages.
+    pub total: u64,
+    /// This page of them.
+    pub files: Vec<OutputDocument>,
+}
+
+/// A file or symbolic link among the outputs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OutputDocument {
+    /// Its path, for display: bytes that are not UTF-8 are replaced.
+    pub path: String,
+    /// Its size.
+    pub bytes: u64,
+    /// Where it points, if it is a symbolic link.
+    pub link: Option<String>,
+    /// The path and query that download it, if it is a file.
+    pub url: Option<String>,
+}
+
+impl StoredDocument {
+    fn new(stored: &StoredTree) -> Self {
+        let copies = stored.copies.iter().map(|copy| CopyDocument {
+            cluster: copy.holder.peer.clone(),
+            confirmed: copy.confirmed,
+            problem: copy.problem.clone(),
+        });
+        Self {
+            tree: stored.tree.id,
+            epoch: match stored.role {
+                Role::Code => None,
+                Role::Outputs(epoch) | Role::Logs(epoch) => Some(epoch.0),
+            },
+            files: stored.tree.files,
+            bytes: stored.tree.bytes.0,
+            durable: stored.durable,
+            copies: copies.collect(),
+        }
+    }
+
+    /// Its size and copies in words: `3 files, 2 KiB; on berlin, oslo (copying)`.
+    pub fn words(&self) -> String {
+        let copies = self.copies.iter().map(|copy| match (&copy.problem, copy.confirmed) {
+            (_, true) => copy.cluster.to_string(),
+            (Some(problem), false) => format!("{} (failing: {problem})", copy.cluster),
+            (None, false) => format!("{} (copying)", copy.cluster),
+        });
+        format!("{}; on {}", size_words(self.files, self.bytes), copies.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// The size of a tree in words: `3 files, 2 KiB`.
+pub fn size_words(files: u64, bytes: u64) -> String {
+    format!("{files} {}, {}", if files == 1 { "file" } else { "files" }, Bytes(bytes))
+}
+
+impl FilesDocument {
+    /// What a record says about its files; none if it has none.
+    pub fn of(record: &JobRecord) -> Option<Self> {
+        let files = &record.files;
+        let outputs_state = match record.spec.files {
+            None if files.trees.is_empty() => return None,
+            None => OutputsState::NotKept,
+            _ if record.array.is_some() || record.groups.is_some() => OutputsState::InParts,
+            _ if files.copying_outputs() => OutputsState::Copying,
+            _ if files.outputs().is_some() => OutputsState::Stored,
+            _ if record.state.is_final() => OutputsState::Empty,
+            _ => OutputsState::Pending,
+        };
+        let logs = files.trees.iter().filter(|stored| matches!(stored.role, Role::Logs(_)));
+        Some(Self {
+            code: files.tree(Role::Code).map(StoredDocument::new),
+            outputs: files.outputs().map(StoredDocument::new),
+            outputs_state,
+            outputs_note: files.outputs_note.clone(),
+            outputs_problem: None,
+            logs: logs.map(StoredDocument::new).collect(),
+        })
+    }
+
+    /// Adds what only a view of the mesh shows: that the clusters with the outputs are unreachable or gone.
+    pub fn observe(&mut self, record: &JobRecord, view: &View, now: WallTime) {
+        let sources = sources(record, view);
+        if sources.is_empty() {
+            return;
+        }
+        let names = sources.keys().map(|peer| peer.as_str()).collect::<Vec<_>>().join(" and ");
+        let ended_ms_ago = record.finished_at.map_or(0, |at| now.0.saturating_sub(at.0));
+        self.outputs_problem = if sources.values().all(Option::is_none) {
+            self.outputs_state = OutputsState::Lost;
+            Some(format!("they were only on {names}, which left the mesh or lost the disk"))
+        } else if sources.values().all(|liveness| *liveness != Some(Liveness::Alive)) {
+            Some(format!("they are only on {names}, which cannot be reached now"))
+        } else if record.files.collecting.is_some() {
+            let slow = ended_ms_ago > COLLECTED_WITHIN_MS;
+            slow.then(|| format!("{names} has not stored them yet; if its disk was replaced, they are lost"))
+        } else {
+            let copies =
+                self.outputs.iter().filter(|stored| !stored.durable).flat_map(|stored| &stored.copies);
+            copies
+                .filter_map(|copy| {
+                    Some(format!("{} cannot store them: {}", copy.cluster, copy.problem.as_ref()?))
+                })
+                .next()
+        };
+    }
+
+    /// The state of the outputs in words, without their note and problem.
+    pub fn outputs_words(&self) -> String {
+        match (self.outputs_state, &self.outputs) {
+            (OutputsState::Lost, _) => "lost".into(),
+            (OutputsState::Copying, Some(stored)) => format!("copying {}", stored.words()),
+            (OutputsState::Copying, None) => "copying".into(),
+            (_, Some(stored)) => stored.words(),
+            (OutputsState::NotKept, None) => "none are kept".into(),
+            (OutputsState::InParts, None) => "each of its jobs has its own".into(),
+            (OutputsState::Pending, None) => "collected when the job ends".into(),
+            (OutputsState::Stored | OutputsState::Empty, None) => "none".into(),
+        }
+    }
+}
+
+/// The clusters that have the bytes of a job's outputs, and their liveness; none for one whose disk has left the mesh.
+fn sources<'r>(record: &'r JobRecord, view: &View) -> BTreeMap<&'r PeerName, Option<Liveness>> {
+    let stored = record.files.outputs().filter(|_| record.files.collecting.is_none());
+    let epoch = record.files.collecting.or(stored.and_then(|stored| match stored.role {
+        Role::Outputs(epoch) if !stored.durable => Some(epoch),
+        _ => None,
+    }));
+    // The attempt's own cluster has them before any copy is confirmed.
+    let origin = epoch.and_then(|epoch| record.cluster_of(epoch));
+    let mut sources: BTreeMap<_, _> =
+        origin.map(|peer| (peer, view.members.get(peer).map(|member| member.liveness))).into_iter().collect();
+    for copy in stored.iter().flat_map(|stored| &stored.copies) {
+        if copy.confirmed || Some(&copy.holder.peer) == origin {
+            let member =
+                view.members.get(&copy.holder.peer).filter(|member| member.store == copy.holder.store);
+            sources.insert(&copy.holder.peer, member.map(|member| member.liveness));
+        }
+    }
+    sources
+}
+
+impl super::JobDocument {
+    /// How far its outputs have come.
+    pub fn outputs_state(&self) -> OutputsState {
+        self.files.as_ref().map_or(OutputsState::NotKept, |files| files.outputs_state)
+    }
+
+    /// Its reason, preceded by the state of its outputs if they are being copied or are lost.
+    pub fn summary(&self) -> String {
+        match self.outputs_state() {
+            OutputsState::Copying => format!("copying outputs; {}", self.reason),
+            OutputsState::Lost => format!("outputs lost; {}", self.reason),
+            _ => self.reason.clone(),
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Lists and serves a job's outputs, and tells `wait` when they are durable.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{self, RawQuery, Request, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+use starling_base::JobId;
+use starling_client::client::escape_bytes;
+use starling_client::documents::{JobDocument, OutputDocument, OutputList, OutputsState};
+use starling_data::{Entry, Kind, Limits, Route};
+use starling_model::JobRecord;
+use starling_model::files::StoredTree;
+use starling_protocol::api::{ClientError, JobFilter};
+use starling_runtime::data::DataService;
+
+use super::{Bulk, Location, OpenTree, error};
+use crate::api::input::{Q, Segment};
+use crate::api::{Api, ApiError, ApiResult, resolve};
+
+const LIST_DEFAULT: usize = 1_000;
+const LIST_MAX: usize = 10_000;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ListQuery {
+    #[serde(default)]
+    offset: usize,
+    limit: Option<usize>,
+}
+
+async fn record(api: &Api, id: &str) -> ApiResult<JobRecord> {
+    resolve::get(api, resolve::resolve(api, id).await?).await
+}
+
+/// The tree of a job's outputs, or the reason why there is none to read.
+fn outputs<'r>(api: &Api, record: &'r JobRecord) -> ApiResult<&'r StoredTree> {
+    let (job, id) = (api.job_document(record, false), record.id().short());
+    let remarks = job.files.iter().flat_map(|files| files.outputs_problem.iter().chain(&files.outputs_note));
+    let remarks: String = remarks.map(|remark| format!("; {remark}")).collect();
+    let none = |message: String, hint| error(StatusCode::NOT_FOUND, "no_outputs", message + &remarks, hint);
+    let not_yet = |message: String| {
+        let hint = format!("wait for them with `starling wait {id}`");
+        error(StatusCode::CONFLICT, "outputs_not_ready", message + &remarks, &hint)
+    };
+    Err(match (job.outputs_state(), record.files.outputs()) {
+        (OutputsState::Lost, _) => none(format!("the outputs of job {id} are lost"), "run the job again"),
+        (_, Some(stored)) if record.files.collecting.is_none() => return Ok(stored),
+        (OutputsState::Copying, _) => not_yet(format!("job {id} has ended and is still copying its outputs")),
+        (OutputsState::Pending, _) => {
+            not_yet(format!("job {id} is {}; its outputs are collected when it ends", job.state.as_str()))
+        }
+        (OutputsState::InParts, _) => {
+            none(format!("each job of {id} has its own outputs"), "name one of them, as ID.INDEX or ID.GROUP")
+        }
+        (OutputsState::NotKept, _) => none(
+            format!("job {id} keeps no outputs, because it has no uploaded folder and names none"),
+            "submit it with --output PATH, or with outputs: in its job file",
+        ),
+        (OutputsState::Empty | OutputsState::Stored, _) => {
+            none(format!("job {id} ended without outputs"), "see `starling logs ID` for what it did")
+        }
+    })
+}
+
+/// `GET /v1/jobs/{id}/outputs`
+pub async fn list(
+    State(api): State<Api>,
+    id: Segment,
+    Q(query): Q<ListQuery>,
+) -> ApiResult<Json<OutputList>> {
+    let limit = query.limit.unwrap_or(LIST_DEFAULT);
+    if !(1..=LIST_MAX).contains(&limit) {
+        return Err(ApiError::BadRequest(format!("limit: not 1 to {LIST_MAX}")));
+    }
+    listing(&api, &record(&api, &id.0).await?, query.offset, limit).await.map(Json)
+}
+
+/// One page of a job's output files.
+pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize) -> ApiResult<OutputList> {
+    let stored = outputs(api, record)?;
+    let manifest = OpenTree::open(api, &api.data()?, stored).await?.manifest;
+    let files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Folder).skip(offset).take(limit);
+    let files = files.map(|entry| describe(record.id(), entry)).collect();
+    Ok(OutputList { tree: stored.tree.id, total: manifest.files(), files })
+}
+
+fn describe(job: JobId, entry: &Entry) -> OutputDocument {
+    let path = entry.path.to_string_lossy().into_owned();
+    let mut file = OutputDocument { path, bytes: 0, link: None, url: None };
+    match &entry.kind {
+        Kind::File { size, .. } => {
+            let path = escape_bytes(entry.path.as_os_str().as_bytes());
+            (file.bytes, file.url) = (*size, Some(format!("/v1/jobs/{job}/output?path={path}")));
+        }
+        Kind::Symlink { target } => file.link = Some(target.to_string_lossy().into_owned()),
+        Kind::Folder => {}
+    }
+    file
+}
+
+/// Reads `path=…` as bytes, because a file's name need not be UTF-8.
+fn path_of(query: Option<&str>) -> Option<PathBuf> {
+    let value = query?.strip_prefix("path=").filter(|value| !value.contains('&'))?;
+    let (mut rest, mut path) = (value.as_bytes(), Vec::new());
+    while let Some((&byte, after)) = rest.split_first() {
+        rest = after;
+        match byte {
+            b'+' => path.push(b' '),
+            b'%' => {
+                path.extend(data_encoding::HEXLOWER_PERMISSIVE.decode(rest.get(..2)?).ok()?);
+                rest = &rest[2..];
+            }
+            other => path.push(other),
+        }
+    }
+    Some(OsString::from_vec(path).into())
+}
+
+/// Makes a browser save a file. The name is percent-encoded, so nothing in it can end the header.
+fn attachment(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "_");
+    format!("attachment; filename*=UTF-8''{}", escape_bytes(name.as_bytes()))
+}
+
+/// `GET /v1/jobs/{id}/output`
+pub async fn file(
+    State(api): State<Api>,
+    id: Segment,
+    RawQuery(query): RawQuery,
+    bulk: Bulk,
+) -> ApiResult<Response> {
+    let wanted = "query: give path=PATH, percent-encoded, and nothing else";
+    let path = path_of(query.as_deref()).ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
+    let permit = api.limits.stream()?;
+    let stored = outputs(&api, &record(&api, &id.0).await?)?.clone();
+    let own = api.clone();
+    let work = move |data: DataService| async move {
+        let tree = OpenTree::open(&own, &data, &stored).await?;
+        let Some(&Kind::File { size, .. }) = tree.manifest.entry(&path).map(|entry| &entry.kind) else {
+            let message = format!("the outputs have no file {path:?}");
+            return Err(error(
+                StatusCode::NOT_FOUND,
+                "not_found",
+                message,
+                "list them at /v1/jobs/{id}/outputs",
+            ));
+        };
+        // A job may write HTML, which must never run with the rights of this peer's page.
+        let fixed = [
+            (header::CONTENT_TYPE, "application/octet-stream"),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox"),
+            (header::CACHE_CONTROL, "no-store"),
+        ];
+        let named =
+            [(header::CONTENT_DISPOSITION, attachment(&path)), (header::CONTENT_LENGTH, size.to_string())];
+        Ok((fixed, named, Body::from_stream(tree.read(&path, 0).await?)).into_response())
+    };
+    bulk.answer(&api, permit, work).await
+}
+
+/// `POST /v1/jobs/{id}/trees/{tree}/{action}`
+pub async fn read(
+    State(api): State<Api>,
+    parts: Result<extract::Path<(String, String, String)>, extract::rejection::PathRejection>,
+    bulk: Bulk,
+    request: Request,
+) -> ApiResult<Response> {
+    let route = Route::parse(request.method(), request.uri().path()).ok().filter(|route| !route.writes());
+    let (Ok(extract::Path((id, ..))), Some(route)) = (parts, route) else {
+        let wanted = "path: give a job, a tree id of 64 hexadecimal digits, and then pages or chunks";
+        return Err(ApiError::BadRequest(wanted.into()));
+    };
+    let permit = api.limits.stream()?;
+    let record = record(&api, &id).await?;
+    let stored = record.files.trees.iter().find(|stored| stored.tree.id == route.tree).cloned();
+    let stored =
+        stored.ok_or_else(|| ApiError::NotFound(format!("tree {} in job {}", route.tree, record.id())))?;
+    let own = api.clone();
+    let work = move |data: DataService| async move {
+        let body = request.into_body();
+        let response = match Location::of(&own, &data, &stored).await? {
+            Location::Here(_held) => starling_data::handle(data.store(), route, Limits::NONE, body).await,
+            Location::There(remote) => remote.forward(route, body).await,
+        };
+        Ok(response.map(Body::new))
+    };
+    bulk.answer(&api, permit, work).await
+}
+
+/// The document that `wait` answers with. An ended array or job with groups is copying for as long as one of its jobs is.
+pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDocument> {
+    let mut job = api.job_document(record, true);
+    if !job.done || job.outputs_state() != OutputsState::InParts {
+        return Ok(job);
+    }
+    let mut parts = Vec::new();
+    if job.array.is_some() {
+        let filter = JobFilter { array: Some(job.id), limit: resolve::LIST_MAX, ..JobFilter::default() };
+        parts = resolve::list(api, &filter).await?.jobs;
+    }
+    for group in &job.groups {
+        match resolve::get(api, group.id).await {
+            Ok(record) => parts.push(api.job_document(&record, false)),
+            // The job ended before this group was placed.
+            Err(ApiError::Core(ClientError::NoSuchJob(_))) => {}
+            Err(other) => return Err(other),
+        }
+    }
+    let problem = |part: &JobDocument| part.files.as_ref()?.outputs_problem.clone();
+    let unsettled =
+        |part: &&JobDocument| matches!(part.outputs_state(), OutputsState::Copying | OutputsState::Lost);
+    let rank = |part: &&JobDocument| (part.outputs_state() == OutputsState::Copying, problem(part).is_some());
+    if let (Some(files), Some(part)) = (&mut job.files, parts.iter().filter(unsettled).max_by_key(rank)) {
+        files.outputs_state = part.outputs_state();
+        files.outputs_problem =
+            problem(part).map(|problem| format!("for its job {}, {problem}", part.id.short()));
+    }
+    Ok(job)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_name_survives_the_query_and_cannot_end_a_header() {
+        let name = b"out/a b+&%\"\r\n\xff<i>.html";
+        let path = path_of(Some(&format!("path={}", escape_bytes(name)))).expect("a path");
+        assert_eq!(path.as_os_str().as_bytes(), name);
+        assert_eq!(
+            attachment(&path),
+            "attachment; filename*=UTF-8''a%20b%2B%26%25%22__%EF%BF%BD%3Ci%3E.html"
+        );
+        for bad in [None, Some("x=1"), Some("path=a&b=c"), Some("path=%f"), Some("path=%zz")] {
+            assert_eq!(path_of(bad), None, "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Receives a job's code, and holds back the answer to its submit until the code is durable.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use starling_base::{JobId, PeerName, TreeId};
+use starling_client::documents::UploadLimitsDocument;
+use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, copy_allowance};
+use starling_data::{ErrorKind, Route};
+use starling_model::files::{COPIES_MAX, Files, Role, Tree, holders};
+use starling_model::input::words;
+use starling_model::spec::PlacementSpec;
+use starling_model::spec::limits::LIST_MAX;
+use starling_model::{JobRecord, JobSpec};
+use starling_protocol::ClientRequest;
+use starling_protocol::api::ClientError;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Bulk, Location, error, no_storage};
+use crate::api::limits::MoreTime;
+use crate::api::{Api, ApiError, ApiResult, resolve};
+
+/// A submit gives up when every missing copy has been failing for this long and no other holder was chosen.
+const FAILING_FOR: Duration = Duration::from_secs(15);
+/// The search for a job's tree ends after this long, and the job is then submitted anyway.
+const SEARCH_WITHIN: Duration = Duration::from_secs(10);
+/// Who is named as having cancelled a job whose code could not be stored.
+const CANCELLED_BY: &str = "the peer that could not store its code";
+
+/// The regions and compliance domains that a request's headers name.
+fn placement(headers: &HeaderMap) -> ApiResult<PlacementSpec> {
+    let list = |name: &str| {
+        let lines = headers.get_all(name).iter().map(|value| value.to_str().unwrap_or("?"));
+        let items = lines.flat_map(|line| line.split(',')).map(str::trim).filter(|item| !item.is_empty());
+        let items: Vec<String> = items.map(str::to_owned).collect();
+        if items.len() > LIST_MAX || !items.iter().all(|item| words::place(item)) {
+            return Err(ApiError::BadRequest(format!(
+                "{name}: give at most {LIST_MAX} names; each {}",
+                words::PLACE
+            )));
+        }
+        Ok(items)
+    };
+    Ok(PlacementSpec {
+        regions: list(REGIONS_HEADER)?,
+        compliance: list(COMPLIANCE_HEADER)?,
+        ..Default::default()
+    })
+}
+
+/// The first peers that may store a tree, in the order in which the core chooses holders. It is never empty.
+fn candidates(api: &Api, placement: &PlacementSpec, tree: &TreeId) -> ApiResult<Vec<PeerName>> {
+    let view = api.handle.view();
+    let members = holders::candidates(&view, placement, tree, &api.handle.about().name);
+    if members.is_empty() {
+        let why = "no cluster can store the job's files now: it must be alive, run a version that moves files, and \
+                   be within the job's regions and compliance domains";
+        return Err(no_storage(why.into()));
+    }
+    Ok(members.iter().take(COPIES_MAX).map(|member| member.peer.clone()).collect())
+}
+
+/// `GET /v1/uploads`
+pub async fn limits(State(api): State<Api>, headers: HeaderMap) -> ApiResult<Json<UploadLimitsDocument>> {
+    // The tree only decides the order of the candidates.
+    candidates(&api, &placement(&headers)?, &TreeId::from_bytes([0; 32]))?;
+    let limits = api.data()?.upload_limits();
+    Ok(Json(UploadLimitsDocument { bytes_max: limits.bytes, files_max: limits.files }))
+}
+
+/// `POST /v1/uploads/{tree}/{action}`
+pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiResult<Response> {
+    let route = Route::parse(request.method(), request.uri().path()).ok().filter(Route::writes);
+    let wanted = "path: give a tree id of 64 hexadecimal digits, and then offer or upload";
+    let route = route.ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
+    let holder = candidates(&api, &placement(request.headers())?, &route.tree)?.swap_remove(0);
+    let here = holder == api.handle.about().name;
+    let work = move |data: starling_runtime::data::DataService| async move {
+        let response = match here {
+            true => {
+                starling_data::handle(data.store(), route, data.upload_limits(), request.into_body()).await
+            }
+            false => data.remote(&holder).forward(route, request.into_body()).await,
+        };
+        Ok(response.map(Body::new))
+    };
+    bulk.answer(&api, api.limits.stream()?, work).await
+}
+
+/// Refuses a job whose code was never uploaded, before it gets a record or uses up its idempotency key.
+pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
+    let Some(&code) = spec.code() else { return Ok(()) };
+    let (data, peers) = (api.data()?, candidates(api, &spec.placement, &code.id)?);
+    let search = data.runtime().clone().spawn(async move { Location::among(&data, code.id, &peers).await });
+    match tokio::time::timeout(SEARCH_WITHIN, AbortOnDropHandle::new(search)).await {
+        Ok(Ok(Ok(Location::Here(hold)))) if (hold.files(), hold.bytes()) != (code.files, code.bytes.0) => {
+            let mistake = format!("code: the tree has {} files and {} bytes", hold.files(), hold.bytes());
+            Err(ApiError::InvalidSpec(vec![mistake]))
+        }
+        Ok(Ok(Err(cause))) if cause.kind == ErrorKind::NotFound => Err(error(
+            StatusCode::NOT_FOUND,
+            "no_such_tree",
+            format!("the job's code (tree {}) has not been uploaded, or is no longer stored", code.id),
+            "upload it first; `starling submit` does that for a relative workdir",
+        )),
+        // A peer that does not answer proves nothing. The holders will report whether they get the tree.
+        _ => Ok(()),
+    }
+}
+
+/// Waits until a submitted job's code is durable. If that fails, the job is cancelled, so that an error means no job.
+pub async fn await_code(api: &Api, job: JobId, code: &Tree, more_time: Option<&MoreTime>) -> ApiResult<()> {
+    let allowance = copy_allowance(code);
+    if let Some(more_time) = more_time {
+        more_time.allow(allowance);
+    }
+    let deadline = Instant::now() + allowance;
+    let (mut seen, mut changed_at) = (Files::default(), Instant::now());
+    let mut pause = Duration::from_millis(5);
+    while Instant::now() < deadline && !(is_failing(&seen) && changed_at.elapsed() > FAILING_FOR) {
+        match resolve::get(api, job).await {
+            Ok(record) if gave_up(&record) => return Err(not_stored(job, &record.files)),
+            Ok(record) if !record.files.awaits_code() => return Ok(()),
+            Ok(record) => {
+                if record.files.next != seen.next || !is_failing(&seen) {
+                    changed_at = Instant::now();
+                }
+                seen = record.files;
+            }
+            // Too few replicas answer at the moment.
+            Err(ApiError::Core(ClientError::Unknown { .. } | ClientError::Undecided { .. })) => {}
+            Err(cause) => return Err(unknown(job, &cause)),
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 3 / 2).min(Duration::from_millis(500));
+    }
+    match api.call(ClientRequest::Cancel { job, by: CANCELLED_BY.into() }).await {
+        Ok(_) => Err(not_stored(job, &seen)),
+        Err(cause) => Err(unknown(job, &cause)),
+    }
+}
+
+/// Whether every copy of the code that is still missing has reported a problem.
+fn is_failing(files: &Files) -> bool {
+    let mut missing =
+        files.copies().filter(|(stored, copy)| stored.role == Role::Code && !copy.confirmed).peekable();
+    missing.peek().is_some() && missing.all(|(_, copy)| copy.problem.is_some())
+}
+
+/// Whether the job ended for want of its code. A retry with the same key must not present it as accepted.
+fn gave_up(record: &JobRecord) -> bool {
+    let by_us = record.cancel.as_ref().is_some_and(|cancel| cancel.by == CANCELLED_BY);
+    by_us || (record.state.is_final() && record.files.awaits_code())
+}
+
+fn not_stored(job: JobId, files: &Files) -> ApiError {
+    let missing = files.copies().filter(|(stored, copy)| stored.role == Role::Code && !copy.confirmed);
+    let causes = missing.map(|(_, copy)| {
+        format!(
+            "; {}: {}",
+            copy.holder.peer,
+            copy.problem.as_deref().unwrap_or("its copy did not complete in time")
+        )
+    });
+    let causes: String = causes.collect();
+    let message = format!(
+        "the code of job {} did not reach enough clusters, so the job will not run{causes}",
+        job.short()
+    );
+    let hint = "see `starling doctor`, then submit it again; if it had an idempotency key, use a new one";
+    error(StatusCode::SERVICE_UNAVAILABLE, "code_not_stored", message, hint)
+}
+
+fn unknown(job: JobId, cause: &ApiError) -> ApiError {
+    let message = format!("job {job} was recorded, but it is unknown whether its code is stored: {cause}");
+    let hint = "look at it with `starling job ID` at any peer before you submit it again";
+    error(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", message, hint)
+}
