@@ -71,11 +71,13 @@ pub enum Command {
     Job(JobArgs),
     /// Print a job's logs, wherever it ran
     Logs(LogsArgs),
+    /// Download a job's outputs, through any peer
+    Get(GetArgs),
     /// End a job
     Cancel(IdArg),
     /// Stop a job with notice and go on at another cluster
     Move(MoveArgs),
-    /// Wait until jobs have ended
+    /// Wait until jobs have ended and their outputs are stored
     Wait(WaitArgs),
     /// Show one job, live, until it has ended; exit codes as `wait`
     Watch(WatchArgs),
@@ -239,6 +241,18 @@ pub struct SubmitArgs {
     /// Print its logs until it has ended
     #[arg(long, short)]
     pub follow: bool,
+    /// Do not upload the folder of an sbatch script or SkyPilot task
+    #[arg(long)]
+    pub no_upload: bool,
+}
+
+/// `starling get`.
+#[derive(Debug, Clone, Args)]
+pub struct GetArgs {
+    /// Job id, or its first 4 or more characters
+    pub id: String,
+    /// Folder to write into; default is results-ID. Files of the same name are replaced
+    pub dir: Option<PathBuf>,
 }
 
 /// `starling run`.
@@ -286,6 +300,15 @@ pub struct RunArgs {
     /// Region that will do; may be given more than once
     #[arg(long)]
     pub region: Vec<String>,
+    /// Upload this folder and run in a copy of it; default is the current folder, if the command names a file in it
+    #[arg(long, value_name = "DIR")]
+    pub workdir: Option<PathBuf>,
+    /// Do not upload the current folder
+    #[arg(long, conflicts_with = "workdir")]
+    pub no_upload: bool,
+    /// File or folder to keep for `starling get`; may be given more than once; default is every new or changed file
+    #[arg(long, value_name = "PATH", value_parser = starling_model::spec_input::output_path)]
+    pub output: Vec<String>,
     /// Do not start it before `starling job ID release`
     #[arg(long)]
     pub hold: bool,

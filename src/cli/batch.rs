@@ -1,17 +1,19 @@
 //! `starling submit FILE FILE…`: in batches, with an answer for each file.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use indicatif::ProgressBar;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use starling_client::client::ClientFailure;
 use starling_client::documents::{BATCH_JOBS_MAX, BatchDocument, BatchEntry, ErrorBody, SubmitDocument};
-use starling_client::limits::BODY_BYTES_MAX;
+use starling_client::limits::{BODY_BYTES_MAX, copy_allowance};
 use starling_host::say;
+use starling_model::spec_input::parse_before_upload;
 
 use super::args::{SubmitArgs, WaitArgs};
-use super::submit::{converted, post, read};
+use super::submit::{draft, post, post_fallback, post_job, read};
+use super::upload::{Ready, Reason, Uploaded, Uploader};
 use super::{Asking, CommandResult, Failure, Reply, Table, exit, jobs, plain};
 
 /// What became of one file; an error has its exit code.
@@ -19,23 +21,42 @@ type Answer = Result<SubmitDocument, (u8, ErrorBody)>;
 
 /// One job, as it is sent alone and as it stands in a batch.
 struct Job {
-    document: String,
+    ready: Ready,
     entry: String,
 }
 
 impl Job {
-    fn new(document: String) -> Self {
+    fn new(ready: Ready) -> Self {
+        let document = String::from_utf8_lossy(&ready.document);
         let object =
             document.trim_start().starts_with('{') && serde_json::from_str::<IgnoredAny>(&document).is_ok();
-        let entry = if object { document.clone() } else { json!({ "spec": document }).to_string() };
-        Self { document, entry }
+        let entry = if object { document.into_owned() } else { json!({ "spec": document }).to_string() };
+        Self { ready, entry }
     }
+}
 
-    fn read(file: &Path) -> Result<Self, Failure> {
-        let text = String::from_utf8(converted(file, read(file)?)?);
-        text.map(Self::new)
-            .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "job files are UTF-8"))
+/// Reads every file, and then uploads the folders that they name.
+async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<Vec<Job>, Failure> {
+    let mut drafts = Vec::new();
+    for file in &args.files {
+        let draft = draft(file, read(file)?, args.no_upload)?;
+        if let Err(error) = std::str::from_utf8(&draft.document) {
+            return Err(Failure::usage(format!("{}: {error}", file.display()), "job files are UTF-8"));
+        }
+        drafts.push(draft);
     }
+    let (mut uploader, mut jobs) = (Uploader::new(asking, false), Vec::new());
+    for (mut draft, file) in drafts.into_iter().zip(&args.files) {
+        // The peer names the mistakes of a script or task, and takes the other jobs.
+        draft
+            .folder
+            .take_if(|(_, reason)| *reason != Reason::Named && parse_before_upload(&draft.document).is_err());
+        let ready = uploader.ready(draft).await;
+        jobs.push(Job::new(
+            ready.inspect_err(|_| say!("starling: {}: nothing was submitted", file.display()))?,
+        ));
+    }
+    Ok(jobs)
 }
 
 /// Reads all files before it sends any; sends no more after a request that failed as a whole, or left an outcome unknown.
@@ -45,20 +66,25 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
             "name one file; with several, `job_id` in place of `name` makes the retry of a job file safe";
         return Err(Failure::usage("--key, --follow and --dry-run are for one job", hint));
     }
-    let all = args.files.iter().map(|file| Job::read(file)).collect::<Result<Vec<_>, _>>()?;
+    let mut all = prepare(asking, &args).await?;
     let (mut answers, progress) = (Vec::new(), ProgressBar::new(all.len() as u64));
     while answers.len() < all.len() {
-        let batch = next_batch(&all[answers.len()..]);
-        let said = send(asking, batch).await.map_err(failed);
+        let count = next_batch(&all[answers.len()..]).len();
+        let said = send(asking, &mut all[answers.len()..][..count]).await.map_err(failed);
         let go_on = said.as_ref().is_ok_and(|said| code(said) != exit::UNKNOWN);
-        answers.extend(said.unwrap_or_else(|error| vec![Err(error); batch.len()]));
+        answers.extend(said.unwrap_or_else(|error| vec![Err(error); count]));
         if !go_on {
             answers.resize(all.len(), Err(not_sent()));
         }
         progress.set_position(answers.len() as u64);
     }
     progress.finish_and_clear();
-    let reply = reply(asking, &args.files, &answers);
+    let mut reply = reply(asking, &args.files, &answers);
+    for (index, job) in all.iter().enumerate() {
+        if let Some(upload) = &job.ready.upload {
+            reply.document["jobs"][index]["upload"] = json!(upload);
+        }
+    }
     if !args.wait || reply.code != exit::OK {
         return Ok(reply);
     }
@@ -88,26 +114,35 @@ fn next_batch(jobs: &[Job]) -> &[Job] {
     &jobs[..fit.count().max(1)]
 }
 
-async fn send(asking: &Asking, batch: &[Job]) -> Result<Vec<Answer>, ClientFailure> {
+async fn send(asking: &Asking, batch: &mut [Job]) -> Result<Vec<Answer>, ClientFailure> {
     // As it is: quoted, a large one may be more than a request holds.
     if let [job] = batch {
-        return match post(asking, "/v1/jobs", job.document.clone().into(), None).await {
+        return match post_job(asking, &mut job.ready, None).await {
             Err(refused @ ClientFailure::Api(400 | 404 | 409 | 413 | 422, _)) => {
                 Ok(vec![Err(failed(refused))])
             }
             taken => Ok(vec![Ok(taken?)]),
         };
     }
-    let BatchDocument { jobs } = post(asking, "/v1/submissions", body(batch).into(), None).await?;
+    let codes = batch.iter().filter_map(|job| job.ready.upload.as_ref().map(Uploaded::code));
+    let slowest = codes.max_by_key(copy_allowance);
+    let BatchDocument { jobs } = post(asking, "/v1/submissions", body(batch).into(), None, slowest).await?;
     if jobs.len() != batch.len() {
         let text = format!("{} answers to {} jobs", jobs.len(), batch.len());
         return Err(ClientFailure::Protocol(asking.client.target().clone(), text));
     }
-    let answer = |entry| match entry {
-        BatchEntry::Taken(job) => Ok(job),
-        BatchEntry::Failed { status, error } => Err(failed(ClientFailure::Api(status, error))),
-    };
-    Ok(jobs.into_iter().map(answer).collect())
+    let mut answers = Vec::new();
+    for (job, entry) in batch.iter_mut().zip(jobs) {
+        answers.push(match entry {
+            BatchEntry::Taken(taken) => Ok(taken),
+            BatchEntry::Failed { status, error } => {
+                post_fallback(asking, &mut job.ready, None, ClientFailure::Api(status, error))
+                    .await
+                    .map_err(failed)
+            }
+        });
+    }
+    Ok(answers)
 }
 
 fn failed(failure: ClientFailure) -> (u8, ErrorBody) {
@@ -167,7 +202,8 @@ mod tests {
     #[test]
     fn a_batch_is_bounded_by_count_and_by_quoted_bytes() {
         for (text, wanted) in [("x".repeat(9), 64), ("x".repeat(16_000), 4), ("\n".repeat(16_000), 2)] {
-            let jobs: Vec<_> = (0..70).map(|_| Job::new(text.clone())).collect();
+            let ready = || Ready { document: text.clone().into(), upload: None, fallback: None };
+            let jobs: Vec<_> = (0..70).map(|_| Job::new(ready())).collect();
             assert_eq!(next_batch(&jobs).len(), wanted);
             assert!(body(next_batch(&jobs)).len() <= BODY_BYTES_MAX);
         }

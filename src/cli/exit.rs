@@ -8,7 +8,7 @@ pub const EXIT_CODES: &[(u8, &str)] = &[
     (OK, "done; for `wait` and `--wait`: every job succeeded"),
     (JOB_FAILED, "a job that was waited for failed or was cancelled"),
     (USAGE, "the command line, the job file or the configuration has mistakes; nothing changed"),
-    (NOT_FOUND, "no such job, reservation, incident, cluster, member or log"),
+    (NOT_FOUND, "no such job, reservation, incident, cluster, member, log or outputs"),
     (
         UNREACHABLE,
         "no peer answers at the address, or none of the mesh of `--ca`, or the cluster that has the answer cannot be reached",
@@ -17,7 +17,7 @@ pub const EXIT_CODES: &[(u8, &str)] = &[
     (UNKNOWN, "outcome unknown or time is up: ask again with the same key or id, at any peer: that is safe"),
     (
         PARTIAL,
-        "`jobs --complete`: some members did not answer; `submit` of several files, `slurm scancel`: done only for some",
+        "`jobs --complete`: some members did not answer; `submit` of several files, `slurm scancel`: done only for some; `get`, `wait`: outputs are missing or lost",
     ),
     (FAULT, "a fault of Starling or of this machine: please report it"),
 ];
@@ -127,6 +127,28 @@ impl Failure {
         let details = if let Self::Lines(_, _, lines) = self { lines.clone() } else { Vec::new() };
         let error = ErrorBody { code: code.into(), message: self.to_string(), hint, details };
         ErrorDocument { error }
+    }
+}
+
+impl From<starling_data::Error> for Failure {
+    /// A failed upload or download. Its message already says what to do next.
+    fn from(error: starling_data::Error) -> Self {
+        use starling_data::ErrorKind as Kind;
+        let (status, code, hint) = match error.kind {
+            Kind::TooLarge => (413, "too_large", ""),
+            Kind::NotFound => (404, "not_found", ""),
+            Kind::Refused | Kind::InTheWay | Kind::Invalid => (400, "usage", ""),
+            Kind::Changed | Kind::Denied => (409, "refused", ""),
+            Kind::DiskFull => (503, "disk_full", ""),
+            Kind::Network | Kind::Busy => {
+                (503, "unreachable", "run the command again, at any peer; it resumes")
+            }
+            Kind::Corrupt => (500, "corrupt", "run the command again; a damaged copy is not used twice"),
+            Kind::Io => (409, "io", ""),
+        };
+        let body =
+            ErrorBody { code: code.into(), message: error.message, hint: hint.into(), details: Vec::new() };
+        ClientFailure::Api(status, body).into()
     }
 }
 

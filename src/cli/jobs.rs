@@ -8,6 +8,7 @@ use starling_base::{Bytes, PeerName};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::*;
 use starling_client::limits::CLAIMS_MAX;
+use starling_host::say;
 use starling_model::staging::Staging;
 use starling_model::{JobState, Outcome};
 use tokio::time::Instant;
@@ -19,6 +20,8 @@ use super::{Asking, CommandResult, Failure, Reply, exit};
 
 /// One long poll; the peer answers within it.
 const POLL_SECS: u64 = 30;
+/// The poll for a job that may have outputs, so that a delay in copying them is reported soon.
+const SHORT_POLL_SECS: u64 = 5;
 
 /// `starling jobs`
 pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
@@ -53,7 +56,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
             job.gpus.to_string(),
             job.epoch.to_string(),
             brief(now.saturating_sub(job.submitted_at_ms)),
-            plain(&job.reason).chars().take(60).collect(),
+            plain(&job.summary()).chars().take(60).collect(),
         ]);
     }
     let mut text = if list.jobs.is_empty() { "no jobs\n".to_owned() } else { table.render() };
@@ -127,7 +130,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         ("id", job.id.to_string()),
         ("name", plain(&job.name)),
         ("tenant", plain(&job.tenant)),
-        ("state", format!("{}: {}", style.state(job.state.as_str()), plain(&job.reason))),
+        ("state", format!("{}: {}", style.state(job.state.as_str()), plain(&job.summary()))),
         ("needs", format!("{} node(s), {} GPU(s) {}", job.nodes, job.gpus, plain(&job.gpu.join(" or ")))),
         ("submitted", age(job.submitted_at_ms)),
         ("homes", homes.join(", ")),
@@ -161,6 +164,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
     rows.extend(
         job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (epoch {})", plain(&c.uri), c.epoch))),
     );
+    rows.extend(job.files.iter().flat_map(file_rows));
     let mut text: String =
         rows.iter().map(|(k, v)| format!("{} {}\n", style.dim(&format!("{k:<11}")), v.trim_end())).collect();
     if !job.attempts.is_empty() {
@@ -168,6 +172,54 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         text.push_str(&attempts_table(style, &job.attempts, now));
     }
     text
+}
+
+/// A job's code, outputs and stored logs, with their copies.
+fn file_rows(files: &FilesDocument) -> Vec<(&'static str, String)> {
+    let mut rows: Vec<_> = files.code.iter().map(|code| ("code", plain(&code.words()))).collect();
+    if files.outputs_state != OutputsState::NotKept {
+        rows.push(("outputs", plain(&files.outputs_words())));
+    }
+    rows.extend(files.outputs_problem.iter().chain(&files.outputs_note).map(|remark| ("", plain(remark))));
+    let log =
+        |log: &StoredDocument| format!("attempt {}: {}", log.epoch.unwrap_or_default(), plain(&log.words()));
+    rows.extend(files.logs.iter().map(|stored| ("logs", log(stored))));
+    rows
+}
+
+/// What `wait` says about the outputs of an ended job.
+fn outputs_text(job: &JobDocument) -> String {
+    let Some(files) = job.files.as_ref().filter(|files| files.outputs_state != OutputsState::NotKept) else {
+        return String::new();
+    };
+    let mut text = format!(
+        "  outputs: {}
+",
+        plain(&files.outputs_words())
+    );
+    text.extend(files.outputs_problem.iter().chain(&files.outputs_note).map(|remark| {
+        format!(
+            "  {}
+",
+            plain(remark)
+        )
+    }));
+    if matches!(files.outputs_state, OutputsState::Stored | OutputsState::InParts) {
+        text.push_str(&format!(
+            "  download them with: starling get {}
+",
+            job.id.short()
+        ));
+    }
+    text
+}
+
+/// Why a wait goes on although the job has ended.
+fn copying_text(job: &JobDocument) -> Option<String> {
+    let files = job.files.as_ref().filter(|_| job.done)?;
+    let problem =
+        files.outputs_problem.iter().map(|problem| format!(": {}", plain(problem))).collect::<String>();
+    Some(format!("{} {} and is copying its outputs{problem}", job.id.short(), job.state.as_str()))
 }
 
 /// How far what its attempt needs has come, a line a part.
@@ -255,13 +307,18 @@ pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
             asking.style.state(job.state.as_str()),
             plain(&job.reason)
         ));
-        code = code.max(code_of(job.state));
+        text.push_str(&outputs_text(&job));
+        code = code.max(if job.outputs_state() == OutputsState::Lost {
+            exit::PARTIAL
+        } else {
+            code_of(job.state)
+        });
         jobs.push(job);
     }
     Ok(Reply::new(&json!({ "jobs": jobs, "waiting": [] }), text).with_code(code))
 }
 
-/// The job once it has ended; none when the deadline came first. A peer that goes away for a moment
+/// The job once it has ended and its outputs are durable; none when the deadline came first. A peer that goes away for a moment
 /// (an upgrade) does not end the wait.
 async fn wait_one(
     asking: &Asking,
@@ -269,15 +326,25 @@ async fn wait_one(
     deadline: Option<Instant>,
 ) -> Result<Option<JobDocument>, Failure> {
     let (mut id, mut misses) = (id.to_owned(), 0);
+    let (mut poll_secs, mut said) = (SHORT_POLL_SECS, None);
     loop {
         let left = deadline.map(|d| d.saturating_duration_since(Instant::now()).as_millis().max(1));
-        let poll_ms = left.map_or(u128::from(POLL_SECS) * 1_000, |ms| ms.min(u128::from(POLL_SECS) * 1_000));
+        let poll_ms = left.unwrap_or(u128::MAX).min(u128::from(poll_secs) * 1_000);
         let path = format!("/v1/jobs/{}/wait?timeout={poll_ms}ms", escape(&id));
         let within = Duration::from_secs(POLL_SECS + 30);
         match asking.client.json::<WaitDocument>(Method::GET, &path, None, &[], within).await {
             Ok(answer) if answer.done => return Ok(Some(answer.job)),
-            // The whole id needs only the job's own homes.
-            Ok(answer) => (id, misses) = (answer.job.id.to_string(), 0),
+            Ok(WaitDocument { job, .. }) => {
+                // The whole id needs only the job's own homes.
+                (id, misses) = (job.id.to_string(), 0);
+                if job.outputs_state() == OutputsState::NotKept {
+                    poll_secs = POLL_SECS;
+                }
+                if let Some(text) = copying_text(&job).filter(|text| said.as_ref() != Some(text)) {
+                    say!("{text}");
+                    said = Some(text);
+                }
+            }
             Err(ClientFailure::Api(409, body)) if body.code == "not_made_yet" => {
                 misses = 0;
                 tokio::time::sleep(Duration::from_millis(500)).await;

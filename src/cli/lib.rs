@@ -7,6 +7,7 @@ mod audit;
 mod batch;
 mod bundle;
 pub mod exit;
+mod get;
 mod incidents;
 mod jobs;
 mod logs;
@@ -14,6 +15,7 @@ mod mesh;
 mod operator;
 mod output;
 mod page;
+mod progress;
 mod reserve;
 mod sbatch;
 mod slurm;
@@ -22,6 +24,7 @@ mod submit;
 mod tenants;
 mod top;
 mod trace;
+mod upload;
 mod watch;
 
 #[cfg(test)]
@@ -166,6 +169,7 @@ pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult 
         Command::Job(args) => operator::job(asking, args).await,
         Command::Move(args) => operator::move_job(asking, args).await,
         Command::Logs(args) => logs::logs(asking, args).await,
+        Command::Get(args) => get::get(asking, args).await,
         Command::Cancel(args) => jobs::cancel(asking, &args.id).await,
         Command::Wait(args) => jobs::wait(asking, args).await,
         Command::Why(args) => jobs::why(asking, &args.id).await,

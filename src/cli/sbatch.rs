@@ -60,6 +60,7 @@ const OWN_WAY: &[(&str, &str)] = &[
     ),
     ("wait", "use starling submit --wait"),
     ("parsable", "use --json"),
+    ("no-upload", "give it on the command line"),
     ("quiet", "it means nothing here"),
     ("verbose", "it means nothing here"),
     ("get-user-env", "the login environment is the peer's, not a user's"),
@@ -244,7 +245,7 @@ fn document(
     let workdir = asked.text("chdir").map_or_else(|| folder.to_owned(), |d| folder.join(d));
     if asked.text("chdir").is_none() {
         notes.push(format!(
-            "it starts in {}, which must be there at the cluster (--chdir)",
+            "it starts in {} at a cluster that has this folder (--chdir), and elsewhere only if the folder is uploaded",
             workdir.display()
         ));
     }

@@ -7,16 +7,21 @@ use std::time::Duration;
 use axum::http::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
+use starling_base::JobId;
 use starling_client::client::{ClientFailure, Payload};
-use starling_client::documents::{ErrorBody, SubmitDocument, WhyDocument};
+use starling_client::documents::{ErrorBody, JobDocument, SubmitDocument, WhyDocument};
+use starling_client::limits::copy_allowance;
 use starling_host::say;
 use starling_model::brought;
+use starling_model::files::Tree;
 use starling_model::input::Mistake;
 use starling_model::sbatch::CommandLine;
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
+use starling_model::spec_input::{folder_to_upload, with_code};
 
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
-use super::{Asking, CommandResult, Failure, Reply, batch, exit, jobs, logs, plain, sbatch};
+use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
+use super::{Asking, CommandResult, Failure, Reply, batch, exit, jobs, logs, plain, progress, sbatch};
 
 /// A submission may wait for a majority of homes.
 const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
@@ -36,14 +41,14 @@ struct After {
 /// `starling submit FILE`
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     let [file] = &args.files[..] else { return batch::submit(asking, args).await };
-    let document = converted(file, read(file)?)?;
+    let draft = draft(file, read(file)?, args.no_upload)?;
     let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
-    send(asking, document, after).await
+    send(asking, draft, after).await
 }
 
 /// `starling slurm sbatch`: a script, or a job file, with what the command line adds to it.
 pub async fn sbatch(asking: &Asking, mut line: CommandLine, wait: bool) -> CommandResult {
-    let wrap = line.take("wrap");
+    let (wrap, no_upload) = (line.take("wrap"), line.take("no-upload").is_some());
     let file = match (&wrap, line.rest.is_empty()) {
         (Some(_), false) => {
             return Err(Failure::usage("sbatch: --wrap takes no file", "leave one of them out"));
@@ -60,8 +65,8 @@ pub async fn sbatch(asking: &Asking, mut line: CommandLine, wait: bool) -> Comma
         }
         None => read(&file)?,
     };
-    let document = if line.options.is_empty() && line.rest.is_empty() {
-        converted(&file, text)?
+    let draft = if line.options.is_empty() && line.rest.is_empty() {
+        draft(&file, text, no_upload)?
     } else {
         let shown = file.display();
         let text = Some(text).filter(|t| sbatch::is_script(t)).and_then(|t| String::from_utf8(t).ok());
@@ -88,21 +93,61 @@ pub async fn sbatch(asking: &Asking, mut line: CommandLine, wait: bool) -> Comma
         if let Some(run) = made.get_mut("run").and_then(Value::as_array_mut) {
             run.extend(line.rest.iter().map(|a| json!(a)));
         }
-        made.to_string().into_bytes()
+        in_place(made.to_string().into_bytes(), (!no_upload).then_some(Reason::Implicit))
     };
-    send(asking, document, After { key: None, dry_run: false, wait, follow: false }).await
+    send(asking, draft, After { key: None, dry_run: false, wait, follow: false }).await
 }
 
 /// `starling run -- CMD…`
 pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
     let document = document(&args).to_string().into_bytes();
+    let here = Path::new(".");
+    let folder = match args.workdir {
+        Some(folder) => Some((folder, Reason::Named)),
+        None if !args.no_upload && upload::names_a_file(&args.command, here) => {
+            Some((here.to_owned(), Reason::Implicit))
+        }
+        None => None,
+    };
     let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
-    send(asking, document, after).await
+    send(asking, Draft { document, folder }, after).await
+}
+
+/// The job in a file of any kind, with the folder that it takes along.
+pub fn draft(file: &Path, text: Vec<u8>, no_upload: bool) -> Result<Draft, Failure> {
+    let reason = match sbatch::is_script(&text) {
+        true => Some(Reason::Implicit),
+        false => brought::uploads_workdir(&text).then_some(Reason::Task),
+    };
+    let document = converted(file, text)?;
+    match folder_to_upload(&document) {
+        Some(_) if no_upload => Err(Failure::usage(
+            format!("{}: its relative workdir needs an upload", file.display()),
+            "leave out --no-upload, or give workdir as an absolute path at the cluster",
+        )),
+        Some(folder) => Ok(Draft { document, folder: Some((folder.into(), Reason::Named)) }),
+        None => Ok(in_place(document, reason.filter(|_| !no_upload))),
+    }
+}
+
+/// A converted script or task. It keeps its absolute `workdir`, and so runs in place at clusters that share the folder.
+fn in_place(document: Vec<u8>, reason: Option<Reason>) -> Draft {
+    let folder = reason.and_then(|reason| {
+        let job: Value = serde_json::from_slice(&document).ok()?;
+        let folder = PathBuf::from(job["workdir"].as_str()?);
+        let mut command: Vec<String> = serde_json::from_value(job["run"].clone()).ok()?;
+        // After the interpreter, `-c` and the script comes the job's name, which is not a file.
+        if command.len() > 3 {
+            command.remove(3);
+        }
+        (reason == Reason::Task || upload::names_a_file(&command, &folder)).then_some((folder, reason))
+    });
+    Draft { document, folder }
 }
 
 /// An sbatch file, a Kubernetes Job or a SkyPilot task as a job document; a job document as it is. What is carried over
 /// in another way, or not at all, is said on standard error.
-pub fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
+fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
     let folder = std::env::current_dir().map_err(|e| Failure::Io(e.to_string()))?;
     let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (document, notes, wrong) = if sbatch::is_script(&text) {
@@ -166,7 +211,7 @@ pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     }
     if bytes.len() > DOCUMENT_BYTES_MAX {
         let text = format!("{} has more than {DOCUMENT_BYTES_MAX} bytes", file.display());
-        return Err(Failure::usage(text, "keep files out of the job: put them where it can read them"));
+        return Err(Failure::usage(text, "keep files out of the job file: `workdir: .` uploads them"));
     }
     Ok(bytes)
 }
@@ -201,6 +246,7 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "resources", (!resources.is_empty()).then_some(Value::Object(resources)));
     let env: Map<String, Value> = args.env.iter().map(|(k, v)| (k.clone(), json!(v))).collect();
     put(&mut job, "env", (!env.is_empty()).then_some(Value::Object(env)));
+    put(&mut job, "outputs", list(&args.output));
     put(&mut job, "run", Some(json!(args.command)));
     Value::Object(job)
 }
@@ -219,38 +265,107 @@ fn payload(document: Vec<u8>) -> Payload {
     Some((kind, document))
 }
 
-/// One request that submits.
+/// One request that submits. If its jobs have `code`, the peer may take longer, because it first copies that.
 pub async fn post<T: DeserializeOwned>(
     asking: &Asking,
     path: &str,
     body: Vec<u8>,
     key: Option<String>,
+    code: Option<Tree>,
 ) -> Result<T, ClientFailure> {
     let mut headers: Vec<_> = key.into_iter().map(|key| ("idempotency-key", key)).collect();
     // Whoever submits as part of a trace (a pipeline, another job) has its jobs in that trace.
     headers.extend(std::env::var("TRACEPARENT").ok().filter(|t| t.is_ascii()).map(|t| ("traceparent", t)));
-    asking.client.json(Method::POST, path, payload(body), &headers, SUBMIT_WITHIN).await
+    let request = |within| asking.client.json(Method::POST, path, payload(body), &headers, within);
+    match code {
+        Some(code) => {
+            let within = 2 * SUBMIT_WITHIN + copy_allowance(&code);
+            progress::announced("copying the code to a second cluster", request(within)).await
+        }
+        None => request(SUBMIT_WITHIN).await,
+    }
 }
 
-async fn send(asking: &Asking, document: Vec<u8>, after: After) -> CommandResult {
+/// Submits one job, with its upload if the mesh takes it.
+pub async fn post_job(
+    asking: &Asking,
+    job: &mut Ready,
+    key: Option<String>,
+) -> Result<SubmitDocument, ClientFailure> {
+    let code = job.upload.as_ref().map(Uploaded::code);
+    match post(asking, "/v1/jobs", job.document.clone(), key.clone(), code).await {
+        Err(refusal) => post_fallback(asking, job, key, refusal).await,
+        taken => taken,
+    }
+}
+
+/// Submits a job without its optional upload, if that may be why it was refused.
+pub async fn post_fallback(
+    asking: &Asking,
+    job: &mut Ready,
+    key: Option<String>,
+    refusal: ClientFailure,
+) -> Result<SubmitDocument, ClientFailure> {
+    let (Some(mut document), ClientFailure::Api(_, error)) = (job.fallback.take(), &refusal) else {
+        return Err(refusal);
+    };
+    let mut code = None;
+    let keyed = key.is_some();
+    match error.code.as_str() {
+        // The folder may have changed since the first try. If nothing else differs, the key still gives that job.
+        "key_reused" => {
+            let id = error.message.split(['(', ')']).find_map(|word| word.parse::<JobId>().ok());
+            let Some(id) = id else { return Err(refusal) };
+            let first: JobDocument = asking.client.get(&format!("/v1/jobs/{id}")).await?;
+            code = first.spec.and_then(|spec| spec.code().copied());
+            if let Some(Ok(named)) = code.map(|code| with_code(&document, &code)) {
+                document = named.into_bytes();
+            }
+        }
+        // The cancelled job has used up the key.
+        "code_not_stored" if keyed => return Err(refusal),
+        "no_storage" | "code_not_stored" | "no_such_tree" | "fits_nowhere" | "too_large" => {}
+        _ => return Err(refusal),
+    }
+    let taken: SubmitDocument = post(asking, "/v1/jobs", document, key, code).await?;
+    job.upload = None;
+    match taken.existed {
+        true => say!("starling: warning: the job with this key does not have the folder as it is now"),
+        false => upload::warn_not_uploaded(&error.message),
+    }
+    Ok(taken)
+}
+
+/// Adds what was uploaded to a reply's document.
+fn with_upload(mut reply: Reply, job: &Ready) -> Reply {
+    if let (Some(document), Some(upload)) = (reply.document.as_object_mut(), &job.upload) {
+        document.insert("upload".into(), json!(upload));
+    }
+    reply
+}
+
+async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
+    let mut job = Uploader::new(asking, after.dry_run).ready(draft).await?;
     if after.dry_run {
         let why: WhyDocument =
-            asking.client.send(Method::POST, "/v1/jobs?dry_run=true", payload(document)).await?;
+            asking.client.send(Method::POST, "/v1/jobs?dry_run=true", payload(job.document.clone())).await?;
         let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
-        return Ok(Reply::new(&why, jobs::why_text(asking, &why)).with_code(code));
+        return Ok(with_upload(Reply::new(&why, jobs::why_text(asking, &why)).with_code(code), &job));
     }
     let keyed = after.key.is_some();
-    let taken: SubmitDocument =
-        match post(asking, "/v1/jobs", document, after.key).await.map_err(Failure::from) {
-            Err(failure) if failure.code() == exit::UNKNOWN && !keyed => {
-                let error = ErrorBody { hint: MAY_BE_THERE.into(), ..failure.document().error };
-                return Err(ClientFailure::Api(504, error).into());
-            }
-            answer => answer?,
-        };
+    let taken = match post_job(asking, &mut job, after.key).await.map_err(Failure::from) {
+        Err(failure) if failure.code() == exit::UNKNOWN && !keyed => {
+            let error = ErrorBody { hint: MAY_BE_THERE.into(), ..failure.document().error };
+            return Err(ClientFailure::Api(504, error).into());
+        }
+        answer => answer?,
+    };
     let id = taken.id.to_string();
+    if !after.wait && !after.follow {
+        return Ok(with_upload(Reply::new(&taken, text(asking, &taken)), &job));
+    }
+    say!("job {id}");
     if after.follow && !asking.json {
-        say!("job {id}");
         let args = LogsArgs {
             id: id.clone(),
             follow: true,
@@ -261,10 +376,9 @@ async fn send(asking: &Asking, document: Vec<u8>, after: After) -> CommandResult
             epoch: None,
         };
         logs::logs(asking, args).await.map_err(|e| e.after(&id))?;
-    } else if !after.wait && !after.follow {
-        return Ok(Reply::new(&taken, text(asking, &taken)));
     }
-    jobs::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await.map_err(|e| e.after(&id))
+    let ended = jobs::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
+    Ok(with_upload(ended.map_err(|e| e.after(&id))?, &job))
 }
 
 fn text(asking: &Asking, taken: &SubmitDocument) -> String {

@@ -1,0 +1,132 @@
+//! `starling get`: downloads a job's outputs through any peer.
+
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use serde_json::json;
+use starling_base::{JobId, TreeId};
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{ErrorBody, JobDocument, JobList, OutputList, OutputsState, size_words};
+use starling_host::say;
+
+use super::args::GetArgs;
+use super::upload::older_peer;
+use super::{Asking, CommandResult, Failure, Reply, exit, plain, progress};
+
+/// The most jobs that an array has.
+const ARRAY_JOBS_MAX: usize = 10_000;
+
+/// The outputs of one job, after their download.
+#[derive(Serialize)]
+struct Fetched {
+    id: JobId,
+    folder: String,
+    tree: TreeId,
+    files: u64,
+    bytes: u64,
+    /// File content that travelled. Files that the folder already had do not.
+    received_bytes: u64,
+    /// What is missing from the outputs, and why.
+    note: Option<String>,
+}
+
+impl Fetched {
+    fn text(&self) -> String {
+        let note =
+            self.note.iter().map(|note| format!("  incomplete: {}\n", plain(note))).collect::<String>();
+        format!("{}: {}\n{note}", plain(&self.folder), size_words(self.files, self.bytes))
+    }
+}
+
+/// `starling get ID [DIR]`
+pub async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
+    let job: JobDocument = asking.client.get(&format!("/v1/jobs/{}", escape(&args.id))).await?;
+    let folder = args.dir.unwrap_or_else(|| PathBuf::from(format!("results-{}", job.id.short())));
+    if job.outputs_state() == OutputsState::InParts {
+        return get_parts(asking, &job, &folder).await;
+    }
+    let fetched = fetch(asking, &job, &folder).await?;
+    let code = if fetched.note.is_some() { exit::PARTIAL } else { exit::OK };
+    Ok(Reply::new(&fetched, fetched.text()).with_code(code))
+}
+
+async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetched, Failure> {
+    // If there is nothing to download, this request says why.
+    let listing = format!("/v1/jobs/{}/outputs?limit=1", job.id);
+    let OutputList { tree, .. } = asking.client.get(&listing).await.map_err(older_peer)?;
+    let remote = asking.client.trees(&format!("/v1/jobs/{}/trees", job.id))?;
+    let meter = progress::meter(format!("downloading {}", job.id.short()));
+    let (manifest, received) = remote.download(tree, folder, meter).await?;
+    Ok(Fetched {
+        id: job.id,
+        folder: folder.display().to_string(),
+        tree,
+        files: manifest.files(),
+        bytes: manifest.bytes(),
+        received_bytes: received.content_bytes,
+        note: job.files.as_ref().and_then(|files| files.outputs_note.clone()),
+    })
+}
+
+/// The jobs of an array by index, or the groups of a job by name, and how many of them could not be listed.
+async fn parts(asking: &Asking, job: &JobDocument) -> Result<(Vec<(String, JobDocument)>, usize), Failure> {
+    let mut parts = Vec::new();
+    for group in &job.groups {
+        match asking.client.get(&format!("/v1/jobs/{}", group.id)).await {
+            Ok(part) => parts.push((group.name.clone(), part)),
+            Err(ClientFailure::Api(404, _)) => {}
+            Err(failure) => return Err(failure.into()),
+        }
+    }
+    if job.array.is_some() {
+        let list: JobList =
+            asking.client.get(&format!("/v1/jobs?array={}&limit={ARRAY_JOBS_MAX}", job.id)).await?;
+        let indexed = list.jobs.into_iter().filter_map(|part| Some((part.array_of.as_ref()?.index, part)));
+        let by_index: std::collections::BTreeMap<u32, JobDocument> = indexed.collect();
+        parts.extend(by_index.into_iter().map(|(index, part)| (index.to_string(), part)));
+    }
+    let all = job.array.as_ref().map_or(job.groups.len(), |array| array.size as usize);
+    let unlisted = all.saturating_sub(parts.len());
+    Ok((parts, unlisted))
+}
+
+/// Downloads the outputs of each job into a folder of its own, and goes on past jobs that have none.
+async fn get_parts(asking: &Asking, job: &JobDocument, folder: &Path) -> CommandResult {
+    let (parts, unlisted) = parts(asking, job).await?;
+    let (mut entries, mut fetched, mut complete, mut worst) = (Vec::new(), 0, unlisted == 0, exit::NOT_FOUND);
+    for (name, part) in &parts {
+        // The name comes from the peer, and becomes a path here.
+        if !starling_model::input::words::name(name) {
+            let text = format!("{name:?} is not the name of a group");
+            return Err(ClientFailure::Protocol(asking.client.target().clone(), text).into());
+        }
+        match fetch(asking, part, &folder.join(name)).await {
+            Ok(done) => {
+                say!("{}", done.text().trim_end());
+                (fetched, complete) = (fetched + 1, complete && done.note.is_none());
+                entries.push(json!(done));
+            }
+            Err(failure) if matches!(failure.code(), exit::NOT_FOUND | exit::REFUSED | exit::UNREACHABLE) => {
+                let error: ErrorBody = failure.document().error;
+                say!("{name}: {}", plain(&error.message));
+                (complete, worst) = (false, worst.max(failure.code()));
+                entries.push(json!({ "id": part.id, "error": error }));
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    let shown = folder.display().to_string();
+    let mut text =
+        format!("{}: the outputs of {fetched} of {} jobs\n", plain(&shown), parts.len() + unlisted);
+    if unlisted > 0 {
+        text += &format!("{unlisted} jobs have not been started, or their records cannot be reached\n");
+    }
+    let code = match (complete, fetched) {
+        (true, _) => exit::OK,
+        (false, 0) if job.done => worst,
+        (false, 0) => exit::REFUSED,
+        (false, _) => exit::PARTIAL,
+    };
+    let document = json!({ "id": job.id, "folder": shown, "jobs": entries, "unlisted": unlisted });
+    Ok(Reply::new(&document, text).with_code(code))
+}

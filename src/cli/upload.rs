@@ -1,0 +1,262 @@
+//! Decides which folder a job takes along, uploads it, and names it in the job's document.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use axum::http::Method;
+use serde::Serialize;
+use starling_base::{Bytes, TreeId};
+use starling_client::client::ClientFailure;
+use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
+use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
+use starling_data::{Limits, Scan, SkipReason, Skipped, UploadOptions};
+use starling_host::say;
+use starling_model::files::Tree;
+use starling_model::spec::PlacementSpec;
+use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code};
+
+use super::{Asking, Failure, plain, progress};
+
+const LIMITS_WITHIN: Duration = Duration::from_secs(40);
+/// How many skipped paths are printed for each reason.
+const SKIPPED_SHOWN: usize = 5;
+
+/// Why a folder is uploaded, which decides what is left out and what a failure means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    /// The user named it, and the job cannot run without it.
+    Named,
+    /// A SkyPilot task names it. The task can also run in place, so a failure is only a warning.
+    Task,
+    /// The command names a file in it. Credentials are left out, and a failure is only a warning.
+    Implicit,
+}
+
+/// A job that is ready to be sent, except for its folder.
+pub struct Draft {
+    /// Its job file.
+    pub document: Vec<u8>,
+    /// The folder to upload, if there is one.
+    pub folder: Option<(PathBuf, Reason)>,
+}
+
+/// A job whose folder, if any, has been uploaded.
+pub struct Ready {
+    /// The job file to send.
+    pub document: Vec<u8>,
+    /// What was uploaded.
+    pub upload: Option<Uploaded>,
+    /// The job file without the upload, if the job may be submitted that way.
+    pub fallback: Option<Vec<u8>>,
+}
+
+/// An upload, as `--json` reports it.
+#[derive(Debug, Clone, Serialize)]
+pub struct Uploaded {
+    folder: String,
+    tree: TreeId,
+    files: u64,
+    bytes: u64,
+    /// All bytes on the connection; 0 in a dry run.
+    sent_bytes: u64,
+    skipped: Vec<Skipped>,
+    skipped_count: u64,
+}
+
+impl Uploaded {
+    /// The tree that the job names.
+    pub fn code(&self) -> Tree {
+        Tree { id: self.tree, files: self.files, bytes: Bytes(self.bytes) }
+    }
+}
+
+/// A folder, and the regions and compliance domains that it may go to.
+type Destination = (PathBuf, Reason, [String; 2]);
+
+/// Uploads each folder once, however many jobs name it.
+pub struct Uploader<'a> {
+    asking: &'a Asking,
+    dry_run: bool,
+    /// None stands for an optional upload that failed.
+    done: BTreeMap<Destination, Option<Uploaded>>,
+}
+
+impl<'a> Uploader<'a> {
+    /// In a dry run, folders are read and described but not sent.
+    pub fn new(asking: &'a Asking, dry_run: bool) -> Self {
+        Self { asking, dry_run, done: BTreeMap::new() }
+    }
+
+    /// Uploads the draft's folder and returns the job to submit.
+    pub async fn ready(&mut self, draft: Draft) -> Result<Ready, Failure> {
+        let as_is = |document| Ready { document, upload: None, fallback: None };
+        let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
+        let placement = parse_before_upload(&draft.document).map_err(invalid)?.spec.placement;
+        let destination = (folder, reason, limits_of(&placement));
+        if !self.done.contains_key(&destination) {
+            let uploaded = match self.upload(&destination).await {
+                Ok(uploaded) => Some(uploaded),
+                Err(failure @ Failure::Client(ClientFailure::Unreachable(..))) => return Err(failure),
+                Err(failure) if reason == Reason::Named => return Err(failure),
+                Err(failure) => {
+                    warn_not_uploaded(&failure.to_string());
+                    None
+                }
+            };
+            self.done.insert(destination.clone(), uploaded);
+        }
+        let Some(upload) = self.done[&destination].clone() else { return Ok(as_is(draft.document)) };
+        let document = with_code(&draft.document, &upload.code()).map_err(invalid)?.into_bytes();
+        Ok(Ready {
+            document,
+            upload: Some(upload),
+            fallback: (reason != Reason::Named).then_some(draft.document),
+        })
+    }
+
+    async fn upload(
+        &self,
+        (folder, reason, [regions, compliance]): &Destination,
+    ) -> Result<Uploaded, Failure> {
+        let client = &self.asking.client;
+        let headers = [(REGIONS_HEADER, regions.clone()), (COMPLIANCE_HEADER, compliance.clone())];
+        let limits = client.json(Method::GET, "/v1/uploads", None, &headers, LIMITS_WITHIN).await;
+        let UploadLimitsDocument { bytes_max, files_max } = limits.map_err(older_peer)?;
+        let limits = Limits { bytes: bytes_max, files: files_max };
+        let options =
+            UploadOptions { implicit: *reason == Reason::Implicit, limits, ..UploadOptions::default() };
+        let (path, meter) = (folder.clone(), progress::meter("reading".into()));
+        let scan = tokio::task::spawn_blocking(move || starling_data::scan_upload(&path, &options, meter));
+        let scan = scan.await.map_err(|error| Failure::Io(error.to_string()))??;
+        let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
+        let shown = folder.canonicalize().unwrap_or_else(|_| folder.clone()).display().to_string();
+        let verb = if self.dry_run { "would upload" } else { "uploading" };
+        say!("{verb} {}: {}", plain(&shown), size_words(files, bytes));
+        skipped_lines(&scan).iter().for_each(|line| say!("  {line}"));
+        let mut sent_bytes = 0;
+        if !self.dry_run {
+            let mut remote = client.trees("/v1/uploads")?;
+            for (name, value) in &headers {
+                remote = remote.header(name, value)?;
+            }
+            let sent = remote.push(&scan, progress::meter("uploading".into())).await?;
+            match bytes.saturating_sub(sent.content_bytes) {
+                0 => say!("  sent {}", Bytes(sent.content_bytes)),
+                rest => say!("  sent {}; {} was stored already", Bytes(sent.content_bytes), Bytes(rest)),
+            }
+            sent_bytes = sent.wire_bytes;
+        }
+        let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());
+        Ok(Uploaded { folder: shown, tree: scan.id(), files, bytes, sent_bytes, skipped, skipped_count })
+    }
+}
+
+fn limits_of(placement: &PlacementSpec) -> [String; 2] {
+    [placement.regions.join(","), placement.compliance.join(",")]
+}
+
+/// Says that a job goes without the folder that it would have taken along.
+pub fn warn_not_uploaded(why: &str) {
+    say!("starling: warning: the job is submitted without its folder: {}", plain(why));
+}
+
+/// The same error as a peer gives for a job file with mistakes.
+pub fn invalid(errors: SpecErrors) -> Failure {
+    let mut details: Vec<String> = errors.mistakes().iter().map(ToString::to_string).collect();
+    if details.is_empty() {
+        details.push(errors.to_string());
+    }
+    let message = format!("the spec has {} mistake(s)", details.len());
+    let hint = "correct the fields named in details; docs/reference/spec.md lists all".into();
+    ClientFailure::Api(422, ErrorBody { code: "invalid_spec".into(), message, hint, details }).into()
+}
+
+/// Explains the answer of a peer that has no routes for files.
+pub fn older_peer(failure: ClientFailure) -> ClientFailure {
+    match failure {
+        ClientFailure::Api(_, body) if body.code == "no_route" => {
+            let message = "this peer runs an older version, which does not move files".into();
+            let hint = "upgrade it, or ask an upgraded peer with --peer".into();
+            ClientFailure::Api(409, ErrorBody { message, hint, ..body })
+        }
+        other => other,
+    }
+}
+
+/// One line for each reason, with the first few paths.
+fn skipped_lines(scan: &Scan) -> Vec<String> {
+    let mut by_reason: BTreeMap<SkipReason, Vec<&Path>> = BTreeMap::new();
+    for skipped in scan.skipped() {
+        by_reason.entry(skipped.reason).or_default().push(&skipped.path);
+    }
+    let line = |(reason, paths): (SkipReason, Vec<&Path>)| {
+        let names: Vec<String> = paths.iter().take(SKIPPED_SHOWN).map(|path| format!("{path:?}")).collect();
+        let more = paths.len() - names.len();
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        format!("skipped {}{more}: {reason}", names.join(", "))
+    };
+    let unlisted = scan.skipped_count().saturating_sub(scan.skipped().len() as u64);
+    by_reason
+        .into_iter()
+        .map(line)
+        .chain((unlisted > 0).then(|| format!("skipped {unlisted} more")))
+        .collect()
+}
+
+/// Whether a command, or a script among its arguments, names a file in `folder` by a relative path. A Python module
+/// after `-m` counts as its file.
+pub fn names_a_file(command: &[String], folder: &Path) -> bool {
+    let lines = command.iter().flat_map(|argument| argument.lines());
+    let lines = lines.filter(|line| !line.trim_start().starts_with('#'));
+    let mut names = BTreeSet::new();
+    let mut previous = "";
+    for line in lines {
+        // An argument or a quoted word may be a name with spaces in it.
+        names.extend(line.split(['"', '\'']).chain([line]).map(PathBuf::from));
+        let separator = |c: char| c.is_whitespace() || "\"'`;|&()<>=,".contains(c);
+        for word in line.split(separator).filter(|word| !word.is_empty()) {
+            names.insert(word.into());
+            if previous == "-m" {
+                let module = word.replace('.', "/");
+                names.extend([format!("{module}.py").into(), format!("{module}/__main__.py").into()]);
+            }
+            previous = word;
+        }
+    }
+    let inside =
+        |name: &Path| name.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
+    names.iter().any(|name| inside(name) && folder.join(name).is_file())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_relative_file_of_the_folder_counts() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let project = folder.path().join("project");
+        std::fs::create_dir_all(project.join("pkg")).expect("made");
+        for file in ["train.py", "my script.sh", "pkg/fit.py", "../outside.py"] {
+            std::fs::write(project.join(file), "").expect("written");
+        }
+        let absolute = project.join("train.py").display().to_string();
+        for (command, wanted) in [
+            (&["python", "train.py"][..], true),
+            (&["./my script.sh"], true),
+            (&["python", "-m", "pkg.fit"], true),
+            (&["tool", "--script=pkg/fit.py"], true),
+            (&["sh", "-c", "cd .;python ./train.py>log"], true),
+            (&["sh", "-c", "sh 'my script.sh' 1"], true),
+            (&["sh", "-c", "#SBATCH -o train.py\nnvidia-smi"], false),
+            (&["python", &absolute], false),
+            (&["python", "../outside.py"], false),
+            (&["ls", "pkg", "."], false),
+            (&["python", "other.py"], false),
+        ] {
+            let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
+            assert_eq!(names_a_file(&command, &project), wanted, "{command:?}");
+        }
+    }
+}
