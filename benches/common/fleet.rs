@@ -29,6 +29,11 @@ impl Proc {
         Ok(Self(command.spawn().with_context(|| format!("starting {:?}", command.get_program()))?))
     }
 
+    /// Its process id.
+    pub fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     /// It ended by itself.
     pub fn ended(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))

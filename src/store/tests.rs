@@ -170,13 +170,7 @@ fn child(dir: &Path, wrapper: Option<&str>, padding: usize) -> Child {
         None => Command::new(exe),
     };
     command
-        .args([
-            "--exact",
-            "tests::child_process",
-            "--ignored",
-            "--nocapture",
-            "--test-threads=1",
-        ])
+        .args(["--exact", "tests::child_process", "--ignored", "--nocapture", "--test-threads=1"])
         .env(CHILD_DIR, dir)
         .env(CHILD_BYTES, padding.to_string())
         .stdout(Stdio::piped())
