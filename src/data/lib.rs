@@ -3,7 +3,7 @@
 //! A tree is an immutable folder, named by the hash of its [`Manifest`]. A [`Scan`] describes a
 //! folder as a tree. A [`Store`] keeps complete trees on disk. A [`Remote`] moves trees to and from
 //! a store that is served by [`handle`]. Only missing chunks travel, every chunk is verified
-//! whenever it is read or received, and an interrupted transfer resumes.
+//! whenever it is received or read from a store, and an interrupted transfer resumes.
 //!
 //! The crate knows nothing of jobs or peers. Its `async` functions need a tokio runtime and do
 //! their file I/O on blocking threads; dropping one cancels it.

@@ -42,13 +42,15 @@ pub(crate) type OnMismatch = Box<dyn Fn(&Path) -> Error + Send>;
 pub(crate) struct Reader {
     pub manifest: Arc<Manifest>,
     pub files: Files,
+    /// False only where the receiver's check is enough.
+    pub verify: bool,
     mismatch: OnMismatch,
     open: Option<(u32, File)>,
 }
 
 impl Reader {
     pub fn new(manifest: Arc<Manifest>, files: Files, mismatch: OnMismatch) -> Self {
-        Self { manifest, files, mismatch, open: None }
+        Self { manifest, files, verify: true, mismatch, open: None }
     }
 
     /// Fills `buffer`, which has the chunk's length, and verifies it.
@@ -56,7 +58,7 @@ impl Reader {
         let read = self.file(chunk).and_then(|file| file.read_exact_at(buffer, chunk.offset));
         let path = &self.manifest.file_of(chunk).path;
         match read {
-            Ok(()) if hash(buffer) == chunk.hash => Ok(()),
+            Ok(()) if !self.verify || hash(buffer) == chunk.hash => Ok(()),
             Err(error) if !is_mismatch(&error) => Err(Error::io("read", path, error)),
             _ => Err((self.mismatch)(path)),
         }

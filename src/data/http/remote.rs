@@ -44,6 +44,18 @@ enum Source<'a> {
     Stored(&'a Hold),
 }
 
+impl Source<'_> {
+    async fn reader(&self) -> Result<Reader> {
+        match *self {
+            Self::Stored(hold) => hold.reader().await,
+            Self::Scanned(scan) => {
+                let scan = scan.clone();
+                blocking(move || scan.reader()).await
+            }
+        }
+    }
+}
+
 impl Remote {
     /// A remote store that `connect` reaches. It is called on first use, and again after a break.
     pub fn new<F, Fut, S>(connect: F) -> Self
@@ -300,14 +312,21 @@ impl Remote {
                 bytes += u64::from(manifest.chunk(rest[count]).len);
                 count += 1;
             }
-            let reader = match source {
-                Source::Stored(hold) => hold.reader().await?,
-                Source::Scanned(scan) => {
-                    let scan = (*scan).clone();
-                    blocking(move || scan.reader()).await?
+            let part = &rest[..count];
+            // The store hashes every chunk, so scanned files are hashed here only to explain a mismatch.
+            let mut reader = source.reader().await?;
+            reader.verify = matches!(source, Source::Stored(_));
+            if let Err(error) = self.upload_request(reader, part.to_vec(), meter.clone()).await {
+                if error.kind == ErrorKind::Corrupt {
+                    source
+                        .reader()
+                        .await?
+                        .stream(part.to_vec())
+                        .try_for_each(|_| future::ready(Ok(())))
+                        .await?;
                 }
-            };
-            self.upload_request(reader, rest[..count].to_vec(), meter.clone()).await?;
+                return Err(error);
+            }
             rest = &rest[count..];
         }
         Ok(())

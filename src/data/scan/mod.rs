@@ -31,7 +31,7 @@ const HASH_TRIES: u32 = 3;
 
 /// A tree whose content is still in the files that were scanned.
 ///
-/// Those files are verified again when they are sent. One that was overwritten, truncated or
+/// Those files are read again when they are sent. One that was overwritten, truncated or
 /// removed by then fails the upload. One that only grew, like a log, is sent as it was scanned.
 #[derive(Debug, Clone)]
 pub struct Scan {
