@@ -232,7 +232,7 @@ impl Keeper {
         let to_learn = [Outcome::Stopped(BY_SCHEDULER.into()), Outcome::Signaled(9)];
         if to_learn.contains(&ended.outcome) {
             if let Some(live) = open(&self.live).get_mut(&key) {
-                live.said.insert(index, (ended, clock::now()));
+                live.said.entry(index).or_insert((ended, clock::now()));
             }
             return;
         }

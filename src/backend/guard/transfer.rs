@@ -54,7 +54,7 @@ impl Guard {
     /// happens to the transfer.
     pub(super) fn send_outputs(&mut self, ended: &Ended) {
         let ran = ended.started_at.is_some() && ended.outcome != Outcome::Stopped(LOST_CONTACT.into());
-        if self.transfers.is_none() || !ran || !self.repeat(&What::Ended(ended.clone()), false) {
+        if self.transfers.is_none() || !ran || !self.repeat(ended, None) {
             return;
         }
         // A pod that is being deleted uses its remaining seconds, unless the peer has forgotten the attempt.
@@ -64,9 +64,7 @@ impl Guard {
         let failure = self.run_child(SEND, unwanted).err();
         let note =
             failure.map(|why| words(&format!("the pod could not send the outputs: {why}"), NOTE_BYTES_MAX));
-        // When one pod of a Job fails, Kubernetes deletes the others, so this one waits until they have sent theirs.
-        let for_others = code_of(&ended.outcome) != 0;
-        self.repeat(&What::Outputs(OutputsReport { tree: None, note, done: true }), for_others);
+        self.repeat(ended, Some(OutputsReport { tree: None, note, done: true }));
     }
 
     /// Whether the scheduler has sent SIGTERM at any time.
@@ -76,11 +74,17 @@ impl Guard {
         self.terminated
     }
 
-    /// Says something until the peer answers, and with `for_others` until it has all ranks' outputs.
-    fn repeat(&mut self, what: &What, for_others: bool) -> bool {
+    /// Tells the end, and then the report, until the peer answers. The end is told each time, because a peer that has
+    /// restarted does not know it while the pod still runs.
+    fn repeat(&mut self, ended: &Ended, report: Option<OutputsReport>) -> bool {
+        // When one pod of a Job fails, Kubernetes deletes the others, so this one waits until they have sent theirs.
+        let for_others = report.is_some() && code_of(&ended.outcome) != 0;
         let until = clock::now() + SEND_PATIENCE;
         loop {
-            let told = self.asker.as_mut().and_then(|asker| asker.confirm(what.clone()));
+            let told = self.asker.as_mut().and_then(|asker| {
+                let told = asker.confirm(What::Ended(ended.clone()))?;
+                report.clone().map_or(Some(told), |report| asker.confirm(What::Outputs(report)))
+            });
             if told.is_some_and(|told| !for_others || told.may == Some(true)) {
                 return true;
             }

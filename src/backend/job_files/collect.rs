@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use starling_base::Bytes;
 use starling_base::text::words;
-use starling_data::{Error, Hold, Limits, Manifest, Outputs, Scan, SkipReason, scan_files, scan_outputs};
+use starling_data::{
+    Error, ErrorKind, Hold, Limits, Manifest, Outputs, Scan, SkipReason, scan_files, scan_outputs,
+};
 use starling_model::JobSpec;
 use starling_model::files::{NOTE_BYTES_MAX, Tree};
 use starling_protocol::api::AttemptKey;
@@ -127,7 +129,15 @@ impl JobFiles {
                 let left = scan.skipped().iter().any(|path| path.reason.is_loss() && exists(path.reason));
                 (tree, losses(&scan, limits, true), left)
             }
-            Err(error) => (None, Some(format!("the outputs could not be stored: {error}")), true),
+            // The store's own message says to try again, which the user cannot do here.
+            Err(error) if error.kind == ErrorKind::DiskFull => {
+                (None, Some("the outputs could not be stored, because the peer's disk is full".into()), true)
+            }
+            Err(error) => (
+                None,
+                Some(format!("the outputs could not be stored: {error}")),
+                error.kind != ErrorKind::NotFound,
+            ),
         };
         let mut notes = Vec::from_iter(note);
         let here = workspace.clone();
