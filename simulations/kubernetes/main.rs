@@ -12,6 +12,7 @@ mod containers;
 mod deploy;
 mod fake;
 mod faults;
+mod files;
 mod ground;
 #[allow(dead_code, reason = "shared with the system tests, which use more of it")]
 #[path = "../system/harness.rs"]
@@ -20,8 +21,13 @@ mod incluster;
 mod kueue;
 mod load;
 mod mesh;
+#[path = "../system/project.rs"]
+mod project;
 mod proxy;
 mod request;
+#[allow(dead_code, reason = "shared with the tests of the other backends")]
+#[path = "../system/round_trip.rs"]
+mod round_trip;
 #[path = "../runner.rs"]
 mod runner;
 mod speed;
@@ -59,6 +65,10 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     backend::a_creation_that_lands_after_its_attempt_is_forgotten_is_removed,
     backend::somebody_elses_job_of_the_same_name_is_not_touched,
     backend::an_image_that_never_comes_is_given_back,
+    files::a_training_script_runs_and_its_results_outlive_the_cluster,
+    files::the_outputs_of_a_failed_gang_are_merged,
+    files::a_pod_keeps_its_outputs_until_its_peer_is_back,
+    files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,
     told::what_it_waits_for_and_how_long,
     told::that_it_was_killed_for_memory,
     told::a_gang_waits_for_an_image_that_is_late_on_one_node,

@@ -8,14 +8,19 @@
 mod absence;
 mod backend;
 mod faults;
+mod files;
 mod ground;
 #[allow(dead_code, reason = "shared with the system tests, which use more of it")]
 #[path = "../system/harness.rs"]
 mod harness;
 mod mesh;
 mod peers;
+#[path = "../system/project.rs"]
+mod project;
 mod rest;
 mod rest_proxy;
+#[path = "../system/round_trip.rs"]
+mod round_trip;
 #[path = "../runner.rs"]
 mod runner;
 mod sandbox;
@@ -58,6 +63,9 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     mesh::jobs_with_gpus_failures_and_cancels,
     mesh::other_peoples_jobs_and_drained_nodes_are_not_offered,
     mesh::an_sbatch_file_runs_as_it_is,
+    files::a_training_script_runs_and_its_results_come_back,
+    files::the_ranks_of_a_failed_gang_leave_their_outputs,
+    files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,
     mesh::partitions_and_features_are_told_and_decide_where,
     mesh::nodes_of_a_hidden_partition_are_not_offered,
     mesh::slurms_own_ends_are_told_apart: Timed,

@@ -1,0 +1,103 @@
+//! Pods fetch uploaded code from their peer and send their outputs back, also when ranks fail or the peer dies.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use super::cluster::kubectl;
+use super::ground::{Ground, PYTHON_IMAGE, runtime};
+use super::harness::{cli, exited, in_state, of_attempts, until};
+use super::mesh::Peer;
+use super::project::LAST_LINE;
+use super::round_trip::{fetch, logs_are_copied, settled, submit_file, text, train};
+
+/// A peer in front of the cluster, and the user's folder, which pods cannot see.
+fn peer_and_laptop(ground: &Ground) -> (Peer, PathBuf) {
+    let kube = Peer::start(&ground.folder("peers"), "kube", ground.peer_settings(), None);
+    until("the peer offers the cluster's GPUs", || {
+        let cluster = kube.cluster("kube")?;
+        if cluster["gpus"]["H100"].is_object() { Ok(()) } else { Err(cluster.to_string()) }
+    });
+    (kube, ground.folder("laptop"))
+}
+
+pub fn a_training_script_runs_and_its_results_outlive_the_cluster() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (mut kube, laptop) = peer_and_laptop(&ground);
+    let others =
+        ["one", "two"].map(|name| Peer::start(&ground.folder("peers"), name, String::new(), Some(&kube)));
+    until("all peers know each other", || {
+        let known =
+            |peer: &Peer| ["kube", "one", "two"].iter().try_for_each(|name| peer.cluster(name).map(drop));
+        others.iter().chain([&kube]).try_for_each(known)
+    });
+    let state = &others[0].state;
+    let (id, cluster) = train(&laptop, state, &["--gpus", "1", "--image", PYTHON_IMAGE, "--gpu", "H100"]);
+    assert_eq!(cluster, "kube");
+    logs_are_copied(state, &id);
+    kube.kill();
+    assert_eq!(super::project::check_results(&fetch(&ground.folder("later"), state, &id)), "kube");
+    assert!(cli(state, &["logs", &id]).ok().out.contains(LAST_LINE));
+}
+
+pub fn the_outputs_of_a_failed_gang_are_merged() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (kube, laptop) = peer_and_laptop(&ground);
+    // Rank 1 fails. Rank 0 writes its file only when it is told to stop on that account.
+    let spec = format!(
+        "workdir: .\nnodes: 2\nretries: 0\noutputs: [out, first, absent]\nrun: |\n  \
+         mkdir out; echo $RANK >out/$RANK; echo $RANK >out/both\n  \
+         if [ $RANK = 1 ]; then until [ -e {ready} ]; do sleep 0.1; done; exit 3; fi\n  \
+         trap 'echo saved >first; exit 0' TERM; touch {ready}\n  while :; do sleep 0.1; done\n",
+        ready = ground.shared().join("ready").display()
+    );
+    let id = submit_file(&laptop.join("project"), &kube.state, "job.yaml", &spec);
+    let job = settled(&kube.state, &id);
+    assert_eq!(of_attempts(&job, "outcome"), [exited(3)], "{job:#}");
+    assert_eq!(job["files"]["outputs_note"], "not kept: \"absent\" (it does not exist)");
+    let results = fetch(&laptop, &kube.state, &id);
+    let content = ["out/0", "out/1", "out/both", "first"].map(|name| text(&results.join(name)));
+    assert_eq!(content, ["0", "1", "0", "saved"]);
+}
+
+/// Lets a job write a file and exit while its peer is dead, calls `meanwhile` with the name of its pod, and starts the
+/// peer again. Returns the job once it has settled.
+fn ends_without_its_peer(ground: &Ground, kube: &mut Peer, meanwhile: impl FnOnce(&str)) -> Value {
+    let go = ground.shared().join("go");
+    let spec =
+        format!("workdir: .\nrun: until [ -e {} ]; do sleep 0.1; done; echo late >new\n", go.display());
+    let id = submit_file(&ground.folder("laptop/project"), &kube.state, "job.yaml", &spec);
+    in_state(&kube.state, &id, &["running"]);
+    kube.kill();
+    fs::write(&go, "").expect("written");
+    let pod = kubectl(&["get", "pods", "-o", "name"]).expect("its pod");
+    let ended = ["exec", pod.trim(), "-c", "main", "--", "/bin/sh", "-c", "[ -s /dev/termination-log ]"];
+    until("the guard has seen the exit", || kubectl(&ended));
+    meanwhile(pod.trim());
+    kube.spawn(None);
+    let job = settled(&kube.state, &id);
+    assert_eq!(of_attempts(&job, "outcome"), [exited(0)], "it ran once: {job:#}");
+    job
+}
+
+pub fn a_pod_keeps_its_outputs_until_its_peer_is_back() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (mut kube, laptop) = peer_and_laptop(&ground);
+    let job = ends_without_its_peer(&ground, &mut kube, |_| {});
+    let results = fetch(&laptop, &kube.state, job["id"].as_str().expect("an id"));
+    assert_eq!(text(&results.join("new")), "late");
+    assert!(!results.join("job.yaml").exists(), "it did not change");
+}
+
+pub fn outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (mut kube, _) = peer_and_laptop(&ground);
+    let job =
+        ends_without_its_peer(&ground, &mut kube, |pod| drop(kubectl(&["delete", pod]).expect("deleted")));
+    assert_eq!(job["files"]["outputs_note"], "the pod ended before its outputs were stored at the peer");
+}
