@@ -7,6 +7,7 @@ use serde_json::json;
 use starling_base::{JobId, TreeId};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{ErrorBody, JobDocument, JobList, OutputList, OutputsState, size_words};
+use starling_data::ErrorKind;
 use starling_host::say;
 
 use super::args::GetArgs;
@@ -55,8 +56,13 @@ async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetc
     let listing = format!("/v1/jobs/{}/outputs?limit=1", job.id);
     let OutputList { tree, .. } = asking.client.get(&listing).await.map_err(older_peer)?;
     let remote = asking.client.trees(&format!("/v1/jobs/{}/trees", job.id))?;
-    let meter = progress::meter(format!("downloading {}", job.id.short()));
-    let (manifest, received) = remote.download(tree, folder, meter).await?;
+    let download =
+        || remote.download(tree, folder, progress::meter(format!("downloading {}", job.id.short())));
+    let (manifest, received) = match download().await {
+        // The holder now knows that its copy is damaged, so the second try reads another.
+        Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
+        first => first?,
+    };
     Ok(Fetched {
         id: job.id,
         folder: folder.display().to_string(),

@@ -353,7 +353,11 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
         return Ok(with_upload(Reply::new(&why, jobs::why_text(asking, &why)).with_code(code), &job));
     }
     let keyed = after.key.is_some();
-    let taken = match post_job(asking, &mut job, after.key).await.map_err(Failure::from) {
+    let taken = match post_job(asking, &mut job, after.key)
+        .await
+        .map_err(upload::older_peer)
+        .map_err(Failure::from)
+    {
         Err(failure) if failure.code() == exit::UNKNOWN && !keyed => {
             let error = ErrorBody { hint: MAY_BE_THERE.into(), ..failure.document().error };
             return Err(ClientFailure::Api(504, error).into());

@@ -10,7 +10,7 @@ use starling_base::{Bytes, TreeId};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
-use starling_data::{Limits, Scan, SkipReason, Skipped, UploadOptions};
+use starling_data::{ErrorKind, Limits, Scan, SkipReason, Skipped, UploadOptions};
 use starling_host::say;
 use starling_model::files::Tree;
 use starling_model::spec::PlacementSpec;
@@ -128,7 +128,11 @@ impl<'a> Uploader<'a> {
             UploadOptions { implicit: *reason == Reason::Implicit, limits, ..UploadOptions::default() };
         let (path, meter) = (folder.clone(), progress::meter("reading".into()));
         let scan = tokio::task::spawn_blocking(move || starling_data::scan_upload(&path, &options, meter));
-        let scan = scan.await.map_err(|error| Failure::Io(error.to_string()))??;
+        let scan = scan.await.map_err(|error| Failure::Io(error.to_string()))?;
+        let scan = scan.map_err(|error| match error.kind {
+            ErrorKind::NotFound => Failure::usage(error.message, "workdir is a folder on this machine"),
+            _ => error.into(),
+        })?;
         let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
         let shown = folder.canonicalize().unwrap_or_else(|_| folder.clone()).display().to_string();
         let verb = if self.dry_run { "would upload" } else { "uploading" };
@@ -172,13 +176,14 @@ pub fn invalid(errors: SpecErrors) -> Failure {
     ClientFailure::Api(422, ErrorBody { code: "invalid_spec".into(), message, hint, details }).into()
 }
 
-/// Explains the answer of a peer that has no routes for files.
+/// Explains the answer of a peer that has neither the routes nor the job-file keys for files.
 pub fn older_peer(failure: ClientFailure) -> ClientFailure {
+    let unknown_key = |detail: &String| detail.contains("outputs: unknown key");
     match failure {
-        ClientFailure::Api(_, body) if body.code == "no_route" => {
+        ClientFailure::Api(_, body) if body.code == "no_route" || body.details.iter().any(unknown_key) => {
             let message = "this peer runs an older version, which does not move files".into();
             let hint = "upgrade it, or ask an upgraded peer with --peer".into();
-            ClientFailure::Api(409, ErrorBody { message, hint, ..body })
+            ClientFailure::Api(409, ErrorBody { message, hint, details: Vec::new(), ..body })
         }
         other => other,
     }

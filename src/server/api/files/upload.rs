@@ -29,6 +29,8 @@ use crate::api::{Api, ApiError, ApiResult, resolve};
 const FAILING_FOR: Duration = Duration::from_secs(15);
 /// The search for a job's tree ends after this long, and the job is then submitted anyway.
 const SEARCH_WITHIN: Duration = Duration::from_secs(10);
+/// How long an upload waits for the first report of a member that might store it.
+const REPORTS_WITHIN: Duration = Duration::from_secs(5);
 /// Who is named as having cancelled a job whose code could not be stored.
 const CANCELLED_BY: &str = "the peer that could not store its code";
 
@@ -54,9 +56,18 @@ fn placement(headers: &HeaderMap) -> ApiResult<PlacementSpec> {
 }
 
 /// The first peers that may store a tree, in the order in which the core chooses holders. It is never empty.
-fn candidates(api: &Api, placement: &PlacementSpec, tree: &TreeId) -> ApiResult<Vec<PeerName>> {
-    let view = api.handle.view();
-    let members = holders::candidates(&view, placement, tree, &api.handle.about().name);
+async fn candidates(api: &Api, placement: &PlacementSpec, tree: &TreeId) -> ApiResult<Vec<PeerName>> {
+    let (here, begun) = (api.handle.about().name, Instant::now());
+    let mut view = api.handle.view();
+    // A peer that has just started has not seen any report yet, not even its own.
+    while holders::candidates(&view, placement, tree, &here).is_empty()
+        && view.members.values().any(|member| holders::may_store(member, placement).is_none())
+        && begun.elapsed() < REPORTS_WITHIN
+    {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        view = api.handle.view();
+    }
+    let members = holders::candidates(&view, placement, tree, &here);
     if members.is_empty() {
         let why = "no cluster can store the job's files now: it must be alive, run a version that moves files, and \
                    be within the job's regions and compliance domains";
@@ -68,7 +79,7 @@ fn candidates(api: &Api, placement: &PlacementSpec, tree: &TreeId) -> ApiResult<
 /// `GET /v1/uploads`
 pub async fn limits(State(api): State<Api>, headers: HeaderMap) -> ApiResult<Json<UploadLimitsDocument>> {
     // The tree only decides the order of the candidates.
-    candidates(&api, &placement(&headers)?, &TreeId::from_bytes([0; 32]))?;
+    candidates(&api, &placement(&headers)?, &TreeId::from_bytes([0; 32])).await?;
     let limits = api.data()?.upload_limits();
     Ok(Json(UploadLimitsDocument { bytes_max: limits.bytes, files_max: limits.files }))
 }
@@ -78,7 +89,7 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
     let route = Route::parse(request.method(), request.uri().path()).ok().filter(Route::writes);
     let wanted = "path: give a tree id of 64 hexadecimal digits, and then offer or upload";
     let route = route.ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
-    let holder = candidates(&api, &placement(request.headers())?, &route.tree)?.swap_remove(0);
+    let holder = candidates(&api, &placement(request.headers())?, &route.tree).await?.swap_remove(0);
     let here = holder == api.handle.about().name;
     let work = move |data: starling_runtime::data::DataService| async move {
         let response = match here {
@@ -95,7 +106,7 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
 /// Refuses a job whose code was never uploaded, before it gets a record or uses up its idempotency key.
 pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     let Some(&code) = spec.code() else { return Ok(()) };
-    let (data, peers) = (api.data()?, candidates(api, &spec.placement, &code.id)?);
+    let (data, peers) = (api.data()?, candidates(api, &spec.placement, &code.id).await?);
     let search = data.runtime().clone().spawn(async move { Location::among(&data, code.id, &peers).await });
     match tokio::time::timeout(SEARCH_WITHIN, AbortOnDropHandle::new(search)).await {
         Ok(Ok(Ok(Location::Here(hold)))) if (hold.files(), hold.bytes()) != (code.files, code.bytes.0) => {
