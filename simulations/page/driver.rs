@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 /// Failure bound of a wait.
-const LONG: Duration = Duration::from_secs(40);
+pub const LONG: Duration = Duration::from_secs(40);
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 /// A session in a browser of its own. Dropping it ends both processes.
@@ -183,6 +183,11 @@ impl Browser {
         self.devtools("Emulation.setDeviceMetricsOverride", metrics);
         let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": colours }] });
         self.devtools("Emulation.setEmulatedMedia", media);
+    }
+
+    /// Saves downloads in this folder from now on.
+    pub fn download_into(&self, folder: &Path) {
+        self.devtools("Browser.setDownloadBehavior", json!({ "behavior": "allow", "downloadPath": folder }));
     }
 
     /// Writes what is seen to a file.

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "starts real processes and bounds real time")]
 
 mod driver;
+mod outputs;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -108,6 +109,7 @@ fn the_page_shows_a_live_mesh_and_acts_on_it() {
     keyboard(&scene);
     let job = a_job_moves_without_reload(&scene);
     logs_and_cancel(&scene, &job);
+    outputs::are_listed_and_downloaded(&scene);
     let touched = jobs_at_the_third(&scene);
     a_peer_is_lost(&mut scene, &touched);
     nothing_else_happened(&scene);
@@ -379,7 +381,7 @@ fn nothing_else_happened(scene: &Scene) {
         if message["message"]["method"] == "Network.requestWillBeSent" {
             let url = message["message"]["params"]["request"]["url"].as_str().unwrap_or_default();
             asked += 1;
-            let own = url.starts_with(&format!("{}/", scene.origin));
+            let own = url.trim_start_matches("blob:").starts_with(&format!("{}/", scene.origin));
             // The browser's own first tab is none of the page's doing.
             let browsers = ["data:", "about:", "chrome:"].iter().any(|scheme| url.starts_with(scheme));
             assert!(own || browsers, "asked {url}");

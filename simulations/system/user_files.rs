@@ -10,7 +10,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::harness::*;
-use super::mesh::{Mesh, Plan, SmallDisk};
+use super::mesh::{Mesh, PeerProcess, Plan, SmallDisk};
 use super::project;
 
 /// Runs `starling ARGS` in a folder.
@@ -92,15 +92,21 @@ fn noise(len: usize) -> Vec<u8> {
     std::iter::successors(Some(1), next).map(|x| (x >> 56) as u8).take(len).collect()
 }
 
-/// Whether some file below a folder contains this text.
-fn on_disk(folder: &Path, marker: &str) -> bool {
-    fs::read_dir(folder).into_iter().flatten().flatten().any(|entry| match entry.file_type() {
-        Ok(kind) if kind.is_dir() => on_disk(&entry.path(), marker),
-        Ok(kind) if kind.is_file() => {
-            String::from_utf8_lossy(&fs::read(entry.path()).unwrap_or_default()).contains(marker)
+/// The files below a folder that contain this text.
+fn files_with(folder: &Path, marker: &str) -> Vec<PathBuf> {
+    let found = |entry: fs::DirEntry| match (entry.file_type(), entry.path()) {
+        (Ok(kind), path) if kind.is_dir() => files_with(&path, marker),
+        (Ok(kind), path) if kind.is_file() => {
+            let has = String::from_utf8_lossy(&fs::read(&path).unwrap_or_default()).contains(marker);
+            has.then_some(path).into_iter().collect()
         }
-        _ => false,
-    })
+        _ => Vec::new(),
+    };
+    fs::read_dir(folder).into_iter().flatten().flatten().flat_map(found).collect()
+}
+
+fn on_disk(folder: &Path, marker: &str) -> bool {
+    !files_with(folder, marker).is_empty()
 }
 
 #[test]
@@ -174,6 +180,7 @@ fn get_says_why_there_is_nothing_to_download() {
         let (got, results) = user.get(&id_of(&user.run(&format!("--json run {line}")).ok()));
         assert!(got.code == code && got.out.contains(part) && !results.exists(), "{line}: {got:?}");
     }
+    assert_eq!(user.run("run --workdir missing -- true").code, 2);
     for path in ["../up", "/etc", "*.pt"] {
         assert_eq!(user.run(&format!("run --output {path} -- true")).code, 2, "{path}");
     }
@@ -330,4 +337,59 @@ fn a_submit_whose_second_copy_fails_is_an_error_and_no_job_runs() {
     }
     let id = id_of(&user.run("--json jobs").ok());
     assert_eq!(in_state(user.state(), &id, &["cancelled"])["attempts"], json!([]));
+}
+
+#[test]
+fn get_passes_over_a_corrupt_copy() {
+    let user = User::of(Mesh::start(["alpha", "beta"].map(Plan::new)));
+    user.write("run.sh", "printf 'precious %s' result >out");
+    let id = id_of(&user.run("--json run --wait -- sh run.sh").ok());
+    let copies = files_with(&user.state().join("trees"), "precious result");
+    assert!(!copies.is_empty());
+    for path in copies {
+        let mut bytes = fs::read(&path).expect("read");
+        let at = bytes.windows(8).position(|word| word == b"precious").expect("the text");
+        bytes[at] ^= 1;
+        fs::remove_file(&path).expect("removed");
+        fs::write(&path, bytes).expect("written");
+    }
+    let (got, results) = user.get(&id);
+    got.ok();
+    assert_eq!(text(results.join("out")), "precious result");
+}
+
+#[test]
+fn a_peer_takes_an_upload_as_soon_as_it_answers() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let project = folder.path().join("project");
+    project::write(&project);
+    let peer = PeerProcess::start(folder.path(), Plan::new("alpha"), None);
+    cli_in(&project, &peer.state, &["run", "--workdir", ".", "--", "true"]).ok();
+}
+
+#[test]
+fn a_peer_of_the_release_runs_scripts_as_before() {
+    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
+        println!(
+            "not tried: a peer of the release: set STARLING_PREVIOUS to the output of deploy/build-baseline"
+        );
+        return;
+    };
+    let mut user = User::of(Mesh::start([Plan { binary: release, ..Plan::new("alpha") }]));
+    user.write("note.txt", "in place");
+    user.write("job.sbatch", "#!/bin/sh\ncat note.txt\n");
+    for line in ["run --workdir . -- true", "run --output out -- true"] {
+        let refused = user.run(line);
+        assert!(refused.code == 5 && refused.err.contains("older version"), "{refused:?}");
+    }
+    // An upgraded peer accepts the upload, but half of the record's replicas could not read such a job.
+    let token = user.mesh.peers[0].token();
+    let upgraded = PeerProcess::start(user.mesh.folder.path(), Plan::new("beta"), Some(&token));
+    user.mesh.peers.push(upgraded);
+    user.mesh.agree();
+    for peer in &user.mesh.peers {
+        let done = cli_in(&user.folder, &peer.state, &["--json", "submit", "--wait", "job.sbatch"]).ok();
+        assert!(done.err.contains("submitted without its folder"), "{done:?}");
+        assert_eq!(user.run(&format!("logs {}", id_of(&done))).ok().out, "in place\n");
+    }
 }
