@@ -97,8 +97,9 @@ impl<'a> Uploader<'a> {
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination).await {
                 Ok(uploaded) => Some(uploaded),
-                Err(failure @ Failure::Client(ClientFailure::Unreachable(..))) => return Err(failure),
-                Err(failure) if reason == Reason::Named => return Err(failure),
+                Err(failure) if reason == Reason::Named || blocks_the_submit(&failure) => {
+                    return Err(failure);
+                }
                 Err(failure) => {
                     warn_not_uploaded(&failure.to_string());
                     None
@@ -154,6 +155,12 @@ impl<'a> Uploader<'a> {
         let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());
         Ok(Uploaded { folder: shown, tree: scan.id(), files, bytes, sent_bytes, skipped, skipped_count })
     }
+}
+
+/// Whether the peer cannot be asked at all, so that a submit without the folder would fail too.
+fn blocks_the_submit(failure: &Failure) -> bool {
+    use ClientFailure::{Api, Unreachable, Untrusted};
+    matches!(failure, Failure::Client(Unreachable(..) | Untrusted(..) | Api(401 | 403, _)))
 }
 
 fn limits_of(placement: &PlacementSpec) -> [String; 2] {
