@@ -170,7 +170,7 @@ fn the_container_file_copies_what_is_there_and_runs_as_nobody() {
     assert_eq!(env, format!("PATH={} STARLING_STATE={}", bin.display(), volume.display()));
     let Command::Up(up) = cli.command else { panic!("{line:?} starts no peer") };
     let port = up.listen.expect("it listens").port();
-    assert_eq!(last("EXPOSE"), Some(format!("{port}/udp").as_str()));
+    assert_eq!(last("EXPOSE"), Some(format!("{port}/udp {port}/tcp").as_str()));
     // It is built with the compiler that the manifest asks for.
     let manifest = read("Cargo.toml");
     let rust =

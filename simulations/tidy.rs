@@ -156,7 +156,8 @@ fn report(what: &str, wrong: Vec<String>) {
 fn the_core_is_a_function() {
     let banned =
         ["tokio", "std::fs", "std::net::Tcp", "std::net::Udp", "std::thread", "std::process", "std::env"];
-    let clocks = ["std::time::Instant", "SystemTime", ".await", "async "];
+    // `.await` needs an `async` around it.
+    let clocks = ["std::time::Instant", "SystemTime", "async "];
     let mut wrong = Vec::new();
     for source in sources().iter().filter(|s| PURE.contains(&member(&s.path)) && !is_test(&s.path)) {
         for word in banned.iter().chain(&clocks) {

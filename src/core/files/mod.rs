@@ -31,6 +31,8 @@ use crate::register::proposer::{OpResult, Task};
 const GUESSES_MAX: usize = 16;
 /// A cluster that is not in the view so long after it ran a job was removed, and has not merely just joined.
 const MEMBERS_KNOWN_AFTER: Span = Span::secs(60);
+/// A job whose code has made no progress towards its holders for this long was never acknowledged, and fails.
+const UPLOAD_WAITS: Span = Span::secs(3_600);
 
 /// What a register operation of this subsystem is for.
 #[derive(Debug, Clone, Copy)]
@@ -132,6 +134,17 @@ pub(crate) fn hint_holders(cx: &mut Context, record: &JobRecord, ending: bool) {
     let peers: BTreeSet<&PeerName> = concerned.map(|(_, copy)| &copy.holder.peer).collect();
     for peer in peers {
         hint(cx, peer, record, ending);
+    }
+}
+
+/// The owner's part while a job's code is on too few disks, `waited` after the record last changed. The submitting peer may
+/// have died, so the owner reminds the holders.
+pub(crate) fn chase_code(cx: &mut Context, record: &JobRecord, waited: Span) {
+    if waited >= UPLOAD_WAITS {
+        let change = Change::Files(FilesChange::Abandon { at: cx.now.wall });
+        cx.propose(&record.birth, Task::Job(change), Purpose::OwnerRead);
+    } else if waited > Span::ZERO {
+        hint_holders(cx, record, false);
     }
 }
 

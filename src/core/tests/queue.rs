@@ -19,6 +19,7 @@ use starling_protocol::{Input, Message};
 use crate::Peer;
 use crate::testing::{config, name, spec};
 
+mod files;
 mod grants;
 mod groups;
 mod places;
@@ -57,6 +58,8 @@ struct Mesh {
     claims: u64,
     /// What a GPU hour costs, of those that ask for something.
     prices: BTreeMap<PeerName, u64>,
+    /// Commands for the data services that no test has answered yet.
+    data: Vec<(PeerName, starling_protocol::data::DataCommand)>,
 }
 
 fn nodes(gpus: u32) -> Vec<NodeCapacity> {
@@ -95,6 +98,7 @@ impl Mesh {
             unheard: BTreeSet::new(),
             claims: 0,
             prices: BTreeMap::new(),
+            data: Vec::new(),
         };
         let mut first = Vec::new();
         for (n, (peer, gpus)) in sizes.iter().enumerate() {
@@ -195,6 +199,7 @@ impl Mesh {
                     self.lines.push_back((peer.clone(), to, message));
                 }
                 Output::Reply { token, response } => drop(self.replies.insert(token, response)),
+                Output::Data(command) => self.data.push((peer.clone(), command)),
                 Output::Report { queue, contact } => site.told = (Some(queue), contact),
                 Output::Backend(BackendCommand::Start(start)) if !self.gpus.contains_key(&start.key) => {
                     site.runs.insert(start.key, (wall, None));

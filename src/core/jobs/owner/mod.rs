@@ -14,7 +14,6 @@ use crate::{context, files};
 use claims::{Laid, Offer, Strikes};
 use lease_expiry::Observed;
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
-use starling_model::files::FilesChange;
 use starling_model::record::Change;
 use starling_model::trace::{self, SpanNote};
 use starling_model::{JobRecord, JobState, Placement};
@@ -37,8 +36,6 @@ const READ_EVERY: Span = Span::secs(30);
 const READ_EVERY_PLACED: Span = Span::secs(5);
 /// A job that moves waits so long for the cluster it shall move to; then it runs anywhere.
 const MOVE_WAITS: Span = Span::secs(60);
-/// A job whose code has made no progress towards its holders for this long was never acknowledged, and fails.
-const UPLOAD_WAITS: Span = Span::secs(3_600);
 
 #[derive(Debug, Default)]
 pub(crate) struct Driven {
@@ -316,16 +313,10 @@ impl Peer {
         }
     }
 
-    /// The code is not on enough disks yet. The submitting peer may have died, so the owner reminds the holders.
     fn drive_upload(&mut self, job: JobId, record: &JobRecord) {
         let now = self.now.mono;
         let waited = now.since(self.owner.waits_since(&job, record, now));
-        if waited >= UPLOAD_WAITS {
-            let change = Change::Files(FilesChange::Abandon { at: self.now.wall });
-            self.propose(Origin::Job(record.birth.clone()), Task::Job(change), Purpose::OwnerRead, PATIENCE);
-        } else if waited >= CLAIM_EVERY {
-            self.with(|_, cx| files::hint_holders(cx, record, false));
-        }
+        self.with(|_, cx| files::chase_code(cx, record, waited));
         self.drive_at(job, now + waited.max(CLAIM_EVERY).min(READ_EVERY));
     }
 

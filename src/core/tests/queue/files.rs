@@ -1,0 +1,92 @@
+//! Jobs with files in a small mesh: the cases that the simulator does not reach.
+
+use starling_base::TreeId;
+use starling_model::JobState;
+use starling_model::files::{FilesSpec, Role, Tree, WIRE_FILES};
+use starling_protocol::api::ClientError;
+use starling_protocol::data::{DataCommand, DataEvent};
+
+use super::*;
+
+const CODE: Tree = Tree { id: TreeId::from_bytes([7; 32]), files: 1, bytes: Bytes(1) };
+
+fn with_code() -> JobSpec {
+    JobSpec { files: Some(FilesSpec { code: Some(CODE), outputs: Vec::new() }), ..job(1, 50) }
+}
+
+impl Mesh {
+    /// Answers the fetches that were asked for so far, and returns the peers that asked.
+    fn end_fetches(&mut self, problem: Option<&str>) -> Vec<PeerName> {
+        let mut asked = Vec::new();
+        for (peer, command) in std::mem::take(&mut self.data) {
+            if let DataCommand::Fetch { tree, .. } = command {
+                self.input(&peer, Input::Data(DataEvent::Fetched { tree, problem: problem.map(Into::into) }));
+                asked.push(peer);
+            }
+        }
+        self.run(Span::secs(3));
+        asked
+    }
+
+    fn holders(&mut self, job: JobId) -> Vec<PeerName> {
+        let record = self.get("a", job);
+        record.files.tree(Role::Code).unwrap().holders().map(|home| home.peer.clone()).collect()
+    }
+}
+
+#[test]
+fn a_damaged_copy_is_fetched_again_and_stops_counting_if_that_fails() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+    let job = mesh.submit("a", with_code());
+    mesh.run(Span::secs(3));
+    assert_eq!(mesh.get("a", job).state, JobState::Pending);
+    mesh.end_fetches(None);
+    assert_eq!(
+        (mesh.get("a", job).state, mesh.holders(job)),
+        (JobState::Running, vec![name("a"), name("b")])
+    );
+    mesh.input(&name("b"), Input::Data(DataEvent::Damaged(CODE.id)));
+    mesh.settle();
+    assert_eq!(mesh.end_fetches(Some("no source")), [name("b")]);
+    assert_eq!(mesh.holders(job), [name("a")]);
+    assert_eq!(mesh.end_fetches(None), [name("b")]);
+    assert_eq!(mesh.holders(job), [name("a"), name("b")]);
+}
+
+#[test]
+fn a_job_whose_code_never_arrives_fails_without_running() {
+    let mut mesh = Mesh::new(&[("a", 1)]);
+    let job = mesh.submit("a", with_code());
+    mesh.run(Span::secs(3_500));
+    assert_eq!(mesh.get("a", job).state, JobState::Pending);
+    mesh.run(Span::secs(200));
+    let record = mesh.get("a", job);
+    assert_eq!((record.state, record.attempts.len()), (JobState::Failed, 0), "{}", record.reason);
+}
+
+#[test]
+fn a_mesh_of_older_peers_refuses_a_job_with_files() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1)]);
+    mesh.wire = WIRE_FILES - 1;
+    mesh.tell_views();
+    let answer = mesh.ask("a", ClientRequest::Submit { spec: Box::new(with_code()), key: None });
+    let ClientResponse::Error(error @ ClientError::FitsNowhere { .. }) = answer else { panic!("{answer:?}") };
+    assert!(error.to_string().contains("upgrade it"), "{error}");
+}
+
+#[test]
+fn outputs_are_given_up_when_their_cluster_is_removed() {
+    let mut mesh = Mesh::new(&[("a", 0), ("b", 0), ("c", 1)]);
+    let job = mesh.submit("a", with_code());
+    mesh.end_fetches(None);
+    mesh.finish(job);
+    mesh.run(Span::secs(120));
+    let record = mesh.get("a", job);
+    assert_eq!((record.state, record.files.copying_outputs()), (JobState::Succeeded, true));
+    assert_eq!(mesh.running("c"), 0, "the GPU is free while the outputs are collected");
+    mesh.sites.remove(&name("c"));
+    mesh.run(Span::secs(120));
+    let record = mesh.get("a", job);
+    assert_eq!((record.state, record.files.copying_outputs()), (JobState::Succeeded, false));
+    assert!(record.files.outputs_note.unwrap().starts_with("c left the mesh"));
+}
