@@ -185,7 +185,7 @@ impl FilesDocument {
             Some(format!("they are only on {names}, which cannot be reached now"))
         } else if record.files.collecting.is_some() {
             let slow = ended_ms_ago > COLLECTED_WITHIN_MS;
-            slow.then(|| format!("{names} has not stored them yet; if its disk was replaced, they are lost"))
+            slow.then(|| format!("{names} is still storing them"))
         } else {
             let copies =
                 self.outputs.iter().filter(|stored| !stored.durable).flat_map(|stored| &stored.copies);
