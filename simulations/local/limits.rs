@@ -1,4 +1,4 @@
-//! Bounded logs, full disks, containers, and jobs that cannot be.
+//! Tests the local backend with bounded logs, full disks, containers, and jobs that cannot be run.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

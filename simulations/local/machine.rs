@@ -1,4 +1,4 @@
-//! A machine of its own for each test.
+//! A fixture that gives each test its own machine: a separate instance of the local backend.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The local backend with real guards and real programs. A test target of its own, since guards need the binary.
+//! Tests the local backend with real guards (attempt supervisors) and real programs. This is a separate test target
+//! because guards need the `starling` binary.
 #![allow(missing_docs, reason = "a test target")]
 
 mod limits;

@@ -1,4 +1,5 @@
-//! Guards whose loop stands still while something happens. A pipe in the place of a file stands for a file system that hangs.
+//! Tests guards whose main loop is blocked while something happens. A named pipe in place of a file simulates a file
+//! system that hangs.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! A job is told to save its progress: by which signal, by its own command, how long before its limit.
+//! Tests how a job is told to save its progress: which signal it gets, when its own command runs, and how long before
+//! its time limit it is warned.
 
 use starling::backends::Backend;
 use starling::backends::conformance::{

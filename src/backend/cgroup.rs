@@ -1,4 +1,5 @@
-//! An attempt's own cgroup (version 2), where the system lets us make one: the surest way to end a whole tree.
+//! Gives an attempt its own cgroup (version 2) where the system allows it. A cgroup is the most reliable way to kill a
+//! whole process tree.
 
 use std::fs;
 use std::path::{Path, PathBuf};

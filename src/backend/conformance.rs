@@ -1,6 +1,6 @@
-//! What every backend must do, as tests that run against any of them.
+//! The conformance suite: tests that every backend must pass.
 //!
-//! `lifecycle` and `adoption` need a backend only; `programs` needs one that runs real programs.
+//! `lifecycle` and `adoption` work with any backend; `programs` needs one that runs real programs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

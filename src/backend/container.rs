@@ -1,4 +1,4 @@
-//! Attempts that are images: podman or docker, whichever is installed.
+//! Runs attempts from container images with podman or docker, whichever is installed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

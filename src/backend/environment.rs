@@ -1,4 +1,5 @@
-//! What a job sees: its command line and its environment, one per rank. Pure, but for looking at paths, and a container's folder for checkpoints.
+//! Builds the command line and environment variables for each rank of a job. The functions are pure, except that they
+//! inspect paths and create a container's checkpoint folder.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};

@@ -1,4 +1,5 @@
-//! A backend that runs nothing: attempts start at once and end when they are told to. For other parts' tests.
+//! A fake backend for the tests of other components. It runs nothing: attempts start at once and end when the test says
+//! so.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,8 +1,9 @@
-//! An attempt's folder: what lies where, and how it is written.
+//! Defines the files in an attempt's folder and how they are written.
 //!
-//! The folder is the only thing that the peer and the guard share, so that either may die and be started
-//! again: every file appears whole (written aside and renamed), and what decides (the claim of the name, the
-//! taken token, the end) is on disk before anyone acts on it.
+//! The folder is the only state that the peer and the guard (the attempt's supervisor) share, so either may crash and
+//! be restarted. Every file appears atomically: it is written under another name and then renamed. Each decision
+//! (claiming the attempt's name, taking the token that allows it to run, recording its end) is on disk before anyone
+//! acts on it.
 // tidy: long because what lies in the folder is one agreement of peer and guard
 
 use std::fs::{self, File, OpenOptions};

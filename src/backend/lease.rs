@@ -1,4 +1,5 @@
-//! A contact's last counted renewal, as the peer shows it to guards: in space that it has already.
+//! Publishes the last confirmed ("counted") renewal of the cluster's lease ("contact") in a file that guards read. The
+//! file is overwritten in place, so a renewal needs no new disk space.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};

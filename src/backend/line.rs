@@ -1,7 +1,9 @@
-//! The TCP line on which guards ask how long their attempts may live and say what became of them.
+//! Serves the TCP connections ("lines") on which guards ask how long their attempts may run and report what became of
+//! them.
 //!
-//! One connection per guard, kept open: the peer can say "ask me" at any time (a stop, a new binding), and the
-//! guard asks by itself a few times per grace. Whoever does not know an attempt's secret gets no answer.
+//! Each guard keeps one connection open. The guard asks a few times per grace period, and the peer can prompt it to ask
+//! at any time, such as after a stop request or a new binding to a lease. A caller that does not know the attempt's
+//! secret gets no answer.
 
 use std::io;
 use std::net::SocketAddr;

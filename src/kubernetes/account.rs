@@ -1,4 +1,5 @@
-//! Who asks the API server: the user of a kubeconfig or the account of this pod, and what to do where it gets no answer.
+//! Loads the credentials for the API server, from a kubeconfig or from this pod's service account, and explains what to
+//! do when a call with them fails.
 
 use std::error::Error;
 use std::time::Duration;

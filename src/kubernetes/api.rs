@@ -1,7 +1,8 @@
-//! Calls to the API server: bounded in time, size and number, paced, and honest about what an answer proves.
+//! Makes rate-limited calls to the API server, bounded in time, size and number.
 //!
-//! Configuration, identity and TLS are kube's. The rest is done here, because what matters is what may be
-//! concluded: a 404 counts as "is not there" only as the server's own `Status` about this very name.
+//! The `kube` crate provides configuration, identity and TLS. The rest is done here, because it matters exactly what a
+//! response proves: a 404 means that an object does not exist only if it is the server's own `Status` for that very
+//! name.
 
 use std::path::PathBuf;
 use std::sync::Mutex;

@@ -1,10 +1,12 @@
-//! Giving back an attempt that has no guard and has not been seen to begin.
+//! Gives an attempt back to the mesh when it has no guard and has not been seen to start.
 //!
-//! A guard asks before it runs anything, so its right to run is taken back at the peer's own disk, and that is all.
-//! Without one, whoever lets pods come gives that right: it is taken, durably, before the Job is released, and from
-//! then on pods may run that nobody here has seen. So nothing is given back while Kubernetes' answers are old; then
-//! its Job is stopped from making pods; and only when its controller has said that it makes none, and two lists in
-//! a row have none that could run, has it ended. What ran meanwhile began, and goes the way of what begins.
+//! A guard asks before it runs anything, so revoking a guarded attempt's right to run takes only a write to the peer's
+//! disk. Without a guard, allowing pods to be created grants that right. It is recorded durably before the Job is
+//! released, and from then on pods may be running that the peer has not seen.
+//!
+//! Nothing is therefore given back while the view of Kubernetes is stale. Once it is fresh, the Job is stopped from
+//! creating pods. The attempt has ended only when the Job controller confirms that it creates none, and two consecutive
+//! lists show no pod that could run. An attempt that ran in the meantime is treated like any other that has started.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! The book alone: what is given back without a guard, and what is not.
+//! Tests, on the reconciler (`Keeper`) alone, which attempts without a guard are given back to the mesh and which are
+//! not.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What is concluded of what Kubernetes says, and what is not.
+//! Derives an attempt's outcome from Job and Pod status, and leaves it open where that status proves nothing.
 // tidy: long because all that is concluded of an attempt is to be read in one place
 
 use starling_backend::files::{Ended, write_json};

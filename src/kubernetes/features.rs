@@ -1,8 +1,10 @@
-//! What the cluster has for gangs and queues, which may come and go: asked for at the start and again and again.
+//! Detects the cluster's add-ons for gang scheduling and queueing. They can be installed or removed at any time, so
+//! they are probed at startup and repeatedly afterwards.
 //!
-//! What is there is used, and what is not is done without. While it is not known, whatever would use it waits: a job
-//! that is made beside Kueue takes what Kueue's quota keeps for others. That something is not there is believed when
-//! two answers in a row say so, since servers say it of what they have not loaded yet.
+//! The backend uses an add-on that is present and does without one that is absent. While that is unknown, work that
+//! would use the add-on waits, because a Job that bypasses Kueue takes capacity that Kueue's quota keeps for others. An
+//! add-on counts as absent only after two consecutive answers say so, since servers also say that of what they have not
+//! loaded yet.
 
 use hyper::Method;
 use serde::Deserialize;

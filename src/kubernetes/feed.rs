@@ -1,7 +1,8 @@
-//! One watch per kind: listed once, then followed, with resume from the last version.
+//! Keeps one watch per kind of object: it lists the objects once and then follows changes from the last resource
+//! version.
 //!
-//! A watch that breaks is no lost cluster: it goes on where it was. Only "410 Gone" makes it list again. A list that
-//! is suddenly empty is not believed before a second one says the same.
+//! A broken watch does not mean that the cluster is lost, and it resumes where it stopped. Only "410 Gone" causes a new
+//! list. A list that is suddenly empty is believed only when a second one agrees.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

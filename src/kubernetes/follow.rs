@@ -1,7 +1,7 @@
-//! Follows the output of an attempt's containers into its folder.
+//! Streams the output of an attempt's containers into the attempt's folder.
 //!
-//! Kubernetes keeps standard output and errors as one stream, and so does the file. Each line comes with its time, by
-//! which a broken connection goes on where it was.
+//! Kubernetes merges standard output and standard error into one stream, and so does the file. Each line comes with a
+//! timestamp, which lets a broken connection resume where it stopped.
 
 use std::fs;
 use std::path::{Path, PathBuf};

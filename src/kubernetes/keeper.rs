@@ -1,10 +1,13 @@
-//! The peer's book of attempts on a Kubernetes cluster: what was asked for, what guards said, what Kubernetes says.
+//! Reconciles the attempts on a Kubernetes cluster (the "keeper") from what the core requested, what guards reported
+//! and what Kubernetes reports.
 //!
-//! Three voices, in this order of trust. A guard's word is how its part ended. A kubelet's word that a container has
-//! terminated ends a part whose guard did not get to say it. That an object is gone ends nothing: the guard that may
-//! live on is waited for until its last lease has run out. `ends` draws these conclusions; here are the commands, and
-//! the right to run, which is one file that names the pods that have it, written once. All calls block on the disk a
-//! little.
+//! There are three sources of evidence, in decreasing order of trust. A guard's report decides how its part of the
+//! attempt ended. A kubelet's report that a container has terminated ends a part whose guard could not report. The
+//! disappearance of an object ends nothing: the guard may still be alive, so the peer waits until its last lease has
+//! expired.
+//!
+//! `ends` draws these conclusions. This file handles the commands and the right to run, which is a write-once file that
+//! names the pods allowed to run. Every call may block briefly on the disk.
 // tidy: long because every command and every voice changes the same entry of one book
 
 use std::collections::{BTreeMap, VecDeque};

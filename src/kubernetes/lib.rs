@@ -1,11 +1,13 @@
-//! `kubernetes`: a Kubernetes cluster, driven with the rights of one account in one namespace.
+//! The `kubernetes` backend drives a Kubernetes cluster with the rights of one account in one namespace.
 //!
-//! An attempt is a batch/v1 Job named from (job, epoch), so that making it twice is making it once. Its pods' main
-//! container is `starling guard`, put there by an init container; it asks the peer for the right to run, which one
-//! pod per rank gets, ever, whatever the Job controller starts twice; of a gang no rank begins before all are there.
+//! An attempt is a batch/v1 Job whose name derives from the job and its epoch (attempt number), so creating it is
+//! idempotent. The main container of its pods runs the supervisor, `starling guard`, which an init container installs.
+//! The guard asks the peer for the right to run. Only one pod per rank ever gets it, even if the Job controller starts
+//! duplicates, and no rank of a gang starts before all ranks are present.
 //!
-//! One watch per kind says what Kubernetes knows ([`feed`]); guards say the rest over a TCP line (`starling_backend::line`).
-//! What cannot be known is *unknown*, and nothing follows from it (`keeper`, `ends`).
+//! One watch per kind of object supplies what Kubernetes knows ([`feed`]), and guards report the rest over a TCP
+//! connection (`starling_backend::line`). A state that cannot be determined stays *unknown*, and nothing is concluded
+//! from it (`keeper`, `ends`).
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,8 +1,8 @@
-//! From a start command to Kubernetes objects: a Job, a Secret with what the guard is told (without one, the job's
-//! environment), a PodGroup for a gang.
+//! Builds the Kubernetes objects for a start command: a Job, a Secret with the guard's instructions (or with the job's
+//! environment, if there is no guard), and a PodGroup for a gang.
 //!
-//! The Job is made suspended, then the Secret as belonging to it, and only then may pods come. With it all is
-//! collected when the Job goes. What the job's environment holds is in the Secret alone.
+//! The Job is created suspended, the Secret is then created with the Job as its owner, and only then may pods start.
+//! Everything is thus garbage-collected with the Job. The job's environment variables appear only in the Secret.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! What is made of a start command.
+//! Tests the Kubernetes objects that are built from a start command.
 
 use serde_json::{Value, json};
 use starling_backend::conformance::{key, script, start};

@@ -1,4 +1,4 @@
-//! The name of an attempt's Job, and the labels by which an object is ours.
+//! Defines the name of an attempt's Job and the labels that mark an object as belonging to this peer.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! From nodes and pods to what the core's books need: groups of nodes that are alike, what others hold, and where
-//! the attempts of this peer really run.
+//! Converts nodes and pods into what the core's node allocation table ("books") needs: groups of similar nodes, the
+//! resources that other workloads hold, and the nodes on which this peer's attempts actually run.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Nodes, their GPUs, and who holds what.
+//! Tests how nodes are grouped, how their GPUs are read, and how used resources are attributed.
 
 use serde_json::{Value, json};
 use starling_base::{Epoch, JobId};

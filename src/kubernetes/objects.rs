@@ -1,4 +1,5 @@
-//! What is read of Kubernetes objects: only what is needed, and whatever else a server says is tolerated.
+//! Deserializes the fields of Kubernetes objects that the backend needs, and tolerates anything else that a server
+//! sends.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a pod's status says, as typed reasons: why it waits, how it ended, and whether that is proven.
+//! Interprets a pod's status as typed reasons: why the pod is waiting, how it ended, and whether that end is proven.
 
 use starling_backend::files::Ended;
 use starling_model::Outcome;

@@ -1,4 +1,4 @@
-//! Ending an attempt's pods, and taking away what Kubernetes has of it.
+//! Terminates an attempt's pods and deletes its Kubernetes objects.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The loops between the book and the API server.
+//! Runs the background loops that connect the attempt reconciler (`Keeper`) to the API server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Answers without an end: changes of a watch, the output of a container.
+//! Reads the API server's streaming responses: the changes from a watch and the output of a container.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What an attempt's token allows, tried over the real line, TLS and store.
+//! Tests what an attempt's transfer token allows, using a real guard connection, TLS and store.
 
 use std::fs;
 

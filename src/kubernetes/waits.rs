@@ -1,4 +1,4 @@
-//! What an attempt that has not begun may wait for, and when it is given back.
+//! Decides what an attempt that has not started may wait for, and when it is given back to the mesh instead.
 
 use starling_base::{Instant, Span, WallTime};
 use starling_host::clock;

@@ -1,7 +1,7 @@
-//! What jobs write down themselves, and a judge that decides from that alone whether every job ran
-//! once. Starling's own records are not asked: they are what is on trial.
+//! The execution log ("ledger") that jobs write themselves, and a checker that decides from this log alone whether
+//! every job ran once. Starling's own records are not consulted, because they are what is being tested.
 //!
-//! Times are boot-time microseconds, so ledgers of one machine compare and those of several do not.
+//! Times are microseconds since boot, so logs from one machine can be compared and logs from different machines cannot.
 
 mod judge;
 

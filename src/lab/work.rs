@@ -1,4 +1,5 @@
-//! `starling work`: real, small jobs for demo, replay and tests, which note in a ledger what they did.
+//! `starling work` provides small, real jobs for the demo, the replay and tests. They record what they did in an
+//! execution log ("ledger").
 
 mod checkpoint;
 mod train;

@@ -1,4 +1,4 @@
-//! A peer for tests: records in a map, other peers as routers.
+//! A fake peer for tests. It keeps records in a map and represents other peers by their routers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

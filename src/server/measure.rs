@@ -1,5 +1,5 @@
-//! What a peer counts from its own events, for `/metrics`: how long scheduling and starting took, and what happened how
-//! often. Kinds of events are words of this program, so their number is bounded; it is held to a limit all the same.
+//! Derives metrics for `/metrics` from this peer's events: scheduling and start latencies, and a count for each kind of
+//! event. The program defines the kinds, so their number is bounded, but a limit is enforced anyway.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -1,8 +1,9 @@
-//! Traces for a collector: each peer sends the spans that it notes itself, over OTLP's HTTP with protobuf.
+//! Exports traces to an OpenTelemetry collector. Each peer sends the spans that it records itself, using OTLP over HTTP
+//! with protobuf.
 //!
-//! It listens to the peer's own events, which are there anyway, so nothing waits for it: a collector that is slow or away
-//! costs spans, which are counted, never a commit. Ids and times are the mesh's own, so the spans of all peers make one
-//! tree wherever they arrive.
+//! The exporter subscribes to events that the peer emits anyway, so nothing waits for it. A slow or unreachable
+//! collector causes dropped spans, which are counted, and never delays a commit. Ids and times come from the mesh, so
+//! the spans of all peers form one tree wherever they arrive.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

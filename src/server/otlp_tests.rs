@@ -1,4 +1,4 @@
-//! Spans at a collector of the test, which decodes them.
+//! Tests trace export against a test collector that decodes the spans.
 
 use std::sync::Mutex;
 

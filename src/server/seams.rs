@@ -1,4 +1,4 @@
-//! What the surface reads and writes through `model`, in the shape it needs.
+//! Adapts the parsers and reports of `model` to the form that the user-facing code needs.
 
 use starling_client::documents::{boottime_now, wall_now};
 use starling_model::config::Config;

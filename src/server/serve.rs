@@ -1,4 +1,4 @@
-//! Where the API listens: a unix socket, loopback TCP with a token, TLS with a client certificate of
+//! Sets up the API's listeners: a Unix socket, loopback TCP with a token, and TLS with either a client certificate of
 //! the mesh or a token.
 
 use std::io;

@@ -1,4 +1,4 @@
-//! What an answer of slurmrestd says of failures: an HTTP status says little there, `errors` does.
+//! Extracts failures from slurmrestd's responses. The HTTP status says little there, so the `errors` field decides.
 
 use hyper::StatusCode;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Batch jobs that are to be cancelled, and what becomes of a cancel that fails.
+//! Tests the cancellation of batch jobs, including what happens when a cancel request fails.
 
 use super::*;
 

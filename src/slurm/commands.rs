@@ -1,6 +1,6 @@
-//! Slurm by its commands: sbatch, squeue, sinfo, scontrol, scancel.
+//! Drives Slurm through its commands: `sbatch`, `squeue`, `sinfo`, `scontrol` and `scancel`.
 //!
-//! Every command runs in an environment of its own: what of the peer's would reach the job is chosen here.
+//! Every command runs in its own environment, so this file chooses which of the peer's variables can reach the job.
 
 use std::path::PathBuf;
 use std::process::{Output, Stdio};

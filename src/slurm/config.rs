@@ -1,4 +1,4 @@
-//! What the Slurm backend is told, and where its files lie.
+//! Defines the Slurm backend's configuration and the locations of its files.
 
 use starling_base::Leeway;
 

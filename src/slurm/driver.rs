@@ -1,4 +1,4 @@
-//! What is asked of a Slurm cluster, whichever way it is reached: by the commands or by slurmrestd.
+//! Defines the operations on a Slurm cluster, whether it is reached through its commands or through slurmrestd.
 
 use std::fmt;
 use std::path::PathBuf;

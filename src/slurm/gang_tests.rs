@@ -1,4 +1,4 @@
-//! Gangs: their launcher and their nodes' guards end one by one.
+//! Tests gangs (multi-node jobs) whose launcher and per-node guards end at different times.
 
 use starling_backend::files::AttemptDir;
 

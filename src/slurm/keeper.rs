@@ -1,9 +1,10 @@
-//! The peer's book of attempts on a Slurm cluster: what was asked for, what guards said, what Slurm says.
+//! Reconciles the attempts on a Slurm cluster (the "keeper") from what the core requested, what guards reported and
+//! what Slurm reports.
 //!
-//! Three voices, in this order of trust. A guard's `ended` is how it ended. Slurm's own word that a job is over
-//! ends an attempt whose guard did not get to say it, except where only a node was lost: there the guard may live
-//! on, and is waited for until its last lease has run out. That a job is *not in a list* means nothing by itself.
-//! All calls block on the disk a little.
+//! There are three sources of evidence, in decreasing order of trust. A guard's `ended` report decides how the attempt
+//! ended. Slurm's report that a job is over ends an attempt whose guard could not report, unless Slurm merely lost a
+//! node: the guard may then still be alive, so the peer waits until its last lease has expired. A job's *absence from a
+//! list* proves nothing by itself. Every call may block briefly on the disk.
 // tidy: long because every voice changes the same entry of one book
 
 mod cancels;

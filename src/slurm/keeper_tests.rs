@@ -1,4 +1,4 @@
-//! The book against what Slurm may say, without a Slurm.
+//! Tests the attempt reconciler (`Keeper`) against the answers that Slurm may give, without a real Slurm.
 
 use starling_backend::conformance::{key, script, start};
 use starling_base::{PeerName, WallTime};

@@ -1,12 +1,14 @@
-//! `slurm`: a Slurm cluster, driven from a login node with the rights of an ordinary user.
+//! The `slurm` backend drives a Slurm cluster from a login node with the rights of an ordinary user.
 //!
-//! An attempt is a batch job named from (job, epoch). Its batch step is `starling guard`, which starts the job,
-//! once, whatever Slurm does with the batch job: the right to run is a file in the attempt's folder that one
-//! process takes and nobody can take again. So a batch job that was acknowledged and lost, or made twice, or
-//! requeued, never runs an attempt twice. The folder lies on a file system that the nodes share with the peer.
+//! An attempt is a batch job whose name derives from the job and its epoch (attempt number). Its batch step is the
+//! supervisor, `starling guard`, which starts the job at most once, whatever Slurm does with the batch job. The right
+//! to run is a file in the attempt's folder that one process takes and nobody can take again. A batch job that was
+//! acknowledged and lost, submitted twice, or requeued therefore never runs an attempt twice. The folder is on a file
+//! system that the nodes share with the peer.
 //!
-//! Guards ask the peer over a TCP line how long they may live (`starling_backend::line`); one `squeue` per interval, for all jobs,
-//! says what Slurm knows (`keeper`); what cannot be known is *unknown*, and nothing follows from it.
+//! Guards ask the peer over a TCP connection how long they may run (`starling_backend::line`). One `squeue` per
+//! interval, for all jobs, supplies what Slurm knows (`keeper`). A state that cannot be determined stays *unknown*, and
+//! nothing is concluded from it.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

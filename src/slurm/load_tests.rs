@@ -1,4 +1,4 @@
-//! What is asked of Slurm: no more for many jobs than for one, and ever less of one that fails.
+//! Tests the load on Slurm: many jobs cause no more queries than one, and queries back off while Slurm fails.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -1,5 +1,5 @@
-//! From Slurm's nodes and jobs to what the core's books need: groups of nodes, what others hold, and where the
-//! attempts of this peer really run.
+//! Converts Slurm's nodes and jobs into what the core's node allocation table ("books") needs: groups of nodes, the
+//! resources that other workloads hold, and the nodes on which this peer's attempts actually run.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
-//! Slurm's JSON, 22.05 to 25.x, read leniently: what is needed is looked for in every shape that it has had, and
-//! the rest is passed over.
+//! Parses the JSON of Slurm 22.05 to 25.x leniently. Each needed field is accepted in every format that it has had, and
+//! other fields are ignored.
 //!
-//! Numbers are plain, text, or `{"set": true, "infinite": false, "number": N}`; states are a word or a list of
-//! words; an exit code is a raw wait status or an object.
+//! A number may be plain, a string, or `{"set": true, "infinite": false, "number": N}`. A state is a word or a list of
+//! words. An exit code is a raw wait status or an object.
 
 use std::collections::HashMap;
 

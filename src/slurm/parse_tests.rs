@@ -1,4 +1,4 @@
-//! The shapes that Slurm's answers have had.
+//! Tests the parser on the formats that Slurm's answers have had in different versions.
 
 use serde_json::json;
 

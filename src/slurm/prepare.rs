@@ -1,8 +1,8 @@
-//! From a start command to a batch job: the folders of its guards, and what sbatch is told.
+//! Turns a start command into a batch job: it prepares the guards' folders and the input to `sbatch`.
 //!
-//! A job of one node, and a batch script of the user's own (one with `#SBATCH` lines), has one guard, the batch
-//! step itself. A job of several nodes has one more on each node, started by `srun`: each holds the deadline on
-//! its own machine's clock.
+//! A single-node job, or a user's own batch script (one with `#SBATCH` lines), has one guard, which is the batch step
+//! itself. A multi-node job has an additional guard on each node, started by `srun`. Each guard enforces the deadline
+//! on its own machine's clock.
 
 use std::io;
 use std::path::{Path, PathBuf};

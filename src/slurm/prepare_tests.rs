@@ -1,4 +1,4 @@
-//! What sbatch is told for which job.
+//! Tests what is passed to `sbatch` for each kind of job.
 
 use std::collections::BTreeMap;
 

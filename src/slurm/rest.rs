@@ -1,8 +1,8 @@
-//! Slurm by slurmrestd: over its unix socket, or over TCP with a JWT. Where an answer cannot be had, or a job needs
-//! what its API does not say, the commands are used.
+//! Drives Slurm through slurmrestd, over its Unix socket or over TCP with a JWT. It falls back to Slurm's commands when
+//! slurmrestd gives no answer or a job needs something that the API cannot express.
 //!
-//! The newest version that both sides know is taken. An HTTP status says little there: `errors` does. A slurmrestd that
-//! fails is asked ever more seldom.
+//! The newest API version that both sides know is used. Failures are read from the `errors` field, because the HTTP
+//! status says little. Requests back off while slurmrestd fails.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! slurmrestd as it fails: what is asked of it then, and what is concluded.
+//! Tests which requests are sent to a failing slurmrestd, and what is concluded from its answers.
 
 use std::sync::Arc;
 

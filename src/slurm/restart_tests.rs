@@ -1,4 +1,4 @@
-//! What another run of the peer makes of what the one before left.
+//! Tests how a restarted peer recovers from the state that its previous run left.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! What is asked of Slurm seldom, beside its lists, and stays as it last was where there is no answer.
+//! Caches facts that are queried from Slurm only occasionally, in addition to the regular lists. If a query gets no
+//! answer, the last value is kept.
 
 use std::sync::Mutex;
 

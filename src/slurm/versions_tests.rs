@@ -1,5 +1,5 @@
-//! One cluster as each version of Slurm writes it: what is needed is the same in all of them, and no field of a wrong
-//! kind makes an end out of a job that runs.
+//! Tests one cluster as each version of Slurm describes it. The needed values must be the same in all versions, and a
+//! field of the wrong type must never make a running job look ended.
 
 use serde_json::{Map, json};
 

@@ -1,4 +1,4 @@
-//! What the report says when Slurm's lists are empty, of a Slurm that says what it is told to say.
+//! Tests what the cluster's report says when Slurm's lists are empty, using a fake Slurm with scripted answers.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

@@ -1,5 +1,5 @@
-//! An image is pulled before its container is started, under the guard's own eyes: how far that has come is told, and a
-//! stop or the deadline ends it.
+//! Pulls a container image before the container starts. The guard supervises the pull, so it can report progress and
+//! abort the pull on a stop request or at the deadline.
 
 use std::fs::File;
 use std::io::Read;

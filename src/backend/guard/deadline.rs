@@ -1,4 +1,5 @@
-//! When a guarded attempt must be told, and when it must be gone. Pure: time comes in.
+//! Computes from the lease when an attempt must be warned and when it must be killed. The code is pure: the caller
+//! passes in the time.
 
 use starling_base::{Instant, Span};
 

@@ -1,8 +1,8 @@
-//! `starling guard`: stands between the peer and one attempt, and holds the deadline by itself.
+//! `starling guard` supervises one attempt and enforces its deadline independently of the peer.
 //!
-//! A small synchronous process with one loop and one wait, and a `watchdog` beside them. It outlives the peer, lets the attempt live only
-//! while its contact is renewed, ends the whole tree of processes before anyone may think that it has
-//! ended, and leaves on disk how it was.
+//! The guard is a small synchronous process with one loop, one blocking wait, and a `watchdog` thread. It outlives the
+//! peer and lets the attempt run only while the cluster's lease ("contact") is renewed. It kills the whole process tree
+//! before anyone may assume that the attempt has ended, and records the outcome on disk.
 // tidy: long because it is one loop over one state, and each voice that it hears changes it
 
 mod bring;

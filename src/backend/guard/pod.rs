@@ -1,4 +1,5 @@
-//! A guard in a pod shares no folder with its peer: it makes its own of what the peer put into a Secret.
+//! Sets up a guard inside a Kubernetes pod. Such a guard shares no folder with its peer, so it builds its own attempt
+//! folder from what the peer put into a Secret.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -1,9 +1,9 @@
-//! Starting one rank, so that it can never outlive its guard unseen.
+//! Starts one rank of a job so that it can never outlive its guard unnoticed.
 //!
-//! The guard runs this binary once more between itself and the program. That step asks the kernel to kill it
-//! when the guard dies (which survives exec), enters the attempt's cgroup, and only then becomes the program.
-//! It does what would otherwise have to run between fork and exec, where almost nothing is safe. A pipe that
-//! closes on exec tells the guard whether the program could be started.
+//! The guard runs this binary again as an intermediate step. That step asks the kernel to kill it when the guard dies
+//! (a setting that survives exec), enters the attempt's cgroup, and only then executes the program. This work would
+//! otherwise have to run between fork and exec, where almost nothing is safe. A close-on-exec pipe tells the guard
+//! whether the program could be started.
 
 use std::fs::File;
 use std::io::{Read, Write};

@@ -1,10 +1,12 @@
-//! A guard on another machine than its peer's asks it how long its attempt may live.
+//! Lets a guard on another machine ask its peer how long the attempt's lease remains valid.
 //!
-//! The two have no clock in common, so no time of day is compared. The guard notes its own time, asks with a
-//! fresh number, and the peer answers how old the last counted renewal is; counted back from when the question
-//! was *asked*, the renewal is never taken for younger than it is. Asked over a TCP line where one stands, else
-//! through two files in the attempt's folder. Questions and answers on the line carry a MAC under the attempt's
-//! secret, which only this user can read; what is not ours is no answer.
+//! The two machines share no clock, so times of day are never compared. The guard notes its own time and sends a
+//! question with a fresh nonce. The peer answers with the age of the last confirmed ("counted") renewal. The guard
+//! counts that age back from when it *asked*, so it never takes a renewal for more recent than it is.
+//!
+//! The exchange uses a TCP connection ("line") if there is one, and otherwise two files in the attempt's folder.
+//! Messages on the connection carry a MAC keyed with the attempt's secret, which only this user can read. A message
+//! without a valid MAC does not count as an answer.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpStream, ToSocketAddrs};

@@ -1,4 +1,4 @@
-//! Signals that a scheduler or its users send to the guard of an attempt on one of their nodes.
+//! Receives the signals that a cluster's scheduler or its users send to a guard running on one of the cluster's nodes.
 
 use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd};

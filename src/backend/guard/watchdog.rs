@@ -1,5 +1,6 @@
-//! Keeps the deadline while the guard's loop stands still: in a name lookup, on a line to a silent peer, in a file system
-//! that hangs. A thread of its own, which touches none of these, and sleeps until the kill is overdue.
+//! Enforces the deadline while the guard's main loop is blocked, for example in a name lookup, on a connection to a
+//! silent peer, or in a file system that hangs. The watchdog is a separate thread that uses none of these and sleeps
+//! until the kill is overdue.
 
 use std::io;
 use std::os::fd::OwnedFd;

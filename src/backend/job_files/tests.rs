@@ -1,4 +1,4 @@
-//! Staging and collection in front of a backend that runs nothing, with real stores.
+//! Tests staging and output collection with real stores and a backend that runs nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};

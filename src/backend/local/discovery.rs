@@ -1,4 +1,4 @@
-//! What this machine has: CPUs, memory, GPUs (NVML, loaded at run time), a container runtime.
+//! Detects this machine's CPUs, memory, GPUs (through NVML, which is loaded at run time) and container runtime.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

@@ -1,4 +1,4 @@
-//! The peer's book of attempts on this machine. All calls block on the disk a little.
+//! Tracks and reconciles the attempts on this machine (the "keeper"). Every call may block briefly on the disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
-//! `local`: this machine as a cluster.
+//! The `local` backend treats this machine as a cluster.
 //!
-//! Every attempt has a folder and a guard, a process of its own (`guard`), and both outlive the peer: it may
-//! crash, stop or be upgraded while jobs run, and finds them again by their folders. The peer's part is small:
-//! it prepares the folder, starts the guard, passes on renewals and wishes, and reports what it reads there.
+//! Every attempt has a folder and a supervisor process (`guard`), and both outlive the peer. The peer may therefore
+//! crash, stop or be upgraded while jobs run, and it finds them again by their folders. The peer only prepares the
+//! folder, starts the guard, passes on lease renewals and requests, and reports what it reads in the folder.
 
 pub mod discovery;
 mod keeper;

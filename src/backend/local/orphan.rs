@@ -1,4 +1,4 @@
-//! Attempts whose guard died: what is left of them is killed before anyone is told that they ended.
+//! Cleans up attempts whose guard died. Their remaining processes are killed before their end is reported.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Hears of attempts that changed and passes their events on.
+//! Watches for local attempts that have changed and forwards their events.
 
 use std::path::Path;
 use std::sync::Arc;

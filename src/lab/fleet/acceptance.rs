@@ -1,8 +1,9 @@
-//! `starling demo --scenario acceptance`: what one checks before a pool is handed over, on real processes: that it
-//! works, that a tenant keeps to its limit, that urgent work gets room, that its figures are true and an alert would fire, and that its peak is borne.
+//! `starling demo --scenario acceptance` runs, on real processes, the checks that precede the handover of a pool: the
+//! pool works, a tenant stays within its quota, urgent work gets capacity, reported figures are correct, an alert would
+//! fire, and peak load is sustained.
 //!
-//! Each check says what it expects before it looks, and judges by what the jobs themselves wrote and by the clock.
-//! What this build cannot do is named as missing, never counted as held.
+//! Each check states its expectation before it measures, and judges by the jobs' own output and by the clock. A
+//! capability that this build lacks is reported as missing and never counted as passed.
 
 // tidy: long because the checks are read beside one another: what each does, and when it holds
 

@@ -1,4 +1,4 @@
-//! `starling demo`: a mesh of real peers, real jobs, and one peer that is killed half way.
+//! `starling demo` runs real jobs on a mesh of real peers and kills one peer halfway through.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

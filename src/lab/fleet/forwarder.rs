@@ -1,7 +1,9 @@
-//! Datagrams that are lost, late, doubled and out of order between the hosts of a test network, by a seed and without netem.
+//! Drops, delays, duplicates and reorders datagrams between the hosts of a test network, driven by a seed and without
+//! netem.
 //!
-//! A datagram from A to B is taken in by B's double (see `network`), meets its fate, and leaves from A's double: so both
-//! peers see the addresses that they always see. The fate of the nth datagram of a pair follows from the seed alone.
+//! A datagram from A to B is received by B's stand-in namespace (its "double", see `network`), is impaired there, and
+//! is sent on from A's double. Both peers therefore see the usual addresses. What happens to the nth datagram between
+//! two hosts depends only on the seed.
 
 use std::collections::BTreeMap;
 use std::fmt;

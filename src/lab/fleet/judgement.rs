@@ -1,4 +1,4 @@
-//! The end of a demo or replay: what the jobs themselves wrote, beside what the records say.
+//! Summarizes a finished demo or replay by comparing what the jobs themselves wrote with what their records say.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! What a demo or replay shows while it runs: on a terminal a table that redraws, elsewhere a line now and then.
+//! Shows the progress of a demo or replay: a table that is redrawn on a terminal, and an occasional line elsewhere.
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use starling_base::PeerName;

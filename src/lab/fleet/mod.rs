@@ -1,5 +1,5 @@
-//! A mesh of real peers on this machine, for people who try Starling and for tests: started, watched,
-//! broken, stopped.
+//! Starts, monitors, disrupts and stops a mesh of real peers on this machine, for tests and for people who try
+//! Starling.
 #![allow(clippy::disallowed_methods, reason = "starts and times real processes")]
 
 pub mod acceptance;

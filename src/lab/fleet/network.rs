@@ -1,12 +1,12 @@
-//! A network of its own for each peer of this program: namespaces joined by a bridge that lies in a namespace
-//! too, so that nothing of the machine's own network is touched. Needs root.
+//! Gives each peer its own network namespace. The namespaces are joined by a bridge that is also in a namespace, so the
+//! machine's own network is not touched. This needs root.
 //!
-//! A cut is silent and one-way, as on a real network: the sender's entry for the other's hardware address is
-//! one that nobody has. (A blackhole route would tell the sender with an error, and with the reverse
-//! path filter on it would cut both ways.)
+//! A partition ("cut") is silent and one-way, as on a real network: the sender's neighbor entry for the receiver is set
+//! to a hardware address that nobody has. (A blackhole route would return an error to the sender, and with reverse path
+//! filtering it would cut both directions.)
 //!
-//! Each host has a *double*: a namespace with the same IP address and another hardware address. On a detour the senders'
-//! entries name the doubles, where the `forwarder` has its sockets.
+//! Each host has a *double*: a namespace with the same IP address and a different hardware address. To divert traffic,
+//! the senders' neighbor entries are pointed at the doubles, where the `forwarder` has its sockets.
 
 use std::collections::BTreeSet;
 use std::io::Write;

@@ -1,5 +1,5 @@
-//! `starling replay`: the jobs of a real cluster trace through a mesh of real peers, as real processes, with
-//! time sped up.
+//! `starling replay` runs the jobs of a real cluster trace as real processes on a mesh of real peers, with time sped
+//! up.
 
 use std::collections::BTreeMap;
 use std::path::Path;

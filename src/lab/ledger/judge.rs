@@ -1,4 +1,5 @@
-//! The judge.
+//! Checks the jobs' execution log ("ledger") against what was expected, and returns a verdict on whether every job ran
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,4 @@
-//! Ledgers made by hand, one for each verdict.
+//! Tests the checker with constructed execution logs ("ledgers"), one for each verdict.
 
 use super::*;
 

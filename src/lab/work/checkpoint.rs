@@ -1,9 +1,10 @@
-//! A checkpoint on disk: whole or not there, and never that of an older epoch in place of a newer one's.
+//! Stores checkpoints atomically and fences them by epoch (attempt number), so that an older epoch's checkpoint never
+//! replaces a newer one's.
 //!
-//! Each epoch writes a file of its own, `FILE.epoch-N`, and nothing is locked: whoever holds a lock may be on a machine that
-//! sleeps, and the next epoch would wait for it. An epoch that begins says so first (`FILE.begun-N`) and reads then; one that
-//! has written looks for a newer one afterwards. So what an epoch was told is kept, the next one has read; what it writes
-//! later, nobody reads.
+//! Each epoch writes its own file, `FILE.epoch-N`. There are no locks, because a lock's holder might be on a suspended
+//! machine and the next epoch would wait for it. A starting epoch first announces itself (`FILE.begun-N`) and then
+//! reads. An epoch that has written a checkpoint then checks for a newer epoch. The next epoch therefore reads every
+//! checkpoint that was acknowledged as saved, and nobody reads what the old epoch writes later.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! Tests of the work, with the judge's word on it.
+//! Tests the sample workloads, and checks their execution logs with the judge.
 
 use super::checkpoint::Store;
 use super::train::{Model, Plan, train};

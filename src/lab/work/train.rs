@@ -1,5 +1,5 @@
-//! Linear regression by stochastic gradient descent on made data: each step's batch follows from its
-//! number, so that a run that was moved computes what an undisturbed one would have.
+//! A sample workload: linear regression by stochastic gradient descent on synthetic data. Each step's batch is derived
+//! from the step number, so a run that was moved computes the same result as an uninterrupted one.
 
 use std::io::Write;
 use std::path::Path;

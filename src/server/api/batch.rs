@@ -1,4 +1,4 @@
-//! Many jobs in one request, each as if it had come alone: docs/decisions/batches.md.
+//! Submits many jobs in one request, and handles each as if it had been submitted alone. See docs/decisions/batches.md.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! `GET /v1/doctor`: looks this peer and the mesh over and says what is wrong and what to do about it.
+//! `GET /v1/doctor` checks this peer and the mesh, and reports what is wrong and how to fix it.
 //!
-//! Every finding is from what this peer sees now; asked at another peer it may look different, which is a finding too.
+//! Every finding reflects this peer's current view. Another peer may report something different, which is itself
+//! informative.
 
 mod compare;
 mod transfers;

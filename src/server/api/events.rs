@@ -1,4 +1,4 @@
-//! `GET /v1/events`: what happens at this peer, as server-sent events.
+//! `GET /v1/events` streams this peer's events as server-sent events.
 
 use std::convert::Infallible;
 use std::time::Duration;

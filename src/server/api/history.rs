@@ -1,4 +1,5 @@
-//! What happened (`/v1/history`), asked of every peer, and who changed what at this one (`/v1/audit`).
+//! Serves the event history (`/v1/history`), which is collected from every peer, and this peer's audit log of who
+//! changed what (`/v1/audit`).
 
 use std::time::Duration;
 

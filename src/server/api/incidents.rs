@@ -1,4 +1,4 @@
-//! Incidents and silences.
+//! The API handlers for incidents and for silences, which suppress their notifications.
 
 use axum::Json;
 use axum::extract::State;

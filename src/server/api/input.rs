@@ -1,4 +1,5 @@
-//! Reads what comes with a request; whatever does not read is a JSON error like any other.
+//! Parses the inputs of a request. Input that cannot be parsed produces the same kind of JSON error as any other
+//! failure.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Jobs: submit, list, look, explain, cancel, wait, checkpoint.
+//! The API handlers that submit, list, show, explain, cancel, wait for and checkpoint jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! How much at once, how long, by whom: the middleware around every route.
+//! The middleware around every route. It limits how many requests run at once and for how long, and tracks who the
+//! caller is.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! What this peer itself holds; other peers ask these routes through `serve_proxy`.
+//! The API handlers that answer from this peer's own state only. Other peers call these routes through `serve_proxy`.
 
 use axum::Json;
 use axum::extract::State;

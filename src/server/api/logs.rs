@@ -1,4 +1,5 @@
-//! Logs of an attempt, present or past, streamed through any peer from its cluster or from their stored copy.
+//! Streams the logs of a running or ended attempt through any peer, either from the attempt's cluster or from their
+//! stored copy.
 
 mod follow;
 mod stored;

@@ -1,4 +1,4 @@
-//! Clusters, links, members, and the peer itself.
+//! The API handlers for clusters, links, members and this peer itself.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! `GET /metrics` in OpenMetrics' text format, and `GET /healthz`.
+//! Serves `GET /metrics` in the OpenMetrics text format, and `GET /healthz`.
 //!
-//! Everything here has a bounded number of lines: one for each member at most, one for each route, one for each kind.
+//! Every metric has bounded cardinality: at most one series per member, per route or per kind.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -1,4 +1,4 @@
-//! How many series there are, and which are there from the start.
+//! Tests that the number of metric series is bounded, and checks which series exist from startup.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

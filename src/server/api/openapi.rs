@@ -1,4 +1,4 @@
-//! `GET /v1/openapi.json`, built from the table of routes and what each takes and gives.
+//! Builds `GET /v1/openapi.json` from the route table and each route's request and response schemas.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! The OpenAPI document by itself. That answers are as it says, every test of the router looks at.
+//! Tests the OpenAPI document itself. The router's tests check that actual responses match it.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What an operator says about a job: move it, it is lost, let it run again.
+//! The API handlers with which an operator moves a job, confirms that its attempt is lost, or releases a held job.
 
 use axum::extract::State;
 use axum::{Extension, Json};

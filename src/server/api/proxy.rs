@@ -1,4 +1,4 @@
-//! Answers requests that come from other peers, which may ask less than a user here.
+//! Serves API requests from other peers, which are allowed fewer operations than a user of this peer.
 
 use axum::Router;
 use axum::body::Body;

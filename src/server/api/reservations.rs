@@ -1,4 +1,4 @@
-//! Reservations: ask for one, list, show, end.
+//! The API handlers that create, list, show and end reservations.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};

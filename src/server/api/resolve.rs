@@ -1,4 +1,4 @@
-//! Answers that need the whole mesh: every member that may be up is asked, with a time bound.
+//! Answers queries that need the whole mesh by scatter-gather: it asks every member that may be up, with a timeout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

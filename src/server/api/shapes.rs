@@ -1,5 +1,5 @@
-//! What each operation takes and gives, for the OpenAPI document. The schemas are made from the types that are read and
-//! written; a test holds answers of the router and of real peers against them.
+//! Describes each operation's request and response for the OpenAPI document. The schemas are generated from the types
+//! that are actually read and written, and a test validates responses from the router and from real peers against them.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::Value;

@@ -1,4 +1,5 @@
-//! Tenants: list, show, set and end limits, take a lost cluster's share back.
+//! The API handlers that list and show tenants, set and remove their quotas, and reclaim a lost cluster's share of a
+//! quota.
 
 use std::time::Duration;
 

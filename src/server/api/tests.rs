@@ -1,4 +1,4 @@
-//! Jobs through the router.
+//! Tests the job routes through the router.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

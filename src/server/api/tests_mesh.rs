@@ -1,4 +1,4 @@
-//! Answers about and over the mesh.
+//! Tests the routes that describe the mesh or collect their answers from other peers.
 
 use serde_json::json;
 use starling_base::{JobId, Span};

@@ -1,8 +1,8 @@
-//! `GET /v1/jobs/{id}/trace`: a job's trace as one tree.
+//! `GET /v1/jobs/{id}/trace` assembles a job's trace into one tree.
 //!
-//! The record tells the outline: the waits, the attempts, their runs and the moves between them, for as long as the
-//! record is there. The peers' own event logs fill it in: who was asked, what was granted, when the program was told to
-//! start. Who does not answer is named, and the outline stands all the same.
+//! For as long as it exists, the job's record supplies the outline: the waits, the attempts, their runs and the moves
+//! between them. The peers' event logs add the details: which clusters were asked, what capacity was granted, and when
+//! the program was told to start. Peers that do not answer are named, and the outline is returned regardless.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A trace put together from a record that moved twice, with and without what peers noted.
+//! Tests the trace assembled from the record of a job that moved twice, with and without the peers' events.
 
 use starling_base::{BoundedVec, Home, StoreId, TraceId};
 use starling_client::documents::HistoryEntry;

@@ -1,4 +1,5 @@
-//! Marks and silences over a restart: one small file in the state folder, replaced as a whole.
+//! Persists silences and the record of what was already notified ("marks") across restarts. They are kept in one small
+//! file in the state folder, which is replaced atomically.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

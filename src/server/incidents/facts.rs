@@ -1,4 +1,5 @@
-//! What a peer measures of itself for its alerts: counters of the last ten minutes, and how things stand.
+//! Collects the measurements of this peer that its alerts need: counters over the last ten minutes, and its current
+//! state.
 
 use std::collections::VecDeque;
 use std::sync::PoisonError;

@@ -1,5 +1,5 @@
-//! Which jobs the loss of a cluster touches, and what is being done for each: read from the records that the living
-//! homes hold, the newest version of each.
+//! Determines which jobs the loss of a cluster affects and what is being done for each. It reads the newest version of
+//! each record from the live replicas ("homes").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

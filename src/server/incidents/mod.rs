@@ -1,5 +1,6 @@
-//! The alerts of a peer at work: looks at the view every second ([`watch`]), keeps incidents, tells people through
-//! notifiers, and answers who asks. The rules are pure and lie in `starling_alerts`; docs/alerts.md says what is promised.
+//! Runs a peer's alerting: it evaluates the peer's view of the mesh every second ([`watch`]), tracks incidents, sends
+//! notifications and answers queries. The rules are pure and live in `starling_alerts`. The guarantees are in
+//! docs/alerts.md.
 
 mod durable;
 mod facts;

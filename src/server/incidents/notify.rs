@@ -1,5 +1,5 @@
-//! One try to tell people: HTTP POST of the notice, or a program that reads it. Both within a time, both answer whether
-//! it was taken; the watch tries again.
+//! Makes one attempt to deliver a notification, either by HTTP POST or to a program that reads it. Both have a timeout
+//! and report whether the notification was accepted. Retries are left to `watch`.
 
 use std::process::Stdio;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Telling people, over real sockets and programs.
+//! Tests the delivery of notifications with real sockets and programs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The watch: one task that looks, keeps the book, and tells.
+//! The alerting loop: one task that evaluates the rules, updates the incident tracker ("book") and sends notifications.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! `GET /clusters` and `GET /clusters/{name}`: what a cluster has, what runs and waits there, who uses what.
+//! Renders `GET /clusters` and `GET /clusters/{name}`: a cluster's capacity, its running and waiting jobs, and who uses
+//! what.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

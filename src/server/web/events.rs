@@ -1,4 +1,4 @@
-//! `GET /events`: what happened, newest first.
+//! Renders `GET /events`, the list of events with the newest first.
 
 use std::fmt::Write;
 

@@ -1,9 +1,10 @@
-//! What keeps other web sites away from a peer's API in the browser of somebody who may use it.
+//! Protects a peer's API from other web sites open in an authorized user's browser (cross-site request forgery and DNS
+//! rebinding).
 //!
-//! Over the loopback listener the page sends the token as a header, from storage that only this very origin can
-//! read: no cookie is set, so no other site has anything to ride on. Two ways carry their right with the connection
-//! (the unix socket, forwarded by ssh; a client certificate). For these: a request that says it comes from another
-//! site is refused, and over plain HTTP so is a host name that a name server somewhere could point here.
+//! On the loopback listener, the web UI sends the token as a header, from storage that only its own origin can read. No
+//! cookie is set, so other sites have no credential to exploit. Two kinds of connection are authorized by themselves:
+//! the Unix socket forwarded by ssh, and TLS with a client certificate. On these, a request that declares another site
+//! as its origin is refused. Over plain HTTP, so is a host name that some name server could point at this machine.
 
 use axum::http::{HeaderMap, header};
 

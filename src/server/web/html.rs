@@ -1,4 +1,5 @@
-//! Pieces of HTML. Whatever comes from outside goes through [`esc`]; numbers and words of this program need not.
+//! Helpers that build HTML fragments. All external text must go through [`esc`]; numbers and the program's own strings
+//! need not.
 
 use std::fmt::Write;
 

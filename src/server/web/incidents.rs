@@ -1,4 +1,4 @@
-//! Incidents on the page: what is wrong, the jobs it touches, and what is done for each.
+//! Renders incidents in the web UI: what is wrong, which jobs are affected, and what is being done for each.
 
 use std::fmt::Write;
 

@@ -1,4 +1,5 @@
-//! `GET /jobs/{id}`: where a job stands and why, its attempts on one time line, who could take it, its logs.
+//! Renders `GET /jobs/{id}`: a job's state and the reason for it, a timeline of its attempts, the clusters that could
+//! run it, and its logs.
 
 use std::fmt::Write;
 

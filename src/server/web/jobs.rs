@@ -1,4 +1,5 @@
-//! `GET /jobs`: searched, sorted and cut into pages at the server, so that any number of jobs is one light page.
+//! Renders `GET /jobs`. The server searches, sorts and paginates the list, so the page stays small for any number of
+//! jobs.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

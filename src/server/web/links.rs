@@ -1,4 +1,4 @@
-//! `GET /links`: what peers measured of one another, as a heat map and as a ring of regions.
+//! Renders `GET /links`: the peers' measurements of the network between them, as a heat map and as a ring of regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;

@@ -1,5 +1,5 @@
-//! `GET /page/live`: says what kind of thing has changed, as server-sent events. The page then asks again for what
-//! it shows; so a missed line costs a moment, never a wrong figure.
+//! `GET /page/live` sends server-sent events that name the kind of data that has changed. The web UI then fetches its
+//! view again, so a missed event delays an update but never causes a wrong figure.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

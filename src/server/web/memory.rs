@@ -1,5 +1,5 @@
-//! What a peer remembers for those who look: use over time, and the job list for a moment.
-//! Bounded; lost with the process, which the page says.
+//! Keeps the web UI's in-memory state: a history of utilization and a briefly cached job list. The state is bounded and
+//! is lost when the process exits, which the UI points out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};

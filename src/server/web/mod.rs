@@ -1,8 +1,9 @@
-//! The page: the same on every peer, rendered there from what that peer knows, with the age of every figure.
+//! The web UI ("the page"). Every peer serves the same UI, renders it from what that peer knows, and shows the age of
+//! every figure.
 //!
-//! HTML comes whole from the server; one plain script follows links without reloading, asks again when
-//! `/page/live` says that something changed, and sends the API's own calls. No build step, nothing from elsewhere
-//! (the content security policy forbids it). Who may act: `guard`.
+//! The server renders all HTML. One plain script follows links without reloading, fetches the view again when
+//! `/page/live` reports a change, and makes ordinary API calls. There is no build step, and the content security policy
+//! forbids external resources. `guard` decides which requests are allowed.
 
 mod cluster;
 mod events;

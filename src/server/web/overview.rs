@@ -1,4 +1,4 @@
-//! `GET /`: capacity, use over time, and the tree of regions and clusters.
+//! Renders `GET /`: capacity, utilization over time, and the tree of regions and clusters.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -1,4 +1,5 @@
-//! `GET /ring`: who is proposed as home for what, who holds how much, who drives jobs, and what moved lately.
+//! Renders `GET /ring`: which peers the hash ring proposes as replicas ("homes"), how many records each holds, which
+//! peers coordinate jobs, and which records moved recently.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

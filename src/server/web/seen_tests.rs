@@ -1,4 +1,4 @@
-//! What the views say: how old it is, what cannot be seen, and what stands in their tables.
+//! Tests the content of the web UI's views: the age of their data, how they show missing data, and their tables.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Tests of the page on a peer that is a fake.
+//! Tests the web UI against a fake peer.
 
 use std::sync::Arc;
 

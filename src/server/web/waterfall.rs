@@ -1,4 +1,4 @@
-//! A job's trace as a waterfall: one row a span, all on one time axis.
+//! Renders a job's trace as a waterfall chart, with one row per span on a shared time axis.
 
 use std::fmt::Write;
 

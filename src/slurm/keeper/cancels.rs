@@ -1,5 +1,6 @@
-//! Batch jobs that are to be cancelled: each until Slurm took it, or has the job no more. What another run of the peer
-//! needs to ask for it again is the number in the attempt's folder, which stays as long, also of one that is forgotten.
+//! Retries the cancellation of a batch job until Slurm accepts it or no longer has the job. A restarted peer needs only
+//! the Slurm job number in the attempt's folder to retry, so that number is kept until then, even for a forgotten
+//! attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,5 @@
-//! What lies in the attempts' folders: what another run of the peer needs to go on, how an attempt ended, what guards'
-//! locks show; and which folders stay.
+//! Manages the attempts' folders and decides which ones to keep. They hold what a restarted peer needs to continue,
+//! each attempt's outcome, and the locks that show whether guards are alive.
 
 use std::fs;
 use std::io::{self, Read, Seek};

@@ -1,6 +1,6 @@
-//! How long jobs stood still: from the loss of their cluster, or from its clean end, to the next attempt's first
-//! step. By the jobs' own ledger and the nemesis' diary; the records only say for how long a job that loses one cluster
-//! after the other is held back on purpose, which is not counted.
+//! Measures failover time: from the loss or clean shutdown of a job's cluster to the first step of its next attempt.
+//! The times come from the jobs' own execution log ("ledger") and the fault injector's log (the nemesis' "diary"). Job
+//! records supply only the deliberate backoff of a job that loses one cluster after another, which is not counted.
 
 use std::collections::BTreeMap;
 

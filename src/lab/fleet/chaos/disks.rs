@@ -1,4 +1,4 @@
-//! A small disk of its own for each peer's state folder, which can be filled up and freed.
+//! Gives each peer's state folder its own small disk, which a chaos run can fill up and free again.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};

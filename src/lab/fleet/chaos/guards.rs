@@ -1,4 +1,4 @@
-//! The guards of a peer's attempts, as their folders name them.
+//! Finds the guards (supervisor processes) of a peer's attempts through the attempts' folders, and kills them.
 
 use std::fs;
 use std::path::Path;

@@ -1,8 +1,8 @@
-//! What callers did and were told, job by job: checked for linearizability when all is over.
+//! Records the clients' operations and their results for each job, and checks them for linearizability after the run.
 //!
-//! Each operation goes to any peer, while others of the same job are under way, and is noted with its interval on
-//! the boot clock of this machine. One whose outcome is unknown stays open: it may happen at any later time, or
-//! never. One that nobody can have heard (no connection) is left out.
+//! Each operation goes to any peer, concurrently with others on the same job, and is recorded with its interval on this
+//! machine's boot clock. An operation with an unknown outcome stays open: it may take effect at any later time, or
+//! never. An operation that cannot have reached a peer, because there was no connection, is left out.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

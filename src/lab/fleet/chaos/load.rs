@@ -1,4 +1,4 @@
-//! The jobs that are submitted while things go wrong, and how a careful caller submits them.
+//! Generates the jobs of a chaos run and submits them during the faults, as a careful client would.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A peer's machine: its clock, and its sleep.
+//! Simulates faults of a peer's machine: clock drift and skew, and suspending and waking the machine.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

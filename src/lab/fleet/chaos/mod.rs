@@ -1,4 +1,4 @@
-//! `starling chaos`: real peers under faults that follow from a seed, real jobs, and a judgement from what
+//! `starling chaos` runs real jobs on real peers while injecting faults derived from a seed, and judges the run by what
 //! the jobs themselves wrote.
 
 mod bounds;

@@ -1,4 +1,5 @@
-//! Does what the plan says: one task cuts the network, one impairs its links, one kills processes and fills disks.
+//! The fault injector ("nemesis") carries out the plan. One task partitions the network, one degrades its links, and
+//! one kills processes and fills disks.
 
 use std::collections::BTreeSet;
 use std::process::ExitStatus;

@@ -1,4 +1,4 @@
-//! The report: one page without a script, faults and attempts on one time line.
+//! Renders the report of a chaos run as one HTML page without scripts, with faults and attempts on one timeline.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -1,7 +1,7 @@
-//! What goes wrong, and when: a pure function of the seed.
+//! Plans which faults occur and when, as a pure function of the seed.
 //!
-//! Three things go on at once, each by itself: cuts of the network, impaired links, and faults of processes and disks.
-//! Every kind comes up once before any comes up again.
+//! Three independent sequences run concurrently: network partitions, degraded links, and process and disk faults. Every
+//! kind of fault occurs once before any kind is repeated.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! What came of it, as one line of JSON and for people.
+//! Summarizes the result of a chaos run, as one line of JSON and as readable text.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What the doctor compares between peers: settings, addresses, and homes that are away.
+//! The doctor's checks across peers: settings that differ, addresses, and replicas ("homes") that are unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Each finding: what makes it, and what does not.
+//! Tests which conditions trigger each of the doctor's findings, and which do not.
 
 use serde_json::{Value, json};
 use starling_model::report::Liveness;

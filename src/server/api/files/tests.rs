@@ -1,4 +1,5 @@
-//! What `wait` and `get` are told while outputs are on their way, and when the clusters that have them go away.
+//! Tests what `wait` and `get` report while outputs are being copied, and when the clusters that hold them become
+//! unavailable.
 
 use serde_json::Value;
 use starling_base::{Bytes, Epoch, Home, JobId, StoreId, TreeId};

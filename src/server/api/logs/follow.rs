@@ -1,4 +1,4 @@
-//! Reads log files that grow and rotate, line by line, every line bounded.
+//! Reads log files line by line while they grow and rotate, with a limit on the length of each line.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
