@@ -1,5 +1,5 @@
-//! Publishes the last confirmed ("counted") renewal of the cluster's lease ("contact") in a file that guards read. The
-//! file is overwritten in place, so a renewal needs no new disk space.
+//! Publishes the last confirmed ("counted") renewal of the cluster's lease ("contact") in a file that guards read.
+//! A renewal is written to a preallocated spare file that is then swapped in, so it needs no new disk space.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
