@@ -1,4 +1,4 @@
-//! Tracks incidents: which alerts have become one, since when, and which other alerts belong to it.
+//! Tracks incidents: which alerts have become an incident, when each began, and which other alerts are grouped under it.
 
 use std::collections::{BTreeMap, VecDeque};
 

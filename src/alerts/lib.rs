@@ -1,7 +1,8 @@
-//! Alerts and incidents, as pure functions over a peer's view: what is wrong (`observe`), what of it is one incident
-//! and since when ([`Book`]), and who tells people of it ([`Line`]). docs/alerts.md says what is promised.
+//! Alerts and incidents, as pure functions over a peer's view of the mesh. `observe` finds what is wrong, [`Book`] groups
+//! the alerts into incidents and tracks when each began, and [`Line`] decides which member sends the notification.
+//! docs/alerts.md states the guarantees.
 //!
-//! Every peer does this for itself from what it sees and hears. Nothing here decides about jobs.
+//! Every peer does this independently, from its own observations and from gossip. Nothing here makes decisions about jobs.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,9 +1,9 @@
 //! Decides which member sends a notification, and records that it was sent.
 //!
-//! Members that can send through a notifier stand in line for an incident in an order that all compute alike. The first
-//! tells; each next one waits `stagger` longer, so that what the first did not do is done. What was told is a mark, which
-//! travels by gossip. Two may tell the same where the mark does not reach the second one in time: at least once, not
-//! exactly once.
+//! For each incident, the members that can use a notifier take turns in an order that all of them compute alike. The first
+//! sends at once, and each later one waits `stagger` longer, so it takes over if the earlier ones failed. A sent
+//! notification is recorded as a "mark", which spreads by gossip. Delivery is at least once: two members may send the same
+//! notification if the mark does not reach the second in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Peers in a row of seconds: what each sees, what is an incident, and who tells.
+//! Tests alerts by stepping peers through simulated time: what each observes, what becomes an incident, and who notifies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What may be written on the command line.
+//! Defines the commands, arguments and flags of the command line.
 // tidy: long because it is the whole command line, one item per word
 
 use std::path::PathBuf;

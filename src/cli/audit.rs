@@ -1,4 +1,5 @@
-//! `events --past` and `audit`: what happened, and who changed what.
+//! `starling events --past` and `starling audit`: show the stored event log, and show or verify the log of who changed
+//! what.
 
 use std::path::Path;
 

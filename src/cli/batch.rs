@@ -1,4 +1,4 @@
-//! `starling submit FILE FILE…`: in batches, with an answer for each file.
+//! `starling submit FILE FILE…`: submits several job files in batches and reports a result for each file.
 
 use std::path::PathBuf;
 

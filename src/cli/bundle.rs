@@ -1,7 +1,7 @@
-//! `starling support-bundle`: what a person who helps needs, in one `.tar.zst`, with nothing in it that opens a door.
+//! `starling support-bundle`: collects diagnostics for troubleshooting into one `.tar.zst`, without credentials.
 //!
-//! Nothing of a job's environment, script or command goes in: of records only what `starling jobs` shows. The
-//! configuration comes from the peer without secrets. Whatever is text goes through [`scrub`] all the same.
+//! The bundle never includes a job's environment, script or command; of each record it holds only what `starling jobs`
+//! shows. The peer supplies its configuration without secrets. As a further precaution, all text passes through [`scrub`].
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;

@@ -1,4 +1,4 @@
-//! Exit codes, and which failure gives which.
+//! Defines the exit codes and maps each failure to one of them.
 
 use starling_client::client::{ClientFailure, Target};
 use starling_client::documents::{ErrorBody, ErrorDocument};

@@ -1,4 +1,4 @@
-//! `incidents` and `silence`.
+//! `starling incidents` and `starling silence`: show incidents, and mute their notifications for a time.
 
 use axum::http::Method;
 use serde_json::{Value, json};

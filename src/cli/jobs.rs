@@ -1,4 +1,4 @@
-//! `jobs`, `job`, `cancel`, `wait`, `why`.
+//! The commands that list, inspect, cancel and wait for jobs: `jobs`, `job`, `cancel`, `wait` and `why`.
 
 use std::time::Duration;
 

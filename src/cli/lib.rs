@@ -1,4 +1,5 @@
-//! The command line. It uses the HTTP API and nothing else; what starts peers is given by `Wiring`.
+//! The command line. It reaches peers only through the HTTP API. The commands that start peers are supplied through
+//! `Wiring`.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -1,4 +1,4 @@
-//! `logs` and `events`: what comes as a stream.
+//! `starling logs` and `starling events`: stream a job's output and a peer's events.
 
 use std::io::Write;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `clusters`, `links`, `view`, `peer`, `token`, `member`, `drain`.
+//! The commands that inspect and manage the mesh: `clusters`, `links`, `view`, `peer`, `token`, `member` and `drain`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! `move`, and what an operator says about a job: `job ID confirm-lost`, `job ID release`.
+//! The commands with which an operator intervenes in a job: `move`, `job ID confirm-lost` and `job ID release`.
 
 use axum::http::Method;
 use serde_json::{Value, json};

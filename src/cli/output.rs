@@ -1,4 +1,4 @@
-//! How things look: colours, ages, tables. Text from elsewhere is shown without control characters.
+//! Formats terminal output: colours, ages and tables. Text from outside sources is shown without control characters.
 
 use std::io::IsTerminal;
 

@@ -1,4 +1,4 @@
-//! `page`: where a peer's page is, with what opens it.
+//! `starling page`: prints the address of a peer's web UI, including the access token.
 
 use std::net::SocketAddr;
 

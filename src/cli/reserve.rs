@@ -1,4 +1,4 @@
-//! `reserve`, `reservations`, `unreserve`: GPUs kept for a tenant for a time.
+//! The commands `reserve`, `reservations` and `unreserve`, which manage GPUs that are reserved for a tenant for a time.
 
 use std::time::Duration;
 

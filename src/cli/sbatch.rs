@@ -1,6 +1,6 @@
-//! An sbatch file as a job document. The script goes along as it is; its `#SBATCH` lines are read here for what
-//! every cluster must know, and again at a Slurm cluster for what only Slurm understands. What cannot be carried
-//! over is named, line by line.
+//! Converts an sbatch file into a job document and passes the script on unchanged. Its `#SBATCH` lines are parsed here for
+//! the options that every cluster needs, and again at a Slurm cluster for those that only Slurm understands. Options that
+//! cannot be converted are reported line by line.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! `starling slurm …`: the verbs that fingers know, over the whole mesh. A cluster takes the place of a partition, a
-//! tenant that of a user.
+//! `starling slurm …`: the familiar Slurm commands, applied to the whole mesh. A cluster takes the place of a partition,
+//! and a tenant takes the place of a user.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! `squeue -o`: Slurm's `%[[.]WIDTH]LETTER`, for what a mesh knows of a job.
+//! Implements Slurm's `squeue -o` format, `%[[.]WIDTH]LETTER`, for the job fields that the mesh knows.
 
 use starling_base::WallTime;
 use starling_client::documents::JobDocument;

@@ -1,4 +1,4 @@
-//! `submit` and `run`.
+//! `starling submit` and `starling run`: submit a job from a file or from a command.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

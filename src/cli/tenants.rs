@@ -1,4 +1,4 @@
-//! `tenant`: what tenants may use over the whole mesh.
+//! `starling tenant`: shows and sets the quotas that limit tenants across the whole mesh.
 
 use axum::http::Method;
 use clap::{Args, Subcommand};

@@ -1,4 +1,4 @@
-//! The CLI against a fake peer over a real unix socket.
+//! Tests the CLI against a fake peer over a real unix socket.
 
 use clap::CommandFactory;
 use serde_json::json;

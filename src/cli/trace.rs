@@ -1,4 +1,4 @@
-//! `starling trace`: a job's trace as a waterfall.
+//! `starling trace`: shows a job's trace as a waterfall chart.
 
 use starling_client::client::escape;
 use starling_client::documents::{SpanDocument, TraceDocument};

@@ -1,4 +1,4 @@
-//! Decides which folder a job takes along, uploads it, and names it in the job's document.
+//! Decides which folder is sent with a job, uploads it, and names it in the job's document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};

@@ -1,4 +1,4 @@
-//! `starling watch`: one job, until it has ended.
+//! `starling watch`: shows the progress of one job until it ends.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;

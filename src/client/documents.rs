@@ -1,5 +1,5 @@
-//! The JSON documents of the API, shared by the server and the client. Times are milliseconds since
-//! 1970 (`…_at_ms`), lengths of time milliseconds (`…_ms`).
+//! The JSON documents of the API, shared by the server and the client. Timestamps (`…_at_ms`) are milliseconds since 1970,
+//! and durations (`…_ms`) are milliseconds.
 
 // tidy: long because it is a list of documents, each of them short
 

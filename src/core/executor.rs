@@ -1,9 +1,10 @@
-//! The cluster's side of a job: admission, attempts, closing. The queue and what moves a binding are beside it; who
-//! starts when and where is `schedule`.
+//! The executor is the cluster's side of a job: it admits attempts, follows them while they run, and records their end. Its
+//! submodules hold the queue (`queue`) and move attempts between leases (`rebind`). `starling_scheduler::schedule` decides
+//! which job starts when, and on which nodes.
 //!
-//! Starting is pulled: a message only says "look"; the record, read through its register, says whether
-//! this cluster may start this epoch. What was admitted is on disk before the backend hears of it, and
-//! what has ended is on disk before its capacity is free.
+//! A message never starts an attempt; it only prompts the executor to read the job's record through its register. The
+//! record says whether this cluster may start this attempt number ("epoch"). An admission is on disk before the backend
+//! hears of it, and an attempt's end is on disk before its capacity is freed.
 // tidy: long because admission, attempts and their ends change the same rows in one step
 
 mod cluster;

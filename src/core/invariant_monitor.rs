@@ -1,7 +1,7 @@
 //! Checks the invariants of `starling_model::invariants` in production. It counts each violation and carries on.
 //!
-//! Marks of what was chosen are soft and bounded; they see this peer's operations only, one register at a
-//! time, in order.
+//! The monitor keeps a summary ("mark") of the value last chosen in each register. Marks live only in memory and are
+//! limited in number. They reflect only this peer's operations, in order within each register.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,9 @@
 //! The cluster lease ("contact"): one lease per cluster that keeps all of its attempts alive.
 //!
-//! The cluster's side renews one record every few seconds with a fresh nonce; a renewal counts from the
-//! moment its first request left. A contact record never changes its homes: when the mesh grows or a
-//! home is gone, the cluster begins a new series under a new id, and moves the bindings of its running
-//! attempts over, each by one conditional swap on the job's record.
+//! The cluster renews one lease record every few seconds with a fresh nonce. A renewal is timed from the moment its first
+//! request was sent. A lease record never changes its replicas ("homes"). When the mesh grows or a replica is gone, the
+//! cluster starts a new lease record ("series") under a new id, and rebinds each running attempt to it with one
+//! compare-and-swap on the job's record.
 
 use std::collections::BTreeMap;
 

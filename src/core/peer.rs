@@ -1,4 +1,4 @@
-//! The state machine itself: takes one input, gives outputs, owns its deadlines.
+//! The peer's state machine. Each step takes one input and returns outputs, and the peer keeps its own timer deadlines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What the core's own tests begin with.
+//! Shared fixtures for the core's tests: peer names, a configuration and a small job.
 
 use starling_base::{PeerName, Span, StoreId};
 use starling_model::spec::JobSpec;

@@ -1,8 +1,8 @@
-//! Group commit for users' changes. Clients that each wait for an answer before they ask again drift apart, until every
-//! request has a round of its own: two syncs, two packets, a dozen wakings. So a change waits a moment for as many others
-//! as were lately under way at once. A client that is alone never waits.
+//! Group commit for users' changes. Clients that each wait for an answer before their next request drift out of step, until
+//! every request pays for a round of its own: two syncs, two packets and a dozen wake-ups. So a change waits briefly until
+//! its batch ("cohort") has as many changes as were recently in flight at once. A lone client never waits.
 //!
-//! Why, and what it costs: docs/decisions/cohorts.md.
+//! See docs/decisions/cohorts.md for the reasons and the cost.
 
 use std::collections::BTreeSet;
 

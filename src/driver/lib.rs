@@ -1,9 +1,9 @@
-//! Drives the core: one task owns it, feeds it inputs, and carries its outputs out in order.
+//! The event loop that drives the core: one task owns the core, feeds it inputs, and carries out its outputs in order.
 //!
-//! What a step wants on disk goes to the store as one batch; what must wait for it (durable messages,
-//! most replies, backend commands, counted renewals) is carried out when that batch and all before it are
-//! synced. The rest leaves at once. A store that fails ends the peer: its memory is ahead of its disk,
-//! and nothing it would say could be relied on.
+//! The writes of a step go to the store as one batch. Outputs that depend on them (durable messages, most replies, backend
+//! commands, counted lease renewals) are carried out once that batch and all earlier ones are synced. Other outputs are
+//! carried out at once. A store failure stops the peer, because its memory is then ahead of its disk and its answers could
+//! not be trusted.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

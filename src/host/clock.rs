@@ -1,8 +1,9 @@
 //! A monotonic clock that keeps running through suspend, and the id of the boot that it belongs to.
 //!
-//! For tests alone: a process whose environment has [`TEST_CLOCK`] reads a rate and a step of the wall clock from
-//! the file named there (a time namespace moves a boot clock only at a process's start, and by an offset). A peer
-//! passes the name on to its guards, so that a cluster has one clock; never to its jobs.
+//! For tests only, a process that has [`TEST_CLOCK`] in its environment reads a clock rate and a wall-clock step from the
+//! file named there. A time namespace would not do: it shifts the boot clock only by an offset, and only when a process
+//! starts. A peer passes the variable on to its attempt supervisors ("guards"), so that a cluster has one clock, but never
+//! to its jobs.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, OnceLock, PoisonError};

@@ -1,4 +1,4 @@
-//! The backend that the settings name, from these settings.
+//! Builds the backend that the settings select: local, Slurm or Kubernetes.
 
 use std::path::PathBuf;
 use std::sync::Arc;

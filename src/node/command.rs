@@ -1,4 +1,4 @@
-//! `starling up`: settings from file and flags, then a peer until it is told to stop.
+//! `starling up`: reads the settings from the configuration file and the flags, then runs a peer until it is told to stop.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! The datasets that the configuration declares, measured where it does not say how large they are.
+//! Lists the datasets that the configuration declares, and measures those whose size it does not state.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! The running peer as the surface sees it.
+//! The handle through which the HTTP server reaches a running peer.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

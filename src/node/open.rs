@@ -1,5 +1,5 @@
-//! A peer's state folder: store, identity, member list; made at the first start, joined with a token,
-//! or read again.
+//! Opens a peer's state folder, which holds its store, identity and member list. The state is created at the first start,
+//! obtained by joining a mesh with a token, or read back from an earlier run.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,9 @@
-//! A store that turned out to be an older copy of itself: it is put aside, and the peer begins a new disk.
+//! Sets aside a store that turned out to be restored from an older backup, and starts an empty one that counts as a new
+//! disk.
 //!
-//! What promises nothing goes along: the member list, and what callers' idempotency keys stand for. All else stays in
-//! the old store. Its records are held by their other homes, which move them to whole home sets; attempts that
-//! still run here are ended, as after a lost disk.
+//! Only data that carries no promise is copied over: the member list and the mapping from idempotency keys to jobs.
+//! Everything else stays in the old store. Its records survive on their other replicas ("homes"), which move them to
+//! complete replica sets. Attempts that still run here are stopped, as after the loss of a disk.
 
 use std::path::Path;
 

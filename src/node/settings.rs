@@ -1,4 +1,4 @@
-//! Everything a peer is told at its start, checked.
+//! The settings with which a peer starts, and their validation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

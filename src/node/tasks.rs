@@ -1,4 +1,4 @@
-//! The small loops between the parts of a running peer.
+//! The small background tasks that connect the parts of a running peer.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,4 +1,5 @@
-//! Where this peer's attempts run. A peer that looked for them elsewhere would find none, and start them once more.
+//! Records where this peer's attempts run, and refuses to start with another location while attempts remain. A peer that
+//! looked for them in the wrong place would find none and start them a second time.
 
 use anyhow::{Context, ensure};
 use starling_backend::files::{optional, read_json, sync, write_json};

@@ -1,8 +1,8 @@
-//! Bytes on the wire, and the only user of bincode.
+//! The wire encoding of messages. This is the only module that uses bincode.
 //!
-//! Integers are variable-length little endian, lists and texts carry their length first, enums their
-//! variant number; the golden bytes below fix it, so that a compatible successor can take over.
-//! A frame is `[wire u16 BE][kind u8][length u32 BE][payload]`.
+//! Integers are variable-length little endian. Lists and strings start with their length, and enums with their variant
+//! number. The golden bytes in the tests below pin this format, so that a compatible library can replace bincode. A frame
+//! is `[wire u16 BE][kind u8][length u32 BE][payload]`.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,4 +1,4 @@
-//! The consistent-hash ring: it proposes home sets and never decides them.
+//! The consistent-hash ring. It only proposes replica sets ("homes") and is never the authority on where a record lives.
 
 use std::collections::{BTreeMap, BTreeSet};
 

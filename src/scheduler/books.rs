@@ -1,8 +1,8 @@
 //! A cluster's allocation table ("books"): which nodes and GPUs are free.
 //!
-//! The cluster's peer is the only authority on them. Fixed-point integers and a fixed order: the same books and
-//! the same job always give the same share. Which of the free nodes a job gets is `schedule::nodes`. A GPU has
-//! thousandths, so that GPU shares can be counted; a job of today takes whole ones.
+//! The cluster's peer is the only authority on this table. It uses fixed-point integers and a fixed order, so the same
+//! table and the same job always give the same allocation ("share"). `schedule::nodes` chooses which of the free nodes a
+//! job gets. GPUs are counted in thousandths so that fractions can be represented, although jobs currently take whole GPUs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,9 @@
-//! Where a job may and should run: filter, estimate, score; pure functions over a view, explained in words and numbers.
+//! Decides at which clusters a job may run and which of them is best. It filters, estimates and scores with pure functions
+//! over a view of the mesh, and explains the result in words and figures.
 //!
-//! - `reason`: why not, typed. `filter`: finds the reasons. `estimate`: seconds, bytes, USD, kWh. `score`: weighs them.
-//! - `index`: the same, kept between decisions. `groups`: task groups over the link matrix.
+//! - `reason` has the typed reasons against a cluster, and `filter` finds them. `estimate` computes seconds, bytes, USD
+//!   and kWh, and `score` weighs them.
+//! - `index` caches these results between decisions. `groups` places task groups using the matrix of links.
 
 pub mod estimate;
 mod filter;

@@ -1,4 +1,4 @@
-//! The store's own thread: appends to the log, and says when the database is brought up to date.
+//! The store's commit thread. It appends to the write-ahead log and decides when to checkpoint into the database.
 #![allow(
     clippy::disallowed_methods,
     reason = "time is a metric here, and says how rows are kept, never which"

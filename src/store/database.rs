@@ -1,4 +1,4 @@
-//! The database behind the log: what a start reads, brought up to date now and then, many commits at once.
+//! The database behind the write-ahead log. A peer reads it at startup, and checkpoints apply many commits to it at once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! What can go wrong with a peer's disk.
+//! The errors that the store can report.
 
 use std::io;
 use std::path::PathBuf;

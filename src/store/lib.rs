@@ -1,11 +1,12 @@
 //! The peer's disk: a crash-safe store with group commit.
 //!
-//! One thread owns it. It merges every batch that waits into one commit, appends that to a log with one sync
-//! (`log.rs`), and then answers the batches in order. What was answered survives kill -9 and power loss; a batch is
-//! never half applied. A second thread carries what the log holds over into a database (`database.rs`), many commits
-//! at once, so that a start reads little. After a failed commit nothing can be promised any more (the kernel may have
-//! dropped the dirty pages and a second fsync would lie), so the store answers everything with an error until the peer
-//! is started again.
+//! One thread owns the store. It merges all waiting batches into one commit, appends that to a write-ahead log with one
+//! sync (`log.rs`), and then acknowledges the batches in order. An acknowledged batch survives kill -9 and power loss, and
+//! no batch is ever half applied. A second thread checkpoints the log into a database (`database.rs`), many commits at
+//! once, so that startup has little to replay.
+//!
+//! After a failed commit, durability can no longer be guaranteed: the kernel may have dropped the dirty pages, and a second
+//! fsync would falsely report success. The store therefore answers everything with an error until the peer restarts.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

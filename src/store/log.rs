@@ -1,13 +1,13 @@
 //! The write-ahead log: where a commit becomes durable, with one write and one `fdatasync`.
 //!
-//! Two files take turns. Each begins with a header that names the number of its first commit (`base`); then
-//! frames of one commit each, `[length u32][crc u32][number u64][writes]`, numbered without a gap. The
-//! checksum covers `base`, too, so that what an earlier use of the file left behind is never read as new. A
-//! file is only ever overwritten when the database holds all of it.
+//! The log alternates between two files. Each starts with a header that holds the number of its first commit (`base`),
+//! followed by one frame per commit, `[length u32][crc u32][number u64][writes]`, numbered without gaps. The checksum also
+//! covers `base`, so frames left from an earlier use of the file are never read as new. A file is overwritten only when the
+//! database holds all of its commits.
 //!
-//! A file that was lost must be told from one that was never begun. So a header is on disk before the format number
-//! says that there is a log, and before the full file ends with an empty commit, which says that the other one goes on;
-//! and only then is anything promised that lies behind it.
+//! Recovery must distinguish a lost file from one that was never started. So a file's header is on disk before anything
+//! points to it: the format number, which says that a log exists, or the empty commit that ends the full file and says that
+//! the log continues in the other. Only after that is a commit in the new file acknowledged.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,4 +1,4 @@
-//! What the store counts.
+//! The store's metrics.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Checkpoints that append. Ids are random, so in a table each new row rewrites a page or two. While rows come in a flood they
-//! are compressed into blocks instead, which lie over the tables until the store is quiet or closes.
+//! Append-only checkpoints for bursts of writes. Ids are random, so each new row in a table rewrites a page or two. During
+//! a burst, rows are compressed into blocks instead, which overlay the tables until the store is quiet or closes.
 //!
-//! Rows are spread over shards by their key; a checkpoint adds one block to each, and merges at most one. So no step holds more
-//! than a shard in memory. Why, and what it costs: docs/decisions/store-log.md.
+//! Rows are sharded by key. A checkpoint adds one block to each shard and merges at most one shard, so no step holds more
+//! than a shard in memory. See docs/decisions/store-log.md for the reasons and the cost.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! Packed rows against a plain map.
+//! Tests packed rows by comparing them with a plain map.
 
 use std::io;
 use std::sync::Arc;

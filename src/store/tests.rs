@@ -1,4 +1,4 @@
-//! The store against crashes, full disks, damage, and other processes.
+//! Tests the store against crashes, full disks, corruption and other processes.
 // tidy: long because each way to lose a disk has a test, and they share how one is killed and cut
 
 use std::collections::{BTreeMap, BTreeSet};

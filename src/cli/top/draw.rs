@@ -1,4 +1,4 @@
-//! `top` on a screen of any size.
+//! Draws `starling top` on a screen of any size.
 
 use ratatui::Frame;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};

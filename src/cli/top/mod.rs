@@ -1,7 +1,7 @@
-//! `starling top`: clusters, jobs and links, live, on a terminal of 80 by 24 and up, over the API alone.
+//! `starling top`: a live view of clusters, jobs and links for terminals of at least 80 by 24. It uses only the HTTP API.
 //!
-//! It asks again every two seconds, and sooner when the peer tells of an event. A peer that goes away is said to be
-//! away, with the age of what is shown, until it answers again.
+//! It polls every two seconds, and sooner when the peer reports an event. While the peer is unreachable, the screen says so
+//! and shows the age of its data.
 
 mod draw;
 mod state;

@@ -1,4 +1,4 @@
-//! What `top` has seen, what it shows of it, and what keys do.
+//! The state of `starling top`: the data that it has fetched, the part that it shows, and the handling of key presses.
 
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use starling_client::documents::*;

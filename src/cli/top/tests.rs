@@ -1,4 +1,4 @@
-//! Frames of `top` at many sizes, and what its keys do.
+//! Tests the rendering of `starling top` at many screen sizes, and its key bindings.
 
 use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use starling_base::Span;

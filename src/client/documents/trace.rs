@@ -1,4 +1,4 @@
-//! A job's trace as one tree.
+//! The API document that presents a job's trace as one tree of spans.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

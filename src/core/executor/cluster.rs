@@ -1,4 +1,5 @@
-//! A cluster that is not this peer's alone: its scheduler says what there is, and the books follow.
+//! Keeps the allocation table ("books") up to date on a cluster that Starling shares with other users. The cluster's own
+//! scheduler reports the capacity, and the table is rebuilt from that report.
 
 use starling_protocol::api::ClusterState;
 

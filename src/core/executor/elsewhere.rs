@@ -1,4 +1,4 @@
-//! What this cluster holds for whom, for the others; and what they hold, for its queue.
+//! Tells other clusters for which waiting jobs this cluster keeps nodes free, and passes their reports to the local queue.
 
 use starling_model::QueueReport;
 use starling_model::report::{KeepReport, Liveness};

@@ -1,4 +1,5 @@
-//! A cluster's queue: claims in, grants and places out, and what it tells the others of both.
+//! A cluster's queue. It receives placement requests ("claims"), answers with capacity offers ("grants") or queue
+//! positions, and reports its state to the other peers.
 
 use starling_model::report::{Liveness, QueueReport};
 use starling_scheduler::schedule::Decision;

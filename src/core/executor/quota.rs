@@ -1,5 +1,5 @@
-//! What tenants hold at this cluster, and claims that their limits hold back. `crate::quota` decides whether they may
-//! hold more.
+//! Tracks what each tenant uses at this cluster, and the placement requests ("claims") that wait because of a quota.
+//! `crate::quota` decides whether a tenant may use more.
 
 use starling_model::tenant::Amount;
 use starling_scheduler::schedule::{Decision, Running, Scheduler, Standings};

@@ -1,4 +1,4 @@
-//! Moving the bindings of living attempts to another contact or incarnation.
+//! Moves running attempts to the cluster's newest lease record ("contact") or lease term ("incarnation").
 
 use super::*;
 

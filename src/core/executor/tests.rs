@@ -1,4 +1,4 @@
-//! What a cluster does with an attempt that has ended and whose record does not say so yet.
+//! Tests how a cluster handles an attempt that has ended before the job's record says so.
 
 use starling_base::{BoundedVec, StoreId};
 use starling_model::Resources;

@@ -1,4 +1,4 @@
-//! Why each claim waits, in words and numbers: for people who look at this cluster's queue.
+//! Explains to users, in words and figures, why each placement request ("claim") in this cluster's queue is waiting.
 
 use starling_model::report::Liveness;
 use starling_protocol::api::Look;

@@ -1,7 +1,7 @@
-//! A holder's duties for the copies that records list on its disk: pin, fetch, confirm, repair and unpin.
+//! The duties of a disk that records list as holding a copy of a job's files: pin, fetch, confirm, repair and unpin.
 //!
-//! Every decision rests on a value that a majority of the record's replicas holds. A pin is removed only when such a
-//! value has dropped its number, or when the record has a tombstone. Silence and timeouts prove nothing.
+//! Every decision rests on a value that a majority of the record's replicas holds. A pin is removed only when such a value
+//! has dropped its number, or when the record has a tombstone. Silence and timeouts prove nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 

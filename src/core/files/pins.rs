@@ -1,4 +1,5 @@
-//! The trees that this disk must keep, for which jobs, and whether their bytes are known to be here.
+//! The table of pinned file trees: which trees this disk must keep, for which jobs, and whether their bytes are known to be
+//! here.
 
 use std::collections::BTreeMap;
 

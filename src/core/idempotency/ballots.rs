@@ -1,8 +1,9 @@
-//! Ballots ("ranks") for an idempotency key: phase 1 of Paxos, used when a job is created while a member is silent.
+//! Ballots ("ranks") for an idempotency key: phase 1 of Paxos, used when a job is created while a member does not answer.
 //!
-//! The silent one may have minted a job that no other has heard of. So most homes of the key first promise, on disk and while they
-//! know no job of it, to take none below a rank; the new job bears that rank. From then on the job itself is the proof that no
-//! lower one was chosen, and a lost disk does not take that proof along. See docs/decisions/idempotency-keys.md.
+//! The silent member may have created a job that no other member has heard of. So a majority of the key's replicas
+//! ("homes") first promise to accept no job below a ballot, and the new job carries that ballot. A replica promises only
+//! while it knows no job with the key, and writes the promise to disk. From then on the job itself proves that no job with
+//! a lower ballot was chosen, so the proof survives the loss of a disk. See docs/decisions/idempotency-keys.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,11 @@
 //! Idempotency keys: the same key gives the same job, whichever peer is asked.
 //!
-//! A peer knows a key by its own row (it minted, found or once held the job) or by a record that it holds as a home. Before it mints
-//! a job under a key that it does not know it asks every other member; two that ask for one key at once hear of each
-//! other, and the one whose name sorts first goes first. A home set that could have taken the job unseen, because too many
-//! of it do not answer, is a refusal; beside fewer that are silent a job takes a rank (`key_ranks`).
-//! See docs/decisions/idempotency-keys.md.
+//! A peer knows a key either from a row of its own (it created, found or once held the job) or from a record of which it is
+//! a replica ("home"). Before it creates ("mints") a job under an unknown key, it asks every other member. Two peers that
+//! ask about one key at the same time learn of each other, and the one whose name sorts first goes first.
+//!
+//! If so many members are silent that a replica set could have accepted the job unseen, the submission is refused. If fewer
+//! are silent, the job first obtains a ballot ("rank", see `ballots`). See docs/decisions/idempotency-keys.md.
 // tidy: long because one question about a key is followed from its first word to the job or the refusal
 
 pub(crate) mod ballots;

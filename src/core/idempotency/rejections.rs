@@ -1,8 +1,9 @@
 //! Remembers the jobs that this replica rejected because another job has their idempotency key.
 //!
-//! Who is refused by most homes drops the job, so a refusal must hold for good: also when the other job is dropped in its turn,
-//! or after a restart. Only two things lift it: this peer sees the job chosen all the same, or a disk of its homes is lost
-//! and no job of higher rank proves that it was never chosen.
+//! A proposer drops a job that a majority of its replicas ("homes") reject. A rejection must therefore be permanent, even
+//! after a restart or after the other job is dropped too. It is lifted in only two cases: this peer sees that the job was
+//! chosen after all, or one of the job's replicas loses its disk and no job with a higher ballot ("rank") proves that the
+//! job was never chosen.
 
 use std::collections::BTreeMap;
 

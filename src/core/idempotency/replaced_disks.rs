@@ -1,6 +1,8 @@
-//! Members that came back with another disk. That such a one knows no job of a key says little: its old disk and one other
-//! home may have chosen one. The homes beside it remember the change, and doubt its word until every member has said that no
-//! job with a key is left on the old disk's account.
+//! Tracks members that came back with a new disk, because their answer "key not found" is not authoritative.
+//!
+//! The old disk and one other replica ("home") may have chosen a job with that idempotency key. The other replicas
+//! therefore remember the replacement, and distrust the answer until every member has confirmed that no job with a key
+//! still depends on the old disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 

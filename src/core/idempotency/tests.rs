@@ -1,4 +1,4 @@
-//! Idempotency keys in a small mesh of real cores.
+//! Tests idempotency keys in a small mesh of real cores.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Each place where production looks at an invariant can see it broken.
+//! Tests that each invariant check in production detects a violation.
 
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, StoreId, TraceId, WallTime};
 use starling_model::record::{Birth, Checkpoint, ContactRecord, contact_id};

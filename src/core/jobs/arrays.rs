@@ -1,8 +1,9 @@
-//! The owner of an array, and of jobs that wait for others.
+//! The job coordinator's ("owner's") handling of job arrays, and of jobs that depend on other jobs.
 //!
-//! An array is opened a part at a time: first its record says how far, then the jobs below that are made, each the
-//! same whoever makes it. A job counts as ended once a quorum of its homes says so. What a job waits for is read
-//! through its register, now and then, and at once where this peer holds it and sees it end.
+//! An array is expanded a part at a time. Its record first stores how far it is expanded, and then the jobs up to that
+//! index are created; each is identical whichever peer creates it. A job counts as ended once a quorum of its replicas
+//! ("homes") says so. A job's dependencies are read through their registers periodically, and at once when this peer holds
+//! one of them and sees it end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

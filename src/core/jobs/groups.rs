@@ -1,14 +1,16 @@
-//! The owner of a job with groups: gathers a grant for each, places all of them with one swap, and follows them to
-//! their end (`model::groups` says what its changes mean).
+//! Gang placement of a job with groups. The job's coordinator ("owner") gathers a capacity offer ("grant") for each group,
+//! places all groups with one compare-and-swap, and follows them until they end. `starling_model::groups` defines the
+//! changes to the record.
 //!
-//! **Gathering.** The groups' clusters are planned by what is free; claims are then laid in one order for all jobs, by the
-//! names of clusters and the groups' places in the job: a later cluster is asked only while the grants of all earlier ones
-//! stand. So of two jobs that each want half of two clusters, one has the first of these and the other waits for it with nothing
-//! in its hands. Grants are kept by repeating the claim, `GATHER_MAX` at most: then, and where one is refused, all are given
-//! back, and the job begins anew after a random moment.
+//! **Gathering.** The owner plans a cluster for each group from the free capacity. It then sends placement requests
+//! ("claims") in an order that all jobs share: by cluster name, then by the group's position in the job. A later cluster is
+//! asked only while the grants of all earlier ones are held. This prevents deadlock: if two jobs each want half of two
+//! clusters, one gets the first cluster and the other waits for it while holding nothing. The owner keeps a grant by
+//! repeating its claim, for at most `GATHER_MAX`. After that time, or when a claim is refused, it returns all grants and
+//! starts over after a random delay.
 //!
-//! **Acting.** Only what a quorum was seen to hold is carried on: a value that this disk alone accepted may never have
-//! been chosen, and its groups must not begin.
+//! **Acting.** The owner acts only on a value that a quorum was seen to hold. A value that only this disk accepted may
+//! never have been chosen, and its groups must not start.
 // tidy: long because gathering, placing and following change the same soft state of one job
 
 use std::collections::{BTreeMap, BTreeSet};

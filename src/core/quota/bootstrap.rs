@@ -1,9 +1,10 @@
 //! A peer with an empty store loads the tenant quotas before it admits jobs.
 //!
-//! Cards are announced when they change and now and then; a disk that begins in between knows none, and would start
-//! jobs of a tenant that everybody else holds to its limits. So a peer whose disk is new asks, and its cluster stays
-//! closed until one that has been told itself has said all that it knows. In a mesh where nobody has been told (it has
-//! just begun, or its builds do not know the question) the word of most members is enough.
+//! Quota summaries ("cards") are broadcast when they change, and periodically. A new disk knows none until the next
+//! broadcast, and would start jobs beyond limits that all other clusters enforce. So a peer with a new disk asks the other
+//! members, and its cluster admits nothing until a member that is itself synchronised ("told") has sent all its cards. If
+//! no member is synchronised, because the mesh is new or runs versions that do not know the request, answers from a
+//! majority are enough.
 
 use std::ops::Bound::{Excluded, Unbounded};
 

@@ -1,4 +1,4 @@
-//! How peers come to know a tenant's limits, in a small mesh of real cores.
+//! Tests how peers learn a tenant's limits, in a small mesh of real cores.
 
 use starling_protocol::api::ClientRequest;
 

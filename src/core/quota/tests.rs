@@ -1,4 +1,4 @@
-//! One peer that is a mesh of its own: what it sends itself comes back at once, what it starts runs.
+//! Tests quotas in a mesh of one peer. Its messages to itself arrive at once, and every attempt that it starts runs.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,8 @@
 //! The Paxos acceptor: the promises and accepted values on this peer's disk.
 //!
-//! Every answer that changes something leaves only after its row is on disk. "I do not know this
-//! record" is an answer of its own, never "it is empty": a slot begins only with a certified origin.
+//! An answer that changes state is sent only after its row is on disk. "I do not know this record" is a distinct answer and
+//! never means "the record is empty". The acceptor creates a register's slot only from a certified `Origin`, which proves
+//! that the register exists and names its replicas.
 
 // tidy: long because each answer and the rows that it must be durable in are reviewed together
 

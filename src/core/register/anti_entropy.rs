@@ -1,7 +1,8 @@
 //! Anti-entropy for jobs that are not changing. Replicas send the job's owner digests of what they hold, many jobs per
 //! message. Equal digests need no answer; if they differ, both sides read the record through the register.
 //!
-//! Hints, as all that makes a home read: a lost or a lying word costs time, never a record. Why: docs/decisions/homes-agree.md.
+//! Digests are only hints, like everything else that prompts a replica ("home") to read. A lost or wrong digest costs time
+//! but never a record. See docs/decisions/homes-agree.md for the reasons.
 
 use std::collections::BTreeMap;
 

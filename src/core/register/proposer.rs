@@ -1,9 +1,10 @@
 //! The Paxos proposer: creates, reads and compare-and-swaps records.
 //!
-//! One operation at a time per register; the others wait in line. A change is: prepare a majority, apply
-//! it to the newest accepted value, accept at a majority. Whoever wrote last skips prepare. Nothing is
-//! answered before a majority has accepted it, reads and refused changes included. A time-out means
-//! that the outcome is unknown; `reflects` keeps a change that is asked again from being made twice.
+//! Each register runs one operation at a time, and the others queue. To make a change, the proposer prepares a majority,
+//! applies the change to the newest accepted value, and has a majority accept the result. The proposer that wrote last
+//! skips the prepare phase. No operation is answered before a majority has accepted its value, including reads and refused
+//! changes. After a timeout the outcome is unknown; the record's `reflects` check keeps a retried change from being applied
+//! twice.
 // tidy: long because one operation's phases are one state machine, read from begin to end
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,5 +1,5 @@
-//! The proposer's part in moving a record to a new replica set. A sealed value names the next set, and any proposer
-//! that finds one installs it there and continues.
+//! The proposer's part in moving a record to a new replica set. A value with a stop marker (a "sealed" value) names the
+//! next set, and any proposer that finds one installs it there and continues.
 
 use starling_base::{Home, PeerName};
 use starling_model::record::Refused;

@@ -1,10 +1,12 @@
 //! Re-replicates records whose replicas are gone, and garbage-collects records whose retention has passed.
 //!
-//! A sweep goes round this disk's records. A home set with a member that was removed, came back with
-//! another disk, drains or has been lost for long is moved: sealed in its generation, carried over to the
-//! next one (`reconfigure`). A record that ended and was kept long enough is forgotten: its final value first
-//! at *all* homes, then a tombstone at all of them. The job's acting owner begins either (others where it never does), and few at
-//! a time.
+//! A sweep cycles through the records on this disk. A record moves when one of its replicas ("homes") was removed, came
+//! back with a new disk, is draining, or has long been unreachable. Its current configuration ("generation") gets a stop
+//! marker ("seal"), and the value is carried over to the next one (`reconfigure`).
+//!
+//! A record that has ended and outlived its retention is garbage-collected ("forgotten"): first its final value is written
+//! to *all* replicas, and then a tombstone. The job's acting owner starts both kinds of work, a few records at a time.
+//! Other replicas step in if it never does.
 
 use std::collections::{BTreeMap, BTreeSet};
 

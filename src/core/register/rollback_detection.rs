@@ -1,10 +1,10 @@
 //! Detects a store that was restored from an older backup. Such a store has forgotten promises and must not answer.
 //!
-//! Each disk counts its commits: the *mark*, one small row in a batch that is written anyway. Every two seconds, if
-//! the mark has grown, the peer tells it to some others in turn, who keep the newest that they heard. A peer that
-//! starts asks everybody: until most of the mesh has answered, it answers for nothing and proposes nothing. Where
-//! somebody has seen more than this disk holds, or the same boot of another process, the store goes into
-//! quarantine: the runtime puts it aside and begins a new one, which is a new disk (docs/protocol.md).
+//! Each disk keeps a commit counter (the *mark*), which is one small row in a batch that is written anyway. Every two
+//! seconds, if the mark has grown, the peer sends it to a few other members in rotation, and they keep the newest that they
+//! heard. A starting peer asks all members, and neither answers for its records nor proposes until a majority has replied.
+//! If a member has seen a higher mark than this disk holds, or the same boot number from another process, the store is
+//! quarantined: the node sets it aside and starts an empty one, which counts as a new disk (docs/protocol.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

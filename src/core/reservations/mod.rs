@@ -1,8 +1,9 @@
 //! Reservations: GPUs kept for a tenant for a time, at one cluster or several.
 //!
-//! `participant` is a cluster's half: it pins GPUs, puts that on disk, and ends it by its own clock. `coordinator` is the owner's: it
-//! asks the clusters one after the other and confirms with one swap. What a record's changes mean is `model::reserve`;
-//! what the queue makes of what is pinned, `schedule::promised`. docs/reservations.md has the messages and the faults.
+//! `participant` is a cluster's side: it pins GPUs, writes that to disk, and ends the reservation by its own clock.
+//! `coordinator` is the owner's side: it asks the clusters one after another and confirms with one compare-and-swap.
+//! `starling_model::reserve` defines the changes to the record, and the scheduler's `schedule::promised` defines how the
+//! queue treats pinned GPUs. docs/reservations.md describes the messages and the failure cases.
 
 mod coordinator;
 mod participant;

@@ -1,7 +1,7 @@
 //! A cluster's part in a reservation: which GPUs it holds for whom and until when, kept on disk.
 //!
-//! The cluster alone promises what it has. What it holds and what is confirmed are rows of one kind; neither ends because
-//! somebody says so, but because the record does, or the time is over.
+//! Only the cluster itself reserves its capacity. Tentative holds and confirmed reservations are stored as the same kind of
+//! row. A message alone ends neither: they end when the reservation's record says so, or when their time is over.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What homes say to each other of jobs that wait.
+//! Tests anti-entropy between the replicas ("homes") of waiting jobs.
 
 use starling_base::{JobId, PeerName, Span};
 use starling_protocol::api::ClientResponse;

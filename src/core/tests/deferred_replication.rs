@@ -1,4 +1,4 @@
-//! Homes that are told later: what is saved, and that nothing rests on it.
+//! Tests deferred replication: the work that it saves, and that correctness does not depend on it.
 
 use starling_base::{JobId, Span};
 use starling_model::{JobSpec, JobState};

@@ -1,5 +1,5 @@
-//! Queues of several clusters, in a small mesh of real cores: messages arrive at once, programs run until they are
-//! told to stop, and then take as long as a test says.
+//! Tests the queues of several clusters in a small mesh of real cores. Messages arrive at once. Programs run until they are
+//! told to stop, and then take as long to exit as the test specifies.
 // tidy: long because the small mesh serves all of these tests
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

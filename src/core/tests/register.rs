@@ -1,4 +1,4 @@
-//! The register over three homes, with messages that are lost on purpose.
+//! Tests the register with three replicas ("homes") while messages are dropped on purpose.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,5 @@
-//! Home sets that move and records that are forgotten, in a small mesh of real cores: every message
-//! arrives at once unless a test takes it away, every write is on disk at once.
+//! Tests the reconfiguration of replica sets ("homes") and the garbage collection of records, in a small mesh of real
+//! cores. Every message arrives at once unless a test drops it, and every write is durable at once.
 // tidy: long because the small mesh serves all of these tests
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

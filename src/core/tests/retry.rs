@@ -1,4 +1,4 @@
-//! From one attempt to the next, over a peer that is a mesh of its own.
+//! Tests how a job is retried from one attempt to the next, in a mesh of one peer.
 
 use starling_base::{Epoch, JobId, WallTime};
 use starling_model::Outcome;

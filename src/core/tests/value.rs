@@ -1,4 +1,4 @@
-//! What is stored: its bytes, its versions, and that an id certifies it.
+//! Tests a register's stored value: its encoding, its format versions, and that the record's id certifies it.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Books: gangs, models, and which node is taken.
+//! Tests the allocation table ("books"): gangs, GPU models, and the choice of node.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What running a job at a cluster would take, in seconds, bytes, USD and kWh; nothing is weighed here.
+//! Estimates what running a job at a cluster would cost in seconds, bytes, USD and kWh. The weighing is left to `score`.
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, PeerName, Span};

@@ -1,5 +1,5 @@
-//! The filter: each reason against a cluster, hard ones first. Hard reasons change only with what a cluster is
-//! (capacity, terms, data); passing ones with what it is doing.
+//! Finds every reason against running a job at a cluster, hard reasons first. Hard reasons change only with the cluster's
+//! properties (capacity, terms, data). Temporary ("passing") reasons change with its current activity.
 
 use std::collections::BTreeMap;
 

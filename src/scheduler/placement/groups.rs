@@ -1,12 +1,13 @@
-//! Task groups over clusters: problem in, plan out. Pure and deterministic.
+//! Assigns a job's task groups to clusters. The planner is a pure, deterministic function from a problem to a plan.
 //!
-//! Each group stays whole in one cluster. A `sync` job stays in one altogether. Otherwise groups are put where they fit
-//! and what they send each other costs least: of every pair that is apart, the share of the link that its traffic
-//! takes, and the round trip in seconds. What a link cannot carry is not forbidden, but costs a hundredfold, so that it
-//! is chosen only where nothing else fits, and is said.
+//! Each group stays whole in one cluster, and all groups of a `sync` job share one cluster. Otherwise groups go where they
+//! fit and their communication costs least. For each pair in different clusters, the cost counts the fraction of the link
+//! that their traffic takes and the round-trip time in seconds. Overloading a link is allowed but costs a hundred times as
+//! much, so it is chosen only when nothing else fits, and the plan reports it.
 //!
-//! Small problems are solved exactly by branch and bound; beyond, several greedy starts are improved by moving one group
-//! or swapping two until neither helps. Both keep the best plan found first, so equal input gives an equal plan.
+//! Small problems are solved exactly by branch and bound. Larger ones use local search: several greedy plans are improved
+//! by moving one group or swapping two until neither helps. Both methods keep the first of equally good plans, so equal
+//! input gives an equal plan.
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, PeerName, Span};

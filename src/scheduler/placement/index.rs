@@ -1,9 +1,9 @@
-//! The view as decisions read it: one row per cluster and class of identical jobs, renewed only where something
-//! changed.
+//! A cache of the mesh view for placement decisions. It has one row per cluster and class of identical jobs, and recomputes
+//! a row only when its inputs change.
 //!
-//! A decision is one pass over small rows of numbers. What is costly is kept: which models will do and which clusters
-//! could ever run such a job (per capacity), what must be moved there (per inventory and link), what is free (per queue
-//! report). Explaining to people and deciding read the same rows.
+//! A decision is one pass over small rows of numbers. The costly results are cached: the suitable GPU models and the
+//! clusters that could ever run such a job (until capacity changes), the data that must be transferred (until an inventory
+//! or link changes), and the free capacity (until the next queue report). Explanations and decisions read the same rows.
 
 // tidy: long because what is kept of a row and when it is made anew must agree
 

@@ -1,4 +1,4 @@
-//! Reasons against a cluster: typed, with the figures; put into words here and nowhere else.
+//! The typed reasons against placing a job at a cluster, with their figures. Only this module turns them into text.
 
 use std::fmt;
 

@@ -1,9 +1,9 @@
-//! The score: physical figures on one scale, weighed by a policy. Lower is better.
+//! Scores a cluster for a job: converts the estimates to one scale and weighs them by a policy. Lower is better.
 //!
-//! The scale is hours of the job. Time counts as it is. Money counts in what an hour of the job's GPUs costs at a usual
-//! price, energy in what they draw: so a dollar means less to a gang of 512 than to a single GPU, and an hour of waiting
-//! the same to both. Nothing is compared with the other clusters: a score does not change because another
-//! cluster came or went.
+//! The unit is hours of the job. Time counts directly. Money is divided by the hourly cost of the job's GPUs at a typical
+//! price, and energy by their power draw. So a dollar matters less to a gang of 512 GPUs than to a single GPU, while an
+//! hour of waiting matters equally to both. Scores are absolute: a cluster's score does not change when another cluster
+//! joins or leaves.
 
 use starling_model::policy::{Term, Weights};
 use starling_model::spec::JobSpec;

@@ -1,4 +1,4 @@
-//! One cluster as the scheduler keeps it: its report, and the figures of it that decisions read, made once.
+//! Placement's view of one cluster: the cluster's report, and the figures precomputed from it for decisions.
 
 use starling_base::{Bytes, Instant, MilliCpu, Span, WallTime};
 use starling_model::report::{MemberView, Report};

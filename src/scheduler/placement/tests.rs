@@ -1,4 +1,4 @@
-//! What placement must get right, each on a small view made by hand.
+//! Tests the rules of placement, each on a small, purpose-built view of a mesh.
 
 // tidy: long because each scenario is short and they share one way to make a cluster
 

@@ -1,11 +1,13 @@
-//! The reservation of a request that does not fit yet: when and where it will, and what may run before.
+//! Backfill: reserves a start time and nodes for a request that does not fit yet, and decides what may run before it.
 //!
-//! EASY backfill by nodes, not by counts. Running attempts are let go in the order of their ends, until the
-//! request fits: that is its time, and those are its nodes. What is free *then*, less its own share, is what a job
-//! without a known end (or with a later one) may take *now*; a job that ends before may take anything.
+//! This is EASY backfill, computed on actual nodes and not on counts. Running attempts are hypothetically released in the
+//! order in which they end until the request fits, which gives its start time and its nodes. A job that ends before that
+//! time may take any free capacity. A job that ends later, or has no known end, may take *now* only what will still be free
+//! *then*, after the request has taken its share.
 //!
-//! An attempt without a `max_runtime` never frees anything by estimate. A request that waits for one has a place
-//! without a time: after `starve_after` those nodes are held for it, oldest attempts first, while others go on being used.
+//! An attempt without a `max_runtime` is never expected to end. A request that waits for such an attempt gets nodes but no
+//! start time. After `starve_after` those nodes are held for it, starting with those of the oldest attempts, while other
+//! nodes stay in use.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,9 @@
-//! What other clusters keep free for jobs whose start nobody knows, and whether this one may do the same.
+//! Tracks the nodes that other clusters hold for jobs with no known start time, and decides whether this cluster may do so
+//! too.
 //!
-//! Keeping nodes for such a job means that they empty, for hours, while others wait. One queue does it for its head;
-//! as many clusters as there are would do it for as many heads at once. So each tells what it keeps, and keeps itself only
-//! for the oldest few of all: the reason and the measurement are in docs/decisions/few-drains.md.
+//! Holding nodes for such a job drains them for hours while other jobs wait. A single queue would do this only for the job
+//! at its head, but every cluster would do it for its own head at the same time. So each cluster reports what it holds, and
+//! holds nodes only for the few oldest jobs in the mesh. docs/decisions/few-drains.md has the reasons and the measurement.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Who may have nodes held for it, beside what others hold.
+//! Tests which jobs may have nodes held for them, given what other clusters already hold.
 
 use super::elsewhere::{Elsewhere, Keep};
 use super::tests::{all, ask, at, granted, nodes};

@@ -1,9 +1,9 @@
-//! What tenants have used, and so whose turn it is.
+//! Fair-share accounting: tracks each tenant's usage, which decides whose turn is next.
 //!
-//! Usage is the dominant share of the cluster (of GPUs, CPU or memory, the largest) times seconds, and halves every
-//! `half_life`. What runs now also counts as if it had run for an hour (at most a half-life), so that many jobs
-//! that come at once are dealt out in turn. Everything is divided by the tenant's weight. A peer saves it once a
-//! minute, so that one that starts anew goes on with it, decayed.
+//! Usage is the tenant's dominant share of the cluster (the largest of its GPU, CPU and memory shares) multiplied by
+//! seconds, and it halves every `half_life`. A running attempt is also charged as if it had run for an hour (at most one
+//! half-life), so that tenants take turns when many jobs arrive at once. Usage is divided by the tenant's weight. A peer
+//! saves it once a minute, and continues from the decayed figures after a restart.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
-//! The queue of one cluster as pure policy: requests and running attempts in, decisions out. No peer in sight.
+//! The queueing policy of one cluster. It turns requests and running attempts into decisions, and knows nothing of peers.
 //!
-//! `Scheduler` is told what waits, what runs and what ended, and `decide` says what starts where, who is sent away
-//! for whom, and why. Keys are the caller's (a cluster uses attempts, a simulation numbers). Time is the caller's, too.
+//! The caller tells `Scheduler` what waits, what runs and what has ended. `decide` then says what starts where, which
+//! attempts are preempted for which request, and why. The caller supplies the time and the keys: a cluster uses attempts as
+//! keys, and a simulation uses numbers.
 //!
 //! | file | what |
 //! |---|---|
@@ -15,9 +16,10 @@
 //! | `elsewhere` | what other clusters keep for whom |
 //! | `stand` | what a request lacks now |
 //!
-//! **Bounds.** One pass looks at `depth` requests and tries each kind of request that does not fit once; joining costs one
-//! try. A try looks at the nodes that have enough whole GPUs. At most `RESERVATIONS_MAX` requests, of disjoint GPU models,
-//! have a reservation; finding one copies the books a logarithmic number of times.
+//! **Bounds.** One pass examines `depth` requests, and tries each kind of request that does not fit only once. Adding a
+//! request costs one try, and a try examines the nodes that have enough whole GPUs. At most `RESERVATIONS_MAX` requests,
+//! with disjoint GPU models, have a backfill reservation. Finding one copies the allocation table ("books") a logarithmic
+//! number of times.
 
 // tidy: long because one pass decides over one state: what waits, what runs and what is held
 

@@ -1,8 +1,8 @@
-//! Which of the free nodes a job gets: the least fragmentation, then the tightest GPUs, then the fullest node.
+//! Chooses which free nodes a job gets: by least fragmentation, then the tightest set of GPUs, then the fullest node.
 //!
-//! **Fragmentation** (after "Beware of Fragmentation", FGD, ATC 2023): what is free of a node's GPUs and could not
-//! be used by a request that is drawn from the recent mix, in thousandths of a GPU, as an expectation. A request
-//! without GPUs can use none of them. The node whose expectation grows least is taken.
+//! **Fragmentation** (after "Beware of Fragmentation", FGD, ATC 2023) is the expected amount of a node's free GPU capacity
+//! that a request drawn from the recent mix could not use, in thousandths of a GPU. A request without GPUs can use none of
+//! it. The node whose fragmentation grows least is chosen.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! Who waits, in order: priority, then the tenant with the least usage by weight, then age.
+//! Orders the waiting requests: by priority, then by the tenant with the least weighted usage, then by age.
 //!
-//! Within a priority the tenants take turns: each request that is passed in order counts as if it were started,
-//! so that the next turn is another tenant's when that one has less. Nothing is sorted anew when usage decays:
-//! each tenant's own requests are in order of age, and a pass merges as far as it looks.
+//! Tenants take turns within a priority. Each request that a pass visits is charged as if it had started, so the next turn
+//! goes to another tenant if that tenant now has less usage. Decaying usage needs no re-sorting: each tenant's requests are
+//! kept in order of age, and a pass merges these lists only as far as it looks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};

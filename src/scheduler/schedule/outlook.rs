@@ -1,7 +1,8 @@
-//! When what waits will start, as far as can be known.
+//! Estimates when waiting requests will start.
 //!
-//! Per GPU model a line of what becomes free and when; requests take from it in order. It knows counts, not nodes,
-//! and nothing of an attempt that has no `max_runtime`: where one of these is needed the start is not known.
+//! For each GPU model, a timeline says how many GPUs become free and when, and requests take from it in queue order. The
+//! estimate uses counts and not nodes. An attempt without a `max_runtime` has no known end, so a request that needs its
+//! GPUs has no known start.
 
 use std::collections::BTreeMap;
 

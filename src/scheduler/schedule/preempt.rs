@@ -1,9 +1,11 @@
-//! Whom an urgent request sends away: the fewest that suffice, of these the lowest, of these the youngest.
+//! Chooses the attempts that an urgent request preempts: the fewest that suffice, then the lowest priority, then the
+//! youngest.
 //!
-//! Only preemptible attempts of a lower priority; and, for a tenant that has less than its guaranteed share, what others
-//! have borrowed, whatever its priority, up to as much as they have borrowed. What is stopping already counts as gone. For one rank every node is
-//! looked at; for a gang two orders are tried (lowest first, largest first) and whoever is not needed is let off again.
-//! That is exact for one victim, and for more never takes one that could stay.
+//! The candidates are preemptible attempts of a lower priority. A tenant below its guaranteed share may also reclaim
+//! capacity that other tenants have borrowed, whatever its priority, up to the amount borrowed. Attempts that are already
+//! stopping count as gone. For a job with one rank, every node is examined. For a gang, two orders are tried (lowest
+//! priority first, largest first), and victims that turn out to be unnecessary are spared. The result is optimal for one
+//! victim; with more, it never includes a victim that could stay.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

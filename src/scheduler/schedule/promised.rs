@@ -1,12 +1,12 @@
-//! Capacity that is promised to a tenant from a time on, for a time: reservations as the queue sees them.
+//! Advance reservations ("promises") as the queue sees them: capacity that is set aside for a tenant for a period.
 //!
-//! A promise pins GPUs, and with each its part of the node's CPU and memory. A request *conflicts* with a promise of another
-//! tenant if it might still run when that begins: then the pinned part counts as taken. A preemptible one does not until
-//! the notice is due; from then on what conflicts is told to stop. The tenant's own requests take from its running promises
-//! first, past everything that waits.
+//! A promise pins GPUs, each with its part of the node's CPU and memory. A request *conflicts* with another tenant's
+//! promise if it might still be running when the promise begins; the pinned capacity then counts as taken. A preemptible
+//! request does not conflict until its preemption notice is due, and from then on conflicting attempts are told to stop.
+//! The tenant's own requests draw on its active promises first, ahead of everything that waits.
 //!
-//! Pins of promises that meet in time never meet in place. Where capacity goes away a promise is pinned elsewhere, as far as
-//! there is room (`repin`).
+//! Promises that overlap in time never pin the same capacity. When capacity disappears, a promise is pinned elsewhere as
+//! far as there is room (`repin`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Promised capacity: who may use it until when, who must go, and where it is pinned.
+//! Tests advance reservations ("promises"): who may use the capacity until when, who is preempted, and where it is pinned.
 
 use super::super::tests::{all, ask, at, granted, nodes};
 use super::super::*;

@@ -1,4 +1,4 @@
-//! What a waiting request lacks right now, with the figures: for people who look at the queue.
+//! Works out what a waiting request currently lacks, with figures, for users who inspect the queue.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Of what would fit, why it does not start.
+//! Tests the explanations of why a request does not start although it would fit.
 
 use starling_base::work;
 

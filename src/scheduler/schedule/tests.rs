@@ -1,4 +1,4 @@
-//! The policy as a whole: order, backfill, gangs, victims, estimates.
+//! Tests the queueing policy as a whole: order, backfill, gangs, preemption and start estimates.
 // tidy: long because each rule of the policy has its case here
 
 use starling_base::{Bytes, MilliCpu};

@@ -1,4 +1,4 @@
-//! Two jobs of one key, minted by peers that did not hear each other.
+//! Tests two jobs with the same idempotency key, created by peers that could not reach each other.
 
 use starling_protocol::message::AnswerBody;
 

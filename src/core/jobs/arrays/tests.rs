@@ -1,4 +1,4 @@
-//! Arrays and waiting jobs over a peer that is a mesh of its own.
+//! Tests job arrays and job dependencies in a mesh of one peer.
 
 use starling_base::{Epoch, JobId};
 use starling_model::array::{After, On};

@@ -1,7 +1,7 @@
 //! Tracks the owner's placement requests ("claims") and the clusters that it should not ask for a while.
 //!
-//! A claim costs a message now and then, so a job that waits has claims at more clusters the longer it waits, and is
-//! pulled by whichever has room (`offers`).
+//! A claim costs only an occasional message. So the longer a job waits, the more clusters it has claims at, and it goes to
+//! whichever of them has room (`offers`).
 
 use starling_base::{BoundedVec, Epoch, Home, WallTime};
 use starling_model::spec::{JobSpec, Run};

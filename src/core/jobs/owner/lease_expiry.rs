@@ -1,8 +1,9 @@
 //! Decides when another cluster's lease has expired, and revokes it.
 //!
-//! A renewal counts from its sending, and nobody sees it before that. So an observer may count from its own first
-//! sight of a renewal, by whatever way, once a *chosen* takeover shows that this renewal was its incarnation's last.
-//! Whose takeover it was does not matter: many owners wait for one cluster, and only one of them can be first.
+//! A renewal is timed from the moment it was sent, and no peer can see it earlier. An observer may therefore time the lease
+//! from when it first saw the renewal, by whatever route, once a *chosen* revocation ("takeover") shows that this was the
+//! last renewal of its lease term ("incarnation"). It does not matter which peer revoked the lease: many job owners wait
+//! for the same cluster, and only one of them can be first.
 
 use starling_base::Leeway;
 use starling_model::ContactRecord;

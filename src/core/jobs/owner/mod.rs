@@ -1,7 +1,7 @@
 //! The job coordinator ("owner"): requests capacity, places the job, and fails it over when its cluster's lease expires.
 //!
-//! Every home of a job may do any of this; the ring's order only says who does it first, so that they
-//! do not race. All of it is soft state, rebuilt from the record, and every step is a conditional swap.
+//! Any replica ("home") of a job may do this work. The order on the hash ring only says which one goes first, so that they
+//! do not race. All of the owner's state is soft and is rebuilt from the record, and every step is a compare-and-swap.
 
 mod claims;
 mod lease_expiry;

@@ -1,8 +1,9 @@
 //! Chooses among the capacity offers ("grants") that clusters make, and returns the others.
 //!
-//! A grant is taken at once unless a cluster that is expected to be better has not answered yet (a moment's patience), or
-//! is worth waiting for by the same figures that `why` shows. An estimate that a queue does not keep is believed for as
-//! long as it said, and no longer than the job has waited already: so patience is bounded by what it may save.
+//! The owner takes a grant at once, with two exceptions. It waits briefly for a cluster that is expected to be better and
+//! has not answered yet, and it waits for a cluster that is worth it by the figures that `why` shows. A queue's start
+//! estimate is trusted only for the time that it named, and no longer than the job has already waited. So even if the
+//! estimate is wrong, the wait is bounded by what it could save.
 
 use starling_base::{BoundedVec, WallTime};
 use starling_model::record::contact_id;

@@ -1,4 +1,4 @@
-//! Grants: said twice, of clusters that nobody has heard yet, and of such as no longer fit.
+//! Tests capacity offers ("grants") that arrive twice, and clusters that have not reported yet or no longer suit the job.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What a long queue costs while nothing happens in it: counted, not timed.
+//! Tests how much work a long, idle queue causes. The tests count operations and do not measure time.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What the queue of a cluster says of each that waits there.
+//! Tests the explanation that a cluster's queue gives for each waiting job.
 
 use super::*;
 
