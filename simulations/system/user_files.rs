@@ -336,7 +336,7 @@ fn a_submit_whose_second_copy_fails_is_an_error_and_no_job_runs() {
         assert!(refused.out.contains("beta: "), "{refused:?}");
     }
     let id = id_of(&user.run("--json jobs").ok());
-    assert_eq!(in_state(user.state(), &id, &["cancelled"])["attempts"], json!([]));
+    assert_eq!(in_state(user.state(), &id, &["failed"])["attempts"], json!([]));
 }
 
 #[test]

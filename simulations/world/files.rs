@@ -89,6 +89,7 @@ impl World {
             m.trees.kept.retain(|tree| pinned.contains(tree));
         }
         m.trees.pinned = pinned;
+        self.check_confirmed();
     }
 
     pub(super) fn data_command(&mut self, i: usize, command: DataCommand) {
@@ -173,6 +174,7 @@ impl World {
     /// Watches jobs' code. Where its only disk is lost, as it may be, the user gives the job up.
     pub(super) fn tend_files(&mut self) {
         self.at(Span::secs(2), Event::User(Act::TendFiles));
+        self.check_confirmed();
         for n in 0..self.users.jobs.len() {
             let Some(record) = self.users.jobs[n].id.and_then(|id| self.newest(&id)) else { continue };
             let Some(code) = record.files.tree(Role::Code).filter(|_| !record.state.is_final()) else {
@@ -185,6 +187,24 @@ impl World {
                 (true, true) if self.healed => self.violation(format!("F2: the code of job {n} is lost")),
                 _ => {}
             }
+        }
+    }
+
+    /// F1 at any moment. A disk that was put back keeps its id until it is found out, so such seeds are judged at the end.
+    fn check_confirmed(&mut self) {
+        if !self.scenario.files || self.scenario.faults.roll_back > Span::ZERO {
+            return;
+        }
+        let records = self.users.jobs.iter().filter_map(|job| self.chosen(&job.id?));
+        let missing = records.flat_map(|record| record.files.copies()).find(|(stored, copy)| {
+            let m = &self.machines[self.index[&copy.holder.peer]];
+            copy.confirmed && m.store == copy.holder.store && !m.trees.kept.contains(&stored.tree.id)
+        });
+        if let Some((stored, copy)) = missing {
+            self.violation(format!(
+                "F1: {} has confirmed {} and does not have it",
+                copy.holder.peer, stored.tree.id
+            ));
         }
     }
 

@@ -322,7 +322,7 @@ pub async fn post_fallback(
                 document = named.into_bytes();
             }
         }
-        // The cancelled job has used up the key.
+        // The failed job has used up the key.
         "code_not_stored" if keyed => return Err(refusal),
         "no_storage" | "code_not_stored" | "no_such_tree" | "fits_nowhere" | "too_large" => {}
         _ => return Err(refusal),

@@ -656,7 +656,7 @@ impl Peer {
                 .map(|c| c.uri.clone())
                 .or_else(|| spec.checkpoint.as_ref().map(|c| c.path.clone())),
             trace: record.trace,
-            code_from: crate::files::code_sources(&self.view, record, &spec),
+            code_from: crate::files::code_sources(&self.view, record),
             spec,
         };
         let now = self.now.wall;

@@ -433,6 +433,7 @@ impl Peer {
         let mut counters: BTreeMap<String, u64> =
             self.counters.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
         counters.insert("disk_confirmed".into(), u64::from(self.disk_confirmed()));
+        counters.insert("files_only_here".into(), self.parts.files.only_here() as u64);
         counters.insert("files_orphaned".into(), self.parts.files.orphans() as u64);
         counters.insert("queue_passes".into(), self.exec.queue_passes());
         counters.insert("records_unsettled".into(), self.unsettled() as u64);

@@ -987,6 +987,7 @@ impl JobRecord {
         self.state = state;
         self.reason = reason;
         self.placement = None;
+        self.files.job_ended();
         // A clock that is behind would make it look like one that ended long ago, and is forgotten.
         self.finished_at = Some(at.max(self.submitted_at));
     }

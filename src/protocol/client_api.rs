@@ -123,6 +123,11 @@ pub enum ClientRequest {
     },
     /// Attempts at this cluster, claims in its queue in order, contacts, register counters.
     Inspect(Look),
+    /// Fail a job whose code is not durable yet. It is refused if the code has become durable meanwhile.
+    AbandonUpload {
+        /// Which job.
+        job: JobId,
+    },
 }
 
 /// How far into its queue a peer looks for an `Inspect`; by default not at all: that is asked many times a second.

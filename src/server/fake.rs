@@ -364,6 +364,10 @@ impl PeerHandle for Fake {
             ClientRequest::Release { job, by } => {
                 self.try_change(job, Change::Release { by }, |r| ClientResponse::Job(Box::new(r.clone())))
             }
+            ClientRequest::AbandonUpload { job } => {
+                let change = Change::Files(starling_model::files::FilesChange::Abandon { at: WallTime(9) });
+                self.try_change(job, change, |r| ClientResponse::Job(Box::new(r.clone())))
+            }
             ClientRequest::Publish { job, epoch, uri } => {
                 let checkpoint = starling_model::Checkpoint { epoch, uri };
                 self.try_change(job, Change::Publish { checkpoint }, |_| ClientResponse::Published)

@@ -38,7 +38,7 @@ pub(super) struct Stage {
 enum State {
     Preparing,
     Ready(Place),
-    Refused(String),
+    Failed(Outcome),
 }
 
 /// Where an attempt runs.
@@ -63,12 +63,14 @@ impl JobFiles {
     pub(super) async fn start(self: &Arc<Self>, mut start: Box<StartCommand>) {
         let key = start.key;
         let Some(workspace) = self.workspace.clone() else {
-            return self.refuse(key, "this cluster's backend cannot run jobs with files".into()).await;
+            return self
+                .end(key, Outcome::NotStarted("this cluster's backend cannot run jobs with files".into()))
+                .await;
         };
         let known = open(&self.stages).get(&key).map(|stage| stage.state.clone());
         let place = match known {
             Some(State::Preparing) => return,
-            Some(State::Refused(why)) => return self.refuse(key, why).await,
+            Some(State::Failed(outcome)) => return self.end(key, outcome).await,
             Some(State::Ready(place)) => place,
             None => {
                 let code = start.spec.code().map(|code| code.id);
@@ -100,15 +102,20 @@ impl JobFiles {
                 Ok(place) => State::Ready(place),
                 Err(error) => {
                     workspace.remove(key).await;
-                    State::Refused(format!("this cluster could not prepare the job's files: {error}"))
+                    let why = format!("this cluster could not prepare the job's files: {error}");
+                    // A holder may come back at any time. Other causes count towards the limit on failed starts.
+                    State::Failed(match error.kind {
+                        ErrorKind::Network | ErrorKind::NotFound | ErrorKind::Busy => Outcome::Refused(why),
+                        _ => Outcome::NotStarted(why),
+                    })
                 }
             };
             match open(&this.stages).get_mut(&key).filter(|stage| stage.is_early()) {
                 Some(stage) => stage.state = state.clone(),
                 None => return,
             }
-            if let State::Refused(why) = state {
-                return this.refuse(key, why).await;
+            if let State::Failed(outcome) = state {
+                return this.end(key, outcome).await;
             }
             loop {
                 this.core.start_again(key.job).await;
@@ -117,8 +124,8 @@ impl JobFiles {
         });
     }
 
-    async fn refuse(&self, key: AttemptKey, why: String) {
-        let (outcome, at) = (Outcome::Refused(why), clock::wall());
+    async fn end(&self, key: AttemptKey, outcome: Outcome) {
+        let at = clock::wall();
         self.core.report(BackendEvent::Ended { key, outcome, started_at: None, at }).await;
     }
 

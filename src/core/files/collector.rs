@@ -79,6 +79,10 @@ impl Collector {
         self.0.get(key).is_some_and(|(row, _)| row.outputs.is_some())
     }
 
+    pub fn outputs_pending(&self) -> usize {
+        self.0.values().filter(|(row, _)| row.outputs.is_some()).count()
+    }
+
     /// Begins to collect what is wanted of an attempt.
     pub fn begin(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
         let outputs = record.files.collecting == Some(key.epoch);

@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Instant, JobId, PeerName, Span, StoreId, TreeId};
+use starling_base::{Home, Instant, JobId, PeerName, Span, StoreId, TreeId};
 use starling_model::JobRecord;
-use starling_model::files::{COPIES, FilesChange, StoredTree, holders};
+use starling_model::files::{COPIES, FilesChange, Role, StoredTree, holders};
 use starling_model::record::{Birth, Change};
 use starling_model::report::{Liveness, MemberView};
 use starling_protocol::value::{Value, ValueError};
 
 use super::pins::{Pins, Presence};
-use super::{FilesPurpose, hint, hint_holders, rows, sources};
+use super::{FilesPurpose, code_sources, hint, hint_holders, rows, sources};
 use crate::completion::Purpose;
 use crate::context::{Context, home_alive};
 use crate::register::proposer::{OpResult, Task};
@@ -44,8 +44,6 @@ struct Followed {
     partners: BTreeSet<PeerName>,
     /// A tree has too few good copies, so any new cluster is of interest.
     short: bool,
-    /// The record was not found, and there was no tombstone either.
-    orphan: bool,
     /// When the record is read next. None while an operation is under way.
     due: Option<Instant>,
     /// Something happened during the operation that is under way, so its result may be out of date.
@@ -67,6 +65,10 @@ pub(super) struct Holder {
     in_flight: usize,
     /// Jobs without a pin so far.
     hinted: BTreeSet<JobId>,
+    /// Jobs whose record was not found, without a tombstone either.
+    pub orphans: BTreeSet<JobId>,
+    /// Jobs whose code or outputs no other member has confirmed, as last read.
+    pub only_here: BTreeSet<JobId>,
     leaving: BTreeSet<PeerName>,
     members: BTreeMap<PeerName, Standing>,
 }
@@ -83,22 +85,10 @@ impl Holder {
         Ok(holder)
     }
 
-    pub fn orphans(&self) -> usize {
-        self.jobs.values().filter(|followed| followed.orphan).count()
-    }
-
     fn follow(&mut self, job: JobId, row: Row, due: Instant) {
         let (partners, pause) = (BTreeSet::new(), (Span::ZERO, false));
-        let followed = Followed {
-            row,
-            partners,
-            short: false,
-            orphan: false,
-            due: Some(due),
-            again: false,
-            pause,
-            reminded: None,
-        };
+        let followed =
+            Followed { row, partners, short: false, due: Some(due), again: false, pause, reminded: None };
         self.jobs.insert(job, followed);
         self.queue.insert((due, job));
     }
@@ -126,6 +116,7 @@ impl Holder {
             self.follow(job, Row { birth: record.birth.clone(), pins: BTreeMap::new() }, cx.now.mono);
         }
         self.match_pins(cx, pins, job, record);
+        self.only_here.extend(record.files.copying_outputs().then_some(job));
         self.wake(cx, [job]);
     }
 
@@ -209,9 +200,7 @@ impl Holder {
             }
             other => {
                 let missing = matches!(other, OpResult::Missing);
-                if let Some(followed) = self.jobs.get_mut(&job) {
-                    followed.orphan |= missing;
-                }
+                self.orphans.extend(missing.then_some(job));
                 self.pause(cx, job, missing);
             }
         }
@@ -252,10 +241,12 @@ impl Holder {
                 Presence::Stored if !copy.confirmed => {
                     change = Some(FilesChange::Report { number, problem: None })
                 }
-                Presence::Unchecked if copy.confirmed => {}
                 Presence::Failed { why, .. } if copy.problem.is_none() => {
                     change = Some(FilesChange::Report { number, problem: Some(why) });
                 }
+                Presence::Stored | Presence::Fetching => {}
+                // After a start this also checks confirmed copies, which costs nothing if the tree is here.
+                _ if stored.role == Role::Code => pins.fetch(cx, tree, code_sources(cx.view, record)),
                 _ => pins.fetch(cx, tree, sources(cx.view, record, stored.role)),
             }
         }
@@ -290,7 +281,19 @@ impl Holder {
         followed.short = mine.iter().any(|stored| {
             stored.holders().filter(|home| !self.leaving.contains(&home.peer)).count() < usize::from(COPIES)
         });
-        followed.orphan = false;
+        self.orphans.remove(&job);
+        let elsewhere = |home: &Home| {
+            !cx.is_me(home) && cx.view.members.get(&home.peer).is_some_and(|m| m.store == home.store)
+        };
+        let needed = |stored: &StoredTree| match stored.role {
+            Role::Code => !record.state.is_final(),
+            Role::Outputs(_) => true,
+            Role::Logs(_) => false,
+        };
+        match mine.iter().any(|stored| needed(stored) && !stored.holders().any(elsewhere)) {
+            true => self.only_here.insert(job),
+            false => self.only_here.remove(&job),
+        };
         let settled = mine.iter().all(|stored| stored.durable) && copies().all(|copy| copy.confirmed);
         // Reminders are paced, because two holders that both wait would otherwise wake each other without end.
         if !settled && followed.reminded.is_none_or(|at| cx.now.mono.since(at) >= followed.pause.0) {
@@ -305,6 +308,8 @@ impl Holder {
         let Some(followed) = self.jobs.get_mut(&job) else { return };
         if followed.row.pins.is_empty() && !followed.again {
             self.jobs.remove(&job);
+            self.orphans.remove(&job);
+            self.only_here.remove(&job);
             return;
         }
         let (first, most) = if idle { IDLE_PAUSE } else { BUSY_PAUSE };

@@ -14,10 +14,10 @@ use collector::Collector;
 use holder::Holder;
 use pins::Pins;
 use starling_base::{Home, JobId, PeerName, Span, TreeId};
+use starling_model::JobRecord;
 use starling_model::files::{FilesChange, RECORD_ROOM_BYTES, Role, holders};
 use starling_model::record::Change;
 use starling_model::report::{Liveness, MemberView, View};
-use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{AttemptKey, ClientError};
 use starling_protocol::data::{DataEvent, FilesHint};
 use starling_protocol::message::Message;
@@ -63,7 +63,12 @@ impl Files {
 
     /// The number of jobs whose copies are kept although their records cannot be found.
     pub fn orphans(&self) -> usize {
-        self.holder.orphans()
+        self.holder.orphans.len()
+    }
+
+    /// The number of jobs whose code or outputs would be lost with this disk.
+    pub fn only_here(&self) -> usize {
+        self.holder.only_here.len() + self.collector.outputs_pending()
     }
 
     /// Does what is due. `leaving` names the members that have been lost or draining long enough to be replaced.
@@ -151,6 +156,8 @@ pub(crate) fn chase_code(cx: &mut Context, record: &JobRecord, waited: Span) {
 /// A replica's part while a record waits for outputs: it reminds their holders or the attempt's cluster, or gives up
 /// if that cluster was removed.
 pub(crate) fn chase_outputs(cx: &mut Context, record: &JobRecord) {
+    // This replica may merely have missed the last change. The read then brings it up to date.
+    cx.propose(&record.birth, Task::Read, Purpose::OwnerRead);
     let Some(epoch) = record.files.collecting else { return hint_holders(cx, record, false) };
     let Some(attempt) = record.attempts.iter().rfind(|attempt| attempt.epoch == epoch) else { return };
     let waited = Span::millis(cx.now.wall.0.saturating_sub(attempt.ended_at.unwrap_or_default().0));
@@ -213,12 +220,12 @@ pub(crate) fn waits(view: &View, record: &JobRecord) -> Option<String> {
     }
 }
 
-/// The peers to ask for a job's code. A job of an array or group lists no copies of its own, so the peers that its parent
-/// would have chosen follow those that the record names.
-pub(crate) fn code_sources(view: &View, record: &JobRecord, spec: &JobSpec) -> Vec<PeerName> {
-    let Some(code) = spec.code() else { return Vec::new() };
+/// The peers to ask for a job's code. Other eligible peers follow those that the record names, because a job of an array
+/// or group lists no copies of its own, and because the upload may have gone to a peer that was not chosen as a holder.
+pub(crate) fn code_sources(view: &View, record: &JobRecord) -> Vec<PeerName> {
+    let Some(code) = record.spec.code() else { return Vec::new() };
     let mut from = sources(view, record, Role::Code);
-    let guesses = holders::candidates(view, &spec.placement, &code.id, &record.birth.minter);
+    let guesses = holders::candidates(view, &record.spec.placement, &code.id, &record.birth.minter);
     let guesses: Vec<PeerName> =
         guesses.iter().map(|m| m.peer.clone()).filter(|p| !from.contains(p)).take(GUESSES_MAX).collect();
     from.extend(guesses);

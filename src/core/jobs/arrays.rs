@@ -159,7 +159,10 @@ impl Peer {
         let to = most.min(state.opened.saturating_add(OPEN_MAX));
         let change = if !ended.is_empty() {
             Some(ArrayChange::Ended { ranks: ended, at: self.now.wall })
-        } else if to > state.opened && record.cancel.is_none() {
+        } else if to > state.opened
+            && record.cancel.is_none()
+            && crate::files::waits(&self.view, record).is_none()
+        {
             Some(ArrayChange::Open { to })
         } else {
             None

@@ -202,7 +202,7 @@ impl Peer {
             return;
         }
         let from = self.owner.waits_since(&job, record, now);
-        if record.held.is_some() {
+        if record.held.is_some() || crate::files::waits(&self.view, record).is_some() {
             self.give_back(job, "");
             return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
+use starling_model::files::FilesChange;
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
 use starling_model::report::Liveness;
@@ -100,6 +101,7 @@ impl Peer {
             | ClientRequest::ConfirmLost { job, .. }
             | ClientRequest::Move { job, .. }
             | ClientRequest::Release { job, .. }
+            | ClientRequest::AbandonUpload { job }
             | ClientRequest::Why { job } => self.with_birth(token, job, request),
         }
     }
@@ -403,6 +405,9 @@ impl Peer {
                 intent: MoveIntent { to: to.clone(), by: by.clone(), at: self.now.wall },
             }),
             ClientRequest::Release { by, .. } => Task::Job(Change::Release { by: by.clone() }),
+            ClientRequest::AbandonUpload { .. } => {
+                Task::Job(Change::Files(FilesChange::Abandon { at: self.now.wall }))
+            }
             _ => Task::Read,
         };
         let purpose = Purpose::Client { token, job, request: Box::new(request), begun: self.now.wall };

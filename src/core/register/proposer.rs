@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{Home, Instant, PeerName, Span};
+use starling_model::files::FilesChange;
 use starling_model::record::{Change, ContactChange, Refused};
 use starling_model::tenant::LedgerChange;
 use starling_protocol::message::{
@@ -392,12 +393,13 @@ impl Peer {
         let creates = matches!(op.task, Task::Create(..));
         // What must be on this disk before anybody hears of it: the row of an idempotency key; that an attempt lives
         // by two contacts from now on, since after a crash in between it would live by the one it had left; what a
-        // cluster's share was lowered to; a new contact, before its first renewal lets jobs be placed under it.
+        // cluster's share was lowered to; a new contact, before its first renewal lets jobs be placed under it; the pin
+        // of a copy that is being confirmed.
         let unrenewed = |contact| self.contacts.get(contact).is_some_and(|mine| mine.renewed.is_none());
         let waits = matches!(
             op.task,
             Task::Create(_, Fresh::Keyed | Fresh::No)
-                | Task::Job(Change::Rebind { .. })
+                | Task::Job(Change::Rebind { .. } | Change::Files(FilesChange::Report { .. }))
                 | Task::Ledger(LedgerChange::Share { .. })
         ) || matches!(&op.purpose, Purpose::Renew { contact, .. } if unrenewed(contact));
         let body = match (op.phase, &op.proposed) {

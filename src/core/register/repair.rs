@@ -297,6 +297,12 @@ impl Peer {
     }
 
     fn forget_job(&mut self, job: JobId, record: &JobRecord) {
+        // Forgetting needs every replica, and an older one cannot take this record. Trying would only hold up others.
+        if record.spec.files.is_some()
+            && record.homes().iter().any(|home| files::predates(&self.view, &home.peer))
+        {
+            return;
+        }
         // One that goes for the number of them does not wait: its room is needed.
         let crowds = record.finished_at.is_some_and(|at| at.0 < self.keeper.cutoff);
         if !crowds && self.keeper.refused.contains_key(&job) {

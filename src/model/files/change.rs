@@ -81,6 +81,12 @@ impl Files {
         if loses_last || stored.copies.len() > COPIES_MAX { Err(Refused::NoCopy) } else { Ok(()) }
     }
 
+    /// A job that ends before its code is durable needs no copies, and no late confirmation may make it look accepted.
+    pub(crate) fn job_ended(&mut self) {
+        let unfinished = self.trees.iter_mut().filter(|stored| stored.role == Role::Code && !stored.durable);
+        unfinished.for_each(|stored| stored.copies.clear());
+    }
+
     fn logs(&self) -> impl Iterator<Item = Epoch> {
         self.trees.iter().filter_map(|stored| match stored.role {
             Role::Logs(epoch) => Some(epoch),
@@ -129,8 +135,12 @@ impl JobRecord {
                 if self.state.is_final() || !files.awaits_code() {
                     return Err(Refused::NoCopy);
                 }
-                let why = "its upload never completed, so it was not accepted; submit it again";
-                self.finish(JobState::Failed, why.into(), *at);
+                let missing = files.copies().filter(|(_, copy)| !copy.confirmed).map(|(_, copy)| {
+                    let cause = copy.problem.as_deref().unwrap_or("its copy did not complete in time");
+                    format!("; {}: {cause}", copy.holder.peer)
+                });
+                let why = format!("its code did not reach enough clusters{}", missing.collect::<String>());
+                self.finish(JobState::Failed, why, *at);
             }
         }
         for stored in &mut self.files.trees {

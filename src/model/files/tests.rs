@@ -75,7 +75,9 @@ fn a_job_is_placed_only_when_its_code_is_on_two_disks() {
     assert!(matches!(once.apply(&place(1)), Err(Refused::Held(_))));
     assert!(durable().apply(&place(1)).is_ok());
     let abandon = FilesChange::Abandon { at: WallTime(5) };
-    assert_eq!(after(&once, abandon.clone()).state, JobState::Failed);
+    let abandoned = after(&once, abandon.clone());
+    assert_eq!((abandoned.state, abandoned.files.dropped(0)), (JobState::Failed, true));
+    assert_eq!(abandoned.apply(&Change::Files(confirm(1))), Err(Refused::NoCopy));
     assert_eq!(durable().apply(&Change::Files(abandon)), Err(Refused::NoCopy));
 }
 

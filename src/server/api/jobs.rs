@@ -76,12 +76,16 @@ pub async fn submit(
 
 /// Jobs that those of one request wait for. Each is read once: reads of one register wait in a line.
 #[derive(Default)]
-pub(super) struct Parents(Mutex<BTreeMap<String, Arc<OnceCell<ApiResult<Birth>>>>>);
+pub(super) struct Parents(Mutex<BTreeMap<String, Arc<OnceCell<ApiResult<(Birth, bool)>>>>>);
 
 impl Parents {
-    async fn birth(&self, api: &Api, id: &str) -> ApiResult<Birth> {
+    /// The job's birth, and whether it has files.
+    async fn birth(&self, api: &Api, id: &str) -> ApiResult<(Birth, bool)> {
         let known = self.0.lock().await.entry(id.to_owned()).or_default().clone();
-        let read = || async { Ok(resolve::get(api, resolve::resolve(api, id).await?).await?.birth) };
+        let read = || async {
+            let record = resolve::get(api, resolve::resolve(api, id).await?).await?;
+            Ok((record.birth, record.spec.files.is_some()))
+        };
         known.get_or_init(read).await.clone()
     }
 }
@@ -97,7 +101,12 @@ pub(super) async fn read(
     let mut spec = Box::new(submission.spec);
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
-        let birth = parents.birth(api, &text).await?;
+        let (birth, has_files) = parents.birth(api, &text).await?;
+        // An older peer cannot read the record of a job with files, so it would never see that job end. Giving this job
+        // an empty list of files keeps such peers from owning it.
+        if has_files && api.handle.view().members.values().any(|member| member.predates_files()) {
+            spec.files.get_or_insert_default();
+        }
         spec.after.push(After { birth, on });
     }
     Ok((spec, submission.key))

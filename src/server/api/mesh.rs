@@ -226,15 +226,25 @@ const OTHERS_NEEDED: usize = 3;
 /// A busy peer is waited for: what people do next is `--force`.
 const LEAVER_ANSWERS_WITHIN: Span = Span::secs(20);
 
-/// A member that is alive leaves after its records have moved, where others can take them.
+/// A member that is alive leaves after its records have moved, where others can take them, and after its jobs' code
+/// and outputs have copies elsewhere.
 async fn may_leave(api: &Api, name: &PeerName) -> ApiResult<()> {
     let view = api.handle.view();
     let alive = |n: &PeerName| view.members.get(n).is_some_and(|m| m.liveness == Liveness::Alive);
     let others = view.members.keys().filter(|n| *n != name && alive(n)).count();
-    if !alive(name) || others < OTHERS_NEEDED {
+    if !alive(name) {
         return Ok(());
     }
     let asked = local::report_of(api, name, Look::default(), LEAVER_ANSWERS_WITHIN).await;
+    if let Some(jobs @ 1..) = asked.as_ref().ok().and_then(|report| report.counters.get("files_only_here")) {
+        return Err(ApiError::Conflict(format!(
+            "{name} has the only copy of the code or outputs of {jobs} job(s): ask again once another cluster has \
+             copied them, or download them and add --force"
+        )));
+    }
+    if others < OTHERS_NEEDED {
+        return Ok(());
+    }
     let silent = || {
         ApiError::Conflict(format!(
             "{name} looks alive and does not say how many records it holds: ask again shortly, or add --force"

@@ -19,7 +19,8 @@ use super::{Api, local};
 /// Links that are told of; a member has one to each other.
 const LINKS_MAX: usize = 1_000;
 /// What the core calls counters and are not: they go down, too.
-const CORE_GAUGES: [&str; 3] = ["files_orphaned", "records_unsettled", "register_in_flight"];
+const CORE_GAUGES: [&str; 4] =
+    ["files_only_here", "files_orphaned", "records_unsettled", "register_in_flight"];
 
 /// Counters of the core that are there from the start, so that a rule about them has something to look at.
 const CORE_ALWAYS: [&str; 20] = [

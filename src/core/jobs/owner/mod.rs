@@ -326,12 +326,15 @@ impl Peer {
             return;
         }
         let never = self.quota_never(&record.spec).is_some();
+        // The code of an array's job is listed in the array's record, which has the same replicas.
+        let with_code = record.array_of.and_then(|of| self.acceptor.job(&of.parent)).unwrap_or(record);
+        let lacks_code = files::waits(&self.view, with_code).is_some();
         let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
         if driven.placing.is_some() {
             return self.drive_at(job, now + CLAIM_EVERY);
         }
         let from = driven.since(record, now);
-        if record.held.is_some() || files::waits(&self.view, record).is_some() {
+        if record.held.is_some() || lacks_code {
             self.withdraw_all(job, None);
             return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }

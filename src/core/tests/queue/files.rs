@@ -84,9 +84,46 @@ fn outputs_are_given_up_when_their_cluster_is_removed() {
     let record = mesh.get("a", job);
     assert_eq!((record.state, record.files.copying_outputs()), (JobState::Succeeded, true));
     assert_eq!(mesh.running("c"), 0, "the GPU is free while the outputs are collected");
+    let ClientResponse::Inspect(report) = mesh.ask("c", ClientRequest::Inspect(Default::default())) else {
+        panic!()
+    };
+    assert_eq!(report.counters["files_only_here"], 1, "so `member remove` refuses");
     mesh.sites.remove(&name("c"));
     mesh.run(Span::secs(120));
     let record = mesh.get("a", job);
     assert_eq!((record.state, record.files.copying_outputs()), (JobState::Succeeded, false));
     assert!(record.files.outputs_note.unwrap().starts_with("c left the mesh"));
+}
+
+#[test]
+fn an_upload_is_not_abandoned_once_the_job_may_have_run() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1)]);
+    let job = mesh.submit("a", with_code());
+    mesh.end_fetches(None);
+    let answer = mesh.ask("a", ClientRequest::AbandonUpload { job });
+    assert!(matches!(answer, ClientResponse::Error(ClientError::Refused(_))), "{answer:?}");
+    assert_eq!(mesh.get("a", job).state, JobState::Running);
+}
+
+#[test]
+fn an_array_places_no_job_while_no_holder_of_its_code_is_there() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1), ("d", 1), ("e", 1)]);
+    let array = starling_model::spec_input::parse_spec(b"{run: x, array: 0-7}").unwrap().spec.array;
+    let job = mesh.submit("a", JobSpec { array, ..with_code() });
+    mesh.end_fetches(None);
+    assert_eq!(mesh.gpus.len(), 5);
+    // Both copies turn out to be corrupt at once, and there is no third.
+    mesh.sites.keys().cloned().collect::<Vec<_>>().iter().for_each(|peer| {
+        mesh.input(peer, Input::Data(DataEvent::Damaged(CODE.id)));
+    });
+    mesh.settle();
+    mesh.end_fetches(Some("no source"));
+    assert_eq!(mesh.holders(job), []);
+    let started: Vec<JobId> = mesh.gpus.keys().map(|key| key.job).collect();
+    started.into_iter().for_each(|job| mesh.finish(job));
+    mesh.run(Span::secs(30));
+    assert_eq!(mesh.gpus.len(), 5);
+    mesh.end_fetches(None);
+    mesh.run(Span::secs(60));
+    assert_eq!(mesh.gpus.len(), 8);
 }

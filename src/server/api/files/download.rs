@@ -18,6 +18,7 @@ use starling_model::JobRecord;
 use starling_model::files::StoredTree;
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_runtime::data::DataService;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Bulk, Location, OpenTree, error};
 use crate::api::input::{Q, Segment};
@@ -84,7 +85,13 @@ pub async fn list(
 /// One page of a job's output files.
 pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize) -> ApiResult<OutputList> {
     let stored = outputs(api, record)?;
-    let manifest = OpenTree::open(api, &api.data()?, stored).await?.manifest;
+    // The manifest may have to come from another peer, which is bulk work.
+    let (data, _permit) = (api.data()?, api.limits.stream()?);
+    let (runtime, api, tree) = (data.runtime().clone(), api.clone(), stored.clone());
+    let opened =
+        runtime.spawn(async move { OpenTree::open(&api, &data, &tree).await.map(|tree| tree.manifest) });
+    let manifest =
+        AbortOnDropHandle::new(opened).await.map_err(|_| starling_runtime::CallError::Stopping)??;
     let files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Folder).skip(offset).take(limit);
     let files = files.map(|entry| describe(record.id(), entry)).collect();
     Ok(OutputList { tree: stored.tree.id, total: manifest.files(), files })

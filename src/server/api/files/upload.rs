@@ -13,11 +13,12 @@ use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, copy_allowance}
 use starling_data::{ErrorKind, Route};
 use starling_model::files::{COPIES_MAX, Files, Role, Tree, holders};
 use starling_model::input::words;
+use starling_model::record::Refused;
 use starling_model::spec::PlacementSpec;
 use starling_model::spec::limits::LIST_MAX;
 use starling_model::{JobRecord, JobSpec};
-use starling_protocol::ClientRequest;
 use starling_protocol::api::ClientError;
+use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -31,8 +32,6 @@ const FAILING_FOR: Duration = Duration::from_secs(15);
 const SEARCH_WITHIN: Duration = Duration::from_secs(10);
 /// How long an upload waits for the first report of a member that might store it.
 const REPORTS_WITHIN: Duration = Duration::from_secs(5);
-/// Who is named as having cancelled a job whose code could not be stored.
-const CANCELLED_BY: &str = "the peer that could not store its code";
 
 /// The regions and compliance domains that a request's headers name.
 fn placement(headers: &HeaderMap) -> ApiResult<PlacementSpec> {
@@ -124,7 +123,8 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     }
 }
 
-/// Waits until a submitted job's code is durable. If that fails, the job is cancelled, so that an error means no job.
+/// Waits until a submitted job's code is durable. If that fails, the job is failed, so that `code_not_stored` means
+/// that it never runs.
 pub async fn await_code(api: &Api, job: JobId, code: &Tree, more_time: Option<&MoreTime>) -> ApiResult<()> {
     let allowance = copy_allowance(code);
     if let Some(more_time) = more_time {
@@ -135,8 +135,7 @@ pub async fn await_code(api: &Api, job: JobId, code: &Tree, more_time: Option<&M
     let mut pause = Duration::from_millis(5);
     while Instant::now() < deadline && !(is_failing(&seen) && changed_at.elapsed() > FAILING_FOR) {
         match resolve::get(api, job).await {
-            Ok(record) if gave_up(&record) => return Err(not_stored(job, &record.files)),
-            Ok(record) if !record.files.awaits_code() => return Ok(()),
+            Ok(record) if record.state.is_final() || !record.files.awaits_code() => return verdict(&record),
             Ok(record) => {
                 if record.files.next != seen.next || !is_failing(&seen) {
                     changed_at = Instant::now();
@@ -150,8 +149,11 @@ pub async fn await_code(api: &Api, job: JobId, code: &Tree, more_time: Option<&M
         tokio::time::sleep(pause).await;
         pause = (pause * 3 / 2).min(Duration::from_millis(500));
     }
-    match api.call(ClientRequest::Cancel { job, by: CANCELLED_BY.into() }).await {
-        Ok(_) => Err(not_stored(job, &seen)),
+    // This is conditional, because the code may have become durable since the last read, and the job may have run.
+    match api.call(ClientRequest::AbandonUpload { job }).await {
+        Ok(ClientResponse::Job(record)) => verdict(&record),
+        Err(ApiError::Core(ClientError::Refused(Refused::NoCopy))) => Ok(()),
+        Ok(_) => Err(ApiError::Internal("abandon")),
         Err(cause) => Err(unknown(job, &cause)),
     }
 }
@@ -163,28 +165,15 @@ fn is_failing(files: &Files) -> bool {
     missing.peek().is_some() && missing.all(|(_, copy)| copy.problem.is_some())
 }
 
-/// Whether the job ended for want of its code. A retry with the same key must not present it as accepted.
-fn gave_up(record: &JobRecord) -> bool {
-    let by_us = record.cancel.as_ref().is_some_and(|cancel| cancel.by == CANCELLED_BY);
-    by_us || (record.state.is_final() && record.files.awaits_code())
-}
-
-fn not_stored(job: JobId, files: &Files) -> ApiError {
-    let missing = files.copies().filter(|(stored, copy)| stored.role == Role::Code && !copy.confirmed);
-    let causes = missing.map(|(_, copy)| {
-        format!(
-            "; {}: {}",
-            copy.holder.peer,
-            copy.problem.as_deref().unwrap_or("its copy did not complete in time")
-        )
-    });
-    let causes: String = causes.collect();
-    let message = format!(
-        "the code of job {} did not reach enough clusters, so the job will not run{causes}",
-        job.short()
-    );
+/// The answer for a job whose code is durable, or that has ended. A job that somebody cancelled counts as submitted, so
+/// that no client submits it again.
+fn verdict(record: &JobRecord) -> ApiResult<()> {
+    if !record.files.awaits_code() || record.cancel.is_some() {
+        return Ok(());
+    }
+    let message = format!("job {} will not run: {}", record.id().short(), record.reason);
     let hint = "see `starling doctor`, then submit it again; if it had an idempotency key, use a new one";
-    error(StatusCode::SERVICE_UNAVAILABLE, "code_not_stored", message, hint)
+    Err(error(StatusCode::SERVICE_UNAVAILABLE, "code_not_stored", message, hint))
 }
 
 fn unknown(job: JobId, cause: &ApiError) -> ApiError {
