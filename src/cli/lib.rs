@@ -49,7 +49,7 @@ use serde_json::Value;
 use starling_client::client::{Client, Target};
 use starling_host::{GuardEntry, say};
 
-/// What the commands need from `app`. Each runs to its end and says how the process ends; none has
+/// What the commands need from the binary. Each runs to its end and says how the process ends; none has
 /// an async runtime around it.
 #[derive(Clone, Copy)]
 pub struct Wiring {
@@ -66,7 +66,7 @@ pub struct Wiring {
 }
 
 impl Default for Wiring {
-    /// SEAM(app): every one says that it is not there; `app` gives the real ones.
+    /// Every command says that it is not there. `main.rs` gives the real ones.
     fn default() -> Self {
         fn missing() -> ExitCode {
             say!("starling: this binary was built without that command");

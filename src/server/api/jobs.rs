@@ -74,13 +74,15 @@ pub async fn submit(
     Ok((StatusCode::CREATED, location, Json(document)).into_response())
 }
 
+/// A job's birth, and whether it has files.
+type Parent = ApiResult<(Birth, bool)>;
+
 /// Jobs that those of one request wait for. Each is read once: reads of one register wait in a line.
 #[derive(Default)]
-pub(super) struct Parents(Mutex<BTreeMap<String, Arc<OnceCell<ApiResult<(Birth, bool)>>>>>);
+pub(super) struct Parents(Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>);
 
 impl Parents {
-    /// The job's birth, and whether it has files.
-    async fn birth(&self, api: &Api, id: &str) -> ApiResult<(Birth, bool)> {
+    async fn birth(&self, api: &Api, id: &str) -> Parent {
         let known = self.0.lock().await.entry(id.to_owned()).or_default().clone();
         let read = || async {
             let record = resolve::get(api, resolve::resolve(api, id).await?).await?;
