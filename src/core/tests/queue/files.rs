@@ -119,11 +119,13 @@ fn an_array_places_no_job_while_no_holder_of_its_code_is_there() {
     mesh.settle();
     mesh.end_fetches(Some("no source"));
     assert_eq!(mesh.holders(job), []);
+    // The owner withdraws its claims when it next looks at each job.
+    mesh.run(Span::secs(30));
     let started: Vec<JobId> = mesh.gpus.keys().map(|key| key.job).collect();
     started.into_iter().for_each(|job| mesh.finish(job));
     mesh.run(Span::secs(30));
     assert_eq!(mesh.gpus.len(), 5);
     mesh.end_fetches(None);
-    mesh.run(Span::secs(60));
+    mesh.run(Span::secs(120));
     assert_eq!(mesh.gpus.len(), 8);
 }
