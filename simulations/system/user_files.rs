@@ -294,8 +294,52 @@ fn an_implicit_upload_is_careful_and_can_be_turned_off() {
     fs::remove_file(user.folder.join("listing")).expect("the script ran in place");
     let first = user.run("--json submit --key k --wait job.sbatch").ok();
     assert!(first.json()["upload"].is_object() && user.folder.join("listing").exists(), "{first:?}");
+    let place = format!("in the folder {}", user.folder.canonicalize().expect("a folder").display());
+    for (command, code) in [("wait", 0), ("job", 0), ("get", 3)] {
+        let told = user.run(&format!("{command} {}", id_of(&first)));
+        assert!(told.code == code && (told.out.contains(&place) || told.err.contains(&place)), "{told:?}");
+    }
     let again = user.run("--json submit --key k job.sbatch").ok();
     assert_eq!(id_of(&again), id_of(&first), "the key holds although the job has changed the folder");
+}
+
+#[test]
+fn get_names_broken_links_and_refuses_a_file_as_its_folder() {
+    let user = User::alone();
+    user.write(
+        "run.sh",
+        "mkdir out; touch out/a; ln -s a out/good; ln -s ../run.sh out/up; ln -s / out/root",
+    );
+    let id = id_of(&user.run("--json run --output out --wait -- sh run.sh").ok());
+    let (got, results) = user.get(&id);
+    let warned = got.ok().err;
+    assert_eq!(
+        ["good", "up", "root"].map(|link| warned.contains(&format!("out/{link}"))),
+        [false, true, true]
+    );
+    assert!(results.join("out/up").is_symlink());
+    assert_eq!(user.run(&format!("get {id} run.sh")).code, 2);
+}
+
+#[test]
+fn a_failed_job_says_what_it_may_have_lacked() {
+    let user = User::alone();
+    user.write(".env", "TOKEN=1");
+    let bare = user.run("run --wait -- false");
+    assert!(bare.err.contains("no folder was uploaded") && bare.err.contains("starling logs "), "{bare:?}");
+    assert!(!user.run("run --wait --no-upload -- false").err.contains("no folder"));
+    let secret = user.run("run --wait -- cat ./.env");
+    assert!(secret.err.contains("names \".env\", which is not uploaded"), "{secret:?}");
+
+    user.write("job.yaml", "nodes: 1\nsetup: exit 1\nrun: exit 0\n");
+    let setup = user.run("--json submit --wait job.yaml");
+    assert!(setup.err.contains("failed setup"), "{setup:?}");
+    let why = user.run(&format!("why {}", id_of(&setup))).ok().out;
+    assert!(why.starts_with("failed: exited"), "{why}");
+
+    user.write("array.yaml", "array: 1-2\nrun: exit 0\n");
+    let logs = user.run(&format!("logs {}", id_of(&user.run("--json submit array.yaml").ok())));
+    assert!(logs.code == 3 && logs.err.contains(".INDEX"), "{logs:?}");
 }
 
 #[test]

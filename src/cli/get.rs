@@ -7,7 +7,7 @@ use serde_json::json;
 use starling_base::{JobId, TreeId};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{ErrorBody, JobDocument, JobList, OutputList, OutputsState, size_words};
-use starling_data::ErrorKind;
+use starling_data::{ErrorKind, Kind, Manifest};
 use starling_host::say;
 
 use super::args::GetArgs;
@@ -16,6 +16,8 @@ use super::{Asking, CommandResult, Failure, Reply, exit, plain, progress};
 
 /// The most jobs that an array has.
 const ARRAY_JOBS_MAX: usize = 10_000;
+/// How many broken links a warning names.
+const LINKS_SHOWN: usize = 10;
 
 /// The outputs of one job, after their download.
 #[derive(Serialize)]
@@ -52,6 +54,10 @@ pub async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
 }
 
 async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetched, Failure> {
+    if let Some(file) = folder.ancestors().find(|path| path.exists() && !path.is_dir()) {
+        let text = format!("{} is not a folder", file.display());
+        return Err(Failure::usage(text, "name a folder to download into; it is created if necessary"));
+    }
     // If there is nothing to download, this request says why.
     let listing = format!("/v1/jobs/{}/outputs?limit=1", job.id);
     let OutputList { tree, .. } = asking.client.get(&listing).await.map_err(older_peer)?;
@@ -63,6 +69,7 @@ async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetc
         Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
         first => first?,
     };
+    warn_of_broken_links(&manifest, folder);
     Ok(Fetched {
         id: job.id,
         folder: folder.display().to_string(),
@@ -72,6 +79,25 @@ async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetc
         received_bytes: received.content_bytes,
         note: job.files.as_ref().and_then(|files| files.outputs_note.clone()),
     })
+}
+
+/// Names the downloaded symbolic links that lead to nothing among the outputs.
+fn warn_of_broken_links(outputs: &Manifest, folder: &Path) {
+    let Ok(root) = folder.canonicalize() else { return };
+    let is_kept = |link: &Path| {
+        let Ok(end) = root.join(link).canonicalize() else { return false };
+        end == root || end.strip_prefix(&root).is_ok_and(|path| outputs.entry(path).is_some())
+    };
+    let mut broken = outputs.entries().iter().filter_map(|entry| match &entry.kind {
+        Kind::Symlink { target } if !is_kept(&entry.path) => Some((folder.join(&entry.path), target)),
+        _ => None,
+    });
+    for (link, target) in broken.by_ref().take(LINKS_SHOWN) {
+        say!("starling: warning: {link:?} is a link to {target:?}, which is not among the outputs");
+    }
+    if let more @ 1.. = broken.count() {
+        say!("starling: warning: {more} more links lead to nothing among the outputs");
+    }
 }
 
 /// The jobs of an array by index, or the groups of a job by name, and how many of them could not be listed.

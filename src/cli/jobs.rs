@@ -9,6 +9,7 @@ use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::*;
 use starling_client::limits::CLAIMS_MAX;
 use starling_host::say;
+use starling_model::spec_input::split_setup;
 use starling_model::staging::Staging;
 use starling_model::{JobState, Outcome};
 use tokio::time::Instant;
@@ -20,8 +21,10 @@ use super::{Asking, CommandResult, Failure, Reply, exit};
 
 /// One long poll; the peer answers within it.
 const POLL_SECS: u64 = 30;
-/// The poll for a job that may have outputs, so that a delay in copying them is reported soon.
+/// The poll for a job that may yet fail to start or be slow to copy its outputs, so that this is reported soon.
 const SHORT_POLL_SECS: u64 = 5;
+/// The exit code of an attempt whose `setup` failed.
+const SETUP_FAILED: i32 = 100;
 
 /// `starling jobs`
 pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
@@ -192,26 +195,41 @@ fn outputs_text(job: &JobDocument) -> String {
     let Some(files) = job.files.as_ref().filter(|files| files.outputs_state != OutputsState::NotKept) else {
         return String::new();
     };
-    let mut text = format!(
-        "  outputs: {}
-",
-        plain(&files.outputs_words())
-    );
-    text.extend(files.outputs_problem.iter().chain(&files.outputs_note).map(|remark| {
-        format!(
-            "  {}
-",
-            plain(remark)
-        )
-    }));
+    let mut text = format!("  outputs: {}\n", plain(&files.outputs_words()));
+    let remarks = files.outputs_problem.iter().chain(&files.outputs_note);
+    text.extend(remarks.map(|remark| format!("  {}\n", plain(remark))));
     if matches!(files.outputs_state, OutputsState::Stored | OutputsState::InParts) {
-        text.push_str(&format!(
-            "  download them with: starling get {}
-",
-            job.id.short()
-        ));
+        text.push_str(&format!("  download them with: starling get {}\n", job.id.short()));
     }
     text
+}
+
+/// Where to look after a job has failed; none if it has no logs.
+fn failure_hint(job: &JobDocument) -> Option<String> {
+    let (id, last) = (job.id.short(), job.attempts.last().and_then(|attempt| attempt.outcome.as_ref()));
+    let part = match last {
+        _ if job.array.is_some() => ".INDEX",
+        _ if !job.groups.is_empty() => ".GROUP",
+        None | Some(Outcome::NotStarted(_) | Outcome::Refused(_)) => return None,
+        Some(_) => "",
+    };
+    let has_setup = job.spec.as_ref().is_some_and(|spec| split_setup(&spec.run).0.is_some());
+    let in_setup = has_setup && last == Some(&Outcome::Exited(SETUP_FAILED));
+    let how = if in_setup { " with the exit code of a failed setup" } else { "" };
+    Some(format!("{id} failed{how}; see its output with: starling logs {id}{part}"))
+}
+
+/// Why a wait goes on although the job has been placed: its last attempt that ended could not be started.
+fn not_started_text(job: &JobDocument) -> Option<String> {
+    let last =
+        job.attempts.iter().rfind(|attempt| attempt.outcome.is_some() || attempt.started_at_ms.is_some())?;
+    let Some(Outcome::NotStarted(why)) = &last.outcome else { return None };
+    Some(format!(
+        "{} could not be started at {}, and is tried again: {}",
+        job.id.short(),
+        last.cluster,
+        plain(why)
+    ))
 }
 
 /// Why a wait goes on although the job has ended.
@@ -308,6 +326,9 @@ pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
             plain(&job.reason)
         ));
         text.push_str(&outputs_text(&job));
+        if let Some(hint) = failure_hint(&job).filter(|_| job.state == JobState::Failed) {
+            say!("{hint}");
+        }
         code = code.max(if job.outputs_state() == OutputsState::Lost {
             exit::PARTIAL
         } else {
@@ -337,10 +358,10 @@ async fn wait_one(
             Ok(WaitDocument { job, .. }) => {
                 // The whole id needs only the job's own homes.
                 (id, misses) = (job.id.to_string(), 0);
-                if job.outputs_state() == OutputsState::NotKept {
-                    poll_secs = POLL_SECS;
-                }
-                if let Some(text) = copying_text(&job).filter(|text| said.as_ref() != Some(text)) {
+                let quiet = job.state == JobState::Running && job.outputs_state() == OutputsState::NotKept;
+                poll_secs = if quiet { POLL_SECS } else { SHORT_POLL_SECS };
+                let news = copying_text(&job).or_else(|| not_started_text(&job));
+                if let Some(text) = news.filter(|text| said.as_ref() != Some(text)) {
                     say!("{text}");
                     said = Some(text);
                 }
@@ -382,7 +403,9 @@ pub async fn why(asking: &Asking, id: &str) -> CommandResult {
 pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     let style = asking.style;
     let state = why.state.map_or_else(String::new, |s| format!("{}: ", style.state(s.as_str())));
-    let mut text = format!("{state}{}\n", plain(&why.summary));
+    // The summary of an ended job begins with its state.
+    let summary = why.state.and_then(|s| why.summary.strip_prefix(s.as_str())?.strip_prefix(": "));
+    let mut text = format!("{state}{}\n", plain(summary.unwrap_or(&why.summary)));
     if let Some(owner) = &why.owner {
         text.push_str(&style.dim(&format!("driven by {owner}")));
         text.push('\n');

@@ -1,6 +1,6 @@
 //! `starling submit` and `starling run`: submit a job from a file or from a command.
 
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -29,6 +29,13 @@ const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
 /// Of a submission without a key whose outcome is unknown.
 pub const MAY_BE_THERE: &str =
     "it may be there: unless it has a `job_id`, a repeat may make a second one; see `starling jobs`";
+
+/// What a submit says while it waits for the second copy of its code.
+const COPYING: &str = "copying the code to a second cluster; the job is already recorded and may still run if you \
+                       interrupt this, so look in `starling jobs` before you submit it again";
+
+/// What `run` says if the user may have expected an upload.
+const NO_FOLDER: &str = "starling: no folder was uploaded, because the command names no file in this one; `--workdir .` uploads it";
 
 /// What to do with a job once it is taken.
 struct After {
@@ -110,7 +117,19 @@ pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
         None => None,
     };
     let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
-    send(asking, Draft { document, folder }, after).await
+    let may_miss_folder = folder.is_none()
+        && !(args.no_upload || args.image.is_some() || asking.json)
+        && here.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    // A person is told at once. A script's log gets the notice only if it may explain a failure.
+    let at_once = std::io::stderr().is_terminal();
+    if may_miss_folder && at_once {
+        say!("{NO_FOLDER}");
+    }
+    let reply = send(asking, Draft { document, folder }, after).await?;
+    if may_miss_folder && !at_once && reply.code == exit::JOB_FAILED {
+        say!("{NO_FOLDER}");
+    }
+    Ok(reply)
 }
 
 /// The job in a file of any kind, with the folder that it takes along.
@@ -280,7 +299,7 @@ pub async fn post<T: DeserializeOwned>(
     match code {
         Some(code) => {
             let within = 2 * SUBMIT_WITHIN + copy_allowance(&code);
-            progress::announced("copying the code to a second cluster", request(within)).await
+            progress::announced(COPYING, request(within)).await
         }
         None => request(SUBMIT_WITHIN).await,
     }
@@ -310,7 +329,6 @@ pub async fn post_fallback(
         return Err(refusal);
     };
     let mut code = None;
-    let keyed = key.is_some();
     match error.code.as_str() {
         // The folder may have changed since the first try. If nothing else differs, the key still gives that job.
         "key_reused" => {
@@ -322,9 +340,8 @@ pub async fn post_fallback(
                 document = named.into_bytes();
             }
         }
-        // The failed job has used up the key.
-        "code_not_stored" if keyed => return Err(refusal),
-        "no_storage" | "code_not_stored" | "no_such_tree" | "fits_nowhere" | "too_large" => {}
+        // A copy that failed or went missing is not among these, because the network may be the cause.
+        "no_storage" | "fits_nowhere" | "too_large" => {}
         _ => return Err(refusal),
     }
     let taken: SubmitDocument = post(asking, "/v1/jobs", document, key, code).await?;

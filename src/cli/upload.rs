@@ -13,7 +13,7 @@ use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
 use starling_data::{ErrorKind, Limits, Scan, SkipReason, Skipped, UploadOptions};
 use starling_host::say;
 use starling_model::files::Tree;
-use starling_model::spec::PlacementSpec;
+use starling_model::spec::{PlacementSpec, Run};
 use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code};
 
 use super::{Asking, Failure, plain, progress};
@@ -27,9 +27,9 @@ const SKIPPED_SHOWN: usize = 5;
 pub enum Reason {
     /// The user named it, and the job cannot run without it.
     Named,
-    /// A SkyPilot task names it. The task can also run in place, so a failure is only a warning.
+    /// A SkyPilot task names it. The task can also run in place, so a folder that cannot be taken is only a warning.
     Task,
-    /// The command names a file in it. Credentials are left out, and a failure is only a warning.
+    /// The command names a file in it. Credentials are left out, and a folder that cannot be taken is only a warning.
     Implicit,
 }
 
@@ -92,8 +92,8 @@ impl<'a> Uploader<'a> {
     pub async fn ready(&mut self, draft: Draft) -> Result<Ready, Failure> {
         let as_is = |document| Ready { document, upload: None, fallback: None };
         let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
-        let placement = parse_before_upload(&draft.document).map_err(invalid)?.spec.placement;
-        let destination = (folder, reason, limits_of(&placement));
+        let spec = parse_before_upload(&draft.document).map_err(invalid)?.spec;
+        let destination = (folder, reason, limits_of(&spec.placement));
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination).await {
                 Ok(uploaded) => Some(uploaded),
@@ -108,6 +108,12 @@ impl<'a> Uploader<'a> {
             self.done.insert(destination.clone(), uploaded);
         }
         let Some(upload) = self.done[&destination].clone() else { return Ok(as_is(draft.document)) };
+        let command = match &spec.run {
+            Run::Script(script) => std::slice::from_ref(script),
+            Run::Argv(words) => words,
+            Run::Image => &[],
+        };
+        warn_of_skipped(&named_files(command, &destination.0), &upload.skipped);
         let document = with_code(&draft.document, &upload.code()).map_err(invalid)?.into_bytes();
         Ok(Ready {
             document,
@@ -147,8 +153,8 @@ impl<'a> Uploader<'a> {
             }
             let sent = remote.push(&scan, progress::meter("uploading".into())).await?;
             match bytes.saturating_sub(sent.content_bytes) {
-                0 => say!("  sent {}", Bytes(sent.content_bytes)),
-                rest => say!("  sent {}; {} was stored already", Bytes(sent.content_bytes), Bytes(rest)),
+                0 => say!("  sent {}", Bytes(sent.wire_bytes)),
+                rest => say!("  sent {}; {} was stored already", Bytes(sent.wire_bytes), Bytes(rest)),
             }
             sent_bytes = sent.wire_bytes;
         }
@@ -157,10 +163,26 @@ impl<'a> Uploader<'a> {
     }
 }
 
-/// Whether the peer cannot be asked at all, so that a submit without the folder would fail too.
+/// Whether a failed optional upload is an error. The job goes without its folder only if the cause is the folder itself
+/// or a mesh that cannot take files. A failure of the connection or of the peer must not change how the job runs.
 fn blocks_the_submit(failure: &Failure) -> bool {
-    use ClientFailure::{Api, Unreachable, Untrusted};
-    matches!(failure, Failure::Client(Unreachable(..) | Untrusted(..) | Api(401 | 403, _)))
+    match failure {
+        Failure::Client(ClientFailure::Api(status, error)) => {
+            matches!(status, 401 | 403 | 408 | 429 | 500..)
+                && !matches!(&*error.code, "no_storage" | "disk_full")
+        }
+        Failure::Client(_) => true,
+        _ => false,
+    }
+}
+
+/// Warns of files that the command names and the upload leaves out.
+fn warn_of_skipped(named: &BTreeSet<PathBuf>, skipped: &[Skipped]) {
+    for file in named {
+        if let Some(Skipped { reason, .. }) = skipped.iter().find(|skipped| file.starts_with(&skipped.path)) {
+            say!("starling: warning: the command names {file:?}, which is not uploaded: {reason}");
+        }
+    }
 }
 
 fn limits_of(placement: &PlacementSpec) -> [String; 2] {
@@ -216,9 +238,14 @@ fn skipped_lines(scan: &Scan) -> Vec<String> {
         .collect()
 }
 
-/// Whether a command, or a script among its arguments, names a file in `folder` by a relative path. A Python module
-/// after `-m` counts as its file.
+/// Whether a command names a file in `folder`.
 pub fn names_a_file(command: &[String], folder: &Path) -> bool {
+    !named_files(command, folder).is_empty()
+}
+
+/// The files in `folder` that a command, or a script among its arguments, names by a relative path. A Python module
+/// after `-m` counts as its file.
+fn named_files(command: &[String], folder: &Path) -> BTreeSet<PathBuf> {
     let lines = command.iter().flat_map(|argument| argument.lines());
     let lines = lines.filter(|line| !line.trim_start().starts_with('#'));
     let mut names = BTreeSet::new();
@@ -238,12 +265,27 @@ pub fn names_a_file(command: &[String], folder: &Path) -> bool {
     }
     let inside =
         |name: &Path| name.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
-    names.iter().any(|name| inside(name) && folder.join(name).is_file())
+    let files = names.iter().filter(|name| inside(name) && folder.join(name).is_file());
+    files.map(|name| name.components().filter(|part| *part != Component::CurDir).collect()).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_broken_transfer_is_an_error_and_an_unfit_folder_is_not() {
+        for (kind, blocks) in [
+            (ErrorKind::Network, true),
+            (ErrorKind::Busy, true),
+            (ErrorKind::Corrupt, true),
+            (ErrorKind::TooLarge, false),
+            (ErrorKind::Refused, false),
+            (ErrorKind::DiskFull, false),
+        ] {
+            assert_eq!(blocks_the_submit(&starling_data::Error::new(kind, "").into()), blocks, "{kind:?}");
+        }
+    }
 
     #[test]
     fn only_a_relative_file_of_the_folder_counts() {

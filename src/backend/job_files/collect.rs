@@ -58,7 +58,12 @@ impl JobFiles {
         let Ok(Some((folder, own))) = found.await else { return Collected::default() };
         let paths = declared(spec);
         if paths.is_empty() && !own {
-            return Collected::default();
+            // The folder is the user's own, so nothing tells this job's files from those of others.
+            let note = format!(
+                "it ran in place, so its files are at the cluster that ran it, in the folder {}",
+                folder.display()
+            );
+            return Collected { tree: None, notes: vec![note] };
         }
         let _permit = self.outputs.acquire().await;
         workspace.reclaim(key).await;

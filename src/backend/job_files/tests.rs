@@ -295,7 +295,9 @@ async fn a_job_runs_in_place_only_where_its_folder_is_shared() {
     fs::remove_file(project.join("old.log")).expect("removed");
     assert_eq!(desk.run_in(1, &spec).await, project);
     write(&project.join("new"), "n");
-    assert_eq!(desk.outputs(1, &spec).await, (Vec::new(), String::new()), "only declared outputs count");
+    let (kept, note) = desk.outputs(1, &spec).await;
+    assert!(kept.is_empty(), "only declared outputs count");
+    assert!(note.ends_with(&format!("in the folder {}", project.display())), "{note}");
     let declared = JobSpec { workdir: spec.workdir.clone(), ..job(spec.code().copied(), &["new"]) };
     assert_eq!(desk.outputs(1, &declared).await.0, ["new=n"]);
     desk.backend.workspace.remove(key(1)).await;

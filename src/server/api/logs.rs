@@ -98,6 +98,13 @@ pub async fn logs(
         );
         return Err(ApiError::NotFound(what));
     }
+    if let Some(array) = &document.array {
+        let (short, indices) = (job.short(), &array.indices);
+        let what = format!(
+            "logs of job {short} itself: it is an array, so name one of its jobs as {short}.INDEX (indices {indices})"
+        );
+        return Err(ApiError::NotFound(what));
+    }
     let Some(attempt) = document.attempt(query.epoch.map(Epoch)) else {
         let what = match query.epoch {
             Some(epoch) => format!("attempt {epoch} of job {job} in its record"),

@@ -44,7 +44,8 @@ fn outputs<'r>(api: &Api, record: &'r JobRecord) -> ApiResult<&'r StoredTree> {
     let (job, id) = (api.job_document(record, false), record.id().short());
     let remarks = job.files.iter().flat_map(|files| files.outputs_problem.iter().chain(&files.outputs_note));
     let remarks: String = remarks.map(|remark| format!("; {remark}")).collect();
-    let none = |message: String, hint| error(StatusCode::NOT_FOUND, "no_outputs", message + &remarks, hint);
+    let none =
+        |message: String, hint: &str| error(StatusCode::NOT_FOUND, "no_outputs", message + &remarks, hint);
     let not_yet = |message: String| {
         let hint = format!("wait for them with `starling wait {id}`");
         error(StatusCode::CONFLICT, "outputs_not_ready", message + &remarks, &hint)
@@ -57,14 +58,18 @@ fn outputs<'r>(api: &Api, record: &'r JobRecord) -> ApiResult<&'r StoredTree> {
             not_yet(format!("job {id} is {}; its outputs are collected when it ends", job.state.as_str()))
         }
         (OutputsState::InParts, _) => {
-            none(format!("each job of {id} has its own outputs"), "name one of them, as ID.INDEX or ID.GROUP")
+            let hint = format!("name one of them, as {id}.INDEX or {id}.GROUP");
+            none(format!("each job of {id} has its own outputs"), &hint)
         }
         (OutputsState::NotKept, _) => none(
             format!("job {id} keeps no outputs, because it has no uploaded folder and names none"),
             "submit it with --output PATH, or with outputs: in its job file",
         ),
         (OutputsState::Empty | OutputsState::Stored, _) => {
-            none(format!("job {id} ended without outputs"), "see `starling logs ID` for what it did")
+            // A job with a remark may well have written files; the remark says what became of them.
+            let what =
+                if remarks.is_empty() { "ended without outputs" } else { "has no outputs to download" };
+            none(format!("job {id} {what}"), &format!("see `starling logs {id}` for what it did"))
         }
     })
 }

@@ -55,8 +55,7 @@ fn no_storage(why: String) -> ApiError {
 }
 
 pub(super) fn unreadable(cause: starling_data::Error) -> ApiError {
-    let hint =
-        "see `starling job ID` for the clusters that keep the files, and `starling clusters` for their state";
+    let hint = "`starling job` with this job's id lists the clusters that keep its files, and `starling clusters` shows their state";
     error(StatusCode::SERVICE_UNAVAILABLE, "unreachable", format!("the files cannot be read: {cause}"), hint)
 }
 
