@@ -23,7 +23,7 @@ const CORE_GAUGES: [&str; 4] =
     ["files_only_here", "files_orphaned", "records_unsettled", "register_in_flight"];
 
 /// Counters of the core that are there from the start, so that a rule about them has something to look at.
-const CORE_ALWAYS: [&str; 20] = [
+const CORE_ALWAYS: [&str; 22] = [
     "register_commits",
     "register_fast_commits",
     "register_conflicts",
@@ -44,6 +44,8 @@ const CORE_ALWAYS: [&str; 20] = [
     "reservations_refused",
     "shares_refused",
     "keys_undecided",
+    "files_only_here",
+    "files_orphaned",
 ];
 
 /// The same for kinds of events: what begins with 1 has never increased.
