@@ -272,7 +272,8 @@ impl Server {
         let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
             let (router, gate) = (router.clone(), gate.clone());
             let pool = (!is_brief(&request)).then(|| pool.clone());
-            if pool.is_some() {
+            let mover = pool.is_some().then(|| mover.clone());
+            if let Some(mover) = &mover {
                 request.extensions_mut().insert(MoveConnection(mover.clone()));
             }
             async move {
@@ -298,6 +299,11 @@ impl Server {
                     // It ends when its caller hangs up; its panic ends the connection.
                     Some(pool) => AbortOnDropHandle::new(pool.spawn(router.oneshot(request))).await?,
                 };
+                // A quick handler may have asked for a move during this very poll. The channel has room again once the
+                // move is made, so waiting for room keeps the answer's body off this thread.
+                if let Some(mover) = mover {
+                    drop(mover.reserve().await);
+                }
                 Ok::<_, tokio::task::JoinError>(response)
             }
         });
@@ -317,6 +323,8 @@ impl Server {
             Some(runtime) = moves.recv() => runtime,
             () = &mut served => return,
         };
+        // Later requests must not wait for another move.
+        drop(moves);
         let _ = AbortOnDropHandle::new(runtime.spawn(served)).await;
     }
 }
