@@ -252,7 +252,10 @@ fn counters_of_the_core_that_are_not_shown_are_real_ones_and_all_others_are_show
         let after = |mark: &str| -> Vec<String> {
             text.split(mark).skip(1).filter_map(|rest| rest.split('"').next()).map(str::to_owned).collect()
         };
-        [after("self.count(\""), after("counters.insert(\"")].concat().into_iter().collect()
+        [after("self.count(\""), after("cx.count(\""), after("counters.insert(\"")]
+            .concat()
+            .into_iter()
+            .collect()
     };
     let mut real = counted(&text);
     assert!(real.len() > 25, "{real:?}");
@@ -264,6 +267,8 @@ fn counters_of_the_core_that_are_not_shown_are_real_ones_and_all_others_are_show
     let nowhere: Vec<&String> = real
         .iter()
         .filter(|n| !hidden.contains(&core(n)) && !shown.contains(&format!("{}_total", core(n))))
+        // A gauge has no suffix.
+        .filter(|n| !shown.contains(&core(n)))
         .collect();
     assert!(nowhere.is_empty(), "neither on the dashboard nor meant to be hidden: {nowhere:?}");
     let stale: Vec<&String> = hidden

@@ -16,9 +16,9 @@ mod index;
 mod receive;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::Read;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -127,9 +127,12 @@ fn now() -> SystemTime {
 impl Store {
     /// Opens a store, and creates its folder if needed. Only one process may have it open. Blocks.
     pub fn open(folder: &Path, config: StoreConfig) -> Result<Self> {
-        for part in [COMPLETE, INCOMING, TRASH] {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(folder.join(part));
-            made.map_err(|e| Error::io("create", &folder.join(part), e))?;
+        for part in ["", COMPLETE, INCOMING, TRASH].map(|part| folder.join(part)) {
+            let made = DirBuilder::new().recursive(true).mode(0o700).create(&part);
+            made.map_err(|e| Error::io("create", &part, e))?;
+            // A folder that was copied or restored may be open to others. One that belongs to somebody else, such as a
+            // mounted volume, cannot be changed and is used as it is.
+            let _ = fs::set_permissions(&part, Permissions::from_mode(0o700));
         }
         let folder = folder.canonicalize().map_err(|e| Error::io("open", folder, e))?;
         // This also makes durable a tree that a killed process had renamed but not yet synced.
