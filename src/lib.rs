@@ -1,7 +1,7 @@
 //! Starling: a job scheduler over many GPU clusters with no hub.
 //!
 //! This crate holds the binary and re-exports the workspace's crates under the paths that programs rely on.
-//! `docs/architecture.md` says what each crate does.
+//! `docs/development/architecture.md` says what each crate does.
 
 pub use starling_base as base;
 pub use starling_model as model;

@@ -1,4 +1,4 @@
-//! Exhaustive models of the protocol, and the bugs that they find. docs/models.md says what is in them.
+//! Exhaustive models of the protocol, and the bugs that they find. docs/development/models.md says what is in them.
 #![allow(
     dead_code,
     unused_imports,

@@ -209,7 +209,7 @@ fn finished(file: &Path, made: Result<(Value, Vec<String>), Vec<String>>) -> Res
     };
     let text =
         format!("{}: {} line(s) cannot be carried over; nothing was submitted", file.display(), wrong.len());
-    let hint = "take them out, or write a job file: docs/reference/spec.md, docs/reference/bring.md";
+    let hint = "take them out, or write a job file: docs/reference/spec.md, docs/how-to/import-jobs.md";
     Err(Failure::Lines(text, hint.into(), wrong))
 }
 

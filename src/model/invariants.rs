@@ -1,4 +1,4 @@
-//! What must never happen, as pure predicates with the ids of docs/simulation.md. One meaning for production, which
+//! What must never happen, as pure predicates with the ids of docs/development/simulation.md. One meaning for production, which
 //! counts what breaks one (`invariant_I1_violated`, …) and goes on, and for the simulator, which fails.
 //!
 //! They hold for *chosen* values. An acceptor may rightly replace a value by one of a lower version, where

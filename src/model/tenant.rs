@@ -1,5 +1,5 @@
 //! A tenant's ledger: what it may use over the whole mesh, and what of that each cluster may spend without
-//! asking (its *share*). docs/tenants.md says what it means to people.
+//! asking (its *share*). docs/how-to/quotas.md says what it means to people.
 //!
 //! The sum of all shares never rises above the limit. A share is moved in two steps, in the safe order: up, first
 //! at the ledger, then at the cluster; down, first at the cluster, then at the ledger. `Escrow` is the cluster's

@@ -2,7 +2,7 @@
 //!
 //! `holder` follows the records that list this disk: it pins, fetches and confirms copies, replaces lost ones, and unpins
 //! what a record has dropped. `collector` turns the results of ended attempts into trees. `pins` is the table of pinned
-//! trees that both use. The bytes themselves are moved by the data service, outside the core. See docs/files.md.
+//! trees that both use. The bytes themselves are moved by the data service, outside the core. See docs/explanation/files.md.
 
 mod collector;
 mod holder;

@@ -1,6 +1,6 @@
 //! Files of other tools as job documents: a Kubernetes `batch/v1` Job, a SkyPilot task. What such a file says is carried
 //! over, named as done in another way, or refused where leaving it out would change what is run; nothing is dropped
-//! in silence. Which is which: docs/reference/bring.md.
+//! in silence. Which is which: docs/how-to/import-jobs.md.
 //!
 //! Pure and bounded: the readers of job files are used, and what comes out is a job that they take.
 

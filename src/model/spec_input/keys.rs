@@ -160,17 +160,17 @@ pub(super) const FAMILIAR_JOB: &[Familiar] = &[
     ("max_price", "write placement: {price_max: …}"),
     ("grace", "write on_lost_contact: {grace: 2m}"),
     ("type", "remove it: every document is one job"),
-    ("kind", "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/reference/bring.md"),
+    ("kind", "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/how-to/import-jobs.md"),
     (
         "apiversion",
-        "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/reference/bring.md",
+        "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/how-to/import-jobs.md",
     ),
     (
         "apiVersion",
-        "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/reference/bring.md",
+        "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/how-to/import-jobs.md",
     ),
     ("metadata", "Kubernetes Jobs are read by `starling submit`, not by the API; here write name"),
-    ("spec", "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/reference/bring.md"),
+    ("spec", "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/how-to/import-jobs.md"),
 ];
 pub(super) const FAMILIAR_RESOURCES: &[Familiar] = &[
     ("accelerators", "write gpus: \"A100-80G:8\""),

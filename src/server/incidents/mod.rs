@@ -1,6 +1,6 @@
 //! Runs a peer's alerting: it evaluates the peer's view of the mesh every second ([`watch`]), tracks incidents, sends
 //! notifications and answers queries. The rules are pure and live in `starling_alerts`. The guarantees are in
-//! docs/alerts.md.
+//! docs/how-to/alerts.md.
 
 mod durable;
 mod facts;
