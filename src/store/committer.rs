@@ -234,7 +234,7 @@ impl Committer {
         database::checkpoint(&self.database, &self.pending, self.commits, false)?;
         if !packs::unpack(&self.database, || Instant::now() < until && self.room.enough())? {
             tracing::warn!(
-                "rows stay packed, for want of time or space: before going back to an older binary, see docs/how-to/operate.md, Disk"
+                "rows stay packed, for want of time or space: before going back to an older binary, see docs/how-to/upgrade.md"
             );
         }
         write_version_file(&self.dir, FORMAT_PLAIN)

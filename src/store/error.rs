@@ -61,7 +61,7 @@ pub enum StoreError {
     /// The database or its log is damaged, or a part of it is missing. Promises may be lost with it, so no older copy may take its
     /// place, and this disk is left for good.
     #[error(
-        "the store in the state folder is damaged ({0}): put no older copy in its place; remove this member at another peer (`starling member remove --force NAME`), then start with an empty state folder and --join; keep the damaged one until you know the cause (docs/how-to/operate.md, Disk)"
+        "the store in the state folder is damaged ({0}): put no older copy in its place; remove this member at another peer (`starling member remove --force NAME`), then start with an empty state folder and --join; keep the damaged one until you know the cause (docs/how-to/recover.md)"
     )]
     Corrupt(Arc<str>),
     /// An earlier commit failed, so nothing can be promised any more. The batch was not applied.
