@@ -1,5 +1,5 @@
-# Needs nothing but a shell and awk: fits y = 3x + 1 by gradient descent and keeps its progress in a
-# file that is replaced whole. Started again, it goes on where the file says.
+# Fits y = 3x + 1 by gradient descent, using only a shell and awk. It replaces its checkpoint file
+# atomically after each step, and resumes from that file when it is restarted.
 name: awk-descent
 priority: low
 resources: {cpus: 0.5, memory: 64MiB}

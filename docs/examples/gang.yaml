@@ -1,4 +1,4 @@
-# Two nodes of two GPUs: both ranks start together or none does, in one cluster.
+# A multi-node job with two GPUs per node. Both nodes start together in one cluster, or neither does.
 name: gang
 priority: high
 nodes: 2

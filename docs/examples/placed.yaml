@@ -1,4 +1,4 @@
-# Says where it may run: an H100, in one of these regions, on clusters that carry this label.
+# A job with placement constraints: the cheapest H100 in one of two regions, on a cluster with the label net=ib.
 name: placed
 tenant: research
 resources: {gpus: 1, gpu: H100}

@@ -1,4 +1,4 @@
-# Fails the first time it runs and succeeds after that: an exit code other than 0 is tried again twice.
+# Fails on its first attempt and succeeds on the second. A non-zero exit code is retried up to twice.
 name: retry
 retries: 2
 resources: {cpus: 1}

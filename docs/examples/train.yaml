@@ -1,5 +1,5 @@
-# One GPU, a checkpoint every few steps: killed half way, it goes on elsewhere from the last one.
-# STARLING_BIN is the starling binary; `starling demo` sets it. Its own work is a small training loop.
+# A small training loop on one GPU. If it is killed, it resumes from its last checkpoint on another cluster.
+# STARLING_BIN is the path of the starling binary, which `starling demo` sets.
 name: train
 resources: {gpus: 1, gpu: [A100-80G, H100]}
 run: |

@@ -1,4 +1,4 @@
-# Indexed, fewer at a time than there are: an array. With parallelism: 100 it would be one job of 100 nodes.
+# An indexed Job with more completions than parallelism becomes an array. With parallelism: 100 it would be one job of 100 nodes.
 apiVersion: batch/v1
 kind: Job
 metadata: {generateName: sweep-}

@@ -1,4 +1,4 @@
-# A SkyPilot task of two nodes: any of two models, bash scripts, SKYPILOT_ variables.
+# A SkyPilot task that runs torchrun on two nodes, with either of two GPU models.
 name: pretrain
 num_nodes: 2
 resources:

@@ -1,4 +1,4 @@
-# A Kubernetes Job of one pod: 8 GPUs of one product, a deadline, a few retries.
+# A Kubernetes Job with one pod, 8 GPUs of one model, a deadline and two retries.
 apiVersion: batch/v1
 kind: Job
 metadata:
