@@ -3,9 +3,13 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use async_trait::async_trait;
-use prometheus_client::registry::Registry;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Registry, Unit};
 use serde::{Deserialize, Serialize};
 use starling_backend::Backend;
 use starling_base::{PeerName, Span, WallTime};
@@ -249,26 +253,31 @@ impl PeerHandle for Node {
         self.parts.net.register(&mut registry);
         self.parts.mesh.register(&mut registry);
         self.parts.data.register(&mut registry);
-        let mut text = String::new();
-        if prometheus_client::encoding::text::encode_registry(&mut text, &registry).is_err() {
-            tracing::error!("the store's metrics could not be written");
-        }
         let counters = self.parts.net.counters().into_iter().map(|(n, v)| (format!("net_{n}"), v));
         let mesh = self.parts.mesh.counters().into_iter().map(|(n, v)| (n.to_owned(), v));
         for (name, value) in counters.chain(mesh) {
-            text.push_str(&format!("# TYPE starling_{name} counter\nstarling_{name}_total {value}\n"));
+            let (layer, what) = name.split_once('_').unwrap_or_default();
+            let help = format!("Internal counter of the {layer} layer: {}", what.replace('_', " "));
+            registry.register(format!("starling_{name}"), help, ConstCounter::new(value));
         }
-        let phi = self.parts.mesh.phi(super::now().mono);
-        let help = "Silence of a member by gossip, in its own average intervals.";
-        text.push_str(&format!("# HELP starling_phi {help}\n# TYPE starling_phi gauge\n"));
-        for (peer, phi) in phi {
-            text.push_str(&format!("starling_phi{{peer=\"{peer}\"}} {phi:.3}\n"));
-        }
-        let name = "starling_channel_fill_ratio";
-        let help = "Share of a queue inside this peer that is taken; at 1 it waits or sheds.";
-        text.push_str(&format!("# HELP {name} {help}\n# TYPE {name} gauge\n# UNIT {name} ratio\n"));
-        for (channel, fill) in self.parts.mesh.fills().into_iter().chain([("core", self.parts.core.fill())]) {
-            text.push_str(&format!("{name}{{channel=\"{channel}\"}} {fill:.3}\n"));
+        let gauges = |label: &'static str, values: Vec<(String, f64)>| {
+            let family = Family::<[(&'static str, String); 1], Gauge<f64, AtomicU64>>::default();
+            for (name, value) in values {
+                family.get_or_create(&[(label, name)]).set((value * 1e3).round() / 1e3);
+            }
+            family
+        };
+        let phi =
+            self.parts.mesh.phi(super::now().mono).into_iter().map(|(peer, phi)| (peer.to_string(), phi));
+        let help = "Time since a member's last gossip heartbeat, in multiples of its average interval";
+        registry.register("starling_phi", help, gauges("peer", phi.collect()));
+        let fills = self.parts.mesh.fills().into_iter().chain([("core", self.parts.core.fill())]);
+        let fills = gauges("channel", fills.map(|(channel, fill)| (channel.to_owned(), fill)).collect());
+        let help = "How full an internal queue is, from 0 to 1. A full queue blocks or drops messages";
+        registry.register_with_unit("starling_channel_fill", help, Unit::Other("ratio".into()), fills);
+        let mut text = String::new();
+        if prometheus_client::encoding::text::encode_registry(&mut text, &registry).is_err() {
+            tracing::error!("the metrics could not be encoded");
         }
         text
     }

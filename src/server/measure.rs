@@ -19,8 +19,8 @@ const BOUNDS: [f64; 12] = [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Histogram {
     buckets: [u64; BOUNDS.len()],
-    count: u64,
-    sum: f64,
+    pub(crate) count: u64,
+    pub(crate) sum: f64,
 }
 
 impl Histogram {
@@ -49,7 +49,12 @@ impl Histogram {
         quantile(&BOUNDS, &self.buckets, self.count, milli)
     }
 
-    /// As lines under a name.
+    /// Each bucket's upper bound, and the number of observations up to that bound.
+    pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
+        BOUNDS.into_iter().zip(self.buckets)
+    }
+
+    /// Writes the samples as OpenMetrics text. This is part of the public API; `/metrics` does not use it.
     pub fn write(&self, out: &mut String, name: &str) {
         for (bucket, bound) in self.buckets.iter().zip(BOUNDS) {
             let _ = writeln!(out, "{name}_bucket{{le=\"{bound:?}\"}} {bucket}");

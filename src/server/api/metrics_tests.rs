@@ -99,6 +99,30 @@ async fn however_many_there_are_the_series_are_few() {
     assert!(!more.contains("tenant-") && !more.contains("nobody1"), "{more}");
 }
 
+#[tokio::test]
+async fn histograms_units_and_labels_are_encoded_as_dashboards_expect() {
+    let mut measures = Measures::default();
+    for ms in [5, 30, 20_000, 2_000_000] {
+        measures.note(&Event { took: Some(Span::millis(ms)), ..Event::new("job.placed", None, "") });
+    }
+    measures.note(&Event::new("a\"b\\c\nd", None, ""));
+    let mut histogram = String::new();
+    measures.schedule.write(&mut histogram, "starling_schedule_seconds");
+    let watched = Watched { measures: Arc::new(Mutex::new(measures)), ..Watched::default() };
+    let text = text_of(&router_with(Fake::new("a"), watched)).await;
+    let others = [
+        "# TYPE starling_schedule_seconds histogram",
+        "# UNIT starling_schedule_seconds seconds",
+        "# UNIT starling_link_loss_ratio ratio",
+        r#"starling_events_total{kind="a\"b\\c\nd"} 1"#,
+        r#"starling_gpus{model="A100-80G",state="used"} 5"#,
+    ];
+    for line in histogram.lines().chain(others) {
+        assert!(text.lines().any(|l| l == line), "{line}: {text}");
+    }
+    assert_eq!(text.matches("# EOF").count(), 1);
+}
+
 /// `increase()` of a counter that begins with 1 is 0: the first of these must not be missed.
 #[tokio::test]
 async fn what_a_rule_counts_is_there_before_it_happens() {

@@ -17,6 +17,7 @@ pub(crate) mod local;
 mod logs;
 pub(crate) mod mesh;
 mod metrics;
+mod metrics_encoder;
 mod openapi;
 mod operator;
 mod proxy;
