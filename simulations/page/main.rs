@@ -128,7 +128,7 @@ fn signs_in(scene: &Scene) {
     browser.click("#signin button");
     browser.until(
         "it says that the token is wrong",
-        "document.querySelector('#why').textContent.includes('not the one')",
+        "document.querySelector('#why').textContent.includes('not valid')",
     );
     browser.open("about:blank");
     // With the link that `starling page` prints: in, and the token is gone from the address.
@@ -170,6 +170,7 @@ fn views(scene: &Scene) {
         "GPUs in use",
         "document.querySelector('[aria-label^=\"22 used\"], [aria-label^=\"16 used\"]')",
     );
+    browser.until("the job count", "document.querySelector('.tile[href$=running] b').textContent === '2'");
     scene.looks_right("overview");
     let place = browser
         .until("a cluster in the tree", "document.querySelector('main tbody th a').getAttribute('href')");
@@ -216,10 +217,8 @@ fn keyboard(scene: &Scene) {
     browser.until("jobs", "document.querySelector('main').dataset.view === 'Jobs'");
     browser.keys("/");
     browser.keys("gc");
-    browser.until(
-        "no job is like that",
-        "document.querySelector('main').textContent.includes('No job is like that')",
-    );
+    browser
+        .until("no job is like that", "document.querySelector('main').textContent.includes('No jobs match')");
     assert_eq!(browser.run("return document.querySelector('main').dataset.view"), "Jobs");
     browser.keys(ESCAPE);
     browser.keys("go");
@@ -331,7 +330,7 @@ fn a_peer_is_lost(scene: &mut Scene, touched: &[String]) {
     scene.browser.click("main a[href='/clusters/c3']");
     scene.browser.until(
         "its page says that it cannot be asked",
-        "document.querySelector('main').textContent.includes('cannot be asked')",
+        "document.querySelector('main').textContent.includes('cannot be fetched')",
     );
     scene.looks_right("cluster-lost");
     scene.browser.keys("ge");
@@ -356,6 +355,11 @@ fn a_peer_is_lost(scene: &mut Scene, touched: &[String]) {
     for (keys, view) in [("gl", "Links"), ("gr", "Ring"), ("gj", "Jobs"), ("gc", "Clusters")] {
         scene.browser.keys(keys);
         scene.browser.until(view, &format!("document.querySelector('main[data-view={view}]')"));
+        if view == "Links" {
+            let cells =
+                "[...document.querySelectorAll('.heat td')].filter(c => c.textContent === 'unreachable')";
+            scene.browser.until("the dead peer has no figures", &format!("{cells}.length === 4"));
+        }
         scene.looks_right(&format!("{}-lost", view.to_lowercase()));
     }
     scene.browser.click("main a[href='/clusters/c1']");

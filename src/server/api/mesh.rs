@@ -88,8 +88,10 @@ pub async fn links(State(api): State<Api>) -> Json<LinkList> {
     // Ages cross clocks of several machines: for people only.
     let age = |at: WallTime| now.0.saturating_sub(at.0);
     let mut links = Vec::new();
-    for member in view.members.values() {
-        for sample in member.report.iter().flat_map(|r| &r.links) {
+    // Reports keep the last figures of a link whose peer has died, which would make it look healthy.
+    let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
+    for member in view.members.values().filter(|m| alive(&m.peer)) {
+        for sample in member.report.iter().flat_map(|r| &r.links).filter(|l| alive(&l.to)) {
             links.push(LinkDocument {
                 from: member.peer.clone(),
                 to: sample.to.clone(),

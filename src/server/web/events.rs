@@ -1,14 +1,15 @@
 //! Renders `GET /events`, the list of events with the newest first.
 
-use std::fmt::Write;
-
 use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
 use serde::Deserialize;
 use starling_client::documents::{HistoryEntry, wall_now};
 use starling_runtime::eventlog::HistoryFilter;
 
-use super::html::{ago, clock, cut, esc, panel};
-use super::{Answer, Page, alone, answer, asked_now, incidents};
+use super::html::{self, ago, clock, cut, panel};
+use super::layout::{Page, answer};
+use super::{check_filters, incidents, notices};
 use crate::api::input::Q;
 use crate::api::{Api, ApiError, history};
 
@@ -25,12 +26,10 @@ pub struct EventsQuery {
 }
 
 /// The view.
-pub async fn events(State(api): State<Api>, query: Result<Q<EventsQuery>, ApiError>) -> Answer {
+pub async fn events(State(api): State<Api>, query: Result<Q<EventsQuery>, ApiError>) -> Response {
     let page = async {
         let Q(query) = query?;
-        if query.q.len() > 128 || query.kind.len() > 128 {
-            return Err(ApiError::BadRequest("more than 128 bytes in a filter".into()));
-        }
+        check_filters(&[&query.q, &query.kind])?;
         let q = query.q.trim().to_lowercase();
         let filter = HistoryFilter { kind: query.kind.clone(), limit: KEPT, ..HistoryFilter::default() };
         let (found, unanswered) = match api.handle.log() {
@@ -51,68 +50,71 @@ pub async fn events(State(api): State<Api>, query: Result<Q<EventsQuery>, ApiErr
             })
             .take(SHOWN)
             .collect();
-        let mut form = format!(
-            "<form class=find action=\"/events\" role=search><input type=search name=q value=\"{}\" aria-label=\"Search job id, tenant, peer or text\" placeholder=\"job id, tenant, peer, text\" maxlength=100 autocomplete=off>\
-             <select name=kind aria-label=\"Only of kind\"><option value=\"\">every kind</option>",
-            esc(&query.q)
-        );
-        for kind in ["job.", "attempt.", "contact.", "incident.", "peer.", "invariant.", "log."] {
-            let here = if query.kind == kind { " selected" } else { "" };
-            let _ = write!(form, "<option value=\"{kind}\"{here}>{}</option>", kind.trim_end_matches('.'));
-        }
-        form.push_str("</select></form>");
-        let list =
-            if found.is_empty() { "<p class=soft>None like that.</p>".into() } else { table(&found, true) };
-        let mut notice = alone(&api).to_owned();
-        if !unanswered.is_empty() {
-            let names: Vec<String> = unanswered.iter().map(|n| esc(n.as_str())).collect();
-            let _ = write!(
-                notice,
-                "<div class=\"notice warn\">Not complete: no answer from {}.</div>",
-                names.join(", ")
-            );
-        }
-        let panel = panel(
-            "All peers",
-            &format!("what each wrote down, newest first; times are each peer's own; {}", asked_now()),
-            &(form + &list),
-        );
         let incidents = incidents::view(&api).await;
-        let body = format!("<div class=head><h1>Events and incidents</h1></div>{incidents}{notice}{panel}");
-        Ok(Page { title: "Events".into(), menu: "/events", live: "events view tick", body })
+        let list = html! {
+            (search(&query))
+            @if found.is_empty() { (html::remark("No events match these filters.")) } @else { (table(&found, true)) }
+        };
+        let note = html! { "from all peers, newest first, each by its own clock; " (notices::fetched_now()) };
+        let body = html! {
+            div.head { h1 { "Events and incidents" } }
+            (notices::isolated(&api))
+            (incidents)
+            @if !unanswered.is_empty() {
+                div.notice.warn { "Events from these peers are missing because they did not respond: " (html::names(&unanswered)) "." }
+            }
+            (panel("Events", note, list))
+        };
+        Ok(Page { title: "Events".into(), live: "events view tick", body })
     };
-    let page = page.await;
-    answer(&api, "/events", page)
+    answer(&api, "/events", page.await)
 }
 
-/// Events as rows.
-pub(super) fn table(events: &[HistoryEntry], with_job: bool) -> String {
-    let now = wall_now().0;
-    let mut rows = String::new();
-    for HistoryEntry { peer, entry: e } in events {
-        let job = match e.job {
-            Some(job) if with_job => {
-                let tenant = e.tenant.as_deref().map(|t| cut(t, 20)).unwrap_or_default();
-                format!(
-                    "<td class=tight><a class=id href=\"/jobs/{job}\">{}</a></td><td class=\"tight opt\">{tenant}</td>",
-                    job.short()
-                )
+fn search(query: &EventsQuery) -> Markup {
+    let kinds = [
+        ("job.", "Jobs"),
+        ("attempt.", "Attempts"),
+        ("contact.", "Cluster leases (contact)"),
+        ("incident.", "Incidents"),
+        ("peer.", "Peers"),
+        ("invariant.", "Invariant checks"),
+        ("log.", "Event log"),
+    ];
+    html! {
+        form.find action="/events" role="search" {
+            input type="search" name="q" value=(query.q) aria-label="Search by job id, tenant, peer or text"
+                placeholder="Search by job id, tenant, peer or text" maxlength="100" autocomplete="off";
+            select name="kind" aria-label="Filter by kind" {
+                option value="" { "All kinds" }
+                @for (kind, label) in kinds { option value=(kind) selected[query.kind == kind] { (label) } }
             }
-            _ if with_job => "<td></td><td class=opt></td>".into(),
-            _ => String::new(),
-        };
-        let _ = write!(
-            rows,
-            "<tr><td class=\"tight opt\">{}</td><td class=\"n fit\">{}</td><td class=tight>{}</td><td class=tight><code>{}</code></td>{job}<td class=why>{}</td></tr>",
-            clock(e.at_ms),
-            ago(now.saturating_sub(e.at_ms)),
-            esc(peer.as_str()),
-            cut(&e.kind, 40),
-            cut(&e.text, 300)
-        );
+        }
     }
-    let job = if with_job { "<th scope=col>Job</th><th scope=col class=opt>Tenant</th>" } else { "" };
-    format!(
-        "<table class=rows><thead><tr><th scope=col class=opt>When</th><th scope=col class=\"n fit\">Age</th><th scope=col>Peer</th><th scope=col>Kind</th>{job}<th scope=col>What</th></tr></thead><tbody>{rows}</tbody></table>"
-    )
+}
+
+/// A table of events, with or without columns for their job and tenant.
+pub(super) fn table(events: &[HistoryEntry], with_job: bool) -> Markup {
+    let now = wall_now().0;
+    let mut columns = vec![("Time", "opt"), ("Age", "n fit"), ("Peer", ""), ("Kind", "")];
+    if with_job {
+        columns.extend([("Job", ""), ("Tenant", "opt")]);
+    }
+    columns.push(("Message", ""));
+    let rows = html! {
+        @for event in events {
+            @let e = &event.entry;
+            tr {
+                td.tight.opt { (clock(e.at_ms)) }
+                td.n.fit { (ago(now.saturating_sub(e.at_ms))) }
+                td.tight { (event.peer.as_str()) }
+                td.tight { code { (cut(&e.kind, 40)) } }
+                @if with_job {
+                    td.tight { @if let Some(job) = e.job { (html::job_link(job)) } }
+                    td.tight.opt { (cut(e.tenant.as_deref().unwrap_or_default(), 20)) }
+                }
+                td.why { (cut(&e.text, 300)) }
+            }
+        }
+    };
+    html::wrapping_table(&columns, rows)
 }

@@ -16,7 +16,7 @@ pub fn refusal(headers: &HeaderMap, plain: bool) -> Option<&'static str> {
         && let Some(host) = host
         && !is_here(host)
     {
-        return Some("a request for another host name: use localhost or an address");
+        return Some("the request is for another host name; use localhost or an IP address");
     }
     if let Some(origin) = text(header::ORIGIN) {
         let authority = origin.split_once("://").map(|(_, rest)| rest);

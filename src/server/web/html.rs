@@ -1,61 +1,72 @@
-//! Helpers that build HTML fragments. All external text must go through [`esc`]; numbers and the program's own strings
-//! need not.
+//! Formats values and builds the fragments that several views share. Functions that return a `String` return plain
+//! text, which `maud` escapes where a template uses it.
 
-use std::fmt::Write;
+use maud::{Markup, Render, html};
+use starling_base::{JobId, PeerName};
+use starling_client::documents::{ClusterDocument, GpuCount, JobDocument};
 
-use starling_client::documents::{ClusterDocument, GpuCount};
-use starling_model::JobState;
+/// Shown in place of a figure that is not known, which is different from zero.
+pub const UNKNOWN: &str = "–";
 
-/// Text as HTML, also inside attributes; control characters are replaced.
-pub fn esc(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() + 8);
-    for c in text.chars() {
-        match c {
-            '&' => out.push_str("&amp;"),
-            '<' => out.push_str("&lt;"),
-            '>' => out.push_str("&gt;"),
-            '"' => out.push_str("&quot;"),
-            '\'' => out.push_str("&#39;"),
-            '\n' | '\t' => out.push(c),
-            c if c.is_control() => out.push('\u{fffd}'),
-            // These turn the direction of what follows: a name could be shown as another one.
-            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => out.push('\u{fffd}'),
-            c => out.push(c),
-        }
-    }
-    out
-}
-
-/// At most so many characters, with a mark where it was cut.
+/// Shortens a text to at most `most` characters, and marks the cut.
 pub fn cut(text: &str, most: usize) -> String {
     if text.chars().count() <= most {
-        return esc(text);
+        return text.to_owned();
     }
-    let head: String = text.chars().take(most.saturating_sub(1)).collect();
-    esc(&head) + "…"
+    text.chars().take(most.saturating_sub(1)).chain(['…']).collect()
 }
 
-/// A length of time for people, as the script writes it: `3 s`, `5 min`.
+/// Gives a text a capital letter and a full stop.
+pub fn sentence(text: &str) -> String {
+    let mut chars = text.chars();
+    let first = chars.next().map(|c| c.to_uppercase().to_string()).unwrap_or_default();
+    let end = if text.is_empty() || text.ends_with(['.', '!', '?', '…']) { "" } else { "." };
+    first + chars.as_str() + end
+}
+
+/// Shows the parts of a hint that are between backticks as code.
+pub fn with_commands(hint: &str) -> Markup {
+    html! { @for (n, part) in hint.split('`').enumerate() { @if n % 2 == 1 { code { (part) } } @else { (part) } } }
+}
+
+/// `a, b, c`
+pub fn names(peers: &[PeerName]) -> String {
+    peers.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// A rounded duration, as script.js writes it too: `3 s`, `5 min`.
 pub fn brief(ms: u64) -> String {
     match ms / 1_000 {
-        0 => "now".into(),
-        s @ 1..120 => format!("{s} s"),
+        s @ 0..120 => format!("{s} s"),
         s @ 120..7_200 => format!("{} min", s / 60),
         s @ 7_200..172_800 => format!("{} h", s / 3_600),
         s => format!("{} d", s / 86_400),
     }
 }
 
-/// `12 s ago`; the script lets it grow.
-pub fn ago(ms: u64) -> String {
-    let text = brief(ms);
-    let text = if text == "now" { text } else { text + " ago" };
-    format!("<span data-age=\"{ms}\">{text}</span>")
+/// `12 s ago`. The script keeps it current.
+pub fn ago(ms: u64) -> Markup {
+    html! { span data-age=(ms) { @if ms < 1_000 { "just now" } @else { (brief(ms)) " ago" } } }
 }
 
-/// `12 s`, growing.
-pub fn lasting(ms: u64) -> String {
-    format!("<span data-age=\"{ms}\" data-plain>{}</span>", brief(ms))
+/// Like [`ago`], for something that may never have happened.
+pub fn ago_or_never(ms: Option<u64>) -> Markup {
+    ms.map_or_else(|| html! { "never" }, ago)
+}
+
+/// `12 s`. The script keeps it current.
+pub fn lasting(ms: u64) -> Markup {
+    html! { span data-age=(ms) data-plain { (brief(ms)) } }
+}
+
+/// A share from 0 to 1 as a whole percentage.
+pub fn percent(share: f64) -> String {
+    format!("{:.0} %", 100.0 * share)
+}
+
+/// A number with one decimal, for coordinates.
+pub fn tenths(x: f64) -> String {
+    format!("{x:.1}")
 }
 
 /// An exact length: `1 h 02 min`, `3 min 07 s`, `4.2 s`.
@@ -96,39 +107,57 @@ pub fn count(n: u64, what: &str) -> String {
     format!("{} {what}{}", number(n), if n == 1 { "" } else { "s" })
 }
 
-/// A number cell; zero is shown weakly.
-pub fn cell(n: u64) -> String {
-    if n == 0 { "<td class=\"n zero\">0</td>".into() } else { format!("<td class=n>{}</td>", number(n)) }
+/// A table cell with a number. Zero is dimmed.
+pub fn cell(n: u64) -> Markup {
+    html! { td.n.zero[n == 0] { (number(n)) } }
 }
 
-/// The same for what a cluster tells; one that has told nothing has no figures, which is not zero.
-pub fn told_cell(c: &ClusterDocument, n: u64) -> String {
-    if c.age_ms.is_some() { cell(n) } else { "<td class=\"n zero\">–</td>".into() }
+/// A cell with a number from a cluster's report, or a dash if the cluster has never reported.
+pub fn reported_cell(c: &ClusterDocument, n: u64) -> Markup {
+    if c.age_ms.is_some() {
+        cell(n)
+    } else {
+        html! { td.n.zero { (UNKNOWN) } }
+    }
 }
 
-/// GPUs of one cluster as a bar, with the same exception.
-pub fn told_bar(c: &ClusterDocument) -> String {
-    if c.age_ms.is_some() { Gpus::of(c).bar() } else { "–".into() }
+/// A cluster's GPUs as a bar, or a dash if the cluster has never reported.
+pub fn reported_bar(c: &ClusterDocument) -> Markup {
+    if c.age_ms.is_some() {
+        Gpus::of(c).bar()
+    } else {
+        html! { (UNKNOWN) }
+    }
 }
 
-/// Where a cluster is.
+/// A cluster's region.
 pub fn region(c: &ClusterDocument) -> &str {
-    if c.region.is_empty() { "not known" } else { &c.region }
+    if c.region.is_empty() { "no region" } else { &c.region }
 }
 
-/// The state of a job as a coloured word with its own shape, so that colour alone says nothing.
-pub fn state(state: JobState) -> String {
-    word(state.as_str())
+/// A state as a coloured word with a shape, so that it does not depend on colour alone.
+pub fn state(word: &str) -> Markup {
+    html! { span.state.(word) { (word) } }
 }
 
-/// The same for any of our words.
-pub fn word(word: &str) -> String {
-    format!("<span class=\"state {word}\">{word}</span>")
+/// A job's state.
+pub fn job_state(job: &JobDocument) -> Markup {
+    state(job.state.as_str())
 }
 
-/// How a cluster stands, in one word.
+/// A cluster's state in one word.
 pub fn standing(c: &ClusterDocument) -> &str {
     if c.liveness == "alive" && c.draining { "draining" } else { &c.liveness }
+}
+
+/// A job's short id, linked to its page.
+pub fn job_link(id: JobId) -> Markup {
+    html! { a.id href={ "/jobs/" (id) } { (id.short()) } }
+}
+
+/// A cluster's name, linked to its page.
+pub fn cluster_link(name: &PeerName) -> Markup {
+    html! { a href={ "/clusters/" (name.as_str()) } { (name.as_str()) } }
 }
 
 /// GPUs of some clusters: what is used, reserved, free, and what is down with its cluster.
@@ -179,46 +208,90 @@ impl Gpus {
     }
 
     /// A bar of the four shares with an accessible name.
-    pub fn bar(self) -> String {
+    pub fn bar(self) -> Markup {
+        let Self { used, reserved, free, down } = self;
         let total = self.total();
         if total == 0 {
-            return "<span class=soft>none</span>".into();
+            return html! { span.soft { "no GPUs" } };
         }
-        let mut out = format!(
-            "<svg class=bar viewBox=\"0 0 200 10\" preserveAspectRatio=none role=img aria-label=\"{} used, {} reserved, {} free, {} down of {total} GPUs\">",
-            self.used, self.reserved, self.free, self.down
-        );
-        let mut x = 0.0;
-        for (n, class) in
-            [(self.used, "used"), (self.reserved, "reserved"), (self.free, "free"), (self.down, "down")]
-        {
-            let width = 200.0 * n as f64 / total as f64;
-            if n > 0 {
-                let _ =
-                    write!(out, "<rect class=f-{class} x=\"{x:.1}\" width=\"{width:.1}\" height=\"10\"/>");
+        let x = |n: u64| tenths(200.0 * n as f64 / total as f64);
+        let parts = [
+            ("used", 0, used),
+            ("reserved", used, reserved),
+            ("free", used + reserved, free),
+            ("down", total - down, down),
+        ];
+        let label = format!("{used} used, {reserved} reserved, {free} free, {down} down of {total} GPUs");
+        html! {
+            svg.bar viewBox="0 0 200 10" preserveAspectRatio="none" role="img" aria-label=(label) {
+                @for (kind, before, n) in parts {
+                    @if n > 0 { rect class={ "f-" (kind) } x=(x(before)) width=(x(n)) height="10" {} }
+                }
             }
-            x += width;
         }
-        out + "</svg>"
     }
 }
 
-/// What the colours of [`Gpus::bar`] mean.
-pub fn gpu_key() -> String {
-    let mut out = String::from("<p class=key>");
-    for what in ["used", "reserved", "free", "down"] {
-        let _ = write!(
-            out,
-            "<span><svg viewBox=\"0 0 10 10\" aria-hidden=true><rect class=f-{what} width=\"10\" height=\"10\" rx=\"2\"/></svg>{what}</span>"
-        );
+/// The legend for [`Gpus::bar`].
+pub fn gpu_key() -> Markup {
+    html! {
+        p.key {
+            @for kind in ["used", "reserved", "free", "down"] {
+                span {
+                    svg viewBox="0 0 10 10" aria-hidden="true" {
+                        rect class={ "f-" (kind) } width="10" height="10" rx="2" {}
+                    }
+                    (kind)
+                }
+            }
+        }
     }
-    out + "</p>"
 }
 
-/// A panel with a heading; `note` is HTML.
-pub fn panel(heading: &str, note: &str, body: &str) -> String {
-    let note = if note.is_empty() { String::new() } else { format!(" <span class=note>{note}</span>") };
-    format!("<section class=panel><h2>{}{note}</h2>{body}</section>", esc(heading))
+/// One row of a timeline. Each part has a CSS class, a start and an end on the axis from `begin` to `end`.
+pub fn time_bar(label: &str, (begin, end): (u64, u64), parts: &[(&str, u64, u64)]) -> Markup {
+    let x = |at: u64| 1_000.0 * (at.clamp(begin, end) - begin) as f64 / (end - begin) as f64;
+    html! {
+        svg.line viewBox="0 0 1000 20" preserveAspectRatio="none" role="img" aria-label=(label) {
+            rect.bg y="9" width="1000" height="2" {}
+            @for (class, from, to) in parts {
+                @let width = (x(*to) - x(*from)).max(2.5);
+                rect class=(class) x=(tenths(x(*from).min(997.5))) y="3" width=(tenths(width)) height="14" rx="1" {}
+            }
+        }
+    }
+}
+
+/// A panel with a heading, and a note beside the heading.
+pub fn panel(heading: &str, note: impl Render, body: Markup) -> Markup {
+    html! { section.panel { h2 { (heading) " " span.note { (note) } } (body) } }
+}
+
+/// A column's heading and CSS classes: `n` aligns it right, and `opt` hides it on narrow screens.
+pub type Column = (&'static str, &'static str);
+
+fn head(columns: &[Column]) -> Markup {
+    html! { thead { tr { @for (heading, class) in columns { th scope="col" class=(class) { (heading) } } } } }
+}
+
+/// A table that scrolls sideways on narrow screens.
+pub fn table(columns: &[Column], rows: Markup) -> Markup {
+    html! { div.scroll { table { (head(columns)) tbody { (rows) } } } }
+}
+
+/// A table whose rows wrap on narrow screens.
+pub fn wrapping_table(columns: &[Column], rows: Markup) -> Markup {
+    html! { table.rows { (head(columns)) tbody { (rows) } } }
+}
+
+/// A dimmed paragraph.
+pub fn remark(text: &str) -> Markup {
+    html! { p.soft { (text) } }
+}
+
+/// Says how many items a list leaves out, if any.
+pub fn and_more(n: u64) -> Markup {
+    html! { @if n > 0 { p.soft { "and " (number(n)) " more" } } }
 }
 
 #[cfg(test)]
@@ -226,11 +299,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_from_outside_becomes_markup() {
-        assert_eq!(esc("<a href='x'>&\"\u{1b}[31m"), "&lt;a href=&#39;x&#39;&gt;&amp;&quot;\u{fffd}[31m");
-        assert_eq!(cut("abcdef", 4), "abc…");
-        assert_eq!(cut("<<<<<", 3), "&lt;&lt;…");
-        assert_eq!(esc("a\u{202e}b"), "a\u{fffd}b");
+    fn long_text_is_cut_by_characters() {
+        assert_eq!(cut("äbcdef", 4), "äbc…");
+        assert_eq!(cut("äbcd", 4), "äbcd");
     }
 
     #[test]
@@ -249,7 +320,7 @@ mod tests {
         gpus.add(&GpuCount { total: 8, free: 3, reserved: 1 }, true);
         gpus.add(&GpuCount { total: 8, free: 8, reserved: 0 }, false);
         assert_eq!(gpus, Gpus { used: 4, reserved: 1, free: 3, down: 8 });
-        assert!(gpus.bar().contains("4 used, 1 reserved, 3 free, 8 down of 16 GPUs"));
-        assert!(Gpus::default().bar().contains("none"));
+        assert!(gpus.bar().0.contains("4 used, 1 reserved, 3 free, 8 down of 16 GPUs"));
+        assert!(Gpus::default().bar().0.contains("no GPUs"));
     }
 }

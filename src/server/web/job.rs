@@ -1,20 +1,21 @@
 //! Renders `GET /jobs/{id}`: a job's state and the reason for it, a timeline of its attempts, the clusters that could
 //! run it, and its logs.
 
-use std::fmt::Write;
-
 use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
 use serde_json::json;
 use starling_client::documents::{
     AttemptDocument, CandidateDocument, JobDocument, OutputsState, TraceDocument, WhyDocument, wall_now,
 };
 use starling_model::spec_input::render_spec;
-use starling_model::staging::PartState;
+use starling_model::staging::{PartState, Staging};
 use starling_model::{JobRecord, Outcome};
 
-use super::html::{self, ago, cut, esc, exact, panel};
+use super::html::{self, UNKNOWN, ago, clock, count, cut, exact, panel, sentence};
+use super::layout::{Page, answer, is_deceptive};
+use super::notices::{fetched_now, isolated};
 use super::waterfall::waterfall;
-use super::{Answer, Page, alone, answer, asked_now, capital};
 use crate::api::input::Segment;
 use crate::api::{Api, ApiError, jobs, resolve, trace};
 
@@ -22,7 +23,7 @@ use crate::api::{Api, ApiError, jobs, resolve, trace};
 const EVENTS_MAX: usize = 200;
 
 /// The view.
-pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Answer {
+pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Response {
     let page = async {
         let id = resolve::resolve(&api, &id?.0).await?;
         let record = resolve::get(&api, id).await?;
@@ -33,309 +34,263 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Answe
         } else {
             jobs::why(State(api.clone()), Segment(id.to_string())).await.ok().map(|w| w.0)
         };
-        let mut body = alone(&api).to_owned();
-        body += &heading(&record, &job, why.as_ref());
-        body.push_str(&staged(&job));
-        body.push_str(&timeline(&job));
-        body.push_str(&super::files::files(&api, &record, &job).await);
-        let _ = write!(body, "<div class=\"pair wide\">{}{}</div>", logs(&job), facts(&record, &job));
-        if let Some(why) = &why {
-            body.push_str(&candidates(why));
-        }
-        let mut trace = trace::of(&api, &record, EVENTS_MAX).await;
-        body.push_str(&waterfall(&trace));
-        trace.events.reverse();
-        body.push_str(&happened(&trace));
-        let _ = write!(
-            body,
-            "<section class=panel><details><summary>Job file</summary><pre class=spec>{}</pre></details></section>",
-            esc(&render_spec(&record.spec))
-        );
+        let files = super::files::files(&api, &record, &job).await;
+        let trace = trace::of(&api, &record, EVENTS_MAX).await;
+        let body = html! {
+            (isolated(&api))
+            (heading(&record, &job, why.as_ref()))
+            @if let Some(staging) = &job.staging { (preparation(staging)) }
+            (timeline(&job))
+            (files)
+            div.pair.wide { (logs(&job)) (details(&record, &job)) }
+            @if let Some(why) = &why { (candidates(why)) }
+            (waterfall(&trace))
+            (events(trace))
+            section.panel { details { summary { "Job file" } pre.spec { (render_spec(&record.spec)) } } }
+        };
         let settled = job.done && job.outputs_state() != OutputsState::Copying;
         let live = if settled { "" } else { "jobs tick" };
-        Ok(Page { title: format!("Job {}", id.short()), menu: "/jobs", live, body })
+        Ok(Page { title: format!("Job {}", id.short()), live, body })
     };
-    let page = page.await;
-    answer(&api, "/jobs", page)
+    answer(&api, "/jobs", page.await)
 }
 
-fn heading(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> String {
-    let says = why.map_or_else(|| job.summary(), |w| w.summary.clone());
-    let mut held = String::new();
-    if let Some(text) = &record.held {
-        let _ = write!(held, "<p class=late>Held: {}</p>", esc(text));
-    }
-    format!(
-        "<section class=panel><div class=head><h1>{}</h1>{}<span class=\"id soft\">{}</span><span class=acts>{}</span></div>\
-         <p class=says>{}</p>{held}</section>",
-        cut(&job.name, 80),
-        html::state(job.state).replace("class=\"state", "class=\"state big"),
-        job.id,
-        acts(record, job, why),
-        esc(&capital(&says)),
-    )
-}
-
-/// How far what the attempt needs has come, a line each; nothing once it runs.
-fn staged(job: &JobDocument) -> String {
-    let Some(staging) = &job.staging else { return String::new() };
-    let now = wall_now();
-    let mut lines = String::new();
-    for (n, part) in staging.parts.iter().enumerate() {
-        let bar = match (part.done, part.total) {
-            (Some(done), Some(total)) if total.0 > 0 => {
-                format!("<progress max={} value={}></progress> ", total.0, done.0.min(total.0))
+fn heading(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
+    let summary = why.map_or_else(|| job.summary(), |w| w.summary.clone());
+    html! {
+        section.panel {
+            div.head {
+                h1 { (cut(&job.name, 80)) }
+                span.state.big.(job.state.as_str()) { (job.state.as_str()) }
+                span.id.soft { (job.id) }
+                span.acts { (actions(record, job, why)) }
             }
-            _ => String::new(),
-        };
-        let late = if part.state == PartState::Fails { " class=late" } else { "" };
-        let _ = write!(lines, "<li data-key=\"p{n}\"{late}>{bar}{}</li>", cut(&part.words(now), 300));
+            p.says { (sentence(&summary)) }
+            @if let Some(reason) = &record.held { p.late { "Held: " (reason) } }
+        }
     }
-    let seen = ago(now.0.saturating_sub(staging.at.0));
-    panel(
-        "What it waits for",
-        &format!("before its program starts; seen {seen}"),
-        &format!("<ul class=staging>{lines}</ul>"),
-    )
 }
 
-fn acts(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> String {
-    let (id, name) = (job.id, cut(&job.name, 40));
-    let mut out = String::new();
-    if job.done {
-        let again = json!({ "spec": render_spec(&record.spec) }).to_string();
-        let _ = write!(
-            out,
-            "<button type=button data-act=\"POST /v1/jobs\" data-goto=\"/jobs/\" data-body=\"{}\" data-ask=\"Submit {name} once more?\" \
-             data-risk=\"A new job with the same file. This one stays as it is.\">Run again…</button>",
-            esc(&again)
-        );
-        return out;
-    }
+/// The progress of everything that an attempt needs before it starts.
+pub(super) fn preparation(staging: &Staging) -> Markup {
+    let now = wall_now();
+    let list = html! {
+        ul.staging {
+            @for (n, part) in staging.parts.iter().enumerate() {
+                li.late[part.state == PartState::Fails] data-key={ "p" (n) } {
+                    @if let Some((done, total)) = part.done.zip(part.total.filter(|total| total.0 > 0)) {
+                        progress max=(total.0) value=(done.0.min(total.0)) {} " "
+                    }
+                    (cut(&part.words(now), 300))
+                }
+            }
+        }
+    };
+    panel("Preparing to start", html! { "updated " (ago(now.0.saturating_sub(staging.at.0))) }, list)
+}
+
+/// The request that submits the job again. The page replaces deceptive characters, so JSON escapes carry them.
+fn resubmission(record: &JobRecord) -> String {
+    let body = json!({ "spec": render_spec(&record.spec) }).to_string();
+    body.chars()
+        .map(|c| if is_deceptive(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() })
+        .collect()
+}
+
+fn actions(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
+    let name = cut(&job.name, 40);
+    let post = |action: &str| format!("POST /v1/jobs/{}/{action}", job.id);
     let elsewhere: Vec<&str> = why
         .iter()
         .flat_map(|w| &w.clusters)
         .filter(|c| c.fits_ever && Some(&c.cluster) != job.cluster.as_ref())
         .map(|c| c.cluster.as_str())
         .collect();
-    if let Some(why) = &record.held {
-        let _ = write!(
-            out,
-            "<button type=button data-act=\"POST /v1/jobs/{id}/release\" data-ask=\"Let {name} run?\" \
-             data-risk=\"It is held: {}.\">Release…</button>",
-            esc(why)
-        );
+    html! {
+        @if job.done {
+            button type="button" data-act="POST /v1/jobs" data-goto="/jobs/" data-body=(resubmission(record))
+                data-ask={ "Run " (name) " again?" }
+                data-risk="This submits a new job with the same job file. The finished job is not changed."
+                { "Run again…" }
+        } @else {
+            @if let Some(reason) = &record.held {
+                button type="button" data-act=(post("release")) data-ask={ "Release " (name) "?" }
+                    data-risk={ "The job can be scheduled once it is released. It is held because: " (reason) "." }
+                    { "Release…" }
+            }
+            @if job.cluster.is_some() && !elsewhere.is_empty() {
+                button type="button" data-act=(post("move")) data-choices=(elsewhere.join(" "))
+                    data-ask={ "Move " (name) " to another cluster?" }
+                    data-risk="The job is stopped and resumes there from its last checkpoint. Without one, it starts over."
+                    { "Move…" }
+            }
+            button.danger type="button" data-act=(post("cancel")) data-verb="Cancel the job"
+                data-ask={ "Cancel " (name) "?" }
+                data-risk="This cannot be undone. A running program gets SIGTERM, and SIGKILL after its notice period."
+                { "Cancel…" }
+        }
     }
-    if job.cluster.is_some() && !elsewhere.is_empty() {
-        let _ = write!(
-            out,
-            "<button type=button data-act=\"POST /v1/jobs/{id}/move\" data-body=\"{{&quot;to&quot;:&quot;CHOICE&quot;}}\" data-choices=\"{}\" \
-             data-ask=\"Move {name} to another cluster?\" data-risk=\"It is stopped with notice and goes on there from its checkpoint. Without one it begins anew.\">Move…</button>",
-            esc(&elsewhere.join(" "))
-        );
-    }
-    let _ = write!(
-        out,
-        "<button type=button class=danger data-act=\"POST /v1/jobs/{id}/cancel\" data-verb=\"Cancel the job\" data-ask=\"Cancel {name}?\" \
-         data-risk=\"It ends for good. A running program gets SIGTERM, then SIGKILL after the notice.\">Cancel…</button>"
-    );
-    out
 }
 
+/// How an attempt ended, and the CSS class of its bar.
 fn outcome(attempt: &AttemptDocument) -> (String, &'static str) {
-    let (text, class) = outcome_alone(attempt);
+    let (text, class): (String, _) = match &attempt.outcome {
+        None if attempt.started_at_ms.is_some() => ("running".into(), "run"),
+        None => ("starting".into(), "run"),
+        Some(Outcome::Exited(code)) => {
+            (format!("exit code {code}"), if *code == 0 { "ok" } else { "badend" })
+        }
+        Some(Outcome::Signaled(signal)) => (format!("killed by signal {signal}"), "badend"),
+        Some(Outcome::TimedOut) => ("exceeded max_runtime".into(), "badend"),
+        Some(Outcome::Cancelled) => ("cancelled".into(), "grey"),
+        Some(Outcome::Stopped(why)) => (format!("stopped: {why}"), "grey"),
+        Some(Outcome::Lost) => ("lost: its cluster's lease expired".into(), "badend"),
+        Some(Outcome::NotStarted(why)) => (format!("failed to start: {why}"), "badend"),
+        Some(Outcome::Refused(why)) => (format!("refused by the cluster: {why}"), "grey"),
+    };
     (text + &attempt.remarks(), class)
 }
 
-fn outcome_alone(attempt: &AttemptDocument) -> (String, &'static str) {
-    match &attempt.outcome {
-        None if attempt.started_at_ms.is_some() => ("runs".into(), "run"),
-        None => ("starts".into(), "run"),
-        Some(Outcome::Exited(0)) => ("exit 0".into(), "ok"),
-        Some(Outcome::Exited(code)) => (format!("exit {code}"), "badend"),
-        Some(Outcome::Signaled(signal)) => (format!("ended by signal {signal}"), "badend"),
-        Some(Outcome::TimedOut) => ("ran into max_runtime".into(), "badend"),
-        Some(Outcome::Cancelled) => ("cancelled".into(), "grey"),
-        Some(Outcome::Stopped(why)) => (format!("stopped: {why}"), "grey"),
-        Some(Outcome::Lost) => ("lost with its cluster".into(), "badend"),
-        Some(Outcome::NotStarted(why)) => (format!("not started: {why}"), "badend"),
-        Some(Outcome::Refused(why)) => (format!("refused: {why}"), "grey"),
-    }
-}
-
-/// One row per attempt on a common axis, with the waiting before, between and inside them.
-fn timeline(job: &JobDocument) -> String {
-    let now = wall_now().0;
+/// One row per attempt on a common time axis, after a row for the time before the first placement.
+fn timeline(job: &JobDocument) -> Markup {
     let begin = job.submitted_at_ms;
-    let end = job.finished_at_ms.unwrap_or(now).max(begin + 1);
-    let x = |at: u64| 1_000.0 * at.clamp(begin, end).saturating_sub(begin) as f64 / (end - begin) as f64;
-    let rect = |class: &str, from: u64, to: u64| {
-        let width = (x(to) - x(from)).max(2.5);
-        format!(
-            "<rect class={class} x=\"{:.1}\" y=3 width=\"{width:.1}\" height=14 rx=1 />",
-            x(from).min(997.5)
-        )
-    };
-    let bar = |label: &str, inner: &str| {
-        format!(
-            "<svg class=line viewBox=\"0 0 1000 20\" preserveAspectRatio=none role=img aria-label=\"{}\"><rect class=bg y=9 width=1000 height=2 />{inner}</svg>",
-            esc(label)
-        )
-    };
-    let first = job.attempts.first().map_or(end, |a| a.placed_at_ms);
-    let waited = first.saturating_sub(begin);
-    let mut rows = format!(
-        "<tr data-key=wait><th scope=row class=tight>waited</th><td class=tight></td><td>{}</td><td class=\"n opt\">{}</td><td class=n></td><td></td></tr>",
-        bar(&format!("waited {}", exact(waited)), &rect("wait", begin, first)),
-        exact(waited)
-    );
-    for attempt in &job.attempts {
-        let stop = attempt.ended_at_ms.unwrap_or(if job.done { end } else { now });
-        let begun = attempt.started_at_ms.unwrap_or(stop);
-        let (how, class) = outcome(attempt);
-        let cluster = esc(attempt.cluster.as_str());
-        let mut inner = rect("wait", attempt.placed_at_ms, begun);
-        if attempt.started_at_ms.is_some() {
-            inner.push_str(&rect(class, begun, stop));
+    let end = job.finished_at_ms.unwrap_or(wall_now().0).max(begin + 1);
+    let placed = job.attempts.first().map_or(end, |a| a.placed_at_ms);
+    let waited = exact(placed.saturating_sub(begin));
+    let columns =
+        [("Step", ""), ("Cluster", ""), ("Timeline", ""), ("Waited", "n opt"), ("Ran", "n"), ("Outcome", "")];
+    let rows = html! {
+        tr data-key="wait" {
+            th.tight scope="row" { "queued" }
+            td.tight {}
+            td { (html::time_bar(&format!("queued for {waited}"), (begin, end), &[("wait", begin, placed)])) }
+            td.n.opt { (waited) }
+            td {} td {}
         }
-        let ran = attempt.started_at_ms.map(|at| exact(stop.saturating_sub(at))).unwrap_or_default();
-        let _ = write!(
-            rows,
-            "<tr data-key=\"e{n}\"><th scope=row class=tight>attempt {n}</th><td class=tight><a href=\"/clusters/{cluster}\">{cluster}</a></td><td>{}</td>\
-             <td class=\"n opt\">{}</td><td class=n>{ran}</td><td class=why>{}</td></tr>",
-            bar(&format!("attempt {} at {}: {how}", attempt.epoch, attempt.cluster), &inner),
-            exact(begun.saturating_sub(attempt.placed_at_ms)),
-            cut(&how, 120),
-            n = attempt.epoch,
-        );
-    }
-    let hidden = job.epoch.saturating_sub(job.attempts.last().map_or(0, |a| a.epoch)) > 0
+        @for attempt in &job.attempts { (attempt_row(attempt, (begin, end))) }
+    };
+    let omitted = job.epoch > job.attempts.last().map_or(0, |a| a.epoch)
         || job.attempts.first().is_some_and(|a| a.epoch > 1);
-    let older = if hidden { "<p class=soft>Older attempts are counted only.</p>" } else { "" };
-    let table = format!(
-        "<div class=scroll><table><thead><tr><th scope=col><span class=hidden>What</span></th><th scope=col>Cluster</th>\
-         <th scope=col>Time</th><th scope=col class=\"n opt\">Waited</th><th scope=col class=n>Ran</th><th scope=col>End</th></tr></thead>\
-         <tbody>{rows}</tbody></table></div>{older}",
-    );
-    let (so_far, from) = (if job.done { "" } else { " so far" }, html::clock(begin));
-    let note = format!("{}{so_far}, from {from}", exact(end - begin));
-    panel("Attempts", &note, &table)
+    let body = html! {
+        (html::table(&columns, rows))
+        @if omitted { (html::remark("Details of older attempts are no longer stored.")) }
+    };
+    let note = html! { (exact(end - begin)) @if !job.done { " so far" } ", submitted " (clock(begin)) };
+    panel("Attempts", note, body)
 }
 
-fn facts(record: &JobRecord, job: &JobDocument) -> String {
-    let now = wall_now().0;
-    let mut rows: Vec<(&str, String)> = vec![
-        ("Tenant", esc(&job.tenant)),
-        ("Priority", job.priority.to_string()),
-        (
-            "Needs",
-            format!(
-                "{}, {} {}",
-                html::count(job.nodes.into(), "node"),
-                html::count(job.gpus, "GPU"),
-                esc(&job.gpu.join(" or "))
-            ),
-        ),
-        (
-            "Submitted",
-            format!("{}, {}", ago(now.saturating_sub(job.submitted_at_ms)), html::clock(job.submitted_at_ms)),
-        ),
-    ];
-    if let Some(at) = job.finished_at_ms {
-        rows.push(("Finished", format!("{}, {}", ago(now.saturating_sub(at)), html::clock(at))));
+fn attempt_row(attempt: &AttemptDocument, axis: (u64, u64)) -> Markup {
+    let stop = attempt.ended_at_ms.unwrap_or(axis.1);
+    let start = attempt.started_at_ms.unwrap_or(stop);
+    let (how, class) = outcome(attempt);
+    let mut parts = vec![("wait", attempt.placed_at_ms, start)];
+    parts.extend(attempt.started_at_ms.map(|at| (class, at, stop)));
+    let label = format!("attempt {} on {}: {how}", attempt.epoch, attempt.cluster);
+    html! {
+        tr data-key={ "e" (attempt.epoch) } {
+            th.tight scope="row" { "attempt " (attempt.epoch) }
+            td.tight { (html::cluster_link(&attempt.cluster)) }
+            td { (html::time_bar(&label, axis, &parts)) }
+            td.n.opt { (exact(start.saturating_sub(attempt.placed_at_ms))) }
+            td.n { @if attempt.started_at_ms.is_some() { (exact(stop.saturating_sub(start))) } }
+            td.why { (cut(&how, 120)) }
+        }
     }
-    if let Some(cancel) = &record.cancel {
-        rows.push(("Cancelled by", esc(&cancel.by)));
-    }
-    if let Some(moving) = &record.moving {
-        rows.push(("Moves to", format!("{}, asked by {}", esc(moving.to.as_str()), esc(&moving.by))));
-    }
-    if let Some(checkpoint) = &job.checkpoint {
-        rows.push(("Checkpoint", format!("{} (attempt {})", esc(&checkpoint.uri), checkpoint.epoch)));
-    }
-    if job.failures + job.losses > 0 {
-        rows.push((
-            "Failed, lost",
-            format!("{}, {} of its cluster", html::count(job.failures.into(), "failure"), job.losses),
-        ));
-    }
-    let homes: Vec<&str> = job.homes.iter().map(|h| h.as_str()).collect();
-    rows.push(("Homes", esc(&homes.join(", "))));
-    rows.push((
-        "Record",
-        format!("version {}, generation {}, {}", job.version, record.generation, asked_now()),
-    ));
-    let rows: String = rows.iter().map(|(k, v)| format!("<dt>{k}</dt><dd>{v}</dd>")).collect();
-    panel("Facts", "", &format!("<dl class=facts>{rows}</dl>"))
 }
 
-fn logs(job: &JobDocument) -> String {
+fn details(record: &JobRecord, job: &JobDocument) -> Markup {
+    let time = |at: u64| html! { (ago(wall_now().0.saturating_sub(at))) ", " (clock(at)) };
+    let list = html! {
+        dl.facts {
+            dt { "Tenant" } dd { (job.tenant) }
+            dt { "Priority" } dd { (job.priority) }
+            dt { "Resources" }
+            dd {
+                (count(job.nodes.into(), "node")) ", " (count(job.gpus, "GPU"))
+                @if !job.gpu.is_empty() { " (" (job.gpu.join(" or ")) ")" }
+            }
+            dt { "Submitted" } dd { (time(job.submitted_at_ms)) }
+            @if let Some(at) = job.finished_at_ms { dt { "Finished" } dd { (time(at)) } }
+            @if let Some(cancel) = &record.cancel { dt { "Cancelled by" } dd { (cancel.by) } }
+            @if let Some(moving) = &record.moving {
+                dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }
+            }
+            @if let Some(checkpoint) = &job.checkpoint {
+                dt { "Checkpoint" } dd { (checkpoint.uri) " (attempt " (checkpoint.epoch) ")" }
+            }
+            @if job.failures > 0 { dt { "Failed attempts" } dd { (job.failures) } }
+            @if job.losses > 0 { dt { "Attempts lost with a cluster" } dd { (job.losses) } }
+            dt { "Replicas" } dd { (html::names(&job.homes)) }
+            dt { "Record" } dd { "version " (job.version) ", replica set generation " (record.generation) }
+        }
+    };
+    panel("Details", fetched_now(), list)
+}
+
+fn logs(job: &JobDocument) -> Markup {
     let Some(last) = job.attempts.last() else {
-        return panel("Logs", "", "<p class=soft>None yet: it has not been placed.</p>");
+        return panel("Logs", "", html::remark("There are no logs because the job has not started."));
     };
-    let src = format!("/v1/jobs/{}/logs?follow=true&amp;tail=500&amp;epoch={}", job.id, last.epoch);
+    let src = format!("/v1/jobs/{}/logs?follow=true&tail=500&epoch={}", job.id, last.epoch);
+    let note = format!("attempt {} on {}, starting with the last 500 lines", last.epoch, last.cluster);
+    let viewer = html! {
+        pre.logs data-keep data-src=(src) tabindex="0" role="log" aria-label={ "Logs of attempt " (last.epoch) } {}
+    };
+    panel("Logs", note, viewer)
+}
+
+fn candidates(why: &WhyDocument) -> Markup {
+    let columns = [
+        ("Cluster", ""),
+        ("Can run it", ""),
+        ("Score", "n"),
+        ("Queue position", "n"),
+        ("Obstacles", ""),
+        ("Score terms", "opt"),
+        ("Last report", "n opt"),
+    ];
+    let note = html! {
+        @if let Some(owner) = &why.owner { "scored by the job's coordinator, " (owner.as_str()) "; " }
+        "a lower score is better; " (fetched_now())
+    };
     panel(
-        "Logs",
-        &format!("attempt {} at {}, from its last 500 lines on", last.epoch, esc(last.cluster.as_str())),
-        &format!(
-            "<pre class=logs data-keep data-src=\"{src}\" tabindex=0 role=log aria-label=\"Logs of attempt {}\"></pre>",
-            last.epoch
-        ),
+        "Candidate clusters",
+        note,
+        html::table(&columns, html! { @for c in &why.clusters { (candidate(c)) } }),
     )
 }
 
-fn candidates(why: &WhyDocument) -> String {
-    let mut rows = String::new();
-    for c in &why.clusters {
-        let name = esc(c.cluster.as_str());
-        let (word, class) = match (c.fits_ever, c.fits_now) {
-            (_, true) => ("fits now", "alive"),
-            (true, false) => ("later", "suspect"),
-            (false, false) => ("never", "lost"),
-        };
-        let reasons: Vec<String> = c.reasons.iter().map(|r| cut(r, 200)).collect();
-        let _ = write!(
-            rows,
-            "<tr data-key=\"y-{name}\"><th scope=row class=tight><a href=\"/clusters/{name}\">{name}</a></th><td class=tight><span class=\"state {class}\">{word}</span></td>\
-             <td class=n>{}</td><td class=n>{}</td><td class=why>{}</td><td class=\"soft opt\">{}</td><td class=\"n opt\">{}</td></tr>",
-            c.score.map_or_else(|| "–".into(), |s| format!("{s:.3}")),
-            c.queue_place.map_or_else(|| "–".into(), |p| (u64::from(p) + 1).to_string()),
-            if reasons.is_empty() { "nothing against it".into() } else { reasons.join("; ") },
-            terms(c),
-            c.report_age_ms.map_or_else(|| "–".into(), ago),
-        );
+fn candidate(c: &CandidateDocument) -> Markup {
+    let (word, class) = match (c.fits_ever, c.fits_now) {
+        (_, true) => ("now", "alive"),
+        (true, false) => ("later", "suspect"),
+        (false, false) => ("never", "lost"),
+    };
+    let reasons: Vec<String> = c.reasons.iter().map(|reason| cut(reason, 200)).collect();
+    let terms = c.terms.iter().filter(|(_, value)| **value != 0.0);
+    let terms: Vec<String> =
+        terms.map(|(name, value)| format!("{}\u{a0}{value:.2}", name.replace('_', " "))).collect();
+    html! {
+        tr data-key={ "y-" (c.cluster.as_str()) } {
+            th.tight scope="row" { (html::cluster_link(&c.cluster)) }
+            td.tight { span.state.(class) { (word) } }
+            td.n { @if let Some(score) = c.score { (format!("{score:.3}")) } @else { (UNKNOWN) } }
+            td.n { @if let Some(place) = c.queue_place { (u64::from(place) + 1) } @else { (UNKNOWN) } }
+            td.why { @if reasons.is_empty() { "none" } @else { (reasons.join("; ")) } }
+            td.soft.opt { (terms.join(", ")) }
+            td.n.opt { @if let Some(ms) = c.report_age_ms { (ago(ms)) } @else { (UNKNOWN) } }
+        }
     }
-    let owner = why.owner.as_ref().map_or_else(|| "nobody".into(), |o| esc(o.as_str()));
-    panel(
-        "Candidates",
-        &format!("as {owner}, who drives it, weighs them; lower is better; {}", asked_now()),
-        &format!(
-            "<div class=scroll><table><thead><tr><th scope=col>Cluster</th><th scope=col>Fits</th><th scope=col class=n>Score</th><th scope=col class=n>Place</th>\
-             <th scope=col>Against it</th><th scope=col class=opt>Terms</th><th scope=col class=\"n opt\">Figures</th></tr></thead><tbody>{rows}</tbody></table></div>"
-        ),
-    )
 }
 
-fn terms(c: &CandidateDocument) -> String {
-    let parts: Vec<String> = c
-        .terms
-        .iter()
-        .filter(|(_, v)| **v != 0.0)
-        .map(|(k, v)| format!("{}&nbsp;{v:.2}", esc(&k.replace('_', " "))))
-        .collect();
-    parts.join(", ")
-}
-
-/// What the peers wrote down about it.
-fn happened(trace: &TraceDocument) -> String {
+fn events(mut trace: TraceDocument) -> Markup {
     if trace.events.is_empty() {
-        return String::new();
+        return Markup::default();
     }
-    let missing: Vec<String> = trace.unanswered.iter().map(|n| esc(n.as_str())).collect();
-    let note = if missing.is_empty() {
-        "from the logs of all peers, newest first".to_owned()
-    } else {
-        format!("without those of {}", missing.join(", "))
+    trace.events.reverse();
+    let note = html! {
+        "newest first"
+        @if !trace.unanswered.is_empty() { "; no response from " (html::names(&trace.unanswered)) }
     };
-    panel("Events", &note, &super::events::table(&trace.events, false))
+    panel("Events", note, super::events::table(&trace.events, false))
 }

@@ -1,39 +1,38 @@
 //! Renders `GET /jobs`. The server searches, sorts and paginates the list, so the page stays small for any number of
 //! jobs.
 
-use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::collections::BTreeSet;
 
 use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
 use serde::Deserialize;
 use starling_client::documents::{JobDocument, wall_now};
 use starling_model::JobState;
+use starling_protocol::api::JobFilter;
 
-use super::html::{self, cut, esc, number};
-use super::{Answer, Page, alone, answer, job_list, unanswered};
+use super::html::{self, cut, number};
+use super::layout::{Page, answer};
+use super::listing::{self, Listing, STATES};
+use super::{check_filters, notices};
 use crate::api::input::Q;
+use crate::api::resolve::LIST_MAX;
 use crate::api::{Api, ApiError, escape};
 
 /// Jobs on one page.
 const PER_PAGE: usize = 50;
-const STATES: [JobState; 6] = [
-    JobState::Pending,
-    JobState::Placed,
-    JobState::Running,
-    JobState::Succeeded,
-    JobState::Failed,
-    JobState::Cancelled,
-];
+/// Options in a filter's drop-down list.
+const OPTIONS_MAX: usize = 500;
 /// Columns that sort: key, heading, class.
 const COLUMNS: [(&str, &str, &str); 8] = [
-    ("id", "Id", "tight"),
+    ("id", "ID", "tight"),
     ("name", "Name", ""),
     ("state", "State", "tight"),
     ("cluster", "Cluster", "tight"),
     ("age", "Age", "n"),
     ("tenant", "Tenant", "tight opt"),
     ("gpus", "GPUs", "n opt"),
-    ("tries", "Tries", "n opt"),
+    ("tries", "Attempts", "n opt"),
 ];
 
 #[derive(Deserialize, Clone, Default)]
@@ -48,10 +47,10 @@ pub struct JobsQuery {
 }
 
 impl JobsQuery {
-    fn check(&self) -> Result<(), ApiError> {
-        let long =
-            [&self.q, &self.state, &self.tenant, &self.cluster, &self.sort].iter().any(|t| t.len() > 128);
-        if long { Err(ApiError::BadRequest("more than 128 bytes in a filter".into())) } else { Ok(()) }
+    /// The filters that the peers apply before they limit their lists.
+    fn filter(&self) -> JobFilter {
+        let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        JobFilter { tenant: given(&self.tenant), ..JobFilter::default() }
     }
 
     /// The address of the same list with one thing changed; a change of anything but the page begins at the first.
@@ -69,10 +68,10 @@ impl JobsQuery {
             let value = if name == key { value } else { now };
             if !value.is_empty() {
                 out.push(if out.contains('?') { '&' } else { '?' });
-                let _ = write!(out, "{name}={}", escape(value));
+                out.push_str(&format!("{name}={}", escape(value)));
             }
         }
-        esc(&out)
+        out
     }
 
     fn wants(&self, job: &JobDocument) -> bool {
@@ -113,172 +112,141 @@ fn sort(jobs: &mut [&JobDocument], by: &str) {
 }
 
 /// The view.
-pub async fn jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>) -> Answer {
+pub async fn jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>) -> Response {
     let page = async {
         let Q(query) = query?;
-        query.check()?;
-        let (list, age_ms) = job_list(&api).await?;
+        check_filters(&[&query.q, &query.state, &query.tenant, &query.cluster, &query.sort])?;
+        let all = listing::jobs(&api, JobFilter::default()).await?;
+        // A complete list serves every filter. Otherwise a match may be among the jobs that it leaves out.
+        let list =
+            if all.capped.is_empty() { all.clone() } else { listing::jobs(&api, query.filter()).await? };
         let found: Vec<&JobDocument> = list.jobs.iter().filter(|j| query.wants(j)).collect();
-        let mut shown: Vec<&JobDocument> = found
-            .iter()
-            .copied()
-            .filter(|j| query.state.is_empty() || j.state.as_str() == query.state)
-            .collect();
+        let in_tab = |state: JobState| query.state.is_empty() || state.as_str() == query.state;
+        let mut shown: Vec<&JobDocument> = found.iter().copied().filter(|j| in_tab(j.state)).collect();
         sort(&mut shown, &query.sort);
-        let mut body =
-            format!("<div class=head><h1>Jobs</h1><span class=soft>as of {}</span></div>", html::ago(age_ms));
-        body.push_str(alone(&api));
-        body.push_str(&unanswered(&list));
-        body.push_str(&tabs(&query, &found));
-        let table = if shown.is_empty() {
-            let empty = if list.jobs.is_empty() {
-                "<p>No job yet. <code>starling submit FILE</code> or <code>starling run -- CMD</code> begins one.</p>"
-            } else {
-                "<p>No job is like that.</p>"
-            };
-            empty.to_owned()
-        } else {
-            table(&query, &shown)
-        };
-        let _ = write!(
-            body,
-            "<section class=panel aria-label=\"Jobs found\">{}{table}{}</section>",
-            search(&query, &list.jobs),
-            pages(&query, shown.len())
-        );
-        if list.truncated {
-            body.push_str("<p class=soft>More than 10 000 jobs are held; the newest are shown.</p>");
-        }
-        Ok(Page { title: "Jobs".into(), menu: "/jobs", live: "jobs tick", body })
-    };
-    let page = page.await;
-    answer(&api, "/jobs", page)
-}
-
-fn tabs(query: &JobsQuery, found: &[&JobDocument]) -> String {
-    let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
-    for job in found {
-        *counts.entry(job.state.as_str()).or_default() += 1;
-    }
-    let tab = |value: &str, label: String, n: u64| {
-        let here = if query.state == value { " aria-current=true" } else { "" };
-        format!("<a href=\"{}\"{here}>{label} <b>{}</b></a>", query.with("state", value), number(n))
-    };
-    let mut out = String::from("<nav class=tabs aria-label=\"By state\">");
-    out.push_str(&tab("", "all".into(), found.len() as u64));
-    for state in STATES {
-        out.push_str(&tab(
-            state.as_str(),
-            html::state(state),
-            counts.get(state.as_str()).copied().unwrap_or(0),
-        ));
-    }
-    out + "</nav>"
-}
-
-fn search(query: &JobsQuery, jobs: &[JobDocument]) -> String {
-    let mut tenants: Vec<&str> = jobs.iter().map(|j| j.tenant.as_str()).collect();
-    tenants.sort_unstable();
-    tenants.dedup();
-    let mut clusters: Vec<&str> = jobs.iter().map(last_cluster).filter(|c| !c.is_empty()).collect();
-    clusters.sort_unstable();
-    clusters.dedup();
-    let select = |name: &str, label: &str, all: &[&str], now: &str| {
-        let mut out =
-            format!("<select name={name} aria-label=\"{label}\"><option value=\"\">every {name}</option>");
-        for one in all.iter().take(500) {
-            let here = if *one == now { " selected" } else { "" };
-            let _ = write!(out, "<option{here}>{}</option>", esc(one));
-        }
-        out + "</select>"
-    };
-    format!(
-        "<form class=find action=\"/jobs\" role=search><input type=search name=q value=\"{}\" aria-label=\"Search id, name, tenant, cluster, reason\" \
-         placeholder=\"id, name, cluster, reason\" maxlength=100 autocomplete=off>{}{}<input type=hidden name=state value=\"{}\">\
-         <input type=hidden name=sort value=\"{}\"></form>",
-        esc(&query.q),
-        select("tenant", "Only of tenant", &tenants, &query.tenant),
-        select("cluster", "Only at cluster", &clusters, &query.cluster),
-        esc(&query.state),
-        esc(&query.sort),
-    )
-}
-
-fn table(query: &JobsQuery, shown: &[&JobDocument]) -> String {
-    let now = wall_now().0;
-    let mut head = String::new();
-    for (key, heading, class) in COLUMNS {
-        let (sorted, next) = match query.sort.strip_prefix('-') {
-            Some(by) if by == key => (" aria-sort=descending", key.to_owned()),
-            None if query.sort == key || (query.sort.is_empty() && key == "age") => {
-                (" aria-sort=ascending", format!("-{key}"))
+        let body = html! {
+            div.head { h1 { "Jobs" } span.soft { "updated " (html::ago(list.age_ms())) } }
+            (notices::isolated(&api))
+            (notices::missing_jobs(&list.unanswered))
+            (tabs(&query, &list, &found))
+            section.panel aria-label="Matching jobs" {
+                (search(&query, &all.jobs))
+                @if all.jobs.is_empty() {
+                    p {
+                        "There are no jobs yet. Submit one with " code { "starling run -- COMMAND" } " or "
+                        code { "starling submit FILE" } "."
+                    }
+                } @else if shown.is_empty() {
+                    p { "No jobs match these filters." }
+                } @else {
+                    (table(&query, &shown))
+                }
+                (pages(&query, shown.len()))
             }
-            _ => ("", key.to_owned()),
+            @if list.capped.iter().any(|state| in_tab(*state)) {
+                p.soft {
+                    "Only the newest " (number(LIST_MAX as u64)) " matching jobs in each state are listed and sorted. "
+                    "Narrow the filters to find older jobs."
+                }
+            }
         };
-        let mark = match sorted {
-            "" => "",
-            s if s.ends_with("descending") => " ▾",
-            _ => " ▴",
-        };
-        let _ = write!(
-            head,
-            "<th scope=col class=\"{class}\"{sorted}><a href=\"{}\">{heading}{mark}</a></th>",
-            query.with("sort", &next)
-        );
-    }
-    let mut rows = String::new();
-    for job in shown.iter().skip(query.page.saturating_mul(PER_PAGE)).take(PER_PAGE) {
-        let cluster = last_cluster(job);
-        let cluster =
-            if cluster.is_empty() { "<span class=soft>–</span>".to_owned() } else { esc(cluster) };
-        let _ = write!(
-            rows,
-            "<tr data-key={id} data-href=\"/jobs/{id}\"><td class=tight><a class=id href=\"/jobs/{id}\">{short}</a></td><td>{}</td>\
-             <td class=tight>{}</td><td class=\"tight wide\">{cluster}</td><td class=n>{}</td><td class=\"tight opt\">{}</td>\
-             <td class=\"n opt\">{}</td><td class=\"n opt\">{}</td><td class=why>{}</td></tr>",
-            cut(&job.name, 48),
-            html::state(job.state),
-            html::lasting(now.saturating_sub(job.submitted_at_ms)),
-            cut(&job.tenant, 24),
-            number(job.gpus),
-            job.epoch,
-            cut(&job.summary(), 140),
-            id = job.id,
-            short = job.id.short(),
-        );
-    }
-    format!(
-        "<table class=rows><thead><tr>{head}<th scope=col>Why</th></tr></thead><tbody>{rows}</tbody></table>"
-    )
+        Ok(Page { title: "Jobs".into(), live: "jobs tick", body })
+    };
+    answer(&api, "/jobs", page.await)
 }
 
-fn pages(query: &JobsQuery, found: usize) -> String {
+fn tabs(query: &JobsQuery, list: &Listing, found: &[&JobDocument]) -> Markup {
+    let tab = |value: &str, label: Markup, n: usize, capped: bool| {
+        html! {
+            a href=(query.with("state", value)) aria-current=[(query.state == value).then_some("true")] {
+                (label) " " b { (number(n as u64)) @if capped { "+" } }
+            }
+        }
+    };
+    html! {
+        nav.tabs aria-label="Filter by state" {
+            (tab("", html! { "all" }, found.len(), !list.capped.is_empty()))
+            @for state in STATES {
+                @let n = found.iter().filter(|job| job.state == state).count();
+                (tab(state.as_str(), html::state(state.as_str()), n, list.capped.contains(&state)))
+            }
+        }
+    }
+}
+
+/// A drop-down filter. It always offers the current value, so that the next search keeps it.
+fn select<'a>(name: &str, values: impl Iterator<Item = &'a str>, current: &'a str) -> Markup {
+    let values: BTreeSet<&str> = values.collect();
+    let values: BTreeSet<&str> =
+        values.into_iter().take(OPTIONS_MAX).chain([current]).filter(|value| !value.is_empty()).collect();
+    html! {
+        select name=(name) aria-label={ "Filter by " (name) } {
+            option value="" { "All " (name) "s" }
+            @for value in values { option value=(value) selected[value == current] { (value) } }
+        }
+    }
+}
+
+fn search(query: &JobsQuery, jobs: &[JobDocument]) -> Markup {
+    html! {
+        form.find action="/jobs" role="search" {
+            input type="search" name="q" value=(query.q) aria-label="Search by id, name, tenant, cluster or reason"
+                placeholder="Search by id, name, cluster or reason" maxlength="100" autocomplete="off";
+            (select("tenant", jobs.iter().map(|job| job.tenant.as_str()), &query.tenant))
+            (select("cluster", jobs.iter().map(last_cluster), &query.cluster))
+            input type="hidden" name="state" value=(query.state);
+            input type="hidden" name="sort" value=(query.sort);
+        }
+    }
+}
+
+fn heading(query: &JobsQuery, (key, heading, class): (&str, &str, &str)) -> Markup {
+    let (sorted, mark, next) = match query.sort.strip_prefix('-') {
+        Some(by) if by == key => (Some("descending"), " ▾", key.to_owned()),
+        None if query.sort == key || (query.sort.is_empty() && key == "age") => {
+            (Some("ascending"), " ▴", format!("-{key}"))
+        }
+        _ => (None, "", key.to_owned()),
+    };
+    html! { th scope="col" class=(class) aria-sort=[sorted] { a href=(query.with("sort", &next)) { (heading) (mark) } } }
+}
+
+fn table(query: &JobsQuery, shown: &[&JobDocument]) -> Markup {
+    let now = wall_now().0;
+    html! {
+        table.rows {
+            thead { tr { @for column in COLUMNS { (heading(query, column)) } th scope="col" { "Reason" } } }
+            tbody {
+                @for job in shown.iter().skip(query.page.saturating_mul(PER_PAGE)).take(PER_PAGE) {
+                    @let cluster = last_cluster(job);
+                    tr data-key=(job.id) data-href={ "/jobs/" (job.id) } {
+                        td.tight { (html::job_link(job.id)) }
+                        td { (cut(&job.name, 48)) }
+                        td.tight { (html::job_state(job)) }
+                        td.tight.wide { @if cluster.is_empty() { span.soft { (html::UNKNOWN) } } @else { (cluster) } }
+                        td.n { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }
+                        td.tight.opt { (cut(&job.tenant, 24)) }
+                        td.n.opt { (number(job.gpus)) }
+                        td.n.opt { (job.epoch) }
+                        td.why { (cut(&job.summary(), 140)) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn pages(query: &JobsQuery, found: usize) -> Markup {
     let (first, last) = (query.page.saturating_mul(PER_PAGE), found.div_ceil(PER_PAGE).saturating_sub(1));
-    let mut out = String::from("<div class=pages>");
-    if found > 0 {
-        let _ = write!(
-            out,
-            "<span>{} to {} of {}</span>",
-            number((first + 1).min(found) as u64),
-            number((first + PER_PAGE).min(found) as u64),
-            number(found as u64)
-        );
+    let position = |offset: usize| number(first.saturating_add(offset).min(found) as u64);
+    let page = |n: usize| query.with("page", &n.to_string());
+    html! {
+        div.pages {
+            @if found > 0 { span { (position(1)) " to " (position(PER_PAGE)) " of " (number(found as u64)) } }
+            @if query.page > 0 { a rel="prev" href=(page(query.page.min(last + 1) - 1)) { "‹ Previous" } }
+            @if query.page < last { a rel="next" href=(page(query.page + 1)) { "Next ›" } }
+        }
     }
-    if query.page > 0 {
-        let _ = write!(
-            out,
-            "<a rel=prev href=\"{}\">‹ previous</a>",
-            query.with("page", &(query.page.min(last + 1) - 1).to_string())
-        );
-    }
-    if query.page < last {
-        let _ = write!(
-            out,
-            "<a rel=next href=\"{}\">next ›</a>",
-            query.with("page", &(query.page + 1).to_string())
-        );
-    }
-    out + "</div>"
 }
 
 #[cfg(test)]
@@ -288,8 +256,8 @@ mod tests {
     #[test]
     fn one_thing_changes_and_the_page_begins_again() {
         let query = JobsQuery { q: "a&b".into(), page: 3, sort: "-gpus".into(), ..JobsQuery::default() };
-        assert_eq!(query.with("state", "running"), "/jobs?q=a%26b&amp;state=running&amp;sort=-gpus");
-        assert_eq!(query.with("page", "4"), "/jobs?q=a%26b&amp;sort=-gpus&amp;page=4");
-        assert!(JobsQuery { q: "x".repeat(129), ..JobsQuery::default() }.check().is_err());
+        assert_eq!(query.with("state", "running"), "/jobs?q=a%26b&state=running&sort=-gpus");
+        assert_eq!(query.with("page", "4"), "/jobs?q=a%26b&sort=-gpus&page=4");
+        assert!(check_filters(&[&"x".repeat(129)]).is_err());
     }
 }

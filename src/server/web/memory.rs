@@ -6,9 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use starling_base::PeerName;
-use starling_client::documents::{ClusterDocument, JobList, wall_now};
+use starling_client::documents::{ClusterDocument, wall_now};
 use starling_runtime::PeerHandle;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::html::Gpus;
@@ -17,8 +16,6 @@ use super::html::Gpus;
 pub const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// Samples kept: an hour.
 const SAMPLES_MAX: usize = 360;
-/// A job list is shown again for this long, or ten times as long as it took to make.
-const JOBS_FRESH: Duration = Duration::from_secs(1);
 
 /// Use at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,22 +30,11 @@ pub struct Sample {
     pub clusters: BTreeMap<PeerName, (u32, u32)>,
 }
 
-/// A job list with its age.
-pub struct Listed {
-    /// The jobs and who did not answer.
-    pub list: Arc<JobList>,
-    /// When it was asked for.
-    pub at: Instant,
-    /// How long the asking took.
-    pub took: Duration,
-}
-
 /// All of it.
 #[derive(Default)]
 pub struct Memory {
     samples: Mutex<VecDeque<Sample>>,
-    /// Held while the mesh is asked, so that many who look ask once.
-    pub(super) jobs: tokio::sync::Mutex<Option<Listed>>,
+    pub(super) jobs: super::listing::Cache,
 }
 
 impl Memory {
@@ -64,13 +50,6 @@ impl Memory {
             samples.pop_front();
         }
         samples.push_back(sample);
-    }
-}
-
-impl Listed {
-    /// It may be shown once more.
-    pub fn is_fresh(&self) -> bool {
-        self.at.elapsed() < JOBS_FRESH.max(self.took * 10)
     }
 }
 

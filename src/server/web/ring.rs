@@ -4,19 +4,22 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::f64::consts::TAU;
-use std::fmt::Write;
 
 use axum::extract::State;
+use axum::response::Response;
 use futures::StreamExt;
+use maud::{Markup, html};
 use serde::Deserialize;
 use starling_base::PeerName;
-use starling_client::documents::{ClusterDocument, JobList};
+use starling_client::documents::{ClusterDocument, JobDocument};
 use starling_protocol::api::Look;
 use starling_protocol::ring::Ring;
 use starling_runtime::eventlog::HistoryFilter;
 
-use super::html::{self, cell, esc, panel};
-use super::{Answer, Page, answer, asked_now, clusters, job_list, notice, unanswered};
+use super::html::{self, cell, panel, remark};
+use super::layout::{Page, answer};
+use super::notices::{fetched_now, missing_jobs, reachability};
+use super::{clusters, listing};
 use crate::api::input::Q;
 use crate::api::{Api, ApiError, escape, history, local};
 
@@ -47,15 +50,15 @@ impl Part {
 }
 
 /// The view.
-pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>) -> Answer {
+pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>) -> Response {
     let page = async {
         let Q(query) = query?;
         let list = clusters(&api).await;
         let view = api.handle.view();
         let mut ring = Ring::default();
         ring.update(&view);
-        let (jobs, age_ms) = job_list(&api).await?;
-        let parts = parts(&ring, &list.clusters, &jobs);
+        let jobs = listing::jobs(&api, listing::unfinished_filter()).await?;
+        let parts = parts(&ring, &list.clusters, &jobs.jobs);
         let mut regions: BTreeMap<&str, Vec<&ClusterDocument>> = BTreeMap::new();
         for c in &list.clusters {
             regions.entry(html::region(c)).or_default().push(c);
@@ -65,25 +68,25 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
             1 if many => regions.keys().next().copied(),
             _ => None,
         });
-        let colours = if region.is_some() { "by region" } else { "colours as in the table" };
+        let colours = if region.is_some() { "by region" } else { "colours match the table" };
         let (shares, drawn) = match region {
             None if many => {
-                (panel("Shares", "by region", &by_region(&regions, &parts)), by_share(&regions, &parts))
+                (panel("Replicas", "by region", by_region(&regions, &parts)), by_share(&regions, &parts))
             }
             None => {
                 let all: Vec<&ClusterDocument> = list.clusters.iter().collect();
                 let table = by_peer(&api, &all, &parts, None).await;
-                (panel("Shares", &asked_now(), &table), circle(&ring, &list.clusters))
+                (panel("Replicas", fetched_now(), table), circle(&ring, &list.clusters))
             }
             Some(region) => {
                 let peers = regions
                     .get(region)
                     .ok_or_else(|| ApiError::NotFound(format!("region {region} in this mesh")))?;
-                let back = "<p><a href=\"/ring\">All regions</a></p>";
                 let colour = regions.keys().position(|r| *r == region);
-                let table = by_peer(&api, peers, &parts, colour).await + back;
-                let note = format!("region {}; {}", esc(region), asked_now());
-                (panel("Shares", &note, &table), by_share(&regions, &parts))
+                let table = by_peer(&api, peers, &parts, colour).await;
+                let table = html! { (table) p { a href="/ring" { "All regions" } } };
+                let note = html! { "region " (region) "; " (fetched_now()) };
+                (panel("Replicas", note, table), by_share(&regions, &parts))
             }
         };
         let moved = match api.handle.log() {
@@ -95,32 +98,33 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
             None => Vec::new(),
         };
         let moved = if moved.is_empty() {
-            "<p class=soft>None that is still written down.</p>".into()
+            remark("The event logs contain no replica moves.")
         } else {
             super::events::table(&moved, true)
         };
-        let body = format!(
-            "<div class=head><h1>Ownership ring</h1><span class=soft>jobs as of {}</span></div>{}{}<div class=\"pair wide\">{shares}{}</div>{}",
-            html::ago(age_ms),
-            notice(&list),
-            unanswered(&jobs),
-            panel("Ring", colours, &drawn),
-            panel("Home sets that moved", &asked_now(), &moved),
-        );
-        Ok(Page { title: "Ring".into(), menu: "/ring", live: "view jobs", body })
+        let body = html! {
+            div.head { h1 { "Replica placement" } span.soft { "jobs counted " (html::ago(jobs.age_ms())) } }
+            (reachability(&list))
+            (missing_jobs(&jobs.unanswered))
+            @if !jobs.capped.is_empty() {
+                div.notice.warn { "There are too many unfinished jobs to count them all, so the job counts are lower bounds." }
+            }
+            div.pair.wide { (shares) (panel("Hash ring", colours, drawn)) }
+            (panel("Recent replica moves", fetched_now(), moved))
+        };
+        Ok(Page { title: "Ring".into(), live: "view jobs", body })
     };
-    let page = page.await;
-    answer(&api, "/ring", page)
+    answer(&api, "/ring", page.await)
 }
 
-fn parts(ring: &Ring, clusters: &[ClusterDocument], jobs: &JobList) -> BTreeMap<PeerName, Part> {
+fn parts(ring: &Ring, clusters: &[ClusterDocument], jobs: &[JobDocument]) -> BTreeMap<PeerName, Part> {
     let alive: BTreeSet<&PeerName> =
         clusters.iter().filter(|c| c.liveness == "alive").map(|c| &c.name).collect();
     let mut parts: BTreeMap<PeerName, Part> = BTreeMap::new();
     for (peer, share) in ring.shares() {
         parts.entry(peer).or_default().share = share;
     }
-    for job in jobs.jobs.iter().filter(|j| !j.done) {
+    for job in jobs {
         for home in &job.homes {
             parts.entry(home.clone()).or_default().homes += 1;
         }
@@ -131,11 +135,8 @@ fn parts(ring: &Ring, clusters: &[ClusterDocument], jobs: &JobList) -> BTreeMap<
     parts
 }
 
-fn dot(n: usize) -> String {
-    format!(
-        "<svg class=dot viewBox=\"0 0 10 10\" aria-hidden=true><circle class=\"b{}\" cx=5 cy=5 r=5 /></svg>",
-        colour(n)
-    )
+fn dot(n: usize) -> Markup {
+    html! { svg.dot viewBox="0 0 10 10" aria-hidden="true" { circle class={ "b" (colour(n)) } cx="5" cy="5" r="5" {} } }
 }
 
 /// Eight colours in six shades, so that each row has its own, and grey for what has no row.
@@ -146,8 +147,8 @@ fn colour(n: usize) -> String {
     }
 }
 
-const RULES: &str = "<p class=soft>The ring proposes the homes of new records. A record's own homes stand in it: they move \
-    only when one is lost, drained or removed. The first alive home of a job drives it.</p>";
+const RULES: &str = "Consistent hashing chooses the peers that store a new job's record: its replicas, which the API calls \
+    homes. Replicas move only when a peer is lost, drained or removed. A job's first live replica is its coordinator.";
 
 /// A row a peer, those with most first where there are too many; all of one colour where the ring shows them as one.
 async fn by_peer(
@@ -155,7 +156,7 @@ async fn by_peer(
     peers: &[&ClusterDocument],
     parts: &BTreeMap<PeerName, Part>,
     colour: Option<usize>,
-) -> String {
+) -> Markup {
     let part = |c: &ClusterDocument| parts.get(&c.name).copied().unwrap_or_default();
     let mut shown: Vec<(usize, &ClusterDocument)> = peers.iter().copied().enumerate().collect();
     if shown.len() > PEERS_MAX {
@@ -167,76 +168,72 @@ async fn by_peer(
     }
     let alive = shown.iter().filter(|(_, c)| c.liveness == "alive").map(|(_, c)| c.name.clone());
     let records = records(api, alive.collect()).await;
-    let mut rows = String::new();
-    for (n, c) in &shown {
-        let held = match records.get(&c.name) {
-            Some(Some(n)) => cell(*n),
-            _ => "<td class=\"n soft\">not told</td>".into(),
-        };
-        let (part, name) = (part(c), esc(c.name.as_str()));
-        let _ = write!(
-            rows,
-            "<tr data-key=\"{name}\"><th scope=row class=tight>{} <a href=\"/clusters/{name}\">{name}</a></th>\
-             <td class=tight>{}</td><td class=n>{:.1} %</td>{held}{}{}</tr>",
-            dot(colour.unwrap_or(*n)),
-            html::word(html::standing(c)),
-            100.0 * part.share,
-            cell(part.homes),
-            cell(part.drives),
-        );
-    }
-    let more = match peers.len() - shown.len() {
-        0 => String::new(),
-        n => format!(
-            "<p class=soft>and {} more peers: these are home to most live jobs</p>",
-            html::number(n as u64)
-        ),
+    let columns = [
+        ("Peer", ""),
+        ("State", ""),
+        ("Ring share", "n"),
+        ("Records", "n"),
+        ("Unfinished jobs", "n"),
+        ("Coordinating", "n"),
+    ];
+    let rows = html! {
+        @for (n, c) in &shown {
+            @let counted = part(c);
+            tr data-key=(c.name.as_str()) {
+                th.tight scope="row" { (dot(colour.unwrap_or(*n))) " " (html::cluster_link(&c.name)) }
+                td.tight { (html::state(html::standing(c))) }
+                td.n { (html::tenths(100.0 * counted.share)) " %" }
+                @if let Some(Some(held)) = records.get(&c.name) { (cell(*held)) } @else { td.n.soft { "unknown" } }
+                (cell(counted.homes)) (cell(counted.drives))
+            }
+        }
     };
-    format!(
-        "<div class=scroll><table><thead><tr><th scope=col>Peer</th><th scope=col>State</th><th scope=col class=n>Share</th><th scope=col class=n>Records</th>\
-         <th scope=col class=n>Home of live jobs</th><th scope=col class=n>Drives</th></tr></thead><tbody>{rows}</tbody></table></div>{more}{RULES}"
-    )
+    html! {
+        (html::table(&columns, rows))
+        @if peers.len() > shown.len() {
+            p.soft { "and " (html::count((peers.len() - shown.len()) as u64, "more peer")) " with fewer unfinished jobs" }
+        }
+        (remark(RULES))
+    }
 }
 
-fn by_region(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<PeerName, Part>) -> String {
-    let mut rows = String::new();
-    for (n, (region, peers)) in regions.iter().enumerate().take(PEERS_MAX) {
+fn by_region(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<PeerName, Part>) -> Markup {
+    let figures = |peers: &[&ClusterDocument]| {
         let sum = sum(peers, parts);
         let alive = peers.iter().filter(|c| c.liveness == "alive").count();
-        let class = if alive < peers.len() { " class=\"n late\"" } else { " class=n" };
-        let _ = write!(
-            rows,
-            "<tr data-key=\"r-{name}\"><th scope=row class=tight>{} <a href=\"/ring?region={}\">{name}</a></th>\
-             <td{class}>{alive} of {}</td><td class=n>{:.1} %</td>{}{}</tr>",
-            dot(n),
-            escape(region),
-            peers.len(),
-            100.0 * sum.share,
-            cell(sum.homes),
-            cell(sum.drives),
-            name = esc(region),
-        );
-    }
+        html! {
+            td.n.late[alive < peers.len()] { (alive) " of " (peers.len()) }
+            td.n { (html::tenths(100.0 * sum.share)) " %" }
+            (cell(sum.homes)) (cell(sum.drives))
+        }
+    };
     let rest: Vec<&ClusterDocument> = regions.values().skip(PEERS_MAX).flatten().copied().collect();
-    if !rest.is_empty() {
-        let sum = sum(&rest, parts);
-        let _ = write!(
-            rows,
-            "<tr data-key=rest><th scope=row class=tight>{} {} more regions</th><td class=n>{} of {}</td><td class=n>{:.1} %</td>{}{}</tr>",
-            dot(PEERS_MAX),
-            regions.len() - PEERS_MAX,
-            rest.iter().filter(|c| c.liveness == "alive").count(),
-            rest.len(),
-            100.0 * sum.share,
-            cell(sum.homes),
-            cell(sum.drives),
-        );
+    let columns = [
+        ("Region", ""),
+        ("Peers alive", "n"),
+        ("Ring share", "n"),
+        ("Unfinished jobs", "n"),
+        ("Coordinating", "n"),
+    ];
+    let rows = html! {
+        @for (n, (region, peers)) in regions.iter().enumerate().take(PEERS_MAX) {
+            tr data-key={ "r-" (region) } {
+                th.tight scope="row" { (dot(n)) " " a href={ "/ring?region=" (escape(region)) } { (region) } }
+                (figures(peers))
+            }
+        }
+        @if !rest.is_empty() {
+            tr data-key="rest" {
+                th.tight scope="row" { (dot(PEERS_MAX)) " " (regions.len() - PEERS_MAX) " more regions" }
+                (figures(&rest))
+            }
+        }
+    };
+    html! {
+        (html::table(&columns, rows))
+        (remark("Select a region to see its peers. A job is counted once for each of its replicas."))
+        (remark(RULES))
     }
-    format!(
-        "<div class=scroll><table><thead><tr><th scope=col>Region</th><th scope=col class=n>Peers alive</th><th scope=col class=n>Share</th>\
-         <th scope=col class=n>Home of live jobs</th><th scope=col class=n>Drives</th></tr></thead><tbody>{rows}</tbody></table></div>\
-         <p class=soft>A region has a page with its peers. A job counts once for each of its homes.</p>{RULES}"
-    )
 }
 
 fn sum(peers: &[&ClusterDocument], parts: &BTreeMap<PeerName, Part>) -> Part {
@@ -247,7 +244,7 @@ fn sum(peers: &[&ClusterDocument], parts: &BTreeMap<PeerName, Part>) -> Part {
 }
 
 /// Regions as sectors: thousands of arcs of single peers are no picture; those that have no row are one.
-fn by_share(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<PeerName, Part>) -> String {
+fn by_share(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<PeerName, Part>) -> Markup {
     let mut from = 0.0;
     let mut strokes = Vec::new();
     let mut sector = |colour, name: &str, share: f64| {
@@ -262,7 +259,7 @@ fn by_share(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<Pe
         sector(PEERS_MAX, &format!("{rest} more regions"), share);
     }
     let peers = regions.values().map(Vec::len).sum();
-    wheel("Regions by how much of the ring their peers are first for", strokes, peers, "summed by region")
+    wheel("Each region's share of the hash ring", strokes, peers, "summed by region")
 }
 
 /// Records that each peer holds; none of one that does not answer.
@@ -277,7 +274,7 @@ async fn records(api: &Api, alive: Vec<PeerName>) -> BTreeMap<PeerName, Option<u
     futures::stream::iter(asked).buffer_unordered(16).collect().await
 }
 
-fn circle(ring: &Ring, clusters: &[ClusterDocument]) -> String {
+fn circle(ring: &Ring, clusters: &[ClusterDocument]) -> Markup {
     let index: BTreeMap<&PeerName, usize> = clusters.iter().enumerate().map(|(i, c)| (&c.name, i)).collect();
     // Neighbouring parts of one peer are one stroke.
     let mut strokes: Vec<(f64, f64, &PeerName)> = Vec::new();
@@ -290,7 +287,12 @@ fn circle(ring: &Ring, clusters: &[ClusterDocument]) -> String {
     let strokes = strokes
         .into_iter()
         .map(|(from, to, peer)| (from, to, index.get(peer).copied().unwrap_or(PEERS_MAX), peer.to_string()));
-    wheel("The ring, coloured by who is first for each part", strokes, clusters.len(), "32 points each")
+    wheel(
+        "The hash ring, coloured by the peer that owns each segment",
+        strokes,
+        clusters.len(),
+        "32 virtual nodes each",
+    )
 }
 
 /// A wheel of strokes: from, to, colour, name.
@@ -299,28 +301,23 @@ fn wheel(
     strokes: impl IntoIterator<Item = (f64, f64, usize, String)>,
     peers: usize,
     below: &str,
-) -> String {
-    let mut out = format!("<svg class=drawing viewBox=\"0 0 320 320\" role=img aria-label=\"{label}\">");
+) -> Markup {
     let at = |share: f64| {
         let angle = TAU * share - TAU / 4.0;
-        (160.0 + 125.0 * angle.cos(), 160.0 + 125.0 * angle.sin())
+        format!("{:.1} {:.1}", 160.0 + 125.0 * angle.cos(), 160.0 + 125.0 * angle.sin())
     };
-    for (from, to, colour, name) in strokes {
-        let ((x1, y1), (x2, y2)) = (at(from), at(to));
-        let (colour, big) = (self::colour(colour), u8::from(to - from > 0.5));
-        if to - from >= 0.9999 {
-            let _ = write!(out, "<circle class=\"share a{colour}\" cx=160 cy=160 r=125 />");
-        } else {
-            let _ = write!(
-                out,
-                "<path class=\"share a{colour}\" d=\"M{x1:.1} {y1:.1}A125 125 0 {big} 1 {x2:.1} {y2:.1}\"><title>{}</title></path>",
-                esc(&name)
-            );
+    html! {
+        svg.drawing viewBox="0 0 320 320" role="img" aria-label=(label) {
+            @for (from, to, n, name) in strokes {
+                @if to - from >= 0.9999 {
+                    circle class={ "share a" (colour(n)) } cx="160" cy="160" r="125" {}
+                } @else {
+                    @let arc = format!("M{}A125 125 0 {} 1 {}", at(from), u8::from(to - from > 0.5), at(to));
+                    path class={ "share a" (colour(n)) } d=(arc) { title { (name) } }
+                }
+            }
+            text x="160" y="158" text-anchor="middle" { (html::count(peers as u64, "peer")) }
+            text.soft x="160" y="176" text-anchor="middle" { (below) }
         }
     }
-    let _ = write!(
-        out,
-        "<text x=160 y=158 text-anchor=middle>{peers} peers</text><text class=soft x=160 y=176 text-anchor=middle>{below}</text></svg>"
-    );
-    out
 }

@@ -34,7 +34,6 @@
   // ---- ages ----
   function brief(ms) {
     const s = Math.floor(ms / 1000);
-    if (s < 1) return "now";
     if (s < 120) return `${s} s`;
     if (s < 7200) return `${Math.floor(s / 60)} min`;
     if (s < 172800) return `${Math.floor(s / 3600)} h`;
@@ -43,8 +42,8 @@
   function ages() {
     const since = performance.now() - shownAt;
     for (const e of $$("[data-age]")) {
-      const text = brief(Number(e.dataset.age) + since);
-      const full = text === "now" || e.dataset.plain !== undefined ? text : `${text} ago`;
+      const ms = Number(e.dataset.age) + since;
+      const full = e.dataset.plain !== undefined ? brief(ms) : ms < 1000 ? "just now" : `${brief(ms)} ago`;
       if (e.textContent !== full) e.textContent = full;
     }
   }
@@ -92,14 +91,14 @@
     try {
       response = await ask(url, { headers: { Accept: "text/html" } });
     } catch {
-      live("off", "no answer");
-      if (!quiet) toast("This peer does not answer. Open the page of another one: it shows the same.", true);
+      live("off", "disconnected");
+      if (!quiet) toast("This peer is not responding. You can use the web UI of any other peer instead.", true);
       return;
     }
     if (mine !== generation) return;
     const text = await response.text();
     const fresh = new DOMParser().parseFromString(text, "text/html");
-    if (fresh.body.dataset.shell !== undefined) { signIn(token ? "This token is not the one of this peer." : ""); return; }
+    if (fresh.body.dataset.shell !== undefined) { signIn(token ? "This token is not valid for this peer." : ""); return; }
     if (mine !== generation) return;
     if (push) history.pushState(null, "", url);
     const here = push || document.body.dataset.shell !== undefined;
@@ -176,7 +175,7 @@
           }
         }
       } catch { /* shown below */ }
-      live("off", "not live");
+      live("off", "disconnected");
       await new Promise((r) => setTimeout(r, pause));
     }
   }
@@ -231,7 +230,7 @@
     $("#ask-title").textContent = button.dataset.ask;
     $("#ask-text").textContent = button.dataset.risk ?? "";
     const go = $("#ask-go");
-    go.textContent = button.dataset.verb ?? button.textContent;
+    go.textContent = button.dataset.verb ?? button.textContent.replace("…", "");
     go.classList.toggle("danger", button.classList.contains("danger"));
     const select = $("#ask-choice");
     const choices = button.dataset.choices ? button.dataset.choices.split(" ") : [];
@@ -245,16 +244,16 @@
     if (!(await confirmed(button))) return;
     const [method, url] = button.dataset.act.split(" ");
     const choice = $("#ask-choice").value;
-    const body = button.dataset.body?.replace("CHOICE", choice);
+    const body = button.dataset.choices ? JSON.stringify({ to: choice }) : button.dataset.body;
     const headers = { "X-Starling-Page": "1" };
     if (body) headers["Content-Type"] = "application/json";
     try {
       const response = await ask(url, { method, headers, body });
       const answer = await response.json().catch(() => null);
       if (!response.ok) toast([answer?.error?.message ?? `status ${response.status}`, answer?.error?.hint].filter(Boolean).join(": "), true);
-      else if (button.dataset.goto && answer?.id) { await load(button.dataset.goto + answer.id, { push: true }); toast("Submitted again under a new id."); }
-      else toast(answer?.state ? `Done: ${answer.state}` : "Done.");
-    } catch { toast("No answer: the outcome is unknown. Look again before you repeat it.", true); }
+      else if (button.dataset.goto && answer?.id) { await load(button.dataset.goto + answer.id, { push: true }); toast("The job was submitted again with a new id."); }
+      else toast(answer?.state ? `Done. The job is ${answer.state}.` : "Done.");
+    } catch { toast("The peer did not respond, so the outcome is unknown. Check the current state before you try again.", true); }
     refresh();
   }
 
@@ -324,7 +323,7 @@
     if (next) { now = { system: "dark", dark: "light", light: "system" }[now] ?? "system"; s?.setItem("starling-theme", now); }
     if (now === "system") delete document.documentElement.dataset.theme; else document.documentElement.dataset.theme = now;
     const button = $("#theme");
-    if (button) { button.textContent = { system: "auto", dark: "dark", light: "light" }[now]; button.setAttribute("aria-label", `Colours: ${now}. Change`); }
+    if (button) { button.textContent = { system: "auto", dark: "dark", light: "light" }[now]; button.setAttribute("aria-label", `Change the colour theme (now: ${now})`); }
   }
 
   const GO = { o: "/", j: "/jobs", l: "/links", r: "/ring", e: "/events", c: "/clusters" };

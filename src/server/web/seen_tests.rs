@@ -32,8 +32,7 @@ fn ages(text: &str) -> Vec<u64> {
 
 /// The row that begins with this key.
 fn row<'a>(text: &'a str, key: &str) -> &'a str {
-    let marks = [format!("data-key=\"{key}\""), format!("data-key={key} "), format!("data-key={key}>")];
-    let at = marks.iter().find_map(|mark| text.find(mark)).unwrap_or_else(|| panic!("no row {key}: {text}"));
+    let at = text.find(&format!("data-key=\"{key}\"")).unwrap_or_else(|| panic!("no row {key}: {text}"));
     text[at..].split("</tr>").next().unwrap_or_default()
 }
 
@@ -66,18 +65,18 @@ fn four() -> (Arc<Fake>, Arc<Fake>) {
 async fn clusters_links_and_overview_say_how_old_their_figures_are() {
     let (a, _b) = four();
     let text = page(&a, "/").await;
-    for heading in ["GPUs by model", "Pool"] {
+    for heading in ["GPUs by model", "Regions and clusters"] {
         let panel = part(&text, heading);
         assert!(has_age(panel, 1) && has_age(panel, 400), "{heading}: {panel}");
-        assert!(panel.contains("nothing yet by 1"), "{heading}: {panel}");
+        assert!(panel.contains("no report yet from 1 cluster"), "{heading}: {panel}");
     }
     let tiles = text.split("class=\"soft told\"").nth(1).expect("the age of the sums");
     assert!(has_age(tiles.split("</p>").next().unwrap_or_default(), 400), "{tiles}");
     assert!(has_age(row(&text, "c-b"), 95) && has_age(row(&text, "t1-region-c"), 400));
     assert!(row(&text, "c-d").contains("<td class=\"n zero\">–</td>"), "none is not zero: {text}");
-    let none = "none</span>";
+    let none = "no GPUs</span>";
     assert!(
-        row(&text, "c-b").contains("class=bar") && !row(&text, "c-d").contains(none),
+        row(&text, "c-b").contains("class=\"bar\"") && !row(&text, "c-d").contains(none),
         "{}",
         row(&text, "c-d")
     );
@@ -85,31 +84,30 @@ async fn clusters_links_and_overview_say_how_old_their_figures_are() {
     let text = page(&a, "/clusters").await;
     assert!(has_age(row(&text, "b"), 95) && has_age(row(&text, "c"), 400));
     assert!(row(&text, "d").contains("never") && row(&text, "d").contains("–</td>"), "{}", row(&text, "d"));
-    assert!(row(&text, "b").contains("class=bar") && !row(&text, "d").contains(none), "{}", row(&text, "d"));
+    assert!(
+        row(&text, "b").contains("class=\"bar\"") && !row(&text, "d").contains(none),
+        "{}",
+        row(&text, "d")
+    );
     assert!(has_age(part(&text, "Clusters"), 400));
     let text = page(&a, "/clusters/d").await;
-    let facts = part(&text, "Facts");
-    assert!(
-        facts.contains("<dt>GPUs</dt><dd>–</dd><dt>Free</dt><dd>–</dd><dt>Work</dt><dd>–</dd>"),
-        "{facts}"
-    );
-    assert!(!facts.contains(none), "{facts}");
+    assert!(part(&text, "Details").contains("has not reported yet") && !text.contains("<dd>"), "{text}");
 
     let text = page(&a, "/clusters/b").await;
-    for heading in ["Facts", "Nodes"] {
+    for heading in ["Details", "Nodes"] {
         assert!(has_age(part(&text, heading), 95), "{heading}");
     }
-    for heading in ["Runs here", "Waits here, in order", "Who uses it", "Events"] {
+    for heading in ["Running jobs", "Queue", "Usage by tenant", "Events"] {
         assert!(ages(part(&text, heading)).contains(&0), "{heading}: asked for this very page");
     }
     let text = page(&a, "/clusters/c").await;
-    assert!(text.contains("What runs and waits there cannot be asked") && has_age(&text, 400), "{text}");
+    assert!(text.contains("running and queued jobs cannot be fetched") && has_age(&text, 400), "{text}");
 
     for show in ["rtt", "bandwidth", "loss"] {
         let text = page(&a, &format!("/links?show={show}")).await;
         let matrix = part(&text, "Matrix");
-        assert!(has_age(matrix, 95) && has_age(matrix, 400), "{show}: {matrix}");
-        assert!(matrix.contains("10 of 12 directions are not known"), "{show}: {matrix}");
+        assert!(has_age(matrix, 95) && !has_age(matrix, 400), "{show}: {matrix}");
+        assert!(matrix.contains("11 of 12 links are not measured"), "{show}: {matrix}");
     }
 }
 
@@ -127,24 +125,24 @@ async fn jobs_ring_and_events_say_how_old_their_figures_are() {
     set(&a, |s| s.log = Some(EventLog::open(other.path()).expect("a log")));
 
     let text = page(&a, "/jobs").await;
-    let head = text.split("as of ").nth(1).expect("the list's age");
+    let head = text.split("updated ").nth(1).expect("the list's age");
     assert!(ages(&head[..80]).contains(&0), "{head}");
-    assert!(text.contains("c, d did not answer") || text.contains("d, c did not answer"), "{text}");
+    assert!(text.contains("No response from c, d."), "{text}");
 
     let text = page(&a, &format!("/jobs/{job}")).await;
-    assert!(ages(part(&text, "Candidates")).len() >= 2, "asked when, and from figures how old");
-    assert!(part(&text, "Facts").contains("generation") && ages(part(&text, "Facts")).contains(&0));
-    assert!(part(&text, "Events").contains("without those of"), "{text}");
+    assert!(ages(part(&text, "Candidate clusters")).len() >= 2, "asked when, and from figures how old");
+    assert!(part(&text, "Details").contains("generation") && ages(part(&text, "Details")).contains(&0));
+    assert!(part(&text, "Events").contains("no response from"), "{text}");
 
     let text = page(&a, "/ring").await;
-    assert!(ages(part(&text, "Shares")).contains(&0) && text.contains("jobs as of"));
-    assert!(!row(&text, "b").contains("not told"), "{}", row(&text, "b"));
-    assert!(row(&text, "c").contains("not told") && row(&text, "d").contains("not told"));
+    assert!(ages(part(&text, "Replicas")).contains(&0) && text.contains("jobs counted"));
+    assert!(!row(&text, "b").contains("unknown"), "{}", row(&text, "b"));
+    assert!(row(&text, "c").contains("unknown") && row(&text, "d").contains("unknown"));
 
     let text = page(&a, "/events").await;
-    assert!(has_age(part(&text, "All peers"), 95), "{text}");
+    assert!(has_age(part(&text, "Events"), 95), "{text}");
     assert!(ages(part(&text, "Incidents")).contains(&0), "{text}");
-    assert!(text.contains("Not complete: no answer from"), "{text}");
+    assert!(text.contains("missing because they did not respond"), "{text}");
 }
 
 #[tokio::test]
@@ -158,7 +156,7 @@ async fn half_of_the_mesh_away_is_said_and_counts_as_down() {
     }
     for path in ["/", "/clusters", "/links", "/ring"] {
         let text = page(&a, path).await;
-        assert!(text.contains("<b>Cannot see 2 of 4 peers.</b>"), "{path}: {text}");
+        assert!(text.contains("<b>Cannot reach 2 of 4 peers.</b>"), "{path}: {text}");
         for gone in ["c", "d"] {
             let link = format!("<li><a href=\"/clusters/{gone}\">{gone}</a> <span class=\"state lost\">lost");
             assert!(text.contains(&link), "{path}: {text}");
@@ -167,8 +165,8 @@ async fn half_of_the_mesh_away_is_said_and_counts_as_down() {
     let text = page(&a, "/").await;
     assert!(row(&text, "t0-mesh").contains("10 used, 0 reserved, 6 free, 16 down of 32 GPUs"), "{text}");
     let text = page(&a, "/jobs").await;
-    assert!(text.contains("did not answer. A job is shown as long as one of its homes answers"), "{text}");
-    assert!(!text.contains(">b did not") && !text.contains("b, c"), "who answers is not named: {text}");
+    assert!(text.contains("No response from c, d. A job is listed if"), "{text}");
+    assert!(!text.contains("b, c"), "who answers is not named: {text}");
 }
 
 #[tokio::test]
@@ -178,11 +176,11 @@ async fn an_isolated_peer_says_so_on_every_view() {
     let paths = ["/", "/jobs", "/clusters", "/clusters/b", "/links", "/ring", "/events"].map(str::to_owned);
     let paths: Vec<String> = paths.into_iter().chain([format!("/jobs/{job}")]).collect();
     for path in &paths {
-        assert!(!page(&a, path).await.contains("This peer reaches no other"), "{path}");
+        assert!(!page(&a, path).await.contains("This peer cannot reach any other peer"), "{path}");
     }
     set(&a, |s| s.isolated = true);
     for path in &paths {
-        assert!(page(&a, path).await.contains("<b>This peer reaches no other.</b>"), "{path}");
+        assert!(page(&a, path).await.contains("<b>This peer cannot reach any other peer.</b>"), "{path}");
     }
 }
 
@@ -200,7 +198,7 @@ async fn jobs_are_sorted_and_filtered() {
         let of = [(mid, "mid"), (low, "low"), (top, "top")];
         let mut at: Vec<(usize, &str)> = of
             .iter()
-            .filter_map(|(id, name)| Some((text.find(&format!("<tr data-key={id} "))?, *name)))
+            .filter_map(|(id, name)| Some((text.find(&format!("<tr data-key=\"{id}\""))?, *name)))
             .collect();
         at.sort_unstable();
         at.into_iter().map(|(_, name)| name).collect()
@@ -226,13 +224,13 @@ async fn jobs_are_sorted_and_filtered() {
     let text = page(&a, "/jobs?sort=-gpus&tenant=red").await;
     assert_eq!(text.matches("aria-sort").count(), 1);
     assert!(
-        text.contains("aria-sort=descending><a href=\"/jobs?tenant=red&amp;sort=gpus\">GPUs ▾"),
+        text.contains("aria-sort=\"descending\"><a href=\"/jobs?tenant=red&amp;sort=gpus\">GPUs ▾"),
         "{text}"
     );
-    assert!(text.contains("<option selected>red</option>"), "{text}");
+    assert!(text.contains("<option value=\"red\" selected>red</option>"), "{text}");
     // The tabs count what the other filters leave.
     assert!(text.contains("all <b>2</b>"), "{text}");
-    assert!(page(&a, "/jobs?q=nothing-like-it").await.contains("No job is like that."));
+    assert!(page(&a, "/jobs?q=nothing-like-it").await.contains("No jobs match these filters."));
 }
 
 #[tokio::test]
@@ -254,7 +252,7 @@ async fn why_and_events_have_real_content_and_no_markup_of_others() {
     });
     let text = page(&a, &format!("/jobs/{job}")).await;
     let first = row(&text, "y-a");
-    for cell in ["later", "<td class=n>1.500</td>", "<td class=n>3</td>", "wait s&nbsp;12.00"] {
+    for cell in ["later", "<td class=\"n\">1.500</td>", "<td class=\"n\">3</td>", "wait s\u{a0}12.00"] {
         assert!(first.contains(cell), "{cell}: {first}");
     }
     assert!(first.contains("0 of 8 GPUs wanted are free; 3 jobs wait there"), "{first}");
@@ -271,15 +269,15 @@ async fn why_and_events_have_real_content_and_no_markup_of_others() {
     log.event(Event::new("peer.lost", None, "b is lost"), WallTime(now - 4_000));
     log.flushed().await;
     set(&a, |s| s.log = Some(log.clone()));
-    let rows = |text: &str| part(text, "All peers").matches("<tr><td").count();
+    let rows = |text: &str| part(text, "Events").matches("<tr><td").count();
     let text = page(&a, "/events").await;
-    let events = part(&text, "All peers");
+    let events = part(&text, "Events");
     for cell in [
         "at &lt;img src=x onerror=alert(1)&gt;",
         "&lt;i&gt;red&lt;/i&gt;",
         "<code>job.placed</code>",
-        "<td class=tight>a</td>",
-        &format!("<a class=id href=\"/jobs/{job}\">{}</a>", job.short()),
+        "<td class=\"tight\">a</td>",
+        &format!("<a class=\"id\" href=\"/jobs/{job}\">{}</a>", job.short()),
     ] {
         assert!(events.contains(cell), "{cell}: {events}");
     }
@@ -334,13 +332,13 @@ async fn the_queue_of_a_cluster_says_why_each_waits() {
     let text = page(&a, "/clusters/a").await;
     let of = |n: u8| row(&text, &format!("q-{}", JobId([n; 20]))).to_owned();
     assert!(of(1).contains("Holds a grant, for 20.0s more"), "{}", of(1));
-    assert!(of(2).contains("3 of 8 GPUs wanted are free.") && of(2).contains("in 5 min"), "{}", of(2));
+    assert!(of(2).contains("3 of 8 GPUs wanted are free.") && of(2).contains(">5 min<"), "{}", of(2));
     assert!(of(3).contains("Tenant &lt;b&gt;red&lt;/b&gt; has 0 of 8 GPUs left."), "{}", of(3));
-    assert!(of(4).contains("not looked at yet"), "{}", of(4));
+    assert!(of(4).contains("Not evaluated yet"), "{}", of(4));
     assert!(part(&text, "Nodes").contains("ib (1 of 1 up), and 7 more"), "{}", part(&text, "Nodes"));
     set(&a, |s| s.queue = (0..1_203).map(|_| claim(5, &"x".repeat(300), false)).collect());
     let queue = page(&a, "/clusters/a").await;
-    let queue = part(&queue, "Waits here, in order");
+    let queue = part(&queue, "Queue");
     assert!(
         queue.contains("and 1\u{202f}003 more") && queue.matches("data-key=\"q-").count() == 200,
         "{queue}"
@@ -348,7 +346,10 @@ async fn the_queue_of_a_cluster_says_why_each_waits() {
     assert!(!queue.contains(&"x".repeat(200)), "long words are cut");
     let asked = a.state.lock().expect("state").looks.last().copied();
     assert_eq!(asked, Some(Look { claims: 200, reasons: true }));
-    assert!(text.contains("&lt;u&gt;run&lt;/u&gt;") && part(&text, "Who uses it").contains("red"), "{text}");
+    assert!(
+        text.contains("&lt;u&gt;run&lt;/u&gt;") && part(&text, "Usage by tenant").contains("red"),
+        "{text}"
+    );
 }
 
 fn hundred(region: impl Fn(u32) -> String) -> Arc<Fake> {
@@ -397,7 +398,7 @@ async fn the_ring_and_its_table_have_the_same_colours_and_none_twice() {
 }
 
 fn shares(text: &str) -> f64 {
-    let cells = part(text, "Shares").split("<td class=n>").skip(1);
+    let cells = part(text, "Replicas").split("<td class=\"n\">").skip(1);
     cells.filter_map(|c| c.split(" %").next()?.parse::<f64>().ok().filter(|_| c.contains(" %</td>"))).sum()
 }
 
@@ -412,7 +413,7 @@ async fn the_ring_of_a_hundred_peers_is_readable() {
     assert_eq!(text.matches("class=\"share a").count(), 4, "a sector a region");
     assert!(text.len() < 20_000, "{} bytes", text.len());
     let text = page(&a, "/ring?region=region-1").await;
-    let peers = part(&text, "Shares");
+    let peers = part(&text, "Replicas");
     assert_eq!(peers.matches("<tr data-key=").count(), 25);
     assert!(row(&text, "p5").contains("lost") && peers.contains("href=\"/ring\""), "{peers}");
     let (status, _, _) = get(&a, "/ring?region=nowhere").await;
@@ -421,7 +422,7 @@ async fn the_ring_of_a_hundred_peers_is_readable() {
     // One region only: its peers at once, as many as can be read, with a count of the others.
     let a = hundred(|_| "eu".into());
     let text = page(&a, "/ring").await;
-    assert_eq!(part(&text, "Shares").matches("<tr data-key=").count(), 48);
+    assert_eq!(part(&text, "Replicas").matches("<tr data-key=").count(), 48);
     assert!(text.contains("and 52 more peers"), "{text}");
 
     // As many regions as peers: the same.

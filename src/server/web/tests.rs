@@ -40,7 +40,7 @@ async fn every_view_is_whole_and_sealed() {
         let (status, headers, text) = get(&fake, &path).await;
         assert_eq!(status, StatusCode::OK, "{path}: {text}");
         assert_eq!(headers["content-security-policy"], POLICY, "{path}");
-        assert!(text.contains("</main>") && text.contains("aria-current=page"), "{path}");
+        assert!(text.contains("</main>") && text.contains("aria-current=\"page\""), "{path}");
         assert!(!text.contains("<script>"), "{path}: markup from a job's name");
         assert!(
             !text.contains("style=") && !text.contains("onclick"),
@@ -65,7 +65,7 @@ async fn what_is_not_there_is_a_page_with_its_status() {
         let (status, headers, text) = get(&fake, path).await;
         assert_eq!(status, want, "{path}");
         assert!(headers["content-type"].to_str().expect("text").starts_with("text/html"), "{path}");
-        assert!(text.contains("Cannot show this"), "{path}: {text}");
+        assert!(text.contains("This page cannot be shown"), "{path}: {text}");
     }
     let (status, headers, _) = get(&fake, "/nothing").await;
     assert_eq!(status, StatusCode::NOT_FOUND);
@@ -87,5 +87,44 @@ async fn ten_thousand_jobs_are_a_light_page() {
     assert_eq!(text.matches("<tr data-key=").count(), 1);
     let (_, _, text) = get(&fake, "/jobs?page=199").await;
     assert_eq!(text.matches("<tr data-key=").count(), 50);
-    assert!(!text.contains("rel=next") && text.contains("rel=prev"));
+    assert!(!text.contains("rel=\"next\"") && text.contains("rel=\"prev\""));
+}
+
+#[tokio::test]
+async fn the_overview_counts_jobs() {
+    // The cluster's own report says that five attempts are running and that nothing is queued.
+    let fake = Fake::new("a");
+    let ids = [(); 4].map(|()| fake.put(Fake::spec("run: x\n")));
+    fake.place(ids[0], "a");
+    fake.place(ids[1], "a");
+    fake.close(ids[1], 0);
+    let (_, _, text) = get(&fake, "/").await;
+    for tile in ["<b>1</b><span>jobs running", "<b>2</b><span>jobs pending"] {
+        assert!(text.contains(tile), "{tile}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn a_dead_or_unmeasured_peer_has_no_link_figures() {
+    let fake = Fake::new("a");
+    for peer in ["b", "c"] {
+        fake.knows(peer, None);
+    }
+    {
+        let mut state = fake.state.lock().expect("state");
+        state.measures = true;
+        state.away.insert(crate::fake::name("c"), starling_model::report::Liveness::Lost);
+        state.unheard.insert(crate::fake::name("b"));
+    }
+    let list: serde_json::Value = serde_json::from_str(&get(&fake, "/v1/links").await.2).expect("JSON");
+    assert_eq!(list["links"].as_array().map(Vec::len), Some(1), "{list}");
+    assert_eq!((&list["links"][0]["from"], &list["links"][0]["to"]), (&"a".into(), &"b".into()));
+    for show in ["rtt", "bandwidth", "loss"] {
+        let (_, _, text) = get(&fake, &format!("/links?show={show}")).await;
+        assert_eq!(
+            (text.matches(">unreachable<").count(), text.matches(">no data<").count()),
+            (4, 1),
+            "{text}"
+        );
+    }
 }

@@ -1,0 +1,153 @@
+//! The frame around every view: the document, the menu, the dialogs, and the pages for signing in and for errors.
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+use starling_client::documents::wall_now;
+
+use super::html::{clock, sentence};
+use super::{ICON, VIEWS};
+use crate::api::{Api, ApiError};
+
+/// A rendered view.
+pub struct Page {
+    /// The window's title.
+    pub title: String,
+    /// The topics of `/page/live` that make the browser fetch the view again.
+    pub live: &'static str,
+    /// The content of `main`.
+    pub body: Markup,
+}
+
+/// Responds with the page, or with a page that explains the error. `menu` is the path of the menu entry to highlight.
+pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
+    let (status, page) = page.map_or_else(error_page, |page| (StatusCode::OK, page));
+    let about = api.handle.about();
+    let peer = about.name.as_str();
+    let mesh: String = about.mesh.chars().take(8).collect();
+    let body = html! {
+        a.skip href="#main" { "Skip to content" }
+        header.top {
+            a.brand href="/" aria-label="Starling overview" { (PreEscaped(ICON)) span { "Starling" } }
+            nav aria-label="Views" {
+                @for (path, name) in VIEWS { a href=(path) aria-current=[(path == menu).then_some("page")] { (name) } }
+            }
+            div.who {
+                span { "peer " (peer) span.mesh { " · mesh " (mesh) } }
+                span.live id="live" role="status" { "connecting" }
+                button id="theme" type="button" { "auto" }
+            }
+        }
+        main id="main" tabindex="-1" data-view=(page.title) data-live=(page.live) {
+            (page.body)
+            p.foot {
+                "As seen by peer " (peer) " at " (clock(wall_now().0)) ". Every peer serves this web UI. Press "
+                kbd { "?" } " for keyboard shortcuts."
+            }
+        }
+        (dialogs())
+        div id="toast" role="status" {}
+    };
+    (status, document(&format!("{} · Starling {peer}", page.title), false, body)).into_response()
+}
+
+fn error_page(error: ApiError) -> (StatusCode, Page) {
+    let title = "This page cannot be shown";
+    let body = html! {
+        section.panel {
+            h1 { (title) }
+            p.says { (sentence(&error.to_string())) }
+            p.soft { "The page retries automatically." }
+        }
+    };
+    (error.into_response().status(), Page { title: title.into(), live: "tick", body })
+}
+
+/// The page for a browser that has not sent a token. It reveals nothing about the mesh.
+pub fn sign_in() -> Response {
+    let body = html! {
+        main id="main" {
+            section.panel.signin {
+                h1 { "Starling" }
+                p.soft id="wait" { "Loading…" }
+                noscript {
+                    p { "Signing in needs JavaScript. Without it, use the command line, or forward the peer's Unix socket." }
+                }
+                form id="signin" hidden {
+                    p {
+                        "Enter this peer's API token, which is in the file " code { "api.token" } " in its state folder. "
+                        "Or run " code { "starling page" } " on the peer's machine to get a link that signs you in."
+                    }
+                    p.late id="why" role="alert" {}
+                    p { label for="token" { "Token" } }
+                    p { input id="token" type="password" autocomplete="off" required size="40"; }
+                    p { label { input id="remember" type="checkbox"; " Remember in this browser" } }
+                    p { button.main { "Sign in" } }
+                }
+            }
+        }
+    };
+    document("Starling", true, body)
+}
+
+fn document(title: &str, sign_in: bool, body: Markup) -> Response {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                title { (title) }
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                meta name="referrer" content="no-referrer";
+                link rel="icon" href="/page/icon.svg" type="image/svg+xml";
+                link rel="stylesheet" href="/page/style.css";
+                script src="/page/script.js" defer {}
+            }
+            body data-shell[sign_in] { (body) }
+        }
+    };
+    let text = page.0.replace(is_deceptive, "\u{fffd}");
+    ([(header::CONTENT_TYPE, "text/html; charset=utf-8")], text).into_response()
+}
+
+/// Control characters and bidirectional overrides are not markup, but they can make one name look like another.
+pub fn is_deceptive(c: char) -> bool {
+    (c.is_control() && !matches!(c, '\n' | '\t'))
+        || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+fn dialogs() -> Markup {
+    let shortcuts = [
+        ("g o", "Go to the overview"),
+        ("g j", "Go to jobs"),
+        ("g c", "Go to clusters"),
+        ("g l", "Go to links"),
+        ("g r", "Go to the ring"),
+        ("g e", "Go to events"),
+        ("/", "Search"),
+        ("j k", "Select the next or previous row"),
+        ("Enter", "Open the selected row"),
+        ("n p", "Show the next or previous page"),
+    ];
+    html! {
+        dialog id="ask" aria-labelledby="ask-title" {
+            form method="dialog" {
+                h2 id="ask-title" {}
+                p id="ask-text" {}
+                p { select id="ask-choice" aria-label="Destination cluster" hidden {} }
+                div.acts { button value="no" { "Go back" } button.main id="ask-go" value="go" { "Confirm" } }
+            }
+        }
+        dialog id="keys" aria-labelledby="keys-title" {
+            form method="dialog" {
+                h2 id="keys-title" { "Keyboard shortcuts" }
+                table {
+                    @for (keys, action) in shortcuts {
+                        tr { td { @for key in keys.split(' ') { kbd { (key) } " " } } td { (action) } }
+                    }
+                }
+                div.acts { button.main { "Close" } }
+            }
+        }
+    }
+}
