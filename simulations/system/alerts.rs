@@ -128,7 +128,7 @@ fn a_killed_peer_is_one_incident_with_its_jobs_and_is_told_once() {
         });
         let out = cli(mesh.state(at), &["incidents"]).ok().out;
         assert!(
-            out.contains("CRITICAL cluster") && out.contains("moves") && out.contains("ops was told open"),
+            out.contains("CRITICAL cluster") && out.contains("moves") && out.contains("notified ops (open)"),
             "{out}"
         );
     }

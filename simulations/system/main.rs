@@ -19,6 +19,7 @@ mod images;
 mod keys;
 mod mesh;
 mod one_peer;
+mod operations;
 mod peer_image;
 mod podman;
 mod preempt;

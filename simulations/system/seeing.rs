@@ -378,7 +378,7 @@ fn a_clock_made_for_tests_is_said_at_the_start_and_by_the_doctor() {
         let words = fs::read_to_string(&log).expect("its words");
         assert!(words.contains("warning: STARLING_TEST_CLOCK is set"), "{words}");
         let out = cli(&state, &["doctor"]);
-        assert!(out.out.contains("made for tests, not the machine's own: alpha"), "{out:?}");
+        assert!(out.out.contains("run on a test clock: alpha"), "{out:?}");
         assert_eq!(cli(&state, &["--json", "doctor"]).code, out.code);
     });
     child.kill().expect("killed");

@@ -55,7 +55,7 @@ fn a_token_is_good_once_for_a_while_and_for_a_free_name() {
     // It is told so itself, and does not have its network suspected.
     until("gamma knows why", || {
         let out = cli(&gamma.state, &["doctor"]);
-        let told = out.out.contains("takes no link from this peer")
+        let told = out.out.contains("refuses connections from this peer")
             && out.out.contains("was removed from this mesh");
         told.then_some(()).ok_or_else(|| format!("{out:?}"))
     });

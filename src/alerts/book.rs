@@ -118,7 +118,7 @@ impl Book {
                 continue;
             }
             // Who is cut off knows nothing new of others; what is explained is no incident of its own.
-            let not_new = one.under.is_some() || (isolated && one.alert.kind != AlertKind::Isolated);
+            let not_new = one.under.is_some() || (isolated && !is_known_in_isolation(one.alert.kind));
             if not_new || self.open.len() >= OPEN_MAX {
                 continue;
             }
@@ -137,7 +137,7 @@ impl Book {
             alerts.truncate(ALSO_MAX);
             if incident.seen_at == now.mono {
                 incident.also = alerts;
-            } else if isolated && incident.kind != AlertKind::Isolated {
+            } else if isolated && !is_known_in_isolation(incident.kind) {
                 // Neither seen nor over: nobody knows from here.
                 incident.seen_at = now.mono;
             }
@@ -155,6 +155,12 @@ impl Book {
         }
         turns
     }
+}
+
+/// The last surviving peer is isolated too, and must still report what it sees at first hand.
+fn is_known_in_isolation(kind: AlertKind) -> bool {
+    use AlertKind::{BackendClosed, Isolated, RecordsStranded};
+    matches!(kind, Isolated | RecordsStranded | BackendClosed)
 }
 
 impl Incident {

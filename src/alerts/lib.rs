@@ -13,5 +13,5 @@ mod send;
 mod tests;
 
 pub use book::{Book, Incident, Turn};
-pub use observe::{Facts, Seen, TenantUse, Window, of_links, of_members, of_self};
+pub use observe::{Facts, Seen, TenantUse, Window, of_links, of_members, of_self, renewal_overdue};
 pub use send::{Due, Line, Look, Marks, Silences, order};

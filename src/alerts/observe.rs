@@ -7,6 +7,7 @@ use starling_base::{Bytes, IncidentId, PeerName, Span};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity, incident_id};
 use starling_model::config::AlertsConfig;
 use starling_model::report::{Liveness, MemberView, View};
+use starling_protocol::diagnosis::Diagnosis;
 
 /// Pairs of peers that are named at most; a mesh whose every link is bad has one reason, not thousands.
 const LINKS_MAX: usize = 32;
@@ -30,7 +31,7 @@ pub fn of_members(view: &View, me: &PeerName, own: &[Alert]) -> Vec<Seen> {
     let isolated = view.isolated.then(|| incident_id(AlertKind::Isolated, me.as_str()));
     let mut out: Vec<Seen> = Vec::new();
     if view.isolated {
-        let text = format!("{me} reaches no other member: what it says of them is old");
+        let text = format!("{me} cannot reach any other member, so its view of them is out of date");
         let alert = alert(AlertKind::Isolated, me.as_str(), Severity::Critical, text);
         out.push(Seen { alert, under: None });
     }
@@ -38,8 +39,10 @@ pub fn of_members(view: &View, me: &PeerName, own: &[Alert]) -> Vec<Seen> {
     for (name, member) in view.members.iter().filter(|(name, _)| *name != me) {
         let away = match member.liveness {
             Liveness::Alive => None,
-            Liveness::Suspect => Some((Severity::Warning, "is not heard; it may be gone, or only slow")),
-            Liveness::Lost => Some((Severity::Critical, "is lost: not heard for long, or it said goodbye")),
+            Liveness::Suspect => Some((Severity::Warning, "is not responding; it may be down or only slow")),
+            Liveness::Lost => {
+                Some((Severity::Critical, "is lost: it has shut down or has long stopped responding"))
+            }
         };
         let mut under = isolated;
         if let Some((severity, text)) = away {
@@ -82,7 +85,7 @@ pub fn of_links(view: &View, rules: &AlertsConfig) -> Vec<Seen> {
             let text = if link.direct && loss > rules.link_loss_milli {
                 Some(format!("{subject}: {}.{} % of packets are lost", loss / 10, loss % 10))
             } else if link.direct && direct(&link.to, from) == Some(false) {
-                Some(format!("{subject} works, and not back"))
+                Some(format!("the link from {subject} works in that direction only"))
             } else {
                 None
             };
@@ -100,6 +103,10 @@ pub fn of_links(view: &View, rules: &AlertsConfig) -> Vec<Seen> {
 pub struct Facts {
     /// Until its certificate ends.
     pub certificate_left: Span,
+    /// The whole lifetime of that certificate, if it is known.
+    pub certificate_lifetime: Option<Span>,
+    /// What is wrong with its records and its backend.
+    pub diagnosis: Diagnosis,
     /// Since the newest counted renewal of its contact; none where it has no contact.
     pub contact_age: Option<Span>,
     /// Free on the disk of its state folder; none where it was not measured.
@@ -155,62 +162,97 @@ const TIMEOUTS: u64 = 50;
 /// So few placements say nothing of a share.
 const PLACED_MIN: u64 = 10;
 
+/// Whether a certificate should have been renewed by now. Renewal begins when a third of its lifetime is left. The
+/// lifetime here includes some minutes of backdating, so the bound is well below that.
+pub fn renewal_overdue(left: Span, lifetime: Span) -> bool {
+    left < lifetime.scale(1, 6)
+}
+
 /// What is wrong with the peer itself.
 pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert> {
     use Severity::{Critical, Info, Warning};
     let mut out = Vec::new();
     let mut add = |kind, severity, text: String| out.push(alert(kind, me.as_str(), severity, text));
     let w = &facts.window;
+    let found = &facts.diagnosis;
+    if found.stranded() > 0 {
+        let missing: Vec<&str> = found.missing.iter().map(PeerName::as_str).collect();
+        let (count, missing) = (found.stranded(), missing.join(", "));
+        let text = format!(
+            "{count} record(s) at {me} have no majority of live replicas and cannot be read or changed; missing: {missing}"
+        );
+        add(AlertKind::RecordsStranded, Critical, text);
+    }
+    if let Some(why) = &found.backend_closed {
+        add(AlertKind::BackendClosed, Warning, format!("the backend of {me} cannot take jobs: {why}"));
+    }
+    if let Some((job, error)) = &found.failing_example {
+        let more = found.failing_starts.saturating_sub(1);
+        let more = if more > 0 { format!(" (and {more} more)") } else { String::new() };
+        let text = format!("job {}{more} keeps failing to start; last error at {error}", job.short());
+        add(AlertKind::StartFailing, Warning, text);
+    }
     if w.invariants > 0 {
-        add(AlertKind::Invariant, Critical, format!("{me} saw something that must never happen"));
+        add(AlertKind::Invariant, Critical, format!("{me} detected a violation of an internal invariant"));
     }
     if let Some(age) = facts.contact_age.filter(|age| *age > rules.contact_age) {
-        add(AlertKind::Contact, Critical, format!("the contact of {me} has not been renewed for {age}"));
+        add(AlertKind::Contact, Critical, format!("{me} has not renewed its lease for {age}"));
     }
     match facts.disk_free {
         _ if facts.disk_full => {
             add(AlertKind::Disk, Critical, format!("{me} refuses new jobs: its disk is nearly full"));
         }
         Some(free) if free < rules.disk_low => {
-            add(AlertKind::Disk, Warning, format!("the disk of {me} has {free} left"));
+            add(AlertKind::Disk, Warning, format!("the disk of {me} has only {free} free"));
         }
         _ => {}
     }
-    if facts.certificate_left < rules.certificate {
+    let overdue = facts.certificate_lifetime.is_none_or(|life| renewal_overdue(facts.certificate_left, life));
+    if overdue && facts.certificate_left < rules.certificate {
         let severity = if facts.certificate_left < Span::secs(86_400) { Critical } else { Warning };
         let text =
-            format!("the certificate of {me} ends in {}: renewal does not work", facts.certificate_left);
+            format!("the certificate of {me} expires in {} and has not been renewed", facts.certificate_left);
         add(AlertKind::Certificate, severity, text);
     }
     if let Some(commit) = w.commit.filter(|c| *c >= rules.commit) {
-        add(AlertKind::DiskSlow, Warning, format!("one commit in a hundred at {me} takes {commit} or more"));
+        add(
+            AlertKind::DiskSlow,
+            Warning,
+            format!("the slowest 1 % of disk commits at {me} take {commit} or more"),
+        );
     }
     if w.timeouts > TIMEOUTS {
-        let text = format!("changes of records at {me} find no majority in time, {} in 1000 s", w.timeouts);
+        let text = format!(
+            "record updates at {me} time out waiting for a majority, at a rate of {} per 1000 s",
+            w.timeouts
+        );
         add(AlertKind::Commits, Warning, text);
     }
     if w.placed >= PLACED_MIN && w.lost * 1_000 > w.placed * u64::from(rules.lost_milli) {
-        let text = format!("{} of {} placements by {me} were lost with their cluster", w.lost, w.placed);
+        let text = format!("{} of {} attempts placed by {me} were lost with their cluster", w.lost, w.placed);
         add(AlertKind::AttemptsLost, Critical, text);
     }
     if let Some(p95) = w.schedule.filter(|p| *p >= rules.schedule) {
-        let text = format!("one job in twenty waits {p95} or more for a placement by {me}");
+        let text = format!("the slowest 5 % of jobs wait {p95} or more to be placed by {me}");
         add(AlertKind::ScheduleSlow, Warning, text);
     }
     if let Some(p95) = w.start.filter(|p| *p >= rules.start) {
-        let text = format!("one program in twenty at {me} starts {p95} or more after its admission");
+        let text = format!("the slowest 5 % of jobs at {me} take {p95} or more to start after admission");
         add(AlertKind::StartSlow, Warning, text);
     }
     if let Some(share) = w.link_use_milli.filter(|u| *u > u64::from(rules.link_use_milli)) {
-        let text = format!("{me} sends at {} % of what its best link carries", share / 10);
+        let text = format!("{me} is sending at {} % of the bandwidth of its fastest link", share / 10);
         add(AlertKind::LinkBusy, Warning, text);
     }
     if w.gaps > 0 {
-        add(AlertKind::EventLog, Warning, format!("the event log of {me} has gaps: {} lines", w.gaps));
+        add(AlertKind::EventLog, Warning, format!("the event log of {me} dropped {} lines", w.gaps));
     }
     let (used, all) = facts.gpus;
     if facts.queued > 0 && all > 0 && used * 1_000 < all * u64::from(rules.gpus_used_milli) {
-        let text = format!("{used} of {all} GPUs at {me} are used while {} claims wait", facts.queued);
+        let text = format!(
+            "only {used} of {all} GPUs at {me} are in use while {} placement requests wait",
+            facts.queued
+        );
         add(AlertKind::GpusIdle, Info, text);
     }
     // A quota is the tenant's: clusters that see one see the same incident.
@@ -218,7 +260,7 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
         let text = match &t.waits {
             Some(why) => format!("tenant {}: {why}", t.tenant),
             None if t.used_milli >= u64::from(rules.quota_milli) => {
-                format!("tenant {} uses {} % of its limit at {me}", t.tenant, t.used_milli / 10)
+                format!("tenant {} uses {} % of its quota at {me}", t.tenant, t.used_milli / 10)
             }
             None => continue,
         };

@@ -188,7 +188,7 @@ fn links_are_judged_between_living_members_only() {
     };
     links("a", vec![link("b", 0, true)]);
     links("b", vec![link("a", 0, false)]);
-    assert_eq!(texts(&v), ["a to b works, and not back"]);
+    assert_eq!(texts(&v), ["the link from a to b works in that direction only"]);
 }
 
 #[test]
@@ -234,6 +234,11 @@ fn a_peer_knows_what_is_wrong_with_itself() {
         assert!(kinds.contains(&kind), "{kind:?} of {kinds:?}");
     }
     assert!(!kinds.contains(&AlertKind::GpusIdle), "the least of thirteen");
+    let hours = |n: u64| Span::secs(n * 3_600);
+    let daily =
+        |left| Facts { certificate_left: hours(left), certificate_lifetime: Some(hours(24)), ..well.clone() };
+    assert_eq!(of_self(&name("a"), &daily(8), &rules), [], "a short lifetime is not a failed renewal");
+    assert_eq!(of_self(&name("a"), &daily(3), &rules)[0].kind, AlertKind::Certificate);
     let few = Facts { window: Window { placed: 9, lost: 9, ..Window::default() }, ..well };
     assert_eq!(of_self(&name("a"), &few, &rules), [], "nine placements say nothing of a share");
 }

@@ -23,11 +23,11 @@ pub async fn incidents(asking: &Asking, args: IncidentsArgs) -> CommandResult {
     let list: IncidentList = asking.client.get("/v1/incidents").await?;
     let mut text: String = list.open.iter().map(|i| one(style, i, FEW) + "\n").collect();
     if list.open.is_empty() {
-        text.push_str("nothing is wrong, as far as this peer sees\n");
+        text.push_str("This peer sees no open incidents.\n");
     }
     if args.past && !list.past.is_empty() {
         let now = wall_now().0;
-        let mut table = Table::new(style, &["INCIDENT", "KIND", "SEVERITY", "BEGAN", "LASTED", "WHAT"]);
+        let mut table = Table::new(style, &["INCIDENT", "KIND", "SEVERITY", "BEGAN", "LASTED", "DETAIL"]);
         for i in &list.past {
             let over = i.recovered_at_ms.unwrap_or(now);
             table.row([
@@ -41,7 +41,7 @@ pub async fn incidents(asking: &Asking, args: IncidentsArgs) -> CommandResult {
         }
         text.push_str(&table.render());
     } else if !list.past.is_empty() {
-        text.push_str(&style.dim(&format!("{} are over: --past", list.past.len())));
+        text.push_str(&style.dim(&format!("{} past incident(s); add --past to list them", list.past.len())));
         text.push('\n');
     }
     Ok(Reply::new(&list, text))
@@ -55,9 +55,9 @@ fn one(style: Style, i: &IncidentDocument, jobs_max: usize) -> String {
         other => style.dim(other.as_str()),
     };
     let lasted = match i.recovered_at_ms {
-        None => format!("since {}", brief(now.saturating_sub(i.opened_at_ms))),
+        None => format!("open for {}", brief(now.saturating_sub(i.opened_at_ms))),
         Some(at) => {
-            format!("over; lasted {}", brief(at.saturating_sub(i.opened_at_ms)))
+            format!("resolved after {}", brief(at.saturating_sub(i.opened_at_ms)))
         }
     };
     let mut text = format!(
@@ -70,7 +70,7 @@ fn one(style: Style, i: &IncidentDocument, jobs_max: usize) -> String {
         text.push_str(&format!("  -> {}\n", plain(&i.todo)));
     }
     if let Some(under) = i.under {
-        text.push_str(&format!("  part of {under}\n"));
+        text.push_str(&format!("  caused by incident {under}\n"));
     }
     for also in &i.also {
         text.push_str(&format!("  also {}: {}\n", also.kind.as_str(), plain(&also.text)));
@@ -80,7 +80,7 @@ fn one(style: Style, i: &IncidentDocument, jobs_max: usize) -> String {
     }
     for notice in &i.notices {
         let ago = brief(now.saturating_sub(notice.at_ms));
-        text.push_str(&format!("  {} was told {} {ago} ago\n", plain(&notice.via), notice.status));
+        text.push_str(&format!("  notified {} ({}) {ago} ago\n", plain(&notice.via), notice.status));
     }
     if let Some(list) = &i.jobs {
         text.push_str(&jobs(style, list, jobs_max));
@@ -90,13 +90,13 @@ fn one(style: Style, i: &IncidentDocument, jobs_max: usize) -> String {
 
 fn jobs(style: Style, list: &TouchedList, most: usize) -> String {
     let mut text = match list.total {
-        0 if list.unanswered.is_empty() => "  touches no job\n".to_owned(),
-        0 => "  touches no job that is known of\n".to_owned(),
-        1 => "  touches 1 job:\n".to_owned(),
-        n => format!("  touches {n} jobs:\n"),
+        0 if list.unanswered.is_empty() => "  affects no jobs\n".to_owned(),
+        0 => "  affects no jobs known to the peers that answered\n".to_owned(),
+        1 => "  affects 1 job:\n".to_owned(),
+        n => format!("  affects {n} jobs:\n"),
     };
     if !list.jobs.is_empty() {
-        let mut table = Table::new(style, &["JOB", "NAME", "TENANT", "DOING", "WHAT"]);
+        let mut table = Table::new(style, &["JOB", "NAME", "TENANT", "STATUS", "DETAIL"]);
         for job in list.jobs.iter().take(most) {
             table.row([
                 job.id.short(),
@@ -110,7 +110,7 @@ fn jobs(style: Style, list: &TouchedList, most: usize) -> String {
     }
     let shown = list.jobs.len().min(most) as u64;
     if list.total > shown {
-        text.push_str(&format!("  and {} more: `starling incidents ID`\n", list.total - shown));
+        text.push_str(&format!("  and {} more; `starling incidents ID` lists them\n", list.total - shown));
     }
     if !list.unanswered.is_empty() {
         let names: Vec<&str> = list.unanswered.iter().map(|n| n.as_str()).collect();
@@ -128,7 +128,8 @@ pub async fn silence(asking: &Asking, args: SilenceArgs) -> CommandResult {
         for s in &list.silences {
             table.row([plain(&s.what), brief(s.until_ms.saturating_sub(now)), plain(&s.by)]);
         }
-        let text = if list.silences.is_empty() { "nothing is silenced\n".into() } else { table.render() };
+        let text =
+            if list.silences.is_empty() { "There are no active silences.\n".into() } else { table.render() };
         return Ok(Reply::new(&list, text));
     };
     let millis = match (args.span, args.end) {
@@ -136,7 +137,7 @@ pub async fn silence(asking: &Asking, args: SilenceArgs) -> CommandResult {
         (None, true) => 0,
         (None, false) => {
             let hint = format!("starling silence {what} --for 2h, or --end");
-            return Err(Failure::usage("for how long?", hint));
+            return Err(Failure::usage("the silence needs a duration", hint));
         }
     };
     let body = json!({ "what": what, "for": format!("{millis}ms") }).to_string().into_bytes();
@@ -144,10 +145,10 @@ pub async fn silence(asking: &Asking, args: SilenceArgs) -> CommandResult {
         asking.client.send(Method::POST, "/v1/silences", Some(("application/json", body))).await?;
     let what = plain(done["what"].as_str().unwrap_or(&what));
     let text = if millis == 0 {
-        format!("{what} is silenced no longer\n")
+        format!("{what} is no longer silenced\n")
     } else {
         format!(
-            "nobody is told of {what} for {}; who was told of its begin is told of its end\n",
+            "{what} is silenced for {}. An incident that was already notified is still notified when it ends.\n",
             brief(millis)
         )
     };

@@ -54,7 +54,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
         table.row([
             job.id.short(),
             plain(&job.name).chars().take(32).collect(),
-            style.state(job.state.as_str()),
+            style.state(job.state.as_str()) + if job.no_majority && !job.done { "?" } else { "" },
             last_cluster(job),
             job.gpus.to_string(),
             job.epoch.to_string(),

@@ -271,7 +271,10 @@ pub async fn doctor(asking: &Asking) -> CommandResult {
         }
     }
     let bad = found.findings.iter().any(|f| f.weight == Weight::Bad);
-    text.push_str(&format!("as {} sees it now; another peer may see more\n", found.peer));
+    text.push_str(&format!(
+        "This is the current view of {}. Other peers may see other problems.\n",
+        found.peer
+    ));
     let code = if bad { super::exit::REFUSED } else { super::exit::OK };
     Ok(Reply::new(&found, text).with_code(code))
 }

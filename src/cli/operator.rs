@@ -12,9 +12,10 @@ use super::{Asking, CommandResult, Failure, Reply, jobs};
 /// `starling job ID [confirm-lost|release]`
 pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
     match args.word {
-        None if args.epoch.is_some() || args.yes => {
-            Err(Failure::usage("--epoch and --yes belong to confirm-lost", "starling job ID confirm-lost"))
-        }
+        None if args.epoch.is_some() || args.yes => Err(Failure::usage(
+            "--epoch and --yes can only be used with confirm-lost",
+            "starling job ID confirm-lost",
+        )),
         None => jobs::show(asking, &args.id).await,
         Some(JobWord::ConfirmLost) => confirm_lost(asking, args).await,
         Some(JobWord::Release) => {
@@ -30,7 +31,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
     let path = format!("/v1/jobs/{}", escape(&args.id));
     let job: JobDocument = asking.client.get(&path).await?;
     let Some(cluster) = job.cluster.as_ref() else {
-        let text = format!("job {} has no attempt at any cluster: {}", job.id.short(), plain(&job.reason));
+        let text = format!("job {} is not running at any cluster: {}", job.id.short(), plain(&job.reason));
         return Err(Failure::usage(text, format!("starling job {}", job.id.short())));
     };
     let epoch = args.epoch.unwrap_or(job.epoch);
@@ -64,5 +65,5 @@ fn body(value: &Value) -> Payload {
 
 fn said(job: &JobDocument) -> Reply {
     let id = job.id.short();
-    Reply::new(job, format!("job {id}: {}\nstarling wait {id}\n", plain(&job.reason)))
+    Reply::new(job, format!("job {id}: {}\nTo wait for it, run: starling wait {id}\n", plain(&job.reason)))
 }

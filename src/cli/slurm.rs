@@ -164,7 +164,7 @@ pub(super) fn word(job: &JobDocument) -> (&'static str, &'static str) {
 
 /// Why it is where it is, shortened.
 pub(super) fn reason(job: &JobDocument) -> String {
-    plain(&job.reason).chars().take(60).collect()
+    plain(&job.summary()).chars().take(60).collect()
 }
 
 /// `h:mm:ss`, with days where there are some.
@@ -187,44 +187,67 @@ pub(super) fn cluster(job: &JobDocument) -> String {
     job.cluster.as_ref().or(last).map_or_else(|| "(none)".into(), ToString::to_string)
 }
 
+/// The jobs with these ids, or else every job of the tenant in these states, of which those that `wanted` accepts are
+/// returned. The flag says whether every member answered.
+///
+/// All pages are read, as Slurm's commands have no paging. Only parameters that every version of the API knows are sent.
 async fn jobs(
     asking: &Asking,
     ids: Option<&str>,
     tenant: Option<&str>,
-) -> Result<Vec<JobDocument>, super::Failure> {
+    states: &[JobState],
+    wanted: impl Fn(&JobDocument) -> bool,
+) -> Result<(Vec<JobDocument>, bool), Failure> {
+    let wanted = |job: &JobDocument| tenant.is_none_or(|tenant| job.tenant == tenant) && wanted(job);
+    let mut found = Vec::new();
     if let Some(ids) = ids {
-        let mut found = Vec::new();
         for id in ids.split(',').filter(|i| !i.is_empty()) {
             found.push(asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?);
         }
-        return Ok(found);
+        found.retain(wanted);
+        return Ok((found, true));
     }
-    let tenant = tenant.map(|t| format!("&tenant={}", escape(t))).unwrap_or_default();
-    let list: JobList = asking.client.get(&format!("/v1/jobs?limit=1000{tenant}")).await?;
-    if !list.unanswered.is_empty() {
-        let names: Vec<&str> = list.unanswered.iter().map(|n| n.as_str()).collect();
-        say!("starling: not complete: no answer from {}", names.join(", "));
+    let mut path = "/v1/jobs?limit=2000".to_owned();
+    path.extend(tenant.map(|tenant| format!("&tenant={}", escape(tenant))));
+    if !states.is_empty() {
+        path.push_str(&format!("&state={}", states.iter().map(|s| s.as_str()).collect::<Vec<_>>().join(",")));
     }
-    if list.truncated {
-        say!("starling: not complete: these are the newest 1000; starling jobs --before shows older ones");
+    let (mut silent, mut before) = (BTreeSet::new(), String::new());
+    loop {
+        let list: JobList = asking.client.get(&format!("{path}{before}")).await?;
+        found.extend(list.jobs.into_iter().filter(wanted));
+        silent.extend(list.unanswered.iter().map(ToString::to_string));
+        let Some(next) = list.next else { break };
+        before = format!("&before={}", escape(&next));
     }
-    Ok(list.jobs)
+    let complete = silent.is_empty();
+    if !complete {
+        say!("starling: not complete: no answer from {}", Vec::from_iter(silent).join(", "));
+    }
+    let unsure = found.iter().filter(|job| job.no_majority && !job.done).count();
+    if unsure > 0 {
+        say!(
+            "starling: {unsure} job(s) have no majority of live replicas, so their state may be out of date"
+        );
+    }
+    Ok((found, complete))
 }
 
-/// Every job that has not ended, however old; and the members that did not say theirs.
-async fn unfinished(
-    asking: &Asking,
-    tenant: Option<&str>,
-) -> Result<(Vec<JobDocument>, BTreeSet<String>), Failure> {
-    let tenant = tenant.map(|t| format!("&tenant={}", escape(t))).unwrap_or_default();
-    let (mut all, mut silent, mut before) = (Vec::new(), BTreeSet::new(), String::new());
-    loop {
-        let path = format!("/v1/jobs?limit=1000&state=pending,placed,running{tenant}{before}");
-        let list: JobList = asking.client.get(&path).await?;
-        all.extend(list.jobs);
-        silent.extend(list.unanswered.iter().map(ToString::to_string));
-        let Some(next) = list.next else { return Ok((all, silent)) };
-        before = format!("&before={}", escape(&next));
+const UNFINISHED: [JobState; 3] = [JobState::Pending, JobState::Placed, JobState::Running];
+
+/// The states in which a job can have one of these upper-case Slurm states. Empty means that any state can.
+fn states_of(words: &[String]) -> Vec<JobState> {
+    let of = |word: &String| match word.as_str() {
+        "PENDING" | "PD" => Some(&[JobState::Pending, JobState::Placed][..]),
+        "RUNNING" | "R" => Some(&[JobState::Running][..]),
+        "COMPLETED" | "CD" => Some(&[JobState::Succeeded][..]),
+        "CANCELLED" | "CA" => Some(&[JobState::Cancelled][..]),
+        "FAILED" | "F" | "TIMEOUT" | "TO" => Some(&[JobState::Failed][..]),
+        _ => None,
+    };
+    match words {
+        [] => UNFINISHED.to_vec(),
+        words => words.iter().map(of).collect::<Option<Vec<_>>>().unwrap_or_default().concat(),
     }
 }
 
@@ -237,18 +260,18 @@ async fn squeue(asking: &Asking, args: SqueueArgs) -> CommandResult {
     let format = format
         .map_err(|e| Failure::usage(format!("squeue: --format: {e}"), "see starling slurm squeue --help"))?;
     let tenant = args.user.as_deref().or(args.me.then_some(OWN));
-    let mut all = jobs(asking, args.jobs.as_deref(), tenant).await?;
-    all.retain(|job| named(job, args.name.as_deref()) && tenant.is_none_or(|t| job.tenant == t));
     let states: Vec<String> =
         args.states.iter().flat_map(|s| s.split(',')).map(str::to_ascii_uppercase).collect();
-    all.retain(|job| match states.as_slice() {
-        [] => args.jobs.is_some() || !job.done,
-        [one] if one == "ALL" => true,
-        some => some.iter().any(|s| *s == word(job).0 || *s == word(job).1),
-    });
-    if let Some(wanted) = &args.partition {
-        all.retain(|job| cluster(job) == *wanted);
-    }
+    let wanted = |job: &JobDocument| {
+        let in_state = match states.as_slice() {
+            [] => args.jobs.is_some() || !job.done,
+            some => some.iter().any(|s| s == "ALL" || *s == word(job).0 || *s == word(job).1),
+        };
+        in_state
+            && named(job, args.name.as_deref())
+            && args.partition.as_ref().is_none_or(|partition| cluster(job) == *partition)
+    };
+    let (all, _) = jobs(asking, args.jobs.as_deref(), tenant, &states_of(&states), wanted).await?;
     if let Some(format) = format {
         return Ok(Reply::new(&all, format.render(!args.noheader, &all)));
     }
@@ -336,27 +359,22 @@ async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
     let mut ids: Vec<String> = ids.map(|id| id.replace('_', ".")).collect();
     let tenant = args.user.as_deref().or(args.me.then_some(OWN));
     let filters = tenant.is_some() || args.name.is_some() || state.is_some();
-    let mut silent = BTreeSet::new();
+    let (mut done, mut code) = (Vec::new(), exit::OK);
     if filters {
         // All of them must hold, as in Slurm.
-        let all;
-        (all, silent) = match ids.is_empty() {
-            true => unfinished(asking, tenant).await?,
-            false => (jobs(asking, Some(&ids.join(",")), tenant).await?, silent),
-        };
-        let wanted = |job: &&JobDocument| {
+        let wanted = |job: &JobDocument| {
             let (long, short) = word(job);
             !job.done
-                && tenant.is_none_or(|t| job.tenant == t)
                 && named(job, args.name.as_deref())
                 && state.as_deref().is_none_or(|s| s == long || s == short)
         };
-        ids = all.iter().filter(wanted).map(|job| job.id.to_string()).collect();
-    }
-    let (mut done, mut code) = (Vec::new(), exit::OK);
-    if !silent.is_empty() {
-        say!("starling: not complete: no answer from {}", Vec::from_iter(silent).join(", "));
-        code = exit::PARTIAL;
+        let given = (!ids.is_empty()).then(|| ids.join(","));
+        let (all, complete) =
+            jobs(asking, given.as_deref(), tenant, &states_of(state.as_slice()), wanted).await?;
+        ids = all.iter().map(|job| job.id.to_string()).collect();
+        if !complete {
+            code = exit::PARTIAL;
+        }
     }
     for (n, id) in ids.iter().enumerate() {
         let path = format!("/v1/jobs/{}/cancel", escape(id));
@@ -407,11 +425,8 @@ async fn sacct(asking: &Asking, args: SacctArgs) -> CommandResult {
             .ok_or_else(|| Failure::usage(format!("sacct: --starttime={text}: not a time"), hint))
     });
     let from = from.transpose()?;
-    let mut all = jobs(asking, args.jobs.as_deref(), args.user.as_deref()).await?;
-    all.retain(|job| {
-        let late = from.is_none_or(|from| job.finished_at_ms.is_none_or(|at| at >= from));
-        late && args.user.as_deref().is_none_or(|t| job.tenant == t)
-    });
+    let wanted = |job: &JobDocument| from.is_none_or(|from| job.finished_at_ms.is_none_or(|at| at >= from));
+    let (all, _) = jobs(asking, args.jobs.as_deref(), args.user.as_deref(), &[], wanted).await?;
     let headings = ["JobID", "JobName", "Partition", "Account", "AllocGPUs", "State", "ExitCode", "Elapsed"];
     let headings: Vec<&str> = headings.into_iter().filter(|_| !args.noheader).collect();
     let mut table = Table::new(Style { colour: false }, &headings);

@@ -25,7 +25,7 @@ pub(super) fn peer(fake: std::sync::Arc<Fake>) -> Peer {
 }
 
 impl Peer {
-    async fn does(&self, line: &[&str]) -> CommandResult {
+    pub(super) async fn does(&self, line: &[&str]) -> CommandResult {
         let state = self.dir.path().to_str().expect("a path").to_owned();
         let line = ["starling", "--state", &state].into_iter().chain(line.iter().copied());
         let cli = Cli::try_parse_from(line).expect("it parses");

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, JobId, PeerName, WallTime};
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState, Outcome};
-use starling_protocol::api::{Candidate, InspectReport, WhyReport};
+use starling_protocol::api::{Candidate, InspectReport, ListedJob, WhyReport};
 use starling_scheduler::placement::groups::GroupPlan;
 use starling_scheduler::placement::{Estimate, Reason};
 pub use tenants::*;
@@ -219,6 +219,9 @@ pub struct JobDocument {
     pub state: JobState,
     /// Nothing follows.
     pub done: bool,
+    /// The answering peer cannot reach a majority of the record's replicas, so `state` is only the last known state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_majority: bool,
     /// Why it is there, in one sentence.
     pub reason: String,
     /// Nodes.
@@ -290,6 +293,7 @@ impl JobDocument {
             priority: record.spec.priority,
             state: record.state,
             done: record.state.is_final(),
+            no_majority: false,
             reason: record.reason.clone(),
             nodes: record.spec.nodes,
             gpus: record.spec.gpus_total(),
@@ -318,6 +322,20 @@ impl JobDocument {
             staging: None,
             files: FilesDocument::of(record),
             spec: with_spec.then(|| (*record.spec).clone()),
+        }
+    }
+
+    /// The fields that a list's filter looks at.
+    pub fn listed(&self) -> ListedJob<'_> {
+        ListedJob {
+            id: self.id,
+            submitted_at: WallTime(self.submitted_at_ms),
+            name: &self.name,
+            tenant: &self.tenant,
+            state: self.state,
+            cluster: self.cluster.as_ref().or(self.attempts.last().map(|attempt| &attempt.cluster)),
+            reason: &self.reason,
+            gpu: &self.gpu,
         }
     }
 

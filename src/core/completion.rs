@@ -95,6 +95,13 @@ pub enum Purpose {
         /// Which of its jobs.
         rank: u32,
     },
+    /// A user's cancel of an array reaches one of its elements.
+    ArrayCancel {
+        /// Whom to answer.
+        token: u64,
+        /// Which element.
+        rank: u32,
+    },
     /// The owner changed an array, or a job that waits.
     ArrayChanged(JobId),
     /// Which value of an array's record is chosen.
@@ -149,6 +156,9 @@ impl Peer {
             Purpose::Forgotten(job) => self.job_forgotten(job, &result),
             Purpose::After { job, which } => self.after_read(job, which, result),
             Purpose::ArrayChild { job, rank } => self.child_asked(job, rank, result),
+            Purpose::ArrayCancel { token, rank } => {
+                self.with(|parts, cx| parts.array_cancels.on_result(cx, token, rank, result));
+            }
             Purpose::ArraySettled(job) => self.array_settled(job, &result),
             Purpose::ArrayChanged(job) => self.array_changed(job, result),
             Purpose::Tenant(purpose) => self.tenant_done(purpose, result),

@@ -34,6 +34,8 @@ pub(crate) enum Timer {
     Grants,
     /// A search for a job's homes ends.
     Locate(u64),
+    /// The cancel of an array, named by its request's token, reads the elements that were starting.
+    ArrayCancel(u64),
     /// A key's question goes out again, or ends.
     Key(KeyId),
     /// The executor tries a close or a start report again.

@@ -199,7 +199,7 @@ pub(super) struct Executor {
     /// Closed lately, so that a late read cannot start one again within this run.
     done: Done,
     /// The scheduler below takes nothing new; why.
-    closed_below: Option<String>,
+    pub(crate) closed_below: Option<String>,
     pub report_dirty: bool,
     /// A view came since the queue was told what others hold for whom;
     pub elsewhere_due: bool,

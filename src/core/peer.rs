@@ -21,6 +21,7 @@ use starling_scheduler::placement::Index;
 use super::executor::Executor;
 use crate::idempotency::Keys;
 use crate::invariant_monitor::Watch;
+use crate::jobs::array_cancel::ArrayCancels;
 use crate::jobs::arrays::Arrays;
 use crate::jobs::groups::Gangs;
 use crate::jobs::owner::Owner;
@@ -40,6 +41,7 @@ use crate::reservations::{Gatherings, Keeping};
 pub(crate) struct Subsystems {
     pub deferred: Deferred,
     pub files: Files,
+    pub array_cancels: ArrayCancels,
 }
 
 /// One peer.
@@ -92,7 +94,11 @@ impl Peer {
             timers: BTreeSet::new(),
             acceptor: Acceptor::recover(rows(Table::Acceptors))?,
             proposer: Proposer::default(),
-            parts: Subsystems { deferred: Deferred::default(), files: Files::recover(rows(Table::Meta))? },
+            parts: Subsystems {
+                array_cancels: ArrayCancels::default(),
+                deferred: Deferred::default(),
+                files: Files::recover(rows(Table::Meta))?,
+            },
             owner: Owner::default(),
             agreeing: Agreeing::default(),
             exec: Executor::recover(&cfg, rows(Table::Attempts), rows(Table::Meta), now)?,
@@ -242,6 +248,7 @@ impl Peer {
                 Timer::Queue => self.on_queue_timer(),
                 Timer::Grants => self.on_grants_timer(),
                 Timer::Locate(id) => self.on_locate_timer(id),
+                Timer::ArrayCancel(token) => self.with(|parts, cx| parts.array_cancels.on_timer(cx, token)),
                 Timer::Key(key) => self.on_key_timer(key),
                 Timer::Attempt(key) => self.attempt_again(key),
                 Timer::Sweep => self.sweep(),

@@ -44,6 +44,12 @@ pub enum AlertKind {
     EventLog,
     /// GPUs are idle while claims wait.
     GpusIdle,
+    /// Records have lost a majority of their replicas.
+    RecordsStranded,
+    /// A cluster's own scheduler does not answer, or has no usable node.
+    BackendClosed,
+    /// A job has failed to start several times in a row.
+    StartFailing,
     /// Of a newer version.
     #[serde(other)]
     Other,
@@ -51,13 +57,16 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All that this version knows, the gravest first.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 19] = [
         Self::Isolated,
         Self::Cluster,
+        Self::RecordsStranded,
         Self::Contact,
         Self::Invariant,
         Self::Disk,
         Self::AttemptsLost,
+        Self::BackendClosed,
+        Self::StartFailing,
         Self::Link,
         Self::LinkBusy,
         Self::DiskSlow,
@@ -89,6 +98,9 @@ impl AlertKind {
             Self::StartSlow => "start-slow",
             Self::EventLog => "event-log",
             Self::GpusIdle => "gpus-idle",
+            Self::RecordsStranded => "records-stranded",
+            Self::BackendClosed => "backend-closed",
+            Self::StartFailing => "start-failing",
             Self::Other => "other",
         }
     }
@@ -101,7 +113,9 @@ impl AlertKind {
     /// How long it must hold before it is an incident, unless configured: as the rules in `deploy/prometheus` have it.
     pub fn holds(self) -> Span {
         match self {
-            Self::Contact | Self::Invariant | Self::Disk | Self::EventLog => Span::ZERO,
+            Self::Contact | Self::Invariant | Self::Disk | Self::EventLog | Self::StartFailing => Span::ZERO,
+            Self::RecordsStranded => Span::secs(5),
+            Self::BackendClosed => Span::secs(30),
             Self::Isolated | Self::Cluster => Span::secs(2),
             Self::Certificate => Span::secs(60),
             Self::Link | Self::Quota => Span::secs(120),
@@ -116,33 +130,50 @@ impl AlertKind {
     pub fn todo(self) -> &'static str {
         match self {
             Self::Isolated => {
-                "its own network is the likely fault: check UDP, firewalls, `advertise`; ask a peer on the other side"
+                "Check whether the other peers are running. If they are, check this peer's network and its `advertise` setting."
             }
             Self::Cluster => {
-                "look at the machine; its jobs go on under their guards for their grace, then elsewhere; one that is gone for good: `starling member remove NAME`"
+                "Check that machine. Its jobs may keep running for their grace period and then restart elsewhere. If it is gone for good, run `starling member remove NAME`."
+            }
+            Self::RecordsStranded => {
+                "Restart the missing peers; `starling doctor` names them. If they are gone for good, `starling recover` shows how to rebuild the records."
             }
             Self::Contact => {
-                "too few homes of its contact answer: `starling clusters`, `starling links` there; its attempts stop when their grace is over"
+                "Too few replicas of the cluster's lease respond, so its jobs stop when their grace period ends. Run `starling clusters` and `starling links` on that peer."
             }
             Self::Invariant => {
-                "`starling events --past --kind invariant`; keep the state folder and report it"
+                "This is a bug in Starling. Keep the state folder, and report it with the output of `starling events --past --kind invariant`."
             }
-            Self::Disk => "free space on the disk of the state folder; it takes jobs again by itself",
+            Self::Disk => {
+                "Free space on the disk that holds the state folder. The peer then recovers by itself."
+            }
             Self::AttemptsLost => {
-                "`starling events --past --kind job.lost --since 1h` names them and their clusters"
+                "`starling events --past --kind job.lost --since 1h` lists the lost attempts and their clusters."
             }
-            Self::Link => "check UDP in both directions and the path's load: `starling links`",
-            Self::LinkBusy => "lower `timing.probe_share`, or limit what moves",
-            Self::DiskSlow => "give the state folder a faster disk, or one of its own",
-            Self::Commits => "homes are away or slow: `starling clusters`, `starling doctor`",
-            Self::Certificate => "a member that holds the CA key must be reachable from it",
-            Self::Quota => "`starling tenant show NAME`; raise the limit, or let the work wait",
-            Self::ScheduleSlow => "`starling why ID` of a job that waits; `starling view`, `starling links`",
+            Self::BackendClosed => {
+                "Check the cluster's own scheduler (Slurm or Kubernetes) and its nodes. `starling clusters NAME` shows the last error."
+            }
+            Self::StartFailing => {
+                "`starling job ID` shows the error of each attempt. Fix the cause, or end the job with `starling cancel ID`."
+            }
+            Self::Link => {
+                "Check that UDP passes in both directions and that the path is not overloaded. `starling links` shows the measurements."
+            }
+            Self::LinkBusy => "Lower `timing.probe_share`, or transfer less data.",
+            Self::DiskSlow => "Move the state folder to a faster or dedicated disk.",
+            Self::Commits => "Some replicas are down or slow. Run `starling clusters` and `starling doctor`.",
+            Self::Certificate => "Make sure that this peer can reach a member that holds the mesh's CA key.",
+            Self::Quota => {
+                "`starling tenant show NAME` shows the usage. Raise the quota, or let the jobs wait."
+            }
+            Self::ScheduleSlow => {
+                "Run `starling why ID` for a waiting job. `starling view` shows the free capacity."
+            }
             Self::StartSlow => {
-                "images and data are the usual reasons: `starling events --past --job ID` of a slow one"
+                "Image pulls and data transfers are the usual causes. Run `starling events --past --job ID` for a slow job."
             }
-            Self::EventLog => "its disk is too slow or full",
-            Self::GpusIdle => "`starling why ID` of a claim that waits there says what it lacks",
+            Self::EventLog => "Check whether the disk that holds the state folder is full or too slow.",
+            Self::GpusIdle => "Run `starling why ID` for a job that waits there to see what it lacks.",
             Self::Other => "",
         }
     }

@@ -439,6 +439,18 @@ pub struct View {
     pub isolated: bool,
 }
 
+impl View {
+    /// Whether the replica's peer is a member, looks alive and still has the disk that holds the replica.
+    pub fn is_live(&self, home: &starling_base::Home) -> bool {
+        self.members.get(&home.peer).is_some_and(|m| m.store == home.store && m.liveness == Liveness::Alive)
+    }
+
+    /// Whether a majority of these replicas is live. Without one, a record can be neither read nor changed.
+    pub fn has_majority(&self, homes: &[starling_base::Home]) -> bool {
+        2 * homes.iter().filter(|home| self.is_live(home)).count() > homes.len()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

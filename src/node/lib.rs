@@ -40,6 +40,7 @@ use starling_runtime::handle::PeerHandle;
 use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts};
 use starling_runtime::reactor::Reactor;
 use starling_runtime::tokens::{IssuerParts, TokenBook, TokenIssuer};
+use starling_server::decisions::DecisionFile;
 use starling_server::serve::{self, ApiListeners};
 use starling_store::StoreError;
 use starling_transport::{Identity, Net, NetError};
@@ -68,6 +69,9 @@ pub enum UpError {
         "cannot serve the API at {0}: {1}; set [api] listen to another address, or to \"off\" for the socket alone"
     )]
     Api(String, std::io::Error),
+    /// The file that holds an operator's decision cannot be read.
+    #[error("cannot read {0}; repair the file, or delete it to discard the decision that it holds")]
+    Decision(io::Error),
     /// The thread of commits.
     #[error("cannot start threads: {0}")]
     Threads(io::Error),
@@ -122,6 +126,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let opened = open::open(&settings).await?;
     let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
     whereabouts::keep(&settings, has_attempts).map_err(OpenError::Whereabouts)?;
+    let drain_file = DecisionFile::<node::Drain>::new(&settings.state, "drain");
+    let drain = drain_file.load().map_err(UpError::Decision)?;
     let (tracker, cancel) = (TaskTracker::new(), CancellationToken::new());
     let (store, identity, members) = (opened.store.clone(), opened.identity.clone(), opened.members.clone());
     let name = identity.name().clone();
@@ -206,7 +212,13 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         pace: Pace::default(),
         seed,
     };
-    let core = Peer::recover(core_config, &opened.image, now())?;
+    let mut core = Peer::recover(core_config, &opened.image, now())?;
+    if drain.draining {
+        // This is the core's first input, so it offers no capacity before it.
+        let outputs = core.0.step(now(), Input::Drain(true));
+        core.1.extend(outputs);
+        tracing::warn!("{name} is still drained and takes no jobs; run `starling undrain` to end that");
+    }
     let pinned = core.0.pinned_trees();
     let (backend_work, work) = mpsc::channel(4_096);
     let outlet =
@@ -285,8 +297,13 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         api,
         started_at: clock::wall(),
         settings: settings.compared(),
+        drain_file,
+        drain,
     }));
-    let people = (settings.alerts.clone(), settings.state.clone());
+    let mut alerts = settings.alerts.clone();
+    // A lease that is renewed seldom is not overdue between two renewals.
+    alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));
+    let people = (alerts, settings.state.clone());
     let mut seeing = Seeing::new(node.clone(), log, people, tracker.clone());
     if !settings.unwatched {
         seeing.begin(&cancel);

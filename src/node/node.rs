@@ -28,6 +28,7 @@ use starling_runtime::handle::{
 use starling_runtime::members::Members;
 use starling_runtime::mesh::Mesh;
 use starling_runtime::tokens::TokenIssuer;
+use starling_server::decisions::DecisionFile;
 use starling_store::Store;
 use starling_transport::{Identity, Net, NetError, REFUSES};
 use tokio::sync::broadcast;
@@ -58,19 +59,29 @@ pub(super) struct NodeParts {
     pub api: Option<SocketAddr>,
     pub started_at: WallTime,
     pub settings: PeerSettings,
+    pub drain_file: DecisionFile<Drain>,
+    /// What that file held at the start.
+    pub drain: Drain,
+}
+
+/// The operator's last `drain` or `undrain`. The drain of a shutdown is not recorded.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Drain {
+    pub draining: bool,
 }
 
 /// A running peer.
 pub struct Node {
     parts: NodeParts,
-    draining: std::sync::atomic::AtomicBool,
+    draining: Arc<std::sync::atomic::AtomicBool>,
     /// Events and audit entries are written down.
     seen: std::sync::atomic::AtomicBool,
 }
 
 impl Node {
     pub(super) fn new(parts: NodeParts) -> Self {
-        Self { parts, draining: Default::default(), seen: Default::default() }
+        let draining = Arc::new(parts.drain.draining.into());
+        Self { parts, draining, seen: Default::default() }
     }
 
     /// The core's inputs.
@@ -197,8 +208,17 @@ impl PeerHandle for Node {
     }
 
     async fn drain(&self, draining: bool) -> Result<(), CallError> {
-        self.draining.store(draining, std::sync::atomic::Ordering::Relaxed);
-        if self.parts.core.input(Input::Drain(draining)).await { Ok(()) } else { Err(CallError::Stopping) }
+        let (flag, core) = (self.draining.clone(), self.parts.core.clone());
+        let apply = async move {
+            flag.store(draining, std::sync::atomic::Ordering::Relaxed);
+            // A core that has stopped reads the decision at its next start.
+            core.input(Input::Drain(draining)).await;
+        };
+        self.parts.drain_file.commit(|| Drain { draining }, apply).await.map_err(|error| {
+            CallError::Invalid(format!(
+                "the decision was not applied, because it could not be saved to {error}"
+            ))
+        })
     }
 
     fn spec_defaults(&self) -> SpecDefaults {

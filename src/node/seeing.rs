@@ -34,7 +34,9 @@ impl Seeing {
     ) -> Self {
         let stop = CancellationToken::new();
         stop.cancel();
-        Self { node, log, watched: Watched::default(), alerts, state, tracker, stop }
+        let watched = Watched::default();
+        watched.desk.keep_in(&state);
+        Self { node, log, watched, alerts, state, tracker, stop }
     }
 
     /// Begins all of it, until `peer` is cancelled or `end` is called.

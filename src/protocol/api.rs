@@ -17,11 +17,12 @@ use starling_model::trace::SpanNote;
 pub use starling_scheduler::books::{Held, NodeShare};
 
 pub use super::client_api::{
-    AttemptView, Candidate, ClaimView, ClientError, ClientRequest, ClientResponse, InspectReport, JobFilter,
-    Look, WhyReport,
+    AttemptView, Candidate, ClaimView, ClientError, ClientRequest, ClientResponse, InspectReport, Look,
+    WhyReport,
 };
 use super::data::{DataCommand, DataEvent};
 pub use super::durations::{BOUNDS_MS, Durations};
+pub use super::job_filter::{JobFilter, ListedJob};
 use super::message::Message;
 
 /// What a core is told once, at its start.

@@ -1,6 +1,6 @@
 //! The requests that a user can make of the core, and its responses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,11 +13,14 @@ use starling_model::{JobRecord, JobState};
 pub use starling_scheduler::placement::Candidate;
 use starling_scheduler::placement::groups::GroupPlan;
 
+use super::diagnosis::Diagnosis;
 use super::durations::Durations;
+use super::job_filter::JobFilter;
 use super::tenants::TenantReport;
 
 /// What a user may ask of the core. Everything else (logs, metrics) is the surface's.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "boxing the filter would change a released type")]
 pub enum ClientRequest {
     /// Take this job. The answer comes when a majority of its homes holds it on disk.
     Submit {
@@ -121,6 +124,8 @@ pub enum ClientRequest {
         /// Which cluster.
         cluster: PeerName,
     },
+    /// What is wrong with the records that this peer holds, and with its backend.
+    Diagnose,
     /// Attempts at this cluster, claims in its queue in order, contacts, register counters.
     Inspect(Look),
     /// Fail a job whose code is not durable yet. It is refused if the code has become durable meanwhile.
@@ -137,32 +142,6 @@ pub struct Look {
     pub claims: usize,
     /// Also why each waits.
     pub reasons: bool,
-}
-
-/// Which jobs to list.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct JobFilter {
-    /// Only ids that start with this text.
-    pub prefix: Option<String>,
-    /// Only jobs of this array; none leaves jobs of arrays out, unless they are looked for by their ids.
-    pub array: Option<JobId>,
-    /// Reservations; otherwise they are left out.
-    #[serde(default)]
-    pub reservations: bool,
-    /// Only of this tenant.
-    pub tenant: Option<String>,
-    /// Only in these states; empty means all.
-    pub states: BTreeSet<JobState>,
-    /// Only those submitted at or after this,
-    pub since: Option<WallTime>,
-    /// and before this.
-    pub until: Option<WallTime>,
-    /// Only those that the loss of this cluster touches: bound there, or lost with it at or after that time.
-    pub touched: Option<(PeerName, WallTime)>,
-    /// The next page: only those that come after this one in the list.
-    pub before: Option<(WallTime, JobId)>,
-    /// At most this many, newest first; of one moment, the higher id first.
-    pub limit: usize,
 }
 
 /// The answer to a user.
@@ -194,6 +173,8 @@ pub enum ClientResponse {
     Tenants(Vec<TenantReport>),
     /// One row per cluster.
     Why(Box<WhyReport>),
+    /// What is wrong at this peer.
+    Diagnosis(Box<Diagnosis>),
     /// This peer's insides.
     Inspect(Box<InspectReport>),
     /// It could not be done.

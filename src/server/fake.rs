@@ -15,6 +15,7 @@ use starling_model::report::{
 };
 use starling_model::{JobRecord, JobSpec, Placement, QueueReport};
 use starling_protocol::api::*;
+use starling_protocol::diagnosis::Diagnosis;
 use starling_runtime::*;
 use starling_scheduler::placement::{Estimate, Reason};
 use tokio::sync::broadcast;
@@ -31,6 +32,8 @@ pub struct State {
     pub attempts: Vec<AttemptView>,
     pub fails: Option<ClientError>,
     pub draining: bool,
+    pub backend_closed: Option<String>,
+    pub quotas: Vec<starling_protocol::tenants::Card>,
     pub removed: BTreeSet<PeerName>,
     pub queue: Vec<ClaimView>,
     /// How far it was told to look into it.
@@ -253,13 +256,9 @@ impl Fake {
 
     fn local(&self, filter: &JobFilter) -> ClientResponse {
         let state = self.state.lock().expect("state");
-        let keep = |r: &&JobRecord| {
-            filter.prefix.as_ref().is_none_or(|p| r.id().to_string().starts_with(p.as_str()))
-                && filter.tenant.as_ref().is_none_or(|t| r.spec.tenant == *t)
-                && (filter.states.is_empty() || filter.states.contains(&r.state))
-                && filter.before.is_none_or(|before| (r.submitted_at, r.id()) < before)
-        };
-        let mut jobs: Vec<JobRecord> = state.records.values().filter(keep).cloned().collect();
+        let matching =
+            state.records.iter().filter(|(id, record)| filter.matches(&ListedJob::of(**id, record)));
+        let mut jobs: Vec<JobRecord> = matching.map(|(_, record)| record.clone()).collect();
         jobs.sort_by_key(|r| std::cmp::Reverse(r.submitted_at));
         jobs.truncate(filter.limit);
         ClientResponse::Jobs(jobs)
@@ -380,6 +379,13 @@ impl PeerHandle for Fake {
                 ClientResponse::Error(ClientError::NoSuchTenant(tenant))
             }
             ClientRequest::Tenants => ClientResponse::Tenants(Vec::new()),
+            ClientRequest::Diagnose => {
+                let view = self.view();
+                let state = self.state.lock().expect("state");
+                let mut found = Diagnosis::of(&self.me, &view, state.records.values(), state.quotas.iter());
+                found.backend_closed.clone_from(&state.backend_closed);
+                ClientResponse::Diagnosis(Box::new(found))
+            }
             ClientRequest::Inspect(look) => {
                 let mut state = self.state.lock().expect("state");
                 state.looks.push(look);

@@ -6,6 +6,7 @@
 mod draw;
 mod state;
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use serde_json::json;
-use starling_client::client::{Client, ClientFailure};
+use starling_client::client::{Client, ClientFailure, escape};
 use starling_client::documents::*;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -40,7 +41,7 @@ const ROWS_MAX: usize = 5_000;
 /// `starling top`
 pub async fn top(asking: &Asking, args: TopArgs) -> CommandResult {
     let peer: PeerDocument = asking.client.get("/v1/peer").await?;
-    let first = look(&asking.client).await?;
+    let first = look(&asking.client, "").await?;
     let mut seen = Seen::new(peer.name.to_string());
     seen.take(Ok(first), wall_now().0);
     if asking.json {
@@ -106,8 +107,9 @@ async fn live(asking: &Asking, args: TopArgs, mut seen: Seen, mut screen: Screen
                 under_way = true;
                 asked_at = Instant::now();
                 let (client, answers) = (asking.client.clone(), answers.clone());
+                let filter = if screen.view == state::View::Jobs { screen.filter.clone() } else { String::new() };
                 tokio::spawn(async move {
-                    let found = look(&client).await.map_err(|e| e.to_string());
+                    let found = look(&client, &filter).await.map_err(|e| e.to_string());
                     // Nobody waits for it when the command has ended.
                     let _ = answers.send(found).await;
                 });
@@ -124,12 +126,31 @@ async fn live(asking: &Asking, args: TopArgs, mut seen: Seen, mut screen: Screen
     ended.map(|()| Reply::new(&serde_json::Value::Null, String::new()))
 }
 
-/// All three lists at once.
-async fn look(client: &Client) -> Result<Look, ClientFailure> {
-    let path = format!("/v1/jobs?limit={JOBS_MAX}");
+/// All three lists at once. `filter` is the text that the user searches the jobs for.
+async fn look(client: &Client, filter: &str) -> Result<Look, ClientFailure> {
     let (clusters, jobs, links) =
-        tokio::join!(client.get("/v1/clusters"), client.get(&path), client.get("/v1/links"));
+        tokio::join!(client.get("/v1/clusters"), jobs(client, filter), client.get("/v1/links"));
     Ok(Look { clusters: clusters?, jobs: jobs?, links: links? })
+}
+
+/// The newest jobs. If there are more, those that run, wait or match the filter are added, however old they are.
+async fn jobs(client: &Client, filter: &str) -> Result<JobList, ClientFailure> {
+    let path = format!("/v1/jobs?limit={JOBS_MAX}");
+    let mut list: JobList = client.get(&path).await?;
+    if !list.truncated {
+        return Ok(list);
+    }
+    let search = (!filter.is_empty()).then(|| format!("q={}", escape(filter)));
+    let mut known: BTreeSet<_> = list.jobs.iter().map(|job| job.id).collect();
+    for query in ["state=placed,running", "state=pending"].into_iter().chain(search.as_deref()) {
+        match client.get::<JobList>(&format!("{path}&{query}")).await {
+            Ok(more) => list.jobs.extend(more.jobs.into_iter().filter(|job| known.insert(job.id))),
+            // An older peer cannot search.
+            Err(ClientFailure::Api(400, _)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(list)
 }
 
 /// Says when the peer tells of an event; asks again when the stream breaks.

@@ -342,7 +342,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
             number(j.gpus),
             number(j.epoch),
             number(brief(age)).tone(Tone::Weak),
-            cell(plain(&j.reason)),
+            cell(plain(&j.summary())),
         ];
         let first = match j.state.as_str() {
             "running" => 0.0,

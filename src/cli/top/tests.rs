@@ -195,7 +195,7 @@ async fn eighty_by_twenty_four_shows_what_a_live_peer_says() {
     let peer = crate::tests::peer(fake.clone());
     let client = peer.client();
     let (mut seen, mut screen) = (Seen::new("alpha".into()), Screen::new(View::Clusters));
-    seen.take(Ok(look(&client).await.expect("an answer")), wall_now().0);
+    seen.take(Ok(look(&client, "").await.expect("an answer")), wall_now().0);
     let text = text_of(&seen, &mut screen, (80, 24), wall_now().0, false).expect("drawn");
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 24);
@@ -222,9 +222,37 @@ async fn eighty_by_twenty_four_shows_what_a_live_peer_says() {
     let row = text.lines().nth(3).expect("a row").to_owned();
     assert!(row.starts_with(&job.short()) && row.contains("training") && row.contains("pending"), "{text}");
     fake.place(job, "beta");
-    seen.take(Ok(look(&client).await.expect("an answer")), wall_now().0);
+    seen.take(Ok(look(&client, "").await.expect("an answer")), wall_now().0);
     let text = text_of(&seen, &mut screen, (80, 24), wall_now().0, false).expect("drawn");
     let row = text.lines().nth(3).expect("a row").to_owned();
     assert!(row.contains("running") && row.contains("beta"), "{text}");
+    peer.end().await;
+}
+
+#[tokio::test]
+async fn old_jobs_are_found_behind_more_than_a_page_of_newer_ones() {
+    let fake = Fake::new("alpha");
+    let running = fake.put(Fake::spec("run: x"));
+    fake.place(running, "beta");
+    let needle = fake.put(Fake::spec("{run: x, name: needle}"));
+    let waiting = Fake::spec("run: x");
+    for _ in 0..2_100 {
+        fake.put(waiting.clone());
+    }
+    let peer = crate::tests::peer(fake);
+    for (filter, found) in [("", [true, false]), ("need", [true, true])] {
+        let jobs = look(&peer.client(), filter).await.expect("an answer").jobs.jobs;
+        assert_eq!([running, needle].map(|id| jobs.iter().any(|job| job.id == id)), found);
+    }
+    // Slurm's commands share the fixture.
+    for (line, job) in [
+        ("squeue -t R", running),
+        ("squeue -p beta", running),
+        ("squeue -n needle", needle),
+        ("sacct", running),
+    ] {
+        let words: Vec<&str> = ["slurm"].into_iter().chain(line.split(' ')).collect();
+        assert!(peer.does(&words).await.expect("a list").text.contains(&job.short()), "{line}");
+    }
     peer.end().await;
 }

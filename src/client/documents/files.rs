@@ -241,6 +241,15 @@ impl super::JobDocument {
 
     /// Its reason, preceded by the state of its outputs if they are being copied or are lost.
     pub fn summary(&self) -> String {
+        if self.no_majority && !self.done {
+            return format!("no majority of replicas; last known: {}", self.reason);
+        }
+        // Placing a job again replaces its reason, which would hide the error of the attempt before.
+        if let (starling_model::JobState::Placed, [.., earlier, _]) = (self.state, self.attempts.as_slice())
+            && let Some(starling_model::Outcome::NotStarted(why)) = &earlier.outcome
+        {
+            return format!("failed to start at {}: {why}; now {}", earlier.cluster, self.reason);
+        }
         match self.outputs_state() {
             OutputsState::Copying => format!("copying outputs; {}", self.reason),
             OutputsState::Lost => format!("outputs lost; {}", self.reason),

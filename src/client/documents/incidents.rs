@@ -30,10 +30,10 @@ impl Doing {
     pub fn words(self) -> &'static str {
         match self {
             Self::Held => "held",
-            Self::WaitsGrace => "waits for its grace",
-            Self::TakenOver => "taken over",
-            Self::Starting => "starts again",
-            Self::RunsAgain => "runs again",
+            Self::WaitsGrace => "in grace period",
+            Self::TakenOver => "requeued",
+            Self::Starting => "restarting",
+            Self::RunsAgain => "running again",
             Self::Ended => "ended",
         }
     }

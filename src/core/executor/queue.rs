@@ -407,7 +407,8 @@ impl Peer {
     /// Says what is free when it changed: to gossip always, by flash when the GPUs did and not too often.
     pub(crate) fn flush_report(&mut self) {
         // A scheduler that has not answered yet has told of no nodes: that it does not is said all the same.
-        let silent = self.exec.closed_below.is_none() && self.exec.reported.is_none();
+        // So is the drain of a witness, whose urgent broadcast reaches nobody right after a restart.
+        let silent = self.exec.closed_below.is_none() && self.exec.reported.is_none() && !self.draining;
         if !self.exec.report_dirty || (self.cfg.nodes.is_empty() && silent) {
             return;
         }

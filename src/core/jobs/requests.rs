@@ -11,8 +11,9 @@ use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent
 use starling_model::report::Liveness;
 use starling_model::spec::JobSpec;
 use starling_model::trace::{self, SpanNote, TraceParent};
-use starling_model::{JobRecord, JobState};
+use starling_model::{JobRecord, JobState, Outcome};
 use starling_protocol::api::{Candidate, ClientError, ClientRequest, ClientResponse, Output, WhyReport};
+use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Message, Origin, RecordKey};
 use starling_scheduler::placement;
 use starling_scheduler::placement::groups::GroupPlan;
@@ -91,6 +92,13 @@ impl Peer {
                 self.reply(token, ClientResponse::Tenants(tenants));
             }
             ClientRequest::TenantReclaim { tenant, cluster } => self.tenant_reclaim(token, tenant, &cluster),
+            ClientRequest::Diagnose => {
+                let tenants = self.tenants_known();
+                let quotas = tenants.iter().map(|tenant| &tenant.card);
+                let mut found = Diagnosis::of(&self.cfg.name, &self.view, self.acceptor.jobs(), quotas);
+                found.backend_closed = self.exec.closed_below.clone().filter(|_| !self.draining);
+                self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
+            }
             ClientRequest::Inspect(look) => {
                 let inspect = self.inspect(look);
                 self.reply(token, ClientResponse::Inspect(Box::new(inspect)));
@@ -435,6 +443,9 @@ impl Peer {
         let response = match (request, refused) {
             (ClientRequest::Cancel { .. }, None) => {
                 self.tell_about("job.cancel", &record);
+                if record.array.is_some() {
+                    return self.with(|parts, cx| parts.array_cancels.begin(cx, token, record));
+                }
                 ClientResponse::Cancelled { state: record.state }
             }
             (ClientRequest::Cancel { .. }, Some(Refused::Final(state))) => {
@@ -504,7 +515,17 @@ impl Peer {
         let summary = match (&record.placement, record.state) {
             (_, state) if state.is_final() => format!("{}: {}", state.as_str(), record.reason),
             (Some(placement), JobState::Placed) => {
-                format!("placed at {}, which has not started it yet", placement.cluster)
+                let earlier = record.attempts.iter().rev().nth(1).and_then(|a| match &a.outcome {
+                    Some(Outcome::NotStarted(why)) => {
+                        Some(format!("; it failed to start at {}: {why}", a.cluster))
+                    }
+                    _ => None,
+                });
+                format!(
+                    "placed at {}, which has not started it yet{}",
+                    placement.cluster,
+                    earlier.unwrap_or_default()
+                )
             }
             (None, JobState::Running | JobState::Placed) => record.reason.clone(),
             (None, _) if record.group_of.is_some() => record.reason.clone(),

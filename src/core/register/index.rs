@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{JobId, KeyId, WallTime};
 use starling_model::JobRecord;
-use starling_protocol::api::JobFilter;
+use starling_protocol::api::{JobFilter, ListedJob};
 use starling_protocol::message::RecordKey;
 use starling_protocol::value::Value;
 
@@ -85,11 +85,8 @@ impl Acceptor {
 
     /// The newest jobs that the filter lets through, as this disk accepted them last.
     pub fn scan(&self, filter: &JobFilter) -> Vec<&JobRecord> {
-        let keep = |r: &&JobRecord| {
+        let keep = |(id, r): &(JobId, &JobRecord)| {
             filter.reservations == r.is_reservation()
-                && (filter.states.is_empty() || filter.states.contains(&r.state))
-                && filter.tenant.as_ref().is_none_or(|t| r.spec.tenant == *t)
-                && filter.since.is_none_or(|since| r.submitted_at >= since)
                 && match filter.array {
                     Some(array) => {
                         r.array_of.is_some_and(|of| of.parent == array)
@@ -102,22 +99,24 @@ impl Acceptor {
                     }
                 }
                 && filter.touched.as_ref().is_none_or(|(cluster, since)| r.touched_by(cluster, *since))
+                && filter.matches(&ListedJob::of(*id, r))
         };
         if let Some(prefix) = &filter.prefix {
             // An id's text sorts as its bytes do.
             let named = self.jobs_from(JobId::first_of(prefix));
             let named = named.take_while(|(id, _)| id.to_string().starts_with(prefix.as_str()));
-            let mut jobs: Vec<&JobRecord> = named.map(|(_, r)| r).filter(keep).take(filter.limit).collect();
-            jobs.sort_by_key(|r| std::cmp::Reverse((r.submitted_at, r.id())));
-            return jobs;
+            let mut jobs: Vec<(JobId, &JobRecord)> = named.filter(keep).collect();
+            jobs.sort_by_key(|(id, r)| std::cmp::Reverse((r.submitted_at, *id)));
+            return jobs.into_iter().take(filter.limit).map(|(_, r)| r).collect();
         }
         let until = filter.until.map(|until| (until, JobId([0; 20])));
         let before = [until, filter.before].into_iter().flatten().min();
         let newest = self.by_time().newest(filter.tenant.as_ref(), before);
         newest
             .take_while(|(at, _)| filter.since.is_none_or(|since| *at >= since))
-            .filter_map(|(_, id)| self.job(&id))
+            .filter_map(|(_, id)| Some((id, self.job(&id)?)))
             .filter(keep)
+            .map(|(_, record)| record)
             .take(filter.limit)
             .collect()
     }
@@ -202,6 +201,12 @@ mod tests {
             let filter = JobFilter { prefix: Some(prefix), limit: 1_000, ..JobFilter::default() };
             assert_eq!(acceptor.scan(&filter).len(), wanted);
         }
+        // A prefix is paged by time like any other filter.
+        let prefix = id.to_string()[..1].to_owned();
+        expected.retain(|(_, id)| id.to_string().starts_with(&prefix));
+        let page =
+            JobFilter { prefix: Some(prefix), before: Some(expected[0]), limit: 2, ..JobFilter::default() };
+        assert_eq!(places(&acceptor.scan(&page)), expected[1..3]);
         acceptor.forget(&all[5].id());
         assert_eq!(acceptor.scan(&JobFilter { limit: 1_000, ..JobFilter::default() }).len(), 299);
     }

@@ -19,6 +19,7 @@ use starling_protocol::{Input, Message};
 use crate::Peer;
 use crate::testing::{config, name, spec};
 
+mod arrays;
 mod files;
 mod grants;
 mod groups;

@@ -32,15 +32,16 @@ fn resolve(api: &Api, text: &str) -> ApiResult<IncidentId> {
     if text.len() < PREFIX_MIN || !text.bytes().all(|b| b.is_ascii_lowercase() || (b'2'..=b'7').contains(&b))
     {
         return Err(ApiError::BadRequest(format!(
-            "id: not an incident's id or its first {PREFIX_MIN} or more characters"
+            "id: expected an incident's id, or at least its first {PREFIX_MIN} characters"
         )));
     }
     match api.desk.named(&text).as_slice() {
         [one] => Ok(*one),
-        [] => Err(ApiError::NoIncident(format!("{text} at this peer since its start"))),
-        many => {
-            Err(ApiError::BadRequest(format!("id: {text} begins {} incidents: give more of it", many.len())))
-        }
+        [] => Err(ApiError::NoIncident(format!("{text} has been seen by this peer since it started"))),
+        many => Err(ApiError::BadRequest(format!(
+            "id: {text} matches {} incidents; give more characters",
+            many.len()
+        ))),
     }
 }
 
@@ -48,7 +49,9 @@ fn resolve(api: &Api, text: &str) -> ApiResult<IncidentId> {
 pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<IncidentDocument>> {
     let id = resolve(&api, &id.0)?;
     let found = incidents::one(&api, id, wall_now()).await;
-    found.map(Json).ok_or_else(|| ApiError::NoIncident(format!("{id} at this peer since its start")))
+    found
+        .map(Json)
+        .ok_or_else(|| ApiError::NoIncident(format!("{id} has been seen by this peer since it started")))
 }
 
 /// `GET /v1/silences`
@@ -77,6 +80,11 @@ pub async fn silence(
     let until = WallTime(now.0 + span.as_millis());
     let silence = Silence { what: what.clone(), until, made: now, by: words(&by, 100) };
     api.desk.silence(&silence, now).map_err(|e| ApiError::Conflict(e.to_string()))?;
+    api.desk.save().await.map_err(|error| {
+        ApiError::Conflict(format!(
+            "the silence is in effect, but a restart may undo it because it could not be saved to {error}"
+        ))
+    })?;
     Ok(Json(SilencedDocument { what, until_ms: until.0 }))
 }
 
@@ -93,22 +101,24 @@ fn what(api: &Api, text: &str) -> ApiResult<String> {
         (Some(_), Some(subject)) => {
             let plain =
                 (1..=130).contains(&subject.chars().count()) && !subject.chars().any(char::is_control);
-            let wrong =
-                || ApiError::BadRequest("what: no subject of 1 to 130 characters after the ':'".into());
+            let wrong = || {
+                ApiError::BadRequest("what: expected a subject of 1 to 130 characters after the ':'".into())
+            };
             plain.then(|| text.to_owned()).ok_or_else(wrong)
         }
         (None, None) => resolve(api, text).map(|id| id.to_string()).map_err(|e| match e {
             ApiError::BadRequest(why) => {
-                ApiError::BadRequest(format!("what: {why}; nor a kind: {}", kinds()))
+                ApiError::BadRequest(format!("what: {why}, or one of these kinds: {}", kinds()))
             }
             ApiError::NoIncident(why) => {
-                ApiError::NoIncident(format!("{why}; nor is that a kind: {}", kinds()))
+                ApiError::NoIncident(format!("{why}, and it is not one of these kinds: {}", kinds()))
             }
             other => other,
         }),
-        (None, Some(_)) => {
-            Err(ApiError::BadRequest(format!("what: no kind before the ':'; there are {}", kinds())))
-        }
+        (None, Some(_)) => Err(ApiError::BadRequest(format!(
+            "what: expected one of these kinds before the ':': {}",
+            kinds()
+        ))),
     }
 }
 

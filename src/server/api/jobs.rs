@@ -149,6 +149,9 @@ fn hints(job: JobId) -> Vec<String> {
 pub struct ListQuery {
     tenant: Option<String>,
     state: Option<String>,
+    name: Option<String>,
+    cluster: Option<String>,
+    q: Option<String>,
     prefix: Option<String>,
     since: Option<String>,
     until: Option<String>,
@@ -165,9 +168,16 @@ impl ListQuery {
         if limit == 0 || limit > resolve::LIST_MAX {
             return Err(ApiError::BadRequest(format!("limit: not 1 to {}", resolve::LIST_MAX)));
         }
-        for (field, text) in [("tenant", &self.tenant), ("prefix", &self.prefix)] {
-            if text.as_ref().is_some_and(|t| t.len() > 128) {
-                return Err(ApiError::BadRequest(format!("{field}: more than 128 bytes")));
+        let texts = [
+            ("tenant", &self.tenant, 128),
+            ("prefix", &self.prefix, 128),
+            ("cluster", &self.cluster, 128),
+            ("q", &self.q, 128),
+            ("name", &self.name, 512),
+        ];
+        for (field, text, most) in texts {
+            if text.as_ref().is_some_and(|t| t.len() > most) {
+                return Err(ApiError::BadRequest(format!("{field}: more than {most} bytes")));
             }
         }
         let states = self.state.as_deref().map(resolve::states).transpose()?.unwrap_or_else(BTreeSet::new);
@@ -184,6 +194,9 @@ impl ListQuery {
             prefix: self.prefix.map(|p| p.to_ascii_lowercase()),
             tenant: self.tenant,
             states,
+            names: self.name.iter().flat_map(|names| names.split(',')).map(str::to_owned).collect(),
+            cluster: self.cluster,
+            text: self.q,
             touched: None,
             limit,
         })
@@ -202,9 +215,17 @@ pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<J
 /// `GET /v1/jobs/{id}`
 pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobDocument>> {
     let job = resolve::resolve(&api, &id.0).await?;
-    let record = resolve::get(&api, job).await?;
+    let record = read_record(&api, job).await?;
     let staging = staging(&api, &record).await;
-    Ok(Json(JobDocument { staging, ..api.job_document(&record, true) }))
+    // A majority has just answered, whatever the view says.
+    Ok(Json(JobDocument { staging, no_majority: false, ..api.job_document(&record, true) }))
+}
+
+async fn read_record(api: &Api, job: JobId) -> ApiResult<JobRecord> {
+    match resolve::get(api, job).await {
+        Err(error) => Err(super::listing::explain_timeout(api, error).await),
+        record => record,
+    }
 }
 
 /// How far what its attempt needs has come, as its cluster says; none where it runs or does not answer in time.
@@ -225,7 +246,7 @@ pub async fn record(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobRe
 /// `GET /v1/jobs/{id}/why`
 pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
     let job = resolve::resolve(&api, &id.0).await?;
-    let record = resolve::get(&api, job).await?;
+    let record = read_record(&api, job).await?;
     let me = api.handle.about().name;
     if let Some(owner) = acting_owner(&record, &api.handle.view()).filter(|owner| *owner != me) {
         let uri = format!("/v1/local/jobs/{job}/why");

@@ -7,6 +7,7 @@ use starling_base::{PeerName, Span};
 use starling_client::documents::{InspectDocument, JobList, WhyDocument};
 pub use starling_client::limits::CLAIMS_MAX;
 use starling_protocol::api::{InspectReport, JobFilter, Look};
+use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::CallError;
 
@@ -35,6 +36,14 @@ pub async fn jobs(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<J
 pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
     let job = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
     why_here(&api, job).await.map(Json)
+}
+
+/// What the core finds wrong with its records and its backend.
+pub async fn diagnosis(api: &Api) -> ApiResult<Diagnosis> {
+    match api.call(ClientRequest::Diagnose).await? {
+        ClientResponse::Diagnosis(found) => Ok(*found),
+        _ => Err(ApiError::Internal("diagnose")),
+    }
 }
 
 /// The core's own report.

@@ -13,6 +13,7 @@ mod incidents;
 pub(crate) mod input;
 pub(crate) mod jobs;
 mod limits;
+mod listing;
 pub(crate) mod local;
 mod logs;
 pub(crate) mod mesh;

@@ -1,28 +1,21 @@
 //! Answers queries that need the whole mesh by scatter-gather: it asks every member that may be up, with a timeout.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use futures::StreamExt;
 use starling_base::{JobId, PeerName, WallTime};
 pub use starling_client::client::escape;
-use starling_client::documents::{ErrorDocument, JobDocument, JobList};
-use starling_model::report::Liveness;
+use starling_client::documents::ErrorDocument;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::{ProxyRequest, ProxyResponse};
 
+pub use super::listing::list;
 use super::{Api, ApiError, ApiResult};
 
 /// Most jobs that one list holds.
 pub const LIST_MAX: usize = 10_000;
 /// Shortest prefix of an id.
 const PREFIX_MIN: usize = 4;
-/// Peers asked at once.
-const ASKED_AT_ONCE: usize = 16;
-/// A peer that has not answered by then is named in `unanswered`.
-const PEER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// Bytes of one peer's answer.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
@@ -69,71 +62,6 @@ async fn read_answer(answer: ProxyResponse) -> ApiResult<Vec<u8>> {
     }
 }
 
-/// Jobs of the whole mesh: the newest version of each that anybody gave.
-pub async fn list(api: &Api, filter: &JobFilter) -> ApiResult<JobList> {
-    // A home that lags behind would pass a job off under an old state: so states are sorted out here,
-    // after the newest version is known, and every home is asked for all of them.
-    let limit = if filter.states.is_empty() { filter.limit } else { LIST_MAX };
-    let wide = JobFilter { states: Default::default(), limit: limit.min(LIST_MAX), ..filter.clone() };
-    let view = api.handle.view();
-    let me = api.handle.about().name;
-    let mut unanswered = Vec::new();
-    let mut asked = Vec::new();
-    for member in api.handle.members().into_iter().filter(|m| !m.removed && m.name != me) {
-        match view.members.get(&member.name).map(|m| m.liveness) {
-            Some(Liveness::Alive | Liveness::Suspect) => asked.push(member.name),
-            Some(Liveness::Lost) | None => unanswered.push(member.name),
-        }
-    }
-    let own = local_jobs(api, wide.clone()).await?;
-    let mut truncated = own.len() >= wide.limit;
-    // Of who holds more than it could say, nothing is known below the last that it said.
-    let mut floor = own.last().filter(|_| truncated).map(|r| (r.submitted_at.0, r.id()));
-    let mut newest: BTreeMap<JobId, JobDocument> =
-        own.iter().map(|record| (record.id(), api.job_document(record, false))).collect();
-    let uri = local_uri(&wide);
-    let mut answers = futures::stream::iter(asked)
-        .map(|peer| async {
-            let answer = tokio::time::timeout(PEER_ANSWERS_WITHIN, ask(api, &peer, "GET", uri.clone())).await;
-            let list = answer
-                .ok()
-                .and_then(Result::ok)
-                .and_then(|bytes| serde_json::from_slice::<JobList>(&bytes).ok());
-            (peer, list)
-        })
-        .buffer_unordered(ASKED_AT_ONCE);
-    while let Some((peer, answer)) = answers.next().await {
-        let Some(list) = answer else {
-            unanswered.push(peer);
-            continue;
-        };
-        truncated |= list.truncated;
-        if list.truncated {
-            floor = floor.max(list.jobs.last().map(|job| (job.submitted_at_ms, job.id)));
-        }
-        for job in list.jobs {
-            match newest.get(&job.id) {
-                // Where a proposer crashed, two values may carry one version; the one that ended is shown.
-                Some(known) if (known.version, known.done) >= (job.version, job.done) => {}
-                _ => drop(newest.insert(job.id, job)),
-            }
-        }
-    }
-    unanswered.sort();
-    let kept = |job: &JobDocument| filter.states.is_empty() || filter.states.contains(&job.state);
-    let at = |job: &JobDocument| (job.submitted_at_ms, job.id);
-    let known = |job: &JobDocument| floor.is_none_or(|floor| at(job) >= floor);
-    let mut jobs: Vec<JobDocument> = newest.into_values().filter(kept).filter(known).collect();
-    jobs.sort_by_key(|job| std::cmp::Reverse(at(job)));
-    if jobs.len() > filter.limit {
-        truncated = true;
-        jobs.truncate(filter.limit);
-        floor = None;
-    }
-    let next = floor.or_else(|| jobs.last().map(at)).filter(|_| truncated).map(|(at, id)| place_text(at, id));
-    Ok(JobList { jobs, truncated, unanswered, next })
-}
-
 /// Where a page of a list ended, as the next one is asked for.
 pub fn place_text(submitted_at_ms: u64, id: JobId) -> String {
     format!("{submitted_at_ms}-{id}")
@@ -144,28 +72,6 @@ pub fn place(text: &str) -> ApiResult<(WallTime, JobId)> {
     let parts = text.split_once('-').and_then(|(at, id)| Some((at.parse().ok()?, id.parse().ok()?)));
     let wrong = || ApiError::BadRequest("before: not the `next` of a list".into());
     parts.map(|(at, id)| (WallTime(at), id)).ok_or_else(wrong)
-}
-
-fn local_uri(filter: &JobFilter) -> String {
-    let mut uri = format!("/v1/local/jobs?limit={}", filter.limit);
-    for (name, value) in [("prefix", &filter.prefix), ("tenant", &filter.tenant)] {
-        if let Some(value) = value {
-            uri.push_str(&format!("&{name}={}", escape(value)));
-        }
-    }
-    for (name, at) in [("since", filter.since), ("until", filter.until)] {
-        uri.push_str(&at.map_or_else(String::new, |at| format!("&{name}={}", at.0)));
-    }
-    if let Some((at, id)) = filter.before {
-        uri.push_str(&format!("&before={}", place_text(at.0, id)));
-    }
-    if filter.reservations {
-        uri.push_str("&reservations=true");
-    }
-    if let Some(array) = filter.array {
-        uri.push_str(&format!("&array={array}"));
-    }
-    uri
 }
 
 /// Reads `running,pending`.

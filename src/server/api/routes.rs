@@ -35,6 +35,13 @@ const OUTPUTS: &[(&str, &str, &str)] = &[
 const LIST: &[(&str, &str, &str)] = &[
     ("tenant", "string", "only of this tenant"),
     ("state", "string", "only in these states, with commas between"),
+    ("name", "string", "only jobs with exactly one of these names, separated by commas"),
+    ("cluster", "string", "only jobs that run at this cluster, or ran there last"),
+    (
+        "q",
+        "string",
+        "only jobs that mention this text in their id, name, tenant, state, cluster, reason or GPU model",
+    ),
     ("prefix", "string", "only ids that start so"),
     ("since", "string", "only those submitted at or after this: RFC 3339, or milliseconds since 1970"),
     ("until", "string", "only those submitted before this"),

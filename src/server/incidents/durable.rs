@@ -1,49 +1,57 @@
-//! Persists silences and the record of what was already notified ("marks") across restarts. They are kept in one small
-//! file in the state folder, which is replaced atomically.
+//! Keeps silences, and the record of which notifications were sent ("marks"), in `incidents.json` across restarts.
 
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use starling_client::documents::wall_now;
 use starling_model::alert::{Mark, Silence};
 
-/// Larger is not ours.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+use super::Desk;
+use crate::decisions::DecisionFile;
 
-/// What is kept.
+/// The file's contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Kept {
-    /// What was said.
+    /// The notifications that were sent.
     pub marks: Vec<Mark>,
-    /// What shall not be said.
+    /// The notifications that must not be sent.
     pub silences: Vec<Silence>,
 }
 
-fn file(folder: &Path) -> PathBuf {
-    folder.join("incidents.json")
-}
-
-/// Reads it; nothing where there is none. One that cannot be read is an error: the peer goes on without it.
-pub fn load(folder: &Path) -> io::Result<Kept> {
-    let path = file(folder);
-    match std::fs::metadata(&path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Kept::default()),
-        Err(e) => return Err(e),
-        Ok(meta) if meta.len() > FILE_BYTES_MAX => return Err(io::Error::other("it is too large")),
-        Ok(_) => {}
+impl Desk {
+    /// Loads what the state folder holds, and saves there from now on. Only the first call has an effect.
+    pub fn keep_in(&self, state: &Path) {
+        self.file.get_or_init(|| {
+            let file = DecisionFile::<Kept>::new(state, "incidents");
+            // The other members gossip their copies back, so this is no reason not to start.
+            let kept = file.load().unwrap_or_else(|error| {
+                tracing::error!("cannot read {error}; silences that no other member knows are lost");
+                Kept::default()
+            });
+            let mut held = self.held();
+            for mark in &kept.marks {
+                held.marks.take(mark);
+            }
+            for silence in &kept.silences {
+                held.silences.take(silence, wall_now());
+            }
+            file
+        });
     }
-    serde_json::from_slice(&std::fs::read(&path)?).map_err(io::Error::other)
-}
 
-/// Puts it in the place of the old one: after a crash there is the one or the other.
-pub fn save(folder: &Path, kept: &Kept) -> io::Result<()> {
-    use std::os::unix::fs::OpenOptionsExt;
-    let (path, next) = (file(folder), folder.join("incidents.json.new"));
-    let mut out =
-        std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
-    out.write_all(&serde_json::to_vec(kept).map_err(io::Error::other)?)?;
-    out.sync_all()?;
-    std::fs::rename(&next, &path)?;
-    std::fs::File::open(folder)?.sync_all()
+    /// Returns once the present marks and silences are on disk. After an error the alerting loop tries again.
+    pub(crate) async fn save(&self) -> io::Result<()> {
+        let Some(file) = self.file.get() else { return Ok(()) };
+        let snapshot = || {
+            let mut held = self.held();
+            held.unsaved = false;
+            Kept {
+                marks: held.marks.all().cloned().collect(),
+                silences: held.silences.all().cloned().collect(),
+            }
+        };
+        file.commit(snapshot, async {}).await.inspect_err(|_| self.held().unsaved = true)
+    }
 }

@@ -54,6 +54,10 @@ impl Measured {
         let best = own.iter().flat_map(|r| &r.links).filter_map(|l| l.bandwidth_bps).max();
         Facts {
             certificate_left: Span::millis(about.certificate.1.0.saturating_sub(wall_now().0)),
+            certificate_lifetime: Some(Span::millis(
+                about.certificate.1.0.saturating_sub(about.certificate.0.0),
+            )),
+            diagnosis: local::diagnosis(api).await.unwrap_or_default(),
             contact_age: report.contacts.iter().map(|(_, _, age)| *age).min(),
             disk_free: health.as_ref().map(|h| h.disk_free),
             disk_full: health.as_ref().is_some_and(|h| h.disk_full),

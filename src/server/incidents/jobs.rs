@@ -161,12 +161,12 @@ fn told(
         _ if record.state.is_final() => (Doing::Ended, format!("has ended: {}", record.reason)),
         _ if record.held.is_some() => {
             let why = record.held.as_deref().unwrap_or_default();
-            (Doing::Held, format!("held: {why}; `starling job {short} release`"))
+            (Doing::Held, format!("held: {why}; run `starling job {short} release` to let it run again"))
         }
         Some(placement) if placement.cluster == *lost => match record.spec.on_lost_contact.grace {
             None => {
                 let text = format!(
-                    "goes on at {lost} if that lives, and nowhere else (grace: never); once its machines are off: `starling job {short} confirm-lost`"
+                    "may still be running at {lost} and never restarts by itself (grace: never); once those machines are off, run `starling job {short} confirm-lost`"
                 );
                 (Doing::Held, text)
             }
@@ -176,20 +176,22 @@ fn told(
                 until_ms = Some(until);
                 let left = Span::millis(until.saturating_sub(now.0).div_ceil(1_000) * 1_000);
                 let text = if left == Span::ZERO {
-                    format!("its grace of {grace} is over: it is taken over now")
+                    format!("its grace period of {grace} is over, and it is being requeued")
                 } else {
-                    format!("may go on at {lost} for its grace of {grace}; taken over in about {left}")
+                    format!(
+                        "may keep running at {lost} for its grace period of {grace}; it is requeued in about {left}"
+                    )
                 };
                 (Doing::WaitsGrace, text)
             }
         },
         Some(placement) if record.state == JobState::Running => {
-            (Doing::RunsAgain, format!("runs again at {} as epoch {epoch}", placement.cluster))
+            (Doing::RunsAgain, format!("is running again at {} as attempt {epoch}", placement.cluster))
         }
         Some(placement) => {
-            (Doing::Starting, format!("starts again at {} as epoch {epoch}", placement.cluster))
+            (Doing::Starting, format!("is restarting at {} as attempt {epoch}", placement.cluster))
         }
-        None => (Doing::TakenOver, format!("taken over, waits for a cluster: {}", record.reason)),
+        None => (Doing::TakenOver, format!("was requeued and is waiting for a cluster: {}", record.reason)),
     };
     TouchedJob {
         id: record.id(),

@@ -12,7 +12,7 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use starling_alerts::{Book, Marks, Silences};
 use starling_base::{IncidentId, PeerName, WallTime};
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 pub use watch::watch;
 
 use crate::api::Api;
+use crate::decisions::DecisionFile;
 
 /// What the watch is told at its start.
 #[derive(Debug, Clone, Default)]
@@ -57,6 +58,8 @@ struct Held {
 #[derive(Default)]
 pub struct Desk {
     held: Mutex<Held>,
+    /// Where marks and silences are saved; unset keeps them in memory only.
+    file: OnceLock<DecisionFile<durable::Kept>>,
     /// Something was asked for that the watch should see at once.
     woken: Notify,
     /// What the loss of a cluster touches, for a moment.
@@ -68,7 +71,7 @@ pub struct Desk {
 pub enum SilenceError {
     /// As many as are kept hold already.
     #[error(
-        "{} silences hold already, as many as are kept: end one, or silence a whole kind",
+        "the limit of {} active silences is reached: end one, or silence a whole kind",
         AlertsReport::SILENCES_MAX
     )]
     Full,

@@ -197,10 +197,32 @@ async fn a_list_over_many_lost_clusters_comes_in_time_and_says_who_was_not_heard
     }
 }
 
-#[test]
-fn what_was_said_and_silenced_is_there_after_a_restart() {
+/// No alerting loop runs here, so only the request itself can have saved the silence.
+#[tokio::test]
+async fn a_silence_is_on_disk_when_it_is_answered() {
+    use tower::ServiceExt;
     let folder = tempfile::tempdir().expect("a folder");
-    assert_eq!(durable::load(folder.path()).expect("none is nothing"), durable::Kept::default());
+    let start = || {
+        let watched = crate::api::Watched::default();
+        watched.desk.keep_in(folder.path());
+        watched
+    };
+    let silence = async |span: &str| {
+        let body = axum::body::Body::from(format!(r#"{{"what": "link", "for": "{span}"}}"#));
+        let request = axum::http::Request::post("/v1/silences").body(body).expect("a request");
+        let app = crate::api::router_with(crate::fake::Fake::new("a"), start());
+        app.oneshot(request).await.expect("infallible").status()
+    };
+    assert_eq!(silence("1h").await, StatusCode::OK);
+    assert_eq!(start().desk.silences(wall_now()).len(), 1);
+    assert_eq!(silence("0s").await, StatusCode::OK);
+    assert_eq!(start().desk.silences(WallTime(wall_now().0 + 1_000)), []);
+    std::fs::create_dir(folder.path().join("incidents.json.new")).expect("an obstacle");
+    assert_eq!(silence("1h").await, StatusCode::CONFLICT);
+}
+
+#[test]
+fn a_newer_silence_wins_although_the_clock_was_set_back() {
     let desk = Desk::default();
     let silence = |until: u64, made: u64| Silence {
         what: "link".into(),
@@ -209,14 +231,33 @@ fn what_was_said_and_silenced_is_there_after_a_restart() {
         by: "x".into(),
     };
     desk.silence(&silence(9_000, 100), WallTime(1)).expect("taken");
-    // The clock was set back: the newer word holds all the same.
     desk.silence(&silence(50, 5), WallTime(5)).expect("taken");
     assert_eq!(desk.silences(WallTime(60)), []);
-    let kept = durable::Kept { marks: Vec::new(), silences: desk.held().silences.all().cloned().collect() };
-    durable::save(folder.path(), &kept).expect("saved");
-    assert_eq!(durable::load(folder.path()).expect("read"), kept);
-    std::fs::write(folder.path().join("incidents.json"), "{\"marks\": 7}").expect("written");
-    assert!(durable::load(folder.path()).is_err());
+}
+
+#[tokio::test]
+async fn stranded_records_a_closed_backend_and_failing_starts_are_alerts() {
+    let fake = crate::fake::Fake::new("a");
+    let api = Api::new(fake.clone(), crate::api::Watched::default());
+    let alerts = async || {
+        let facts = facts::Measured::default().facts(&api).await;
+        starling_alerts::of_self(&fake.me, &facts, &AlertsConfig::default())
+    };
+    let kinds = async || alerts().await.iter().map(|alert| alert.kind).collect::<Vec<_>>();
+    let job = fake.put(crate::fake::Fake::spec("run: x"));
+    for _ in 0..starling_protocol::diagnosis::FAILED_STARTS_MIN {
+        assert_eq!(kinds().await, []);
+        fake.place(job, "a");
+        fake.end(job, starling_model::Outcome::NotStarted("no such image".into()));
+    }
+    assert_eq!(kinds().await, [AlertKind::StartFailing]);
+    assert!(alerts().await[0].text.contains("no such image"));
+    fake.place(job, "a");
+    assert_eq!(kinds().await, [], "it has started");
+    fake.state.lock().expect("state").backend_closed = Some("squeue failed".into());
+    assert_eq!(kinds().await, [AlertKind::BackendClosed]);
+    fake.state.lock().expect("state").away.insert(fake.me.clone(), starling_model::report::Liveness::Lost);
+    assert_eq!(kinds().await, [AlertKind::RecordsStranded, AlertKind::BackendClosed]);
 }
 
 /// Facts are taken all the time: the queue is left alone for them.

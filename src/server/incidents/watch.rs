@@ -1,13 +1,12 @@
 //! The alerting loop: one task that evaluates the rules, updates the incident tracker ("book") and sends notifications.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use starling_alerts::{Due, Line, Look, Seen, Turn, of_links, of_members, of_self};
 use starling_base::text::words;
-use starling_base::{IncidentId, Instant, PeerName, Span, WallTime};
+use starling_base::{IncidentId, Instant, PeerName, Span, StoreId, WallTime};
 use starling_client::documents::{IncidentDocument, Notice, boottime_now, wall_now};
 use starling_model::alert::{Alert, AlertsReport, Mark};
 use starling_model::config::{AlertsConfig, NotifierConfig};
@@ -19,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::facts::Measured;
-use super::{Desk, Setup, durable, notify, one};
+use super::{Desk, Setup, notify, one};
 use crate::api::{Api, Watched};
 
 /// Between two looks.
@@ -47,7 +46,7 @@ struct Watch {
     api: Api,
     me: PeerName,
     rules: AlertsConfig,
-    folder: Option<PathBuf>,
+    circumstances: Circumstances,
     measured: Measured,
     own: Vec<Alert>,
     links: Vec<Seen>,
@@ -69,7 +68,7 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
     let mut watch = Watch {
         me,
         rules: setup.rules,
-        folder: setup.folder,
+        circumstances: Circumstances::default(),
         measured: Measured::default(),
         own: Vec::new(),
         links: Vec::new(),
@@ -82,7 +81,9 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
         said: None,
         api,
     };
-    watch.recall().await;
+    if let Some(folder) = &setup.folder {
+        watch.desk().keep_in(folder);
+    }
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let desk = watch.api.desk.clone();
@@ -106,34 +107,19 @@ impl Watch {
         &self.api.desk
     }
 
-    /// What was kept over a restart.
-    async fn recall(&mut self) {
-        let Some(folder) = self.folder.clone() else { return };
-        let kept = match tokio::task::spawn_blocking(move || durable::load(&folder)).await {
-            Ok(Ok(kept)) => kept,
-            Ok(Err(error)) => {
-                return tracing::error!(%error, "incidents.json cannot be read: silences made here may be forgotten");
-            }
-            Err(_) => return,
-        };
-        let mut held = self.desk().held();
-        for mark in &kept.marks {
-            held.marks.take(mark);
-        }
-        for silence in &kept.silences {
-            held.silences.take(silence, wall_now());
-        }
-    }
-
     async fn look(&mut self) {
         let at = now();
         let due = |last: Option<Instant>, every: Span| last.is_none_or(|last| at.mono.since(last) >= every);
-        if due(self.facts_at, FACTS_EVERY) {
-            self.facts_at = Some(at.mono);
+        let view = self.api.handle.view();
+        let present = circumstances(&view, &self.me);
+        let changed = present != self.circumstances;
+        self.circumstances = present;
+        // The core hears of a change a moment after this task may, so the facts are taken once more at the next look.
+        if changed || due(self.facts_at, FACTS_EVERY) {
+            self.facts_at = Some(at.mono).filter(|_| !changed);
             let facts = self.measured.facts(&self.api).await;
             self.own = of_self(&self.me, &facts, &self.rules);
         }
-        let view = self.api.handle.view();
         if due(self.links_at, LINKS_EVERY) {
             self.links_at = Some(at.mono);
             self.links = of_links(&view, &self.rules);
@@ -199,7 +185,7 @@ impl Watch {
     fn note(&self, turn: &Turn) {
         let (kind, i, what) = match turn {
             Turn::Opened(i) => ("incident.opened", i, "began"),
-            Turn::Graver(i) => ("incident.graver", i, "is graver"),
+            Turn::Graver(i) => ("incident.graver", i, "got worse"),
             Turn::Recovered(i) => ("incident.recovered", i, "is over"),
         };
         let text = format!("{} {} ({}) {what}: {}", i.id, i.kind.as_str(), i.severity.as_str(), i.text);
@@ -234,7 +220,7 @@ impl Watch {
             Ok(()) => {
                 held.sent.taken += 1;
                 held.unsaved |= held.marks.take(mark);
-                ("incident.told", format!("{what}: {} was told that it {word}", mark.via))
+                ("incident.told", format!("{what}: notified {} that it {word}", mark.via))
             }
             Err(why) => {
                 held.sent.failed += 1;
@@ -243,7 +229,7 @@ impl Watch {
                 let why: String = why.chars().take(200).collect();
                 (
                     "incident.not_told",
-                    format!("{what}: {} was not told: {why}; tried again in {next}", mark.via),
+                    format!("{what}: could not notify {}: {why}; retrying in {next}", mark.via),
                 )
             }
         };
@@ -276,23 +262,20 @@ impl Watch {
     }
 
     async fn save(&self) {
-        let Some(folder) = self.folder.clone() else { return };
-        let kept = {
-            let mut held = self.api.desk.held();
-            if !std::mem::take(&mut held.unsaved) {
-                return;
-            }
-            durable::Kept {
-                marks: held.marks.all().cloned().collect(),
-                silences: held.silences.all().cloned().collect(),
-            }
-        };
-        let saved = tokio::task::spawn_blocking(move || durable::save(&folder, &kept)).await;
-        if !matches!(saved, Ok(Ok(()))) {
-            self.api.desk.held().unsaved = true;
-            tracing::warn!(?saved, "marks and silences were not put on disk");
+        let unsaved = self.desk().held().unsaved;
+        if unsaved && let Err(error) = self.desk().save().await {
+            tracing::warn!("cannot save silences and sent notifications to {error}");
         }
     }
+}
+
+/// The live members with their disks, and why this cluster takes no work. A change makes the facts out of date.
+type Circumstances = (Vec<(PeerName, StoreId)>, Option<String>);
+
+fn circumstances(view: &View, me: &PeerName) -> Circumstances {
+    let alive = view.members.values().filter(|m| m.liveness == Liveness::Alive);
+    let closed = view.members.get(me).and_then(|m| m.report.as_ref()?.queue.as_ref()?.closed.clone());
+    (alive.map(|m| (m.peer.clone(), m.store)).collect(), closed)
 }
 
 /// Figures in the texts of a peer's own alerts change all the time: that alone is not said again.

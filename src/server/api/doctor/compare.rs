@@ -1,4 +1,4 @@
-//! The doctor's checks across peers: settings that differ, addresses, and replicas ("homes") that are unavailable.
+//! The doctor's checks across peers: settings that differ, and addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -7,21 +7,12 @@ use std::time::Duration;
 use futures::StreamExt;
 use starling_base::PeerName;
 use starling_client::documents::{Finding, PeerDocument};
-use starling_model::JobRecord;
 use starling_runtime::MemberInfo;
 
-use super::{Weight, finding, ok};
+use super::{Weight, few, finding, ok};
 
 /// A name server that has not answered by then does not help a peer either.
 const LOOKED_UP_WITHIN: Duration = Duration::from_secs(3);
-/// Names in one finding.
-const NAMED_MAX: usize = 8;
-
-fn few(list: &[String]) -> String {
-    let more = list.len().saturating_sub(NAMED_MAX);
-    let named = list.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join("; ");
-    if more > 0 { format!("{named} and {more} more") } else { named }
-}
 
 /// Settings that are to be alike, and some that are better alike. Peers of an older version do not tell theirs.
 pub fn drift(documents: &[PeerDocument]) -> Finding {
@@ -51,46 +42,55 @@ pub fn drift(documents: &[PeerDocument]) -> Finding {
     };
     let (grave, slight) = (list(&safety), list(&habits));
     if !grave.is_empty() {
-        let todo = "make them the same at all peers and restart: how long a lost job waits before it runs again rests on them";
+        let todo = "Set the same values on all peers and restart them. They decide how long a lost job waits, so a job may run twice if they differ.";
         return finding(Weight::Bad, "settings", few(&grave), todo);
     }
     if !slight.is_empty() {
-        let todo = "fine if it is meant; a notifier that only one peer has is silent while that peer is gone";
+        let todo = "This is fine if it is intended. A notifier that only one peer has sends nothing while that peer is down.";
         return finding(Weight::Note, "settings", few(&slight), todo);
     }
-    ok("settings", format!("{} peers have the same rho, margin, replicas, grace and notifiers", told.len()))
+    ok("settings", format!("{} peer(s) have the same rho, margin, replicas, grace and notifiers", told.len()))
 }
 
 fn host(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// Addresses and ports that members are reached at.
-pub async fn ports(members: &[MemberInfo], me: &PeerName, listen: &str) -> Finding {
+/// Checks the members' addresses. Forwarded ports, tunnels and private addresses that repeat across sites all look like
+/// mistakes, so they are reported only where a peer is in fact not reached.
+pub async fn ports(
+    members: &[MemberInfo],
+    me: &PeerName,
+    listen: &str,
+    alive: impl Fn(&PeerName) -> bool,
+) -> Finding {
     let members: Vec<&MemberInfo> = members.iter().filter(|m| !m.removed).collect();
+    let cut_off = members.len() > 1 && !members.iter().any(|m| m.name != *me && alive(&m.name));
     let loopback = |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
     let elsewhere = |m: &&&MemberInfo| m.name != *me && !m.addresses.iter().all(|a| loopback(host(a)));
     let mut wrong = Vec::new();
-    let bound: Option<SocketAddr> = listen.parse().ok();
+    let bound: Option<SocketAddr> = listen.parse().ok().filter(|_| cut_off);
     if bound.is_some_and(|at| at.ip().is_loopback()) && members.iter().any(|m| elsewhere(&m)) {
         wrong.push(format!(
             "{me} listens on loopback only ({listen}), and other members are on other machines"
         ));
     }
-    let mut seen: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut seen: BTreeMap<&str, Vec<&PeerName>> = BTreeMap::new();
     for m in &members {
         for address in m.addresses.iter().collect::<BTreeSet<_>>() {
-            seen.entry(address).or_default().push(m.name.as_str());
+            seen.entry(address).or_default().push(&m.name);
         }
     }
-    let twice = seen.iter().filter(|(_, names)| names.len() > 1);
-    wrong.extend(twice.map(|(address, names)| format!("{address} is told by {}", names.join(" and "))));
+    let twice = seen.iter().filter(|(_, names)| names.len() > 1 && !names.iter().all(|name| alive(name)));
+    wrong.extend(
+        twice.map(|(address, names)| format!("{address} is advertised by several members ({})", few(names))),
+    );
     let told = members.iter().find(|m| m.name == *me).and_then(|m| m.addresses.first());
     if let (Some(told), Some(bound)) = (told, bound)
         && told.rsplit_once(':').and_then(|(_, port)| port.parse().ok()) != Some(bound.port())
     {
         wrong.push(format!(
-            "{me} listens on UDP port {} and tells others {told}: right only behind a port that is passed on",
+            "{me} listens on UDP port {} but advertises {told}, which needs port forwarding",
             bound.port()
         ));
     }
@@ -109,34 +109,23 @@ pub async fn ports(members: &[MemberInfo], me: &PeerName, listen: &str) -> Findi
         })
         .buffer_unordered(16);
     while let Some(unknown) = looked.next().await {
-        wrong.extend(unknown.map(|address| format!("{address} is not resolved from here")));
+        wrong.extend(unknown.map(|address| format!("{address} does not resolve from here")));
     }
     if wrong.is_empty() {
-        return ok("ports", format!("UDP {listen}; {} members, each at addresses of its own", members.len()));
+        return ok(
+            "ports",
+            format!(
+                "this peer listens on UDP {listen}, and no address of the {} member(s) looks wrong",
+                members.len()
+            ),
+        );
     }
     finding(
         Weight::Warn,
         "ports",
         few(&wrong),
-        "set `listen` and `advertise` of these peers; name resolution must work here",
+        "Correct `listen` and `advertise` on these peers. Every advertised name must resolve on every member.",
     )
-}
-
-/// Homes of live jobs that are away: what they hold has no copy to spare.
-pub fn homes(jobs: &[JobRecord], alive: impl Fn(&PeerName) -> bool) -> Finding {
-    let mut away: BTreeMap<&PeerName, u64> = BTreeMap::new();
-    for home in jobs.iter().filter(|j| !j.state.is_final()).flat_map(JobRecord::homes) {
-        if !alive(&home.peer) {
-            *away.entry(&home.peer).or_default() += 1;
-        }
-    }
-    if away.is_empty() {
-        return ok("homes", "every home of the live jobs held here is there");
-    }
-    let list: Vec<String> =
-        away.iter().map(|(name, n)| format!("{name} is a home of {n} live jobs")).collect();
-    let todo = "one more loss may stop changes of these jobs; a home that stays away is replaced after `timing.rehome_after`";
-    finding(Weight::Warn, "homes", format!("away: {}", few(&list)), todo)
 }
 
 #[cfg(test)]
@@ -144,7 +133,7 @@ mod tests {
     use starling_client::documents::SettingsDocument;
 
     use super::*;
-    use crate::fake::{Fake, name};
+    use crate::fake::name;
 
     fn peer(text: &str, settings: Option<SettingsDocument>) -> PeerDocument {
         let document = serde_json::json!({
@@ -191,21 +180,19 @@ mod tests {
         };
         let me = name("a");
         let well = [member("a", "127.0.0.1:7"), member("b", "127.0.0.1:8")];
-        assert_eq!(ports(&well, &me, "127.0.0.1:7").await.weight, Weight::Ok);
-        let apart = [member("a", "127.0.0.1:7"), member("b", "10.0.0.1:8")];
-        assert!(ports(&apart, &me, "127.0.0.1:7").await.text.contains("loopback only"));
-        let twice = [member("a", "10.0.0.1:7"), member("b", "10.0.0.1:7")];
-        assert!(ports(&twice, &me, "0.0.0.0:7").await.text.contains("10.0.0.1:7 is told by a and b"));
-        let other = [member("a", "10.0.0.1:7")];
-        assert!(ports(&other, &me, "0.0.0.0:9").await.text.contains("listens on UDP port 9"));
-    }
-
-    #[test]
-    fn homes_that_are_away_are_counted() {
-        let fake = Fake::new("a");
-        let id = fake.put(Fake::spec("run: x"));
-        let jobs = [fake.state.lock().expect("state").records[&id].clone()];
-        assert_eq!(homes(&jobs, |_| true).weight, Weight::Ok);
-        assert_eq!(homes(&jobs, |_| false).text, "away: a is a home of 1 live jobs");
+        assert_eq!(ports(&well, &me, "127.0.0.1:7", |_| false).await.weight, Weight::Ok);
+        for (own, other, listen, text) in [
+            ("127.0.0.1:7", "10.0.0.1:8", "127.0.0.1:7", "loopback only"),
+            ("10.0.0.1:7", "10.0.0.1:7", "0.0.0.0:7", "10.0.0.1:7 is advertised by several members (a; b)"),
+            ("10.0.0.1:7", "10.0.0.2:7", "0.0.0.0:9", "listens on UDP port 9"),
+        ] {
+            let members = [member("a", own), member("b", other)];
+            let found = ports(&members, &me, listen, |peer| *peer == me).await;
+            assert!(found.weight == Weight::Warn && found.text.contains(text), "{found:?}");
+            assert_eq!(ports(&members, &me, listen, |_| true).await.weight, Weight::Ok, "it works: {text}");
+        }
+        // Without a port the look-up fails before any name server is asked.
+        let unknown = ports(&[member("b", "nowhere")], &me, "127.0.0.1:7", |_| true).await;
+        assert_eq!(unknown.text, "nowhere does not resolve from here");
     }
 }

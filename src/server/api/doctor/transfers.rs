@@ -7,20 +7,27 @@ use starling_base::PeerName;
 use starling_client::documents::{Finding, Weight};
 use starling_model::report::Liveness;
 
-use super::{Api, finding, ok};
+use super::links::Network;
+use super::{Api, few, finding, ok};
 
 const ABOUT: &str = "transfers";
 const CHECKS_AT_ONCE: usize = 64;
-const NAMED_MAX: usize = 8;
 /// Bounds the whole check in a large mesh. It is longer than one connection may take.
 const CHECK_TIME: Duration = Duration::from_secs(6);
 
-pub(super) async fn check(api: &Api, me: &PeerName) -> Vec<Finding> {
-    let Some(data) = api.handle.data() else { return Vec::new() };
+/// What was found out about TCP.
+pub(super) enum Probe {
+    /// The configuration switches TCP off.
+    Off,
+    /// Why this peer does not listen, if it does not, and the result of connecting to each other member.
+    Tried(Option<String>, Vec<(Result<(), String>, PeerName)>),
+}
+
+/// Connects to every other live member. Returns none if this peer has no data service.
+pub(super) async fn probe(api: &Api, me: &PeerName) -> Option<Probe> {
+    let data = api.handle.data()?;
     if !data.uses_tcp() {
-        let todo =
-            "for faster transfers, set `[data] tcp = true` and allow TCP on the port number of `listen`";
-        return vec![finding(Weight::Note, ABOUT, "files travel over UDP only, as configured", todo)];
+        return Some(Probe::Off);
     }
     let view = api.handle.view();
     let alive = view.members.values().filter(|m| m.liveness == Liveness::Alive && m.peer != *me);
@@ -30,55 +37,37 @@ pub(super) async fn check(api: &Api, me: &PeerName) -> Vec<Finding> {
         async move { (data.check_tcp(&peer).await, peer) }
     });
     let results = checks.buffer_unordered(CHECKS_AT_ONCE).take_until(tokio::time::sleep(CHECK_TIME));
-    findings(data.listen_failure(), results.collect().await)
+    Some(Probe::Tried(data.listen_failure(), results.collect().await))
 }
 
-fn findings(listen_failure: Option<String>, results: Vec<(Result<(), String>, PeerName)>) -> Vec<Finding> {
-    let todo =
-        "free that TCP port, or change `listen`; until then others fetch files over UDP, which is slower";
+pub(super) fn check(probe: Option<Probe>, network: &Network) -> Vec<Finding> {
+    let (listen_failure, results) = match probe {
+        None => return Vec::new(),
+        Some(Probe::Off) => {
+            let todo =
+                "For faster transfers, set `[data] tcp = true` and allow TCP on the port number of `listen`.";
+            return vec![finding(Weight::Note, ABOUT, "files travel over UDP only, as configured", todo)];
+        }
+        Some(Probe::Tried(listen_failure, results)) => (listen_failure, results),
+    };
+    let todo = "Free that TCP port, or change `listen`. Until then other peers fetch files over UDP, which is slower.";
     let mut found: Vec<Finding> =
         listen_failure.map(|why| finding(Weight::Warn, ABOUT, why, todo)).into_iter().collect();
-    let failed =
-        results.iter().filter_map(|(result, peer)| Some(format!("{peer}, {}", result.as_ref().err()?)));
-    let mut failed: Vec<String> = failed.collect();
+    let judged =
+        results.iter().filter(|(_, peer)| network.running.contains(peer) && !network.starting.contains(peer));
+    let mut failed: Vec<String> =
+        judged.filter_map(|(result, peer)| Some(format!("{peer}, {}", result.as_ref().err()?))).collect();
     failed.sort();
-    if failed.len() > NAMED_MAX {
-        let more = failed.split_off(NAMED_MAX).len();
-        failed.push(format!("and {more} more"));
-    }
     if !failed.is_empty() {
-        let text = format!(
-            "files travel over UDP, which is slower, because TCP does not reach {}",
-            failed.join("; ")
-        );
-        found.push(finding(
-            Weight::Warn,
-            ABOUT,
-            text,
-            "allow these TCP ports in the firewalls between the peers",
-        ));
+        // Another peer's `[data] tcp = false` looks the same from here as a firewall, and is no fault.
+        let text =
+            format!("files travel over UDP, which is slower, because TCP does not reach {}", few(failed));
+        let todo = "Unless those peers set `[data] tcp = false`, allow these TCP ports in the firewalls between the peers.";
+        found.push(finding(Weight::Note, ABOUT, text, todo));
     }
     if found.is_empty() {
-        found.push(ok(
-            ABOUT,
-            format!("this peer listens on TCP, and reaches {} others that way", results.len()),
-        ));
+        let reached = results.iter().filter(|(result, _)| result.is_ok()).count();
+        found.push(ok(ABOUT, format!("this peer listens on TCP, and reaches {reached} others that way")));
     }
     found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_closed_port_is_named() {
-        let name = |text| PeerName::new(text).expect("is a name");
-        let open = (Ok(()), name("oslo"));
-        assert_eq!(findings(None, vec![open.clone()])[0].weight, Weight::Ok);
-        let closed = (Err("port 7420 of 192.0.2.1 (no answer)".into()), name("lima"));
-        let found = findings(Some("cannot listen".into()), vec![open, closed]);
-        assert_eq!(found.iter().map(|f| f.weight).collect::<Vec<_>>(), [Weight::Warn; 2]);
-        assert!(found[1].text.ends_with("TCP does not reach lima, port 7420 of 192.0.2.1 (no answer)"));
-    }
 }

@@ -35,6 +35,7 @@ impl Api {
     /// The document of a record, with what this peer sees of the clusters that hold its outputs.
     pub fn job_document(&self, record: &JobRecord, with_spec: bool) -> JobDocument {
         let mut job = JobDocument::new(record, with_spec);
+        job.no_majority = !self.handle.view().has_majority(record.homes());
         if let Some(files) = job.files.as_mut().filter(|_| record.spec.files.is_some()) {
             files.observe(record, &self.handle.view(), wall_now());
         }

@@ -1,0 +1,113 @@
+//! What a peer finds wrong with its own records and backend, for `doctor` and for incidents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Home, JobId, PeerName};
+use starling_model::report::View;
+use starling_model::{JobRecord, Outcome};
+
+use super::tenants::Card;
+
+/// How many jobs are named as examples.
+const EXAMPLES_MAX: usize = 8;
+/// A job counts as failing to start after this many failed starts in a row.
+pub const FAILED_STARTS_MIN: usize = 3;
+
+/// The result of one pass over a peer's records. A record is "stranded" when it has no majority of live replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Diagnosis {
+    /// The records that were checked: jobs, reservations and quotas.
+    pub records: u64,
+    /// Stranded jobs and reservations that have not ended.
+    pub stranded_unfinished: u64,
+    /// A few of them.
+    pub stranded_examples: Vec<JobId>,
+    /// Stranded jobs and reservations that have ended.
+    pub stranded_finished: u64,
+    /// Tenants whose quota record is stranded.
+    pub stranded_quotas: BTreeSet<String>,
+    /// The peers that hold the unavailable replicas of stranded records.
+    pub missing: BTreeSet<PeerName>,
+    /// For each peer, the unavailable replicas of unfinished jobs that still have a majority.
+    pub degraded: BTreeMap<PeerName, u64>,
+    /// Jobs that keep failing to start. Only a job's first live replica counts it, so that it is reported once.
+    pub failing_starts: u64,
+    /// One of them, with its last error.
+    pub failing_example: Option<(JobId, String)>,
+    /// Why the cluster's own scheduler takes no work, if that is so.
+    pub backend_closed: Option<String>,
+}
+
+impl Diagnosis {
+    /// Checks the records that peer `me` holds, and the quota records that it knows of, against its view.
+    pub fn of<'a>(
+        me: &PeerName,
+        view: &View,
+        jobs: impl Iterator<Item = &'a JobRecord>,
+        quotas: impl Iterator<Item = &'a Card>,
+    ) -> Self {
+        let mut found = Self::default();
+        // A peer that has just started has no view yet, which says nothing about the other members.
+        if view.members.is_empty() {
+            return found;
+        }
+        for record in jobs {
+            found.add_job(me, view, record);
+        }
+        for card in quotas {
+            found.records += 1;
+            if !view.has_majority(&card.held_by) {
+                found.stranded_quotas.insert(card.tenant.clone());
+                found.missing.extend(unavailable(view, &card.held_by).cloned());
+            }
+        }
+        found
+    }
+
+    /// The number of stranded records of every kind.
+    pub fn stranded(&self) -> u64 {
+        self.stranded_unfinished + self.stranded_finished + self.stranded_quotas.len() as u64
+    }
+
+    fn add_job(&mut self, me: &PeerName, view: &View, record: &JobRecord) {
+        self.records += 1;
+        let homes = record.homes();
+        match (view.has_majority(homes), record.state.is_final()) {
+            (true, true) => {}
+            (true, false) => {
+                for peer in unavailable(view, homes) {
+                    *self.degraded.entry(peer.clone()).or_default() += 1;
+                }
+                let is_first = || homes.iter().find(|home| view.is_live(home)).is_some_and(|h| h.peer == *me);
+                if let Some(error) = repeated_start_error(record).filter(|_| is_first()) {
+                    self.failing_starts += 1;
+                    self.failing_example.get_or_insert_with(|| (record.id(), error));
+                }
+            }
+            (false, finished) => {
+                self.missing.extend(unavailable(view, homes).cloned());
+                self.stranded_finished += u64::from(finished);
+                self.stranded_unfinished += u64::from(!finished);
+                if !finished && self.stranded_examples.len() < EXAMPLES_MAX {
+                    self.stranded_examples.push(record.id());
+                }
+            }
+        }
+    }
+}
+
+fn unavailable<'a>(view: &'a View, homes: &'a [Home]) -> impl Iterator<Item = &'a PeerName> {
+    homes.iter().filter(|home| !view.is_live(home)).map(|home| &home.peer)
+}
+
+/// The last error, if the newest attempts all failed to start. An attempt that is still starting is passed over.
+fn repeated_start_error(record: &JobRecord) -> Option<String> {
+    let decided = record.attempts.iter().rev().filter(|a| a.outcome.is_some() || a.started_at.is_some());
+    let mut errors = decided.map_while(|attempt| match &attempt.outcome {
+        Some(Outcome::NotStarted(why) | Outcome::Refused(why)) => Some((&attempt.cluster, why)),
+        _ => None,
+    });
+    let (cluster, why) = errors.next()?;
+    (1 + errors.count() >= FAILED_STARTS_MIN).then(|| format!("{cluster}: {why}"))
+}

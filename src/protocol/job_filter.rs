@@ -1,0 +1,109 @@
+//! The filter of a job list. The core applies it to records, and the server to what other peers answer.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{JobId, PeerName, WallTime};
+use starling_model::{JobRecord, JobState};
+
+/// Which jobs to list.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct JobFilter {
+    /// Only ids that start with this text.
+    pub prefix: Option<String>,
+    /// Only jobs of this array; none leaves jobs of arrays out, unless they are looked for by their ids.
+    pub array: Option<JobId>,
+    /// Reservations; otherwise they are left out.
+    #[serde(default)]
+    pub reservations: bool,
+    /// Only of this tenant.
+    pub tenant: Option<String>,
+    /// Only in these states; empty means all.
+    pub states: BTreeSet<JobState>,
+    /// Only jobs with exactly one of these names; empty means all.
+    #[serde(default)]
+    pub names: BTreeSet<String>,
+    /// Only jobs that run at this cluster, or ran there last.
+    #[serde(default)]
+    pub cluster: Option<String>,
+    /// Only jobs whose id starts with this text, or whose name, tenant, state, cluster, reason or GPU model contains it.
+    /// Case is ignored.
+    #[serde(default)]
+    pub text: Option<String>,
+    /// Only those submitted at or after this,
+    pub since: Option<WallTime>,
+    /// and before this.
+    pub until: Option<WallTime>,
+    /// Only those that the loss of this cluster touches: bound there, or lost with it at or after that time.
+    pub touched: Option<(PeerName, WallTime)>,
+    /// The next page: only those that come after this one in the list.
+    pub before: Option<(WallTime, JobId)>,
+    /// At most this many, newest first; of one moment, the higher id first.
+    pub limit: usize,
+}
+
+/// The fields of a job that users filter by, borrowed from its record or from its JSON document.
+#[derive(Debug, Clone, Copy)]
+pub struct ListedJob<'a> {
+    /// The job's id.
+    pub id: JobId,
+    /// When it was submitted.
+    pub submitted_at: WallTime,
+    /// Its name.
+    pub name: &'a str,
+    /// Its tenant.
+    pub tenant: &'a str,
+    /// Its state.
+    pub state: JobState,
+    /// The cluster where it runs, or ran last.
+    pub cluster: Option<&'a PeerName>,
+    /// Why it is in that state.
+    pub reason: &'a str,
+    /// The GPU models that it accepts.
+    pub gpu: &'a [String],
+}
+
+impl<'a> ListedJob<'a> {
+    /// The fields of a record. The caller passes the id, because computing it takes a hash.
+    pub fn of(id: JobId, record: &'a JobRecord) -> Self {
+        let last = record.attempts.last().map(|attempt| &attempt.cluster);
+        Self {
+            id,
+            submitted_at: record.submitted_at,
+            name: &record.spec.name,
+            tenant: &record.spec.tenant,
+            state: record.state,
+            cluster: record.placement.as_ref().map(|placement| &placement.cluster).or(last),
+            reason: &record.reason,
+            gpu: &record.spec.resources.gpu,
+        }
+    }
+
+    fn mentions(&self, text: &str) -> bool {
+        let text = text.to_lowercase();
+        let cluster = self.cluster.map_or("", PeerName::as_str);
+        let fields = [self.name, self.tenant, self.state.as_str(), cluster, self.reason];
+        let mut fields = fields.into_iter().chain(self.gpu.iter().map(String::as_str));
+        fields.any(|field| field.to_lowercase().contains(&text)) || self.id.to_string().starts_with(&text)
+    }
+}
+
+impl JobFilter {
+    /// Whether the job passes every condition except `array`, `reservations` and `touched`, which need its record.
+    pub fn matches(&self, job: &ListedJob<'_>) -> bool {
+        (self.states.is_empty() || self.states.contains(&job.state))
+            && (self.names.is_empty() || self.names.contains(job.name))
+            && self.tenant.as_ref().is_none_or(|tenant| job.tenant == tenant)
+            && self.cluster.as_ref().is_none_or(|name| job.cluster.is_some_and(|at| at.as_str() == name))
+            && self.since.is_none_or(|since| job.submitted_at >= since)
+            && self.until.is_none_or(|until| job.submitted_at < until)
+            && self.before.is_none_or(|before| (job.submitted_at, job.id) < before)
+            && self.prefix.as_ref().is_none_or(|prefix| job.id.to_string().starts_with(prefix.as_str()))
+            && self.text.as_ref().is_none_or(|text| job.mentions(text))
+    }
+
+    /// Whether a job can stop matching as it changes, so that an outdated replica may list it wrongly.
+    pub fn depends_on_version(&self) -> bool {
+        !self.states.is_empty() || self.cluster.is_some() || self.text.is_some()
+    }
+}

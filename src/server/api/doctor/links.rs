@@ -1,0 +1,99 @@
+//! The doctor's check of the direct links between members.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_base::PeerName;
+use starling_client::documents::{Finding, LinkDocument, PeerDocument, Weight};
+
+use super::peers::Answer;
+use super::{few, finding, ok};
+
+/// After a start, a peer needs this long to connect to everybody and for everybody to gossip that.
+const SETTLE_MS: u64 = 20_000;
+/// In a mesh of more members, links are gossiped proportionally less often.
+const SMALL_MESH: u64 = 16;
+/// A higher share of lost packets is reported.
+const LOSS_MAX: f64 = 0.05;
+
+/// The members whose connections can be judged. A peer that has just crashed still looks alive and one that has just
+/// started has no links yet, and the network is to blame in neither case.
+#[derive(Default)]
+pub(super) struct Network {
+    /// They have just answered, so they are running.
+    pub running: BTreeSet<PeerName>,
+    /// Those of them that started a moment ago.
+    pub starting: BTreeSet<PeerName>,
+}
+
+impl Network {
+    pub fn of(me: &PeerDocument, answers: &[Answer], members: usize) -> Self {
+        let settle = SETTLE_MS * (members as u64).max(SMALL_MESH) / SMALL_MESH;
+        let mut network = Self::default();
+        for peer in answers.iter().filter_map(|answer| answer.document.as_ref()).chain([me]) {
+            network.running.insert(peer.name.clone());
+            if peer.now_ms.is_some_and(|now| now.saturating_sub(peer.started_at_ms) < settle) {
+                network.starting.insert(peer.name.clone());
+            }
+        }
+        network
+    }
+}
+
+pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
+    // A link that has not changed is seldom gossiped again, so its age says nothing about it.
+    let direct: BTreeMap<(&PeerName, &PeerName), f64> =
+        links.iter().filter(|link| link.direct).map(|link| ((&link.from, &link.to), link.loss)).collect();
+    let (mut one_way, mut relayed, mut lossy, mut unmeasured) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    for a in &network.running {
+        for b in network.running.iter().filter(|b| a < *b) {
+            let settled = !network.starting.contains(a) && !network.starting.contains(b);
+            match (direct.contains_key(&(a, b)), direct.contains_key(&(b, a))) {
+                (true, true) => {}
+                _ if !settled => unmeasured.push(format!("{a} and {b}")),
+                (true, false) => one_way.push(format!("{a} to {b}")),
+                (false, true) => one_way.push(format!("{b} to {a}")),
+                (false, false) => relayed.push(format!("{a} and {b}")),
+            }
+            for (from, to) in [(a, b), (b, a)] {
+                if let Some(loss) = direct.get(&(from, to)).filter(|loss| settled && **loss > LOSS_MAX) {
+                    lossy.push(format!("{from} to {to}: {:.1} %", 100.0 * loss));
+                }
+            }
+        }
+    }
+    let firewall =
+        "Check that firewalls pass UDP in both directions, and that `advertise` is right at both ends.";
+    let kinds = [
+        (one_way, Weight::Warn, "the direct link works in one direction only", firewall),
+        (
+            relayed,
+            Weight::Warn,
+            "traffic is relayed, which is slower, because there is no direct link",
+            firewall,
+        ),
+        (
+            lossy,
+            Weight::Warn,
+            "more than 5 % of packets are lost",
+            "The path is overloaded or faulty. `starling links` shows the measurements.",
+        ),
+        (
+            unmeasured,
+            Weight::Note,
+            "a peer has just started, and its links are not measured yet",
+            "Run `starling doctor` again in a minute.",
+        ),
+    ];
+    let present = kinds.into_iter().filter(|(pairs, ..)| !pairs.is_empty());
+    let mut found: Vec<Finding> = present
+        .map(|(pairs, weight, what, todo)| finding(weight, "links", format!("{what}: {}", few(pairs)), todo))
+        .collect();
+    if found.is_empty() {
+        found.push(ok(
+            "links",
+            format!("the {} responding peer(s) are all linked directly", network.running.len()),
+        ));
+    }
+    found
+}

@@ -1,0 +1,74 @@
+//! The doctor's checks of records: lost majorities, missing replicas and jobs that fail to start.
+
+use starling_base::PeerName;
+use starling_client::documents::{Finding, Weight};
+use starling_model::alert::AlertKind;
+use starling_model::report::View;
+use starling_protocol::diagnosis::Diagnosis;
+
+use super::{alerts_elsewhere, few, finding, ok};
+
+const STRANDED_TODO: &str = "Restart the missing peers. If they are gone for good, `starling recover` lists the records \
+                             and shows how to rebuild them.";
+
+/// Judges this peer's own records, and what the other members gossip about theirs.
+pub(super) fn check(view: &View, me: &PeerName, own: Option<&Diagnosis>) -> Vec<Finding> {
+    let Some(own) = own else {
+        let todo = "Read this peer's log, and restart the peer.";
+        return vec![finding(Weight::Bad, "records", "this peer's core does not answer", todo)];
+    };
+    let mut found =
+        vec![majorities(own, &alerts_elsewhere(view, me, AlertKind::RecordsStranded)), replicas(own)];
+    let here = own.failing_example.iter().map(|(job, error)| {
+        format!("{} job(s) keep failing to start, such as {} at {error}", own.failing_starts, job.short())
+    });
+    let elsewhere = alerts_elsewhere(view, me, AlertKind::StartFailing);
+    let failing: Vec<String> = here.chain(elsewhere.into_iter().map(str::to_owned)).collect();
+    if !failing.is_empty() {
+        found.push(finding(Weight::Warn, "jobs", few(failing), AlertKind::StartFailing.todo()));
+    }
+    found
+}
+
+fn majorities(own: &Diagnosis, elsewhere: &[&str]) -> Finding {
+    if own.stranded() == 0 {
+        return match elsewhere {
+            [] => {
+                ok("records", format!("all {} record(s) here have a majority of live replicas", own.records))
+            }
+            _ => finding(Weight::Bad, "records", few(elsewhere), STRANDED_TODO),
+        };
+    }
+    let mut kinds = Vec::new();
+    if own.stranded_unfinished > 0 {
+        let examples = few(own.stranded_examples.iter().map(|job| job.short()));
+        kinds.push(format!("{} unfinished job(s) or reservation(s) ({examples})", own.stranded_unfinished));
+    }
+    if own.stranded_finished > 0 {
+        kinds.push(format!("{} finished job(s)", own.stranded_finished));
+    }
+    if !own.stranded_quotas.is_empty() {
+        kinds.push(format!("the quota of {}", few(&own.stranded_quotas)));
+    }
+    let text = format!(
+        "{} record(s) have no majority of live replicas and cannot be read or changed: {}. Missing peers: {}",
+        own.stranded(),
+        kinds.join(", "),
+        few(&own.missing)
+    );
+    finding(Weight::Bad, "records", text, STRANDED_TODO)
+}
+
+fn replicas(own: &Diagnosis) -> Finding {
+    if own.degraded.is_empty() {
+        let other = if own.stranded() > 0 { "other " } else { "" };
+        return ok("homes", format!("no {other}unfinished job here is missing a replica"));
+    }
+    let text = few(own
+        .degraded
+        .iter()
+        .map(|(peer, n)| format!("{n} unfinished job(s) are missing their replica at {peer}")));
+    let todo = "One more failure may block these jobs. A replica that stays down is replaced after `timing.rehome_after`, \
+                if another member can take it.";
+    finding(Weight::Warn, "homes", text, todo)
+}
