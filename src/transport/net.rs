@@ -245,7 +245,7 @@ impl Net {
 
     /// Offers what is no counter.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "Age of a flash when it was first heard, by the clock of whoever handed it over";
+        let help = "Age of an urgent broadcast when it first arrived, by the sending peer's clock";
         let delay = self.shared.flash_delay.clone();
         registry.register_with_unit("starling_flash_delay", help, Unit::Seconds, delay);
     }

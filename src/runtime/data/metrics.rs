@@ -34,7 +34,11 @@ impl Metrics {
             ("trees", "Trees in the store", sum(|_| 1)),
             ("damaged_trees", "Stored trees in which a read found corruption", sum(|t| t.damaged.into())),
             ("stored_bytes", "Sum of the sizes of stored trees, which may share files", sum(|t| t.bytes)),
-            ("pinned_bytes", "The same for trees that records need", sum(|t| t.bytes * u64::from(t.pinned))),
+            (
+                "pinned_bytes",
+                "Sum of the sizes of trees that records refer to",
+                sum(|t| t.bytes * u64::from(t.pinned)),
+            ),
         ] {
             registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
         }

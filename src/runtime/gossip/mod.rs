@@ -117,7 +117,7 @@ struct Shared {
     dropped: Mutex<(Dropped, BTreeMap<&'static str, u64>)>,
     shed_received: AtomicU64,
     restarts: AtomicU64,
-    /// From hearing that a member has said something newer to having it.
+    /// Time from learning that a member has newer gossip state until receiving that state.
     lag: Histogram,
     /// Of each other member: when its heartbeat moved last, and seconds between its heartbeats on average.
     beats: Mutex<BTreeMap<PeerName, (Instant, f64)>>,
@@ -236,7 +236,7 @@ impl Gossip {
 
     /// Offers what is no counter, and how full the queue of received messages is.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "From hearing that a member has said something newer to having it";
+        let help = "Time from learning that a member has newer gossip state until receiving that state";
         registry.register_with_unit("starling_gossip_lag", help, Unit::Seconds, self.shared.lag.clone());
     }
 

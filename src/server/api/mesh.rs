@@ -81,7 +81,7 @@ pub async fn queue(
     Ok(Json(QueueDocument::new(name, &report)))
 }
 
-/// `GET /v1/links`
+/// `GET /v1/links`: the links between peers that are both alive.
 pub async fn links(State(api): State<Api>) -> Json<LinkList> {
     let view = api.handle.view();
     let now = wall_now();

@@ -140,9 +140,16 @@ pub fn state(word: &str) -> Markup {
     html! { span.state.(word) { (word) } }
 }
 
-/// A job's state.
+/// A job's state, or its last known state if most of its replicas cannot be reached.
 pub fn job_state(job: &JobDocument) -> Markup {
-    state(job.state.as_str())
+    let word = job.state.as_str();
+    html! {
+        @if job.no_majority {
+            span.state.suspect title="This is the last known state. Most of the job's replicas are unreachable." { (word) "?" }
+        } @else {
+            (state(word))
+        }
+    }
 }
 
 /// A cluster's state in one word.

@@ -47,10 +47,15 @@ pub struct JobsQuery {
 }
 
 impl JobsQuery {
-    /// The filters that the peers apply before they limit their lists.
+    /// Every filter but the state, because the tabs count all states.
     fn filter(&self) -> JobFilter {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        JobFilter { tenant: given(&self.tenant), ..JobFilter::default() }
+        JobFilter {
+            tenant: given(&self.tenant),
+            cluster: given(&self.cluster),
+            text: given(self.q.trim()),
+            ..JobFilter::default()
+        }
     }
 
     /// The address of the same list with one thing changed; a change of anything but the page begins at the first.
@@ -73,24 +78,10 @@ impl JobsQuery {
         }
         out
     }
-
-    fn wants(&self, job: &JobDocument) -> bool {
-        let q = self.q.trim().to_lowercase();
-        let cluster = last_cluster(job);
-        let text = |hay: &str| hay.to_lowercase().contains(&q);
-        (self.tenant.is_empty() || job.tenant == self.tenant)
-            && (self.cluster.is_empty() || cluster == self.cluster)
-            && (q.is_empty()
-                || job.id.to_string().starts_with(&q)
-                || [&job.name, &job.tenant, &job.reason].iter().any(|t| text(t))
-                || text(cluster)
-                || job.gpu.iter().any(|g| text(g)))
-    }
 }
 
 fn last_cluster(job: &JobDocument) -> &str {
-    let last = job.attempts.last().map(|a| &a.cluster);
-    job.cluster.as_ref().or(last).map_or("", |c| c.as_str())
+    job.listed().cluster.map_or("", |c| c.as_str())
 }
 
 fn sort(jobs: &mut [&JobDocument], by: &str) {
@@ -116,11 +107,12 @@ pub async fn jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>)
     let page = async {
         let Q(query) = query?;
         check_filters(&[&query.q, &query.state, &query.tenant, &query.cluster, &query.sort])?;
+        let filter = query.filter();
         let all = listing::jobs(&api, JobFilter::default()).await?;
         // A complete list serves every filter. Otherwise a match may be among the jobs that it leaves out.
         let list =
-            if all.capped.is_empty() { all.clone() } else { listing::jobs(&api, query.filter()).await? };
-        let found: Vec<&JobDocument> = list.jobs.iter().filter(|j| query.wants(j)).collect();
+            if all.capped.is_empty() { all.clone() } else { listing::jobs(&api, filter.clone()).await? };
+        let found: Vec<&JobDocument> = list.jobs.iter().filter(|j| filter.matches(&j.listed())).collect();
         let in_tab = |state: JobState| query.state.is_empty() || state.as_str() == query.state;
         let mut shown: Vec<&JobDocument> = found.iter().copied().filter(|j| in_tab(j.state)).collect();
         sort(&mut shown, &query.sort);

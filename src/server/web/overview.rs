@@ -53,9 +53,10 @@ fn tiles(list: &ClusterList, jobs: Option<&Listing>) -> Markup {
     let in_use = (100 * gpus.used).checked_div(gpus.total() - gpus.down);
     let count = |state: JobState| {
         let Some(list) = jobs else { return UNKNOWN.to_owned() };
-        let n = list.jobs.iter().filter(|job| job.state == state).count();
+        let n = list.jobs.iter().filter(|job| job.state == state && !job.no_majority).count();
         number(n as u64) + if list.capped.contains(&state) { "+" } else { "" }
     };
+    let unknown = jobs.map_or(0, |list| list.jobs.iter().filter(|job| job.no_majority).count());
     let tiles = [
         ("/clusters", number(gpus.free), Some(gpus.total()), "GPUs free"),
         (
@@ -80,6 +81,9 @@ fn tiles(list: &ClusterList, jobs: Option<&Listing>) -> Markup {
         p.soft.told {
             "Capacity: " (reported(&list.clusters)) ". Jobs: "
             @if let Some(jobs) = jobs { "counted " (html::ago(jobs.age_ms())) "." } @else { "not counted yet." }
+            @if unknown > 0 {
+                " " a href="/jobs" { "Not counted: " (html::count(unknown as u64, "job")) " without a majority of replicas." }
+            }
         }
     }
 }

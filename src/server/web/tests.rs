@@ -128,3 +128,50 @@ async fn a_dead_or_unmeasured_peer_has_no_link_figures() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_long_queue_hides_no_older_job_from_filters_or_counts() {
+    let fake = Fake::new("a");
+    let running = fake.put(Fake::spec("name: runs\nrun: x\n"));
+    fake.place(running, "b");
+    let oldest = fake.put(Fake::spec("name: needle\ntenant: rare\nrun: x\n"));
+    let spec = Fake::spec("name: waits\nrun: x\n");
+    for _ in 0..=crate::api::resolve::LIST_MAX {
+        fake.put(spec.clone());
+    }
+    for (query, id) in
+        [("state=running", running), ("cluster=b", running), ("tenant=rare", oldest), ("q=needle", oldest)]
+    {
+        let (_, _, text) = get(&fake, &format!("/jobs?{query}")).await;
+        assert_eq!(text.matches("<tr data-key=").count(), 1, "{query}");
+        assert!(text.contains(&id.to_string()) && !text.contains("Only the newest"), "{query}");
+    }
+    let (_, _, text) = get(&fake, "/jobs").await;
+    assert!(
+        text.contains("pending</span> <b>10\u{202f}000+</b>") && text.contains("running</span> <b>1</b>")
+    );
+    assert!(text.contains("Only the newest"));
+}
+
+#[tokio::test]
+async fn a_job_without_a_majority_is_not_shown_as_running() {
+    let fake = Fake::new("a");
+    let id = fake.put(Fake::spec("run: x\n"));
+    fake.place(id, "a");
+    // Its only replica is on this peer; then a second one is on a peer that is lost.
+    assert!(!get(&fake, "/jobs").await.2.contains("running?"));
+    fake.knows("b", None);
+    {
+        let mut state = fake.state.lock().expect("state");
+        let b = crate::fake::name("b");
+        state.away.insert(b.clone(), starling_model::report::Liveness::Lost);
+        let record = state.records.get_mut(&id).expect("the job");
+        let mut homes = record.homes().to_vec();
+        homes.push(starling_base::Home { peer: b, store: homes[0].store });
+        record.birth.homes = homes.try_into().expect("two replicas");
+    }
+    let (_, _, text) = get(&fake, "/jobs").await;
+    assert!(text.contains(">running?<") && text.contains("no majority"), "{text}");
+    let (_, _, text) = get(&fake, "/").await;
+    assert!(text.contains("<b>0</b><span>jobs running") && text.contains("Not counted: 1 job"), "{text}");
+}
