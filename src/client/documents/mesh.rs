@@ -237,7 +237,7 @@ pub struct LinkDocument {
 /// The links matrix.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct LinkList {
-    /// Both directions of every pair that was measured.
+    /// Both directions of every measured pair of peers that are both alive.
     pub links: Vec<LinkDocument>,
 }
 
