@@ -84,6 +84,23 @@ fn a_lost_majority_shows_in_jobs_incidents_and_the_doctor_until_it_is_back() {
     });
 }
 
+#[test]
+fn a_followed_job_says_why_it_cannot_start_while_it_is_still_retried() {
+    let mesh = Mesh::start([Plan::new("alpha")]);
+    let (alpha, errors) = (mesh.state("alpha"), mesh.folder.path().join("errors"));
+    let mut run = command();
+    run.arg("--state").arg(alpha).args(["run", "--no-upload", "--follow", "--", "/no/such/program"]);
+    run.stdout(Stdio::null()).stderr(fs::File::create(&errors).expect("a file"));
+    let mut child = run.spawn().expect("the binary starts");
+    until("the error is printed", || {
+        let text = fs::read_to_string(&errors).map_err(|e| e.to_string())?;
+        if text.contains("No such file") { Ok(()) } else { Err(text) }
+    });
+    child.kill().expect("killed");
+    child.wait().expect("gone");
+    assert_eq!(mesh.peer("alpha").get("/v1/jobs")["jobs"][0]["done"], false);
+}
+
 /// Every `starling …` in backquotes in the sources of the doctor and of incidents, so that no rare hint is missed.
 fn hinted_commands() -> BTreeSet<String> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");

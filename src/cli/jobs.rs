@@ -232,6 +232,30 @@ fn not_started_text(job: &JobDocument) -> Option<String> {
     ))
 }
 
+/// Runs `work`, and meanwhile prints why the job fails to start: an attempt that never started has no log that says so.
+pub async fn telling_start_errors<T>(asking: &Asking, id: &str, work: impl Future<Output = T>) -> T {
+    let tell = async {
+        let (mut said, mut pause) = (None, Duration::from_millis(250));
+        loop {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(Duration::from_secs(SHORT_POLL_SECS));
+            // `work` reports a peer that cannot be reached.
+            let Ok(job) = asking.client.get::<JobDocument>(&format!("/v1/jobs/{id}")).await else { continue };
+            if job.done || job.state == JobState::Running {
+                return std::future::pending::<T>().await;
+            }
+            if let Some(text) = not_started_text(&job).filter(|text| said.as_ref() != Some(text)) {
+                say!("{text}");
+                said = Some(text);
+            }
+        }
+    };
+    tokio::select! { biased;
+        done = work => done,
+        never = tell => never,
+    }
+}
+
 /// Why a wait goes on although the job has ended.
 fn copying_text(job: &JobDocument) -> Option<String> {
     let files = job.files.as_ref().filter(|_| job.done)?;

@@ -396,7 +396,7 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
             tail: None,
             epoch: None,
         };
-        logs::logs(asking, args).await.map_err(|e| e.after(&id))?;
+        jobs::telling_start_errors(asking, &id, logs::logs(asking, args)).await.map_err(|e| e.after(&id))?;
     }
     let ended = jobs::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
     Ok(with_upload(ended.map_err(|e| e.after(&id))?, &job))

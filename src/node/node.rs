@@ -302,3 +302,15 @@ impl PeerHandle for Node {
         text
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operators_drain_keeps_its_format() {
+        let state = tempfile::tempdir().expect("a folder");
+        std::fs::write(state.path().join("drain.json"), r#"{"draining":true}"#).expect("a file");
+        assert!(DecisionFile::<Drain>::new(state.path(), "drain").load().expect("readable").draining);
+    }
+}

@@ -115,10 +115,9 @@ fn what(api: &Api, text: &str) -> ApiResult<String> {
             }
             other => other,
         }),
-        (None, Some(_)) => Err(ApiError::BadRequest(format!(
-            "what: expected one of these kinds before the ':': {}",
-            kinds()
-        ))),
+        (None, Some(_)) => {
+            Err(ApiError::BadRequest(format!("what: no kind before the ':'; the kinds are {}", kinds())))
+        }
     }
 }
 
