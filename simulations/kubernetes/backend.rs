@@ -244,7 +244,7 @@ pub fn somebody_elses_job_of_the_same_name_is_not_touched() {
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
         let outcome = conformance::run(&*desk.backend, &mut ear, key(1), script("true")).await;
         assert!(
-            matches!(&outcome, Outcome::NotStarted(why) if why.contains("not this peer's")),
+            matches!(&outcome, Outcome::NotStarted(why) if why.contains("does not belong to this peer")),
             "{outcome:?}"
         );
         desk.backend.command(BackendCommand::Forget { key: key(1) }).await;

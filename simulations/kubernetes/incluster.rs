@@ -169,7 +169,7 @@ pub fn without_a_way_to_a_cluster_it_says_what_to_do() {
     nowhere.env("HOME", folder.path()).env("KUBECONFIG", folder.path().join("none"));
     nowhere.env_remove("KUBERNETES_SERVICE_HOST").env_remove("KUBERNETES_SERVICE_PORT");
     let text = said(nowhere, "nowhere");
-    assert!(text.contains("no way to a cluster: give --kubeconfig or KUBECONFIG, or run in a pod"), "{text}");
+    assert!(text.contains("is configured: give --kubeconfig or KUBECONFIG, or run in a pod"), "{text}");
 
     let text = said(in_a_pod(&account, folder.path()), "bare");
     assert!(text.contains("automountServiceAccountToken") && text.contains("--kubeconfig"), "{text}");

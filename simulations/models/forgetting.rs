@@ -1,6 +1,6 @@
 //! Forgetting a finished record, and copies of its "create" that arrive afterwards.
 //!
-//! From the design: the terminal value is first at *all* homes; then each replaces its register by a
+//! The rule: the terminal value is first at *all* homes; then each replaces its register by a
 //! floor on the minter's sequence, below which nothing may begin. Who may forget, and
 //! the floor, are rules here; all else that a home does is `Acceptor::handle`.
 //!

@@ -111,7 +111,7 @@ const fn known(
     Known { bug, name, model, breaks, says }
 }
 
-/// All of them, in the design's order; after those what the models found in production, those of quotas, of disks that
+/// All of them: first those of the basic protocol, then what the models found in production, those of quotas, of disks that
 /// are put back, of keys, and of copies of files. Some are limits that the protocol states.
 pub const BUGS: [Known; 53] = [
     known(

@@ -1,6 +1,6 @@
 //! Moving a job's record to another home set, and disks that are lost.
 //!
-//! From the design: **seal** fixes the last value and names the next homes, by a swap in the old
+//! The rules: **seal** fixes the last value and names the next homes, by a swap in the old
 //! generation; the sealed value is **installed** at the new homes; only where it is does the new
 //! generation accept. Seal and first value are `JobRecord::apply` and `JobRecord::installed`; what an
 //! acceptor promises and accepts within a generation is `Acceptor::handle`.

@@ -253,7 +253,7 @@ impl Mesh {
                 let clusters = list["clusters"].as_array().cloned().unwrap_or_default();
                 let good = |c: &&Value| {
                     c["liveness"] == "alive"
-                        && c["closed"] != "has not heard yet which tenants are limited"
+                        && c["closed"] != "has not loaded the tenants' quotas yet"
                         && (c["witness"] == true || !c["gpus"].as_object().is_none_or(|g| g.is_empty()))
                 };
                 let alive = clusters.iter().filter(good).count();

@@ -164,7 +164,7 @@ fn the_two_documents_of_the_seed_articles_work() {
     let mesh = Mesh::start([plan]);
     let state = mesh.state("alpha");
 
-    let request = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/seed-request.json");
+    let request = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/job-request.json");
     let taken = cli(state, &["--json", "submit", request]).ok().json();
     let id = taken["id"].as_str().expect("an id");
     let job = succeeded(state, id);
@@ -244,7 +244,7 @@ fn a_job_of_an_array_is_waited_for_before_its_turn() {
     let array = cli(state, &["slurm", "sbatch", "--parsable", &script.display().to_string()]).ok().out;
     let last = format!("{}.2", array.trim());
     let early = cli(state, &["cancel", &last]);
-    assert!(early.code == 5 && early.err.contains("not made yet"), "{early:?}");
+    assert!(early.code == 5 && early.err.contains("not been created yet"), "{early:?}");
     assert_eq!(cli(state, &["wait", "--timeout", "1s", &last]).code, 6, "time is up");
     fs::write(&gate, "").expect("written");
     cli(state, &["wait", &last]).ok();

@@ -108,7 +108,11 @@ fn what_cannot_be_reserved_is_refused_with_what_to_do() {
     let reserve = |more: &[&str]| cli(state, &[&["reserve", "--tenant", "t"][..], more].concat());
     for (line, code, says) in [
         (vec!["--gpus", "9", "--for", "1h"], 2, "no cluster can ever"),
-        (vec!["--gpus", "1", "--for", "1h", "--cluster", "nobody"], 2, "nobody is no cluster of this mesh"),
+        (
+            vec!["--gpus", "1", "--for", "1h", "--cluster", "nobody"],
+            2,
+            "nobody is not a cluster of this mesh",
+        ),
         (vec!["--gpus", "1", "--for", "1s"], 2, "must last"),
         (vec!["--gpus", "0", "--for", "1h"], 2, "gpus must be"),
         (vec!["--gpus", "1", "--for", "1h", "--from", "2001-01-01T00:00:00Z"], 2, "in the past"),

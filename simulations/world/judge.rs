@@ -145,7 +145,7 @@ impl World {
         self.machines[i].core.as_ref().is_some_and(|core| core.knows_tenant(shapes::TENANT))
     }
 
-    /// S2t as docs/explanation/replication.md promises it: a suspended machine runs nothing, and when it wakes its guard needs a
+    /// S2t as docs/explanation/guarantees.md promises it: a suspended machine runs nothing, and when it wakes its guard needs a
     /// moment; only the fenced path covers that moment. Both only past the attempt's own deadline.
     fn sleeps_past_its_end(&self, other: &Execution) -> bool {
         let m = &self.machines[other.peer];

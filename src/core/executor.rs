@@ -582,9 +582,9 @@ impl Peer {
             Some("another group of its job has ended".into())
         } else if !current {
             // An attempt that never started is not started under an old binding.
-            Some("its contact was taken over before it could start".into())
+            Some("the cluster's lease was revoked before the attempt could start".into())
         } else if shares.is_none() {
-            Some("its capacity was given to others".into())
+            Some("its capacity was given to other jobs".into())
         } else {
             self.quota_refuses(&key, spec, binding)
         };

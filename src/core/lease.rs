@@ -176,13 +176,13 @@ impl Peer {
             }
             OpResult::Value { value: Value::Contact(record), refused: Some(_) } => {
                 self.count("contact_taken");
-                let text = format!("contact was taken over at incarnation {}", record.incarnation);
+                let text = format!("the lease was revoked in term {}", record.incarnation);
                 self.event("contact.taken", None, text);
                 self.claim_contact(id, incarnation);
             }
             OpResult::Missing => {
                 // Its homes no longer know it: nothing can be proved by it. Begin a new series.
-                self.event("contact.missing", None, "the contact's homes do not know it".into());
+                self.event("contact.missing", None, "the lease's replicas do not know it".into());
                 self.begin_contact();
             }
             _ => {

@@ -33,7 +33,10 @@ pub(super) async fn read(access: &Access) -> anyhow::Result<(Config, Account)> {
                      automountServiceAccountToken), or give --kubeconfig or KUBECONFIG ({e})"
                 )
             } else {
-                anyhow::anyhow!("no way to a cluster: give --kubeconfig or KUBECONFIG, or run in a pod ({e})")
+                anyhow::anyhow!(
+                    "no Kubernetes cluster is configured: give --kubeconfig or KUBECONFIG, or run in a pod \
+                 ({e})"
+                )
             }
         })?,
     };

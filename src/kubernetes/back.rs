@@ -64,7 +64,7 @@ impl Keeper {
                     // Taken by an earlier try, and not revoked by a stop.
                     Ok(taken) => taken || dir.try_token_taken().unwrap_or(false),
                     Err(error) => {
-                        tracing::warn!(%key, trace = dir.trace(), %error, "that an attempt may run could not be written");
+                        tracing::warn!(%key, trace = dir.trace(), %error, "cannot record that an attempt may run");
                         false
                     }
                 }
@@ -85,7 +85,7 @@ impl Keeper {
         if live.back.is_none() {
             live.back = Some(Back { outcome, absent, proofs: 0 });
             drop(all);
-            tracing::info!(%key, trace = self.dir(key).trace(), "to be given back: is there a pod of it that runs?");
+            tracing::info!(%key, trace = self.dir(key).trace(), "checking for running pods before the attempt is requeued");
         }
     }
 
@@ -95,7 +95,7 @@ impl Keeper {
         if live.placed.insert(pod.uid.clone(), node.clone()).is_none() {
             let file = self.dir(pod.key).file(PLACED);
             if let Err(error) = write_json(&file, &live.placed) {
-                tracing::warn!(key = %pod.key, trace = self.dir(pod.key).trace(), %error, "where a pod is could not be written");
+                tracing::warn!(key = %pod.key, trace = self.dir(pod.key).trace(), %error, "cannot record a pod's node");
             }
         }
     }
@@ -111,7 +111,7 @@ impl Keeper {
         let Some(live) = all.get_mut(&key) else { return };
         let begun = Begun { pods: (0..live.kept.parts).map(|n| (n, format!("unseen-{n}"))).collect() };
         if let Err(error) = write_json(&self.dir(key).file("begun.json"), &begun) {
-            return tracing::error!(%key, trace = self.dir(key).trace(), %error, "that an attempt began could not be written");
+            return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt began");
         }
         (live.begun, live.back) = (Some(begun), None);
     }
@@ -174,7 +174,7 @@ impl Keeper {
         let waits = if let Some(name) = could_run {
             format!("waiting for its pod {name} to be gone")
         } else if let Some((_, node)) = lost {
-            format!("its pod is gone, and so is its node {node}, where it may run on")
+            format!("its pod is gone, and so is its node {node}, where it may still be running")
         } else {
             back.proofs += 1;
             if back.proofs >= ABSENT_ANSWERS {

@@ -146,7 +146,7 @@ impl Keeper {
             let pods = [(pod.index, pod.uid.clone())].into();
             let written = write_json(&self.dir(key).file("begun.json"), &Begun { pods });
             if let Err(error) = written.and_then(|()| self.dir(key).take_token()) {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "that an attempt began could not be written");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt began");
             }
             live.begun = Some(Begun { pods: [(pod.index, pod.uid.clone())].into() });
             live.back = None;
@@ -321,7 +321,10 @@ impl Keeper {
         match made {
             Made::There(..) => {}
             Made::Foreign => {
-                let why = format!("a Job {} is there that is not this peer's", names::native_name(key));
+                let why = format!(
+                    "a Job {} already exists and does not belong to this peer",
+                    names::native_name(key)
+                );
                 self.give_up(key, Outcome::NotStarted(why));
             }
             Made::NoGroup(folder, why) => {
@@ -332,7 +335,7 @@ impl Keeper {
             Made::Refused(403, why) => self.give_up(key, Outcome::Refused(why)),
             Made::Refused(_, why) => self.give_up(key, Outcome::NotStarted(why)),
             Made::Unknown(why) => {
-                tracing::warn!(%key, trace = self.dir(key).trace(), "whether Kubernetes has an attempt's Job is not known: {why}")
+                tracing::warn!(%key, trace = self.dir(key).trace(), "cannot tell whether Kubernetes has an attempt's Job: {why}")
             }
         }
     }
@@ -408,7 +411,7 @@ impl Keeper {
         let Some(live) = all.get_mut(&key) else { return };
         let now = clock::now();
         if live.hold.fence(why, now) {
-            tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its guard's time is over");
+            tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its lease has expired");
         }
         if !live.hold.is_over(live.kept.grace, self.config.leeway, now) {
             return;
@@ -534,7 +537,7 @@ impl Keeper {
                 })
                 && !left;
             live.doing =
-                if fits { "its pods may come".into() } else { "suspended until the gang fits".into() };
+                if fits { "waiting for its pods".into() } else { "suspended until the gang fits".into() };
             if fits && age > MAKE_AGAIN {
                 live.busy = true;
                 self.out.act(Act::Make(key, true));
@@ -545,7 +548,7 @@ impl Keeper {
             if !(short && some) {
                 live.short_since = None;
             } else if now.since(*live.short_since.get_or_insert(now)) > GANG_PATIENCE {
-                tracing::info!(%key, trace = self.dir(key).trace(), "a gang found room for a part of its pods only: given back until it fits");
+                tracing::info!(%key, trace = self.dir(key).trace(), "only some pods of a gang found room: suspended until all of them fit");
                 (live.busy, live.holding) = (true, true);
                 self.out.act(Act::Hold(key));
             }

@@ -103,7 +103,7 @@ impl Follower {
 
     fn note(&self, place: &Place) {
         if let Err(error) = write_json_unsynced(&place_file(&self.folder, self.index), place) {
-            tracing::info!(pod = %self.pod, trace = self.trace, %error, "how far a pod's output was read cannot be noted");
+            tracing::info!(pod = %self.pod, trace = self.trace, %error, "cannot record how far a pod's output was read");
         }
     }
 

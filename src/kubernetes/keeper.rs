@@ -315,7 +315,7 @@ impl Keeper {
             }
             Ok(false) => (Some(false), None),
             Err(error) => {
-                tracing::warn!(%key, trace = self.dir(key).trace(), %error, "the right to run an attempt could not be written");
+                tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record the permission to run an attempt");
                 (None, None)
             }
         }
@@ -349,7 +349,7 @@ impl Keeper {
         // Under the lock: its end must find the file, and be said after this.
         if let Err(error) = self.dir(key).write_started(&starling_backend::files::Started { at, nodes: None })
         {
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "that an attempt started could not be written");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt started");
         }
         self.out.say(BackendEvent::Started { key, at });
     }
@@ -368,7 +368,7 @@ impl Keeper {
     fn rebind(&self, key: AttemptKey, binding: Binding) {
         if let Err(error) = self.dir(key).rebind(binding) {
             // It holds all the same: the record may name the new contact soon, while the old one is still renewed.
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt's new contact could not be written down");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save an attempt's new lease");
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.hold.binding = binding;
@@ -383,7 +383,7 @@ impl Keeper {
             Ok(Some(ended)) => return self.say_ended(key, ended),
             Ok(None) => {}
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
@@ -397,7 +397,7 @@ impl Keeper {
         }
         if dir.path().exists() {
             // Known to the disk and not to us: it will be looked at when it is adopted.
-            return tracing::warn!(%key, trace = self.dir(key).trace(), "an attempt's folder is there that was not adopted");
+            return tracing::warn!(%key, trace = self.dir(key).trace(), "found the folder of an attempt that was not adopted");
         }
         let Some(gangs) = self.gangs_for(start) else {
             let staging = Box::new(unknown_features());
@@ -427,7 +427,7 @@ impl Keeper {
     pub(super) fn close_unstarted(&self, key: AttemptKey, outcome: Outcome) {
         let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "that an attempt did not start could not be written");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
         }
         if open(&self.live).remove(&key).is_some() {
             self.out.act(Act::Remove(key));
@@ -451,7 +451,7 @@ impl Keeper {
             Ok(Some(ended)) => return self.say_ended(key, ended),
             Ok(None) => {}
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         if dir.is_absent() || dir.revoke_token().unwrap_or(false) {
@@ -472,7 +472,7 @@ impl Keeper {
                 .write_end(key, Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 });
         }
         if let Err(error) = dir.write_stop(stop) {
-            tracing::error!(%key, trace = self.dir(key).trace(), %error, "that an attempt is to stop could not be written");
+            tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt must stop");
         }
         self.out.wake(key);
         if unguarded {
@@ -487,7 +487,7 @@ impl Keeper {
             Ok(Some(_)) if dir.forgotten().is_none() => {}
             Ok(_) => return,
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         if dir.file("kubernetes.json").exists() {
@@ -518,11 +518,11 @@ impl Keeper {
         if let Some(note) = note
             && let Err(error) = write_json(&self.dir(key).file(NOTE), &note)
         {
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "why an attempt ended could not be written");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record why an attempt ended");
         }
         if let Err(error) = self.dir(key).write_ended(&ended) {
             // Tried again at the next look.
-            return tracing::error!(%key, trace = self.dir(key).trace(), %error, "how an attempt ended could not be written");
+            return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record how an attempt ended");
         }
         let Some(live) = open(&self.live).remove(&key) else { return };
         if live.kept.queued && ended.outcome != Outcome::Exited(0) {

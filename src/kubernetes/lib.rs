@@ -226,8 +226,9 @@ impl Backend for KubernetesBackend {
         let mut notes = vec![format!("Kubernetes is at {}, namespace {}", api.url, api.namespace)];
         if config.guard_image.is_none() {
             notes.push(
-                "no guard stands in pods (kubernetes.guard_image is not set): only jobs with \
-                 on_lost_contact: {grace: never} are taken, and they are run again only on an operator's word"
+                "pods have no supervisor (kubernetes.guard_image is not set): only jobs with \
+                 on_lost_contact: {grace: never} are accepted, and they run again only after `starling \
+                 job ID confirm-lost`"
                     .into(),
             );
         }

@@ -107,8 +107,8 @@ pub fn prepare(
             (false, _) => {
                 "it runs its image's own entry point, which no guard can start (or give its command)"
             }
-            (_, false) => "no guard stands in this cluster's pods (kubernetes.guard_image is not set)",
-            _ => "this peer cannot be asked from pods",
+            (_, false) => "this cluster's pods have no supervisor (kubernetes.guard_image is not set)",
+            _ => "pods cannot reach this peer",
         };
         if spec.files.is_some() {
             return Err(format!(
@@ -116,7 +116,8 @@ pub fn prepare(
             ));
         }
         return Err(format!(
-            "{why}: submit it with on_lost_contact: {{grace: never}}, so that it is run again only on an operator's word"
+            "{why}: submit it with on_lost_contact: {{grace: never}}, so that it runs again only after \
+             an operator confirms its loss"
         ));
     }
     if spec.files.is_some() && transfers.is_none() {

@@ -89,7 +89,7 @@ fn without_a_guard_only_what_nobody_runs_again_by_itself() {
         })
     };
     let why = no_guard(false).expect_err("refused");
-    assert!(why.contains("grace: never") && why.contains("operator's word"), "{why}");
+    assert!(why.contains("grace: never") && why.contains("operator confirms"), "{why}");
     let kept = no_guard(true).expect("taken");
     assert!(!kept.guarded && kept.secret.is_empty());
     assert!(!kept.job.to_string().contains("secret-value"), "only the Secret holds its environment");

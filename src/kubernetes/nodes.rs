@@ -165,7 +165,7 @@ fn closed(node: &Node, resource: Option<&str>, rules: &Rules) -> Option<String> 
     match ready {
         Some(c) if c.status == "True" => {}
         Some(c) => return Some(format!("not ready: {}", c.reason)),
-        None => return Some("not ready: it has never said so".into()),
+        None => return Some("not ready: it has never reported being ready".into()),
     }
     let tolerated = |key: &str, value: &str, effect: &str| {
         resource.is_some_and(|r| r == key)

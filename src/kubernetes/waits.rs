@@ -30,7 +30,7 @@ pub(super) struct Limits {
 /// Why an attempt that has not begun is given back; none while it may still wait.
 pub(super) fn overdue(live: &Live, limits: &Limits, now: Instant) -> Option<Outcome> {
     if !live.wanted && now.since(live.since) > WANTED_WITHIN {
-        return Some(Outcome::Refused("nobody asked for it after the peer was started again".into()));
+        return Some(Outcome::Refused("it was not requested again after the peer restarted".into()));
     }
     if let Some((why, at)) = &live.event
         && live.pods.is_empty()
@@ -109,7 +109,7 @@ pub(super) fn told(live: &mut Live, pulled_since: Option<Instant>) -> Option<Sta
 /// Whether it may use what the cluster has for gangs and queues is not known yet.
 pub(super) fn unknown_features() -> Staging {
     let now = clock::wall();
-    let note = "what the cluster has for gangs and queues is not known yet".into();
+    let note = "the cluster's support for gangs and queues is not known yet".into();
     Staging { parts: vec![Part { from: Some(now), note, ..Part::needed(PartKind::Room, ROOM) }], at: now }
 }
 
@@ -123,7 +123,7 @@ fn no_room(live: &Live) -> Option<String> {
     }
     let suspended = live.job.as_ref().is_some_and(|j| j.spec.suspend);
     if live.kept.queued && suspended {
-        return Some("its queue says when it begins".into());
+        return Some("waiting for its queue to admit it".into());
     }
     if !live.kept.queued && !live.released && live.kept.parts > 1 && live.uid.is_some() {
         return Some("suspended until the gang fits".into());

@@ -97,10 +97,7 @@ impl ArraySpec {
         }
         let count = ranges.iter().fold(0u64, |sum, r| sum + u64::from(r.len()));
         if count > INDICES_MAX as u64 {
-            return Err(format!(
-                "{count} jobs: an array has {INDICES_MAX} at most, since its record keeps which of them have ended and \
-                 is written again as they do; submit several arrays"
-            ));
+            return Err(format!("{count} jobs: an array has {INDICES_MAX} at most; submit several arrays"));
         }
         let array = ArraySpec { ranges, at_once };
         let mut all: Vec<u32> = (0..array.len()).filter_map(|rank| array.index(rank)).collect();

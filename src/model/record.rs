@@ -399,7 +399,7 @@ pub enum Refused {
     #[error("a checkpoint of epoch {0} is published already")]
     OldCheckpoint(Epoch),
     /// Its home set is being moved; the change belongs into the next generation.
-    #[error("the record moves to other homes after generation {0}")]
+    #[error("the record moves to other replicas after generation {0}")]
     Sealed(u32),
     /// Held until somebody releases it.
     #[error("the job is held: {0}")]
@@ -408,7 +408,7 @@ pub enum Refused {
     #[error("the job is at {0} already")]
     Here(PeerName),
     /// No home set: none, more than five, or a member twice.
-    #[error("not a home set")]
+    #[error("not a valid replica set")]
     BadHomes,
     /// It is no array, or not so far.
     #[error("not a change of this array")]
@@ -788,12 +788,12 @@ impl JobRecord {
                     return Err(Refused::Here(placed.cluster.clone()));
                 }
                 next.moving = Some(intent.clone());
-                next.reason = format!("moves to {} on the word of {}", intent.to, intent.by);
+                next.reason = format!("moves to {} at the request of {}", intent.to, intent.by);
             }
             Change::MoveOver { intent } => {
                 if self.moving.as_ref() == Some(intent) && self.placement.is_none() {
                     next.moving = None;
-                    next.reason = format!("{} did not take it in time; runs anywhere", intent.to);
+                    next.reason = format!("{} did not take it in time; it may now run anywhere", intent.to);
                 }
             }
             Change::Release { by } => {
@@ -912,7 +912,7 @@ impl JobRecord {
             Outcome::Exited(0) => self.finish(JobState::Succeeded, format!("exited with 0 at {cluster}"), at),
             Outcome::Cancelled => self.finish(JobState::Cancelled, format!("stopped at {cluster}"), at),
             Outcome::TimedOut => {
-                self.finish(JobState::Failed, format!("ran into max_runtime at {cluster}"), at)
+                self.finish(JobState::Failed, format!("reached max_runtime at {cluster}"), at)
             }
             Outcome::Exited(code) => self.fail(format!("exited with {code} at {cluster}"), at),
             Outcome::Signaled(signal) => self.fail(format!("ended by signal {signal} at {cluster}"), at),
@@ -941,7 +941,7 @@ impl JobRecord {
             }
             Outcome::Refused(why) => {
                 self.hold = Span::secs(1);
-                self.reason = format!("{cluster} took its grant back: {why}");
+                self.reason = format!("{cluster} withdrew its offer: {why}");
             }
             Outcome::NotStarted(why) => {
                 let of_late = self.attempts.iter().rev();

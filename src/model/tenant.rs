@@ -561,13 +561,14 @@ impl LedgerRecord {
                 Some(at) => drop(self.shares.remove(at)),
                 None => {
                     let text =
-                        format!("{ROWS_MAX} clusters have spent it already, the most that are counted");
+                        format!("{ROWS_MAX} clusters have already used this quota, which is the limit");
                     return Err(Refused::Quota(text));
                 }
             }
         }
         if self.shares.iter().filter(|s| !s.held.is_zero()).count() > HOLDERS_MAX && had.is_zero() {
-            let text = format!("{HOLDERS_MAX} clusters hold shares of it already, the most that may at once");
+            let text =
+                format!("{HOLDERS_MAX} clusters already hold shares of this quota, which is the limit");
             return Err(Refused::Quota(text));
         }
         if adopts.is_some() {

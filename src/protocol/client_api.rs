@@ -198,7 +198,8 @@ pub enum ClientError {
     /// A majority of the homes did not answer in time. The outcome is unknown; the same idempotency
     /// key or the same id asks again safely.
     #[error(
-        "{answered} of {needed} homes needed answered in time: the outcome is unknown; ask again with the same key or id"
+        "only {answered} of the {needed} replicas needed answered in time: the outcome is unknown; ask \
+         again with the same key or id"
     )]
     Unknown {
         /// Homes that answered.
@@ -210,7 +211,8 @@ pub enum ClientError {
     },
     /// Most homes refuse it now. One may have accepted it, and makes it chosen when the others can: the outcome is unknown.
     #[error(
-        "most homes of {of} refuse it for now ({why}), but one may have taken it: the outcome is unknown"
+        "most replicas of {of} refuse it for now ({why}), but one may have stored it: the outcome is \
+         unknown"
     )]
     Undecided {
         /// The job's id, or the tenant.
@@ -227,13 +229,16 @@ pub enum ClientError {
     #[error("this peer holds {0} jobs, its limit: submit at another peer or raise limits.jobs")]
     TooMany(usize),
     /// The encoded record would pass 64 KiB.
-    #[error("the record would have {0} bytes; at most {max} are kept", max = starling_model::record::RECORD_BYTES_MAX)]
+    #[error("the record would have {0} bytes; the limit is {max}", max = starling_model::record::RECORD_BYTES_MAX)]
     TooLarge(usize),
     /// The record refuses the change.
     #[error("{0}")]
     Refused(#[from] starling_model::record::Refused),
     /// Too few members alive to form a home set.
-    #[error("{alive} of {needed} homes needed can be reached: this side of the mesh cannot take jobs now")]
+    #[error(
+        "only {alive} of the {needed} replicas needed can be reached: this side of the mesh cannot take jobs \
+     now"
+    )]
     NoHomes {
         /// Reached.
         alive: usize,
@@ -257,7 +262,7 @@ pub enum ClientError {
     NoShare(String, PeerName),
     /// Members that may hold a job of this idempotency key do not answer. Nothing was stored; the same key asks again
     /// safely.
-    #[error("whether there is a job with this key cannot be known now, so nothing was stored: {0}")]
+    #[error("cannot check whether this idempotency key is in use, so nothing was stored: {0}")]
     KeyUndecided(String),
     /// The idempotency key was used for another spec.
     #[error("the idempotency key was used for another job ({0})")]

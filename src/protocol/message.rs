@@ -15,7 +15,7 @@ use crate::reservations::ReserveWord;
 /// on `TenantsWord`, from 0x5305 on records of jobs with groups, from 0x5306 on reservations, from
 /// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds, from 0x5309 on ranks of keys,
 /// from 0x530a on records of jobs with files and hints about them;
-/// others are sent the plain forms. See docs/decisions/messages-that-grow.md.
+/// others are sent the plain forms. See docs/decisions/01-encodings.md.
 pub const SPEAKS: u16 = starling_model::files::WIRE_FILES;
 /// From here on terms and tenants are read,
 pub const SPEAKS_TERMS: u16 = 0x5303;

@@ -2,7 +2,7 @@
 //! system call. Nothing here may block or compute for long, the bodies of streamed answers included: pages, lists, gossip and
 //! backends stay in the *pool*, the runtime that the peer was started in.
 //!
-//! Why, and what it costs: docs/decisions/one-thread-commits.md.
+//! Why, and what it costs: docs/decisions/12-commit-thread.md.
 
 use std::io;
 

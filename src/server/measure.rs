@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Kinds that are counted one by one; others are `other`.
 const KINDS_MAX: usize = 64;
-/// Upper bounds of the histograms, seconds. The seed's threshold for scheduling, 10 s, is one of them.
+/// Upper bounds of the histograms, seconds. The usual threshold for a slow start, 10 s, is one of them.
 const BOUNDS: [f64; 12] = [0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0, 300.0, 1_800.0];
 
 /// A histogram as OpenMetrics has it.

@@ -50,7 +50,7 @@ const CANCEL_AFTER: Span = Span::secs(5);
 const KILL_WAIT: Span = Span::secs(30);
 /// An adopted attempt that waits in Slurm's queue, and that the core has not asked for again by then, is given up.
 const WANTED_WITHIN: Span = Span::secs(300);
-const UNWANTED: &str = "nobody asked for it after the peer was started again";
+const UNWANTED: &str = "it was not requested again after the peer restarted";
 const UNSEEN: &str = "Slurm says that it is over, and its guard's lock cannot be seen";
 
 /// Where an attempt stands with Slurm.
@@ -274,7 +274,7 @@ impl Keeper {
     fn rebind(&self, key: AttemptKey, binding: Binding) {
         if let Err(error) = self.dir(key).rebind(binding) {
             // It holds all the same: the record may name the new contact soon, while the old one is still renewed.
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt's new contact could not be written down");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save an attempt's new lease");
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.hold.binding = binding;
@@ -289,7 +289,7 @@ impl Keeper {
             Ok(Some(ended)) => return self.say_ended(key, ended),
             Ok(None) => {}
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         if let Some(live) = open(&self.live).get_mut(&key) {
@@ -303,7 +303,7 @@ impl Keeper {
         }
         if dir.path().exists() {
             // Known to the disk and not to us: it will be looked at when it is adopted.
-            return tracing::warn!(%key, trace = self.dir(key).trace(), "an attempt's folder is there that was not adopted");
+            return tracing::warn!(%key, trace = self.dir(key).trace(), "found the folder of an attempt that was not adopted");
         }
         self.renewals.first(start.binding, start.renewed_at);
         let kill_wait = self.seldom.kill_wait().unwrap_or(KILL_WAIT);
@@ -355,7 +355,7 @@ impl Keeper {
         match result {
             Ok(_) => {}
             Err(SubmitError::Unknown(why)) => {
-                tracing::warn!(%key, trace = self.dir(key).trace(), "whether Slurm took an attempt is not known, it is looked for: {why}");
+                tracing::warn!(%key, trace = self.dir(key).trace(), "cannot tell whether Slurm accepted an attempt; searching for it: {why}");
             }
             Err(SubmitError::Refused(why)) => match dir.revoke_token() {
                 Ok(true) => self.close_unstarted(key, Outcome::NotStarted(why)),
@@ -377,7 +377,7 @@ impl Keeper {
         };
         let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "that an attempt did not start could not be written");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
         }
         open(&self.live).remove(&key);
         self.say_end(key, ended);
@@ -409,7 +409,7 @@ impl Keeper {
             Ok(Some(ended)) => return self.say_ended(key, ended),
             Ok(None) => {}
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         if dir.is_absent() || dir.revoke_token().unwrap_or(false) {
@@ -449,7 +449,7 @@ impl Keeper {
     fn write_end(&self, key: AttemptKey, ended: Ended) {
         if let Err(error) = self.dir(key).write_ended(&ended) {
             // Tried again at the next look.
-            return tracing::error!(%key, trace = self.dir(key).trace(), %error, "how an attempt ended could not be written");
+            return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record how an attempt ended");
         }
         self.close(key, ended);
     }
@@ -506,7 +506,7 @@ impl Keeper {
             Ok(Some(ended)) => ended,
             Ok(None) => return,
             Err(error) => {
-                return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         };
         if parts == 0 {
@@ -696,7 +696,7 @@ impl Keeper {
         let Some(live) = all.get_mut(&key) else { return };
         let now = clock::now();
         if live.hold.fence(why, now) {
-            tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its guard's time is over");
+            tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its lease has expired");
         }
         // What was told to end before it was fenced, and has no time that could be over, ends by that word alone.
         let told = live.hold.stop.map(|(stop, _)| stop.reason);

@@ -208,7 +208,7 @@ impl Backend for SlurmBackend {
         let keeper = self.keeper.clone();
         let done = tokio::task::spawn_blocking(move || keeper.renewed(contact, incarnation, sent_at)).await;
         if let Err(error) = done {
-            tracing::error!(%error, "guards cannot be shown a renewal");
+            tracing::error!(%error, "cannot pass a lease renewal to the supervisors");
         }
     }
 

@@ -122,7 +122,7 @@ fn what_nobody_asks_for_and_slurm_does_not_have_is_given_up() {
     // A machine that was just started has no time that is long ago.
     desk.keeper.wanted_within = Span::ZERO;
     desk.list(&[]);
-    assert!(matches!(desk.ended(), Some(Outcome::Refused(why)) if why.contains("nobody asked")));
+    assert!(matches!(desk.ended(), Some(Outcome::Refused(why)) if why.contains("not requested again")));
     assert_eq!(desk.keeper.live_count(), 0);
     assert!(desk.keeper.out.take_acts().is_empty(), "nothing was submitted");
 }

@@ -105,7 +105,7 @@ impl Committer {
         }
         if let Err(error) = self.close(Instant::now() + CLOSE_WITHIN) {
             // All of it is in the log; the next start reads it.
-            tracing::warn!(%error, "the store was not closed in order");
+            tracing::warn!(%error, "the store was not closed cleanly");
         }
     }
 
@@ -135,7 +135,7 @@ impl Committer {
 
     fn poison(&mut self, error: &StoreError) {
         if self.poisoned.is_none() {
-            tracing::error!(%error, "the store failed: this peer can promise nothing more");
+            tracing::error!(%error, "the store failed: this peer can no longer save anything");
             self.poisoned = Some(error.to_string().into());
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// The state folder cannot be made, or cannot be closed to others. Nothing was touched.
-    #[error("the state folder {dir} cannot be used: {text}; give another with --state, or mend it")]
+    #[error("the state folder {dir} cannot be used: {text}; fix it, or choose another with --state")]
     Folder {
         /// The folder.
         dir: PathBuf,
@@ -38,11 +38,11 @@ pub enum StoreError {
         known: u32,
     },
     /// The folder's version file is not one. Nothing was touched.
-    #[error("{0} does not hold a format number: this is no state folder of starling; nothing was touched")]
+    #[error("{0} does not hold a format number, so this is not a Starling state folder; nothing was touched")]
     NotAStore(PathBuf),
     /// The disk, the quota or the file size limit is used up. The batch is not promised; the store takes no
     /// more writes until the peer is started again.
-    #[error("no space for {op}: {text}; the batch is not promised, free space and start the peer again")]
+    #[error("no space for {op}: {text}; the write was not acknowledged; free space and start the peer again")]
     NoSpace {
         /// What was being done.
         op: &'static str,
@@ -51,7 +51,10 @@ pub enum StoreError {
     },
     /// The disk failed. Whether the batch was applied is unknown until the peer is started again; it takes no
     /// more writes until then.
-    #[error("disk error in {op}: {text}; whether the batch is kept is known after the peer is started again")]
+    #[error(
+        "disk error in {op}: {text}; the write may or may not have been saved; check the disk and start the \
+     peer again"
+    )]
     Io {
         /// What was being done.
         op: &'static str,
@@ -61,7 +64,9 @@ pub enum StoreError {
     /// The database or its log is damaged, or a part of it is missing. Promises may be lost with it, so no older copy may take its
     /// place, and this disk is left for good.
     #[error(
-        "the store in the state folder is damaged ({0}): put no older copy in its place; remove this member at another peer (`starling member remove --force NAME`), then start with an empty state folder and --join; keep the damaged one until you know the cause (docs/how-to/recover.md)"
+        "the store in the state folder is damaged ({0}): do not restore it from a backup; remove this \
+         member at another peer (`starling member remove --force NAME`), then start with an empty state \
+         folder and --join; keep the damaged one until you know the cause (docs/how-to/recover.md)"
     )]
     Corrupt(Arc<str>),
     /// An earlier commit failed, so nothing can be promised any more. The batch was not applied.

@@ -173,7 +173,7 @@ impl Store {
         drop(store);
         // Only its database is taken, so all must be in there. Without the member list it would be a mesh of its own.
         if check_version_file(&making)? != FORMAT_PLAIN {
-            return Err(failed(std::io::Error::other("it could not be closed in order")));
+            return Err(failed(std::io::Error::other("it could not be closed cleanly")));
         }
         let note = || -> std::io::Result<()> {
             let mut file =

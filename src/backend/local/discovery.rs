@@ -87,14 +87,16 @@ fn nvml() -> &'static Result<Nvml, String> {
 /// Why a machine is not offered, where it could run no job: it would take them, and fail every one. Such is the image of
 /// deploy/Containerfile, where nothing is but the peer.
 pub fn runs_nothing(shell: bool, runtime: bool) -> Option<String> {
-    let words = "this machine has no /bin/sh and no podman or docker, so no job can run here and it offers nothing: start its peer on a machine that has, with --witness, or in front of another backend; or declare [[nodes]]";
+    let words = "this machine has no /bin/sh and no podman or docker, so no job can run here and it offers nothing: \
+     install one of them, start the peer with --witness, use another backend, or declare [[nodes]]";
     (!shell && !runtime).then(|| words.to_owned())
 }
 
 /// There is a driver, and its library cannot be asked.
 fn unused(why: &str, is_static: bool) -> String {
     if is_static {
-        return "this machine's GPUs go unused: this is the static binary, which can load no library, NVIDIA's neither; run the one that `cargo build --release` makes, or declare the GPUs as [[nodes]]".into();
+        return "this machine's GPUs go unused: this is the static binary, which cannot load NVIDIA's library; \
+         run the one that `cargo build --release` makes, or declare the GPUs as [[nodes]]".into();
     }
     format!(
         "this machine's GPUs go unused: NVIDIA's driver is loaded, and its library does not answer: {why}"

@@ -232,10 +232,10 @@ impl Keeper {
                 match dir.rebind(Binding { and, ..Binding::to(to) }) {
                     Ok(()) => dir.wake(),
                     Err(error) => {
-                        tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be bound to a new contact");
+                        tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be bound to a new lease");
                         // The record may name the new contact soon: renewals of the old one must not keep it alive.
                         if let Err(error) = dir.unbind() {
-                            tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt stays bound to its old contact");
+                            tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt stays bound to its old lease");
                         }
                     }
                 }
@@ -282,7 +282,7 @@ impl Keeper {
                 }
                 Ok(None) => return Ok(true),
                 Err(error) => {
-                    tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read")
+                    tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome")
                 }
             }
             return Ok(false);
@@ -318,7 +318,7 @@ impl Keeper {
         let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
         if let Err(error) = self.dir(key).close_unstarted(&ended) {
             // It did not start; a full disk must not keep that from being said.
-            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "that an attempt did not start could not be written");
+            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt did not start");
         }
         self.say_ended(key, ended);
     }
@@ -330,7 +330,7 @@ impl Keeper {
             Ok(Some(ended)) => return self.say_ended(key, ended),
             Ok(None) => {}
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         let unstarted = dir.is_absent() || dir.revoke_token().unwrap_or(false);
@@ -358,7 +358,7 @@ impl Keeper {
                 return tracing::debug!(%key, trace = self.dir(key).trace(), "asked to forget an attempt that has not ended");
             }
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         if let Err(error) = dir.forget() {
@@ -434,7 +434,7 @@ impl Keeper {
         if let Some(live) = open(&self.live).get_mut(&key)
             && !std::mem::replace(&mut live.complained, true)
         {
-            tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt without a guard is still open; trying on");
+            tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot close an attempt whose supervisor is gone; retrying");
         }
     }
 

@@ -166,9 +166,9 @@ impl Backend for LocalBackend {
         match done {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, %contact, incarnation, "guards cannot be shown a renewal")
+                tracing::warn!(%error, %contact, incarnation, "cannot pass a lease renewal to the supervisors")
             }
-            Err(error) => tracing::error!(%error, "guards cannot be shown a renewal"),
+            Err(error) => tracing::error!(%error, "cannot pass a lease renewal to the supervisors"),
         }
     }
 

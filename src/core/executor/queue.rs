@@ -43,7 +43,8 @@ impl Peer {
         if self.exec.claims.get(&job).is_some_and(|w| w.claim.epoch > claim.epoch) {
             return;
         }
-        let unsaid = (!ended.is_empty()).then(|| "an attempt that ended here is being recorded".to_owned());
+        let unsaid =
+            (!ended.is_empty()).then(|| "is still recording the end of an earlier attempt".to_owned());
         let refused = unsaid.or_else(|| self.refuses(&claim));
         if let Some(why) = refused {
             self.exec.drop_claim(&job);
@@ -209,7 +210,8 @@ impl Peer {
         {
             let (kept, priority) = self.exec.sched.buffer();
             return Some(format!(
-                "keeps {kept} GPUs free for jobs that ran before and priority {priority}; it does not fit beside them"
+                "keeps {kept} GPUs free for restarted jobs and priority {priority} or higher, and the \
+                 job does not fit in the rest"
             ));
         }
         (self.exec.claims.len() >= CLAIMS_MAX).then(|| "the queue is full".into())
@@ -220,7 +222,7 @@ impl Peer {
             _ if self.exec.closed_below.is_some() => self.exec.closed_below.clone(),
             (true, ..) => Some("drains".into()),
             (_, true, _) => Some("disk nearly full".into()),
-            (.., false) => Some("stops attempts that its new disk does not know".into()),
+            (.., false) => Some("is stopping attempts that were started before its disk was replaced".into()),
             _ => self.tenants_unheard(),
         }
     }

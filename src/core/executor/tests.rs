@@ -67,7 +67,7 @@ fn a_job_that_ended_here_is_not_claimed_again_before_that_is_told() {
         Output::Send { message: Message::ClaimState { refused, .. }, .. } => refused.clone(),
         _ => None,
     });
-    assert!(said.is_some_and(|why| why.contains("is being recorded")), "{:?}", peer.out);
+    assert!(said.is_some_and(|why| why.contains("is still recording")), "{:?}", peer.out);
     // And the record is told at once.
     let told = |o: &Output| matches!(o, Output::Send { message: Message::Register(_), .. });
     assert!(peer.out.iter().any(told), "{:?}", peer.out);
@@ -349,7 +349,7 @@ fn a_scheduler_that_never_answered_is_told_though_there_is_no_node() {
     };
     assert_eq!(told(2_000, Some("unknown: no answer")), Some(Some("unknown: no answer".to_owned())));
     // What still closes it is its own: alone, it has heard of no tenants.
-    let own = "has not heard yet which tenants are limited".to_owned();
+    let own = "has not loaded the tenants' quotas yet".to_owned();
     assert_eq!(told(60_000, None), Some(Some(own)), "and that it answers now");
 }
 

@@ -38,14 +38,14 @@ impl Peer {
     /// Why no claim at all is granted.
     fn why_nothing_starts(&self) -> Option<String> {
         let closed = self.closed_for().map(|why| format!("nothing starts here now: {why}"));
-        let stale = || "nothing starts here until the cluster's contact is renewed".to_owned();
+        let stale = || "nothing starts here until the cluster renews its lease".to_owned();
         closed.or_else(|| self.contact_fresh().is_none().then(stale))
     }
 
     /// What is kept free here, in words.
     pub(super) fn buffer_words(&self) -> String {
         let (kept, priority) = self.exec.sched.buffer();
-        format!("{kept} GPUs are kept free for jobs that ran before and priority {priority}")
+        format!("{kept} GPUs are kept free for restarted jobs and priority {priority} or higher")
     }
 }
 
@@ -76,7 +76,7 @@ impl<'a> Why<'a> {
         if let Some(grant) = peer.exec.grants.get(job) {
             return match self.reasons {
                 true => format!(
-                    "holds a grant, for {} more: its owner has not taken it yet",
+                    "capacity is on offer for another {}; the job's coordinator has not accepted it yet",
                     grant.until.since(now)
                 ),
                 false => String::new(),
@@ -91,7 +91,7 @@ impl<'a> Why<'a> {
         }
         let away = peer.view.members.get(&w.owner).is_some_and(|m| m.liveness == Liveness::Lost);
         if away && w.owner != peer.cfg.name {
-            return format!("{}, which asks for it, is out of reach", w.owner);
+            return format!("the job's coordinator, {}, is unreachable", w.owner);
         }
         if !w.prospects.waits.is_empty() {
             return w.prospects.waits.clone();
@@ -102,8 +102,8 @@ impl<'a> Why<'a> {
             return if lets { String::new() } else { peer.quota_says(&w.claim.birth.tenant) };
         };
         match stand {
-            Stand::Sends(1) => "1 attempt was told to stop for it".into(),
-            Stand::Sends(n) => format!("{n} attempts were told to stop for it"),
+            Stand::Sends(1) => "1 attempt is being preempted for it".into(),
+            Stand::Sends(n) => format!("{n} attempts are being preempted for it"),
             Stand::Lacks(lack) if sched.yields(&key) => format!("{lack}; {}", Reason::OlderFirst),
             Stand::Lacks(lack) => lack.to_string(),
             Stand::Promised(id) => peer.reserved_says(&id),
@@ -119,7 +119,7 @@ impl<'a> Why<'a> {
             Stand::Behind(first, None) => {
                 format!("there is room, kept for {} ahead of it", first.job.short())
             }
-            Stand::Fits => "there is room: the queue is about to be looked at again".into(),
+            Stand::Fits => "there is room: it waits for the next scheduling pass".into(),
         }
     }
 }

@@ -177,7 +177,7 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
     }
     if let Some(older) = older_majority(view, record.homes()) {
         return Err(ClientError::NoStorage(format!(
-            "{older} must be upgraded before jobs can take files along or bring outputs back"
+            "{older} must be upgraded before jobs can upload code or keep outputs"
         )));
     }
     if let Some(code) = record.spec.code().copied() {

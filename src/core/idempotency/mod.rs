@@ -5,7 +5,7 @@
 //! ask about one key at the same time learn of each other, and the one whose name sorts first goes first.
 //!
 //! If so many members are silent that a replica set could have accepted the job unseen, the submission is refused. If fewer
-//! are silent, the job first obtains a ballot ("rank", see `ballots`). See docs/decisions/idempotency-keys.md.
+//! are silent, the job first obtains a ballot ("rank", see `ballots`). See docs/decisions/09-idempotency-keys.md.
 // tidy: long because one question about a key is followed from its first word to the job or the refusal
 
 pub(crate) mod ballots;
@@ -272,7 +272,7 @@ impl Peer {
     pub(super) fn ask_for_key(&mut self, key: KeyId, submit: Submit) {
         if let Some(asking) = self.keys.asking.get_mut(&key) {
             if asking.waiting.len() >= WAITING_MAX {
-                let why = format!("{WAITING_MAX} requests with this key wait already");
+                let why = format!("{WAITING_MAX} requests with this key are already waiting");
                 return self.reply_error(submit.token, ClientError::KeyUndecided(why));
             }
             return asking.waiting.push(submit);
@@ -518,9 +518,11 @@ impl Peer {
         }
         let named: Vec<&str> = silent.iter().take(NAMED_MAX).map(PeerName::as_str).collect();
         let why = match silent.len() - named.len() {
-            _ if silent.is_empty() => "another peer asks for it at the same moment".into(),
-            0 => format!("{} do not answer and may hold a job of it", named.join(", ")),
-            more => format!("{} and {more} more do not answer and may hold a job of it", named.join(", ")),
+            _ if silent.is_empty() => "another peer is handling the same key".into(),
+            0 => format!("{} do not answer and may hold a job with this key", named.join(", ")),
+            more => {
+                format!("{} and {more} more do not answer and may hold a job with this key", named.join(", "))
+            }
         };
         for submit in self.key_asked(key).unwrap_or_default() {
             self.reply_error(submit.token, ClientError::KeyUndecided(why.clone()));

@@ -174,10 +174,12 @@ impl Peer {
 
     /// Where the gathering stands, in words.
     pub(crate) fn gathering(&self, record: &JobRecord) -> String {
-        let Some(gang) = self.gangs.jobs.get(&record.id()) else { return "its owner plans it".into() };
+        let Some(gang) = self.gangs.jobs.get(&record.id()) else {
+            return "its coordinator is planning where its groups run".into();
+        };
         let Some(gather) = &gang.gather else {
             return match gang.why.as_str() {
-                "" => "is about to ask for its groups".into(),
+                "" => "is about to request capacity for its groups".into(),
                 why => format!("asks again in a moment: {why}"),
             };
         };
@@ -235,7 +237,7 @@ impl Peer {
             let out: BTreeSet<PeerName> = gang.out.keys().cloned().collect();
             let Some(order) = self.plan_gathering(record, &out) else {
                 let gang = self.gangs.jobs.entry(job).or_default();
-                gang.why = "no clusters that take claims now could hold all its groups".into();
+                gang.why = "the clusters that accept jobs now cannot hold all its groups".into();
                 let every = PLAN_EVERY.scale(1 << gang.unplanned.min(PLANS_GROW), 1);
                 gang.unplanned = gang.unplanned.saturating_add(1);
                 return self.drive_at(job, now + every);
@@ -297,7 +299,7 @@ impl Peer {
                 Some((cluster, _)) => self.rest_groups(
                     job,
                     &format!(
-                        "{cluster} cannot run its part by what it says of itself now, so all was given back"
+                        "{cluster} now reports that it cannot run its group, so all offers were released"
                     ),
                 ),
                 None => self.place_groups(job, record),
@@ -305,7 +307,10 @@ impl Peer {
         }
         if gather.holds.is_some_and(|since| now.since(since) >= GATHER_MAX) {
             self.count("gatherings_given_up");
-            return self.rest_groups(job, "not all of it came free in time, so what was held was given back");
+            return self.rest_groups(
+                job,
+                "not all of the capacity became free in time, so the offers were released",
+            );
         }
         if !holds && now.since(gather.since) >= GATHER_MAX {
             // The first has kept it waiting: by now another plan may be better.
@@ -343,7 +348,11 @@ impl Peer {
             lay.push((cluster, group));
         }
         if let Some(cluster) = silent {
-            return self.group_refused(job, &cluster, &format!("no answer to {TRIES_MAX} claims"));
+            return self.group_refused(
+                job,
+                &cluster,
+                &format!("no answer to {TRIES_MAX} placement requests"),
+            );
         }
         for (cluster, group) in lay {
             self.claim_group(record, epoch, &cluster, group);

@@ -221,7 +221,8 @@ impl Peer {
         self.placer.update(&self.view);
         if !spec.groups.list.is_empty() {
             let why = self.placer.plan_groups(spec).why_not;
-            return why.map_or(Ok(()), |why| Err(ClientError::GroupsFitNowhere(why)));
+            let hint = no_gpus_hint(&self.view, spec);
+            return why.map_or(Ok(()), |why| Err(ClientError::GroupsFitNowhere(why + hint)));
         }
         if self.placer.fits_somewhere(spec) {
             return Ok(());
@@ -230,7 +231,8 @@ impl Peer {
         // Sorted by distance: the first that is no witness is the nearest.
         let nearest = rows.iter().find(|c| self.view.members.get(&c.cluster).is_none_or(|m| !m.witness));
         let Some(nearest) = nearest.or(rows.first()) else { return Ok(()) };
-        Err(ClientError::FitsNowhere { nearest: nearest.cluster.to_string(), missing: nearest.words() })
+        let missing = nearest.words() + no_gpus_hint(&self.view, spec);
+        Err(ClientError::FitsNowhere { nearest: nearest.cluster.to_string(), missing })
     }
 
     pub(crate) fn client_submitted(
@@ -263,11 +265,11 @@ impl Peer {
                 ClientResponse::Submitted { job, homes: record.homes().to_vec(), existed }
             }
             OpResult::Rejected(why) if why == crate::register::acceptor::KEY_TAKEN => {
-                let why = "another peer took a job with it at the same moment".into();
+                let why = "another peer accepted a job with this key at the same moment".into();
                 ClientResponse::Error(ClientError::KeyUndecided(why))
             }
             OpResult::Missing => ClientResponse::Error(ClientError::KeyUndecided(
-                "an earlier try with it came to nothing".into(),
+                "an earlier submit with this key did not complete".into(),
             )),
             OpResult::Rejected(why) => {
                 ClientResponse::Error(ClientError::Undecided { of: job.to_string(), why })
@@ -576,7 +578,7 @@ fn summarize(clusters: &[Candidate]) -> String {
             format!("fits nowhere; nearest is {}: {}", first.cluster, first.words())
         }
         (Some(first), 0, 1) => {
-            format!("one cluster could run it, {}, and not now: {}", first.cluster, first.words())
+            format!("one cluster could run it, {}, but not now: {}", first.cluster, first.words())
         }
         (Some(first), 0, n) => format!(
             "{n} clusters could run it, none now; first in line is {}: {}",
@@ -597,6 +599,16 @@ fn summarize(clusters: &[Candidate]) -> String {
             format!("best is {}, in about {wait}; {others} worse by its policy", first.cluster)
         }
     }
+}
+
+/// Tells somebody who tries a GPU job in a mesh without any GPUs how to go on. It is empty in every other case.
+fn no_gpus_hint(view: &starling_model::report::View, spec: &JobSpec) -> &'static str {
+    let capacities = view.members.values().filter_map(|m| m.report.as_ref()?.capacity.as_ref());
+    if spec.gpus_total() == 0 || capacities.flat_map(|c| &c.nodes).any(|n| n.gpus > 0) {
+        return "";
+    }
+    "; this mesh has no GPUs: to try GPU jobs without real ones, start a peer with \
+     `starling up --virtual-gpus H100:8`"
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ impl Told {
 impl Peer {
     /// Why nothing is given out here yet.
     pub(crate) fn tenants_unheard(&self) -> Option<String> {
-        self.tenants.told.untold.then(|| "has not heard yet which tenants are limited".to_owned())
+        self.tenants.told.untold.then(|| "has not loaded the tenants' quotas yet".to_owned())
     }
 
     /// At the begin of a life: what is not known must stay so over a crash.
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn one_that_was_told_is_enough_and_one_that_was_not_is_not() {
         let mut peer = begun(&[Some(SPEAKS); 4]);
-        assert!(peer.tenants_unheard().is_some_and(|why| why.contains("limited")));
+        assert!(peer.tenants_unheard().is_some_and(|why| why.contains("quotas")));
         assert_eq!(asked(&mut peer), 4);
         let tell = |told, more, cards| TenantsWord::Tell { cards, more, told };
         peer.on_tenants_word(name("b"), tell(false, false, vec![]));

@@ -154,9 +154,9 @@ impl Peer {
     pub(crate) fn quota_says(&self, tenant: &str) -> String {
         match self.tenants.spenders.get(tenant).map(|s| (s.why.as_ref(), s.want)) {
             Some((Some(why), _)) => format!("tenant {tenant}: {why}"),
-            Some((None, Some(_))) => format!("a share of what tenant {tenant} may use is asked for"),
+            Some((None, Some(_))) => format!("is requesting a share of tenant {tenant}'s quota"),
             // Nothing is asked for yet: others that are held back come first.
-            _ => format!("tenant {tenant} holds no share here that it would fit"),
+            _ => format!("this cluster's share of tenant {tenant}'s quota is too small for the job"),
         }
     }
 
@@ -190,14 +190,14 @@ impl Peer {
         }
         let row = self.tenants.spenders.get(tenant).map(|s| &s.row);
         let row = row.filter(|row| row.ledger == card.id());
-        let Some(row) = row else { return Some(format!("holds no share of what tenant {tenant} may use")) };
+        let Some(row) = row else { return Some(format!("holds no share of tenant {tenant}'s quota")) };
         let grace = spec.on_lost_contact.grace.unwrap_or(Span::FOREVER);
         if row.grace.is_some_and(|most| grace > most) {
-            return Some(format!("its grace is longer than tenant {tenant} may have"));
+            return Some(format!("the job's grace period is longer than tenant {tenant}'s quota allows"));
         }
         let then = self.exec.used_by(tenant, hours, Some(key)).plus(amount);
         (!row.escrow.covers(&then, binding))
-            .then(|| format!("its part of what tenant {tenant} may use went elsewhere"))
+            .then(|| format!("its share of tenant {tenant}'s quota went to another cluster"))
     }
 
     /// A living attempt of this tenant may move its binding there: the ledger says so already.
@@ -434,7 +434,7 @@ impl Peer {
             _ => {
                 spender.again_at = now + Span::secs(1) + jitter;
                 spender.unsure = true;
-                spender.why = Some("the ledger cannot be reached".into());
+                spender.why = Some("the quota record cannot be reached".into());
                 self.count("shares_unknown");
             }
         }

@@ -153,7 +153,11 @@ impl Peer {
                 if known.id() < card.id() {
                     return false;
                 }
-                let text = format!("tenant {} has two ledgers; {} counts", card.tenant, card.id());
+                let text = format!(
+                    "tenant {} has two quota records; {} is the one in effect",
+                    card.tenant,
+                    card.id()
+                );
                 self.event("tenant.conflict", None, text);
             }
             Some(known) => {

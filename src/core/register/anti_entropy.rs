@@ -2,7 +2,7 @@
 //! message. Equal digests need no answer; if they differ, both sides read the record through the register.
 //!
 //! Digests are only hints, like everything else that prompts a replica ("home") to read. A lost or wrong digest costs time
-//! but never a record. See docs/decisions/homes-agree.md for the reasons.
+//! but never a record. See docs/decisions/10-deferred-replication.md for the reasons.
 
 use std::collections::BTreeMap;
 

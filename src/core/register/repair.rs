@@ -267,7 +267,8 @@ impl Peer {
         match result {
             OpResult::Value { value: super::acceptor::Value::Job(record), .. } => {
                 let names: Vec<&str> = record.homes().iter().map(|h| h.peer.as_str()).collect();
-                let text = format!("held by {} from generation {} on", names.join(", "), record.generation);
+                let text =
+                    format!("replicated on {} from generation {} on", names.join(", "), record.generation);
                 self.event("job.homes_moved", Some(job), text);
                 self.drive_soon(job);
             }

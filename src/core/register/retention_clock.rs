@@ -1,4 +1,4 @@
-//! The clock by which finished records age. It follows jumps of the wall clock slowly (docs/decisions/retention.md).
+//! The clock by which finished records age. It follows jumps of the wall clock slowly (docs/decisions/08-retention.md).
 
 use starling_base::{Instant, Span, WallTime};
 use starling_protocol::api::{DiskImage, Now, Table, Write};

@@ -90,7 +90,11 @@ impl Peer {
             (g.round, g.asks) = (state.round, BTreeMap::new());
         }
         if asked.until <= wall {
-            return self.refuse_reservation(job, record, "its time is over before it could be had".into());
+            return self.refuse_reservation(
+                job,
+                record,
+                "its period ended before it could be confirmed".into(),
+            );
         }
         let (named, wanted) = match &reserve.at {
             At::Named(names) => (Some(names.clone()), names.len()),
@@ -363,7 +367,7 @@ fn reasons(g: &Gathering) -> String {
         true => {
             let silent: Vec<&str> = asked.map(PeerName::as_str).collect();
             match silent.is_empty() {
-                true => "no cluster has so many of these GPUs".into(),
+                true => "no cluster has that many of these GPUs".into(),
                 false => format!("{} did not answer in time", silent.join(", ")),
             }
         }

@@ -51,14 +51,15 @@ impl Peer {
             self.view.members.keys().filter(|p| !self.reads_reservations(p)).map(PeerName::as_str).collect();
         if !older.is_empty() {
             return refuse(format!(
-                "{} run a version that knows no reservations, or have not said which: upgrade them first",
+                "{} run a version without reservations, or have not reported their version: upgrade them \
+                 first",
                 older.join(", ")
             ));
         }
         if let At::Named(names) = &reserve.at {
             let unknown = names.iter().find(|n| self.view.members.get(*n).is_none_or(|m| m.witness));
             if let Some(name) = unknown {
-                return refuse(format!("{name} is no cluster of this mesh"));
+                return refuse(format!("{name} is not a cluster of this mesh"));
             }
         }
         let all = u64::from(spec.nodes).saturating_mul(reserve.at.count() as u64);

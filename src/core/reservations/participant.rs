@@ -191,7 +191,7 @@ impl Peer {
         let not = |why: String, next, later| ReserveWord::Not { id, round, why, next, later };
         let answer = if let Some(kept) = self.keeping.rows.get_mut(&id) {
             if kept.row.asked != asked {
-                not("it was asked for with other figures".into(), None, false)
+                not("it was already requested with different parameters".into(), None, false)
             } else {
                 (kept.heard, kept.unsure) = (now, None);
                 if kept.row.round < round {
@@ -303,7 +303,7 @@ impl Peer {
             if kept.row.asked.until <= wall {
                 over.push((*id, "its time is over"));
             } else if !kept.row.confirmed && unsure {
-                over.push((*id, "it was not confirmed, and its record cannot be asked"));
+                over.push((*id, "it was not confirmed, and its record cannot be read"));
             } else if kept.busy {
             } else if !kept.row.confirmed && now.since(kept.heard.max(kept.checked)) >= HOLD_FOR {
                 lapse.push(*id);
@@ -403,7 +403,11 @@ impl Peer {
                 self.keeping.rows.insert(id, Kept::new(row, self.now.mono));
                 self.save_reservation(&id);
                 self.exec.report_dirty = true;
-                self.event("reservation.kept", Some(id), "kept anew: this disk did not know of it".into());
+                self.event(
+                    "reservation.kept",
+                    Some(id),
+                    "restored from its record, because this disk did not have it".into(),
+                );
                 if part.is_some_and(|part| part.lost.is_some()) {
                     self.tell_part(record, None);
                 }

@@ -491,7 +491,7 @@ fn our_own_files_stay_ours() {
     ] {
         assert_eq!(bring(text.as_bytes(), "/w"), None, "{text}");
     }
-    for file in ["awk.yaml", "gang.yaml", "placed.yaml", "retry.yaml", "train.yaml", "seed-request.json"] {
+    for file in ["awk.yaml", "gang.yaml", "placed.yaml", "retry.yaml", "train.yaml", "job-request.json"] {
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/examples").join(file);
         assert_eq!(bring(&std::fs::read(path).expect("there"), "/w"), None, "{file}");
     }

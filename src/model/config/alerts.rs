@@ -211,7 +211,7 @@ fn notifier(item: Field, webhook: bool, m: &mut Mistakes) -> Option<NotifierConf
     let name =
         t.take("name", m).and_then(|f| f.read(m, words::NAME, |t| words::name(t).then(|| t.to_owned())));
     if name.is_none() && !t.had("name") {
-        t.missing(m, "name", "is missing: notifiers of one name at several peers are one");
+        t.missing(m, "name", "is missing: give the notifier a name, the same at every peer that has it");
     }
     let severity = t.take("severity", m).and_then(|f| f.word(m, &SEVERITIES)).unwrap_or(Severity::Warning);
     let mut kinds = BTreeSet::new();
@@ -248,7 +248,7 @@ fn read_webhook(t: &mut Fields, m: &mut Mistakes) -> Option<Through> {
     };
     let url = t.take("url", m).and_then(|f| secret(f, m, want, &address));
     if url.is_none() && !t.had("url") {
-        t.missing(m, "url", "is missing: where it is sent to");
+        t.missing(m, "url", "is missing: the URL to send alerts to");
     }
     let mut headers = BTreeMap::new();
     for (name, field) in t.take("headers", m).and_then(|f| f.pairs(m, HEADERS_MAX)).unwrap_or_default() {

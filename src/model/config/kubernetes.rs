@@ -127,7 +127,7 @@ pub(super) fn read(k: &mut KubernetesBackendConfig, mut t: Fields, m: &mut Mista
         k.pull_secrets = items.filter_map(|f| f.read(m, NAME, name)).collect();
     }
     if let Some(field) = t.take("tolerations", m) {
-        let want = "must be key or key=value, with :NoSchedule or :NoExecute behind it or without";
+        let want = "must be key or key=value, optionally followed by :NoSchedule or :NoExecute";
         let toleration = |t: &str| {
             let effect = t.rsplit_once(':').map_or("NoSchedule", |(_, e)| e);
             let good = matches!(effect, "NoSchedule" | "NoExecute") && !t.starts_with(['=', ':']);

@@ -207,7 +207,7 @@ fn node_gpu(field: Field, size: Bytes, m: &mut Mistakes) -> Option<String> {
     {
         field.wrong(
             m,
-            format!("is sold with several memories: name one, as in {name}-80G, or give gpu_memory"),
+            format!("comes in several memory sizes: name one, as in {name}-80G, or give gpu_memory"),
         );
         return None;
     }
@@ -376,7 +376,7 @@ fn timing(config: &mut Config, mut t: Fields, m: &mut Mistakes) {
     let least = w.renew_every.scale(3, 1) + w.margin;
     if w.grace < least {
         let want =
-            format!("must be at least three renew_every and a margin, {} here", words::span_text(least));
+            format!("must be at least 3 x renew_every + margin, which is {} here", words::span_text(least));
         t.missing(m, "grace", &format!("is {}: {want}", words::span_text(w.grace)));
     }
     t.finish(m, TIMING, &[]);

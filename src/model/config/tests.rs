@@ -159,7 +159,7 @@ fn wrong_values_are_refused_by_name() {
     wrong("join = \"x\"", &["starling up --join"]);
     wrong("name = 2020-01-01", &["name", "2020-01-01"]);
     wrong("witness = true\n[[nodes]]\nname = \"a\"", &["a witness runs nothing"]);
-    wrong("[[nodes]]\nname = \"a\"\ngpu = \"A100\"\ngpus = 8", &["several memories", "A100-80G"]);
+    wrong("[[nodes]]\nname = \"a\"\ngpu = \"A100\"\ngpus = 8", &["several memory sizes", "A100-80G"]);
     wrong("[[nodes]]\nname = \"a\"\ngpus = 8", &["nodes[0].gpu", "is missing"]);
     wrong("[[nodes]]\nname = \"a\"\ngpu = \"L4\"", &["nodes[0].gpus", "is missing"]);
     wrong("[[nodes]]\ngpus = 0", &["nodes[0].name", "is missing"]);

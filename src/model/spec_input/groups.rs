@@ -17,13 +17,13 @@ pub fn groups(fields: &mut Fields, m: &mut Mistakes) -> Groups {
     let traffic = fields.take("traffic", m);
     let Some(field) = fields.take("groups", m) else {
         if let Some(field) = traffic {
-            field.wrong(m, "is between groups: give groups, or remove it");
+            field.wrong(m, "applies only between groups: give groups, or remove it");
         }
         return out;
     };
     for key in ["resources", "nodes", "gpu"] {
         if let Some(field) = fields.take(key, m) {
-            field.wrong(m, "is said by each group here: move it into groups");
+            field.wrong(m, "is set per group in a job with groups: move it into groups");
         }
     }
     let whole = Field { path: field.path.clone(), node: field.node.clone() };
@@ -33,7 +33,7 @@ pub fn groups(fields: &mut Fields, m: &mut Mistakes) -> Groups {
     let mut names: Vec<&str> = out.list.iter().map(|g| g.name.as_str()).collect();
     names.sort_unstable();
     if names.windows(2).any(|w| w[0] == w[1]) {
-        whole.wrong(m, "two groups have one name: give each its own");
+        whole.wrong(m, "two groups have the same name: give each its own");
     }
     let nodes: u64 = out.list.iter().map(|g| u64::from(g.nodes)).sum();
     if out.list.is_empty() || nodes > u64::from(limits::NODES_MAX) {

@@ -192,8 +192,8 @@ pub(super) const FAMILIAR_RESOURCES: &[Familiar] = &[
     ("disk", "disk is not counted"),
     ("shm_size", "not supported by this peer yet"),
     ("image_id", "write image at the top level"),
-    ("limits", "write gpus, cpus and memory: what is asked for is what it gets"),
-    ("requests", "write gpus, cpus and memory: what is asked for is what it gets"),
+    ("limits", "write gpus, cpus and memory: there are no separate requests and limits"),
+    ("requests", "write gpus, cpus and memory: there are no separate requests and limits"),
 ];
 pub(super) const FAMILIAR_PLACEMENT: &[Familiar] = &[
     ("region", "write regions"),

@@ -97,7 +97,8 @@ fn gpus(field: Field, m: &mut Mistakes) -> Option<(u32, Option<String>)> {
             field.wrong(
                 m,
                 format!(
-                    "must be a whole number from 0 to {max}, or MODEL:COUNT; models that will do go into gpu"
+                    "must be a whole number from 0 to {max}, or MODEL:COUNT; list acceptable models \
+                     under gpu"
                 ),
             );
             return None;

@@ -39,7 +39,7 @@ fn or_text(what: &str, properties: Value) -> Value {
 fn resources() -> Value {
     mapping(json!({
         "gpus": amount("GPUs of each node, or MODEL:COUNT"),
-        "gpu": list("models that will do, the best first"),
+        "gpu": list("acceptable GPU models, in order of preference"),
         "cpus": amount("cores of each node: 4, 0.5, 500m"),
         "memory": text("memory of each node: 64G"),
     }))
@@ -55,7 +55,10 @@ fn data(what: &str) -> Value {
 }
 
 fn checkpoint(what: &str) -> Value {
-    or_text(what, json!({ "path": text("where it is kept"), "every": text("how often the job writes one") }))
+    or_text(
+        what,
+        json!({ "path": text("the checkpoint's path or URI"), "every": text("how often the job writes a checkpoint") }),
+    )
 }
 
 /// The schema. Keys that are refused so far are left out.
@@ -63,7 +66,7 @@ pub fn schema() -> Value {
     let modes = ["sync", "async", "none"];
     let mut properties: Map<String, Value> = [
         ("name", text("name for people")),
-        ("tenant", text("who it is accounted to")),
+        ("tenant", text("the tenant that the job is charged to")),
         ("priority", json!({ "type": ["integer", "string"], "description": "0 to 100, or low, normal, high" })),
         ("resources", resources()),
         ("nodes", count("nodes (ranks)", 1, limits::NODES_MAX)),
@@ -79,29 +82,29 @@ pub fn schema() -> Value {
         }))),
         ("image", text("container image")),
         ("data", data("what it reads")),
-        ("checkpoint", checkpoint("where it keeps its progress")),
-        ("communication", words("how its nodes talk", &modes)),
+        ("checkpoint", checkpoint("where the job writes its checkpoints")),
+        ("communication", words("how the job's nodes communicate", &modes)),
         ("max_runtime", text("longest run of one attempt: 2h")),
         ("retries", count("how often a failed attempt is tried again", 0, limits::RETRIES_MAX)),
         ("on_lost_contact", mapping(json!({
-            "grace": text("how long it may go on without contact, or never"),
+            "grace": text("how long an attempt may run after its cluster last renewed its lease, or never"),
             "then": words("what follows", &["restart", "fail"]),
         }))),
         ("warn", mapping(json!({
             "signal": text("TERM, USR1, USR2, HUP, INT, QUIT"),
-            "command": text("a script that is run beside it"),
-            "before": text("so long before max_runtime"),
+            "command": text("a script to run at the time of the warning"),
+            "before": text("how long before max_runtime the warning is sent"),
         }))),
         ("placement", mapping(json!({
-            "policy": words("what is weighed most", &POLICIES.map(|(name, _)| name)),
-            "regions": list("regions that will do"),
-            "clusters": list("clusters that will do"),
+            "policy": words("the policy that ranks the clusters", &POLICIES.map(|(name, _)| name)),
+            "regions": list("allowed regions"),
+            "clusters": list("allowed clusters"),
             "labels": { "type": "object", "additionalProperties": { "type": "string" }, "description": "labels that a cluster must carry" },
-            "zones": list("zones that will do"),
+            "zones": list("allowed zones"),
             "price_max": { "type": "number", "description": "USD per GPU hour" },
             "compliance": list("compliance domains"),
         }))),
-        ("preemptible", json!({ "type": "boolean", "description": "may be stopped for a job of a higher priority" })),
+        ("preemptible", json!({ "type": "boolean", "description": "whether a job of higher priority may preempt this one" })),
         ("hold", json!({ "type": "boolean", "description": "waits until it is released" })),
         ("groups", entries("task groups", json!({
             "name": text("its name"), "nodes": count("nodes", 1, limits::NODES_MAX), "resources": resources(),
@@ -113,7 +116,7 @@ pub fn schema() -> Value {
         ("job_id", text("name and idempotency key")),
         ("task_type", text("given to the job as TASK_TYPE")),
         ("communication_mode", words("as communication", &modes)),
-        ("gpu", mapping(json!({ "count": count("GPUs of each node", 0, limits::GPUS_PER_NODE_MAX), "model": list("models that will do") }))),
+        ("gpu", mapping(json!({ "count": count("GPUs of each node", 0, limits::GPUS_PER_NODE_MAX), "model": list("acceptable GPU models") }))),
         ("dataset", data("as data")),
         ("checkpoint_path", checkpoint("as checkpoint")),
         ("max_runtime_seconds", json!({ "type": "integer", "minimum": 1, "description": "as max_runtime" })),
@@ -123,11 +126,11 @@ pub fn schema() -> Value {
     .collect();
     let after = or_text(
         "ID, or any:ID and the like, or a mapping",
-        json!({ "job": text("the job"), "on": words("how it must end", &super::array::WORDS.map(|(word, _)| word)) }),
+        json!({ "job": text("the job"), "on": words("the outcome that the other job must have", &super::array::WORDS.map(|(word, _)| word)) }),
     );
     let afters = json!({
         "type": ["string", "array", "object"], "items": after, "additionalProperties": false,
-        "properties": after["properties"], "description": "starts only when these have ended so",
+        "properties": after["properties"], "description": "jobs that must end before this one starts",
     });
     properties.insert("after".into(), afters);
     let mut document = mapping(properties.into());

@@ -106,7 +106,7 @@ placement:
 
 #[test]
 fn the_plain_job_request_is_taken_as_it_stands() {
-    let parsed = parse_spec(include_bytes!("../../../docs/examples/seed-request.json")).expect("good");
+    let parsed = parse_spec(include_bytes!("../../../docs/examples/job-request.json")).expect("good");
     let spec = parsed.spec;
     assert_eq!(parsed.key.as_deref(), Some("job-001"));
     assert_eq!(spec.name, "job-001");
@@ -252,7 +252,7 @@ data: [{uri: corpus-v2, size: 1TiB}, s3://b/c]
     assert_eq!((spec.placement.zones, spec.placement.compliance), (vec!["a".into()], vec!["gdpr".into()]));
     assert_eq!(spec.data_sizes, [("corpus-v2".to_owned(), Bytes(1 << 40))].into());
     wrong("traffic: []\nrun: x", &["traffic", "give groups"]);
-    wrong("groups: [{name: a}, {name: a}]\nrun: x", &["groups", "two groups have one name"]);
+    wrong("groups: [{name: a}, {name: a}]\nrun: x", &["groups", "two groups have the same name"]);
     wrong("groups: [{name: a}]\nnodes: 2\nrun: x", &["nodes", "move it into groups"]);
     wrong(
         "groups: [{name: a}]\ntraffic: [{from: a, to: b, rate: 1G}]\nrun: x",

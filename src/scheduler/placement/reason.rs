@@ -380,36 +380,36 @@ impl fmt::Display for Reason {
                 "wants {nodes} nodes of {gpus} GPUs, {cpus} CPUs, {memory} each; has room for {have} when empty"
             ),
             Self::Price { most, have } => {
-                write!(f, "may pay {} per GPU hour, costs {}", usd(*most), usd(*have))
+                write!(f, "the job's price limit is {} per GPU hour, but it costs {}", usd(*most), usd(*have))
             }
             Self::DataAbsent { name, size, held_by, cut } => {
                 let size = size.map_or(String::new(), |s| format!(" ({s})"));
                 write!(f, "does not hold dataset {name}{size}, and datasets are not moved to it")?;
                 match (held_by.is_empty(), cut) {
                     (false, _) => write!(f, "; held by {}", names(held_by)),
-                    (true, true) => f.write_str("; it may be among those that clusters do not name"),
-                    (true, false) => f.write_str("; no cluster says that it holds it"),
+                    (true, true) => f.write_str("; a cluster may hold it without listing it"),
+                    (true, false) => f.write_str("; no cluster reports having it"),
                 }
             }
             Self::Quota { text, .. } | Self::Reserved { text } => f.write_str(text),
             Self::NotReported { part } if part == "it" => f.write_str("has not reported yet"),
             Self::NotReported { part } => write!(f, "has not reported its {part} yet"),
-            Self::Lost => f.write_str("is lost: not heard of for long"),
-            Self::Suspect => f.write_str("is suspect: not heard of lately"),
-            Self::Drains => f.write_str("drains: it takes no new jobs"),
+            Self::Lost => f.write_str("is lost: it has been unreachable for a long time"),
+            Self::Suspect => f.write_str("is suspect: it has not been heard from recently"),
+            Self::Drains => f.write_str("is draining: it takes no new jobs"),
             Self::Closed { why } => write!(f, "takes no new jobs: {why}"),
             Self::Stale { age } => write!(f, "its report is {age} old"),
             Self::GpusBusy { wanted, free, queued } => {
                 write!(f, "{free} of {wanted} GPUs wanted are free; {queued} jobs wait there")
             }
             Self::GpusApart { nodes, each, free } => {
-                write!(f, "{free} GPUs are free, and not {each} together on {nodes} of its nodes")
+                write!(f, "{free} GPUs are free, but not {each} together on {nodes} of its nodes")
             }
             Self::GpusKept { wanted, free, kept, priority } => {
                 write!(
                     f,
-                    "{free} GPUs are free, {wanted} are wanted, {kept} are kept for priority {priority} and jobs that ran \
-                     before"
+                    "{free} GPUs are free, {wanted} are wanted, {kept} are kept for priority {priority} \
+                     or higher and restarted jobs"
                 )
             }
             Self::CpusBusy { nodes, wanted, free } => {
@@ -418,15 +418,21 @@ impl fmt::Display for Reason {
             Self::MemoryBusy { nodes, wanted, free } => {
                 write!(f, "{free} of memory is free, wants {nodes} x {wanted}")
             }
-            Self::Refused { why } => write!(f, "refused the claim: {why}"),
+            Self::Refused { why } => write!(f, "refused the job: {why}"),
             Self::RestsAfter { strikes, left } => {
-                write!(f, "refused or lost {strikes} in a row: asked last for {left} more")
+                write!(
+                    f,
+                    "refused or lost {strikes} jobs in a row: other clusters are preferred for another {left}"
+                )
             }
             Self::OlderFirst => f.write_str(
-                "it is first in line; nodes are held for jobs that wait longer, at other clusters, first",
+                "it is first in line, but no nodes are held for it while other clusters hold nodes for \
+                 older jobs",
             ),
-            Self::ClaimStands { ahead: Some(n) } => write!(f, "a claim stands there, {n} ahead of it"),
-            Self::ClaimStands { ahead: None } => f.write_str("a claim was sent there, no answer yet"),
+            Self::ClaimStands { ahead: Some(n) } => write!(f, "queued there, {n} ahead of it"),
+            Self::ClaimStands { ahead: None } => {
+                f.write_str("a placement request was sent there, no answer yet")
+            }
         }
     }
 }

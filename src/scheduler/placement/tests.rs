@@ -214,7 +214,7 @@ fn every_reason_is_typed_and_in_words() {
         ("placement: {zones: [y]}", "zone", "\"z\"; wanted: y"),
         ("placement: {labels: {rack: a}}", "label", "rack=a, has no such label"),
         ("placement: {compliance: [gdpr]}", "compliance", "gdpr; is in: none"),
-        ("placement: {price_max: 1.5}", "price", "may pay 1.50 USD per GPU hour, costs 2.00 USD"),
+        ("placement: {price_max: 1.5}", "price", "is 1.50 USD per GPU hour, but it costs 2.00 USD"),
         ("resources: {gpus: \"L40:1\"}", "gpu-model", "wants L40, has H100"),
         ("resources: {gpus: 9}", "gpus-per-node", "9 x GPU on one node, has 8"),
         ("resources: {gpus: 8}\nnodes: 3", "gpus-total", "wants 24 x GPU in all, has 16"),
@@ -227,7 +227,7 @@ fn every_reason_is_typed_and_in_words() {
         assert!(codes == code && !ever && said.contains(words), "{text}: {codes}: {said}");
     }
     let (codes, ever, said) = one("data: corpus-v2", &as_is);
-    assert!(codes == "data-absent" && !ever && said.contains("no cluster says that it holds it"), "{said}");
+    assert!(codes == "data-absent" && !ever && said.contains("no cluster reports having it"), "{said}");
     let (codes, ever, _) =
         one("data: corpus-v2", &|m| edit(m, |r| r.data = Some(Inventory { items: vec![], more: 3 })));
     assert_eq!((codes.as_str(), ever), ("data-absent", true), "it may be among those not named");
@@ -237,8 +237,8 @@ fn every_reason_is_typed_and_in_words() {
     assert!(codes.starts_with("witness") && !ever);
     type Change = &'static dyn Fn(&mut MemberView);
     let passing: [(&str, Change, &str); 9] = [
-        ("lost", &|m| m.liveness = Liveness::Lost, "not heard of for long"),
-        ("suspect", &|m| m.liveness = Liveness::Suspect, "not heard of lately"),
+        ("lost", &|m| m.liveness = Liveness::Lost, "unreachable for a long time"),
+        ("suspect", &|m| m.liveness = Liveness::Suspect, "not been heard from recently"),
         ("drains", &|m| m.draining = true, "takes no new jobs"),
         ("closed", &|m| queue(m, |q| q.closed = Some("disk nearly full".into())), "disk nearly full"),
         ("stale", &|m| edit(m, |r| r.heard_at = NOW - Span::secs(200)), "3m 20s old"),
@@ -333,7 +333,7 @@ fn a_small_job_leaves_whole_nodes_to_those_that_need_them() {
     let rows = rows(&gang, members());
     assert_eq!((order(&rows), codes(&rows[1])), (vec!["idle", "used"], vec!["gpus-apart"]));
     assert!(
-        rows[1].words().contains("8 GPUs are free, and not 4 together on 2 of its nodes"),
+        rows[1].words().contains("8 GPUs are free, but not 4 together on 2 of its nodes"),
         "{}",
         rows[1].words()
     );

@@ -220,7 +220,10 @@ impl std::fmt::Display for Lack {
             }
             Self::Other(reason) => reason.fmt(f),
             Self::Shape { ranks, room } => {
-                write!(f, "GPUs, CPUs and memory are free, together for {room} of {ranks} nodes wanted")
+                write!(
+                    f,
+                    "only {room} of the {ranks} nodes wanted have enough GPUs, CPUs and memory free together"
+                )
             }
         }
     }

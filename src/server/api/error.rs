@@ -18,7 +18,7 @@ pub enum ApiError {
     #[error("there is nothing at {0}")]
     NoRoute(String),
     /// The route does not take this method.
-    #[error("{0} is not answered at this path")]
+    #[error("this path does not support {0}")]
     Method(String),
     /// No token, or a wrong one.
     #[error("this address needs a token")]
@@ -30,10 +30,10 @@ pub enum ApiError {
     #[error("no job {0}")]
     NoJob(String),
     /// So many are silent that a job with this start of an id may be at them alone.
-    #[error("what {0} is the start of cannot be known now: no answer from {1}")]
+    #[error("cannot look up the id prefix {0} now: no answer from {1}")]
     Unanswered(String, String),
     /// A job of an array whose turn has not come.
-    #[error("job {0} is not made yet: it runs when enough of those before it have ended")]
+    #[error("job {0} has not been created yet: it starts when enough earlier jobs of its array have ended")]
     NotMadeYet(String),
     /// Nothing is reserved under this id.
     #[error("no reservation {0}")]
@@ -65,7 +65,7 @@ pub enum ApiError {
     #[error("the spec has {} mistake(s)", .0.len())]
     InvalidSpec(Vec<String>),
     /// Too many requests at once.
-    #[error("this peer answers as many requests as it may")]
+    #[error("this peer is handling too many requests")]
     Overloaded,
     /// It took longer than a request may.
     #[error("no answer within {0} s: the outcome is unknown")]
@@ -88,26 +88,32 @@ impl ApiError {
     fn parts(&self) -> (StatusCode, &'static str, &'static str) {
         use StatusCode as S;
         match self {
-            Self::BadRequest(_) => (S::BAD_REQUEST, "bad_request", "see /v1/openapi.json for what is taken"),
-            Self::NoRoute(_) => (S::NOT_FOUND, "no_route", "see /v1/openapi.json for what there is"),
+            Self::BadRequest(_) => {
+                (S::BAD_REQUEST, "bad_request", "see /v1/openapi.json for the accepted parameters")
+            }
+            Self::NoRoute(_) => (S::NOT_FOUND, "no_route", "see /v1/openapi.json for the available routes"),
             Self::Method(_) => {
-                (S::METHOD_NOT_ALLOWED, "method_not_allowed", "see /v1/openapi.json for what there is")
+                (S::METHOD_NOT_ALLOWED, "method_not_allowed", "see /v1/openapi.json for the available routes")
             }
             Self::Unauthorized => (
                 S::UNAUTHORIZED,
                 "unauthorized",
                 "send `Authorization: Bearer TOKEN` with the text of api.token in the peer's state folder, or use its unix socket",
             ),
-            Self::Forbidden(_) => (S::FORBIDDEN, "forbidden", "ask at the peer itself, over its unix socket"),
+            Self::Forbidden(_) => (
+                S::FORBIDDEN,
+                "forbidden",
+                "send the request on the peer's own machine, over its unix socket",
+            ),
             Self::NoJob(_) => (
                 S::NOT_FOUND,
                 "no_such_job",
-                "list them with `starling jobs`; finished jobs are forgotten after a while",
+                "list jobs with `starling jobs`; finished jobs are deleted after `limits.retain`",
             ),
             Self::Unanswered(..) => (
                 S::GATEWAY_TIMEOUT,
                 "timeout",
-                "it may well be there: ask again, or at a peer that reaches them",
+                "the job may exist: try again, or ask a peer that can reach those peers",
             ),
             Self::NotMadeYet(_) => (
                 S::CONFLICT,
@@ -117,7 +123,8 @@ impl ApiError {
             Self::NoReservation(_) => (
                 S::NOT_FOUND,
                 "no_such_reservation",
-                "list them with `starling reservations --all`; those that are over are forgotten after a while",
+                "list them with `starling reservations --all`; past reservations are deleted after \
+                 `limits.retain`",
             ),
             Self::NoIncident(_) => {
                 (S::NOT_FOUND, "no_such_incident", "list them with `starling incidents --past`")
@@ -197,12 +204,12 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
         ClientError::NoSuchJob(_) => (
             S::NOT_FOUND,
             "no_such_job",
-            "list them with `starling jobs`; finished jobs are forgotten after a while",
+            "list jobs with `starling jobs`; finished jobs are deleted after `limits.retain`",
         ),
         ClientError::FitsNowhere { .. } => (
             S::UNPROCESSABLE_ENTITY,
             "fits_nowhere",
-            "ask for less, or see `starling clusters` for what there is",
+            "request fewer resources, or see `starling clusters` for what is available",
         ),
         ClientError::Unknown { .. } | ClientError::Undecided { .. } => (
             S::GATEWAY_TIMEOUT,
@@ -237,7 +244,8 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
         ClientError::NoReservation(_) => (
             S::UNPROCESSABLE_ENTITY,
             "no_reservation",
-            "see `starling clusters` for what there is, `starling reservations` for what is taken",
+            "see `starling clusters` for the capacity, and `starling reservations` for what is already \
+             reserved",
         ),
         ClientError::NoStorage(_) => (
             S::UNPROCESSABLE_ENTITY,
@@ -253,12 +261,14 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
         ClientError::KeyUndecided(_) => (
             S::SERVICE_UNAVAILABLE,
             "key_undecided",
-            "try again with the same key, at any peer; if you never used it before, another key may do at once",
+            "try again with the same key, at any peer; if you never used this key before, a different \
+             key may work at once",
         ),
         ClientError::KeyReused(_) => (
             S::CONFLICT,
             "key_reused",
-            "look at that job first: a repeat from another folder, or at a peer with other defaults, differs too; another job needs a fresh key",
+            "check that job first: the same file counts as a different job when sent from another folder \
+             or to a peer with other defaults; use a new key for a new job",
         ),
     }
 }

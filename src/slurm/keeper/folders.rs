@@ -68,7 +68,7 @@ impl Keeper {
             Ok(Some(_)) if dir.forgotten().is_none() => {}
             Ok(_) => return,
             Err(error) => {
-                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt's end cannot be read");
+                return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
             }
         }
         open(&self.live).remove(&key);

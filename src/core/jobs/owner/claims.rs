@@ -236,7 +236,7 @@ impl Peer {
         }
         for cluster in &silent {
             if let Some(laid) = driven.claims.get_mut(cluster) {
-                laid.refused = Some((now, format!("no answer to {TRIES_MAX} claims")));
+                laid.refused = Some((now, format!("no answer to {TRIES_MAX} placement requests")));
             }
         }
         for cluster in silent {

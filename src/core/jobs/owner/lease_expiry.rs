@@ -199,7 +199,11 @@ impl Peer {
         if refused.is_none() {
             self.count("takeovers");
             let cluster = record.cluster;
-            self.event("contact.taken_over", job, format!("{cluster} was out of contact for its grace"));
+            self.event(
+                "contact.taken_over",
+                job,
+                format!("{cluster} did not renew its lease within the job's grace period"),
+            );
             self.out.push(Output::Flash(Flash::Suspect { cluster }));
         }
     }

@@ -13,7 +13,7 @@ use super::claims::{Laid, Offer, TAKE_SLACK};
 use super::*;
 
 /// Said of a cluster that was asked when it still fitted.
-const NO_MORE: &str = "its grant was given back: by what it says of itself now it cannot run this job";
+const NO_MORE: &str = "its offer was declined: it now reports that it cannot run this job";
 /// A grant waits this long for a better cluster's first answer.
 pub(super) const PATIENCE_FOR_BETTER: Span = Span::millis(300);
 
@@ -115,7 +115,7 @@ impl Peer {
             decline |= worth(p);
         }
         if decline {
-            self.decline(job, epoch, cluster, "its grant was given back: waiting elsewhere is better");
+            self.decline(job, epoch, cluster, "its offer was declined: waiting elsewhere is better");
             return false;
         }
         if wait {
@@ -166,7 +166,7 @@ fn waited(
         let (to, note) = match (&laid.refused, laid.ahead) {
             _ if cluster == taken => (offer.came, "granted".to_owned()),
             (Some((_, why)), _) => (now, format!("refused: {why}")),
-            (None, Some(ahead)) => (now, format!("not granted yet, {ahead} ahead")),
+            (None, Some(ahead)) => (now, format!("no offer yet, {ahead} ahead")),
             (None, None) => (now, "no answer yet".to_owned()),
         };
         spans.push(SpanNote::new(trace::CLAIM, epoch, laid.since, to).at(cluster).note(note));

@@ -57,7 +57,7 @@ fn who_sends_others_away_says_how_many() {
     assert_eq!(mesh.stops.len(), 2, "{:?}", mesh.stops);
     let said = queue(&mesh, "a");
     let first = said.iter().find(|c| c.job == urgent).expect("it waits");
-    assert_eq!((first.why.as_str(), first.granted), ("2 attempts were told to stop for it", false));
+    assert_eq!((first.why.as_str(), first.granted), ("2 attempts are being preempted for it", false));
 }
 
 /// A grant that is not taken yet is no lack of room.
@@ -74,7 +74,7 @@ fn a_grant_says_how_long_it_is_held() {
     mesh.run(Span::secs(2));
     let said = queue(&mesh, "b");
     assert!(!said.is_empty() && said.len() < 8, "{said:?}");
-    assert!(said.iter().all(|c| c.granted && c.why.starts_with("holds a grant, for ")), "{said:?}");
+    assert!(said.iter().all(|c| c.granted && c.why.starts_with("capacity is on offer for ")), "{said:?}");
 }
 
 /// A peer of the version before tells no reason, and reads what it does not know as nothing.
@@ -181,4 +181,25 @@ fn reasons_are_told_of_those_that_wait() {
     assert!(said.iter().filter(|c| c.granted).count() > 256, "{}", said.len());
     let last = said.iter().find(|c| c.job == waits).expect("it waits");
     assert_eq!((last.why.as_str(), last.granted), ("0 of 4 GPUs wanted are free", false));
+}
+
+#[test]
+fn only_a_gpu_job_in_a_mesh_without_gpus_is_told_of_virtual_gpus() {
+    let refusal = |clusters: &[(&str, u32)], spec: JobSpec| {
+        let answer = Mesh::new(clusters).ask("a", ClientRequest::Submit { spec: Box::new(spec), key: None });
+        let ClientResponse::Error(error @ ClientError::FitsNowhere { .. }) = answer else {
+            panic!("{answer:?}")
+        };
+        error.to_string()
+    };
+    let text = refusal(&[("a", 0), ("b", 0)], job(1, 50));
+    assert!(text.contains("`starling up --virtual-gpus H100:8`"), "{text}");
+
+    let text = refusal(&[("a", 0), ("b", 8)], job(16, 50));
+    assert!(!text.contains("--virtual-gpus"), "{text}");
+
+    let mut cpus_only = job(0, 50);
+    cpus_only.resources.cpus = MilliCpu(9_000_000);
+    let text = refusal(&[("a", 0), ("b", 0)], cpus_only);
+    assert!(!text.contains("--virtual-gpus"), "{text}");
 }
