@@ -184,7 +184,8 @@ fn up_ends_with_the_code_of_what_is_wrong() {
     let made = cli(mesh.state("alpha"), &["--json", "token", "create"]).ok().json();
     let nobody = format!("{}@127.0.0.1:1", made["token"].as_str().expect("a token"));
     let out = cli(&folder.path().join("c"), &["up", "--join", &nobody]);
-    assert_eq!(out.code, 4, "{out:?}");
+    assert!(out.code == 4 && out.err.contains("no answer from 127.0.0.1:1 over UDP"), "{out:?}");
+    assert!(!folder.path().join("c").exists(), "nothing was left");
 }
 
 /// A mistake quoted the whole address.

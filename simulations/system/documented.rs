@@ -163,6 +163,7 @@ fn every_answer_is_as_the_document_says() {
     a.get(&mesh, "/v1/clusters");
     a.ask(&mesh, "beta", Method::DELETE, &format!("/v1/reservations/{kept}"), Value::Null).expect("ended");
     a.post(&mesh, "/v1/tokens", json!({"ttl": "5m"}));
+    a.post(&mesh, &format!("/v1/join/{}", mesh.peer("beta").listen), Value::Null);
     a.post(&mesh, "/v1/silences", json!({"what": "link:x", "for": "1h"}));
 
     // What is seen, as it is and after a member went away for good.

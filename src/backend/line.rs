@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use starling_base::address::Address;
 use starling_host::clock;
 use starling_protocol::api::AttemptKey;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -56,14 +57,14 @@ pub fn announce(local: SocketAddr, host: &str, file: &Path) -> io::Result<()> {
 
 /// Where guards find the peer.
 pub fn line_file(local: SocketAddr, host: &str) -> io::Result<LineFile> {
-    let own = local.ip();
-    let address = if own.is_unspecified() { host.to_owned() } else { own.to_string() };
-    let text = if address.contains(':') { format!("[{address}]") } else { address };
-    Ok(LineFile {
-        addresses: vec![format!("{text}:{}", local.port())],
-        boot: clock::boot_id()?,
-        port: local.port(),
-    })
+    let address = if local.ip().is_unspecified() {
+        let wrong =
+            |e| io::Error::other(format!("jobs cannot find this peer at {host:?}, so set guard_host: {e}"));
+        host.parse::<Address>().map_err(wrong)?.or_port(local.port())
+    } else {
+        local.into()
+    };
+    Ok(LineFile { addresses: vec![address.to_string()], boot: clock::boot_id()?, port: local.port() })
 }
 
 /// Serves guards until it is stopped.

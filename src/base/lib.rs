@@ -2,6 +2,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod address;
 pub mod bounded;
 pub mod ids;
 pub mod rng;

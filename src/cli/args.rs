@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use starling_base::{PeerName, Span};
-use starling_model::config::BackendKind;
+use starling_model::config::{API_PORT, BackendKind, LISTEN_PORT};
 
 use super::slurm::SlurmCommand;
 
@@ -112,6 +112,8 @@ pub enum Command {
     /// Make join tokens
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Reconnect this peer to its mesh through a member whose address has changed
+    Join(crate::join::JoinArgs),
     /// List or remove members
     #[command(subcommand)]
     Member(MemberCommand),
@@ -169,14 +171,17 @@ pub struct UpArgs {
     /// Name of this peer and its cluster; default is the host's
     #[arg(long)]
     pub name: Option<PeerName>,
-    /// Join a mesh: TOKEN@HOST:PORT, from `starling token create` there; looked at by the first start only
-    #[arg(long, env = "STARLING_JOIN", value_name = "TOKEN@HOST:PORT", hide_env_values = true)]
+    /// Join a mesh with a token from `starling token create`. For a peer that is a member already, the token is
+    /// optional and the address is where to look for the other members
+    #[arg(long, env = "STARLING_JOIN", value_name = "[TOKEN@]HOST[:PORT]", hide_env_values = true)]
     pub join: Option<String>,
-    /// Where to listen for other peers (UDP), such as 0.0.0.0:7171
-    #[arg(long, value_name = "ADDR:PORT")]
+    /// Address on which to listen for other peers, over UDP and TCP, such as 0.0.0.0 or [::]:7420. The port defaults
+    /// to 7420. Without this flag or --config, only this machine can reach the peer
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, LISTEN_PORT))]
     pub listen: Option<std::net::SocketAddr>,
-    /// Address that others reach this peer at; may be given more than once
-    #[arg(long, value_name = "HOST:PORT")]
+    /// Address at which other peers reach this one (repeatable; default: the listen address, or this machine's IP
+    /// address if that is 0.0.0.0 or [::])
+    #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Vec<String>,
     /// Region, such as eu-central
     #[arg(long)]
@@ -184,12 +189,16 @@ pub struct UpArgs {
     /// Zone in it
     #[arg(long)]
     pub zone: Option<String>,
-    /// Loopback address for the HTTP API beside the unix socket
-    #[arg(long, value_name = "ADDR:PORT")]
+    /// Also serve the HTTP API and the web UI on this address: plain HTTP on loopback, TLS elsewhere. The port
+    /// defaults to 7421
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, API_PORT))]
     pub api: Option<std::net::SocketAddr>,
-    /// Address for the HTTP API over TLS
-    #[arg(long, value_name = "ADDR:PORT")]
+    /// Also serve the HTTP API and the web UI on this address, always over TLS. The port defaults to 7421
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, API_PORT))]
     pub api_tls: Option<std::net::SocketAddr>,
+    /// Offer GPUs that do not exist, such as H100:8, to try GPU jobs on a machine without any
+    #[arg(long, value_name = "MODEL:COUNT")]
+    pub virtual_gpus: Option<String>,
     /// What runs the jobs: local (this machine), slurm (the Slurm cluster of this login node) or kubernetes
     #[arg(long, value_parser = backend)]
     pub backend: Option<BackendKind>,
@@ -205,6 +214,11 @@ pub struct UpArgs {
     /// Label as KEY=VALUE; may be given more than once
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = key_value)]
     pub labels: Vec<(String, String)>,
+}
+
+fn listen(text: &str, default_port: u16) -> Result<std::net::SocketAddr, String> {
+    let address = starling_base::address::Address::parse_listen(text).map_err(|e| e.to_string())?;
+    starling_host::network::listen_address(&address.or_port(default_port))
 }
 
 fn backend(text: &str) -> Result<BackendKind, String> {

@@ -11,6 +11,7 @@ pub mod exit;
 mod get;
 mod incidents;
 mod jobs;
+mod join;
 mod logs;
 mod mesh;
 mod operator;
@@ -192,6 +193,7 @@ pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult 
         Command::Events(args) => logs::events(asking, args).await,
         Command::Audit(args) => audit::audit(asking, args).await,
         Command::Token(args) => mesh::token(asking, args).await,
+        Command::Join(args) => join::join(asking, args).await,
         Command::Member(args) => mesh::member(asking, args).await,
         Command::Tenant(args) => tenants::tenant(asking, args).await,
         Command::Reserve(args) => reserve::reserve(asking, args).await,

@@ -286,9 +286,19 @@ pub async fn token(asking: &Asking, command: TokenCommand) -> CommandResult {
     let made: Value =
         asking.client.send(Method::POST, "/v1/tokens", Some(("application/json", body))).await?;
     let part = |key: &str| plain(made[key].as_str().unwrap_or_default());
-    let hint =
-        format!("good once, for {ttl}; on the other machine: starling up --join TOKEN@{}", part("listen"));
-    eprintln_unless(asking.json, &asking.style.dim(&hint));
+    // A peer of the release sends no command.
+    let command = match part("command") {
+        command if command.is_empty() => format!("starling up --join {}@{}", part("token"), part("listen")),
+        command => command,
+    };
+    let loopback = |at: &str| at.parse::<starling_base::address::Address>().is_ok_and(|at| at.is_loopback());
+    let place = if part("join").split_once('@').is_some_and(|(_, at)| loopback(at)) {
+        "Only this machine can reach this peer; restart it with --listen 0.0.0.0 to let other machines join.\n\
+         To add a peer on this machine, run:"
+    } else {
+        "To add a peer, run this on its machine:"
+    };
+    eprintln_unless(asking.json, &format!("The token works once, within {ttl}. {place}\n\n    {command}\n"));
     Ok(Reply::new(&made, format!("{}\n", part("token"))))
 }
 

@@ -36,7 +36,10 @@ pub async fn page(asking: &Asking) -> CommandResult {
         Target::Tls(host, _) | Target::Plain(host, _) => host.as_str(),
         Target::Unix(_) => "localhost",
     };
-    let link = page_link(address, host, asking.token.as_deref());
+    let mut link = page_link(address, host, asking.token.as_deref());
+    if peer.api_tls.as_ref() == Some(address) {
+        link = link.replacen("http://", "https://", 1);
+    }
     let mut text = format!("{link}\n");
     if host == "localhost" && link.starts_with("https") && link.contains("localhost") {
         text.push_str("from another machine: with this one's name in the place of localhost\n");

@@ -15,7 +15,9 @@ use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use serde::de::DeserializeOwned;
+use starling_base::address::Address;
 use starling_data::Remote;
+use starling_model::config::API_PORT;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
@@ -39,7 +41,7 @@ pub enum Target {
 
 impl FromStr for Target {
     type Err = String;
-    /// `unix:/path`, `/path`, `http://host:port`, `https://host:port`, `host:port`.
+    /// `unix:/path`, `/path`, `http://host:port`, `https://host:port`, `host:port`. The port may be left out.
     fn from_str(text: &str) -> Result<Self, String> {
         if let Some(path) = text.strip_prefix("unix:").or_else(|| text.starts_with('/').then_some(text)) {
             return Ok(Self::Unix(path.trim_start_matches("//").into()));
@@ -48,13 +50,9 @@ impl FromStr for Target {
         let address = rest.trim_end_matches('/');
         let wrong =
             || format!("{text:?} is not unix:/path, http://HOST:PORT, https://HOST:PORT or HOST:PORT");
-        let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
-        let port: u16 = port.parse().map_err(|_| wrong())?;
-        let host = host.trim_matches(['[', ']']);
-        if host.is_empty() || host.contains(['/', '@', '?']) {
-            return Err(wrong());
-        }
-        let loopback = host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+        let address = address.parse::<Address>().map_err(|_| wrong())?;
+        let (host, port, loopback) =
+            (address.host(), address.port().unwrap_or(API_PORT), address.is_loopback());
         match scheme {
             Some("http") | None if loopback => Ok(Self::Plain(host.into(), port)),
             Some("http") => Err(format!(
@@ -70,6 +68,8 @@ impl std::fmt::Display for Target {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "unix:{}", path.display()),
+            Self::Plain(host, port) if host.contains(':') => write!(f, "http://[{host}]:{port}"),
+            Self::Tls(host, port) if host.contains(':') => write!(f, "https://[{host}]:{port}"),
             Self::Plain(host, port) => write!(f, "http://{host}:{port}"),
             Self::Tls(host, port) => write!(f, "https://{host}:{port}"),
         }

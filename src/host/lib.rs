@@ -1,8 +1,9 @@
-//! Access to the machine that several crates share: clocks, processes, private files and standard error.
+//! Access to the machine that several crates share: clocks, name look-ups, processes, private files and standard error.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod clock;
+pub mod network;
 pub mod private;
 pub mod processes;
 

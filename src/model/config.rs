@@ -40,6 +40,9 @@ pub const API_PORT: u16 = 7421;
 /// started or changed.
 pub type ConfigMistake = Mistake;
 
+/// Host names with their ports, by configuration key, such as `api.listen`.
+pub type ListenHosts = BTreeMap<String, starling_base::address::Address>;
+
 /// How one peer runs. Each field's page entry gives meaning, unit, range and default.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
@@ -53,7 +56,9 @@ pub struct Config {
     pub state: Option<PathBuf>,
     /// UDP address of the peers' QUIC endpoint. Default `0.0.0.0:7420`; port 0 takes a free one.
     pub listen: SocketAddr,
-    /// `host:port` at which other peers reach this one, best first, at most 8. Default none: `listen`.
+    /// The listen addresses that were given as host names. Until a name is looked up, its field holds loopback.
+    pub listen_hosts: ListenHosts,
+    /// `host` or `host:port` at which other peers reach this one, best first, at most 8. Default none: `listen`.
     pub advertise: Vec<String>,
     /// The HTTP API.
     pub api: ApiConfig,
@@ -311,6 +316,7 @@ impl Default for Config {
             zone: String::new(),
             state: None,
             listen: any(LISTEN_PORT),
+            listen_hosts: ListenHosts::new(),
             advertise: Vec::new(),
             api: ApiConfig { listen: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, API_PORT))), unix: None },
             labels: BTreeMap::new(),

@@ -1,10 +1,12 @@
 //! Builds the backend that the settings select: local, Slurm or Kubernetes.
 
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use starling_backend::Backend;
 use starling_backend::local::{LocalBackend, LocalConfig};
+use starling_base::address::Address;
 use starling_base::{Bytes, PeerName};
 use starling_kubernetes::api::Access;
 use starling_kubernetes::nodes::Rules;
@@ -31,6 +33,12 @@ pub(super) fn make(
         BackendKind::Slurm => slurm(settings, name, exe),
         BackendKind::Kubernetes => kubernetes(settings, name, mesh),
     }
+}
+
+/// The default listens on IPv4 only, which guards could not reach at an IPv6 `guard_host`.
+fn guard_listen(listen: SocketAddr, host: Option<&str>) -> SocketAddr {
+    let ipv6 = host.is_some_and(|host| host.parse::<Address>().is_ok_and(|host| host.is_ipv6()));
+    if ipv6 && listen.ip().is_unspecified() { (Ipv6Addr::UNSPECIFIED, listen.port()).into() } else { listen }
 }
 
 /// Where the datasets that are declared here lie.
@@ -68,7 +76,8 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     config.options = wish.options.clone().into_iter().collect();
     config.gpu_names.clone_from(&wish.gpu_names);
     (config.interval, config.pending_max) = (wish.interval, wish.pending_max);
-    (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
+    (config.listen, config.host) =
+        (guard_listen(wish.guard_listen, wish.guard_host.as_deref()), wish.guard_host.clone());
     config.datasets = places(settings);
     config.notice_signal = slurm::signal_number(&wish.notice_signal);
     (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
@@ -100,7 +109,8 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     };
     config.interval = wish.interval;
     (config.pending_max, config.pull_max) = (wish.pending_max, wish.pull_max);
-    (config.listen, config.host) = (wish.guard_listen, wish.guard_host.clone());
+    (config.listen, config.host) =
+        (guard_listen(wish.guard_listen, wish.guard_host.as_deref()), wish.guard_host.clone());
     config.datasets = places(settings);
     (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
     config.logs = settings.logs;

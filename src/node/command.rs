@@ -3,18 +3,25 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
+use starling_base::address::Address;
 use starling_base::secrets::scrub_addresses;
+use starling_base::{Bytes, MilliCpu};
 use starling_cli::{UpArgs, exit, state_folder};
+use starling_host::network::listen_address;
 use starling_host::{clock, say};
-use starling_model::config::{Config, ShutdownJobs};
+use starling_model::config::{BackendKind, Config, LISTEN_PORT, ShutdownJobs};
+use starling_model::spec::limits::GPUS_PER_NODE_MAX;
 use starling_model::topology::Topology;
+use starling_model::{NodeCapacity, gpu};
+use starling_runtime::PeerHandle;
+use starling_runtime::members::Entry;
 use starling_runtime::tokens::{JoinError, Token};
 use starling_server::otlp::Endpoint;
 use starling_store::StoreError;
 use starling_transport::{IdentityError, NetError};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{OnShutdown, OpenError, Settings, UpError, Wish};
+use super::{OnShutdown, OpenError, Running, Settings, UpError, Wish};
 
 /// Runs a peer until SIGTERM or SIGINT.
 pub fn main(args: UpArgs) -> ExitCode {
@@ -52,11 +59,15 @@ fn code(error: &UpError) -> u8 {
             )
             | OpenError::Identity(IdentityError::Io(..))
             | OpenError::Rows(_) => exit::UP_DISK,
-            OpenError::Join(JoinError::NotAToken) => exit::USAGE,
-            OpenError::Lookup(..) => exit::UNREACHABLE,
-            OpenError::Join(JoinError::Net(
-                NetError::Timeout(_) | NetError::Lost(_) | NetError::Unreachable(_),
-            )) => exit::UNREACHABLE,
+            OpenError::Join(JoinError::NotAToken) | OpenError::JoinAddress(_) | OpenError::NoToken(_) => {
+                exit::USAGE
+            }
+            OpenError::Lookup(..)
+            | OpenError::NoRoute { .. }
+            | OpenError::JoinInterrupted(JoinError::Net(_))
+            | OpenError::Join(JoinError::Net(NetError::NoAnswer(..) | NetError::Handshake(..))) => {
+                exit::UNREACHABLE
+            }
             _ => exit::REFUSED,
         },
         UpError::Net(NetError::Bind(..)) | UpError::Api(..) => exit::REFUSED,
@@ -83,7 +94,7 @@ async fn serve(settings: Settings) -> Result<(), UpError> {
         };
         match once(&settings, stop).await {
             Err(UpError::RolledBack(why)) => {
-                say!("starling: {why}; it is put aside, and this peer begins a new disk");
+                say!("starling: {why}. The old store is moved aside, and this peer starts with an empty one");
                 super::begin_new_disk(&settings, &why).await?;
                 // Found out while it handed its attempts back: the signal is used up, and was meant.
                 if stopped {
@@ -101,29 +112,61 @@ async fn once(
 ) -> Result<(), UpError> {
     if clock::is_test() {
         say!(
-            "starling: warning: {} is set: this peer goes by a clock that is made for tests; with it a job may run twice",
+            "starling: warning: {} is set, so this peer uses a test clock. A job may run twice",
             clock::TEST_CLOCK
         );
     }
-    let socket = settings.socket();
-    let running = super::up(settings.clone()).await?;
-    let about = starling_runtime::PeerHandle::about(&*running.node);
-    say!("starling {}: peer {} of mesh {} is up", about.version, about.name, &about.mesh[..8]);
-    say!("  peers    {} (QUIC)", running.quic);
-    say!("  API      unix:{}{}", socket.display(), running.api.map(|a| format!(", {a}")).unwrap_or_default());
-    if let Some(address) = running.api {
-        let link = starling_cli::page_link(&address.to_string(), "localhost", None);
-        say!("  page     {link}   (`starling page` prints it with its token)");
+    if let Some((_, address)) = &settings.wish.join
+        && !settings.identity().join("peer.pem").exists()
+    {
+        say!("starling: joining the mesh at {address}");
     }
-    say!("  next     starling clusters   |   starling token create   |   starling submit FILE");
+    let running = super::up(settings.clone()).await?;
+    banner(settings, &running);
     let core = running.node.core().clone();
     running.run(stop(core)).await
+}
+
+/// Says where the peer can be reached, and what to do next.
+fn banner(settings: &Settings, running: &Running) {
+    let (about, tls) = (running.node.about(), running.node.api_tls());
+    say!("starling {}: peer {} of mesh {} is up", about.version, about.name, &about.mesh[..8]);
+    let own = running.node.members().into_iter().find(|member| member.name == about.name);
+    let advertised = own.map(|member| member.addresses.join(", ")).unwrap_or_default();
+    if running.quic.ip().is_loopback() && settings.advertise.is_empty() {
+        say!(
+            "  Peers    {advertised}, on this machine only. Use --listen 0.0.0.0 to let other machines join."
+        );
+    } else {
+        say!("  Peers    {advertised} (listening on {}, UDP and TCP)", running.quic);
+    }
+    let link = |address: &String| starling_cli::page_link(address, "localhost", None);
+    let plain = about.api.iter().filter(|api| Some(*api) != tls.as_ref()).map(link);
+    let links: Vec<String> =
+        plain.chain(tls.iter().map(|at| link(at).replace("http://", "https://"))).collect();
+    let socket = settings.socket();
+    say!("  API      {}", [&[format!("unix:{}", socket.display())], &links[..]].concat().join(", "));
+    let quoted = |path: &std::path::Path| {
+        let text = path.display().to_string();
+        let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b));
+        if plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    };
+    let starling = match &settings.unix {
+        Some(socket) => format!("starling --peer unix:{}", quoted(socket)),
+        None if settings.state == state_folder(None) => "starling".to_owned(),
+        None => format!("starling --state {}", quoted(&settings.state)),
+    };
+    if let Some(link) = links.first() {
+        say!("  Web UI   {link} (`{starling} page` prints a link with the access token)");
+    }
+    say!("To run a job:   {starling} run --wait -- echo hello");
+    say!("To add a peer:  {starling} token create");
 }
 
 /// SIGHUP: the placement weights are read again; everything else needs a restart. A file with a mistake changes nothing.
 async fn reload(file: Option<&std::path::Path>, core: &starling_driver::CoreHandle) {
     let Some(file) = file else {
-        return tracing::warn!("SIGHUP: there is no configuration file to read again");
+        return tracing::warn!("SIGHUP: nothing to reload, because the peer was started without --config");
     };
     let text = match tokio::fs::read_to_string(file).await {
         Ok(text) => text,
@@ -131,7 +174,7 @@ async fn reload(file: Option<&std::path::Path>, core: &starling_driver::CoreHand
     };
     match Config::check(&text) {
         Ok(config) => {
-            tracing::warn!("SIGHUP: placement weights are as in {} now", file.display());
+            tracing::warn!("SIGHUP: reloaded the placement weights from {}", file.display());
             core.input(starling_protocol::Input::Policies(Box::new(config.policies))).await;
         }
         Err(mistakes) => {
@@ -157,7 +200,7 @@ fn log() {
 /// Flags come before the file, the file before the defaults. Without a file the peer listens on loopback
 /// only, unless a flag says otherwise.
 fn settings(args: UpArgs) -> Result<Settings, String> {
-    let config = match &args.config {
+    let mut config = match &args.config {
         None => Config { listen: SocketAddr::from(([127, 0, 0, 1], 0)), ..Config::default() },
         Some(file) => {
             let text =
@@ -167,6 +210,16 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
             })?
         }
     };
+    resolve_listen_hosts(&mut config, &args)?;
+    if let Some(text) = &args.virtual_gpus {
+        if args.witness || config.witness || args.backend.unwrap_or(config.backend) != BackendKind::Local {
+            return Err(
+                "starling: --virtual-gpus needs the local backend, and cannot be used on a witness\n".into(),
+            );
+        }
+        config.nodes = vec![virtual_node(text)?];
+        config.gpu_sets.clear();
+    }
     let given_state = args.state.clone().or_else(|| config.state.clone());
     let mut settings = Settings::new(state_folder(given_state.as_deref()));
     take_config(&mut settings, &config, args.config.is_some());
@@ -178,14 +231,17 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
         name: args.name.or_else(|| config.name.clone()),
         join: args.join.as_deref().map(join).transpose()?,
     };
-    // Before anything is made on disk.
-    if settings.wish.join.as_ref().is_some_and(|(token, _)| Token::from_text(token).is_none()) {
-        return Err(format!("starling: --join: {}\n", JoinError::NotAToken));
-    }
     settings.listen = args.listen.unwrap_or(settings.listen);
-    settings.api = args.api.or(args.api_tls).or(settings.api);
+    if args.api.or(args.api_tls).is_some() {
+        (settings.api, settings.api_tls) = (args.api, args.api_tls);
+    }
+    if args.advertise.len() > Entry::ADDRESSES_MAX {
+        return Err(format!("starling: --advertise may be given at most {} times\n", Entry::ADDRESSES_MAX));
+    }
     if !args.advertise.is_empty() {
-        settings.advertise = args.advertise;
+        let check = |text: &String| text.parse::<Address>().map(|address| address.to_string());
+        let checked: Result<_, _> = args.advertise.iter().map(check).collect();
+        settings.advertise = checked.map_err(|e| format!("starling: --advertise: {e}\n"))?;
     }
     settings.region = args.region.unwrap_or(settings.region);
     settings.zone = args.zone.unwrap_or(settings.zone);
@@ -269,16 +325,60 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.kubernetes.clone_from(&config.kubernetes);
 }
 
-/// `TOKEN@HOST:PORT`.
+/// Splits `[TOKEN@]HOST[:PORT]`. The token is empty if there is none.
 fn join(text: &str) -> Result<(String, String), String> {
-    let wrong =
-        || "starling: --join wants TOKEN@HOST:PORT, as `starling token create` printed it\n".to_owned();
-    let (token, address) = text.split_once('@').ok_or_else(wrong)?;
-    let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
-    if host.is_empty() || !port.parse::<u16>().is_ok_and(|p| p > 0) {
-        return Err(wrong());
+    if Token::from_text(text).is_some() {
+        return Err("starling: --join needs an address after the token: TOKEN@HOST:PORT\n".into());
     }
-    Ok((token.to_owned(), address.to_owned()))
+    let (token, address) = text.split_once('@').unwrap_or(("", text));
+    if (text.contains('@') || text.starts_with("stl1-")) && Token::from_text(token).is_none() {
+        return Err(format!("starling: --join: {}\n", JoinError::NotAToken));
+    }
+    let address: Address = address.parse().map_err(|e| format!("starling: --join: {e}\n"))?;
+    Ok((token.to_owned(), address.or_port(LISTEN_PORT).to_string()))
+}
+
+/// Looks up the listen addresses that the file gives as host names, except those that a flag replaces.
+fn resolve_listen_hosts(config: &mut Config, args: &UpArgs) -> Result<(), String> {
+    for (key, address) in &config.listen_hosts {
+        let place = match key.as_str() {
+            "listen" if args.listen.is_none() => Some(&mut config.listen),
+            "api.listen" if args.api.or(args.api_tls).is_none() => config.api.listen.as_mut(),
+            "slurm.guard_listen" => Some(&mut config.slurm.guard_listen),
+            "kubernetes.guard_listen" => Some(&mut config.kubernetes.guard_listen),
+            _ => None,
+        };
+        if let Some(place) = place {
+            *place = listen_address(address).map_err(|why| format!("starling: {key}: {why}\n"))?;
+        }
+    }
+    Ok(())
+}
+
+/// One declared node for `MODEL:COUNT`, with the CPUs and memory that `[[nodes]]` gives by default.
+fn virtual_node(text: &str) -> Result<NodeCapacity, String> {
+    let wrong = |why: String| format!("starling: --virtual-gpus: {why}\n");
+    let (model, count) = text.rsplit_once(':').unwrap_or((text, "1"));
+    let model = gpu::canonical(model).ok().filter(|name| !name.bytes().all(|b| b.is_ascii_digit()));
+    let count = count.parse::<u32>().ok().filter(|count| (1..=GPUS_PER_NODE_MAX).contains(count));
+    let (Some(model), Some(gpus)) = (model, count) else {
+        return Err(wrong(format!(
+            "expected MODEL:COUNT with 1 to {GPUS_PER_NODE_MAX} GPUs, such as H100:8"
+        )));
+    };
+    if gpu::vendor(&model).is_some() && gpu::memory(&model).is_none() {
+        return Err(wrong(format!("{model} comes in several memory sizes, so name one, as in A100-80G:8")));
+    }
+    Ok(NodeCapacity {
+        name: "virtual".into(),
+        count: 1,
+        gpu_memory: gpu::memory(&model).unwrap_or_default(),
+        gpu_model: Some(model),
+        gpus,
+        cpus: MilliCpu(8_000 * u64::from(gpus)),
+        memory: Bytes::gib(32 * u64::from(gpus)),
+        declared: true,
+    })
 }
 
 #[cfg(test)]
@@ -300,12 +400,29 @@ mod tests {
 
     #[test]
     fn a_join_text_is_taken_apart() {
-        for address in ["127.0.0.1:7", "[::1]:7", "a.b:7"] {
-            assert_eq!(join(&format!("stl1-x@{address}")), Ok(("stl1-x".into(), address.into())));
+        let token = Token { id: [1; 8], secret: [2; 16], ca_fingerprint: [3; 32] }.to_text();
+        for (given, full) in [("127.0.0.1:7", "127.0.0.1:7"), ("::1", "[::1]:7420"), ("a.b", "a.b:7420")] {
+            assert_eq!(join(&format!("{token}@{given}")), Ok((token.clone(), full.into())));
+            assert_eq!(join(given), Ok((String::new(), full.into())));
         }
-        for bad in ["", "stl1-x", "@", "stl1-x@", "stl1-x@nowhere", "stl1-x@:7", "stl1-x@127.0.0.1:99999"] {
-            assert!(join(bad).is_err(), "{bad}");
+        for bad in ["", "T", "stl1-x", "stl1-x@a:7", "@a", "T@", "T@:7", "T@127.0.0.1:99999"] {
+            let why = join(&bad.replace('T', &token)).expect_err(bad);
+            assert!(!why.contains(&token), "{why}");
         }
+    }
+
+    #[test]
+    fn virtual_gpus_are_one_declared_node() {
+        let with = |text: &str, witness| {
+            settings(UpArgs { virtual_gpus: Some(text.into()), witness, ..UpArgs::default() })
+                .map(|s| s.nodes)
+        };
+        let nodes = with("h100:8", false).expect("settings");
+        assert_eq!((nodes.len(), nodes[0].gpu_model.as_deref(), nodes[0].gpus), (1, Some("H100"), 8));
+        for bad in ["", "8", "H100:0", "H100:x", "H100:99999", "A100:8"] {
+            assert!(with(bad, false).is_err_and(|why| why.contains("--virtual-gpus")), "{bad}");
+        }
+        assert!(with("H100:8", true).is_err_and(|why| why.contains("witness")));
     }
 
     #[test]

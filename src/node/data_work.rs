@@ -163,7 +163,7 @@ impl DataWork {
     async fn is_damaged(&self, tree: TreeId) -> bool {
         let Some(hold) = self.data.store().hold(tree) else { return true };
         let Err(error) = hold.verify().await else { return false };
-        tracing::warn!(%tree, "a stored tree failed its check: {error}");
+        tracing::warn!(%tree, "a job's stored files failed their integrity check: {error}");
         matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound)
     }
 }

@@ -19,7 +19,7 @@ pub async fn measure(datasets: &[DatasetConfig]) -> Vec<Item> {
 fn one(dataset: &DatasetConfig) -> Option<Item> {
     let name = dataset.name.clone();
     if let Some(path) = dataset.path.as_ref().filter(|p| !p.exists()) {
-        tracing::error!("dataset {name}: {} is not there: it is not offered", path.display());
+        tracing::error!("dataset {name} is not offered, because {} does not exist", path.display());
         return None;
     }
     let size = match (dataset.size, &dataset.path) {
@@ -27,7 +27,10 @@ fn one(dataset: &DatasetConfig) -> Option<Item> {
         (None, Some(path)) => match size_of(path) {
             Ok(size) => size,
             Err(error) => {
-                tracing::error!("dataset {name}: {}: {error}: it is not offered", path.display());
+                tracing::error!(
+                    "dataset {name} is not offered, because {} cannot be measured: {error}",
+                    path.display()
+                );
                 return None;
             }
         },
@@ -52,7 +55,7 @@ fn size_of(path: &Path) -> std::io::Result<Bytes> {
             let meta = entry.metadata()?;
             files += 1;
             if files > FILES_MAX {
-                let why = format!("has more than {FILES_MAX} files: state its size");
+                let why = format!("it has more than {FILES_MAX} files, so set its size in the configuration");
                 return Err(std::io::Error::other(why));
             }
             if meta.is_dir() {

@@ -2,10 +2,13 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod advertise;
+mod api_listeners;
 mod backends;
 pub mod command;
 mod data_work;
 mod datasets;
+mod joining;
 mod node;
 mod open;
 mod quarantine;
@@ -37,14 +40,13 @@ use starling_runtime::data::{DataParts, DataService, DataThreads};
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::{Facet, GossipConfig};
 use starling_runtime::handle::PeerHandle;
-use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts};
+use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts, reconnect_at_start};
 use starling_runtime::reactor::Reactor;
 use starling_runtime::tokens::{IssuerParts, TokenBook, TokenIssuer};
 use starling_server::decisions::DecisionFile;
 use starling_server::serve::{self, ApiListeners};
 use starling_store::StoreError;
-use starling_transport::{Identity, Net, NetError};
-use tokio::net::TcpListener;
+use starling_transport::{Net, NetError};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -59,14 +61,14 @@ pub enum UpError {
     #[error("{0}")]
     Net(#[from] NetError),
     /// The backend.
-    #[error("backend {0}: {1}")]
+    #[error("cannot start the {0} backend: {1}")]
     Backend(&'static str, anyhow::Error),
     /// The records on disk cannot be read.
-    #[error("records on disk: {0}; this peer does not start without them")]
+    #[error("cannot read the stored records, so this peer cannot start: {0}")]
     Records(#[from] starling_core::register::acceptor::ValueError),
     /// A listening socket of the API.
     #[error(
-        "cannot serve the API at {0}: {1}; set [api] listen to another address, or to \"off\" for the socket alone"
+        "cannot serve the API at {0}: {1}. Set [api] listen to another address, or to \"off\" to use only the Unix socket"
     )]
     Api(String, std::io::Error),
     /// The file that holds an operator's decision cannot be read.
@@ -82,11 +84,11 @@ pub enum UpError {
     #[error("{0}")]
     RolledBack(String),
     /// The disk failed while it ran.
-    #[error("the store failed: {0}; free space or replace the disk, then start the peer again")]
+    #[error("the store failed: {0}. Free some space or replace the disk, then start the peer again")]
     Store(StoreError),
     /// The core's task ended without a word: it panicked.
     #[error(
-        "the core ended by a fault of Starling: start the peer again, and please report it with the lines above"
+        "the peer stopped because of a bug in Starling. Start it again, and please report the bug with the log lines above"
     )]
     Core,
 }
@@ -268,7 +270,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     ];
     for facet in facets {
         if let Err(error) = mesh.publish(facet) {
-            tracing::error!("cannot report: {error}");
+            tracing::error!("cannot publish this cluster's status: {error}");
         }
     }
     let events_on = tasks::BackendEvents { core: core.clone(), mesh: mesh.clone(), capacity, images: held };
@@ -276,13 +278,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
 
     let log = EventLog::open(&settings.state)
         .map_err(|e| UpError::Log(settings.state.join("events").display().to_string(), e))?;
-    let api_listener = match settings.api {
-        None => None,
-        Some(address) => {
-            Some(TcpListener::bind(address).await.map_err(|e| UpError::Api(address.to_string(), e))?)
-        }
-    };
-    let api = api_listener.as_ref().and_then(|l| l.local_addr().ok());
+    let tcp = api_listeners::Tcp::bind(&settings).await?;
+    let (api, api_tls) = tcp.addresses();
     let node = Arc::new(Node::new(node::NodeParts {
         core: core.clone(),
         net: net.clone(),
@@ -295,6 +292,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         data: data.clone(),
         log: log.clone(),
         api,
+        api_tls,
+        roster: opened.roster.clone(),
         started_at: clock::wall(),
         settings: settings.compared(),
         drain_file,
@@ -335,9 +334,14 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let _ = adopted.send(());
     data_work.adopted();
     let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
-    let listeners = listeners(&settings, net.identity(), api_listener)?;
-    let listeners = ApiListeners { reactor: Some(reactor.handle().clone()), ..listeners };
-    api_tasks.spawn(serve_api(listeners, router, api_cancel.clone()));
+    for listeners in tcp.with_socket(&settings, net.identity())? {
+        let listeners = ApiListeners { reactor: Some(reactor.handle().clone()), ..listeners };
+        api_tasks.spawn(serve_api(listeners, router.clone(), api_cancel.clone()));
+    }
+    if let Some(address) = joining::address(&settings)? {
+        let reconnecting = reconnect_at_start(net.clone(), opened.roster.clone(), address);
+        tracker.spawn(cancel.clone().run_until_cancelled_owned(reconnecting));
+    }
     failing.disarm();
     Ok(Running {
         node,
@@ -375,30 +379,6 @@ async fn serve_api(listeners: ApiListeners, router: axum::Router, cancel: Cancel
     if let Err(error) = serve::serve(listeners, router, cancel).await {
         tracing::error!("the API stopped: {error}");
     }
-}
-
-fn listeners(
-    settings: &Settings,
-    identity: &Arc<Identity>,
-    tcp: Option<TcpListener>,
-) -> Result<ApiListeners, UpError> {
-    let socket = settings.socket();
-    let unix = serve::bind_unix(&socket).map_err(|e| UpError::Api(socket.display().to_string(), e))?;
-    let mut listeners = ApiListeners { unix: Some(unix), ..ApiListeners::default() };
-    if let Some(tcp) = tcp {
-        let path = settings.state.join("api.token");
-        let token =
-            serve::load_or_create_token(&path).map_err(|e| UpError::Api(path.display().to_string(), e))?;
-        let local = tcp.local_addr().is_ok_and(|a| a.ip().is_loopback());
-        if local {
-            listeners.loopback = Some((tcp, token));
-        } else {
-            let tls = serve::tls_config(identity.clone());
-            let tls = tls.map_err(|e| UpError::Api("tls".into(), io::Error::other(e)))?;
-            listeners.tls = Some((tcp, Arc::new(tls), token));
-        }
-    }
-    Ok(listeners)
 }
 
 impl Running {
@@ -446,7 +426,9 @@ impl Running {
             }
             tokio::time::sleep(Span::millis(50).to_std()).await;
         }
-        tracing::warn!("attempts are left at the shutdown deadline: they go on under their guards");
+        tracing::warn!(
+            "some jobs had not stopped by the shutdown deadline; they keep running under their supervisors (guards)"
+        );
     }
 
     async fn close(self) {

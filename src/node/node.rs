@@ -12,6 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use serde::{Deserialize, Serialize};
 use starling_backend::Backend;
+use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_driver::CoreHandle;
 use starling_model::alert::AlertsReport;
@@ -26,7 +27,7 @@ use starling_runtime::handle::{
     CallError, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo,
 };
 use starling_runtime::members::Members;
-use starling_runtime::mesh::Mesh;
+use starling_runtime::mesh::{Mesh, ReconnectError, Roster, reconnect};
 use starling_runtime::tokens::TokenIssuer;
 use starling_server::decisions::DecisionFile;
 use starling_store::Store;
@@ -57,6 +58,8 @@ pub(super) struct NodeParts {
     pub data: DataService,
     pub log: EventLog,
     pub api: Option<SocketAddr>,
+    pub api_tls: Option<SocketAddr>,
+    pub roster: Arc<Roster>,
     pub started_at: WallTime,
     pub settings: PeerSettings,
     pub drain_file: DecisionFile<Drain>,
@@ -129,12 +132,12 @@ impl Node {
         recv.read_exact(&mut length).await.map_err(|_| self.unreachable(peer))?;
         let length = u32::from_be_bytes(length);
         if length > PROXY_HEAD_BYTES_MAX {
-            return Err(CallError::Invalid(format!("{peer} answered in a way that cannot be read")));
+            return Err(CallError::Invalid(format!("{peer} sent a malformed answer")));
         }
         let mut head = vec![0; length as usize];
         recv.read_exact(&mut head).await.map_err(|_| self.unreachable(peer))?;
         let head: ProxyHead = codec::decode(&head, PROXY_HEAD_BYTES_MAX as usize)
-            .map_err(|e| CallError::Invalid(format!("{peer} answered in a way that cannot be read: {e}")))?;
+            .map_err(|e| CallError::Invalid(format!("{peer} sent a malformed answer: {e}")))?;
         let body = Box::pin(tokio_util::io::ReaderStream::new(recv));
         Ok(ProxyResponse { status: head.status, content_type: head.content_type, body })
     }
@@ -243,7 +246,7 @@ impl PeerHandle for Node {
 
     fn tell_alerts(&self, report: AlertsReport) {
         if let Err(error) = self.parts.mesh.publish(Facet::Alerts(report)) {
-            tracing::error!("cannot tell of alerts: {error}");
+            tracing::error!("cannot publish this peer's alerts: {error}");
         }
     }
 
@@ -258,6 +261,14 @@ impl PeerHandle for Node {
 
     fn data(&self) -> Option<DataService> {
         Some(self.parts.data.clone())
+    }
+
+    fn api_tls(&self) -> Option<String> {
+        self.parts.api_tls.map(|address| address.to_string())
+    }
+
+    async fn reconnect(&self, address: &Address) -> Result<PeerName, ReconnectError> {
+        reconnect(&self.parts.net, &self.parts.roster, address).await
     }
 
     fn refusals(&self) -> Vec<(PeerName, String)> {

@@ -3,27 +3,29 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ring::rand::SecureRandom;
 use starling_base::PeerName;
+use starling_base::address::AddressError;
 use starling_protocol::{DiskImage, Table, Write};
 use starling_runtime::members::{Candidate, DurableKv, Members, MembersError};
 use starling_runtime::mesh::Roster;
-use starling_runtime::tokens::{JoinError, Joiner, join};
+use starling_runtime::tokens::JoinError;
 use starling_store::{Store, StoreError};
-use starling_transport::{Identity, IdentityError};
+use starling_transport::{Directory, Identity, IdentityError};
 
-use super::{Settings, quarantine};
+use super::{Settings, advertise, joining, quarantine};
 
 /// What the operator asks for at the first start.
 #[derive(Debug, Clone, Default)]
 pub struct Wish {
     /// Name; none means the host's.
     pub name: Option<PeerName>,
-    /// Token and `host:port` of the peer that made it; none starts a mesh of one. Looked up at the first start only: a
-    /// command line that stays may name a host that is long gone.
+    /// Token and `host:port` of the peer that made it; none starts a mesh of one. At a later start the token may be
+    /// empty, and the address is only tried: a command line that stays may name a host that is long gone.
     pub join: Option<(String, String)>,
 }
 
@@ -40,43 +42,74 @@ pub enum OpenError {
     #[error("cannot join: {0}")]
     Join(#[from] JoinError),
     /// The host to join at.
-    #[error(
-        "cannot join: {0} is not found: {1}; name it by its address, or see to this machine's name resolution"
-    )]
+    #[error("cannot join: {0} is not found: {1}. Check this machine's DNS, or use the peer's IP address")]
     Lookup(String, io::Error),
+    /// The address in `--join` is malformed.
+    #[error("--join: {0}")]
+    JoinAddress(AddressError),
+    /// A first start has an address to join at, but no token.
+    #[error(
+        "cannot join without a token, because the state folder {0} belongs to no mesh yet. Run `starling token create` on a member, and use --join TOKEN@HOST:PORT"
+    )]
+    NoToken(PathBuf),
+    /// The state folder belongs to another mesh than the token does.
+    #[error(
+        "cannot join: the token in --join was issued by another mesh than the one that the state folder {0} belongs to. To join that mesh, use an empty folder with --state. To stay in the current one, leave out --join"
+    )]
+    OtherMesh(PathBuf),
+    /// This peer's socket cannot send to the address in `--join`.
+    #[error("cannot join: this peer listens on {} and cannot reach {target}: {error}. {advice}", listen.ip())]
+    NoRoute {
+        /// Where this peer would listen.
+        listen: SocketAddr,
+        /// Where the other peer is.
+        target: SocketAddr,
+        /// Why it cannot be reached.
+        error: io::Error,
+        /// What to change.
+        advice: String,
+    },
+    /// The API's port is taken, so the peer could not start after joining.
+    #[error("cannot serve the API at {0}: {1}. Choose another address with --api or api.listen")]
+    ApiPort(SocketAddr, io::Error),
+    /// The mesh may have admitted this peer, whose key and store were therefore kept.
+    #[error(
+        "the join was interrupted: {0}. The mesh may have admitted this peer, so run the same command again within five minutes to finish"
+    )]
+    JoinInterrupted(JoinError),
     /// The member list.
-    #[error("member list: {0}")]
+    #[error("cannot update the member list: {0}")]
     Members(#[from] MembersError),
     /// Rows that cannot be read.
-    #[error("the store's rows: {0}")]
+    #[error("cannot read the store: {0}")]
     Rows(String),
     /// Its attempts are not where it was told to look, or that is not known.
-    #[error("backend: {0:#}")]
+    #[error("cannot use the backend: {0:#}")]
     Whereabouts(anyhow::Error),
     /// The folder belongs to a peer of another name.
-    #[error("this state folder belongs to {0}, not to {1}: give it its own --state")]
+    #[error("this state folder belongs to {0}, not to {1}. Give each peer its own folder with --state")]
     Name(PeerName, PeerName),
     /// Keys without a store: the disk with the records was lost. A new store under the old name would be a mesh
     /// of its own that no other member talks to, and nobody would be told.
     #[error(
-        "the state folder has the keys of {0} but no store: its records are lost; remove the member {0} at another peer (`starling member remove --force {0}`), then start with an empty state folder and --join"
+        "the state folder has the keys of {0} but no store, so its records are lost. Run `starling member remove --force {0}` on another peer, then join again with an empty state folder and --join"
     )]
     StoreLost(PeerName),
     /// The store is an older copy of itself, and this peer may not sign a line for a new one.
     #[error(
-        "{1}; the store was left as it is. {0} was admitted without the right to admit, so it cannot begin anew by itself: remove the member {0} at another peer (`starling member remove --force {0}`), then start with an empty state folder and --join"
+        "{1}. The store was not changed. {0} does not have the mesh's CA key, so it cannot register a new store by itself. Run `starling member remove --force {0}` on another peer, then join again with an empty state folder and --join"
     )]
     RolledBack(PeerName, String),
     /// Numbers of starts are used up.
     #[error(
-        "{0} was admitted {1} times and started {2} times: more starts than can be told apart; join under another name"
+        "{0} has joined {1} times and started {2} times, which is more than one name allows. Join under another name"
     )]
     Worn(PeerName, u64, u64),
     /// No socket.
-    #[error("cannot listen on {0}: {1}")]
+    #[error("cannot listen on {0} (UDP): {1}. Choose another address with --listen")]
     Listen(SocketAddr, io::Error),
     /// No randomness.
-    #[error("the system gives no randomness")]
+    #[error("the operating system provides no random numbers")]
     Random,
 }
 
@@ -128,47 +161,44 @@ pub fn seed() -> Result<u64, OpenError> {
 /// Opens or makes a state folder, joining a mesh on the way where that is wished.
 pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
     let state = settings.state.clone();
-    // The store is made before the keys are, so keys alone are what is left of a peer.
-    if !Store::is_at(&state)
-        && let Ok(identity) = Identity::open(&settings.identity(), settings.certificate_lifetime)
-    {
-        return Err(OpenError::StoreLost(identity.name().clone()));
-    }
+    let (folder, lifetime) = (settings.identity(), settings.certificate_lifetime);
+    let plan = match Identity::open(&folder, lifetime) {
+        // The store is made before the keys are, so keys alone are what is left of a peer.
+        Ok(identity) if !Store::is_at(&state) => return Err(OpenError::StoreLost(identity.name().clone())),
+        Ok(identity) => joining::check_mesh(settings, &identity).map(|()| None)?,
+        Err(IdentityError::Missing(_)) => joining::Plan::new(settings).await?,
+        // Reported below, unless the store has a better explanation.
+        Err(_) => None,
+    };
     let (store, image) = tokio::task::spawn_blocking(move || Store::open(&state))
         .await
         .map_err(|e| OpenError::Rows(e.to_string()))??;
-    let kv = Arc::new(StoreKv::new(store.clone(), &image));
-    let listen = pick_port(settings.listen)?;
-    let (folder, lifetime) = (settings.identity(), settings.certificate_lifetime);
-    let (identity, lines) = match Identity::open(&folder, lifetime) {
+    let (identity, lines, issuer) = match Identity::open(&folder, lifetime) {
         Ok(identity) => {
             if let Some(name) = settings.wish.name.clone().filter(|n| n != identity.name()) {
                 return Err(OpenError::Name(identity.name().clone(), name));
             }
-            (identity, Vec::new())
+            (identity, Vec::new(), None)
         }
         Err(IdentityError::Missing(_)) => {
             let name = settings.wish.name.clone().unwrap_or_else(host_name);
-            match &settings.wish.join {
-                None => (Identity::create_mesh(&folder, &name, lifetime)?, Vec::new()),
-                Some((token, addr)) => {
-                    let joiner = Joiner {
-                        token,
-                        addr: lookup(addr).await?,
-                        folder: &folder,
-                        name: &name,
-                        store: store.id(),
-                        addresses: addresses(settings, listen),
-                        witness: settings.witness,
-                        lifetime,
-                    };
-                    let joined = join(joiner).await?;
-                    (joined.identity, joined.lines)
-                }
+            match &plan {
+                None => (Identity::create_mesh(&folder, &name, lifetime)?, Vec::new(), None),
+                Some(plan) => match plan.join(settings, &name, store.id()).await {
+                    Ok(joined) => {
+                        let issuer = joined.issuer();
+                        (joined.identity, joined.lines, issuer)
+                    }
+                    Err(error) => {
+                        drop(store);
+                        return Err(plan.undo(error));
+                    }
+                },
             }
         }
         Err(other) => return Err(other.into()),
     };
+    let kv = Arc::new(StoreKv::new(store.clone(), &image));
     let identity = Arc::new(identity);
     let (rows, ca) = (kv.clone(), identity.ca_public());
     let replaced = quarantine::note_in(&image);
@@ -184,6 +214,18 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
     .await?;
     let members = Arc::new(members);
     let roster = Roster::new(members.clone());
+    let listen = match &plan {
+        Some(plan) => plan.listen,
+        None => advertise::pick_port(
+            settings.listen,
+            &advertise::of_entry(members.list().member(identity.name())),
+        )?,
+    };
+    if let (Some(plan), Some(issuer)) = (plan, issuer) {
+        // This address is known to work, whereas those that the issuer advertises may not work from here.
+        let roster = roster.clone();
+        blocking(move || Ok(roster.remember(&issuer, &plan.address, plan.records)?)).await?;
+    }
     // The first member of a mesh puts itself on the list a little later, as the first of its name.
     let generation = members.list().entry(identity.name()).map_or(1, |e| e.generation);
     let boot = boot_number(identity.name(), generation, store.boot())?;
@@ -193,8 +235,12 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
 
 /// Puts this peer's own line on the list: as the first member of a new mesh, or with new addresses.
 pub async fn announce(settings: &Settings, opened: &Opened, quic: SocketAddr) -> Result<(), OpenError> {
-    let addresses = addresses(settings, quic);
     let (identity, members) = (opened.identity.clone(), opened.members.clone());
+    let list = members.list();
+    let others = list.members().filter(|member| member.name != *identity.name());
+    let peers: Vec<SocketAddr> = others.flat_map(|member| opened.roster.addresses(&member.name)).collect();
+    let before = advertise::of_entry(list.member(identity.name()));
+    let addresses = advertise::addresses(settings, quic, &peers, &before).await;
     let (store, witness) = (opened.store.id(), settings.witness);
     if identity.ca_key().is_none() {
         return Ok(());
@@ -220,43 +266,9 @@ async fn blocking<T: Send + 'static>(
     Ok(done?)
 }
 
-fn addresses(settings: &Settings, listen: SocketAddr) -> Vec<String> {
-    if !settings.advertise.is_empty() {
-        // `host` alone means the port it listens on.
-        let full = |a: &String| if a.contains(':') { a.clone() } else { format!("{a}:{}", listen.port()) };
-        return settings.advertise.iter().map(full).collect();
-    }
-    if listen.ip().is_unspecified() {
-        return vec![format!("{}:{}", host_text(), listen.port())];
-    }
-    vec![listen.to_string()]
-}
-
-async fn lookup(host: &str) -> Result<SocketAddr, OpenError> {
-    let failed = |e| OpenError::Lookup(host.to_owned(), e);
-    let found = tokio::net::lookup_host(host).await.map_err(failed)?.next();
-    found.ok_or_else(|| failed(io::Error::other("it has no address")))
-}
-
-/// A joining peer says where it is reached before it listens, so port 0 becomes a real one now.
-/// It prefers a number that is also free for TCP, where the data service will listen.
-fn pick_port(listen: SocketAddr) -> Result<SocketAddr, OpenError> {
-    if listen.port() != 0 {
-        return Ok(listen);
-    }
-    let failed = |e| OpenError::Listen(listen, e);
-    let free_for_both = |_| UdpSocket::bind(TcpListener::bind(listen).ok()?.local_addr().ok()?).ok();
-    let socket = (0..16).find_map(free_for_both).map_or_else(|| UdpSocket::bind(listen), Ok);
-    socket.and_then(|s| s.local_addr()).map_err(failed)
-}
-
-fn host_text() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
-}
-
 /// The host's name as a peer name.
 fn host_name() -> PeerName {
-    let host = host_text().to_ascii_lowercase();
+    let host = advertise::host_name().to_ascii_lowercase();
     let label: String = host
         .split('.')
         .next()

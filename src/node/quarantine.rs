@@ -12,6 +12,7 @@ use starling_base::text::words;
 use starling_base::{PeerName, StoreId, WallTime};
 use starling_core::outlives_quarantine;
 use starling_protocol::{DiskImage, Table, Write};
+use starling_runtime::mesh::GIVEN_ADDRESS_ROWS;
 use starling_store::{Store, StoreError, aside_folder};
 use starling_transport::Identity;
 
@@ -70,7 +71,10 @@ fn anew(state: &Path, name: &PeerName, why: &str, at: WallTime) -> Result<(), St
                 value: Some(value.clone()),
             })
         });
-        let member = |w: &Write| w.table == Table::Runtime && w.key.starts_with(MEMBERS);
+        let member = |w: &Write| {
+            w.table == Table::Runtime
+                && [MEMBERS, GIVEN_ADDRESS_ROWS].iter().any(|rows| w.key.starts_with(rows))
+        };
         kept.filter(|w| member(w) || outlives_quarantine(w))
             .chain([Write { table: Table::Runtime, key: ROW.to_vec(), value: Some(note) }])
             .collect()
@@ -85,7 +89,10 @@ fn anew(state: &Path, name: &PeerName, why: &str, at: WallTime) -> Result<(), St
         }
         waited += pause;
     };
-    tracing::error!("{name}: {why}: the store is put aside in {}, a new one begins", aside.display());
+    tracing::error!(
+        "{name}: {why}. The old store was moved to {}, and the peer starts with an empty one",
+        aside.display()
+    );
     Ok(())
 }
 

@@ -42,6 +42,8 @@ pub struct Settings {
     pub advertise: Vec<String>,
     /// TCP address of the HTTP API: plain with a token on loopback, TLS elsewhere.
     pub api: Option<SocketAddr>,
+    /// A second TCP address of the HTTP API, which serves TLS even on loopback.
+    pub api_tls: Option<SocketAddr>,
     /// Unix socket of the HTTP API; none means `api.sock` in the state folder.
     pub unix: Option<PathBuf>,
     /// Region.
@@ -147,6 +149,7 @@ impl Settings {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             advertise: Vec::new(),
             api: None,
+            api_tls: None,
             unix: None,
             region: "default".into(),
             zone: String::new(),

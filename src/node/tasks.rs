@@ -68,7 +68,7 @@ impl Outlet for MeshOutlet {
         let contact = contact.filter(|contact| self.tells(&queue, contact));
         for facet in [Some(Facet::Queue(queue)), contact.map(Facet::Contact)].into_iter().flatten() {
             if let Err(error) = self.mesh.publish(facet) {
-                tracing::error!("cannot report: {error}");
+                tracing::error!("cannot publish this cluster's status: {error}");
             }
         }
     }
@@ -143,7 +143,7 @@ impl BackendEvents {
 
     fn report(&self, facet: Facet) {
         if let Err(error) = self.mesh.publish(facet) {
-            tracing::error!("cannot report: {error}");
+            tracing::error!("cannot publish this cluster's status: {error}");
         }
     }
 }
@@ -177,7 +177,8 @@ pub async fn journal(core: CoreHandle, log: EventLog, cancel: CancellationToken)
             }
         }
         let at = super::now().wall;
-        let gap = |n| Event::new("log.gap", None, format!("{n} events came too fast"));
+        let gap =
+            |n| Event::new("log.gap", None, format!("{n} events were dropped because they arrived too fast"));
         match event {
             Some(Ok(event)) => log.event(event, at),
             Some(Err(RecvError::Lagged(missed))) => log.event(gap(missed), at),
@@ -221,7 +222,7 @@ pub async fn peers(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cance
         let now = view.borrow_and_update().clone();
         for (name, member) in &now.members {
             let Some(old) = before.members.get(name) else {
-                core.note(Event::new("peer.joined", None, format!("{name} is a member now")));
+                core.note(Event::new("peer.joined", None, format!("{name} joined the mesh")));
                 continue;
             };
             if old.liveness != member.liveness {
@@ -336,8 +337,8 @@ impl Health {
             if now_full != full {
                 full = now_full;
                 tracing::warn!(
-                    "disk {}: {free} are free",
-                    if full { "nearly full, new jobs are refused" } else { "has room again" }
+                    "the disk {} ({free} free)",
+                    if full { "is nearly full, so new jobs are refused" } else { "has room again" }
                 );
                 self.core.input(Input::DiskFull(full)).await;
             }
@@ -356,7 +357,7 @@ impl Health {
             };
             if said.as_ref().is_none_or(|said| health_differs(said, &report)) {
                 if let Err(error) = self.mesh.publish(Facet::Health(report.clone())) {
-                    tracing::error!("cannot report: {error}");
+                    tracing::error!("cannot publish this cluster's status: {error}");
                 }
                 said = Some(report);
             }

@@ -20,8 +20,8 @@ pub(super) fn keep(settings: &Settings, has_attempts: bool) -> anyhow::Result<()
         Some(before) if before == now => return Ok(()),
         Some(before) => ensure!(
             !has_attempts,
-            "this peer has attempts at [{before}] and was started for [{now}]: start it as before and drain it first; \
-             if nothing runs there any more, remove {}",
+            "this peer still has attempts at [{before}], but was started with [{now}]. Start it with the earlier settings \
+             and drain it first. If nothing runs there any more, delete {}",
             file.display()
         ),
         None => {}

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::Stream;
 use serde::{Deserialize, Serialize};
+use starling_base::address::Address;
 use starling_base::{PeerName, Span, StoreId, WallTime};
 use starling_model::alert::AlertsReport;
 use starling_model::report::View;
@@ -17,6 +18,7 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::sync::broadcast;
 
 use super::eventlog::EventLog;
+use super::mesh::ReconnectError;
 
 /// An API request that this peer passes to another, whose router answers it as its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,19 +48,19 @@ pub struct ProxyResponse {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Not a member.
-    #[error("{0} is not a member of this mesh: see `starling clusters`")]
+    #[error("{0} is not a member of this mesh")]
     NoSuchPeer(PeerName),
     /// Neither straight nor through another peer.
-    #[error("{0} cannot be reached from {1}, neither straight nor through another peer")]
+    #[error("{0} cannot be reached from {1}, either directly or through another peer")]
     Unreachable(PeerName, PeerName),
     /// It did not answer in time.
     #[error("{0} did not answer within {1}")]
     Timeout(PeerName, Span),
     /// The peer stopped with the request under way: it may have been done.
-    #[error("this peer stopped before it could answer: the outcome is unknown")]
+    #[error("this peer stopped before it could answer, so the outcome is unknown")]
     Interrupted,
     /// The peer is going down, and has not begun the request.
-    #[error("this peer is stopping: ask another one")]
+    #[error("this peer is stopping, so ask another one")]
     Stopping,
     /// The request may not be made here.
     #[error("{0}")]
@@ -169,6 +171,14 @@ pub trait PeerHandle: Send + Sync + 'static {
     /// Its store of files and its transfers; none where it has no data service.
     fn data(&self) -> Option<crate::data::DataService> {
         None
+    }
+    /// The address given by `--api-tls`, if any.
+    fn api_tls(&self) -> Option<String> {
+        None
+    }
+    /// Connects to the member that answers at this address, remembers the address, and returns the member's name.
+    async fn reconnect(&self, address: &Address) -> Result<PeerName, ReconnectError> {
+        Err(ReconnectError::Unreachable(address.clone(), "this peer has no network".into()))
     }
     /// Members that take no link from this peer, and why they say so.
     fn refusals(&self) -> Vec<(PeerName, String)> {

@@ -63,7 +63,7 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
         }
         Ok(_) => {
             if std::os::unix::net::UnixStream::connect(path).is_ok() {
-                let text = format!("another peer answers at {}", path.display());
+                let text = format!("another peer is already running at {}", path.display());
                 return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
             }
             std::fs::remove_file(path)?;
@@ -92,7 +92,10 @@ pub fn load_or_create_token(path: &Path) -> io::Result<String> {
         Ok(_) => {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{} holds no token", path.display()),
+                format!(
+                    "{} does not contain a token. Delete it, and the peer creates a new one",
+                    path.display()
+                ),
             ));
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}

@@ -166,16 +166,16 @@ pub enum Incoming {
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The socket cannot be had.
-    #[error("cannot listen on {0}: {1}")]
+    #[error("cannot listen on {0} (UDP): {1}. Choose another address with --listen")]
     Bind(SocketAddr, std::io::Error),
     /// The key or certificate does not serve.
-    #[error("identity: {0}")]
+    #[error("cannot use this peer's key or certificate: {0}")]
     Identity(#[from] super::identity::IdentityError),
     /// A configuration value that TLS or QUIC refuses.
-    #[error("transport configuration: {0}")]
+    #[error("cannot set up connections to other peers: {0}")]
     Config(String),
     /// No link, and no linked peer reaches it.
-    #[error("{0} cannot be reached, neither straight nor through another peer")]
+    #[error("{0} cannot be reached, either directly or through another peer")]
     Unreachable(PeerName),
     /// More than may be sent at once.
     #[error("{what} has {got} bytes; at most {max} may be sent")]
@@ -191,10 +191,22 @@ pub enum NetError {
     #[error("no answer within {0}")]
     Timeout(Span),
     /// The server is not of the mesh whose fingerprint the token holds.
-    #[error("{0} does not belong to the mesh of this token")]
+    #[error(
+        "the peer at {0} belongs to a different mesh than the one that issued this token. Check the address, or run `starling token create` on that peer"
+    )]
     WrongMesh(SocketAddr),
+    /// None of these addresses answered a handshake.
+    #[error(
+        "no answer from {} over UDP within {}. Check that the peer is running at this address, and that firewalls allow UDP to its port",
+        .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or "),
+        .1
+    )]
+    NoAnswer(Vec<SocketAddr>, Span),
+    /// A connection failed before anything was asked on it.
+    #[error("cannot connect to {0}: {1}")]
+    Handshake(SocketAddr, String),
     /// The link broke half way; it is not known what the other side did.
-    #[error("the link was lost: {0}")]
+    #[error("the connection was lost: {0}")]
     Lost(String),
     /// This endpoint is going down.
     #[error("this peer is stopping")]

@@ -117,7 +117,7 @@ impl Authority {
             None => None,
             Some(bytes) => match SecretKey::from_pkcs8(bytes) {
                 Some(key) if key.public() == public => Some(key),
-                _ => return Err(IdentityError::Bad("ca.key", "it is not the trust root's key".into())),
+                _ => return Err(IdentityError::Bad("ca.key", "it does not match the CA certificate".into())),
             },
         };
         let mut roots = RootCertStore::empty();
@@ -212,10 +212,10 @@ impl Authority {
         }
         let parsed = parse(&nameless).map_err(bad)?;
         if proven.key != *key || ed25519(&parsed).map_err(bad)? != *key {
-            return Err(bad("it is for another key".into()));
+            return Err(bad("the certificate was issued for another key".into()));
         }
         if peer_name(&parsed, self.mesh()).is_ok() {
-            return Err(bad("the nameless one has a name".into()));
+            return Err(bad("the anonymous certificate contains a peer name".into()));
         }
         Ok(proven)
     }
@@ -250,7 +250,7 @@ fn rcgen_key(key: &SecretKey) -> Result<KeyPair, IdentityError> {
 
 fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<x509_parser::certificate::X509Certificate<'a>, String> {
     let (rest, parsed) = x509_parser::parse_x509_certificate(der).map_err(|e| e.to_string())?;
-    if rest.is_empty() { Ok(parsed) } else { Err("bytes follow it".into()) }
+    if rest.is_empty() { Ok(parsed) } else { Err("the certificate is followed by extra bytes".into()) }
 }
 
 fn ed25519(certificate: &x509_parser::certificate::X509Certificate<'_>) -> Result<PublicKey, String> {

@@ -1,18 +1,23 @@
 //! Keeps a link to every member: calls those that have none, with growing pauses.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quinn::Connection;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use super::greet;
+use super::handshake::{self, HandshakeError};
 use super::pool::Due;
 use super::shared::{Shared, lock};
+use super::wire::Hello;
 
 /// Addresses tried in one dial.
-const ADDRESSES_MAX: usize = 8;
+const ADDRESSES_MAX: usize = 32;
 
 /// Runs until the peer stops.
 pub(super) async fn keep_links(shared: Arc<Shared>) {
@@ -46,7 +51,7 @@ async fn one(shared: Arc<Shared>, due: Due, slots: Arc<Semaphore>) {
         shared.counters.dial_failures.add(1);
         // Said once, as it is a word about this peer and no trouble of the network.
         if why.contains(greet::REFUSES) && shared.pool.trouble(&due.peer).as_ref() != Some(why) {
-            warn!(peer = %due.peer, why, "another peer takes no link from this one");
+            warn!(peer = %due.peer, why, "another member refuses connections from this peer");
         }
         debug!(peer = %due.peer, why, "dial failed");
     }
@@ -56,18 +61,53 @@ async fn one(shared: Arc<Shared>, due: Due, slots: Arc<Semaphore>) {
 /// None when there is a link.
 async fn call(shared: &Arc<Shared>, due: &Due, slots: Arc<Semaphore>) -> Option<String> {
     let _slot = slots.acquire_owned().await.ok()?;
+    if shared.pool.link(&due.peer).is_some() {
+        return None;
+    }
     let mut trouble = "no address is known".to_owned();
-    for address in shared.directory.addresses(&due.peer).into_iter().take(ADDRESSES_MAX) {
+    let mut handshakes = handshakes(shared, &shared.directory.addresses(&due.peer));
+    while let Some(Ok((address, connection))) = handshakes.join_next().await {
+        shared.counters.dials.add(1);
         if shared.pool.link(&due.peer).is_some() {
             return None;
         }
-        shared.counters.dials.add(1);
-        match greet::dial(shared, &due.peer, address).await {
+        let linked = match connection {
+            Ok(connection) => greet::dial(shared, &due.peer, &connection).await,
+            Err(error) => Err(error.to_string()),
+        };
+        match linked {
             Ok(()) => return None,
+            // A refusal says more than the silence of another address.
+            Err(_) if trouble.contains(greet::REFUSES) => {}
             Err(why) => trouble = format!("{address}: {why}"),
         }
     }
     shared.pool.link(&due.peer).is_none().then_some(trouble)
+}
+
+/// The hello of whichever member answers first at one of these addresses, or why each of them failed.
+pub(super) async fn identify(shared: &Arc<Shared>, addresses: &[SocketAddr]) -> Result<Hello, String> {
+    let (mut handshakes, mut failures) = (handshakes(shared, addresses), Vec::new());
+    while let Some(Ok((address, connection))) = handshakes.join_next().await {
+        let hello = match connection {
+            Ok(connection) => greet::identify(shared, &connection).await,
+            Err(error) => Err(error.to_string()),
+        };
+        match hello {
+            Ok(hello) => return Ok(hello),
+            Err(why) if addresses.len() == 1 => failures.push(why),
+            Err(why) => failures.push(format!("{address}: {why}")),
+        }
+    }
+    Err(failures.join("; "))
+}
+
+fn handshakes(
+    shared: &Shared,
+    addresses: &[SocketAddr],
+) -> JoinSet<(SocketAddr, Result<Connection, HandshakeError>)> {
+    let addresses = &addresses[..addresses.len().min(ADDRESSES_MAX)];
+    handshake::with_each(&shared.endpoint, &shared.client.load(), addresses, shared.config.hello_timeout)
 }
 
 /// Doubles with every failure, and differs between peers so that they do not call in step.

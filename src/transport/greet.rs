@@ -4,7 +4,6 @@
 //! what it is; the called checks that, shows its named certificate and signs the connection's channel
 //! binding with it; the caller checks that and says that it is ready. Nothing else is read before.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quinn::{Connection, RecvStream, SendStream, VarInt};
@@ -38,7 +37,7 @@ enum Failed {
 impl From<FrameError> for Failed {
     fn from(e: FrameError) -> Self {
         match e {
-            FrameError::Garbage(e) => Self::Broken(format!("it sent garbage: {e}")),
+            FrameError::Garbage(e) => Self::Broken(format!("the other side sent malformed data: {e}")),
             FrameError::Broken(e) => Self::Broken(e),
         }
     }
@@ -62,9 +61,9 @@ impl Failed {
     }
     fn text(self) -> String {
         match self {
-            Self::Stranger => "it is not of this mesh".into(),
-            Self::Refused(why) => format!("refused here: {why}"),
-            Self::Misdialled(other) => format!("{other} answers there"),
+            Self::Stranger => "the other side does not belong to this mesh".into(),
+            Self::Refused(why) => format!("this peer refuses the connection: {why}"),
+            Self::Misdialled(other) => format!("another member, {other}, answers at this address"),
             Self::Broken(why) => why,
         }
     }
@@ -118,7 +117,7 @@ async fn greet(shared: &Arc<Shared>, incoming: quinn::Incoming) {
     match timeout(limit, answer(shared, &connection)).await {
         Ok(Ok((met, control))) => {
             if let Err(why) = shared.add_link(met, control) {
-                warn!(%address, why, "a link was refused");
+                warn!(%address, why, "refused a duplicate connection from a peer");
             }
         }
         Ok(Err(failed)) => {
@@ -126,7 +125,7 @@ async fn greet(shared: &Arc<Shared>, incoming: quinn::Incoming) {
                 Failed::Stranger => shared.counters.strangers.add(1),
                 Failed::Refused(why) => {
                     shared.counters.refused.add(1);
-                    warn!(%address, why, "a peer was refused");
+                    warn!(%address, why, "refused a connection from a peer");
                 }
                 Failed::Broken(_) | Failed::Misdialled(_) => shared.counters.half_open.add(1),
             }
@@ -145,73 +144,101 @@ async fn answer(shared: &Arc<Shared>, connection: &Connection) -> Result<(Met, R
     let proven = shared.identity.prove(&certificate).map_err(|_| Failed::Stranger)?;
     let (mut send, mut recv) = connection.accept_bi().await?;
     let Greeting::Call(hello) = read_greeting(&mut recv).await? else {
-        return Err(Failed::Broken("it did not begin with a call".into()));
+        return Err(Failed::Broken("the other side did not begin with a greeting".into()));
     };
     let clock_ahead_ms = ahead(shared, &hello);
     if hello.name != proven.name {
         return Err(Failed::Refused(format!("the certificate names {}, not {}", proven.name, hello.name)));
     }
+    if shared.is_own(&hello) {
+        // Two machines behind NAT may advertise the same private address.
+        return Err(Failed::Misdialled(hello.name));
+    }
     shared.admits(&hello).map_err(Failed::Refused)?;
     let proof = shared.proof(connection).ok_or(Failed::Stranger)?;
     write_value(&mut send, Kind::Hello, &Greeting::Welcome(shared.hello(), proof)).await?;
     let Greeting::Ready = read_greeting(&mut recv).await? else {
-        return Err(Failed::Broken("it was not ready".into()));
+        return Err(Failed::Broken("the other side did not finish the greeting".into()));
     };
     // The caller chose how long that took, and a removal meanwhile has closed only the links that stood.
     shared.admits(&hello).map_err(Failed::Refused)?;
     Ok((met(connection, hello, false, &proven, send, clock_ahead_ms), recv))
 }
 
-/// The calling side.
-async fn call(
+/// The calling side, up to the point where the other side has proved who it is.
+async fn introduce(
     shared: &Arc<Shared>,
     connection: &Connection,
-    peer: &PeerName,
-) -> Result<(Met, RecvStream), Failed> {
+) -> Result<(Hello, certs::Proven, SendStream, RecvStream), Failed> {
     let (mut send, mut recv) = connection.open_bi().await?;
     write_value(&mut send, Kind::Hello, &Greeting::Call(shared.hello())).await?;
     let Greeting::Welcome(hello, proof) = read_greeting(&mut recv).await? else {
-        return Err(Failed::Broken("it did not welcome".into()));
+        return Err(Failed::Broken("the other side did not answer the greeting".into()));
     };
-    let clock_ahead_ms = ahead(shared, &hello);
     let proven = shared.check(connection, &proof).map_err(|_| Failed::Stranger)?;
     if proven.name != hello.name {
         return Err(Failed::Stranger);
     }
-    if hello.name != *peer {
-        return Err(Failed::Misdialled(hello.name));
-    }
-    shared.admits(&hello).map_err(Failed::Refused)?;
-    write_value(&mut send, Kind::Hello, &Greeting::Ready).await?;
-    Ok((met(connection, hello, true, &proven, send, clock_ahead_ms), recv))
+    Ok((hello, proven, send, recv))
 }
 
-/// Calls one address and makes a link of it.
-pub(super) async fn dial(shared: &Arc<Shared>, peer: &PeerName, address: SocketAddr) -> Result<(), String> {
-    let config = shared.client.load().as_ref().clone();
-    let connecting =
-        shared.endpoint.connect_with(config, address, certs::DNS_NAME).map_err(|e| e.to_string())?;
-    let both = async {
-        let connection = connecting.await.map_err(|e| e.to_string())?;
-        let called = call(shared, &connection, peer).await;
-        called.map_err(|failed| {
-            // A reason that the other side gave says more than the broken stream that it caused.
-            let theirs = connection.close_reason().map(|reason| match reason {
-                quinn::ConnectionError::ApplicationClosed(closed)
-                    if closed.error_code == VarInt::from_u32(close::REFUSED) =>
-                {
-                    format!("{REFUSES}{}", words(&String::from_utf8_lossy(&closed.reason), 200))
-                }
-                other => other.to_string(),
-            });
-            failed.close(&connection);
-            theirs.unwrap_or_else(|| failed.text())
-        })
+/// Makes a link of a connection that this peer opened.
+pub(super) async fn dial(
+    shared: &Arc<Shared>,
+    peer: &PeerName,
+    connection: &Connection,
+) -> Result<(), String> {
+    let call = async {
+        let (hello, proven, mut send, recv) = introduce(shared, connection).await?;
+        let clock_ahead_ms = ahead(shared, &hello);
+        if hello.name != *peer {
+            return Err(Failed::Misdialled(hello.name));
+        }
+        shared.admits(&hello).map_err(Failed::Refused)?;
+        write_value(&mut send, Kind::Hello, &Greeting::Ready).await?;
+        Ok((met(connection, hello, true, &proven, send, clock_ahead_ms), recv))
     };
-    let limit = shared.config.hello_timeout;
-    let late = |_| format!("no hello within {limit}");
-    let (met, control) = timeout(limit.to_std(), both).await.map_err(late)??;
+    let (met, control) = in_time(shared, connection, call).await?;
     shared.add_link(met, control)
+}
+
+/// Learns which member is at the other end, and closes the connection without making a link of it.
+pub(super) async fn identify(shared: &Arc<Shared>, connection: &Connection) -> Result<Hello, String> {
+    let call = async {
+        let (hello, ..) = introduce(shared, connection).await?;
+        shared.admits(&hello).map_err(Failed::Refused)?;
+        Ok(hello)
+    };
+    let hello = in_time(shared, connection, call).await?;
+    connection.close(VarInt::from_u32(close::DONE), b"");
+    Ok(hello)
+}
+
+async fn in_time<T>(
+    shared: &Shared,
+    connection: &Connection,
+    call: impl Future<Output = Result<T, Failed>>,
+) -> Result<T, String> {
+    let limit = shared.config.hello_timeout;
+    let late = |_| format!("the other side did not finish the greeting within {limit}");
+    timeout(limit.to_std(), call).await.map_err(late)?.map_err(|failed| {
+        // A reason that the other side gave says more than the broken stream that it caused.
+        let theirs = connection.close_reason().map(|reason| match reason {
+            quinn::ConnectionError::ApplicationClosed(closed)
+                if closed.error_code == VarInt::from_u32(close::REFUSED) =>
+            {
+                format!("{REFUSES}{}", words(&String::from_utf8_lossy(&closed.reason), 200))
+            }
+            quinn::ConnectionError::ApplicationClosed(closed)
+                if closed.error_code == VarInt::from_u32(close::MISDIALLED) =>
+            {
+                "that is this peer's own address".to_owned()
+            }
+            other => other.to_string(),
+        });
+        failed.close(connection);
+        theirs.unwrap_or_else(|| failed.text())
+    })
 }
 
 async fn read_greeting(recv: &mut RecvStream) -> Result<Greeting, FrameError> {

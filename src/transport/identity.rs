@@ -35,19 +35,19 @@ pub enum IdentityError {
     #[error("{0}: {1}")]
     Io(PathBuf, std::io::Error),
     /// A key or certificate could not be made.
-    #[error("cannot make a {0}: {1}")]
+    #[error("cannot create a {0}: {1}")]
     Make(&'static str, String),
     /// A key or certificate is not what it should be.
-    #[error("{0} is damaged or of another mesh: {1}")]
+    #[error("{0} is damaged or belongs to another mesh: {1}")]
     Bad(&'static str, String),
     /// This peer does not hold the mesh's key.
-    #[error("this peer does not hold the mesh's key: ask a member that does")]
+    #[error("this peer does not have the mesh's CA key. Run the command on a member that has it")]
     NoCaKey,
     /// There is no identity, or only a part of one.
-    #[error("{0} holds no complete identity: start a mesh or join one")]
+    #[error("{0} does not contain a complete set of keys and certificates. Start a new mesh, or join one")]
     Missing(PathBuf),
     /// There is one already.
-    #[error("{0} holds an identity already: open it, or remove the folder to begin anew")]
+    #[error("{0} already contains a peer's keys. Use another state folder for a new peer")]
     Exists(PathBuf),
 }
 

@@ -12,10 +12,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::api::{JOIN_ANSWER_BYTES_MAX, JOIN_BYTES_MAX, JoinHandler, NetError};
+use super::handshake::{self, HandshakeError};
 use super::link::close;
 use super::shared::{Shared, lock};
+use super::tls;
 use super::wire::{self, FrameError};
-use super::{certs, tls};
 
 /// Questions answered at once.
 const AT_ONCE_MAX: usize = 8;
@@ -25,7 +26,7 @@ const BURST: u32 = 8;
 const ADDRESSES_MAX: usize = 1_024;
 /// Longest time from the handshake to the end of the answer.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Longest time a caller waits in all.
+/// How long a caller waits for the handshake, and then for the answer.
 const CALL_DEADLINE: Span = Span::secs(20);
 
 /// Who answers, and how many may ask.
@@ -116,44 +117,72 @@ async fn read(recv: &mut RecvStream, max: usize) -> Result<Vec<u8>, FrameError> 
 }
 
 /// Asks a member of a mesh that one is not in. The server must show a chain under the trust root whose
-/// SHA-256 is `ca_fingerprint`; before it did, nothing is sent. Ends within 20 seconds.
+/// SHA-256 is `ca_fingerprint`; before it did, nothing is sent. Ends in bounded time.
 pub async fn join_call(
     address: SocketAddr,
     ca_fingerprint: [u8; 32],
     request: Vec<u8>,
 ) -> Result<Vec<u8>, NetError> {
+    let any: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    match join_call_from(SocketAddr::new(any, 0), &[address], ca_fingerprint, request).await {
+        Ok((_, answer)) => Ok(answer),
+        // The errors that the release gave.
+        Err(NetError::NoAnswer(_, after)) => Err(NetError::Timeout(after)),
+        Err(error @ NetError::Handshake(..)) => Err(NetError::Lost(error.to_string())),
+        Err(error) => Err(error),
+    }
+}
+
+/// Like [`join_call`], but sends from `listen` to whichever of the addresses answers first, and returns that address
+/// too. The socket is free again on return. Only after `Lost` or `Timeout` may the server have seen the request.
+pub async fn join_call_from(
+    listen: SocketAddr,
+    addresses: &[SocketAddr],
+    ca_fingerprint: [u8; 32],
+    request: Vec<u8>,
+) -> Result<(SocketAddr, Vec<u8>), NetError> {
     if request.len() > JOIN_BYTES_MAX {
         return Err(NetError::TooLarge { what: "the join request", got: request.len(), max: JOIN_BYTES_MAX });
     }
-    let any: IpAddr = match address {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    let addresses = addresses.to_vec();
+    let call = async move {
+        let endpoint = Endpoint::client(listen).map_err(|e| NetError::Bind(listen, e))?;
+        let (address, connection) = connect(&endpoint, &addresses, ca_fingerprint).await?;
+        let asked = timeout(CALL_DEADLINE.to_std(), ask(&connection, &request)).await;
+        endpoint.close(VarInt::from_u32(close::DONE), b"");
+        let _late = timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
+        Ok((address, asked.map_err(|_| NetError::Timeout(CALL_DEADLINE))??))
     };
-    let from = SocketAddr::new(any, 0);
-    let endpoint = Endpoint::client(from).map_err(|e| NetError::Bind(from, e))?;
-    let asked = timeout(CALL_DEADLINE.to_std(), ask(&endpoint, address, ca_fingerprint, &request)).await;
-    endpoint.close(VarInt::from_u32(close::DONE), b"");
-    let _late = timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
-    asked.unwrap_or(Err(NetError::Timeout(CALL_DEADLINE)))
+    // Quinn closes a socket in the background, some time after its last use. Ending its runtime closes it at once.
+    let done = tokio::task::spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(|e| NetError::Config(e.to_string()))?.block_on(call)
+    });
+    done.await.map_err(|e| NetError::Lost(e.to_string()))?
 }
 
-async fn ask(
+async fn connect(
     endpoint: &Endpoint,
-    address: SocketAddr,
+    addresses: &[SocketAddr],
     ca_fingerprint: [u8; 32],
-    request: &[u8],
-) -> Result<Vec<u8>, NetError> {
-    let lost = |e: FrameError| NetError::Lost(e.to_string());
+) -> Result<(SocketAddr, Connection), NetError> {
     let config = tls::join_config(ca_fingerprint)?;
-    let connecting = endpoint.connect_with(config, address, certs::DNS_NAME);
-    let connecting = connecting.map_err(|e| NetError::Config(e.to_string()))?;
-    let connection = connecting.await.map_err(|e| match e {
-        // TLS alerts are 0x100 to 0x1ff: it did not show what the token asks for, or speaks no join channel.
-        ConnectionError::TransportError(e) if (0x100..0x200).contains(&u64::from(e.code)) => {
-            NetError::WrongMesh(address)
+    let mut handshakes = handshake::with_each(endpoint, &config, addresses, CALL_DEADLINE);
+    let mut failure = NetError::NoAnswer(addresses.to_vec(), CALL_DEADLINE);
+    while let Some(Ok((address, connection))) = handshakes.join_next().await {
+        match connection {
+            Ok(connection) => return Ok((address, connection)),
+            Err(HandshakeError::Timeout(_)) => {}
+            Err(HandshakeError::OtherMesh) => failure = NetError::WrongMesh(address),
+            Err(error) => failure = NetError::Handshake(address, error.to_string()),
         }
-        other => NetError::Lost(other.to_string()),
-    })?;
+    }
+    Err(failure)
+}
+
+async fn ask(connection: &Connection, request: &[u8]) -> Result<Vec<u8>, NetError> {
+    let lost = |e: FrameError| NetError::Lost(e.to_string());
     let talk = async {
         let (mut send, mut recv) = connection.open_bi().await?;
         send.write_chunk(codec::frame(Kind::Join, request)?.into()).await?;
@@ -165,7 +194,8 @@ async fn ask(
         Some(ConnectionError::ApplicationClosed(close))
             if close.error_code == VarInt::from_u32(close::REFUSED) =>
         {
-            NetError::Lost("it takes only a few joins in a short time: try again in a few seconds".into())
+            let why = "the peer accepts only a few joins at a time, so try again in a few seconds";
+            NetError::Handshake(connection.remote_address(), why.into())
         }
         _ => lost(e),
     })

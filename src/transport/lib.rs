@@ -5,7 +5,7 @@
 //!
 //! - identity: `keys` (signatures), `certs` (the mesh's certificates), `state` (files), `tls`
 //! - bytes: `wire` (what travels in the frames of `starling_protocol::codec`)
-//! - links: `greet` (the hello), `pool` (one link per peer), `dial`, `link` (queues and writing),
+//! - links: `greet` (the hello), `pool` (one link per peer), `dial`, `handshake`, `link` (queues and writing),
 //!   `receive`, `inbox` (bounded way to the runtime)
 //! - services on links: `flash`, `relay`, `meter` (RTT, loss, bandwidth), `join` (strangers with a token),
 //!   `upkeep` (what happens by the clock), `counters`
@@ -19,6 +19,7 @@ mod counters;
 mod dial;
 mod flash;
 mod greet;
+mod handshake;
 pub mod identity;
 mod inbox;
 mod join;
@@ -43,7 +44,7 @@ pub use api::{Admission, Directory, Incoming, JoinHandler, NetConfig, NetError, 
 pub use greet::REFUSES;
 pub use identity::{Identity, IdentityError, Issued};
 pub use inbox::Arrivals;
-pub use join::join_call;
+pub use join::{join_call, join_call_from};
 pub use keys::PublicKey;
 pub use net::Net;
 pub use pool::{OTHER_DISK, STARTED_SINCE};

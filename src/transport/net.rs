@@ -24,7 +24,7 @@ use super::api::{
 use super::identity::{Identity, Issued};
 use super::inbox::Arrivals;
 use super::link::{BATCH_BYTES_MAX, Item, Lane, close};
-use super::shared::{Parts, Shared, lock};
+use super::shared::{EXTRA_LINE, Parts, Shared, lock};
 use super::{certs, dial, flash, greet, relay, tls, upkeep};
 
 /// Room in a frame for a relay's head.
@@ -53,7 +53,7 @@ impl Net {
         let address = endpoint.local_addr().map_err(failed)?;
         let mut seed = [0; 8];
         let random = ring::rand::SystemRandom::new().fill(&mut seed);
-        random.map_err(|_| NetError::Config("the system gives no randomness".into()))?;
+        random.map_err(|_| NetError::Config("the operating system provides no random numbers".into()))?;
         let seed = u64::from_be_bytes(seed);
         let parts = Parts { config, identity, admission, directory, endpoint, client, seed };
         let (shared, incoming) = Shared::new(parts);
@@ -230,6 +230,17 @@ impl Net {
                 link.close(close::REFUSED, &why);
             }
         }
+    }
+
+    /// Dials a member again without the usual pause, unless it is connected.
+    pub fn redial(&self, peer: &PeerName) {
+        self.shared.pool.redial(peer, self.shared.config.dial_stagger.to_std());
+    }
+
+    /// Finds out which member answers at one of these addresses. Returns its name and its signed member entry.
+    pub async fn identify(&self, addresses: &[SocketAddr]) -> Result<(PeerName, Option<Vec<u8>>), String> {
+        let mut hello = dial::identify(&self.shared, addresses).await?;
+        Ok((hello.name, hello.extra.remove(EXTRA_LINE)))
     }
 
     /// Who answers on the join channel; none refuses it (so it is at the start).

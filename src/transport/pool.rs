@@ -37,6 +37,8 @@ pub const OTHER_DISK: &str = " is linked already with disk";
 #[derive(Debug, Default)]
 struct Dial {
     busy: bool,
+    /// The peer's addresses changed during the dial, so its failure earns no pause.
+    outdated: bool,
     failures: u32,
     not_before: Option<Instant>,
     trouble: Option<String>,
@@ -267,11 +269,21 @@ impl Pool {
     pub fn dialled(&self, peer: &PeerName, failed: Option<String>, pause: impl FnOnce(u32) -> Duration) {
         if let Some(slot) = lock(&self.slots).get_mut(peer) {
             slot.dial.busy = false;
-            if failed.is_some() && slot.links.is_empty() {
+            let outdated = std::mem::take(&mut slot.dial.outdated);
+            if failed.is_some() && !outdated && slot.links.is_empty() {
                 slot.dial.failures = slot.dial.failures.saturating_add(1);
                 slot.dial.not_before = Some(Instant::now() + pause(slot.dial.failures));
                 slot.dial.trouble = failed;
             }
+        }
+        self.wake.notify_one();
+    }
+
+    /// Ends the pause after failed dials, because the peer has new addresses.
+    pub fn redial(&self, peer: &PeerName, stagger: Duration) {
+        if let Some(Slot { dial, .. }) = lock(&self.slots).get_mut(peer) {
+            (dial.failures, dial.outdated) = (0, dial.busy);
+            dial.not_before = dial.not_before.min(self.first_dial(peer, stagger));
         }
         self.wake.notify_one();
     }

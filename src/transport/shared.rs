@@ -32,7 +32,7 @@ pub(super) const GREETINGS_MAX: usize = 128;
 /// In the hello's extra: this peer knows words about the past of disks,
 pub(super) const EXTRA_DISK: &str = "disk";
 /// and this is its signed line of the member list.
-const EXTRA_LINE: &str = "line";
+pub(super) const EXTRA_LINE: &str = "line";
 /// In the hello's extra: this peer passes a flash on to whom its origin names.
 pub(super) const EXTRA_PASS: &str = "pass";
 /// What the hello's signature is for.
@@ -133,6 +133,11 @@ impl Shared {
         [EXTRA_DISK, EXTRA_PASS].map(|key| (key.to_owned(), Vec::new())).into_iter().chain(line).collect()
     }
 
+    /// Whether this very start of this peer sent the hello.
+    pub fn is_own(&self, hello: &Hello) -> bool {
+        (&hello.name, hello.store, hello.boot) == (self.me(), self.config.store, self.config.boot)
+    }
+
     /// Proves this peer's name on one connection.
     pub fn proof(&self, connection: &quinn::Connection) -> Option<Proof> {
         let binding = tls::channel_binding(connection)?;
@@ -158,7 +163,7 @@ impl Shared {
         }
         if hello.wire_min > codec::WIRE || hello.wire_max < codec::WIRE {
             return Err(format!(
-                "wire versions {:#06x} to {:#06x} do not include {:#06x}",
+                "the two peers share no protocol version: {:#06x} to {:#06x} do not include {:#06x}",
                 hello.wire_min,
                 hello.wire_max,
                 codec::WIRE
@@ -208,7 +213,7 @@ impl Shared {
         match codec::encode(value).and_then(|payload| codec::frame(kind, &payload)) {
             Ok(frame) => Some(frame.into()),
             Err(error) => {
-                warn!(?kind, %error, "a frame was not sent");
+                warn!(?kind, %error, "cannot encode a message for another peer");
                 None
             }
         }
@@ -218,7 +223,7 @@ impl Shared {
     pub fn fault(&self, link: &Link, error: &FrameError) {
         if let FrameError::Garbage(error) = error {
             self.counters.garbage.add(1);
-            warn!(peer = %link.peer, %error, "garbage on a link: closed");
+            warn!(peer = %link.peer, %error, "closed the connection to a peer that sent malformed data");
             link.close(close::GARBAGE, "garbage");
         }
     }

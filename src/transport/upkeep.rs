@@ -37,8 +37,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let now = WallTime(certs::now());
         renew(&shared, now, &mut renew_after).await;
         for link in shared.pool.all_links().into_iter().filter(|link| link.expired(now.0)) {
-            warn!(peer = %link.peer, "its certificate has run out: link closed");
-            link.close(close::EXPIRED, "the certificate has run out");
+            warn!(peer = %link.peer, "closed the connection to a peer whose certificate has expired");
+            link.close(close::EXPIRED, "the certificate has expired");
         }
         shared.pool.meters(|_, meter, link| {
             if let Some(link) = link.filter(|link| link.alive()) {
@@ -77,7 +77,7 @@ async fn renew(shared: &Arc<Shared>, now: WallTime, after: &mut Instant) {
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
-    warn!(error = failed, "certificates could not be renewed");
+    warn!(error = failed, "cannot renew this peer's certificates; trying again in a minute");
     *after = Instant::now() + RENEWAL_PAUSE;
 }
 

@@ -121,10 +121,10 @@ pub(super) enum RelayHead {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
     /// The other side sent what no peer of this version sends.
-    #[error("garbage: {0}")]
+    #[error("malformed data: {0}")]
     Garbage(#[from] CodecError),
     /// The stream or connection broke.
-    #[error("broken: {0}")]
+    #[error("the stream was interrupted: {0}")]
     Broken(String),
 }
 

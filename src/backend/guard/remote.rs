@@ -298,7 +298,9 @@ impl Asker {
         let near = here.then(|| format!("127.0.0.1:{}", file.port));
         let mut trouble = "no address".to_owned();
         for address in near.iter().chain(&file.addresses) {
-            let resolved = address.to_socket_addrs().map(|a| a.take(4).collect::<Vec<_>>());
+            let resolved = address
+                .to_socket_addrs()
+                .map(|a| a.take(starling_host::network::RECORDS_MAX).collect::<Vec<_>>());
             match resolved {
                 Err(e) => trouble = format!("{address}: {e}"),
                 Ok(all) => {

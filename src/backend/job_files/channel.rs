@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use starling_base::TreeId;
 use starling_data::{Error, ErrorKind, Limits, Remote};
 use starling_protocol::api::AttemptKey;
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::files::{optional, read_json, sync, write_json};
@@ -102,7 +101,9 @@ pub fn connect(addresses: Vec<String>, certificate: &str, token: &str) -> Result
             let mut last = io::Error::other("the peer has no address");
             for address in addresses {
                 let handshake = async {
-                    let stream = TcpStream::connect(&address).await?;
+                    let stream =
+                        starling_host::network::connect_tcp(&address.parse().map_err(io::Error::other)?)
+                            .await?;
                     stream.set_nodelay(true)?;
                     connector
                         .connect(ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?, stream)

@@ -311,6 +311,9 @@ pub struct PeerDocument {
     pub listen: String,
     /// Where the API listens on TCP.
     pub api: Option<String>,
+    /// The address given by `--api-tls`, which always serves TLS.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_tls: Option<String>,
     /// Version.
     pub version: String,
     /// Certificate's begin.
@@ -415,6 +418,21 @@ pub struct TokenDocument {
     pub ttl_ms: u64,
     /// Where the peer that gave it listens.
     pub listen: String,
+    /// The value for `starling up --join`: the token, and the address that this peer advertises.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub join: Option<String>,
+    /// A shell command that starts a new peer and joins it to this mesh.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+}
+
+/// The member that answered at an address, and to which the peer is now connected.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct JoinDocument {
+    /// The member's name.
+    pub peer: PeerName,
+    /// The address, with its port.
+    pub address: String,
 }
 
 /// Whether a cluster takes attempts.

@@ -8,7 +8,7 @@ use starling_base::Span;
 use toml::{Table, Value as Toml};
 
 use super::keys::KUBERNETES;
-use super::read::{address, path, set};
+use super::read::{host_port, listen, path, set};
 use crate::input::fill::{labels, span};
 use crate::input::words::span_text;
 use crate::input::{Fields, Mistakes};
@@ -101,14 +101,16 @@ fn name(text: &str) -> Option<String> {
     (good && text.bytes().all(inner)).then(|| text.to_owned())
 }
 
-pub(super) fn read(k: &mut KubernetesBackendConfig, mut t: Fields, m: &mut Mistakes) {
+pub(super) fn read(
+    k: &mut KubernetesBackendConfig,
+    hosts: &mut super::ListenHosts,
+    mut t: Fields,
+    m: &mut Mistakes,
+) {
     k.kubeconfig = t.take("kubeconfig", m).and_then(|f| path(f, m));
-    for (key, place) in [
-        ("context", &mut k.context),
-        ("image", &mut k.image),
-        ("guard_image", &mut k.guard_image),
-        ("guard_host", &mut k.guard_host),
-    ] {
+    for (key, place) in
+        [("context", &mut k.context), ("image", &mut k.image), ("guard_image", &mut k.guard_image)]
+    {
         *place = t.take(key, m).and_then(|f| f.read(m, WORD, word));
     }
     for (key, place) in [
@@ -146,7 +148,8 @@ pub(super) fn read(k: &mut KubernetesBackendConfig, mut t: Fields, m: &mut Mista
     ] {
         set(place, t.take(key, m).and_then(|f| span(f, m, low, high)));
     }
-    set(&mut k.guard_listen, t.take("guard_listen", m).and_then(|f| address(f, m)));
+    set(&mut k.guard_listen, t.take("guard_listen", m).and_then(|f| listen(f, 0, hosts, m)));
+    k.guard_host = t.take("guard_host", m).and_then(|f| host_port(f, m));
     t.finish(m, KUBERNETES, &[("selector", "write node_selector"), ("kueue", "write queue")]);
 }
 

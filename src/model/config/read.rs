@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use starling_base::address::Address;
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
 
 use super::keys::{API, CERTIFICATE, FAMILIAR, LIMITS, LOCAL, NODES, SHUTDOWN, SLURM, TIMING, TOP, TRACE};
 use super::{
-    BackendKind, Config, ConfigMistake, DOCUMENT_BYTES_MAX, GpuSets, ShutdownJobs, SlurmBackendConfig,
-    alerts, data, schedule,
+    API_PORT, BackendKind, Config, ConfigMistake, DOCUMENT_BYTES_MAX, GpuSets, LISTEN_PORT, ListenHosts,
+    ShutdownJobs, SlurmBackendConfig, alerts, data, schedule,
 };
 use crate::gpu;
 use crate::input::fill::{cpus, labels, memory, span};
@@ -16,6 +17,7 @@ use crate::input::{Field, Fields, Mistake, Mistakes, Value, from_toml, words};
 use crate::report::NodeCapacity;
 use crate::spec::limits::{GPUS_PER_NODE_MAX, LIST_MAX, NODES_MAX};
 
+const SLURMRESTD_PORT: u16 = 6820;
 const MINUTE: Span = Span::secs(60);
 const DAY: Span = Span::secs(86_400);
 
@@ -61,19 +63,27 @@ pub(super) fn path(field: Field, m: &mut Mistakes) -> Option<PathBuf> {
     field.read(m, "must be an absolute path", |t| words::absolute(t).then(|| PathBuf::from(t)))
 }
 
-pub(super) fn address(field: Field, m: &mut Mistakes) -> Option<SocketAddr> {
-    field.read(m, "must be an address and port such as 0.0.0.0:7420 or [::]:7420", |t| t.parse().ok())
+/// Reads an address to listen on. This crate looks up no names, so a name goes into `hosts`, and loopback stands in.
+pub(super) fn listen(
+    field: Field,
+    port: u16,
+    hosts: &mut ListenHosts,
+    m: &mut Mistakes,
+) -> Option<SocketAddr> {
+    let key = field.path.clone();
+    let want = "must be an address and port such as 0.0.0.0:7420 or [::]:7420; the port may be left out";
+    let address = field.read(m, want, |t| Address::parse_listen(t).ok())?.or_port(port);
+    address.socket().or_else(|| {
+        let stand_in = SocketAddr::from(([127, 0, 0, 1], address.port()?));
+        hosts.insert(key, address);
+        Some(stand_in)
+    })
 }
 
-fn host_port(text: &str) -> bool {
-    let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let host = host
-        .strip_prefix('[')
-        .and_then(|h| h.strip_suffix(']'))
-        .map_or(host, |v6| if v6.parse::<std::net::Ipv6Addr>().is_ok() { "v6" } else { "" });
-    port.parse::<u16>().is_ok_and(|p| p > 0)
-        && (1..=253).contains(&host.len())
-        && host.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c))
+/// Reads an address to connect to, and writes it in the usual form.
+pub(super) fn host_port(field: Field, m: &mut Mistakes) -> Option<String> {
+    let want = "must be a host or host:port, such as gpu1.example.com, 10.0.0.1:7420 or [2001:db8::1]:7420";
+    field.read(m, want, |t| t.parse::<Address>().ok().map(|address| address.to_string()))
 }
 
 fn identity(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
@@ -90,12 +100,12 @@ fn identity(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
         }),
     );
     config.state = fields.take("state", m).and_then(|f| path(f, m));
-    set(&mut config.listen, fields.take("listen", m).and_then(|f| address(f, m)));
+    set(
+        &mut config.listen,
+        fields.take("listen", m).and_then(|f| listen(f, LISTEN_PORT, &mut config.listen_hosts, m)),
+    );
     if let Some(field) = fields.take("advertise", m) {
-        let want = "must be host:port, such as gpu1.example.com:7420";
-        let items = field.one_or_many(m, 8).into_iter();
-        config.advertise =
-            items.filter_map(|f| f.read(m, want, |t| host_port(t).then(|| t.to_owned()))).collect();
+        config.advertise = field.one_or_many(m, 8).into_iter().filter_map(|f| host_port(f, m)).collect();
     }
     set(&mut config.labels, fields.take("labels", m).map(|f| labels(f, m)));
     set(&mut config.backend, fields.take("backend", m).and_then(|f| backend(f, m)));
@@ -230,7 +240,7 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if let Some(mut api) = table(fields, "api", m) {
         if let Some(field) = api.take("listen", m) {
             let off = matches!(&field.node.value, Value::Text(t) if t == "off");
-            config.api.listen = if off { None } else { address(field, m) };
+            config.api.listen = if off { None } else { listen(field, API_PORT, &mut config.listen_hosts, m) };
         }
         config.api.unix = api.take("unix", m).and_then(|f| path(f, m));
         api.finish(m, API, &[]);
@@ -272,10 +282,10 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
         t.finish(m, LOCAL, &[]);
     }
     if let Some(t) = table(fields, "slurm", m) {
-        slurm(&mut config.slurm, t, m);
+        slurm(&mut config.slurm, &mut config.listen_hosts, t, m);
     }
     if let Some(t) = table(fields, "kubernetes", m) {
-        super::kubernetes::read(&mut config.kubernetes, t, m);
+        super::kubernetes::read(&mut config.kubernetes, &mut config.listen_hosts, t, m);
     }
     if let Some(mut t) = table(fields, "trace", m) {
         let collector = |t: &str| {
@@ -292,15 +302,16 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     }
 }
 
-fn slurm(s: &mut SlurmBackendConfig, mut t: Fields, m: &mut Mistakes) {
+fn slurm(s: &mut SlurmBackendConfig, hosts: &mut ListenHosts, mut t: Fields, m: &mut Mistakes) {
     s.shared = t.take("shared", m).and_then(|f| path(f, m));
     s.bin = t.take("bin", m).and_then(|f| path(f, m));
     s.conf = t.take("conf", m).and_then(|f| path(f, m));
     s.token = t.take("token", m).and_then(|f| path(f, m));
     let rest = |t: &str| {
         let socket = t.strip_prefix("unix:").is_some_and(words::absolute);
-        let http = t.strip_prefix("http://").is_some_and(|a| host_port(a.trim_end_matches('/')));
-        (socket || http || t == "off").then(|| t.to_owned())
+        let http = t.strip_prefix("http://").and_then(|a| a.trim_end_matches('/').parse::<Address>().ok());
+        let http = http.map(|address| format!("http://{}", address.or_port(SLURMRESTD_PORT)));
+        http.or_else(|| (socket || t == "off").then(|| t.to_owned()))
     };
     let want = "must be unix:/path, http://host:port or off";
     s.rest = t.take("rest", m).and_then(|f| f.read(m, want, rest));
@@ -317,8 +328,8 @@ fn slurm(s: &mut SlurmBackendConfig, mut t: Fields, m: &mut Mistakes) {
     set(&mut s.interval, t.take("interval", m).and_then(|f| span(f, m, Span::millis(200), Span::secs(600))));
     let month = DAY.scale(30, 1);
     set(&mut s.pending_max, t.take("pending_max", m).and_then(|f| span(f, m, Span::secs(1), month)));
-    set(&mut s.guard_listen, t.take("guard_listen", m).and_then(|f| address(f, m)));
-    s.guard_host = t.take("guard_host", m).and_then(|f| f.read(m, want, word));
+    set(&mut s.guard_listen, t.take("guard_listen", m).and_then(|f| listen(f, 0, hosts, m)));
+    s.guard_host = t.take("guard_host", m).and_then(|f| host_port(f, m));
     let signals = ["TERM", "USR1", "USR2", "HUP", "INT", "CONT"].map(|name| (name, name));
     let signal = t.take("notice_signal", m).and_then(|f| f.word(m, &signals));
     set(&mut s.notice_signal, signal.map(str::to_owned));

@@ -136,12 +136,26 @@ fn every_mistake_is_named_at_once_with_its_line() {
 }
 
 #[test]
+fn every_address_key_takes_names_and_ipv6_with_or_without_a_port() {
+    let text = "listen = \"::\"\nadvertise = [\"gpu1\", \"fd00::1\"]\n[api]\nlisten = \"localhost\"\n\
+                [slurm]\nguard_listen = \"login1:7\"\nguard_host = \"[::1]\"\nrest = \"http://[::1]\"\n";
+    let c = Config::check(text).expect("valid");
+    assert_eq!(c.listen.to_string(), "[::]:7420");
+    assert_eq!(c.advertise, ["gpu1", "[fd00::1]"]);
+    assert_eq!(c.slurm.rest.as_deref(), Some("http://[::1]:6820"));
+    let hosts: Vec<String> = c.listen_hosts.iter().map(|(key, at)| format!("{key}={at}")).collect();
+    assert_eq!(hosts, ["api.listen=localhost:7421", "slurm.guard_listen=login1:7"]);
+    assert_eq!(Config::check(&c.to_toml()).expect("reads back"), c);
+    wrong("[kubernetes]\nguard_host = \"http://a\"", &["kubernetes.guard_host", "host:port"]);
+}
+
+#[test]
 fn wrong_values_are_refused_by_name() {
     wrong("name = \"Fra_1\"", &["name", "a-z, 0-9"]);
     wrong("name = 5", &["name", "put it in quotes"]);
     wrong("state = \"rel\"", &["absolute path"]);
     wrong("listen = \"7420\"", &["listen", "address and port"]);
-    for address in ["host", "host:0", "host:99999", "ho st:1", ":5", "[::1:5", "[zz]:5", "a\\u0007:1"] {
+    for address in ["host:0", "host:99999", "ho st:1", ":5", "[::1:5", "[zz]:5", "a\\u0007:1"] {
         wrong(&format!("advertise = \"{address}\""), &["advertise", "host:port"]);
     }
     wrong("backend = \"kubernetes\"\n[[nodes]]\nname = \"a\"", &["Kubernetes says"]);

@@ -61,7 +61,7 @@ pub(super) fn write(c: &Config) -> String {
         .iter()
         .map(|(name, policy)| ((*name).to_owned(), Value::Table(weights(c.policies.of(*policy)))))
         .collect();
-    let top = table([
+    let mut top = table([
         ("name", c.name.as_ref().map(|n| text(n.as_str()))),
         ("region", Some(text(&c.region))),
         ("zone", Some(text(&c.zone))),
@@ -136,6 +136,15 @@ pub(super) fn write(c: &Config) -> String {
             ]))),
         ),
     ]);
+    for (key, address) in &c.listen_hosts {
+        let place = match key.split_once('.') {
+            Some((table, key)) => top.get_mut(table).and_then(|table| table.get_mut(key)),
+            None => top.get_mut(key),
+        };
+        if let Some(place) = place {
+            *place = text(address.to_string());
+        }
+    }
     toml::to_string(&top).expect("tables of text, numbers, booleans and lists always serialize")
 }
 

@@ -76,7 +76,7 @@ impl Routes {
         match (opened, tcp_failure) {
             (Ok(stream), tcp_failure) => {
                 if let Some(why) = tcp_failure {
-                    tracing::warn!(%peer, "files go over the slower UDP link, because TCP fails: {why}");
+                    tracing::warn!(%peer, "transferring files over the slower UDP connection, because TCP fails: {why}");
                     lock(&self.tunnelled).insert(peer, Instant::now());
                 }
                 self.metrics.udp_connections.inc();

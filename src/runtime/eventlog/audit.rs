@@ -95,7 +95,7 @@ pub fn verify_with(dir: &Path, newest: Option<&(u64, String)>) -> io::Result<Ver
     if let Some((seq, _)) = newest.filter(|_| !found && verdict.broken.is_none()) {
         let end = verdict.head.as_ref().map_or(0, |(seq, _)| *seq);
         verdict.broken = Some(if end < *seq {
-            format!("its end: this peer wrote entry {seq}, and the newest that is there is {end}")
+            format!("its end: this peer wrote entry {seq}, but the log ends at entry {end}")
         } else {
             format!("entry {seq}: it is not the one that this peer wrote")
         });
@@ -139,15 +139,19 @@ fn link(raw: &[u8], before: Option<&(u64, String)>) -> Result<(u64, String), Str
     let line = text.strip_suffix('\n').ok_or("the line does not end")?;
     let (stated, json) = line.split_once(' ').ok_or("no hash")?;
     if hash(json) != stated {
-        return Err("its bytes are not those that were hashed".into());
+        return Err("the entry does not match its hash".into());
     }
     let entry: AuditEntry = serde_json::from_str(json).map_err(|e| e.to_string())?;
     match before {
         Some((seq, _)) if entry.seq != seq + 1 => {
-            Err(format!("entry {} stands after entry {seq}", entry.seq))
+            Err(format!("entry {} comes directly after entry {seq}", entry.seq))
         }
-        Some((_, hash)) if entry.prev != *hash => Err("it does not follow the line before it".into()),
-        None if entry.seq == 1 && entry.prev != NOTHING => Err("the first entry names one before it".into()),
+        Some((_, hash)) if entry.prev != *hash => {
+            Err("the entry does not contain the previous entry's hash".into())
+        }
+        None if entry.seq == 1 && entry.prev != NOTHING => {
+            Err("the first entry refers to an earlier one".into())
+        }
         _ => Ok((entry.seq, stated.to_owned())),
     }
 }

@@ -139,7 +139,7 @@ impl Lines {
         if self.synced
             && let Err(error) = self.file.sync_data()
         {
-            tracing::warn!(%error, "a full file of the {} was not synced", self.prefix);
+            tracing::warn!(%error, "cannot sync a rotated file of the {} log", self.prefix);
         }
         let (file, length) = open(&self.dir, self.prefix, self.number + 1)?;
         (self.file, self.length) = (file, length);

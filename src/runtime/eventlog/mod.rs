@@ -274,7 +274,7 @@ impl Writer {
             Ok(()) => drop(self.written.fetch_add(1, Ordering::Relaxed)),
             Err(error) => {
                 self.dropped.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%error, "an entry of the event log was not written");
+                tracing::warn!(%error, "cannot write an entry of the event log");
             }
         }
     }
@@ -307,8 +307,10 @@ impl Writer {
         let done = audit.and(self.events.flush());
         self.since = done.is_err().then(Instant::now);
         match &done {
-            Err(error) if !self.refused => tracing::warn!(%error, "the event log is not written: it waits"),
-            Ok(()) if self.refused => tracing::info!("the event log is written again"),
+            Err(error) if !self.refused => {
+                tracing::warn!(%error, "cannot write the event log; entries wait in memory")
+            }
+            Ok(()) if self.refused => tracing::info!("the event log is writable again"),
             _ => {}
         }
         self.refused = done.is_err();

@@ -35,19 +35,19 @@ const COUNT_MAX: u64 = CapacityReport::COUNT_MAX;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FacetError {
     /// Larger than a value may be.
-    #[error("facet {0} has {1} bytes of at most {VALUE_BYTES_MAX}: shorten it")]
+    #[error("the {0} report has {1} bytes, and the limit is {VALUE_BYTES_MAX}")]
     TooLarge(String, usize),
     /// Not `[a-z][a-z0-9._-]*` of at most 64 bytes.
-    #[error("{0:?} is not a facet key")]
+    #[error("{0:?} is not a known gossip key")]
     Key(String),
     /// Not what this key holds.
-    #[error("facet {0} does not parse: {1}")]
+    #[error("cannot parse the {0} report: {1}")]
     Malformed(String, String),
     /// A figure that cannot be true.
-    #[error("facet {0} is absurd: {1}")]
+    #[error("the {0} report has an impossible value: {1}")]
     Absurd(String, String),
     /// Not signed by the peer it speaks for.
-    #[error("facet {0} is not signed by its peer")]
+    #[error("the {0} report is not signed by its peer")]
     Forged(String),
 }
 
@@ -193,7 +193,7 @@ fn capacity(all: &CapacityReport) -> String {
     if text.len() > VALUE_BYTES_MAX {
         tracing::warn!(
             bytes = text.len(),
-            "the report of the nodes is too large: without partitions and features"
+            "this cluster's node report is too large, so it is published without partitions and features"
         );
         let mut less = CapacityReport { slurm: None, ..all.clone() };
         text = json(&less);
@@ -303,7 +303,7 @@ fn check_reserved(r: &ReservedReport) -> Result<(), String> {
 }
 
 fn at_most(what: &str, value: u64, max: u64) -> Result<(), String> {
-    if value > max { Err(format!("{what} is {value}, at most {max} can be")) } else { Ok(()) }
+    if value > max { Err(format!("{what} is {value}, and the limit is {max}")) } else { Ok(()) }
 }
 
 fn plain(what: &str, text: &str) -> Result<(), String> {

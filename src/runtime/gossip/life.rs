@@ -56,7 +56,7 @@ impl Loop {
                 return;
             }
             self.shared.restarts.fetch_add(1, Ordering::Relaxed);
-            tracing::error!(life, "gossip ended and is started again");
+            tracing::error!(life, "the gossip task ended unexpectedly and is being restarted");
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
@@ -130,7 +130,7 @@ impl Loop {
                     }
                     self.take(handle, id, &to_chitchat, (from, direct, bytes)).await;
                     if self.screen.generation_reused {
-                        tracing::error!("others hold newer keys of this generation: taking the next one");
+                        tracing::error!("other peers have newer gossip from this peer than it has itself, so it moves to the next gossip generation");
                         return End::Died;
                     }
                 }
@@ -208,7 +208,7 @@ impl Loop {
                     self.shared.shed_received.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            Err(e) => tracing::warn!("a screened message does not read back: {e:#}"),
+            Err(e) => tracing::warn!("cannot decode a filtered gossip message: {e:#}"),
         }
     }
 

@@ -277,7 +277,7 @@ impl Screen {
             // Signed nonsense keeps its place in the order of versions, but nobody believes it.
             Err(e) => {
                 self.dropped.absurd += 1;
-                tracing::warn!(peer = %name, "gossip facet not believed: {e}");
+                tracing::warn!(peer = %name, "ignored an invalid gossip report: {e}");
             }
         }
         true

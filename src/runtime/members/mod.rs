@@ -27,29 +27,35 @@ use starling_base::PeerName;
 #[derive(Debug, thiserror::Error)]
 pub enum MembersError {
     /// A member of this name exists.
-    #[error("a member named {0} exists: choose another name, or remove that one first")]
+    #[error(
+        "a member named {0} exists already. Choose another name with --name, or remove that member first"
+    )]
     NameTaken(PeerName),
     /// Not a member, or removed already.
-    #[error("{0} is not a member: see `starling clusters`")]
+    #[error("{0} is not a member. Run `starling member list` to see the members")]
     NoSuchMember(PeerName),
     /// The list is full.
-    #[error("the member list holds its limit of {0} names, removed ones included: nothing was added")]
+    #[error(
+        "the member list is full: it has {0} names, including removed members. Reuse the name of a removed member"
+    )]
     Full(usize),
     /// Gossip could not carry one more.
     #[error(
-        "the names of all members take {0} of {1} bytes that a gossip digest may have: nothing was added"
+        "the mesh is full: its members' names would take {0} bytes in a gossip message, and the limit is {1}. Use a shorter name, or remove a member"
     )]
     DigestFull(usize, usize),
     /// The text is not a signed entry.
-    #[error("not a member entry: {0}")]
+    #[error("malformed member entry: {0}")]
     Malformed(String),
     /// The signature is not of this mesh's CA key.
-    #[error("the entry of {0} is not signed by this mesh: it was dropped")]
+    #[error("the entry for {0} is not signed by this mesh's CA, so it was ignored")]
     BadSignature(PeerName),
     /// This peer does not hold the CA key.
-    #[error("this peer was admitted without the right to admit: ask another peer")]
+    #[error(
+        "this peer does not have the mesh's CA key, so it cannot add or remove members. Run the command on another peer"
+    )]
     NoCaKey,
     /// The store refused; the list in memory is as before.
-    #[error("the member list could not be written, nothing changed: {0}")]
+    #[error("cannot write the member list, so nothing was changed: {0}")]
     Store(#[from] std::io::Error),
 }

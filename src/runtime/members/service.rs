@@ -70,11 +70,16 @@ impl Members {
             match line.and_then(|line| line.verified(&ca)) {
                 Ok(line) => drop(list.merge(line)),
                 Err(e) => {
-                    tracing::error!(key = %String::from_utf8_lossy(&key), "member line on disk left out: {e}")
+                    tracing::error!(key = %String::from_utf8_lossy(&key), "skipped an invalid member entry in the store: {e}")
                 }
             }
         }
         Ok(Self { ca, kv, change: Mutex::new(()), list: watch::Sender::new(Arc::new(list)) })
+    }
+
+    /// The store that holds the list.
+    pub(crate) fn kv(&self) -> &dyn DurableKv {
+        &*self.kv
     }
 
     /// The list, now.
@@ -199,7 +204,7 @@ impl Members {
                 },
                 Err(e) => {
                     offer.refused += 1;
-                    tracing::warn!("offered member line refused: {e}");
+                    tracing::warn!("ignored an invalid member entry from another peer: {e}");
                 }
             }
         }

@@ -75,7 +75,9 @@ impl Task {
         (self.lists.hash, self.lists.changed_at) = (self.list.hash(), now);
         self.say_hash();
         if self.list.entry(&self.me).is_some_and(|e| e.removed) {
-            tracing::error!("this peer was removed from the mesh: the others refuse it");
+            tracing::error!(
+                "this peer was removed from the mesh, so the other members refuse its connections"
+            );
         }
     }
 
@@ -107,7 +109,7 @@ impl Task {
             return;
         }
         if let Err(e) = self.gossip.publish(&Facet::Members(self.lists.hash.clone())) {
-            tracing::error!("the member list's hash was not published: {e}");
+            tracing::error!("cannot publish the member list's hash: {e}");
         }
         self.lists.said = Some((self.lists.hash.clone(), now));
     }
@@ -140,8 +142,8 @@ impl Task {
                     self.parts.link.send_gossip(&from, Exchange::Pull(Some(last)).write());
                 }
             }
-            Ok((Err(e), _)) => tracing::error!("member lines not taken: {e}"),
-            Err(e) => tracing::error!("member lines not taken: {e}"),
+            Ok((Err(e), _)) => tracing::error!("cannot store member entries from another peer: {e}"),
+            Err(e) => tracing::error!("cannot store member entries from another peer: {e}"),
         }
     }
 

@@ -4,8 +4,10 @@
 //! transport's set of members current, and rebuilds the view: at once for flashes, links and
 //! members, ten times a second at most for gossip.
 
+mod addresses;
 mod exchange;
 mod lists;
+mod reconnect;
 mod roster;
 mod task;
 mod view;
@@ -15,14 +17,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+pub use addresses::GIVEN_ADDRESS_ROWS;
 use bytes::Bytes;
 use exchange::{Exchange, Frame};
+pub use reconnect::{ReconnectError, reconnect, reconnect_at_start};
 pub use roster::Roster;
 use starling_base::{Instant, PeerName, Rng};
 use starling_model::report::{LinkSample, View};
 use starling_protocol::api::{Event as Note, Flash, Now};
 use starling_transport::Net;
-use task::{Task, resolve_loop};
+use task::Task;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -45,6 +49,8 @@ pub trait MeshLink: Send + Sync + 'static {
     fn links(&self) -> Vec<LinkSample>;
     /// Whom to keep links to; links that admission no longer allows are closed.
     fn set_members(&self, members: Vec<PeerName>);
+    /// Dials a member without the usual pause, because its addresses have changed.
+    fn redial(&self, _peer: &PeerName) {}
 }
 
 impl MeshLink for Net {
@@ -59,6 +65,9 @@ impl MeshLink for Net {
     }
     fn set_members(&self, members: Vec<PeerName>) {
         Net::set_members(self, members);
+    }
+    fn redial(&self, peer: &PeerName) {
+        Net::redial(self, peer);
     }
 }
 
@@ -184,8 +193,11 @@ impl Mesh {
             counters: counters.clone(),
             notes: Notes { to: Arc::default(), now: parts.now.clone() },
         };
-        let (members, roster) = (parts.members.clone(), parts.roster.clone());
-        tracker.spawn(resolve_loop(roster, members, cancel.clone()));
+        let (own, link, roster) = (me.clone(), parts.link.clone(), parts.roster.clone());
+        tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
+            let lookup = |address| async move { starling_host::network::lookup(&address).await };
+            roster.book.maintain(&own, &*link, lookup).await;
+        }));
         let task = Task {
             rng: Rng::new(config.gossip.seed ^ 0x6d65_7368),
             me,

@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 use super::exchange::Exchange;
 use super::lists::{Lists, Offered};
 use super::view::Picture;
-use super::{Counters, Event, MeshConfig, MeshParts, Notes, Roster};
+use super::{Counters, Event, MeshConfig, MeshParts, Notes};
 use crate::gossip::{Facet, Gossip, Heard};
-use crate::members::{MemberList, Members};
+use crate::members::MemberList;
 
 /// Between looks at the clock, and the shortest time between two views for gossip's sake.
 const TICK: Duration = Duration::from_millis(100);
@@ -26,26 +26,6 @@ const MEMBERS_PER_TICK: usize = 16;
 const SETTLE: Duration = Duration::from_millis(20);
 /// Events taken in one turn.
 const BURST_MAX: usize = 64;
-/// Between look-ups of host names.
-const RESOLVE_EVERY: Duration = Duration::from_secs(60);
-
-/// Looks up the members' host names when the list changes, and now and then.
-pub(super) async fn resolve_loop(roster: Arc<Roster>, members: Arc<Members>, cancel: CancellationToken) {
-    let mut list = members.watch();
-    loop {
-        tokio::select! {
-            biased;
-            () = cancel.cancelled() => return,
-            () = roster.resolve() => {}
-        }
-        tokio::select! {
-            biased;
-            () = cancel.cancelled() => return,
-            changed = list.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RESOLVE_EVERY), if roster.has_hosts() => {}
-        }
-    }
-}
 
 /// Everything it works on.
 pub(super) struct Task {
@@ -246,7 +226,7 @@ impl Task {
         let facet = Facet::Links(links.clone());
         match self.gossip.publish(&facet) {
             Ok(()) => self.hear(vec![Heard { peer: self.me.clone(), generation: 0, facet }]),
-            Err(e) => tracing::warn!("links not published: {e}"),
+            Err(e) => tracing::warn!("cannot publish this peer's link measurements: {e}"),
         }
         self.links = (links, now);
     }

@@ -379,3 +379,25 @@ async fn a_newcomer_is_asked_again_where_nobody_else_can_tell_of_it() {
     away.stop().await;
     new.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_tries_every_record_until_it_finds_the_issuer() {
+    let first = Node::first("n0").await;
+    let issuer = Node::join("n1", &first, &first.token()).await.expect("joins");
+    let silent = std::net::UdpSocket::bind(loopback()).expect("a port");
+    let records = [silent.local_addr().expect("bound"), first.net.local_addr(), issuer.net.local_addr()];
+    let (token, wanted, folder) = (issuer.token(), name("n2"), tempfile::tempdir().expect("a folder"));
+    let joiner = Joiner {
+        token: &token,
+        addr: records[0],
+        folder: folder.path(),
+        name: &wanted,
+        store: store(&wanted),
+        addresses: vec![],
+        witness: false,
+        lifetime: LIFETIME,
+    };
+    let joined = crate::tokens::join_from(joiner, loopback(), &records).await.expect("joins");
+    assert_eq!(joined.issuer(), Some(name("n1")));
+    assert_eq!(issuer.net.identify(&records[..2]).await.map(|(peer, _)| peer), Ok(name("n0")));
+}

@@ -23,32 +23,37 @@ const UNKNOWN_MAX: u32 = 20;
 const UNKNOWN_WINDOW: Span = Span::secs(60);
 const ROW_PREFIX: &[u8] = b"token/";
 
+/// A newcomer compares this text, and then tries the next address. Do not reword it.
+pub(super) const NOT_VALID_HERE: &str = "the token is not valid at this peer";
+
 /// Why no token was made, or why one was not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     /// The wanted lifetime.
-    #[error("a token lives between 1s and {TTL_MAX}, not {0}")]
+    #[error("a token's lifetime must be between 1s and {TTL_MAX}, not {0}")]
     Ttl(Span),
     /// Enough are open.
-    #[error("{OPEN_MAX} tokens are open: wait until some are spent or over")]
+    #[error("this peer has {OPEN_MAX} recent tokens already. Wait until some of them expire")]
     TooMany,
     /// Not of this peer, never made, long over, or the secret is wrong: it is not said which.
-    #[error("the token is not valid at this peer: make a new one where you join")]
+    #[error(
+        "{NOT_VALID_HERE}. A token works only at the peer that created it, so run `starling token create` on the peer that you join"
+    )]
     Unknown,
     /// Its time is over.
-    #[error("the token has expired: make a new one")]
+    #[error("the token has expired. Create a new one with `starling token create`")]
     Expired,
     /// It was spent by somebody else.
-    #[error("the token was used already: make a new one")]
+    #[error("the token has been used already. Create a new one with `starling token create`")]
     Used,
     /// Too many wrong ones came.
-    #[error("too many wrong tokens came lately: try again in a minute")]
+    #[error("the peer has received too many invalid tokens. Try again in a minute")]
     Busy,
     /// No randomness.
-    #[error("the system gives no random bytes")]
+    #[error("the operating system provides no random numbers")]
     Random,
     /// Nothing was made or spent.
-    #[error("the token could not be written, nothing changed: {0}")]
+    #[error("cannot store the token, so nothing was changed: {0}")]
     Store(#[from] std::io::Error),
 }
 

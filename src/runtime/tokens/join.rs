@@ -14,8 +14,11 @@ use serde::{Deserialize, Serialize};
 use starling_base::text::words;
 use starling_base::{PeerName, Span, StoreId};
 use starling_protocol::api::Now;
-use starling_transport::{Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call};
+use starling_transport::{
+    Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call, join_call_from,
+};
 
+use super::book::NOT_VALID_HERE;
 use super::{Token, TokenBook, TokenError};
 use crate::members::entry::hex;
 use crate::members::{Candidate, Members, MembersError, SignedEntry};
@@ -64,10 +67,10 @@ impl std::fmt::Debug for Welcome {
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The text is no token.
-    #[error("this is not a whole join token: copy it again, all {0} characters of it", super::PREFIX.len() + 96)]
+    #[error("this is not a complete join token. Copy all {0} characters of it again", super::PREFIX.len() + 96)]
     NotAToken,
     /// The issuer says no.
-    #[error("the mesh refused: {0}")]
+    #[error("the other peer refused: {0}")]
     Refused(String),
     /// The token.
     #[error("{0}")]
@@ -82,8 +85,18 @@ pub enum JoinError {
     #[error("{0}")]
     Net(#[from] NetError),
     /// The answer makes no sense. It may have admitted this peer.
-    #[error("the answer of the mesh cannot be read: {0}")]
+    #[error("cannot read the other peer's answer: {0}")]
     Answer(String),
+}
+
+impl JoinError {
+    /// Whether the mesh may have admitted the peer in spite of the error.
+    pub fn may_have_joined(&self) -> bool {
+        matches!(
+            self,
+            Self::Identity(_) | Self::Answer(_) | Self::Net(NetError::Lost(_) | NetError::Timeout(_))
+        )
+    }
 }
 
 /// What the issuing side needs.
@@ -124,12 +137,15 @@ impl JoinHandler for TokenIssuer {
         let answer = tokio::task::spawn_blocking(move || match parts.welcome(&request) {
             Ok(welcome) => Answer::Welcome(Box::new(welcome)),
             Err(e) => {
-                tracing::warn!("join refused: {e}");
+                tracing::warn!("refused a request to join: {e}");
                 Answer::Refused(e.to_string())
             }
         });
-        let answer =
-            answer.await.unwrap_or_else(|_| Answer::Refused("this peer is stopping: try another one".into()));
+        let answer = answer.await.unwrap_or_else(|_| {
+            Answer::Refused(
+                "the peer is shutting down. Create a token on another peer, and join there".into(),
+            )
+        });
         serde_json::to_vec(&answer).unwrap_or_default()
     }
 }
@@ -141,7 +157,10 @@ impl IssuerParts {
         let request: Request =
             serde_json::from_slice(request).map_err(|e| JoinError::Answer(e.to_string()))?;
         if request.version != VERSION {
-            return Err(JoinError::Refused(format!("join version {} is not spoken here", request.version)));
+            return Err(JoinError::Refused(format!(
+                "the peer does not support version {} of the join protocol",
+                request.version
+            )));
         }
         let token = Token::from_text(&request.token).ok_or(JoinError::NotAToken)?;
         let ca_key = self.identity.ca_key().ok_or(MembersError::NoCaKey)?;
@@ -203,22 +222,62 @@ pub struct Joined {
     pub lines: Vec<SignedEntry>,
 }
 
+impl Joined {
+    /// The member that admitted this peer. Its line follows the newcomer's own.
+    pub fn issuer(&self) -> Option<PeerName> {
+        self.lines.get(1).and_then(SignedEntry::claimed_name)
+    }
+}
+
 /// Joins a mesh. Safe to repeat with the same folder, disk and name while the token's time lasts.
 pub async fn join(joiner: Joiner<'_>) -> Result<Joined, JoinError> {
+    let (token, body) = request(&joiner)?;
+    let answer = join_call(joiner.addr, token.ca_fingerprint, body).await?;
+    accept(&joiner, &token, &answer)
+}
+
+/// Like [`join`], but sends from `listen`, and tries all of `records` in place of `joiner.addr`. They may lead to
+/// different members, of which only one knows the token.
+pub async fn join_from(
+    joiner: Joiner<'_>,
+    listen: SocketAddr,
+    records: &[SocketAddr],
+) -> Result<Joined, JoinError> {
+    let (token, body) = request(&joiner)?;
+    let (mut records, mut refusal) = (records.to_vec(), None);
+    loop {
+        let called = join_call_from(listen, &records, token.ca_fingerprint, body.clone()).await;
+        let (address, answer) = match (called, refusal) {
+            (Err(NetError::NoAnswer(..)), Some(refusal)) => return Err(refusal),
+            (called, _) => called?,
+        };
+        records.retain(|record| *record != address);
+        match accept(&joiner, &token, &answer) {
+            Err(JoinError::Refused(why)) if why.contains(NOT_VALID_HERE) && !records.is_empty() => {
+                refusal = Some(JoinError::Refused(why));
+            }
+            done => return done,
+        }
+    }
+}
+
+fn request(joiner: &Joiner<'_>) -> Result<(Token, Vec<u8>), JoinError> {
     let token = Token::from_text(joiner.token).ok_or(JoinError::NotAToken)?;
     let request = Request {
         version: VERSION,
         token: joiner.token.trim().to_owned(),
         name: joiner.name.clone(),
         store: joiner.store,
-        addresses: joiner.addresses,
+        addresses: joiner.addresses.clone(),
         public_key: Identity::joining_key(joiner.folder)?,
         witness: joiner.witness,
     };
-    let body = serde_json::to_vec(&request).map_err(|e| JoinError::Answer(e.to_string()))?;
-    let answer = join_call(joiner.addr, token.ca_fingerprint, body).await?;
+    Ok((token, serde_json::to_vec(&request).map_err(|e| JoinError::Answer(e.to_string()))?))
+}
+
+fn accept(joiner: &Joiner<'_>, token: &Token, answer: &[u8]) -> Result<Joined, JoinError> {
     let unreadable = |e: &dyn std::fmt::Display| JoinError::Answer(e.to_string());
-    let welcome = match serde_json::from_slice(&answer).map_err(|e| unreadable(&e))? {
+    let welcome = match serde_json::from_slice(answer).map_err(|e| unreadable(&e))? {
         Answer::Welcome(welcome) => welcome,
         Answer::Refused(why) => return Err(JoinError::Refused(words(&why, 400))),
     };
@@ -228,7 +287,7 @@ pub async fn join(joiner: Joiner<'_>) -> Result<Joined, JoinError> {
     let identity =
         Identity::join(joiner.folder, &bytes(&welcome.ca)?, ca_key.as_deref(), issued, joiner.lifetime)?;
     if identity.ca_fingerprint() != token.ca_fingerprint || identity.name() != joiner.name {
-        return Err(JoinError::Answer("it is of another mesh, or for another name".into()));
+        return Err(JoinError::Answer("the certificate is for another mesh or another peer name".into()));
     }
     Ok(Joined { identity, lines: welcome.lines })
 }

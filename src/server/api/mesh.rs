@@ -173,6 +173,7 @@ pub async fn peer(State(api): State<Api>) -> Json<PeerDocument> {
         boot: about.boot,
         listen: about.listen,
         api: about.api,
+        api_tls: api.handle.api_tls(),
         version: about.version,
         certificate_from_ms: about.certificate.0.0,
         certificate_until_ms: about.certificate.1.0,
@@ -294,7 +295,7 @@ pub async fn token(State(api): State<Api>, body: Bounded) -> ApiResult<Response>
         return Err(ApiError::BadRequest("ttl: not above 0".into()));
     }
     let token = api.handle.token_create(ttl).await?;
-    let document = TokenDocument { token, ttl_ms: ttl.as_millis(), listen: api.handle.about().listen };
+    let document = super::join::token_document(&*api.handle, token, ttl.as_millis());
     Ok((axum::http::StatusCode::CREATED, [("cache-control", "no-store")], Json(document)).into_response())
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod history;
 mod incidents;
 pub(crate) mod input;
 pub(crate) mod jobs;
+mod join;
 mod limits;
 mod listing;
 pub(crate) mod local;

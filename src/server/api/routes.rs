@@ -123,6 +123,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/reservations/{id}" "One reservation, by id or the start of it (4 characters or more)" &[], JSON, get(reservations::show)),
     route!("DELETE" "/v1/reservations/{id}" "End a reservation" &[], JSON, delete(reservations::end)),
     route!("POST" "/v1/tokens" "A single-use join token" &[], JSON, post(mesh::token)),
+    route!("POST" "/v1/join/{address}" "Connect to the member at HOST or HOST:PORT, and remember the address" &[], JSON, post(super::join::join)),
     route!("POST" "/v1/drain" "Take no new attempts and hand back the running ones" CLUSTER, JSON, post(mesh::drain)),
     route!("POST" "/v1/undrain" "Take attempts again" CLUSTER, JSON, post(mesh::undrain)),
     route!("GET" "/v1/events" "What happens at this peer, as server-sent events" &[("job", "string", "only about this job"), ("kind", "string", "only kinds that start so")], "text/event-stream", get(events::events)),

@@ -209,6 +209,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/reservations/{id}" gives 200 of::<ReservationDocument>;
     "DELETE" "/v1/reservations/{id}" gives 200 of::<ReservationDocument>;
     "POST" "/v1/tokens" takes of::<mesh::TokenBody>, gives 201 of::<TokenDocument>;
+    "POST" "/v1/join/{address}" gives 200 of::<JoinDocument>; fails 409;
     "POST" "/v1/drain" gives 200 of::<DrainDocument>; fails 404;
     "POST" "/v1/undrain" gives 200 of::<DrainDocument>; fails 404;
     "GET" "/v1/events" gives 200 events; fails 404 409;

@@ -1,0 +1,66 @@
+//! Opens the sockets of the HTTP API, and decides which of them serve TLS.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use starling_server::serve::{self, ApiListeners};
+use starling_transport::Identity;
+use tokio::net::TcpListener;
+
+use super::{Settings, UpError};
+
+/// The API's TCP sockets.
+pub(super) struct Tcp {
+    /// Plain HTTP on loopback, and TLS elsewhere.
+    api: Option<TcpListener>,
+    /// Always TLS.
+    tls: Option<TcpListener>,
+}
+
+impl Tcp {
+    pub async fn bind(settings: &Settings) -> Result<Self, UpError> {
+        Ok(Self { api: bind(settings.api).await?, tls: bind(settings.api_tls).await? })
+    }
+
+    /// The API's first address, and the address that always serves TLS. They may be the same.
+    pub fn addresses(&self) -> (Option<SocketAddr>, Option<SocketAddr>) {
+        let [api, tls] = [&self.api, &self.tls].map(|tcp| tcp.as_ref()?.local_addr().ok());
+        (api.or(tls), tls)
+    }
+
+    /// Adds the Unix socket. A set of listeners has room for one with TLS, so a second one gets its own set.
+    pub fn with_socket(
+        self,
+        settings: &Settings,
+        identity: &Arc<Identity>,
+    ) -> Result<Vec<ApiListeners>, UpError> {
+        let socket = settings.socket();
+        let unix = serve::bind_unix(&socket).map_err(|e| UpError::Api(socket.display().to_string(), e))?;
+        let mut sets = vec![ApiListeners { unix: Some(unix), ..ApiListeners::default() }];
+        for (tcp, always_tls) in [(self.api, false), (self.tls, true)] {
+            let Some(tcp) = tcp else { continue };
+            let path = settings.state.join("api.token");
+            let token = serve::load_or_create_token(&path)
+                .map_err(|e| UpError::Api(path.display().to_string(), e))?;
+            if !always_tls && tcp.local_addr().is_ok_and(|at| at.ip().is_loopback()) {
+                sets[0].loopback = Some((tcp, token));
+                continue;
+            }
+            let config = serve::tls_config(identity.clone());
+            let config = config.map_err(|e| UpError::Api("its TLS address".into(), io::Error::other(e)))?;
+            let tls = Some((tcp, Arc::new(config), token));
+            if sets[0].tls.is_none() {
+                sets[0].tls = tls;
+            } else {
+                sets.push(ApiListeners { tls, ..ApiListeners::default() });
+            }
+        }
+        Ok(sets)
+    }
+}
+
+async fn bind(address: Option<SocketAddr>) -> Result<Option<TcpListener>, UpError> {
+    let Some(address) = address else { return Ok(None) };
+    TcpListener::bind(address).await.map(Some).map_err(|e| UpError::Api(address.to_string(), e))
+}

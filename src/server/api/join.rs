@@ -1,0 +1,76 @@
+//! Joining over the API: the command that goes with a token, and giving this peer an address to try.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use starling_base::address::Address;
+use starling_client::documents::{ErrorBody, JoinDocument, TokenDocument};
+use starling_model::config::LISTEN_PORT;
+use starling_runtime::PeerHandle;
+use starling_runtime::mesh::ReconnectError;
+
+use super::input::{NoBody, Segment};
+use super::{Api, ApiError, ApiResult};
+
+/// `POST /v1/join/{address}`
+pub async fn join(State(api): State<Api>, address: Segment, _: NoBody) -> ApiResult<Json<JoinDocument>> {
+    let address: Address = address.0.parse().map_err(|e| ApiError::BadRequest(format!("address: {e}")))?;
+    let address = address.or_port(LISTEN_PORT);
+    match api.handle.reconnect(&address).await {
+        Ok(peer) => Ok(Json(JoinDocument { peer, address: address.to_string() })),
+        Err(error @ ReconnectError::Store(_)) => Err(ApiError::Conflict(error.to_string())),
+        Err(error) => {
+            let body = ErrorBody {
+                code: "unreachable".into(),
+                message: error.to_string(),
+                hint: "check that another peer of this mesh runs there, and that firewalls allow UDP to its port"
+                    .into(),
+                details: Vec::new(),
+            };
+            Err(ApiError::Passed(StatusCode::SERVICE_UNAVAILABLE, body))
+        }
+    }
+}
+
+/// Describes a new token, with the command that joins this peer's mesh.
+pub(super) fn token_document(handle: &dyn PeerHandle, token: String, ttl_ms: u64) -> TokenDocument {
+    let (about, members) = (handle.about(), handle.members());
+    let own = members.iter().find(|member| member.name == about.name);
+    let advertised = own.into_iter().flat_map(|member| &member.addresses).chain([&about.listen]);
+    let address = advertised.into_iter().find_map(|text| text.parse::<Address>().ok());
+    let mut names = (2..).map(|n| format!("peer{n}"));
+    let name = names.find(|name| members.iter().all(|m| m.name.as_str() != name)).unwrap_or_default();
+    let join = address.as_ref().map(|address| format!("{token}@{address}"));
+    let command = address.map(|address| command(&token, &address, about.listen.starts_with('['), &name));
+    TokenDocument { token, ttl_ms, listen: about.listen, join, command }
+}
+
+/// A second peer on the same machine needs a name and a state folder of its own. One on another machine needs a socket
+/// that is not on loopback and is of the right family.
+fn command(token: &str, address: &Address, listens_on_ipv6: bool, free_name: &str) -> String {
+    let ipv6 = address.is_ipv6() || (address.ip().is_none() && listens_on_ipv6);
+    let flags = match (address.is_loopback(), ipv6) {
+        (true, _) => {
+            let listen = if ipv6 { " --listen '[::1]:0'" } else { "" };
+            format!("--name {free_name} --state ~/.local/state/starling-{free_name}{listen}")
+        }
+        (false, true) => format!("--listen '[::]:{LISTEN_PORT}'"),
+        (false, false) => format!("--listen 0.0.0.0:{LISTEN_PORT}"),
+    };
+    // Shells read brackets as a pattern.
+    let quote = if address.is_ipv6() { "'" } else { "" };
+    format!("starling up {flags} --join {quote}{token}@{address}{quote}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_listens_where_it_can_reach_the_address() {
+        let line = |address: &str, ipv6| command("T", &address.parse().expect("an address"), ipv6, "peer2");
+        assert_eq!(line("10.0.0.1:7", true), "starling up --listen 0.0.0.0:7420 --join T@10.0.0.1:7");
+        assert_eq!(line("[fd00::1]:7", true), "starling up --listen '[::]:7420' --join 'T@[fd00::1]:7'");
+        assert_eq!(line("gpu1:7", true), "starling up --listen '[::]:7420' --join T@gpu1:7");
+    }
+}
