@@ -142,7 +142,7 @@ fn a_peer_that_is_not_there_is_named_with_what_to_do() {
     let set = [("STARLING_PEER", at.as_str())];
     let error = elsewhere(folder.path(), &set, &["--json", "clusters"]);
     assert_eq!((error.code, &error.json()["error"]["code"]), (4, &"unreachable".into()), "{error:?}");
-    for wrong in ["ftp://h:1", "host", "http://192.0.2.1:80"] {
+    for wrong in ["ftp://h:1", "host:x", "http://192.0.2.1:80"] {
         says(&elsewhere(folder.path(), &[], &["--peer", wrong, "clusters"]), 2, &["--peer"]);
     }
 }

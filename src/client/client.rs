@@ -421,14 +421,16 @@ mod tests {
             ("unix:/a/b.sock", "unix:/a/b.sock"),
             ("/a/b.sock", "unix:/a/b.sock"),
             ("127.0.0.1:80", "http://127.0.0.1:80"),
-            ("[::1]:80", "http://::1:80"),
+            ("[::1]:80", "http://[::1]:80"),
+            ("::1", "http://[::1]:7421"),
+            ("host", "https://host:7421"),
             ("http://localhost:8/", "http://localhost:8"),
             ("10.0.0.1:80", "https://10.0.0.1:80"),
             ("https://eu.example:443", "https://eu.example:443"),
         ] {
             assert_eq!(text.parse::<Target>().expect(text).to_string(), want);
         }
-        for bad in ["", "host", "host:x", "ftp://h:1", "http://10.0.0.1:80", "https://h/x:1", ":80"] {
+        for bad in ["", "host:x", "ftp://h:1", "http://10.0.0.1:80", "https://h/x:1", ":80"] {
             assert!(bad.parse::<Target>().is_err(), "{bad}");
         }
     }

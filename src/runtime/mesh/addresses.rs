@@ -247,6 +247,8 @@ mod tests {
         let (name, members) = member_at("127.0.0.1:7");
         let given = "127.0.0.2:8".parse().expect("an address");
         AddressBook::load(members.clone()).remember(&name, &given, Vec::new()).expect("stored");
+        let row = members.kv().get(b"address/b").expect("readable");
+        assert_eq!(row.as_deref(), Some(&b"127.0.0.2:8"[..]), "the stored format");
         assert_eq!(AddressBook::load(members).sockets(&name), sockets(&["127.0.0.1:7", "127.0.0.2:8"]));
     }
 }
