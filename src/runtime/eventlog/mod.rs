@@ -392,7 +392,7 @@ mod tests {
             std::fs::write(&file, lines[..kept].concat()).expect("written");
             let cut = log.audit_verify().await.expect("read");
             let why = cut.broken.expect("the cut is found");
-            assert!(why.contains("entry 5") && why.contains(&format!("is {kept}")), "{why}");
+            assert!(why.contains("entry 5") && why.contains(&format!("ends at entry {kept}")), "{why}");
         }
         std::fs::write(&file, &text).expect("written");
         assert_eq!(log.audit_verify().await.expect("read").broken, None);
