@@ -27,40 +27,40 @@ use starling_scheduler::placement::{Estimate, Reason};
 pub use tenants::*;
 pub use trace::*;
 
-/// Answer to `POST /v1/jobs`.
+/// The response to a submission.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SubmitDocument {
     /// The job's id.
     pub id: JobId,
-    /// Peers that hold its record.
+    /// The replicas: the peers that store the job's record.
     pub homes: Vec<PeerName>,
-    /// The same idempotency key had made it before.
+    /// True if an earlier request with the same idempotency key created the job.
     pub existed: bool,
-    /// What one may do next.
+    /// Commands that are useful next.
     pub hints: Vec<String>,
 }
 
 /// Jobs in one `POST /v1/submissions`.
 pub const BATCH_JOBS_MAX: usize = 64;
 
-/// Answer to `POST /v1/submissions`.
+/// The response to `POST /v1/submissions`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BatchDocument {
-    /// In the order of the request.
+    /// One result for each job, in the order of the request.
     pub jobs: Vec<BatchEntry>,
 }
 
-/// What `POST /v1/jobs` would have answered for one job.
+/// The result for one job of a batch, as `POST /v1/jobs` would have returned it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum BatchEntry {
-    /// It is durable.
+    /// The job was stored durably.
     Taken(SubmitDocument),
-    /// It is not stored, unless the error says that the outcome is unknown.
+    /// The job was not stored, unless the error says that the outcome is unknown.
     Failed {
-        /// The HTTP status that it would have had alone.
+        /// The HTTP status that a request for this job alone would have returned.
         status: u16,
-        /// Why.
+        /// The error.
         error: ErrorBody,
     },
 }
@@ -68,25 +68,25 @@ pub enum BatchEntry {
 /// One execution of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AttemptDocument {
-    /// Its number.
+    /// The attempt number, which is also its fencing token.
     pub epoch: u64,
-    /// Where.
+    /// The cluster that the attempt was placed on.
     pub cluster: PeerName,
-    /// When it was placed.
+    /// When the attempt was placed.
     pub placed_at_ms: u64,
     /// When its program started.
     pub started_at_ms: Option<u64>,
-    /// When it ended.
+    /// When the attempt ended.
     pub ended_at_ms: Option<u64>,
-    /// How it ended; none while it runs.
+    /// How the attempt ended; null while it runs.
     pub outcome: Option<Outcome>,
-    /// What its cluster says of that beside the outcome: `killed for memory`.
+    /// The cluster's remark on the outcome, such as that the job ran out of memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The nodes that it ran on, in the names of its cluster's scheduler; none where it names none.
+    /// The nodes that the attempt ran on, as the cluster's scheduler names them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<String>,
-    /// It was lost or stopped and the job has no checkpoint: all that it had done is lost.
+    /// True if the attempt was lost or stopped and the job has no checkpoint to resume from.
     #[serde(default)]
     pub work_lost: bool,
 }
@@ -94,56 +94,56 @@ pub struct AttemptDocument {
 /// A published checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CheckpointDocument {
-    /// By which attempt.
+    /// The attempt that published the checkpoint.
     pub epoch: u64,
-    /// Where it is.
+    /// Where the checkpoint is stored.
     pub uri: String,
 }
 
 /// An array's progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ArrayDocument {
-    /// Its indices, as in a job file.
+    /// The indices, written as in a job file.
     pub indices: String,
-    /// Jobs in all.
+    /// The total number of jobs.
     pub size: u32,
-    /// Jobs that may be unfinished at a time.
+    /// The most jobs that may be unfinished at the same time.
     pub at_once: u32,
-    /// Jobs that are unfinished now.
+    /// The number of jobs that have been created and have not ended.
     pub under_way: u32,
-    /// Ended as succeeded.
+    /// The number of jobs that succeeded.
     pub succeeded: u32,
-    /// Ended as failed.
+    /// The number of jobs that failed.
     pub failed: u32,
-    /// Ended as cancelled.
+    /// The number of jobs that were cancelled.
     pub cancelled: u32,
 }
 
-/// Of which array a job is part.
+/// The array that a job belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ArrayOfDocument {
-    /// The array.
+    /// The array's id.
     pub id: JobId,
-    /// Its index there.
+    /// The job's index in the array.
     pub index: u32,
 }
 
-/// A group of a job.
+/// One task group of a multi-cluster job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JobGroupDocument {
-    /// Its name.
+    /// The group's name.
     pub name: String,
-    /// Its own record.
+    /// The id of the group's own job record.
     pub id: JobId,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: u32,
-    /// GPUs over all nodes.
+    /// The number of GPUs on all nodes together.
     pub gpus: u64,
-    /// Where it is under the newest epoch.
+    /// The group's cluster in the latest attempt.
     pub cluster: Option<PeerName>,
-    /// It was seen to run.
+    /// True once the group has been seen running.
     pub started: bool,
-    /// How it ended under that epoch, once that was seen.
+    /// How the group ended in the latest attempt, once that is known.
     pub outcome: Option<Outcome>,
 }
 
@@ -166,14 +166,14 @@ impl JobGroupDocument {
     }
 }
 
-/// A job that another waits for.
+/// A dependency on another job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AfterDocument {
-    /// Which.
+    /// The job to wait for.
     pub id: JobId,
-    /// How it must end.
+    /// How that job must end.
     pub on: String,
-    /// It did.
+    /// True once that job has ended in this way.
     pub met: bool,
 }
 
@@ -207,78 +207,79 @@ impl AfterDocument {
 /// A job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JobDocument {
-    /// Its id.
+    /// The job's id.
     pub id: JobId,
-    /// Name.
+    /// The job's name.
     pub name: String,
-    /// Tenant.
+    /// The tenant that the job is accounted to.
     pub tenant: String,
-    /// 0 to 100.
+    /// The priority, from 0 (lowest) to 100.
     pub priority: u8,
-    /// Where it stands.
+    /// The job's state.
     pub state: JobState,
-    /// Nothing follows.
+    /// True if the state is final.
     pub done: bool,
     /// The answering peer cannot reach a majority of the record's replicas, so `state` is only the last known state.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_majority: bool,
-    /// Why it is there, in one sentence.
+    /// One sentence that explains the state.
     pub reason: String,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: u32,
-    /// GPUs over all nodes.
+    /// The number of GPUs on all nodes together.
     pub gpus: u64,
-    /// GPU models that will do.
+    /// The acceptable GPU models; empty if any model is.
     pub gpu: Vec<String>,
-    /// The cluster that has it now.
+    /// The cluster that the job is placed on now.
     pub cluster: Option<PeerName>,
-    /// Newest attempt number, 0 when never placed.
+    /// The number of the latest attempt; 0 if the job was never placed.
     pub epoch: u64,
-    /// Grows with every change of the record.
+    /// A counter that grows with every change to the job's record.
     pub version: u64,
-    /// When it was taken.
+    /// When the job was accepted.
     pub submitted_at_ms: u64,
-    /// When it became final.
+    /// When the job reached a final state.
     pub finished_at_ms: Option<u64>,
-    /// Who asked for its end.
+    /// Who cancelled the job.
     pub cancelled_by: Option<String>,
-    /// Newest published checkpoint.
+    /// The latest published checkpoint.
     pub checkpoint: Option<CheckpointDocument>,
-    /// Attempts, oldest first.
+    /// The attempts, oldest first.
     pub attempts: Vec<AttemptDocument>,
-    /// Attempts that failed.
+    /// The number of attempts that failed.
     pub failures: u32,
-    /// Attempts that ended by loss of their cluster.
+    /// The number of attempts that ended because their cluster was lost.
     pub losses: u32,
-    /// Peers that hold the record.
+    /// The replicas: the peers that store the job's record.
     pub homes: Vec<PeerName>,
-    /// Trace id.
+    /// The W3C trace id.
     pub trace: String,
-    /// How far it has come, where it is an array.
+    /// The progress, if the job is an array.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array: Option<ArrayDocument>,
-    /// Of which array it is part.
+    /// The array that the job belongs to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array_of: Option<ArrayOfDocument>,
-    /// Its groups, where it has some.
+    /// The job's task groups, if it has any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<JobGroupDocument>,
-    /// The job of which it is a group.
+    /// The parent job, if this record is a task group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group_of: Option<JobId>,
-    /// It is no job but a reservation: when and where.
+    /// The time and clusters, if this record is a reservation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserve: Option<ReservePartDocument>,
-    /// Jobs that it waits for, or waited for.
+    /// The job's dependencies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<AfterDocument>,
-    /// How far what its attempt needs has come, before that starts; only of one job, and where its cluster answers.
+    /// The progress of fetching what the attempt needs before it starts. Lists omit it, and it is absent if the cluster
+    /// does not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<Staging>,
-    /// Its code, outputs and stored logs, if it has any.
+    /// The job's code, outputs and stored logs, if it has any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesDocument>,
-    /// What was asked; left out of lists.
+    /// The job's specification. Lists omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<JobSpec>,
 }
@@ -371,86 +372,87 @@ impl AttemptDocument {
     }
 }
 
-/// Jobs, newest first.
+/// One page of jobs, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct JobList {
     /// The jobs.
     pub jobs: Vec<JobDocument>,
-    /// There are more than were asked for.
+    /// True if more jobs match than this page holds.
     pub truncated: bool,
-    /// Members whose part is missing, since they did not answer.
+    /// The members that did not respond, so jobs that only they store are missing.
     pub unanswered: Vec<PeerName>,
-    /// Where the next page begins: the `before` of its request. None on the last one.
+    /// The value to pass as `before` to get the next page. It is absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
 
-/// Answer to `GET /v1/jobs/{id}/wait`.
+/// The response to `GET /v1/jobs/{id}/wait`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WaitDocument {
-    /// The job has ended and is not copying outputs; otherwise the time was up.
+    /// True if the job has ended and is not copying outputs; false if the timeout came first.
     pub done: bool,
     /// The job.
     pub job: JobDocument,
 }
 
-/// Answer to a cancel.
+/// The response to a cancellation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CancelDocument {
-    /// The job.
+    /// The job's id.
     pub id: JobId,
-    /// Its state after it: `cancelled`, a state in which it still stops, or how it had ended before.
+    /// The job's state now: `cancelled`, its previous state while it is still stopping, or the final state that it had
+    /// already reached.
     pub state: JobState,
 }
 
-/// Answer to a published checkpoint.
+/// The response to publishing a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PublishedDocument {
-    /// The job.
+    /// The job's id.
     pub id: JobId,
-    /// By which attempt.
+    /// The attempt that published the checkpoint.
     pub epoch: u64,
-    /// Where it is.
+    /// Where the checkpoint is stored.
     pub uri: String,
 }
 
-/// One reason against a cluster.
+/// One reason why a cluster cannot start a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CauseDocument {
-    /// Stable name, e.g. `gpu-model`.
+    /// A stable identifier, such as `gpu-model`.
     pub code: String,
-    /// In words and numbers.
+    /// The reason as a sentence.
     pub text: String,
-    /// It may pass: worth waiting for.
+    /// True if the reason is temporary, so waiting may help.
     pub passing: bool,
 }
 
-/// What running a job at a cluster is expected to take.
+/// The estimated time and cost of running a job on a cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EstimateDocument {
-    /// In the queue,
+    /// The time in the queue.
     pub wait_ms: u64,
-    /// for moving data that is not there,
+    /// The time to transfer data that the cluster does not have.
     pub data_ms: u64,
-    /// and for pulling the image,
+    /// The time to pull the image.
     pub image_ms: u64,
-    /// so until the first step: the longest of them.
+    /// The time until the job starts: the longest of the three, because they overlap.
     pub start_ms: u64,
-    /// Data to move, bytes.
+    /// The amount of data to transfer.
     pub data_bytes: u64,
-    /// Image to pull, bytes.
+    /// The size of the image to pull.
     pub image_bytes: u64,
-    /// Where most of the data comes from.
+    /// The cluster that most of the data comes from.
     pub source: Option<PeerName>,
-    /// Money in all,
+    /// The total cost in US dollars.
     pub usd: f64,
-    /// of it for data that leaves another cluster.
+    /// The part of the cost that is for data leaving another cluster.
     pub egress_usd: f64,
-    /// Energy.
+    /// The energy in kilowatt-hours.
     pub kwh: f64,
-    /// Share of the cluster's GPUs that are taken, 0 to 1.
+    /// The fraction of the cluster's GPUs that are in use, from 0 to 1.
     pub load: f64,
-    /// A link that carries the data was never measured: 1 Gbit/s is taken for it.
+    /// True if a link that carries the data was never measured, so 1 Gbit/s is assumed.
     pub assumed: bool,
 }
 
@@ -476,50 +478,50 @@ impl From<Estimate> for EstimateDocument {
 /// A job ahead of another in a cluster's queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AheadDocument {
-    /// Which.
+    /// The id of the job that is ahead.
     pub job: JobId,
-    /// Its priority.
+    /// That job's priority.
     pub priority: u8,
-    /// GPUs that it waits for.
+    /// The number of GPUs that it waits for.
     pub gpus: u64,
-    /// How long it has waited there.
+    /// How long it has waited in this queue.
     pub age_ms: u64,
 }
 
-/// Where a job's groups would go.
+/// The planned placement of a job's task groups.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct GroupsDocument {
-    /// Each group and its cluster; empty where they do not fit.
+    /// Each group with its cluster; empty if the groups do not fit.
     pub groups: Vec<GroupDocument>,
-    /// Traffic that leaves a cluster.
+    /// The traffic between groups in different clusters.
     pub apart: Vec<ApartDocument>,
-    /// No plan costs less; otherwise it was searched for.
+    /// True if the plan is proven cheapest; false if a heuristic search found it.
     pub exact: bool,
     /// Why there is no plan.
     pub why_not: Option<String>,
 }
 
-/// One group's place.
+/// The planned cluster of one task group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct GroupDocument {
-    /// The group.
+    /// The group's name.
     pub name: String,
-    /// Its cluster.
+    /// The cluster that the group would run on.
     pub cluster: PeerName,
 }
 
 /// Traffic between two groups in different clusters.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ApartDocument {
-    /// One group,
+    /// The group at one end.
     pub from: String,
-    /// the other.
+    /// The group at the other end.
     pub to: String,
-    /// Bytes per second.
+    /// The traffic in bytes per second.
     pub rate: u64,
-    /// Share of the link that it takes; over 1 the link cannot carry it.
+    /// The fraction of the link's bandwidth that the traffic needs. Above 1, the link cannot carry it.
     pub link_share: f64,
-    /// Round trip.
+    /// The link's round-trip time.
     pub rtt_ms: f64,
 }
 
@@ -538,59 +540,59 @@ impl From<GroupPlan> for GroupsDocument {
     }
 }
 
-/// One cluster for or against one job.
+/// How well one cluster suits a job.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct CandidateDocument {
-    /// Which.
+    /// The cluster's name.
     pub cluster: PeerName,
-    /// It could ever run it.
+    /// True if the cluster could run the job when idle.
     pub fits_ever: bool,
-    /// It could start it now.
+    /// True if the cluster could start the job now.
     pub fits_now: bool,
-    /// Reasons against, and what was said to a claim, in words.
+    /// The reasons against the cluster, and its reply to the placement request, as sentences.
     pub reasons: Vec<String>,
-    /// The same for programs.
+    /// The same reasons with stable codes.
     #[serde(default)]
     pub causes: Vec<CauseDocument>,
-    /// Lower is better.
+    /// The placement score. Lower is better.
     pub score: Option<f64>,
-    /// The score's weighed terms; they add up to it.
+    /// The weighted terms that add up to the score.
     pub terms: BTreeMap<String, f64>,
-    /// What it would take; none where it can never run.
+    /// The estimated time and cost; null if the cluster can never run the job.
     #[serde(default)]
     pub estimate: Option<EstimateDocument>,
-    /// Place in that cluster's queue, from 0, where a claim stands.
+    /// The job's position in the cluster's queue, counted from 0, if it is queued there.
     pub queue_place: Option<u32>,
-    /// Who is ahead of it there, the first few in order; empty where that cluster was not asked or did not answer.
+    /// The first few jobs ahead in that queue; empty if the cluster was not asked or did not respond.
     #[serde(default)]
     pub ahead: Vec<AheadDocument>,
-    /// Age of the figures.
+    /// The age of the cluster's report that these figures come from.
     pub report_age_ms: Option<u64>,
 }
 
-/// Why a job is where it is.
+/// An explanation of where a job runs or why it waits.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct WhyDocument {
-    /// One sentence.
+    /// The explanation in one sentence.
     pub summary: String,
-    /// State; none for a dry run.
+    /// The job's state; null for a dry run.
     pub state: Option<JobState>,
-    /// The peer that drives it.
+    /// The job's coordinator: the peer that places and watches it.
     pub owner: Option<PeerName>,
-    /// The peer that gave this answer.
+    /// The peer that produced this explanation.
     pub asked: Option<PeerName>,
-    /// The weights of the job's policy, by term.
+    /// The weight of each term in the job's placement policy.
     #[serde(default)]
     pub weights: BTreeMap<String, f64>,
-    /// Where its groups would go, for a job that has groups.
+    /// The planned placement of the job's task groups, if it has any.
     #[serde(default)]
     pub groups: Option<GroupsDocument>,
-    /// Why submitting it would be refused, of a dry run.
+    /// In a dry run, why a real submission would be refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// One row per cluster, best first.
+    /// One entry for each cluster, best first.
     pub clusters: Vec<CandidateDocument>,
-    /// What its attempt waits for where it was placed, before its program starts.
+    /// What the placed attempt is fetching before its program starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<Staging>,
 }
@@ -635,86 +637,86 @@ impl From<Candidate> for CandidateDocument {
     }
 }
 
-/// An event.
+/// An event in the live stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EventDocument {
-    /// Stable name.
+    /// A stable identifier for the kind of event.
     pub kind: String,
-    /// The job, where it is about one.
+    /// The job that the event concerns, if any.
     pub job: Option<JobId>,
-    /// Its trace, where the peer knows it.
+    /// The job's trace id, if the peer knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<String>,
-    /// One sentence.
+    /// The event as a sentence.
     pub text: String,
-    /// When this peer passed it on.
+    /// When this peer sent the event.
     pub at_ms: u64,
 }
 
-/// An event as some peer wrote it down.
+/// An event from a peer's event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HistoryEntry {
-    /// Who wrote it down.
+    /// The peer that recorded the event.
     pub peer: PeerName,
-    /// What.
+    /// The event.
     #[serde(flatten)]
     pub entry: starling_protocol::history::Entry,
 }
 
-/// What happened, newest first.
+/// Recorded events, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct HistoryList {
     /// The events.
     pub events: Vec<HistoryEntry>,
-    /// Peers whose part is missing, since they did not answer.
+    /// The peers that did not respond, so their events are missing.
     pub unanswered: Vec<PeerName>,
 }
 
-/// Who changed what through one peer, newest first.
+/// Entries of one peer's audit log, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditList {
-    /// Which peer.
+    /// The peer that keeps this log.
     pub peer: PeerName,
     /// The entries.
     pub entries: Vec<starling_protocol::history::AuditEntry>,
 }
 
-/// What a check of a peer's audit found.
+/// The result of verifying a peer's audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditVerdict {
-    /// Which peer.
+    /// The peer that keeps this log.
     pub peer: PeerName,
-    /// The finding.
+    /// The result.
     #[serde(flatten)]
     pub verdict: starling_protocol::history::Verdict,
 }
 
-/// A peer's insides.
+/// A peer's internal state, for debugging.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InspectDocument {
-    /// Which peer.
+    /// The peer's name.
     pub peer: PeerName,
-    /// Its core's report. Lengths of time are microseconds here.
+    /// The state of the scheduler core. Durations in it are microseconds.
     pub core: InspectReport,
 }
 
-/// An error, as every route gives it.
+/// The body of every error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorDocument {
     /// The error.
     pub error: ErrorBody,
 }
 
-/// Its parts.
+/// An error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorBody {
-    /// Stable name.
+    /// A stable identifier for programs to match on.
     pub code: String,
-    /// What is wrong, and whether anything changed.
+    /// What went wrong, and whether anything changed.
     pub message: String,
-    /// What to do.
+    /// What to do next.
     pub hint: String,
-    /// All mistakes of a spec, or the jobs that a prefix matches.
+    /// Every validation error of a job file, or the jobs that an ambiguous prefix matches.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub details: Vec<String>,
 }

@@ -12,7 +12,7 @@ use starling_model::report::{Liveness, View};
 /// If collecting the outputs takes longer than this, the user is told.
 const COLLECTED_WITHIN_MS: u64 = 60_000;
 
-/// Answer to `GET /v1/uploads`.
+/// The response to `GET /v1/uploads`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UploadLimitsDocument {
     /// The largest folder that this peer accepts, in bytes.
@@ -28,23 +28,23 @@ pub struct FilesDocument {
     pub code: Option<StoredDocument>,
     /// The outputs, once they have been collected.
     pub outputs: Option<StoredDocument>,
-    /// How far the outputs have come.
+    /// The state of the outputs.
     pub outputs_state: OutputsState,
     /// What is missing from the outputs, and why.
     pub outputs_note: Option<String>,
-    /// Why the outputs are held up or lost, as the peer that answers sees it.
+    /// Why the outputs are delayed or lost, as the responding peer sees it.
     pub outputs_problem: Option<String>,
     /// The logs of ended attempts.
     pub logs: Vec<StoredDocument>,
 }
 
-/// How far a job's outputs have come.
+/// The state of a job's outputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OutputsState {
     /// The job keeps no outputs, because it has no uploaded folder and names none.
     NotKept,
-    /// It is an array or has groups, and each of its jobs has its own outputs.
+    /// The job is an array or has task groups, and each of its jobs has its own outputs.
     InParts,
     /// The job has not ended.
     Pending,
@@ -61,17 +61,17 @@ pub enum OutputsState {
 /// A stored tree of files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StoredDocument {
-    /// Its id.
+    /// The tree's id, which is a hash of its content.
     pub tree: TreeId,
-    /// The attempt that wrote it; none for code.
+    /// The attempt that wrote the tree; null for code.
     pub epoch: Option<u64>,
     /// The number of files and symbolic links.
     pub files: u64,
     /// The size of all files together.
     pub bytes: u64,
-    /// It has reached two clusters, or the only one that may store it.
+    /// True once the tree is on two clusters, or on the only one that may store it.
     pub durable: bool,
-    /// Its copies.
+    /// The tree's copies.
     pub copies: Vec<CopyDocument>,
 }
 
@@ -80,29 +80,29 @@ pub struct StoredDocument {
 pub struct CopyDocument {
     /// The cluster.
     pub cluster: PeerName,
-    /// The copy is verified and on its disk.
+    /// True once the copy is verified and on the cluster's disk.
     pub confirmed: bool,
-    /// Why the cluster could not store it so far.
+    /// Why the cluster has not been able to store the copy.
     pub problem: Option<String>,
 }
 
-/// Answer to `GET /v1/jobs/{id}/outputs`.
+/// The response to `GET /v1/jobs/{id}/outputs`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OutputList {
     /// The tree of the outputs.
     pub tree: TreeId,
     /// The number of files and symbolic links on all pages.
     pub total: u64,
-    /// This page of them.
+    /// The files and symbolic links on this page.
     pub files: Vec<OutputDocument>,
 }
 
 /// A file or symbolic link among the outputs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OutputDocument {
-    /// Its path, for display: bytes that are not UTF-8 are replaced.
+    /// The path, for display. Bytes that are not UTF-8 are replaced.
     pub path: String,
-    /// Its size.
+    /// The size.
     pub bytes: u64,
     /// Where it points, if it is a symbolic link.
     pub link: Option<String>,

@@ -7,21 +7,21 @@ use starling_base::{IncidentId, JobId, PeerName};
 use starling_model::JobState;
 use starling_model::alert::{Alert, AlertKind, Mark, Severity};
 
-/// What is being done for a job that an incident touches.
+/// The failover status of a job that an incident affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Doing {
-    /// Nothing is done before somebody says so.
+    /// The job waits for an operator's decision.
     Held,
-    /// Its grace runs: it may go on where it is until a time, and is not started elsewhere before.
+    /// The job may keep running on its cluster until its grace period ends, and does not start elsewhere before then.
     WaitsGrace,
-    /// It was taken over and waits for a cluster.
+    /// The old cluster's lease was revoked, and the job waits for another cluster.
     TakenOver,
-    /// It is placed at another cluster and has not started yet.
+    /// The job is placed on another cluster and has not started yet.
     Starting,
-    /// It runs again at another cluster.
+    /// The job is running on another cluster.
     RunsAgain,
-    /// It has ended.
+    /// The job has ended.
     Ended,
 }
 
@@ -39,89 +39,89 @@ impl Doing {
     }
 }
 
-/// A job that an incident touches.
+/// A job that an incident affects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TouchedJob {
-    /// Its id.
+    /// The job's id.
     pub id: JobId,
-    /// Name.
+    /// The job's name.
     pub name: String,
-    /// Tenant.
+    /// The tenant that the job is accounted to.
     pub tenant: String,
-    /// Where it stands.
+    /// The job's state.
     pub state: JobState,
-    /// Version of its record.
+    /// The version of the job's record.
     pub version: u64,
-    /// What is being done for it.
+    /// The job's failover status.
     pub doing: Doing,
-    /// The same in one sentence.
+    /// The failover status as a sentence.
     pub text: String,
-    /// The cluster that has it now.
+    /// The cluster that the job is placed on now.
     pub cluster: Option<PeerName>,
-    /// Its attempt.
+    /// The number of the latest attempt.
     pub epoch: u64,
-    /// About when its grace is over, where that is waited for.
+    /// The approximate end of the grace period, if the job is waiting for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<u64>,
 }
 
-/// Jobs that the loss of a cluster touches.
+/// The jobs that the loss of a cluster affects.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct TouchedList {
-    /// The jobs, those for which something is to be done first.
+    /// The jobs. Those that need action come first.
     pub jobs: Vec<TouchedJob>,
-    /// How many there are in all; more than are listed where there are very many.
+    /// The number of affected jobs, which may be more than are listed.
     pub total: u64,
-    /// Living members that did not answer.
+    /// The live members that did not respond.
     #[serde(default)]
     pub unanswered: Vec<PeerName>,
 }
 
-/// When people were last told of an incident.
+/// The latest notification about an incident through one notifier.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NoticeDocument {
-    /// Through which notifier.
+    /// The notifier's name.
     pub via: String,
     /// `open` or `recovered`.
     pub status: String,
-    /// When.
+    /// When the notification was sent.
     pub at_ms: u64,
 }
 
 /// An incident.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct IncidentDocument {
-    /// The same at every peer, and again when it happens again.
+    /// The incident's id. It is the same on every peer, and the same when the incident recurs.
     pub id: IncidentId,
-    /// What kind.
+    /// The kind of incident.
     pub kind: AlertKind,
-    /// What it is about.
+    /// What the incident concerns, such as a cluster's name.
     pub subject: String,
-    /// How much it matters.
+    /// The severity.
     pub severity: Severity,
-    /// One sentence.
+    /// The incident as a sentence.
     pub text: String,
-    /// What to do.
+    /// What to do about it.
     pub todo: String,
-    /// When it began.
+    /// When the incident began.
     pub opened_at_ms: u64,
-    /// When it last changed.
+    /// When the incident last changed.
     pub updated_at_ms: u64,
-    /// When it was over; none while it lasts.
+    /// When the incident ended; null while it is open.
     pub recovered_at_ms: Option<u64>,
-    /// It is explained by this one.
+    /// The incident that is the cause of this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub under: Option<IncidentId>,
-    /// Alerts that it explains.
+    /// The alerts that this incident causes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also: Vec<Alert>,
-    /// Nothing is said about it until then.
+    /// No notifications are sent until this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silenced_until_ms: Option<u64>,
-    /// What was said about it.
+    /// The notifications that were sent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<NoticeDocument>,
-    /// The jobs that it touches; only of a cluster that is away.
+    /// The affected jobs, if the incident is about an unreachable cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jobs: Option<TouchedList>,
 }
@@ -155,59 +155,59 @@ impl From<&Mark> for NoticeDocument {
     }
 }
 
-/// Incidents as the answering peer sees them.
+/// Incidents as the responding peer sees them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct IncidentList {
-    /// Those that last, the gravest first.
+    /// The open incidents, most severe first.
     pub open: Vec<IncidentDocument>,
-    /// Those that are over, the newest first; since this peer's start.
+    /// The incidents that have ended since this peer started, newest first.
     pub past: Vec<IncidentDocument>,
 }
 
-/// A silence.
+/// A silence, which suppresses notifications.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SilenceDocument {
-    /// An incident's id, a kind, or `kind:subject`.
+    /// What is silenced: an incident's id, a kind, or `kind:subject`.
     pub what: String,
-    /// Until then.
+    /// When the silence ends.
     pub until_ms: u64,
-    /// When it was made.
+    /// When the silence was created.
     pub made_ms: u64,
-    /// Who made it.
+    /// Who created the silence.
     pub by: String,
 }
 
-/// Silences that hold.
+/// The active silences.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SilenceList {
     /// The silences.
     pub silences: Vec<SilenceDocument>,
 }
 
-/// What a notifier is given.
+/// The document that a notifier receives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Notice {
-    /// 1; grows when a field changes its meaning.
+    /// The format version, now 1. It grows when a field changes its meaning.
     pub version: u32,
     /// `open` or `recovered`.
     pub status: String,
-    /// The same for the same word about the same incident, whoever says it: what arrives twice can be told by it.
+    /// A key for detecting duplicates. Every peer uses the same key for the same notification.
     pub key: String,
-    /// The mesh.
+    /// The mesh's id.
     pub mesh: String,
-    /// The peer that says it.
+    /// The peer that sends the notification.
     pub peer: PeerName,
-    /// When.
+    /// When the notification was sent.
     pub at_ms: u64,
     /// The incident.
     pub incident: IncidentDocument,
 }
 
-/// Answer to a silence.
+/// The response to `POST /v1/silences`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SilencedDocument {
-    /// An incident's id, a kind, or `kind:subject`.
+    /// What is silenced: an incident's id, a kind, or `kind:subject`.
     pub what: String,
-    /// Until then.
+    /// When the silence ends.
     pub until_ms: u64,
 }

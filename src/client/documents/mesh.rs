@@ -10,86 +10,86 @@ use starling_model::partitions::SlurmReport;
 use starling_model::report::{MemberView, NodeCapacity, NodesOut};
 use starling_protocol::api::{ClaimView, InspectReport};
 
-/// GPUs of one model.
+/// The number of GPUs of one model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct GpuCount {
-    /// In all.
+    /// All GPUs.
     pub total: u64,
-    /// Free.
+    /// The GPUs that are free.
     pub free: u64,
-    /// Held by grants that nobody took yet, or kept for a reservation and idle.
+    /// The GPUs that are held for a pending capacity offer, or idle in a reservation.
     pub reserved: u64,
 }
 
-/// A cluster as the answering peer sees it.
+/// A cluster as the responding peer sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterDocument {
-    /// Its name, which is its peer's.
+    /// The name of the cluster and of its peer.
     pub name: PeerName,
-    /// `alive`, `suspect`, `lost`.
+    /// `alive`, `suspect` or `lost`.
     pub liveness: String,
-    /// Takes no new attempts.
+    /// True if the cluster is drained, so it accepts no new attempts.
     pub draining: bool,
-    /// Stores records only.
+    /// True if the peer only stores records and runs no jobs.
     pub witness: bool,
-    /// Why it takes no work, if it does not.
+    /// Why the cluster accepts no jobs, if it does not.
     pub closed: Option<String>,
-    /// `local`, `slurm`…
+    /// `local`, `slurm` or `kubernetes`.
     pub backend: String,
-    /// Region.
+    /// The cluster's region.
     pub region: String,
-    /// Zone.
+    /// The cluster's zone.
     pub zone: String,
-    /// Labels.
+    /// The cluster's labels.
     pub labels: BTreeMap<String, String>,
-    /// USD per GPU hour.
+    /// The price in US dollars per GPU-hour.
     pub price_usd: f64,
-    /// Power usage effectiveness.
+    /// The power usage effectiveness.
     pub pue: f64,
-    /// `podman`, `docker` or none.
+    /// The container runtime, such as `podman` or `docker`; null if there is none.
     pub container_runtime: Option<String>,
-    /// GPUs by model.
+    /// The GPUs by model.
     pub gpus: BTreeMap<String, GpuCount>,
-    /// Some node was declared, not found: its GPUs are virtual.
+    /// True if a node was declared in the configuration rather than detected, so its GPUs are virtual.
     pub declared: bool,
-    /// Free CPU, thousandths of cores.
+    /// The free CPU in thousandths of a core.
     pub cpus_free_milli: u64,
-    /// Free memory, bytes.
+    /// The free memory.
     pub memory_free_bytes: u64,
-    /// Attempts that run.
+    /// The number of running attempts.
     pub running: u32,
-    /// Claims that wait.
+    /// The number of queued placement requests.
     pub queued: u32,
-    /// GPUs they ask for.
+    /// The number of GPUs that the queued requests ask for.
     pub queued_gpus: u64,
-    /// GPUs that are kept free for jobs that ran before and for urgent ones.
+    /// The number of GPUs that are kept free for restarted and urgent jobs.
     #[serde(default)]
     pub gpus_buffer: u32,
-    /// Reservations, the first to begin first; the cluster names some of them where there are many,
+    /// The reservations, earliest first. A long list is cut short.
     #[serde(default)]
     pub reservations: Vec<super::ReservedDocument>,
-    /// and how many more there are.
+    /// The number of reservations that are not listed.
     #[serde(default)]
     pub reservations_more: u32,
-    /// CPU use, 0 to 1.
+    /// The CPU utilisation, from 0 to 1.
     pub cpu_use: Option<f64>,
-    /// GPU use, 0 to 1, where it can be measured.
+    /// The GPU utilisation, from 0 to 1, if it can be measured.
     pub gpu_use: Option<f64>,
-    /// The peer says that it reaches nobody.
+    /// True if the cluster's peer reports that it can reach no other member.
     pub isolated: bool,
-    /// What people should know of its disk: it was put aside as an older copy of itself, and begun anew.
+    /// A warning about the peer's disk, such as that it was restored from an old backup and replaced by an empty store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_note: Option<String>,
-    /// Version of its binary.
+    /// The version of the peer's binary.
     pub version: Option<String>,
-    /// How long ago anything of it was last heard; none where nothing ever was.
+    /// The time since the cluster was last heard from; null if it never was.
     pub age_ms: Option<u64>,
-    /// Node groups.
+    /// The groups of identical nodes.
     pub nodes: Vec<NodeCapacity>,
-    /// Nodes that are there and take nothing, with the reason; some of them where there are many.
+    /// The nodes that accept no jobs, with the reasons. A long list is cut short.
     #[serde(default, skip_serializing_if = "NodesOut::is_empty")]
     pub nodes_out: NodesOut,
-    /// Partitions and node features of a Slurm cluster; some of them where there are many.
+    /// The partitions and node features of a Slurm cluster. A long list is cut short.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slurm: Option<SlurmReport>,
 }
@@ -147,47 +147,47 @@ fn gpu_counts(queue: &QueueReport) -> BTreeMap<String, GpuCount> {
     queue.gpus_total.keys().map(|model| (model.clone(), row(model))).collect()
 }
 
-/// Clusters as one peer sees them.
+/// The clusters as one peer sees them.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterList {
-    /// By name.
+    /// The clusters, sorted by name.
     pub clusters: Vec<ClusterDocument>,
-    /// The answering peer reaches nobody: everything else here is old.
+    /// True if the responding peer can reach no other member, so the list is out of date.
     pub isolated: bool,
 }
 
-/// What waits at one cluster, in order, as that cluster says now.
+/// One cluster's current queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct QueueDocument {
-    /// Which cluster.
+    /// The cluster's name.
     pub cluster: PeerName,
-    /// What waits: first those that hold a grant.
+    /// The queued placement requests in order. Those that hold a capacity offer come first.
     pub claims: Vec<ClaimDocument>,
-    /// How many there are, of which `claims` has the first.
+    /// The length of the queue, which may be more than `claims` lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total: Option<u64>,
 }
 
-/// A claim in a cluster's queue.
+/// A placement request (claim) in a cluster's queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClaimDocument {
-    /// Place in the queue, from 1.
+    /// The position in the queue, counted from 1.
     pub place: u64,
-    /// Which job.
+    /// The job's id.
     pub job: JobId,
-    /// Who claims.
+    /// The job's coordinator, which sent the request.
     pub owner: PeerName,
-    /// Priority.
+    /// The job's priority.
     pub priority: u8,
-    /// GPUs over all nodes.
+    /// The number of GPUs on all nodes together.
     pub gpus: u64,
-    /// It holds a grant that its owner has not taken yet.
+    /// True if the cluster has offered capacity that the coordinator has not accepted yet.
     pub granted: bool,
-    /// How long it has waited there.
+    /// How long the request has waited in this queue.
     pub waited_ms: u64,
-    /// How long until it starts, if that can be known.
+    /// The estimated time until the job starts, if there is an estimate.
     pub starts_in_ms: Option<u64>,
-    /// Why it waits, in words and numbers; empty where it is far behind or one of too many kinds, and of a cluster of an older version.
+    /// Why the job waits. It is empty far back in a long queue, and if the cluster runs an older version.
     pub why: String,
 }
 
@@ -213,199 +213,199 @@ impl QueueDocument {
     }
 }
 
-/// One direction of a link, as its first end measured it.
+/// One direction of a network link between two peers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct LinkDocument {
-    /// Who measured.
+    /// The peer that measured the link.
     pub from: PeerName,
-    /// The other end.
+    /// The peer at the other end.
     pub to: PeerName,
-    /// Smallest round trip seen lately.
+    /// The smallest recent round-trip time.
     pub rtt_ms: f64,
-    /// Lost packets, 0 to 1.
+    /// The fraction of packets lost, from 0 to 1.
     pub loss: f64,
-    /// Measured throughput, bits per second.
+    /// The measured throughput in bits per second.
     pub bandwidth_bps: Option<u64>,
-    /// How old the throughput is.
+    /// The age of the throughput measurement.
     pub bandwidth_age_ms: Option<u64>,
-    /// How old RTT and loss are.
+    /// The age of the round-trip and loss measurements.
     pub age_ms: u64,
-    /// A direct connection stands.
+    /// True if the two peers have a direct connection.
     pub direct: bool,
 }
 
-/// The links matrix.
+/// The network links between peers.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct LinkList {
     /// Both directions of every measured pair of peers that are both alive.
     pub links: Vec<LinkDocument>,
 }
 
-/// A level of the tree view: pool, region or cluster.
+/// A pool, region or cluster in the capacity tree.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ViewNode {
-    /// Name at this level.
+    /// The name of the pool, region or cluster.
     pub name: String,
-    /// `pool`, `region`, `cluster`.
+    /// `pool`, `region` or `cluster`.
     pub level: String,
-    /// GPUs by model, summed over what is alive below.
+    /// The GPUs by model, summed over the live clusters in this subtree.
     pub gpus: BTreeMap<String, GpuCount>,
-    /// Attempts that run.
+    /// The number of running attempts.
     pub running: u64,
-    /// Claims that wait.
+    /// The number of queued placement requests.
     pub queued: u64,
-    /// For a cluster: how alive it looks.
+    /// For a cluster: `alive`, `suspect` or `lost`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub liveness: Option<String>,
-    /// For a cluster: what people should know of its disk.
+    /// For a cluster: a warning about its peer's disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_note: Option<String>,
-    /// What is below.
+    /// The next level of the tree.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub children: Vec<ViewNode>,
 }
 
-/// The tree view.
+/// The mesh's capacity as a tree.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ViewDocument {
-    /// Pools (label `pool`, else `default`), in them regions, in them clusters.
+    /// The pools, which contain regions, which contain clusters. A cluster's pool is its label `pool`, or `default`.
     pub pools: Vec<ViewNode>,
 }
 
-/// One member.
+/// A member of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MemberDocument {
-    /// Name.
+    /// The member's name.
     pub name: PeerName,
-    /// How alive it looks from here.
+    /// Whether the member is alive, as the responding peer sees it.
     pub liveness: String,
-    /// No longer a member.
+    /// True if the member was removed from the mesh.
     pub removed: bool,
-    /// Stores records only.
+    /// True if the peer only stores records and runs no jobs.
     pub witness: bool,
-    /// Addresses it is reached at.
+    /// The addresses at which other peers reach the member.
     pub addresses: Vec<String>,
-    /// Its disk.
+    /// The id of the member's store, which changes when its disk is replaced.
     pub store: String,
 }
 
 /// The member list.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct MemberList {
-    /// By name.
+    /// The members, sorted by name.
     pub members: Vec<MemberDocument>,
 }
 
-/// A peer about itself.
+/// A peer's description of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PeerDocument {
-    /// Name.
+    /// The peer's name.
     pub name: PeerName,
-    /// Mesh id.
+    /// The mesh's id.
     pub mesh: String,
-    /// Its disk.
+    /// The id of the peer's store, which changes when its disk is replaced.
     pub store: String,
-    /// Starts of this store.
+    /// The number of times that the peer has started with this store.
     pub boot: u64,
-    /// Where QUIC listens.
+    /// The address on which the peer listens for other peers.
     pub listen: String,
-    /// Where the API listens on TCP.
+    /// The TCP address of the API, if it has one.
     pub api: Option<String>,
     /// The address given by `--api-tls`, which always serves TLS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_tls: Option<String>,
-    /// Version.
+    /// The version of the peer's binary.
     pub version: String,
-    /// Certificate's begin.
+    /// When the peer's certificate became valid.
     pub certificate_from_ms: u64,
-    /// Certificate's end.
+    /// When the peer's certificate expires.
     pub certificate_until_ms: u64,
     /// When the process started.
     pub started_at_ms: u64,
-    /// Takes no new attempts.
+    /// True if the cluster is drained, so it accepts no new attempts.
     pub draining: bool,
-    /// Reaches no other member.
+    /// True if the peer can reach no other member.
     pub isolated: bool,
-    /// Its disk has no room: it takes no new jobs and attempts.
+    /// True if the peer's disk is full, so it accepts no new jobs or attempts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_full: bool,
-    /// What people should know of its disk.
+    /// A warning about the peer's disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_note: Option<String>,
-    /// Members by liveness.
+    /// The number of members in each liveness state.
     pub members: BTreeMap<String, u64>,
-    /// Its clock for people when it answered.
+    /// The peer's wall-clock time when it responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub now_ms: Option<u64>,
-    /// Settings that others compare with their own; older versions do not tell them.
+    /// The settings that `doctor` compares between peers. Older versions omit them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<SettingsDocument>,
-    /// It goes by a clock that is made for tests.
+    /// True if the peer uses a simulated clock for tests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub test_clock: bool,
 }
 
-/// Settings of a peer that are compared.
+/// The settings that `doctor` compares between peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SettingsDocument {
-    /// How far clock rates may be off, thousandths.
+    /// The largest assumed difference in clock rates, in thousandths.
     pub rho_milli: u64,
-    /// Time for killing an attempt, plus safety.
+    /// The time allowed for killing an attempt, including a safety margin.
     pub margin_ms: u64,
-    /// Homes of a new record.
+    /// The number of replicas of a new record.
     pub replicas: usize,
-    /// Grace of jobs that say none.
+    /// The default grace period of a job.
     pub grace_ms: u64,
-    /// Names of its notifiers.
+    /// The names of the peer's notifiers.
     pub notifiers: Vec<String>,
 }
 
-/// How much a finding matters.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Weight {
-    /// All is well.
+    /// Nothing is wrong.
     Ok,
-    /// Worth knowing.
+    /// The finding is for information.
     Note,
-    /// Should be looked at.
+    /// The finding needs attention.
     Warn,
-    /// Is wrong.
+    /// Something is broken.
     Bad,
 }
 
-/// One thing that the doctor looked at.
+/// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Finding {
-    /// How much it matters.
+    /// The severity.
     pub weight: Weight,
-    /// What was looked at.
+    /// What was checked.
     pub about: String,
     /// What was found.
     pub text: String,
-    /// What to do; empty where nothing is.
+    /// What to do; empty if no action is needed.
     pub todo: String,
 }
 
-/// What the doctor found, the worst first.
+/// The results of the health checks, most severe first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DoctorDocument {
-    /// The peer that looked.
+    /// The peer that ran the checks.
     pub peer: PeerName,
-    /// When.
+    /// When the checks ran.
     pub at_ms: u64,
     /// The findings.
     pub findings: Vec<Finding>,
 }
 
-/// What became of a removal.
+/// The response to removing a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RemovedDocument {
-    /// Which member.
+    /// The member's name.
     pub name: PeerName,
-    /// It is none any more.
+    /// True if the peer is no longer a member.
     pub removed: bool,
-    /// It was removed before.
+    /// True if the member had already been removed.
     pub existed: bool,
 }
 
@@ -414,9 +414,9 @@ pub struct RemovedDocument {
 pub struct TokenDocument {
     /// The token.
     pub token: String,
-    /// It is good for so long.
+    /// How long the token is valid.
     pub ttl_ms: u64,
-    /// Where the peer that gave it listens.
+    /// The address on which the issuing peer listens for other peers.
     pub listen: String,
     /// The value for `starling up --join`: the token, and the address that this peer advertises.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -435,27 +435,27 @@ pub struct JoinDocument {
     pub address: String,
 }
 
-/// Whether a cluster takes attempts.
+/// Whether a cluster is drained.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DrainDocument {
-    /// Which.
+    /// The cluster's name.
     pub cluster: PeerName,
-    /// It takes none.
+    /// True if the cluster is drained, so it accepts no new attempts.
     pub draining: bool,
 }
 
 /// A peer's configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigDocument {
-    /// Whose.
+    /// The peer's name.
     pub peer: PeerName,
-    /// As TOML, without secrets.
+    /// The configuration as TOML, without secrets.
     pub toml: String,
 }
 
-/// Whether the peer works.
+/// The result of the liveness probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HealthDocument {
-    /// Its core answers.
+    /// True if the peer's scheduler core responds.
     pub ok: bool,
 }

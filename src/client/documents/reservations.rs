@@ -9,30 +9,30 @@ use starling_model::{JobRecord, JobState};
 
 use super::JobDocument;
 
-/// When and where, inside the document of a reservation's record.
+/// The time and clusters of a reservation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReservePartDocument {
-    /// The clusters that were named; empty where the mesh chooses.
+    /// The clusters that the request named; empty if the mesh chooses.
     pub asked_at: Vec<PeerName>,
-    /// How many clusters.
+    /// The number of clusters.
     pub count: u32,
-    /// From when on, milliseconds since 1970,
+    /// When the reservation begins.
     pub from_ms: u64,
-    /// and until when.
+    /// When the reservation ends.
     pub until_ms: u64,
-    /// The clusters that keep it, once it is confirmed.
+    /// The clusters that hold the reservation, once it is confirmed.
     pub clusters: Vec<KeptDocument>,
 }
 
-/// One cluster's part.
+/// One cluster's part of a reservation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KeptDocument {
-    /// Which cluster.
+    /// The cluster's name.
     pub cluster: PeerName,
-    /// Why it could not keep it, if it could not.
+    /// Why the cluster could not keep the reservation, if it could not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<String>,
-    /// What it says itself, as the answering peer last heard; none where it was not heard.
+    /// The cluster's latest report on the reservation, if the responding peer has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub says: Option<ReservedDocument>,
 }
@@ -60,26 +60,26 @@ impl ReservePartDocument {
     }
 }
 
-/// What a cluster keeps, as it says itself.
+/// A reservation as the cluster that holds it reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReservedDocument {
-    /// Which reservation.
+    /// The reservation's id.
     pub id: JobId,
-    /// For whom.
+    /// The tenant that the GPUs are reserved for.
     pub tenant: String,
-    /// GPUs.
+    /// The number of reserved GPUs.
     pub gpus: u32,
-    /// Of them: not there any more,
+    /// The number of reserved GPUs that are no longer available.
     pub short: u32,
-    /// held by the tenant's jobs,
+    /// The number of reserved GPUs that the tenant's jobs use.
     pub used: u32,
-    /// held by nobody.
+    /// The number of reserved GPUs that are idle.
     pub idle: u32,
-    /// From when on, milliseconds since 1970,
+    /// When the reservation begins.
     pub from_ms: u64,
-    /// and until when.
+    /// When the reservation ends.
     pub until_ms: u64,
-    /// Confirmed; otherwise held until it is.
+    /// True if the reservation is confirmed; false while the GPUs are held provisionally.
     pub confirmed: bool,
 }
 
@@ -99,33 +99,33 @@ impl From<&ReservedReport> for ReservedDocument {
     }
 }
 
-/// A reservation.
+/// An advance reservation of GPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReservationDocument {
-    /// Its id.
+    /// The reservation's id.
     pub id: JobId,
-    /// Its name.
+    /// The reservation's name.
     pub name: String,
-    /// For whom.
+    /// The tenant that the GPUs are reserved for.
     pub tenant: String,
-    /// `pending`, `running` (confirmed), `succeeded` (its time is over), `failed` (refused), `cancelled`.
+    /// `pending`, `running` (confirmed), `succeeded` (expired), `failed` (refused) or `cancelled`.
     pub state: JobState,
-    /// It has ended.
+    /// True if the state is final.
     pub done: bool,
-    /// In words.
+    /// One sentence that explains the state.
     pub reason: String,
-    /// GPUs in each cluster.
+    /// The number of GPUs on each cluster.
     pub gpus: u32,
-    /// Models that will do; empty is any.
+    /// The acceptable GPU models; empty if any model is.
     pub gpu: Vec<String>,
-    /// When and where.
+    /// The time and clusters.
     #[serde(flatten)]
     pub part: ReservePartDocument,
-    /// When it was asked for.
+    /// When the reservation was requested.
     pub submitted_at_ms: u64,
-    /// When it ended.
+    /// When the reservation ended.
     pub finished_at_ms: Option<u64>,
-    /// Peers that hold its record.
+    /// The replicas: the peers that store the reservation's record.
     pub homes: Vec<PeerName>,
 }
 
@@ -149,16 +149,16 @@ impl ReservationDocument {
     }
 }
 
-/// Reservations, the newest first.
+/// One page of reservations, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ReservationList {
     /// The reservations.
     pub reservations: Vec<ReservationDocument>,
-    /// There are more than were asked for.
+    /// True if more reservations match than this page holds.
     pub truncated: bool,
-    /// Members whose part is missing, since they did not answer.
+    /// The members that did not respond, so reservations that only they store are missing.
     pub unanswered: Vec<PeerName>,
-    /// Where the next page begins: the `before` of its request. None on the last one.
+    /// The value to pass as `before` to get the next page. It is absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }

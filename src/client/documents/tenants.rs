@@ -14,30 +14,30 @@ fn hours(ms: u64) -> f64 {
     ms as f64 / MS_PER_HOUR
 }
 
-/// What a tenant may use; null is no limit.
+/// A tenant's quota. Null means no limit.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct LimitsDocument {
-    /// GPUs at once.
+    /// The most GPUs in use at the same time.
     pub gpus: Option<u64>,
-    /// CPU cores at once.
+    /// The most CPU cores in use at the same time.
     pub cpus: Option<f64>,
-    /// Bytes of memory at once.
+    /// The most memory in use at the same time.
     pub memory_bytes: Option<u64>,
-    /// GPU-hours in all.
+    /// The total budget of GPU-hours.
     pub gpu_hours: Option<f64>,
-    /// GPUs of its own.
+    /// The number of GPUs that are guaranteed to the tenant.
     pub guaranteed: u64,
-    /// GPUs that it may borrow.
+    /// The most GPUs that the tenant may borrow beyond its guarantee.
     pub borrow: Option<u64>,
-    /// Part in fair share.
+    /// The tenant's fair-share weight.
     pub weight: u32,
-    /// Longest grace of its jobs, milliseconds; null takes `never` too.
+    /// The longest grace period that the tenant's jobs may have. Null also allows `never`.
     pub grace_ms: Option<u64>,
-    /// GPUs kept at clusters.
+    /// The number of GPUs of the quota that stay assigned to each named cluster.
     pub keep: BTreeMap<PeerName, u64>,
 }
 
-/// An amount of everything that is limited.
+/// An amount of each resource that a quota limits.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AmountDocument {
     /// GPUs.
@@ -50,61 +50,61 @@ pub struct AmountDocument {
     pub gpu_hours: f64,
 }
 
-/// What the ledger says of one cluster.
+/// One cluster's share of a quota, according to the quota record.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ShareDocument {
-    /// Which.
+    /// The cluster's name.
     pub cluster: PeerName,
-    /// What it may spend without asking.
+    /// What the cluster may use without asking for more.
     pub held: AmountDocument,
-    /// GPU-hours that it has used up and told.
+    /// The GPU-hours that the cluster has used and reported.
     pub spent_gpu_hours: f64,
 }
 
-/// What one cluster says of itself.
+/// One cluster's share and usage of a quota, as that cluster reports them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct SpendDocument {
-    /// Which.
+    /// The cluster's name.
     pub cluster: PeerName,
-    /// It knows of the limits.
+    /// True if the cluster has learned of the quota.
     pub knows: bool,
-    /// What it may spend without asking.
+    /// What the cluster may use without asking for more.
     pub share: AmountDocument,
-    /// What attempts and grants hold there.
+    /// What the cluster's attempts and capacity offers hold.
     pub used: AmountDocument,
-    /// Why it has not got more.
+    /// Why the cluster has not received a larger share.
     pub waits: Option<String>,
 }
 
-/// A tenant.
+/// A tenant's quota and usage.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TenantDocument {
-    /// Its name.
+    /// The tenant's name.
     pub tenant: String,
-    /// The ledger's id.
+    /// The id of the quota record.
     pub ledger: String,
-    /// Peers that hold the ledger.
+    /// The replicas: the peers that store the quota record.
     pub homes: Vec<PeerName>,
-    /// What it may use; null where nothing is limited any more.
+    /// The quota; null if it was removed.
     pub limits: Option<LimitsDocument>,
-    /// All shares together.
+    /// The sum of all clusters' shares.
     pub held: AmountDocument,
-    /// GPU-hours used since the last reset.
+    /// The GPU-hours used since the last reset.
     pub spent_gpu_hours: f64,
-    /// Shares, by cluster.
+    /// Each cluster's share.
     pub shares: Vec<ShareDocument>,
-    /// What clusters say; only where one tenant is shown.
+    /// Each cluster's own report. Lists of tenants omit it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clusters: Vec<SpendDocument>,
-    /// Clusters that did not answer: whether they know of the limits is not known.
+    /// The clusters that did not respond, so they may not have learned of the quota.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered: Vec<PeerName>,
 }
 
-/// Tenants that have ledgers.
+/// The tenants that have quota records.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct TenantList {
-    /// The tenants, by name.
+    /// The tenants, sorted by name.
     pub tenants: Vec<TenantDocument>,
 }
 

@@ -10,62 +10,62 @@ use super::HistoryEntry;
 /// One span of a job's trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SpanDocument {
-    /// Its id, 16 hexadecimal digits.
+    /// The span's id: 16 hexadecimal digits.
     pub id: String,
-    /// The span above it; for the job's own the caller's, if there was one.
+    /// The parent span. For the job's root span, this is the caller's span, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// How deep it lies below the job's own, which is 0.
+    /// The depth in the tree. The job's root span has depth 0.
     pub depth: u32,
     /// `job`, `submit`, `commit`, `queue`, `claim`, `grant`, `attempt`, `stage`, `start`, `bring`, `run`, `checkpoint`, `move`.
     pub name: String,
-    /// The attempt that it is about.
+    /// The attempt that the span concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// The cluster that it is about.
+    /// The cluster that the span concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<PeerName>,
-    /// Who noted it; none: the job's record says it.
+    /// The peer that recorded the span. It is absent if the span comes from the job's record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<PeerName>,
-    /// When it began.
+    /// When the span began.
     pub from_ms: u64,
-    /// When it ended; none while it goes on.
+    /// When the span ended; null while it is open.
     pub to_ms: Option<u64>,
-    /// It ended badly.
+    /// True if the step failed.
     pub failed: bool,
-    /// A few words.
+    /// A short remark.
     pub note: String,
-    /// Bytes that were moved in it, where they were counted.
+    /// The bytes transferred in this step, if they were counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
 }
 
-/// A job's trace, put together from its record and from what the peers wrote down.
+/// A job's trace, assembled from its record and from the peers' event logs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TraceDocument {
-    /// The job.
+    /// The job's id.
     pub id: JobId,
-    /// Its name.
+    /// The job's name.
     pub name: String,
-    /// The trace id, 32 hexadecimal digits: the same for its whole life.
+    /// The W3C trace id: 32 hexadecimal digits. It never changes.
     pub trace: String,
-    /// Where it stands.
+    /// The job's state.
     pub state: JobState,
-    /// Why, in one sentence.
+    /// One sentence that explains the state.
     pub reason: String,
-    /// When it was submitted.
+    /// When the job was submitted.
     pub from_ms: u64,
-    /// When it ended, or now.
+    /// When the job ended, or the current time if it has not.
     pub to_ms: u64,
-    /// It has ended.
+    /// True if the job has ended.
     pub done: bool,
-    /// The spans, each below the one that holds it, in the order in which they began.
+    /// The spans. Each follows its parent, and siblings are sorted by start time.
     pub spans: Vec<SpanDocument>,
-    /// What the peers wrote down, oldest first.
+    /// The recorded events, oldest first.
     pub events: Vec<HistoryEntry>,
-    /// There are more events than are read.
+    /// True if there are more events than are listed.
     pub truncated: bool,
-    /// Peers whose part is missing, since they did not answer. What the record says is there all the same.
+    /// The peers that did not respond, so their events are missing. Spans from the job's record are always present.
     pub unanswered: Vec<PeerName>,
 }

@@ -21,35 +21,36 @@ use super::jobs::ListQuery;
 use super::limits::Caller;
 use super::{Api, ApiError, ApiResult, resolve};
 
+/// A request to reserve GPUs.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "ReserveBody")]
 pub(super) struct Body {
-    /// For whom; default `default`.
+    /// The tenant that may use the GPUs. The default is `default`.
     tenant: Option<String>,
-    /// Its name; default `reservation`.
+    /// The reservation's name. The default is `reservation`.
     name: Option<String>,
-    /// GPUs in each cluster.
+    /// The number of GPUs on each cluster.
     gpus: u32,
-    /// Models that will do; default any.
+    /// The acceptable GPU models. The default is any model.
     #[serde(default)]
     #[schemars(schema_with = "one_or_more")]
     gpu: Option<Value>,
-    /// At which clusters,
+    /// The clusters to reserve on. Give either this or `clusters`.
     #[serde(default)]
     #[schemars(schema_with = "one_or_more")]
     cluster: Option<Value>,
-    /// or at how many; default 1.
+    /// The number of clusters, if the mesh is to choose them. The default is 1.
     clusters: Option<u32>,
-    /// From when on: `now` (the default), RFC 3339, or milliseconds since 1970.
+    /// The start: `now` (the default), an RFC 3339 time, or milliseconds since 1970.
     #[serde(default)]
     #[schemars(schema_with = "text_or_number")]
     from: Option<Value>,
-    /// For how long: `4h`, or seconds.
+    /// The duration, such as `4h`, or a number of seconds. Give either this or `until`.
     #[serde(rename = "for", default)]
     #[schemars(schema_with = "text_or_number")]
     length: Option<Value>,
-    /// Or until when, as `from`.
+    /// The end, written like `from`.
     #[serde(default)]
     #[schemars(schema_with = "text_or_number")]
     until: Option<Value>,

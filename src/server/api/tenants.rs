@@ -51,10 +51,10 @@ pub async fn list(State(api): State<Api>) -> ApiResult<Json<TenantList>> {
     Ok(Json(TenantList { tenants }))
 }
 
-/// What one cluster says of every tenant it knows.
+/// One cluster's share and usage of every quota that it knows.
 #[derive(Debug, Default, serde::Serialize, Deserialize, JsonSchema)]
 pub struct LocalTenants {
-    /// By name.
+    /// The reports, by tenant name.
     tenants: std::collections::BTreeMap<String, SpendDocument>,
 }
 
