@@ -86,6 +86,10 @@ impl<'a> Routes<'a> {
         for kind in each(&schema["type"]).iter().filter(|kind| *kind != "null") {
             self.lines.insert(format!("{at}: {}", text(kind)));
         }
+        // A constant may widen to a plain boolean, which still allows it.
+        if schema["type"] == "boolean" && schema["enum"].is_null() && schema["const"].is_null() {
+            self.lines.extend([true, false].map(|flag| format!("{at} = {flag}")));
+        }
         for word in each(&schema["enum"]).iter().chain(each(&schema["const"])) {
             self.lines.insert(format!("{at} = {word}"));
         }

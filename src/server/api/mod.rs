@@ -22,6 +22,7 @@ mod metrics;
 mod metrics_encoder;
 mod openapi;
 mod operator;
+mod parameters;
 mod proxy;
 mod reservations;
 pub(crate) mod resolve;

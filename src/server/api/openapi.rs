@@ -7,8 +7,8 @@ use schemars::generate::SchemaSettings;
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use starling_client::documents::ErrorDocument;
-use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
 
+use super::parameters;
 use super::routes::{ROUTES, Route};
 use super::shapes::{ERRORS, SHAPES, Shape};
 
@@ -56,13 +56,14 @@ pub fn build() -> Value {
         let read = named.insert(name.clone(), schema.clone());
         debug_assert!(read.is_none_or(|read| read == schema), "two types have the name {name}");
     }
+    named.values_mut().for_each(simplify);
     json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Starling",
             "version": env!("CARGO_PKG_VERSION"),
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
-            "description": "Times are milliseconds since 1970 (`…_at_ms`). Every error is `{error: {code, message, hint, details?}}`."
+            "description": "The HTTP API of a Starling peer. Timestamps (`…_at_ms`) are milliseconds since 1970. Every error has the form `{error: {code, message, hint, details?}}`."
         },
         "paths": paths,
         "components": {
@@ -74,36 +75,51 @@ pub fn build() -> Value {
     })
 }
 
+/// Rewrites `const`, which client generators handle badly, in the plain forms that they all know.
+fn simplify(schema: &mut Value) {
+    if let Some(object) = schema.as_object_mut() {
+        // schemars writes an enum whose variants have doc comments as a choice between constants.
+        let choices = object.get("oneOf").and_then(Value::as_array);
+        let constants = choices.and_then(|all| {
+            let described =
+                |one: &Value| Some((one["const"].as_str()?.to_owned(), one["description"].clone()));
+            all.iter().map(described).collect::<Option<Vec<_>>>()
+        });
+        if let Some(constants) = constants {
+            let mut text = object.get("description").and_then(Value::as_str).unwrap_or_default().to_owned();
+            for (word, meaning) in &constants {
+                text += &format!("\n\n- `{word}`: {}", meaning.as_str().unwrap_or_default());
+            }
+            let words: Vec<String> = constants.into_iter().map(|(word, _)| word).collect();
+            *schema = json!({ "type": "string", "enum": words, "description": text });
+            return;
+        }
+        match object.remove("const") {
+            Some(Value::Bool(only)) => {
+                object.insert("type".into(), json!("boolean"));
+                object.insert("description".into(), json!(format!("Only `{only}` is supported.")));
+            }
+            Some(only) => drop(object.insert("enum".into(), json!([only]))),
+            None => {}
+        }
+        object.values_mut().for_each(simplify);
+    } else if let Some(list) = schema.as_array_mut() {
+        list.iter_mut().for_each(simplify);
+    }
+}
+
 fn error_responses(error: &Schema) -> Map<String, Value> {
     let one =
         |what: String| json!({ "description": what, "content": { "application/json": { "schema": error } } });
     let of = |(_, name, codes): &(u16, &str, &[&str])| {
-        ((*name).to_owned(), one(format!("code {}", codes.join(", "))))
+        ((*name).to_owned(), one(format!("An error with one of these codes: {}.", codes.join(", "))))
     };
     let mut out: Map<String, Value> = ERRORS.iter().map(of).collect();
-    out.insert("Error".into(), one("any other error".into()));
+    out.insert("Error".into(), one("Any other error.".into()));
     out
 }
 
 fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Value {
-    let mut parameters: Vec<Value> = variables(route.path)
-        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } }))
-        .collect();
-    parameters.extend(route.query.iter().map(|(name, kind, meaning)| {
-        json!({ "name": name, "in": "query", "description": meaning, "schema": { "type": kind } })
-    }));
-    if matches!(route.path, "/v1/jobs" | "/v1/reservations") && route.method == "POST" {
-        parameters.push(
-            json!({ "name": "Idempotency-Key", "in": "header", "schema": { "type": "string", "maxLength": 128 } }),
-        );
-    }
-    if route.path.starts_with("/v1/uploads") {
-        parameters
-            .extend([(REGIONS_HEADER, "regions"), (COMPLIANCE_HEADER, "compliance")].map(|(name, key)| {
-            let meaning = format!("the job's placement.{key}, with commas between");
-            json!({ "name": name, "in": "header", "description": meaning, "schema": { "type": "string" } })
-        }));
-    }
     let mut responses = Map::new();
     for (status, make) in shape.iter().flat_map(|s| s.gives) {
         let schema = make(&mut schemas.written);
@@ -120,7 +136,7 @@ fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Val
     let mut operation = json!({
         "operationId": operation_id(route),
         "summary": route.summary,
-        "parameters": parameters,
+        "parameters": parameters::of(route),
         "responses": responses,
     });
     if let Some(make) = shape.and_then(|s| s.body) {
@@ -138,14 +154,10 @@ fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Val
 
 fn described(status: u16) -> &'static str {
     match status {
-        200 => "done",
-        201 => "made",
-        _ => "not now",
+        200 => "The request succeeded.",
+        201 => "The resource was created.",
+        _ => "The peer is not healthy.",
     }
-}
-
-fn variables(path: &str) -> impl Iterator<Item = &str> {
-    path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
 }
 
 fn operation_id(route: &Route) -> String {

@@ -142,3 +142,58 @@ fn the_check_sees_what_is_wrong() {
     let job = json!({ "run": "x", "nodes": "two" });
     assert!(conforms::request(&document, "POST", "/v1/jobs", &job).is_err());
 }
+
+/// openapi-python-client writes code that does not import for a `const`.
+#[test]
+fn enums_and_flags_are_plain() {
+    let document = openapi::build();
+    assert!(!document.to_string().contains("\"const\":"));
+    let state = &document["components"]["schemas"]["JobState"];
+    assert_eq!((&state["type"], &state["enum"][0]), (&json!("string"), &json!("pending")));
+}
+
+/// The bounds, words or example that a parameter's schema allows.
+fn allowed(schema: &Value) -> Vec<String> {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    match (schema["enum"].as_array().or(schema["examples"].as_array()), schema["type"].as_str()) {
+        (Some(values), _) => values.iter().map(text).collect(),
+        (_, Some("boolean")) => vec!["false".into(), "true".into()],
+        (_, Some("integer")) => vec![text(&schema["minimum"]), text(&schema["maximum"])],
+        _ => vec!["~".repeat(schema["maxLength"].as_u64().expect("every text has a limit") as usize)],
+    }
+}
+
+/// `deploy/test python-client` checks the same with values generated from the patterns.
+#[tokio::test]
+async fn get_routes_accept_what_their_schemas_allow() {
+    use tower::ServiceExt;
+    let (document, app) = (openapi::build(), super::router(crate::fake::Fake::new("a")));
+    let mut sent = 0;
+    for route in ROUTES.iter().filter(|route| route.method == "GET") {
+        let parameters = document["paths"][route.path]["get"]["parameters"].as_array().expect("a list");
+        for varied in parameters {
+            for value in allowed(&varied["schema"]) {
+                let (mut path, mut query) = (route.path.to_owned(), Vec::new());
+                let mut request = axum::http::Request::builder();
+                for parameter in parameters.iter().filter(|p| *p == varied || p["required"] == true) {
+                    let name = parameter["name"].as_str().expect("a name");
+                    let value = if parameter == varied {
+                        value.clone()
+                    } else {
+                        allowed(&parameter["schema"]).remove(0)
+                    };
+                    match parameter["in"].as_str() {
+                        Some("path") => path = path.replace(&format!("{{{name}}}"), &value),
+                        Some("query") => query.push(format!("{name}={}", super::escape(&value))),
+                        _ => request = request.header(name, value),
+                    }
+                }
+                let uri = format!("{path}?{}", query.join("&"));
+                let request = request.uri(&uri).body(axum::body::Body::empty()).expect("a request");
+                assert_ne!(app.clone().oneshot(request).await.expect("a response").status(), 400, "{uri}");
+                sent += 1;
+            }
+        }
+    }
+    assert!(sent > 100, "only {sent} requests");
+}

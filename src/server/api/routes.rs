@@ -8,6 +8,7 @@ use axum::routing::{MethodRouter, delete, get, post, put};
 use starling_runtime::PeerHandle;
 
 use super::files::{download, upload};
+use super::parameters::*;
 use super::{
     Api, ApiError, batch, doctor, events, history, incidents, jobs, limits, local, logs, mesh, metrics,
     openapi, operator, reservations, tenants, trace,
@@ -19,8 +20,7 @@ pub(crate) struct Route {
     pub method: &'static str,
     pub path: &'static str,
     pub summary: &'static str,
-    /// Query parameters: name, JSON type, meaning.
-    pub query: &'static [(&'static str, &'static str, &'static str)],
+    pub query: &'static [Parameter],
     /// Media type of the answer.
     pub answers: &'static str,
     pub handler: fn() -> MethodRouter<Api>,
@@ -28,48 +28,6 @@ pub(crate) struct Route {
 
 const JSON: &str = "application/json";
 const BYTES: &str = "application/octet-stream";
-const OUTPUTS: &[(&str, &str, &str)] = &[
-    ("offset", "integer", "skip this many files"),
-    ("limit", "integer", "at most this many (1 to 10000, default 1000)"),
-];
-const LIST: &[(&str, &str, &str)] = &[
-    ("tenant", "string", "only of this tenant"),
-    ("state", "string", "only in these states, with commas between"),
-    ("name", "string", "only jobs with exactly one of these names, separated by commas"),
-    ("cluster", "string", "only jobs that run at this cluster, or ran there last"),
-    (
-        "q",
-        "string",
-        "only jobs that mention this text in their id, name, tenant, state, cluster, reason or GPU model",
-    ),
-    ("prefix", "string", "only ids that start so"),
-    ("since", "string", "only those submitted at or after this: RFC 3339, or milliseconds since 1970"),
-    ("until", "string", "only those submitted before this"),
-    ("before", "string", "the next page: `next` of the last one"),
-    ("array", "string", "only jobs of this array; without it jobs of arrays are left out"),
-    ("limit", "integer", "at most so many, newest first (1 to 10000, default 100)"),
-];
-const LOGS: &[(&str, &str, &str)] = &[
-    ("follow", "boolean", "go on until the attempt ends"),
-    ("rank", "integer", "only of this node of the job"),
-    ("stream", "string", "`stdout` or `stderr`; default both"),
-    ("tail", "integer", "only the last so many lines"),
-    ("epoch", "integer", "of this attempt; default the newest"),
-];
-const HISTORY: &[(&str, &str, &str)] = &[
-    ("since", "string", "not older than this, such as 2h"),
-    ("since_ms", "integer", "not before, milliseconds since 1970"),
-    ("until_ms", "integer", "before, milliseconds since 1970"),
-    ("kind", "string", "only kinds that start so, such as `job.`"),
-    ("job", "string", "only about this job"),
-    ("tenant", "string", "only about jobs of this tenant"),
-    ("limit", "integer", "at most so many, newest first (1 to 10000, default 200)"),
-];
-const INSPECT: &[(&str, &str, &str)] = &[
-    ("claims", "integer", "of its queue the first so many (0 to 10000, default 1000)"),
-    ("reasons", "boolean", "also why each waits (default true)"),
-];
-const CLUSTER: &[(&str, &str, &str)] = &[("cluster", "string", "another cluster than the one asked")];
 
 macro_rules! route {
     ($method:literal $path:literal $summary:literal $query:expr, $answers:expr, $via:ident($handler:path)) => {
@@ -86,17 +44,17 @@ macro_rules! route {
 
 /// Every route there is.
 pub(crate) const ROUTES: &[Route] = &[
-    route!("POST" "/v1/jobs" "Submit a job, or explain where it could run (dry_run)" &[("dry_run", "boolean", "explain only; nothing is stored")], JSON, post(jobs::submit)),
+    route!("POST" "/v1/jobs" "Submit a job, or explain where it could run (dry_run)" SUBMIT, JSON, post(jobs::submit)),
     route!("POST" "/v1/submissions" "Submit up to 64 jobs, with a separate result for each" &[], JSON, post(batch::submit)),
-    route!("GET" "/v1/jobs" "List the jobs of the whole mesh, newest first" LIST, JSON, get(jobs::list)),
+    route!("GET" "/v1/jobs" "List the jobs of the whole mesh, newest first" JOBS, JSON, get(jobs::list)),
     route!("GET" "/v1/jobs/{id}" "Get a job" &[], JSON, get(jobs::get)),
     route!("GET" "/v1/jobs/{id}/trace" "Get a job's trace as a tree of spans" &[], JSON, get(trace::get)),
     route!("GET" "/v1/jobs/{id}/why" "Explain a job's placement, cluster by cluster" &[], JSON, get(jobs::why)),
     route!("GET" "/v1/jobs/{id}/record" "Get a job's full record from a majority of its replicas" &[], JSON, get(jobs::record)),
     route!("GET" "/v1/jobs/{id}/logs" "Read an attempt's logs, from its cluster or from the stored copy" LOGS, "text/plain", get(logs::logs)),
-    route!("GET" "/v1/jobs/{id}/wait" "Wait until a job has ended and its outputs are durable, or until the timeout" &[("timeout", "string", "such as 30s; at most 10m, default 1m")], JSON, get(jobs::wait)),
+    route!("GET" "/v1/jobs/{id}/wait" "Wait until a job has ended and its outputs are durable, or until the timeout" WAIT, JSON, get(jobs::wait)),
     route!("GET" "/v1/jobs/{id}/outputs" "List the files among a job's outputs" OUTPUTS, JSON, get(download::list)),
-    route!("GET" "/v1/jobs/{id}/output" "Download one output file" &[("path", "string", "its path, percent-encoded; required")], BYTES, get(download::file)),
+    route!("GET" "/v1/jobs/{id}/output" "Download one output file" OUTPUT, BYTES, get(download::file)),
     route!("POST" "/v1/jobs/{id}/trees/{tree}/{action}" "Download part of a job's file tree with the tree protocol" &[], BYTES, post(download::read)),
     route!("GET" "/v1/uploads" "Get the upload limits, and check that a cluster can store an upload" &[], JSON, get(upload::limits)),
     route!("POST" "/v1/uploads/{tree}/{action}" "Upload a folder with the tree protocol" &[], BYTES, post(upload::write)),
@@ -106,13 +64,13 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("POST" "/v1/jobs/{id}/release" "Release a held job" &[], JSON, post(operator::release)),
     route!("POST" "/v1/jobs/{id}/checkpoint" "Publish a checkpoint; an attempt that has been replaced is refused" &[], JSON, post(jobs::checkpoint)),
     route!("GET" "/v1/clusters" "List the clusters as this peer sees them" &[], JSON, get(mesh::clusters)),
-    route!("GET" "/v1/clusters/{name}" "Get a cluster" &[("report", "boolean", "the member status report instead")], JSON, get(mesh::cluster)),
-    route!("GET" "/v1/clusters/{name}/queue" "List a cluster's queue in order, with the reason why each job waits" &[("limit", "integer", "the first so many (1 to 10000, default 1000)")], JSON, get(mesh::queue)),
+    route!("GET" "/v1/clusters/{name}" "Get a cluster" REPORT, JSON, get(mesh::cluster)),
+    route!("GET" "/v1/clusters/{name}/queue" "List a cluster's queue in order, with the reason why each job waits" QUEUE, JSON, get(mesh::queue)),
     route!("GET" "/v1/links" "List the round-trip time, loss and bandwidth between clusters" &[], JSON, get(mesh::links)),
     route!("GET" "/v1/view" "Get the capacity as a tree of pools, regions and clusters" &[], JSON, get(mesh::view)),
     route!("GET" "/v1/peer" "Describe this peer" &[], JSON, get(mesh::peer)),
     route!("GET" "/v1/members" "List the members of the mesh" &[], JSON, get(mesh::members)),
-    route!("DELETE" "/v1/members/{name}" "Remove a member permanently" &[("force", "boolean", "also while it is alive and holds records")], JSON, delete(mesh::member_remove)),
+    route!("DELETE" "/v1/members/{name}" "Remove a member permanently" FORCE, JSON, delete(mesh::member_remove)),
     route!("GET" "/v1/tenants" "List the tenants that have quotas, as this peer last saw them" &[], JSON, get(tenants::list)),
     route!("GET" "/v1/tenants/{name}" "Get a tenant's quota, with each cluster's share and usage" &[], JSON, get(tenants::show)),
     route!("PUT" "/v1/tenants/{name}" "Change a tenant's quota; omitted limits stay, and null removes a limit" &[], JSON, put(tenants::set)),
@@ -126,20 +84,20 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("POST" "/v1/join/{address}" "Connect to the member at HOST or HOST:PORT, and remember the address" &[], JSON, post(super::join::join)),
     route!("POST" "/v1/drain" "Drain a cluster: accept no new attempts, and reschedule the running ones" CLUSTER, JSON, post(mesh::drain)),
     route!("POST" "/v1/undrain" "Let a drained cluster accept attempts again" CLUSTER, JSON, post(mesh::undrain)),
-    route!("GET" "/v1/events" "Stream this peer's events as server-sent events" &[("job", "string", "only about this job"), ("kind", "string", "only kinds that start so")], "text/event-stream", get(events::events)),
+    route!("GET" "/v1/events" "Stream this peer's events as server-sent events" EVENTS, "text/event-stream", get(events::events)),
     route!("GET" "/v1/history" "List the recorded events of all reachable peers, newest first" HISTORY, JSON, get(history::history)),
-    route!("GET" "/v1/local/history" "List the events that this peer recorded" HISTORY, JSON, get(history::local_history)),
-    route!("GET" "/v1/audit" "List this peer's audit log, newest first" &[("limit", "integer", "at most so many (1 to 10000, default 200)")], JSON, get(history::audit)),
+    route!("GET" "/v1/local/history" "List the events that this peer recorded" LOCAL_HISTORY, JSON, get(history::local_history)),
+    route!("GET" "/v1/audit" "List this peer's audit log, newest first" AUDIT, JSON, get(history::audit)),
     route!("GET" "/v1/audit/verify" "Verify the hash chain of this peer's audit log" &[], JSON, get(history::verify)),
     route!("GET" "/v1/incidents" "List the open and past incidents, with the jobs that they affect" &[], JSON, get(incidents::list)),
     route!("GET" "/v1/incidents/{id}" "Get an incident" &[], JSON, get(incidents::get)),
     route!("GET" "/v1/silences" "List the active silences" &[], JSON, get(incidents::silences)),
     route!("POST" "/v1/silences" "Silence the notifications for an incident or a kind of incident" &[], JSON, post(incidents::silence)),
-    route!("GET" "/v1/local/touched" "List the jobs on this peer that the loss of a cluster affects" &[("cluster", "string", "which cluster; needed"), ("since", "integer", "lost there at or after this, milliseconds since 1970")], JSON, get(incidents::touched)),
+    route!("GET" "/v1/local/touched" "List the jobs on this peer that the loss of a cluster affects" TOUCHED, JSON, get(incidents::touched)),
     route!("GET" "/v1/local/config" "Get this peer's configuration, without secrets" &[], JSON, get(incidents::config)),
     route!("GET" "/v1/local/jobs" "List the jobs whose records this peer stores" LIST, JSON, get(local::jobs)),
     route!("GET" "/v1/local/jobs/{id}/why" "Explain a job's placement as this peer sees it" &[], JSON, get(local::why)),
-    route!("GET" "/v1/local/jobs/{id}/logs" "Read the logs of an attempt on this peer's cluster" LOGS, "text/plain", get(logs::local_logs)),
+    route!("GET" "/v1/local/jobs/{id}/logs" "Read the logs of an attempt on this peer's cluster" LOCAL_LOGS, "text/plain", get(logs::local_logs)),
     route!("GET" "/v1/local/tenants" "Get this cluster's share and usage of each quota" &[], JSON, get(tenants::local)),
     route!("GET" "/v1/local/inspect" "Get this peer's internal state, for debugging" INSPECT, JSON, get(local::inspect)),
     route!("GET" "/v1/openapi.json" "Get this OpenAPI 3.1 document" &[], JSON, get(openapi::document)),

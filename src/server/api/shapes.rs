@@ -114,7 +114,7 @@ fn object(_: &mut SchemaGenerator) -> Schema {
 fn events(schemas: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
-        "description": "server-sent events: the data of each is such a document; that of `lagged` says how many were missed",
+        "description": "Server-sent events. Each carries one JSON document; a `lagged` event says how many events were missed.",
         "contentMediaType": "application/json",
         "contentSchema": schemas.subschema_for::<EventDocument>(),
     })
@@ -143,8 +143,8 @@ fn submission(schemas: &mut SchemaGenerator) -> Schema {
         "required": ["spec"],
         "additionalProperties": false,
         "properties": {
-            "spec": { "anyOf": [file, { "type": "string", "description": "the text of a job file" }] },
-            "key": { "type": ["string", "null"], "maxLength": 128, "description": "idempotency key" },
+            "spec": { "anyOf": [file, { "type": "string", "description": "The text of a job file." }] },
+            "key": { "type": ["string", "null"], "pattern": "^[!-~]{1,128}$", "description": "The idempotency key." },
         },
     });
     json_schema!({ "anyOf": [file, envelope] })

@@ -182,7 +182,7 @@ impl JsonSchema for LimitsPatchBody {
         let spelled = json!({ "type": ["string", "number", "null"] });
         json_schema!({
             "type": "object",
-            "description": "limits to set: what is not named stays, null lifts a limit",
+            "description": "The limits to change. An omitted limit stays as it is, and null removes a limit.",
             "minProperties": 1,
             "additionalProperties": false,
             "properties": {

@@ -1,0 +1,213 @@
+//! Describes the path, query and header parameters of each route, with the bounds that the handlers enforce.
+//!
+//! Whatever a schema here allows, the server accepts. The server may accept more, such as a sum of durations.
+
+use serde_json::{Value, json};
+use starling_client::limits::{CLAIMS_MAX, COMPLIANCE_HEADER, REGIONS_HEADER};
+
+use self::Kind::{Flag, Integer, Pattern, Required, Text, Words};
+use super::resolve::LIST_MAX;
+use super::routes::Route;
+
+/// The values that a parameter may have.
+#[derive(Clone, Copy)]
+pub(crate) enum Kind {
+    Flag,
+    /// A number from the first bound to the second, inclusive.
+    Integer(u64, u64),
+    /// Printable ASCII of at most this length. Handlers limit bytes, which JSON Schema cannot count for other text.
+    Text(usize),
+    Words(&'static [&'static str]),
+    /// A regular expression for the whole value, and an example.
+    Pattern(&'static str, &'static str),
+    Required(&'static Kind),
+}
+
+/// A parameter's name, values and description.
+pub(crate) type Parameter = (&'static str, Kind, &'static str);
+
+/// The largest integer that every JSON reader holds exactly.
+const EXACT_MAX: u64 = (1 << 53) - 1;
+const COUNT: Kind = Integer(0, EXACT_MAX);
+const LIMIT: Kind = Integer(1, LIST_MAX as u64);
+const PEER: Kind = Pattern("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "berlin");
+const TENANT: Kind = Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,127}", "vision");
+const FULL_ID: Kind = Pattern("[A-Za-z2-7]{32}", "k3x7q2mak3x7q2mak3x7q2mak3x7q2ma");
+const ID_PREFIX: Kind = Pattern("[A-Za-z2-7]{4,32}", "k3x7q2ma");
+const JOB: Kind = Pattern("[A-Za-z2-7]{4,32}(\\.[A-Za-z0-9._-]{1,63})?", "k3x7q2ma.7");
+const STATES: Kind = Pattern(
+    "(pending|placed|running|succeeded|failed|cancelled)(,(pending|placed|running|succeeded|failed|cancelled))*",
+    "pending,running",
+);
+/// Milliseconds since 1970, or an RFC 3339 time from 1971 on. The 29th of February needs a leap year.
+const TIME: Kind = Pattern(
+    "[0-9]{1,16}|((197[1-9]|19[89][0-9]|[2-8][0-9]{3})-((0[1-9]|1[0-2])-(0[1-9]|1[0-9]|2[0-8])|(0[13-9]|1[0-2])-(29|30)\
+     |(0[13578]|1[02])-31)|20([02468][048]|[13579][26])-02-29)T([01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](\\.[0-9]{1,9})?\
+     (Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])",
+    "2026-06-01T12:00:00Z",
+);
+const PLACES: Kind =
+    Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,62}(,[A-Za-z0-9][A-Za-z0-9._-]{0,62}){0,63}", "eu,us");
+
+pub(super) const SUBMIT: &[Parameter] =
+    &[("dry_run", Flag, "Explain where the job could run, and store nothing.")];
+pub(super) const WAIT: &[Parameter] = &[(
+    "timeout",
+    Pattern("([1-5]?[0-9]{1,2}|600)s?|[0-9]{1,5}ms|([0-9]|10)m", "10m"),
+    "How long to wait, such as `30s`. The default is `1m`, and the maximum is `10m`.",
+)];
+pub(super) const OUTPUTS: &[Parameter] = &[
+    ("offset", COUNT, "Skip this many files."),
+    ("limit", LIMIT, "The most files to return. The default is 1000."),
+];
+pub(super) const OUTPUT: &[Parameter] =
+    &[("path", Required(&Pattern(".{1,4096}", "model.pt")), "The file's path among the outputs.")];
+
+const fn list(array: Kind) -> [Parameter; 11] {
+    [
+        ("tenant", Text(128), "Only those of this tenant."),
+        ("state", STATES, "Only those in one of these states, separated by commas."),
+        ("name", Text(512), "Only those with exactly one of these names, separated by commas."),
+        ("cluster", Text(128), "Only jobs that run on this cluster, or last ran there."),
+        (
+            "q",
+            Text(128),
+            "Only jobs with this text in their id, name, tenant, state, cluster, reason or GPU model.",
+        ),
+        ("prefix", Text(128), "Only those whose id starts with this text."),
+        ("since", TIME, "Only those submitted at or after this time: RFC 3339, or milliseconds since 1970."),
+        ("until", TIME, "Only those submitted before this time."),
+        (
+            "before",
+            Pattern("[0-9]{1,16}-[a-z2-7]{32}", "1780000000000-k3x7q2mak3x7q2mak3x7q2mak3x7q2ma"),
+            "The `next` value of the previous page.",
+        ),
+        ("array", array, "Only the jobs of this array. Without it, the jobs of arrays are left out."),
+        ("limit", LIMIT, "The most entries to return. The default is 100."),
+    ]
+}
+pub(super) const JOBS: &[Parameter] = &list(ID_PREFIX);
+/// For the lists that do not look up the start of an array's id.
+pub(super) const LIST: &[Parameter] = &list(FULL_ID);
+
+const fn logs(epoch: Kind) -> [Parameter; 5] {
+    [
+        ("follow", Flag, "Keep streaming until the attempt ends."),
+        ("rank", Integer(0, u32::MAX as u64), "Only the output of this node of the job."),
+        ("stream", Words(&["stdout", "stderr"]), "Only this stream. The default is both."),
+        ("tail", Integer(0, 100_000), "Only this many lines from the end."),
+        ("epoch", epoch, "The attempt number. Where it is optional, the default is the latest attempt."),
+    ]
+}
+pub(super) const LOGS: &[Parameter] = &logs(COUNT);
+pub(super) const LOCAL_LOGS: &[Parameter] = &logs(Required(&COUNT));
+
+const KIND: &str = "Only events whose kind starts with this text, such as `job.`.";
+const fn history(job: Kind) -> [Parameter; 7] {
+    [
+        (
+            "since",
+            Pattern("[0-9]{1,8}(ms|s)?|[0-9]{1,6}m|[0-9]{1,4}h|[0-2]?[0-9]{1,3}d", "2999d"),
+            "Only events that are at most this old, such as `2h`.",
+        ),
+        ("since_ms", COUNT, "Only events at or after this time, in milliseconds since 1970."),
+        ("until_ms", COUNT, "Only events before this time, in milliseconds since 1970."),
+        ("kind", Text(128), KIND),
+        ("job", job, "Only events about this job."),
+        ("tenant", Text(128), "Only events about this tenant's jobs."),
+        ("limit", LIMIT, "The most events to return. The default is 200."),
+    ]
+}
+pub(super) const HISTORY: &[Parameter] = &history(JOB);
+pub(super) const LOCAL_HISTORY: &[Parameter] = &history(FULL_ID);
+pub(super) const EVENTS: &[Parameter] =
+    &[("job", JOB, "Only events about this job."), ("kind", Text(128), KIND)];
+pub(super) const AUDIT: &[Parameter] = &[("limit", LIMIT, "The most entries to return. The default is 200.")];
+
+pub(super) const REPORT: &[Parameter] = &[("report", Flag, "Return the member's status report instead.")];
+pub(super) const QUEUE: &[Parameter] =
+    &[("limit", Integer(1, CLAIMS_MAX as u64), "The most entries to return. The default is 1000.")];
+pub(super) const INSPECT: &[Parameter] = &[
+    ("claims", Integer(0, CLAIMS_MAX as u64), "The most queue entries to return. The default is 1000."),
+    ("reasons", Flag, "Say why each entry waits. The default is true."),
+];
+pub(super) const TOUCHED: &[Parameter] = &[
+    ("cluster", Required(&PEER), "The lost cluster."),
+    ("since", COUNT, "Only jobs lost there at or after this time, in milliseconds since 1970."),
+];
+pub(super) const CLUSTER: &[Parameter] = &[("cluster", PEER, "The cluster. The default is this peer's.")];
+pub(super) const FORCE: &[Parameter] =
+    &[("force", Flag, "Remove the member even if its records have not been moved to other peers.")];
+
+const KEY: &[Parameter] = &[(
+    "Idempotency-Key",
+    Pattern("[!-~]{1,128}", "train-42"),
+    "A key that makes it safe to repeat the request: a repetition returns what the first request created.",
+)];
+const PLACEMENT: &[Parameter] = &[
+    (REGIONS_HEADER, PLACES, "The job's `placement.regions`, separated by commas."),
+    (COMPLIANCE_HEADER, PLACES, "The job's `placement.compliance`, separated by commas."),
+];
+
+/// The variable `name` of a route's path.
+fn variable(path: &str, name: &'static str) -> Parameter {
+    let (kind, description) = match (path.split('/').nth(2).unwrap_or_default(), name) {
+        ("jobs", "id") if path.ends_with("/resolve") => {
+            (TENANT, "A job's id, the start of one, or a job's name.")
+        }
+        ("jobs", "id") => (
+            JOB,
+            "A job's id, or its first 4 or more characters. `ID.7` is job 7 of an array, and `ID.NAME` is a task group.",
+        ),
+        ("local", "id") => (FULL_ID, "A job's full id."),
+        ("incidents", "id") => {
+            (Pattern("[A-Za-z2-7]{4,16}", "k3x7"), "An incident's id, or its first 4 or more characters.")
+        }
+        ("reservations", "id") => (ID_PREFIX, "A reservation's id, or its first 4 or more characters."),
+        ("tenants", "name") => (TENANT, "A tenant's name."),
+        (_, "name") => (PEER, "The name of a peer and its cluster."),
+        (_, "tree") => (
+            Pattern("[0-9a-fA-F]{64}", "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"),
+            "A file tree's id.",
+        ),
+        ("uploads", "action") => (Words(&["offer", "upload"]), "The step of the tree protocol."),
+        (_, "action") => (Words(&["pages", "chunks"]), "The step of the tree protocol."),
+        (_, "address") => (Pattern("[!-~]{1,128}", "berlin.example:7420"), "HOST or HOST:PORT."),
+        _ => panic!("{path}: the variable {name} has no description"),
+    };
+    (name, kind, description)
+}
+
+impl Kind {
+    fn schema(self) -> Value {
+        match self {
+            Flag => json!({ "type": "boolean" }),
+            Integer(least, most) => json!({ "type": "integer", "minimum": least, "maximum": most }),
+            Text(most) => json!({ "type": "string", "pattern": "^[ -~]*$", "maxLength": most }),
+            Words(words) => json!({ "type": "string", "enum": words }),
+            Pattern(pattern, example) => {
+                json!({ "type": "string", "pattern": format!("^({pattern})$"), "examples": [example] })
+            }
+            Required(kind) => kind.schema(),
+        }
+    }
+}
+
+/// The OpenAPI parameter objects of a route.
+pub(super) fn of(route: &Route) -> Vec<Value> {
+    let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let variables: Vec<Parameter> = names.map(|name| variable(route.path, name)).collect();
+    let headers = match (route.method, route.path) {
+        ("POST", "/v1/jobs" | "/v1/reservations") => KEY,
+        (_, path) if path.starts_with("/v1/uploads") => PLACEMENT,
+        _ => &[],
+    };
+    let mut objects = Vec::new();
+    for (place, parameters) in [("path", &variables[..]), ("query", route.query), ("header", headers)] {
+        objects.extend(parameters.iter().map(|(name, kind, description)| {
+            let required = place == "path" || matches!(kind, Required(_));
+            json!({ "name": name, "in": place, "required": required, "description": description, "schema": kind.schema() })
+        }));
+    }
+    objects
+}
