@@ -61,7 +61,10 @@ fn a_written_configuration_uses_only_keys_of_the_page() {
 
 fn example(name: &str) -> JobSpec {
     let path = docs("examples").join(name);
-    parse_spec(read(&path).as_bytes()).unwrap_or_else(|e| panic!("{}: {e}", path.display())).spec
+    let text = read(&path);
+    let uploads = spec_input::folder_to_upload(text.as_bytes()).is_some();
+    let parse = if uploads { spec_input::parse_before_upload } else { parse_spec };
+    parse(text.as_bytes()).unwrap_or_else(|e| panic!("{}: {e}", path.display())).spec
 }
 
 #[test]
