@@ -173,7 +173,7 @@ pub fn jobs_over_kubernetes_and_a_local_cluster() {
     runtime.block_on(ground.set_cordoned("node3", true));
     until("the view names it", || {
         let text = cli(loc, &["clusters", "kube"]).ok().out;
-        if text.contains("TAKES NOTHING") && text.contains("cordoned") { Ok(()) } else { Err(text) }
+        if text.contains("UNAVAILABLE NODE") && text.contains("cordoned") { Ok(()) } else { Err(text) }
     });
     runtime.block_on(ground.set_cordoned("node3", false));
 

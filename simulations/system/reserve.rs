@@ -122,5 +122,5 @@ fn what_cannot_be_reserved_is_refused_with_what_to_do() {
         assert!(out.code == code && (out.err.clone() + &out.out).contains(says), "{line:?}: {out:?}");
     }
     let empty = cli(state, &["reservations"]).ok();
-    assert!(empty.out.contains("nothing is reserved"), "{empty:?}");
+    assert!(empty.out.contains("there are no reservations"), "{empty:?}");
 }

@@ -347,7 +347,7 @@ fn events_and_audit_are_read_through_any_peer_and_a_changed_byte_is_found() {
         "{audit:#}"
     );
     let told = cli(b, &["audit", "verify"]).ok().out;
-    assert!(told.contains("3 entries hold"), "{told}");
+    assert!(told.contains("3 entries are intact"), "{told}");
     let files = b.join("events");
     let file = fs::read_dir(&files)
         .expect("a folder")

@@ -233,7 +233,7 @@ fn top_and_watch_serve_scripts_too() {
     assert_eq!(cli(state, &["watch", "aaaaaaaa"]).code, 3);
 
     let frame = cli(state, &["top", "--once"]).ok().out;
-    assert!(frame.contains("starling top at alpha") && frame.contains("eu-central"), "{frame}");
+    assert!(frame.contains("top at alpha") && frame.contains("eu-central"), "{frame}");
     let frame = cli(state, &["top", "--once", "--view", "jobs"]).ok().out;
     for part in ["fails", "works", "lasts", "running"] {
         assert!(frame.contains(part), "{part}:\n{frame}");

@@ -8,7 +8,7 @@ use starling_client::documents::*;
 use starling_runtime::eventlog::{Verdict, audit as chain};
 
 use super::args::{AuditArgs, AuditWord, EventsArgs};
-use super::output::{Table, brief, plain};
+use super::output::{Table, brief, fit, incomplete, plain};
 use super::{Asking, CommandResult, Failure, Reply, exit};
 
 /// `starling events --past`
@@ -24,7 +24,7 @@ pub async fn history(asking: &Asking, args: EventsArgs) -> CommandResult {
     }
     let list: HistoryList = asking.client.get(&path).await?;
     let now = wall_now().0;
-    let mut table = Table::new(asking.style, &["AGE", "PEER", "KIND", "JOB", "TENANT", "WHAT"]);
+    let mut table = Table::new(asking.style, &["AGE", "PEER", "KIND", "JOB", "TENANT", "MESSAGE"]);
     // The newest stand last, where the eye is.
     for event in list.events.iter().rev() {
         table.row([
@@ -38,8 +38,7 @@ pub async fn history(asking: &Asking, args: EventsArgs) -> CommandResult {
     }
     let mut text = if list.events.is_empty() { "no events\n".to_owned() } else { table.render() };
     if !list.unanswered.is_empty() {
-        let names: Vec<&str> = list.unanswered.iter().map(|n| n.as_str()).collect();
-        text.push_str(&format!("not complete: no answer from {}\n", names.join(", ")));
+        text.push_str(&format!("{}\n", incomplete(&list.unanswered)));
     }
     Ok(Reply::new(&list, text))
 }
@@ -56,7 +55,7 @@ pub async fn audit(asking: &Asking, args: AuditArgs) -> CommandResult {
         asking.client.get(&format!("/v1/audit?limit={}", args.limit.clamp(1, 10_000))).await?;
     let now = wall_now().0;
     let mut table =
-        Table::new(asking.style, &["SEQ", "AGE", "WHO", "CALL", "ON", "BEFORE", "AFTER", "ANSWER"]);
+        Table::new(asking.style, &["SEQ", "AGE", "CALLER", "REQUEST", "OBJECT", "BEFORE", "AFTER", "STATUS"]);
     for entry in list.entries.iter().rev() {
         let note = &entry.note;
         table.row([
@@ -64,14 +63,14 @@ pub async fn audit(asking: &Asking, args: AuditArgs) -> CommandResult {
             brief(now.saturating_sub(note.at_ms)),
             plain(&note.who),
             plain(&note.what),
-            plain(&note.object).chars().take(12).collect(),
+            fit(&note.object, 12),
             plain(&note.before),
             plain(&note.after),
             note.status.to_string(),
         ]);
     }
     let text = if list.entries.is_empty() {
-        "nobody changed anything through this peer\n".into()
+        "the audit log is empty: no changes were made through this peer\n".into()
     } else {
         table.render()
     };
@@ -90,17 +89,17 @@ pub fn verify_files(state: &Path) -> CommandResult {
 
 fn verdict_text(verdict: &Verdict) -> String {
     let head = match &verdict.head {
-        Some((seq, hash)) => format!("the newest is {seq}, hash {hash}"),
-        None => "there is none".into(),
+        Some((seq, hash)) => format!("the newest is entry {seq}, with hash {hash}"),
+        None => "the log is empty".into(),
     };
     match &verdict.broken {
         None if verdict.first > 1 => {
             format!(
-                "{} entries hold, from {} on (older ones have rotated away); {head}\n",
+                "{} entries are intact, starting at entry {} (older ones were rotated out); {head}\n",
                 verdict.entries, verdict.first
             )
         }
-        None => format!("{} entries hold; {head}\n", verdict.entries),
-        Some(why) => format!("BROKEN at {why}; {} entries before it hold\n", verdict.entries),
+        None => format!("{} entries are intact; {head}\n", verdict.entries),
+        Some(why) => format!("BROKEN at {why}; {} entries before it are intact\n", verdict.entries),
     }
 }

@@ -12,7 +12,7 @@ use starling_host::say;
 use starling_model::spec_input::parse_before_upload;
 
 use super::args::{SubmitArgs, WaitArgs};
-use super::submit::{draft, post, post_fallback, post_job, read};
+use super::submit::{add_env, draft, post, post_fallback, post_job, read};
 use super::upload::{Ready, Reason, Uploaded, Uploader};
 use super::{Asking, CommandResult, Failure, Reply, Table, exit, jobs, plain};
 
@@ -39,9 +39,9 @@ impl Job {
 async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<Vec<Job>, Failure> {
     let mut drafts = Vec::new();
     for file in &args.files {
-        let draft = draft(file, read(file)?, args.no_upload)?;
+        let draft = add_env(draft(file, read(file)?, args.no_upload)?, &args.env)?;
         if let Err(error) = std::str::from_utf8(&draft.document) {
-            return Err(Failure::usage(format!("{}: {error}", file.display()), "job files are UTF-8"));
+            return Err(Failure::usage(format!("{}: {error}", file.display()), "save the job file as UTF-8"));
         }
         drafts.push(draft);
     }
@@ -62,9 +62,8 @@ async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<Vec<Job>, Failure
 /// Reads all files before it sends any; sends no more after a request that failed as a whole, or left an outcome unknown.
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     if args.key.is_some() || args.follow || args.dry_run {
-        let hint =
-            "name one file; with several, `job_id` in place of `name` makes the retry of a job file safe";
-        return Err(Failure::usage("--key, --follow and --dry-run are for one job", hint));
+        let hint = "submit one file at a time; to retry several files safely, give each a `job_id` instead of a `name`";
+        return Err(Failure::usage("--key, --follow and --dry-run work with only one file", hint));
     }
     let mut all = prepare(asking, &args).await?;
     let (mut answers, progress) = (Vec::new(), ProgressBar::new(all.len() as u64));
@@ -88,12 +87,13 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     if !args.wait || reply.code != exit::OK {
         return Ok(reply);
     }
-    say!("{}", reply.text.trim_end());
+    let table = reply.text.trim_end();
+    super::submit::announce(table, (!asking.json).then(|| table.to_owned()));
     let ids = answers.iter().flatten().map(|job| job.id.to_string()).collect();
     jobs::wait(asking, WaitArgs { ids, timeout: None }).await.or_else(|failure| {
         // Its own code would say that nothing was submitted.
         let text = format!(
-            "all were taken, but the wait broke off: {}; go on with `starling wait ID…`\n",
+            "all jobs were accepted, but waiting for them failed: {}; continue with `starling wait ID…`\n",
             plain(&failure.to_string())
         );
         Ok(Reply { text, code: exit::UNKNOWN, ..reply })
@@ -149,7 +149,7 @@ fn failed(failure: ClientFailure) -> (u8, ErrorBody) {
     let failure = Failure::from(failure);
     let mut error = failure.document().error;
     if error.code == "no_route" {
-        error.hint = "this peer is of an older version: submit one file at a time".into();
+        error.hint = "this peer runs an older version; submit one file at a time".into();
     } else if failure.code() == exit::UNKNOWN {
         error.hint = super::submit::MAY_BE_THERE.into();
     }
@@ -158,7 +158,7 @@ fn failed(failure: ClientFailure) -> (u8, ErrorBody) {
 
 /// The failure before it gives the exit code.
 fn not_sent() -> (u8, ErrorBody) {
-    let (message, hint) = ("not sent, after the failure before it".into(), "submit it again".into());
+    let (message, hint) = ("not sent, because an earlier request failed".into(), "submit it again".into());
     (exit::OK, ErrorBody { code: "not_sent".into(), message, hint, details: Vec::new() })
 }
 
@@ -175,7 +175,7 @@ fn reply(asking: &Asking, files: &[PathBuf], answers: &[Answer]) -> Reply {
     let (mut table, mut entries) = (Table::new(asking.style, &["FILE", "JOB"]), Vec::new());
     for (file, answer) in files.iter().zip(answers) {
         let (mut entry, lines) = match answer {
-            Ok(job) if job.existed => (json!(job), vec![format!("{} (was there already)", job.id)]),
+            Ok(job) if job.existed => (json!(job), vec![format!("{} (already existed)", job.id)]),
             Ok(job) => (json!(job), vec![job.id.to_string()]),
             Err((_, error)) => {
                 let first = format!("error: {}; {}", error.message, error.hint);
@@ -189,7 +189,8 @@ fn reply(asking: &Asking, files: &[PathBuf], answers: &[Answer]) -> Reply {
             table.row([plain(&std::mem::take(&mut name)), plain(&line)]);
         }
     }
-    let text = format!("{}{} of {} taken\n", table.render(), answers.iter().flatten().count(), answers.len());
+    let text =
+        format!("{}{} of {} submitted\n", table.render(), answers.iter().flatten().count(), answers.len());
     Reply::new(&json!({ "jobs": entries }), text).with_code(code(answers))
 }
 

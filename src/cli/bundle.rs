@@ -89,14 +89,14 @@ pub async fn bundle(asking: &Asking, args: BundleArgs) -> CommandResult {
     let out = args.out.unwrap_or_else(|| PathBuf::from(format!("{folder}.tar.zst")));
     write(&out, &packed)?;
     let text = format!(
-        "{}: {} in {} parts{}\nNo keys, tokens, environments or commands are in it; names of jobs, tenants and hosts are. Look at it before you send it: tar --zstd -xf {}\n",
+        "{}: {} in {} parts{}\nIt contains the names of jobs, tenants and hosts, but no keys, tokens, environments or commands. Review it before you send it: tar --zstd -xf {}\n",
         out.display(),
         Bytes(packed.len() as u64),
         parts.len(),
         if failed.is_empty() {
             String::new()
         } else {
-            format!(", {} could not be had (manifest.json says why)", failed.len())
+            format!(", {} could not be collected (manifest.json says why)", failed.len())
         },
         plain(&out.display().to_string()),
     );
@@ -109,7 +109,7 @@ fn write(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let wrong = |e: std::io::Error| {
         Failure::usage(
             format!("{}: {e}", path.display()),
-            "name a new file in a folder that can be written: --out FILE",
+            "choose a new file in a writable folder with --out FILE",
         )
     };
     let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);

@@ -5,27 +5,33 @@ use starling_client::documents::{ErrorBody, ErrorDocument};
 
 /// The codes with their meaning, as docs/reference/cli.md lists them.
 pub const EXIT_CODES: &[(u8, &str)] = &[
-    (OK, "done; for `wait` and `--wait`: every job succeeded"),
-    (JOB_FAILED, "a job that was waited for failed or was cancelled"),
-    (USAGE, "the command line, the job file or the configuration has mistakes; nothing changed"),
-    (NOT_FOUND, "no such job, reservation, incident, cluster, member, log or outputs"),
+    (OK, "Success. For `wait` and `--wait`, every job succeeded"),
+    (JOB_FAILED, "A job that the command waited for failed or was cancelled"),
+    (USAGE, "The command line, the job file or the configuration is invalid. Nothing was changed"),
+    (NOT_FOUND, "The job, reservation, incident, cluster, member, log or output does not exist"),
     (
         UNREACHABLE,
-        "no peer answers at the address, or none of the mesh of `--ca`, or the cluster that has the answer cannot be reached",
+        "No peer answers at the address, its certificate does not match `--ca`, or the cluster that has the answer is unreachable",
     ),
-    (REFUSED, "refused: a conflict, no right, or no room; nothing changed"),
-    (UNKNOWN, "outcome unknown or time is up: ask again with the same key or id, at any peer: that is safe"),
+    (
+        REFUSED,
+        "The request was refused because of a conflict, missing permission or lack of space. Nothing was changed",
+    ),
+    (
+        UNKNOWN,
+        "The outcome is unknown, or the command timed out. It is safe to retry with the same idempotency key or id, at any peer",
+    ),
     (
         PARTIAL,
-        "`jobs --complete`: some members did not answer; `submit` of several files, `slurm scancel`: done only for some; `get`, `wait`: outputs are missing or lost",
+        "Partial result: some peers did not answer (`jobs --complete`), only some jobs were handled (`submit`, `cancel`, `slurm scancel`), or outputs are missing (`get`, `wait`)",
     ),
-    (FAULT, "a fault of Starling or of this machine: please report it"),
+    (FAULT, "An internal error, or a fault of this machine. Please report it"),
 ];
 
 /// Beyond those, the codes of `up`: a service manager may tell them apart.
 pub const UP_EXIT_CODES: &[(u8, &str)] = &[
-    (UP_FAULT, "`up`: a fault of Starling or of this machine, such as a backend that cannot be used"),
-    (UP_DISK, "`up`: the state folder cannot be made, read or written, or the store is damaged"),
+    (UP_FAULT, "`up` only: an internal error or a fault of this machine, such as an unusable backend"),
+    (UP_DISK, "`up` only: the state folder cannot be created, read or written, or the store is damaged"),
 ];
 
 /// `up`: not the disk's fault.
@@ -65,7 +71,7 @@ pub enum Failure {
     #[error("{0}")]
     Lines(String, String, Vec<String>),
     /// This id was made, and what followed failed.
-    #[error("{0} was taken, but how it went on is unknown: {1}")]
+    #[error("{0} was accepted, but its current state is unknown: {1}")]
     After(String, Box<Failure>),
     /// This machine.
     #[error("{0}")]
@@ -81,6 +87,28 @@ impl Failure {
     /// Of a command that has made `id` already: its own code would say that nothing changed.
     pub fn after(self, id: &str) -> Self {
         Self::After(id.to_owned(), Box::new(self))
+    }
+
+    /// The same failure for a command that changes nothing, which has no outcome to doubt and no key to repeat.
+    pub(crate) fn of_a_read(self) -> Self {
+        let mut error = self.document().error;
+        match &self {
+            // The peer has explained this one in terms that fit a read.
+            _ if !error.hint.contains("key") => return self,
+            Self::Client(ClientFailure::Api(504, _)) if error.code == "outcome_unknown" => {
+                error.message =
+                    "cannot read the record: too few of the peers that replicate it answered".into();
+            }
+            Self::Client(ClientFailure::Api(504, _)) => {}
+            Self::Client(ClientFailure::Broken(target, why)) => {
+                error.message = format!("the connection to {target} broke: {why}");
+            }
+            _ => return self,
+        }
+        error.hint = "`starling clusters` shows which peers are down; try again when they are back, and see \
+                      `starling doctor` if they are gone for good"
+            .into();
+        ClientFailure::Api(504, error).into()
     }
 
     /// The exit code.
@@ -101,28 +129,28 @@ impl Failure {
             // Of this machine's own socket; of an address, what may be wrong with it.
             Self::Client(ClientFailure::Unreachable(Target::Unix(_), _)) => (
                 "unreachable",
-                "start one with `starling up`, or name another with --peer or STARLING_PEER".to_owned(),
+                "start a peer with `starling up`, or choose another one with --peer or STARLING_PEER".to_owned(),
             ),
             Self::Client(ClientFailure::Unreachable(..)) => (
                 "unreachable",
-                "is that where its API listens (`api.listen`; `starling peer` says it there) and is the way open? or name another peer with --peer or STARLING_PEER"
+                "check the address (`starling peer` on that machine shows it) and the firewall, or choose another peer with --peer or STARLING_PEER"
                     .to_owned(),
             ),
             Self::Client(ClientFailure::Untrusted(..)) => (
                 "untrusted",
-                "give --ca FILE (STARLING_CA) a copy of identity/ca.pem of a peer of that mesh; is it this address at all?"
+                "check the address, and pass a copy of identity/ca.pem from a peer of that mesh with --ca FILE (or STARLING_CA)"
                     .to_owned(),
             ),
             Self::Client(ClientFailure::Broken(..)) => {
-                ("outcome_unknown", "ask again with the same key or id, at any peer; that is safe".to_owned())
+                ("outcome_unknown", "it is safe to retry with the same idempotency key or id, at any peer".to_owned())
             }
             Self::Client(ClientFailure::Protocol(..)) => {
-                ("protocol", "is this a Starling peer of a like version? see `starling peer`".to_owned())
+                ("protocol", "check with `starling peer` that this is a Starling peer of a compatible version".to_owned())
             }
             Self::Client(ClientFailure::Setup(_)) => ("usage", "see `starling --help`".to_owned()),
             Self::Usage(_, hint) | Self::Lines(_, hint, _) => ("usage", hint.clone()),
-            Self::After(..) => ("outcome_unknown", "do not make it again: ask for this id, at any peer".to_owned()),
-            Self::Io(_) => ("io", "see the message".to_owned()),
+            Self::After(..) => ("outcome_unknown", "do not submit it again; look up this id at any peer".to_owned()),
+            Self::Io(_) => ("io", "fix the problem on this machine, then run the command again".to_owned()),
         };
         let details = if let Self::Lines(_, _, lines) = self { lines.clone() } else { Vec::new() };
         let error = ErrorBody { code: code.into(), message: self.to_string(), hint, details };

@@ -96,7 +96,7 @@ fn warn_of_broken_links(outputs: &Manifest, folder: &Path) {
         say!("starling: warning: {link:?} is a link to {target:?}, which is not among the outputs");
     }
     if let more @ 1.. = broken.count() {
-        say!("starling: warning: {more} more links lead to nothing among the outputs");
+        say!("starling: warning: {more} more links point to files that are not among the outputs");
     }
 }
 

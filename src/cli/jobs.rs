@@ -1,10 +1,10 @@
-//! The commands that list, inspect, cancel and wait for jobs: `jobs`, `job`, `cancel`, `wait` and `why`.
+//! The commands that list, inspect and wait for jobs: `jobs`, `job` and `wait`.
 
 use std::time::Duration;
 
 use axum::http::Method;
 use serde_json::json;
-use starling_base::{Bytes, PeerName};
+use starling_base::PeerName;
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::*;
 use starling_client::limits::CLAIMS_MAX;
@@ -15,7 +15,7 @@ use starling_model::{JobState, Outcome};
 use tokio::time::Instant;
 
 use super::args::{JobsArgs, WaitArgs};
-use super::output::{Table, brief, plain};
+use super::output::{Table, brief, count, fit, incomplete, plain};
 use super::submit::code_of;
 use super::{Asking, CommandResult, Failure, Reply, exit};
 
@@ -33,7 +33,10 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     }
     let mut path = format!("/v1/jobs?limit={}", args.limit);
     let (since, until) = (moment(&args.since), moment(&args.until));
+    let cluster = args.cluster.as_ref().map(ToString::to_string);
     let asked = [
+        ("name", &args.name),
+        ("cluster", &cluster),
         ("tenant", &args.tenant),
         ("state", &args.states),
         ("since", &since),
@@ -48,29 +51,34 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     }
     let list: JobList = asking.client.get(&path).await?;
     let style = asking.style;
-    let mut table = Table::new(style, &["ID", "NAME", "STATE", "CLUSTER", "GPUS", "TRY", "AGE", "WHY"]);
+    let headings =
+        ["ID", "NAME", "STATE", "TENANT", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE", "REASON"];
+    let mut table = Table::new(style, &headings);
     let now = wall_now().0;
     for job in &list.jobs {
         table.row([
             job.id.short(),
-            plain(&job.name).chars().take(32).collect(),
+            fit(&job.name, 32),
             style.state(job.state.as_str()) + if job.no_majority && !job.done { "?" } else { "" },
+            fit(&job.tenant, 16),
             last_cluster(job),
             job.gpus.to_string(),
+            fit(&gpu_model(job), 20),
             job.epoch.to_string(),
+            run_time(job, now).map_or_else(|| "-".into(), brief),
             brief(now.saturating_sub(job.submitted_at_ms)),
-            plain(&job.summary()).chars().take(60).collect(),
+            fit(&job.summary(), 60),
         ]);
     }
     let mut text = if list.jobs.is_empty() { "no jobs\n".to_owned() } else { table.render() };
     if list.truncated {
-        let next =
-            list.next.as_deref().map_or_else(String::new, |next| format!(", or --before {}", plain(next)));
-        text.push_str(&format!("there are more: raise --limit{next}\n"));
+        let next = list.next.as_deref().map_or_else(String::new, |next| {
+            format!(", or show the next page with --before {}", plain(next))
+        });
+        text.push_str(&format!("there are more jobs: raise --limit{next}\n"));
     }
     if !list.unanswered.is_empty() {
-        let names: Vec<&str> = list.unanswered.iter().map(|n| n.as_str()).collect();
-        text.push_str(&format!("not complete: no answer from {}\n", names.join(", ")));
+        text.push_str(&format!("{}\n", incomplete(&list.unanswered)));
     }
     let code = if args.complete && !list.unanswered.is_empty() { exit::PARTIAL } else { exit::OK };
     Ok(Reply::new(&list, text).with_code(code))
@@ -81,8 +89,10 @@ async fn queue(asking: &Asking, cluster: &PeerName, limit: usize) -> CommandResu
     let limit = limit.clamp(1, CLAIMS_MAX);
     let uri = format!("/v1/clusters/{cluster}/queue?limit={limit}");
     let queue: QueueDocument = asking.client.get(&uri).await?;
-    let mut table =
-        Table::new(asking.style, &["PLACE", "ID", "GPUS", "PRIO", "OWNER", "WAITED", "STARTS IN", "WHY"]);
+    let mut table = Table::new(
+        asking.style,
+        &["POSITION", "ID", "GPUS", "PRIORITY", "COORDINATOR", "WAITED", "STARTS IN", "REASON"],
+    );
     for c in queue.claims.iter().take(limit) {
         table.row([
             c.place.to_string(),
@@ -98,7 +108,7 @@ async fn queue(asking: &Asking, cluster: &PeerName, limit: usize) -> CommandResu
     let shown = queue.claims.len().min(limit) as u64;
     let more = queue.total.unwrap_or(queue.claims.len() as u64).saturating_sub(shown);
     let mut text =
-        if queue.claims.is_empty() { format!("nothing waits at {cluster}\n") } else { table.render() };
+        if queue.claims.is_empty() { format!("no jobs are queued at {cluster}\n") } else { table.render() };
     if more > 0 {
         let raise = if limit < CLAIMS_MAX { ": raise --limit" } else { "" };
         text.push_str(&format!("and {more} more{raise}\n"));
@@ -111,6 +121,21 @@ fn moment(text: &Option<String>) -> Option<String> {
     let text = text.as_ref()?;
     let ago = text.parse::<starling_base::Span>().ok();
     Some(ago.map_or_else(|| text.clone(), |ago| wall_now().0.saturating_sub(ago.as_millis()).to_string()))
+}
+
+/// The GPU models that the job accepts.
+fn gpu_model(job: &JobDocument) -> String {
+    match (job.gpus, job.gpu.is_empty()) {
+        (0, _) => "-".into(),
+        (_, true) => "any".into(),
+        (_, false) => job.gpu.join(","),
+    }
+}
+
+/// How long all of the job's attempts have run, in milliseconds; none if none has started.
+fn run_time(job: &JobDocument, now: u64) -> Option<u64> {
+    let ran = |a: &AttemptDocument| Some(a.ended_at_ms.unwrap_or(now).saturating_sub(a.started_at_ms?));
+    job.attempts.iter().filter_map(ran).reduce(u64::saturating_add)
 }
 
 fn last_cluster(job: &JobDocument) -> String {
@@ -134,14 +159,22 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         ("name", plain(&job.name)),
         ("tenant", plain(&job.tenant)),
         ("state", format!("{}: {}", style.state(job.state.as_str()), plain(&job.summary()))),
-        ("needs", format!("{} node(s), {} GPU(s) {}", job.nodes, job.gpus, plain(&job.gpu.join(" or ")))),
+        (
+            "needs",
+            format!(
+                "{}, {} {}",
+                count(job.nodes, "node"),
+                count(job.gpus, "GPU"),
+                plain(&job.gpu.join(" or "))
+            ),
+        ),
         ("submitted", age(job.submitted_at_ms)),
-        ("homes", homes.join(", ")),
+        ("replicas", homes.join(", ")),
     ];
     rows.extend(staging_lines(job.staging.as_ref(), now).map(|text| ("staging", text)));
     rows.extend(job.array.as_ref().map(|a| {
         let text = format!(
-            "{} jobs {}: {} under way, {} succeeded, {} failed, {} cancelled",
+            "{} jobs ({}): {} in progress, {} succeeded, {} failed, {} cancelled",
             a.size, a.indices, a.under_way, a.succeeded, a.failed, a.cancelled
         );
         ("array", text)
@@ -151,21 +184,21 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         let at = g.cluster.as_ref().map_or("not placed yet".into(), |c| format!("at {c}"));
         let how = match (&g.outcome, g.started) {
             (Some(outcome), _) => format!(", {}", outcome_text(outcome)),
-            (None, true) => ", runs".into(),
+            (None, true) => ", running".into(),
             (None, false) => String::new(),
         };
-        let needs = format!("{} node(s), {} GPU(s)", g.nodes, g.gpus);
+        let needs = format!("{}, {}", count(g.nodes, "node"), count(g.gpus, "GPU"));
         ("group", format!("{} ({}): {needs} {at}{how}", plain(&g.name), g.id.short()))
     }));
     rows.extend(job.group_of.iter().map(|of| ("group of", of.short())));
     rows.extend(job.after.iter().map(|a| {
-        let met = if a.met { "it did" } else { "not yet" };
-        ("after", format!("{} ends as {}: {met}", a.id.short(), a.on))
+        let met = if a.met { "met" } else { "not met yet" };
+        ("after", format!("job {} (condition: {}), {met}", a.id.short(), a.on))
     }));
     rows.extend(job.finished_at_ms.map(|at| ("finished", age(at))));
-    rows.extend(job.cancelled_by.as_ref().map(|by| ("cancel", format!("asked by {}", plain(by)))));
+    rows.extend(job.cancelled_by.as_ref().map(|by| ("cancel", format!("requested by {}", plain(by)))));
     rows.extend(
-        job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (epoch {})", plain(&c.uri), c.epoch))),
+        job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (attempt {})", plain(&c.uri), c.epoch))),
     );
     rows.extend(job.files.iter().flat_map(file_rows));
     let mut text: String =
@@ -225,7 +258,7 @@ fn not_started_text(job: &JobDocument) -> Option<String> {
         job.attempts.iter().rfind(|attempt| attempt.outcome.is_some() || attempt.started_at_ms.is_some())?;
     let Some(Outcome::NotStarted(why)) = &last.outcome else { return None };
     Some(format!(
-        "{} could not be started at {}, and is tried again: {}",
+        "{} could not be started at {}, and will be retried: {}",
         job.id.short(),
         last.cluster,
         plain(why)
@@ -272,7 +305,7 @@ pub fn staging_lines(staging: Option<&Staging>, now: u64) -> impl Iterator<Item 
 
 /// Attempts, a line each.
 pub fn attempts_table(style: super::output::Style, attempts: &[AttemptDocument], now: u64) -> String {
-    let mut head = vec!["EPOCH", "CLUSTER", "STARTED", "RAN", "OUTCOME"];
+    let mut head = vec!["ATTEMPT", "CLUSTER", "STARTED", "RAN", "OUTCOME"];
     // Only some schedulers name the nodes.
     let named = attempts.iter().any(|a| a.nodes.is_some());
     head.extend(named.then_some("NODES"));
@@ -288,7 +321,7 @@ fn attempt_row(a: &AttemptDocument, now: u64) -> [String; 5] {
     let ran = a.started_at_ms.map(|from| brief(a.ended_at_ms.unwrap_or(now).saturating_sub(from)));
     let started = a.started_at_ms.map(|at| format!("{} ago", brief(now.saturating_sub(at))));
     let dash = || "-".to_owned();
-    let outcome = a.outcome.as_ref().map_or_else(|| "runs".into(), outcome_text);
+    let outcome = a.outcome.as_ref().map_or_else(|| "running".into(), outcome_text);
     [
         a.epoch.to_string(),
         a.cluster.to_string(),
@@ -302,32 +335,13 @@ fn outcome_text(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Exited(code) => format!("exit {code}"),
         Outcome::Signaled(signal) => format!("signal {signal}"),
-        Outcome::TimedOut => "ran into max_runtime".into(),
+        Outcome::TimedOut => "exceeded max_runtime".into(),
         Outcome::Cancelled => "cancelled".into(),
         Outcome::Stopped(why) => format!("stopped: {}", plain(why)),
         Outcome::Lost => "contact lost".into(),
-        Outcome::Refused(why) => format!("taken back: {}", plain(why)),
+        Outcome::Refused(why) => format!("returned by the cluster: {}", plain(why)),
         Outcome::NotStarted(why) => format!("not started: {}", plain(why)),
     }
-}
-
-/// `starling cancel ID`
-pub async fn cancel(asking: &Asking, id: &str) -> CommandResult {
-    let path = format!("/v1/jobs/{}/cancel", escape(id));
-    let done: CancelDocument = asking.client.send(Method::POST, &path, None).await?;
-    let text = match done.state {
-        JobState::Cancelled => format!("job {} is cancelled\n", done.id.short()),
-        state if state.is_final() => {
-            format!("job {} had ended already: {}\n", done.id.short(), state.as_str())
-        }
-        state => format!(
-            "job {} was {} and will stop: starling wait {}\n",
-            done.id.short(),
-            state.as_str(),
-            done.id.short()
-        ),
-    };
-    Ok(Reply::new(&done, text))
 }
 
 /// `starling wait ID…`
@@ -340,7 +354,7 @@ pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
         let Some(job) = wait_one(asking, id, deadline).await? else {
             let left: Vec<&str> = args.ids.iter().skip(jobs.len()).map(String::as_str).collect();
             let waited = args.timeout.unwrap_or_default();
-            text.push_str(&format!("time is up after {waited}: {} not ended\n", left.join(", ")));
+            text.push_str(&format!("timed out after {waited}; still waiting for {}\n", left.join(", ")));
             return Ok(Reply::new(&json!({ "jobs": jobs, "waiting": left }), text).with_code(exit::UNKNOWN));
         };
         text.push_str(&format!(
@@ -415,97 +429,4 @@ async fn wait_one(
             return Ok(None);
         }
     }
-}
-
-/// `starling why ID`
-pub async fn why(asking: &Asking, id: &str) -> CommandResult {
-    let why: WhyDocument = asking.client.get(&format!("/v1/jobs/{}/why", escape(id))).await?;
-    Ok(Reply::new(&why, why_text(asking, &why)))
-}
-
-/// Each cluster with its reasons.
-pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
-    let style = asking.style;
-    let state = why.state.map_or_else(String::new, |s| format!("{}: ", style.state(s.as_str())));
-    // The summary of an ended job begins with its state.
-    let summary = why.state.and_then(|s| why.summary.strip_prefix(s.as_str())?.strip_prefix(": "));
-    let mut text = format!("{state}{}\n", plain(summary.unwrap_or(&why.summary)));
-    if let Some(owner) = &why.owner {
-        text.push_str(&style.dim(&format!("driven by {owner}")));
-        text.push('\n');
-    }
-    for line in staging_lines(why.staging.as_ref(), wall_now().0) {
-        text.push_str(&format!("{line}\n"));
-    }
-    let head = &[
-        "CLUSTER", "FITS", "WAIT", "DATA", "IMAGE", "START", "USD", "KWH", "SCORE", "QUEUE", "HEARD", "WHY",
-    ];
-    let mut table = Table::new(style, head);
-    let dash = || "-".to_owned();
-    for c in &why.clusters {
-        let terms: Vec<String> = c
-            .terms
-            .iter()
-            .filter(|(_, v)| **v >= 0.005)
-            .map(|(k, v)| format!("{} {v:.2}", plain(k)))
-            .collect();
-        let words = if c.reasons.is_empty() { terms.join(", ") } else { plain(&c.reasons.join("; ")) };
-        let e = c.estimate.as_ref();
-        let about = |ms: u64| if ms == 0 { "0".to_owned() } else { format!("~{}", brief(ms)) };
-        let moved = |bytes: u64, ms: u64| {
-            if bytes == 0 { dash() } else { format!("{} ~{}", Bytes(bytes), brief(ms)) }
-        };
-        table.row([
-            c.cluster.to_string(),
-            if c.fits_now {
-                "now"
-            } else if c.fits_ever {
-                "later"
-            } else {
-                "never"
-            }
-            .to_owned(),
-            e.map_or_else(dash, |e| about(e.wait_ms)),
-            e.map_or_else(dash, |e| moved(e.data_bytes, e.data_ms)),
-            e.map_or_else(dash, |e| moved(e.image_bytes, e.image_ms)),
-            e.map_or_else(dash, |e| about(e.start_ms)),
-            e.map_or_else(dash, |e| format!("{:.2}", e.usd)),
-            e.map_or_else(dash, |e| format!("{:.2}", e.kwh)),
-            c.score.map_or_else(dash, |s| format!("{s:.2}")),
-            c.queue_place.map_or_else(dash, |place| format!("{place} ahead")),
-            c.report_age_ms.map_or_else(dash, brief),
-            words,
-        ]);
-    }
-    text += &table.render();
-    for c in why.clusters.iter().filter(|c| !c.ahead.is_empty()) {
-        let line = |a: &AheadDocument| {
-            format!("{} (priority {}, {} GPUs, {})", a.job.short(), a.priority, a.gpus, brief(a.age_ms))
-        };
-        let ahead: Vec<String> = c.ahead.iter().map(line).collect();
-        text.push_str(&format!("ahead at {}: {}\n", c.cluster, ahead.join(", ")));
-    }
-    text + &groups_text(style, why.groups.as_ref())
-}
-
-/// Where a job's groups would go.
-fn groups_text(style: super::output::Style, groups: Option<&GroupsDocument>) -> String {
-    let Some(plan) = groups.filter(|g| g.why_not.is_none()) else { return String::new() };
-    let mut table = Table::new(style, &["GROUP", "CLUSTER"]);
-    for g in &plan.groups {
-        table.row([plain(&g.name), g.cluster.to_string()]);
-    }
-    let mut text = format!("\n{}", table.render());
-    for a in &plan.apart {
-        text.push_str(&format!(
-            "{} and {}: {}/s between clusters, {:.0} % of the link, {:.0} ms\n",
-            plain(&a.from),
-            plain(&a.to),
-            Bytes(a.rate),
-            a.link_share * 100.0,
-            a.rtt_ms
-        ));
-    }
-    text.push_str(if plan.exact { "no plan costs less\n" } else { "the best plan that was found\n" });
-    text
 }

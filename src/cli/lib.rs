@@ -7,13 +7,16 @@ mod args;
 mod audit;
 mod batch;
 mod bundle;
+mod cancel;
 pub mod exit;
 mod get;
+mod help;
 mod incidents;
 mod jobs;
 mod join;
 mod logs;
 mod mesh;
+mod names;
 mod operator;
 mod output;
 mod page;
@@ -22,13 +25,17 @@ mod reserve;
 mod sbatch;
 mod slurm;
 mod squeue_format;
+mod states;
 mod submit;
 mod tenants;
 mod top;
 mod trace;
 mod upload;
 mod watch;
+mod why;
 
+#[cfg(test)]
+mod habits_tests;
 #[cfg(test)]
 mod tests;
 
@@ -41,7 +48,7 @@ use args::ConfigCommand;
 pub use args::{
     ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs, WorkCommand,
 };
-use clap::Parser;
+use clap::FromArgMatches;
 pub use exit::{EXIT_CODES, Failure, UP_EXIT_CODES};
 pub use output::{Style, Table, brief, plain};
 pub use page::page_link;
@@ -70,7 +77,7 @@ impl Default for Wiring {
     /// Every command says that it is not there. `main.rs` gives the real ones.
     fn default() -> Self {
         fn missing() -> ExitCode {
-            say!("starling: this binary was built without that command");
+            say!("starling: this binary was built without this command");
             ExitCode::from(exit::FAULT)
         }
         Self {
@@ -121,7 +128,7 @@ pub fn run(
     wiring: Wiring,
     work: fn(WorkCommand) -> ExitCode,
 ) -> ExitCode {
-    let cli = match Cli::try_parse_from(line) {
+    let cli = match parse(line) {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();
@@ -142,8 +149,16 @@ pub fn run(
             show(&global, audit::verify_files(&state_folder(global.state.as_deref())))
         }
         Command::Config(ConfigCommand::Check { file }) => show(&global, config_check(&file)),
+        Command::Completions(args) => show(&global, Ok(help::completions(args.shell))),
+        Command::Man(args) => show(&global, help::write_man_pages(&args.dir)),
         other => ask(&global, other),
     }
+}
+
+fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli, clap::Error> {
+    let command = help::command();
+    let line = states::respell_filter(&command, line.into_iter().map(Into::into).collect());
+    Cli::from_arg_matches(&command.try_get_matches_from(line)?)
 }
 
 fn ask(global: &Global, command: Command) -> ExitCode {
@@ -164,6 +179,12 @@ fn ask(global: &Global, command: Command) -> ExitCode {
 }
 
 pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult {
+    let reads_only = command.reads_only();
+    dispatch(asking, command).await.map_err(|failure| if reads_only { failure.of_a_read() } else { failure })
+}
+
+async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
+    names::resolve_in(asking, &mut command).await?;
     match command {
         Command::Submit(args) => submit::submit(asking, args).await,
         Command::Run(args) => submit::run(asking, args).await,
@@ -172,9 +193,9 @@ pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult 
         Command::Move(args) => operator::move_job(asking, args).await,
         Command::Logs(args) => logs::logs(asking, args).await,
         Command::Get(args) => get::get(asking, args).await,
-        Command::Cancel(args) => jobs::cancel(asking, &args.id).await,
+        Command::Cancel(args) => cancel::cancel(asking, args).await,
         Command::Wait(args) => jobs::wait(asking, args).await,
-        Command::Why(args) => jobs::why(asking, &args.id).await,
+        Command::Why(args) => why::why(asking, &args.id).await,
         Command::Top(args) => top::top(asking, args).await,
         Command::Watch(args) => watch::watch(asking, args).await,
         Command::Trace(args) => trace::trace(asking, args).await,
@@ -208,7 +229,11 @@ pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult 
         | Command::Chaos(_)
         | Command::Guard { .. }
         | Command::Work(_)
-        | Command::Config(_) => Err(Failure::usage("this command asks no peer", "see `starling --help`")),
+        | Command::Completions(_)
+        | Command::Man(_)
+        | Command::Config(_) => {
+            Err(Failure::usage("this command does not connect to a peer", "see `starling --help`"))
+        }
     }
 }
 
@@ -260,8 +285,9 @@ fn token(global: &Global) -> Option<String> {
 }
 
 fn config_check(file: &Path) -> CommandResult {
-    let text = std::fs::read_to_string(file)
-        .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "name a file that can be read"))?;
+    let text = std::fs::read_to_string(file).map_err(|e| {
+        Failure::usage(format!("{}: {e}", file.display()), "check the path of the configuration file")
+    })?;
     match starling_model::config::Config::check(&text) {
         Ok(_) => Ok(Reply::new(&serde_json::json!({ "ok": true, "mistakes": [] }), "ok\n".into())),
         Err(mistakes) => {

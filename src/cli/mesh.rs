@@ -9,7 +9,7 @@ use starling_client::documents::*;
 use starling_host::say;
 
 use super::args::{ClustersArgs, MemberCommand, TokenCommand};
-use super::output::{Style, Table, brief, plain};
+use super::output::{Style, Table, brief, plain, round_trip};
 use super::{Asking, CommandResult, Reply};
 
 /// `starling clusters [NAME]`
@@ -26,7 +26,17 @@ pub async fn clusters(asking: &Asking, args: ClustersArgs) -> CommandResult {
     let style = asking.style;
     let mut table = Table::new(
         style,
-        &["CLUSTER", "STATE", "REGION", "GPUS FREE/ALL", "RUNS", "WAITS", "USD/GPUH", "BACKEND", "HEARD"],
+        &[
+            "CLUSTER",
+            "STATE",
+            "REGION",
+            "GPUS FREE/ALL",
+            "RUNNING",
+            "QUEUED",
+            "USD/GPUH",
+            "BACKEND",
+            "LAST SEEN",
+        ],
     );
     for c in &list.clusters {
         table.row([
@@ -48,7 +58,7 @@ pub async fn clusters(asking: &Asking, args: ClustersArgs) -> CommandResult {
         );
     }
     if list.isolated {
-        text.push_str("this peer reaches no other: what is said of them is old\n");
+        text.push_str("this peer cannot reach any other peer, so their figures are out of date\n");
     }
     Ok(Reply::new(&list, text))
 }
@@ -73,14 +83,14 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         ("cluster", c.name.to_string()),
         ("state", style.state(state_of(c))),
         ("backend", plain(&c.backend)),
-        ("place", plain(&format!("{} {}", c.region, c.zone))),
+        ("location", plain(&format!("{} {}", c.region, c.zone))),
         ("labels", labels.join(" ")),
         ("GPUs", gpus_text(&c.gpus, c.declared)),
         ("free", format!("{} CPU, {} memory", c.cpus_free_milli as f64 / 1e3, Bytes(c.memory_free_bytes))),
-        ("work", format!("{} run, {} wait for {} GPUs", c.running, c.queued, c.queued_gpus)),
+        ("jobs", format!("{} running, {} queued for {} GPUs", c.running, c.queued, c.queued_gpus)),
         ("price", format!("{:.3} USD per GPU hour, PUE {:.2}", c.price_usd, c.pue)),
         ("containers", c.container_runtime.as_deref().map_or_else(|| "no runtime".into(), plain)),
-        ("heard", c.age_ms.map_or_else(|| "never".into(), |ms| format!("{} ago", brief(ms)))),
+        ("last seen", c.age_ms.map_or_else(|| "never".into(), |ms| format!("{} ago", brief(ms)))),
     ];
     rows.extend(c.disk_note.as_ref().map(|note| ("disk", plain(note))));
     rows.extend(c.closed.as_ref().map(|why| ("closed", plain(why))));
@@ -94,9 +104,9 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
     text.push('\n');
     text.push_str(&table.render());
     if c.nodes_out.nodes.is_empty() && c.nodes_out.more > 0 {
-        text.push_str(&format!("\n{} nodes take nothing\n", c.nodes_out.more));
+        text.push_str(&format!("\n{} nodes are unavailable\n", c.nodes_out.more));
     } else if !c.nodes_out.is_empty() {
-        let mut table = Table::new(style, &["TAKES NOTHING", "WHY"]);
+        let mut table = Table::new(style, &["UNAVAILABLE NODE", "REASON"]);
         for n in &c.nodes_out.nodes {
             table.row([plain(&n.name), plain(&n.why)]);
         }
@@ -132,7 +142,7 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
     if !c.reservations.is_empty() {
         let mut table = Table::new(style, &["RESERVED", "TENANT", "GPUS", "USED", "IDLE", "FROM", "TO"]);
         for r in &c.reservations {
-            let id = if r.confirmed { r.id.short() } else { format!("{} (asked)", r.id.short()) };
+            let id = if r.confirmed { r.id.short() } else { format!("{} (requested)", r.id.short()) };
             let gpus =
                 if r.short > 0 { format!("{} ({} short)", r.gpus, r.short) } else { r.gpus.to_string() };
             let at = |ms| starling_model::timestamp::to_rfc3339(starling_base::WallTime(ms));
@@ -156,7 +166,7 @@ pub async fn links(asking: &Asking) -> CommandResult {
 
 fn links_text(style: Style, list: &LinkList) -> String {
     if list.links.is_empty() {
-        return "nothing measured yet\n".into();
+        return "no links have been measured yet\n".into();
     }
     let names: BTreeSet<&PeerName> = list.links.iter().flat_map(|l| [&l.from, &l.to]).collect();
     let by_pair: BTreeMap<_, _> = list.links.iter().map(|l| ((&l.from, &l.to), l)).collect();
@@ -166,12 +176,14 @@ fn links_text(style: Style, list: &LinkList) -> String {
     for from in &names {
         let cell = |to: &&PeerName| match by_pair.get(&(*from, *to)) {
             _ if from == to => "-".to_owned(),
+            // Its figures are those of the last direct connection.
+            Some(link) if !link.direct => "relayed".to_owned(),
             None => style.dim("?"),
             Some(link) => style.heat(heat(link), &link_text(link)),
         };
         table.row(std::iter::once(from.to_string()).chain(names.iter().map(cell)));
     }
-    let legend = "~ through another peer; a percentage is loss; `--json` has the ages\n";
+    let legend = "Each row was measured by that peer. A percentage is packet loss; a relayed link goes through another peer.\n";
     table.render() + &style.dim(legend.trim_end()) + "\n"
 }
 
@@ -182,7 +194,7 @@ fn heat(link: &LinkDocument) -> f64 {
 }
 
 fn link_text(link: &LinkDocument) -> String {
-    let mut text = format!("{:.1}ms", link.rtt_ms);
+    let mut text = format!("{}ms", round_trip(link.rtt_ms));
     if let Some(bps) = link.bandwidth_bps {
         let (value, unit) =
             if bps >= 1_000_000_000 { (bps as f64 / 1e9, "G") } else { (bps as f64 / 1e6, "M") };
@@ -191,7 +203,7 @@ fn link_text(link: &LinkDocument) -> String {
     if link.loss >= 0.0005 {
         text.push_str(&format!(" {:.1}%", link.loss * 100.0));
     }
-    if link.direct { text } else { format!("~{text}") }
+    text
 }
 
 /// `starling view`
@@ -207,7 +219,9 @@ pub async fn view(asking: &Asking) -> CommandResult {
 fn branch(style: Style, node: &ViewNode, lead: &str, indent: &str, out: &mut String) {
     let state = node.liveness.as_deref().map_or_else(String::new, |l| format!(" {}", style.state(l)));
     let name = if node.level == "cluster" { plain(&node.name) } else { style.bold(&plain(&node.name)) };
-    let figures = format!("{}, {} run, {} wait", gpus_text(&node.gpus, false), node.running, node.queued);
+    // A job queues at several clusters at once, so a sum of queues would count it more than once.
+    let queued = if node.level == "cluster" { format!(", {} queued", node.queued) } else { String::new() };
+    let figures = format!("{}, {} running{queued}", gpus_text(&node.gpus, false), node.running);
     let note = node.disk_note.as_ref().map_or_else(String::new, |note| format!("; {}", plain(note)));
     out.push_str(&format!("{lead}{} {name}{state}  {figures}{note}\n", style.dim(&node.level)));
     let last = node.children.len().saturating_sub(1);
@@ -226,21 +240,22 @@ pub async fn peer(asking: &Asking) -> CommandResult {
         ("peer", peer.name.to_string()),
         ("mesh", plain(&peer.mesh)),
         ("members", members.join(", ")),
-        ("listens", plain(&peer.listen)),
+        ("listening", plain(&peer.listen)),
         ("API", peer.api.as_deref().map_or_else(|| "unix socket only".into(), plain)),
         ("version", plain(&peer.version)),
-        ("up for", brief(now.saturating_sub(peer.started_at_ms))),
-        ("certificate", format!("ends in {}", brief(peer.certificate_until_ms.saturating_sub(now)))),
+        ("uptime", brief(now.saturating_sub(peer.started_at_ms))),
+        ("certificate", format!("expires in {}", brief(peer.certificate_until_ms.saturating_sub(now)))),
         ("disk", {
             let note = peer.disk_note.as_ref().map_or_else(String::new, |note| format!("; {}", plain(note)));
-            format!("{} (start {}){note}", plain(&peer.store), peer.boot)
+            format!("{} (boot {}){note}", plain(&peer.store), peer.boot)
         }),
         (
             "state",
             if peer.disk_full {
-                asking
-                    .style
-                    .state_as("lost", "disk full: it takes no new jobs; free space before it must stop")
+                asking.style.state_as(
+                    "lost",
+                    "disk full: the peer accepts no new jobs, and will stop unless space is freed",
+                )
             } else if peer.draining {
                 "draining".into()
             } else if peer.isolated {
@@ -336,9 +351,11 @@ pub async fn drain(asking: &Asking, cluster: Option<PeerName>, draining: bool) -
     let done: Value = asking.client.send(Method::POST, &format!("/v1/{verb}{query}"), None).await?;
     let name = plain(done["cluster"].as_str().unwrap_or("the cluster"));
     let text = if draining {
-        format!("{name} takes no new attempts; what runs there moves on (see `starling jobs`)\n")
+        format!(
+            "{name} is draining: it accepts no new jobs, and its running jobs move to other clusters (see `starling jobs`)\n"
+        )
     } else {
-        format!("{name} takes attempts again\n")
+        format!("{name} accepts jobs again\n")
     };
     Ok(Reply::new(&done, text))
 }

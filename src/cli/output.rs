@@ -61,6 +61,39 @@ pub fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
+/// A table cell of at most `width` columns on a terminal. A pipe or a file gets the whole text.
+pub fn fit(text: &str, width: usize) -> String {
+    shorten(text, on_terminal().then_some(width))
+}
+
+/// Whether standard output is a terminal. Unit tests share the terminal of `cargo test`, so they never count as one.
+pub fn on_terminal() -> bool {
+    !cfg!(test) && std::io::stdout().is_terminal()
+}
+
+/// The text without control characters, cut to `width` columns if a width is given.
+pub fn shorten(text: &str, width: Option<usize>) -> String {
+    let text = plain(text);
+    match width {
+        Some(width) if console::measure_text_width(&text) > width => {
+            console::truncate_str(&text, width, "…").into_owned()
+        }
+        _ => text,
+    }
+}
+
+/// A number with its noun: `1 job`, `2 jobs`.
+pub fn count(number: impl std::fmt::Display, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
+/// The warning that a list lacks what these peers hold.
+pub fn incomplete(silent: impl IntoIterator<Item = impl ToString>) -> String {
+    let names: Vec<String> = silent.into_iter().map(|name| name.to_string()).collect();
+    format!("this list may be incomplete: no answer from {}", names.join(", "))
+}
+
 /// A length of time for people: `4s`, `3m`, `2h`, `5d`.
 pub fn brief(ms: u64) -> String {
     let s = ms / 1_000;
@@ -71,6 +104,11 @@ pub fn brief(ms: u64) -> String {
         7_200..172_800 => format!("{}h", s / 3_600),
         _ => format!("{}d", s / 86_400),
     }
+}
+
+/// A round-trip time in milliseconds, without its unit.
+pub fn round_trip(ms: f64) -> String {
+    if ms < 1.0 { format!("{ms:.2}") } else { format!("{ms:.1}") }
 }
 
 /// Columns, aligned by what is seen; colours do not count.
@@ -137,6 +175,14 @@ mod tests {
     #[test]
     fn nothing_steers_the_terminal() {
         assert_eq!(plain("a\x1b[2Jb\n"), "a\u{fffd}[2Jb\u{fffd}");
+    }
+
+    #[test]
+    fn shortened_text_shows_that_it_was_cut() {
+        assert_eq!(
+            [Some(4), Some(6), None].map(|width| shorten("abcdef", width)),
+            ["abc…", "abcdef", "abcdef"]
+        );
     }
 
     #[test]

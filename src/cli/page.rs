@@ -27,7 +27,7 @@ pub async fn page(asking: &Asking) -> CommandResult {
     let peer: PeerDocument = asking.client.get("/v1/peer").await?;
     let Some(address) = &peer.api else {
         return Err(Failure::usage(
-            format!("{} listens on its unix socket only, which a browser cannot open", peer.name),
+            format!("{} listens only on its Unix socket, which a browser cannot open", peer.name),
             "start it with --api 127.0.0.1:7421 (or api.listen in its configuration), or forward the socket: ssh -L 8080:STATE/api.sock HOST",
         ));
     };
@@ -42,10 +42,12 @@ pub async fn page(asking: &Asking) -> CommandResult {
     }
     let mut text = format!("{link}\n");
     if host == "localhost" && link.starts_with("https") && link.contains("localhost") {
-        text.push_str("from another machine: with this one's name in the place of localhost\n");
+        text.push_str("from another machine, replace localhost with this machine's name\n");
     }
     if asking.token.is_none() {
-        text.push_str("it asks for the text of api.token in that peer's state folder\n");
+        text.push_str(
+            "the web UI will ask for the token, which is in api.token in that peer's state folder\n",
+        );
     }
     let document = json!({ "peer": peer.name, "url": link, "token": asking.token.is_some() });
     Ok(Reply::new(&document, text).with_code(exit::OK))

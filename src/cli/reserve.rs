@@ -11,40 +11,40 @@ use starling_client::documents::*;
 use starling_model::JobState;
 use starling_model::timestamp::to_rfc3339;
 
-use super::output::{Style, Table, brief, plain};
+use super::output::{Style, Table, brief, count, plain};
 use super::{Asking, CommandResult, Reply, exit};
 
 /// `starling reserve`.
 #[derive(Debug, Clone, Args)]
 pub struct ReserveArgs {
-    /// For whom
+    /// Tenant whose jobs may use the GPUs
     #[arg(long, default_value = "default")]
     pub tenant: String,
-    /// GPUs in each cluster
+    /// Number of GPUs to reserve in each cluster
     #[arg(long, value_name = "N")]
     pub gpus: u32,
-    /// Models that will do, such as H100 or A100-80G; may be given more than once
+    /// Acceptable GPU model, such as H100 or A100-80G (repeatable)
     #[arg(long, value_name = "MODEL", value_delimiter = ',')]
     pub gpu: Vec<String>,
-    /// At this cluster; may be given more than once: at all of them
+    /// Reserve on this cluster; if repeated, on each of them
     #[arg(long, value_name = "NAME", conflicts_with = "clusters")]
     pub cluster: Vec<PeerName>,
-    /// At so many clusters, which the mesh chooses; default is one
+    /// Reserve on K clusters that Starling chooses (default: 1)
     #[arg(long, value_name = "K")]
     pub clusters: Option<u32>,
-    /// From when on: now, or a date such as 2026-12-24T08:00:00Z
+    /// Start time: now, or a date such as 2026-12-24T08:00:00Z
     #[arg(long, value_name = "TIME", default_value = "now")]
     pub from: String,
-    /// How long, such as 4h or 2d
+    /// Duration, such as 4h or 2d
     #[arg(long = "for", value_name = "TIME")]
     pub length: Span,
-    /// A name for it
+    /// Name of the reservation
     #[arg(long)]
     pub name: Option<String>,
-    /// The same key gives the same reservation
+    /// Idempotency key: reserving again with the same key returns the same reservation
     #[arg(long)]
     pub key: Option<String>,
-    /// Do not wait for the clusters' answer
+    /// Do not wait for the clusters to confirm
     #[arg(long)]
     pub no_wait: bool,
 }
@@ -52,14 +52,21 @@ pub struct ReserveArgs {
 /// `starling reservations`.
 #[derive(Debug, Clone, Args)]
 pub struct ReservationsArgs {
-    /// Only this one: its id, or the first 4 or more characters
+    /// Show only this reservation: its id, or at least the first 4 characters
     pub id: Option<String>,
-    /// Also those that are over, refused or ended
+    /// Include expired, refused and cancelled reservations
     #[arg(long)]
     pub all: bool,
-    /// Only of this tenant
+    /// Only reservations of this tenant
     #[arg(long)]
     pub tenant: Option<String>,
+}
+
+/// `starling unreserve`.
+#[derive(Debug, Clone, Args)]
+pub struct UnreserveArgs {
+    /// Reservation id, or at least its first 4 characters
+    pub id: String,
 }
 
 /// A peer answers within this.
@@ -140,18 +147,19 @@ pub async fn reservations(asking: &Asking, args: ReservationsArgs) -> CommandRes
     }
     let list: ReservationList = asking.client.get(&path).await?;
     let style = asking.style;
-    let mut table = Table::new(style, &["ID", "TENANT", "STATE", "GPUS", "AT", "FROM", "FOR", "USED"]);
+    let mut table =
+        Table::new(style, &["ID", "TENANT", "STATE", "GPUS", "CLUSTERS", "START", "DURATION", "USED"]);
     let now = wall_now().0;
     for r in &list.reservations {
         table.row(row(style, r, now));
     }
     let mut text = match list.reservations.is_empty() {
-        true => "nothing is reserved: starling reserve --help\n".into(),
+        true => "there are no reservations; see starling reserve --help\n".into(),
         false => table.render(),
     };
     if !list.unanswered.is_empty() {
         let names: Vec<&str> = list.unanswered.iter().map(PeerName::as_str).collect();
-        text.push_str(&format!("{} did not answer: there may be more\n", names.join(", ")));
+        text.push_str(&format!("{} did not answer, so this list may be incomplete\n", names.join(", ")));
     }
     Ok(Reply::new(&list, text))
 }
@@ -166,13 +174,13 @@ pub async fn unreserve(asking: &Asking, id: &str) -> CommandResult {
 /// What a reservation is, by its state and the time.
 fn standing(r: &ReservationDocument, now: u64) -> &'static str {
     match r.state {
-        JobState::Pending | JobState::Placed => "asked",
+        JobState::Pending | JobState::Placed => "requested",
         JobState::Running if r.part.clusters.iter().any(|c| c.lost.is_some()) => "broken",
         JobState::Running if now < r.part.from_ms => "reserved",
         JobState::Running => "active",
-        JobState::Succeeded => "over",
+        JobState::Succeeded => "expired",
         JobState::Failed => "refused",
-        JobState::Cancelled => "ended",
+        JobState::Cancelled => "cancelled",
     }
 }
 
@@ -212,18 +220,18 @@ fn shown(style: Style, r: &ReservationDocument) -> String {
     line("reservation", r.id.to_string());
     line("tenant", plain(&r.tenant));
     line("state", style.state(standing(r, now)));
-    line("because", plain(&r.reason));
+    line("reason", plain(&r.reason));
     let models = if r.gpu.is_empty() { "GPUs of any model".into() } else { plain(&r.gpu.join(" or ")) };
-    line("GPUs", format!("{} {models} in each of {} cluster(s)", r.gpus, r.part.count));
+    line("GPUs", format!("{} {models} per cluster, in {}", r.gpus, count(r.part.count, "cluster")));
     let (from, until) = (to_rfc3339(WallTime(r.part.from_ms)), to_rfc3339(WallTime(r.part.until_ms)));
     line("time", format!("{from} to {until}, {}", length(r)));
     for kept in &r.part.clusters {
         let says = match (&kept.lost, &kept.says) {
-            (Some(why), _) => format!("could not keep it: {}", plain(why)),
-            (None, None) if r.done => "kept it".into(),
-            (None, None) => "has not told of it yet".into(),
+            (Some(why), _) => format!("could not honour the reservation: {}", plain(why)),
+            (None, None) if r.done => "honoured the reservation".into(),
+            (None, None) => "has not reported on it yet".into(),
             (None, Some(s)) if s.short > 0 => {
-                format!("{} used, {} idle, {} are not there any more", s.used, s.idle, s.short)
+                format!("{} used, {} idle, {} no longer available", s.used, s.idle, s.short)
             }
             (None, Some(s)) => format!("{} used, {} idle", s.used, s.idle),
         };

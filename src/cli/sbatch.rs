@@ -27,9 +27,9 @@ pub fn is_script(text: &[u8]) -> bool {
 /// Options that would change what is run, and that Starling has no word for.
 const REFUSED: &[(&str, &str)] = &[
     ("begin", "submit it at that time"),
-    ("clusters", "name them in a job file: placement.clusters"),
-    ("cluster", "name them in a job file: placement.clusters"),
-    ("nodefile", "only Slurm clusters have these nodes: give --nodelist"),
+    ("clusters", "set placement.clusters in a job file"),
+    ("cluster", "set placement.clusters in a job file"),
+    ("nodefile", "list the nodes with --nodelist"),
     ("test-only", "use starling submit --dry-run"),
 ];
 
@@ -48,30 +48,27 @@ const NEEDS_SLURM: &[&str] = &[
 
 /// Options that are handled by Starling in its own way, with what it does.
 const OWN_WAY: &[(&str, &str)] = &[
-    ("output", "its output is kept by Starling: starling logs ID"),
-    ("error", "its output is kept by Starling: starling logs ID"),
-    ("open-mode", "its output is kept by Starling: starling logs ID"),
-    ("input", "it reads nothing from standard input"),
-    ("comment", "the comment carries Starling's own tag"),
-    ("requeue", "Starling runs it again itself where a cluster is lost; Slurm does not requeue it"),
+    ("output", "Starling stores the job's output; read it with starling logs ID"),
+    ("error", "Starling stores the job's output; read it with starling logs ID"),
+    ("open-mode", "Starling stores the job's output; read it with starling logs ID"),
+    ("input", "jobs have no standard input"),
+    ("comment", "Starling uses the comment to identify its jobs"),
+    ("requeue", "Starling restarts the job itself if its cluster is lost"),
     (
         "no-requeue",
-        "Starling runs it again where a cluster is lost; to forbid it: on_lost_contact: {grace: never}",
+        "Starling restarts the job if its cluster is lost; to prevent that, set on_lost_contact: {grace: never}",
     ),
     ("wait", "use starling submit --wait"),
     ("parsable", "use --json"),
     ("no-upload", "give it on the command line"),
-    ("quiet", "it means nothing here"),
-    ("verbose", "it means nothing here"),
-    ("get-user-env", "the login environment is the peer's, not a user's"),
+    ("quiet", "it has no effect in Starling"),
+    ("verbose", "it has no effect in Starling"),
+    ("get-user-env", "jobs do not run in a user's login environment"),
     ("export-file", "give variables with --export=NAME=VALUE"),
-    ("kill-on-invalid-dep", "it means nothing here"),
-    (
-        "nice",
-        "at a Slurm cluster it holds among Slurm's own jobs; for the mesh give a priority in a job file",
-    ),
-    ("uid", "it runs as the peer's user"),
-    ("gid", "it runs as the peer's user"),
+    ("kill-on-invalid-dep", "it has no effect in Starling"),
+    ("nice", "it only orders jobs within one Slurm cluster; set priority in a job file instead"),
+    ("uid", "jobs run as the user that runs the peer"),
+    ("gid", "jobs run as the user that runs the peer"),
 ];
 
 /// Options that are read here.
@@ -134,14 +131,17 @@ pub fn convert(text: &str, folder: &Path) -> Result<Converted, Vec<String>> {
         let shown = if d.value.is_empty() { d.name.clone() } else { format!("{}={}", d.name, d.value) };
         let of = |list: &[(&str, &'static str)]| list.iter().find(|(n, _)| *n == d.name).map(|(_, why)| *why);
         if let Some(why) = of(REFUSED) {
-            wrong.push(format!("line {}: --{shown} cannot be carried over: {why}", d.line));
+            wrong.push(format!("line {}: --{shown} is not supported: {why}", d.line));
         } else if let Some(why) = of(OWN_WAY) {
-            notes.push(format!("line {}: --{shown} is not carried over: {why}", d.line));
+            notes.push(format!("line {}: --{shown} is ignored: {why}", d.line));
         } else if NEEDS_SLURM.contains(&d.name.as_str()) {
-            notes.push(format!("line {}: --{shown} is Slurm's: the job runs on Slurm clusters only", d.line));
+            notes.push(format!(
+                "line {}: --{shown} needs Slurm, so the job runs on Slurm clusters only",
+                d.line
+            ));
         } else if !READ.contains(&d.name.as_str()) {
             notes.push(format!(
-                "line {}: --{shown} holds on Slurm clusters and means nothing elsewhere",
+                "line {}: --{shown} applies on Slurm clusters and is ignored elsewhere",
                 d.line
             ));
         }
@@ -163,13 +163,13 @@ fn interpreter(text: &str) -> Result<Vec<String>, String> {
     let name = program.and_then(|p| p.rsplit('/').next()).unwrap_or_default();
     let taken = ["sh", "bash", "dash", "zsh", "ksh", "python", "python3"];
     if !taken.contains(&name) {
-        return Err(format!("line 1: {first}: scripts are run by {}", taken.join(", ")));
+        return Err(format!("line 1: {first}: the interpreter must be one of {}", taken.join(", ")));
     }
     let flags: Vec<&str> = words.iter().copied().filter(|w| w.starts_with('-') && *w != "-S").collect();
     if !flags.is_empty() {
         let flags = flags.join(" ");
         return Err(format!(
-            "line 1: {flags}: options of the interpreter are not taken: set them in the script"
+            "line 1: {flags}: interpreter options are not supported; set them in the script"
         ));
     }
     Ok(vec![program.unwrap_or_default().to_owned()])
@@ -245,7 +245,7 @@ fn document(
     let workdir = asked.text("chdir").map_or_else(|| folder.to_owned(), |d| folder.join(d));
     if asked.text("chdir").is_none() {
         notes.push(format!(
-            "it starts in {} at a cluster that has this folder (--chdir), and elsewhere only if the folder is uploaded",
+            "the job starts in {} at a cluster that has this folder (--chdir), and elsewhere only if the folder is uploaded",
             workdir.display()
         ));
     }
@@ -259,13 +259,13 @@ fn document(
             let names: Vec<&str> = WarnSignal::ALL.iter().map(|(name, _)| *name).collect();
             let names = names.join(", ");
             wrong.push(format!(
-                "line {}: --signal={}: [B:]NAME[@SECONDS], with a name of {names}",
+                "line {}: --signal={}: expected [B:]NAME[@SECONDS], where NAME is one of {names}",
                 d.line, d.value
             ));
         } else if !job.contains_key("max_runtime") {
             notes.push(format!(
-                "line {}: --signal={} without --time: before a limit of Slurm's it comes on Slurm clusters only; where \
-                 the job is stopped with notice it comes everywhere",
+                "line {}: --signal={} without --time: only Slurm clusters send it before their own time limit; \
+                 every cluster sends it before it stops the job gracefully",
                 d.line, d.value
             ));
         }
@@ -293,7 +293,7 @@ fn document(
     }
     if let Some(d) = asked.by_name.get("hold") {
         job.insert("hold".into(), json!(true));
-        notes.push(format!("line {}: --hold: it waits for `starling job ID release`", d.line));
+        notes.push(format!("line {}: --hold: the job waits for `starling job ID release`", d.line));
     }
     let steps =
         text.lines().any(|l| !l.trim_start().starts_with('#') && l.split_whitespace().any(|w| w == "srun"));
@@ -301,16 +301,14 @@ fn document(
     if steps || needs || nodes > 1 {
         job.insert("placement".into(), json!({ "labels": { "scheduler": "slurm" } }));
         if !needs {
-            notes.push(
-                "it starts steps with srun, or has several nodes: it runs on Slurm clusters only".into(),
-            );
+            notes.push("the job uses srun or several nodes, so it runs on Slurm clusters only".into());
         }
     }
     if nodes > 1 {
         job.insert("on_lost_contact".into(), json!({ "grace": "never" }));
         notes.push(
-            "its steps on other nodes have no guard: with its cluster out of reach it goes on, and is run again only \
-             on your word (on_lost_contact: {grace: never}; starling job ID confirm-lost)"
+            "the job's steps on other nodes have no supervisor, so it keeps running if its cluster is cut off, and \
+             restarts elsewhere only after you confirm that it has stopped (on_lost_contact: {grace: never}; starling job ID confirm-lost)"
                 .into(),
         );
     }
@@ -334,7 +332,10 @@ fn array(text: &str) -> Result<String, String> {
 /// `afterok:ID[:ID…][,afterany:ID…]` as the entries of `after`.
 fn after(text: &str) -> Result<Vec<Value>, String> {
     if text.contains('?') {
-        return Err("? (any of them will do) has no word here: wait for all of them, with commas".into());
+        return Err(
+            "? (any one of several) is not supported; separate the jobs with commas to wait for all of them"
+                .into(),
+        );
     }
     let mut list = Vec::new();
     for part in text.split(',').filter(|p| !p.is_empty()) {
@@ -343,14 +344,14 @@ fn after(text: &str) -> Result<Vec<Value>, String> {
             "afterok" => "ok",
             "afternotok" => "fail",
             "afterany" => "any",
-            _ => return Err(format!("{kind}: afterok, afternotok and afterany are taken")),
+            _ => return Err(format!("{kind}: only afterok, afternotok and afterany are supported")),
         };
         for id in ids.split(':') {
             if id.is_empty() || id.contains('+') {
-                return Err(format!("{part:?}: name the ids of jobs of this mesh, as sbatch printed them"));
+                return Err(format!("{part:?}: use the job ids that `starling slurm sbatch` printed"));
             }
             if id.bytes().all(|b| b.is_ascii_digit() || b == b'_') {
-                return Err(format!("{id} is a number of Slurm's: only jobs of this mesh can be waited for"));
+                return Err(format!("{id} is a Slurm job number; a job can depend only on Starling jobs"));
             }
             list.push(json!({ "job": id.replace('_', "."), "on": on }));
         }
@@ -380,7 +381,9 @@ fn gpus(asked: &Asked<'_>, nodes: u64, tasks: u64, wrong: &mut Vec<String>) -> O
 fn exported(asked: &Asked<'_>, notes: &mut Vec<String>) -> Map<String, Value> {
     let mut env = Map::new();
     let Some(d) = asked.by_name.get("export") else {
-        notes.push("the environment of this shell is not sent along: --export=NAME sends a variable".into());
+        notes.push(
+            "the job does not inherit this shell's environment; pass a variable with --export=NAME".into(),
+        );
         return env;
     };
     for item in d.value.split(',') {
@@ -391,7 +394,7 @@ fn exported(asked: &Asked<'_>, notes: &mut Vec<String>) -> Map<String, Value> {
             None if ["ALL", "NONE", "NIL"].contains(&item) => {
                 if item == "ALL" {
                     notes.push(format!(
-                        "line {}: --export=ALL: only variables that are named are sent",
+                        "line {}: --export=ALL: only variables that you name are passed on",
                         d.line
                     ));
                 }
@@ -400,7 +403,8 @@ fn exported(asked: &Asked<'_>, notes: &mut Vec<String>) -> Map<String, Value> {
                 Ok(value) => {
                     env.insert(item.to_owned(), json!(value));
                 }
-                Err(_) => notes.push(format!("line {}: --export={item}: not set here", d.line)),
+                Err(_) => notes
+                    .push(format!("line {}: --export={item}: the variable is not set in this shell", d.line)),
             },
         }
     }
@@ -467,11 +471,11 @@ mod tests {
         for (line, part) in [
             ("--array=9-1", "line 2: --array=9-1"),
             ("--array=0-99999", "an array has 10000 at most"),
-            ("-d afterok:7", "a number of Slurm's"),
-            ("-d singleton", "singleton: afterok"),
-            ("-d afterok:abcd?afterok:abce", "any of them"),
-            ("-d after:abcd+5", "after: afterok"),
-            ("-d afterok", "name the ids"),
+            ("-d afterok:7", "a Slurm job number"),
+            ("-d singleton", "singleton: only afterok"),
+            ("-d afterok:abcd?afterok:abce", "any one of several"),
+            ("-d after:abcd+5", "after: only afterok"),
+            ("-d afterok", "use the job ids"),
         ] {
             let wrong = made(line).expect_err("refused");
             assert!(wrong.iter().any(|w| w.contains(part)), "{line}: {wrong:?}");

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use starling_client::client::escape;
@@ -12,22 +11,22 @@ use starling_host::say;
 use starling_model::sbatch::CommandLine;
 use starling_model::{JobState, Outcome, timestamp};
 
-use super::output::{Style, Table, plain};
+use super::output::{Style, Table, fit, plain};
 use super::squeue_format::Format;
-use super::{Asking, CommandResult, Failure, Reply, exit, submit};
+use super::{Asking, CommandResult, Failure, Reply, exit, names, states, submit};
 
 /// Slurm's verbs.
 #[derive(Debug, Clone, Subcommand)]
 pub enum SlurmCommand {
-    /// Jobs that wait or run
+    /// List pending and running jobs
     Squeue(SqueueArgs),
-    /// Clusters and their nodes
+    /// List clusters and their nodes
     Sinfo(SinfoArgs),
-    /// Submit an sbatch file or a job file
+    /// Submit an sbatch script or a job file
     Sbatch(SbatchArgs),
-    /// End jobs
+    /// Cancel jobs
     Scancel(ScancelArgs),
-    /// Jobs, ended ones too, with how they ended
+    /// List jobs, including finished ones, with their exit codes
     Sacct(SacctArgs),
 }
 
@@ -35,28 +34,28 @@ pub enum SlurmCommand {
 #[derive(Debug, Clone, Args)]
 #[command(disable_help_flag = true)]
 pub struct SqueueArgs {
-    /// States with commas between, or all
-    #[arg(short = 't', long)]
+    /// Only jobs in these states, separated by commas, or `all`; `--state` works too
+    #[arg(short = 't', long, value_parser = states::parse_slurm)]
     pub states: Option<String>,
-    /// Tenant
+    /// Only jobs of this tenant
     #[arg(short = 'u', long)]
     pub user: Option<String>,
-    /// Job ids with commas between
+    /// Only these jobs: ids or names, separated by commas
     #[arg(short = 'j', long)]
     pub jobs: Option<String>,
-    /// Cluster
+    /// Only this cluster
     #[arg(short = 'p', long)]
     pub partition: Option<String>,
-    /// Names of jobs with commas between
+    /// Only jobs with one of these names, separated by commas
     #[arg(short = 'n', long)]
     pub name: Option<String>,
-    /// What sbatch submits here: the tenant `default`
+    /// Only jobs of the tenant `default`, which sbatch uses unless an account is given
     #[arg(long, conflicts_with = "user")]
     pub me: bool,
-    /// Columns in Slurm's letters, such as "%.10i %.9P %.20j %.2t %M %R"
+    /// Output format as in Slurm, such as "%.10i %.9P %.20j %.2t %M %R"
     #[arg(short = 'o', long)]
     pub format: Option<String>,
-    /// No headings
+    /// Do not print the header
     #[arg(short = 'h', long)]
     pub noheader: bool,
     /// Print help
@@ -68,16 +67,16 @@ pub struct SqueueArgs {
 #[derive(Debug, Clone, Args)]
 #[command(disable_help_flag = true)]
 pub struct SinfoArgs {
-    /// Cluster
+    /// Only this cluster
     #[arg(short = 'p', long)]
     pub partition: Option<String>,
-    /// By nodes: a line per group of nodes that are alike, which is what a mesh knows
+    /// Print one line for each group of identical nodes (the default)
     #[arg(short = 'N', long = "Node")]
     pub node: bool,
-    /// All that is known, which is printed without it, too
+    /// Accepted for compatibility; the output is always complete
     #[arg(short = 'l', long)]
     pub long: bool,
-    /// No headings
+    /// Do not print the header
     #[arg(short = 'h', long)]
     pub noheader: bool,
     /// Print help
@@ -97,40 +96,42 @@ pub struct SbatchArgs {
 /// `scancel`.
 #[derive(Debug, Clone, Args)]
 pub struct ScancelArgs {
-    /// Job ids
-    #[arg(required_unless_present_any = ["user", "me", "name"])]
+    /// Job ids or job names
+    #[arg(required_unless_present_any = ["user", "me", "name", "only"])]
     pub ids: Vec<String>,
     /// All jobs of this tenant
     #[arg(short = 'u', long)]
     pub user: Option<String>,
-    /// All jobs that sbatch submitted here: the tenant `default`
+    /// All jobs of the tenant `default`, which sbatch uses unless an account is given
     #[arg(long, conflicts_with = "user")]
     pub me: bool,
-    /// Jobs of these names, with commas between
+    /// All jobs with one of these names, separated by commas
     #[arg(short = 'n', long, alias = "jobname")]
     pub name: Option<String>,
-    /// Only jobs in this state: PENDING or RUNNING
-    // No long form: --state is the peer's folder, of every command.
-    #[arg(short = 't', value_name = "STATE")]
+    /// Only jobs in this state: PENDING or RUNNING; `--state` works too
+    #[arg(short = 't', long = "states", value_name = "STATE")]
     pub only: Option<String>,
 }
 
 /// `sacct`.
 #[derive(Debug, Clone, Args)]
 pub struct SacctArgs {
-    /// Job ids with commas between
+    /// Only these jobs: ids or names, separated by commas
     #[arg(short = 'j', long)]
     pub jobs: Option<String>,
-    /// Tenant
+    /// Only jobs of this tenant
     #[arg(short = 'u', long)]
     pub user: Option<String>,
-    /// Only what had not ended by then: 2026-06-01, 2026-06-01T12:00:00 (UTC), now-2days
+    /// Only jobs in these states, separated by commas; `--state` works too
+    #[arg(short = 's', long, value_parser = states::parse_slurm)]
+    pub states: Option<String>,
+    /// Omit jobs that ended before this time: 2026-06-01, 2026-06-01T12:00:00 (UTC) or now-2days
     #[arg(short = 'S', long)]
     pub starttime: Option<String>,
-    /// Whole jobs, which is all that there is here: no steps
+    /// Accepted for compatibility; Starling has no job steps
     #[arg(short = 'X', long)]
     pub allocations: bool,
-    /// No headings
+    /// Do not print the header
     #[arg(short = 'n', long)]
     pub noheader: bool,
 }
@@ -162,9 +163,9 @@ pub(super) fn word(job: &JobDocument) -> (&'static str, &'static str) {
     }
 }
 
-/// Why it is where it is, shortened.
+/// Why the job is in its state.
 pub(super) fn reason(job: &JobDocument) -> String {
-    plain(&job.summary()).chars().take(60).collect()
+    plain(&job.summary())
 }
 
 /// `h:mm:ss`, with days where there are some.
@@ -202,7 +203,8 @@ async fn jobs(
     let mut found = Vec::new();
     if let Some(ids) = ids {
         for id in ids.split(',').filter(|i| !i.is_empty()) {
-            found.push(asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?);
+            let id = names::resolve(asking, id).await?;
+            found.push(asking.client.get(&format!("/v1/jobs/{}", escape(&id))).await?);
         }
         found.retain(wanted);
         return Ok((found, true));
@@ -222,7 +224,7 @@ async fn jobs(
     }
     let complete = silent.is_empty();
     if !complete {
-        say!("starling: not complete: no answer from {}", Vec::from_iter(silent).join(", "));
+        say!("starling: {}", super::output::incomplete(silent));
     }
     let unsure = found.iter().filter(|job| job.no_majority && !job.done).count();
     if unsure > 0 {
@@ -285,12 +287,12 @@ async fn squeue(asking: &Asking, args: SqueueArgs) -> CommandResult {
         table.row([
             job.id.short(),
             cluster(job),
-            plain(&job.name).chars().take(24).collect(),
+            fit(&job.name, 24),
             plain(&job.tenant),
             word(job).0.to_owned(),
             elapsed(ran(job)),
             job.nodes.to_string(),
-            format!("({})", reason(job)),
+            format!("({})", fit(&reason(job), 60)),
         ]);
     }
     Ok(Reply::new(&all, table.render()))
@@ -302,9 +304,7 @@ async fn sinfo(asking: &Asking, args: SinfoArgs) -> CommandResult {
         list.clusters.retain(|c| c.name.as_str() == wanted);
     }
     if args.node {
-        say!(
-            "starling: sinfo --Node: a line per group of alike nodes, by the first one's name: a mesh knows no others"
-        );
+        say!("starling: sinfo --Node: identical nodes share one line, under the name of the first");
     }
     let headings = ["PARTITION", "AVAIL", "NODES", "STATE", "CPUS", "GRES", "FREE", "NODELIST"];
     let headings: Vec<&str> = headings.into_iter().filter(|_| !args.noheader).collect();
@@ -323,7 +323,7 @@ async fn sinfo(asking: &Asking, args: SinfoArgs) -> CommandResult {
                 c.name.to_string(),
                 avail.to_owned(),
                 group.count.to_string(),
-                plain(&state).chars().take(60).collect(),
+                fit(&state, 60),
                 (group.cpus.0 / 1_000).to_string(),
                 gres,
                 free.to_string(),
@@ -335,28 +335,43 @@ async fn sinfo(asking: &Asking, args: SinfoArgs) -> CommandResult {
 }
 
 async fn sbatch(asking: &Asking, args: SbatchArgs) -> CommandResult {
-    let hint = "give it in the script as a line of #SBATCH, or see starling slurm sbatch --help";
+    let hint = "put the option in an #SBATCH line of the script, or see starling slurm sbatch --help";
     let mut line =
         CommandLine::read(&args.words).map_err(|e| Failure::usage(format!("sbatch: {e}"), hint))?;
     let parsable = line.take("parsable").is_some();
     let wait = line.take("wait").is_some();
-    let reply = submit::sbatch(asking, line, wait).await?;
+    let label = if parsable { "" } else { "Submitted batch job " };
+    let reply = submit::sbatch(asking, line, wait, label).await?;
     let text = match reply.document.get("id").and_then(serde_json::Value::as_str) {
-        Some(id) if parsable => format!("{id}\n"),
-        Some(id) => format!("Submitted batch job {id}\n"),
+        Some(id) => format!("{label}{id}\n"),
+        // The id was printed before the wait.
+        None if parsable => String::new(),
         None => reply.text.clone(),
     };
     Ok(Reply { text, ..reply })
 }
 
+/// `ID_7` is Slurm's way to write job 7 of an array. Other underscores belong to a job's name.
+fn array_index(text: &str) -> String {
+    let is_id = |id: &str| {
+        id.len() >= 4 && id.bytes().all(|b| matches!(b.to_ascii_lowercase(), b'a'..=b'z' | b'2'..=b'7'))
+    };
+    match text.split_once('_') {
+        Some((id, index)) if is_id(id) && index.parse::<u32>().is_ok() => format!("{id}.{index}"),
+        _ => text.to_owned(),
+    }
+}
+
 async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
     let state = args.only.as_deref().map(str::to_ascii_uppercase);
     if let Some(state) = state.as_deref().filter(|s| !["PENDING", "PD", "RUNNING", "R"].contains(s)) {
-        return Err(Failure::usage(format!("scancel: -t {state}"), "give PENDING or RUNNING"));
+        return Err(Failure::usage(
+            format!("scancel: cannot select jobs in state {state}"),
+            "use PENDING or RUNNING",
+        ));
     }
-    // `ID_7` is Slurm's way to write job 7 of an array.
     let ids = args.ids.iter().flat_map(|i| i.split(',')).filter(|i| !i.is_empty());
-    let mut ids: Vec<String> = ids.map(|id| id.replace('_', ".")).collect();
+    let mut ids: Vec<String> = ids.map(array_index).collect();
     let tenant = args.user.as_deref().or(args.me.then_some(OWN));
     let filters = tenant.is_some() || args.name.is_some() || state.is_some();
     let (mut done, mut code) = (Vec::new(), exit::OK);
@@ -377,9 +392,7 @@ async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
         }
     }
     for (n, id) in ids.iter().enumerate() {
-        let path = format!("/v1/jobs/{}/cancel", escape(id));
-        match asking.client.send::<serde_json::Value>(Method::POST, &path, None).await.map_err(Failure::from)
-        {
+        match super::cancel::cancel_one(asking, id).await.map_err(Failure::from) {
             Ok(answer) => done.push(answer),
             Err(failure) if done.is_empty() && n + 1 == ids.len() => return Err(failure),
             // One that cannot be ended is no reason to leave the others running.
@@ -425,7 +438,12 @@ async fn sacct(asking: &Asking, args: SacctArgs) -> CommandResult {
             .ok_or_else(|| Failure::usage(format!("sacct: --starttime={text}: not a time"), hint))
     });
     let from = from.transpose()?;
-    let wanted = |job: &JobDocument| from.is_none_or(|from| job.finished_at_ms.is_none_or(|at| at >= from));
+    let states: Vec<String> = args.states.iter().flat_map(|s| s.split(',')).map(str::to_owned).collect();
+    let wanted = |job: &JobDocument| {
+        let (long, short) = word(job);
+        from.is_none_or(|from| job.finished_at_ms.is_none_or(|at| at >= from))
+            && (states.is_empty() || states.iter().any(|s| [long, short, "ALL"].contains(&s.as_str())))
+    };
     let (all, _) = jobs(asking, args.jobs.as_deref(), args.user.as_deref(), &[], wanted).await?;
     let headings = ["JobID", "JobName", "Partition", "Account", "AllocGPUs", "State", "ExitCode", "Elapsed"];
     let headings: Vec<&str> = headings.into_iter().filter(|_| !args.noheader).collect();
@@ -438,7 +456,7 @@ async fn sacct(asking: &Asking, args: SacctArgs) -> CommandResult {
         };
         table.row([
             job.id.short(),
-            plain(&job.name).chars().take(24).collect(),
+            fit(&job.name, 24),
             cluster(job),
             plain(&job.tenant),
             job.gpus.to_string(),

@@ -87,13 +87,13 @@ impl Format {
                     some.parse()
                         .ok()
                         .filter(|w| *w <= WIDTH_MAX)
-                        .ok_or(format!("%{some}: at most {WIDTH_MAX}"))?,
+                        .ok_or(format!("%{some}: a column is at most {WIDTH_MAX} wide"))?,
                 ),
             };
-            let letter = chars.next().ok_or("ends with %")?;
+            let letter = chars.next().ok_or("the format ends with %")?;
             let Some((_, heading)) = LETTERS.iter().find(|(l, _)| *l == letter) else {
                 let all: String = LETTERS.iter().map(|(l, _)| format!(" %{l}")).collect();
-                return Err(format!("%{letter} has no meaning over a mesh; these have:{all}"));
+                return Err(format!("%{letter} is not supported; the supported fields are:{all}"));
             };
             parts.push(Part::Field { letter, heading, width, right });
         }

@@ -1,6 +1,6 @@
 //! `starling submit` and `starling run`: submit a job from a file or from a command.
 
-use std::io::{IsTerminal, Read};
+use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use starling_model::files::Tree;
 use starling_model::input::Mistake;
 use starling_model::sbatch::CommandLine;
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
-use starling_model::spec_input::{folder_to_upload, with_code};
+use starling_model::spec_input::{folder_to_upload, with_code, with_env};
 
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
 use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
@@ -27,8 +27,7 @@ use super::{Asking, CommandResult, Failure, Reply, batch, exit, jobs, logs, plai
 const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
 
 /// Of a submission without a key whose outcome is unknown.
-pub const MAY_BE_THERE: &str =
-    "it may be there: unless it has a `job_id`, a repeat may make a second one; see `starling jobs`";
+pub const MAY_BE_THERE: &str = "the job may have been accepted; check `starling jobs` first, because submitting again can create a duplicate unless the job has a `job_id`";
 
 /// What a submit says while it waits for the second copy of its code.
 const COPYING: &str = "copying the code to a second cluster; the job is already recorded and may still run if you \
@@ -43,22 +42,33 @@ struct After {
     dry_run: bool,
     wait: bool,
     follow: bool,
+    /// What precedes the id that a script reads before the wait.
+    label: &'static str,
 }
 
 /// `starling submit FILE`
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     let [file] = &args.files[..] else { return batch::submit(asking, args).await };
-    let draft = draft(file, read(file)?, args.no_upload)?;
-    let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
+    let draft = add_env(draft(file, read(file)?, args.no_upload)?, &args.env)?;
+    let after =
+        After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow, label: "job " };
     send(asking, draft, after).await
 }
 
 /// `starling slurm sbatch`: a script, or a job file, with what the command line adds to it.
-pub async fn sbatch(asking: &Asking, mut line: CommandLine, wait: bool) -> CommandResult {
+pub async fn sbatch(
+    asking: &Asking,
+    mut line: CommandLine,
+    wait: bool,
+    label: &'static str,
+) -> CommandResult {
     let (wrap, no_upload) = (line.take("wrap"), line.take("no-upload").is_some());
     let file = match (&wrap, line.rest.is_empty()) {
         (Some(_), false) => {
-            return Err(Failure::usage("sbatch: --wrap takes no file", "leave one of them out"));
+            return Err(Failure::usage(
+                "sbatch: --wrap cannot be combined with a script file",
+                "leave one of them out",
+            ));
         }
         (Some(_), true) => PathBuf::from("--wrap"),
         (None, true) => PathBuf::from("-"),
@@ -78,13 +88,14 @@ pub async fn sbatch(asking: &Asking, mut line: CommandLine, wait: bool) -> Comma
         let shown = file.display();
         let text = Some(text).filter(|t| sbatch::is_script(t)).and_then(|t| String::from_utf8(t).ok());
         let text = text.ok_or_else(|| {
-            let hint = "put into the job file what it needs: docs/reference/spec.md";
+            let hint = "put these settings in the job file; see docs/reference/spec.md";
             Failure::usage(
-                format!("{shown}: options and arguments are for scripts, which begin with #!"),
+                format!("{shown}: sbatch options and arguments apply only to scripts that begin with #!"),
                 hint,
             )
         })?;
-        let (text, first) = line.into_script(&text).map_err(|e| Failure::usage(e, "give it in one line"))?;
+        let (text, first) =
+            line.into_script(&text).map_err(|e| Failure::usage(e, "write the option's value on one line"))?;
         let said = |mut all: Vec<String>| {
             for n in 0..line.options.len() {
                 let at = format!("line {}: ", first + n);
@@ -102,7 +113,7 @@ pub async fn sbatch(asking: &Asking, mut line: CommandLine, wait: bool) -> Comma
         }
         in_place(made.to_string().into_bytes(), (!no_upload).then_some(Reason::Implicit))
     };
-    send(asking, draft, After { key: None, dry_run: false, wait, follow: false }).await
+    send(asking, draft, After { key: None, dry_run: false, wait, follow: false, label }).await
 }
 
 /// `starling run -- CMD…`
@@ -116,7 +127,8 @@ pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
         }
         None => None,
     };
-    let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
+    let after =
+        After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow, label: "job " };
     let may_miss_folder = folder.is_none()
         && !(args.no_upload || args.image.is_some() || asking.json)
         && here.read_dir().is_ok_and(|mut entries| entries.next().is_some());
@@ -149,6 +161,15 @@ pub fn draft(file: &Path, text: Vec<u8>, no_upload: bool) -> Result<Draft, Failu
     }
 }
 
+/// The job with the variables of `--env`.
+pub fn add_env(draft: Draft, env: &[(String, String)]) -> Result<Draft, Failure> {
+    if env.is_empty() {
+        return Ok(draft);
+    }
+    let document = with_env(&draft.document, &env.iter().cloned().collect()).map_err(upload::invalid)?;
+    Ok(Draft { document: document.into_bytes(), ..draft })
+}
+
 /// A converted script or task. It keeps its absolute `workdir`, and so runs in place at clusters that share the folder.
 fn in_place(document: Vec<u8>, reason: Option<Reason>) -> Draft {
     let folder = reason.and_then(|reason| {
@@ -171,7 +192,7 @@ fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
     let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (document, notes, wrong) = if sbatch::is_script(&text) {
         let text = std::str::from_utf8(&text)
-            .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "scripts are UTF-8"))?;
+            .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "save the script as UTF-8"))?;
         match sbatch::convert(text, &folder) {
             Ok(made) => (made.document, made.notes, Vec::new()),
             Err(wrong) => (Value::Null, Vec::new(), wrong),
@@ -207,9 +228,13 @@ fn finished(file: &Path, made: Result<(Value, Vec<String>), Vec<String>>) -> Res
         }
         Err(wrong) => wrong,
     };
-    let text =
-        format!("{}: {} line(s) cannot be carried over; nothing was submitted", file.display(), wrong.len());
-    let hint = "take them out, or write a job file: docs/reference/spec.md, docs/how-to/import-jobs.md";
+    let text = format!(
+        "{}: {} cannot be converted; nothing was submitted",
+        file.display(),
+        super::output::count(wrong.len(), "line")
+    );
+    let hint =
+        "remove those lines or write a job file; see docs/reference/spec.md and docs/how-to/import-jobs.md";
     Err(Failure::Lines(text, hint.into(), wrong))
 }
 
@@ -218,7 +243,7 @@ pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     let fault = |e: std::io::Error| {
         Failure::usage(
             format!("{}: {e}", file.display()),
-            "name a job file that can be read, or - for standard input",
+            "check the path of the job file, or use - to read standard input",
         )
     };
     let mut bytes = Vec::new();
@@ -261,7 +286,11 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "max_runtime", args.max_runtime.clone().map(Value::from));
     put(&mut job, "retries", args.retries.map(Value::from));
     put(&mut job, "checkpoint", args.checkpoint.as_ref().map(|path| json!({ "path": path })));
-    put(&mut job, "placement", list(&args.region).map(|regions| json!({ "regions": regions })));
+    let mut placement = Map::new();
+    put(&mut placement, "regions", list(&args.region));
+    put(&mut placement, "clusters", (!args.cluster.is_empty()).then(|| json!(args.cluster)));
+    put(&mut job, "placement", (!placement.is_empty()).then_some(Value::Object(placement)));
+    put(&mut job, "array", args.array.clone().map(Value::from));
     put(&mut job, "resources", (!resources.is_empty()).then_some(Value::Object(resources)));
     let env: Map<String, Value> = args.env.iter().map(|(k, v)| (k.clone(), json!(v))).collect();
     put(&mut job, "env", (!env.is_empty()).then_some(Value::Object(env)));
@@ -364,10 +393,11 @@ fn with_upload(mut reply: Reply, job: &Ready) -> Reply {
 async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
     let mut job = Uploader::new(asking, after.dry_run).ready(draft).await?;
     if after.dry_run {
-        let why: WhyDocument =
+        let mut why: WhyDocument =
             asking.client.send(Method::POST, "/v1/jobs?dry_run=true", payload(job.document.clone())).await?;
+        super::why::mention_ties(&mut why);
         let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
-        return Ok(with_upload(Reply::new(&why, jobs::why_text(asking, &why)).with_code(code), &job));
+        return Ok(with_upload(Reply::new(&why, super::why::why_text(asking, &why)).with_code(code), &job));
     }
     let keyed = after.key.is_some();
     let taken = match post_job(asking, &mut job, after.key)
@@ -385,7 +415,8 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
     if !after.wait && !after.follow {
         return Ok(with_upload(Reply::new(&taken, text(asking, &taken)), &job));
     }
-    say!("job {id}");
+    // With --follow, standard output carries the job's own output.
+    announce(&format!("job {id}"), (!after.follow && !asking.json).then(|| format!("{}{id}", after.label)));
     if after.follow && !asking.json {
         let args = LogsArgs {
             id: id.clone(),
@@ -402,13 +433,26 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
     Ok(with_upload(ended.map_err(|e| e.after(&id))?, &job))
 }
 
+/// Says what was submitted before a wait begins: on standard error, and to a script that reads standard output.
+pub fn announce(text: &str, for_scripts: Option<String>) {
+    say!("{text}");
+    if let Some(line) = for_scripts.filter(|_| !super::output::on_terminal()) {
+        let mut out = std::io::stdout();
+        // The job exists whether or not anybody reads this.
+        let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+    }
+}
+
 fn text(asking: &Asking, taken: &SubmitDocument) -> String {
     let homes: Vec<&str> = taken.homes.iter().map(|h| h.as_str()).collect();
-    let verb = if taken.existed { "was there already under this key" } else { "is held by" };
     let head = if taken.existed {
-        format!("job {} {verb}\n", asking.style.bold(&taken.id.to_string()))
+        format!("job {} already exists with this key\n", asking.style.bold(&taken.id.to_string()))
     } else {
-        format!("job {} {verb} {}\n", asking.style.bold(&taken.id.to_string()), homes.join(", "))
+        format!(
+            "job {} was submitted; its record is replicated on {}\n",
+            asking.style.bold(&taken.id.to_string()),
+            homes.join(", ")
+        )
     };
     let hints: String = taken.hints.iter().map(|hint| format!("  {hint}\n")).collect();
     head + &asking.style.dim("next:") + "\n" + &hints

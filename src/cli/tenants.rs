@@ -13,27 +13,27 @@ use super::{Asking, CommandResult, Failure, Reply};
 /// `starling tenant`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum TenantCommand {
-    /// List tenants that have limits
+    /// List the tenants that have a quota
     List,
-    /// Show a tenant's limits, who holds shares of them, and what each cluster says
+    /// Show a tenant's quota, and each cluster's share and usage of it
     Show {
-        /// Which tenant
+        /// Name of the tenant
         name: String,
     },
-    /// Set limits; what is not named stays
+    /// Set a tenant's quota; limits that you do not name stay unchanged
     Set(Box<SetArgs>),
-    /// End all limits of a tenant
+    /// Remove all of a tenant's limits
     Remove {
-        /// Which tenant
+        /// Name of the tenant
         name: String,
     },
-    /// Take back the share of a cluster that is gone for good and runs nothing any more
+    /// Take back the quota share of a cluster that is permanently gone
     Reclaim {
-        /// Which tenant
+        /// Name of the tenant
         name: String,
-        /// Which cluster
+        /// Name of the cluster
         cluster: PeerName,
-        /// Do it: what ran there has stopped
+        /// Confirm that the tenant's jobs on that cluster have stopped
         #[arg(long)]
         yes: bool,
     },
@@ -42,49 +42,53 @@ pub enum TenantCommand {
 /// `starling tenant set`.
 #[derive(Debug, Clone, Default, Args)]
 pub struct SetArgs {
-    /// Which tenant
+    /// Name of the tenant
     pub name: String,
-    /// GPUs at once, over all clusters; none lifts it (so for the others)
+    /// Maximum GPUs in use across all clusters; `none` removes a limit
     #[arg(long, value_name = "N|none")]
     pub gpus: Option<String>,
-    /// CPU cores at once, such as 64 or 500m
+    /// Maximum CPU cores in use, such as 64 or 500m
     #[arg(long, value_name = "N|none")]
     pub cpus: Option<String>,
-    /// Memory at once, such as 512G
+    /// Maximum memory in use, such as 512G
     #[arg(long, value_name = "SIZE|none")]
     pub memory: Option<String>,
-    /// GPU-hours in all, until they are reset
+    /// Total budget of GPU-hours, counted until --reset-hours
     #[arg(long, value_name = "H|none")]
     pub gpu_hours: Option<String>,
-    /// GPUs of its own: for them others' borrowed ones are given back
+    /// Guaranteed GPUs; other tenants' jobs on borrowed GPUs are preempted to provide them
     #[arg(long, value_name = "N")]
     pub guaranteed: Option<u64>,
-    /// GPUs beyond these that it may borrow while they are idle
+    /// Idle GPUs that the tenant may borrow beyond its guarantee
     #[arg(long, value_name = "N|none")]
     pub borrow: Option<String>,
-    /// Its part in fair share, 1 to 1000
+    /// Fair-share weight, from 1 to 1000
     #[arg(long, value_name = "N")]
     pub weight: Option<u32>,
-    /// Longest on_lost_contact.grace of its jobs, such as 10m, or never
+    /// Longest on_lost_contact.grace that its jobs may set, such as 10m, or never
     #[arg(long, value_name = "TIME")]
     pub grace: Option<String>,
-    /// GPUs that a cluster keeps even while they are idle, for when it is cut off; may be given more than once
+    /// Share of GPUs that a cluster keeps even when idle, for use during a partition (repeatable)
     #[arg(long, value_name = "CLUSTER=N", value_parser = keep)]
     pub keep: Vec<(PeerName, u64)>,
-    /// GPU-hours used so far no longer count
+    /// Reset the used GPU-hours to zero
     #[arg(long)]
     pub reset_hours: bool,
 }
 
 fn keep(text: &str) -> Result<(PeerName, u64), String> {
-    let (cluster, gpus) = text.split_once('=').ok_or("not CLUSTER=N")?;
+    let (cluster, gpus) = text.split_once('=').ok_or("expected CLUSTER=N")?;
     let cluster = PeerName::new(cluster).map_err(|e| e.to_string())?;
-    Ok((cluster, gpus.parse().map_err(|_| "not CLUSTER=N")?))
+    Ok((cluster, gpus.parse().map_err(|_| "expected CLUSTER=N")?))
 }
 
 fn number(flag: &str, text: &str) -> Result<Value, Failure> {
-    let wrong =
-        || Failure::usage(format!("{flag}: {text:?} is not a number or none"), "starling tenant set --help");
+    let wrong = || {
+        Failure::usage(
+            format!("{flag}: {text:?} is neither a number nor `none`"),
+            "see starling tenant set --help",
+        )
+    };
     match text {
         "none" => Ok(Value::Null),
         text => match text.parse::<u64>() {
@@ -129,13 +133,13 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
             let style = asking.style;
             let mut table = Table::new(
                 style,
-                &["TENANT", "GPUS HELD/LIMIT", "GUARANTEED", "CPUS", "MEMORY", "GPU-HOURS", "WEIGHT"],
+                &["TENANT", "GPUS ALLOCATED/LIMIT", "GUARANTEED", "CPUS", "MEMORY", "GPU-HOURS", "WEIGHT"],
             );
             for t in &list.tenants {
                 table.row(row(t));
             }
             let text = if list.tenants.is_empty() {
-                "no tenant has limits: starling tenant set NAME --gpus N\n".into()
+                "no tenant has a quota; set one with: starling tenant set NAME --gpus N\n".into()
             } else {
                 table.render()
             };
@@ -151,7 +155,7 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
             let document: TenantDocument = asking.client.send(Method::PUT, &path(&args.name), sent).await?;
             let name = plain(&document.tenant);
             let text = format!(
-                "{}tenant {name}: held by {}; a cluster keeps to it once it has heard of it: starling tenant show {name}\n",
+                "{}the quota of {name} is replicated on {}; each cluster enforces it as soon as it learns of it, see: starling tenant show {name}\n",
                 shown(asking, &document),
                 document.homes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
             );
@@ -159,14 +163,14 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
         }
         TenantCommand::Remove { name } => {
             let document: TenantDocument = asking.client.send(Method::DELETE, &path(&name), None).await?;
-            Ok(Reply::new(&document, format!("tenant {}: nothing is limited any more\n", plain(&name))))
+            Ok(Reply::new(&document, format!("tenant {} no longer has any limits\n", plain(&name))))
         }
         TenantCommand::Reclaim { name, cluster, yes } => {
             if !yes {
                 let text = format!(
-                    "this gives what {cluster} holds of tenant {} to others although attempts may still run there: if \
-                     they do, the tenant uses more than its limit. Make sure that its machines are off or its \
-                     processes gone",
+                    "this gives {cluster}'s share of the quota of {} to other clusters. If jobs are still running there, \
+                     the tenant will exceed its quota. First make sure that the cluster's machines are off or its \
+                     jobs have stopped",
                     plain(&name)
                 );
                 return Err(Failure::usage(
@@ -214,7 +218,7 @@ fn shown(asking: &Asking, t: &TenantDocument) -> String {
         |key: &str, value: String| text.push_str(&format!("{} {value}\n", style.dim(&format!("{key:<11}"))));
     let [name, gpus, guaranteed, cpus, memory, hours, weight] = row(t);
     line("tenant", name);
-    line("GPUs", format!("{gpus} held, {guaranteed} guaranteed"));
+    line("GPUs", format!("{gpus} allocated, {guaranteed} guaranteed"));
     line("CPUs", cpus);
     line("memory", memory);
     line("GPU-hours", format!("{hours}, {:.2} of them used up", t.spent_gpu_hours));
@@ -228,12 +232,12 @@ fn shown(asking: &Asking, t: &TenantDocument) -> String {
             line("kept", kept.join(" "));
         }
     }
-    let mut table = Table::new(style, &["CLUSTER", "SHARE", "USED", "IN THE LEDGER", "WAITS"]);
+    let mut table = Table::new(style, &["CLUSTER", "SHARE", "USED", "RECORDED SHARE", "NOTE"]);
     let told =
         |cluster: &PeerName| t.shares.iter().find(|s| s.cluster == *cluster).map_or(0, |s| s.held.gpus);
     for c in &t.clusters {
         let waits = match (c.knows, &c.waits) {
-            (false, _) => "has not heard of the limits yet".into(),
+            (false, _) => "has not received the quota yet".into(),
             (true, Some(why)) => plain(why),
             (true, None) => String::new(),
         };

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::*;
 
 pub(super) struct Peer {
-    dir: tempfile::TempDir,
+    pub(super) dir: tempfile::TempDir,
     stop: CancellationToken,
     serving: tokio::task::JoinHandle<std::io::Result<()>>,
 }
@@ -28,7 +28,7 @@ impl Peer {
     pub(super) async fn does(&self, line: &[&str]) -> CommandResult {
         let state = self.dir.path().to_str().expect("a path").to_owned();
         let line = ["starling", "--state", &state].into_iter().chain(line.iter().copied());
-        let cli = Cli::try_parse_from(line).expect("it parses");
+        let cli = parse(line).expect("it parses");
         let asking = Asking {
             client: client(&cli.global)?.0,
             style: Style { colour: false },
@@ -50,7 +50,7 @@ impl Peer {
     }
 }
 
-fn code(result: CommandResult) -> u8 {
+pub(super) fn code(result: CommandResult) -> u8 {
     match result {
         Ok(reply) => reply.code,
         Err(failure) => failure.code(),
@@ -72,10 +72,10 @@ fn the_command_line_is_sound() {
         &["starling", "up", "--name", "Not A Name"],
         &["starling", "fly"],
     ] {
-        assert!(Cli::try_parse_from(bad).is_err(), "{bad:?}");
+        assert!(parse(bad).is_err(), "{bad:?}");
     }
     let line = ["starling", "run", "--gpus", "2", "-e", "A=b=c", "--", "sh", "-c", "echo --gpus 9"];
-    let Command::Run(args) = Cli::try_parse_from(line).expect("parses").command else { panic!("run") };
+    let Command::Run(args) = parse(line).expect("parses").command else { panic!("run") };
     let document = submit::document(&args);
     assert_eq!(document["run"], json!(["sh", "-c", "echo --gpus 9"]));
     assert_eq!((&document["resources"]["gpus"], &document["env"]["A"]), (&json!(2), &json!("b=c")));
@@ -119,7 +119,7 @@ fn every_flag_of_run_makes_a_job_that_reads() {
         "--",
         "train",
     ];
-    let Command::Run(args) = Cli::try_parse_from(line).expect("parses").command else { panic!("run") };
+    let Command::Run(args) = parse(line).expect("parses").command else { panic!("run") };
     let document = submit::document(&args).to_string();
     let spec = starling_model::spec_input::parse_spec(document.as_bytes()).expect("reads").spec;
     assert_eq!((spec.nodes, spec.retries, spec.resources.gpu.len()), (2, 3, 2));
@@ -134,7 +134,11 @@ async fn a_job_from_submit_to_its_end() {
     std::fs::write(&file, "name: train\nrun: ./train.sh\n").expect("write");
     let file = file.to_str().expect("a path");
     let taken = peer.does(&["submit", file, "--key", "k"]).await.expect("taken");
-    assert!(taken.text.contains("starling logs") && taken.text.contains("is held by a"), "{}", taken.text);
+    assert!(
+        taken.text.contains("starling logs") && taken.text.contains("is replicated on a"),
+        "{}",
+        taken.text
+    );
     let again = peer.does(&["submit", file, "--key", "k"]).await.expect("the same");
     assert_eq!((&again.document["existed"], &again.document["id"]), (&json!(true), &taken.document["id"]));
     let id = taken.document["id"].as_str().expect("an id").to_owned();
@@ -296,7 +300,9 @@ async fn the_queue_of_one_cluster_says_why_each_waits() {
     assert_eq!((&first["starts_in_ms"], &first["waited_ms"]), (&json!(300_000), &json!(95_000)));
     let short = peer.does(&["queue", "--at", "b", "--limit", "1"]).await.expect("a queue").text;
     assert!(short.contains("and 1 more") && !short.contains("kept for"), "{short}");
-    assert!(peer.does(&["queue", "--at", "a"]).await.expect("a queue").text.contains("nothing waits at a"));
+    assert!(
+        peer.does(&["queue", "--at", "a"]).await.expect("a queue").text.contains("no jobs are queued at a")
+    );
     assert_eq!(code(peer.does(&["queue", "--at", "nobody"]).await), exit::NOT_FOUND);
     assert_eq!(code(peer.does(&["queue", "--at", "gone"]).await), exit::UNREACHABLE);
     peer.end().await;
@@ -317,8 +323,8 @@ async fn the_mesh_is_shown() {
         (&["member", "list"], &["127.0.0.1:1"]),
         (&["token", "create", "--ttl", "5m"], &["token-300000"]),
         (&["member", "remove", "b"], &["no longer a member"]),
-        (&["drain"], &["a takes no new attempts"]),
-        (&["undrain"], &["a takes attempts again"]),
+        (&["drain"], &["a is draining"]),
+        (&["undrain"], &["a accepts jobs again"]),
     ] {
         let reply = peer.does(line).await.unwrap_or_else(|e| panic!("{line:?}: {e}"));
         assert!(words.iter().all(|w| reply.text.contains(w)), "{line:?}: {}", reply.text);
@@ -368,7 +374,7 @@ fn the_token_of_this_machines_peer_is_for_that_peer() {
     std::fs::write(dir.path().join("api.token"), "its-own-token\n").expect("written");
     let known = |peer: &str, more: &[&str]| {
         let line = ["starling", "--state", state].into_iter().chain(more.iter().copied()).chain(["jobs"]);
-        let cli = Cli::try_parse_from(line).expect("it parses");
+        let cli = parse(line).expect("it parses");
         token_for(&cli.global, &peer.parse().expect("a target"))
     };
     let socket = format!("unix:{state}/api.sock");
@@ -398,6 +404,6 @@ async fn a_wait_that_fails_says_which_job_was_taken() {
     let (ended, id) = tokio::join!(peer.does(&["run", "--wait", "--", "true"]), forget);
     let Err(failure) = ended else { panic!("nobody ran it") };
     assert_eq!(failure.code(), exit::UNKNOWN);
-    assert!(failure.to_string().starts_with(&format!("{id} was taken")), "{failure}");
+    assert!(failure.to_string().starts_with(&format!("{id} was accepted")), "{failure}");
     peer.end().await;
 }

@@ -6,7 +6,7 @@ use starling_client::spans::{extent, label};
 use starling_model::trace;
 
 use super::args::TraceArgs;
-use super::output::{Style, Table, plain};
+use super::output::{Style, Table, fit, on_terminal, plain, shorten};
 use super::{Asking, CommandResult, Reply};
 
 /// Columns where no terminal says how many it has.
@@ -18,7 +18,7 @@ const LABEL_MAX: usize = 34;
 pub async fn trace(asking: &Asking, args: TraceArgs) -> CommandResult {
     let found: TraceDocument = asking.client.get(&format!("/v1/jobs/{}/trace", escape(&args.id))).await?;
     let width = console::Term::stdout().size_checked().map_or(WIDTH, |(_, columns)| usize::from(columns));
-    let mut text = waterfall(asking.style, &found, width.clamp(60, 240));
+    let mut text = waterfall(asking.style, &found, width.clamp(60, 240), on_terminal());
     if args.events {
         text.push('\n');
         text.push_str(&events(asking.style, &found));
@@ -43,7 +43,7 @@ fn clock(at_ms: u64) -> String {
     at.and_then(|t| t.format(format).ok()).unwrap_or_else(|| "an unknown time".into())
 }
 
-fn waterfall(style: Style, found: &TraceDocument, width: usize) -> String {
+fn waterfall(style: Style, found: &TraceDocument, width: usize, cut: bool) -> String {
     let (begin, end) = extent(found);
     let state = style.state(found.state.as_str());
     let mut text = format!(
@@ -62,7 +62,7 @@ fn waterfall(style: Style, found: &TraceDocument, width: usize) -> String {
             let to = span.to_ms.unwrap_or(end);
             let open = if span.to_ms.is_none() { "…" } else { "" };
             [
-                name.chars().take(LABEL_MAX).collect(),
+                shorten(&name, cut.then_some(LABEL_MAX)),
                 place.map(|p| p.to_string()).unwrap_or_default(),
                 format!("+{}", exact(span.from_ms.saturating_sub(begin))),
                 exact(to.saturating_sub(span.from_ms)) + open,
@@ -95,7 +95,9 @@ fn waterfall(style: Style, found: &TraceDocument, width: usize) -> String {
     for (span, row) in found.spans.iter().zip(&rows) {
         let drawn = drawn(style, span, (begin, end), bar);
         let bytes = span.bytes.map(|b| format!("{}  ", starling_base::Bytes(b))).unwrap_or_default();
-        let note: String = plain(&format!("{bytes}{}", span.note)).trim_end().chars().take(notes).collect();
+        let note = format!("{bytes}{}", span.note);
+        let note =
+            if cut && notes == 0 { String::new() } else { shorten(note.trim_end(), cut.then_some(notes)) };
         text.push_str(&cells(row));
         text.push_str(&drawn);
         if !note.is_empty() {
@@ -108,12 +110,12 @@ fn waterfall(style: Style, found: &TraceDocument, width: usize) -> String {
     if !found.unanswered.is_empty() {
         let names: Vec<&str> = found.unanswered.iter().map(|n| n.as_str()).collect();
         text.push_str(&format!(
-            "no answer from {}: what they noted is missing here; what the record says is not\n",
+            "no answer from {}: their events are missing, but the job's record is complete\n",
             names.join(", ")
         ));
     }
     if found.truncated {
-        text.push_str("there are more events than are read: the oldest are left out\n");
+        text.push_str("the job has too many events to show, so the oldest are omitted\n");
     }
     text
 }
@@ -136,9 +138,9 @@ fn drawn(style: Style, span: &SpanDocument, all: (u64, u64), width: usize) -> St
 }
 
 fn events(style: Style, found: &TraceDocument) -> String {
-    let mut table = Table::new(style, &["TIME", "PEER", "KIND", "WHAT"]);
+    let mut table = Table::new(style, &["TIME", "PEER", "KIND", "MESSAGE"]);
     for event in &found.events {
-        let text: String = plain(&event.entry.text).chars().take(160).collect();
+        let text = fit(&event.entry.text, 160);
         table.row([clock(event.entry.at_ms), event.peer.to_string(), plain(&event.entry.kind), text]);
     }
     if found.events.is_empty() { "no events\n".into() } else { table.render() }
@@ -192,7 +194,7 @@ mod tests {
 
     #[test]
     fn bars_stand_under_each_other_and_nothing_steers_the_terminal() {
-        let text = waterfall(Style { colour: false }, &found(), 80);
+        let text = waterfall(Style { colour: false }, &found(), 80, true);
         assert!(!text.contains('\u{1b}'), "{text}");
         let bars: Vec<(usize, usize)> = text
             .lines()
@@ -217,10 +219,10 @@ mod tests {
     #[test]
     fn colours_do_not_bend_it() {
         for width in [60, 80, 200] {
-            let coloured = waterfall(Style { colour: true }, &found(), width);
+            let coloured = waterfall(Style { colour: true }, &found(), width, true);
             assert_eq!(
                 console::strip_ansi_codes(&coloured),
-                waterfall(Style { colour: false }, &found(), width)
+                waterfall(Style { colour: false }, &found(), width, true)
             );
         }
     }

@@ -137,7 +137,9 @@ impl<'a> Uploader<'a> {
         let scan = tokio::task::spawn_blocking(move || starling_data::scan_upload(&path, &options, meter));
         let scan = scan.await.map_err(|error| Failure::Io(error.to_string()))?;
         let scan = scan.map_err(|error| match error.kind {
-            ErrorKind::NotFound => Failure::usage(error.message, "workdir is a folder on this machine"),
+            ErrorKind::NotFound => {
+                Failure::usage(error.message, "workdir must name a folder on this machine")
+            }
             _ => error.into(),
         })?;
         let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
@@ -210,7 +212,7 @@ pub fn older_peer(failure: ClientFailure) -> ClientFailure {
     let unknown_key = |detail: &String| detail.contains("outputs: unknown key");
     match failure {
         ClientFailure::Api(_, body) if body.code == "no_route" || body.details.iter().any(unknown_key) => {
-            let message = "this peer runs an older version, which does not move files".into();
+            let message = "this peer runs an older version, which cannot transfer files".into();
             let hint = "upgrade it, or ask an upgraded peer with --peer".into();
             ClientFailure::Api(409, ErrorBody { message, hint, details: Vec::new(), ..body })
         }

@@ -149,9 +149,7 @@ fn block(style: Style, seen: &Seen, now: u64, size: (usize, usize)) -> String {
     if let Some((since, why)) = &seen.trouble {
         let age = brief(now.saturating_sub(*since));
         lines.push(
-            style
-                .state_as("lost", "lost")
-                .replace("lost", &format!("nothing newer for {age}: {}", plain(why))),
+            style.state_as("lost", "lost").replace("lost", &format!("no update for {age}: {}", plain(why))),
         );
     }
     if !job.attempts.is_empty() {
@@ -179,7 +177,7 @@ fn line(asking: &Asking, seen: &Seen) -> String {
     let age = brief(wall_now().0.saturating_sub(job.submitted_at_ms));
     let word = asking.style.state(job.state.as_str());
     match &seen.trouble {
-        Some((_, why)) => format!("{age:>5}  not known: {}", plain(why)),
+        Some((_, why)) => format!("{age:>5}  state unknown: {}", plain(why)),
         None => {
             let staging: String =
                 staging_lines(job.staging.as_ref(), wall_now().0).map(|t| format!("; {t}")).collect();
@@ -225,7 +223,7 @@ mod tests {
             }
         }
         let text = block(Style { colour: false }, &seen(None), 62_100, (80, 24));
-        for part in ["training running", "runs at alpha, for 60s, submitted 61s ago", "EPOCH", "step 99"] {
+        for part in ["training running", "runs at alpha, for 60s, submitted 61s ago", "ATTEMPT", "step 99"] {
             assert!(text.contains(part), "{part}:\n{text}");
         }
     }

@@ -395,6 +395,17 @@ pub struct WaitDocument {
     pub job: JobDocument,
 }
 
+/// The job that an id, the start of an id, or a job name stands for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ResolvedDocument {
+    /// The job's full id.
+    pub id: JobId,
+    /// The job's name, if it was found as the newest job of that name.
+    pub name: Option<String>,
+    /// The array index or group name that followed a dot. It is not checked.
+    pub part: Option<String>,
+}
+
 /// The response to a cancellation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CancelDocument {

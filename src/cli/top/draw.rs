@@ -14,16 +14,19 @@ pub const AROUND: u16 = 5;
 /// A figure older than this is said to be.
 const LATE_MS: u64 = 10_000;
 
+/// The width of a GPU bar where no terminal sets one.
+const PIPED_BAR: u16 = 20;
+
 const HELP: &[(&str, &str)] = &[
-    ("1 2 3, tab", "clusters, jobs, links"),
-    ("j k, arrows", "down, up; page keys, g and G for the ends"),
-    ("s, r", "sort by the next column; the other way round"),
-    ("/", "show only rows with this text; esc shows all"),
-    ("q, esc", "leave"),
+    ("1 2 3, tab", "switch between clusters, jobs and links"),
+    ("j k, arrows", "move down or up; g and G jump to the ends"),
+    ("s, r", "sort by the next column; reverse the order"),
+    ("/", "filter the rows by text; esc clears the filter"),
+    ("q, esc", "quit"),
     ("", ""),
-    ("bar", "# used  + held by grants  . free  x not reached"),
-    ("use", "of the GPUs as measured; - where it cannot be"),
-    ("news", "how long ago the cluster was heard"),
+    ("GPUS", "# used  + reserved  . free  x unreachable"),
+    ("USE", "measured GPU utilisation; - if it is unknown"),
+    ("SEEN", "time since the cluster last reported"),
 ];
 
 fn weak() -> Style {
@@ -69,6 +72,19 @@ pub fn draw(frame: &mut Frame<'_>, seen: &Seen, screen: &mut Screen, now_ms: u64
     }
 }
 
+/// The view as text for a pipe, with each column as wide as its longest cell.
+pub fn uncut(seen: &Seen, screen: &mut Screen, now_ms: u64) -> String {
+    screen.plain = true;
+    let shown = screen.table(seen, now_ms);
+    let headings: Vec<&str> = shown.heads.iter().map(|(name, _)| *name).collect();
+    let mut table = crate::Table::new(crate::Style { colour: false }, &headings);
+    for row in &shown.rows {
+        table.row(row.cells.iter().map(|cell| line(cell, PIPED_BAR).to_string()));
+    }
+    let tabs = tabs(seen, screen, &shown, now_ms).to_string();
+    format!("{}\n{}\n{}", summary(seen), tabs.trim_end(), table.render())
+}
+
 fn summary(seen: &Seen) -> Line<'static> {
     let list = &seen.look.clusters.clusters;
     let alive: Vec<_> = list.iter().filter(|c| c.liveness == "alive").collect();
@@ -78,9 +94,9 @@ fn summary(seen: &Seen) -> Line<'static> {
     let waiting = seen.look.jobs.jobs.iter().filter(|j| j.state.as_str() == "pending").count();
     let more = if seen.look.jobs.truncated { "+" } else { "" };
     Line::from(vec![
-        Span::styled(format!("starling top at {}  ", plain(&seen.peer)), strong()),
+        Span::styled(format!("top at {}  ", plain(&seen.peer)), strong()),
         Span::raw(format!(
-            "{} of {} peers alive  {free} of {total} GPUs free  {running} run  {waiting}{more} wait",
+            "{} of {} peers alive  {free} of {total} GPUs free  {running} running  {waiting}{more} pending",
             alive.len(),
             list.len()
         )),
@@ -111,13 +127,13 @@ fn tabs(seen: &Seen, screen: &Screen, shown: &Shown, now_ms: u64) -> Line<'stati
 fn warning(seen: &Seen, now_ms: u64) -> Option<String> {
     let age = now_ms.saturating_sub(seen.at_ms);
     if let Some(trouble) = &seen.trouble {
-        return Some(format!("figures of {} ago, trying again: {}", brief(age), plain(trouble)));
+        return Some(format!("data is {} old, retrying: {}", brief(age), plain(trouble)));
     }
     if age > LATE_MS {
-        return Some(format!("figures of {} ago", brief(age)));
+        return Some(format!("data is {} old", brief(age)));
     }
     if seen.look.clusters.isolated {
-        return Some("this peer reaches no other: all else is old".into());
+        return Some("this peer cannot reach any other; their data is stale".into());
     }
     let list = &seen.look.clusters.clusters;
     let dark: Vec<String> = list
@@ -127,10 +143,10 @@ fn warning(seen: &Seen, now_ms: u64) -> Option<String> {
         .collect();
     let mute = &seen.look.jobs.unanswered;
     match (dark.is_empty(), mute.is_empty()) {
-        (false, _) => Some(format!("not seen: {}", dark.join(", "))),
+        (false, _) => Some(format!("unreachable: {}", dark.join(", "))),
         (true, false) => {
             let names: Vec<&str> = mute.iter().map(|n| n.as_str()).collect();
-            Some(format!("jobs are without those of {}", names.join(", ")))
+            Some(format!("jobs may be missing: no answer from {}", names.join(", ")))
         }
         (true, true) => None,
     }
@@ -175,7 +191,8 @@ fn rows(frame: &mut Frame<'_>, area: Rect, screen: &mut Screen, shown: &Shown, a
     let chosen = (!shown.rows.is_empty()).then(|| at - screen.top);
     frame.render_stateful_widget(table, area, &mut TableState::default().with_selected(chosen));
     if shown.rows.is_empty() && area.height > 1 {
-        let text = if shown.all == 0 { "nothing here" } else { "no row has that text (esc shows all)" };
+        let text =
+            if shown.all == 0 { "nothing to show" } else { "no row matches the filter (esc clears it)" };
         let below = Rect { y: area.y + 1, height: 1, ..area };
         frame.render_widget(Paragraph::new(Line::styled(text, weak())), below);
     }
@@ -213,11 +230,11 @@ fn bar(parts: [u64; 4], width: u16) -> Line<'static> {
 
 fn footer(screen: &Screen) -> Line<'static> {
     if screen.typing {
-        return Line::from(format!("/{}_   enter keeps it, esc shows all", plain(&screen.filter)));
+        return Line::from(format!("/{}_   enter applies the filter, esc clears it", plain(&screen.filter)));
     }
     let mut text = "q quit  tab 1 2 3 view  j k move  s sort  / find  ? help".to_owned();
     if !screen.filter.is_empty() {
-        text = format!("rows with {:?}, esc shows all   {text}", screen.filter);
+        text = format!("filter {:?}, esc clears it   {text}", screen.filter);
     }
     Line::styled(text, weak())
 }
@@ -232,5 +249,8 @@ fn help(frame: &mut Frame<'_>) {
         .map(|(key, what)| Line::from(vec![Span::styled(format!("{key:<13}"), strong()), Span::raw(*what)]))
         .collect();
     frame.render_widget(Clear, middle);
-    frame.render_widget(Paragraph::new(lines).block(Block::bordered().title("any key goes back")), middle);
+    frame.render_widget(
+        Paragraph::new(lines).block(Block::bordered().title("press any key to close")),
+        middle,
+    );
 }

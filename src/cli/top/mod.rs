@@ -54,11 +54,19 @@ pub async fn top(asking: &Asking, args: TopArgs) -> CommandResult {
     let mut screen = Screen::new(args.view.into());
     if args.once {
         let width = console::Term::stdout().size_checked().map_or(WIDTH, |(_, columns)| columns);
-        let text = frame(&seen, &mut screen, width.clamp(60, 400)).map_err(|e| Failure::Io(e.to_string()))?;
+        let text = match super::output::on_terminal() {
+            true => {
+                frame(&seen, &mut screen, width.clamp(60, 400)).map_err(|e| Failure::Io(e.to_string()))?
+            }
+            false => draw::uncut(&seen, &mut screen, wall_now().0),
+        };
         return Ok(Reply::new(&document_of(&seen), text));
     }
     if !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
-        return Err(Failure::usage("top needs a terminal", "give --once for one frame as text, or --json"));
+        return Err(Failure::usage(
+            "top needs a terminal",
+            "use --once to print the view as text, or --json",
+        ));
     }
     live(asking, args, seen, screen).await
 }

@@ -4,7 +4,7 @@ use ratatui::crossterm::event::{KeyCode, KeyModifiers};
 use starling_client::documents::*;
 
 use super::super::args::TopView;
-use super::super::output::{brief, plain};
+use super::super::output::{brief, plain, round_trip};
 
 /// One look at the mesh.
 #[derive(Debug, Clone, Default)]
@@ -263,7 +263,7 @@ fn clusters(seen: &Seen) -> Rows {
         ("USE", Cells(4)),
         ("RUN", Cells(4)),
         ("WAIT", Cells(4)),
-        ("NEWS", Cells(5)),
+        ("SEEN", Cells(5)),
     ];
     let list = seen.look.clusters.clusters.iter().enumerate();
     let rows = list.map(|(n, c)| {
@@ -282,10 +282,10 @@ fn clusters(seen: &Seen) -> Rows {
         let mut detail = format!("{} in {}: ", c.name, plain(&c.region));
         detail += &if models.is_empty() { "no GPUs".to_owned() } else { models.join(", ") + " free" };
         if let Some(why) = &c.closed {
-            detail += &format!("; takes nothing: {}", plain(why));
+            detail += &format!("; accepts no jobs: {}", plain(why));
         }
         if c.isolated {
-            detail += "; it reaches no other peer";
+            detail += "; it cannot reach any other peer";
         }
         let age = c.age_ms.map_or_else(|| "never".into(), brief);
         // Beside GPUs stands the use of GPUs, or nothing: that of CPUs is another figure.
@@ -328,7 +328,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
         ("GPUS", Cells(4)),
         ("TRY", Cells(3)),
         ("AGE", Cells(5)),
-        ("WHY", Share(3)),
+        ("REASON", Share(3)),
     ];
     let rows = seen.look.jobs.jobs.iter().map(|j| {
         let cluster = j.cluster.as_ref().or_else(|| j.attempts.last().map(|a| &a.cluster));
@@ -355,7 +355,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
         let order = vec![-(j.submitted_at_ms as f64), first, -(j.gpus as f64), -(j.epoch as f64)];
         (Row { key: j.id.to_string(), cells, detail }, order)
     });
-    (heads, rows.collect(), &["newest", "state", "GPUs", "tries"])
+    (heads, rows.collect(), &["newest", "state", "GPUs", "attempts"])
 }
 
 fn links(seen: &Seen) -> Rows {
@@ -366,30 +366,30 @@ fn links(seen: &Seen) -> Rows {
         ("RTT", Cells(10)),
         ("BANDWIDTH", Cells(11)),
         ("LOSS", Cells(8)),
-        ("WAY", Cells(7)),
+        ("PATH", Cells(7)),
         ("AGE", Cells(5)),
     ];
     let rows = seen.look.links.links.iter().enumerate().map(|(n, l)| {
-        let speed = l.bandwidth_bps.map_or_else(|| "-".into(), |b| format!("{:.0} Mb/s", b as f64 / 1e6));
+        let speed = l
+            .bandwidth_bps
+            .filter(|_| l.direct)
+            .map_or_else(|| "-".into(), |b| format!("{:.0} Mb/s", b as f64 / 1e6));
         let cells = vec![
             cell(plain(l.from.as_str())),
             cell(plain(l.to.as_str())),
-            number(format!("{:.1} ms", l.rtt_ms)),
+            number(if l.direct { format!("{} ms", round_trip(l.rtt_ms)) } else { "-".into() }),
             number(&speed),
-            number(format!("{:.2} %", 100.0 * l.loss)).tone(if l.loss > 0.01 {
-                Tone::Late
-            } else {
-                Tone::Plain
-            }),
+            number(if l.direct && l.loss > 0.0 { format!("{:.2} %", 100.0 * l.loss) } else { "-".into() })
+                .tone(if l.loss > 0.01 { Tone::Late } else { Tone::Plain }),
             cell(if l.direct { "direct" } else { "relayed" }),
             number(brief(l.age_ms)).tone(if l.age_ms > 60_000 { Tone::Late } else { Tone::Weak }),
         ];
-        let way = if l.direct { "straight" } else { "through another peer" };
+        let way = if l.direct { "direct" } else { "relayed now; the last direct path was" };
         let detail = format!(
-            "{} to {}: {:.1} ms, {speed}, {way}, measured {} ago",
+            "{} to {}: {way} {} ms, {speed}, measured {} ago",
             plain(l.from.as_str()),
             plain(l.to.as_str()),
-            l.rtt_ms,
+            round_trip(l.rtt_ms),
             brief(l.age_ms)
         );
         let slow = l.bandwidth_bps.map_or(f64::MAX, |b| b as f64);

@@ -63,11 +63,11 @@ fn a_small_terminal_shows_everything_that_matters() {
     let (seen, mut screen) = (seen(3), Screen::new(View::Clusters));
     let text = shown(&seen, &mut screen, (80, 24));
     for part in [
-        "starling top at alpha",
+        "top at alpha",
         "1 of 2 peers alive",
         "3 of 8 GPUs free",
-        "3 wait",
-        "not seen: beta lost",
+        "3 pending",
+        "unreachable: beta lost",
         "region-alpha",
         "##",
         "xxxx",
@@ -87,7 +87,7 @@ fn a_small_terminal_shows_everything_that_matters() {
     let text = shown(&seen, &mut screen, (80, 24));
     assert!(text.contains("BANDWIDTH") && text.contains("900 Mb/s") && text.contains("25.00 %"), "{text}");
     press(&seen, &mut screen, "?");
-    assert!(shown(&seen, &mut screen, (80, 24)).contains("any key goes back"));
+    assert!(shown(&seen, &mut screen, (80, 24)).contains("press any key to close"));
     press(&seen, &mut screen, "xq");
     assert!(screen.done, "the first key only closed the help");
 }
@@ -150,11 +150,11 @@ fn a_peer_that_went_away_is_said_and_the_figures_stay() {
     let (mut seen, mut screen) = (seen(1), Screen::new(View::Clusters));
     seen.take(Err("no peer answers\u{1b}[2J".into()), 70_000);
     let text = text_of(&seen, &mut screen, (100, 24), 75_000, false).expect("drawn");
-    assert!(text.contains("figures of 15s ago, trying again: no peer answers"), "{text}");
+    assert!(text.contains("data is 15s old, retrying: no peer answers"), "{text}");
     assert!(text.contains("3/8") && !text.contains('\u{1b}'), "{text}");
     let again = seen.look.clone();
     seen.take(Ok(again), 76_000);
-    assert!(!text_of(&seen, &mut screen, (100, 24), 76_000, false).expect("drawn").contains("trying again"));
+    assert!(!text_of(&seen, &mut screen, (100, 24), 76_000, false).expect("drawn").contains("retrying"));
 }
 
 #[test]
@@ -163,6 +163,14 @@ fn one_frame_is_text_for_scripts() {
     let text = frame(&seen, &mut screen, 100).expect("drawn");
     assert_eq!(text.matches("training-").count(), 40, "every row:\n{text}");
     assert!(!text.contains("q quit") && text.contains("jobs 40 by newest"), "{text}");
+}
+
+#[test]
+fn a_pipe_gets_whole_cells() {
+    let (mut seen, name) = (seen(1), "n".repeat(120));
+    seen.look.jobs.jobs[0].name.clone_from(&name);
+    let text = draw::uncut(&seen, &mut Screen::new(View::Jobs), 61_000);
+    assert!(text.contains(&name) && text.contains("jobs 1 by newest"), "{text}");
 }
 
 /// What stands under a heading, in a row of a table.
@@ -199,10 +207,10 @@ async fn eighty_by_twenty_four_shows_what_a_live_peer_says() {
     let text = text_of(&seen, &mut screen, (80, 24), wall_now().0, false).expect("drawn");
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 24);
-    assert_eq!(lines[0], "starling top at alpha  3 of 3 peers alive  6 of 16 GPUs free  15 run  1 wait");
+    assert_eq!(lines[0], "top at alpha  3 of 3 peers alive  6 of 16 GPUs free  15 running  1 pending");
     assert!(lines[1].contains("1 clusters") && lines[1].contains("3 by name"), "{text}");
     let (head, rows) = (lines[2], &lines[3..6]);
-    for heading in ["CLUSTER", "STATE", "REGION", "GPUS", "FREE/ALL", "USE", "RUN", "WAIT", "NEWS"] {
+    for heading in ["CLUSTER", "STATE", "REGION", "GPUS", "FREE/ALL", "USE", "RUN", "WAIT", "SEEN"] {
         assert!(head.contains(heading), "{heading}: {text}");
     }
     let column = |heading: &str, width| -> Vec<String> {
@@ -211,7 +219,7 @@ async fn eighty_by_twenty_four_shows_what_a_live_peer_says() {
     // Only what is measured of GPUs is their use: beta's cannot be measured, and gamma has none.
     assert_eq!(column("USE", 4), ["73%", "-", "-"], "{text}");
     assert_eq!(column("FREE/ALL", 9), ["3/8", "3/8", "0/0"], "{text}");
-    assert_eq!(column("NEWS", 5)[1..], ["95s", "6m"], "{text}");
+    assert_eq!(column("SEEN", 5)[1..], ["95s", "6m"], "{text}");
     assert!(rows[2].starts_with("gamma ") && rows[2].contains("none"), "{text}");
     assert!(rows[0].contains("#####") && rows[0].contains("..."), "{text}");
     assert!(lines[22].contains("40% of its CPUs in use"), "the chosen row's story: {text}");

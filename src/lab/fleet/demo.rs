@@ -83,13 +83,13 @@ async fn run(args: &DemoArgs) -> Result<Summary, FleetError> {
         Shape { clusters: args.clusters, nodes: nodes(), attempts_kept: 1_000, adapt, ..Shape::default() };
     let fleet_say = |text: &str| say!("{text}");
     let mut fleet = Fleet::start(&shape, args.dir.as_deref(), fleet_say).await?;
-    say!("{} peers agree; their GPUs are declared, not real (virtual)", fleet.peers.len());
+    say!("{} peers have formed a mesh; their GPUs are virtual", fleet.peers.len());
     if args.keep {
         say_pages(&fleet).await;
     }
     let outcome = show(&mut fleet, args).await;
     if args.keep {
-        say!("the mesh is left running:");
+        say!("the mesh is still running:");
         for peer in &fleet.peers {
             say!("  {}", left_running(&peer.name, &peer.dir, peer.is_up()));
         }
@@ -103,7 +103,7 @@ async fn run(args: &DemoArgs) -> Result<Summary, FleetError> {
     } else {
         let keep_files = outcome.as_ref().map_or(true, |s| !s.holds());
         if keep_files {
-            say!("logs and ledgers are kept in {}", fleet.dir.display());
+            say!("the peers' logs and the jobs' execution logs are kept in {}", fleet.dir.display());
         }
         fleet.stop(keep_files).await;
     }
@@ -130,7 +130,7 @@ async fn say_pages(fleet: &Fleet) {
         let token = std::fs::read_to_string(peer.state().join("api.token")).ok();
         if let Some(address) = about.api {
             let link = page_link(&address, "localhost", token.as_deref().map(str::trim));
-            say!("  {:<4} page: {link}", peer.name);
+            say!("  {:<4} web UI: {link}", peer.name);
         }
     }
 }
@@ -152,14 +152,14 @@ async fn show(fleet: &mut Fleet, args: &DemoArgs) -> Result<Summary, FleetError>
         // At different peers, in turn: any will do.
         let at = n % fleet.peers.len();
         let id = fleet.submit(at, spec, &format!("demo-{}-{n}", args.seed)).await?;
-        live.say(&format!("{} takes {:<14} {}", fleet.peers[at].name, spec.name, &id[..8]));
+        live.say(&format!("{} accepted job {:<14} {}", fleet.peers[at].name, spec.name, &id[..8]));
         submitted.push(Submitted { id, ranks: spec.nodes });
     }
     let jobs = watch(fleet, &mut live, &ledger, submitted.len()).await?;
     live.end();
     let expected: Vec<Expected> =
         submitted.iter().map(|s| Expected { job: s.id.clone(), ranks: s.ranks }).collect();
-    Summary::new(&[ledger], &expected, &jobs, fleet.peers.len()).map_err(io("the ledger"))
+    Summary::new(&[ledger], &expected, &jobs, fleet.peers.len()).map_err(io("the execution log"))
 }
 
 /// Watches until all jobs have ended; kills a peer when one of its jobs is half way.
@@ -188,17 +188,17 @@ async fn watch(
                 .filter(|j| !j.done && j.cluster.as_ref() == Some(&name))
                 .map(|j| j.name.as_str())
                 .collect();
-            live.say(&format!("SIGKILL to {name}, which runs {}", held.join(", ")));
+            live.say(&format!("killing the peer {name} with SIGKILL while it runs {}", held.join(", ")));
             fleet.kill(victim).await?;
             if fleet.peers.len() < 3 {
                 // Two members need each other to decide, and one has nobody: here the peer comes back, and
                 // its jobs have gone on under their guards.
-                live.say(&format!("{name} is started again and finds its jobs still running"));
+                live.say(&format!("{name} has restarted and finds its jobs still running"));
                 fleet.spawn(victim, None)?;
                 fleet.ready(victim).await?;
             } else {
                 let wait = GRACE.scale(1_020, 1_000) + Span::secs(1);
-                live.say(&format!("the others wait out the grace ({wait}), then its jobs go on elsewhere from their checkpoints"));
+                live.say(&format!("the other peers wait for its lease to expire ({wait}), then resume its jobs from their checkpoints"));
             }
         }
         if begun.elapsed() > WITHIN {
@@ -207,7 +207,10 @@ async fn watch(
                 .filter(|j| !j.done)
                 .map(|j| format!("{} {}: {}", &j.id.to_string()[..8], j.name, j.reason))
                 .collect();
-            return Err(FleetError::Invalid(format!("not ended within {WITHIN:?}: {}", open.join("; "))));
+            return Err(FleetError::Invalid(format!(
+                "these jobs did not end within {WITHIN:?}: {}",
+                open.join("; ")
+            )));
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
@@ -224,7 +227,7 @@ fn half_way(fleet: &Fleet, path: &Path) -> Result<Option<usize>, FleetError> {
             *steps.entry((entry.cluster, entry.job)).or_default() += 1;
         }
     });
-    read.map_err(io("the ledger"))?;
+    read.map_err(io("the execution log"))?;
     let mut per: BTreeMap<usize, usize> = BTreeMap::new();
     for ((cluster, _), n) in steps {
         let at = fleet.peers.iter().position(|p| p.name.as_str() == cluster);

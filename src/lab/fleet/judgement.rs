@@ -76,12 +76,12 @@ impl Summary {
             ("moved", self.moved),
             ("lost", self.lost),
             ("run twice", self.run_twice),
-            ("gaps", self.gaps),
-            ("repeats", self.repeats),
+            ("steps skipped", self.gaps),
+            ("steps redone", self.repeats),
         ];
         let mut text = String::new();
         for (name, n) in rows {
-            text.push_str(&format!("  {name:<12}{n:>6}\n"));
+            text.push_str(&format!("  {name:<14}{n:>6}\n"));
         }
         for finding in &self.findings {
             text.push_str(&format!("  ! {finding}\n"));

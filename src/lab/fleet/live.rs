@@ -43,7 +43,7 @@ impl Live {
         let ended = jobs.iter().filter(|j| j.done).count() as u64;
         let (running, waiting) =
             (count(JobState::Running), count(JobState::Pending) + count(JobState::Placed));
-        let text = format!("{running} run, {waiting} wait");
+        let text = format!("{running} running, {waiting} pending");
         if !self.tty {
             if ended >= self.said + (self.total.length().unwrap_or(1) / 10).max(1) {
                 self.said = ended;
@@ -87,7 +87,7 @@ const LINKS_IN_A_ROW: usize = 3;
 /// Clusters with what they have, the links between them, and the jobs that have not ended.
 fn rows(clusters: &[ClusterDocument], links: &[LinkDocument], jobs: &[JobDocument]) -> Vec<String> {
     let mut out =
-        vec![format!("{:<6} {:<13} {:<8} {:>20}  {}", "CLUSTER", "REGION", "STATE", "GPUS FREE", "RUNS")];
+        vec![format!("{:<6} {:<13} {:<8} {:>20}  {}", "CLUSTER", "REGION", "STATE", "GPUS FREE", "RUNNING")];
     for cluster in clusters {
         let (free, total) = cluster.gpus.values().fold((0, 0), |(f, t), g| (f + g.free, t + g.total));
         let gpus = format!("{free} of {total}{}", if cluster.declared { " (virtual)" } else { "" });
@@ -140,7 +140,7 @@ fn job_rows(jobs: &[JobDocument]) -> Vec<String> {
     open.sort_by_key(|j| (j.state != JobState::Running, j.submitted_at_ms, j.id));
     let mut out = vec![format!(
         "{:<8}  {:<14} {:<8} {:<7} {:>7}  {}",
-        "JOB", "NAME", "STATE", "AT", "ATTEMPT", "BECAUSE"
+        "JOB", "NAME", "STATE", "CLUSTER", "ATTEMPT", "REASON"
     )];
     for job in open.iter().take(JOBS_MAX) {
         let at = job.cluster.as_ref().map_or("-", |c| c.as_str());

@@ -3,6 +3,8 @@
 //! A relative `workdir` names a folder on the submitting machine. The client uploads it and adds `code`, which names the
 //! stored tree; a peer accepts a relative `workdir` only together with `code`.
 
+use std::collections::BTreeMap;
+
 use serde_json::json;
 use starling_base::{Bytes, TreeId};
 
@@ -119,9 +121,32 @@ pub fn parse_before_upload(document: &[u8]) -> Result<ParsedSpec, SpecErrors> {
 
 /// The job file with a `code` key that names the uploaded tree. Every other value keeps its spelling.
 pub fn with_code(document: &[u8], code: &Tree) -> Result<String, SpecErrors> {
-    let root = tree_with_code(document, code)?;
-    let Value::Map(pairs) = &root.value else { return Ok(flow(&root)) };
-    Ok(pairs.iter().map(|pair| entry(pair) + "\n").collect())
+    Ok(written(&tree_with_code(document, code)?))
+}
+
+/// The job file with these environment variables, which replace its own of the same names. Every other value keeps its
+/// spelling, and a mistake in the file stays a mistake.
+pub fn with_env(document: &[u8], env: &BTreeMap<String, String>) -> Result<String, SpecErrors> {
+    let mut root = read_tree(document)?;
+    if let (Value::Map(pairs), Ok(given)) = (&mut root.value, from_json(&json!(env).to_string())) {
+        match pairs.iter_mut().find(|(key, _)| key == "env") {
+            None => pairs.push(("env".into(), given)),
+            Some((_, own)) => match (&mut own.value, given.value) {
+                (Value::Map(own), Value::Map(given)) => {
+                    own.retain(|(name, _)| !env.contains_key(name));
+                    own.extend(given);
+                }
+                (empty @ Value::Null, given) => *empty = given,
+                _ => {}
+            },
+        }
+    }
+    Ok(written(&root))
+}
+
+fn written(root: &Node) -> String {
+    let Value::Map(pairs) = &root.value else { return flow(root) };
+    pairs.iter().map(|pair| entry(pair) + "\n").collect()
 }
 
 fn tree_with_code(document: &[u8], code: &Tree) -> Result<Node, SpecErrors> {

@@ -19,7 +19,7 @@ mod tests;
 use std::fmt;
 
 pub(crate) use files::is_relative;
-pub use files::{folder_to_upload, output_path, parse_before_upload, with_code};
+pub use files::{folder_to_upload, output_path, parse_before_upload, with_code, with_env};
 pub use keys::{
     AFTER, CHECKPOINT, DATA, Familiar, GROUPS, JOB, LOST_CONTACT, PLACEMENT, RESOURCES, SECTIONS, SEED_GPU,
     TRAFFIC,

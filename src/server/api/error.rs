@@ -30,7 +30,7 @@ pub enum ApiError {
     #[error("no job {0}")]
     NoJob(String),
     /// So many are silent that a job with this start of an id may be at them alone.
-    #[error("cannot look up the id prefix {0} now: no answer from {1}")]
+    #[error("cannot look up {0} right now: no answer from {1}")]
     Unanswered(String, String),
     /// A job of an array whose turn has not come.
     #[error("job {0} has not been created yet: it starts when enough earlier jobs of its array have ended")]
@@ -51,7 +51,7 @@ pub enum ApiError {
     #[error("{0} is alive and holds {1} records")]
     StillHome(starling_base::PeerName, u64),
     /// A prefix of several ids.
-    #[error("{prefix} is the start of {} jobs", .matches.len())]
+    #[error("{prefix} matches {} jobs", .matches.len())]
     Ambiguous {
         /// What was given.
         prefix: String,

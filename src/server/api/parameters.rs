@@ -34,7 +34,7 @@ const PEER: Kind = Pattern("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "berlin");
 const TENANT: Kind = Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,127}", "vision");
 const FULL_ID: Kind = Pattern("[A-Za-z2-7]{32}", "k3x7q2mak3x7q2mak3x7q2mak3x7q2ma");
 const ID_PREFIX: Kind = Pattern("[A-Za-z2-7]{4,32}", "k3x7q2ma");
-const JOB: Kind = Pattern("[A-Za-z2-7]{4,32}(\\.[A-Za-z0-9._-]{1,63})?", "k3x7q2ma.7");
+const JOB: Kind = Pattern("[A-Za-z0-9][A-Za-z0-9_-]{3,63}(\\.[A-Za-z0-9._-]{1,63})?", "k3x7q2ma.7");
 const STATES: Kind = Pattern(
     "(pending|placed|running|succeeded|failed|cancelled)(,(pending|placed|running|succeeded|failed|cancelled))*",
     "pending,running",
@@ -152,12 +152,9 @@ const PLACEMENT: &[Parameter] = &[
 /// The variable `name` of a route's path.
 fn variable(path: &str, name: &'static str) -> Parameter {
     let (kind, description) = match (path.split('/').nth(2).unwrap_or_default(), name) {
-        ("jobs", "id") if path.ends_with("/resolve") => {
-            (TENANT, "A job's id, the start of one, or a job's name.")
-        }
         ("jobs", "id") => (
             JOB,
-            "A job's id, or its first 4 or more characters. `ID.7` is job 7 of an array, and `ID.NAME` is a task group.",
+            "A job's id, its first 4 or more characters, or a name, which means the newest job of that name. `ID.7` is job 7 of an array, and `ID.NAME` is a task group.",
         ),
         ("local", "id") => (FULL_ID, "A job's full id."),
         ("incidents", "id") => {

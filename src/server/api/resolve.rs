@@ -1,14 +1,18 @@
 //! Answers queries that need the whole mesh by scatter-gather: it asks every member that may be up, with a timeout.
 
+use axum::Json;
+use axum::extract::State;
 use futures::StreamExt;
 use starling_base::{JobId, PeerName, WallTime};
 pub use starling_client::client::escape;
-use starling_client::documents::ErrorDocument;
+use starling_client::documents::{ErrorDocument, JobList, ResolvedDocument};
+use starling_model::input::words;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::{ProxyRequest, ProxyResponse};
 
+use super::input::Segment;
 pub use super::listing::list;
 use super::{Api, ApiError, ApiResult};
 
@@ -16,6 +20,8 @@ use super::{Api, ApiError, ApiResult};
 pub const LIST_MAX: usize = 10_000;
 /// Shortest prefix of an id.
 const PREFIX_MIN: usize = 4;
+/// From this length on, a job name is too unlikely to be the start of an id by chance to check for it.
+const PREFIX_UNMISTAKABLE: usize = 8;
 /// Bytes of one peer's answer.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
@@ -92,10 +98,11 @@ fn state(text: &str) -> ApiResult<JobState> {
         })
 }
 
-/// The job that an id or the start of one names; `ID.7` is job 7 of an array, `ID.NAME` a group of a job.
+/// The job that an id, the start of one, or a job name stands for; `ID.7` is job 7 of an array, `ID.NAME` a group of a job.
 pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
-    let Some((array, index)) = text.split_once('.') else { return resolve_one(api, text).await };
-    let record = get(api, resolve_one(api, array).await?).await?;
+    let found = find(api, text).await?;
+    let Some(index) = found.part.as_deref() else { return Ok(found.id) };
+    let (array, record) = (found.id.short(), get(api, found.id).await?);
     let groups = &record.spec.groups.list;
     let group = groups.iter().position(|g| g.name == index).and_then(|i| u32::try_from(i).ok());
     let number = index.parse().ok();
@@ -123,51 +130,118 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
         Some(birth) => Ok(birth.id()),
         None if record.spec.array.is_some() => Err(ApiError::NoJob(format!("{index} in array {array}"))),
         None if !groups.is_empty() => Err(ApiError::NoJob(format!("{index} among the groups of {array}"))),
-        None => Err(ApiError::NoJob(format!("{text}: {array} is no array, and has no groups"))),
+        None => Err(ApiError::NoJob(format!("{text}: {array} is not an array and has no groups"))),
+    }
+}
+
+/// `GET /v1/jobs/{id}/resolve`
+pub async fn lookup(State(api): State<Api>, text: Segment) -> ApiResult<Json<ResolvedDocument>> {
+    find(&api, &text.0).await.map(Json)
+}
+
+/// Splits a reference into a job and a part of it, without reading the job's record.
+async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
+    let (first, last) = (text.split_once('.'), text.rsplit_once('.'));
+    if let Some((Ok(id), part)) = first.map(|(head, part)| (head.to_ascii_lowercase().parse(), part)) {
+        return Ok(ResolvedDocument { id, name: None, part: Some(part.to_owned()) });
+    }
+    // A name may contain dots, as `train.py` does, so the whole text is tried first.
+    let whole = find_job(api, text).await;
+    if whole.is_err() {
+        for (head, part) in first.into_iter().chain(last.filter(|_| last != first)) {
+            match find_job(api, head).await {
+                Err(ApiError::NoJob(_)) => {}
+                found => return found.map(|job| ResolvedDocument { part: Some(part.to_owned()), ..job }),
+            }
+        }
+    }
+    whole
+}
+
+/// The job with this id or prefix of an id, or else the newest job with this name.
+async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
+    let by_id = |id| ResolvedDocument { id, name: None, part: None };
+    let prefix = text.to_ascii_lowercase();
+    if let Ok(id) = prefix.parse() {
+        return Ok(by_id(id));
+    }
+    if !words::name(text) {
+        return Err(ApiError::BadRequest("id: not a job id, the start of one, or a job name".into()));
+    }
+    let mut found = match is_prefix(&prefix) && prefix.len() >= PREFIX_MIN {
+        true => starting_with(api, &prefix, false).await?,
+        false => JobList::default(),
+    };
+    // A short name such as `test` can be the start of another job's id by chance.
+    if found.jobs.is_empty() || prefix.len() < PREFIX_UNMISTAKABLE {
+        let named = newest_named(api, text).await?;
+        match named.jobs.first() {
+            // The peers that did not answer may hold a newer job of this name.
+            Some(job) if found.jobs.is_empty() && !may_hide_a_job(api, &named) => {
+                return Ok(ResolvedDocument { name: Some(job.name.clone()), ..by_id(job.id) });
+            }
+            Some(job) if !found.jobs.is_empty() && found.jobs.iter().all(|other| other.id != job.id) => {
+                found.jobs.push(job.clone());
+            }
+            _ => found.unanswered = named.unanswered,
+        }
+    }
+    match the_only(api, text, &found, ApiError::NoJob) {
+        Err(ApiError::NoJob(_)) if is_prefix(&prefix) && prefix.len() < PREFIX_MIN => {
+            Err(ApiError::BadRequest(format!(
+                "id: no job is named {text}, and an id needs at least {PREFIX_MIN} characters"
+            )))
+        }
+        job => job.map(by_id),
     }
 }
 
 /// The reservation that an id or the start of one names.
 pub async fn resolve_reservation(api: &Api, text: &str) -> ApiResult<JobId> {
-    resolve_among(api, text, true).await
-}
-
-async fn resolve_one(api: &Api, text: &str) -> ApiResult<JobId> {
-    resolve_among(api, text, false).await
-}
-
-async fn resolve_among(api: &Api, text: &str, reservations: bool) -> ApiResult<JobId> {
-    let text = text.to_ascii_lowercase();
-    if let Ok(id) = text.parse() {
+    let prefix = text.to_ascii_lowercase();
+    if let Ok(id) = prefix.parse() {
         return Ok(id);
     }
-    let (what, none): (_, fn(String) -> ApiError) = match reservations {
-        true => ("reservation", ApiError::NoReservation),
-        false => ("job", ApiError::NoJob),
-    };
-    if text.len() > 32 || !text.bytes().all(|b| b.is_ascii_lowercase() || (b'2'..=b'7').contains(&b)) {
-        return Err(ApiError::BadRequest(format!(
-            "id: not a {what} id (32 characters of a-z and 2-7) or the start of one"
-        )));
+    if !is_prefix(&prefix) {
+        let text = "id: not a reservation id (32 characters of a-z and 2-7) or the start of one";
+        return Err(ApiError::BadRequest(text.into()));
     }
-    if text.len() < PREFIX_MIN {
+    if prefix.len() < PREFIX_MIN {
         return Err(ApiError::BadRequest(format!("id: give at least {PREFIX_MIN} characters")));
     }
-    let filter = JobFilter { prefix: Some(text.clone()), limit: 20, reservations, ..JobFilter::default() };
-    let found = list(api, &filter).await?;
+    the_only(api, &prefix, &starting_with(api, &prefix, true).await?, ApiError::NoReservation)
+}
+
+fn is_prefix(text: &str) -> bool {
+    text.len() <= 32 && text.bytes().all(|b| b.is_ascii_lowercase() || (b'2'..=b'7').contains(&b))
+}
+
+async fn starting_with(api: &Api, prefix: &str, reservations: bool) -> ApiResult<JobList> {
+    list(api, &JobFilter { prefix: Some(prefix.to_owned()), limit: 20, reservations, ..JobFilter::default() })
+        .await
+}
+
+async fn newest_named(api: &Api, name: &str) -> ApiResult<JobList> {
+    list(api, &JobFilter { names: [name.to_owned()].into(), limit: 1, ..JobFilter::default() }).await
+}
+
+fn the_only(api: &Api, text: &str, found: &JobList, none: fn(String) -> ApiError) -> ApiResult<JobId> {
     let silent = found.unanswered.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ");
-    let hidden = !silent.is_empty() && found.unanswered.len() >= holders_min(api);
     match found.jobs.as_slice() {
         // "No such job" would have it submitted again.
-        [] if hidden => Err(ApiError::Unanswered(text, silent)),
-        [] if silent.is_empty() => Err(none(text)),
+        [] if may_hide_a_job(api, found) => Err(ApiError::Unanswered(text.to_owned(), silent)),
+        [] if silent.is_empty() => Err(none(text.to_owned())),
         [] => Err(none(format!("{text} at the peers that answered ({silent} did not)"))),
         [one] => Ok(one.id),
         many => {
             let matches = many.iter().map(|job| (job.id, job.name.clone())).collect();
-            Err(ApiError::Ambiguous { prefix: text, matches })
+            Err(ApiError::Ambiguous { prefix: text.to_owned(), matches })
         }
     }
+}
+
+fn may_hide_a_job(api: &Api, found: &JobList) -> bool {
+    found.unanswered.len() >= holders_min(api)
 }
 
 /// So many peers hold each job at least: a majority of 1, 2, 3 or 5 homes.

@@ -49,6 +49,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/jobs" "List the jobs of the whole mesh, newest first" JOBS, JSON, get(jobs::list)),
     route!("GET" "/v1/jobs/{id}" "Get a job" &[], JSON, get(jobs::get)),
     route!("GET" "/v1/jobs/{id}/trace" "Get a job's trace as a tree of spans" &[], JSON, get(trace::get)),
+    route!("GET" "/v1/jobs/{id}/resolve" "Look up the full id for the start of an id or a job name" &[], JSON, get(super::resolve::lookup)),
     route!("GET" "/v1/jobs/{id}/why" "Explain a job's placement, cluster by cluster" &[], JSON, get(jobs::why)),
     route!("GET" "/v1/jobs/{id}/record" "Get a job's full record from a majority of its replicas" &[], JSON, get(jobs::record)),
     route!("GET" "/v1/jobs/{id}/logs" "Read an attempt's logs, from its cluster or from the stored copy" LOGS, "text/plain", get(logs::logs)),

@@ -177,6 +177,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/jobs" gives 200 of::<JobList>; fails 404 409;
     "GET" "/v1/jobs/{id}" gives 200 of::<JobDocument>;
     "GET" "/v1/jobs/{id}/trace" gives 200 of::<TraceDocument>;
+    "GET" "/v1/jobs/{id}/resolve" gives 200 of::<ResolvedDocument>;
     "GET" "/v1/jobs/{id}/why" gives 200 of::<WhyDocument>;
     "GET" "/v1/jobs/{id}/record" gives 200 of::<JobRecord>;
     "GET" "/v1/jobs/{id}/logs" gives 200 text;

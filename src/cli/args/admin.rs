@@ -1,0 +1,194 @@
+//! Defines the arguments of the commands that start and administer peers.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use starling_base::{PeerName, Span};
+use starling_model::config::{API_PORT, BackendKind, LISTEN_PORT};
+
+/// `starling up`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct UpArgs {
+    /// Configuration file (see docs/reference/config.md); flags override its settings
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Filled from the global --state
+    #[arg(skip)]
+    pub state: Option<PathBuf>,
+    /// Name of this peer and its cluster (default: the host name)
+    #[arg(long)]
+    pub name: Option<PeerName>,
+    /// Join a mesh with a token from `starling token create`. For a peer that is a member already, the token is
+    /// optional and the address is where to look for the other members
+    #[arg(long, env = "STARLING_JOIN", value_name = "[TOKEN@]HOST[:PORT]", hide_env_values = true)]
+    pub join: Option<String>,
+    /// Address on which to listen for other peers, over UDP and TCP, such as 0.0.0.0 or [::]:7420. The port defaults
+    /// to 7420. Without this flag or --config, only this machine can reach the peer
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, LISTEN_PORT))]
+    pub listen: Option<std::net::SocketAddr>,
+    /// Address at which other peers reach this one (repeatable; default: the listen address, or this machine's IP
+    /// address if that is 0.0.0.0 or [::])
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub advertise: Vec<String>,
+    /// Region, such as eu-central
+    #[arg(long)]
+    pub region: Option<String>,
+    /// Zone within the region
+    #[arg(long)]
+    pub zone: Option<String>,
+    /// Also serve the HTTP API and the web UI on this address: plain HTTP on loopback, TLS elsewhere. The port
+    /// defaults to 7421
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, API_PORT))]
+    pub api: Option<std::net::SocketAddr>,
+    /// Also serve the HTTP API and the web UI on this address, always over TLS. The port defaults to 7421
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, API_PORT))]
+    pub api_tls: Option<std::net::SocketAddr>,
+    /// Offer GPUs that do not exist, such as H100:8, to try GPU jobs on a machine without any
+    #[arg(long, value_name = "MODEL:COUNT")]
+    pub virtual_gpus: Option<String>,
+    /// What runs the jobs: local (this machine), slurm (the Slurm cluster of this login node) or kubernetes
+    #[arg(long, value_parser = backend)]
+    pub backend: Option<BackendKind>,
+    /// Kubernetes: kubeconfig file (default: $KUBECONFIG, ~/.kube/config, or this pod's service account)
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Kubernetes: namespace for jobs (default: that of the kubeconfig or of this pod)
+    #[arg(long)]
+    pub namespace: Option<String>,
+    /// Store replicas of job records, but run no jobs
+    #[arg(long)]
+    pub witness: bool,
+    /// Label of this cluster (repeatable)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = key_value)]
+    pub labels: Vec<(String, String)>,
+}
+
+fn listen(text: &str, default_port: u16) -> Result<std::net::SocketAddr, String> {
+    let address = starling_base::address::Address::parse_listen(text).map_err(|e| e.to_string())?;
+    starling_host::network::listen_address(&address.or_port(default_port))
+}
+
+fn backend(text: &str) -> Result<BackendKind, String> {
+    match text {
+        "local" => Ok(BackendKind::Local),
+        "slurm" => Ok(BackendKind::Slurm),
+        "kubernetes" => Ok(BackendKind::Kubernetes),
+        _ => Err("must be local, slurm or kubernetes".into()),
+    }
+}
+
+fn key_value(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
+        _ => Err("expected KEY=VALUE".into()),
+    }
+}
+
+/// `starling incidents`.
+#[derive(Debug, Clone, Args)]
+pub struct IncidentsArgs {
+    /// Show only this incident: its id, or at least the first 4 characters
+    pub id: Option<String>,
+    /// Include resolved incidents
+    #[arg(long)]
+    pub past: bool,
+}
+
+/// `starling silence`.
+#[derive(Debug, Clone, Args)]
+pub struct SilenceArgs {
+    /// An incident's id, a kind such as link, or KIND:SUBJECT; omit it to list the silences
+    pub what: Option<String>,
+    /// How long to mute it, such as 2h (at most 30d)
+    #[arg(long = "for", value_name = "TIME", requires = "what")]
+    pub span: Option<Span>,
+    /// End the silence
+    #[arg(long, requires = "what", conflicts_with = "span")]
+    pub end: bool,
+}
+
+/// `starling support-bundle`.
+#[derive(Debug, Clone, Args)]
+pub struct BundleArgs {
+    /// File to write (default: starling-support-PEER.tar.zst)
+    #[arg(long, value_name = "FILE")]
+    pub out: Option<PathBuf>,
+}
+
+/// `starling audit`.
+#[derive(Debug, Clone, Args)]
+pub struct AuditArgs {
+    /// Verify the log instead of showing it
+    #[arg(value_enum)]
+    pub word: Option<AuditWord>,
+    /// Show the newest N entries
+    #[arg(long, default_value_t = 50, value_name = "N")]
+    pub limit: usize,
+    /// Verify the files in the state folder directly; the peer need not be running
+    #[arg(long, requires = "word")]
+    pub files: bool,
+}
+
+/// What to do with the audit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum AuditWord {
+    /// Check the log's hash chain for altered or missing entries
+    Verify,
+}
+
+/// `starling token`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum TokenCommand {
+    /// Create a single-use join token
+    Create {
+        /// How long the token is valid (at most 1h)
+        #[arg(long, default_value = "15m", value_name = "TIME")]
+        ttl: Span,
+    },
+}
+
+/// `starling member`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum MemberCommand {
+    /// List the members
+    List,
+    /// Remove a member permanently
+    Remove {
+        /// Name of the member
+        name: PeerName,
+        /// Also while it is alive and holds records
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// A cluster, or the one asked.
+#[derive(Debug, Clone, Args)]
+pub struct ClusterArg {
+    /// Name of the cluster (default: that of the peer that you are connected to)
+    pub cluster: Option<PeerName>,
+}
+
+/// `starling config`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ConfigCommand {
+    /// Report every error in a configuration file
+    Check {
+        /// The configuration file
+        file: PathBuf,
+    },
+}
+
+/// `starling completions`.
+#[derive(Debug, Clone, Args)]
+pub struct CompletionsArgs {
+    /// The shell to write the script for
+    pub shell: clap_complete::Shell,
+}
+
+/// `starling man`.
+#[derive(Debug, Clone, Args)]
+pub struct ManArgs {
+    /// Folder to write into; it is created if necessary
+    pub dir: PathBuf,
+}

@@ -1,0 +1,301 @@
+//! Defines the arguments of the commands that submit, inspect and control jobs, and fetch their data.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use starling_base::{PeerName, Span};
+
+use crate::states;
+
+/// `starling submit`.
+#[derive(Debug, Clone, Args)]
+pub struct SubmitArgs {
+    /// Files to submit, one job each; - reads standard input
+    #[arg(required = true, value_name = "FILE")]
+    pub files: Vec<PathBuf>,
+    /// Set an environment variable, overriding the file; NAME alone passes on your current value (repeatable)
+    #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
+    pub env: Vec<(String, String)>,
+    /// Idempotency key: submitting again with the same key returns the same job
+    #[arg(long)]
+    pub key: Option<String>,
+    /// Show where the job could run, without submitting it
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the job's id, then wait until the job has ended
+    #[arg(long)]
+    pub wait: bool,
+    /// Print the job's id, then stream its logs until it has ended
+    #[arg(long, short)]
+    pub follow: bool,
+    /// Do not upload the folder of an sbatch script or SkyPilot task
+    #[arg(long)]
+    pub no_upload: bool,
+}
+
+/// Reads `NAME=VALUE`, or `NAME` with the value that it has in this process.
+fn variable(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some(("", _)) => Err("expected NAME or NAME=VALUE".into()),
+        Some((name, value)) => Ok((name.into(), value.into())),
+        None => match std::env::var(text) {
+            Ok(value) => Ok((text.into(), value)),
+            Err(std::env::VarError::NotPresent) => {
+                Err(format!("{text} is not set in your environment; export it, or write {text}=VALUE"))
+            }
+            Err(std::env::VarError::NotUnicode(_)) => Err(format!("the value of {text} is not UTF-8")),
+        },
+    }
+}
+
+/// `starling get`.
+#[derive(Debug, Clone, Args)]
+pub struct GetArgs {
+    /// Job id (at least its first 4 characters) or job name
+    pub id: String,
+    /// Folder to write into (default: results-ID); files of the same name are replaced
+    pub dir: Option<PathBuf>,
+}
+
+/// `starling run`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct RunArgs {
+    /// Job name (default: the name of the program)
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Tenant whose quota the job uses
+    #[arg(long)]
+    pub tenant: Option<String>,
+    /// GPUs per node
+    #[arg(long, value_name = "N")]
+    pub gpus: Option<u32>,
+    /// Acceptable GPU model, such as H100 (repeatable)
+    #[arg(long, value_name = "MODEL")]
+    pub gpu: Vec<String>,
+    /// CPUs per node, such as 4 or 500m
+    #[arg(long, value_name = "N")]
+    pub cpus: Option<String>,
+    /// Memory per node, such as 16G
+    #[arg(long, value_name = "SIZE")]
+    pub memory: Option<String>,
+    /// Number of nodes
+    #[arg(long, value_name = "N")]
+    pub nodes: Option<u32>,
+    /// Priority: low, normal, high or 0 to 100
+    #[arg(long)]
+    pub priority: Option<String>,
+    /// Container image
+    #[arg(long)]
+    pub image: Option<String>,
+    /// Set an environment variable; NAME alone passes on your current value (repeatable)
+    #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
+    pub env: Vec<(String, String)>,
+    /// Path at which the job keeps its checkpoints
+    #[arg(long, value_name = "PATH")]
+    pub checkpoint: Option<String>,
+    /// Time limit for each attempt, such as 2h
+    #[arg(long, value_name = "TIME")]
+    pub max_runtime: Option<String>,
+    /// How often to retry the job if it fails
+    #[arg(long, value_name = "N")]
+    pub retries: Option<u32>,
+    /// Run only in this region (repeatable)
+    #[arg(long)]
+    pub region: Vec<String>,
+    /// Run only on this cluster (repeatable)
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub cluster: Vec<PeerName>,
+    /// Submit a job array: a count (100) or indices (0-99, 1,5,10-20:2); add %N to run at most N at a time
+    #[arg(long, value_name = "INDICES")]
+    pub array: Option<String>,
+    /// Upload this folder and run in a copy of it (default: the current folder, if the command names a file in it)
+    #[arg(long, value_name = "DIR")]
+    pub workdir: Option<PathBuf>,
+    /// Do not upload the current folder
+    #[arg(long, conflicts_with = "workdir")]
+    pub no_upload: bool,
+    /// File or folder to keep for `starling get` (repeatable; default: every new or changed file)
+    #[arg(long, value_name = "PATH", value_parser = starling_model::spec_input::output_path)]
+    pub output: Vec<String>,
+    /// Hold the job until `starling job ID release`
+    #[arg(long)]
+    pub hold: bool,
+    /// Idempotency key: submitting again with the same key returns the same job
+    #[arg(long)]
+    pub key: Option<String>,
+    /// Show where the job could run, without submitting it
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Print the job's id, then wait until the job has ended
+    #[arg(long)]
+    pub wait: bool,
+    /// Print the job's id, then stream its logs until it has ended
+    #[arg(long, short)]
+    pub follow: bool,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "CMD")]
+    pub command: Vec<String>,
+}
+
+/// `starling jobs`.
+#[derive(Debug, Clone, Args)]
+pub struct JobsArgs {
+    /// Only jobs of this tenant
+    #[arg(long)]
+    pub tenant: Option<String>,
+    /// Only jobs in these states, such as pending,running; `--state running` works too
+    #[arg(long, value_parser = states::parse)]
+    pub states: Option<String>,
+    /// Only jobs with one of these names, separated by commas
+    #[arg(long, value_name = "NAMES")]
+    pub name: Option<String>,
+    /// Only jobs that run, or last ran, on this cluster
+    #[arg(long, value_name = "NAME")]
+    pub cluster: Option<PeerName>,
+    /// Only jobs submitted since this time: a date (2026-06-01T12:00:00Z) or an age (2h)
+    #[arg(long, value_name = "WHEN")]
+    pub since: Option<String>,
+    /// Only jobs submitted before this time
+    #[arg(long, value_name = "WHEN")]
+    pub until: Option<String>,
+    /// Show the next page, using the cursor printed below the previous one
+    #[arg(long, value_name = "CURSOR")]
+    pub before: Option<String>,
+    /// Show at most N jobs, newest first
+    #[arg(long, default_value_t = 100, value_name = "N")]
+    pub limit: usize,
+    /// Show this cluster's queue instead, in order, with the reason why each job waits
+    #[arg(long, value_name = "CLUSTER", conflicts_with_all = ["tenant", "states", "name", "cluster", "since", "until", "before", "array", "complete"])]
+    pub at: Option<PeerName>,
+    /// List the jobs of this array (otherwise an array is shown as one row)
+    #[arg(long, value_name = "ID")]
+    pub array: Option<String>,
+    /// Exit with code 7 unless every peer answered
+    #[arg(long)]
+    pub complete: bool,
+}
+
+/// `starling cancel`.
+#[derive(Debug, Clone, Args)]
+#[command(after_help = "With filters, only unfinished jobs that match all of them are cancelled.")]
+pub struct CancelArgs {
+    /// Job ids (at least their first 4 characters) or job names; a name means its newest job
+    #[arg(value_name = "ID", required_unless_present_any = ["tenant", "states", "name", "cluster"])]
+    pub ids: Vec<String>,
+    /// All jobs of this tenant
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    pub tenant: Option<String>,
+    /// All jobs in these states, such as pending,placed; `--state pending` works too
+    #[arg(long, value_parser = states::parse)]
+    pub states: Option<String>,
+    /// All jobs with one of these names, separated by commas
+    #[arg(long, value_name = "NAMES", value_parser = NonEmptyStringValueParser::new())]
+    pub name: Option<String>,
+    /// All jobs that run, or last ran, on this cluster
+    #[arg(long, value_name = "NAME")]
+    pub cluster: Option<PeerName>,
+    /// List the jobs that would be cancelled, without cancelling them
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// One job.
+#[derive(Debug, Clone, Args)]
+pub struct IdArg {
+    /// Job id (at least its first 4 characters) or job name
+    pub id: String,
+}
+
+/// `starling watch`.
+#[derive(Debug, Clone, Args)]
+pub struct WatchArgs {
+    /// Job id (at least its first 4 characters) or job name
+    pub id: String,
+    /// Number of log lines to show
+    #[arg(long, default_value_t = 10, value_name = "N")]
+    pub lines: usize,
+    /// Stop watching after this long (exit code 6)
+    #[arg(long, value_name = "TIME")]
+    pub timeout: Option<Span>,
+}
+
+/// `starling trace`.
+#[derive(Debug, Clone, Args)]
+pub struct TraceArgs {
+    /// Job id (at least its first 4 characters) or job name
+    pub id: String,
+    /// Also list the job's events, oldest first
+    #[arg(long)]
+    pub events: bool,
+}
+
+/// `starling job`.
+#[derive(Debug, Clone, Args)]
+pub struct JobArgs {
+    /// Job id (at least its first 4 characters) or job name
+    pub id: String,
+    /// Action to take; omit it to show the job
+    #[arg(value_enum)]
+    pub word: Option<JobWord>,
+    /// For confirm-lost: the attempt number, required for any attempt after the first
+    #[arg(long)]
+    pub epoch: Option<u64>,
+    /// For confirm-lost: accept the risk that the job runs twice
+    #[arg(long)]
+    pub yes: bool,
+}
+
+/// What an operator may say about a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum JobWord {
+    /// Confirm that the attempt on an unreachable cluster has stopped, so that the job can run again
+    ConfirmLost,
+    /// Release a job that was submitted on hold, or was put on hold after many lost attempts
+    Release,
+}
+
+/// `starling move`.
+#[derive(Debug, Clone, Args)]
+pub struct MoveArgs {
+    /// Job id (at least its first 4 characters) or job name
+    pub id: String,
+    /// The cluster to move it to
+    pub cluster: PeerName,
+}
+
+/// `starling logs`.
+#[derive(Debug, Clone, Args)]
+pub struct LogsArgs {
+    /// Job id (at least its first 4 characters) or job name
+    pub id: String,
+    /// Keep streaming until the job has ended, even if it moves to another cluster
+    #[arg(long, short)]
+    pub follow: bool,
+    /// For an array: only the job with this index (the same as ID.INDEX)
+    #[arg(long, value_name = "INDEX")]
+    pub index: Option<u32>,
+    /// Only the logs of the node with this rank
+    #[arg(long)]
+    pub rank: Option<u32>,
+    /// Only this stream
+    #[arg(long, value_parser = ["stdout", "stderr"])]
+    pub stream: Option<String>,
+    /// Only the last N lines
+    #[arg(long, value_name = "N")]
+    pub tail: Option<u64>,
+    /// Only the attempt with this number
+    #[arg(long)]
+    pub epoch: Option<u64>,
+}
+
+/// `starling wait`.
+#[derive(Debug, Clone, Args)]
+pub struct WaitArgs {
+    /// Job ids (at least their first 4 characters) or job names
+    #[arg(required = true)]
+    pub ids: Vec<String>,
+    /// Give up after this long, such as 10m (exit code 6)
+    #[arg(long, value_name = "TIME")]
+    pub timeout: Option<Span>,
+}

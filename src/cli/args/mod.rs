@@ -1,0 +1,193 @@
+//! Defines the commands and the global flags. The arguments of each group of commands are in a file of their own.
+
+mod admin;
+mod clusters;
+mod jobs;
+mod lab;
+
+use std::path::PathBuf;
+
+pub use admin::*;
+use clap::{Args, Parser, Subcommand, ValueEnum};
+pub use clusters::*;
+pub use jobs::*;
+pub use lab::*;
+
+use super::slurm::SlurmCommand;
+
+/// Starling schedules jobs across GPU clusters without a central server. Each cluster runs one peer.
+#[derive(Debug, Parser)]
+#[command(name = "starling", version, max_term_width = 110, propagate_version = true)]
+pub struct Cli {
+    /// The flags that every command accepts.
+    #[command(flatten)]
+    pub global: Global,
+    /// The command to run.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// The flags that every command accepts.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct Global {
+    /// Peer to connect to: unix:/path, https://HOST:PORT or HOST:PORT (default: the peer on this machine)
+    #[arg(long, global = true, env = "STARLING_PEER", value_name = "ADDR")]
+    pub peer: Option<String>,
+    /// API token, needed to connect to a peer over TCP
+    #[arg(long, global = true, env = "STARLING_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    pub token: Option<String>,
+    /// The mesh's CA certificate, for https (default: identity/ca.pem in the state folder)
+    #[arg(long, global = true, env = "STARLING_CA", value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+    /// State folder of the peer on this machine (default: ~/.local/state/starling)
+    #[arg(long, global = true, env = "STARLING_STATE", value_name = "DIR")]
+    pub state: Option<PathBuf>,
+    /// Print the result as JSON
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// When to use colours
+    #[arg(long, global = true, value_enum, default_value = "auto", value_name = "WHEN")]
+    pub color: When,
+}
+
+/// When to use colours.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum When {
+    /// On a terminal, unless NO_COLOR is set.
+    Auto,
+    /// Always.
+    Always,
+    /// Never.
+    Never,
+}
+
+/// Every command.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Start the peer of this cluster
+    Up(UpArgs),
+    /// Submit job files, sbatch scripts, Kubernetes Jobs or SkyPilot tasks
+    Submit(SubmitArgs),
+    /// Submit a command as a job
+    Run(RunArgs),
+    /// List the jobs of all clusters
+    #[command(visible_alias = "queue")]
+    Jobs(JobsArgs),
+    /// Show a job, release it from hold, or confirm that its attempt is lost
+    Job(JobArgs),
+    /// Print a job's logs
+    Logs(LogsArgs),
+    /// Download a job's outputs
+    Get(GetArgs),
+    /// Cancel jobs by id, name or filter
+    Cancel(CancelArgs),
+    /// Stop a job gracefully and resume it on another cluster
+    Move(MoveArgs),
+    /// Wait until jobs have ended and their outputs are stored
+    Wait(WaitArgs),
+    /// Show a job's progress live until it ends
+    Watch(WatchArgs),
+    /// Explain why a job is waiting, or why it was placed where it is
+    Why(IdArg),
+    /// Show a timeline of a job's waits, attempts and moves
+    Trace(TraceArgs),
+    /// Show a live dashboard of clusters, jobs and links in the terminal
+    Top(TopArgs),
+    /// List the clusters, or show one in detail
+    Clusters(ClustersArgs),
+    /// Show round-trip time, packet loss and bandwidth between clusters
+    Links,
+    /// Show capacity by pool, region and cluster
+    View(ViewArgs),
+    /// Show the status of the peer that you are connected to
+    Peer,
+    /// Check the peer and the mesh for problems, and suggest fixes
+    Doctor,
+    /// Print the URL of the web UI, including its access token
+    Page,
+    /// List incidents and the jobs that they affect
+    Incidents(IncidentsArgs),
+    /// Mute the alerts for an incident, or for a kind of incident
+    Silence(SilenceArgs),
+    /// Collect diagnostics into one archive, without secrets
+    SupportBundle(BundleArgs),
+    /// Stream events, or list past ones
+    Events(EventsArgs),
+    /// Show or verify this peer's audit log
+    Audit(AuditArgs),
+    /// Create tokens with which new peers join the mesh
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Reconnect this peer to its mesh through a member whose address has changed
+    Join(crate::join::JoinArgs),
+    /// Manage the members of the mesh
+    #[command(subcommand)]
+    Member(MemberCommand),
+    /// Manage tenants' quotas across all clusters
+    #[command(subcommand)]
+    Tenant(super::tenants::TenantCommand),
+    /// Reserve GPUs for a tenant for a period of time
+    Reserve(super::reserve::ReserveArgs),
+    /// List reservations, or show one
+    Reservations(super::reserve::ReservationsArgs),
+    /// Cancel a reservation
+    Unreserve(super::reserve::UnreserveArgs),
+    /// Stop placing jobs on a cluster, and move its running jobs elsewhere
+    Drain(ClusterArg),
+    /// Let a drained cluster accept jobs again
+    Undrain(ClusterArg),
+    /// Run squeue, sinfo, sbatch, scancel or sacct across all clusters
+    #[command(subcommand)]
+    Slurm(SlurmCommand),
+    /// Check a configuration file
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Print a shell completion script
+    Completions(CompletionsArgs),
+    /// Write the man pages into a folder
+    Man(ManArgs),
+    /// Start a mesh on this machine, run jobs on it, and kill a peer to show failover
+    Demo(DemoArgs),
+    /// Replay a cluster's job trace on a local mesh, faster than real time
+    Replay(ReplayArgs),
+    /// Inject faults into a local mesh, and check that no job is lost or run twice
+    Chaos(ChaosArgs),
+    /// Supervise one attempt of a job (the peer starts this itself)
+    #[command(hide = true)]
+    Guard {
+        /// The attempt's folder; in a pod, the place to create it
+        dir: PathBuf,
+        /// Supervise the attempt that this folder (a mounted Kubernetes Secret) describes
+        #[arg(long, value_name = "FOLDER")]
+        pod: Option<PathBuf>,
+        /// Only copy this binary into the folder
+        #[arg(long, conflicts_with = "pod")]
+        install: bool,
+    },
+    /// Sample workloads for the demo, replays and tests
+    #[command(hide = true, subcommand)]
+    Work(WorkCommand),
+}
+
+impl Command {
+    /// Whether the command reads replicated records and changes none.
+    pub(crate) fn reads_only(&self) -> bool {
+        use Command::*;
+        matches!(
+            self,
+            Jobs(_)
+                | Logs(_)
+                | Get(_)
+                | Wait(_)
+                | Watch(_)
+                | Why(_)
+                | Trace(_)
+                | Events(_)
+                | Reservations(_)
+                | Job(JobArgs { word: None, .. })
+                | Slurm(SlurmCommand::Squeue(_) | SlurmCommand::Sacct(_))
+                | Tenant(super::tenants::TenantCommand::Show { .. })
+        )
+    }
+}

@@ -1,0 +1,139 @@
+//! `starling cancel`: cancels the jobs that are named, or all unfinished jobs that match the filters.
+
+use std::collections::BTreeSet;
+
+use axum::http::Method;
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+use starling_base::PeerName;
+use starling_client::client::{ClientFailure, escape};
+use starling_client::documents::{CancelDocument, JobDocument, JobList};
+use starling_host::say;
+use starling_model::JobState;
+
+use super::args::CancelArgs;
+use super::{Asking, CommandResult, Failure, Reply, exit, names, plain};
+
+/// `starling cancel [ID…] [FILTERS]`
+pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
+    let filtered =
+        args.tenant.is_some() || args.states.is_some() || args.name.is_some() || args.cluster.is_some();
+    if let ([id], false) = (&args.ids[..], filtered || args.dry_run) {
+        let done = cancel_one(asking, id).await?;
+        return Ok(Reply::new(&done, sentence(&done)));
+    }
+    let mut failures = Failures::default();
+    let (mut jobs, mut silent) = (Vec::new(), BTreeSet::new());
+    if args.ids.is_empty() {
+        (jobs, silent) = unfinished(asking, &args).await?;
+    } else if filtered || args.dry_run {
+        for id in &args.ids {
+            jobs.extend(failures.note(id, fetch(asking, id).await));
+        }
+    }
+    jobs.retain(|job| matches(job, &args));
+    let (mut document, mut text) = if args.dry_run {
+        let line = |job: &JobDocument| {
+            format!("would cancel job {} ({}, {})\n", job.id.short(), plain(&job.name), job.state.as_str())
+        };
+        (json!({ "would_cancel": jobs }), jobs.iter().map(line).collect::<String>())
+    } else {
+        let ids = if filtered { jobs.iter().map(|job| job.id.to_string()).collect() } else { args.ids };
+        let (mut done, progress) = (Vec::new(), ProgressBar::new(ids.len() as u64));
+        for id in &ids {
+            done.extend(failures.note(id, cancel_one(asking, id).await));
+            progress.inc(1);
+        }
+        progress.finish_and_clear();
+        (json!({ "cancelled": done }), done.iter().map(sentence).collect())
+    };
+    if !silent.is_empty() {
+        say!("starling: some jobs may have been missed: no answer from {}", list(&silent));
+    }
+    let code = match failures.worst {
+        // Their own code says that nothing changed, which is true only if all of them failed.
+        Some(code) if text.is_empty() || code == exit::UNKNOWN => code,
+        None if silent.is_empty() => exit::OK,
+        _ => exit::PARTIAL,
+    };
+    if text.is_empty() && failures.worst.is_none() {
+        text = "no unfinished job matches\n".into();
+    }
+    document["failed"] = json!(failures.entries);
+    document["unanswered"] = json!(silent);
+    Ok(Reply::new(&document, text).with_code(code))
+}
+
+fn list(peers: &BTreeSet<PeerName>) -> String {
+    peers.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// The jobs that could not be read or cancelled. One of them is no reason to leave the others running.
+#[derive(Default)]
+struct Failures {
+    entries: Vec<Value>,
+    worst: Option<u8>,
+}
+
+impl Failures {
+    fn note<T>(&mut self, id: &str, result: Result<T, ClientFailure>) -> Option<T> {
+        let failure = match result {
+            Ok(value) => return Some(value),
+            Err(failure) => Failure::from(failure),
+        };
+        say!("starling: {}: {}", plain(id), plain(&failure.to_string()));
+        self.entries.push(json!({ "job": id, "error": failure.document().error }));
+        self.worst = self.worst.max(Some(failure.code()));
+        None
+    }
+}
+
+async fn fetch(asking: &Asking, id: &str) -> Result<JobDocument, ClientFailure> {
+    asking.client.get(&format!("/v1/jobs/{}", escape(&names::resolve(asking, id).await?))).await
+}
+
+/// Cancels the job with this id or name.
+pub async fn cancel_one(asking: &Asking, id: &str) -> Result<CancelDocument, ClientFailure> {
+    let path = format!("/v1/jobs/{}/cancel", escape(&names::resolve(asking, id).await?));
+    asking.client.send(Method::POST, &path, None).await
+}
+
+/// Every unfinished job of the tenant, over all pages, and the peers that did not answer.
+async fn unfinished(
+    asking: &Asking,
+    args: &CancelArgs,
+) -> Result<(Vec<JobDocument>, BTreeSet<PeerName>), Failure> {
+    let tenant = args.tenant.as_ref().map(|tenant| format!("&tenant={}", escape(tenant))).unwrap_or_default();
+    let (mut jobs, mut silent, mut before) = (Vec::new(), BTreeSet::new(), String::new());
+    loop {
+        let path = format!("/v1/jobs?limit=1000&state=pending,placed,running{tenant}{before}");
+        let page: JobList = asking.client.get(&path).await?;
+        jobs.extend(page.jobs);
+        silent.extend(page.unanswered);
+        let Some(next) = page.next else { return Ok((jobs, silent)) };
+        before = format!("&before={}", escape(&next));
+    }
+}
+
+fn matches(job: &JobDocument, args: &CancelArgs) -> bool {
+    let among = |list: &Option<String>, value: &str| {
+        list.as_ref().is_none_or(|list| list.split(',').any(|item| item == value))
+    };
+    let cluster = job.cluster.as_ref().or(job.attempts.last().map(|attempt| &attempt.cluster));
+    !job.done
+        && among(&args.states, job.state.as_str())
+        && among(&args.name, &job.name)
+        && args.tenant.as_ref().is_none_or(|tenant| *tenant == job.tenant)
+        && args.cluster.as_ref().is_none_or(|wanted| Some(wanted) == cluster)
+}
+
+fn sentence(done: &CancelDocument) -> String {
+    let id = done.id.short();
+    match done.state {
+        JobState::Cancelled => format!("job {id} is cancelled\n"),
+        state if state.is_final() => format!("job {id} had already ended: {}\n", state.as_str()),
+        state => {
+            format!("job {id} was {} and will stop; to wait for that: starling wait {id}\n", state.as_str())
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads job states on the command line, and tells the filter `--state running` from the global `--state FOLDER`.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+/// Each state with Slurm's long and short word for it.
+const STATES: [(&str, &str, &str); 6] = [
+    ("pending", "PENDING", "PD"),
+    ("placed", "PENDING", "PD"),
+    ("running", "RUNNING", "R"),
+    ("succeeded", "COMPLETED", "CD"),
+    ("failed", "FAILED", "F"),
+    ("cancelled", "CANCELLED", "CA"),
+];
+
+/// Slurm's other words. Scripts pass them to `squeue`, so they are accepted even where no job can match.
+const SLURM_ONLY: &str = "ALL TIMEOUT TO BOOT_FAIL BF CONFIGURING CF COMPLETING CG DEADLINE DL NODE_FAIL NF \
+    OUT_OF_MEMORY OOM PREEMPTED PR RESV_DEL_HOLD RD REQUEUE_FED RF REQUEUE_HOLD RH REQUEUED RQ RESIZING RS REVOKED RV \
+    SIGNALING SI SPECIAL_EXIT SE STAGE_OUT SO STOPPED ST SUSPENDED S";
+
+/// The states that a word means: the one of that name, or else those that Slurm calls so.
+fn meaning(word: &str) -> Vec<&'static str> {
+    let is = |name: &str| name.eq_ignore_ascii_case(word);
+    match STATES.iter().find(|(own, ..)| is(own)) {
+        Some((own, ..)) => vec![*own],
+        None => STATES.iter().filter(|(_, long, short)| is(long) || is(short)).map(|state| state.0).collect(),
+    }
+}
+
+fn unknown(word: &str, known: &str) -> String {
+    format!("{word:?} is not a job state; use {known}. For a state folder, write a path: --state ./{word}")
+}
+
+/// Reads a list of states in any case, and spells it as the API does.
+pub fn parse(text: &str) -> Result<String, String> {
+    let read = |word| match meaning(word).join(",") {
+        none if none.is_empty() => {
+            Err(unknown(word, "pending, placed, running, succeeded, failed or cancelled"))
+        }
+        states => Ok(states),
+    };
+    Ok(text.split_terminator(',').map(read).collect::<Result<Vec<_>, _>>()?.join(","))
+}
+
+/// Reads a list of states in any case, and spells it as Slurm does.
+pub fn parse_slurm(text: &str) -> Result<String, String> {
+    let read = |word: &str| {
+        let meant = meaning(word);
+        let long = STATES.iter().find(|(own, ..)| meant.contains(own)).map(|state| state.1);
+        long.or_else(|| SLURM_ONLY.split(' ').find(|other| other.eq_ignore_ascii_case(word)))
+            .ok_or_else(|| unknown(word, "PENDING, RUNNING, COMPLETED, FAILED, TIMEOUT, CANCELLED or ALL"))
+    };
+    Ok(text.split_terminator(',').map(read).collect::<Result<Vec<_>, _>>()?.join(","))
+}
+
+/// Whether the value of `--state` names a folder. A misspelt state must not pass for one, or it would filter nothing.
+fn is_folder(value: &str) -> bool {
+    let path = Path::new(value);
+    let is_state = parse_slurm(value).is_ok();
+    value.contains('/') || if is_state { path.join("identity").is_dir() } else { path.is_dir() }
+}
+
+/// Rewrites `--state STATES` to `--states STATES` after a command that has that filter.
+pub fn respell_filter(root: &clap::Command, mut line: Vec<OsString>) -> Vec<OsString> {
+    let (mut command, mut at) = (root, 1);
+    while let Some(word) =
+        line.get(at).map(|word| word.to_string_lossy().into_owned()).filter(|word| word != "--")
+    {
+        let flag = |name: &str| {
+            command.get_arguments().chain(root.get_arguments()).find(|flag| flag.get_long() == Some(name))
+        };
+        let Some(long) = word.strip_prefix("--") else {
+            command = command.find_subcommand(&word).unwrap_or(command);
+            at += 1;
+            continue;
+        };
+        let value = match long {
+            "state" => line.get(at + 1).and_then(|value| value.to_str()),
+            _ => long.strip_prefix("state="),
+        };
+        if flag("states").is_some() && value.is_some_and(|value| !is_folder(value)) {
+            line[at] = word.replacen("--state", "--states", 1).into();
+        }
+        // A flag's value is skipped, because it may be spelt like a command.
+        at += if flag(long).is_some_and(|flag| flag.get_action().takes_values()) { 2 } else { 1 };
+    }
+    line
+}

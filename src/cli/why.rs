@@ -1,0 +1,132 @@
+//! `starling why`, and the output of a dry run: each cluster with the reasons for and against running a job there.
+
+use starling_base::Bytes;
+use starling_client::client::escape;
+use starling_client::documents::*;
+
+use super::jobs::staging_lines;
+use super::output::{Table, brief, plain};
+use super::{Asking, CommandResult, Reply};
+
+/// Scores that differ by less than the table shows count as equal.
+const TIE: f64 = 0.005;
+/// Equally good clusters that a summary names.
+const TIES_NAMED: usize = 8;
+
+/// `starling why ID`
+pub async fn why(asking: &Asking, id: &str) -> CommandResult {
+    let why: WhyDocument = asking.client.get(&format!("/v1/jobs/{}/why", escape(id))).await?;
+    Ok(Reply::new(&why, why_text(asking, &why)))
+}
+
+/// Makes the summary of a dry run name all of the best clusters if there are several, because the job's id decides
+/// among those.
+pub fn mention_ties(why: &mut WhyDocument) {
+    let best =
+        why.clusters.first().filter(|best| best.fits_ever && why.refused.is_none() && why.groups.is_none());
+    let Some((best, score)) = best.and_then(|best| Some((best, best.score?))) else { return };
+    let as_good = |other: &&CandidateDocument| {
+        other.fits_ever
+            && other.fits_now == best.fits_now
+            && other.score.is_some_and(|s| (s - score).abs() < TIE)
+    };
+    let names: Vec<&str> = why.clusters.iter().filter(as_good).map(|other| other.cluster.as_str()).collect();
+    if names.len() > 1 {
+        let verb = if best.fits_now { "could start now" } else { "would have to wait, and could then start" };
+        let more = if names.len() > TIES_NAMED { ", …" } else { "" };
+        let named = names[..names.len().min(TIES_NAMED)].join(", ");
+        why.summary =
+            format!("the job {verb} on any of {} equally good clusters: {named}{more}", names.len());
+    }
+}
+
+/// Each cluster with its reasons.
+pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
+    let style = asking.style;
+    let state = why.state.map_or_else(String::new, |s| format!("{}: ", style.state(s.as_str())));
+    // The summary of an ended job begins with its state.
+    let summary = why.state.and_then(|s| why.summary.strip_prefix(s.as_str())?.strip_prefix(": "));
+    let mut text = format!("{state}{}\n", plain(summary.unwrap_or(&why.summary)));
+    if let Some(owner) = &why.owner {
+        text.push_str(&style.dim(&format!("coordinated by {owner}")));
+        text.push('\n');
+    }
+    for line in staging_lines(why.staging.as_ref(), wall_now().0) {
+        text.push_str(&format!("{line}\n"));
+    }
+    let head = &[
+        "CLUSTER", "FITS", "WAIT", "DATA", "IMAGE", "START", "USD", "KWH", "SCORE", "QUEUE", "SEEN", "REASON",
+    ];
+    let mut table = Table::new(style, head);
+    let dash = || "-".to_owned();
+    for c in &why.clusters {
+        let terms: Vec<String> = c
+            .terms
+            .iter()
+            .filter(|(_, v)| **v >= 0.005)
+            .map(|(k, v)| format!("{} {v:.2}", plain(k)))
+            .collect();
+        let words = if c.reasons.is_empty() { terms.join(", ") } else { plain(&c.reasons.join("; ")) };
+        let e = c.estimate.as_ref();
+        let about = |ms: u64| if ms == 0 { "0".to_owned() } else { format!("~{}", brief(ms)) };
+        let moved = |bytes: u64, ms: u64| {
+            if bytes == 0 { dash() } else { format!("{} ~{}", Bytes(bytes), brief(ms)) }
+        };
+        table.row([
+            c.cluster.to_string(),
+            if c.fits_now {
+                "now"
+            } else if c.fits_ever {
+                "later"
+            } else {
+                "never"
+            }
+            .to_owned(),
+            e.map_or_else(dash, |e| about(e.wait_ms)),
+            e.map_or_else(dash, |e| moved(e.data_bytes, e.data_ms)),
+            e.map_or_else(dash, |e| moved(e.image_bytes, e.image_ms)),
+            e.map_or_else(dash, |e| about(e.start_ms)),
+            e.map_or_else(dash, |e| format!("{:.2}", e.usd)),
+            e.map_or_else(dash, |e| format!("{:.2}", e.kwh)),
+            c.score.map_or_else(dash, |s| format!("{s:.2}")),
+            c.queue_place.map_or_else(dash, |place| format!("{place} ahead")),
+            c.report_age_ms.map_or_else(dash, brief),
+            words,
+        ]);
+    }
+    text += &table.render();
+    for c in why.clusters.iter().filter(|c| !c.ahead.is_empty()) {
+        let line = |a: &AheadDocument| {
+            format!("{} (priority {}, {} GPUs, {})", a.job.short(), a.priority, a.gpus, brief(a.age_ms))
+        };
+        let ahead: Vec<String> = c.ahead.iter().map(line).collect();
+        text.push_str(&format!("queued ahead of it at {}: {}\n", c.cluster, ahead.join(", ")));
+    }
+    text + &groups_text(style, why.groups.as_ref())
+}
+
+/// Where a job's groups would go.
+fn groups_text(style: super::output::Style, groups: Option<&GroupsDocument>) -> String {
+    let Some(plan) = groups.filter(|g| g.why_not.is_none()) else { return String::new() };
+    let mut table = Table::new(style, &["GROUP", "CLUSTER"]);
+    for g in &plan.groups {
+        table.row([plain(&g.name), g.cluster.to_string()]);
+    }
+    let mut text = format!("\n{}", table.render());
+    for a in &plan.apart {
+        text.push_str(&format!(
+            "{} and {}: {}/s between clusters, {:.0} % of the link, {:.0} ms\n",
+            plain(&a.from),
+            plain(&a.to),
+            Bytes(a.rate),
+            a.link_share * 100.0,
+            a.rtt_ms
+        ));
+    }
+    text.push_str(if plan.exact {
+        "this is the cheapest possible placement\n"
+    } else {
+        "this is the cheapest placement found; the search was not exhaustive\n"
+    });
+    text
+}
