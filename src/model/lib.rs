@@ -19,6 +19,7 @@ mod pages_tests;
 pub mod partitions;
 pub mod policy;
 pub mod record;
+pub mod recovery;
 pub mod replay_trace;
 pub mod report;
 pub mod report_json;

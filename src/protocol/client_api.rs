@@ -14,6 +14,7 @@ pub use starling_scheduler::placement::Candidate;
 use starling_scheduler::placement::groups::GroupPlan;
 
 use super::diagnosis::Diagnosis;
+use super::census::{Census, CensusRequest};
 use super::durations::Durations;
 use super::job_filter::JobFilter;
 use super::tenants::TenantReport;
@@ -133,6 +134,8 @@ pub enum ClientRequest {
         /// Which job.
         job: JobId,
     },
+    /// Count what depends on certain members, after moving it off them or rebuilding it if that is asked for.
+    Census(CensusRequest),
 }
 
 /// How far into its queue a peer looks for an `Inspect`; by default not at all: that is asked many times a second.
@@ -179,6 +182,8 @@ pub enum ClientResponse {
     Inspect(Box<InspectReport>),
     /// It could not be done.
     Error(ClientError),
+    /// This peer's census.
+    Census(Box<Census>),
 }
 
 /// Why a request was not done.

@@ -5,6 +5,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod api;
+pub mod census;
 mod client_api;
 pub mod codec;
 pub mod data;

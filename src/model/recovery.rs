@@ -1,0 +1,97 @@
+//! Rebuilds a record from a surviving copy, after a majority of its replicas was lost for good.
+//!
+//! The copy may be out of date, so every counter jumps far past whatever the lost replicas can have reached.
+
+use starling_base::{BoundedVec, Epoch, Home, Span, WallTime};
+
+use crate::tenant::LedgerRecord;
+use crate::{JobRecord, JobState, Outcome};
+
+/// From this wire version on, a peer takes part in the removal of members and in recovery.
+pub const WIRE_OPERATIONS: u16 = 0x530b;
+/// How far a recovery raises a record's generation, version and epoch.
+pub const JUMP: u32 = 1_000_000;
+/// Why a recovered job is held. Records store and compare this text, so it must not change.
+pub const RECOVERED: &str = "its record was recovered, and it may have run or ended on a lost cluster";
+
+/// How many recoveries a record of this generation has been through.
+pub fn recoveries(generation: u32) -> u32 {
+    generation / JUMP
+}
+
+/// The generation in which a record is rebuilt whose newest known generation is this one.
+pub fn next_generation(known: u32) -> Option<u32> {
+    (recoveries(known) + 1).checked_mul(JUMP)
+}
+
+fn only(home: &Home) -> Option<BoundedVec<Home, 5>> {
+    BoundedVec::try_from(vec![home.clone()]).ok()
+}
+
+impl JobRecord {
+    /// The first value of a generation that one surviving disk holds alone. Ordinary repair then adds replicas.
+    pub fn recovered(&self, generation: u32, home: &Home, at: WallTime) -> JobRecord {
+        let version = self.version.saturating_add(JUMP.into());
+        let mut next = JobRecord { generation, version, moved_to: only(home), sealed: None, ..self.clone() };
+        next.files.recovered();
+        next.hold_recovered(at);
+        next
+    }
+
+    /// Gives up the present attempt, and holds the job until an operator releases it.
+    pub(crate) fn hold_recovered(&mut self, at: WallTime) {
+        let ending = self.groups.as_ref().is_some_and(|groups| groups.ending.is_some());
+        if self.state.is_final() || self.is_reservation() || ending {
+            return;
+        }
+        let outcome = if self.group_of.is_some() { Outcome::Stopped(RECOVERED.into()) } else { Outcome::Lost };
+        if let Some(open) = self.attempts.as_mut_slice().last_mut().filter(|a| a.outcome.is_none()) {
+            (open.outcome, open.ended_at) = (Some(outcome), Some(at));
+        }
+        (self.placement, self.moving, self.hold) = (None, None, Span::ZERO);
+        if let Some(of) = &mut self.group_of {
+            // A group gets its epochs from its job, which sees the outcome and holds itself.
+            (of.halt, self.state, self.reason) = (None, JobState::Pending, RECOVERED.into());
+            return;
+        }
+        if self.array.is_none() {
+            (self.epoch, self.state) = (Epoch(self.epoch.0.saturating_add(JUMP.into())), JobState::Pending);
+        }
+        if let Some(groups) = self.groups.as_mut().filter(|groups| !groups.placed.is_empty()) {
+            // Every group must show the new epoch as closed before the job is placed again.
+            groups.placed.iter_mut().for_each(|placed| placed.outcome = None);
+            (groups.first, self.state) = (Some(0), JobState::Running);
+        }
+        match self.cancel.as_ref().map(|cancel| format!("cancelled by {}", cancel.by)) {
+            Some(reason) if self.state == JobState::Pending => self.finish(JobState::Cancelled, reason, at),
+            Some(_) => {}
+            None => self.note_recovered(),
+        }
+    }
+
+    pub(crate) fn note_recovered(&mut self) {
+        self.held = Some(RECOVERED.into());
+        self.reason = format!("held: {RECOVERED}; `starling job ID release` lets it run again");
+    }
+
+    /// Whether a recovery holds it.
+    pub fn held_by_recovery(&self) -> bool {
+        self.held.as_deref() == Some(RECOVERED)
+    }
+}
+
+impl LedgerRecord {
+    /// As [`JobRecord::recovered`]. It drops the shares of disks that are `gone`, and starts a new era, in which every
+    /// cluster states again what it runs.
+    pub fn recovered(&self, generation: u32, home: &Home, gone: impl Fn(&Home) -> bool) -> LedgerRecord {
+        let mut next = LedgerRecord { generation, moved_to: only(home), sealed: None, ..self.clone() };
+        next.version = self.version.saturating_add(JUMP.into());
+        next.limits_version = self.limits_version.saturating_add(JUMP.into());
+        next.era = self.era.saturating_add(JUMP);
+        for share in next.shares.extract_if(.., |share| gone(&share.home)) {
+            // The GPU time that it held may have been used.
+            next.spent_gone = next.spent_gone.saturating_add(share.spent.saturating_add(share.held.gpu_ms));
+        }
+        next
+    }
+}

@@ -1,0 +1,133 @@
+//! The census: what on one peer depends on certain members, and the operator's actions that end that dependence.
+//!
+//! `member remove` and `recover` take a census at every peer that answers, and repeat it until nothing is left to do.
+//! The API and the simulator share the decisions that are made here.
+
+use std::collections::BTreeSet;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_base::PeerName;
+use starling_model::JobState;
+
+/// The most stranded records that one peer lists. It counts all of them.
+pub const LISTED_MAX: usize = 10_000;
+
+/// What a peer does before it counts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum CensusAction {
+    /// Nothing.
+    #[default]
+    Count,
+    /// Moves records, leases and files off the named members. The peer goes on for a minute after the last such request.
+    Evacuate,
+    /// Rebuilds the records whose majority is on disks that are no longer in the mesh.
+    Recover,
+}
+
+/// A request for one peer's census.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CensusRequest {
+    /// The members to count as gone.
+    pub without: BTreeSet<PeerName>,
+    /// What to do first.
+    pub action: CensusAction,
+    /// Count and rebuild only this tenant's quota.
+    pub quota: Option<String>,
+    /// List this many stranded records, at most 10,000.
+    pub list: usize,
+}
+
+/// A record that cannot be changed any more, because a majority of its replicas or of its lease's replicas is gone.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct StrandedRecord {
+    /// `job`, `array`, `reservation` or `quota`; `lease` is a job whose lost cluster's lease can no longer be revoked.
+    pub kind: String,
+    /// The id of the job or reservation, or the tenant of a quota.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Its tenant.
+    pub tenant: String,
+    /// The last state that the surviving copy knows. A quota has none.
+    pub state: Option<JobState>,
+}
+
+/// One peer's census. "They" are the members that the request names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Census {
+    /// The members that this peer knows.
+    pub members: BTreeSet<PeerName>,
+    /// This peer's `replicas` setting.
+    pub replicas: usize,
+    /// Records that have no majority among the other members, whether those are up or not.
+    pub stranded: u64,
+    /// The first of those records.
+    pub listed: Vec<StrandedRecord>,
+    /// Records and leases that have a replica on them, and no live majority without them.
+    pub endangered: u64,
+    /// Records that have a replica on them.
+    pub records: u64,
+    /// Those of the last that cannot move now, for want of a live majority or of a member to take them.
+    pub immovable: u64,
+    /// Leases, quota shares and arrays that still rely on them.
+    pub leases: u64,
+    /// Jobs with code, outputs or logs that only they have.
+    pub files: u64,
+    /// If this peer is one of them, its attempts that have not ended or whose results are not stored yet.
+    pub attempts: u64,
+    /// Work that a recovery has still to do here.
+    pub rebuilding: u64,
+}
+
+/// Whether a member can be removed without `--force`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removal {
+    /// It can. A live member is removed after two such results in a row, because records move between the peers that
+    /// count them.
+    Ready,
+    /// Records, leases, files or attempts are still moving off it.
+    Moving,
+    /// This many records would be left without a live majority.
+    Endangers(u64),
+    /// It is down, and has the only copy of the files of this many jobs.
+    LosesFiles(u64),
+    /// It is down, and so many members are unreachable that a record may have all its replicas on them.
+    Unknown,
+}
+
+impl Census {
+    /// The largest of each count. A record has several replicas, so a sum would count it several times.
+    pub fn most<'a>(all: impl IntoIterator<Item = &'a Census>) -> Census {
+        let mut most = Census { replicas: usize::MAX, ..Census::default() };
+        for one in all {
+            most.members.extend(one.members.iter().cloned());
+            most.replicas = most.replicas.min(one.replicas);
+            most.stranded = most.stranded.max(one.stranded);
+            most.endangered = most.endangered.max(one.endangered);
+            most.records = most.records.max(one.records);
+            most.immovable = most.immovable.max(one.immovable);
+            most.leases = most.leases.max(one.leases);
+            most.files = most.files.max(one.files);
+            most.attempts = most.attempts.max(one.attempts);
+            most.rebuilding = most.rebuilding.max(one.rebuilding);
+        }
+        most
+    }
+
+    /// Judges the result of [`Census::most`]. `alive` says whether the member itself answered, and `silent` is the number
+    /// of members that did not, including that one.
+    pub fn removal(&self, alive: bool, silent: usize) -> Removal {
+        match alive {
+            true if self.immovable > 0 => Removal::Endangers(self.immovable),
+            true if self.records + self.leases + self.files + self.attempts > 0 => Removal::Moving,
+            false if self.endangered > 0 => Removal::Endangers(self.endangered),
+            false if self.files > 0 => Removal::LosesFiles(self.files),
+            false if silent >= self.replicas.min(self.members.len()) => Removal::Unknown,
+            _ => Removal::Ready,
+        }
+    }
+}
