@@ -13,6 +13,7 @@ use starling_protocol::api::{AttemptKey, CoreConfig, Now, Output, Table, Write};
 use starling_protocol::message::{Message, Origin};
 
 use crate::completion::Purpose;
+use crate::register::acceptor::Acceptor;
 use crate::register::proposer::{Proposer, Task};
 
 /// What wakes the core.
@@ -54,6 +55,7 @@ pub(crate) struct Context<'a> {
     pub now: Now,
     pub view: &'a View,
     pub disk_full: bool,
+    pub acceptor: &'a Acceptor,
     pub proposer: &'a Proposer,
     pub out: &'a mut Vec<Output>,
     pub timers: &'a mut BTreeSet<(Instant, Timer)>,

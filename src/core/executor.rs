@@ -344,6 +344,9 @@ impl Executor {
     pub fn scheduler(&self) -> &Scheduler<AttemptKey> {
         &self.sched
     }
+    pub fn attempts_count(&self) -> u64 {
+        (self.attempts.len() + self.strays.len()) as u64
+    }
     pub fn claims_count(&self) -> u64 {
         self.claims.len() as u64
     }
@@ -479,15 +482,20 @@ impl Peer {
         }
     }
 
+    /// Stops every attempt of this job here.
+    pub(super) fn supersede(&mut self, job: JobId) {
+        let all: Vec<AttemptKey> = self.exec.of_job(&job).map(|(k, _)| *k).collect();
+        for key in all {
+            self.stop(key, StopReason::Superseded);
+        }
+    }
+
     /// The record as a quorum holds it.
     pub(super) fn looked(&mut self, job: JobId, result: OpResult) {
         self.exec.looking.remove(&job);
         if matches!(result, OpResult::Forgotten) {
             // It ended long ago: whatever is here of it was superseded.
-            let all: Vec<AttemptKey> = self.exec.of_job(&job).map(|(k, _)| *k).collect();
-            for key in all {
-                self.stop(key, StopReason::Superseded);
-            }
+            self.supersede(job);
         }
         let OpResult::Value { value: Value::Job(record), .. } = result else { return };
         self.heal_hint(&record);

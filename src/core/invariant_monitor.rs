@@ -25,6 +25,16 @@ enum Mark {
     Ledger(LedgerMark),
 }
 
+impl Mark {
+    fn recoveries(&self) -> u32 {
+        match self {
+            Mark::Job(mark) => starling_model::recovery::recoveries(mark.generation),
+            Mark::Ledger(mark) => starling_model::recovery::recoveries(mark.generation),
+            Mark::Contact(_) => 0,
+        }
+    }
+}
+
 /// The marks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Watch {
@@ -46,7 +56,9 @@ impl Peer {
             Value::Contact(record) => Mark::Contact(ContactMark::of(record)),
             Value::Ledger(record) => Mark::Ledger(LedgerMark::of(record)),
         };
-        let broken = match (self.watch.marks.get(key), &mark) {
+        // A recovery starts from a copy that may be out of date.
+        let before = self.watch.marks.get(key).filter(|old| old.recoveries() == mark.recoveries());
+        let broken = match (before, &mark) {
             (Some(Mark::Job(old)), Mark::Job(new)) => job_follows(old, new),
             (Some(Mark::Contact(old)), Mark::Contact(new)) => contact_follows(old, new),
             (Some(Mark::Ledger(old)), Mark::Ledger(new)) => ledger_follows(old, new),

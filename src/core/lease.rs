@@ -228,10 +228,10 @@ impl Peer {
         if self.cfg.nodes.is_empty() || self.view.members.is_empty() {
             return;
         }
-        let wanted = self.cfg.replicas.min(self.view.members.len());
+        let wanted = self.cfg.replicas.min(self.staying.members.len());
         let wanted = if wanted == 4 { 3 } else { wanted };
         let bad = |home: &Home| {
-            self.view
+            self.staying
                 .members
                 .get(&home.peer)
                 .is_none_or(|m| m.store != home.store || m.liveness == Liveness::Lost)
@@ -251,7 +251,7 @@ impl Peer {
         let series = self.contacts.counter;
         let key = starling_model::record::Birth::ring_key("contact", &self.cfg.name, series);
         let me = self.cfg.name.clone();
-        let Ok(homes) = self.ring.homes(&self.view, key, self.cfg.replicas, Some(&me)) else { return };
+        let Ok(homes) = self.ring.homes(&self.staying, key, self.cfg.replicas, Some(&me)) else { return };
         if self.contacts.newest().is_some_and(|c| c.homes == homes) {
             return;
         }

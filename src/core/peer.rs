@@ -31,7 +31,9 @@ use crate::quota::Tenants;
 use crate::register::acceptor::{Acceptor, ValueError};
 use crate::register::anti_entropy::Agreeing;
 use crate::register::deferred_replication::Deferred;
+use crate::register::leaving::Leaving;
 use crate::register::proposer::{PATIENCE, Proposer};
+use crate::register::recovery::{self, Recovery};
 use crate::register::repair::Keeper;
 use crate::register::retention_clock::Ageing;
 use crate::register::rollback_detection::Past;
@@ -41,6 +43,8 @@ use crate::reservations::{Gatherings, Keeping};
 pub(crate) struct Subsystems {
     pub deferred: Deferred,
     pub files: Files,
+    pub leaving: Leaving,
+    pub recovery: Recovery,
     pub array_cancels: ArrayCancels,
 }
 
@@ -69,6 +73,8 @@ pub struct Peer {
     pub(super) keeping: Keeping,
     pub(super) gatherings: Gatherings,
     pub(super) view: Arc<View>,
+    /// The view without the members that are being removed. Replica sets are formed from it.
+    pub(super) staying: Arc<View>,
     pub(super) ring: Ring,
     pub(super) disk_full: bool,
     pub(super) draining: bool,
@@ -98,6 +104,8 @@ impl Peer {
                 array_cancels: ArrayCancels::default(),
                 deferred: Deferred::default(),
                 files: Files::recover(rows(Table::Meta))?,
+                leaving: Leaving::recover(rows(Table::Meta), now.mono)?,
+                recovery: Recovery::default(),
             },
             owner: Owner::default(),
             agreeing: Agreeing::default(),
@@ -113,6 +121,7 @@ impl Peer {
             keeping: Keeping::recover(rows(Table::Meta), now.mono)?,
             gatherings: Gatherings::default(),
             view: Arc::default(),
+            staying: Arc::default(),
             ring: Ring::default(),
             disk_full: false,
             draining: false,
@@ -261,6 +270,7 @@ impl Peer {
     fn on_message(&mut self, from: PeerName, message: Message) {
         match message {
             Message::Register(request) => self.on_register(from, request),
+            Message::Answer(answer) if recovery::is_answer(&answer) => self.on_survey_answer(from, answer),
             Message::Answer(answer) => self.on_answer(from, answer),
             Message::Locate { job } => {
                 let answer = self.locate_answer(job);
@@ -300,6 +310,7 @@ impl Peer {
     fn on_view(&mut self, view: Arc<View>) {
         self.ring.update(&view);
         let before = std::mem::replace(&mut self.view, view);
+        self.staying = self.parts.leaving.staying(&self.view);
         self.exec.elsewhere_due = true;
         self.note_away();
         self.note_disks(&before);
@@ -368,6 +379,7 @@ impl Peer {
             now: self.now,
             view: &self.view,
             disk_full: self.disk_full,
+            acceptor: &self.acceptor,
             proposer: &self.proposer,
             out: &mut self.out,
             timers: &mut self.timers,

@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, TraceId, WallTime};
 
+use super::array_homes::BornAt;
 use super::record::{Birth, JobRecord, JobState, Refused};
 use super::spec::JobSpec;
 
@@ -228,6 +229,9 @@ pub struct ArrayState {
     pub cancelled: u32,
     /// A bit for each rank that has ended.
     pub ended: Vec<u32>,
+    /// Where later jobs are created, once a replica of the array's own birth has left the mesh.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub born_at: Vec<BornAt>,
 }
 
 impl ArrayState {
@@ -293,6 +297,8 @@ pub enum ArrayChange {
         /// When that was seen.
         at: WallTime,
     },
+    /// The jobs that are not opened yet will be created at the array's present replicas.
+    Rehome,
 }
 
 impl JobRecord {
@@ -311,7 +317,7 @@ impl JobRecord {
         }
         let upper = 1 << 31 | count << 2 | life >> 18;
         let lower = (life & 0x3_ffff) << 14 | u64::from(rank);
-        let homes = if self.groups.is_some() { self.group_homes() } else { self.birth.homes.clone() };
+        let homes = if self.groups.is_some() { self.group_homes() } else { self.element_homes(rank).clone() };
         Some(Birth { sequence: upper << 32 | lower, homes, ..self.birth.clone() })
     }
 
@@ -390,6 +396,7 @@ impl JobRecord {
                 }
                 self.array_over(*at);
             }
+            ArrayChange::Rehome => return self.rehome_elements(),
             ArrayChange::Met { which } => {
                 if *which as usize >= self.spec.after.len() {
                     return Err(Refused::NoArray);
@@ -406,7 +413,7 @@ impl JobRecord {
                 };
             }
             ArrayChange::Unmet { why, at } => {
-                if self.epoch.0 > 0 || self.array.as_ref().is_some_and(|a| a.opened > 0) {
+                if !self.attempts.is_empty() || self.array.as_ref().is_some_and(|a| a.opened > 0) {
                     return Err(Refused::Stale(self.epoch));
                 }
                 self.finish(JobState::Cancelled, why.clone(), *at);
@@ -455,6 +462,7 @@ impl JobRecord {
             }
             ArrayChange::Met { which } => self.after_met & (1u64.checked_shl(*which).unwrap_or(0)) != 0,
             ArrayChange::Unmet { .. } => false,
+            ArrayChange::Rehome => self.next_children_homes().is_none_or(|homes| homes == self.homes()),
         }
     }
 }

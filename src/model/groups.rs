@@ -16,6 +16,7 @@ use starling_base::{BoundedVec, Epoch, Home, JobId, PeerName, Span, WallTime};
 
 use super::array::ArraySpec;
 use super::record::{AttemptSummary, JobRecord, JobState, Outcome, Placement, Refused};
+use super::recovery::{JUMP, RECOVERED};
 use super::spec::JobSpec;
 
 /// Bytes that the placement of one group may take in the record: asked for at submission, so that it can be placed later.
@@ -311,6 +312,10 @@ impl JobRecord {
                         return Err(Refused::Stale(*epoch));
                     }
                     (std::cmp::Ordering::Equal, Some(_)) => of.halt = Some(*epoch),
+                    // Its job was recovered, and no longer knows the epoch that runs here.
+                    (_, Some(_)) if epoch.0 - self.epoch.0 > u64::from(JUMP / 2) => {
+                        of.halt = Some(self.epoch)
+                    }
                     (_, Some(held)) => return Err(Refused::Placed(held.cluster.clone(), self.epoch)),
                     (_, None) => {
                         // It had not begun, and never will under this epoch.
@@ -403,10 +408,15 @@ impl JobRecord {
                 (Outcome::Exited(0), all.join(", "))
             }
         };
+        let given_up = Some(Outcome::Stopped(RECOVERED.into()));
+        let recovered = self.held_by_recovery() || state.placed.iter().any(|p| p.outcome == given_up);
         if let Some(last) = self.attempts.as_mut_slice().last_mut() {
             (last.ended_at, last.outcome) = (Some(at), Some(outcome.clone()));
         }
         self.settle(outcome, &place, at);
+        if recovered && !self.state.is_final() {
+            self.note_recovered();
+        }
         if self.state.is_final() {
             let ending = Some(self.state);
             (self.state, self.finished_at) = (JobState::Running, None);

@@ -4,6 +4,7 @@
 
 pub mod alert;
 pub mod array;
+pub mod array_homes;
 pub mod brought;
 pub mod config;
 pub mod files;

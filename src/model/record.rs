@@ -531,6 +531,13 @@ pub enum Change {
     Reserve(ReserveChange),
     /// Its list of trees and copies changes.
     Files(FilesChange),
+    /// An operator gives up an attempt whose cluster is gone and whose lease can no longer be revoked. The job is held.
+    Recover {
+        /// Which attempt.
+        epoch: Epoch,
+        /// When.
+        at: WallTime,
+    },
 }
 
 fn is_zero(n: &u32) -> bool {
@@ -810,6 +817,10 @@ impl JobRecord {
             Change::Groups(change) => next.groups_apply(change)?,
             Change::Reserve(change) => next.reserve_apply(change)?,
             Change::Files(change) => next.files_apply(change)?,
+            Change::Recover { epoch, at } => {
+                self.held(*epoch)?;
+                next.hold_recovered(*at);
+            }
             Change::Seal { .. } => {}
         }
         next.version = self.version.saturating_add(1);
@@ -832,7 +843,9 @@ impl JobRecord {
             Change::Close { epoch, outcome, .. } => {
                 attempt(epoch).is_some_and(|a| a.outcome.as_ref() == Some(outcome))
             }
-            Change::Free { epoch, .. } => attempt(epoch).is_some_and(|a| a.outcome.is_some()),
+            Change::Free { epoch, .. } | Change::Recover { epoch, .. } => {
+                attempt(epoch).is_some_and(|a| a.outcome.is_some())
+            }
             Change::Rebind { epoch, to, .. } => {
                 self.epoch == *epoch
                     && self.placement.as_ref().is_some_and(|p| (p.contact, p.incarnation) == *to)
@@ -855,7 +868,7 @@ impl JobRecord {
 
     fn lost_is_newest(&self, epoch: Epoch) -> bool {
         self.placement.is_none()
-            && self.epoch == epoch
+            && (self.epoch == epoch || self.held_by_recovery())
             && self.attempts.last().is_some_and(|a| a.epoch == epoch && a.outcome == Some(Outcome::Lost))
     }
 

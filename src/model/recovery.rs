@@ -44,7 +44,8 @@ impl JobRecord {
         if self.state.is_final() || self.is_reservation() || ending {
             return;
         }
-        let outcome = if self.group_of.is_some() { Outcome::Stopped(RECOVERED.into()) } else { Outcome::Lost };
+        let outcome =
+            if self.group_of.is_some() { Outcome::Stopped(RECOVERED.into()) } else { Outcome::Lost };
         if let Some(open) = self.attempts.as_mut_slice().last_mut().filter(|a| a.outcome.is_none()) {
             (open.outcome, open.ended_at) = (Some(outcome), Some(at));
         }

@@ -13,8 +13,8 @@ use starling_model::{JobRecord, JobState};
 pub use starling_scheduler::placement::Candidate;
 use starling_scheduler::placement::groups::GroupPlan;
 
-use super::diagnosis::Diagnosis;
 use super::census::{Census, CensusRequest};
+use super::diagnosis::Diagnosis;
 use super::durations::Durations;
 use super::job_filter::JobFilter;
 use super::tenants::TenantReport;

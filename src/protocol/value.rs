@@ -112,6 +112,8 @@ const VALUE_VERSION_HOLD: u8 = 6;
 /// Leads the record of a job with code or outputs: an older binary would run it without them. A list of logs alone needs
 /// no new version, because older binaries keep fields that they do not know.
 const VALUE_VERSION_FILES: u8 = 7;
+/// Leads an array whose later jobs are created at other replicas: an older binary would create them twice.
+const VALUE_VERSION_BORN_AT: u8 = 8;
 /// Leads a record that moves or has moved: an older binary would miss the seal, so it must not read it.
 const VALUE_VERSION_MOVED: u8 = 2;
 /// Few values are longer.
@@ -125,7 +127,9 @@ impl Value {
         let grouped =
             |r: &JobRecord| r.spec.array.is_some() || r.array_of.is_some() || !r.spec.after.is_empty();
         let mut bytes = Vec::with_capacity(USUAL_BYTES);
+        let rehomed = |r: &JobRecord| r.array.as_ref().is_some_and(|array| !array.born_at.is_empty());
         bytes.push(match self {
+            Value::Job(record) if rehomed(record) => VALUE_VERSION_BORN_AT,
             Value::Job(record) if record.spec.files.is_some() => VALUE_VERSION_FILES,
             Value::Job(record) if record.spec.hold => VALUE_VERSION_HOLD,
             Value::Job(record) if record.is_reservation() => VALUE_VERSION_RESERVE,
@@ -161,7 +165,8 @@ impl Value {
                     | VALUE_VERSION_GROUPS
                     | VALUE_VERSION_RESERVE
                     | VALUE_VERSION_HOLD
-                    | VALUE_VERSION_FILES),
+                    | VALUE_VERSION_FILES
+                    | VALUE_VERSION_BORN_AT),
                     rest,
                 )),
                 RecordKey::Job(id),

@@ -378,6 +378,7 @@ impl PeerHandle for Fake {
             | ClientRequest::TenantReclaim { tenant, .. } => {
                 ClientResponse::Error(ClientError::NoSuchTenant(tenant))
             }
+            ClientRequest::Census(_) => ClientResponse::Census(Box::default()),
             ClientRequest::Tenants => ClientResponse::Tenants(Vec::new()),
             ClientRequest::Diagnose => {
                 let view = self.view();

@@ -79,6 +79,10 @@ impl Collector {
         self.0.get(key).is_some_and(|(row, _)| row.outputs.is_some())
     }
 
+    pub fn pending(&self) -> usize {
+        self.0.len()
+    }
+
     pub fn outputs_pending(&self) -> usize {
         self.0.values().filter(|(row, _)| row.outputs.is_some()).count()
     }

@@ -71,6 +71,11 @@ impl Files {
         self.holder.only_here.len() + self.collector.outputs_pending()
     }
 
+    /// The number of ended attempts whose outputs or logs their records do not list yet.
+    pub fn collecting(&self) -> usize {
+        self.collector.pending()
+    }
+
     /// Does what is due. `leaving` names the members that have been lost or draining long enough to be replaced.
     pub fn tick(&mut self, cx: &mut Context, leaving: BTreeSet<PeerName>) {
         self.holder.tick(cx, leaving);

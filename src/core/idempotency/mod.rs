@@ -532,7 +532,7 @@ impl Peer {
     /// Where a job with this key begins: the same members however they are at the moment. Two peers that do not hear each other
     /// see that differently, and their jobs must meet at the same homes. From a member that is leaving it moves on at once.
     pub(super) fn homes_of_key(&self, key: &KeyId) -> Result<Vec<Home>, (usize, usize)> {
-        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas)?;
+        let homes = self.ring.steady_homes(&self.staying, key.ring_key(), self.cfg.replicas)?;
         let able = homes.iter().filter(|h| self.home_alive(h) && !self.home_full(h)).count();
         let needed = homes.len() / 2 + 1;
         // Who only looks absent has just answered the question.
@@ -545,7 +545,8 @@ impl Peer {
     /// True if most homes of this key are silent, or have lost what they held while another one is: then they may have taken
     /// a job that nobody else has heard of.
     fn could_hide(&self, key: &KeyId, silent: &[PeerName]) -> bool {
-        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
+        let homes =
+            self.ring.steady_homes(&self.staying, key.ring_key(), self.cfg.replicas).unwrap_or_default();
         let doubted = self.doubted(&homes);
         let unsure = |h: &&Home| silent.contains(&h.peer) || doubted.contains(&h.peer);
         homes.iter().any(|h| silent.contains(&h.peer))

@@ -99,6 +99,10 @@ impl Peer {
                 found.backend_closed = self.exec.closed_below.clone().filter(|_| !self.draining);
                 self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
             }
+            ClientRequest::Census(request) => {
+                let census = self.census(&request);
+                self.reply(token, ClientResponse::Census(Box::new(census)));
+            }
             ClientRequest::Inspect(look) => {
                 let inspect = self.inspect(look);
                 self.reply(token, ClientResponse::Inspect(Box::new(inspect)));
@@ -150,7 +154,7 @@ impl Peer {
             Some(key) => self.homes_of_key(key),
             None => {
                 let ring_key = Birth::ring_key(&spec.tenant, &self.cfg.name, sequence);
-                self.ring.homes(&self.view, ring_key, self.cfg.replicas, None)
+                self.ring.homes(&self.staying, ring_key, self.cfg.replicas, None)
             }
         };
         let homes = match homes {

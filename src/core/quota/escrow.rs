@@ -330,6 +330,9 @@ impl Peer {
             ..Amount::ZERO
         };
         let keep = if card.removed { keep } else { keep.max(used.plus(reserved)) };
+        // A cluster that is being removed gives its share back at once.
+        let leaves = self.parts.leaving.contains(&me);
+        let keep = if leaves { Amount::ZERO } else { keep };
         let needed = used.plus(spender.pins).max(keep);
         let adopts = (!card.removed && spender.row.era != card.era).then_some(card.era);
         let wanted = spender.want.filter(|_| !card.removed).unwrap_or_default().max(keep);
@@ -349,7 +352,9 @@ impl Peer {
             // More was refused, and the ledger may count here what this cluster does not have: others wait for it.
             () if spender.unsure && spender.refusals > 0 && may_ask => (share.min(needed), false),
             () if !wanted.within(&share) && may_ask => (share.max(wanted), true),
-            () if spare && (idle || spender.refusals > 0 || card.removed) => (share.min(needed), false),
+            () if spare && (idle || leaves || spender.refusals > 0 || card.removed) => {
+                (share.min(needed), false)
+            }
             () if (rebinds && quiet >= Span::secs(1)) || tells || (spender.unsure && may_ask) => {
                 (share, false)
             }

@@ -125,6 +125,11 @@ impl Tenants {
         Ok(tenants)
     }
 
+    /// The summary of every quota that this peer knows.
+    pub fn cards(&self) -> &BTreeMap<String, Card> {
+        &self.cards
+    }
+
     /// A tenant's card, where it has limits.
     fn limited(&self, tenant: &str) -> Option<&Card> {
         self.cards.get(tenant).filter(|card| !card.removed)
@@ -270,8 +275,8 @@ impl Peer {
         // The same homes for everybody with the same member list, whoever is alive: two operators who begin one
         // tenant's ledger at once meet in one register.
         let order = self.ring.order(ring_key(&tenant));
-        let size = self.ring.set_size(order.len(), self.cfg.replicas);
-        let members = order.iter().filter_map(|name| self.view.members.get(name)).take(size);
+        let size = self.ring.set_size(self.staying.members.len(), self.cfg.replicas);
+        let members = order.iter().filter_map(|name| self.staying.members.get(name)).take(size);
         let homes: Vec<Home> = members.map(|m| Home { peer: m.peer.clone(), store: m.store }).collect();
         let alive = homes.iter().filter(|h| self.home_alive(h)).count();
         if homes.is_empty() || alive <= homes.len() / 2 {

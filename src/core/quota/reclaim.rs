@@ -48,7 +48,8 @@ impl Peer {
                 self.tend_by(ledger, card.origin(), Task::Read, TenantPurpose::Tend(id));
                 continue;
             }
-            let others_turn = ledger.sealed.is_some() && self.rng.below(4) == 0;
+            let others_turn =
+                (ledger.sealed.is_some() || self.overdue(ledger.homes())) && self.rng.below(4) == 0;
             if self.tenants.busy.contains(&id) || !(acting.contains(&id) || others_turn) {
                 continue;
             }

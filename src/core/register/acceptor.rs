@@ -164,6 +164,21 @@ impl Acceptor {
         self.slots.get(key).map(Box::as_ref)
     }
 
+    /// All registers.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = (&RecordKey, &Slot)> {
+        self.slots.iter().map(|(key, slot)| (key, slot.as_ref()))
+    }
+
+    /// Starts a recovered generation, of which this disk is the only replica, with this value.
+    pub(crate) fn rebuild(&mut self, origin: Origin, value: Value) -> Result<Write, ValueError> {
+        let (key, generation, promised) = (origin.key(), value.generation(), Ballot::install());
+        let accepted = Some((promised.clone(), value.encode()?));
+        let slot = Slot { origin, generation, pointer: None, promised, accepted, value: Some(value) };
+        let write = encode_row(&key, &slot);
+        self.put(key, Some(slot));
+        Ok(write)
+    }
+
     /// The last accepted value of a job: a hint, since it may not be chosen.
     pub fn job(&self, id: &JobId) -> Option<&JobRecord> {
         match self.slots.get(&RecordKey::Job(*id))?.value.as_ref()? {
@@ -586,10 +601,11 @@ impl Slot {
     }
 
     /// A member that is no home of a record must not end its generation by a word: either this disk has
-    /// accepted the seal, or one of the present homes says so.
+    /// accepted the seal, or one of the present homes says so. A forward pointer has no value to protect, and the record
+    /// may have moved many times since.
     fn hands_over_to(&self, from: &PeerName, next: &[Home]) -> bool {
         let sealed = self.value.as_ref().and_then(Value::sealed) == Some(next);
-        sealed || self.homes().iter().any(|h| h.peer == *from)
+        sealed || self.pointer.is_some() || self.homes().iter().any(|h| h.peer == *from)
     }
 
     /// Who holds the generation that this disk knows.

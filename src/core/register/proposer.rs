@@ -18,7 +18,7 @@ use starling_protocol::message::{
 };
 use starling_protocol::value::{Encoded, Value};
 
-use super::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room};
+use super::acceptor::{Acceptor, Handled, KEY_OUTRANKED, KEY_TAKEN, Room};
 use super::deferred_replication::{NO_ANSWER, rests, spare_homes};
 use crate::completion::Purpose;
 use crate::peer::{Peer, Timer};
@@ -213,6 +213,28 @@ impl Proposer {
         let ops = self.active.values().filter(|op| op.key == key);
         let ops: Vec<_> = ops.map(|op| (op.id, op.phase, &op.task)).collect();
         format!("ops {ops:?} in line {:?}", self.lines.get(&key).map(VecDeque::len))
+    }
+
+    /// The replica sets that operations are creating a record at, or moving one to.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &[Home]> {
+        self.active.values().chain(self.lines.values().flatten()).filter_map(|op| match &op.task {
+            Task::Job(Change::Seal { next, .. }) | Task::Ledger(LedgerChange::Seal { next, .. }) => {
+                Some(&next[..])
+            }
+            Task::Create(..) => Some(&op.homes[..]),
+            _ => op.installs.then_some(&op.homes[..]),
+        })
+    }
+
+    /// Where a register is held now, as far as this peer knows.
+    pub(crate) fn place_of(&self, acceptor: &Acceptor, key: &RecordKey, origin: &Origin) -> (u32, Vec<Home>) {
+        let told = self.moved.get(key).map(|(generation, homes)| (*generation, &homes[..]));
+        let here = acceptor.slot(key).map(|slot| (slot.generation, slot.homes()));
+        let newest = [told, here]
+            .into_iter()
+            .flatten()
+            .fold((0, origin.homes()), |a, b| if b.0 > a.0 { b } else { a });
+        (newest.0, newest.1.to_vec())
     }
 
     /// Operations under way.
@@ -480,6 +502,13 @@ impl Peer {
 
     /// An acceptor's work for one request, own requests included. The answer leaves after its write.
     pub(crate) fn on_register(&mut self, from: PeerName, request: RegisterRequest) {
+        if let RecordKey::Job(job) = request.key
+            && super::recovery::is_prepare(&request)
+            && self.exec.runs(&job)
+        {
+            // The recovered record will not know this attempt, so the answer waits until it has ended.
+            return self.supersede(job);
+        }
         self.answer_register(from, request, None);
     }
 

@@ -1,13 +1,20 @@
 //! The proposer's part in moving a record to a new replica set. A value with a stop marker (a "sealed" value) names the
-//! next set, and any proposer that finds one installs it there and continues.
+//! next set, and any proposer that finds one installs it there and continues. It also connects the census and the recovery of
+//! stranded records to the rest of the peer.
 
 use starling_base::{Home, PeerName};
 use starling_model::record::Refused;
 use starling_protocol::api::Output;
-use starling_protocol::message::{Ballot, Message, Origin, RecordKey, RegisterBody, RegisterRequest};
+use starling_protocol::census::{Census, CensusAction, CensusRequest};
+use starling_protocol::message::{
+    Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
+};
 use starling_protocol::value::Value;
 
+use super::census::{self, Findings};
+use super::leaving;
 use super::proposer::{MOVED_MAX, Op, OpResult, PATIENCE, Phase, SEARCH_AT, Task};
+use super::recovery::{Candidate, Verdict};
 use crate::completion::Purpose;
 use crate::peer::Peer;
 
@@ -43,13 +50,7 @@ impl Peer {
 
     /// Where a register is held now, as far as this peer knows.
     pub(crate) fn place_of(&self, key: &RecordKey, origin: &Origin) -> (u32, Vec<Home>) {
-        let told = self.proposer.moved.get(key).map(|(generation, homes)| (*generation, &homes[..]));
-        let here = self.acceptor.slot(key).map(|slot| (slot.generation, slot.homes()));
-        let newest = [told, here]
-            .into_iter()
-            .flatten()
-            .fold((0, origin.homes()), |a, b| if b.0 > a.0 { b } else { a });
-        (newest.0, newest.1.to_vec())
+        self.proposer.place_of(&self.acceptor, key, origin)
     }
 
     /// Remembers a newer home set; false where it is none.
@@ -147,6 +148,109 @@ impl Peer {
                 self.op_restart(op);
             }
         }
+    }
+
+    /// Takes an operator's census, after starting the evacuation or recovery that it asks for.
+    pub(crate) fn census(&mut self, request: &CensusRequest) -> Census {
+        if request.action == CensusAction::Evacuate
+            && self.with(|parts, cx| parts.leaving.mark(cx, &request.without))
+        {
+            self.staying = self.parts.leaving.staying(&self.view);
+            self.contacts_follow_members();
+        }
+        let cards = self.tenants.cards().clone();
+        let Findings { mut census, candidates, changes, sets } =
+            self.with(|_, cx| census::count(cx, request, &cards));
+        let rest = leaving::without(&self.staying, |peer| request.without.contains(peer));
+        let movable =
+            |homes: &[Home]| self.view.has_majority(homes) && self.next_homes(&rest, homes, 0).is_some();
+        let named = |homes: &[Home]| homes.iter().any(|home| request.without.contains(&home.peer));
+        census.immovable =
+            sets.iter().filter(|(homes, _)| named(homes) && !movable(homes)).map(|(_, n)| n).sum();
+        if request.without.contains(&self.cfg.name) {
+            census.attempts = self.exec.attempts_count() + self.parts.files.collecting() as u64;
+        } else {
+            let newest = self.contacts.newest().map(|lease| lease.id);
+            for lease in self.contacts.mine.iter().filter(|lease| named(&lease.homes)) {
+                let bound = self.exec.bound_to(&lease.id);
+                census.leases += u64::from(bound || Some(lease.id) == newest);
+                census.endangered += u64::from(bound && !rest.has_majority(&lease.homes));
+            }
+        }
+        // Another member's operation may still count the answers that a disk gave just before it was removed.
+        let quiet =
+            self.view.members.len() == 1 || self.keys.disks.losses_are_old(self.now.mono, self.cfg.rho_milli);
+        if request.action == CensusAction::Recover && request.without.is_empty() && quiet {
+            self.with(|parts, cx| parts.recovery.start(cx, candidates));
+            for (origin, task) in changes {
+                self.propose(origin, task, Purpose::Nothing, PATIENCE);
+            }
+        }
+        census
+    }
+
+    pub(crate) fn on_survey_answer(&mut self, from: PeerName, answer: RegisterAnswer) {
+        let decided = self.with(|parts, cx| parts.recovery.on_answer(cx, from, answer));
+        let Some((Candidate { key, origin, .. }, verdict)) = decided else { return };
+        match (verdict, key) {
+            (Verdict::Rebuild(copy, generation), _) => self.rebuild(key, origin, copy, generation),
+            (Verdict::Follow(generation, homes), _) => {
+                // The read replaces this disk's old copy. It must wait if the newer generation is stranded too.
+                if !census::stranded(&self.view, &homes) && self.learn(key, generation, homes) {
+                    self.propose(origin, Task::Settle, Purpose::Nothing, PATIENCE);
+                }
+            }
+            (Verdict::Forget, RecordKey::Job(job)) => {
+                self.acceptor.forget(&job).into_iter().for_each(|write| self.write(write));
+            }
+            (Verdict::Forget, _) => {}
+        }
+    }
+
+    fn rebuild(&mut self, key: RecordKey, origin: Origin, copy: Value, generation: u32) {
+        let me = Home { peer: self.cfg.name.clone(), store: self.cfg.store };
+        let (job, value) = match copy {
+            Value::Job(copy) => {
+                let mut record = copy.recovered(generation, &me, self.now.wall);
+                // This disk may have jobs of an array that its copy of the array has not opened yet.
+                let exists = |rank: &u32| {
+                    let id = copy.child_birth(*rank).map(|birth| birth.id());
+                    id.is_some_and(|id| {
+                        self.acceptor.slot(&RecordKey::Job(id)).is_some() || self.acceptor.forgotten(&id)
+                    })
+                };
+                if let Some(array) = &mut record.array {
+                    array.opened =
+                        (array.opened..copy.children()).rfind(exists).map_or(array.opened, |rank| rank + 1);
+                }
+                (Some(record.id()), Value::job(record))
+            }
+            Value::Ledger(mut copy) => {
+                let card = self.tenants.cards().get(&copy.tenant).filter(|card| card.id() == copy.id());
+                if let Some(card) = card.filter(|card| card.limits_version > copy.limits_version) {
+                    (copy.limits, copy.limits_version) = (card.limits.clone(), card.limits_version);
+                    (copy.removed, copy.era) = (card.removed, card.era);
+                }
+                let ledger = copy.recovered(generation, &me, |home| self.disk_gone(home));
+                (None, Value::Ledger(Box::new(ledger)))
+            }
+            Value::Contact(_) => return,
+        };
+        let text = match self.acceptor.rebuild(origin.clone(), value) {
+            Ok(write) => {
+                self.write(write);
+                self.proposer.fast.remove(&key);
+                self.on_accepted(&key);
+                // The read announces a quota to the other peers.
+                self.propose(origin, Task::Read, Purpose::Nothing, PATIENCE);
+                format!(
+                    "{} was rebuilt from a surviving copy",
+                    if job.is_some() { "the record" } else { "a quota" }
+                )
+            }
+            Err(why) => format!("the record cannot be rebuilt: {why}"),
+        };
+        self.event("record.recovered", job, text);
     }
 
     /// No majority answers: the record may have moved while nobody told this peer.

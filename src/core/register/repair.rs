@@ -8,15 +8,18 @@
 //! to *all* replicas, and then a tombstone. The job's acting owner starts both kinds of work, a few records at a time.
 //! Other replicas step in if it never does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::files;
 use starling_base::{Home, Instant, JobId, PeerName, Span, WallTime};
 use starling_model::JobRecord;
+use starling_model::array::ArrayChange;
 use starling_model::record::Change;
-use starling_model::report::{Liveness, MemberView};
+use starling_model::recovery::WIRE_OPERATIONS;
+use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::message::{Origin, RecordKey, RegisterBody, RegisterRequest};
 
+use super::census::on_member;
 use super::proposer::{OpResult, PATIENCE, Task};
 use crate::completion::Purpose;
 use crate::peer::{Peer, Timer};
@@ -38,6 +41,8 @@ const POINTERS_EVERY: Span = Span::secs(3600);
 pub(crate) struct Keeper {
     cursor: Option<JobId>,
     moving: BTreeSet<JobId>,
+    /// Records of the last sweep that found no room among the moves. Each move that succeeds starts the next.
+    backlog: VecDeque<JobId>,
     forgetting: BTreeSet<JobId>,
     /// Records that another home would not forget yet, and when it is asked again.
     refused: BTreeMap<JobId, Instant>,
@@ -74,13 +79,18 @@ impl Peer {
 
     pub(crate) fn sweep(&mut self) {
         self.timer_in(self.cfg.pace.sweep_every, Timer::Sweep);
+        if self.with(|parts, cx| parts.leaving.expire(cx)) {
+            self.staying = self.parts.leaving.staying(&self.view);
+        }
+        self.with(|parts, cx| parts.recovery.tick(cx));
+        self.keeper.backlog.clear();
         self.tend_ledgers();
         let away = self
             .keeper
             .away
             .keys()
             .filter(|peer| self.view.members.get(*peer).is_some_and(|m| self.leaves(m)));
-        let leaving = away.cloned().collect();
+        let leaving = away.chain(self.parts.leaving.members()).cloned().collect();
         self.with(|parts, cx| parts.files.tick(cx, leaving));
         self.sweep_pointers();
         self.ageing.advance(self.now, self.cfg.retain);
@@ -89,7 +99,10 @@ impl Peer {
         for (job, record) in self.acceptor.jobs_after(self.keeper.cursor).take(SWEEP_MAX) {
             (count, last) = (count + 1, Some(job));
             ended.extend(record.finished_at.filter(|_| record.state.is_final()).map(|at| at.0));
-            if self.needs_move(&job, record) || (record.state.is_final() && self.kept_long_enough(record)) {
+            if self.needs_move(&job, record)
+                || self.needs_rehome(record)
+                || (record.state.is_final() && self.kept_long_enough(record))
+            {
                 due.push(job);
             }
             collecting.extend(record.files.copying_outputs().then_some(job));
@@ -152,23 +165,43 @@ impl Peer {
         let moves = self.needs_move(&job, record);
         let forgets = !moves && record.state.is_final() && self.kept_long_enough(record);
         if !moves && !forgets {
+            if self.needs_rehome(record) && self.acts_for(record) {
+                let task = Task::Job(Change::Array(ArrayChange::Rehome));
+                self.propose(Origin::Job(record.birth.clone()), task, Purpose::ArrayChanged(job), PATIENCE);
+            }
             return;
         }
         self.keeper.counting += usize::from(moves);
         // The home whose turn it is may not know a sealed record at all, and may have forgotten one that has ended: so the
         // others do it too, seldom enough not to race.
         let acts = self.acts_for(record);
-        let may_wait_for_ever = record.sealed.is_some() || (record.state.is_final() && !acts);
+        let may_wait_for_ever =
+            record.sealed.is_some() || (record.state.is_final() && !acts) || self.overdue(record.homes());
         let others_turn = may_wait_for_ever && self.rng.below(4) == 0;
         match moves {
             _ if !(acts || others_turn) => {}
+            true if acts && self.keeper.moving.len() >= MOVES_MAX => self.keeper.backlog.push_back(job),
             true => self.move_homes(job, record),
             false => self.forget_job(job, record),
         }
     }
 
-    fn good_home(&self, home: &Home) -> bool {
-        self.view.members.get(&home.peer).is_some_and(|m| m.store == home.store && !self.leaves(m))
+    /// An array would create its next jobs on a disk that has left the mesh, or is about to.
+    fn needs_rehome(&self, record: &JobRecord) -> bool {
+        let Some(homes) = record.next_children_homes() else { return false };
+        let reads = |peer: &PeerName| self.wire_of(peer).is_some_and(|wire| wire >= WIRE_OPERATIONS);
+        homes != record.homes()
+            && homes.iter().any(|home| !on_member(&self.staying, home))
+            && self.staying.members.keys().all(reads)
+    }
+
+    /// One of these replicas is being removed, and the record's owner has had its chance to move it.
+    pub(crate) fn overdue(&self, homes: &[Home]) -> bool {
+        homes.iter().any(|home| self.parts.leaving.overdue(&home.peer, self.now.mono))
+    }
+
+    fn good_home(&self, view: &View, home: &Home) -> bool {
+        view.members.get(&home.peer).is_some_and(|m| m.store == home.store && !self.leaves(m))
     }
 
     /// It has been draining, or lost, long enough to be replaced as a home.
@@ -189,12 +222,13 @@ impl Peer {
 
     /// Where a record should move that these homes hold; none where it should not.
     pub(crate) fn better_homes(&self, homes: &[Home], ring_key: u64) -> Option<Vec<Home>> {
-        if self.view.members.is_empty() || self.view.isolated {
+        let view = &self.staying;
+        if view.members.is_empty() || view.isolated {
             return None;
         }
-        let few = homes.len() < self.ring.set_size(self.view.members.len(), self.cfg.replicas);
-        let due = few || !homes.iter().all(|h| self.good_home(h));
-        if due { self.next_homes(homes, ring_key) } else { None }
+        let few = homes.len() < self.ring.set_size(view.members.len(), self.cfg.replicas);
+        let due = few || !homes.iter().all(|h| self.good_home(view, h));
+        if due { self.next_homes(view, homes, ring_key) } else { None }
     }
 
     /// This cluster has been lost for long, was removed, or came back with another disk.
@@ -206,20 +240,20 @@ impl Peer {
     }
 
     /// The present homes that may stay, filled up by the ring; none where that is no better.
-    fn next_homes(&self, homes: &[Home], ring_key: u64) -> Option<Vec<Home>> {
-        let keep: Vec<Home> = homes.iter().filter(|h| self.good_home(h)).cloned().collect();
+    pub(crate) fn next_homes(&self, view: &View, homes: &[Home], ring_key: u64) -> Option<Vec<Home>> {
+        let keep: Vec<Home> = homes.iter().filter(|h| self.good_home(view, h)).cloned().collect();
         let fits = |m: &MemberView| {
             m.liveness == Liveness::Alive && !m.draining && !self.leaves(m) && !m.disk_full()
         };
-        let size = self.ring.set_size(self.view.members.len(), self.cfg.replicas).max(keep.len());
-        let mut next = self.ring.fill(&self.view, ring_key, keep.clone(), size, fits);
+        let size = self.ring.set_size(view.members.len(), self.cfg.replicas).max(keep.len());
+        let mut next = self.ring.fill(view, ring_key, keep.clone(), size, fits);
         // A set stays odd, or a pair: four homes need three of them, as five do.
         if next.len() == 4 {
             next.pop();
         }
         // Members that are merely away stay where too few others are there. Never fewer than three where the mesh has them:
         // this view may be old and name a disk that is lost, and a pair with such a disk decides nothing ever again.
-        let gone = |h: &&Home| self.view.members.get(&h.peer).is_none_or(|m| m.store != h.store);
+        let gone = |h: &&Home| view.members.get(&h.peer).is_none_or(|m| m.store != h.store);
         let least = size.min(3);
         let away: Vec<Home> = homes.iter().filter(|h| !gone(h) && !next.contains(h)).cloned().collect();
         next.extend(away.into_iter().take(least.saturating_sub(next.len())));
@@ -249,7 +283,7 @@ impl Peer {
         let readable = |next: &Vec<Home>| {
             record.spec.files.is_none() || files::older_majority(&self.view, next).is_none()
         };
-        let next = self.next_homes(record.homes(), job.ring_key()).filter(readable);
+        let next = self.next_homes(&self.staying, record.homes(), job.ring_key()).filter(readable);
         let task = match (&record.sealed, next) {
             // Somebody sealed it and did not get to the end. A majority does: one of these homes may be gone for good.
             (Some(_), _) => Task::Settle,
@@ -271,6 +305,19 @@ impl Peer {
                     format!("replicated on {} from generation {} on", names.join(", "), record.generation);
                 self.event("job.homes_moved", Some(job), text);
                 self.drive_soon(job);
+                while self.keeper.moving.len() < MOVES_MAX
+                    && let Some(next) = self.keeper.backlog.pop_front()
+                {
+                    if let Some(record) = self.acceptor.job_shared(&next) {
+                        self.move_homes(next, &record);
+                    }
+                }
+            }
+            // Only this disk heard of a submit whose outcome was unknown. The job must exist before it can move.
+            OpResult::Missing
+                if self.acceptor.job(&job).is_some_and(|record| self.overdue(record.homes())) =>
+            {
+                self.unsettled_read(job, result);
             }
             _ => self.count("home_moves_failed"),
         }

@@ -23,6 +23,7 @@ mod arrays;
 mod files;
 mod grants;
 mod groups;
+mod membership;
 mod places;
 mod reserve;
 mod why;

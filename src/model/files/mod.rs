@@ -19,6 +19,8 @@ use crate::{JobRecord, JobSpec};
 
 /// The first wire version whose peers store trees and read records of jobs with files.
 pub const WIRE_FILES: u16 = 0x530a;
+/// Each recovery of a record starts a new range of copy numbers of this size.
+const NUMBERS_PER_RECOVERY: u64 = 1 << 32;
 /// How many copies of a tree are kept, where that many clusters may store it.
 pub const COPIES: u8 = 2;
 /// The most copies that a record lists for one tree, including those on unreachable or failing holders.
@@ -141,8 +143,17 @@ impl Files {
     }
 
     /// Whether the record has given this number out and no longer lists it. Only then may its holder unpin.
+    ///
+    /// A number from before a recovery is never dropped, because the lost replicas may have given it out.
     pub fn dropped(&self, number: u64) -> bool {
-        number < self.next && self.copies().all(|(_, copy)| copy.number != number)
+        number < self.next
+            && number / NUMBERS_PER_RECOVERY == self.next / NUMBERS_PER_RECOVERY
+            && self.copies().all(|(_, copy)| copy.number != number)
+    }
+
+    /// Skips every number that lost replicas can have given out.
+    pub(crate) fn recovered(&mut self) {
+        self.next = (self.next / NUMBERS_PER_RECOVERY + 1).saturating_mul(NUMBERS_PER_RECOVERY);
     }
 
     /// Whether the job's own code is still on too few disks. Until it is not, the job is neither placed nor acknowledged.

@@ -1,0 +1,252 @@
+//! Counts what on this disk depends on certain members, and finds the stranded records. It changes nothing.
+//!
+//! Each count is one pass over the records, and is made only on an operator's request.
+
+use std::collections::BTreeMap;
+
+use starling_base::Home;
+use starling_model::record::Change;
+use starling_model::report::View;
+use starling_model::tenant::{LedgerChange, LedgerRecord};
+use starling_model::{JobRecord, Placement, files};
+use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, StrandedRecord};
+use starling_protocol::message::{Origin, RecordKey};
+use starling_protocol::tenants::Card;
+use starling_protocol::value::Value;
+
+use super::acceptor::Slot;
+use super::leaving::without;
+use super::proposer::Task;
+use super::recovery::Candidate;
+use crate::context::Context;
+
+/// The most candidates, and the most changes, that one request yields. The next request finds the rest.
+const CANDIDATES_MAX: usize = 4_096;
+const CHANGES_MAX: usize = 64;
+
+/// Whether this disk belongs to a member.
+pub(crate) fn on_member(view: &View, home: &Home) -> bool {
+    view.members.get(&home.peer).is_some_and(|member| member.store == home.store)
+}
+
+/// Whether these replicas lack a majority among the members' disks, up or down.
+pub(crate) fn stranded(view: &View, homes: &[Home]) -> bool {
+    !view.members.is_empty() && 2 * homes.iter().filter(|home| on_member(view, home)).count() <= homes.len()
+}
+
+/// Whether the attempt's cluster is gone, and nobody can revoke its lease.
+fn lease_stranded(view: &View, placement: &Placement) -> bool {
+    let replaced = |home: &Home| home.peer == placement.cluster && !on_member(view, home);
+    let gone = !view.members.contains_key(&placement.cluster) || placement.contact_homes.iter().any(replaced);
+    gone && stranded(view, &placement.contact_homes)
+}
+
+/// The census, and the work that a recovery would do.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub census: Census,
+    pub candidates: Vec<Candidate>,
+    /// Ordinary changes to records that have their majority but rely on a stranded lease.
+    pub changes: Vec<(Origin, Task)>,
+    /// The distinct replica sets that include a named member, with the number of records of each.
+    pub sets: BTreeMap<Vec<Home>, u64>,
+}
+
+struct Counter<'a> {
+    cx: &'a Context<'a>,
+    request: &'a CensusRequest,
+    /// The view without the named members.
+    rest: View,
+    found: Findings,
+}
+
+/// Takes the census of the records on this disk, of the quotas that it knows, and of the operations under way.
+pub(crate) fn count<'a>(
+    cx: &'a Context<'a>,
+    request: &'a CensusRequest,
+    cards: &BTreeMap<String, Card>,
+) -> Findings {
+    let rest = without(cx.view, |peer| request.without.contains(peer));
+    let mut counter = Counter { cx, request, rest, found: Findings::default() };
+    let wanted = |tenant: &String| request.quota.as_ref().is_none_or(|only| only == tenant);
+    for (key, slot) in cx.acceptor.slots() {
+        match &slot.value {
+            Some(Value::Job(record)) if request.quota.is_none() => counter.job(*key, slot, record),
+            Some(Value::Ledger(ledger)) if wanted(&ledger.tenant) => counter.ledger(*key, slot, ledger),
+            _ => {}
+        }
+    }
+    cards.values().filter(|card| wanted(&card.tenant)).for_each(|card| counter.card(card));
+    // A record that is being created or moved may not be on any disk yet.
+    let under_way = cx.proposer.targets().filter(|homes| counter.names(homes)).count() as u64;
+    let mut found = counter.found;
+    found.census.records = found.sets.values().sum::<u64>().max(under_way);
+    found.census.members = cx.view.members.keys().cloned().collect();
+    found.census.replicas = cx.cfg.replicas;
+    found
+}
+
+impl Counter<'_> {
+    fn names(&self, homes: &[Home]) -> bool {
+        homes.iter().any(|home| self.request.without.contains(&home.peer) && on_member(self.cx.view, home))
+    }
+
+    /// Whether these replicas need a named member for their live majority.
+    fn endangers(&mut self, homes: &[Home]) -> bool {
+        let endangered = self.names(homes) && !self.rest.has_majority(homes);
+        self.found.census.endangered += u64::from(endangered);
+        endangered
+    }
+
+    fn list(&mut self, describe: impl FnOnce() -> StrandedRecord) {
+        let census = &mut self.found.census;
+        census.stranded += 1;
+        if census.listed.len() < self.request.list.min(LISTED_MAX) {
+            census.listed.push(describe());
+        }
+    }
+
+    fn candidate(&mut self, make: impl FnOnce() -> Option<Candidate>) {
+        self.found.census.rebuilding += 1;
+        if self.found.candidates.len() < CANDIDATES_MAX {
+            self.found.candidates.extend(make());
+        }
+    }
+
+    fn change(&mut self, origin: &Origin, task: Task) {
+        self.found.census.rebuilding += 1;
+        if self.found.changes.len() < CHANGES_MAX {
+            self.found.changes.push((origin.clone(), task));
+        }
+    }
+
+    /// Counts a record by its replicas. Returns whether it is stranded.
+    fn replicas(&mut self, key: RecordKey, slot: &Slot, sealed: Option<&[Home]>) -> bool {
+        let homes = slot.homes();
+        if self.names(homes) || sealed.is_some_and(|next| self.names(next)) {
+            *self.found.sets.entry(homes.to_vec()).or_default() += 1;
+        }
+        self.endangers(homes);
+        // The next set of a single replica or a pair may have no member in common with it.
+        let moves_nowhere = homes.len() <= 2 && sealed.is_some_and(|next| stranded(&self.rest, next));
+        let stranded = stranded(&self.rest, homes) || moves_nowhere;
+        if stranded {
+            let generation = slot.generation;
+            self.candidate(|| Some(Candidate { key, origin: slot.origin.clone(), generation, seed: None }));
+        }
+        stranded
+    }
+
+    fn job(&mut self, key: RecordKey, slot: &Slot, record: &JobRecord) {
+        let placement = record.placement.as_ref();
+        if self.replicas(key, slot, record.sealed.as_deref()) {
+            let kind = if record.array.is_some() { "array" } else { "job" };
+            self.list(|| describe_job(if record.is_reservation() { "reservation" } else { kind }, record));
+        } else if placement.is_some_and(|placement| lease_stranded(&self.rest, placement)) {
+            self.list(|| describe_job("lease", record));
+            self.change(
+                &slot.origin,
+                Task::Job(Change::Recover { epoch: record.epoch, at: self.cx.now.wall }),
+            );
+        }
+        let needs_lease = placement.is_some_and(|placement| self.endangers(&placement.contact_homes));
+        self.found.census.leases += u64::from(needs_lease);
+        self.found.census.files += u64::from(self.only_they_have_files(record));
+        if !record.state.is_final() && record.children() > 0 {
+            self.children(record);
+        }
+    }
+
+    fn only_they_have_files(&self, record: &JobRecord) -> bool {
+        let needed = |tree: &&files::StoredTree| tree.role != files::Role::Code || !record.state.is_final();
+        let only_there = |tree: &files::StoredTree| {
+            tree.holders().any(|home| self.names(std::slice::from_ref(home)))
+                && !tree.holders().any(|home| on_member(&self.rest, home))
+        };
+        let collects = record.files.collecting.and_then(|epoch| record.cluster_of(epoch));
+        record.files.trees.iter().filter(needed).any(only_there)
+            || collects.is_some_and(|cluster| self.request.without.contains(cluster))
+    }
+
+    /// The jobs of an array and the groups of a job are created at replicas that their parent's record names.
+    fn children(&mut self, parent: &JobRecord) {
+        if let Some(homes) = parent.next_children_homes() {
+            self.found.census.leases += u64::from(self.names(homes));
+            self.found.census.rebuilding += u64::from(stranded(&self.rest, homes));
+        }
+        // One replica of the parent is enough to look after them, and only one may rebuild them from nothing.
+        let first = parent.homes().iter().find(|home| self.cx.view.is_live(home));
+        if first.is_none_or(|home| !self.cx.is_me(home)) || stranded(&self.rest, parent.homes()) {
+            return;
+        }
+        let ranks: Vec<u32> = match (&parent.array, &parent.groups) {
+            (Some(array), _) => array.living().collect(),
+            (_, Some(groups)) if !groups.placed.is_empty() => (0..parent.children()).collect(),
+            _ => Vec::new(),
+        };
+        for (rank, birth) in ranks.into_iter().filter_map(|rank| Some((rank, parent.child_birth(rank)?))) {
+            let (id, origin) = (birth.id(), Origin::Job(birth));
+            let key = RecordKey::Job(id);
+            if self.cx.acceptor.job(&id).is_some() || self.cx.acceptor.forgotten(&id) {
+                continue;
+            }
+            let (generation, homes) = self.cx.proposer.place_of(self.cx.acceptor, &key, &origin);
+            self.found.census.leases += u64::from(generation == 0 && self.names(&homes));
+            if stranded(&self.rest, &homes) {
+                let seed = || parent.child(rank).or_else(|| parent.group(rank)).map(Value::job);
+                self.candidate(|| Some(Candidate { key, origin, generation, seed: Some(seed()?) }));
+            }
+        }
+    }
+
+    fn ledger(&mut self, key: RecordKey, slot: &Slot, ledger: &LedgerRecord) {
+        let mut stuck = self.replicas(key, slot, ledger.sealed.as_deref());
+        let whole = !stuck;
+        for share in ledger.shares.iter().filter(|share| !share.held.is_zero()) {
+            let needs_lease = share.bindings.iter().any(|binding| self.endangers(&binding.homes));
+            self.found.census.leases +=
+                u64::from(needs_lease || self.names(std::slice::from_ref(&share.home)));
+            let irrevocable = share.bindings.iter().any(|binding| stranded(&self.rest, &binding.homes));
+            if whole && irrevocable && !on_member(&self.rest, &share.home) {
+                stuck = true;
+                let change = LedgerChange::Reclaim { home: share.home.clone(), nonce: share.nonce };
+                self.change(&slot.origin, Task::Ledger(change));
+            }
+        }
+        if stuck {
+            self.list(|| describe_quota(&ledger.tenant));
+        }
+    }
+
+    /// Every peer has a summary of each quota, so a quota can be rebuilt even if no replica survives.
+    fn card(&mut self, card: &Card) {
+        let (origin, key) = (card.origin(), RecordKey::Ledger(card.id()));
+        let (generation, homes) = self.cx.proposer.place_of(self.cx.acceptor, &key, &origin);
+        let held = self.cx.acceptor.slot(&key).is_some_and(|slot| slot.value.is_some());
+        if held || !stranded(&self.rest, &homes) {
+            return;
+        }
+        self.list(|| describe_quota(&card.tenant));
+        if self.rest.members.keys().next() == Some(&self.cx.cfg.name) {
+            self.candidate(|| {
+                let ledger = LedgerRecord::new(&card.tenant, card.homes.clone().try_into().ok()?);
+                Some(Candidate { key, origin, generation, seed: Some(Value::Ledger(Box::new(ledger))) })
+            });
+        }
+    }
+}
+
+fn describe_job(kind: &str, record: &JobRecord) -> StrandedRecord {
+    StrandedRecord {
+        kind: kind.into(),
+        id: record.id().to_string(),
+        name: record.spec.name.clone(),
+        tenant: record.spec.tenant.clone(),
+        state: Some(record.state),
+    }
+}
+
+fn describe_quota(tenant: &str) -> StrandedRecord {
+    let tenant = tenant.to_owned();
+    StrandedRecord { kind: "quota".into(), id: tenant.clone(), name: tenant.clone(), tenant, state: None }
+}

@@ -1,0 +1,163 @@
+//! Removing members, and recovering records whose majority is gone.
+
+use starling_model::array::ArraySpec;
+use starling_model::recovery::JUMP;
+use starling_model::tenant::LimitsPatch;
+use starling_protocol::census::{Census, CensusAction, CensusRequest, Removal};
+
+use super::*;
+
+impl Mesh {
+    fn census(&mut self, without: &[&str], action: CensusAction) -> Census {
+        let without = without.iter().map(|peer| name(peer)).collect();
+        let request = CensusRequest { without, action, ..CensusRequest::default() };
+        let peers: Vec<PeerName> = self.sites.keys().cloned().collect();
+        let ask = |peer: &PeerName| match self.ask(peer.as_str(), ClientRequest::Census(request.clone())) {
+            ClientResponse::Census(census) => *census,
+            other => panic!("{other:?}"),
+        };
+        Census::most(&peers.iter().map(ask).collect::<Vec<_>>())
+    }
+
+    /// Only the last members can go, because a member's disk is numbered by its position.
+    fn lose(&mut self, peers: &[&str]) {
+        self.sites.retain(|peer, _| !peers.contains(&peer.as_str()));
+        self.tell_views();
+    }
+
+    fn remove(&mut self, peer: &str) {
+        self.sites.get_mut(&name(peer)).expect("a site").draining = true;
+        self.input(&name(peer), Input::Drain(true));
+        for _ in 0..40 {
+            let mut ready =
+                || self.census(&[peer], CensusAction::Evacuate).removal(true, 0) == Removal::Ready;
+            if ready() && ready() {
+                return self.lose(&[peer]);
+            }
+            self.run(Span::secs(1));
+        }
+        panic!("{peer} cannot leave: {:?}", self.census(&[peer], CensusAction::Count));
+    }
+
+    fn recover(&mut self) {
+        for _ in 0..40 {
+            let census = self.census(&[], CensusAction::Recover);
+            if census.stranded + census.rebuilding == 0 {
+                return;
+            }
+            self.run(Span::secs(1));
+        }
+        panic!("the recovery does not end: {:?}", self.census(&[], CensusAction::Count));
+    }
+
+    fn set_quota(&mut self, gpus: u64) {
+        let patch = Some(Box::new(LimitsPatch {
+            gpus: Some(Some(gpus)),
+            grace: Some(None),
+            ..LimitsPatch::default()
+        }));
+        let answer = self.ask("a", ClientRequest::TenantSet { tenant: spec().tenant, patch });
+        assert!(matches!(answer, ClientResponse::Tenant(_)), "{answer:?}");
+    }
+
+    fn release(&mut self, job: JobId) {
+        let answer = self.ask("a", ClientRequest::Release { job, by: "op".into() });
+        assert!(matches!(answer, ClientResponse::Job(_)), "{answer:?}");
+    }
+
+    /// Lets every program that runs exit with 0, for so long.
+    fn finish_all(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            let jobs: Vec<JobId> =
+                self.sites.values().flat_map(|site| site.runs.keys()).map(|k| k.job).collect();
+            jobs.into_iter().for_each(|job| self.finish(job));
+            self.run(Span::secs(1));
+        }
+    }
+}
+
+fn array() -> JobSpec {
+    JobSpec { array: Some(ArraySpec::parse("0-5%2").expect("an array")), ..job(1, 50) }
+}
+
+#[test]
+fn a_mesh_shrinks_to_one_with_its_records_and_its_running_job() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8), ("d", 8)]);
+    mesh.set_quota(6);
+    let running = mesh.place("a", job(1, 50));
+    let moved = mesh.submit("d", job(1, 50));
+    let held: Vec<JobId> = (0..100).map(|_| mesh.submit("b", JobSpec { hold: true, ..job(1, 50) })).collect();
+    let array = mesh.submit("c", array());
+    mesh.run(Span::secs(5));
+    assert_eq!(mesh.census(&["d"], CensusAction::Count).removal(true, 0), Removal::Moving);
+    for peer in ["d", "c", "b"] {
+        mesh.remove(peer);
+        assert_eq!(mesh.census(&[], CensusAction::Count).stranded, 0, "after {peer}");
+    }
+    mesh.run(Span::secs(20));
+    assert!(held.iter().all(|job| mesh.get("a", *job).homes().len() == 1));
+    assert!(!mesh.stops.iter().any(|key| key.job == running));
+    mesh.set_quota(8);
+    mesh.finish_all(40);
+    for job in [running, moved, array] {
+        assert_eq!(mesh.get("a", job).state, JobState::Succeeded);
+    }
+    assert_eq!(mesh.get("a", running).epoch.0, 1);
+}
+
+#[test]
+fn an_abandoned_removal_gives_the_member_its_replicas_back() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8)]);
+    let job = mesh.submit("a", JobSpec { hold: true, ..job(1, 50) });
+    mesh.census(&["c"], CensusAction::Evacuate);
+    mesh.run(Span::secs(5));
+    assert_eq!(mesh.get("a", job).homes().len(), 2);
+    mesh.run(Span::secs(65));
+    assert_eq!(mesh.get("a", job).homes().len(), 3);
+}
+
+#[test]
+fn recovery_holds_unfinished_jobs_and_frees_the_quota() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8)]);
+    mesh.set_quota(6);
+    let ended = mesh.place("b", job(1, 50));
+    mesh.finish_all(3);
+    let (here, there) = (mesh.place("a", job(1, 50)), mesh.place("c", job(4, 50)));
+    let array = mesh.submit("a", JobSpec { hold: true, ..array() });
+    mesh.run(Span::secs(1));
+    assert_eq!(mesh.census(&["b", "c"], CensusAction::Count).stranded, 5);
+    mesh.lose(&["b", "c"]);
+    mesh.recover();
+    assert_eq!(mesh.running("a"), 0, "the attempt ends before its record forgets it");
+    assert_eq!(mesh.get("a", ended).state, JobState::Succeeded);
+    mesh.run(Span::secs(20));
+    for job in [here, there] {
+        let record = mesh.get("a", job);
+        assert!(record.held_by_recovery() && record.epoch.0 > u64::from(JUMP), "{record:?}");
+        mesh.release(job);
+    }
+    mesh.release(array);
+    mesh.set_quota(8);
+    mesh.finish_all(40);
+    for job in [here, there, array] {
+        assert_eq!(mesh.get("a", job).state, JobState::Succeeded);
+    }
+}
+
+#[test]
+fn several_survivors_rebuild_each_record_once() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8), ("d", 8), ("e", 8)]);
+    let jobs: Vec<JobId> = (0..40).map(|_| mesh.submit("a", JobSpec { hold: true, ..job(1, 50) })).collect();
+    mesh.run(Span::secs(1));
+    let lost = |record: JobRecord| record.homes().iter().filter(|h| h.peer >= name("d")).count() == 2;
+    let stranded: Vec<bool> = jobs.iter().map(|job| lost(mesh.get("a", *job))).collect();
+    assert!(stranded.contains(&true) && stranded.contains(&false));
+    mesh.lose(&["d", "e"]);
+    mesh.recover();
+    mesh.run(Span::secs(10));
+    for (job, stranded) in jobs.into_iter().zip(stranded) {
+        let record = mesh.get("b", job);
+        assert_eq!((record.held_by_recovery(), record.homes().len()), (stranded, 3));
+        assert_eq!(record.epoch.0, if stranded { u64::from(JUMP) } else { 0 });
+    }
+}
