@@ -2,7 +2,6 @@
 //! clocks that differ. Nothing is concluded, nothing starts twice, and the report says why.
 
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use starling::backends::Backend;
@@ -197,9 +196,9 @@ pub fn clocks_that_are_ten_minutes_apart_lose_no_output_and_end_nothing() {
             let mut desk = Desk::new(&ground, &ground.url, "skew", |_| {}).await;
             let _off = Other::wall(ms);
             let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-            let (go, end) = (ground.shared().join("go"), ground.shared().join("end"));
-            let wait = |file: &Path| format!("while [ ! -f {} ]; do sleep 0.05; done", file.display());
-            let text = format!("echo one; {}; echo two; {}; exit 6", wait(&go), wait(&end));
+            let go = ground.shared().join("go");
+            let text =
+                format!("echo one; while [ ! -f {} ]; do sleep 0.05; done; echo two; exit 6", go.display());
             desk.go(key(n), script(&text)).await;
             conformance::wait_for_output(&*desk.backend, key(n), "one").await;
             ear.started(key(n)).await;
@@ -214,30 +213,30 @@ pub fn clocks_that_are_ten_minutes_apart_lose_no_output_and_end_nothing() {
             let (mut ear, running) = Ear::adopt(&*desk.backend).await;
             assert_eq!(running, [key(n)]);
             fs::write(go, "").expect("go");
-            // Not the end yet: one that comes before the new run has listed the pods loses the last output.
-            conformance::wait_for_output(&*desk.backend, key(n), "two").await;
-            fs::write(end, "").expect("end");
+            // The end may come before the new run has listed the pods.
             assert_eq!(ear.ended(key(n)).await, Outcome::Exited(6));
             assert_eq!(conformance::output(&*desk.backend, key(n)), "one\ntwo\n");
         }
     });
 }
 
-pub fn a_line_without_an_end_is_cut_and_what_follows_comes() {
+pub fn long_lines_come_whole_and_progress_bars_come_live() {
     block_on(async {
         let ground = Ground::make().await;
         let desk = Desk::new(&ground, &ground.url, "line", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let begun = Instant::now();
-        let text = "echo before; head -c 6000000 /dev/zero | tr '\\0' x; echo; echo after";
-        desk.go(key(1), script(text)).await;
+        let go = ground.shared().join("go");
+        let text = format!(
+            "head -c 6000000 /dev/zero | tr '\\0' x; echo; printf '\\r1/2'; \
+             while [ ! -f {} ]; do sleep 0.05; done; printf '\\r2/2\\nunbuffered=%s' $PYTHONUNBUFFERED",
+            go.display()
+        );
+        desk.go(key(1), script(&text)).await;
+        conformance::wait_for_output(&*desk.backend, key(1), "\r1/2").await;
+        fs::write(go, "").expect("go");
         assert_eq!(ear.ended(key(1)).await, Outcome::Exited(0));
         let all = conformance::output(&*desk.backend, key(1));
-        let lengths: Vec<usize> = all.lines().map(str::len).collect();
-        assert!(all.ends_with("cut here]\nafter\n"), "{lengths:?} after {:?}", begun.elapsed());
-        assert!(
-            all.starts_with("before\nxxx") && lengths[1] > 4 << 20 && lengths[1] < 5 << 20,
-            "{lengths:?}"
-        );
+        let rest = all.trim_start_matches('x');
+        assert_eq!((all.len() - rest.len(), rest.trim_end()), (6_000_000, "\n\r1/2\r2/2\nunbuffered=1"));
     });
 }

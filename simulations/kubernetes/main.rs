@@ -81,7 +81,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     absence::a_guard_ends_in_its_pod_when_the_peer_is_away_past_the_grace,
     absence::without_a_guard_it_is_given_back_when_nothing_of_it_can_run,
     absence::clocks_that_are_ten_minutes_apart_lose_no_output_and_end_nothing,
-    absence::a_line_without_an_end_is_cut_and_what_follows_comes,
+    absence::long_lines_come_whole_and_progress_bars_come_live,
     kueue::no_job_goes_past_a_queue_that_nobody_could_ask_about,
     kueue::a_group_without_its_resource_is_done_without,
     kueue::a_queue_that_comes_is_used_and_one_that_goes_gives_back,

@@ -279,6 +279,42 @@ async fn a_killed_guard_takes_its_attempt_along() {
     }
 }
 
+/// The daemon has left the guard's session and has no cookie, and there is no cgroup.
+#[tokio::test]
+async fn a_hidden_daemon_does_not_outlive_a_killed_guard_or_reaper() {
+    use rustix::process::Signal;
+    for (n, kills_guard, kills_reaper) in [(3, true, false), (4, true, true), (5, false, true)] {
+        let mut machine = Machine::with(|c| c.cgroups = false);
+        let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+        let mark = format!("600.{}{n}", std::process::id());
+        let daemon = format!("(setsid env -i /bin/sh -c 'echo forked; exec /bin/sleep {mark}' &)");
+        machine.go(start(key(1), script(&format!("{daemon}; exec sleep 600")))).await;
+        ear.started(key(1)).await;
+        wait_for_output(&*machine.backend, key(1), "forked").await;
+        let guard = machine.attempt(key(1)).guarded().expect("reads").expect("was written").guard;
+        let reaper = processes::read(guard.pid).and_then(|p| processes::read(p.parent)).expect("a parent").id;
+        assert_ne!(reaper, processes::own().expect("this process"), "the guard has a reaper");
+        machine.stop_peer().await;
+        for (process, _) in [(reaper, kills_reaper), (guard, kills_guard)].into_iter().filter(|p| p.1) {
+            processes::signal(process, Signal::KILL);
+            wait_until("its death", || processes::read(process.pid).is_none_or(|p| p.zombie)).await;
+        }
+        if !kills_reaper {
+            wait_until("the daemon's end, without a peer", || with_text(&mark) == 0).await;
+        }
+        machine.start_peer().await;
+        let (mut ear, running) = Ear::adopt(&*machine.backend).await;
+        if kills_guard {
+            assert_eq!(ear.ended(key(1)).await, Outcome::Stopped("its guard was killed".into()));
+        } else {
+            assert_eq!(running, [key(1)]);
+            machine.backend.command(stop(key(1), Span::millis(200), StopReason::Cancel)).await;
+            assert_eq!(ear.ended(key(1)).await, Outcome::Cancelled);
+        }
+        assert_eq!(with_text(&mark), 0, "guard killed: {kills_guard}, reaper killed: {kills_reaper}");
+    }
+}
+
 /// While a binding moves, nobody knows yet which of the two the record names.
 #[tokio::test]
 async fn an_attempt_between_two_contacts_needs_both() {
@@ -379,6 +415,7 @@ async fn a_job_sees_its_environment_and_not_the_peers() {
     job.nodes = 2;
     job.env =
         [("MINE".to_owned(), "a b\nc".to_owned()), ("STARLING_EPOCH".to_owned(), "9".to_owned())].into();
+    job.env.insert("PYTHONUNBUFFERED".into(), String::new());
     job.checkpoint = Some(CheckpointSpec { path: "/ckpt/x".into(), every: Some(Span::millis(90_500)) });
     job.data = vec!["s3://a".into(), "s3://b".into()];
     let mut command = start(key(1), job);
@@ -403,6 +440,7 @@ async fn a_job_sees_its_environment_and_not_the_peers() {
         ("RANK", "0"),
         ("MASTER_ADDR", "127.0.0.1"),
         ("MINE", "a b"),
+        ("PYTHONUNBUFFERED", ""),
         ("STARLING_DATA", "s3://a"),
     ] {
         assert_eq!(first.get(name).map(String::as_str), Some(value), "{name}");

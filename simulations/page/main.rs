@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "starts real processes and bounds real time")]
 
 mod driver;
+mod logs;
 mod outputs;
 
 use std::path::PathBuf;
@@ -109,6 +110,7 @@ fn the_page_shows_a_live_mesh_and_acts_on_it() {
     keyboard(&scene);
     let job = a_job_moves_without_reload(&scene);
     logs_and_cancel(&scene, &job);
+    logs::show_progress_bars_and_say_what_is_left_out(&scene);
     outputs::are_listed_and_downloaded(&scene);
     let touched = jobs_at_the_third(&scene);
     a_peer_is_lost(&mut scene, &touched);

@@ -18,6 +18,7 @@ mod honest;
 mod image_files;
 mod images;
 mod keys;
+mod logs;
 mod mesh;
 mod one_peer;
 mod operations;

@@ -303,6 +303,13 @@ pub async fn programs(subject: &mut dyn Subject) {
     wait_for_output(&*backend, key(17), "ready").await;
     backend.command(stop(key(17), Span::millis(300), StopReason::Superseded)).await;
     assert_eq!(ear.ended(key(17)).await, Outcome::Stopped("superseded".into()));
+
+    // A progress bar is in the log while its line is unfinished, and Python is told not to buffer.
+    let bar = script("printf '\\r1/2\\r2/2 unbuffered=%s' $PYTHONUNBUFFERED; while :; do sleep 0.02; done");
+    backend.command(BackendCommand::Start(Box::new(start(key(18), bar)))).await;
+    wait_for_output(&*backend, key(18), "\r1/2\r2/2 unbuffered=1").await;
+    backend.command(stop(key(18), Span::millis(300), StopReason::Cancel)).await;
+    assert_eq!(ear.ended(key(18)).await, Outcome::Cancelled);
 }
 
 /// Everything that the attempt wrote to its standard outputs.

@@ -105,7 +105,11 @@ pub fn remove(runtime: &Path, names: &[&str]) {
             return;
         }
         if !std::mem::replace(&mut said, true) {
-            say!("starling guard: {} does not let go of {}", runtime.display(), left.join(", "));
+            say!(
+                "starling guard: waiting for {} to remove the containers {}",
+                runtime.display(),
+                left.join(", ")
+            );
         }
         std::thread::sleep(Duration::from_millis(500));
     }

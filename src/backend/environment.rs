@@ -166,7 +166,8 @@ pub fn common_env(
     first: &[(&str, String)],
 ) -> Env {
     let (spec, key) = (&command.spec, command.key);
-    let mut env: Env = Vec::new();
+    // Python buffers output that goes to a pipe, and would show nothing until the job ends.
+    let mut env: Env = vec![("PYTHONUNBUFFERED".into(), "1".into())];
     for (name, value) in first {
         set(&mut env, name, value);
     }

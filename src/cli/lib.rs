@@ -8,6 +8,7 @@ mod audit;
 mod batch;
 mod bundle;
 mod cancel;
+mod events;
 pub mod exit;
 mod get;
 mod help;
@@ -211,7 +212,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Events(args) if args.past || args.since.is_some() || args.tenant.is_some() => {
             audit::history(asking, args).await
         }
-        Command::Events(args) => logs::events(asking, args).await,
+        Command::Events(args) => logs::while_read(events::events(asking, args)).await,
         Command::Audit(args) => audit::audit(asking, args).await,
         Command::Token(args) => mesh::token(asking, args).await,
         Command::Join(args) => join::join(asking, args).await,

@@ -115,7 +115,10 @@ async fn look_at_logs(asking: &Asking, args: &WatchArgs, seen: &mut Seen) {
     if let Ok(text) = asking.client.text(&path).await {
         let lines: Vec<&str> = text.lines().collect();
         let from = lines.len().saturating_sub(args.lines);
-        seen.logs = lines[from..].iter().map(|l| plain(l)).collect();
+        seen.logs = lines[from..]
+            .iter()
+            .map(|l| plain(l.rsplit('\r').find(|s| !s.is_empty()).unwrap_or(l)))
+            .collect();
     }
 }
 

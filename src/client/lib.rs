@@ -5,4 +5,5 @@
 pub mod client;
 pub mod documents;
 pub mod limits;
+pub mod logs;
 pub mod spans;

@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod clock;
+pub mod log_files;
 pub mod network;
 pub mod private;
 pub mod processes;
@@ -14,6 +15,14 @@ macro_rules! say {
     ($($text:tt)+) => {{
         let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($text)+)));
     }};
+}
+
+/// Whether the reader of standard output has gone away, as `head` does. Nothing has to be written to find out.
+pub fn stdout_is_closed() -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let mut out = [PollFd::from_borrowed_fd(rustix::stdio::stdout(), PollFlags::empty())];
+    poll(&mut out, Some(&Timespec::default())).is_ok()
+        && out[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 /// What `starling guard` is asked for.

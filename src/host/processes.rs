@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::{fs, io};
 
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
+use rustix::process::{
+    Pid, PidfdFlags, Resource, Rlimit, Signal, getrlimit, kill_process_group, pidfd_open, pidfd_send_signal,
+    setrlimit,
+};
 use serde::{Deserialize, Serialize};
 
 /// Environment variable that carries an attempt's cookie.
@@ -129,7 +132,7 @@ pub fn descendants(root: i32) -> Vec<Process> {
     found
 }
 
-/// What is left of an attempt whose guard is dead: processes that carry its cookie, and members of the
+/// What is left of an attempt whose guard is dead: processes that carry its cookie or its [`mark`], and members of the
 /// session that only its guard made. None is taken for a proof, so what cannot be read is an error.
 pub fn leftovers(guard: ProcessId, cookie: &str) -> io::Result<Vec<Process>> {
     let processes: Vec<Process> =
@@ -141,11 +144,34 @@ pub fn leftovers(guard: ProcessId, cookie: &str) -> io::Result<Vec<Process>> {
     let own = rustix::process::getpid().as_raw_nonzero().get();
     let mut left = Vec::new();
     for process in processes.into_iter().filter(|p| !p.zombie && p.id.pid != own && p.id != guard) {
-        if of_session(&process) || has_cookie(process.id.pid, cookie)? {
+        if of_session(&process) || has_cookie(process.id.pid, cookie)? || has_mark(process.id.pid, cookie)? {
             left.push(process);
         }
     }
     Ok(left)
+}
+
+/// Marks this process and all that will descend from it as part of an attempt.
+///
+/// The mark is the soft limit on file locks, which Linux does not enforce. Unlike the cookie it survives `env -i` and
+/// `setsid`, and it can be read from the processes of other users.
+pub fn mark(cookie: &str) -> io::Result<()> {
+    let Some(mark) = mark_of(cookie) else { return Ok(()) };
+    Ok(setrlimit(Resource::Locks, Rlimit { current: Some(mark), ..getrlimit(Resource::Locks) })?)
+}
+
+/// 56 bits of the cookie, above any limit that somebody would choose.
+fn mark_of(cookie: &str) -> Option<u64> {
+    u64::from_str_radix(cookie.get(..14)?, 16).ok().map(|bits| bits | (1 << 60))
+}
+
+fn has_mark(pid: i32, cookie: &str) -> io::Result<bool> {
+    let limits = file_of(pid, "limits")?.unwrap_or_default();
+    let limits = String::from_utf8_lossy(&limits);
+    let soft = limits
+        .lines()
+        .find_map(|l| l.strip_prefix("Max file locks")?.split_whitespace().next()?.parse().ok());
+    Ok(soft.is_some() && soft == mark_of(cookie))
 }
 
 fn has_cookie(pid: i32, cookie: &str) -> io::Result<bool> {

@@ -197,7 +197,7 @@ impl Keeper {
             self.started(key, at);
         }
         if pod.running || pod.ended.is_some() {
-            self.read_output(key, &pod, pod.ended.is_some());
+            self.read_output(key, (&pod).into(), pod.ended.is_some());
         }
         let none = Ended { outcome: Outcome::Exited(0), started_at: None, at, output_lost: 0 };
         let taken_back = suspended && matches!(pod.trouble, Some(Trouble::Deleted(_)));

@@ -131,7 +131,7 @@ pub(super) enum Act {
     /// The result is kept: delete what is there.
     Remove(AttemptKey),
     /// Read the output of a pod.
-    Follow(AttemptKey, Box<PodView>),
+    Follow(AttemptKey, follow::Source),
 }
 
 /// See the module.
@@ -309,7 +309,7 @@ impl Keeper {
                 drop(all);
                 // Their containers run already, and nothing will say so again.
                 for pod in pods {
-                    self.read_output(key, &pod, false);
+                    self.read_output(key, (&pod).into(), false);
                 }
                 (Some(may), master)
             }
@@ -533,9 +533,19 @@ impl Keeper {
         let pods: Vec<PodView> =
             live.pods.into_values().filter(|p| asked || p.running || p.ended.is_some()).collect();
         let running = |uid: &String| live.begun.as_ref().is_none_or(|b| b.pods.values().any(|u| u == uid));
+        let known = pods.iter().filter(|p| running(&p.uid)).map(follow::Source::from);
+        // A guard can report its end to a restarted peer before that peer has listed the pods.
+        let pods = known.chain(follow::unfinished(&self.dir(key).logs())).collect();
+        self.end_after_output(key, ended, pods);
+    }
+
+    // Output.
+
+    /// Says an attempt's end once the rest of these pods' output is read.
+    fn end_after_output(&self, key: AttemptKey, ended: Ended, pods: Vec<follow::Source>) {
         let mut waits = false;
-        for pod in pods.into_iter().filter(|p| running(&p.uid)) {
-            waits |= self.read_output(key, &pod, true);
+        for pod in pods {
+            waits |= self.read_output(key, pod, true);
         }
         if waits {
             open(&self.closing).insert(key, (ended, clock::now()));
@@ -545,11 +555,10 @@ impl Keeper {
         }
     }
 
-    // Output.
-
     /// Begins to read a pod's output, once; true if there is still some to read.
-    pub(super) fn read_output(&self, key: AttemptKey, pod: &PodView, over: bool) -> bool {
-        if follow::is_done(&self.dir(key).logs(), pod.index, &pod.uid) {
+    pub(super) fn read_output(&self, key: AttemptKey, pod: follow::Source, over: bool) -> bool {
+        let folder = self.dir(key).logs();
+        if follow::is_done(&folder, pod.index, &pod.uid) {
             return false;
         }
         let mut reading = open(&self.reading);
@@ -558,7 +567,10 @@ impl Keeper {
             None => {
                 reading.insert((key, pod.uid.clone()), over);
                 drop(reading);
-                self.out.act(Act::Follow(key, Box::new(pod.clone())));
+                if let Err(error) = follow::register(&folder, &pod) {
+                    tracing::info!(%key, trace = self.dir(key).trace(), %error, "the name of a pod could not be noted for its log");
+                }
+                self.out.act(Act::Follow(key, pod));
             }
         }
         true
@@ -587,6 +599,10 @@ impl Keeper {
             ready.map(|(k, (ended, _))| (*k, ended.clone())).collect()
         };
         for (key, ended) in done {
+            let folder = self.dir(key).logs();
+            for pod in follow::unfinished(&folder) {
+                follow::mark_incomplete(&folder, pod.index, "Kubernetes did not return it in time");
+            }
             self.say_ended(key, ended);
         }
     }
@@ -617,7 +633,12 @@ impl Keeper {
                 if kept.is_some_and(|k| k.queued) && ended.outcome != Outcome::Exited(0) {
                     self.out.act(Act::Withdraw(key));
                 }
-                over.push((key, ended));
+                let unread = follow::unfinished(&dir.logs());
+                if !unread.is_empty() {
+                    // Its end is said after the rest of its output, so it must not count as lost until then.
+                    running.push(key);
+                }
+                over.push((key, ended, unread));
             } else {
                 let kept: Kept = match read_json(&dir.file("kubernetes.json")) {
                     Ok(kept) => kept,
@@ -660,8 +681,8 @@ impl Keeper {
                 self.started(key, started.at);
             }
         }
-        for (key, ended) in over {
-            self.say_ended(key, ended);
+        for (key, ended, unread) in over {
+            self.end_after_output(key, ended, unread);
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 use super::api::{Api, ApiError};
 use super::ends::{Made, Sight};
 use super::feed::{Feed, Mirror, jittered};
-use super::follow::Follower;
+use super::follow::{Follower, Source};
 use super::keeper::{Act, Keeper, Seen};
 use super::nodes::{Load, NodeMap};
 use super::objects::{Event, Job, Meta, Node, Pod};
@@ -198,7 +198,7 @@ impl Watch {
             }
             Act::Withdraw(key) => self.withdraw(key).await,
             Act::Remove(key) => self.remove(key).await,
-            Act::Follow(key, pod) => self.follow(key, *pod).await,
+            Act::Follow(key, pod) => self.follow(key, pod).await,
         }
     }
 
@@ -263,7 +263,7 @@ impl Watch {
         Ok(Made::There(meta.uid, release))
     }
 
-    async fn follow(&self, key: AttemptKey, pod: PodView) {
+    async fn follow(&self, key: AttemptKey, pod: Source) {
         let follower = Follower {
             api: self.api.clone(),
             pod: pod.name.clone(),

@@ -78,16 +78,36 @@ impl Lines {
             if self.ended {
                 return Ok((looked > 0).then(|| (self.rest.drain(..).collect(), false)));
             }
-            let frame = tokio::time::timeout(self.silence, self.body.frame()).await;
-            let data: Option<Chunk> = match frame.map_err(|_| unknown("silence on a stream"))? {
-                None => {
-                    self.ended = true;
-                    None
-                }
-                Some(frame) => frame.map_err(unknown)?.into_data().ok(),
-            };
-            self.rest.extend(data.unwrap_or_default());
+            self.fill().await?;
         }
+    }
+
+    /// The next line with its newline. A longer line than the limit comes in pieces, of which only the last has one.
+    pub(super) async fn next_piece(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
+        let mut looked = 0;
+        loop {
+            if let Some(at) = self.rest.iter().skip(looked).position(|b| *b == b'\n') {
+                return Ok(Some(self.rest.drain(..=looked + at).collect()));
+            }
+            looked = self.rest.len();
+            if looked > LINE_BYTES_MAX || self.ended {
+                return Ok((looked > 0).then(|| self.rest.drain(..).collect()));
+            }
+            self.fill().await?;
+        }
+    }
+
+    async fn fill(&mut self) -> Result<(), ApiError> {
+        let frame = tokio::time::timeout(self.silence, self.body.frame()).await;
+        let data: Option<Chunk> = match frame.map_err(|_| unknown("silence on a stream"))? {
+            None => {
+                self.ended = true;
+                None
+            }
+            Some(frame) => frame.map_err(unknown)?.into_data().ok(),
+        };
+        self.rest.extend(data.unwrap_or_default());
+        Ok(())
     }
 
     /// The next change of a watch. None where the server ended it.

@@ -127,9 +127,9 @@ impl Guard {
             heard(None);
             self.look();
             let over = if self.stopping.is_some() {
-                Some("it was stopped before it began")
+                Some("the attempt was stopped before the job started")
             } else if self.deadline.is_some_and(|d| clock::now() >= d.notice_at()) {
-                Some("its contact ran out before it began")
+                Some("the cluster's lease expired before the job started")
             } else {
                 None
             };

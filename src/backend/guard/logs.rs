@@ -8,12 +8,17 @@ use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
+use starling_host::log_files::{self, Position, part};
 
 /// Read at once; other streams get their turn in between.
 const CHUNK: usize = 64 << 10;
 
 /// How long the end of an attempt waits for a reader of its echo who takes nothing.
 pub const READER_SECS: i64 = 5;
+
+/// A container runtime shows only whole lines. A pod's guard therefore ends each update of a progress bar with these
+/// two invisible bytes and a newline, and its peer takes all three out again.
+pub const SOFT_BREAK: &[u8] = b"\x1e\x1f";
 
 /// A file that is rotated when it is full: `x`, older `x.1`, oldest `x.n`.
 #[derive(Debug)]
@@ -24,6 +29,7 @@ pub struct RotatingFile {
     size_max: u64,
     files: u32,
     echo: Option<BorrowedFd<'static>>,
+    position: Position,
     /// Bytes that could not be written.
     pub lost: u64,
 }
@@ -46,6 +52,7 @@ impl RotatingFile {
     /// Opens or goes on with `path`: at most `files` files of `size_max` bytes.
     pub fn new(path: PathBuf, size_max: u64, files: u32) -> Self {
         Self {
+            position: Position::read(&path).unwrap_or_default(),
             path,
             file: None,
             size: 0,
@@ -62,16 +69,51 @@ impl RotatingFile {
     }
 
     /// Takes output. What the disk does not take is counted and dropped: the job must not stand still.
-    pub fn write(&mut self, mut bytes: &[u8]) {
+    pub fn write(&mut self, bytes: &[u8]) {
+        let dropped = if self.mark_loss() { self.write_all(bytes) } else { bytes.len() } as u64;
+        self.lost += dropped;
+        if dropped > 0 && self.echo.is_none() {
+            self.position.lost += dropped;
+            self.publish();
+        }
+    }
+
+    /// How many bytes the stream has taken, including those that rotation has deleted.
+    pub fn offset(&self) -> u64 {
+        self.position.start + fs::metadata(&self.path).map_or(0, |about| about.len())
+    }
+
+    /// Says in the log how much was dropped, if anything was. False while the disk still takes nothing.
+    fn mark_loss(&mut self) -> bool {
+        let lost = self.position.lost;
+        if lost == 0 {
+            return true;
+        }
+        let marker = format!(
+            "\n[starling: {lost} bytes are missing: they could not be written to the cluster's disk]\n"
+        );
+        if self.write_all(marker.as_bytes()) > 0 {
+            return false;
+        }
+        self.position.lost = 0;
+        self.publish();
+        true
+    }
+
+    /// Returns how many bytes could not be written.
+    fn write_all(&mut self, mut bytes: &[u8]) -> usize {
         while !bytes.is_empty() {
             match self.write_some(bytes) {
                 Ok(n) if n > 0 => bytes = &bytes[n..],
-                _ => {
-                    self.lost += bytes.len() as u64;
-                    return;
-                }
+                _ => break,
             }
         }
+        bytes.len()
+    }
+
+    fn publish(&self) {
+        // Without a position, readers still get every file. They only cannot count what is gone.
+        let _ = self.position.write(&self.path);
     }
 
     fn write_some(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -86,6 +128,11 @@ impl RotatingFile {
             None => {
                 let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.path)?;
                 self.size = file.metadata()?.len();
+                // An earlier writer died after it had renamed the newest file.
+                if std::mem::take(&mut self.position.rotating) && self.size == 0 {
+                    self.position.start += fs::metadata(part(&self.path, 1)).map_or(0, |about| about.len());
+                }
+                let _ = self.position.write(&self.path);
                 self.file.insert(file)
             }
         };
@@ -96,14 +143,22 @@ impl RotatingFile {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        self.file = None;
-        self.size = 0;
+        let _ = Position { rotating: true, ..self.position }.write(&self.path);
+        let renamed = self.rename_files();
+        if renamed.is_ok() {
+            self.position.start += self.size;
+        }
+        (self.file, self.size) = (None, 0);
+        self.publish();
+        renamed
+    }
+
+    fn rename_files(&self) -> io::Result<()> {
         if self.files == 1 {
             return fs::remove_file(&self.path);
         }
         for n in (1..self.files).rev() {
-            let from = if n == 1 { self.path.clone() } else { part(&self.path, n - 1) };
-            match fs::rename(from, part(&self.path, n)) {
+            match fs::rename(part(&self.path, n - 1), part(&self.path, n)) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
                 _ => {}
             }
@@ -112,16 +167,21 @@ impl RotatingFile {
     }
 }
 
-fn part(path: &Path, n: u32) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{n}"));
-    name.into()
+/// Makes the empty files whose names tell the readers of a stored copy of `files` how much is missing from it.
+pub fn position_files(files: &[PathBuf]) -> Vec<PathBuf> {
+    let make = |log: &PathBuf| {
+        let name = Position::read(log).filter(|position| *position != Position::default())?.stored_name(log);
+        crate::files::private_file(&name).ok().map(|_| name)
+    };
+    files.iter().filter(|file| log_files::age(file) == 0).filter_map(make).collect()
 }
 
 /// A rank's output and where it goes.
 #[derive(Debug)]
 pub struct Stream {
     pipe: Option<File>,
+    /// Whether progress bars get a [`SOFT_BREAK`].
+    soft_breaks: bool,
     /// Its file.
     pub file: RotatingFile,
 }
@@ -130,7 +190,12 @@ impl Stream {
     /// Takes the reading end of a pipe.
     pub fn new(pipe: OwnedFd, file: RotatingFile) -> io::Result<Self> {
         fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
-        Ok(Self { pipe: Some(pipe.into()), file })
+        Ok(Self { pipe: Some(pipe.into()), soft_breaks: false, file })
+    }
+
+    /// Copies a pipe to one of the guard's own outputs, which a container runtime reads.
+    pub fn for_pod(pipe: OwnedFd, to: BorrowedFd<'static>) -> io::Result<Self> {
+        Ok(Self { soft_breaks: true, ..Self::new(pipe, RotatingFile::echo(to))? })
     }
 
     /// To wait on; none once it has ended.
@@ -164,7 +229,8 @@ impl Stream {
     }
 
     fn piece(&self) -> usize {
-        if self.file.echo.is_some() { rustix::pipe::PIPE_BUF } else { CHUNK }
+        let reserved = if self.soft_breaks { SOFT_BREAK.len() + 1 } else { 0 };
+        if self.file.echo.is_some() { rustix::pipe::PIPE_BUF - reserved } else { CHUNK }
     }
 
     /// True if there may be more.
@@ -174,7 +240,12 @@ impl Stream {
         let mut buffer = [0; CHUNK];
         match pipe.read(&mut buffer[..most]) {
             Ok(n) if n > 0 => {
-                self.file.write(&buffer[..n]);
+                let mut unfinished = buffer[..n].iter().rev().take_while(|b| **b != b'\n');
+                if self.soft_breaks && unfinished.any(|b| *b == b'\r') {
+                    self.file.write(&[&buffer[..n], SOFT_BREAK, b"\n"].concat());
+                } else {
+                    self.file.write(&buffer[..n]);
+                }
                 true
             }
             Err(e) if e.kind() == io::ErrorKind::Interrupted => true,
@@ -254,13 +325,23 @@ mod tests {
         let all: Vec<u8> = files.iter().flat_map(|f| fs::read(f).expect("reads")).collect();
         assert!(text.ends_with(&all), "{}", String::from_utf8_lossy(&all));
         assert!(all.len() > 20 && log.lost == 0);
+        assert_eq!((Position::read(&files[2]).map(|p| p.start), log.offset()), (Some(90), 100));
+        assert_eq!(position_files(&files), [dir.path().join("rank-0.out.position-90-0")]);
     }
 
     #[test]
     fn what_cannot_be_written_is_counted() {
-        let mut log = RotatingFile::new("/nonexistent/folder/rank-0.out".into(), 10, 3);
+        let dir = tempfile::tempdir().expect("temp folder");
+        let path = dir.path().join("rank-0.out");
+        fs::create_dir(&path).expect("a folder is in the way");
+        let mut log = RotatingFile::new(path.clone(), 1_000, 3);
         log.write(b"hello");
-        assert_eq!(log.lost, 5);
+        assert_eq!((log.lost, Position::read(&path).map(|p| p.lost)), (5, Some(5)));
+        fs::remove_dir(&path).expect("removes");
+        log.write(b"again");
+        let text = fs::read_to_string(&path).expect("reads");
+        assert!(text.starts_with("\n[starling: 5 bytes are missing") && text.ends_with("]\nagain"), "{text}");
+        assert_eq!(Position::read(&path), Some(Position::default()));
     }
 
     #[test]

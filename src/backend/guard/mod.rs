@@ -10,6 +10,7 @@ mod deadline;
 pub mod logs;
 mod pod;
 mod rank;
+pub(crate) mod reaper;
 pub mod remote;
 mod signals;
 mod transfer;
@@ -78,7 +79,13 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
 
 fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     let spec = dir.spec()?;
+    if reaper::is_needed(&spec) {
+        return reaper::run(&dir, &spec);
+    }
     if spec.remote.is_none() {
+        if let Err(error) = processes::mark(&spec.cookie) {
+            logs::note(&format!("the processes of {} could not be marked: {error}", spec.key));
+        }
         // Fails only for a leader of a group, which is detached enough. A scheduler must find us where it put us.
         let _ = rustix::process::setsid();
     }
@@ -219,11 +226,7 @@ impl Guard {
     }
 
     fn tree(&self) -> Tree {
-        let names = self.spec.ranks.iter().filter_map(|r| r.container.clone()).collect();
-        Tree {
-            cgroup: self.cgroup.clone(),
-            containers: self.spec.containers.clone().map(|runtime| (runtime, names)),
-        }
+        Tree::of(&self.spec, self.cgroup.clone())
     }
 
     /// Starts every rank, or says why not.
@@ -234,27 +237,30 @@ impl Guard {
             }
             self.first_answer()?;
         } else if clock::boot_id().ok().as_deref() != Some(self.spec.boot.as_str()) {
-            return Err("the machine was restarted before it began".into());
+            return Err("the machine restarted before the job started".into());
         }
         self.look();
         if self.stopping.is_some() {
-            return Err("it was stopped before it began".into());
+            return Err("the attempt was stopped before the job started".into());
         }
         if self.deadline.is_some_and(|d| clock::now() >= d.notice_at()) {
-            return Err("its contact ran out before it began".into());
+            return Err("the cluster's lease expired before the job started".into());
         }
-        let own = processes::own().map_err(|e| format!("its guard cannot see processes: {e}"))?;
+        let own = processes::own().map_err(|e| format!("the supervisor cannot read /proc: {e}"))?;
         let cgroup = self.cgroup.as_ref().map(|c| c.path().to_owned());
         let guarded = Guarded { guard: own, cgroup };
-        self.dir.write_guarded(&guarded).map_err(|e| format!("its guard cannot write: {e}"))?;
+        self.dir
+            .write_guarded(&guarded)
+            .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
         if let Some(deadline) = self.deadline {
             // Writing may have taken any time.
             if clock::now() >= deadline.kill_at() {
-                return Err("its contact ran out before it began".into());
+                return Err("the cluster's lease expired before the job started".into());
             }
             let watchdog = Watchdog::start(deadline.kill_at(), self.tree());
-            self.watchdog = Some(watchdog.map_err(|e| format!("its guard gets no second thread: {e}"))?);
+            self.watchdog =
+                Some(watchdog.map_err(|e| format!("the supervisor cannot start its watchdog thread: {e}"))?);
         }
         let mut starting = Vec::new();
         for index in 0..self.spec.ranks.len() {
@@ -270,12 +276,12 @@ impl Guard {
                 let number = u64::from(self.spec.first_rank) + index as u64;
                 let path = self.dir.logs().join(format!("rank-{number}.{name}"));
                 let file = RotatingFile::new(path, self.spec.log_bytes, self.spec.log_files);
-                Stream::new(pipe, if self.spec.echo { RotatingFile::echo(to) } else { file })
+                if self.spec.echo { Stream::for_pod(pipe, to) } else { Stream::new(pipe, file) }
             };
             let out = stream(rank.stdout, "out", rustix::stdio::stdout());
-            let out = out.map_err(|e| format!("its output cannot be read: {e}"))?;
+            let out = out.map_err(|e| format!("the job's standard output cannot be read: {e}"))?;
             let err = stream(rank.stderr, "err", rustix::stdio::stderr());
-            let err = err.map_err(|e| format!("its errors cannot be read: {e}"))?;
+            let err = err.map_err(|e| format!("the job's standard error cannot be read: {e}"))?;
             self.ranks.push(Rank { pid: rank.pid, status: None, streams: [out, err] });
         }
         let at = clock::wall();
@@ -303,14 +309,14 @@ impl Guard {
         loop {
             let told = self.asker.as_mut().and_then(Asker::begin);
             if told.as_ref().is_some_and(|t| t.stop.is_some()) {
-                return Err("it was stopped before it began".into());
+                return Err("the attempt was stopped before the job started".into());
             }
             match told.as_ref().map(|t| t.may) {
-                Some(Some(false)) => return Err("another guard has the right to run it".into()),
+                Some(Some(false)) => return Err("another supervisor already runs this attempt".into()),
                 Some(Some(true)) => {
                     let master = told.and_then(|t| t.master);
                     return pod::address(&self.dir, &mut self.spec, master.as_deref())
-                        .map_err(|e| format!("its guard cannot write: {e}"));
+                        .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"));
                 }
                 // The peer is there; the others of the gang are not.
                 Some(None) => until = clock::now() + patience,
@@ -318,7 +324,7 @@ impl Guard {
             }
             if clock::now() >= until || self.signals.as_mut().is_some_and(|s| !s.take().is_empty()) {
                 let why = self.asker.as_ref().map(Asker::trouble).unwrap_or_default();
-                return Err(format!("its peer could not be asked from this node: {why}"));
+                return Err(format!("the supervisor cannot reach its peer from this node: {why}"));
             }
             std::thread::sleep(Span::millis(200).to_std());
         }
@@ -337,11 +343,11 @@ impl Guard {
                 return Ok(());
             }
             if answer.is_some_and(|a| a.stop.is_some()) || self.dir.stop().is_ok_and(|s| s.is_some()) {
-                return Err("it was stopped before it began".into());
+                return Err("the attempt was stopped before the job started".into());
             }
             if clock::now() >= until || self.signals.as_mut().is_some_and(|s| !s.take().is_empty()) {
                 let why = self.asker.as_ref().map(Asker::trouble).unwrap_or_default();
-                return Err(format!("its peer could not be asked from this node: {why}"));
+                return Err(format!("the supervisor cannot reach its peer from this node: {why}"));
             }
             std::thread::sleep(Span::millis(100).to_std());
         }
@@ -489,7 +495,7 @@ impl Guard {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // It is reaped with the other children that are no ranks.
         if let Err(error) = command.spawn() {
-            logs::note(&format!("{}: its command for a warning did not start: {error}", self.spec.key));
+            logs::note(&format!("{}: the warning command could not be started: {error}", self.spec.key));
         }
     }
 
@@ -684,7 +690,10 @@ impl Guard {
         let (mut said, mut gone) = (false, 0);
         while let Err(error) = self.dir.write_ended(&ended) {
             if !std::mem::replace(&mut said, true) {
-                logs::note(&format!("{} ended and that cannot be written: {error}", self.spec.key));
+                logs::note(&format!(
+                    "attempt {} ended, but its result cannot be written: {error}",
+                    self.spec.key
+                ));
             }
             gone = if matches!(self.dir.path().try_exists(), Ok(false)) { gone + 1 } else { 0 };
             if gone > FOLDER_GONE {
@@ -744,7 +753,7 @@ fn outcome_of(status: WaitStatus) -> Outcome {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => Outcome::Exited(code),
         (None, Some(signal)) => Outcome::Signaled(signal),
-        (None, None) => Outcome::Stopped(format!("it ended in an unknown way ({status:?})")),
+        (None, None) => Outcome::Stopped(format!("the job ended with an unknown status ({status:?})")),
     }
 }
 

@@ -72,16 +72,16 @@ impl Starting {
         let timeout =
             Timespec { tv_sec: (left.0 / 1_000_000) as i64, tv_nsec: (left.0 % 1_000_000 * 1_000) as _ };
         match poll(&mut [PollFd::new(&self.ready, PollFlags::IN)], Some(&timeout)) {
-            Ok(0) => return Err("it did not take over in time".into()),
+            Ok(0) => return Err("the program did not start in time".into()),
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(e) => return Err(format!("waiting for it failed: {e}")),
+            Err(e) => return Err(format!("waiting for the program failed: {e}")),
         }
         let mut reason = String::new();
         let ready = self.ready.try_clone().map_err(|e| e.to_string())?;
         match File::from(ready).take(REASON_BYTES_MAX).read_to_string(&mut reason) {
             Ok(0) => Ok(()),
             Ok(_) => Err(reason),
-            Err(e) => Err(format!("starting it failed: {e}")),
+            Err(e) => Err(format!("starting the program failed: {e}")),
         }
     }
 }
@@ -105,13 +105,13 @@ fn try_become(dir: &AttemptDir, rank: &str) -> Result<std::convert::Infallible, 
     let (index, guard) = rank.split_once(':').ok_or("no rank was named")?;
     let index: usize = index.parse().map_err(|_| "the rank is no number")?;
     set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|e| format!("tying it to its guard failed: {e}"))?;
+        .map_err(|e| format!("the process could not be tied to its supervisor: {e}"))?;
     // The guard may have died before the kernel knew of the tie.
     if getppid().map(|p| p.as_raw_nonzero().to_string()).as_deref() != Some(guard) {
-        return Err("its guard is gone".into());
+        return Err("the supervisor has exited".into());
     }
-    let spec = dir.spec().map_err(|e| format!("its description cannot be read: {e}"))?;
-    let guarded = dir.guarded().map_err(|e| format!("its guard cannot be read: {e}"))?;
+    let spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
+    let guarded = dir.guarded().map_err(|e| format!("the supervisor's process id cannot be read: {e}"))?;
     if let Some(path) = guarded.and_then(|g| g.cgroup) {
         // Where it fails, the tree of processes is what is killed.
         let _ = Cgroup::at(path).join();
@@ -123,9 +123,9 @@ fn try_become(dir: &AttemptDir, rank: &str) -> Result<std::convert::Infallible, 
 
 fn exec(spec: &GuardSpec, index: usize) -> Result<std::convert::Infallible, String> {
     let rank = spec.ranks.get(index).ok_or("there is no such rank")?;
-    let (program, arguments) = rank.argv.split_first().ok_or("its command is empty")?;
+    let (program, arguments) = rank.argv.split_first().ok_or("the command is empty")?;
     if !spec.workdir.is_dir() {
-        return Err(format!("its working folder {} is not there", spec.workdir.display()));
+        return Err(format!("the working directory {} does not exist", spec.workdir.display()));
     }
     let mut command = Command::new(program);
     if spec.inherit {

@@ -15,6 +15,7 @@ use starling_host::{clock, processes};
 
 use super::super::cgroup::Cgroup;
 use super::super::container;
+use crate::files::GuardSpec;
 use crate::hold::open;
 
 /// The loop has this long to kill by itself, or, after a stop of the whole process, to read the renewals that came meanwhile.
@@ -32,6 +33,12 @@ pub struct Tree {
 }
 
 impl Tree {
+    /// The processes and containers of the attempt that `spec` describes.
+    pub fn of(spec: &GuardSpec, cgroup: Option<Cgroup>) -> Self {
+        let names = spec.ranks.iter().filter_map(|r| r.container.clone()).collect();
+        Self { cgroup, containers: spec.containers.clone().map(|runtime| (runtime, names)) }
+    }
+
     /// Kills what is there now, and waits until its containers are gone.
     pub fn kill(&self) {
         if let Some(cgroup) = &self.cgroup {

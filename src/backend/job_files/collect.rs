@@ -157,7 +157,9 @@ impl JobFiles {
         let backend = self.backend.clone();
         let scan = blocking(move || {
             let named = |path: PathBuf| Some((PathBuf::from(path.file_name()?), path));
-            let files: Vec<_> = backend.logs(key).into_iter().flatten().filter_map(named).collect();
+            let logs = backend.logs(key).unwrap_or_default();
+            let positions = crate::guard::logs::position_files(&logs);
+            let files: Vec<_> = logs.into_iter().chain(positions).filter_map(named).collect();
             // The backend has bounded them already.
             scan_files(&files, Limits::NONE)
         });

@@ -9,6 +9,7 @@ use starling_model::Outcome;
 use crate::cgroup::Cgroup;
 use crate::container;
 use crate::files::{AttemptDir, Ended, GuardSpec, Guarded};
+use crate::guard::reaper;
 
 /// Scans of all processes that must find nothing, one after another: a scan is no snapshot, and a process
 /// that forks and exits meanwhile may be missed by one.
@@ -19,10 +20,10 @@ const SCANS_MAX: u32 = 200;
 /// Closes an attempt that has no guard and no end. An error means that it is still open: try again later.
 pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
     if dir.revoke_token()? {
-        return write(dir, Outcome::NotStarted("its guard died before it began".into()));
+        return write(dir, Outcome::NotStarted("the supervisor died before the job started".into()));
     }
     // No guard can come any more, since the token is gone; this one would be just about to exit.
-    let Some(_lock) = dir.lock()? else { return Err(io::Error::other("its guard is still there")) };
+    let Some(_lock) = dir.lock()? else { return Err(io::Error::other("the supervisor is still running")) };
     if let Some(ended) = dir.ended()? {
         return Ok(ended);
     }
@@ -33,10 +34,15 @@ pub fn close(dir: &AttemptDir) -> io::Result<Ended> {
     let Some(guarded) = dir.guarded()? else {
         return write(
             dir,
-            Outcome::NotStarted("its guard failed before it began: see guard.log in its folder".into()),
+            Outcome::NotStarted(
+                "the supervisor failed before the job started: see guard.log in the attempt's folder".into(),
+            ),
         );
     };
     end_tree(&spec, &guarded)?;
+    if reaper::is_running(dir)? {
+        return Err(io::Error::other("some of the job's processes have not exited yet"));
+    }
     write(dir, Outcome::Stopped("its guard was killed".into()))
 }
 
@@ -56,7 +62,7 @@ fn end_tree(spec: &GuardSpec, guarded: &Guarded) -> io::Result<()> {
         std::thread::sleep(Duration::from_millis(5));
     }
     if empty < EMPTY_SCANS {
-        return Err(io::Error::other("its processes do not die"));
+        return Err(io::Error::other("some of the job's processes cannot be killed"));
     }
     if let Some(runtime) = &spec.containers {
         let names: Vec<&str> = spec.ranks.iter().filter_map(|r| r.container.as_deref()).collect();

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use self::state::{Look, Screen, Seen};
 use super::args::TopArgs;
-use super::logs::Lines;
+use super::events::Lines;
 use super::{Asking, CommandResult, Failure, Reply};
 
 /// Jobs that are asked for, the newest first.

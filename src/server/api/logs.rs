@@ -3,8 +3,8 @@
 
 mod follow;
 mod stored;
+mod tail;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use follow::{Reader, Source, sources};
+use follow::{Reader, stream_of};
+use futures::{Stream, StreamExt, TryStreamExt};
 use serde::Deserialize;
 use starling_base::{Epoch, JobId, PeerName};
 use starling_client::documents::JobDocument;
+use starling_client::logs::{Frame, IDLE_FRAMES, Renderer, Source, StreamId};
 use starling_model::files::Role;
 use starling_model::report::Liveness;
 use starling_protocol::api::{AttemptKey, Look};
@@ -32,10 +33,23 @@ const TAIL_LINES_MAX: u64 = 100_000;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// And every so many looks it is asked whether the attempt still lives.
 const LOOKS_PER_ASK: u32 = 5;
+/// While data keeps coming, new files are looked for after this many reads.
+const READS_PER_LISTING: u32 = 64;
 /// If the attempt's cluster has not answered by then, the stored copy is used.
 const CLUSTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 const TEXT: [(header::HeaderName, &str); 2] =
     [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-store")];
+
+/// Frames, each with its data.
+type Frames = Vec<(Frame, Vec<u8>)>;
+
+#[derive(Deserialize, Clone, Copy, Default, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum Format {
+    #[default]
+    Text,
+    Frames,
+}
 
 #[derive(Deserialize, Clone, Default)]
 #[serde(deny_unknown_fields)]
@@ -46,19 +60,21 @@ pub struct LogQuery {
     stream: Option<Source>,
     tail: Option<u64>,
     epoch: Option<u64>,
+    #[serde(default)]
+    format: Format,
 }
 
 impl LogQuery {
     fn check(&self) -> ApiResult<()> {
         match self.tail {
             Some(n) if n > TAIL_LINES_MAX => {
-                Err(ApiError::BadRequest(format!("tail: more than {TAIL_LINES_MAX}")))
+                Err(ApiError::BadRequest(format!("tail must be at most {TAIL_LINES_MAX} lines")))
             }
             _ => Ok(()),
         }
     }
 
-    fn wants(&self, rank: u32, source: Source) -> bool {
+    fn wants(&self, (rank, source): StreamId) -> bool {
         self.rank.is_none_or(|wanted| wanted == rank) && self.stream.is_none_or(|wanted| wanted == source)
     }
 
@@ -73,7 +89,30 @@ impl LogQuery {
         if let Some(tail) = self.tail {
             uri.push_str(&format!("&tail={tail}"));
         }
+        if self.format == Format::Frames {
+            uri.push_str("&format=frames");
+        }
         uri
+    }
+
+    /// Sends frames in the format that was asked for.
+    fn body<E, S>(&self, frames: S) -> Body
+    where
+        E: Into<axum::BoxError> + Send + 'static,
+        S: Stream<Item = Result<Frames, E>> + Send + 'static,
+    {
+        let (format, mut renderer) = (self.format, Renderer::default());
+        let bytes = frames.map_ok(move |frames| {
+            let mut out = Vec::new();
+            for (frame, data) in frames {
+                match format {
+                    Format::Text => out.extend(renderer.render(frame, &data)),
+                    Format::Frames => frame.encode(&data, &mut out),
+                }
+            }
+            out
+        });
+        Body::from_stream(bytes.try_filter(|out| std::future::ready(!out.is_empty())))
     }
 }
 
@@ -93,7 +132,7 @@ pub async fn logs(
         let names: Vec<&str> = document.groups.iter().map(|g| g.name.as_str()).collect();
         let short = job.short();
         let what = format!(
-            "logs of job {job} itself: each of its groups has its own ({short}.{})",
+            "logs for job {job} as a whole, because each of its groups has its own: ask for one of {short}.{}",
             names.join(&format!(", {short}."))
         );
         return Err(ApiError::NotFound(what));
@@ -101,14 +140,14 @@ pub async fn logs(
     if let Some(array) = &document.array {
         let (short, indices) = (job.short(), &array.indices);
         let what = format!(
-            "logs of job {short} itself: it is an array, so name one of its jobs as {short}.INDEX (indices {indices})"
+            "logs for array {short} as a whole: ask for one of its jobs as {short}.INDEX (the indices are {indices})"
         );
         return Err(ApiError::NotFound(what));
     }
     let Some(attempt) = document.attempt(query.epoch.map(Epoch)) else {
         let what = match query.epoch {
-            Some(epoch) => format!("attempt {epoch} of job {job} in its record"),
-            None => format!("logs of job {job} yet: it {}", document.reason),
+            Some(epoch) => format!("attempt {epoch} in the record of job {job}"),
+            None => format!("logs for job {job}, because it has not started ({})", document.reason),
         };
         return Err(ApiError::NotFound(what));
     };
@@ -152,7 +191,6 @@ async fn passed_on(
     uri: String,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> ApiResult<Response> {
-    use futures::StreamExt;
     let request = ProxyRequest { method: "GET".into(), uri, body: Vec::new() };
     let answer = api.handle.proxy(cluster, request).await?;
     let status = StatusCode::from_u16(answer.status).map_err(|_| ApiError::Internal("logs"))?;
@@ -167,21 +205,20 @@ async fn passed_on(
 pub async fn local_logs(State(api): State<Api>, id: Segment, Q(query): Q<LogQuery>) -> ApiResult<Response> {
     query.check()?;
     let job = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
-    let epoch = query.epoch.map(Epoch).ok_or_else(|| ApiError::BadRequest("epoch: missing".into()))?;
+    let epoch = query
+        .epoch
+        .map(Epoch)
+        .ok_or_else(|| ApiError::BadRequest("the parameter epoch is required".into()))?;
     let permit = api.limits.stream()?;
     stream_here(&api, AttemptKey { job, epoch }, &query, permit).await
 }
 
-/// Log files as they stand now, by rank and stream, oldest part first.
-async fn listing(
-    api: &Api,
-    key: AttemptKey,
-    query: &LogQuery,
-) -> Option<BTreeMap<(u32, Source), Vec<PathBuf>>> {
+/// The log files that the query asks for, as they stand now.
+async fn listing(api: &Api, key: AttemptKey, query: &LogQuery) -> Option<Vec<PathBuf>> {
     // They may lie on a shared file system that hangs, and an answer's body is made on the thread for commits.
     let handle = api.handle.clone();
-    let mut found = sources(&tokio::task::spawn_blocking(move || handle.logs(key)).await.ok()??);
-    found.retain(|&(rank, source), _| query.wants(rank, source));
+    let mut found = tokio::task::spawn_blocking(move || handle.logs(key)).await.ok()??;
+    found.retain(|file| query.wants(stream_of(file)));
     Some(found)
 }
 
@@ -192,21 +229,25 @@ async fn stream_here(
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> ApiResult<Response> {
     let start = listing(api, key, query).await;
-    if start.is_none() && !(query.follow && lives(api, key, false).await) {
+    if start.is_none() && !(query.follow && lives(api, key).await) {
         let here = api.handle.about().name;
-        return Err(ApiError::NotFound(format!("logs of attempt {key} at {here}")));
+        return Err(ApiError::NotFound(format!(
+            "logs of attempt {key} on cluster {here}: the attempt has not started, or its logs were deleted"
+        )));
     }
-    let mut reader = Reader::new(query.tail);
-    reader.set(start.unwrap_or_default());
+    let mut reader = Reader::new(query.follow, query.tail);
+    reader.add(&start.unwrap_or_default());
+    let (api, last) = (api.clone(), !query.follow);
     let state =
-        Some(Streaming { api: api.clone(), key, query: query.clone(), reader, looks: 0, _permit: permit });
-    let body = futures::stream::unfold(state, |state| async move {
-        let mut state = state?;
-        let chunk = state.next().await?;
-        let next = chunk.is_ok().then_some(state);
-        Some((chunk, next))
+        Streaming { api, key, query: query.clone(), reader, reads: 0, idle: 0, last, _permit: permit };
+    let frames = futures::stream::try_unfold(Some(state), |state| async move {
+        let Some(mut state) = state else { return std::io::Result::Ok(None) };
+        Ok(Some(match state.next().await? {
+            Some(frames) => (frames, Some(state)),
+            None => (state.blocking(|reader| reader.finish()).await?, None),
+        }))
     });
-    Ok((TEXT, Body::from_stream(body)).into_response())
+    Ok((TEXT, query.body(frames)).into_response())
 }
 
 struct Streaming {
@@ -214,53 +255,69 @@ struct Streaming {
     key: AttemptKey,
     query: LogQuery,
     reader: Reader,
-    looks: u32,
+    reads: u32,
+    /// Looks that found nothing since the last data.
+    idle: u32,
+    /// Nothing more will be written, so the answer ends when the files are read.
+    last: bool,
     _permit: tokio::sync::OwnedSemaphorePermit,
 }
 
 impl Streaming {
-    /// The next bytes; none at the end.
-    async fn next(&mut self) -> Option<std::io::Result<Bytes>> {
-        let mut last = !self.query.follow;
+    /// Returns the next frames, or none at the end.
+    async fn next(&mut self) -> std::io::Result<Option<Frames>> {
+        let mut waits = self.idle > 0;
         loop {
-            match self.read().await {
-                Err(error) => return Some(Err(error)),
-                Ok(bytes) if !bytes.is_empty() => return Some(Ok(bytes)),
-                Ok(_) if last => {
-                    let rest = self.reader.finish();
-                    return (!rest.is_empty()).then_some(Ok(rest));
+            if waits {
+                self.wait().await;
+            }
+            let frames = self.blocking(Reader::read).await??;
+            if !frames.is_empty() {
+                self.idle = 0;
+                self.reads = self.reads.wrapping_add(1);
+                // A stream that never pauses must not hide those that appear later.
+                if !self.last && self.reads.is_multiple_of(READS_PER_LISTING) {
+                    self.list().await;
                 }
-                Ok(_) => {}
+                return Ok(Some(frames));
             }
-            self.looks += 1;
-            if self.looks % LOOKS_PER_ASK == 1 && !lives(&self.api, self.key, self.reader.any()).await {
-                // It has ended: what it wrote between the last read and its end is read once more.
-                last = true;
-            } else {
-                tokio::time::sleep(LOOK_EVERY).await;
+            if self.last {
+                return Ok(None);
             }
-            if let Some(listing) = listing(&self.api, self.key, &self.query).await {
-                self.reader.set(listing);
+            self.idle = self.idle.saturating_add(1);
+            if self.idle <= IDLE_FRAMES {
+                return Ok(Some(vec![(Frame::Idle, Vec::new())]));
             }
+            waits = true;
         }
     }
 
-    async fn read(&mut self) -> std::io::Result<Bytes> {
-        let mut reader = std::mem::replace(&mut self.reader, Reader::new(None));
-        let (reader, bytes) = tokio::task::spawn_blocking(move || {
-            let bytes = reader.read();
-            (reader, bytes)
-        })
-        .await
-        .map_err(std::io::Error::other)?;
+    async fn wait(&mut self) {
+        // What an attempt wrote between the last read and its end is read afterwards.
+        self.last = self.idle % LOOKS_PER_ASK == 1 && !lives(&self.api, self.key).await;
+        if !self.last {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        self.list().await;
+    }
+
+    async fn list(&mut self) {
+        let files = listing(&self.api, self.key, &self.query).await;
+        self.reader.add(&files.unwrap_or_default());
+    }
+
+    async fn blocking<T: Send + 'static>(&mut self, work: fn(&mut Reader) -> T) -> std::io::Result<T> {
+        let mut reader = std::mem::take(&mut self.reader);
+        let task = tokio::task::spawn_blocking(move || (work(&mut reader), reader));
+        let (result, reader) = task.await.map_err(std::io::Error::other)?;
         self.reader = reader;
-        bytes
+        Ok(result)
     }
 }
 
 /// More of this attempt may come. The cluster's own books are asked first, being near; an attempt that
 /// is not in them (yet or any more) is looked up in the record.
-async fn lives(api: &Api, key: AttemptKey, has_logs: bool) -> bool {
+async fn lives(api: &Api, key: AttemptKey) -> bool {
     if let Ok(report) = local::core_report(api, Look::default()).await
         && let Some(attempt) = report.attempts.iter().find(|a| (a.job, a.epoch) == (key.job, key.epoch))
     {
@@ -272,7 +329,7 @@ async fn lives(api: &Api, key: AttemptKey, has_logs: bool) -> bool {
             open && record.epoch == key.epoch && !record.state.is_final()
         }
         Err(ApiError::Core(starling_protocol::api::ClientError::NoSuchJob(_))) => false,
-        // No quorum: what is not in the books and has logs is over; what has none may still begin.
-        Err(_) => !has_logs,
+        // A peer that has just restarted knows neither. Ending the answer now would drop the rest of the log.
+        Err(_) => true,
     }
 }

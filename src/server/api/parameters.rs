@@ -90,13 +90,18 @@ pub(super) const JOBS: &[Parameter] = &list(ID_PREFIX);
 /// For the lists that do not look up the start of an array's id.
 pub(super) const LIST: &[Parameter] = &list(FULL_ID);
 
-const fn logs(epoch: Kind) -> [Parameter; 5] {
+const fn logs(epoch: Kind) -> [Parameter; 6] {
     [
         ("follow", Flag, "Keep streaming until the attempt ends."),
         ("rank", Integer(0, u32::MAX as u64), "Only the output of this node of the job."),
         ("stream", Words(&["stdout", "stderr"]), "Only this stream. The default is both."),
         ("tail", Integer(0, 100_000), "Only this many lines from the end."),
         ("epoch", epoch, "The attempt number. Where it is optional, the default is the latest attempt."),
+        (
+            "format",
+            Words(&["text", "frames"]),
+            "`text` (the default), or `frames`, which carry offsets for readers that reconnect.",
+        ),
     ]
 }
 pub(super) const LOGS: &[Parameter] = &logs(COUNT);

@@ -181,6 +181,31 @@
   }
 
   // ---- logs ----
+  const LOG_CHARS_MAX = 1 << 20;
+  // Returns a function that appends text to `pre`. As in a terminal, a carriage return starts its line again.
+  function logView(pre) {
+    const [note, done, current] = ["", "", ""].map((text) => document.createTextNode(text));
+    pre.replaceChildren(note, done, current);
+    const redrawn = (line) => line.split("\r").findLast((part) => part !== "") ?? "";
+    let line = "", dropped = 0, lines = 0;
+    const tail = Number(new URL(pre.dataset.src, location.href).searchParams.get("tail") ?? Infinity);
+    return (text) => {
+      const atEnd = pre.scrollHeight - pre.scrollTop - pre.clientHeight < 40;
+      const parts = (line + text).split("\n");
+      const rest = parts.pop();
+      lines += parts.length;
+      done.appendData(parts.map((part) => `${redrawn(part)}\n`).join(""));
+      const shown = redrawn(rest);
+      current.data = shown.slice(-LOG_CHARS_MAX);
+      line = current.data + (rest.endsWith("\r") ? "\r" : "");
+      const excess = Math.max(0, done.length + current.length - LOG_CHARS_MAX);
+      done.deleteData(0, excess);
+      dropped += excess + shown.length - current.length;
+      if (dropped > 0) note.data = `[This view has dropped ${dropped} earlier characters. Run starling logs for the whole log.]\n`;
+      else if (lines >= tail) note.data = `[This view starts at the last ${tail} lines. Run starling logs for the whole log.]\n`;
+      if (atEnd) pre.scrollTop = pre.scrollHeight;
+    };
+  }
   let reading = null;
   async function logs() {
     const pre = $("pre.logs");
@@ -192,27 +217,26 @@
     const stop = new AbortController();
     reading = { key, pre, stop };
     pre.textContent = "";
-    try {
-      const response = await ask(key, { signal: stop.signal });
-      if (!response.ok) {
+    // Each connection starts the view afresh, so nothing is shown twice. What is there stays until then.
+    let append = null, trouble = "";
+    while (!stop.signal.aborted) {
+      try {
+        const response = await ask(key, { signal: stop.signal });
+        if (response.ok) {
+          append = logView(pre);
+          trouble = "";
+          const decoder = response.body.pipeThrough(new TextDecoderStream()).getReader();
+          for (let next = await decoder.read(); !next.done; next = await decoder.read()) append(next.value);
+          if (!pre.textContent) pre.textContent = "(The job wrote no output.)";
+          return;
+        }
         const body = await response.json().catch(() => null);
-        pre.textContent = body?.error?.message ?? `status ${response.status}`;
-        // Logs that are not there yet may come.
-        setTimeout(() => { if (reading?.stop === stop) { reading = null; logs(); } }, 2000);
-        return;
+        if (!append) pre.textContent = body?.error?.message ?? `The peer answered with status ${response.status}.`;
+      } catch {
+        if (stop.signal.aborted) return;
+        if (!trouble) pre.append(trouble = "\n[The connection broke, so later output is missing. Reconnecting…]\n");
       }
-      const decoder = response.body.pipeThrough(new TextDecoderStream()).getReader();
-      for (;;) {
-        const { done, value } = await decoder.read();
-        if (done) break;
-        const end = pre.scrollHeight - pre.scrollTop - pre.clientHeight < 40;
-        pre.append(document.createTextNode(value));
-        while (pre.childNodes.length > 400) pre.firstChild.remove();
-        if (end) pre.scrollTop = pre.scrollHeight;
-      }
-      if (!pre.textContent) pre.textContent = "(nothing was written)";
-    } catch (e) {
-      if (e.name !== "AbortError") pre.append(document.createTextNode("\n[the stream broke]\n"));
+      await new Promise((resolve) => setTimeout(resolve, 2000));
     }
   }
 

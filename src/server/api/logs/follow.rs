@@ -1,50 +1,25 @@
-//! Reads log files line by line while they grow and rotate, with a limit on the length of each line.
+//! Reads log files while they grow and rotate, and knows the offset of each byte in its stream.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use serde::Deserialize;
+use starling_client::logs::{DATA_BYTES_MAX, Frame, Source, StreamId};
+use starling_host::log_files::{self, Position};
 
-/// Longest line passed on; the rest of a longer one is dropped, and the cut is marked.
-pub const LINE_BYTES_MAX: usize = 16 * 1024;
-/// Bytes read from one file at a time, and about the size of one chunk that is passed on.
-const BLOCK: usize = 64 * 1024;
-const CUT: &[u8] = b" [line cut]";
+use super::Frames;
+use super::tail::TailSearch;
 
-/// Standard output or standard error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Source {
-    /// Standard output.
-    Stdout,
-    /// Standard error.
-    Stderr,
-}
+/// How often the files are opened again because a rotation is under way. A writer that died in one never finishes it.
+const OPEN_TRIES: u32 = 100;
+const OPEN_PAUSE: Duration = Duration::from_millis(2);
 
-impl Source {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Stdout => "stdout",
-            Self::Stderr => "stderr",
-        }
-    }
-}
-
-/// Sorts files by rank and stream; parts of one stay in the order given, newest last.
-pub fn sources(files: &[PathBuf]) -> BTreeMap<(u32, Source), Vec<PathBuf>> {
-    let mut out: BTreeMap<_, Vec<PathBuf>> = BTreeMap::new();
-    for file in files {
-        out.entry(name_of(file)).or_default().push(file.clone());
-    }
-    out
-}
-
-/// Rank and stream in a file's name: the first number is the rank, `err` in it means standard error.
-fn name_of(file: &Path) -> (u32, Source) {
+/// The stream of a file: the first number in its name is the rank, and `err` means standard error.
+pub fn stream_of(file: &Path) -> StreamId {
     let name = file.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
     let digits: String =
         name.chars().skip_while(|c| !c.is_ascii_digit()).take_while(char::is_ascii_digit).take(9).collect();
@@ -52,288 +27,260 @@ fn name_of(file: &Path) -> (u32, Source) {
     (digits.parse().unwrap_or(0), source)
 }
 
-/// Reads all sources in turn.
+/// Reads all streams of an attempt.
+#[derive(Default)]
 pub struct Reader {
+    follow: bool,
     tail: Option<u64>,
-    open: BTreeMap<(u32, Source), Tailed>,
-    ranks: bool,
+    streams: BTreeMap<StreamId, Stream>,
 }
 
 impl Reader {
-    /// With `tail`, each source starts that many lines before its end.
-    pub fn new(tail: Option<u64>) -> Self {
-        Self { tail, open: BTreeMap::new(), ranks: false }
+    /// With `tail`, each stream starts that many lines before its end. Without `follow`, it stops at its present end.
+    pub fn new(follow: bool, tail: Option<u64>) -> Self {
+        Self { follow, tail, streams: BTreeMap::new() }
     }
 
-    /// Takes what files there are now.
-    pub fn set(&mut self, listing: BTreeMap<(u32, Source), Vec<PathBuf>>) {
-        self.ranks =
-            listing.keys().map(|(rank, _)| rank).collect::<std::collections::BTreeSet<_>>().len() > 1;
-        for (key, parts) in listing {
-            let tail = self.tail;
-            self.open.entry(key).or_insert_with(|| Tailed::new(tail)).parts = parts;
+    /// Adds the streams of these files, unless they are known.
+    pub fn add(&mut self, files: &[PathBuf]) {
+        for file in files {
+            let new = || Stream { path: log_files::newest(file), ..Stream::default() };
+            self.streams.entry(stream_of(file)).or_insert_with(new);
         }
     }
 
-    /// Some file is known.
-    pub fn any(&self) -> bool {
-        !self.open.is_empty()
+    /// Returns the next frames, or none if there is nothing new.
+    pub fn read(&mut self) -> io::Result<Frames> {
+        let mut frames = Frames::new();
+        // A stream that appears later is new as a whole.
+        let tail = self.tail.take();
+        for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.started) {
+            let (offset, cut) = stream.start(tail, self.follow)?;
+            frames.push((Frame::Start { stream: *id, offset, cut }, Vec::new()));
+        }
+        for (id, stream) in &mut self.streams {
+            let Some((offset, data)) = stream.read()? else { continue };
+            frames.push((Frame::Data { stream: *id, offset, length: data.len() }, data));
+            // Followed streams take turns. Otherwise each is shown in one piece.
+            if !self.follow {
+                break;
+            }
+        }
+        Ok(frames)
     }
 
-    /// About one block of whole lines; empty when there is nothing new.
-    pub fn read(&mut self) -> std::io::Result<Bytes> {
-        let mut out = BytesMut::new();
-        for ((rank, _), tailed) in &mut self.open {
-            let prefix = if self.ranks { format!("[{rank}] ") } else { String::new() };
-            tailed.read(prefix.as_bytes(), &mut out)?;
-        }
-        Ok(out.freeze())
-    }
-
-    /// What is left of lines that never ended.
-    pub fn finish(&mut self) -> Bytes {
-        let mut out = BytesMut::new();
-        for ((rank, _), tailed) in &mut self.open {
-            let prefix = if self.ranks { format!("[{rank}] ") } else { String::new() };
-            tailed.line.flush(prefix.as_bytes(), &mut out);
-        }
-        out.freeze()
+    /// Returns the frames that close the answer.
+    pub fn finish(&self) -> Frames {
+        let lost = self.streams.iter().filter_map(|(id, stream)| {
+            let bytes = Position::read(&stream.path)?.lost;
+            (bytes > 0).then_some(Frame::Lost { stream: *id, bytes })
+        });
+        lost.chain([Frame::End]).map(|frame| (frame, Vec::new())).collect()
     }
 }
 
-/// Assembles lines of bounded length from blocks of bytes.
+/// One open file of a stream.
+struct Part {
+    file: File,
+    inode: u64,
+    /// The offsets that it held when it was opened.
+    range: Range<u64>,
+}
+
 #[derive(Default)]
-pub struct LineBuffer {
-    line: Vec<u8>,
-    cut: bool,
+struct Stream {
+    /// The name of the newest file.
+    path: PathBuf,
+    started: bool,
+    /// It stays readable when rotation renames or deletes it.
+    current: Option<Part>,
+    offset: u64,
+    stop_at: Option<u64>,
 }
 
-impl LineBuffer {
-    /// Writes the lines that these bytes complete to `out`, each after `prefix`.
-    pub fn push(&mut self, bytes: &[u8], prefix: &[u8], out: &mut BytesMut) {
-        for piece in bytes.split_inclusive(|b| *b == b'\n') {
-            let (text, ends) = match piece.split_last() {
-                Some((b'\n', text)) => (text, true),
-                _ => (piece, false),
-            };
-            let room = LINE_BYTES_MAX.saturating_sub(self.line.len());
-            self.cut |= text.len() > room;
-            self.line.extend_from_slice(&text[..text.len().min(room)]);
-            if ends {
-                self.end_line(prefix, out);
+impl Stream {
+    fn start(&mut self, tail: Option<u64>, follow: bool) -> io::Result<(u64, bool)> {
+        let parts = self.open()?;
+        let kept = parts.first().map_or(0, |p| p.range.start)..parts.last().map_or(0, |p| p.range.end);
+        (self.started, self.stop_at) = (true, (!follow).then_some(kept.end));
+        let Some(lines) = tail else { return Ok((0, false)) };
+        let mut search = TailSearch::new(lines, kept);
+        for part in parts.iter().rev() {
+            while let Some(wanted) = search.wanted(&part.range) {
+                let mut bytes = vec![0; (wanted.end - wanted.start) as usize];
+                part.file.read_exact_at(&mut bytes, wanted.start - part.range.start)?;
+                search.feed(wanted.start, &bytes);
             }
         }
+        self.offset = search.found().0;
+        Ok(search.found())
     }
 
-    fn end_line(&mut self, prefix: &[u8], out: &mut BytesMut) {
-        out.extend_from_slice(prefix);
-        out.extend_from_slice(&self.line);
-        if self.cut {
-            out.extend_from_slice(CUT);
+    /// The next bytes and their offset.
+    fn read(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        if self.stop_at.is_some_and(|end| self.offset >= end) {
+            self.current = None;
+            return Ok(None);
         }
-        out.extend_from_slice(b"\n");
-        self.line.clear();
-        self.cut = false;
-    }
-
-    /// Writes what is left of a line that never ended.
-    pub fn flush(&mut self, prefix: &[u8], out: &mut BytesMut) {
-        if !self.line.is_empty() {
-            self.end_line(prefix, out);
+        if let Some(found) = self.read_current()? {
+            return Ok(Some(found));
         }
-    }
-}
-
-/// One rank's stream over its parts.
-struct Tailed {
-    parts: Vec<PathBuf>,
-    file: Option<(File, u64)>,
-    tail: Option<u64>,
-    line: LineBuffer,
-}
-
-impl Tailed {
-    fn new(tail: Option<u64>) -> Self {
-        Self { parts: Vec::new(), file: None, tail, line: LineBuffer::default() }
+        let parts = self.open()?;
+        // The writer may have finished the current file since it was read.
+        if let Some(found) = self.read_current()? {
+            return Ok(Some(found));
+        }
+        let Some(next) = parts.into_iter().find(|part| part.range.end > self.offset) else { return Ok(None) };
+        self.offset = self.offset.max(next.range.start);
+        self.current = Some(next);
+        self.read_current()
     }
 
-    fn read(&mut self, prefix: &[u8], out: &mut BytesMut) -> std::io::Result<()> {
-        let mut block = vec![0; BLOCK];
-        let mut budget = BLOCK;
-        while budget > 0 {
-            let Some((file, _)) = &mut self.file else {
-                if !self.first()? {
-                    return Ok(());
-                }
-                continue;
-            };
-            match file.read(&mut block)? {
-                0 if self.advance()? => {}
-                0 => return Ok(()),
-                n => {
-                    budget = budget.saturating_sub(n);
-                    self.line.push(&block[..n], prefix, out);
-                }
+    fn read_current(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let Some(part) = &self.current else { return Ok(None) };
+        let (offset, mut data) = (self.offset, vec![0; DATA_BYTES_MAX]);
+        let count = part.file.read_at(&mut data, offset - part.range.start)?;
+        data.truncate(count);
+        self.offset += count as u64;
+        Ok((count > 0).then_some((offset, data)))
+    }
+
+    /// Opens the files, oldest first, at a moment when none is being renamed.
+    fn open(&self) -> io::Result<Vec<Part>> {
+        let mut tries = 0;
+        let (mut parts, position) = loop {
+            let place = || Position::read(&self.path).map(|p| (p.start, p.rotating));
+            let (before, parts) = (place(), open_parts(&self.path)?);
+            tries += 1;
+            if tries == OPEN_TRIES || (before == place() && !before.is_some_and(|(_, rotating)| rotating)) {
+                break (parts, before);
             }
-        }
-        Ok(())
-    }
-
-    /// Opens where reading starts; false while there is no file.
-    fn first(&mut self) -> std::io::Result<bool> {
-        let (index, offset) = match self.tail.take() {
-            Some(lines) => tail_start(&self.parts, lines)?,
-            None => (0, 0),
+            std::thread::sleep(OPEN_PAUSE);
         };
-        match self.parts.get(index) {
-            Some(path) => self.open_at(&path.clone(), offset),
-            None => Ok(false),
-        }
-    }
-
-    fn open_at(&mut self, path: &Path, offset: u64) -> std::io::Result<bool> {
-        match File::open(path) {
-            Ok(mut file) => {
-                let inode = file.metadata()?.ino();
-                file.seek(SeekFrom::Start(offset))?;
-                self.file = Some((file, inode));
-                Ok(true)
-            }
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
-            Err(e) => Err(e),
-        }
-    }
-
-    /// Goes to the part after the present one, found again by its inode since rotation renames files;
-    /// a part that was removed meanwhile is followed by the oldest that is left.
-    fn advance(&mut self) -> std::io::Result<bool> {
-        let Some((_, inode)) = &self.file else { return Ok(false) };
-        let inodes: Vec<Option<u64>> =
-            self.parts.iter().map(|p| std::fs::metadata(p).ok().map(|m| m.ino())).collect();
-        let next = match inodes.iter().position(|i| *i == Some(*inode)) {
-            Some(at) => at + 1,
-            None if inodes.iter().any(Option::is_some) => 0,
-            None => return Ok(false),
+        let rotated: u64 = parts.iter().filter(|(age, _)| *age > 0).map(|(_, part)| part.range.end).sum();
+        let mut start = match (position, &self.current) {
+            (Some((newest, _)), _) => newest.saturating_sub(rotated),
+            // An older guard writes no position. The file that is being read then tells where the others stand.
+            (None, Some(current)) => match parts.iter().position(|(_, part)| part.inode == current.inode) {
+                Some(at) => {
+                    parts.drain(..at);
+                    current.range.start
+                }
+                None => current.range.start + current.file.metadata()?.len(),
+            },
+            (None, None) => 0,
         };
-        match self.parts.get(next) {
-            Some(path) => self.open_at(&path.clone(), 0),
-            None => Ok(false),
-        }
+        let place = |(_, part): (u32, Part)| {
+            let range = start..start + part.range.end;
+            start = range.end;
+            Part { range, ..part }
+        };
+        Ok(parts.into_iter().map(place).collect())
     }
 }
 
-/// Where the last `lines` lines begin: part and offset. Reads backwards in blocks.
-fn tail_start(parts: &[PathBuf], lines: u64) -> std::io::Result<(usize, u64)> {
-    let mut missing = lines;
-    let mut newest = true;
-    for (index, path) in parts.iter().enumerate().rev() {
-        let mut file = match File::open(path) {
-            Ok(file) => file,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(e) => return Err(e),
-        };
-        let mut end = file.metadata()?.len();
-        let mut starts: VecDeque<u64> = VecDeque::new();
-        if lines == 0 {
-            return Ok((index, end));
-        }
-        while end > 0 {
-            let begin = end.saturating_sub(BLOCK as u64);
-            let mut block = vec![0; usize::try_from(end - begin).unwrap_or(BLOCK)];
-            file.seek(SeekFrom::Start(begin))?;
-            file.read_exact(&mut block)?;
-            for at in (0..block.len()).rev().filter(|at| block[*at] == b'\n') {
-                let position = begin + at as u64 + 1;
-                // The newline at the very end closes the last line; it starts none.
-                if std::mem::take(&mut newest) && position == file.metadata()?.len() {
-                    continue;
-                }
-                missing -= 1;
-                starts.push_front(position);
-                if missing == 0 {
-                    return Ok((index, position));
-                }
+/// The files of a stream with their ages, oldest first. Each range starts at 0.
+fn open_parts(newest: &Path) -> io::Result<Vec<(u32, Part)>> {
+    let (mut parts, mut absent) = (Vec::new(), 0);
+    for age in 0.. {
+        match File::open(log_files::part(newest, age)) {
+            Ok(file) => {
+                let about = file.metadata()?;
+                parts.push((age, Part { file, inode: about.ino(), range: 0..about.len() }));
             }
-            newest = false;
-            end = begin;
+            // A rotation that is under way, or that was interrupted, leaves one name unused.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && absent == 0 => absent += 1,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+            Err(error) => return Err(error),
         }
     }
-    Ok((0, 0))
+    parts.reverse();
+    Ok(parts)
 }
 
 #[cfg(test)]
 mod tests {
+    use starling_client::logs::Renderer;
+
     use super::*;
 
-    fn text(reader: &mut Reader) -> String {
-        let mut out = Vec::new();
-        loop {
-            let bytes = reader.read().expect("read");
-            if bytes.is_empty() {
-                return String::from_utf8(out).expect("text");
+    struct Log(tempfile::TempDir);
+
+    impl Log {
+        fn new() -> Self {
+            Self(tempfile::tempdir().expect("a folder"))
+        }
+        fn path(&self) -> PathBuf {
+            self.0.path().join("rank-0.out")
+        }
+        /// Rotates, keeps three files, and writes a new newest one.
+        fn push(&self, text: &str) {
+            let path = self.path();
+            let size = std::fs::metadata(&path).map_or(0, |about| about.len());
+            for age in [1, 0].into_iter().filter(|age| log_files::part(&path, *age).exists()) {
+                std::fs::rename(log_files::part(&path, age), log_files::part(&path, age + 1))
+                    .expect("renames");
             }
-            out.extend_from_slice(&bytes);
+            let start = Position::read(&path).unwrap_or_default().start + size;
+            Position { start, ..Position::default() }.write(&path).expect("writes");
+            std::fs::write(&path, text).expect("writes");
+        }
+        fn reader(&self, tail: Option<u64>) -> impl FnMut() -> String + use<> {
+            let (mut reader, mut renderer) = (Reader::new(true, tail), Renderer::default());
+            reader.add(&[self.path()]);
+            move || {
+                let reads =
+                    std::iter::from_fn(|| Some(reader.read().expect("reads")).filter(|f| !f.is_empty()));
+                let text = reads.flatten().flat_map(|(frame, data)| renderer.render(frame, &data)).collect();
+                String::from_utf8(text).expect("text")
+            }
         }
     }
 
-    fn reader(tail: Option<u64>, parts: &[PathBuf]) -> Reader {
-        let mut reader = Reader::new(tail);
-        reader.set(sources(parts));
-        reader
+    #[test]
+    fn a_follower_reads_every_file_that_was_rotated_meanwhile() {
+        for has_position in [true, false] {
+            let log = Log::new();
+            let push = |text| {
+                log.push(text);
+                if !has_position {
+                    std::fs::remove_file(log.path().with_extension("out.position")).expect("removes");
+                }
+            };
+            push("a\nb");
+            let mut read = log.reader(None);
+            assert_eq!(read(), "a\n");
+            ["b\nc", "c\n"].into_iter().for_each(push);
+            assert_eq!(read(), "bb\ncc\n");
+            ["d\n", "e\n", "f\n"].into_iter().for_each(push);
+            assert_eq!(read(), "d\ne\nf\n");
+        }
     }
 
     #[test]
-    fn follows_over_rotation_by_renaming() {
-        let dir = tempfile::tempdir().expect("dir");
-        let (now, old) = (dir.path().join("0.out"), dir.path().join("0.out.1"));
-        std::fs::write(&now, "a\nb").expect("write");
-        let mut r = reader(None, std::slice::from_ref(&now));
-        assert_eq!(text(&mut r), "a\n", "a line is passed on when it is whole");
-        std::fs::rename(&now, &old).expect("rename");
-        std::fs::write(&old, "a\nbb\n").expect("grow");
-        std::fs::write(&now, "c\n").expect("write");
-        r.set(sources(&[old, now]));
-        assert_eq!(text(&mut r), "bb\nc\n");
+    fn deleted_files_are_counted_for_followers_and_for_later_readers() {
+        let log = Log::new();
+        log.push("1\n");
+        let mut read = log.reader(None);
+        assert_eq!(read(), "1\n");
+        ["22\n", "333\n", "4\n", "5\n", "6\n"].into_iter().for_each(|text| log.push(text));
+        for (text, missing) in [(read(), 7), (log.reader(None)(), 9), (log.reader(Some(4))(), 9)] {
+            assert!(text.starts_with(&format!("[starling: {missing} bytes of stdout are missing")), "{text}");
+            assert!(text.ends_with("]\n4\n5\n6\n"), "{text}");
+        }
     }
 
     #[test]
-    fn a_removed_part_is_followed_by_the_oldest_left() {
-        let dir = tempfile::tempdir().expect("dir");
-        let [one, two, three] = ["0.out.2", "0.out.1", "0.out"].map(|n| dir.path().join(n));
-        std::fs::write(&one, "1\n").expect("write");
-        let mut r = reader(None, std::slice::from_ref(&one));
-        assert_eq!(text(&mut r), "1\n");
-        std::fs::write(&two, "2\n").expect("write");
-        std::fs::write(&three, "3\n").expect("write");
-        std::fs::remove_file(&one).expect("remove");
-        r.set(sources(&[two, three]));
-        assert_eq!(text(&mut r), "2\n3\n");
-    }
-
-    #[test]
-    fn tail_counts_lines_over_parts() {
-        let dir = tempfile::tempdir().expect("dir");
-        let [old, new] = ["0.out.1", "0.out"].map(|n| dir.path().join(n));
-        std::fs::write(&old, "1\n2\n3\n").expect("write");
-        std::fs::write(&new, "4\n5\n").expect("write");
-        let parts = [old, new];
+    fn tail_counts_lines_over_files_and_is_bounded_in_bytes() {
+        let log = Log::new();
+        ["1\n2\n3\n", "4\n5\n"].into_iter().for_each(|text| log.push(text));
         for (lines, want) in [(0, ""), (1, "5\n"), (2, "4\n5\n"), (3, "3\n4\n5\n"), (99, "1\n2\n3\n4\n5\n")] {
-            assert_eq!(text(&mut reader(Some(lines), &parts)), want, "{lines}");
+            assert_eq!(log.reader(Some(lines))(), want, "{lines}");
         }
-    }
-
-    #[test]
-    fn lines_are_bounded_and_ranks_named() {
-        let dir = tempfile::tempdir().expect("dir");
-        let [zero, one] = ["0.out", "1.err"].map(|n| dir.path().join(n));
-        std::fs::write(&zero, [vec![b'x'; 3 * LINE_BYTES_MAX], b"\ny\n".to_vec()].concat()).expect("write");
-        std::fs::write(&one, "e\nrest").expect("write");
-        let mut r = reader(None, &[zero, one]);
-        let got = text(&mut r);
-        let lines: Vec<&str> = got.lines().collect();
-        assert!(lines.iter().all(|l| l.len() <= LINE_BYTES_MAX + 32), "cut");
-        assert!(lines.iter().any(|l| l.ends_with("[line cut]")), "marked");
-        assert!(lines.contains(&"[0] y") && lines.contains(&"[1] e"), "{}", lines.len());
-        assert_eq!(&r.finish()[..], b"[1] rest\n");
+        log.push(&("\rbar".repeat(1 << 18) + "end\n"));
+        let text = log.reader(Some(1))();
+        assert!(
+            text.starts_with("[starling: 14 bytes of stdout are left out") && text.ends_with("\rbarend\n")
+        );
     }
 }

@@ -1,60 +1,82 @@
 //! Serves the logs of an ended attempt from their stored copy, without writing them to this peer's disk.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::path::PathBuf;
 
 use axum::body::Body;
-use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
+use starling_client::logs::{DATA_BYTES_MAX, Frame, StreamId};
 use starling_data::{FileStream, Kind};
+use starling_host::log_files::{self, Position};
 
-use super::LogQuery;
-use super::follow::{LineBuffer, sources};
-use crate::api::files::OpenTree;
-use crate::api::{ApiError, ApiResult};
+use super::follow::stream_of;
+use super::tail::TailSearch;
+use super::{Frames, LogQuery};
+use crate::api::ApiResult;
+use crate::api::files::{OpenTree, unreadable};
 
-/// How much of a file is read at a time while the start of its last lines is searched.
-const WINDOW: u64 = 1 << 20;
-
-/// The part of one file that is to be shown.
-struct Piece {
-    path: PathBuf,
-    offset: u64,
-    /// What precedes each line.
-    prefix: String,
-    /// No later file continues this stream.
-    last: bool,
-}
+/// One file, and the offsets in its stream that it holds.
+type Part = (PathBuf, Range<u64>);
 
 /// The lines that the query asks for, in the same form as from the attempt's own cluster.
 pub(super) async fn body(tree: OpenTree, query: &LogQuery) -> ApiResult<Body> {
-    let mut files: Vec<PathBuf> = tree.manifest.entries().iter().map(|entry| entry.path.clone()).collect();
-    // Rotation numbers the older parts of a stream: `rank-0.out.2`, `rank-0.out.1`, `rank-0.out`.
-    files.sort_by_key(|path| {
-        std::cmp::Reverse(path.extension().and_then(|age| age.to_str()?.parse::<u32>().ok()))
-    });
-    let mut streams = sources(&files);
-    streams.retain(|&(rank, source), _| query.wants(rank, source));
-    let several_ranks = streams.keys().next().map(|key| key.0) != streams.keys().last().map(|key| key.0);
-    let mut pieces = VecDeque::new();
-    for ((rank, _), parts) in streams {
-        let (first, offset) = match query.tail {
-            Some(lines) => tail_start(&tree, &parts, lines).await?,
-            None => (0, 0),
+    let mut reader =
+        Reader { tree, pieces: VecDeque::new(), open: None, first: Vec::new(), last: Vec::new() };
+    for (stream, (position, parts)) in streams(&reader.tree) {
+        if !query.wants(stream) {
+            continue;
+        }
+        let (offset, cut) = match query.tail {
+            Some(lines) => tail_start(&reader.tree, &parts, lines).await?,
+            None => (0, false),
         };
-        let prefix = if several_ranks { format!("[{rank}] ") } else { String::new() };
-        let count = parts.len();
-        pieces.extend(parts.into_iter().enumerate().skip(first).map(|(index, path)| Piece {
-            path,
-            offset: if index == first { offset } else { 0 },
-            prefix: prefix.clone(),
-            last: index + 1 == count,
-        }));
+        reader.first.push((Frame::Start { stream, offset, cut }, Vec::new()));
+        for (path, range) in parts.into_iter().filter(|(_, range)| range.end > offset) {
+            reader.pieces.push_back(Piece { stream, path, start: range.start, at: offset.max(range.start) });
+        }
+        if position.lost > 0 {
+            reader.last.push((Frame::Lost { stream, bytes: position.lost }, Vec::new()));
+        }
     }
-    let reader = Reader { tree, pieces, open: None, line: LineBuffer::default() };
-    Ok(Body::from_stream(stream::try_unfold(reader, |mut reader| async move {
-        Ok::<_, ApiError>(reader.next().await?.map(|bytes| (bytes, reader)))
+    reader.last.push((Frame::End, Vec::new()));
+    Ok(query.body(stream::try_unfold(reader, |mut reader| async move {
+        let frames = reader.next().await?;
+        ApiResult::Ok((!frames.is_empty()).then_some((frames, reader)))
     })))
+}
+
+/// The files of each stream, oldest first.
+fn streams(tree: &OpenTree) -> BTreeMap<StreamId, (Position, Vec<Part>)> {
+    let mut streams: BTreeMap<StreamId, (Position, Vec<Part>)> = BTreeMap::new();
+    for entry in tree.manifest.entries() {
+        let Kind::File { size, .. } = entry.kind else { continue };
+        let (position, parts) = streams.entry(stream_of(&entry.path)).or_default();
+        match Position::from_stored_name(&entry.path) {
+            Some(found) => *position = found,
+            None => parts.push((entry.path.clone(), 0..size)),
+        }
+    }
+    for (position, parts) in streams.values_mut() {
+        parts.sort_by_key(|(path, _)| std::cmp::Reverse(log_files::age(path)));
+        let rotated = parts.iter().filter(|(path, _)| log_files::age(path) > 0).map(|(_, range)| range.end);
+        let mut start = position.start.saturating_sub(rotated.sum());
+        for (_, range) in parts {
+            *range = start..start.saturating_add(range.end);
+            start = range.end;
+        }
+    }
+    streams
+}
+
+/// What is still to be sent of one file.
+struct Piece {
+    stream: StreamId,
+    path: PathBuf,
+    /// The offset of the file's first byte in its stream.
+    start: u64,
+    /// The offset of the next byte to send.
+    at: u64,
 }
 
 struct Reader {
@@ -62,74 +84,60 @@ struct Reader {
     pieces: VecDeque<Piece>,
     /// The rest of the first piece.
     open: Option<FileStream>,
-    line: LineBuffer,
+    /// The frames before and after the data.
+    first: Frames,
+    last: Frames,
 }
 
 impl Reader {
-    async fn next(&mut self) -> ApiResult<Option<Bytes>> {
-        let mut out = BytesMut::new();
-        while out.is_empty() {
-            let Some(piece) = self.pieces.front() else { return Ok(None) };
+    /// Returns the next frames, or none at the end.
+    async fn next(&mut self) -> ApiResult<Frames> {
+        let mut frames = std::mem::take(&mut self.first);
+        while frames.is_empty() {
+            let Some(piece) = self.pieces.front_mut() else { return Ok(std::mem::take(&mut self.last)) };
             let mut file = match self.open.take() {
                 Some(file) => file,
-                None => self.tree.read(&piece.path, piece.offset).await?,
+                None => self.tree.read(&piece.path, piece.at - piece.start).await?,
             };
-            if let Some(bytes) = next_block(&mut file).await? {
-                self.line.push(&bytes, piece.prefix.as_bytes(), &mut out);
-                self.open = Some(file);
-            } else {
-                if piece.last {
-                    self.line.flush(piece.prefix.as_bytes(), &mut out);
-                }
+            let Some(block) = file.next().await.transpose().map_err(unreadable)? else {
                 self.pieces.pop_front();
+                continue;
+            };
+            for data in block.chunks(DATA_BYTES_MAX) {
+                let frame = Frame::Data { stream: piece.stream, offset: piece.at, length: data.len() };
+                frames.push((frame, data.to_vec()));
+                piece.at = piece.at.saturating_add(data.len() as u64);
             }
+            self.open = Some(file);
         }
-        Ok(Some(out.freeze()))
+        Ok(frames)
     }
 }
 
-async fn next_block(file: &mut FileStream) -> ApiResult<Option<Bytes>> {
-    file.next().await.transpose().map_err(crate::api::files::unreadable)
-}
-
-/// The part and the offset at which the last `lines` lines of a stream begin.
-async fn tail_start(tree: &OpenTree, parts: &[PathBuf], lines: u64) -> ApiResult<(usize, u64)> {
-    if lines == 0 {
-        return Ok((parts.len(), 0));
-    }
-    let (mut missing, mut at_end) = (lines, true);
-    for (index, path) in parts.iter().enumerate().rev() {
-        let Some(&Kind::File { size: mut end, .. }) = tree.manifest.entry(path).map(|entry| &entry.kind)
-        else {
-            continue;
-        };
-        while end > 0 {
-            let begin = end.saturating_sub(WINDOW);
-            let (mut file, mut window) = (tree.read(path, begin).await?, Vec::new());
-            while (window.len() as u64) < end - begin
-                && let Some(block) = next_block(&mut file).await?
+async fn tail_start(tree: &OpenTree, parts: &[Part], lines: u64) -> ApiResult<(u64, bool)> {
+    let kept = parts.first().map_or(0, |part| part.1.start)..parts.last().map_or(0, |part| part.1.end);
+    let mut search = TailSearch::new(lines, kept);
+    for (path, range) in parts.iter().rev() {
+        while let Some(wanted) = search.wanted(range) {
+            let length = (wanted.end - wanted.start) as usize;
+            let (mut file, mut bytes) = (tree.read(path, wanted.start - range.start).await?, Vec::new());
+            while bytes.len() < length
+                && let Some(block) = file.next().await.transpose().map_err(unreadable)?
             {
-                window.extend_from_slice(&block);
+                bytes.extend_from_slice(&block);
             }
-            // A newline at the very end closes the last line and starts none.
-            window.truncate((end - begin) as usize - usize::from(std::mem::take(&mut at_end)));
-            for at in (0..window.len()).rev().filter(|at| window[*at] == b'\n') {
-                missing -= 1;
-                if missing == 0 {
-                    return Ok((index, begin + at as u64 + 1));
-                }
-            }
-            end = begin;
+            bytes.truncate(length);
+            search.feed(wanted.start, &bytes);
         }
     }
-    Ok((0, 0))
+    Ok(search.found())
 }
 
 #[cfg(test)]
 mod tests {
+    use starling_client::logs::Source;
     use starling_data::{Store, StoreConfig, UploadOptions, scan_upload};
 
-    use super::super::follow::Source;
     use super::*;
     use crate::api::files::Location;
 
@@ -143,6 +151,9 @@ mod tests {
             ("rank-0.out", "4\n"),
             ("rank-1.out", &long),
             ("rank-2.err", "unfinished"),
+            ("rank-3.out.1", "a\n"),
+            ("rank-3.out", "b\n"),
+            ("rank-3.out.position-12-7", ""),
         ] {
             std::fs::write(logs.path().join(name), text).expect("written");
         }
@@ -150,14 +161,19 @@ mod tests {
         let store =
             Store::open(state.path(), StoreConfig { keep_free: 0, ..StoreConfig::default() }).expect("opens");
         let hold = store.import(&scan).await.expect("stored");
+        let lost =
+            "[starling: 7 bytes of stdout are missing: they could not be written to the cluster's disk]\n";
+        let rotated = "[starling: 10 bytes of stdout are missing: log rotation deleted them \
+                       (see limits.log_bytes and limits.log_files)]\n";
         for (rank, stream, tail, wanted) in [
             (Some(0), None, None, "1\n22\n3\n4\n"),
             (Some(0), None, Some(3), "22\n3\n4\n"),
             (Some(0), None, Some(9), "1\n22\n3\n4\n"),
             (Some(1), None, Some(250_000), &long[..5 * 250_000]),
             (None, Some(Source::Stderr), None, "unfinished\n"),
-            (None, None, Some(1), "[0] 4\n[1] line\n[2] unfinished\n"),
-            (None, None, Some(0), ""),
+            (None, None, Some(1), &format!("[0] 4\n[1] line\n[3] b\n[3] {lost}[2] unfinished\n")),
+            (Some(0), None, Some(0), ""),
+            (Some(3), None, None, &format!("{rotated}a\nb\n{lost}")),
         ] {
             let tree = OpenTree::at(Location::Here(hold.clone()), scan.id()).await.expect("opens");
             let body =

@@ -1,0 +1,136 @@
+//! `starling logs` delivers every byte or says what is missing, and ends with its reader.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Stdio};
+
+use serde_json::json;
+
+use super::harness::{cli, command, ended, submit, until};
+use super::mesh::{Mesh, Plan};
+
+fn peer(limits: &str) -> Mesh {
+    Mesh::start([Plan { tables: format!("[limits]\n{limits}\n"), ..Plan::new("alpha") }])
+}
+
+/// Submits a script in which `step NAME` waits until the test has created the file NAME.
+fn script(mesh: &Mesh, text: &str) -> String {
+    let folder = mesh.folder.path().display();
+    let run = format!("cd {folder}; step() {{ until [ -e $1 ]; do sleep 0.05; done; }}; {text}");
+    submit(mesh.state("alpha"), &json!({ "run": run }).to_string())
+}
+
+fn follow(state: &Path, args: &[&str]) -> (Child, BufReader<ChildStdout>) {
+    let mut command = command();
+    command.arg("--state").arg(state).args(["logs", "--follow"]).args(args);
+    let mut child = command.stdout(Stdio::piped()).spawn().expect("the binary starts");
+    let out = BufReader::new(child.stdout.take().expect("a pipe"));
+    (child, out)
+}
+
+fn read_until(out: &mut impl BufRead, end: u8) -> String {
+    let mut bytes = Vec::new();
+    out.read_until(end, &mut bytes).expect("reads");
+    String::from_utf8(bytes).expect("text")
+}
+
+fn exits_well(child: &mut Child) {
+    let status = until("logs exits", || child.try_wait().expect("waits").ok_or_else(|| "it runs".to_owned()));
+    assert!(status.success(), "{status}");
+}
+
+#[test]
+fn a_slow_follower_gets_every_rotated_file() {
+    let mesh = peer("log_bytes = \"64KiB\"\nlog_files = 100");
+    let id = script(&mesh, "echo begin; step go; seq -f %099.0f 50000");
+    let (mut child, mut out) = follow(mesh.state("alpha"), &[&id]);
+    assert_eq!(read_until(&mut out, b'\n'), "begin\n");
+    fs::write(mesh.folder.path().join("go"), "").expect("writes");
+    ended(mesh.state("alpha"), &id);
+    let numbers = out.lines().map(|line| line.expect("a line").parse::<u32>().expect("a number"));
+    assert!(numbers.eq(1..=50_000));
+    exits_well(&mut child);
+}
+
+#[test]
+fn what_rotation_deleted_is_counted_also_in_the_stored_copy() {
+    // Logs are stored only if another cluster can keep them.
+    let tables = "[limits]\nlog_bytes = \"64KiB\"\nlog_files = 2\n";
+    let mesh = Mesh::start(["alpha", "beta"].map(|name| Plan { tables: tables.into(), ..Plan::new(name) }));
+    let (state, id) = (mesh.state("alpha"), script(&mesh, "seq -f %099.0f 10000"));
+    ended(state, &id);
+    let text = cli(state, &["logs", &id]).ok().out;
+    let (marker, kept) = text.split_once('\n').expect("lines");
+    let missing = format!("[starling: {} bytes of stdout are missing: log rotation", 1_000_000 - kept.len());
+    assert!(marker.starts_with(&missing) && kept.ends_with("010000\n"), "{marker}");
+    super::round_trip::logs_are_copied(state, &id);
+    let attempts = |name| fs::read_dir(mesh.state(name).join("attempts")).expect("lists");
+    for attempt in attempts("alpha").chain(attempts("beta")) {
+        fs::remove_dir_all(attempt.expect("an entry").path().join("logs")).expect("removes");
+    }
+    assert!(cli(state, &["logs", &id]).ok().out == text);
+}
+
+#[test]
+fn a_progress_bar_is_live_and_hides_nothing() {
+    let mesh = peer("");
+    let bar = "for i in $(seq 3000); do printf '\\rstep %d' $i; done; printf '!'";
+    let id = script(&mesh, &format!("{bar}; step go; printf '\\n\\377 fatal'"));
+    let (mut child, mut out) = follow(mesh.state("alpha"), &[&id]);
+    let steps: String = (1..=3000).map(|step| format!("\rstep {step}")).collect();
+    assert!(read_until(&mut out, b'!') == steps + "!");
+    fs::write(mesh.folder.path().join("go"), "").expect("writes");
+    let mut rest = Vec::new();
+    out.read_to_end(&mut rest).expect("reads");
+    assert_eq!(rest, b"\n\xff fatal\n");
+    exits_well(&mut child);
+    assert_eq!(cli(mesh.state("alpha"), &["--json", "logs", &id]).ok().json()["lines"][1], "\\xff fatal");
+}
+
+#[test]
+fn a_follower_ends_with_its_reader_while_the_job_is_silent() {
+    let mesh = peer("");
+    let (mut child, mut out) = follow(mesh.state("alpha"), &[&script(&mesh, "echo ready; sleep 600")]);
+    assert_eq!(read_until(&mut out, b'\n'), "ready\n");
+    drop(out);
+    exits_well(&mut child);
+}
+
+#[test]
+fn following_survives_a_restart_of_the_peer_that_is_asked() {
+    let mut mesh = peer("");
+    let text =
+        "echo e1 >&2; printf 'old\\none\\n'; touch wrote; step go; echo e2 >&2; seq 3; touch more; step end";
+    let (id, folder) = (script(&mesh, text), mesh.folder.path().to_owned());
+    let exists = |name| until(name, || fs::metadata(folder.join(name)).map_err(|e| e.to_string()));
+    exists("wrote");
+    until("both streams are in the log", || {
+        let out = cli(mesh.state("alpha"), &["logs", &id]).out;
+        if out == "old\none\ne1\n" { Ok(()) } else { Err(out) }
+    });
+    let (mut child, mut out) = follow(mesh.state("alpha"), &[&id, "--tail", "1"]);
+    assert_eq!(read_until(&mut out, b'1'), "one\ne1");
+    mesh.peer_mut("alpha").kill();
+    fs::write(folder.join("go"), "").expect("writes");
+    exists("more");
+    mesh.peer_mut("alpha").restart();
+    fs::write(folder.join("end"), "").expect("writes");
+    let mut rest: Vec<String> = out.lines().map(|line| line.expect("a line")).collect();
+    rest.sort();
+    assert_eq!(rest, ["", "1", "2", "3", "e2"]);
+    exits_well(&mut child);
+}
+
+#[test]
+fn an_array_shows_its_jobs_with_their_indices() {
+    let mesh = peer("");
+    let state = mesh.state("alpha");
+    let id = submit(state, "array: 3-5%1\nrun: printf \"job $STARLING_ARRAY_INDEX\"\n");
+    let wanted = ["[3] job 3", "[4] job 4", "[5] job 5"];
+    let followed = cli(state, &["logs", "--follow", &id]).ok().out;
+    let mut lines: Vec<&str> = followed.lines().collect();
+    lines.sort_unstable();
+    assert_eq!(lines, wanted);
+    assert_eq!(cli(state, &["--json", "logs", &id]).ok().json()["lines"], json!(wanted));
+}

@@ -1,0 +1,292 @@
+//! Defines the frames in which logs travel, and turns them into text.
+//!
+//! A frame is one line of JSON, followed by raw bytes if it is of the kind `data`. Frames carry offsets, so a reader
+//! that reconnects can drop what it has seen and count what it has missed.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The most data in one frame.
+pub const DATA_BYTES_MAX: usize = 64 << 10;
+/// An unfinished line is shown after this many [`Frame::Idle`], or at once if it is a progress bar.
+pub const IDLE_FRAMES: u32 = 5;
+const HEADER_BYTES_MAX: usize = 1_024;
+
+/// Standard output or standard error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Source {
+    /// Standard output.
+    Stdout,
+    /// Standard error.
+    Stderr,
+}
+
+impl Source {
+    /// Its name in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Stdout => "stdout",
+            Self::Stderr => "stderr",
+        }
+    }
+}
+
+/// One output stream of one rank.
+pub type StreamId = (u32, Source);
+
+/// The header of a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+pub enum Frame {
+    /// Announces a stream, before any of its data.
+    Start {
+        /// The stream.
+        stream: StreamId,
+        /// The first byte that was asked for, which is 0 without `tail`.
+        offset: u64,
+        /// `tail` reached its limit in bytes before it had found enough lines.
+        cut: bool,
+    },
+    /// Bytes of a stream follow. If the offset jumps ahead, rotation has deleted the bytes in between.
+    Data {
+        /// The stream.
+        stream: StreamId,
+        /// The offset of the first byte.
+        offset: u64,
+        /// How many bytes follow.
+        length: usize,
+    },
+    /// The end of a stream could not be written to disk.
+    Lost {
+        /// The stream.
+        stream: StreamId,
+        /// How much is missing.
+        bytes: u64,
+    },
+    /// Everything that was written so far has been sent.
+    Idle,
+    /// The answer is complete.
+    End,
+    /// A kind from a later version, which is ignored.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Frame {
+    /// Appends the header and `data` to `out`.
+    pub fn encode(self, data: &[u8], out: &mut Vec<u8>) {
+        out.extend(serde_json::to_vec(&self).unwrap_or_default());
+        out.push(b'\n');
+        out.extend_from_slice(data);
+    }
+
+    /// Takes the first frame out of `buffer`, if it is there in full.
+    pub fn decode(buffer: &mut Vec<u8>) -> Result<Option<(Self, Vec<u8>)>, String> {
+        let Some(end) = buffer.iter().take(HEADER_BYTES_MAX).position(|b| *b == b'\n') else {
+            let waits = buffer.len() < HEADER_BYTES_MAX;
+            return if waits { Ok(None) } else { Err("the header of a log frame is too long".into()) };
+        };
+        let frame = serde_json::from_slice(&buffer[..end]).map_err(|e| format!("invalid log frame: {e}"))?;
+        let length = if let Self::Data { length, .. } = frame { length } else { 0 };
+        if length > DATA_BYTES_MAX {
+            return Err(format!("a log frame has more than {DATA_BYTES_MAX} bytes"));
+        }
+        let Some(data) = buffer.get(end + 1..end + 1 + length).map(<[u8]>::to_vec) else { return Ok(None) };
+        buffer.drain(..=end + length);
+        Ok(Some((frame, data)))
+    }
+}
+
+#[derive(Default)]
+struct StreamState {
+    /// The offset of the next byte that is expected.
+    next: u64,
+    /// An unfinished line, which is held back so that other streams do not split it.
+    held: Vec<u8>,
+    /// Idle frames since the held line began.
+    waited: u32,
+    /// The renderer ended this stream's line early, so the job's own newline would add an empty line.
+    broken: bool,
+}
+
+/// Merges the streams of one attempt into text, with a marker wherever bytes are missing.
+#[derive(Default)]
+pub struct Renderer {
+    label: String,
+    streams: BTreeMap<StreamId, StreamState>,
+    /// The stream whose unfinished line ends the text so far.
+    open: Option<StreamId>,
+    after_return: bool,
+    out: Vec<u8>,
+}
+
+impl Renderer {
+    /// Puts `label` before each line. Labelled text always ends in a newline, so that several jobs can share a terminal.
+    pub fn labelled(label: String) -> Self {
+        Self { label, ..Self::default() }
+    }
+
+    /// Whether any stream was announced.
+    pub fn has_started(&self) -> bool {
+        !self.streams.is_empty()
+    }
+
+    /// Returns the text that a frame adds. Bytes that were rendered before are skipped.
+    pub fn render(&mut self, frame: Frame, data: &[u8]) -> Vec<u8> {
+        match frame {
+            Frame::Start { stream, offset, cut } if !self.streams.contains_key(&stream) => {
+                self.streams.insert(stream, StreamState { next: offset, ..StreamState::default() });
+                if cut {
+                    self.mark(stream, offset, "are left out: the last lines are too long for --tail");
+                }
+            }
+            Frame::Data { stream, offset, .. } => self.data(stream, offset, data),
+            Frame::Lost { stream, bytes } => {
+                self.mark(stream, bytes, "are missing: they could not be written to the cluster's disk");
+            }
+            Frame::Idle => self.release(|state| {
+                state.waited += u32::from(!state.held.is_empty());
+                state.waited >= IDLE_FRAMES || state.held.contains(&b'\r')
+            }),
+            Frame::End => {
+                self.release(|_| true);
+                self.end_line();
+            }
+            Frame::Start { .. } | Frame::Unknown => {}
+        }
+        if !self.label.is_empty() {
+            self.end_line();
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    fn data(&mut self, stream: StreamId, offset: u64, data: &[u8]) {
+        let next = self.streams.entry(stream).or_default().next;
+        if offset > next {
+            let why = "are missing: log rotation deleted them (see limits.log_bytes and limits.log_files)";
+            self.mark(stream, offset - next, why);
+        }
+        let seen = usize::try_from(next.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let fresh = data.get(seen..).unwrap_or_default();
+        let state = self.streams.entry(stream).or_default();
+        state.next = next.max(offset.saturating_add(data.len() as u64));
+        let whole = fresh.iter().rposition(|b| *b == b'\n').map(|at| state.held.len() + at + 1);
+        state.held.extend_from_slice(fresh);
+        if let Some(count) = whole.or((state.held.len() > DATA_BYTES_MAX).then_some(state.held.len())) {
+            state.waited = 0;
+            let ready: Vec<u8> = state.held.drain(..count).collect();
+            self.write(stream, &ready);
+        }
+    }
+
+    /// Writes the unfinished lines that are due.
+    fn release(&mut self, due: impl Fn(&mut StreamState) -> bool) {
+        let mut ready = Vec::new();
+        for (stream, state) in &mut self.streams {
+            if due(state) {
+                state.waited = 0;
+                ready.push((*stream, std::mem::take(&mut state.held)));
+            }
+        }
+        for (stream, text) in ready {
+            self.write(stream, &text);
+        }
+    }
+
+    fn mark(&mut self, stream: StreamId, bytes: u64, why: &str) {
+        let held = std::mem::take(&mut self.streams.entry(stream).or_default().held);
+        self.write(stream, &held);
+        self.end_line();
+        self.write(stream, format!("[starling: {bytes} bytes of {} {why}]\n", stream.1.as_str()).as_bytes());
+    }
+
+    fn write(&mut self, stream: StreamId, mut text: &[u8]) {
+        if text.is_empty() {
+            return;
+        }
+        if std::mem::take(&mut self.streams.entry(stream).or_default().broken) {
+            text = text.strip_prefix(b"\n").unwrap_or(text);
+        }
+        let (first, last) = (self.streams.keys().next(), self.streams.keys().next_back());
+        let several = first.map(|id| id.0) != last.map(|id| id.0);
+        let prefix = if several { format!("{}[{}] ", self.label, stream.0) } else { self.label.clone() };
+        for piece in text.split_inclusive(|b| matches!(b, b'\n' | b'\r')) {
+            let begins = self.open != Some(stream);
+            if begins {
+                self.end_line();
+            }
+            // A carriage return moves the cursor over the prefix, so the prefix is written again.
+            if begins || (self.after_return && !matches!(piece, b"\n" | b"\r")) {
+                self.out.extend_from_slice(prefix.as_bytes());
+            }
+            self.out.extend_from_slice(piece);
+            self.after_return = piece.ends_with(b"\r");
+            self.open = (!piece.ends_with(b"\n")).then_some(stream);
+        }
+    }
+
+    fn end_line(&mut self) {
+        if let Some(stream) = self.open.take() {
+            self.streams.entry(stream).or_default().broken = true;
+            self.out.push(b'\n');
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OUT: StreamId = (0, Source::Stdout);
+
+    fn feed(renderer: &mut Renderer, stream: StreamId, offset: u64, data: &[u8]) -> Vec<u8> {
+        renderer.render(Frame::Data { stream, offset, length: data.len() }, data)
+    }
+
+    #[test]
+    fn long_lines_and_invalid_text_pass_unchanged() {
+        let text = [&vec![b'x'; 5 * DATA_BYTES_MAX][..], b"\xff\xfe\r\n\nlast"].concat();
+        let (mut renderer, mut shown) = (Renderer::default(), Vec::new());
+        for (n, chunk) in (0..).zip(text.chunks(1_000)) {
+            shown.extend(feed(&mut renderer, OUT, n * 1_000, chunk));
+        }
+        shown.extend(renderer.render(Frame::End, &[]));
+        assert!(shown == [&text[..], b"\n"].concat());
+    }
+
+    #[test]
+    fn repeated_bytes_are_dropped_and_missing_ones_are_counted() {
+        let mut renderer = Renderer::default();
+        assert_eq!(feed(&mut renderer, OUT, 0, b"a\nb"), b"a\n");
+        assert_eq!(feed(&mut renderer, OUT, 0, b"a\nbb\nc"), b"bb\n");
+        let shown = String::from_utf8(feed(&mut renderer, OUT, 16, b"z\n")).expect("text");
+        assert!(shown.starts_with("c\n[starling: 10 bytes of stdout are missing: log rotation"), "{shown}");
+        assert!(shown.ends_with("]\nz\n"), "{shown}");
+    }
+
+    #[test]
+    fn a_progress_bar_is_shown_at_once_and_keeps_its_prefix() {
+        let (mut renderer, other) = (Renderer::default(), (1, Source::Stderr));
+        assert_eq!(feed(&mut renderer, OUT, 0, b"half"), b"");
+        assert_eq!(feed(&mut renderer, other, 0, b"1%\r2%"), b"");
+        assert_eq!(renderer.render(Frame::Idle, &[]), b"[1] 1%\r[1] 2%");
+        assert_eq!(feed(&mut renderer, OUT, 4, b" a line\n"), b"\n[0] half a line\n");
+        assert_eq!(feed(&mut renderer, other, 5, b"\nwait"), b"");
+        let later: Vec<u8> = (0..IDLE_FRAMES).flat_map(|_| renderer.render(Frame::Idle, &[])).collect();
+        assert_eq!(later, b"[1] wait");
+    }
+
+    #[test]
+    fn frames_are_decoded_only_when_complete_and_bounded() {
+        let (frame, mut bytes) = (Frame::Data { stream: OUT, offset: 7, length: 2 }, Vec::new());
+        frame.encode(b"\n", &mut bytes);
+        assert_eq!(Frame::decode(&mut bytes), Ok(None));
+        bytes.extend(b"\xff{\"kind\":\"later\"}\n");
+        assert_eq!(Frame::decode(&mut bytes), Ok(Some((frame, b"\n\xff".to_vec()))));
+        assert_eq!(Frame::decode(&mut bytes), Ok(Some((Frame::Unknown, Vec::new()))));
+        Frame::Data { stream: OUT, offset: 0, length: usize::MAX }.encode(&[], &mut bytes);
+        assert!(Frame::decode(&mut bytes).is_err() && Frame::decode(&mut vec![b' '; 2_000]).is_err());
+    }
+}
