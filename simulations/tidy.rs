@@ -3,6 +3,8 @@
 
 #[path = "deploy.rs"]
 mod deploy;
+#[path = "links.rs"]
+mod links;
 
 use std::fs;
 use std::path::{Path, PathBuf};

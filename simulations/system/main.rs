@@ -36,5 +36,6 @@ mod staging;
 mod strangers;
 mod three_peers;
 mod trace;
+mod tutorials;
 mod upgrade;
 mod user_files;
