@@ -109,7 +109,7 @@ fn every_answer_is_as_the_document_says() {
     }
     let waits = a.id(&mesh, json!({"run": "true", "after": [{"job": big, "on": "any"}]}));
     for id in [&quick, &failed, &moved, &there, &array, &groups, &big, &waits] {
-        for part in ["", "/why", "/record", "/trace"] {
+        for part in ["", "/why", "/record", "/trace", "/resolve"] {
             a.get(&mesh, &format!("/v1/jobs/{id}{part}"));
         }
         a.get(&mesh, &format!("/v1/jobs/{id}/wait?timeout=1ms"));
