@@ -50,7 +50,9 @@ fn specs_with_mistakes_name_each_of_them() {
     assert_eq!((status, body.code.as_str()), (400, "bad_request"), "{body:?}");
     for (path, status) in [
         ("/v1/jobs/zzzz", 400..=404),
-        ("/v1/jobs/00000000", 400..=400),
+        // This is not an id, but it could be the name of a job.
+        ("/v1/jobs/00000000", 404..=404),
+        ("/v1/jobs/0000!000", 400..=400),
         ("/v1/jobs/aaaa2222", 404..=404),
         ("/v1/clusters/nobody", 404..=404),
         ("/nothing", 404..=404),
