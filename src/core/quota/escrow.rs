@@ -340,7 +340,14 @@ impl Peer {
         spender.idle_from = if spare { spender.idle_from.or(Some(now)) } else { None };
         let idle = spender.idle_from.is_some_and(|at| now.since(at) >= IDLE_FOR);
         let new = |b: &Binding| !spender.row.escrow.bound.contains(&(b.contact, b.incarnation));
-        let rebinds = newest.as_ref().is_some_and(new) && !share.is_zero();
+        // A lease that nothing runs under any more must not keep one of its replicas from leaving the mesh.
+        let outdated = |b: &Binding| {
+            newest.as_ref().is_some_and(|newest| newest != b)
+                && !followed.contains(&(b.contact, b.incarnation))
+                && b.homes.iter().any(|home| self.parts.leaving.contains(&home.peer))
+        };
+        let rebinds = (newest.as_ref().is_some_and(new) || spender.row.bindings.iter().any(outdated))
+            && !share.is_zero();
         let may_ask = now >= spender.again_at;
         let quiet = now.since(spender.told_at);
         let tells = spender.row.escrow.spent > spender.told && quiet >= TELL_EVERY;

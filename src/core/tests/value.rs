@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
-use starling_base::{Bytes, Epoch, TreeId, WallTime};
+use starling_base::{Bytes, Epoch, Home, StoreId, TreeId, WallTime};
 use starling_model::files::holders::Plan;
 use starling_model::files::{FilesChange, FilesSpec, Role, Tree};
 use starling_model::record::{Birth, Change, Checkpoint, ContactChange, contact_id};
@@ -214,4 +214,24 @@ fn a_home_begins_no_register_under_a_birth_that_is_not_the_ids() {
     let lies =
         [prepare(&forged), accept(&forged, &honest), accept(&honest, &forged), accept(&forged, &forged)];
     assert_eq!(lies.map(begins), [false; 4]);
+}
+
+#[test]
+fn an_array_whose_later_jobs_have_other_replicas_keeps_its_format() {
+    use starling_model::array::{ArrayChange, ArraySpec};
+    let golden = [&[8], include_str!("value_born_at.golden").trim_end().as_bytes()].concat();
+    let JobRecord { birth, spec, trace, submitted_at, .. } = record();
+    let array = Some(ArraySpec::parse("4").expect("an array"));
+    let spec = starling_model::JobSpec { array, ..starling_model::JobSpec::clone(&spec) };
+    let next = vec![Home { peer: name("z"), store: StoreId([9; 16]) }];
+    let before = JobRecord::new(birth, spec, trace, submitted_at);
+    let before = before.apply(&Change::Array(ArrayChange::Open { to: 2 })).expect("opens");
+    let sealed = before.apply(&Change::Seal { generation: 0, next: next.clone() }).expect("seals");
+    let moved =
+        sealed.installed().expect("sealed").apply(&Change::Array(ArrayChange::Rehome)).expect("an array");
+    assert_eq!(moved.child_birth(1), before.child_birth(1));
+    assert_eq!(moved.child_birth(2).map(|birth| birth.homes.to_vec()), Some(next));
+    let stored = JobRecord { reason: String::new(), ..moved };
+    assert_eq!(String::from_utf8_lossy(&written(&stored)), String::from_utf8_lossy(&golden));
+    assert_eq!(read(&golden), Ok(stored));
 }

@@ -4,6 +4,7 @@ use starling_model::array::ArraySpec;
 use starling_model::recovery::JUMP;
 use starling_model::tenant::LimitsPatch;
 use starling_protocol::census::{Census, CensusAction, CensusRequest, Removal};
+use starling_protocol::data::{DataCommand, DataEvent};
 
 use super::*;
 
@@ -29,6 +30,12 @@ impl Mesh {
         self.sites.get_mut(&name(peer)).expect("a site").draining = true;
         self.input(&name(peer), Input::Drain(true));
         for _ in 0..40 {
+            for (at, command) in std::mem::take(&mut self.data) {
+                if let DataCommand::Collect { key, .. } = command {
+                    let event = DataEvent::Collected { key, outputs: None, note: None, logs: None };
+                    self.input(&at, Input::Data(event));
+                }
+            }
             let mut ready =
                 || self.census(&[peer], CensusAction::Evacuate).removal(true, 0) == Removal::Ready;
             if ready() && ready() {
@@ -139,7 +146,8 @@ fn recovery_holds_unfinished_jobs_and_frees_the_quota() {
     mesh.release(array);
     mesh.set_quota(8);
     mesh.finish_all(40);
-    for job in [here, there, array] {
+    // `there` may only run at the lost cluster.
+    for job in [here, array] {
         assert_eq!(mesh.get("a", job).state, JobState::Succeeded);
     }
 }
@@ -160,4 +168,22 @@ fn several_survivors_rebuild_each_record_once() {
         assert_eq!((record.held_by_recovery(), record.homes().len()), (stranded, 3));
         assert_eq!(record.epoch.0, if stranded { u64::from(JUMP) } else { 0 });
     }
+}
+
+#[test]
+fn a_mark_survives_a_restart() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8)]);
+    let request =
+        CensusRequest { without: [name("b")].into(), action: CensusAction::Evacuate, ..Default::default() };
+    let (now, view) = (mesh.time(), mesh.view());
+    let site = mesh.sites.get_mut(&name("a")).expect("a site");
+    let out = site.core.step(now, Input::Client { token: 1, request: ClientRequest::Census(request) });
+    let (key, value) = (b"leaving/b".to_vec(), b"true".to_vec());
+    let row = Write { table: Table::Meta, key: key.clone(), value: Some(value.clone()) };
+    assert!(out.iter().any(|output| matches!(output, Output::Write(write) if *write == row)));
+    let mut disk = DiskImage::default();
+    disk.tables.insert(Table::Meta, [(key, value)].into());
+    let (mut core, _) = Peer::recover(config("a", StoreId([1; 16])), &disk, now).expect("its disk");
+    core.step(now, Input::View(view));
+    assert_eq!(core.staying.members.keys().collect::<Vec<_>>(), [&name("a")]);
 }
