@@ -182,7 +182,11 @@ fn every_answer_is_as_the_document_says() {
     let reclaim = "/v1/tenants/vision/reclaim";
     let _ = a.ask(&mesh, "alpha", Method::POST, reclaim, json!({"cluster": "gamma"}));
     a.post(&mesh, &format!("/v1/jobs/{there}/confirm-lost"), json!({"epoch": 1}));
+    a.get(&mesh, "/v1/members/gamma/removal");
+    a.get(&mesh, "/v1/recovery");
     a.ask(&mesh, "alpha", Method::DELETE, "/v1/members/gamma?force=true", Value::Null).expect("removed");
+    a.post(&mesh, "/v1/recovery", json!({"lost": []}));
+    a.post(&mesh, "/v1/local/census", json!({"without": ["beta"], "list": 10}));
     a.ask(&mesh, "alpha", Method::DELETE, "/v1/tenants/vision", Value::Null).expect("ended");
     a.get(&mesh, &format!("/v1/local/jobs/{moved}/why"));
     for path in [

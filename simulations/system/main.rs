@@ -28,6 +28,7 @@ mod preempt;
 mod project;
 mod relay;
 mod remote;
+mod removal;
 mod reserve;
 mod round_trip;
 mod scraped;

@@ -22,6 +22,8 @@ pub struct Plan {
     pub tables: String,
     /// It stores records and runs nothing.
     pub witness: bool,
+    /// Replicas of each new record.
+    pub replicas: usize,
     /// Between bandwidth probes.
     pub probe_every: &'static str,
     /// Where the HTTP API listens on TCP.
@@ -50,6 +52,7 @@ impl Plan {
             listen,
             tables,
             witness: false,
+            replicas: 3,
             probe_every: "never",
             api: "off",
             binary,
@@ -64,12 +67,14 @@ impl Plan {
         );
         format!(
             "name = \"{}\"\nregion = \"{}\"\nlisten = \"{}\"\nprice_per_gpu_hour = 2.5\nwitness = {}\n\
+             replicas = {}\n\
              [api]\nlisten = \"{}\"\n{}\
              [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"{}\"\n{}",
             self.name,
             self.region,
             self.listen,
             self.witness,
+            self.replicas,
             self.api,
             if self.witness { String::new() } else { nodes },
             self.probe_every,

@@ -60,6 +60,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("token", &["starling token create --ttl 30m"]),
         ("join", &["starling join 10.0.0.1:7420"]),
         ("member", &["starling member list", "starling member remove oslo"]),
+        ("recover", &["starling recover", "starling recover --yes"]),
         ("drain", &["starling drain oslo"]),
         ("undrain", &["starling undrain oslo"]),
         ("tenant", &[

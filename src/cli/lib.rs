@@ -16,6 +16,7 @@ mod incidents;
 mod jobs;
 mod join;
 mod logs;
+mod membership;
 mod mesh;
 mod names;
 mod operator;
@@ -217,6 +218,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Token(args) => mesh::token(asking, args).await,
         Command::Join(args) => join::join(asking, args).await,
         Command::Member(args) => mesh::member(asking, args).await,
+        Command::Recover(args) => membership::recover(asking, args).await,
         Command::Tenant(args) => tenants::tenant(asking, args).await,
         Command::Reserve(args) => reserve::reserve(asking, args).await,
         Command::Reservations(args) => reserve::reservations(asking, args).await,

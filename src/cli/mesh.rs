@@ -336,11 +336,7 @@ pub async fn member(asking: &Asking, command: MemberCommand) -> CommandResult {
             }
             Ok(Reply::new(&list, table.render()))
         }
-        MemberCommand::Remove { name, force } => {
-            let path = format!("/v1/members/{name}?force={force}");
-            let done: Value = asking.client.send(Method::DELETE, &path, None).await?;
-            Ok(Reply::new(&done, format!("{name} is no longer a member\n")))
-        }
+        MemberCommand::Remove { name, force } => super::membership::remove(asking, name, force).await,
     }
 }
 

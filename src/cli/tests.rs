@@ -322,7 +322,7 @@ async fn the_mesh_is_shown() {
         (&["peer"], &["2 alive"]),
         (&["member", "list"], &["127.0.0.1:1"]),
         (&["token", "create", "--ttl", "5m"], &["token-300000"]),
-        (&["member", "remove", "b"], &["no longer a member"]),
+        (&["member", "remove", "--force", "b"], &["no longer a member"]),
         (&["drain"], &["a is draining"]),
         (&["undrain"], &["a accepts jobs again"]),
     ] {

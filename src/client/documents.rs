@@ -6,6 +6,7 @@
 mod files;
 mod incidents;
 mod mesh;
+mod recovery;
 mod reservations;
 mod tenants;
 mod trace;
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 pub use files::*;
 pub use incidents::*;
 pub use mesh::*;
+pub use recovery::*;
 pub use reservations::*;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -196,6 +196,10 @@ impl PeerHandle for Node {
         made.map_err(|_| CallError::Interrupted)?.map_err(|e| CallError::Invalid(e.to_string()))
     }
 
+    fn has_ca_key(&self) -> bool {
+        self.parts.identity.ca_key().is_some()
+    }
+
     async fn member_remove(&self, name: &PeerName) -> Result<(), CallError> {
         if name == self.parts.identity.name() {
             let text = "a peer does not remove itself: ask another peer, or stop this one";

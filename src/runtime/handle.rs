@@ -141,6 +141,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     async fn token_create(&self, ttl: Span) -> Result<String, CallError>;
     /// Takes a member off the list, for good.
     async fn member_remove(&self, name: &PeerName) -> Result<(), CallError>;
+    /// Whether it has the mesh's CA key, without which it cannot remove members.
+    fn has_ca_key(&self) -> bool {
+        true
+    }
     /// Takes no new attempts (true) or takes them again. Running attempts are stopped with notice and
     /// run again elsewhere.
     async fn drain(&self, draining: bool) -> Result<(), CallError>;

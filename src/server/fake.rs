@@ -15,6 +15,7 @@ use starling_model::report::{
 };
 use starling_model::{JobRecord, JobSpec, Placement, QueueReport};
 use starling_protocol::api::*;
+use starling_protocol::census::Census;
 use starling_protocol::diagnosis::Diagnosis;
 use starling_runtime::*;
 use starling_scheduler::placement::{Estimate, Reason};
@@ -55,6 +56,8 @@ pub struct State {
     /// It measures its links to all others.
     pub measures: bool,
     pub log: Option<starling_runtime::eventlog::EventLog>,
+    /// What its census counts.
+    pub census: Census,
 }
 
 /// The fake.
@@ -378,8 +381,12 @@ impl PeerHandle for Fake {
             | ClientRequest::TenantReclaim { tenant, .. } => {
                 ClientResponse::Error(ClientError::NoSuchTenant(tenant))
             }
-            ClientRequest::Census(_) => ClientResponse::Census(Box::default()),
             ClientRequest::Tenants => ClientResponse::Tenants(Vec::new()),
+            ClientRequest::Census(_) => {
+                let members = self.members().into_iter().filter(|m| !m.removed).map(|m| m.name).collect();
+                let census = self.state.lock().expect("state").census.clone();
+                ClientResponse::Census(Box::new(Census { members, replicas: 3, ..census }))
+            }
             ClientRequest::Diagnose => {
                 let view = self.view();
                 let state = self.state.lock().expect("state");

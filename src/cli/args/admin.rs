@@ -152,11 +152,11 @@ pub enum TokenCommand {
 pub enum MemberCommand {
     /// List the members
     List,
-    /// Remove a member permanently
+    /// Move everything off a member, and remove it permanently
     Remove {
         /// Name of the member
         name: PeerName,
-        /// Also while it is alive and holds records
+        /// Remove it at once, even if that leaves records without a majority
         #[arg(long)]
         force: bool,
     },

@@ -124,6 +124,8 @@ pub enum Command {
     /// Manage the members of the mesh
     #[command(subcommand)]
     Member(MemberCommand),
+    /// Rebuild the records whose majority of replicas is lost for good
+    Recover(crate::membership::RecoverArgs),
     /// Manage tenants' quotas across all clusters
     #[command(subcommand)]
     Tenant(super::tenants::TenantCommand),

@@ -407,6 +407,9 @@ pub struct RemovedDocument {
     pub removed: bool,
     /// True if the member had already been removed.
     pub existed: bool,
+    /// How many records a forced removal left without a majority.
+    #[serde(default)]
+    pub stranded: u64,
 }
 
 /// A join token.

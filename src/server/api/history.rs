@@ -205,7 +205,10 @@ pub(super) async fn audited(api: &Api, route: &str, request: Request, next: Next
     let dry = is_dry(route, request.uri().query().unwrap_or_default());
     // A job's own checkpoints stand in its record, and are many.
     let of_a_job = route.ends_with("/checkpoint");
-    if matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) || dry || of_a_job {
+    // A removal or recovery takes many of these, and is audited itself.
+    let census = route == "/v1/local/census";
+    if matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) || dry || of_a_job || census
+    {
         return next.run(request).await;
     }
     // Boxed, so that every other request does not carry this one's state around.

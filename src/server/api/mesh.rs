@@ -216,69 +216,6 @@ pub async fn members(State(api): State<Api>) -> Json<MemberList> {
     Json(MemberList { members })
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RemoveQuery {
-    #[serde(default)]
-    force: bool,
-}
-
-/// Members that a home set needs beside the one that leaves.
-const OTHERS_NEEDED: usize = 3;
-
-/// A busy peer is waited for: what people do next is `--force`.
-const LEAVER_ANSWERS_WITHIN: Span = Span::secs(20);
-
-/// A member that is alive leaves after its records have moved, where others can take them, and after its jobs' code
-/// and outputs have copies elsewhere.
-async fn may_leave(api: &Api, name: &PeerName) -> ApiResult<()> {
-    let view = api.handle.view();
-    let alive = |n: &PeerName| view.members.get(n).is_some_and(|m| m.liveness == Liveness::Alive);
-    let others = view.members.keys().filter(|n| *n != name && alive(n)).count();
-    if !alive(name) {
-        return Ok(());
-    }
-    let asked = local::report_of(api, name, Look::default(), LEAVER_ANSWERS_WITHIN).await;
-    if let Some(jobs @ 1..) = asked.as_ref().ok().and_then(|report| report.counters.get("files_only_here")) {
-        return Err(ApiError::Conflict(format!(
-            "{name} has the only copy of the code or outputs of {jobs} job(s): ask again once another cluster has \
-             copied them, or download them and add --force"
-        )));
-    }
-    if others < OTHERS_NEEDED {
-        return Ok(());
-    }
-    let silent = || {
-        ApiError::Conflict(format!(
-            "{name} looks alive and does not say how many records it holds: ask again shortly, or add --force"
-        ))
-    };
-    match asked.map_err(|_| silent())?.records {
-        0 => Ok(()),
-        records => Err(ApiError::StillHome(name.clone(), records as u64)),
-    }
-}
-
-/// `DELETE /v1/members/{name}`
-pub async fn member_remove(
-    State(api): State<Api>,
-    name: Segment,
-    Q(query): Q<RemoveQuery>,
-    _: NoBody,
-) -> ApiResult<Json<RemovedDocument>> {
-    let name = name.peer()?;
-    match api.handle.members().iter().find(|m| m.name == name) {
-        None => return Err(ApiError::NotFound(format!("member {name}"))),
-        Some(m) if m.removed => return Ok(Json(RemovedDocument { name, removed: true, existed: true })),
-        Some(_) => {}
-    }
-    if !query.force {
-        may_leave(&api, &name).await?;
-    }
-    api.handle.member_remove(&name).await?;
-    Ok(Json(RemovedDocument { name, removed: true, existed: false }))
-}
-
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TokenBody {

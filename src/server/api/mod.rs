@@ -4,6 +4,7 @@
 //! from it. Handlers see the peer only through `PeerHandle`.
 
 mod batch;
+mod census;
 mod doctor;
 mod error;
 mod events;
@@ -17,6 +18,7 @@ mod limits;
 mod listing;
 pub(crate) mod local;
 mod logs;
+mod membership;
 pub(crate) mod mesh;
 mod metrics;
 mod metrics_encoder;
@@ -24,6 +26,7 @@ mod openapi;
 mod operator;
 mod parameters;
 mod proxy;
+mod recovery;
 mod reservations;
 pub(crate) mod resolve;
 mod routes;

@@ -2,16 +2,22 @@
 
 use axum::extract::State;
 use axum::{Extension, Json};
+use futures::{StreamExt, TryStreamExt};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_base::{Epoch, PeerName};
+use starling_base::{Epoch, JobId, PeerName};
 use starling_client::documents::JobDocument;
+use starling_model::JobState;
+use starling_model::recovery::JUMP;
 use starling_model::report::Liveness;
+use starling_protocol::api::JobFilter;
 use starling_protocol::{ClientRequest, ClientResponse};
 
 use super::input::{Bounded, NoBody, Segment};
 use super::limits::Caller;
 use super::{Api, ApiError, ApiResult, resolve};
+
+const RELEASED_AT_ONCE: usize = 32;
 
 fn named(caller: Option<Extension<Caller>>) -> String {
     caller.map_or_else(|| "an unnamed caller".to_owned(), |Extension(caller)| caller.to_string())
@@ -100,6 +106,11 @@ pub async fn release(
 ) -> ApiResult<Json<JobDocument>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
+    let by = named(caller);
+    let released = if record.array.is_some() { release_recovered(&api, job, &by).await? } else { 0 };
+    if released > 0 && record.held.is_none() {
+        return Ok(Json(JobDocument::new(&record, true)));
+    }
     // One that waits after losses is as good as held; what has ended, the record itself refuses.
     if record.held.is_none() && record.losses_in_a_row == 0 && !record.state.is_final() {
         let (short, state) = (job.short(), record.state.as_str());
@@ -107,5 +118,24 @@ pub async fn release(
             "job {short} is not held, it is {state}: there is nothing to release"
         )));
     }
-    changed(&api, ClientRequest::Release { job, by: named(caller) }).await
+    changed(&api, ClientRequest::Release { job, by }).await
+}
+
+/// Releases those jobs of an array that a recovery holds, and returns how many there were.
+async fn release_recovered(api: &Api, array: JobId, by: &str) -> ApiResult<usize> {
+    let states = [JobState::Pending].into();
+    let filter = JobFilter { array: Some(array), states, limit: resolve::LIST_MAX, ..JobFilter::default() };
+    let listed = resolve::list(api, &filter).await?.jobs;
+    let recovered: Vec<JobId> =
+        listed.iter().filter(|job| job.epoch >= JUMP.into()).map(|job| job.id).collect();
+    futures::stream::iter(recovered)
+        .map(|job| async move {
+            if !resolve::get(api, job).await?.held_by_recovery() {
+                return Ok(0);
+            }
+            api.call(ClientRequest::Release { job, by: by.to_owned() }).await.map(|_| 1)
+        })
+        .buffer_unordered(RELEASED_AT_ONCE)
+        .try_fold(0, |sum, one| async move { Ok(sum + one) })
+        .await
 }

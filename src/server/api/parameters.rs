@@ -141,8 +141,16 @@ pub(super) const TOUCHED: &[Parameter] = &[
     ("since", COUNT, "Only jobs lost there at or after this time, in milliseconds since 1970."),
 ];
 pub(super) const CLUSTER: &[Parameter] = &[("cluster", PEER, "The cluster. The default is this peer's.")];
-pub(super) const FORCE: &[Parameter] =
-    &[("force", Flag, "Remove the member even if its records have not been moved to other peers.")];
+const PATIENCE: Parameter = (
+    "wait",
+    Pattern("(1?[0-9]|2[0-5])s?|[0-9]{1,4}ms", "10s"),
+    "How long to wait for the work to finish. The default is `20s`, and the maximum is `25s`.",
+);
+pub(super) const REMOVE: &[Parameter] = &[
+    ("force", Flag, "Remove the member at once, even if that leaves records without a majority."),
+    PATIENCE,
+];
+pub(super) const RECOVER: &[Parameter] = &[PATIENCE];
 
 const KEY: &[Parameter] = &[(
     "Idempotency-Key",

@@ -25,6 +25,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/local/history"),
     ("GET", "/v1/peer"),
     ("GET", "/healthz"),
+    ("POST", "/v1/local/census"),
     ("POST", "/v1/drain"),
     ("POST", "/v1/undrain"),
 ];

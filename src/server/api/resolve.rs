@@ -48,7 +48,7 @@ pub async fn ask(api: &Api, peer: &PeerName, method: &str, uri: String) -> ApiRe
     read_answer(answer).await
 }
 
-async fn read_answer(answer: ProxyResponse) -> ApiResult<Vec<u8>> {
+pub(super) async fn read_answer(answer: ProxyResponse) -> ApiResult<Vec<u8>> {
     let status = axum::http::StatusCode::from_u16(answer.status).map_err(|_| ApiError::Internal("proxy"))?;
     let mut body = answer.body;
     let mut bytes = Vec::new();
@@ -113,12 +113,12 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
     };
     let goes_on = record.cancel.is_none() && !record.state.is_final();
     let due = record.array.as_ref().zip(rank).filter(|(array, rank)| goes_on && !array.has_ended(*rank));
+    let held_from_birth = record.held.is_some() && !record.held_by_recovery() && record.epoch.0 == 0;
+    let unopened = held_from_birth && !record.state.is_final();
     match rank.and_then(|rank| record.child_birth(rank)) {
-        Some(_) if record.held.is_some() && record.epoch.0 == 0 && !record.state.is_final() => {
-            Err(ApiError::Conflict(format!(
-                "{array} is held, and its parts are made after `starling job {array} release`"
-            )))
-        }
+        Some(_) if unopened => Err(ApiError::Conflict(format!(
+            "{array} is held, and its parts are made after `starling job {array} release`"
+        ))),
         Some(_) if due.is_some_and(|(array, rank)| rank >= array.opened) => {
             Err(ApiError::NotMadeYet(text.to_owned()))
         }

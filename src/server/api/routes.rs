@@ -10,8 +10,8 @@ use starling_runtime::PeerHandle;
 use super::files::{download, upload};
 use super::parameters::*;
 use super::{
-    Api, ApiError, batch, doctor, events, history, incidents, jobs, limits, local, logs, mesh, metrics,
-    openapi, operator, reservations, tenants, trace,
+    Api, ApiError, batch, census, doctor, events, history, incidents, jobs, limits, local, logs, membership,
+    mesh, metrics, openapi, operator, recovery, reservations, tenants, trace,
 };
 use crate::web::{self, Memory};
 
@@ -71,7 +71,10 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/view" "Get the capacity as a tree of pools, regions and clusters" &[], JSON, get(mesh::view)),
     route!("GET" "/v1/peer" "Describe this peer" &[], JSON, get(mesh::peer)),
     route!("GET" "/v1/members" "List the members of the mesh" &[], JSON, get(mesh::members)),
-    route!("DELETE" "/v1/members/{name}" "Remove a member permanently" FORCE, JSON, delete(mesh::member_remove)),
+    route!("DELETE" "/v1/members/{name}" "Move everything off a member, and remove it permanently" REMOVE, JSON, delete(membership::remove)),
+    route!("GET" "/v1/members/{name}/removal" "Count what a forced removal of a member would strand" &[], JSON, get(membership::dry_run)),
+    route!("GET" "/v1/recovery" "List the unreachable members, and the records that have no majority without them" &[], JSON, get(recovery::plan)),
+    route!("POST" "/v1/recovery" "Remove the lost members permanently, and rebuild the stranded records" RECOVER, JSON, post(recovery::recover)),
     route!("GET" "/v1/tenants" "List the tenants that have quotas, as this peer last saw them" &[], JSON, get(tenants::list)),
     route!("GET" "/v1/tenants/{name}" "Get a tenant's quota, with each cluster's share and usage" &[], JSON, get(tenants::show)),
     route!("PUT" "/v1/tenants/{name}" "Change a tenant's quota; omitted limits stay, and null removes a limit" &[], JSON, put(tenants::set)),
@@ -101,6 +104,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/local/jobs/{id}/logs" "Read the logs of an attempt on this peer's cluster" LOCAL_LOGS, "text/plain", get(logs::local_logs)),
     route!("GET" "/v1/local/tenants" "Get this cluster's share and usage of each quota" &[], JSON, get(tenants::local)),
     route!("GET" "/v1/local/inspect" "Get this peer's internal state, for debugging" INSPECT, JSON, get(local::inspect)),
+    route!("POST" "/v1/local/census" "Count, move or rebuild what depends on certain members at this peer" &[], JSON, post(census::local)),
     route!("GET" "/v1/openapi.json" "Get this OpenAPI 3.1 document" &[], JSON, get(openapi::document)),
     route!("GET" "/v1/doctor" "Check the health of this peer and the mesh, and suggest fixes" &[], JSON, get(doctor::doctor)),
     route!("GET" "/metrics" "Get the metrics in the OpenMetrics text format" &[], "application/openmetrics-text", get(metrics::metrics)),

@@ -6,8 +6,9 @@ use serde_json::Value;
 use starling_client::documents::*;
 use starling_model::JobRecord;
 use starling_model::report_json::StatusReport;
+use starling_protocol::census::{Census, CensusRequest};
 
-use super::{incidents, jobs, mesh, operator, reservations, tenants};
+use super::{incidents, jobs, mesh, operator, recovery, reservations, tenants};
 
 /// Makes the schema of a type; what it refers to goes into the components.
 pub(super) type Make = fn(&mut SchemaGenerator) -> Schema;
@@ -200,6 +201,9 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/peer" gives 200 of::<PeerDocument>;
     "GET" "/v1/members" gives 200 of::<MemberList>;
     "DELETE" "/v1/members/{name}" gives 200 of::<RemovedDocument>;
+    "GET" "/v1/members/{name}/removal" gives 200 of::<RemovalDocument>;
+    "GET" "/v1/recovery" gives 200 of::<RecoveryPlan>; fails 409;
+    "POST" "/v1/recovery" takes of::<recovery::RecoverBody>, gives 200 of::<RecoveryDocument>;
     "GET" "/v1/tenants" gives 200 of::<TenantList>;
     "GET" "/v1/tenants/{name}" gives 200 of::<TenantDocument>;
     "PUT" "/v1/tenants/{name}" takes of::<tenants::LimitsPatchBody>, gives 200 of::<TenantDocument>; fails 422;
@@ -229,6 +233,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/local/jobs/{id}/logs" gives 200 text;
     "GET" "/v1/local/tenants" gives 200 of::<tenants::LocalTenants>;
     "GET" "/v1/local/inspect" gives 200 of::<InspectDocument>;
+    "POST" "/v1/local/census" takes of::<CensusRequest>, gives 200 of::<Census>;
     "GET" "/v1/openapi.json" gives 200 object;
     "GET" "/v1/doctor" gives 200 of::<DoctorDocument>;
     "GET" "/metrics" gives 200 text;

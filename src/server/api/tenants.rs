@@ -18,7 +18,7 @@ use starling_protocol::tenants::TenantReport;
 use starling_protocol::{ClientRequest, ClientResponse};
 
 use super::input::{Bounded, NoBody, Segment};
-use super::{Api, ApiError, ApiResult, resolve};
+use super::{Api, ApiError, ApiResult, recovery, resolve};
 
 /// Clusters asked at once, and how long each may take.
 const ASKED_AT_ONCE: usize = 16;
@@ -112,14 +112,20 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Ten
 pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
     let patch = patch(body.json::<Map<String, Value>>()?)?;
-    let request = ClientRequest::TenantSet { tenant, patch: Some(Box::new(patch)) };
-    asked(&api, request).await.map(Json)
+    change(&api, tenant, Some(Box::new(patch))).await.map(Json)
+}
+
+async fn change(api: &Api, tenant: String, patch: Option<Box<LimitsPatch>>) -> ApiResult<TenantDocument> {
+    if let Some(report) = known(api).await?.iter().find(|report| report.card.tenant == tenant) {
+        recovery::rebuild_quota(api, &report.card).await?;
+    }
+    asked(api, ClientRequest::TenantSet { tenant, patch }).await
 }
 
 /// `DELETE /v1/tenants/{name}`: nothing is limited any more.
 pub async fn remove(State(api): State<Api>, tenant: Segment, _: NoBody) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
-    asked(&api, ClientRequest::TenantSet { tenant, patch: None }).await.map(Json)
+    change(&api, tenant, None).await.map(Json)
 }
 
 #[derive(Deserialize, JsonSchema)]

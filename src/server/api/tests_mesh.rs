@@ -4,6 +4,7 @@ use serde_json::json;
 use starling_base::{JobId, Span};
 use starling_client::documents::InspectDocument;
 use starling_protocol::api::{ClaimView, InspectReport, Look};
+use starling_protocol::census::Census;
 
 use super::router;
 use super::tests::{json_of, send};
@@ -124,29 +125,70 @@ async fn members_tokens_and_drain() {
     assert_eq!((status, &answer["error"]["code"]), (404, &json!("no_route")));
 }
 
-/// The first form of this check looked for the number where it is not, and let everybody go.
 #[tokio::test]
 async fn a_member_that_holds_records_is_not_removed_by_mistake() {
     let (a, b) = (Fake::new("a"), Fake::new("b"));
     a.knows("b", Some(router(b.clone())));
-    for other in ["c", "d"] {
-        a.knows(other, Some(router(Fake::new(other))));
-    }
-    b.put(Fake::spec("run: x"));
     let app = router(a.clone());
-    let (status, answer) = json_of(&app, "DELETE", "/v1/members/b", "").await;
-    assert_eq!((status, &answer["error"]["code"]), (409, &json!("still_home")), "{answer}");
-    assert!(answer["error"]["message"].as_str().is_some_and(|m| m.contains("holds 1 records")), "{answer}");
-    assert!(!a.state.lock().expect("state").removed.contains(&name("b")));
-    assert_eq!(json_of(&app, "DELETE", "/v1/members/c", "").await.0, 200, "it holds none");
-    assert_eq!(json_of(&app, "DELETE", "/v1/members/b?force=true", "").await.0, 200);
-    // It looks alive and does not answer: that is no leave to go.
-    let lone = Fake::new("a");
-    for other in ["b", "c", "d"] {
-        lone.knows(other, None);
+    let refusal = async |uri: &str| {
+        let (status, answer) = json_of(&app, "DELETE", uri, "").await;
+        assert_eq!(status, 409, "{answer}");
+        answer["error"].clone()
+    };
+    assert_eq!(refusal("/v1/members/a").await["message"], "a peer does not remove itself");
+
+    b.state.lock().expect("state").census.immovable = 1;
+    assert!(refusal("/v1/members/b").await.to_string().contains("draining or full"));
+    assert!(!b.state.lock().expect("state").draining);
+
+    b.state.lock().expect("state").census = Census { records: 2, stranded: 2, ..Census::default() };
+    let error = refusal("/v1/members/b?wait=0s").await;
+    assert_eq!((&error["code"], &error["details"]), (&json!("still_home"), &json!(["2 record(s)"])));
+    assert!(b.state.lock().expect("state").draining);
+
+    // A member that looks alive and does not answer may hold anything.
+    a.knows("c", None);
+    assert!(refusal("/v1/members/b").await.to_string().contains("answer from c"));
+    assert!(a.state.lock().expect("state").removed.is_empty());
+    let (status, answer) = json_of(&app, "DELETE", "/v1/members/b?force=true", "").await;
+    assert_eq!((status, &answer["stranded"]), (200, &json!(2)));
+}
+
+#[tokio::test]
+async fn beside_an_older_member_a_removal_needs_every_other_member_alive() {
+    let a = Fake::new("a");
+    let error = json!({ "error": { "code": "forbidden", "message": "no such route", "hint": "" } });
+    let older =
+        axum::Router::new().fallback(async move || (axum::http::StatusCode::FORBIDDEN, axum::Json(error)));
+    a.knows("older", Some(older));
+    for name in ["b", "c"] {
+        a.knows(name, Some(router(Fake::new(name))));
     }
-    let (status, answer) = json_of(&router(lone), "DELETE", "/v1/members/b", "").await;
-    assert_eq!((status, &answer["error"]["code"]), (409, &json!("refused")), "{answer}");
+    let app = router(a.clone());
+    assert_eq!(json_of(&app, "DELETE", "/v1/members/b", "").await.0, 200);
+    a.state.lock().expect("state").away.insert(name("d"), starling_model::report::Liveness::Lost);
+    a.knows("d", None);
+    let (status, answer) = json_of(&app, "DELETE", "/v1/members/c", "").await;
+    assert!(status == 409 && answer.to_string().contains("older version: older"), "{answer}");
+    let (status, answer) = json_of(&app, "POST", "/v1/recovery", r#"{"lost": ["d"]}"#).await;
+    assert!(status == 409 && answer.to_string().contains("older version: older"), "{answer}");
+}
+
+#[tokio::test]
+async fn a_recovery_removes_only_the_confirmed_members_and_only_if_records_are_stranded() {
+    let a = Fake::new("a");
+    a.knows("b", None);
+    a.state.lock().expect("state").away.insert(name("b"), starling_model::report::Liveness::Lost);
+    let app = router(a.clone());
+    let recover = async |body: &str| json_of(&app, "POST", "/v1/recovery?wait=0s", body).await;
+    assert_eq!(recover(r#"{"lost": ["b"]}"#).await.1["done"], true);
+    a.state.lock().expect("state").census.stranded = 1;
+    for wrong in [r#"{"lost": []}"#, r#"{"lost": ["a", "b"]}"#] {
+        assert_eq!(recover(wrong).await.0, 409, "{wrong}");
+    }
+    assert!(a.state.lock().expect("state").removed.is_empty());
+    let (_, answer) = recover(r#"{"lost": ["b"]}"#).await;
+    assert_eq!((&answer["removed"], &answer["done"]), (&json!(["b"]), &json!(false)), "{answer}");
 }
 
 #[tokio::test]

@@ -169,8 +169,10 @@ fn timeline(job: &JobDocument) -> Markup {
         }
         @for attempt in &job.attempts { (attempt_row(attempt, (begin, end))) }
     };
-    let omitted = job.epoch > job.attempts.last().map_or(0, |a| a.epoch)
-        || job.attempts.first().is_some_and(|a| a.epoch > 1);
+    // A recovery raises the epoch without an attempt.
+    let number = |epoch: u64| epoch % u64::from(starling_model::recovery::JUMP);
+    let omitted = number(job.epoch) > job.attempts.last().map_or(0, |a| number(a.epoch))
+        || job.attempts.first().is_some_and(|a| number(a.epoch) > 1);
     let body = html! {
         (html::table(&columns, rows))
         @if omitted { (html::remark("Details of older attempts are no longer stored.")) }

@@ -1,0 +1,199 @@
+//! The commands that take members out of the mesh: `member remove` and `recover`.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::Args;
+use serde_json::json;
+use starling_base::PeerName;
+use starling_client::client::ClientFailure;
+use starling_client::documents::{RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument};
+use starling_host::say;
+use tokio::time::Instant;
+
+use super::output::{Style, Table, plain};
+use super::{Asking, CommandResult, Reply, exit};
+
+/// How long each request waits, and so how often progress is shown.
+const WAIT: &str = "3s";
+const PATIENCE: Duration = Duration::from_secs(180);
+const ROWS_MAX: usize = 50;
+
+/// `starling recover`.
+#[derive(Debug, Clone, Args)]
+pub struct RecoverArgs {
+    /// Remove the unreachable members permanently, and rebuild the stranded records
+    #[arg(long)]
+    pub yes: bool,
+}
+
+/// Notices when the work that is left has stopped shrinking.
+struct Progress {
+    least: u64,
+    since: Instant,
+}
+
+impl Progress {
+    fn new() -> Self {
+        Self { least: u64::MAX, since: Instant::now() }
+    }
+
+    fn has_stalled(&mut self, left: u64) -> bool {
+        if left < self.least {
+            (self.least, self.since) = (left, Instant::now());
+        }
+        self.since.elapsed() >= PATIENCE
+    }
+}
+
+/// `starling member remove NAME`
+pub async fn remove(asking: &Asking, name: PeerName, force: bool) -> CommandResult {
+    let path = format!("/v1/members/{name}");
+    let removed: RemovedDocument = if force {
+        match asking.client.get(&format!("{path}/removal")).await {
+            Ok(cost) => say!("{}", cost_text(&cost)),
+            Err(ClientFailure::Api(_, error)) if error.code == "no_route" => {
+                say!("This peer runs an older version, and cannot count the records that would be stranded.");
+            }
+            Err(failure) => return Err(failure.into()),
+        }
+        asking.client.send(Method::DELETE, &format!("{path}?force=true"), None).await?
+    } else {
+        evacuate(asking, &name, &path).await?
+    };
+    Ok(Reply::new(&removed, format!("{name} is no longer a member\n")))
+}
+
+fn cost_text(cost: &RemovalDocument) -> String {
+    let mut text = format!("Removing {} strands {} record(s).", cost.name, cost.stranded);
+    if cost.files_lost > 0 {
+        text.push_str(&format!(" It has the only copy of the files of {} job(s).", cost.files_lost));
+    }
+    if cost.incomplete {
+        text.push_str(" There may be more that could not be counted.");
+    }
+    if cost.stranded > 0 || cost.incomplete {
+        text.push_str(" Run `starling recover` afterwards to rebuild those that have a surviving copy.");
+    }
+    text
+}
+
+async fn evacuate(asking: &Asking, name: &PeerName, path: &str) -> Result<RemovedDocument, ClientFailure> {
+    // The first answer comes at once, so that the user sees how much there is to move.
+    let (mut progress, mut wait) = (Progress::new(), "0s");
+    loop {
+        let mut error = match asking.client.send(Method::DELETE, &format!("{path}?wait={wait}"), None).await {
+            Err(ClientFailure::Api(_, error)) if error.code == "still_home" => error,
+            // A peer of an older version does not know `wait`.
+            Err(ClientFailure::Api(400, _)) => return asking.client.send(Method::DELETE, path, None).await,
+            answer => return answer,
+        };
+        let counts = error.details.iter().filter_map(|detail| detail.split(' ').next()?.parse::<u64>().ok());
+        if progress.has_stalled(counts.sum()) {
+            error.message = format!(
+                "nothing has moved off {name} for 3 minutes, so it stays a member, drained if it is up"
+            );
+            error.hint = format!(
+                "see `starling doctor` and repeat the command, keep the member with `starling undrain {name}`, or add \
+                 --force"
+            );
+            return Err(ClientFailure::Api(409, error));
+        }
+        say!("Moving off {name}: {} left", plain(&error.details.join(", ")));
+        wait = WAIT;
+    }
+}
+
+/// `starling recover [--yes]`
+pub async fn recover(asking: &Asking, args: RecoverArgs) -> CommandResult {
+    let plan: RecoveryPlan = asking.client.get("/v1/recovery").await?;
+    if plan.stranded == 0 && (plan.rebuilding == 0 || !plan.lost.is_empty()) {
+        return Ok(if args.yes {
+            let nothing =
+                RecoveryDocument { removed: Vec::new(), found: 0, stranded: 0, rebuilding: 0, done: true };
+            Reply::new(&nothing, nothing_text(&plan))
+        } else {
+            Reply::new(&plan, nothing_text(&plan))
+        });
+    }
+    let text = plan_text(asking.style, &plan);
+    if !args.yes {
+        return Ok(Reply::new(
+            &plan,
+            text + "\nNothing was changed. To go ahead, run `starling recover --yes`.\n",
+        ));
+    }
+    say!("{text}");
+    let (mut result, mut progress) = (step(asking, &plan.lost).await?, Progress::new());
+    while !result.done && !progress.has_stalled(result.stranded + result.rebuilding) {
+        say!("Rebuilding: {} record(s) stranded, {} other step(s) left", result.stranded, result.rebuilding);
+        let next = step(asking, &[]).await?;
+        result = RecoveryDocument { removed: result.removed, found: result.found, ..next };
+    }
+    let code = if result.done { exit::OK } else { exit::UNKNOWN };
+    Ok(Reply::new(&result, result_text(&result)).with_code(code))
+}
+
+async fn step(asking: &Asking, lost: &[PeerName]) -> Result<RecoveryDocument, ClientFailure> {
+    let body = Some(("application/json", json!({ "lost": lost }).to_string().into_bytes()));
+    asking.client.send(Method::POST, &format!("/v1/recovery?wait={WAIT}"), body).await
+}
+
+fn names(peers: &[PeerName]) -> String {
+    peers.iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
+}
+
+fn nothing_text(plan: &RecoveryPlan) -> String {
+    let mut text = "No record is stranded, so there is nothing to recover.\n".to_owned();
+    if !plan.lost.is_empty() {
+        text.push_str(&format!(
+            "These members do not answer: {}. Remove one that is gone for good with `starling member remove NAME`.\n",
+            names(&plan.lost)
+        ));
+    }
+    if plan.incomplete {
+        text.push_str(
+            "Records that only the members that were not counted store cannot be seen from here.\n",
+        );
+    }
+    text
+}
+
+fn plan_text(style: Style, plan: &RecoveryPlan) -> String {
+    let mut table = Table::new(style, &["KIND", "ID", "NAME", "TENANT", "LAST KNOWN STATE"]);
+    for record in plan.records.iter().take(ROWS_MAX) {
+        let id =
+            record.id.parse::<starling_base::JobId>().map_or_else(|_| plain(&record.id), |id| id.short());
+        let state = record.state.map_or("-", |state| state.as_str());
+        table.row([plain(&record.kind), id, plain(&record.name), plain(&record.tenant), state.to_owned()]);
+    }
+    let mut text = format!("{} record(s) have lost the majority of their replicas:\n\n", plan.stranded);
+    text.push_str(&table.render());
+    if let more @ 1.. = plan.stranded.saturating_sub(plan.records.len().min(ROWS_MAX) as u64) {
+        text.push_str(&format!("and {more} more (--json lists up to 1,000)\n"));
+    }
+    text.push('\n');
+    if !plan.lost.is_empty() {
+        text.push_str(&format!("Recovery first removes these members permanently: {}.\n", names(&plan.lost)));
+    }
+    text.push_str("It rebuilds each record from its newest surviving copy, and holds every unfinished job. The risks:\n");
+    text.extend(plan.risks.iter().map(|risk| format!("  - {}\n", plain(risk))));
+    text
+}
+
+fn result_text(result: &RecoveryDocument) -> String {
+    let mut text = String::new();
+    if !result.removed.is_empty() {
+        text.push_str(&format!("Removed {} from the mesh.\n", names(&result.removed)));
+    }
+    if !result.done {
+        return text
+            + "The recovery has made no progress for 3 minutes. See `starling doctor`, then run \
+               `starling recover --yes` again.\n";
+    }
+    text + &format!(
+        "Rebuilt {} record(s). The unfinished jobs among them are held, with their epoch raised by a million.\n\
+         Check each in `starling jobs`, then run `starling job ID release` or `starling cancel ID`.\n",
+        result.found
+    )
+}
