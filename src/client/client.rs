@@ -1,14 +1,11 @@
-//! The API's client: one request per connection, over a unix socket, loopback TCP or TLS.
+//! The API's client: it asks one peer over a Unix socket, loopback TCP or TLS.
 
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{Method, Request, header};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper_util::rt::TokioIo;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
@@ -17,9 +14,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use serde::de::DeserializeOwned;
 use starling_base::address::Address;
 use starling_data::Remote;
+use starling_http::{Method, Proxies, Request, Server, header};
 use starling_model::config::API_PORT;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 
 use super::documents::{ErrorBody, ErrorDocument};
 
@@ -108,47 +104,35 @@ pub type Payload = Option<(&'static str, Vec<u8>)>;
 pub struct Client {
     target: Target,
     token: Option<String>,
-    tls: Option<Arc<rustls::ClientConfig>>,
+    http: starling_http::Client,
 }
 
-trait Wire: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Wire for T {}
-
-/// An answer whose body is still to come. Its connection ends with it.
+/// A response whose body is still to be read. Dropping it early closes its connection.
 pub struct Answer {
     target: Target,
-    response: axum::http::Response<hyper::body::Incoming>,
-    driver: tokio::task::JoinHandle<()>,
-}
-
-impl Drop for Answer {
-    fn drop(&mut self) {
-        self.driver.abort();
-    }
+    response: starling_http::Response,
 }
 
 impl Answer {
     /// The next bytes; none at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, ClientFailure> {
-        while let Some(frame) = self.response.body_mut().frame().await {
-            let frame = frame.map_err(|e| ClientFailure::Broken(self.target.clone(), e.to_string()))?;
-            if let Ok(data) = frame.into_data() {
-                return Ok(Some(data));
-            }
-        }
-        Ok(None)
+        self.response.chunk().await.map_err(|e| failure(&self.target, e))
     }
 
-    async fn all(&mut self) -> Result<Vec<u8>, ClientFailure> {
-        let mut out = Vec::new();
-        while let Some(chunk) = self.chunk().await? {
-            if out.len() + chunk.len() > ANSWER_BYTES_MAX {
-                let text = format!("more than {ANSWER_BYTES_MAX} bytes");
-                return Err(ClientFailure::Protocol(self.target.clone(), text));
-            }
-            out.extend_from_slice(&chunk);
-        }
-        Ok(out)
+    async fn all(self) -> Result<Vec<u8>, ClientFailure> {
+        self.response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).await.map_err(|e| failure(&self.target, e))
+    }
+}
+
+fn failure(target: &Target, error: starling_http::Error) -> ClientFailure {
+    use starling_http::Error;
+    let (target, text) = (target.clone(), error.to_string());
+    match error {
+        Error::Setup(_) => ClientFailure::Setup(text),
+        Error::NotSent(_) => ClientFailure::Unreachable(target, text),
+        Error::Untrusted(_) => ClientFailure::Untrusted(target, text),
+        Error::Unknown(_) => ClientFailure::Broken(target, text),
+        Error::TooLarge(_) => ClientFailure::Protocol(target, text),
     }
 }
 
@@ -171,15 +155,20 @@ impl Client {
         identity: Option<&std::path::Path>,
     ) -> Result<Self, ClientFailure> {
         let shown = identity.filter(|_| token.is_none()).and_then(certificate);
-        let tls = match (&target, ca) {
-            (Target::Tls(..), Some(path)) => Some(Arc::new(tls_config(path, shown)?)),
+        // Only TLS may pass a proxy, which could otherwise read the token.
+        let (server, proxies) = match (&target, ca) {
+            (Target::Unix(path), _) => (Server::Unix(path.clone()), Proxies::default()),
+            (Target::Plain(host, port), _) => (Server::Plain(host.clone(), *port), Proxies::default()),
+            (Target::Tls(host, port), Some(path)) => {
+                (Server::Tls(host.clone(), *port, Arc::new(tls_config(path, shown)?)), Proxies::from_env())
+            }
             (Target::Tls(..), None) => {
                 let text = "TLS needs the mesh's certificate: copy identity/ca.pem from a peer's state folder and give --ca FILE";
                 return Err(ClientFailure::Setup(text.into()));
             }
-            _ => None,
         };
-        Ok(Self { target, token, tls })
+        let http = starling_http::Client::new(server, proxies).open_within(CONNECT_WITHIN);
+        Ok(Self { target, token, http })
     }
 
     /// Whom it asks.
@@ -192,34 +181,15 @@ impl Client {
         let client = self.clone();
         let connect = move || {
             let client = client.clone();
-            async move { client.wire().await.map_err(std::io::Error::other) }
+            async move {
+                client.http.connect().await.map_err(|e| std::io::Error::other(failure(&client.target, e)))
+            }
         };
         let remote = Remote::new(connect).prefix(prefix);
         match &self.token {
             Some(token) => remote.token(token),
             None => Ok(remote),
         }
-    }
-
-    async fn wire(&self) -> Result<Box<dyn Wire>, ClientFailure> {
-        let down = |e: String| ClientFailure::Unreachable(self.target.clone(), e);
-        let io = |e: std::io::Error| down(e.to_string());
-        Ok(match (&self.target, &self.tls) {
-            (Target::Unix(path), _) => Box::new(UnixStream::connect(path).await.map_err(io)?),
-            (Target::Plain(host, port), _) => {
-                Box::new(TcpStream::connect((host.as_str(), *port)).await.map_err(io)?)
-            }
-            (Target::Tls(host, port), Some(tls)) => {
-                let tcp = TcpStream::connect((host.as_str(), *port)).await.map_err(io)?;
-                let name =
-                    ServerName::try_from(host.clone()).map_err(|e| ClientFailure::Setup(e.to_string()))?;
-                let connector = tokio_rustls::TlsConnector::from(tls.clone());
-                let untrusted =
-                    |e: std::io::Error| ClientFailure::Untrusted(self.target.clone(), e.to_string());
-                Box::new(connector.connect(name, tcp).await.map_err(untrusted)?)
-            }
-            (Target::Tls(..), None) => return Err(ClientFailure::Setup("TLS is not set up".into())),
-        })
     }
 
     /// Sends a request and reads the answer's head within `within`; an error of the API is one here.
@@ -231,13 +201,6 @@ impl Client {
         extra: &[(&'static str, String)],
         within: Duration,
     ) -> Result<Answer, ClientFailure> {
-        let slow = |_| ClientFailure::Unreachable(self.target.clone(), "no connection in time".into());
-        let wire = tokio::time::timeout(CONNECT_WITHIN, self.wire()).await.map_err(slow)??;
-        let unknown = |e: String| ClientFailure::Broken(self.target.clone(), e);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(wire))
-            .await
-            .map_err(|e| ClientFailure::Unreachable(self.target.clone(), e.to_string()))?;
-        let driver = tokio::spawn(async move { drop(connection.await) });
         let mut builder = Request::builder().method(method).uri(path).header(header::HOST, "starling");
         if let Some(token) = &self.token {
             builder = builder.header(header::AUTHORIZATION, format!("Bearer {token}"));
@@ -251,25 +214,15 @@ impl Client {
                 .map(|h| h.insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind)));
             Bytes::from(bytes)
         });
-        let request = builder
-            .body(Full::new(body.unwrap_or_default()))
-            .map_err(|e| ClientFailure::Setup(e.to_string()))?;
-        let sent = tokio::time::timeout(within, sender.send_request(request)).await;
-        let response = match sent {
-            Ok(Ok(response)) => response,
-            Ok(Err(e)) => return Err(unknown(e.to_string())),
-            Err(_) => {
-                driver.abort();
-                return Err(unknown(format!("nothing within {} s", within.as_secs())));
-            }
-        };
-        let mut answer = Answer { target: self.target.clone(), response, driver };
+        let request =
+            builder.body(body.unwrap_or_default()).map_err(|e| ClientFailure::Setup(e.to_string()))?;
+        let response = self.http.send(request, within).await.map_err(|e| failure(&self.target, e))?;
+        let answer = Answer { target: self.target.clone(), response };
         let status = answer.response.status();
         if status.is_success() {
             return Ok(answer);
         }
-        let bytes =
-            tokio::time::timeout(ANSWER_WITHIN, answer.all()).await.map_err(|e| unknown(e.to_string()))??;
+        let bytes = answer.all().await?;
         match serde_json::from_slice::<ErrorDocument>(&bytes) {
             Ok(document) => Err(ClientFailure::Api(status.as_u16(), document.error)),
             Err(_) => Err(ClientFailure::Protocol(self.target.clone(), format!("status {status}"))),
@@ -285,10 +238,7 @@ impl Client {
         extra: &[(&'static str, String)],
         within: Duration,
     ) -> Result<T, ClientFailure> {
-        let mut answer = self.open(method, path, payload, extra, within).await?;
-        let bytes = tokio::time::timeout(ANSWER_WITHIN, answer.all())
-            .await
-            .map_err(|e| ClientFailure::Broken(self.target.clone(), e.to_string()))??;
+        let bytes = self.open(method, path, payload, extra, within).await?.all().await?;
         serde_json::from_slice(&bytes)
             .map_err(|e| ClientFailure::Protocol(self.target.clone(), e.to_string()))
     }
@@ -300,10 +250,7 @@ impl Client {
 
     /// `GET` of a text.
     pub async fn text(&self, path: &str) -> Result<String, ClientFailure> {
-        let mut answer = self.open(Method::GET, path, None, &[], ANSWER_WITHIN).await?;
-        let bytes = tokio::time::timeout(ANSWER_WITHIN, answer.all())
-            .await
-            .map_err(|e| ClientFailure::Broken(self.target.clone(), e.to_string()))??;
+        let bytes = self.open(Method::GET, path, None, &[], ANSWER_WITHIN).await?.all().await?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 

@@ -12,9 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
 use hyper::header::{HeaderName, HeaderValue};
-use hyper_util::rt::TokioIo;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
@@ -23,13 +21,10 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 use prost::Message;
-use rustls::RootCertStore;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName};
+use starling_http::{Client, Proxies, Url};
 use starling_model::trace;
 use starling_protocol::api::Event;
 use starling_runtime::PeerHandle;
-use tokio::net::TcpStream;
 use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;
 
@@ -44,25 +39,20 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// a batch is tried so often, with a pause that doubles from the first to the last.
 const TRIES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(500);
-/// Where systems keep the certificates that they trust.
-const BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+/// The most bytes of a collector's response that are read.
+const ANSWER_BYTES_MAX: usize = 4_096;
 
 /// A collector's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    tls: bool,
-    host: String,
-    port: u16,
-    path: String,
+    url: Url,
     headers: Vec<(String, String)>,
     ca: Option<PathBuf>,
 }
 
 impl std::fmt::Display for Endpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let scheme = if self.tls { "https" } else { "http" };
-        write!(f, "{scheme}://{}:{}{}", self.host, self.port, self.path)
+        self.url.fmt(f)
     }
 }
 
@@ -87,7 +77,7 @@ impl Endpoint {
         };
         let mut found = Self::parse(&text)?;
         if !whole {
-            found.path = format!("{}/v1/traces", found.path.trim_end_matches('/'));
+            found.url.path = format!("{}/v1/traces", found.url.path.trim_end_matches('/'));
         }
         let headers = set("OTEL_EXPORTER_OTLP_TRACES_HEADERS").or_else(|| set("OTEL_EXPORTER_OTLP_HEADERS"));
         for pair in headers.unwrap_or_default().split(',').filter(|p| !p.trim().is_empty()) {
@@ -104,22 +94,12 @@ impl Endpoint {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let uri: hyper::Uri =
-            text.parse().map_err(|e| format!("{text:?} is no address of a collector: {e}"))?;
-        let tls = match uri.scheme_str() {
-            Some("http") => false,
-            Some("https") => true,
-            _ => return Err(format!("{text:?} is no address of a collector: write http://HOST:4318")),
-        };
-        let host = uri.host().filter(|h| !h.is_empty()).ok_or("the address of a collector has no host")?;
-        Ok(Self {
-            tls,
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port: uri.port_u16().unwrap_or(if tls { 443 } else { 80 }),
-            path: uri.path().to_owned(),
-            headers: Vec::new(),
-            ca: None,
-        })
+        let mut url: Url = text
+            .parse()
+            .map_err(|e| format!("{text:?} is not a collector's address such as http://HOST:4318: {e}"))?;
+        // The address appears in logs, and a query could hold a secret.
+        url.path.truncate(url.path.find('?').unwrap_or(url.path.len()));
+        Ok(Self { url, headers: Vec::new(), ca: None })
     }
 }
 
@@ -158,11 +138,12 @@ pub async fn export(
 ) {
     counters.on.store(true, Ordering::Relaxed);
     let about = handle.about();
-    let tls = match to.tls.then(|| tls(to.ca.as_deref())).transpose() {
-        Ok(tls) => tls,
+    let http = match Client::for_url(&to.url, to.ca.as_deref(), Proxies::from_env()) {
+        Ok(http) => http,
         Err(why) => return tracing::error!("traces are not exported to {to}: {why}"),
     };
-    let way = Arc::new(Way { to, tls, pause: PAUSE, resource: resource(&about), counters: counters.clone() });
+    let way =
+        Arc::new(Way { to, http, pause: PAUSE, resource: resource(&about), counters: counters.clone() });
     let mut events = handle.journal();
     let mut queue: VecDeque<Span> = VecDeque::new();
     let mut sending: Option<tokio::task::JoinHandle<()>> = None;
@@ -269,7 +250,7 @@ fn body(resource: &Resource, spans: &[Span]) -> Vec<u8> {
 
 struct Way {
     to: Endpoint,
-    tls: Option<Arc<rustls::ClientConfig>>,
+    http: Client,
     pause: Duration,
     resource: Resource,
     counters: Arc<Counters>,
@@ -316,70 +297,24 @@ impl Way {
     }
 
     async fn post(&self, body: &[u8]) -> Result<(), Failed> {
-        let again = |e: std::io::Error| Failed::Again(e.to_string());
-        let tcp = TcpStream::connect((self.to.host.as_str(), self.to.port)).await.map_err(again)?;
-        match &self.tls {
-            None => self.exchange(TokioIo::new(tcp), body).await,
-            Some(tls) => {
-                let name =
-                    ServerName::try_from(self.to.host.clone()).map_err(|e| Failed::Refused(e.to_string()))?;
-                let connector = tokio_rustls::TlsConnector::from(tls.clone());
-                self.exchange(TokioIo::new(connector.connect(name, tcp).await.map_err(again)?), body).await
-            }
-        }
-    }
-
-    async fn exchange<T>(&self, wire: T, body: &[u8]) -> Result<(), Failed>
-    where
-        T: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
-    {
-        let again = |e: hyper::Error| Failed::Again(e.to_string());
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(wire).await.map_err(again)?;
-        let driver = tokio::spawn(async move { drop(connection.await) });
-        let _ends = tokio_util::task::AbortOnDropHandle::new(driver);
-        let mut request = hyper::Request::post(&self.to.path)
-            .header("host", format!("{}:{}", self.to.host, self.to.port))
-            .header("content-type", "application/x-protobuf")
-            .header("user-agent", concat!("starling/", env!("CARGO_PKG_VERSION")));
+        let mut request =
+            hyper::Request::post(&self.to.url.path).header("content-type", "application/x-protobuf");
         for (name, value) in &self.to.headers {
             request = request.header(name, value);
         }
-        let request = request
-            .body(Full::new(Bytes::copy_from_slice(body)))
-            .map_err(|e| Failed::Refused(e.to_string()))?;
-        let response = sender.send_request(request).await.map_err(again)?;
+        let request =
+            request.body(Bytes::copy_from_slice(body)).map_err(|e| Failed::Refused(e.to_string()))?;
+        let response =
+            self.http.send(request, ANSWER_WITHIN).await.map_err(|e| Failed::Again(e.to_string()))?;
         let status = response.status();
-        // A few bytes of what it says are enough; the rest is left unread.
-        let said = http_body_util::Limited::new(response.into_body(), 4_096).collect().await;
-        let said = said.map(|b| String::from_utf8_lossy(&b.to_bytes()).chars().take(200).collect::<String>());
+        let said = response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).await;
+        let said = said.map(|b| String::from_utf8_lossy(&b).chars().take(200).collect::<String>());
         match status.as_u16() {
             200..=299 => Ok(()),
             429 | 502..=504 => Err(Failed::Again(status.to_string())),
             _ => Err(Failed::Refused(format!("{status} {}", said.unwrap_or_default()))),
         }
     }
-}
-
-/// Trusts the given certificates, else the system's.
-fn tls(ca: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, String> {
-    let given = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let system = || BUNDLES.iter().map(PathBuf::from).find(|p| p.exists());
-    let file = ca.map(Path::to_owned).or(given).or_else(system);
-    let file = file.ok_or("this system has no bundle of certificates: set [trace] ca")?;
-    let wrong = |e: String| format!("{}: {e}", file.display());
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(&file).map_err(|e| wrong(e.to_string()))? {
-        // Some systems carry roots that are not understood: the others do.
-        let _ = certificate.map(|c| roots.add(c));
-    }
-    if roots.is_empty() {
-        return Err(wrong("no certificate in it".into()));
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|e| e.to_string())?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
 }
 
 #[cfg(test)]

@@ -174,7 +174,7 @@ async fn a_batch_that_nobody_takes_is_given_up_and_counted() {
     let resource = Resource::default();
     let way = Way {
         to: to(&address, &[]),
-        tls: None,
+        http: Client::for_url(&address.parse().expect("a URL"), None, Proxies::default()).expect("a client"),
         pause: Duration::from_millis(1),
         resource,
         counters: counters.clone(),
@@ -195,7 +195,7 @@ fn where_it_goes_is_configured_or_said_by_the_usual_variables() {
     };
     let base = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://b:4318/otlp/");
     let whole = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://t/in");
-    assert_eq!(text(Some("http://[::1]:4318"), &[base]).as_deref(), Ok("http://::1:4318/v1/traces"));
+    assert_eq!(text(Some("http://[::1]:4318"), &[base]).as_deref(), Ok("http://[::1]:4318/v1/traces"));
     assert_eq!(text(None, &[base]).as_deref(), Ok("http://b:4318/otlp/v1/traces"));
     assert_eq!(text(None, &[base, whole]).as_deref(), Ok("https://t:443/in"));
     for bad in ["collector:4318", "ftp://x", "http://", "not an address"] {

@@ -1,8 +1,8 @@
 //! Extracts failures from slurmrestd's responses. The HTTP status says little there, so the `errors` field decides.
 
-use hyper::StatusCode;
 use serde_json::Value;
 use starling_base::text::words;
+use starling_http::StatusCode;
 
 use super::driver::DriverError;
 use super::parse;

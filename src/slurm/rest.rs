@@ -8,16 +8,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Method, Request, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use serde_json::{Map, Value, json};
 use starling_backend::hold::open;
 use starling_base::{Instant, Span};
 use starling_host::clock;
+use starling_http::{Client, Method, Proxies, Request, Server, StatusCode, Url, header};
 use starling_model::sbatch;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 
 use super::answers::{
     NO_SUCH_JOB, error_words, failures, few_words, no_job, refused, says_failed, slurms_own,
@@ -148,14 +144,8 @@ impl Rest {
         if body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        let request = request.body(Full::new(bytes::Bytes::from(bytes))).map_err(|e| fault(&e))?;
-        let asked = async {
-            match &self.target {
-                Target::Unix(path) => exchange(UnixStream::connect(path).await?, request).await,
-                Target::Tcp(address) => exchange(TcpStream::connect(address).await?, request).await,
-            }
-        };
-        let answer = tokio::time::timeout(PATIENCE.to_std(), asked).await;
+        let request = request.body(bytes::Bytes::from(bytes)).map_err(|e| fault(&e))?;
+        let answer = tokio::time::timeout(PATIENCE.to_std(), self.exchange(request)).await;
         let (status, bytes) = answer.map_err(|_| fault(&"no answer in time"))?.map_err(|e| fault(&e))?;
         match serde_json::from_slice::<Value>(&bytes) {
             Ok(answer) if status == StatusCode::NOT_FOUND && !no_job(&answer) => {
@@ -166,6 +156,28 @@ impl Rest {
             Err(_) if !status.is_success() => Err(fault(&format!("{status}: {}", few_words(&bytes)))),
             Err(e) => Err(fault(&format!("its answer is not whole JSON: {e}"))),
         }
+    }
+
+    /// Uses a new connection each time, because the token may have changed. It never uses a proxy: slurmrestd is inside
+    /// the cluster, while a login node's proxy leads out of it and could read the token.
+    async fn exchange(
+        &self,
+        request: Request<bytes::Bytes>,
+    ) -> Result<(StatusCode, Vec<u8>), starling_http::Error> {
+        let server = match &self.target {
+            Target::Unix(path) => Server::Unix(path.clone()),
+            Target::Tcp(address) => {
+                let url: Url = format!("http://{address}").parse()?;
+                if url.path != "/" || !address.ends_with(&format!(":{}", url.port)) {
+                    return Err(starling_http::Error::Setup(format!("{address} is not http://HOST:PORT")));
+                }
+                Server::Plain(url.host, url.port)
+            }
+        };
+        // `send` limits the time of the whole exchange.
+        let unlimited = std::time::Duration::MAX;
+        let response = Client::new(server, Proxies::default()).send(request, unlimited).await?;
+        Ok((response.status(), response.bytes(ANSWER_BYTES_MAX, unlimited).await?))
     }
 
     /// The version of its API; nothing else was asked where there is an error.
@@ -252,28 +264,6 @@ impl Rest {
             return Ok(());
         }
         Err(DriverError(format!("slurmrestd: {}", error_words(&answer))))
-    }
-}
-
-async fn exchange<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
-    stream: S,
-    request: Request<Full<bytes::Bytes>>,
-) -> anyhow::Result<(StatusCode, Vec<u8>)> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let talk = async {
-        let response = sender.send_request(request).await?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
-        Ok::<_, anyhow::Error>((status, body.map_err(|e| anyhow::anyhow!("{e}"))?.to_bytes().to_vec()))
-    };
-    tokio::pin!(talk);
-    tokio::pin!(connection);
-    tokio::select! { biased;
-        answer = &mut talk => answer,
-        ended = &mut connection => {
-            ended?;
-            talk.await
-        }
     }
 }
 

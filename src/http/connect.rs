@@ -1,0 +1,153 @@
+//! Opens a connection to a server: over a Unix socket, over TCP, or through a proxy, and with TLS if the server needs it.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use hyper::Uri;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+use tower::Service;
+
+use crate::url::authority;
+use crate::{Error, Proxies, describe, tls};
+
+/// A connection of any kind.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// Where a client connects. A host is a name, or an IP address without brackets.
+#[derive(Clone)]
+pub enum Server {
+    /// A Unix socket.
+    Unix(PathBuf),
+    /// A host and port without TLS.
+    Plain(String, u16),
+    /// A host and port, and the TLS settings that verify the server.
+    Tls(String, u16, Arc<ClientConfig>),
+}
+
+impl Server {
+    /// The value of the `Host` header. It omits a default port, as request signatures and some virtual hosts expect.
+    pub(crate) fn host_header(&self) -> String {
+        match self {
+            Self::Unix(_) => "localhost".into(),
+            Self::Plain(host, port) => authority(host, *port).trim_end_matches(":80").into(),
+            Self::Tls(host, port, _) => authority(host, *port).trim_end_matches(":443").into(),
+        }
+    }
+
+    /// Connects. The second value is an HTTP proxy to which requests must name the whole URL, if there is one.
+    pub(crate) async fn connect(
+        &self,
+        proxies: &Proxies,
+    ) -> Result<(Box<dyn Stream>, Option<Intercept>), Error> {
+        let (scheme, host, port) = match self {
+            Self::Unix(path) => {
+                let stream = UnixStream::connect(path).await.map_err(|e| Error::NotSent(e.to_string()))?;
+                return Ok((Box::new(stream), None));
+            }
+            Self::Plain(host, port) => ("http", host, *port),
+            Self::Tls(host, port, _) => ("https", host, *port),
+        };
+        let server = uri(scheme, host, port)?;
+        let stream = match proxies.choose(&server)? {
+            None => tcp(server).await?,
+            Some(proxy) => {
+                // Many proxies allow CONNECT only to port 443, so plain requests are handed to the proxy itself.
+                let forwards = scheme == "http" && !is_socks(&proxy);
+                let stream = through(&proxy, (!forwards).then_some(server)).await.map_err(|error| {
+                    let name = proxy.uri().authority().map_or("", |authority| authority.as_str());
+                    Error::NotSent(format!(
+                        "the proxy {name} failed: {error} (NO_PROXY lists hosts that bypass it)"
+                    ))
+                })?;
+                if forwards {
+                    return Ok((stream, Some(proxy)));
+                }
+                stream
+            }
+        };
+        match self {
+            Self::Tls(_, _, config) => Ok((secure(stream, host, config.clone()).await?, None)),
+            _ => Ok((stream, None)),
+        }
+    }
+}
+
+fn uri(scheme: &str, host: &str, port: u16) -> Result<Uri, Error> {
+    let text = format!("{scheme}://{}", authority(host, port));
+    text.parse().map_err(|_| Error::Setup(format!("{host:?} is not a host name or an IP address")))
+}
+
+fn is_socks(proxy: &Intercept) -> bool {
+    matches!(proxy.uri().scheme_str(), Some("socks5" | "socks5h"))
+}
+
+/// Tries every address of the host, and races IPv6 against IPv4.
+async fn tcp(server: Uri) -> Result<Box<dyn Stream>, Error> {
+    let mut connector = HttpConnector::new();
+    connector.enforce_http(false);
+    connector.set_nodelay(true);
+    // The connector divides this among the addresses, so one that drops packets does not block the others.
+    connector.set_connect_timeout(Some(crate::client::CONNECT_WITHIN));
+    match connector.call(server).await {
+        Ok(stream) => Ok(Box::new(stream.into_inner())),
+        Err(error) => Err(Error::NotSent(describe(std::error::Error::source(&error).unwrap_or(&error)))),
+    }
+}
+
+async fn secure(
+    stream: Box<dyn Stream>,
+    host: &str,
+    config: Arc<ClientConfig>,
+) -> Result<Box<dyn Stream>, Error> {
+    let name = ServerName::try_from(host.to_owned()).map_err(|e| Error::Setup(format!("{host:?}: {e}")))?;
+    let secured = tokio_rustls::TlsConnector::from(config).connect(name, stream).await;
+    Ok(Box::new(secured.map_err(|e| Error::Untrusted(e.to_string()))?))
+}
+
+/// Connects to a proxy, and asks it for a tunnel if a server is given.
+async fn through(proxy: &Intercept, server: Option<Uri>) -> Result<Box<dyn Stream>, Error> {
+    let address = proxy.uri().clone();
+    let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
+    let tls = address.scheme_str() == Some("https");
+    let default_port = if is_socks(proxy) {
+        1080
+    } else if tls {
+        443
+    } else {
+        80
+    };
+    let mut stream = tcp(uri("http", host, address.port_u16().unwrap_or(default_port))?).await?;
+    if tls {
+        stream = secure(stream, host, tls::trusting(None)?).await?;
+    }
+    let Some(server) = server else { return Ok(stream) };
+    // hyper-util's handshakes want to open the connection themselves, so this hands them the open one.
+    let mut stream = Some(TokioIo::new(stream));
+    let open = tower::service_fn(move |_: Uri| {
+        std::future::ready(stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
+    });
+    let tunnel = if is_socks(proxy) {
+        let resolves_here = address.scheme_str() == Some("socks5");
+        let mut socks = SocksV5::new(address, open).local_dns(resolves_here);
+        if let Some((user, password)) = proxy.raw_auth() {
+            socks = socks.with_auth(user.into(), password.into());
+        }
+        socks.call(server).await.map_err(|e| e.to_string())
+    } else {
+        let mut tunnel = Tunnel::new(address, open);
+        if let Some(credentials) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(credentials.clone());
+        }
+        tunnel.call(server).await.map_err(|e| describe(&e))
+    };
+    Ok(tunnel.map_err(Error::NotSent)?.into_inner())
+}
