@@ -13,10 +13,11 @@ stage_packages() {
     for pair in cc:gcc strip:binutils awk:mawk jq:jq pgrep:procps mount:mount ip:iproute2 openssl:openssl \
         /usr/bin/python3:python3 shellcheck:shellcheck systemd-analyze:systemd promtool:prometheus chromium:chromium \
         chromedriver:chromium-driver podman:podman runc:runc busybox:busybox-static slurmctld:slurmctld slurmd:slurmd \
-        sbatch:slurm-client slurmrestd:slurmrestd munged:munge; do
+        sbatch:slurm-client slurmrestd:slurmrestd munged:munge curl:curl dpkg-shlibdeps:dpkg-dev; do
         PATH=$PATH:/usr/sbin command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
     done
     command -v cc >/dev/null || missing+=(libc6-dev)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     compgen -G '/usr/lib/*/slurm*/auth_jwt.so' >/dev/null || missing+=(slurm-wlm-jwt-plugin)
     if ((${#missing[@]})); then install_packages "${missing[@]}"; fi
     if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then

@@ -1,0 +1,48 @@
+# shellcheck shell=bash disable=SC2154  # deploy/test sets $logs and $target, and stages.sh sets $jobs_hold
+# The stages that use Starling from outside the checkout: installed, packaged, and through a generated client.
+
+# The cargo profile of the stages `install` and `deb`. With `dev` they skip the optimised build.
+export STARLING_PROFILE=${STARLING_PROFILE:-release}
+
+# demo_outside BINARY: runs the demo in an empty folder, with an empty home.
+demo_outside() {
+    local folder
+    folder=$(mktemp -d "$logs/home.XXXXXX")
+    expect "$jobs_hold and .moved >= 1" env --chdir "$folder" HOME="$folder" "$1" demo --json
+}
+
+# Installs the last commit, not the working tree. The shared target folder saves compiling the dependencies again.
+stage_install() {
+    cargo install --locked --git "file://$PWD" --rev "$(git rev-parse HEAD)" starling \
+        --profile "$STARLING_PROFILE" --root "$logs/installed" --target-dir "$target"
+    demo_outside "$logs/installed/bin/starling"
+}
+
+# Packages STARLING_BINARY, or else the binary of `install`, or else a new one. It unpacks the package and installs nothing.
+stage_deb() {
+    command -v dpkg-shlibdeps >/dev/null || { skip "dpkg-shlibdeps is not installed (Debian's dpkg-dev)"; return; }
+    local root=$logs/unpacked binary=${STARLING_BINARY:-} package file
+    if [[ -z $binary && -x $logs/installed/bin/starling ]]; then binary=$logs/installed/bin/starling; fi
+    package=$(deploy/build-deb ${binary:+"$binary"})
+    dpkg-deb --extract "$package" "$root"
+    for file in bash-completion/completions/starling zsh/vendor-completions/_starling \
+        fish/vendor_completions.d/starling.fish man/man1/starling.1.gz man/man1/starling-submit.1.gz; do
+        [[ -s $root/usr/share/$file ]] || fail "the package lacks /usr/share/$file"
+    done
+    for file in starling starling-slurm; do
+        grep -q '^ExecStart=/usr/bin/starling ' "$root/usr/lib/systemd/system/$file.service" ||
+            fail "$file.service does not start the packaged binary"
+    done
+    "$root/usr/bin/starling" config check "$root/etc/starling/starling.toml"
+    demo_outside "$root/usr/bin/starling"
+}
+
+# Follows docs/how-to/python-client.md against a real peer, and sends that peer GET requests generated from its schemas.
+stage_python_client() {
+    local binary=${STARLING_BINARY:-$target/debug/starling} tools
+    [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
+    tools=$(realpath -m "$target/python-tools")
+    [[ -x $tools/bin/pip ]] || python3 -m venv "$tools"
+    "$tools/bin/pip" install --quiet --no-compile --requirement deploy/test.d/python-requirements.txt
+    PATH=$tools/bin:$PATH python deploy/test.d/python_client.py "$(realpath "$binary")"
+}
