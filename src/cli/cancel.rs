@@ -18,16 +18,21 @@ use super::{Asking, CommandResult, Failure, Reply, exit, names, plain};
 pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
     let filtered =
         args.tenant.is_some() || args.states.is_some() || args.name.is_some() || args.cluster.is_some();
-    if let ([id], false) = (&args.ids[..], filtered || args.dry_run) {
+    let named: Vec<String> =
+        std::iter::once(&args.id).chain(&args.more).filter(|id| *id != CancelArgs::ANY).cloned().collect();
+    if named.is_empty() && !filtered {
+        return Err(Failure::usage("name a job to cancel, or give a filter", "see `starling cancel --help`"));
+    }
+    if let ([id], false) = (&named[..], filtered || args.dry_run) {
         let done = cancel_one(asking, id).await?;
         return Ok(Reply::new(&done, sentence(&done)));
     }
     let mut failures = Failures::default();
     let (mut jobs, mut silent) = (Vec::new(), BTreeSet::new());
-    if args.ids.is_empty() {
+    if named.is_empty() {
         (jobs, silent) = unfinished(asking, &args).await?;
     } else if filtered || args.dry_run {
-        for id in &args.ids {
+        for id in &named {
             jobs.extend(failures.note(id, fetch(asking, id).await));
         }
     }
@@ -38,7 +43,7 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
         };
         (json!({ "would_cancel": jobs }), jobs.iter().map(line).collect::<String>())
     } else {
-        let ids = if filtered { jobs.iter().map(|job| job.id.to_string()).collect() } else { args.ids };
+        let ids = if filtered { jobs.iter().map(|job| job.id.to_string()).collect() } else { named };
         let (mut done, progress) = (Vec::new(), ProgressBar::new(ids.len() as u64));
         for id in &ids {
             done.extend(failures.note(id, cancel_one(asking, id).await));

@@ -179,10 +179,15 @@ pub struct JobsArgs {
 /// `starling cancel`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "With filters, only unfinished jobs that match all of them are cancelled.")]
+#[command(group = clap::ArgGroup::new("which").required(true).multiple(true).args(["id", "tenant", "states", "name", "cluster"]))]
 pub struct CancelArgs {
-    /// Job ids (at least their first 4 characters) or job names; a name means its newest job
-    #[arg(value_name = "ID", required_unless_present_any = ["tenant", "states", "name", "cluster"])]
-    pub ids: Vec<String>,
+    /// Job id (at least its first 4 characters) or job name; a name means its newest job
+    // A plain `String`, as released. The default is not "", which an unset shell variable would give too.
+    #[arg(default_value = CancelArgs::ANY, hide_default_value = true)]
+    pub id: String,
+    /// More job ids or names
+    #[arg(value_name = "ID")]
+    pub more: Vec<String>,
     /// All jobs of this tenant
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     pub tenant: Option<String>,
@@ -198,6 +203,11 @@ pub struct CancelArgs {
     /// List the jobs that would be cancelled, without cancelling them
     #[arg(long)]
     pub dry_run: bool,
+}
+
+impl CancelArgs {
+    /// The `id` where only filters are given.
+    pub const ANY: &str = "*";
 }
 
 /// One job.

@@ -219,8 +219,9 @@ impl Peer {
 
     pub(crate) fn closed_for(&self) -> Option<String> {
         match (self.draining, self.disk_full, self.exec.strays.is_empty()) {
-            _ if self.exec.closed_below.is_some() => self.exec.closed_below.clone(),
+            // Other peers learn of a drain from this text, so no other reason may hide it.
             (true, ..) => Some("drains".into()),
+            _ if self.exec.closed_below.is_some() => self.exec.closed_below.clone(),
             (_, true, _) => Some("disk nearly full".into()),
             (.., false) => Some("is stopping attempts that were started before its disk was replaced".into()),
             _ => self.tenants_unheard(),
