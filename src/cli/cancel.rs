@@ -46,8 +46,14 @@ pub async fn cancel(asking: &Asking, args: CancelArgs) -> CommandResult {
         let ids = if filtered { jobs.iter().map(|job| job.id.to_string()).collect() } else { named };
         let (mut done, progress) = (Vec::new(), ProgressBar::new(ids.len() as u64));
         for id in &ids {
-            done.extend(failures.note(id, cancel_one(asking, id).await));
             progress.inc(1);
+            // A job may have started or moved since it was listed.
+            if changes(&args)
+                && !failures.note(id, fetch(asking, id).await).is_some_and(|job| matches(&job, &args))
+            {
+                continue;
+            }
+            done.extend(failures.note(id, cancel_one(asking, id).await));
         }
         progress.finish_and_clear();
         (json!({ "cancelled": done }), done.iter().map(sentence).collect())
@@ -99,8 +105,13 @@ async fn fetch(asking: &Asking, id: &str) -> Result<JobDocument, ClientFailure> 
 
 /// Cancels the job with this id or name.
 pub async fn cancel_one(asking: &Asking, id: &str) -> Result<CancelDocument, ClientFailure> {
-    let path = format!("/v1/jobs/{}/cancel", escape(&names::resolve(asking, id).await?));
+    let path = format!("/v1/jobs/{}/cancel", escape(id));
     asking.client.send(Method::POST, &path, None).await
+}
+
+/// Whether a filter names something that changes while a job lives.
+fn changes(args: &CancelArgs) -> bool {
+    args.states.is_some() || args.cluster.is_some()
 }
 
 /// Every unfinished job of the tenant, over all pages, and the peers that did not answer.
@@ -109,15 +120,22 @@ async fn unfinished(
     args: &CancelArgs,
 ) -> Result<(Vec<JobDocument>, BTreeSet<PeerName>), Failure> {
     let tenant = args.tenant.as_ref().map(|tenant| format!("&tenant={}", escape(tenant))).unwrap_or_default();
-    let (mut jobs, mut silent, mut before) = (Vec::new(), BTreeSet::new(), String::new());
-    loop {
-        let path = format!("/v1/jobs?limit=1000&state=pending,placed,running{tenant}{before}");
+    let (mut jobs, mut silent) = (Vec::new(), BTreeSet::new());
+    let mut lists = vec![(tenant, String::new())];
+    while let Some((only, before)) = lists.pop() {
+        let path = format!("/v1/jobs?limit=1000&state=pending,placed,running{only}{before}");
         let page: JobList = asking.client.get(&path).await?;
-        jobs.extend(page.jobs);
+        for job in page.jobs {
+            // A started array has no one state or cluster, so those filters apply to each of its jobs.
+            match job.array.is_some() && job.state == JobState::Running && changes(args) {
+                true => lists.push((format!("&array={}", job.id), String::new())),
+                false => jobs.push(job),
+            }
+        }
         silent.extend(page.unanswered);
-        let Some(next) = page.next else { return Ok((jobs, silent)) };
-        before = format!("&before={}", escape(&next));
+        lists.extend(page.next.map(|next| (only, format!("&before={}", escape(&next)))));
     }
+    Ok((jobs, silent))
 }
 
 fn matches(job: &JobDocument, args: &CancelArgs) -> bool {

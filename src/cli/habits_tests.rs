@@ -104,6 +104,22 @@ async fn cancel_takes_several_jobs_and_filters() {
 }
 
 #[tokio::test]
+async fn cancel_by_name_takes_only_the_one_unfinished_job() {
+    let fake = Fake::new("a");
+    let [older, newer] = ["name: train", "name: train, tenant: t"].map(|keys| put(&fake, keys));
+    let underscored = put(&fake, "name: train_3");
+    let peer = peer(fake);
+    let refused =
+        peer.does(&words("cancel train")).await.map(|reply| reply.text).expect_err("two of that name");
+    assert!(refused.to_string().contains("(tenant t)"), "{refused}");
+    peer.does(&["cancel", &newer.to_string()]).await.expect("by id");
+    assert_eq!(peer.does(&words("cancel train")).await.expect("one is left").document["id"], json!(older));
+    let done = peer.does(&words("slurm scancel train_3")).await.expect("a name");
+    assert!(done.document.to_string().contains(&underscored.to_string()), "{}", done.document);
+    peer.end().await;
+}
+
+#[tokio::test]
 async fn flags_add_variables_clusters_and_arrays() {
     let fake = Fake::new("a");
     let peer = peer(fake.clone());

@@ -371,7 +371,14 @@ async fn scancel(asking: &Asking, args: ScancelArgs) -> CommandResult {
         ));
     }
     let ids = args.ids.iter().flat_map(|i| i.split(',')).filter(|i| !i.is_empty());
-    let mut ids: Vec<String> = ids.map(array_index).collect();
+    let given: Vec<&str> = ids.collect();
+    let mut ids = Vec::new();
+    for text in given {
+        // A job may be named `train_3`.
+        let element = array_index(text);
+        let is_name = element != text && super::names::resolve(asking, text).await.is_ok_and(|id| id != text);
+        ids.push(if is_name { text.to_owned() } else { element });
+    }
     let tenant = args.user.as_deref().or(args.me.then_some(OWN));
     let filters = tenant.is_some() || args.name.is_some() || state.is_some();
     let (mut done, mut code) = (Vec::new(), exit::OK);

@@ -181,7 +181,7 @@ pub struct JobsArgs {
 #[command(after_help = "With filters, only unfinished jobs that match all of them are cancelled.")]
 #[command(group = clap::ArgGroup::new("which").required(true).multiple(true).args(["id", "tenant", "states", "name", "cluster"]))]
 pub struct CancelArgs {
-    /// Job id (at least its first 4 characters) or job name; a name means its newest job
+    /// Job id (at least its first 4 characters) or the name of one unfinished job
     // A plain `String`, as released. The default is not "", which an unset shell variable would give too.
     #[arg(default_value = CancelArgs::ANY, hide_default_value = true)]
     pub id: String,

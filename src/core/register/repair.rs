@@ -279,9 +279,12 @@ impl Peer {
         if self.keeper.moving.len() >= MOVES_MAX || !self.keeper.moving.insert(job) {
             return;
         }
-        // A record with files would be stuck on replicas that cannot read it.
+        // A record of a newer format would be stuck on replicas that cannot read it.
         let readable = |next: &Vec<Home>| {
-            record.spec.files.is_none() || files::older_majority(&self.view, next).is_none()
+            let rehomed = record.array.as_ref().is_some_and(|array| !array.born_at.is_empty());
+            let older = |home: &Home| self.wire_of(&home.peer).is_some_and(|wire| wire < WIRE_OPERATIONS);
+            !(rehomed && next.iter().any(older))
+                && (record.spec.files.is_none() || files::older_majority(&self.view, next).is_none())
         };
         let next = self.next_homes(&self.staying, record.homes(), job.ring_key()).filter(readable);
         let task = match (&record.sealed, next) {

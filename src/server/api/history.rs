@@ -220,6 +220,7 @@ async fn noted(api: &Api, route: &str, request: Request, next: Next, log: EventL
     // The operator's calls about one job name it in full here, whatever start of its id was given.
     let job = match route {
         "/v1/reservations/{id}" => resolve::resolve_reservation(api, &object).await.ok(),
+        "/v1/jobs/{id}/cancel" => resolve::resolve_for_cancel(api, &object).await.ok(),
         route if route.starts_with("/v1/jobs/{id}/") => resolve::resolve(api, &object).await.ok(),
         _ => None,
     };

@@ -134,6 +134,28 @@ pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
     }
 }
 
+/// As [`resolve`], but a name must mean exactly one unfinished job. The newest may be somebody else's, or have ended.
+pub(super) async fn resolve_for_cancel(api: &Api, text: &str) -> ApiResult<JobId> {
+    let ResolvedDocument { id, name, part: None } = find(api, text).await? else {
+        return resolve(api, text).await;
+    };
+    let Some(name) = name else { return Ok(id) };
+    let states = [JobState::Pending, JobState::Placed, JobState::Running].into();
+    let filter = JobFilter { names: [name.clone()].into(), states, limit: 5, ..JobFilter::default() };
+    match &list(api, &filter).await?.jobs[..] {
+        [] => Ok(id),
+        [only] => Ok(only.id),
+        several => {
+            let ids = several.iter().map(|job| format!("{} (tenant {})", job.id.short(), job.tenant));
+            Err(ApiError::Conflict(format!(
+                "several unfinished jobs are named {name}, among them {}; give an id, or cancel all with \
+                 `starling cancel --name {name}`",
+                ids.collect::<Vec<_>>().join(", ")
+            )))
+        }
+    }
+}
+
 /// `GET /v1/jobs/{id}/resolve`
 pub async fn lookup(State(api): State<Api>, text: Segment) -> ApiResult<Json<ResolvedDocument>> {
     find(&api, &text.0).await.map(Json)
@@ -147,7 +169,8 @@ async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
     }
     // A name may contain dots, as `train.py` does, so the whole text is tried first.
     let whole = find_job(api, text).await;
-    if whole.is_err() {
+    // After any other failure, a job with the whole name may exist.
+    if matches!(whole, Err(ApiError::NoJob(_) | ApiError::BadRequest(_))) {
         for (head, part) in first.into_iter().chain(last.filter(|_| last != first)) {
             match find_job(api, head).await {
                 Err(ApiError::NoJob(_)) => {}
