@@ -133,7 +133,7 @@ impl Failure {
             ),
             Self::Client(ClientFailure::Unreachable(..)) => (
                 "unreachable",
-                "check the address (`starling peer` on that machine shows it) and the firewall, or choose another peer with --peer or STARLING_PEER"
+                "check the address (it is that peer's api.listen; `starling peer` there shows it) and the firewall, or choose another peer with --peer or STARLING_PEER"
                     .to_owned(),
             ),
             Self::Client(ClientFailure::Untrusted(..)) => (

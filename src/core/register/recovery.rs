@@ -208,10 +208,10 @@ impl Survey {
                 self.outbid = self.outbid.max(Some(promised.round.min(ROUND_MAX)))
             }
             AnswerBody::State { accepted: Some((ballot, bytes)) }
-            | AnswerBody::Promise { accepted: Some((ballot, bytes)), .. } => {
-                if self.newest.as_ref().is_none_or(|(newest, _)| *newest < ballot) {
-                    self.newest = Some((ballot, Value::decode(&self.candidate.key, &bytes).ok()?));
-                }
+            | AnswerBody::Promise { accepted: Some((ballot, bytes)), .. }
+                if self.newest.as_ref().is_none_or(|(newest, _)| *newest < ballot) =>
+            {
+                self.newest = Some((ballot, Value::decode(&self.candidate.key, &bytes).ok()?));
             }
             _ => {}
         }
