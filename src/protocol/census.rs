@@ -95,7 +95,7 @@ pub enum Removal {
     Endangers(u64),
     /// It is down, and has the only copy of the files of this many jobs.
     LosesFiles(u64),
-    /// It is down, and so many members are unreachable that a record may have all its replicas on them.
+    /// It is down, and so many members are unreachable that a record may have all its copies on them.
     Unknown,
 }
 
@@ -126,7 +126,10 @@ impl Census {
             true if self.records + self.leases + self.files + self.attempts > 0 => Removal::Moving,
             false if self.endangered > 0 => Removal::Endangers(self.endangered),
             false if self.files > 0 => Removal::LosesFiles(self.files),
-            false if silent >= self.replicas.min(self.members.len()) => Removal::Unknown,
+            // A record may be stored on only a majority of its replicas.
+            false if 2 * silent > self.replicas.min(self.members.len()) => Removal::Unknown,
+            // Its records move first. Otherwise one might keep a single copy, which the next removal would not see.
+            false if self.records > 0 => Removal::Moving,
             _ => Removal::Ready,
         }
     }

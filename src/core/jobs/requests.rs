@@ -356,7 +356,9 @@ impl Peer {
         if locate.wide {
             // The second timer: nobody who answered knows it.
             if let Some(locate) = self.clients.locates.remove(&id) {
-                let answered = locate.denied.len() + 1;
+                // A member that was removed since its answer does not stand in for one that is silent.
+                let denied = |peer: &&PeerName| **peer == self.cfg.name || locate.denied.contains(*peer);
+                let answered = self.view.members.keys().filter(denied).count().max(1);
                 let needed = self.view.members.len();
                 let error = if needed > 0 && answered >= needed {
                     ClientError::NoSuchJob(locate.job)

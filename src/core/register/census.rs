@@ -88,7 +88,10 @@ pub(crate) fn count<'a>(
 
 impl Counter<'_> {
     fn names(&self, homes: &[Home]) -> bool {
-        homes.iter().any(|home| self.request.without.contains(&home.peer) && on_member(self.cx.view, home))
+        // A peer that has just started, or has not heard of a join, may hold replicas of a member that it does not know.
+        let current =
+            |home: &Home| self.cx.view.members.get(&home.peer).is_none_or(|m| m.store == home.store);
+        homes.iter().any(|home| self.request.without.contains(&home.peer) && current(home))
     }
 
     /// Whether these replicas need a named member for their live majority.
