@@ -14,7 +14,8 @@ use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
-               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--threads T] [--trace] [--json]
+               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files]
+               [--members | --recover] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
@@ -48,6 +49,8 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             "--reserved" => ask.fixed.reserved = true,
             "--files" => ask.fixed.files = true,
             "--five" => ask.fixed.five = true,
+            "--members" => ask.fixed.members = true,
+            "--recover" => ask.fixed.recover = true,
             "--count" | "--seeds" | "--seed" | "--peers" | "--jobs" | "--threads" | "--rtt" | "--without"
             | "--bug" => {
                 let text = args.next().ok_or(format!("{name} wants a value"))?;
@@ -75,6 +78,10 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             }
             other => return Err(format!("what is {other:?}?")),
         }
+    }
+    let Fixed { members, recover, reserved, .. } = ask.fixed;
+    if [members, recover, reserved].iter().filter(|asked| **asked).count() > 1 {
+        return Err("--members, --recover and --reserved cannot be combined; choose one".into());
     }
     Ok(ask)
 }
@@ -209,6 +216,8 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
         ("--limited", fixed.limited),
         ("--five", fixed.five),
         ("--files", fixed.files),
+        ("--members", fixed.members),
+        ("--recover", fixed.recover),
     ];
     for (word, _) in words.iter().filter(|(_, asked)| *asked) {
         line.push_str(&format!(" {word}"));

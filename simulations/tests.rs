@@ -11,7 +11,7 @@ use starling_base::{Rng, Span};
 use world::{Bug, FAULTS, Faults, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 19] = [
+const PLANTED: [(Bug, u64); 21] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -31,6 +31,8 @@ const PLANTED: [(Bug, u64); 19] = [
     (Bug::ConfirmsUnfetched, 40),
     (Bug::UnpinsOnSilence, 20),
     (Bug::NeverUnpins, 10),
+    (Bug::RemovesAtOnce, 10),
+    (Bug::LostKeepRunning, 10),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {
@@ -132,6 +134,40 @@ fn five_homes_hold_under_every_fault() {
     assert!(five[0] > 50 && five[1] > 20, "{five:?}");
 }
 
+/// Runs 24 seeds of a form, some of them with a quota, groups or files, and counts the faults of the given kinds.
+fn count_faults<const N: usize>(form: &Fixed, kinds: [&str; N]) -> [u64; N] {
+    let mut counts = [0; N];
+    for seed in 1..=24 {
+        let (limited, groups, files) = (seed % 4 == 1, seed % 4 == 2, seed % 4 == 3);
+        let outcome = run(seed, &Fixed { limited, groups, files, ..form.clone() });
+        holds(&outcome);
+        for (count, kind) in counts.iter_mut().zip(kinds) {
+            *count += outcome.faults.get(kind).copied().unwrap_or(0);
+        }
+    }
+    counts
+}
+
+#[test]
+fn a_mesh_shrinks_without_losing_a_job() {
+    let form = Fixed { members: true, ..Fixed::default() };
+    let [joins, live, dead] = count_faults(&form, ["join", "remove-live", "remove-dead"]);
+    assert!(joins == 24 && live > 24 && dead > 2, "{joins} {live} {dead}");
+}
+
+#[test]
+fn a_mesh_recovers_from_the_loss_of_a_majority() {
+    let form = Fixed { recover: true, ..Fixed::default() };
+    let [lost, released] = count_faults(&form, ["remove-lost", "release-recovered"]);
+    assert!(lost >= 48 && released > 12, "{lost} {released}");
+}
+
+#[test]
+fn the_judge_sees_a_recovered_job_overlap_its_lost_attempt() {
+    let fixed = Fixed { bug: Some(Bug::LostKeepRunning), ..Fixed::default() };
+    assert!((1..=10).any(|seed| run(seed, &fixed).violations.iter().any(|v| v.starts_with("I3"))));
+}
+
 /// The same runs, judged as if a cluster had fewer GPUs than it has.
 #[test]
 fn the_judge_sees_what_is_promised_and_used_beyond_what_there_is() {
@@ -160,6 +196,11 @@ fn the_judge_sees_a_limit_that_is_passed() {
 fn seeds_that_failed_hold() {
     // 442: a record that one home had forgotten, another lost with its disk, and the third moved for ever.
     holds(&run(442, &Fixed::default()));
+    // Two dead members were removed in turn, and had the only two copies of a record.
+    let members = Fixed { members: true, ..Fixed::default() };
+    holds(&run(36, &members));
+    // A search for a job counted a removed member's answer in place of a silent member's.
+    holds(&run(1, &Fixed { groups: true, files: true, limited: true, ..members }));
 }
 
 #[test]

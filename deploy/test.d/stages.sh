@@ -168,11 +168,12 @@ seeds() {
     expect "$check" "$logs/simulate" seeds --seed "$1" --count "$2" "${@:3}" --json
 }
 
-# all_forms FIRST COUNT: also with a limited tenant, groups over clusters, reservations, five replicas, and files.
+# all_forms FIRST COUNT: also with a limited tenant, groups over clusters, reservations, five replicas, files,
+# membership changes, and recovery.
 all_forms() {
     local form
     seeds "$1" "$2"
-    for form in --limited --groups --reserved --five --files; do seeds "$1" $(($2 / 4)) "$form"; done
+    for form in --limited --groups --reserved --five --files --members --recover; do seeds "$1" $(($2 / 4)) "$form"; done
 }
 
 stage_simulation_short() { seeds 1 200; }

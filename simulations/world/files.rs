@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::files::{COPIES, FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
+use starling_model::recovery::WIRE_OPERATIONS;
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::Input;
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -54,6 +55,9 @@ fn tree(kind: u8, name: &[u8], epoch: u64) -> Tree {
 impl World {
     /// The wire version that a peer announces. In every fourth seed one peer of a large mesh is not upgraded yet.
     pub(super) fn wire_of(&self, i: usize) -> u16 {
+        if self.scenario.plan.is_some() {
+            return WIRE_OPERATIONS;
+        }
         let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
         if self.scenario.files && !older { WIRE_FILES } else { RANKS_KEYS }
     }
@@ -100,6 +104,7 @@ impl World {
                 return;
             }
             DataCommand::Unpin(tree) => {
+                self.check_survives_recovery(i, tree);
                 let trees = &mut self.machines[i].trees;
                 trees.pinned.remove(&tree);
                 if self.scenario.bug != Some(Bug::NeverUnpins) {
@@ -146,6 +151,27 @@ impl World {
         self.input(i, Input::Data(event));
     }
 
+    /// M3: the last copy of a tree that survived the loss is deleted only when a later attempt replaces it.
+    fn check_survives_recovery(&mut self, i: usize, unpinned: TreeId) {
+        let holders = (0..self.machines.len()).filter(|at| self.machines[*at].trees.kept.contains(&unpinned));
+        if !self.survived(&unpinned) || !holders.eq([i]) {
+            return;
+        }
+        let replaced = self.ledger.iter().any(|run| {
+            [2, 3].iter().any(|kind| tree(*kind, &run.job.0, run.epoch).id == unpinned)
+                && self.ledger.iter().any(|later| later.job == run.job && later.epoch > run.epoch)
+        });
+        if !replaced {
+            self.violation(format!(
+                "M3: peer {i} deletes the last copy of {unpinned} after the recovery began"
+            ));
+        }
+    }
+
+    fn survived(&self, tree: &TreeId) -> bool {
+        self.membership.trees.as_ref().is_some_and(|trees| trees.contains(tree))
+    }
+
     /// The planted bug: a peer that hears nobody takes that for proof that its copies are not needed.
     pub(super) fn unpin_on_silence(&mut self, i: usize) {
         let m = &mut self.machines[i];
@@ -181,6 +207,8 @@ impl World {
                 continue;
             };
             let (job, twice, lost) = (record.id(), code.holders().count() >= 2, self.is_lost(code));
+            // The loss of a majority may take both copies.
+            let twice = twice && !self.recovers();
             self.files.safe.extend(twice.then_some(job));
             match (lost, self.files.safe.contains(&job)) {
                 (true, false) => self.user(Act::Cancel(n)),
@@ -198,7 +226,7 @@ impl World {
         let records = self.users.jobs.iter().filter_map(|job| self.chosen(&job.id?));
         let missing = records.flat_map(|record| record.files.copies()).find(|(stored, copy)| {
             let m = &self.machines[self.index[&copy.holder.peer]];
-            copy.confirmed && m.store == copy.holder.store && !m.trees.kept.contains(&stored.tree.id)
+            copy.confirmed && m.has_disk(copy.holder.store) && !m.trees.kept.contains(&stored.tree.id)
         });
         if let Some((stored, copy)) = missing {
             self.violation(format!(
@@ -212,7 +240,7 @@ impl World {
     fn is_lost(&self, stored: &StoredTree) -> bool {
         !stored.copies.iter().any(|copy| {
             let m = &self.machines[self.index[&copy.holder.peer]];
-            m.store == copy.holder.store && m.trees.has(&stored.tree.id)
+            m.has_disk(copy.holder.store) && m.trees.has(&stored.tree.id)
         })
     }
 
@@ -277,14 +305,17 @@ impl World {
             if !eligible(i) {
                 return Some("F5: a copy is outside the job's regions, or at a peer that cannot store it");
             }
-            if copy.confirmed && self.machines[i].store == copy.holder.store {
+            if copy.confirmed && self.machines[i].has_disk(copy.holder.store) {
                 if !self.machines[i].trees.kept.contains(&stored.tree.id) {
                     return Some("F1: a confirmed copy is not on its disk");
                 }
                 good += 1;
             }
         }
-        let wanted = (0..self.machines.len()).filter(|i| eligible(*i)).count().min(COPIES.into());
+        let wanted = (0..self.machines.len())
+            .filter(|i| eligible(*i) && !self.machines[*i].absent)
+            .count()
+            .min(COPIES.into());
         let short = good < wanted || !stored.durable;
         // A job that was cancelled before its code was durable needs no copies.
         let needed = stored.durable || stored.role != Role::Code;
@@ -306,7 +337,12 @@ impl World {
             // Code may also be pinned for a job of which no user was told and which never ran.
             let unknown_job =
                 |tree: &TreeId| tree.as_bytes()[0] == 1 && self.users.jobs.iter().any(|job| !job.answered);
-            let leaked = m.trees.kept.iter().find(|tree| !listed(tree) && !unknown_job(tree))?;
+            // A recovery deletes nothing, even where the record is lost.
+            let leaked = m
+                .trees
+                .kept
+                .iter()
+                .find(|tree| !listed(tree) && !unknown_job(tree) && !self.survived(tree))?;
             Some(format!("F3: {} keeps {leaked}, which no record lists there", m.name))
         })
     }

@@ -33,6 +33,7 @@ impl World {
             if from == i || !self.hears(from, i) {
                 continue;
             }
+            self.merge_lists(from, i);
             let way = self.net.rtt.one_way(self.net.region[from], self.net.region[i]);
             let late = way + Span(self.rng.below(lag.0 + 1));
             let by = Instant(self.t.0.saturating_sub(late.0));
@@ -57,6 +58,10 @@ impl World {
             (Span::secs(2) + every.scale(3, 1) + lag, Span::secs(7) + every.scale(5, 1) + lag);
         let mut reached = 0;
         for (i, other) in self.machines.iter().enumerate() {
+            if !m.list.has(i) {
+                view.members.remove(&other.name);
+                continue;
+            }
             let heard = match i == me {
                 true => m.published.back().map(|(_, soft)| (self.t, soft)),
                 false => m.heard.get(&i).map(|(at, soft)| (*at, soft)),
@@ -92,7 +97,7 @@ impl World {
                 shared
             });
         }
-        view.isolated = reached == 0 && self.machines.len() > 1;
+        view.isolated = reached == 0 && view.members.len() > 1;
         if view.isolated {
             for member in view.members.values_mut().filter(|m| m.liveness == Liveness::Lost) {
                 member.liveness = Liveness::Suspect;

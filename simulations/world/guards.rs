@@ -137,6 +137,7 @@ impl World {
         let limited = running.tenant == super::shapes::TENANT && self.knows_the_limit(i);
         let parent = start.spec.env.get("STARLING_GROUP_JOB_ID").and_then(|id| id.parse().ok());
         self.check_groups(i, key, parent);
+        self.check_released(key, parent.unwrap_or(job));
         self.check_one_job(&start.spec.name, parent.unwrap_or(job));
         let (from, until, finished) = (self.t, None, false);
         let begins = Execution { job, parent, epoch, peer: i, from, until, finished, gpus, limited };
@@ -181,6 +182,7 @@ impl World {
         let margin = kill_margin(grace);
         let kill_at = match self.scenario.bug {
             Some(Bug::NoGuard) => return,
+            Some(Bug::LostKeepRunning) if self.machines[i].absent => return,
             Some(Bug::GuardLate) => end + grace.scale(1, 2) + Span::secs(2),
             _ => Instant((end.0).saturating_sub(margin.0)),
         };

@@ -9,6 +9,7 @@ use starling_model::{JobRecord, JobState};
 use starling_protocol::api::AttemptKey;
 
 use super::guards::Execution;
+use super::membership::was_recovered;
 use super::users::Act;
 use super::{Event, World, shapes};
 
@@ -121,7 +122,7 @@ impl World {
     fn groups_finished(&self, record: &JobRecord) -> bool {
         let groups: Vec<JobId> =
             (0..record.children()).filter_map(|g| Some(record.child_birth(g)?.id())).collect();
-        (1..=record.epoch.0).any(|epoch| {
+        self.ledger.iter().map(|e| e.epoch).filter(|epoch| *epoch <= record.epoch.0).any(|epoch| {
             let done = |g: &JobId| self.ledger.iter().any(|e| e.job == *g && e.epoch == epoch && e.finished);
             groups.iter().all(done)
         })
@@ -197,6 +198,7 @@ impl World {
 
     fn all_final(&self) -> bool {
         self.reservations_over()
+            && self.membership_settled()
             && self.machines.iter().all(|m| m.attempts.is_empty())
             && self.users.jobs.iter().filter(|j| j.answered).all(|j| j.id.is_some_and(|id| self.is_over(&id)))
     }
@@ -258,6 +260,7 @@ impl World {
         };
         (0..self.machines.len()).for_each(|i| self.count_violations(i));
         self.judge_files();
+        self.judge_membership();
         let jobs = std::mem::take(&mut self.users.jobs);
         for (n, job) in jobs.into_iter().enumerate() {
             let Some(id) = job.id else { continue };
@@ -276,6 +279,10 @@ impl World {
             if job.answered {
                 seen.submitted += 1;
                 self.judge_end(n, &job, finished, &mut seen);
+            }
+            // A recovery may take a record back to an older value.
+            if self.recovers() && job.last.first().is_none_or(was_recovered) {
+                continue;
             }
             seen.linear_ops += job.ops.len();
             let history = JobHistory::new(job.ops);

@@ -14,6 +14,7 @@ use starling_store::LogImage;
 
 use super::files::Trees;
 use super::guards::Running;
+use super::membership::MemberList;
 use super::scenario::{Bug, MARGIN, RHO_MILLI};
 use super::{Event, World, fnv, shapes};
 
@@ -44,6 +45,9 @@ pub struct Machine {
     pub core: Option<Peer>,
     /// Changes whenever the process does; stale events of an older one are dropped.
     pub life: u64,
+    /// It has not joined yet, or it was removed or is dead. It does not boot.
+    pub absent: bool,
+    pub list: MemberList,
 
     pub disk: DiskImage,
     /// The planted lying disk: what it really holds.
@@ -100,6 +104,8 @@ impl Machine {
             starts: 0,
             core: None,
             life: 0,
+            absent: false,
+            list: MemberList::default(),
             disk: DiskImage::default(),
             flushed: DiskImage::default(),
             copy: None,
@@ -128,6 +134,11 @@ impl Machine {
             views: Default::default(),
             wake_at: None,
         }
+    }
+
+    /// Whether this disk is still in the mesh, in this machine.
+    pub fn has_disk(&self, store: StoreId) -> bool {
+        !self.absent && self.store == store
     }
 
     /// This machine's clock at a true time.
@@ -189,6 +200,9 @@ impl World {
     }
 
     pub(super) fn boot(&mut self, i: usize) {
+        if self.machines[i].absent {
+            return;
+        }
         let seed = self.rng.u64();
         let (t, bug) = (self.t, self.scenario.bug);
         let m = &mut self.machines[i];
@@ -198,13 +212,29 @@ impl World {
         m.unsynced.clear();
         m.synced_until = t;
         m.wake_at = None;
+        match self.read_disk(i, seed) {
+            Ok((core, out)) => {
+                self.machines[i].core = Some(core);
+                self.note(|w| format!("{} boots, store {}", w.machines[i].name, w.machines[i].store));
+                self.boot_trees(i);
+                self.outputs(i, out);
+                self.adopt(i);
+            }
+            Err(why) => self.violation(format!("peer {i} cannot read its disk: {why}")),
+        }
+    }
+
+    /// The core that starts from this machine's disk as it is now.
+    pub(super) fn read_disk(&self, i: usize, seed: u64) -> Result<(Peer, Vec<Output>), String> {
+        let (m, t) = (&self.machines[i], self.t);
+        let five = self.scenario.five_from_start.is_some_and(|nth| m.starts >= nth);
         let now = Now { mono: m.clock(t), wall: WallTime(t.0 / 1000) };
         let cfg = CoreConfig {
             name: m.name.clone(),
             store: m.store,
             boot: m.boot,
             first_boot: m.starts == 1,
-            replicas: if self.scenario.five_from_start.is_some_and(|nth| m.starts >= nth) { 5 } else { 3 },
+            replicas: if five { 5 } else { self.scenario.replicas },
             renew_every: self.scenario.renew_every,
             rho_milli: RHO_MILLI,
             margin: MARGIN,
@@ -221,16 +251,7 @@ impl World {
             pace: Pace::default(),
             seed,
         };
-        match Peer::recover(cfg, &m.disk, now) {
-            Ok((core, out)) => {
-                m.core = Some(core);
-                self.note(|w| format!("{} boots, store {}", w.machines[i].name, w.machines[i].store));
-                self.boot_trees(i);
-                self.outputs(i, out);
-                self.adopt(i);
-            }
-            Err(why) => self.violation(format!("peer {i} cannot read its disk: {why}")),
-        }
+        Peer::recover(cfg, &m.disk, now).map_err(|why| why.to_string())
     }
 
     /// The backend says what it still has, and the runtime that the disk is full if it is.
@@ -238,6 +259,9 @@ impl World {
         let t = self.t;
         if std::mem::take(&mut self.machines[i].draining) {
             self.machines[i].publish(t, |soft| soft.draining = false);
+        }
+        if self.membership.drained == Some(i) {
+            self.set_drain(i, true);
         }
         let seen = self.machines[i].attempts.iter().filter(|(_, running)| !running.unseen);
         let running: Vec<AttemptKey> = seen.map(|(key, _)| *key).collect();

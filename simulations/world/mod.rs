@@ -11,6 +11,7 @@ mod gossip;
 mod guards;
 mod judge;
 mod machine;
+mod membership;
 mod nemesis;
 mod network;
 mod reserved;
@@ -68,6 +69,7 @@ pub enum Event {
     Flap { a: usize, b: usize, left: u32 },
     HealAll,
     User(Act),
+    Membership(membership::Step),
     Check,
 }
 
@@ -117,6 +119,7 @@ impl Event {
             Event::Quarantine(i, _) => (25, *i),
             Event::DrainOver(i) => (26, *i),
             Event::Data(i, ..) => (27, *i),
+            Event::Membership(_) => (28, 0),
         };
         [kind, i as u8, (i >> 8) as u8]
     }
@@ -136,6 +139,7 @@ pub struct World {
     users: Users,
     reserved: reserved::Reservations,
     files: files::FilesSeen,
+    membership: membership::Membership,
     ledger: Vec<Execution>,
     violations: Vec<String>,
     faults: BTreeMap<&'static str, u64>,
@@ -200,6 +204,7 @@ impl World {
             users: Users::default(),
             reserved: reserved::Reservations::default(),
             files: files::FilesSeen::default(),
+            membership: membership::Membership::default(),
             ledger: Vec::new(),
             violations: Vec::new(),
             faults: BTreeMap::new(),
@@ -226,6 +231,7 @@ impl World {
     /// Runs from start to the end of the settle phase and judges.
     pub fn run(mut self) -> Outcomes {
         self.note(|w| format!("{:?}", w.scenario));
+        self.plan_membership();
         for i in 0..self.machines.len() {
             self.boot(i);
             let first = Span(self.rng.below(500_000));
@@ -348,6 +354,7 @@ impl World {
             Event::Flap { a, b, left } => self.flap(a, b, left),
             Event::HealAll => self.heal_all(),
             Event::User(act) => self.user(act),
+            Event::Membership(step) => self.membership_step(step),
             Event::Check => return self.look_over(),
         }
         true

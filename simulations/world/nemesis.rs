@@ -322,7 +322,8 @@ impl World {
     }
 
     pub(super) fn set_drain(&mut self, i: usize, draining: bool) {
-        if self.machines[i].draining == draining {
+        let being_removed = self.membership.drained == Some(i);
+        if self.machines[i].draining == draining || (being_removed && !draining) {
             return;
         }
         if !self.runs(i) {

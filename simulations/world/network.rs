@@ -191,6 +191,9 @@ impl World {
 
     /// At its end a message is dropped where the way is cut, or takes another.
     pub(super) fn arrives(&mut self, from: usize, to: usize, message: Box<Message>) -> Option<Box<Message>> {
+        if self.machines[to].list.removed.contains(&from) {
+            return None;
+        }
         if !self.cut(from, to) {
             return Some(message);
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use starling_base::{Rng, Span};
 
+use super::membership::Plan;
 use super::network::RttMatrix;
 
 /// One run.
@@ -45,6 +46,10 @@ pub struct Scenario {
     pub files: bool,
     /// From which of its starts on a peer wants five homes for each record, not three.
     pub five_from_start: Option<u64>,
+    /// How many replicas a record has otherwise.
+    pub replicas: usize,
+    /// How the members change, if they do.
+    pub plan: Option<Plan>,
     /// The judge takes so many GPUs of each cluster for missing: it must see that more is promised and used.
     pub judged_less: u32,
     /// Round trips between regions; generated where none is given.
@@ -240,10 +245,14 @@ pub enum Bug {
     UnpinsOnSilence,
     /// Unpinned trees are never deleted.
     NeverUnpins,
+    /// The operator removes a member without waiting for its records to move.
+    RemovesAtOnce,
+    /// The attempts of machines that are declared lost keep running, without a supervisor.
+    LostKeepRunning,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 19] = [
+    pub const ALL: [Bug; 21] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -263,6 +272,8 @@ impl Bug {
         Bug::ConfirmsUnfetched,
         Bug::UnpinsOnSilence,
         Bug::NeverUnpins,
+        Bug::RemovesAtOnce,
+        Bug::LostKeepRunning,
     ];
 
     pub fn name(self) -> &'static str {
@@ -286,6 +297,8 @@ impl Bug {
             Bug::ConfirmsUnfetched => "confirms-unfetched",
             Bug::UnpinsOnSilence => "unpins-on-silence",
             Bug::NeverUnpins => "never-unpins",
+            Bug::RemovesAtOnce => "removes-at-once",
+            Bug::LostKeepRunning => "lost-keep-running",
         }
     }
 
@@ -327,6 +340,10 @@ pub struct Fixed {
     pub files: bool,
     /// Records have five homes: from the beginning in even seeds, in odd ones raised as peers start again.
     pub five: bool,
+    /// A peer joins, and members are removed.
+    pub members: bool,
+    /// A majority is lost, and the mesh is recovered.
+    pub recover: bool,
     pub rtt: Option<Arc<RttMatrix>>,
     pub without: Vec<String>,
     pub trace: bool,
@@ -339,7 +356,10 @@ impl Scenario {
         let peers = [1, 2, 3, 3, 4, 5, 5, 5, 6, 7][rng.below(10) as usize];
         // A bug needs a mesh that can be split, and five homes need five peers.
         let peers = if fixed.bug.is_some() || fixed.five { 5 + peers % 3 } else { peers };
-        let peers = fixed.peers.unwrap_or(peers);
+        let (plan, peers, replicas) = match Plan::draw(seed, fixed) {
+            Some((plan, peers, replicas)) => (Some(plan), peers, replicas),
+            None => (None, fixed.peers.unwrap_or(peers), 3),
+        };
         let few = peers < 3;
         let jobs = if few { 3 + rng.below(4) } else { 6 + rng.below(10) };
         // What came later is drawn apart, so that seeds of before stay what they were.
@@ -351,7 +371,7 @@ impl Scenario {
         if fixed.bug.is_some() {
             faults.drain = Span::ZERO;
         }
-        if few {
+        if few || plan.is_some() {
             // A record of one or two homes does not outlive one of their disks.
             (faults.lost_disk, faults.roll_back) = (Span::ZERO, Span::ZERO);
         }
@@ -375,7 +395,7 @@ impl Scenario {
             cut_for,
             only_cut: None,
             never_of: if fixed.bug.is_some() { 0 } else { never_of },
-            retain: retain.filter(|_| fixed.bug.is_none()),
+            retain: retain.filter(|_| fixed.bug.is_none() && !matches!(plan, Some(Plan::Recover { .. }))),
             bug: fixed.bug,
             limit: fixed.limited.then_some(8 + (seed % 9) as u32),
             limit_told_wrong: 0,
@@ -383,6 +403,8 @@ impl Scenario {
             reserved: fixed.reserved,
             files: fixed.files,
             five_from_start: fixed.five.then_some(1 + seed % 2),
+            replicas,
+            plan,
             judged_less: 0,
             rtt: fixed.rtt.clone(),
             trace: fixed.trace,
@@ -431,6 +453,7 @@ impl Scenario {
                 (self.files, self.faults.partition) = (true, Span::secs(5))
             }
             Bug::NeverUnpins => (self.files, self.retain) = (true, Some(Span::secs(5))),
+            Bug::RemovesAtOnce | Bug::LostKeepRunning => self.jobs *= 2,
             Bug::ForgedAccept | Bug::StaleRead => self.faults.partition = Span::secs(8),
         }
         self
@@ -468,6 +491,8 @@ impl Scenario {
             + (self.work_max + Span::secs(60)).scale(gathered, 1)
             // Jobs bound to one region may run one after another, and holders pause up to a minute between tries.
             + if self.files { Span::secs(150) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            // Members leave one after another, and one cluster may be left to run every job.
+            + self.plan.map_or(Span::ZERO, |_| Span::secs(60).scale(self.peers as u64, 1) + self.work_max.scale(self.jobs as u64, 1))
             // The last one begins half a minute after it was asked for, and lasts 100 s; what waited for its end runs then.
             + if self.reserved { Span::secs(260) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
     }

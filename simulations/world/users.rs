@@ -42,6 +42,8 @@ pub struct UserJob {
     pub id: Option<JobId>,
     /// A submit was answered: from then on the job must never be lost.
     pub answered: bool,
+    /// No surviving disk had it when a majority was lost, so it counts as never answered.
+    pub written_off: bool,
     pub key: Option<String>,
     pub cancelled: bool,
     pub ops: Vec<Op>,
@@ -76,11 +78,19 @@ pub struct Users {
     pub buried: BTreeSet<JobId>,
     /// The operator's question.
     limit_asked: Option<u64>,
-    limit_set: bool,
+    pub limit_set: bool,
     /// Every peer knows of the limit.
     pub limit_known: bool,
     /// Reads of the last round that have not found an end yet.
     pub last_open: usize,
+}
+
+impl Users {
+    /// A token for a new request.
+    pub fn token(&mut self) -> u64 {
+        self.tokens += 1;
+        self.tokens
+    }
 }
 
 impl World {
@@ -185,7 +195,7 @@ impl World {
             let of_old_disk = m.core.as_ref().is_some_and(|core| !core.answers_for(&placed.contact));
             let replaced = m.replaced_at.is_some_and(|then| placed.at.0 < then.0 / 1_000 || of_old_disk);
             let lies = self.scenario.bug == Some(Bug::ConfirmedAlive);
-            if (runs && lies) || (!runs && (ran || replaced)) {
+            if (runs && lies) || (!runs && (ran || replaced || m.absent)) {
                 let Some(i) = self.any_peer() else { continue };
                 self.users.tokens += 1;
                 let token = self.users.tokens;
@@ -206,12 +216,16 @@ impl World {
             // It begins without limits.
             card.is_some_and(|card| card["removed"] == false)
         };
-        let all = self.machines.iter().all(noted);
+        let all = self.machines.iter().filter(|m| !m.absent).all(noted);
         self.users.limit_known |= all;
         if self.users.limit_known {
             return;
         }
         self.at(Span::secs(2), Event::User(Act::Limit));
+        self.set_limit();
+    }
+
+    pub(super) fn set_limit(&mut self) {
         let Some(gpus) = self.scenario.limit.filter(|_| !self.users.limit_set) else { return };
         let Some(i) = self.any_peer() else { return };
         let told = u64::from(gpus + self.scenario.limit_told_wrong);
@@ -230,7 +244,7 @@ impl World {
     /// A job with a key is tried again at any peer, until it is answered.
     fn submit(&mut self, n: usize) {
         let job = self.users.jobs[n].clone();
-        if job.answered || self.healed {
+        if job.answered || (self.healed && n < self.scenario.jobs) {
             return;
         }
         if self.scenario.limit.is_some() && !self.users.limit_set {
@@ -242,11 +256,12 @@ impl World {
         let Some(i) = self.any_peer() else { return };
         let mut shape = starling_base::Rng::new(self.scenario.seed ^ (n as u64) << 32);
         let gpus = [1, 1, 2, 4, 8][shape.below(5) as usize];
-        let key = shape.chance(0.5).then(|| format!("key-{n}"));
+        // One key may give two jobs while the members change, which is a documented limit.
+        let key = (shape.chance(0.5) && self.scenario.plan.is_none()).then(|| format!("key-{n}"));
         let never = self.scenario.never_of;
         let grouped = self.scenario.groups && shape.chance(0.7);
         // Not both: an operator's word is about a job, and its groups have records of their own.
-        let never = never > 0 && shape.below(never) == 0 && !grouped;
+        let never = never > 0 && shape.below(never) == 0 && !grouped && n < self.scenario.jobs;
         let grace = (!never).then_some(self.scenario.grace);
         let mut spec = Box::new(shapes::spec(&format!("job-{n}"), gpus, grace));
         if grouped {
@@ -324,6 +339,7 @@ impl World {
             self.users.limit_set |= matches!(response, ClientResponse::Tenant(_));
             return self.note(|_| format!("limit: {}", short(&response)));
         }
+        self.answered_census(token, &response);
         if self.answered_reserver(token, &response) {
             return;
         }
@@ -347,7 +363,7 @@ impl World {
         let told = match response {
             ClientResponse::Submitted { job, .. } => {
                 self.learn(n, job);
-                self.users.jobs[n].answered = true;
+                self.users.jobs[n].answered = !self.users.jobs[n].written_off;
                 Told::Submitted
             }
             ClientResponse::Job(record) => {
