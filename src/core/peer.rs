@@ -137,6 +137,10 @@ impl Peer {
         for job in live {
             peer.drive_soon(job);
         }
+        // A quota's first replicas may all have left the mesh, so only its summary says where it is.
+        for card in peer.tenants.cards().clone().into_values() {
+            peer.learn(RecordKey::Ledger(card.id()), card.generation, card.held_by);
+        }
         (peer.contacts.due, peer.contacts.begun) = (now.mono, now.mono);
         peer.timers.insert((now.mono, Timer::Renew));
         peer.timers.insert((now.mono, Timer::Queue));
