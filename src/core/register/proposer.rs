@@ -664,10 +664,13 @@ impl Peer {
             Task::Settle => matches!(op.purpose, Purpose::MoveHomes(_)) && self.moves_an_ended_job(&op),
             _ => false,
         };
-        // A tombstone says that it has ended, whatever is held here. With lost disks no majority will ever say so.
+        // A tombstone says that it has ended, whatever is held here. With lost disks or removed members no majority will ever say so.
+        let lacks = |home: &&Home| {
+            op.forgotten.contains(&home.peer) || op.gone.contains(&home.peer) || self.disk_gone(home)
+        };
         let buried = !op.sent_origin
             && !matches!(op.purpose, Purpose::Client { .. })
-            && op.forgotten.len() + op.gone.len() >= majority;
+            && op.homes.iter().filter(lacks).count() >= majority;
         if op.forgotten.len() >= if settles || buried { 1 } else { majority } {
             // A retention floor is no proof that the record has ended, and a holder deletes files on that proof alone.
             let unproven = op.sent_origin && matches!(op.purpose, Purpose::Files(_));
