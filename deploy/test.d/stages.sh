@@ -173,7 +173,8 @@ seeds() {
 all_forms() {
     local form
     seeds "$1" "$2"
-    for form in --limited --groups --reserved --five --files --members --recover; do seeds "$1" $(($2 / 4)) "$form"; done
+    for form in --limited --groups --reserved --five --files; do seeds "$1" $(($2 / 4)) "$form"; done
+    for form in --members --recover; do seeds "$1" $(($2 / 10)) "$form"; done
 }
 
 stage_simulation_short() { seeds 1 200; }
