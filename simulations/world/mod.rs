@@ -6,6 +6,7 @@
 //! then everything heals, then all jobs must end within a stated bound.
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
+mod bugs;
 mod files;
 mod gossip;
 mod guards;

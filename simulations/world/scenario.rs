@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use starling_base::{Rng, Span};
 
+pub use super::bugs::Bug;
 use super::membership::Plan;
 use super::network::RttMatrix;
 
@@ -201,115 +202,6 @@ impl Faults {
             _ => return false,
         }
         true
-    }
-}
-
-/// Bugs that the world can plant around the core: in the guard, the disk, the clock, the wire, the API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Bug {
-    /// Attempts have no guard: nothing stops them at their deadline.
-    NoGuard,
-    /// The guard stops them half a grace too late.
-    GuardLate,
-    /// The guard's clock stands still while the machine is suspended.
-    SuspendWithoutBoottime,
-    /// The guard counts a renewal from its answer, not from its request.
-    LeaseFromReply,
-    /// The guard takes a renewal of any contact and incarnation for its own.
-    AnyRenewal,
-    /// Clocks are off by up to 400 thousandths, the core is told 10.
-    Drift,
-    /// A crash loses what the disk had confirmed.
-    LyingDisk,
-    /// Answers leave before their writes are on disk.
-    AnswersUnsynced,
-    /// A peer with an empty disk answers under its old store id.
-    NewDiskAsOld,
-    /// The boot number is not counted: nonces, ballots and operation numbers come again.
-    BootForgotten,
-    /// "Closed" and the run token are lost in a crash.
-    ClosedLost,
-    /// Some acceptor's yes is made up by the network: confirmed by less than a majority.
-    ForgedAccept,
-    /// A read is answered from one peer's last accepted value.
-    StaleRead,
-    /// Nobody remembers what was seen of a disk: one that is put back from an older copy is used on.
-    NoQuarantine,
-    /// An operator says of attempts that run that they have stopped for good.
-    ConfirmedAlive,
-    /// After a restart the data service collects garbage before it knows the pins.
-    PinsForgotten,
-    /// A fetch that failed is reported as done.
-    ConfirmsUnfetched,
-    /// A peer that hears nobody deletes its copies.
-    UnpinsOnSilence,
-    /// Unpinned trees are never deleted.
-    NeverUnpins,
-    /// The operator removes a member without waiting for its records to move.
-    RemovesAtOnce,
-    /// The attempts of machines that are declared lost keep running, without a supervisor.
-    LostKeepRunning,
-}
-
-impl Bug {
-    pub const ALL: [Bug; 21] = [
-        Bug::NoGuard,
-        Bug::GuardLate,
-        Bug::SuspendWithoutBoottime,
-        Bug::LeaseFromReply,
-        Bug::AnyRenewal,
-        Bug::Drift,
-        Bug::LyingDisk,
-        Bug::AnswersUnsynced,
-        Bug::NewDiskAsOld,
-        Bug::BootForgotten,
-        Bug::ClosedLost,
-        Bug::ForgedAccept,
-        Bug::StaleRead,
-        Bug::NoQuarantine,
-        Bug::ConfirmedAlive,
-        Bug::PinsForgotten,
-        Bug::ConfirmsUnfetched,
-        Bug::UnpinsOnSilence,
-        Bug::NeverUnpins,
-        Bug::RemovesAtOnce,
-        Bug::LostKeepRunning,
-    ];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Bug::NoGuard => "no-guard",
-            Bug::GuardLate => "guard-late",
-            Bug::SuspendWithoutBoottime => "suspend-without-boottime",
-            Bug::LeaseFromReply => "lease-from-reply",
-            Bug::AnyRenewal => "any-renewal",
-            Bug::Drift => "drift",
-            Bug::LyingDisk => "lying-disk",
-            Bug::AnswersUnsynced => "answers-unsynced",
-            Bug::NewDiskAsOld => "new-disk-as-old",
-            Bug::BootForgotten => "boot-forgotten",
-            Bug::ClosedLost => "closed-lost",
-            Bug::ForgedAccept => "forged-accept",
-            Bug::StaleRead => "stale-read",
-            Bug::NoQuarantine => "no-quarantine",
-            Bug::ConfirmedAlive => "confirmed-alive",
-            Bug::PinsForgotten => "pins-forgotten",
-            Bug::ConfirmsUnfetched => "confirms-unfetched",
-            Bug::UnpinsOnSilence => "unpins-on-silence",
-            Bug::NeverUnpins => "never-unpins",
-            Bug::RemovesAtOnce => "removes-at-once",
-            Bug::LostKeepRunning => "lost-keep-running",
-        }
-    }
-
-    /// A disk does not hold what it should, and nobody remembers marks: or the quarantine would hide the bug.
-    pub fn of_a_disk(self) -> bool {
-        use Bug::*;
-        matches!(self, LyingDisk | AnswersUnsynced | NewDiskAsOld | BootForgotten | NoQuarantine)
-    }
-
-    pub fn named(name: &str) -> Option<Bug> {
-        Bug::ALL.into_iter().find(|b| b.name() == name)
     }
 }
 
