@@ -93,7 +93,7 @@ pub async fn serve(
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "a guard could not be heard");
+                tracing::warn!(%error, "cannot read from an attempt's supervisor");
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             }
         }

@@ -295,7 +295,7 @@ impl Keeper {
                 }
             }
             Err(error) => {
-                tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be taken back")
+                tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot withdraw an attempt that has not started")
             }
         }
     }
@@ -392,7 +392,7 @@ impl Keeper {
             return self.begin_back(key, Outcome::Cancelled, true);
         }
         if live.makes < MAKES_MAX {
-            tracing::warn!(%key, trace = self.dir(key).trace(), "the Job of an attempt that had not begun is gone: made again");
+            tracing::warn!(%key, trace = self.dir(key).trace(), "the Job of an attempt that had not started is gone, so it is created again");
             (live.busy, live.makes, live.uid, live.absent) = (true, live.makes + 1, None, (0, clock::now()));
             live.released = false;
             live.pods.clear();

@@ -417,7 +417,7 @@ impl Keeper {
                 self.out.act(Act::Make(key, release));
             }
             Ok(None) => {
-                tracing::warn!(%key, trace = self.dir(key).trace(), "an attempt's name was taken meanwhile")
+                tracing::warn!(%key, trace = self.dir(key).trace(), "another attempt with the same name has appeared")
             }
             Err(why) => self.close_unstarted(key, Outcome::NotStarted(why)),
         }

@@ -252,9 +252,7 @@ impl Backend for KubernetesBackend {
             answer => {
                 let why =
                     answer.map_or_else(|e: ApiError| e.to_string(), |_| "its list of nodes is empty".into());
-                notes.push(format!(
-                    "Kubernetes does not answer, its nodes are taken as they last were: {why}"
-                ));
+                notes.push(format!("Kubernetes does not answer, so its last known nodes are used: {why}"));
                 let old = optional(read_json::<Vec<NodeCapacity>>(&config.nodes_file()));
                 old.ok().flatten().unwrap_or_default()
             }

@@ -178,7 +178,7 @@ impl Watch {
             Act::Hold(key) => {
                 let done = self.suspend(key, None, true).await;
                 if let Err(error) = &done {
-                    tracing::info!(%key, trace = self.keeper.dir(key).trace(), %error, "a gang could not be taken back");
+                    tracing::info!(%key, trace = self.keeper.dir(key).trace(), %error, "cannot withdraw a multi-node attempt that has not started");
                 }
                 keeper.held(key, done.is_ok());
             }

@@ -887,7 +887,8 @@ impl JobRecord {
             of.halt = None;
             self.losses = self.losses.saturating_add(u32::from(outcome == Outcome::Lost));
             self.state = JobState::Pending;
-            self.reason = format!("its attempt at {cluster} has ended; its job says what follows");
+            self.reason =
+                format!("its attempt at {cluster} has ended; it waits for the other groups of its job");
             return;
         }
         self.settle(outcome, &cluster, at);

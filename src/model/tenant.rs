@@ -194,7 +194,7 @@ impl Limits {
     /// Why a job can never run under these limits; none where it can.
     pub fn never_fits(&self, spec: &JobSpec) -> Option<String> {
         if self.gpu_ms.is_some() && spec.max_runtime.is_none() && spec.gpus_total() > 0 {
-            return Some("has a limit of GPU-hours, so the job must say its max_runtime".into());
+            return Some("has a limit of GPU-hours, so the job must set max_runtime".into());
         }
         let run = spec.max_runtime.filter(|_| self.gpu_ms.is_some());
         let asks = match spec.groups.list.as_slice() {

@@ -278,7 +278,7 @@ impl Way {
                     tracing::warn!("{} refused {count} spans: {why}", self.to);
                     break;
                 }
-                Err(Failed::Again(why)) => tracing::info!("{} did not take {count} spans: {why}", self.to),
+                Err(Failed::Again(why)) => tracing::info!("{} did not accept {count} spans: {why}", self.to),
             }
             tokio::time::sleep(pause).await;
             pause *= 2;

@@ -51,7 +51,7 @@ const KILL_WAIT: Span = Span::secs(30);
 /// An adopted attempt that waits in Slurm's queue, and that the core has not asked for again by then, is given up.
 const WANTED_WITHIN: Span = Span::secs(300);
 const UNWANTED: &str = "it was not requested again after the peer restarted";
-const UNSEEN: &str = "Slurm says that it is over, and its guard's lock cannot be seen";
+const UNSEEN: &str = "Slurm reports that the job has ended, but its supervisor's lock cannot be checked";
 
 /// Where an attempt stands with Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -314,7 +314,7 @@ impl Keeper {
                 self.submit(key);
             }
             Ok(None) => {
-                tracing::warn!(%key, trace = self.dir(key).trace(), "an attempt's name was taken meanwhile")
+                tracing::warn!(%key, trace = self.dir(key).trace(), "another attempt with the same name has appeared")
             }
             Err(why) => self.close_unstarted(key, Outcome::NotStarted(why)),
         }
@@ -437,7 +437,7 @@ impl Keeper {
             return self.write_end(key, ended);
         }
         if let Err(error) = dir.write_stop(stop) {
-            tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be told to stop by its file");
+            tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot write an attempt's stop file");
         }
         dir.wake();
         self.out.wake(key);
@@ -766,7 +766,7 @@ impl Keeper {
         }
         if submits < SUBMITS_MAX {
             // It did not begin, and even if the first one comes to light again, only one of them begins.
-            tracing::warn!(%key, trace = self.dir(key).trace(), "Slurm lost an attempt that had not begun: submitted again");
+            tracing::warn!(%key, trace = self.dir(key).trace(), "Slurm lost an attempt that had not started, so it is submitted again");
             return self.submit(key);
         }
         if dir.revoke_token().unwrap_or(false) {

@@ -161,7 +161,7 @@ impl Backend for SlurmBackend {
             }
             none => {
                 let why = none.err().map_or_else(|| "it names no node".to_owned(), |error| error.to_string());
-                notes.push(format!("Slurm does not answer, its nodes are taken as they last were: {why}"));
+                notes.push(format!("Slurm does not answer, so its last known nodes are used: {why}"));
                 let types = optional(read_json(&config.types_file())).ok().flatten().unwrap_or_default();
                 self.keeper.set_map(NodeMap::of_types(types));
                 optional(read_json::<Vec<NodeCapacity>>(&config.nodes_file()))
@@ -352,7 +352,7 @@ impl Watch {
         match self.driver.nodes().await {
             Ok(nodes) if !no_nodes.believes(nodes.is_empty()) => {
                 tracing::info!(
-                    "Slurm names no node: unknown, taken as they last were until it says so again"
+                    "Slurm lists no nodes, so its last known nodes are used until it confirms that"
                 );
             }
             Ok(nodes) => {
@@ -364,7 +364,9 @@ impl Watch {
                     self.keeper.set_map(map);
                 }
             }
-            Err(error) => tracing::info!(%error, "Slurm's nodes are unknown, taken as they last were"),
+            Err(error) => {
+                tracing::info!(%error, "Slurm's nodes cannot be read, so the last known ones are used")
+            }
         }
     }
 

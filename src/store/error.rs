@@ -70,7 +70,7 @@ pub enum StoreError {
     )]
     Corrupt(Arc<str>),
     /// An earlier commit failed, so nothing can be promised any more. The batch was not applied.
-    #[error("an earlier commit failed ({0}): the store takes nothing more until the peer is started again")]
+    #[error("an earlier commit failed ({0}): the store accepts no writes until the peer is restarted")]
     Poisoned(Arc<str>),
     /// The disk is an older copy of itself: another peer has seen more of it.
     #[error("{0}")]

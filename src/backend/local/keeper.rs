@@ -343,7 +343,7 @@ impl Keeper {
         match dir.write_stop(stop) {
             Ok(()) => dir.wake(),
             Err(error) => {
-                tracing::error!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be told to stop")
+                tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot send a stop request to an attempt")
             }
         }
     }

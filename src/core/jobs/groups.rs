@@ -523,7 +523,7 @@ impl Peer {
             }
             false => {
                 self.count("placements_refused");
-                self.give_back(job, "the placement was not taken");
+                self.give_back(job, "the placement was refused");
             }
         }
         self.groups_read(job, result);

@@ -328,11 +328,11 @@ fn security(field: Option<Field>, said: &mut Said) {
     if let Some(field) = keys.take("privileged")
         && !matches!(field.node.value, Value::Bool(false))
     {
-        said.refuse(&field, "it would own the machine: take it out");
+        said.refuse(&field, "it would give the job control of the machine; remove it");
     }
     let mut capabilities = Keys::open_some(keys.take("capabilities"), said);
     if let Some(field) = capabilities.take("add") {
-        said.refuse(&field, "which rights it has is the cluster's: take it out");
+        said.refuse(&field, "the cluster decides a job's privileges; remove it");
     }
     for (_, field) in
         std::mem::take(&mut capabilities.entries).into_iter().chain(std::mem::take(&mut keys.entries))
@@ -436,16 +436,14 @@ fn resources(field: Option<Field>, place: &Place, said: &mut Said) -> Map<String
                     }
                     let Some(n) = l.or(r).filter(|n| *n > 0) else { continue };
                     if counted {
-                        said.refuse(shown, "one kind of GPU a job: take one out");
+                        said.refuse(shown, "a job can use only one kind of GPU; remove one of them");
                         continue;
                     }
                     counted = true;
                     out.insert("gpus".into(), json!(n));
                     out.insert("gpu".into(), gpus(&key, models, place, shown, said));
                 }
-                None => {
-                    said.refuse(shown, "no such resource is known here: take it out, or name a GPU model")
-                }
+                None => said.refuse(shown, "this resource is not supported; remove it, or name a GPU model"),
             },
         }
     }

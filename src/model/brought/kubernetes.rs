@@ -18,7 +18,11 @@ const SECONDS_MAX: u64 = 10 * 366 * 86_400;
 
 const TOP: &Table = &[("status", Note, "it is what a cluster wrote about an earlier run")];
 const META: &Table = &[
-    ("namespace", Note, "the cluster's peer says where pods are made; who pays is tenant: in a job file"),
+    (
+        "namespace",
+        Note,
+        "each cluster's peer chooses the namespace; to charge a team, set `tenant` in a job file",
+    ),
     ("labels", Note, "jobs have no labels here"),
     ("annotations", Note, "jobs have no annotations here"),
     ("finalizers", Note, "nothing of the cluster holds a job here"),
@@ -32,17 +36,21 @@ const META: &Table = &[
 ];
 const JOB: &Table = &[
     ("ttlSecondsAfterFinished", Note, "how long a finished job is kept is the mesh's retention"),
-    ("selector", Note, "attempts are found by job and epoch"),
-    ("manualSelector", Note, "attempts are found by job and epoch"),
+    ("selector", Note, "Starling selects pods by job id and attempt number"),
+    ("manualSelector", Note, "Starling selects pods by job id and attempt number"),
     ("managedBy", Note, "Starling drives the job"),
     ("podReplacementPolicy", Note, "an attempt never starts before the one before it has ended"),
-    ("maxFailedIndexes", Refuse, "an array goes on when jobs of it fail: take it out, or cancel it yourself"),
+    (
+        "maxFailedIndexes",
+        Refuse,
+        "an array continues when some of its jobs fail; remove this key, and cancel the array yourself",
+    ),
     (
         "podFailurePolicy",
         Refuse,
-        "every exit code other than 0 is a failure that is tried again: take it out, and set backoffLimit",
+        "every exit code other than 0 is a failure that can be retried; remove this key, and set backoffLimit",
     ),
-    ("successPolicy", Refuse, "a job has succeeded when all of its ranks have: take it out"),
+    ("successPolicy", Refuse, "a job succeeds only when all of its ranks do; remove this key"),
 ];
 const POD: &Table = &[
     ("automountServiceAccountToken", Note, "there is no account of one cluster here"),
@@ -57,7 +65,7 @@ const POD: &Table = &[
         "there is no account of one cluster here: what the job may reach, it must be able to reach at each",
     ),
     ("imagePullSecrets", Note, "the cluster must be able to pull the image by itself"),
-    ("tolerations", Note, "which nodes take the mesh's jobs is the cluster's own setting"),
+    ("tolerations", Note, "each cluster's configuration decides which nodes run jobs"),
     ("priorityClassName", Note, "it is that cluster's: give priority: in a job file"),
     ("priority", Note, "it is that cluster's: give priority: in a job file"),
     ("preemptionPolicy", Note, "it is that cluster's: give preemptible: in a job file"),
@@ -79,10 +87,14 @@ const POD: &Table = &[
     ("hostUsers", Note, "the user that it runs as is the cluster's"),
     ("os", Note, "every cluster runs Linux"),
     ("initContainers", Refuse, "one container is one job: do it at the start of command"),
-    ("ephemeralContainers", Refuse, "one container is one job: take it out"),
-    ("hostAliases", Refuse, "names are resolved as at the cluster: use addresses, or take it out"),
-    ("hostIPC", Refuse, "it would reach into the machine: take it out"),
-    ("hostPID", Refuse, "it would reach into the machine: take it out"),
+    ("ephemeralContainers", Refuse, "a job has one container; remove this one"),
+    (
+        "hostAliases",
+        Refuse,
+        "host names are resolved by the cluster's DNS; remove this key, and use addresses",
+    ),
+    ("hostIPC", Refuse, "it would give the job access to the host; remove it"),
+    ("hostPID", Refuse, "it would give the job access to the host; remove it"),
     ("nodeName", Refuse, "it names a node, which only that cluster has"),
     ("resourceClaims", Refuse, "ask for GPUs with limits: nvidia.com/gpu and the like"),
     ("resources", Refuse, "ask for them in the container's resources"),
@@ -154,8 +166,8 @@ pub(super) fn job(mut root: Keys, said: &mut Said) -> Map<String, Json> {
 }
 
 const META_OF_POD: &Table = &[
-    ("name", Note, "attempts are named by job and epoch"),
-    ("namespace", Note, "the cluster's peer says where pods are made"),
+    ("name", Note, "Starling names pods by job id and attempt number"),
+    ("namespace", Note, "each cluster's peer chooses the namespace"),
     ("labels", Note, "jobs have no labels here"),
     ("annotations", Note, "jobs have no annotations here"),
     ("creationTimestamp", Note, "a cluster wrote it"),
@@ -325,7 +337,7 @@ fn pod(mut pod: Keys, shape: &Shape, out: &mut Map<String, Json>, said: &mut Sai
         return deadline;
     };
     for other in containers {
-        said.refuse(&other, "one container is one job: take it out, or start it from command");
+        said.refuse(&other, "a job has one container; remove this one, or start its program from `command`");
     }
     container::read(first, &volumes, &place, shape.nodes, &shape.index, out, said);
     let mut placement = Map::new();
@@ -350,7 +362,10 @@ fn volumes(field: Option<Field>, said: &mut Said) -> Vec<String> {
         let mut keys = Keys::open_some(Some(volume), said);
         let name = keys.take("name").and_then(|f| text(f, said)).unwrap_or_default();
         if let Some(field) = keys.pull("emptyDir") {
-            said.note(&field, "the container's own files take its place; what a container may keep in memory is the cluster's");
+            said.note(
+                &field,
+                "the container's own file system is used instead, and the cluster sets its memory limit",
+            );
             own.push(name);
         }
         for (kind, field) in std::mem::take(&mut keys.entries) {
@@ -369,7 +384,7 @@ fn volumes(field: Option<Field>, said: &mut Said) -> Vec<String> {
                 "secret" | "configMap" | "projected" | "downwardAPI" => {
                     "only that cluster has it: put it into the image, or where every cluster has it"
                 }
-                _ => "no such volume is known here: take it out",
+                _ => "this kind of volume is not supported; remove it",
             };
             said.refuse(&field, why);
         }

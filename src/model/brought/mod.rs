@@ -85,7 +85,7 @@ pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
         let what = scalar(&other, "kind").map_or_else(|| "another document".to_owned(), |k| format!("{k:?}"));
         let want = match kind {
             Kind::Kubernetes => {
-                "cannot be carried over: one Job is one job; take it out, and keep what it makes at the cluster"
+                "cannot be imported, because a file may hold only one Job; remove it, and create that object in the cluster"
             }
             Kind::SkyPilot => {
                 "cannot be carried over: a pipeline is one job a task; submit each alone, with after: ID"
@@ -283,7 +283,7 @@ impl Keys {
             match table.iter().find(|(name, ..)| *name == key) {
                 Some((_, Note, why)) => said.note(&field, why),
                 Some((_, Refuse, why)) => said.refuse(&field, why),
-                None => said.refuse(&field, "no such key is known here: take it out"),
+                None => said.refuse(&field, "this key is not supported; remove it"),
             }
         }
     }

@@ -50,7 +50,7 @@ pub(super) fn affinity(field: Option<Field>, place: &mut Place, said: &mut Said)
     for between in ["podAffinity", "podAntiAffinity"] {
         let mut keys = Keys::open_some(kinds.take(between), said);
         if let Some(f) = keys.take("requiredDuringSchedulingIgnoredDuringExecution") {
-            said.refuse(&f, "where other pods are means nothing here: take it out; nodes: N starts together in one cluster");
+            said.refuse(&f, "pod affinity is not supported; remove it (a job with `nodes: N` starts all its ranks in one cluster)");
         }
         keys.leave(said, PREFERRED);
     }
@@ -63,7 +63,7 @@ pub(super) fn affinity(field: Option<Field>, place: &mut Place, said: &mut Said)
     required.leave(said, &[]);
     let Some(terms) = terms else { return };
     if matches!(&terms.node.value, Value::List(list) if list.len() > 1) {
-        said.refuse(&terms, "only one term is taken: write one, with all values of a key in it");
+        said.refuse(&terms, "only one term is supported; write one that lists all values of each key");
         return;
     }
     for term in items(Some(terms), said) {
@@ -75,7 +75,7 @@ pub(super) fn affinity(field: Option<Field>, place: &mut Place, said: &mut Said)
             rule.leave(said, &[]);
             match operator {
                 Some(op) if !matches!(&op.node.value, Value::Text(t) if t == "In") => {
-                    said.refuse(&op, "only In is taken: name what will do");
+                    said.refuse(&op, "only the operator In is supported; list the acceptable values");
                 }
                 _ => {
                     let values = items(values, said);
@@ -148,7 +148,7 @@ fn one(key: &str, values: Vec<Field>, place: &mut Place, said: &mut Said) {
         "nvidia.com/gpu.present"
         | "cloud.google.com/gke-accelerator-count"
         | "cloud.google.com/gke-gpu-driver-version" => {
-            said.note(first, "the GPUs that are asked for say it");
+            said.note(first, "the GPU request already implies it");
         }
         "kubernetes.io/hostname" => said.refuse(first, "it names a node, which only that cluster has"),
         "node.kubernetes.io/instance-type" | "beta.kubernetes.io/instance-type" => {

@@ -53,9 +53,13 @@ const KNOWN: &[&str] = &[
     "SKYPILOT_SETUP_NUM_GPUS_PER_NODE",
 ];
 const LEFT: &Table = &[
-    ("event_callback", Refuse, "starling events and starling wait say what happens: take it out"),
-    ("experimental", Refuse, "there is no server of SkyPilot's: take it out"),
-    ("config", Refuse, "there is no server of SkyPilot's: take it out"),
+    (
+        "event_callback",
+        Refuse,
+        "this is not supported; remove it, and follow the job with `starling events` or `starling wait`",
+    ),
+    ("experimental", Refuse, "this needs SkyPilot's API server; remove it"),
+    ("config", Refuse, "this needs SkyPilot's API server; remove it"),
     ("service", Refuse, "services are not kept up by this version"),
     ("pool", Refuse, "there are no pools of its own: it queues at every cluster"),
     (
@@ -63,7 +67,7 @@ const LEFT: &Table = &[
         Refuse,
         "name what they hold under data: or checkpoint: in a job file, by a path that every cluster has",
     ),
-    ("inputs", Note, "it says nothing about what is run"),
+    ("inputs", Note, "it does not affect what runs"),
 ];
 
 /// True if only SkyPilot can have written it: a key that only its tasks have, and none that only our jobs have.
@@ -124,7 +128,7 @@ pub(super) fn task(mut root: Keys, folder: &str, said: &mut Said) -> Map<String,
             let paths = field.one_or_many(&mut said.wrong, super::KEYS_MAX);
             out.insert("outputs".into(), paths.into_iter().filter_map(|path| text(path, said)).collect());
         }
-        Some(field) => said.note(&field, "it says nothing about what is run"),
+        Some(field) => said.note(&field, "it does not affect what runs"),
         None => {}
     }
     for (_, field) in
@@ -165,10 +169,7 @@ fn variables(field: Option<Field>, said: &mut Said) -> Map<String, Json> {
     let mut env = Map::new();
     for (name, field) in field.and_then(|f| f.pairs(&mut said.wrong, super::KEYS_MAX)).unwrap_or_default() {
         if empty(&field) {
-            said.refuse(
-                &field,
-                "it has no value: write one (SkyPilot takes it from --env, which is not there here)",
-            );
+            said.refuse(&field, "it has no value; write one in the file");
         } else if name.starts_with("SKYPILOT_") {
             said.refuse(&field, "it is set from what the job gets");
         } else if let Some(value) = text(field, said) {
@@ -225,7 +226,7 @@ fn script(field: Option<Field>, said: &mut Said) -> Option<(String, Field)> {
         if !KNOWN.contains(&word) && seen.insert(word) && seen.len() <= 8 {
             said.refuse(
                 &shown,
-                &format!("{} is not there: take it out", word.chars().take(60).collect::<String>()),
+                &format!("{} is not supported; remove it", word.chars().take(60).collect::<String>()),
             );
         }
     }

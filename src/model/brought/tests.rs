@@ -154,7 +154,7 @@ fn selectors_name_models_regions_and_labels() {
         ("      nodeName: n1\n", "names a node"),
         (
             "      affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: z}]}}\n",
-            "other pods",
+            "pod affinity",
         ),
     ] {
         let wrong = refused(&manifest("", pod, gpus));

@@ -14,7 +14,7 @@ const LEFT: &Table = &[
     ("local_disk", Note, "disk is not counted"),
     ("network_tier", Note, "which network a cluster has: placement: {labels: …} in a job file"),
     ("ports", Note, "nothing leads to it from outside"),
-    ("labels", Note, "they are for a cloud's bill: tenant: in a job file says who pays"),
+    ("labels", Note, "they only label a cloud bill; to charge a team, set `tenant` in a job file"),
     ("autostop", Note, "no machine is started for it"),
     ("autodown", Note, "no machine is started for it"),
     ("priority", Note, "it is that server's: give priority: in a job file"),
@@ -219,7 +219,7 @@ fn wish(mut keys: Keys, wish: &mut Wish, said: &mut Said) {
             Some(mib) if mib > 0 => wish.memory = Some(format!("{mib}MiB")),
             _ => shown.wrong(
                 &mut said.wrong,
-                "must be a size in GB such as 32 or 32+; multiples of cpus are not taken",
+                "must be a size in GB such as 32 or 32+; multiples of the CPU count are not supported",
             ),
         }
     }
@@ -228,7 +228,7 @@ fn wish(mut keys: Keys, wish: &mut Wish, said: &mut Said) {
         let whole = text(field, said).unwrap_or_default();
         for key in ["cloud", "region", "zone"] {
             if let Some(other) = keys.take(key) {
-                said.refuse(&other, "infra says it too: keep one");
+                said.refuse(&other, "`infra` sets this too; keep only one of them");
             }
         }
         // Cloud, region and zone by their places: `*` or nothing is any.
@@ -276,7 +276,7 @@ fn wish(mut keys: Keys, wish: &mut Wish, said: &mut Said) {
         let image = text(field, said).unwrap_or_default();
         match image.strip_prefix("docker:") {
             Some(image) => wish.image = Some(image.to_owned()),
-            None => said.refuse(&shown, "no machine is started for it: only docker:IMAGE is taken"),
+            None => said.refuse(&shown, "machine images are not supported; use docker:IMAGE"),
         }
     }
     if let Some(field) = keys.take("job_recovery") {

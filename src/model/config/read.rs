@@ -139,14 +139,14 @@ fn economy(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if config.backend == BackendKind::Slurm {
         field.wrong(
             m,
-            "Slurm says which nodes there are: remove the nodes, or name partitions in slurm.partition",
+            "the nodes are read from Slurm; remove the nodes, or name partitions in slurm.partition",
         );
         return;
     }
     if config.backend == BackendKind::Kubernetes {
         field.wrong(
             m,
-            "Kubernetes says which nodes there are: remove the nodes, or choose some with kubernetes.node_selector",
+            "the nodes are read from Kubernetes; remove the nodes, or choose some with kubernetes.node_selector",
         );
         return;
     }

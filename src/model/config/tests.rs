@@ -158,11 +158,11 @@ fn wrong_values_are_refused_by_name() {
     for address in ["host:0", "host:99999", "ho st:1", ":5", "[::1:5", "[zz]:5", "a\\u0007:1"] {
         wrong(&format!("advertise = \"{address}\""), &["advertise", "host:port"]);
     }
-    wrong("backend = \"kubernetes\"\n[[nodes]]\nname = \"a\"", &["Kubernetes says"]);
+    wrong("backend = \"kubernetes\"\n[[nodes]]\nname = \"a\"", &["read from Kubernetes"]);
     wrong("[kubernetes]\nnamespace = \"A b\"", &["kubernetes.namespace", "a-z"]);
     wrong("[kubernetes]\ntolerations = \"a:Maybe\"", &["kubernetes.tolerations", "NoSchedule"]);
     wrong("[kubernetes]\nkueue = \"q\"", &["write queue"]);
-    wrong("backend = \"slurm\"\n[[nodes]]\nname = \"a\"", &["Slurm says"]);
+    wrong("backend = \"slurm\"\n[[nodes]]\nname = \"a\"", &["read from Slurm"]);
     wrong("[slurm]\nrest = \"tcp:1\"", &["slurm.rest", "unix:/path"]);
     wrong("[slurm]\nnotice_signal = \"KILL\"", &["notice_signal"]);
     wrong("[slurm]\ninterval = \"1ms\"", &["slurm.interval"]);

@@ -143,7 +143,7 @@ impl<'de, const YAML: bool> Visitor<'de> for TreeVisitor<YAML> {
         Ok(Node::new(Value::Text(text)))
     }
     fn visit_bytes<E: serde::de::Error>(self, _: &[u8]) -> Result<Node, E> {
-        Err(E::custom("binary values are not taken"))
+        Err(E::custom("binary values are not supported"))
     }
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Node, A::Error> {
         let mut items = Vec::new();

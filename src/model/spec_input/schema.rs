@@ -134,7 +134,7 @@ pub fn schema() -> Value {
     });
     properties.insert("after".into(), afters);
     let mut document = mapping(properties.into());
-    document["description"] = "a job file; docs/reference/spec.md says more of each key".into();
+    document["description"] = "a job file; docs/reference/spec.md describes each key".into();
     document
 }
 

@@ -296,7 +296,7 @@ async fn stands(api: &Api, route: &str, object: &str, job: Option<JobId>) -> Str
                 let at = record.placement.as_ref().map(|p| format!(" at {}", p.cluster)).unwrap_or_default();
                 format!("{}{at}, version {}", record.state.as_str(), record.version)
             }
-            Err(_) => "not known: too few homes answer".into(),
+            Err(_) => "unknown, because too few replicas answer".into(),
         };
     }
     if route.starts_with("/v1/tenants/") {

@@ -61,7 +61,9 @@ pub async fn move_job(
     }
     match api.handle.view().members.get(&to) {
         Some(m) if m.liveness == Liveness::Alive && !m.draining => {}
-        Some(m) if m.draining => return Err(ApiError::Conflict(format!("{to} drains: it takes no jobs"))),
+        Some(m) if m.draining => {
+            return Err(ApiError::Conflict(format!("{to} is draining and accepts no jobs")));
+        }
         _ => return Err(ApiError::Conflict(format!("{to} is not reached from here"))),
     }
     changed(&api, ClientRequest::Move { job, to, by: named(caller) }).await
@@ -87,7 +89,7 @@ pub async fn confirm_lost(
         let alive = api.handle.view().members.get(&placement.cluster).map(|m| m.liveness);
         if alive == Some(Liveness::Alive) {
             return Err(ApiError::Conflict(format!(
-                "{} is alive: it is not lost; `starling cancel` ends the job, `starling move` moves it",
+                "{} is alive, so the attempt is not lost; use `starling cancel` or `starling move` instead",
                 placement.cluster
             )));
         }

@@ -104,7 +104,7 @@ fn read(body: Body, now: WallTime) -> ApiResult<JobSpec> {
     let until = match (&body.length, &body.until) {
         (Some(length_of), None) => WallTime(from.0.saturating_add(length(length_of)?.as_millis())),
         (None, Some(until)) => moment("until", until, now)?,
-        _ => return Err(wrong("say `for` or `until`, one of them")),
+        _ => return Err(wrong("give exactly one of `for` and `until`")),
     };
     let models = body.gpu.map_or(Ok(Vec::new()), |v| texts("gpu", &v))?;
     let models: Result<Vec<String>, ApiError> =
@@ -120,7 +120,7 @@ fn read(body: Body, now: WallTime) -> ApiResult<JobSpec> {
         (None, Some(n)) => At::Any(n),
         (None, None) => At::Any(1),
         (Some(_), Some(_)) => {
-            return Err(wrong("say `cluster` (which) or `clusters` (how many), one of them"));
+            return Err(wrong("give exactly one of `cluster` (which ones) and `clusters` (how many)"));
         }
     };
     let tenant = named("tenant", body.tenant, "default")?;
