@@ -216,8 +216,7 @@ fn shape(spec: &mut Keys, line: Option<u32>, said: &mut Said) -> Shape {
         },
     };
     let one = Shape { nodes: 1, array: None, index: if indexed { Index::Zero } else { Index::None } };
-    if let Some(field) = at_once.as_ref().filter(|_| p == Some(0)) {
-        said.refuse(field, "no pod would run: submit it when it shall run");
+                "without `completions` the pods share a work queue, which is not supported; set `completions`",
         return one;
     }
     if let Some(field) = all.as_ref().filter(|_| c == Some(0)) {
