@@ -44,8 +44,10 @@ pub fn mention_ties(why: &mut WhyDocument) {
 pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     let style = asking.style;
     let state = why.state.map_or_else(String::new, |s| format!("{}: ", style.state(s.as_str())));
-    // The summary of an ended job begins with its state.
-    let summary = why.state.and_then(|s| why.summary.strip_prefix(s.as_str())?.strip_prefix(": "));
+    // The summary of an ended or pending job begins with its state.
+    let rest = why.state.and_then(|s| why.summary.strip_prefix(s.as_str()));
+    let summary =
+        rest.and_then(|rest| rest.strip_prefix(": ").or(rest.strip_prefix(" (waits for a cluster): ")));
     let mut text = format!("{state}{}\n", plain(summary.unwrap_or(&why.summary)));
     if let Some(owner) = &why.owner {
         text.push_str(&style.dim(&format!("coordinated by {owner}")));

@@ -7,11 +7,14 @@ use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::PeerName;
+use starling_base::{JobId, PeerName};
 use starling_model::JobState;
 
 /// The most stranded records that one peer lists. It counts all of them.
 pub const LISTED_MAX: usize = 10_000;
+
+/// The most jobs that a census names for their files.
+pub const NAMED_MAX: usize = 5;
 
 /// What a peer does before it counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -77,6 +80,10 @@ pub struct Census {
     pub leases: u64,
     /// Jobs with code, outputs or logs that only they have.
     pub files: u64,
+    /// Those of the last whose regions or compliance domains allow a copy on no other member.
+    pub files_confined: u64,
+    /// A few of those jobs, the confined ones if there are any.
+    pub files_of: BTreeSet<JobId>,
     /// If this peer is one of them, its attempts that have not ended or whose results are not stored yet.
     pub attempts: u64,
     /// Work that a recovery has still to do here.
@@ -93,7 +100,7 @@ pub enum Removal {
     Moving,
     /// This many records would be left without a live majority.
     Endangers(u64),
-    /// It is down, and has the only copy of the files of this many jobs.
+    /// It has the only copy of the files of this many jobs, and is down or the only member that may store them.
     LosesFiles(u64),
     /// It is down, and so many members are unreachable that a record may have all its copies on them.
     Unknown,
@@ -111,7 +118,11 @@ impl Census {
             most.records = most.records.max(one.records);
             most.immovable = most.immovable.max(one.immovable);
             most.leases = most.leases.max(one.leases);
+            if (one.files_confined, one.files) > (most.files_confined, most.files) {
+                most.files_of.clone_from(&one.files_of);
+            }
             most.files = most.files.max(one.files);
+            most.files_confined = most.files_confined.max(one.files_confined);
             most.attempts = most.attempts.max(one.attempts);
             most.rebuilding = most.rebuilding.max(one.rebuilding);
         }
@@ -123,6 +134,7 @@ impl Census {
     pub fn removal(&self, alive: bool, silent: usize) -> Removal {
         match alive {
             true if self.immovable > 0 => Removal::Endangers(self.immovable),
+            true if self.files_confined > 0 => Removal::LosesFiles(self.files_confined),
             true if self.records + self.leases + self.files + self.attempts > 0 => Removal::Moving,
             false if self.endangered > 0 => Removal::Endangers(self.endangered),
             false if self.files > 0 => Removal::LosesFiles(self.files),

@@ -9,7 +9,7 @@ use starling_model::record::Change;
 use starling_model::report::View;
 use starling_model::tenant::{LedgerChange, LedgerRecord};
 use starling_model::{JobRecord, Placement, files};
-use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, StrandedRecord};
+use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, NAMED_MAX, StrandedRecord};
 use starling_protocol::message::{Origin, RecordKey};
 use starling_protocol::tenants::Card;
 use starling_protocol::value::Value;
@@ -154,10 +154,26 @@ impl Counter<'_> {
         }
         let needs_lease = placement.is_some_and(|placement| self.endangers(&placement.contact_homes));
         self.found.census.leases += u64::from(needs_lease);
-        self.found.census.files += u64::from(self.only_they_have_files(record));
+        if self.only_they_have_files(record) {
+            self.files(record);
+        }
         if !record.state.is_final() && record.children() > 0 {
             self.children(record);
         }
+    }
+
+    fn files(&mut self, record: &JobRecord) {
+        let barred = |member| files::holders::may_store(member, &record.spec.placement) == Some(false);
+        let confined = self.rest.members.values().all(barred);
+        let census = &mut self.found.census;
+        if confined && census.files_confined == 0 {
+            census.files_of.clear();
+        }
+        if (confined || census.files_confined == 0) && census.files_of.len() < NAMED_MAX {
+            census.files_of.insert(record.id());
+        }
+        census.files += 1;
+        census.files_confined += u64::from(confined);
     }
 
     fn only_they_have_files(&self, record: &JobRecord) -> bool {

@@ -126,7 +126,10 @@ impl Round {
             return Ok(self);
         }
         Err(refused(
-            format!("no up-to-date answer from {}, although not known to be down", names(&self.late)),
+            format!(
+                "these members look alive, but did not answer or have an outdated member list: {}",
+                names(&self.late)
+            ),
             "try again in a few seconds; `starling member list` shows which members are up",
         ))
     }
@@ -170,6 +173,16 @@ pub(super) fn check_authority(api: &Api) -> ApiResult<()> {
 pub(super) fn refused(message: String, hint: impl Into<String>) -> ApiError {
     let body = ErrorBody { code: "refused".into(), message, hint: hint.into(), details: Vec::new() };
     ApiError::Passed(StatusCode::CONFLICT, body)
+}
+
+/// A number of jobs whose files are at risk, with those that the census names.
+pub(super) fn jobs(count: u64, census: &Census) -> String {
+    let ids: Vec<String> = census.files_of.iter().map(|job| job.short().to_string()).collect();
+    match ids.len() as u64 {
+        0 => format!("{count} job(s)"),
+        named if named < count => format!("{count} job(s), among them {}", ids.join(", ")),
+        _ => format!("{count} job(s): {}", ids.join(", ")),
+    }
 }
 
 pub(super) fn names<'a>(peers: impl IntoIterator<Item = &'a PeerName>) -> String {

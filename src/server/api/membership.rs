@@ -179,9 +179,13 @@ impl Assessment {
                     ),
                 }
             }
+            Removal::LosesFiles(jobs) if self.alive => (
+                format!("no other member may store the code, outputs or logs of {}", census::jobs(jobs, &self.left)),
+                "add a peer in those jobs' region, or save their files with `starling get` and `starling logs`".to_owned(),
+            ),
             Removal::LosesFiles(jobs) => (
                 format!(
-                    "{name} is down, and has the only copy of the code, outputs or logs of {jobs} job(s)"
+                    "{name} is down, and has the only copy of the code, outputs or logs of {}", census::jobs(jobs, &self.left)
                 ),
                 format!("start {name} again, so that its files can be copied"),
             ),

@@ -21,9 +21,10 @@ const SHOWN_MAX: usize = 1_000;
 const ROUND_EVERY: Duration = Duration::from_millis(500);
 /// A peer that has just started has not heard from the others yet, and would take them for lost.
 const STARTED_AT_LEAST: Span = Span::secs(10);
-const RISKS: [&str; 3] = [
+const RISKS: [&str; 4] = [
     "If a lost member is still running, its jobs can run twice.",
     "Changes that only the lost members had are gone, so a job that has ended may look unfinished.",
+    "A stranded job that runs on a surviving cluster is stopped, and held like the others.",
     "A record with no surviving copy cannot be listed or rebuilt.",
 ];
 
@@ -46,12 +47,19 @@ pub async fn plan(State(api): State<Api>) -> ApiResult<Json<RecoveryPlan>> {
     let round = survey(&api).await?;
     let (mut records, stranded) = round.stranded();
     records.truncate(SHOWN_MAX);
+    let (most, mut risks) = (round.most(), Vec::from(RISKS.map(String::from)));
+    if most.files > 0 {
+        risks.push(format!(
+            "The lost members have the only copy of the files of {}.",
+            census::jobs(most.files, &most)
+        ));
+    }
     Ok(Json(RecoveryPlan {
         stranded,
         records,
-        rebuilding: round.most().rebuilding,
+        rebuilding: most.rebuilding,
         incomplete: round.is_incomplete(),
-        risks: RISKS.map(String::from).into(),
+        risks,
         lost: round.down.into_iter().collect(),
     }))
 }

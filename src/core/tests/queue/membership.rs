@@ -1,6 +1,7 @@
 //! Removing members, and recovering records whose majority is gone.
 
 use starling_model::array::ArraySpec;
+use starling_model::files::FilesSpec;
 use starling_model::recovery::JUMP;
 use starling_model::tenant::LimitsPatch;
 use starling_protocol::census::{Census, CensusAction, CensusRequest, Removal};
@@ -186,4 +187,21 @@ fn a_mark_survives_a_restart() {
     let (mut core, _) = Peer::recover(config("a", StoreId([1; 16])), &disk, now).expect("its disk");
     core.step(now, Input::View(view));
     assert_eq!(core.staying.members.keys().collect::<Vec<_>>(), [&name("a")]);
+}
+
+#[test]
+fn a_member_is_not_removed_with_files_that_no_other_may_store() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8)]);
+    let mut spec =
+        JobSpec { files: Some(FilesSpec { code: None, outputs: vec!["out".into()] }), ..job(1, 50) };
+    spec.placement.regions = vec!["r".into()];
+    let job = mesh.place("b", spec);
+    mesh.finish_all(2);
+    assert_eq!(mesh.census(&["b"], CensusAction::Count).removal(true, 0), Removal::Moving);
+    let mut view = View::clone(&mesh.view());
+    let report = view.members.get_mut(&name("a")).and_then(|a| a.report.as_mut()).expect("a report");
+    Arc::make_mut(report).capacity.as_mut().expect("a capacity").region = "elsewhere".into();
+    mesh.input(&name("a"), Input::View(Arc::new(view)));
+    let census = mesh.census(&["b"], CensusAction::Count);
+    assert_eq!((census.removal(true, 0), census.files_of), (Removal::LosesFiles(1), [job].into()));
 }
