@@ -216,7 +216,8 @@ fn shape(spec: &mut Keys, line: Option<u32>, said: &mut Said) -> Shape {
         },
     };
     let one = Shape { nodes: 1, array: None, index: if indexed { Index::Zero } else { Index::None } };
-                "without `completions` the pods share a work queue, which is not supported; set `completions`",
+    if let Some(field) = at_once.as_ref().filter(|_| p == Some(0)) {
+        said.refuse(field, "no pod would run: submit it when it shall run");
         return one;
     }
     if let Some(field) = all.as_ref().filter(|_| c == Some(0)) {
@@ -227,8 +228,7 @@ fn shape(spec: &mut Keys, line: Option<u32>, said: &mut Said) -> Shape {
         if let Some(field) = at_once.as_ref().filter(|_| p.is_some_and(|p| p > 1)) {
             said.refuse(
                 field,
-                "without completions the pods share a queue of work and the first to succeed ends it, which no job here \
-                 does: give completions",
+                "without `completions` the pods share a work queue, which is not supported; set `completions`",
             );
         } else if let Some(field) = mode.as_ref().filter(|_| indexed) {
             said.refuse(field, "Indexed needs completions");

@@ -146,12 +146,12 @@ impl Round {
         (distinct.into_values().cloned().collect(), total)
     }
 
-    /// Whether a record may be missing from [`Self::stranded`], because a list was cut short or all its replicas are on
+    /// Whether a record may be missing from [`Self::stranded`], because a list was cut short or all its copies are on
     /// members that were not counted.
     pub fn is_incomplete(&self) -> bool {
         let (most, uncounted) = (self.most(), self.older.len() + self.down.len() + self.late.len());
         self.answers.values().any(|census| census.stranded > census.listed.len() as u64)
-            || uncounted >= most.replicas.min(most.members.len()).max(1)
+            || 2 * uncounted > most.replicas.min(most.members.len())
     }
 }
 
