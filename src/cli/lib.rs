@@ -182,7 +182,10 @@ fn ask(global: &Global, command: Command) -> ExitCode {
 
 pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult {
     let reads_only = command.reads_only();
-    dispatch(asking, command).await.map_err(|failure| if reads_only { failure.of_a_read() } else { failure })
+    // Boxed, because this future is as large as that of the largest command.
+    Box::pin(dispatch(asking, command))
+        .await
+        .map_err(|failure| if reads_only { failure.of_a_read() } else { failure })
 }
 
 async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {

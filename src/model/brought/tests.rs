@@ -461,7 +461,7 @@ fn other_objects_and_other_documents_are_named() {
     let two = format!("---\n# with its settings\n---\napiVersion: v1\nkind: ConfigMap\n---\n{job}---\n");
     let wrong = refused(&two);
     assert_eq!(wrong.len(), 1);
-    assert!(wrong[0].starts_with("line 4: \"ConfigMap\": cannot be carried over"), "{wrong:?}");
+    assert!(wrong[0].starts_with("line 4: \"ConfigMap\": cannot be imported"), "{wrong:?}");
     assert!(made(&format!("---\n{job}")).0.name == "x");
     for (kind, version) in
         [("CronJob", "batch/v1"), ("Pod", "v1"), ("Job", "batch/v1beta1"), ("PyTorchJob", "kubeflow.org/v1")]
@@ -592,7 +592,7 @@ fn what_a_task_wishes_of_machines() {
         ("{infra: k8s/mine}", "context"),
         ("{cloud: aws, zzz: 1}", "resources.zzz"),
         ("{infra: aws/eu/a/b}", "CLOUD/REGION/ZONE"),
-        ("{infra: aws, zone: a}", "resources.zone: \"a\": cannot be carried over: infra says it too"),
+        ("{infra: aws, zone: a}", "resources.zone: \"a\": cannot be carried over: `infra` sets this too"),
     ] {
         let wrong = refuse(text);
         assert!(wrong.len() == 1 && wrong[0].contains(named), "{text}: {wrong:?}");
