@@ -45,7 +45,7 @@ fn groups_run_in_two_clusters_and_begin_again_together() {
         );
     }
     let shown = cli(state, &["job", &id]).ok().out;
-    assert!(shown.contains("left (") && shown.contains("3 GPU(s) at "), "{shown}");
+    assert!(shown.contains("left (") && shown.contains("3 GPUs at "), "{shown}");
     let whole = cli(state, &["logs", &id]);
     assert!(whole.err.contains(".left") && whole.code == 3, "{} {}", whole.code, whole.err);
     // What can never be together is refused, with words.

@@ -154,7 +154,10 @@ fn two_peers_cannot_decide_alone_and_say_so() {
     let path = format!("/v1/jobs/{}", all[0]);
     let (status, body) = ask(&alpha, Method::GET, &path, None, &[]).expect_err("one of two");
     assert_eq!((status, body.code.as_str()), (504, "outcome_unknown"), "{body:?}");
-    assert!(body.message.contains("of the 2 replicas"), "{body:?}");
+    assert!(
+        body.message.contains("no majority of live replicas") || body.message.contains("of the 2 replicas"),
+        "{body:?}"
+    );
     let (status, body) = try_submit(&alpha, &spec("refused"), None).expect_err("one of two");
     assert!(matches!(body.code.as_str(), "outcome_unknown" | "no_homes"), "{status} {body:?}");
     // A list shows what is held here, and who is missing.

@@ -259,6 +259,8 @@ impl Mesh {
                 let good = |c: &&Value| {
                     c["liveness"] == "alive"
                         && c["closed"] != "has not loaded the tenants' quotas yet"
+                        // The release's words for the same.
+                        && c["closed"] != "has not heard yet which tenants are limited"
                         && (c["witness"] == true || !c["gpus"].as_object().is_none_or(|g| g.is_empty()))
                 };
                 let alive = clusters.iter().filter(good).count();

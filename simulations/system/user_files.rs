@@ -337,9 +337,9 @@ fn a_failed_job_says_what_it_may_have_lacked() {
     let why = user.run(&format!("why {}", id_of(&setup))).ok().out;
     assert!(why.starts_with("failed: exited"), "{why}");
 
-    user.write("array.yaml", "array: 1-2\nrun: exit 0\n");
-    let logs = user.run(&format!("logs {}", id_of(&user.run("--json submit array.yaml").ok())));
-    assert!(logs.code == 3 && logs.err.contains(".INDEX"), "{logs:?}");
+    user.write("array.yaml", "array: 1-2\nrun: echo done\n");
+    let logs = user.run(&format!("logs {}", id_of(&user.run("--json submit --wait array.yaml").ok())));
+    assert!(logs.code == 0 && logs.out.contains("[2] done"), "{logs:?}");
 }
 
 #[test]
