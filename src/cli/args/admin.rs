@@ -22,12 +22,12 @@ pub struct UpArgs {
     /// optional and the address is where to look for the other members
     #[arg(long, env = "STARLING_JOIN", value_name = "[TOKEN@]HOST[:PORT]", hide_env_values = true)]
     pub join: Option<String>,
-    /// Address on which to listen for other peers, over UDP and TCP, such as 0.0.0.0 or [::]:7420. The port defaults
+    /// Address on which to listen for other peers, over UDP and TCP, such as 0.0.0.0 or `[::]:7420`. The port defaults
     /// to 7420. Without this flag or --config, only this machine can reach the peer
     #[arg(long, value_name = "HOST[:PORT]", value_parser = |text: &str| listen(text, LISTEN_PORT))]
     pub listen: Option<std::net::SocketAddr>,
     /// Address at which other peers reach this one (repeatable; default: the listen address, or this machine's IP
-    /// address if that is 0.0.0.0 or [::])
+    /// address if that is 0.0.0.0 or `[::]`)
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Vec<String>,
     /// Region, such as eu-central
