@@ -102,7 +102,7 @@ pub enum Removal {
     Endangers(u64),
     /// It has the only copy of the files of this many jobs, and is down or the only member that may store them.
     LosesFiles(u64),
-    /// It is down, and so many members are unreachable that a record may have all its copies on them.
+    /// So many members are unreachable that a record may have all its copies on them.
     Unknown,
 }
 
@@ -134,6 +134,8 @@ impl Census {
     pub fn removal(&self, alive: bool, silent: usize) -> Removal {
         match alive {
             true if self.immovable > 0 => Removal::Endangers(self.immovable),
+            // A record that only silent members hold may rely on a lease that this member stores.
+            true if 2 * silent > self.replicas.min(self.members.len()) => Removal::Unknown,
             true if self.files_confined > 0 => Removal::LosesFiles(self.files_confined),
             true if self.records + self.leases + self.files + self.attempts > 0 => Removal::Moving,
             false if self.endangered > 0 => Removal::Endangers(self.endangered),

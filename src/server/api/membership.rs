@@ -204,7 +204,7 @@ impl Assessment {
     }
 
     fn all_down(&self, name: &PeerName) -> String {
-        names([name].into_iter().chain(&self.down))
+        names((!self.alive).then_some(name).into_iter().chain(&self.down))
     }
 }
 
