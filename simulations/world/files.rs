@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 
 use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::files::{COPIES, FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
-use starling_model::recovery::WIRE_OPERATIONS;
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::Input;
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{DataCommand, DataEvent};
 use starling_protocol::message::RANKS_KEYS;
+use starling_protocol::message::SPEAKS;
 
 use super::scenario::Bug;
 use super::users::Act;
@@ -56,7 +56,7 @@ impl World {
     /// The wire version that a peer announces. In every fourth seed one peer of a large mesh is not upgraded yet.
     pub(super) fn wire_of(&self, i: usize) -> u16 {
         if self.scenario.plan.is_some() {
-            return WIRE_OPERATIONS;
+            return SPEAKS;
         }
         let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
         if self.scenario.files && !older { WIRE_FILES } else { RANKS_KEYS }
@@ -68,7 +68,7 @@ impl World {
             return true;
         }
         let code = tree(1, &[], shape.below(4));
-        spec.files = Some(FilesSpec { code: Some(code), outputs: Vec::new() });
+        spec.files = Some(FilesSpec { code: Some(code), ..FilesSpec::default() });
         if shape.chance(0.3) && spec.groups.list.is_empty() {
             spec.placement.regions = vec![format!("r{}", self.net.region[0])];
         }
@@ -112,7 +112,8 @@ impl World {
                 }
                 return;
             }
-            DataCommand::Fetch { tree, from } => DataWork::Fetch(tree, from),
+            DataCommand::CheckpointProgress { .. } | DataCommand::FinishCheckpoints(_) => return,
+            DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
             DataCommand::Collect { key, outputs, logs } => DataWork::Collect(key, outputs.is_some(), logs),
         };
         let slow = !self.healed && self.rng.chance(0.1);

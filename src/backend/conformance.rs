@@ -84,6 +84,7 @@ pub fn start(key: AttemptKey, spec: JobSpec) -> StartCommand {
     let renewed_at = starling_host::clock::now();
     StartCommand {
         code_from: Vec::new(),
+        restore: Default::default(),
         key,
         spec,
         shares,

@@ -664,6 +664,7 @@ impl Peer {
                 .map(|c| c.uri.clone())
                 .or_else(|| spec.checkpoint.as_ref().map(|c| c.path.clone())),
             trace: record.trace,
+            restore: Default::default(),
             code_from: crate::files::code_sources(&self.view, record),
             spec,
         };

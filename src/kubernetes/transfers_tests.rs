@@ -11,6 +11,7 @@ use starling_base::{Bytes, PeerName};
 use starling_data::{Limits, Manifest, Remote, Scan, Store, StoreConfig, UploadOptions, scan_upload};
 use starling_model::Outcome;
 use starling_model::files::{FilesSpec, Tree};
+use starling_model::flow::Flow;
 use starling_protocol::BackendCommand;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -30,7 +31,7 @@ impl Trees for Service {
     fn runtime(&self) -> &tokio::runtime::Handle {
         &self.1
     }
-    async fn fetch(&self, _: TreeId, _: &[PeerName]) -> Result<Hold, Error> {
+    async fn fetch(&self, _: TreeId, _: &[PeerName], _: &Flow) -> Result<Hold, Error> {
         unreachable!("pods are served from the store")
     }
     async fn manifest(&self, _: TreeId, _: &[PeerName]) -> Result<Arc<Manifest>, Error> {
@@ -93,7 +94,7 @@ impl Desk {
     async fn begin(&self, n: u8) -> Pod {
         let code = self.store.import(&self.scan(&format!("code {n}"))).await.expect("stored").id();
         let files =
-            FilesSpec { code: Some(Tree { id: code, files: 1, bytes: Bytes(6) }), outputs: Vec::new() };
+            FilesSpec { code: Some(Tree { id: code, files: 1, bytes: Bytes(6) }), ..FilesSpec::default() };
         let spec = JobSpec { files: Some(files), ..script("true") };
         self.keeper.command(BackendCommand::Start(Box::new(start(key(n), spec))));
         assert_eq!(self.say(key(n), "pod", What::Begin), Some(true));

@@ -8,6 +8,7 @@ pub mod array_homes;
 pub mod brought;
 pub mod config;
 pub mod files;
+pub mod flow;
 pub mod gpu;
 pub mod gres;
 pub mod groups;

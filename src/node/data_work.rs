@@ -10,6 +10,7 @@ use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
+use starling_model::flow::Flow;
 use starling_protocol::api::Flash;
 use starling_protocol::data::{DataCommand, DataEvent};
 use starling_protocol::{BackendEvent, Input};
@@ -40,8 +41,8 @@ impl Trees for Service {
     fn runtime(&self) -> &tokio::runtime::Handle {
         self.0.runtime()
     }
-    async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<Hold, Error> {
-        self.0.fetch(tree, from).await
+    async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Hold, Error> {
+        self.0.fetch(tree, from, flow).await
     }
     fn progress(&self, tree: TreeId) -> Option<Progress> {
         self.0.progress(tree)
@@ -60,6 +61,9 @@ struct ToCore(CoreHandle);
 impl Core for ToCore {
     async fn report(&self, event: BackendEvent) {
         self.0.input(Input::Backend(event)).await;
+    }
+    async fn tell(&self, event: DataEvent) {
+        self.0.input(Input::Data(event)).await;
     }
     async fn start_again(&self, job: JobId) {
         self.0.input(Input::Flash(Flash::Look { job })).await;
@@ -118,8 +122,9 @@ impl DataWork {
         match command {
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),
-            DataCommand::Fetch { tree, from } => self.spawn(async move {
-                let problem = this.fetch(tree, &from).await.err().map(|error| error.to_string());
+            DataCommand::CheckpointProgress { .. } | DataCommand::FinishCheckpoints(_) => {}
+            DataCommand::Fetch { tree, from, flow } => self.spawn(async move {
+                let problem = this.fetch(tree, &from, &flow).await.err().map(|error| error.to_string());
                 this.core.input(Input::Data(DataEvent::Fetched { tree, problem })).await;
             }),
             DataCommand::Collect { key, outputs, logs } => self.spawn(async move {
@@ -130,11 +135,11 @@ impl DataWork {
         }
     }
 
-    async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<(), Error> {
+    async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<(), Error> {
         // A tree that is here must not wait behind slow transfers.
         if self.data.store().hold(tree).is_none() {
             let _permit = self.fetches.acquire().await;
-            self.data.fetch(tree, from).await?;
+            self.data.fetch(tree, from, flow).await?;
         }
         Ok(())
     }

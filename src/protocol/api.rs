@@ -417,6 +417,8 @@ pub struct StartCommand {
     pub trace: starling_base::TraceId,
     /// The peers that may have the job's code, in the order to try.
     pub code_from: Vec<PeerName>,
+    /// The checkpoint to resume from, if the mesh keeps the job's checkpoints.
+    pub restore: crate::data::Restore,
 }
 
 /// From the backend.

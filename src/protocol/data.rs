@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use starling_base::{PeerName, TreeId};
 use starling_model::JobSpec;
-use starling_model::files::Tree;
+use starling_model::files::{CheckpointId, Snapshot, Tree};
+use starling_model::flow::Flow;
 use starling_model::record::Birth;
 
 use crate::api::AttemptKey;
@@ -22,7 +23,24 @@ pub enum DataCommand {
         tree: TreeId,
         /// The peers that may have it, in the order to try.
         from: Vec<PeerName>,
+        /// What the transfer is for.
+        flow: Box<Flow>,
     },
+    /// Answers [`DataEvent::Snapshot`] and [`DataEvent::CheckpointProgress`] with what the record says.
+    CheckpointProgress {
+        /// The attempt.
+        key: AttemptKey,
+        /// Snapshots up to this sequence number need not be held or reported any more: they are pinned, or not wanted.
+        listed: u64,
+        /// The highest sequence number among this attempt's durable, committed checkpoints, or 0.
+        durable: u64,
+        /// The record takes no more checkpoints from this attempt, because it was superseded.
+        fenced: bool,
+    },
+    /// An attempt with checkpoints has ended. Its remaining snapshots are reported, the last one is taken if the attempt
+    /// exited after a notice, and once all are `listed`, [`DataEvent::CheckpointsFinished`] answers. The backend is not
+    /// told to forget the attempt before that.
+    FinishCheckpoints(AttemptKey),
     /// Stores the logs of an ended attempt, and its outputs if asked, as trees. [`DataEvent::Collected`] answers. The
     /// trees must stay for some minutes after that, until they are pinned.
     Collect {
@@ -47,6 +65,28 @@ pub enum DataEvent {
     },
     /// A pinned tree that was here is missing or corrupt.
     Damaged(TreeId),
+    /// A snapshot of an attempt's checkpoint folder is in the store. It is held, and reported again every second or so,
+    /// until [`DataCommand::CheckpointProgress`] says that it is `listed`.
+    Snapshot {
+        /// The attempt.
+        key: AttemptKey,
+        /// The snapshot.
+        snapshot: Snapshot,
+    },
+    /// Asks for [`DataCommand::CheckpointProgress`], while a committed checkpoint is not known to be durable.
+    CheckpointProgress(AttemptKey),
+    /// An ended attempt has no more snapshots to report.
+    CheckpointsFinished(AttemptKey),
+    /// Every holder has answered that its copy of the checkpoint which this attempt should restore is corrupt or missing.
+    /// The core drops the checkpoint, and the attempt's next `Start` names the one before it.
+    CheckpointCorrupt {
+        /// The attempt.
+        key: AttemptKey,
+        /// The checkpoint.
+        checkpoint: CheckpointId,
+        /// What the holders said.
+        why: String,
+    },
     /// A collection has ended.
     Collected {
         /// The attempt.
@@ -58,6 +98,25 @@ pub enum DataEvent {
         /// Its logs, unless they are empty.
         logs: Option<Tree>,
     },
+}
+
+/// What an attempt's checkpoint folder must hold when its program starts, if the mesh keeps the job's checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Restore {
+    /// Nothing, because the job has no checkpoint yet.
+    #[default]
+    Nothing,
+    /// This checkpoint.
+    From {
+        /// Which.
+        checkpoint: CheckpointId,
+        /// Its files.
+        tree: Tree,
+        /// The peers that may have it, in the order to try.
+        from: Vec<PeerName>,
+    },
+    /// The job had checkpoints and none is left, so the attempt must be refused with this reason.
+    Lost(String),
 }
 
 /// A hint about a job's trees. The receiver reads the record through the register and acts only on that.

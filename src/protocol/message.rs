@@ -14,9 +14,9 @@ use crate::reservations::ReserveWord;
 /// `transport::codec`. From 0x5302 on `ClaimWith` and `ClaimStateWith` are read, from 0x5303 on `Tenants`, from 0x5304
 /// on `TenantsWord`, from 0x5305 on records of jobs with groups, from 0x5306 on reservations, from
 /// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds, from 0x5309 on ranks of keys,
-/// from 0x530a on records of jobs with files and hints about them, from 0x530b on arrays whose later jobs have other replicas;
-/// others are sent the plain forms. See docs/decisions/01-encodings.md.
-pub const SPEAKS: u16 = starling_model::recovery::WIRE_OPERATIONS;
+/// from 0x530a on records of jobs with files and hints about them, from 0x530b on arrays whose later jobs have other replicas,
+/// from 0x530c on objects and jobs with checkpoints or datasets; others are sent the plain forms. See docs/decisions/01-encodings.md.
+pub const SPEAKS: u16 = starling_model::files::WIRE_DATA;
 /// From here on terms and tenants are read,
 pub const SPEAKS_TERMS: u16 = 0x5303;
 /// and from here on the question which tenants there are.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use starling_base::Home;
+use starling_model::files::FilesSpec;
 use starling_model::later::Later;
 use starling_model::record::{RECORD_BYTES_MAX, contact_id};
 use starling_model::tenant::{LedgerRecord, ledger_id};
@@ -114,6 +115,8 @@ const VALUE_VERSION_HOLD: u8 = 6;
 const VALUE_VERSION_FILES: u8 = 7;
 /// Leads an array whose later jobs are created at other replicas: an older binary would create them twice.
 const VALUE_VERSION_BORN_AT: u8 = 8;
+/// Leads the record of a job with stored checkpoints or datasets, or an S3 target: an older binary would run it without them.
+const VALUE_VERSION_DATA: u8 = 9;
 /// Leads a record that moves or has moved: an older binary would miss the seal, so it must not read it.
 const VALUE_VERSION_MOVED: u8 = 2;
 /// Few values are longer.
@@ -129,6 +132,9 @@ impl Value {
         let mut bytes = Vec::with_capacity(USUAL_BYTES);
         let rehomed = |r: &JobRecord| r.array.as_ref().is_some_and(|array| !array.born_at.is_empty());
         bytes.push(match self {
+            Value::Job(record) if record.spec.files.as_ref().is_some_and(FilesSpec::needs_wire_data) => {
+                VALUE_VERSION_DATA
+            }
             Value::Job(record) if rehomed(record) => VALUE_VERSION_BORN_AT,
             Value::Job(record) if record.spec.files.is_some() => VALUE_VERSION_FILES,
             Value::Job(record) if record.spec.hold => VALUE_VERSION_HOLD,
@@ -166,7 +172,8 @@ impl Value {
                     | VALUE_VERSION_RESERVE
                     | VALUE_VERSION_HOLD
                     | VALUE_VERSION_FILES
-                    | VALUE_VERSION_BORN_AT),
+                    | VALUE_VERSION_BORN_AT
+                    | VALUE_VERSION_DATA),
                     rest,
                 )),
                 RecordKey::Job(id),

@@ -17,7 +17,9 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_model::flow::Flow;
 use starling_protocol::api::AttemptKey;
+use starling_protocol::data::DataEvent;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +44,7 @@ pub trait Trees: Send + Sync + 'static {
     /// The runtime for bulk work.
     fn runtime(&self) -> &tokio::runtime::Handle;
     /// The local copy of a tree, fetched first if necessary.
-    async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<Hold, Error>;
+    async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Hold, Error>;
     /// How far a running fetch has come.
     fn progress(&self, _tree: TreeId) -> Option<Progress> {
         None
@@ -56,6 +58,8 @@ pub trait Trees: Send + Sync + 'static {
 pub trait Core: Send + Sync + 'static {
     /// Reports an event in the backend's name.
     async fn report(&self, event: BackendEvent);
+    /// Reports news of the job's files.
+    async fn tell(&self, event: DataEvent);
     /// Asks the core to read the job's record, and to repeat `Start` if the attempt is still wanted.
     async fn start_again(&self, job: JobId);
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use starling_base::{Bytes, Span};
 use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
 use starling_host::clock;
+use starling_model::flow::{Class, Flow};
 use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -196,7 +197,8 @@ impl JobFiles {
                 workspace.remove(key).await;
                 return Ok(Place::Workdir);
             }
-            code = Some(self.trees.fetch(tree.id, &start.code_from).await?);
+            let flow = Flow::of_job(Class::Start, spec, "code");
+            code = Some(self.trees.fetch(tree.id, &start.code_from, &flow).await?);
         }
         if !workspace.shared {
             return Ok(Place::Backend { _code: code });

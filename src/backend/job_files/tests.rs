@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use starling_base::{Bytes, ContactId, Instant};
 use starling_data::{StoreConfig, UploadOptions, scan_upload};
 use starling_model::files::{FilesSpec, Tree};
+use starling_model::flow::Flow;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{StartCommand, StopReason};
 use starling_protocol::data::DataEvent;
@@ -69,7 +70,7 @@ impl Trees for Service {
     fn runtime(&self) -> &tokio::runtime::Handle {
         &self.runtime
     }
-    async fn fetch(&self, tree: TreeId, _: &[PeerName]) -> Result<Hold, Error> {
+    async fn fetch(&self, tree: TreeId, _: &[PeerName], _: &Flow) -> Result<Hold, Error> {
         let _permit = self.gate.acquire().await;
         self.store.hold(tree).ok_or_else(|| Error::new(ErrorKind::NotFound, "no holder has it"))
     }
@@ -88,6 +89,7 @@ impl Core for Ear {
             let _ = self.0.send(Some(outcome)).await;
         }
     }
+    async fn tell(&self, _: starling_protocol::data::DataEvent) {}
     async fn start_again(&self, _: JobId) {
         let _ = self.0.send(None).await;
     }
@@ -108,7 +110,7 @@ fn write(path: &Path, text: &str) {
 
 fn job(code: Option<Tree>, outputs: &[&str]) -> JobSpec {
     let outputs = outputs.iter().map(|path| (*path).to_owned()).collect();
-    JobSpec { files: Some(FilesSpec { code, outputs }), ..script("true") }
+    JobSpec { files: Some(FilesSpec { code, outputs, ..FilesSpec::default() }), ..script("true") }
 }
 
 impl Desk {

@@ -120,7 +120,8 @@ impl StoredDocument {
         Self {
             tree: stored.tree.id,
             epoch: match stored.role {
-                Role::Code => None,
+                Role::Code | Role::Version { .. } => None,
+                Role::Checkpoint(id) => Some(id.epoch.0),
                 Role::Outputs(epoch) | Role::Logs(epoch) => Some(epoch.0),
             },
             files: stored.tree.files,

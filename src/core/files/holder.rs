@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, Instant, JobId, PeerName, Span, StoreId, TreeId};
 use starling_model::JobRecord;
-use starling_model::files::{COPIES, FilesChange, Role, StoredTree, holders};
+use starling_model::files::{FilesChange, Role, StoredTree, holders};
 use starling_model::record::{Birth, Change};
 use starling_model::report::{Liveness, MemberView};
 use starling_protocol::value::{Value, ValueError};
 
 use super::pins::{Pins, Presence};
-use super::{FilesPurpose, code_sources, hint, hint_holders, rows, sources};
+use super::{FilesPurpose, code_sources, flow, hint, hint_holders, rows, sources};
 use crate::completion::Purpose;
 use crate::context::{Context, home_alive};
 use crate::register::proposer::{OpResult, Task};
@@ -246,8 +246,10 @@ impl Holder {
                 }
                 Presence::Stored | Presence::Fetching => {}
                 // After a start this also checks confirmed copies, which costs nothing if the tree is here.
-                _ if stored.role == Role::Code => pins.fetch(cx, tree, code_sources(cx.view, record)),
-                _ => pins.fetch(cx, tree, sources(cx.view, record, stored.role)),
+                _ if stored.role == Role::Code => {
+                    pins.fetch(cx, tree, code_sources(cx.view, record), flow(record, stored.role))
+                }
+                _ => pins.fetch(cx, tree, sources(cx.view, record, stored.role), flow(record, stored.role)),
             }
         }
         change.or_else(|| self.repair(cx, record))
@@ -279,15 +281,16 @@ impl Holder {
         let copies = || mine.iter().flat_map(|stored| &stored.copies);
         followed.partners = copies().map(|copy| copy.holder.peer.clone()).collect();
         followed.short = mine.iter().any(|stored| {
-            stored.holders().filter(|home| !self.leaving.contains(&home.peer)).count() < usize::from(COPIES)
+            stored.holders().filter(|home| !self.leaving.contains(&home.peer)).count()
+                < usize::from(stored.target)
         });
         self.orphans.remove(&job);
         let elsewhere = |home: &Home| {
             !cx.is_me(home) && cx.view.members.get(&home.peer).is_some_and(|m| m.store == home.store)
         };
         let needed = |stored: &StoredTree| match stored.role {
-            Role::Code => !record.state.is_final(),
-            Role::Outputs(_) => true,
+            Role::Code | Role::Checkpoint(_) => !record.state.is_final(),
+            Role::Outputs(_) | Role::Version { .. } => true,
             Role::Logs(_) => false,
         };
         match mine.iter().any(|stored| needed(stored) && !stored.holders().any(elsewhere)) {

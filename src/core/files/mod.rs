@@ -15,7 +15,8 @@ use holder::Holder;
 use pins::Pins;
 use starling_base::{Home, JobId, PeerName, Span, TreeId};
 use starling_model::JobRecord;
-use starling_model::files::{FilesChange, RECORD_ROOM_BYTES, Role, holders};
+use starling_model::files::{CheckpointId, FilesChange, RECORD_ROOM_BYTES, Role, holders};
+use starling_model::flow::{Class, Flow};
 use starling_model::record::Change;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::api::{AttemptKey, ClientError};
@@ -108,6 +109,10 @@ impl Files {
         let jobs = match event {
             DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
+            DataEvent::Snapshot { .. }
+            | DataEvent::CheckpointProgress(_)
+            | DataEvent::CheckpointsFinished(_)
+            | DataEvent::CheckpointCorrupt { .. } => return,
             DataEvent::Collected { key, outputs, note, logs } => {
                 return self.collector.collected(cx, &mut self.pins, key, (outputs, note), logs);
             }
@@ -242,13 +247,24 @@ fn sources(view: &View, record: &JobRecord, role: Role) -> Vec<PeerName> {
     let copies = record.files.tree(role).into_iter().flat_map(|stored| &stored.copies);
     let mut listed: Vec<(bool, &PeerName)> =
         copies.map(|copy| (!copy.confirmed, &copy.holder.peer)).collect();
-    if let Role::Outputs(epoch) | Role::Logs(epoch) = role {
+    if let Role::Outputs(epoch) | Role::Logs(epoch) | Role::Checkpoint(CheckpointId { epoch, .. }) = role {
         let origin = record.cluster_of(epoch).filter(|origin| listed.iter().all(|(_, peer)| peer != origin));
         listed.extend(origin.map(|origin| (true, origin)));
     }
     let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
     listed.sort_by_key(|(unconfirmed, peer)| (!alive(peer), *unconfirmed));
     listed.into_iter().map(|(_, peer)| peer.clone()).collect()
+}
+
+/// What a holder's fetch of one of a job's trees is for.
+fn flow(record: &JobRecord, role: Role) -> Flow {
+    let (class, part) = match role {
+        Role::Code => (Class::Start, "code".to_owned()),
+        Role::Checkpoint(id) => (Class::Checkpoint, format!("checkpoint {id}")),
+        Role::Outputs(_) | Role::Version { .. } => (Class::Result, "outputs".to_owned()),
+        Role::Logs(_) => (Class::Result, "logs".to_owned()),
+    };
+    Flow::of_job(class, &record.spec, &part)
 }
 
 /// The rows of the meta table under one key prefix.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use starling_base::{Instant, JobId, PeerName, Span, TreeId};
+use starling_model::flow::Flow;
 use starling_protocol::api::Output;
 use starling_protocol::data::DataCommand;
 
@@ -79,7 +80,7 @@ impl Pins {
     }
 
     /// Starts a fetch, unless the tree is here, is on its way, or has only just failed.
-    pub fn fetch(&mut self, cx: &mut Context, tree: TreeId, from: Vec<PeerName>) {
+    pub fn fetch(&mut self, cx: &mut Context, tree: TreeId, from: Vec<PeerName>, flow: Flow) {
         let Some(pin) = self.0.get_mut(&tree) else { return };
         let due = match &pin.presence {
             Presence::Unchecked | Presence::Damaged => true,
@@ -88,7 +89,7 @@ impl Pins {
         };
         if due {
             pin.presence = Presence::Fetching;
-            cx.out.push(Output::Data(DataCommand::Fetch { tree, from }));
+            cx.out.push(Output::Data(DataCommand::Fetch { tree, from, flow: Box::new(flow) }));
         }
     }
 

@@ -66,7 +66,8 @@ fn a_value_of_version_7_is_read_and_written_as_it_was() {
     let golden = [&[7], include_str!("value_files.golden").trim_end().as_bytes()].concat();
     let tree = Tree { id: TreeId::from_bytes([7; 32]), files: 2, bytes: Bytes(10) };
     let mut record = record();
-    Arc::make_mut(&mut record.spec).files = Some(FilesSpec { code: Some(tree), outputs: vec!["out".into()] });
+    Arc::make_mut(&mut record.spec).files =
+        Some(FilesSpec { code: Some(tree), outputs: vec!["out".into()], ..FilesSpec::default() });
     let plan = Plan { add: record.homes()[..2].to_vec(), drop: Vec::new(), wanted: 2 };
     record.files.add(Role::Code, tree, &plan);
     record.files.add(Role::Logs(Epoch(1)), tree, &plan);

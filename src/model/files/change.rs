@@ -6,7 +6,8 @@ use starling_base::{Epoch, Home, WallTime};
 
 use super::holders::Plan;
 use super::{
-    COPIES_MAX, Files, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, Role, StoredTree, Tree, TreeCopy,
+    COPIES, COPIES_MAX, Files, FilesSpec, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, Role, StoredTree,
+    Tree, TreeCopy,
 };
 use crate::record::Refused;
 use crate::{JobRecord, JobState, Outcome};
@@ -58,8 +59,14 @@ pub enum FilesChange {
 impl Files {
     /// Lists a tree with unconfirmed copies on the holders of `plan`.
     pub fn add(&mut self, role: Role, tree: Tree, plan: &Plan) {
+        self.add_with_target(role, tree, plan, COPIES);
+    }
+
+    /// The same for a tree of which `target` copies are kept.
+    pub fn add_with_target(&mut self, role: Role, tree: Tree, plan: &Plan, target: u8) {
         let copies = plan.add.iter().take(COPIES_MAX).map(|holder| self.enter(holder)).collect();
-        self.trees.push(StoredTree { role, tree, wanted: plan.wanted.max(1), durable: false, copies });
+        let wanted = plan.wanted.max(1);
+        self.trees.push(StoredTree { role, tree, wanted, target, taken: None, durable: false, copies });
     }
 
     fn enter(&mut self, holder: &Home) -> TreeCopy {
@@ -170,7 +177,7 @@ impl JobRecord {
     pub(crate) fn expect_outputs(&mut self, epoch: Epoch, outcome: &Outcome) {
         let started = self.attempts.iter().any(|a| a.epoch == epoch && a.started_at.is_some());
         let last = self.state.is_final() || (self.group_of.is_some() && *outcome != Outcome::Lost);
-        if self.spec.files.is_some() && started && last {
+        if self.spec.files.as_ref().is_some_and(FilesSpec::has_outputs) && started && last {
             self.files.collecting = Some(epoch);
         }
     }

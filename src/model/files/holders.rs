@@ -78,23 +78,34 @@ fn weight(tree: &TreeId, peer: &PeerName) -> u64 {
 
 /// How many copies make a tree durable. A member that is merely suspected, or not heard from yet, still counts, so
 /// that a short hiccup does not make one copy pass for enough.
-fn wanted(view: &View, placement: &PlacementSpec, has_copy: impl Fn(&MemberView) -> bool) -> u8 {
+fn wanted(view: &View, placement: &PlacementSpec, target: u8, has_copy: impl Fn(&MemberView) -> bool) -> u8 {
     let counts = |m: &&MemberView| {
         let reachable = view.isolated || m.liveness != Liveness::Lost;
         let willing = has_copy(m) || !(m.draining || m.disk_full());
         reachable && willing && may_store(m, placement) != Some(false)
     };
-    let eligible = view.members.values().filter(counts).take(COPIES.into()).count();
-    u8::try_from(eligible).unwrap_or(COPIES).max(1)
+    let eligible = view.members.values().filter(counts).take(target.into()).count();
+    u8::try_from(eligible).unwrap_or(target).max(1)
 }
 
 /// The first holders of a new tree whose bytes are at `source`. It is empty if no member can store the tree now.
 pub fn first_plan(view: &View, placement: &PlacementSpec, tree: &TreeId, source: &PeerName) -> Plan {
+    first_plan_with_target(view, placement, tree, source, COPIES)
+}
+
+/// The same for a tree of which `target` copies are kept.
+pub fn first_plan_with_target(
+    view: &View,
+    placement: &PlacementSpec,
+    tree: &TreeId,
+    source: &PeerName,
+    target: u8,
+) -> Plan {
     let here = view.members.get(source).filter(|m| may_store(m, placement) == Some(true));
     let others = candidates(view, placement, tree, source);
     let others = others.into_iter().filter(|m| takes_copies(m) && m.peer != *source);
-    let add = here.into_iter().chain(others).take(COPIES.into()).map(MemberView::home).collect();
-    Plan { add, drop: Vec::new(), wanted: wanted(view, placement, |m| m.peer == *source) }
+    let add = here.into_iter().chain(others).take(target.into()).map(MemberView::home).collect();
+    Plan { add, drop: Vec::new(), wanted: wanted(view, placement, target, |m| m.peer == *source) }
 }
 
 /// What must change so that the tree has its copies on good holders, or none if nothing must. `leaving` names the members
@@ -117,7 +128,7 @@ pub fn repair_plan(
     };
     let have = stored.copies.iter().filter(|copy| good(copy)).count();
     let coming = stored.copies.iter().filter(|copy| under_way(copy)).count();
-    let enough = have >= usize::from(COPIES);
+    let enough = have >= usize::from(stored.target);
     // A copy on a leaving or failing holder stays listed until good ones replace it: it may be needed as a source, and
     // listing it keeps the same holder from being chosen again.
     let needless = |copy: &&TreeCopy| {
@@ -127,14 +138,15 @@ pub fn repair_plan(
     let drop: Vec<u64> = stored.copies.iter().filter(needless).map(|copy| copy.number).collect();
     let kept = || stored.copies.iter().filter(|copy| !drop.contains(&copy.number));
     let listed = |m: &MemberView| kept().any(|copy| copy.holder == m.home());
-    let missing =
-        usize::from(COPIES).saturating_sub(have + coming).min(COPIES_MAX.saturating_sub(kept().count()));
+    let missing = usize::from(stored.target)
+        .saturating_sub(have + coming)
+        .min(COPIES_MAX.saturating_sub(kept().count()));
     let first = &stored.copies.first()?.holder.peer;
     let fresh = candidates(view, placement, &stored.tree.id, first).into_iter();
     let fresh = fresh.filter(|m| takes_copies(m) && !listed(m) && !leaving.contains(&m.peer));
     let add: Vec<Home> = fresh.take(missing).map(MemberView::home).collect();
     let confirmed = |m: &MemberView| stored.holders().any(|holder| *holder == m.home());
-    let wanted = wanted(view, placement, confirmed);
+    let wanted = wanted(view, placement, stored.target, confirmed);
     let changes = !add.is_empty() || !drop.is_empty() || (!stored.durable && wanted != stored.wanted);
     changes.then_some(Plan { add, drop, wanted })
 }

@@ -6,11 +6,17 @@
 //! confirmation can never name deleted bytes. docs/explanation/files.md explains the protocol.
 
 mod change;
+mod checkpoint;
+mod dataset_use;
 pub mod holders;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 pub use change::FilesChange;
+pub use checkpoint::{CheckpointId, Checkpointing, Snapshot, Taken};
+pub use dataset_use::{DatasetUse, StageMode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Epoch, Home, PeerName, TreeId};
@@ -19,6 +25,8 @@ use crate::{JobRecord, JobSpec};
 
 /// The first wire version whose peers store trees and read records of jobs with files.
 pub const WIRE_FILES: u16 = 0x530a;
+/// The first wire version whose peers keep objects, checkpoints and datasets.
+pub const WIRE_DATA: u16 = 0x530c;
 /// Each recovery of a record starts a new range of copy numbers of this size.
 const NUMBERS_PER_RECOVERY: u64 = 1 << 32;
 /// How many copies of a tree are kept, where that many clusters may store it.
@@ -44,6 +52,38 @@ pub struct FilesSpec {
     /// The paths to keep, relative to the working folder. If empty, the new and changed files of `code` are kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outputs: Vec<String>,
+    /// An `s3://` address to which the outputs are also written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outputs_to: Option<String>,
+    /// Present if the mesh keeps the job's checkpoints. The spec's `checkpoint` then has an empty path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoints: Option<Checkpointing>,
+    /// The entries of `data` that name stored datasets. The peer that accepts the job fills this in.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub datasets: Vec<DatasetUse>,
+    /// How entries of `data` are staged, where the job does not use the default.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stage: BTreeMap<String, StageMode>,
+}
+
+impl FilesSpec {
+    /// Whether the job leaves outputs. One that only has checkpoints or datasets does not.
+    pub fn has_outputs(&self) -> bool {
+        self.code.is_some() || !self.outputs.is_empty()
+    }
+
+    /// Whether only peers of [`WIRE_DATA`] or later can read the job.
+    pub fn needs_wire_data(&self) -> bool {
+        self.outputs_to.is_some()
+            || self.checkpoints.is_some()
+            || !self.datasets.is_empty()
+            || !self.stage.is_empty()
+    }
+
+    /// How this dataset is staged.
+    pub fn stage_of(&self, dataset: &DatasetUse) -> StageMode {
+        self.stage.get(&dataset.entry).copied().unwrap_or_default()
+    }
 }
 
 /// A content-addressed tree of files, and its size.
@@ -57,7 +97,7 @@ pub struct Tree {
     pub bytes: Bytes,
 }
 
-/// What a tree is to its job.
+/// What a tree is to its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", tag = "kind", content = "epoch")]
 pub enum Role {
@@ -67,6 +107,15 @@ pub enum Role {
     Outputs(Epoch),
     /// The logs of this attempt.
     Logs(Epoch),
+    /// A checkpoint.
+    #[serde(untagged)]
+    Checkpoint(CheckpointId),
+    /// A numbered tree of an object, such as a version of a dataset.
+    #[serde(untagged)]
+    Version {
+        /// Its number.
+        version: u64,
+    },
 }
 
 /// One disk's copy of a tree.
@@ -90,12 +139,26 @@ pub struct StoredTree {
     pub role: Role,
     /// The tree.
     pub tree: Tree,
-    /// How many confirmed copies make it durable: two, or one where only one cluster is eligible.
+    /// How many confirmed copies make it durable: `target`, or fewer where fewer clusters are eligible.
     pub wanted: u8,
+    /// How many copies are kept where that many clusters may store it.
+    #[serde(default = "usual_copies", skip_serializing_if = "is_usual_copies")]
+    pub target: u8,
+    /// When and how a checkpoint was taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken: Option<Taken>,
     /// It has had `wanted` confirmed copies at some time. This never becomes false again.
     pub durable: bool,
     /// Its copies.
     pub copies: Vec<TreeCopy>,
+}
+
+fn usual_copies() -> u8 {
+    COPIES
+}
+
+fn is_usual_copies(copies: &u8) -> bool {
+    *copies == COPIES
 }
 
 impl StoredTree {
@@ -171,6 +234,16 @@ impl JobSpec {
     /// The uploaded folder, if the job has one.
     pub fn code(&self) -> Option<&Tree> {
         self.files.as_ref()?.code.as_ref()
+    }
+
+    /// How the mesh keeps the job's checkpoints, if it does.
+    pub fn checkpointing(&self) -> Option<&Checkpointing> {
+        self.files.as_ref()?.checkpoints.as_ref()
+    }
+
+    /// The stored datasets that the job reads.
+    pub fn datasets(&self) -> &[DatasetUse] {
+        self.files.as_ref().map_or(&[], |files| &files.datasets)
     }
 }
 

@@ -28,7 +28,7 @@ fn record() -> JobRecord {
     let homes = vec![home("a")].try_into().unwrap();
     let birth = Birth { tenant: "default".into(), minter: home("a").peer, sequence: 1, homes };
     let mut spec = crate::spec_input::parse_spec(b"{run: x, retries: 9}").unwrap().spec;
-    spec.files = Some(FilesSpec { code: Some(TREE), outputs: Vec::new() });
+    spec.files = Some(FilesSpec { code: Some(TREE), ..FilesSpec::default() });
     let mut record = JobRecord::new(birth, spec, TraceId([1; 16]), WallTime(1));
     record.files.add(Role::Code, TREE, &plan(&["a", "b"]));
     record

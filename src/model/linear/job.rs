@@ -339,7 +339,7 @@ fn files_changes(old: &JobRecord, new: &JobRecord) -> impl Iterator<Item = Files
         };
         tries.push(FilesChange::Replan { role: stored.role, based_on: old.files.next, plan: plan.clone() });
         match stored.role {
-            Role::Code => {}
+            Role::Code | Role::Checkpoint(_) | Role::Version { .. } => {}
             Role::Logs(epoch) => tries.push(FilesChange::AddLogs { epoch, tree: stored.tree, plan }),
             Role::Outputs(epoch) => {
                 tries.push(FilesChange::AddOutputs {

@@ -20,7 +20,11 @@ pub(super) fn read(fields: &mut Fields, m: &mut Mistakes) -> (Option<String>, Op
     let uploaded = fields.had("code");
     let workdir = fields.take("workdir", m).and_then(|field| workdir(field, uploaded, m));
     let outputs = fields.take("outputs", m).map(|field| outputs(field, m)).unwrap_or_default();
-    let files = (code.is_some() || !outputs.is_empty()).then_some(FilesSpec { code, outputs });
+    let files = (code.is_some() || !outputs.is_empty()).then_some(FilesSpec {
+        code,
+        outputs,
+        ..FilesSpec::default()
+    });
     (workdir, files)
 }
 

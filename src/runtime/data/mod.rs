@@ -18,6 +18,7 @@ use prometheus_client::registry::Registry;
 use starling_base::{Bytes, PeerName, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
 use starling_model::config::DataConfig;
+use starling_model::flow::Flow;
 use starling_transport::{Net, RecvStream, SendStream};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
@@ -158,7 +159,7 @@ impl DataService {
     ///
     /// The work runs on the service's threads, so this may be awaited anywhere. Concurrent calls for
     /// one tree share one transfer. It stops when all are dropped, and a later call resumes it.
-    pub async fn fetch(&self, tree: TreeId, from: &[PeerName]) -> Result<Hold> {
+    pub async fn fetch(&self, tree: TreeId, from: &[PeerName], _flow: &Flow) -> Result<Hold> {
         if let Some(hold) = self.0.store.hold(tree) {
             return Ok(hold);
         }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use starling_base::StoreId;
 use starling_data::{Scan, UploadOptions, scan_upload};
+use starling_model::flow::{Class, Flow};
 use starling_transport::identity::LIFETIME;
 use starling_transport::{Admission, Directory, Identity, Incoming, NetConfig, TUNNEL_HEAD};
 use tempfile::TempDir;
@@ -94,7 +95,12 @@ impl Peer {
 
     async fn fetch(&self, scan: &Scan, from: &[&Peer]) -> Result<Hold> {
         let from: Vec<PeerName> = from.iter().map(|peer| peer.name.clone()).collect();
-        tokio::time::timeout(LIMIT, self.data.fetch(scan.id(), &from)).await.expect("does not hang")
+        tokio::time::timeout(
+            LIMIT,
+            self.data.fetch(scan.id(), &from, &Flow::new(Class::Result, "default", "a test")),
+        )
+        .await
+        .expect("does not hang")
     }
 
     /// Connections made over TCP and over UDP.

@@ -11,7 +11,7 @@ use super::*;
 const CODE: Tree = Tree { id: TreeId::from_bytes([7; 32]), files: 1, bytes: Bytes(1) };
 
 fn with_code() -> JobSpec {
-    JobSpec { files: Some(FilesSpec { code: Some(CODE), outputs: Vec::new() }), ..job(1, 50) }
+    JobSpec { files: Some(FilesSpec { code: Some(CODE), ..FilesSpec::default() }), ..job(1, 50) }
 }
 
 impl Mesh {

@@ -192,8 +192,10 @@ fn a_mark_survives_a_restart() {
 #[test]
 fn a_member_is_not_removed_with_files_that_no_other_may_store() {
     let mut mesh = Mesh::new(&[("a", 8), ("b", 8)]);
-    let mut spec =
-        JobSpec { files: Some(FilesSpec { code: None, outputs: vec!["out".into()] }), ..job(1, 50) };
+    let mut spec = JobSpec {
+        files: Some(FilesSpec { code: None, outputs: vec!["out".into()], ..FilesSpec::default() }),
+        ..job(1, 50)
+    };
     spec.placement.regions = vec!["r".into()];
     let job = mesh.place("b", spec);
     mesh.finish_all(2);

@@ -1,0 +1,35 @@
+//! The stored datasets that a job reads.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_base::PeerName;
+
+use super::Tree;
+
+/// When a job may start, relative to the arrival of a dataset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum StageMode {
+    /// The dataset is copied while the job queues, and the job starts when all of it is there.
+    #[default]
+    Wait,
+    /// The job starts at once, and the files appear whole and in order.
+    Stream,
+    /// As `Wait`, and new versions are brought while the job runs.
+    Follow,
+}
+
+/// One version of a stored dataset, as it was resolved when the job was submitted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DatasetUse {
+    /// The entry of the job's `data` list that names it: `NAME` or `NAME@VERSION`.
+    pub entry: String,
+    /// The dataset's name.
+    pub name: String,
+    /// The version, from 1.
+    pub version: u64,
+    /// Its files.
+    pub tree: Tree,
+    /// The clusters that kept it at that time. This is only a hint, because copies move.
+    pub holders: Vec<PeerName>,
+}

@@ -1,0 +1,1 @@
+//! Moves trees of files to and from S3-compatible object storage.
