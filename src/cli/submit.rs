@@ -294,9 +294,24 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "resources", (!resources.is_empty()).then_some(Value::Object(resources)));
     let env: Map<String, Value> = args.env.iter().map(|(k, v)| (k.clone(), json!(v))).collect();
     put(&mut job, "env", (!env.is_empty()).then_some(Value::Object(env)));
+    put(
+        &mut job,
+        "data",
+        (!args.data.is_empty()).then(|| args.data.iter().map(|text| data_entry(text)).collect()),
+    );
     put(&mut job, "outputs", list(&args.output));
     put(&mut job, "run", Some(json!(args.command)));
     Value::Object(job)
+}
+
+/// One value of `--data`. A name has no colon, so `NAME:STAGE` cannot be mistaken for a URI or a path.
+fn data_entry(text: &str) -> Value {
+    match text.split_once(':') {
+        Some((uri, stage)) if !uri.contains('/') && !stage.contains('/') => {
+            json!({ "uri": uri, "stage": stage })
+        }
+        _ => json!(text),
+    }
 }
 
 /// A name from the program's, in the alphabet of names.

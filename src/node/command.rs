@@ -302,7 +302,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     (settings.logs.file_bytes, settings.logs.files) = (limits.log_bytes, limits.log_files);
     (settings.retain, settings.retain_jobs) = (limits.retain, limits.retain_jobs);
     settings.attempts_kept = limits.attempts_kept;
-    settings.data = config.data;
+    settings.data = config.data.clone();
     let timing = &config.timing;
     (settings.renew_every, settings.rho_milli, settings.margin) =
         (timing.renew_every, timing.rho_milli, timing.margin);

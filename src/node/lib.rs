@@ -364,7 +364,7 @@ fn start_data(settings: &Settings, net: &Net, mesh: &Mesh) -> Result<(DataServic
     let view = mesh.view();
     let parts = DataParts {
         state: settings.state.clone(),
-        config: settings.data,
+        config: settings.data.clone(),
         keep_free: settings.disk_reserve,
         net: net.clone(),
         serves: Arc::new(move |peer| view.borrow().members.get(peer).is_some_and(MemberView::serves_files)),

@@ -94,6 +94,9 @@ pub struct RunArgs {
     /// Path at which the job keeps its checkpoints
     #[arg(long, value_name = "PATH")]
     pub checkpoint: Option<String>,
+    /// Dataset that the job reads, as NAME or NAME@VERSION; add :stream or :follow to change its stage (repeatable)
+    #[arg(long, value_name = "NAME[@VERSION][:STAGE]")]
+    pub data: Vec<String>,
     /// Time limit for each attempt, such as 2h
     #[arg(long, value_name = "TIME")]
     pub max_runtime: Option<String>,

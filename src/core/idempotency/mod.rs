@@ -124,7 +124,7 @@ fn spec_hash(spec: &JobSpec) -> [u8; 32] {
 
 /// The same was asked for. Of a reservation from now on, "now" is another moment at every try.
 fn same_asked(known: &JobRecord, spec: &JobSpec, now: WallTime) -> bool {
-    if *known.spec == *spec {
+    if *known.spec == *spec || known.spec.as_submitted() == spec.as_submitted() {
         return true;
     }
     let (Some(old), Some(new)) = (&known.spec.reserve, &spec.reserve) else { return false };

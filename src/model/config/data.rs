@@ -1,24 +1,30 @@
 //! The `[data]` section: limits on uploads and outputs, the cache of trees, and how they travel.
 
+use std::path::PathBuf;
+
 use starling_base::{Bytes, Span};
 
 use super::keys::DATA;
-use super::read::set;
+use super::read::{path, set};
 use crate::input::fill::{memory, span};
 use crate::input::{Fields, Mistakes, words};
 
 /// A manifest has room for about twice as many.
 const FILES_MAX: u64 = 1_000_000;
+/// The most entries of `in_place_roots`.
+const ROOTS_MAX: usize = 64;
 /// Below this, a transfer could not keep its connection from timing out.
 const RATE_MIN: Bytes = Bytes(64 << 10);
 
 /// How a peer stores and moves the files of jobs. docs/reference/config.md has the ranges.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataConfig {
     /// The largest folder that may be uploaded through this peer.
     pub upload_bytes: Bytes,
     /// The most files in such a folder.
     pub upload_files: u64,
+    /// The folders under which users may register a dataset without a copy.
+    pub in_place_roots: Vec<PathBuf>,
     /// The most bytes of outputs that are kept of an attempt at this cluster.
     pub output_bytes: Bytes,
     /// The most files among those outputs.
@@ -38,6 +44,7 @@ impl Default for DataConfig {
         Self {
             upload_bytes: Bytes::gib(2),
             upload_files: 100_000,
+            in_place_roots: Vec::new(),
             output_bytes: Bytes::gib(2),
             output_files: 100_000,
             cache_bytes: Bytes::gib(10),
@@ -51,6 +58,10 @@ impl Default for DataConfig {
 pub(super) fn read(data: &mut DataConfig, mut t: Fields, m: &mut Mistakes) {
     set(&mut data.upload_bytes, t.take("upload_bytes", m).and_then(|f| memory(f, m)));
     set(&mut data.upload_files, t.take("upload_files", m).and_then(|f| f.whole(m, 1..=FILES_MAX)));
+    if let Some(field) = t.take("in_place_roots", m) {
+        data.in_place_roots =
+            field.one_or_many(m, ROOTS_MAX).into_iter().filter_map(|f| path(f, m)).collect();
+    }
     set(&mut data.output_bytes, t.take("output_bytes", m).and_then(|f| memory(f, m)));
     set(&mut data.output_files, t.take("output_files", m).and_then(|f| f.whole(m, 1..=FILES_MAX)));
     set(&mut data.cache_bytes, t.take("cache_bytes", m).and_then(|f| memory(f, m)));

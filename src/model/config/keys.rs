@@ -72,6 +72,7 @@ pub(super) const LIMITS: &[Key] = &[
 pub(super) const DATA: &[Key] = &[
     key("upload_bytes"),
     key("upload_files"),
+    key("in_place_roots"),
     key("output_bytes"),
     key("output_files"),
     key("cache_bytes"),

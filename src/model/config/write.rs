@@ -193,6 +193,10 @@ fn data(c: &Config) -> Table {
     table([
         ("upload_bytes", Some(text(size_text(d.upload_bytes)))),
         ("upload_files", Some(whole(d.upload_files))),
+        (
+            "in_place_roots",
+            Some(Value::Array(d.in_place_roots.iter().map(|root| text(root.to_string_lossy())).collect())),
+        ),
         ("output_bytes", Some(text(size_text(d.output_bytes)))),
         ("output_files", Some(whole(d.output_files))),
         ("cache_bytes", Some(text(size_text(d.cache_bytes)))),

@@ -19,6 +19,27 @@ pub enum StageMode {
     Follow,
 }
 
+impl StageMode {
+    /// The word for it in a job file.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Wait => "wait",
+            Self::Stream => "stream",
+            Self::Follow => "follow",
+        }
+    }
+}
+
+/// Reads `NAME` or `NAME@VERSION`. None means that the text cannot name a stored dataset.
+pub fn split_entry(entry: &str) -> Option<(&str, Option<u64>)> {
+    let (name, version) = match entry.split_once('@') {
+        None => (entry, None),
+        Some((_, digits)) if digits.starts_with(['0', '+']) => return None,
+        Some((name, digits)) => (name, Some(digits.parse().ok()?)),
+    };
+    crate::input::words::name(name).then_some((name, version))
+}
+
 /// One version of a stored dataset, as it was resolved when the job was submitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DatasetUse {

@@ -9,6 +9,8 @@ mod change;
 mod checkpoint;
 mod dataset_use;
 pub mod holders;
+mod restricted;
+mod restriction;
 #[cfg(test)]
 mod tests;
 
@@ -16,7 +18,9 @@ use std::collections::BTreeMap;
 
 pub use change::FilesChange;
 pub use checkpoint::{CheckpointId, Checkpointing, Snapshot, Taken};
-pub use dataset_use::{DatasetUse, StageMode};
+pub use dataset_use::{DatasetUse, StageMode, split_entry};
+pub use restricted::Restricted;
+pub use restriction::Restriction;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Epoch, Home, PeerName, TreeId};
@@ -64,6 +68,9 @@ pub struct FilesSpec {
     /// How entries of `data` are staged, where the job does not use the default.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stage: BTreeMap<String, StageMode>,
+    /// Present if one of `datasets` is restricted. The peer that accepts the job fills this in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restricted: Option<Restricted>,
 }
 
 impl FilesSpec {

@@ -35,9 +35,11 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     if let Some(kind) = fields.take("task_type", m).and_then(|f| named(f, m)) {
         env.entry("TASK_TYPE".into()).or_insert(kind);
     }
-    let (workdir, files) = super::files::read(&mut fields, m);
-    let (data, data_sizes) =
-        either(&mut fields, "data", "dataset", m).map(|f| parts::data(f, m)).unwrap_or_default();
+    let (workdir, mut files) = super::files::read(&mut fields, m);
+    let data = either(&mut fields, "data", "dataset", m).map(|f| super::data::read(f, m)).unwrap_or_default();
+    if !data.stage.is_empty() {
+        files.get_or_insert_default().stage = data.stage;
+    }
     let checkpoint = checkpoint(&mut fields, m);
     let communication = either(&mut fields, "communication", "communication_mode", m).and_then(|f| {
         let modes =
@@ -70,14 +72,14 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         priority: priority.unwrap_or(50),
         resources,
         nodes,
-        data_sizes,
+        data_sizes: data.sizes,
         groups,
         run: run?,
         env,
         workdir,
         files,
         image,
-        data,
+        data: data.entries,
         checkpoint,
         communication: communication.unwrap_or_default(),
         max_runtime,

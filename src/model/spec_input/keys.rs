@@ -58,7 +58,7 @@ pub const RESOURCES: &[Key] = &[ready("gpus"), ready("gpu"), ready("cpus"), read
 /// Keys of the job request's `gpu`.
 pub const SEED_GPU: &[Key] = &[ready("count"), ready("model")];
 /// Keys of one entry of `data`.
-pub const DATA: &[Key] = &[ready("uri"), ready("size"), later("stage")];
+pub const DATA: &[Key] = &[ready("uri"), ready("size"), ready("stage")];
 /// Keys of `checkpoint`.
 pub const CHECKPOINT: &[Key] = &[ready("path"), ready("every")];
 /// Keys of `code`.

@@ -9,20 +9,18 @@ const NOT_YET: &str = "not supported by this peer yet: remove it";
 enum Shape {
     Map,
     Words,
-    Flag,
 }
 
 const SHAPES: &[(&str, Shape, &str)] = &[
     ("reservation", Shape::Words, "must be a reservation's name"),
     ("quota", Shape::Words, "must be a quota's name"),
     ("service", Shape::Map, "must be a mapping"),
-    ("stage", Shape::Flag, "must be true or false"),
 ];
 
 fn has_shape(value: &Value, shape: Shape) -> bool {
     let text = |v: &Value| matches!(v, Value::Text(t) if !t.is_empty());
     match (shape, value) {
-        (Shape::Map, Value::Map(_)) | (Shape::Flag, Value::Bool(_)) => true,
+        (Shape::Map, Value::Map(_)) => true,
         (Shape::Words, Value::List(items)) => !items.is_empty() && items.iter().all(|n| text(&n.value)),
         (Shape::Words, value) => text(value),
         _ => false,
@@ -30,7 +28,7 @@ fn has_shape(value: &Value, shape: Shape) -> bool {
 }
 
 /// Refuses one value of a key whose machinery is not there.
-pub fn refuse(key: &str, field: &Field, m: &mut Mistakes) {
+fn refuse(key: &str, field: &Field, m: &mut Mistakes) {
     match SHAPES.iter().find(|(name, ..)| *name == key) {
         Some((_, shape, want)) if !has_shape(&field.node.value, *shape) => {
             field.wrong(m, format!("{want}; and it is not supported by this peer yet"));

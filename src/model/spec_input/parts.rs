@@ -1,12 +1,12 @@
-//! The mappings inside a job: resources, environment, data, checkpoint, contact, placement.
+//! The mappings inside a job: resources, environment, checkpoint, contact, placement.
 
 use std::collections::BTreeMap;
 
-use starling_base::{Bytes, MilliCpu, PeerName, Span};
+use starling_base::{MilliCpu, PeerName, Span};
 
 use super::job::SPAN_MAX;
 use super::keys::{
-    CHECKPOINT, DATA, FAMILIAR_CHECKPOINT, FAMILIAR_PLACEMENT, FAMILIAR_RESOURCES, LOST_CONTACT, PLACEMENT,
+    CHECKPOINT, FAMILIAR_CHECKPOINT, FAMILIAR_PLACEMENT, FAMILIAR_RESOURCES, LOST_CONTACT, PLACEMENT,
     RESOURCES, SEED_GPU, WARN,
 };
 use super::later;
@@ -162,53 +162,6 @@ pub fn env(field: Field, m: &mut Mistakes) -> BTreeMap<String, String> {
         m.add(crate::input::Mistake { key: path, line, value: Some(format!("{bytes} bytes")), want });
     }
     out
-}
-
-/// `data`: a dataset's name, a URI or a path, a list of them, or `{uri, size, stage}`; and the sizes that were said.
-pub fn data(field: Field, m: &mut Mistakes) -> (Vec<String>, BTreeMap<String, Bytes>) {
-    const WANT: &str = "must be a dataset's name, a URI such as s3://bucket/set or an absolute path, of at most 1024 characters, no spaces in a URI";
-    let read = |t: &str| (words::uri(t) || words::absolute(t) || words::name(t)).then(|| t.to_owned());
-    let (mut out, mut sizes) = (Vec::new(), BTreeMap::new());
-    for item in field.one_or_many(m, limits::LIST_MAX) {
-        if !matches!(item.node.value, Value::Map(_)) {
-            out.extend(item.read(m, WANT, read));
-            continue;
-        }
-        let Some(mut fields) = Fields::of(item, m) else { continue };
-        let uri = match fields.take("uri", m) {
-            Some(uri) => uri.read(m, WANT, read),
-            None if !fields.had("uri") => {
-                fields.missing(m, "uri", "is missing: what to read");
-                None
-            }
-            None => None,
-        };
-        let size = fields.take("size", m).and_then(|f| {
-            let want = format!("{}, at most 1024PiB", words::SIZE);
-            f.read(m, &want, |t| t.parse::<Bytes>().ok().filter(|b| b.0 <= 1 << 60))
-        });
-        if let (Some(uri), Some(size)) = (&uri, size) {
-            sizes.insert(uri.clone(), size);
-        }
-        out.extend(uri);
-        // Not staging is what happens anyway.
-        if let Some(stage) = fields.take("stage", m)
-            && !matches!(stage.node.value, Value::Bool(false))
-        {
-            later::refuse("stage", &stage, m);
-        }
-        fields.finish(
-            m,
-            DATA,
-            &[
-                ("path", "write uri"),
-                ("name", "write uri"),
-                ("source", "write uri"),
-                ("mount", "not supported by this peer yet"),
-            ],
-        );
-    }
-    (out, sizes)
 }
 
 /// `checkpoint`: a path, or `{path, every}`.

@@ -66,11 +66,7 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         put("outputs", json!(files.outputs));
     }
     if !spec.data.is_empty() {
-        let entry = |uri: &String| match spec.data_sizes.get(uri) {
-            Some(size) => json!({"uri": uri, "size": size_text(*size)}),
-            None => json!(uri),
-        };
-        put("data", spec.data.iter().map(entry).collect());
+        put("data", super::data::render(spec));
     }
     if let Some(c) = &spec.checkpoint {
         put(

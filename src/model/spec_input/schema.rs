@@ -46,9 +46,13 @@ fn resources() -> Value {
 }
 
 fn data(what: &str) -> Value {
+    let stage = json!({
+        "description": "when the job may start, relative to the arrival of a stored dataset",
+        "anyOf": [{ "type": "string", "enum": ["wait", "stream", "follow"] }, { "type": "boolean", "const": false }],
+    });
     let entry = or_text(
-        "a name, URI or absolute path, or a mapping",
-        json!({ "uri": text("what to read"), "size": text("how large it is: 2T"), "stage": { "const": false } }),
+        "a dataset's name, NAME@VERSION, a URI or an absolute path, or a mapping",
+        json!({ "uri": text("what to read"), "size": text("how large it is: 2T"), "stage": stage }),
     );
     json!({ "type": ["string", "array", "object"], "items": entry, "maxItems": limits::LIST_MAX, "description": what,
         "additionalProperties": false, "properties": entry["properties"] })
@@ -219,6 +223,6 @@ mod tests {
             |stage: bool| json!({"run": "true", "data": {"uri": "s3://a/b", "stage": stage}}).to_string();
         let taken = |stage| crate::spec_input::parse_spec(with(stage).as_bytes()).is_ok();
         assert_eq!((taken(false), taken(true)), (true, false));
-        assert_eq!(schema["properties"]["data"]["properties"]["stage"], json!({"const": false}));
+        assert_eq!(schema["properties"]["data"]["properties"]["stage"]["anyOf"][1]["const"], false);
     }
 }

@@ -226,10 +226,6 @@ fn what_comes_later_is_refused_never_ignored() {
         wrong(&format!("{key}: {value}\nrun: x"), &[key, "not supported by this peer yet: remove it"]);
         wrong(&format!("{key}: {bad}\nrun: x"), &[key, "must be", "not supported by this peer yet"]);
     }
-    wrong(
-        "data: [{uri: 's3://a/b', stage: true}]\nrun: x",
-        &["data[0].stage", "not supported by this peer yet"],
-    );
     wrong("on_lost_contact: {then: duplicate_ok}\nrun: x", &["not supported by this peer yet"]);
 }
 

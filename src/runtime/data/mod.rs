@@ -139,6 +139,11 @@ impl DataService {
         Limits { bytes: self.0.config.upload_bytes.0, files: self.0.config.upload_files }
     }
 
+    /// The folders under which a dataset may be registered without a copy.
+    pub fn in_place_roots(&self) -> &[PathBuf] {
+        &self.0.config.in_place_roots
+    }
+
     /// The limits on the outputs of an attempt at this cluster.
     pub fn output_limits(&self) -> Limits {
         Limits { bytes: self.0.config.output_bytes.0, files: self.0.config.output_files }

@@ -115,7 +115,7 @@ fn peers<const N: usize>(names: [&str; N], config: DataConfig) -> [Peer; N] {
     let (folder, book) = (tempfile::tempdir().expect("makes a folder"), Arc::default());
     let names = names.map(|name| PeerName::new(name).expect("is a name"));
     let root = Identity::create_mesh(folder.path(), &names[0], LIFETIME).expect("makes a mesh");
-    let peers = names.clone().map(|name| Peer::start(&root, name, &book, config));
+    let peers = names.clone().map(|name| Peer::start(&root, name, &book, config.clone()));
     peers.iter().for_each(|peer| peer.net.set_members(names.to_vec()));
     peers
 }

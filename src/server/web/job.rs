@@ -91,7 +91,7 @@ pub(super) fn preparation(staging: &Staging) -> Markup {
 
 /// The request that submits the job again. The page replaces deceptive characters, so JSON escapes carry them.
 fn resubmission(record: &JobRecord) -> String {
-    let body = json!({ "spec": render_spec(&record.spec) }).to_string();
+    let body = json!({ "spec": render_spec(&record.spec.as_submitted()) }).to_string();
     body.chars()
         .map(|c| if is_deceptive(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() })
         .collect()
