@@ -217,6 +217,10 @@ byte_id!(
     LedgerId, 20, "ledger id", BASE32
 );
 byte_id!(
+    /// The id of an object's register; hashes its kind, its name and its first replicas.
+    ObjectId, 20, "object id", BASE32
+);
+byte_id!(
     /// What is kept of an idempotency key in a record: a hash of its tenant and of the key.
     KeyId, 20, "key id", BASE32
 );

@@ -6,6 +6,8 @@ use starling_model::record::ContactRecord;
 use starling_protocol::api::{AttemptKey, ClientRequest};
 
 use super::peer::Peer;
+use crate::context::Context;
+use crate::objects::{ObjectPurpose, Objects};
 use crate::quota::TenantPurpose;
 use crate::register::proposer::OpResult;
 use crate::reservations::ReservePurpose;
@@ -110,6 +112,8 @@ pub enum Purpose {
     Tenant(TenantPurpose),
     /// About a job's files.
     Files(FilesPurpose),
+    /// About an object.
+    Object(ObjectPurpose),
     /// About a reservation.
     Reserve(ReservePurpose),
     /// The owner changed or read the record of a job with groups.
@@ -126,6 +130,14 @@ pub enum Purpose {
 }
 
 impl Peer {
+    /// Calls the objects' subsystem, and then wakes the holders of the objects that it has news of.
+    pub(super) fn with_objects(&mut self, call: impl FnOnce(&mut Objects, &mut Context)) {
+        self.with(|parts, cx| {
+            call(&mut parts.objects, cx);
+            parts.files.on_changed(cx, std::mem::take(&mut parts.objects.changed));
+        });
+    }
+
     /// Hands a finished operation to whoever asked for it.
     pub(super) fn op_done(&mut self, purpose: Purpose, result: OpResult) {
         match purpose {
@@ -164,6 +176,9 @@ impl Peer {
             Purpose::Tenant(purpose) => self.tenant_done(purpose, result),
             Purpose::Reserve(purpose) => self.reserve_done(purpose, result),
             Purpose::Files(purpose) => self.with(|parts, cx| parts.files.on_result(cx, purpose, &result)),
+            Purpose::Object(purpose) => {
+                self.with_objects(|objects, cx| objects.on_result(cx, purpose, result))
+            }
             Purpose::GroupsJob(job) => self.groups_read(job, result),
             Purpose::GroupsPlace(job) => self.groups_placed(job, result),
             Purpose::Group { job, index } => self.group_asked(job, index, result),

@@ -10,7 +10,8 @@ use starling_base::{Home, Instant, JobId, KeyId, PeerName, Span};
 use starling_model::record::Birth;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::api::{AttemptKey, CoreConfig, Now, Output, Table, Write};
-use starling_protocol::message::{Message, Origin};
+use starling_protocol::message::{Message, Origin, RecordKey};
+use starling_protocol::ring::Ring;
 
 use crate::completion::Purpose;
 use crate::register::acceptor::Acceptor;
@@ -47,6 +48,8 @@ pub(crate) enum Timer {
     Past,
     /// Spare homes are told what was put off.
     Later,
+    /// A search for an object's name repeats its round, starts over or ends.
+    Objects,
 }
 
 /// What a subsystem borrows for the time of one call.
@@ -54,6 +57,9 @@ pub(crate) struct Context<'a> {
     pub cfg: &'a CoreConfig,
     pub now: Now,
     pub view: &'a View,
+    /// The view without the members that are being removed.
+    pub staying: &'a View,
+    pub ring: &'a Ring,
     pub disk_full: bool,
     pub acceptor: &'a Acceptor,
     pub proposer: &'a Proposer,
@@ -62,6 +68,8 @@ pub(crate) struct Context<'a> {
     pub counters: &'a mut BTreeMap<&'static str, u64>,
     /// The register operations that the peer starts after the call.
     pub proposals: Vec<(Origin, Task, Purpose)>,
+    /// Newer generations of records and their replicas, which the peer notes before it starts those operations.
+    pub moves: Vec<(RecordKey, u32, Vec<Home>)>,
 }
 
 impl Context<'_> {

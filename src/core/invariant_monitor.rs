@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_model::invariants::{
-    ContactMark, Invariant, JobMark, LedgerMark, contact_follows, gpus_are_free, job_follows, ledger_follows,
-    one_ballot_one_value, spends_its_share, start_is_newest,
+    ContactMark, Invariant, JobMark, LedgerMark, ObjectMark, contact_follows, gpus_are_free, job_follows,
+    ledger_follows, object_follows, one_ballot_one_value, spends_its_share, start_is_newest,
 };
 use starling_protocol::api::{AttemptKey, NodeShare};
 use starling_protocol::message::{RecordKey, RegisterBody, RegisterRequest};
@@ -23,6 +23,7 @@ enum Mark {
     Job(JobMark),
     Contact(ContactMark),
     Ledger(LedgerMark),
+    Object(ObjectMark),
 }
 
 impl Mark {
@@ -30,6 +31,7 @@ impl Mark {
         match self {
             Mark::Job(mark) => starling_model::recovery::recoveries(mark.generation),
             Mark::Ledger(mark) => starling_model::recovery::recoveries(mark.generation),
+            Mark::Object(mark) => starling_model::recovery::recoveries(mark.generation),
             Mark::Contact(_) => 0,
         }
     }
@@ -55,6 +57,7 @@ impl Peer {
             Value::Job(record) => Mark::Job(JobMark::of(record)),
             Value::Contact(record) => Mark::Contact(ContactMark::of(record)),
             Value::Ledger(record) => Mark::Ledger(LedgerMark::of(record)),
+            Value::Object(record) => Mark::Object(ObjectMark::of(record)),
         };
         // A recovery starts from a copy that may be out of date.
         let before = self.watch.marks.get(key).filter(|old| old.recoveries() == mark.recoveries());
@@ -62,6 +65,7 @@ impl Peer {
             (Some(Mark::Job(old)), Mark::Job(new)) => job_follows(old, new),
             (Some(Mark::Contact(old)), Mark::Contact(new)) => contact_follows(old, new),
             (Some(Mark::Ledger(old)), Mark::Ledger(new)) => ledger_follows(old, new),
+            (Some(Mark::Object(old)), Mark::Object(new)) => object_follows(old, new),
             _ => Default::default(),
         };
         if !broken.is_empty() {

@@ -13,6 +13,7 @@ mod idempotency;
 mod invariant_monitor;
 pub mod jobs;
 mod lease;
+mod objects;
 pub mod peer;
 pub mod quota;
 pub mod register;

@@ -15,6 +15,7 @@ use starling_protocol::api::{
     Table, Write,
 };
 use starling_protocol::message::{Message, Prospects, RecordKey, SPEAKS_TERMS, Terms};
+use starling_protocol::objects::ObjectMessage;
 use starling_protocol::ring::Ring;
 use starling_scheduler::placement::Index;
 
@@ -27,6 +28,7 @@ use crate::jobs::groups::Gangs;
 use crate::jobs::owner::Owner;
 use crate::jobs::requests::Clients;
 use crate::lease::Contacts;
+use crate::objects::Objects;
 use crate::quota::Tenants;
 use crate::register::acceptor::{Acceptor, ValueError};
 use crate::register::anti_entropy::Agreeing;
@@ -44,6 +46,7 @@ pub(crate) struct Subsystems {
     pub deferred: Deferred,
     pub files: Files,
     pub leaving: Leaving,
+    pub objects: Objects,
     pub recovery: Recovery,
     pub array_cancels: ArrayCancels,
 }
@@ -105,6 +108,7 @@ impl Peer {
                 deferred: Deferred::default(),
                 files: Files::recover(rows(Table::Meta))?,
                 leaving: Leaving::recover(rows(Table::Meta), now.mono)?,
+                objects: Objects::recover(rows(Table::Meta), nonce)?,
                 recovery: Recovery::default(),
             },
             owner: Owner::default(),
@@ -140,6 +144,9 @@ impl Peer {
         // A quota's first replicas may all have left the mesh, so only its summary says where it is.
         for card in peer.tenants.cards().clone().into_values() {
             peer.learn(RecordKey::Ledger(card.id()), card.generation, card.held_by);
+        }
+        for card in peer.parts.objects.cards().cloned().collect::<Vec<_>>() {
+            peer.learn(RecordKey::Object(card.origin.id()), card.generation, card.homes);
         }
         (peer.contacts.due, peer.contacts.begun) = (now.mono, now.mono);
         peer.timers.insert((now.mono, Timer::Renew));
@@ -226,6 +233,11 @@ impl Peer {
         &self.view
     }
 
+    /// The last accepted values of the objects of which this disk is a replica. They are hints too.
+    pub fn object_hints(&self) -> impl Iterator<Item = &starling_model::object::ObjectRecord> {
+        self.acceptor.objects()
+    }
+
     /// A home's last accepted record: a hint.
     pub fn hint(&self, job: &JobId) -> Option<&starling_model::JobRecord> {
         self.acceptor.job(job)
@@ -266,6 +278,7 @@ impl Peer {
                 Timer::Attempt(key) => self.attempt_again(key),
                 Timer::Sweep => self.sweep(),
                 Timer::Past => self.on_past_timer(),
+                Timer::Objects => self.with_objects(Objects::on_timer),
                 Timer::Later => self.with(|parts, cx| parts.deferred.flush(cx)),
             }
         }
@@ -308,6 +321,12 @@ impl Peer {
             Message::Key(word) => self.on_key_word(from, word),
             Message::Homes(word) => self.on_homes_word(&from, word),
             Message::Files(hint) => self.with(|parts, cx| parts.files.on_hint(cx, hint)),
+            // A disk that may be an old backup must not vote, nor vouch for its catalog.
+            Message::Object(_) if !self.disk_confirmed() => {}
+            Message::Object(message) => match *message {
+                ObjectMessage::Hold(origin) => self.with(|parts, cx| parts.files.on_object_hint(cx, origin)),
+                message => self.with_objects(|objects, cx| objects.on_message(cx, from, message)),
+            },
         }
     }
 
@@ -382,6 +401,8 @@ impl Peer {
             cfg: &self.cfg,
             now: self.now,
             view: &self.view,
+            staying: &self.staying,
+            ring: &self.ring,
             disk_full: self.disk_full,
             acceptor: &self.acceptor,
             proposer: &self.proposer,
@@ -389,9 +410,14 @@ impl Peer {
             timers: &mut self.timers,
             counters: &mut self.counters,
             proposals: Vec::new(),
+            moves: Vec::new(),
         };
         let result = call(&mut self.parts, &mut cx);
-        for (origin, task, purpose) in cx.proposals {
+        let Context { proposals, moves, .. } = cx;
+        for (key, generation, homes) in moves {
+            self.learn(key, generation, homes);
+        }
+        for (origin, task, purpose) in proposals {
             self.propose(origin, task, purpose, PATIENCE);
         }
         result

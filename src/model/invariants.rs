@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use super::object::ObjectRecord;
 use super::record::{ContactRecord, JobRecord, JobState};
 use super::tenant::{Amount, Escrow, LedgerRecord};
 
@@ -143,6 +144,40 @@ pub fn contact_follows(old: &ContactMark, new: &ContactMark) -> BTreeSet<Invaria
         && (!same || new.holder == old.holder)
         && (!same || new.nonce >= old.nonce);
     (!holds).then_some(Invariant::I1).into_iter().collect()
+}
+
+/// The parts of a chosen object record that later ones are checked against.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObjectMark {
+    /// Its revision.
+    pub revision: u64,
+    /// Its version.
+    pub version: u64,
+    /// The write that made the version.
+    pub writer: Option<u64>,
+    /// Its generation.
+    pub generation: u32,
+    /// Whether this is the generation's last value.
+    pub sealed: bool,
+}
+
+impl ObjectMark {
+    /// The mark of one record.
+    pub fn of(record: &ObjectRecord) -> Self {
+        let ObjectRecord { revision, version, generation, .. } = *record;
+        let writer = record.writers.last().copied();
+        Self { revision, version, writer, generation, sealed: record.sealed.is_some() }
+    }
+}
+
+/// What breaks when `new` is chosen after `old` was.
+pub fn object_follows(old: &ObjectMark, new: &ObjectMark) -> BTreeSet<Invariant> {
+    let builds_on = (new.revision > old.revision || new == old)
+        && (new.version > old.version || (new.version, new.writer) == (old.version, old.writer));
+    let same_generation = new.generation == old.generation;
+    let respects_seal = new.generation >= old.generation && !(old.sealed && same_generation && new != old);
+    let checks = [(builds_on, Invariant::I1), (respects_seal, Invariant::I7)];
+    checks.into_iter().filter(|(holds, _)| !holds).map(|(_, invariant)| invariant).collect()
 }
 
 /// What of a chosen ledger later ones are held against.

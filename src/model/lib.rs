@@ -16,6 +16,7 @@ pub mod input;
 pub mod invariants;
 pub mod later;
 pub mod linear;
+pub mod object;
 #[cfg(test)]
 mod pages_tests;
 pub mod partitions;

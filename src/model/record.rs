@@ -419,6 +419,12 @@ pub enum Refused {
     /// The copy that the change names is not listed, or the list has changed since.
     #[error("the job's list of stored files has changed")]
     NoCopy,
+    /// The object is not at the version that the write was based on.
+    #[error("the object has changed")]
+    ObjectChanged,
+    /// The write to an object is not valid.
+    #[error("{0}")]
+    Object(String),
 }
 
 /// A change to a job's record. Each is conditional on what it names; `apply` is the one meaning.

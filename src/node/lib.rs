@@ -313,6 +313,11 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
             starling_server::otlp::export(node.clone(), to, watched.exported.clone(), cancel.clone());
         tracker.spawn(export);
     }
+    let loader = node.clone();
+    tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
+        // If this fails the peer is stopping, and its next start loads the catalog.
+        let _ = starling_server::objects::load_catalog(&*loader).await;
+    }));
     let router = starling_server::api::router_with(node.clone(), watched);
     let asked = (router.clone(), tokio::runtime::Handle::current());
     let incoming = tasks::incoming(core.clone(), mesh.clone(), data.clone(), asked, incoming, cancel.clone());

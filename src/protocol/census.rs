@@ -46,15 +46,15 @@ pub struct CensusRequest {
 /// A record that cannot be changed any more, because a majority of its replicas or of its lease's replicas is gone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct StrandedRecord {
-    /// `job`, `array`, `reservation` or `quota`; `lease` is a job whose lost cluster's lease can no longer be revoked.
+    /// `job`, `array`, `reservation`, `quota` or the kind of an object, such as `dataset`; `lease` is a job whose lost cluster's lease can no longer be revoked.
     pub kind: String,
-    /// The id of the job or reservation, or the tenant of a quota.
+    /// The id of the job or reservation, the tenant of a quota, or the name of an object.
     pub id: String,
     /// Its name.
     pub name: String,
     /// Its tenant.
     pub tenant: String,
-    /// The last state that the surviving copy knows. A quota has none.
+    /// The last state that the surviving copy knows. A quota or an object has none.
     pub state: Option<JobState>,
 }
 
@@ -78,12 +78,14 @@ pub struct Census {
     pub immovable: u64,
     /// Leases, quota shares and arrays that still rely on them.
     pub leases: u64,
-    /// Jobs with code, outputs or logs that only they have.
+    /// Jobs and objects with files that only they have.
     pub files: u64,
     /// Those of the last whose regions or compliance domains allow a copy on no other member.
     pub files_confined: u64,
     /// A few of those jobs, the confined ones if there are any.
     pub files_of: BTreeSet<JobId>,
+    /// A few of those objects, each as its kind and name.
+    pub objects_of: BTreeSet<String>,
     /// If this peer is one of them, its attempts that have not ended or whose results are not stored yet.
     pub attempts: u64,
     /// Work that a recovery has still to do here.
@@ -120,6 +122,7 @@ impl Census {
             most.leases = most.leases.max(one.leases);
             if (one.files_confined, one.files) > (most.files_confined, most.files) {
                 most.files_of.clone_from(&one.files_of);
+                most.objects_of.clone_from(&one.objects_of);
             }
             most.files = most.files.max(one.files);
             most.files_confined = most.files_confined.max(one.files_confined);

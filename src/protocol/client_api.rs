@@ -17,6 +17,7 @@ use super::census::{Census, CensusRequest};
 use super::diagnosis::Diagnosis;
 use super::durations::Durations;
 use super::job_filter::JobFilter;
+use super::objects::{ObjectError, ObjectRequest, ObjectResponse};
 use super::tenants::TenantReport;
 
 /// What a user may ask of the core. Everything else (logs, metrics) is the surface's.
@@ -136,6 +137,8 @@ pub enum ClientRequest {
     },
     /// Count what depends on certain members, after moving it off them or rebuilding it if that is asked for.
     Census(CensusRequest),
+    /// Read, write or list objects.
+    Object(Box<ObjectRequest>),
 }
 
 /// How far into its queue a peer looks for an `Inspect`; by default not at all: that is asked many times a second.
@@ -184,6 +187,8 @@ pub enum ClientResponse {
     Error(ClientError),
     /// This peer's census.
     Census(Box<Census>),
+    /// An object, or the names of a kind.
+    Object(ObjectResponse),
 }
 
 /// Why a request was not done.
@@ -275,6 +280,9 @@ pub enum ClientError {
     /// The mesh cannot keep the job's files now. Nothing was stored.
     #[error("{0}")]
     NoStorage(String),
+    /// A request about an object failed.
+    #[error("{0}")]
+    Object(ObjectError),
 }
 
 /// Why a job is where it is.

@@ -448,6 +448,51 @@ mod tests {
     }
 
     #[test]
+    fn golden_bytes_of_objects() {
+        use starling_model::object::{ObjectName, ObjectOrigin};
+
+        use crate::objects::{Entry, NameStep, ObjectCard, ObjectMessage, Vote};
+
+        let name = ObjectName { kind: "k".into(), name: "n".into() };
+        let homes = vec![Home { peer: "a".parse().expect("a name"), store: StoreId([0; 16]) }];
+        let origin = ObjectOrigin { name: name.clone(), homes: homes.clone().try_into().expect("fits") };
+        let ballot = Ballot { round: 1, proposer: "a".into(), boot: 2 };
+        let vote = Vote { promised: ballot.clone(), accepted: None };
+        let card = ObjectCard {
+            origin: origin.clone(),
+            generation: 1,
+            homes,
+            revision: 3,
+            version: 2,
+            exists: true,
+        };
+        let entries = vec![Entry::Card(card), Entry::Vote(name.clone(), vote.clone())];
+        let messages = [
+            ObjectMessage::Ask { round: 4, members: 5, name, step: NameStep::Accept(ballot, origin.clone()) },
+            ObjectMessage::Voted { round: 4, vote: Some(vote) },
+            ObjectMessage::Digest(6),
+            ObjectMessage::Fetch { after: None },
+            ObjectMessage::Page { after: None, members: 5, loaded: true, entries, more: false },
+            ObjectMessage::Hold(origin.clone()),
+        ];
+        let golden: Vec<&str> = include_str!("objects.golden").lines().collect();
+        assert_eq!(golden.len(), messages.len());
+        for (message, json) in messages.into_iter().zip(golden) {
+            let named = encode(&json.as_bytes()).expect("writes");
+            assert_eq!(
+                encode(&Message::Object(Box::new(message))).expect("writes"),
+                [&[0x13], &named[..]].concat()
+            );
+        }
+        let origin = Origin::Object(origin);
+        assert_eq!(HEXLOWER.encode(&encode(&origin).expect("writes")), format!("03016b016e010161{:032}", 0));
+        assert_eq!(
+            HEXLOWER.encode(&encode(&origin.key()).expect("writes")),
+            "03f6364a5295025a473801327a516068c8d0cf41b7"
+        );
+    }
+
+    #[test]
     fn headers_are_checked() {
         let good: [u8; 7] = frame(Kind::Flash, b"").expect("writes").try_into().expect("only a header");
         assert_eq!(header(&good), Ok((Kind::Flash, 0)));

@@ -7,6 +7,7 @@ use starling_base::{Home, JobId, PeerName};
 use starling_model::report::View;
 use starling_model::{JobRecord, Outcome};
 
+use super::objects::ObjectCard;
 use super::tenants::Card;
 
 /// How many jobs are named as examples.
@@ -17,7 +18,7 @@ pub const FAILED_STARTS_MIN: usize = 3;
 /// The result of one pass over a peer's records. A record is "stranded" when it has no majority of live replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Diagnosis {
-    /// The records that were checked: jobs, reservations and quotas.
+    /// The records that were checked: jobs, reservations, quotas and objects.
     pub records: u64,
     /// Stranded jobs and reservations that have not ended.
     pub stranded_unfinished: u64,
@@ -27,6 +28,9 @@ pub struct Diagnosis {
     pub stranded_finished: u64,
     /// Tenants whose quota record is stranded.
     pub stranded_quotas: BTreeSet<String>,
+    /// Stranded objects, each as its kind and name.
+    #[serde(default)]
+    pub stranded_objects: BTreeSet<String>,
     /// The peers that hold the unavailable replicas of stranded records.
     pub missing: BTreeSet<PeerName>,
     /// For each peer, the unavailable replicas of unfinished jobs that still have a majority.
@@ -65,9 +69,21 @@ impl Diagnosis {
         found
     }
 
+    /// Adds the objects that a peer's catalog shows as existing.
+    pub fn add_objects<'a>(&mut self, view: &View, cards: impl Iterator<Item = &'a ObjectCard>) {
+        for card in cards.filter(|card| card.exists && !view.members.is_empty()) {
+            self.records += 1;
+            if !view.has_majority(&card.homes) {
+                self.stranded_objects.insert(card.origin.name.to_string());
+                self.missing.extend(unavailable(view, &card.homes).cloned());
+            }
+        }
+    }
+
     /// The number of stranded records of every kind.
     pub fn stranded(&self) -> u64 {
-        self.stranded_unfinished + self.stranded_finished + self.stranded_quotas.len() as u64
+        let named = self.stranded_quotas.len() + self.stranded_objects.len();
+        self.stranded_unfinished + self.stranded_finished + named as u64
     }
 
     fn add_job(&mut self, me: &PeerName, view: &View, record: &JobRecord) {

@@ -14,6 +14,7 @@ mod durations;
 pub mod history;
 mod job_filter;
 pub mod message;
+pub mod objects;
 pub mod reservations;
 pub mod ring;
 pub mod tenants;

@@ -2,7 +2,10 @@
 // tidy: long because the order of all variants is the wire format, and is reviewed in one place
 
 use serde::{Deserialize, Serialize};
-use starling_base::{BoundedVec, ContactId, Epoch, Home, JobId, KeyId, LedgerId, PeerName, Span, StoreId};
+use starling_base::{
+    BoundedVec, ContactId, Epoch, Home, JobId, KeyId, LedgerId, ObjectId, PeerName, Span, StoreId,
+};
+use starling_model::object::ObjectOrigin;
 use starling_model::record::{Birth, contact_id};
 use starling_model::tenant::ledger_id;
 
@@ -44,6 +47,14 @@ pub enum RecordKey {
     Contact(ContactId),
     /// A tenant's ledger.
     Ledger(LedgerId),
+    /// A named object. Only peers that read it are asked.
+    Object(ObjectId),
+}
+
+impl From<JobId> for RecordKey {
+    fn from(job: JobId) -> Self {
+        Self::Job(job)
+    }
 }
 
 /// Orders proposals. Two proposers never share one: it names the proposer and its boot.
@@ -74,6 +85,8 @@ pub enum Origin {
     Contact(PeerName, u64, Vec<Home>),
     /// A tenant's ledger: tenant, homes; certified by its id.
     Ledger(String, Vec<Home>),
+    /// A named object; certified by its id.
+    Object(ObjectOrigin),
 }
 
 impl Origin {
@@ -82,6 +95,7 @@ impl Origin {
         match self {
             Origin::Job(birth) => &birth.homes,
             Origin::Contact(_, _, homes) | Origin::Ledger(_, homes) => homes,
+            Origin::Object(origin) => &origin.homes,
         }
     }
 
@@ -93,6 +107,7 @@ impl Origin {
                 RecordKey::Contact(contact_id(cluster, *series, homes))
             }
             Origin::Ledger(tenant, homes) => RecordKey::Ledger(ledger_id(tenant, homes)),
+            Origin::Object(origin) => RecordKey::Object(origin.id()),
         }
     }
 }
@@ -203,6 +218,8 @@ pub enum Message {
     Homes(HomesWord),
     /// A hint to read a job's record because its list of copies concerns the receiver. Only to peers that read it.
     Files(#[serde(with = "named")] crate::data::FilesHint),
+    /// About the names of objects, or their trees. Only to peers that read it.
+    Object(#[serde(with = "named")] Box<crate::objects::ObjectMessage>),
 }
 
 /// Words about what homes hold of jobs that do not change.

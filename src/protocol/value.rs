@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use starling_base::Home;
 use starling_model::files::FilesSpec;
 use starling_model::later::Later;
+use starling_model::object::ObjectRecord;
 use starling_model::record::{RECORD_BYTES_MAX, contact_id};
 use starling_model::tenant::{LedgerRecord, ledger_id};
 use starling_model::{ContactRecord, JobRecord};
@@ -24,6 +25,8 @@ pub enum Value {
     Contact(Box<ContactRecord>),
     /// A tenant's ledger.
     Ledger(Box<LedgerRecord>),
+    /// A named object.
+    Object(Box<ObjectRecord>),
 }
 
 /// A value's bytes, shared by all who hold or send them. On the wire they are what a `Vec<u8>` is, and copied as a whole.
@@ -115,7 +118,8 @@ const VALUE_VERSION_HOLD: u8 = 6;
 const VALUE_VERSION_FILES: u8 = 7;
 /// Leads an array whose later jobs are created at other replicas: an older binary would create them twice.
 const VALUE_VERSION_BORN_AT: u8 = 8;
-/// Leads the record of a job with stored checkpoints or datasets, or an S3 target: an older binary would run it without them.
+/// Leads an object, and the record of a job with stored checkpoints, datasets or an S3 target, which an older binary would
+/// run without them.
 const VALUE_VERSION_DATA: u8 = 9;
 /// Leads a record that moves or has moved: an older binary would miss the seal, so it must not read it.
 const VALUE_VERSION_MOVED: u8 = 2;
@@ -135,6 +139,7 @@ impl Value {
             Value::Job(record) if record.spec.files.as_ref().is_some_and(FilesSpec::needs_wire_data) => {
                 VALUE_VERSION_DATA
             }
+            Value::Object(_) => VALUE_VERSION_DATA,
             Value::Job(record) if rehomed(record) => VALUE_VERSION_BORN_AT,
             Value::Job(record) if record.spec.files.is_some() => VALUE_VERSION_FILES,
             Value::Job(record) if record.spec.hold => VALUE_VERSION_HOLD,
@@ -148,6 +153,7 @@ impl Value {
             Value::Job(record) => record.later.write(record, &mut bytes),
             Value::Contact(record) => serde_json::to_writer(&mut bytes, record),
             Value::Ledger(record) => record.later.write(record, &mut bytes),
+            Value::Object(record) => record.later.write(record, &mut bytes),
         };
         written.map_err(|e| ValueError::Malformed(e.to_string()))?;
         if bytes.len() > RECORD_BYTES_MAX {
@@ -202,6 +208,14 @@ impl Value {
                 record.later = Later::find(&record, rest);
                 Ok(Value::Ledger(Box::new(record)))
             }
+            (Some((&VALUE_VERSION_DATA, rest)), RecordKey::Object(id)) => {
+                let mut record: ObjectRecord = serde_json::from_slice(rest).map_err(malformed)?;
+                if record.origin.id() != *id {
+                    return Err(ValueError::NotCertified);
+                }
+                record.later = Later::find(&record, rest);
+                Ok(Value::Object(Box::new(record)))
+            }
             (Some((version, _)), _) => Err(ValueError::Version(*version)),
             (None, _) => Err(ValueError::Malformed("empty".into())),
         }
@@ -219,6 +233,7 @@ impl Value {
         match self {
             Value::Job(record) => record.generation,
             Value::Ledger(record) => record.generation,
+            Value::Object(record) => record.generation,
             Value::Contact(_) => 0,
         }
     }
@@ -227,6 +242,7 @@ impl Value {
         match self {
             Value::Job(record) => record.homes(),
             Value::Ledger(record) => record.homes(),
+            Value::Object(record) => record.homes(),
             Value::Contact(record) => &record.homes,
         }
     }
@@ -235,6 +251,7 @@ impl Value {
         match self {
             Value::Job(record) => record.sealed.as_deref(),
             Value::Ledger(record) => record.sealed.as_deref(),
+            Value::Object(record) => record.sealed.as_deref(),
             Value::Contact(_) => None,
         }
     }
@@ -243,6 +260,7 @@ impl Value {
         match self {
             Value::Job(record) => record.installed().map(Value::job),
             Value::Ledger(record) => record.installed().map(|r| Value::Ledger(Box::new(r))),
+            Value::Object(record) => record.installed().map(|r| Value::Object(Box::new(r))),
             Value::Contact(_) => None,
         }
     }

@@ -6,6 +6,7 @@ pub mod api;
 pub mod decisions;
 pub mod incidents;
 pub mod measure;
+pub mod objects;
 pub mod otlp;
 pub mod seams;
 pub mod serve;

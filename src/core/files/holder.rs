@@ -1,4 +1,4 @@
-//! The duties of a disk that records list as holding a copy of a job's files: pin, fetch, confirm, repair and unpin.
+//! The duties of a disk that records list as holding a copy of a job's or an object's tree: pin, fetch, confirm, repair and unpin.
 //!
 //! Every decision rests on a value that a majority of the record's replicas holds. A pin is removed only when such a value
 //! has dropped its number, or when the record has a tombstone. Silence and timeouts prove nothing.
@@ -6,15 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Home, Instant, JobId, PeerName, Span, StoreId, TreeId};
+use starling_base::{Home, Instant, PeerName, Span, StoreId, TreeId};
 use starling_model::JobRecord;
-use starling_model::files::{FilesChange, Role, StoredTree, holders};
+use starling_model::files::{FilesChange, StoredTree};
+use starling_model::object::{ObjectChange, ObjectOrigin};
 use starling_model::record::{Birth, Change};
 use starling_model::report::{Liveness, MemberView};
-use starling_protocol::value::{Value, ValueError};
+use starling_protocol::message::{Origin, RecordKey};
+use starling_protocol::value::ValueError;
 
 use super::pins::{Pins, Presence};
-use super::{FilesPurpose, code_sources, flow, hint, hint_holders, rows, sources};
+use super::{FilesPurpose, Subject, rows};
 use crate::completion::Purpose;
 use crate::context::{Context, home_alive};
 use crate::register::proposer::{OpResult, Task};
@@ -22,17 +24,43 @@ use crate::register::proposer::{OpResult, Task};
 const ROW_PREFIX: &[u8] = b"pins/";
 /// The most records that are read or changed at once.
 const IN_FLIGHT_MAX: usize = 32;
-/// The most jobs that wait for their first read. More hints are ignored; their senders repeat them.
+/// The most records that wait for their first read. More hints are ignored; their senders repeat them.
 const HINTED_MAX: usize = 4_096;
 /// A record with unfinished copies is read again after this long. The pause doubles up to the second value.
 const BUSY_PAUSE: (Span, Span) = (Span::secs(1), Span::secs(60));
 /// The same for a record that needs nothing. These reads only make up for lost hints. A short retention shortens the first.
 const IDLE_PAUSE: (Span, Span) = (Span::secs(1_800), Span::secs(6 * 3_600));
 
-/// A job's pins on disk.
+/// What a record belongs to.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Owner {
+    #[serde(rename = "birth")]
+    Job(Birth),
+    #[serde(rename = "object")]
+    Object(ObjectOrigin),
+}
+
+impl Owner {
+    fn origin(&self) -> Origin {
+        match self {
+            Self::Job(birth) => Origin::Job(birth.clone()),
+            Self::Object(origin) => Origin::Object(origin.clone()),
+        }
+    }
+
+    fn row_key(&self) -> Vec<u8> {
+        match self {
+            Self::Job(birth) => [ROW_PREFIX, &birth.id().0].concat(),
+            Self::Object(origin) => [ROW_PREFIX, &origin.id().0].concat(),
+        }
+    }
+}
+
+/// One record's pins on disk.
 #[derive(Debug, Serialize, Deserialize)]
 struct Row {
-    birth: Birth,
+    #[serde(flatten)]
+    owner: Owner,
     /// The tree of each copy number.
     pins: BTreeMap<u64, TreeId>,
 }
@@ -57,18 +85,18 @@ struct Followed {
 /// What matters about a member for repairs: its disk, whether it is being replaced, and whether it takes new copies.
 type Standing = (StoreId, bool, bool);
 
-/// The jobs whose records list this disk, or may.
+/// The records that list this disk, or may.
 #[derive(Debug, Default)]
 pub(super) struct Holder {
-    jobs: BTreeMap<JobId, Followed>,
-    queue: BTreeSet<(Instant, JobId)>,
+    records: BTreeMap<RecordKey, Followed>,
+    queue: BTreeSet<(Instant, RecordKey)>,
     in_flight: usize,
-    /// Jobs without a pin so far.
-    hinted: BTreeSet<JobId>,
-    /// Jobs whose record was not found, without a tombstone either.
-    pub orphans: BTreeSet<JobId>,
-    /// Jobs whose code or outputs no other member has confirmed, as last read.
-    pub only_here: BTreeSet<JobId>,
+    /// Records without a pin so far.
+    hinted: BTreeSet<RecordKey>,
+    /// Records that were not found, without a tombstone either.
+    pub orphans: BTreeSet<RecordKey>,
+    /// Records with a needed tree that no other member has confirmed, as last read.
+    pub only_here: BTreeSet<RecordKey>,
     leaving: BTreeSet<PeerName>,
     members: BTreeMap<PeerName, Standing>,
 }
@@ -78,57 +106,61 @@ impl Holder {
         let mut holder = Self::default();
         for row in rows::<Row>(meta, ROW_PREFIX) {
             let row = row?;
-            let job = row.birth.id();
-            row.pins.values().for_each(|tree| pins.restore(*tree, job));
-            holder.follow(job, row, Instant(0));
+            let key = row.owner.origin().key();
+            row.pins.values().for_each(|tree| pins.restore(*tree, key));
+            holder.follow(key, row, Instant(0));
         }
         Ok(holder)
     }
 
-    fn follow(&mut self, job: JobId, row: Row, due: Instant) {
+    fn follow(&mut self, key: RecordKey, row: Row, due: Instant) {
         let (partners, pause) = (BTreeSet::new(), (Span::ZERO, false));
         let followed =
             Followed { row, partners, short: false, due: Some(due), again: false, pause, reminded: None };
-        self.jobs.insert(job, followed);
-        self.queue.insert((due, job));
+        self.records.insert(key, followed);
+        self.queue.insert((due, key));
     }
 
-    /// Somebody says that this job's record concerns this disk.
-    pub fn hinted(&mut self, cx: &mut Context, birth: Birth, ending: bool) {
-        let job = birth.id();
-        match self.jobs.get_mut(&job) {
+    /// Somebody says that this record concerns this disk.
+    pub fn hinted(&mut self, cx: &mut Context, owner: Owner, ending: bool) {
+        let key = owner.origin().key();
+        match self.records.get_mut(&key) {
             // The tombstone may be a moment late, so the pauses start over from the shortest.
             Some(followed) if ending => followed.pause = (BUSY_PAUSE.0, true),
             Some(_) => {}
             None if ending || self.hinted.len() >= HINTED_MAX => return,
             None => {
-                self.hinted.insert(job);
-                self.follow(job, Row { birth, pins: BTreeMap::new() }, cx.now.mono);
+                self.hinted.insert(key);
+                self.follow(key, Row { owner, pins: BTreeMap::new() }, cx.now.mono);
             }
         }
-        self.wake(cx, [job]);
+        self.wake(cx, [key]);
     }
 
     /// Pins what a chosen value lists for this disk, and goes on from a fresh read.
     pub fn adopt(&mut self, cx: &mut Context, pins: &mut Pins, record: &JobRecord) {
-        let job = record.id();
-        if !self.jobs.contains_key(&job) {
-            self.follow(job, Row { birth: record.birth.clone(), pins: BTreeMap::new() }, cx.now.mono);
+        let key = RecordKey::Job(record.id());
+        if !self.records.contains_key(&key) {
+            self.follow(
+                key,
+                Row { owner: Owner::Job(record.birth.clone()), pins: BTreeMap::new() },
+                cx.now.mono,
+            );
         }
-        self.match_pins(cx, pins, job, record);
-        self.only_here.extend(record.files.copying_outputs().then_some(job));
-        self.wake(cx, [job]);
+        self.match_pins(cx, pins, key, Subject::Job(record));
+        self.only_here.extend(record.files.copying_outputs().then_some(key));
+        self.wake(cx, [key]);
     }
 
-    /// Reads these jobs' records as soon as possible.
-    pub fn wake(&mut self, cx: &mut Context, jobs: impl IntoIterator<Item = JobId>) {
-        for job in jobs {
-            let Some(followed) = self.jobs.get_mut(&job) else { continue };
+    /// Reads these records as soon as possible.
+    pub fn wake(&mut self, cx: &mut Context, records: impl IntoIterator<Item = RecordKey>) {
+        for key in records {
+            let Some(followed) = self.records.get_mut(&key) else { continue };
             match followed.due {
                 None => followed.again = true,
                 Some(due) => {
-                    self.queue.remove(&(due, job));
-                    self.schedule(job, due.min(cx.now.mono));
+                    self.queue.remove(&(due, key));
+                    self.schedule(key, due.min(cx.now.mono));
                 }
             }
         }
@@ -137,7 +169,7 @@ impl Holder {
 
     pub fn tick(&mut self, cx: &mut Context, leaving: BTreeSet<PeerName>) {
         self.leaving = leaving;
-        if self.jobs.is_empty() {
+        if self.records.is_empty() {
             return;
         }
         let standing = |m: &MemberView| {
@@ -151,88 +183,94 @@ impl Holder {
             let place = |of: &BTreeMap<PeerName, Standing>, peer| of.get(peer).map(|s| (s.0, s.1));
             let moved = |peer| place(&before, peer) != place(&self.members, peer);
             let me = moved(&cx.cfg.name);
-            let jobs = self.jobs.iter().filter(|(_, f)| me || f.short || f.partners.iter().any(moved));
-            concerned.extend(jobs.map(|(job, _)| *job));
+            let records = self.records.iter().filter(|(_, f)| me || f.short || f.partners.iter().any(moved));
+            concerned.extend(records.map(|(key, _)| *key));
         }
         self.wake(cx, concerned);
     }
 
-    fn schedule(&mut self, job: JobId, due: Instant) {
-        if let Some(followed) = self.jobs.get_mut(&job) {
+    fn schedule(&mut self, key: RecordKey, due: Instant) {
+        if let Some(followed) = self.records.get_mut(&key) {
             followed.due = Some(due);
-            self.queue.insert((due, job));
+            self.queue.insert((due, key));
         }
     }
 
     fn start_reads(&mut self, cx: &mut Context) {
         while self.in_flight < IN_FLIGHT_MAX
-            && let Some(&(due, job)) = self.queue.first().filter(|(due, _)| *due <= cx.now.mono)
+            && let Some(&(due, key)) = self.queue.first().filter(|(due, _)| *due <= cx.now.mono)
         {
-            self.queue.remove(&(due, job));
-            self.start(cx, job, Task::Read);
+            self.queue.remove(&(due, key));
+            self.start(cx, key, None);
         }
     }
 
-    fn start(&mut self, cx: &mut Context, job: JobId, task: Task) {
-        let Some(followed) = self.jobs.get_mut(&job) else { return };
+    /// Makes a change to a record, or only reads it.
+    fn start(&mut self, cx: &mut Context, key: RecordKey, change: Option<FilesChange>) {
+        let Some(followed) = self.records.get_mut(&key) else { return };
         (followed.due, followed.again) = (None, false);
-        if matches!(task, Task::Job(_)) {
+        if change.is_some() {
             (followed.pause, followed.reminded) = ((Span::ZERO, false), None);
         }
         self.in_flight += 1;
-        cx.propose(&followed.row.birth, task, Purpose::Files(FilesPurpose::Hold(job)));
+        let task = change.map_or(Task::Read, |change| match followed.row.owner {
+            Owner::Job(_) => Task::Job(Change::Files(change)),
+            Owner::Object(_) => Task::Object(ObjectChange::Files(change)),
+        });
+        cx.proposals.push((followed.row.owner.origin(), task, Purpose::Files(FilesPurpose::Hold(key))));
     }
 
-    pub fn on_result(&mut self, cx: &mut Context, pins: &mut Pins, job: JobId, result: &OpResult) {
+    pub fn on_result(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, result: &OpResult) {
         self.in_flight = self.in_flight.saturating_sub(1);
-        self.hinted.remove(&job);
+        self.hinted.remove(&key);
         match result {
-            OpResult::Value { value: Value::Job(record), refused } => {
-                self.match_pins(cx, pins, job, record);
+            OpResult::Value { value, refused } => {
+                let Some(record) = Subject::of(value) else { return };
+                self.match_pins(cx, pins, key, record);
                 match self.next_change(cx, pins, record).filter(|_| refused.is_none()) {
-                    Some(change) => self.start(cx, job, Task::Job(Change::Files(change))),
-                    None => self.rest(cx, job, record),
+                    Some(change) => self.start(cx, key, Some(change)),
+                    None => self.rest(cx, key, record),
                 }
             }
             OpResult::Forgotten => {
-                self.keep_pins(cx, pins, job, BTreeMap::new());
-                self.pause(cx, job, true);
+                self.keep_pins(cx, pins, key, BTreeMap::new());
+                self.pause(cx, key, true);
             }
             other => {
                 let missing = matches!(other, OpResult::Missing);
-                self.orphans.extend(missing.then_some(job));
-                self.pause(cx, job, missing);
+                self.orphans.extend(missing.then_some(key));
+                self.pause(cx, key, missing);
             }
         }
         self.start_reads(cx);
     }
 
     /// Pins the copies that the record lists for this disk, and unpins those that it has dropped.
-    fn match_pins(&mut self, cx: &mut Context, pins: &mut Pins, job: JobId, record: &JobRecord) {
-        let Some(followed) = self.jobs.get(&job) else { return };
+    fn match_pins(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, record: Subject) {
+        let Some(followed) = self.records.get(&key) else { return };
         let mut kept = followed.row.pins.clone();
-        kept.retain(|number, _| !record.files.dropped(*number));
-        let mine = record.files.copies().filter(|(_, copy)| cx.is_me(&copy.holder));
+        kept.retain(|number, _| !record.dropped(*number));
+        let mine = record.files().copies().filter(|(_, copy)| cx.is_me(&copy.holder));
         kept.extend(mine.map(|(stored, copy)| (copy.number, stored.tree.id)));
-        self.keep_pins(cx, pins, job, kept);
+        self.keep_pins(cx, pins, key, kept);
     }
 
-    fn keep_pins(&mut self, cx: &mut Context, pins: &mut Pins, job: JobId, kept: BTreeMap<u64, TreeId>) {
-        let Some(row) = self.jobs.get_mut(&job).map(|f| &mut f.row).filter(|row| row.pins != kept) else {
+    fn keep_pins(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, kept: BTreeMap<u64, TreeId>) {
+        let Some(row) = self.records.get_mut(&key).map(|f| &mut f.row).filter(|row| row.pins != kept) else {
             return;
         };
         let before = std::mem::replace(&mut row.pins, kept);
         let bytes =
             (!row.pins.is_empty()).then(|| serde_json::to_vec(row).expect("a row has only plain fields"));
-        cx.write_meta([ROW_PREFIX, &job.0].concat(), bytes);
-        row.pins.values().for_each(|tree| pins.acquire(cx, *tree, job));
-        before.into_values().for_each(|tree| pins.release(cx, tree, job));
+        cx.write_meta(row.owner.row_key(), bytes);
+        row.pins.values().for_each(|tree| pins.acquire(cx, *tree, key));
+        before.into_values().for_each(|tree| pins.release(cx, tree, key));
     }
 
     /// Starts the fetches that are needed, and returns the next change that this holder should make to the record.
-    fn next_change(&self, cx: &mut Context, pins: &mut Pins, record: &JobRecord) -> Option<FilesChange> {
+    fn next_change(&self, cx: &mut Context, pins: &mut Pins, record: Subject) -> Option<FilesChange> {
         let mut change = None;
-        for (stored, copy) in record.files.copies() {
+        for (stored, copy) in record.files().copies() {
             if !cx.is_me(&copy.holder) {
                 continue;
             }
@@ -246,17 +284,14 @@ impl Holder {
                 }
                 Presence::Stored | Presence::Fetching => {}
                 // After a start this also checks confirmed copies, which costs nothing if the tree is here.
-                _ if stored.role == Role::Code => {
-                    pins.fetch(cx, tree, code_sources(cx.view, record), flow(record, stored.role))
-                }
-                _ => pins.fetch(cx, tree, sources(cx.view, record, stored.role), flow(record, stored.role)),
+                _ => pins.fetch(cx, tree, record.sources(cx.view, stored), record.flow(stored)),
             }
         }
         change.or_else(|| self.repair(cx, record))
     }
 
     /// The first live holder of a confirmed copy replaces the others when they are gone.
-    fn repair(&self, cx: &mut Context, record: &JobRecord) -> Option<FilesChange> {
+    fn repair(&self, cx: &mut Context, record: Subject) -> Option<FilesChange> {
         // A view without this peer is not loaded yet, and an isolated peer believes everybody else to be lost.
         if cx.view.isolated || !cx.view.members.contains_key(&cx.cfg.name) {
             return None;
@@ -264,55 +299,54 @@ impl Holder {
         let leads = |stored: &&StoredTree| {
             stored.holders().find(|home| home_alive(cx.cfg, cx.view, home)).is_some_and(|home| cx.is_me(home))
         };
-        let (stored, plan) = record.files.trees.iter().filter(leads).find_map(|stored| {
-            Some((stored, holders::repair_plan(cx.view, &record.spec.placement, stored, &self.leaving)?))
-        })?;
+        let (stored, plan) = record
+            .files()
+            .trees
+            .iter()
+            .filter(leads)
+            .find_map(|stored| Some((stored, record.repair_plan(cx.view, stored, &self.leaving)?)))?;
         for copy in stored.copies.iter().filter(|copy| plan.drop.contains(&copy.number)) {
-            hint(cx, &copy.holder.peer, record, true);
+            record.hint_dropped(cx, &copy.holder.peer);
         }
-        Some(FilesChange::Replan { role: stored.role, based_on: record.files.next, plan })
+        Some(FilesChange::Replan { role: stored.role, based_on: record.files().next, plan })
     }
 
     /// Nothing is to be changed now. Reminds the other holders, and decides when to read the record again.
-    fn rest(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
-        let Some(followed) = self.jobs.get_mut(&job) else { return };
+    fn rest(&mut self, cx: &mut Context, key: RecordKey, record: Subject) {
+        let Some(followed) = self.records.get_mut(&key) else { return };
         let holds = |stored: &&StoredTree| stored.copies.iter().any(|copy| cx.is_me(&copy.holder));
-        let mine: Vec<&StoredTree> = record.files.trees.iter().filter(holds).collect();
+        let mine: Vec<&StoredTree> = record.files().trees.iter().filter(holds).collect();
         let copies = || mine.iter().flat_map(|stored| &stored.copies);
         followed.partners = copies().map(|copy| copy.holder.peer.clone()).collect();
         followed.short = mine.iter().any(|stored| {
             stored.holders().filter(|home| !self.leaving.contains(&home.peer)).count()
                 < usize::from(stored.target)
+                || record.awaits_pin(stored)
         });
-        self.orphans.remove(&job);
+        self.orphans.remove(&key);
         let elsewhere = |home: &Home| {
             !cx.is_me(home) && cx.view.members.get(&home.peer).is_some_and(|m| m.store == home.store)
         };
-        let needed = |stored: &StoredTree| match stored.role {
-            Role::Code | Role::Checkpoint(_) => !record.state.is_final(),
-            Role::Outputs(_) | Role::Version { .. } => true,
-            Role::Logs(_) => false,
-        };
-        match mine.iter().any(|stored| needed(stored) && !stored.holders().any(elsewhere)) {
-            true => self.only_here.insert(job),
-            false => self.only_here.remove(&job),
+        match mine.iter().any(|stored| record.needs(stored) && !stored.holders().any(elsewhere)) {
+            true => self.only_here.insert(key),
+            false => self.only_here.remove(&key),
         };
         let settled = mine.iter().all(|stored| stored.durable) && copies().all(|copy| copy.confirmed);
         // Reminders are paced, because two holders that both wait would otherwise wake each other without end.
         if !settled && followed.reminded.is_none_or(|at| cx.now.mono.since(at) >= followed.pause.0) {
             followed.reminded = Some(cx.now.mono);
-            hint_holders(cx, record, false);
+            record.hint_holders(cx);
         }
-        self.pause(cx, job, settled);
+        self.pause(cx, key, settled);
     }
 
-    /// Schedules the next read, or stops following a job of which nothing is pinned.
-    fn pause(&mut self, cx: &mut Context, job: JobId, idle: bool) {
-        let Some(followed) = self.jobs.get_mut(&job) else { return };
+    /// Schedules the next read, or stops following a record of which nothing is pinned.
+    fn pause(&mut self, cx: &mut Context, key: RecordKey, idle: bool) {
+        let Some(followed) = self.records.get_mut(&key) else { return };
         if followed.row.pins.is_empty() && !followed.again {
-            self.jobs.remove(&job);
-            self.orphans.remove(&job);
-            self.only_here.remove(&job);
+            self.records.remove(&key);
+            self.orphans.remove(&key);
+            self.only_here.remove(&key);
             return;
         }
         let (first, most) = if idle { IDLE_PAUSE } else { BUSY_PAUSE };
@@ -321,6 +355,6 @@ impl Holder {
         let next = if was_idle == idle && last > Span::ZERO { last.scale(2, 1).min(most) } else { first };
         followed.pause = (next, idle);
         let due = if followed.again { cx.now.mono } else { cx.now.mono + next };
-        self.schedule(job, due);
+        self.schedule(key, due);
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps copies of jobs' code, outputs and logs on the disks that their records name.
+//! Keeps copies of the trees of jobs and objects on the disks that their records name.
 //!
 //! `holder` follows the records that list this disk: it pins, fetches and confirms copies, replaces lost ones, and unpins
 //! what a record has dropped. `collector` turns the results of ended attempts into trees. `pins` is the table of pinned
@@ -7,22 +7,25 @@
 mod collector;
 mod holder;
 mod pins;
+mod subject;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use collector::Collector;
-use holder::Holder;
+use holder::{Holder, Owner};
 use pins::Pins;
-use starling_base::{Home, JobId, PeerName, Span, TreeId};
+use starling_base::{Home, PeerName, Span, TreeId};
 use starling_model::JobRecord;
 use starling_model::files::{CheckpointId, FilesChange, RECORD_ROOM_BYTES, Role, holders};
 use starling_model::flow::{Class, Flow};
+use starling_model::object::ObjectOrigin;
 use starling_model::record::Change;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::api::{AttemptKey, ClientError};
 use starling_protocol::data::{DataEvent, FilesHint};
-use starling_protocol::message::Message;
+use starling_protocol::message::{Message, RecordKey};
 use starling_protocol::value::{Value, ValueError};
+pub(crate) use subject::Subject;
 
 use crate::completion::Purpose;
 use crate::context::Context;
@@ -38,8 +41,8 @@ const UPLOAD_WAITS: Span = Span::secs(3_600);
 /// What a register operation of this subsystem is for.
 #[derive(Debug, Clone, Copy)]
 pub enum FilesPurpose {
-    /// A holder reads or changes a job's list of copies.
-    Hold(JobId),
+    /// A holder reads or changes a record's list of copies.
+    Hold(RecordKey),
     /// An attempt's outputs or logs are added to the record.
     Add(AttemptKey),
 }
@@ -62,12 +65,12 @@ impl Files {
         self.pins.trees().collect()
     }
 
-    /// The number of jobs whose copies are kept although their records cannot be found.
+    /// The number of jobs and objects whose copies are kept although their records cannot be found.
     pub fn orphans(&self) -> usize {
         self.holder.orphans.len()
     }
 
-    /// The number of jobs whose code or outputs would be lost with this disk.
+    /// The number of jobs and objects with files that would be lost with this disk.
     pub fn only_here(&self) -> usize {
         self.holder.only_here.len() + self.collector.outputs_pending()
     }
@@ -84,7 +87,18 @@ impl Files {
     }
 
     pub fn on_hint(&mut self, cx: &mut Context, hint: FilesHint) {
-        self.holder.hinted(cx, hint.birth, hint.ending);
+        self.holder.hinted(cx, Owner::Job(hint.birth), hint.ending);
+    }
+
+    pub fn on_object_hint(&mut self, cx: &mut Context, origin: ObjectOrigin) {
+        self.holder.hinted(cx, Owner::Object(origin), false);
+    }
+
+    /// These records have changed, so this disk reads those that it holds copies for.
+    pub fn on_changed(&mut self, cx: &mut Context, records: Vec<RecordKey>) {
+        if !records.is_empty() {
+            self.holder.wake(cx, records);
+        }
     }
 
     /// The record has an attempt's exit, so its results can be collected.
@@ -122,7 +136,7 @@ impl Files {
 
     pub fn on_result(&mut self, cx: &mut Context, purpose: FilesPurpose, result: &OpResult) {
         match purpose {
-            FilesPurpose::Hold(job) => self.holder.on_result(cx, &mut self.pins, job, result),
+            FilesPurpose::Hold(key) => self.holder.on_result(cx, &mut self.pins, key, result),
             FilesPurpose::Add(key) => {
                 // The durable pin is written before the collector lets go of its own.
                 if let OpResult::Value { value: Value::Job(record), .. } = result {
@@ -268,7 +282,7 @@ fn flow(record: &JobRecord, role: Role) -> Flow {
 }
 
 /// The rows of the meta table under one key prefix.
-fn rows<'m, T: serde::de::DeserializeOwned>(
+pub(crate) fn rows<'m, T: serde::de::DeserializeOwned>(
     meta: &'m BTreeMap<Vec<u8>, Vec<u8>>,
     prefix: &'static [u8],
 ) -> impl Iterator<Item = Result<T, ValueError>> + 'm {

@@ -1,12 +1,13 @@
-//! The table of pinned file trees: which trees this disk must keep, for which jobs, and whether their bytes are known to be
+//! The table of pinned file trees: which trees this disk must keep, for which records, and whether their bytes are known to be
 //! here.
 
 use std::collections::BTreeMap;
 
-use starling_base::{Instant, JobId, PeerName, Span, TreeId};
+use starling_base::{Instant, PeerName, Span, TreeId};
 use starling_model::flow::Flow;
 use starling_protocol::api::Output;
 use starling_protocol::data::DataCommand;
+use starling_protocol::message::RecordKey;
 
 use crate::context::Context;
 
@@ -31,8 +32,8 @@ pub(super) enum Presence {
 
 #[derive(Debug, Default)]
 struct Pin {
-    /// How many times each job pins the tree.
-    jobs: BTreeMap<JobId, usize>,
+    /// How many times each record pins the tree.
+    records: BTreeMap<RecordKey, usize>,
     presence: Presence,
 }
 
@@ -50,22 +51,23 @@ impl Pins {
     }
 
     /// Counts a pin that the data service learns of through `Peer::pinned_trees`.
-    pub fn restore(&mut self, tree: TreeId, job: JobId) {
-        *self.0.entry(tree).or_default().jobs.entry(job).or_default() += 1;
+    pub fn restore(&mut self, tree: TreeId, key: impl Into<RecordKey>) {
+        *self.0.entry(tree).or_default().records.entry(key.into()).or_default() += 1;
     }
 
-    pub fn acquire(&mut self, cx: &mut Context, tree: TreeId, job: JobId) {
+    pub fn acquire(&mut self, cx: &mut Context, tree: TreeId, key: impl Into<RecordKey>) {
         if !self.0.contains_key(&tree) {
             cx.out.push(Output::Data(DataCommand::Pin(tree)));
         }
-        self.restore(tree, job);
+        self.restore(tree, key);
     }
 
-    pub fn release(&mut self, cx: &mut Context, tree: TreeId, job: JobId) {
+    pub fn release(&mut self, cx: &mut Context, tree: TreeId, key: impl Into<RecordKey>) {
         let Some(pin) = self.0.get_mut(&tree) else { return };
-        match pin.jobs.get_mut(&job) {
+        let key = key.into();
+        match pin.records.get_mut(&key) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => _ = pin.jobs.remove(&job),
+            _ => _ = pin.records.remove(&key),
         }
         self.unpin_if_unused(cx, tree);
     }
@@ -73,7 +75,7 @@ impl Pins {
     /// A tree stays pinned while it is being fetched. Otherwise a late "fetched" could vouch for bytes that were deleted
     /// between an unpin and the next pin.
     fn unpin_if_unused(&mut self, cx: &mut Context, tree: TreeId) {
-        if self.0.get(&tree).is_some_and(|pin| pin.jobs.is_empty() && pin.presence != Presence::Fetching) {
+        if self.0.get(&tree).is_some_and(|pin| pin.records.is_empty() && pin.presence != Presence::Fetching) {
             self.0.remove(&tree);
             cx.out.push(Output::Data(DataCommand::Unpin(tree)));
         }
@@ -93,22 +95,22 @@ impl Pins {
         }
     }
 
-    /// Notes the end of a fetch, and returns the jobs that it concerns.
-    pub fn fetched(&mut self, cx: &mut Context, tree: TreeId, problem: Option<String>) -> Vec<JobId> {
+    /// Notes the end of a fetch, and returns the records that it concerns.
+    pub fn fetched(&mut self, cx: &mut Context, tree: TreeId, problem: Option<String>) -> Vec<RecordKey> {
         let Some(pin) = self.0.get_mut(&tree).filter(|pin| pin.presence == Presence::Fetching) else {
             return Vec::new();
         };
         pin.presence = problem.map_or(Presence::Stored, |why| Presence::Failed { why, at: cx.now.mono });
-        let jobs = pin.jobs.keys().copied().collect();
+        let records = pin.records.keys().copied().collect();
         self.unpin_if_unused(cx, tree);
-        jobs
+        records
     }
 
-    /// Notes that a tree is not whole, and returns the jobs that it concerns.
-    pub fn damaged(&mut self, tree: TreeId) -> Vec<JobId> {
+    /// Notes that a tree is not whole, and returns the records that it concerns.
+    pub fn damaged(&mut self, tree: TreeId) -> Vec<RecordKey> {
         let news = |pin: &&mut Pin| matches!(pin.presence, Presence::Unchecked | Presence::Stored);
         let Some(pin) = self.0.get_mut(&tree).filter(news) else { return Vec::new() };
         pin.presence = Presence::Damaged;
-        pin.jobs.keys().copied().collect()
+        pin.records.keys().copied().collect()
     }
 }

@@ -96,12 +96,16 @@ impl Peer {
                 let tenants = self.tenants_known();
                 let quotas = tenants.iter().map(|tenant| &tenant.card);
                 let mut found = Diagnosis::of(&self.cfg.name, &self.view, self.acceptor.jobs(), quotas);
+                found.add_objects(&self.view, self.parts.objects.cards());
                 found.backend_closed = self.exec.closed_below.clone().filter(|_| !self.draining);
                 self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
             }
             ClientRequest::Census(request) => {
                 let census = self.census(&request);
                 self.reply(token, ClientResponse::Census(Box::new(census)));
+            }
+            ClientRequest::Object(request) => {
+                self.with_objects(|objects, cx| objects.on_request(cx, token, *request))
             }
             ClientRequest::Inspect(look) => {
                 let inspect = self.inspect(look);

@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Home, JobId, LedgerId, PeerName, StoreId};
+use starling_base::{Home, JobId, LedgerId, ObjectId, PeerName, StoreId};
 use starling_model::JobRecord;
+use starling_model::object::{NAMES_MAX, ObjectRecord};
 use starling_model::record::RECORD_BYTES_MAX;
 use starling_model::tenant::{LEDGERS_MAX, LedgerRecord};
 use starling_protocol::api::{Table, Write};
@@ -208,6 +209,15 @@ impl Acceptor {
         let first = RecordKey::Ledger(LedgerId::default());
         self.slots.range(first..).filter_map(|(key, slot)| match (key, &slot.value) {
             (RecordKey::Ledger(id), Some(Value::Ledger(record))) => Some((*id, &**record)),
+            _ => None,
+        })
+    }
+
+    /// The last accepted values of all objects.
+    pub fn objects(&self) -> impl Iterator<Item = &ObjectRecord> {
+        let first = RecordKey::Object(ObjectId::default());
+        self.slots.range(first..).filter_map(|(_, slot)| match &slot.value {
+            Some(Value::Object(record)) => Some(&**record),
             _ => None,
         })
     }
@@ -560,6 +570,9 @@ impl Acceptor {
         if matches!(origin, Origin::Ledger(..)) && held.is_none() && self.ledgers().count() >= LEDGERS_MAX {
             return refuse("holds as many ledgers as it may");
         }
+        if matches!(origin, Origin::Object(_)) && held.is_none() && self.objects().count() >= 2 * NAMES_MAX {
+            return refuse("holds as many objects as it may");
+        }
         if let Origin::Job(birth) = origin {
             if held.is_none()
                 && self
@@ -636,7 +649,7 @@ fn weight(slot: Option<&Slot>) -> (usize, usize) {
 fn is_live(slot: &Slot) -> bool {
     match &slot.value {
         Some(Value::Job(record)) => !record.state.is_final(),
-        Some(Value::Contact(_) | Value::Ledger(_)) => false,
+        Some(Value::Contact(_) | Value::Ledger(_) | Value::Object(_)) => false,
         None => true,
     }
 }

@@ -5,12 +5,14 @@
 use std::collections::BTreeMap;
 
 use starling_base::Home;
+use starling_model::object::{Keeping, ObjectName, ObjectRecord};
 use starling_model::record::Change;
-use starling_model::report::View;
+use starling_model::report::{MemberView, View};
 use starling_model::tenant::{LedgerChange, LedgerRecord};
 use starling_model::{JobRecord, Placement, files};
 use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, NAMED_MAX, StrandedRecord};
 use starling_protocol::message::{Origin, RecordKey};
+use starling_protocol::objects::ObjectCard;
 use starling_protocol::tenants::Card;
 use starling_protocol::value::Value;
 
@@ -60,11 +62,12 @@ struct Counter<'a> {
     found: Findings,
 }
 
-/// Takes the census of the records on this disk, of the quotas that it knows, and of the operations under way.
-pub(crate) fn count<'a>(
+/// Takes the census of the records on this disk, of the quotas and objects that it knows, and of the operations under way.
+pub(crate) fn count<'a, 'c>(
     cx: &'a Context<'a>,
     request: &'a CensusRequest,
     cards: &BTreeMap<String, Card>,
+    objects: impl Iterator<Item = &'c ObjectCard>,
 ) -> Findings {
     let rest = without(cx.view, |peer| request.without.contains(peer));
     let mut counter = Counter { cx, request, rest, found: Findings::default() };
@@ -73,9 +76,11 @@ pub(crate) fn count<'a>(
         match &slot.value {
             Some(Value::Job(record)) if request.quota.is_none() => counter.job(*key, slot, record),
             Some(Value::Ledger(ledger)) if wanted(&ledger.tenant) => counter.ledger(*key, slot, ledger),
+            Some(Value::Object(record)) if request.quota.is_none() => counter.object(*key, slot, record),
             _ => {}
         }
     }
+    objects.filter(|_| request.quota.is_none()).for_each(|card| counter.object_card(card));
     cards.values().filter(|card| wanted(&card.tenant)).for_each(|card| counter.card(card));
     // A record that is being created or moved may not be on any disk yet.
     let under_way = cx.proposer.targets().filter(|homes| counter.names(homes)).count() as u64;
@@ -168,6 +173,7 @@ impl Counter<'_> {
         let census = &mut self.found.census;
         if confined && census.files_confined == 0 {
             census.files_of.clear();
+            census.objects_of.clear();
         }
         if (confined || census.files_confined == 0) && census.files_of.len() < NAMED_MAX {
             census.files_of.insert(record.id());
@@ -176,14 +182,15 @@ impl Counter<'_> {
         census.files_confined += u64::from(confined);
     }
 
+    fn only_they_have(&self, tree: &files::StoredTree) -> bool {
+        tree.holders().any(|home| self.names(std::slice::from_ref(home)))
+            && !tree.holders().any(|home| on_member(&self.rest, home))
+    }
+
     fn only_they_have_files(&self, record: &JobRecord) -> bool {
         let needed = |tree: &&files::StoredTree| tree.role != files::Role::Code || !record.state.is_final();
-        let only_there = |tree: &files::StoredTree| {
-            tree.holders().any(|home| self.names(std::slice::from_ref(home)))
-                && !tree.holders().any(|home| on_member(&self.rest, home))
-        };
         let collects = record.files.collecting.and_then(|epoch| record.cluster_of(epoch));
-        record.files.trees.iter().filter(needed).any(only_there)
+        record.files.trees.iter().filter(needed).any(|tree| self.only_they_have(tree))
             || collects.is_some_and(|cluster| self.request.without.contains(cluster))
     }
 
@@ -237,6 +244,56 @@ impl Counter<'_> {
         }
     }
 
+    fn object(&mut self, key: RecordKey, slot: &Slot, record: &ObjectRecord) {
+        let name = &record.origin.name;
+        if self.replicas(key, slot, record.sealed.as_deref()) {
+            self.list(|| {
+                describe_object(name, record.content.as_ref().map_or("", |content| &content.tenant))
+            });
+        }
+        let at_risk: Vec<_> = record.files.trees.iter().filter(|tree| self.only_they_have(tree)).collect();
+        let Some(content) = record.content.as_ref().filter(|_| !at_risk.is_empty()) else { return };
+        let barred = |m: &MemberView| {
+            files::holders::may_store(m, &content.restriction.placement()) == Some(false)
+                || m.keeps_objects() == Some(false)
+        };
+        // A tree that is registered in place is copied only to where it is pinned.
+        let stays = |tree: &&files::StoredTree| {
+            let pinned_elsewhere =
+                |keeping: &Keeping| keeping.pinned.iter().any(|p| self.rest.members.contains_key(p));
+            record.keeping_of(tree).is_some_and(|keeping| keeping.in_place && !pinned_elsewhere(keeping))
+        };
+        let confined = self.rest.members.values().all(barred) || at_risk.iter().any(stays);
+        let census = &mut self.found.census;
+        if confined && census.files_confined == 0 {
+            census.files_of.clear();
+            census.objects_of.clear();
+        }
+        if (confined || census.files_confined == 0) && census.objects_of.len() < NAMED_MAX {
+            census.objects_of.insert(name.to_string());
+        }
+        census.files += 1;
+        census.files_confined += u64::from(confined);
+    }
+
+    /// An object of which no replica survives is rebuilt as deleted, so that its name can be used again.
+    fn object_card(&mut self, card: &ObjectCard) {
+        let (origin, key) = (Origin::Object(card.origin.clone()), RecordKey::Object(card.origin.id()));
+        let (generation, homes) = self.cx.proposer.place_of(self.cx.acceptor, &key, &origin);
+        let held = self.cx.acceptor.slot(&key).is_some_and(|slot| slot.value.is_some());
+        if held || !stranded(&self.rest, &homes) {
+            return;
+        }
+        self.list(|| describe_object(&card.origin.name, ""));
+        let first = self.rest.members.values().find(|member| member.keeps_objects() != Some(false));
+        if first.is_some_and(|member| member.peer == self.cx.cfg.name) {
+            let lost = ObjectRecord::lost(card.origin.clone(), generation, card.version, card.revision);
+            self.candidate(|| {
+                Some(Candidate { key, origin, generation, seed: Some(Value::Object(Box::new(lost))) })
+            });
+        }
+    }
+
     /// Every peer has a summary of each quota, so a quota can be rebuilt even if no replica survives.
     fn card(&mut self, card: &Card) {
         let (origin, key) = (card.origin(), RecordKey::Ledger(card.id()));
@@ -263,6 +320,11 @@ fn describe_job(kind: &str, record: &JobRecord) -> StrandedRecord {
         tenant: record.spec.tenant.clone(),
         state: Some(record.state),
     }
+}
+
+fn describe_object(name: &ObjectName, tenant: &str) -> StrandedRecord {
+    let ObjectName { kind, name } = name.clone();
+    StrandedRecord { kind, id: name.clone(), name, tenant: tenant.into(), state: None }
 }
 
 fn describe_quota(tenant: &str) -> StrandedRecord {

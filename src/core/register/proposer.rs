@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{Home, Instant, PeerName, Span};
 use starling_model::files::FilesChange;
+use starling_model::object::ObjectChange;
 use starling_model::record::{Change, ContactChange, Refused};
+use starling_model::report::MemberView;
 use starling_model::tenant::LedgerChange;
 use starling_protocol::message::{
     AnswerBody, Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
@@ -34,6 +36,8 @@ pub enum Task {
     Contact(ContactChange),
     /// Change a tenant's ledger.
     Ledger(LedgerChange),
+    /// Change an object.
+    Object(ObjectChange),
     /// Read it.
     Read,
     /// Write the newest value back to all homes, so that one which missed it learns it.
@@ -218,9 +222,9 @@ impl Proposer {
     /// The replica sets that operations are creating a record at, or moving one to.
     pub(crate) fn targets(&self) -> impl Iterator<Item = &[Home]> {
         self.active.values().chain(self.lines.values().flatten()).filter_map(|op| match &op.task {
-            Task::Job(Change::Seal { next, .. }) | Task::Ledger(LedgerChange::Seal { next, .. }) => {
-                Some(&next[..])
-            }
+            Task::Job(Change::Seal { next, .. })
+            | Task::Ledger(LedgerChange::Seal { next, .. })
+            | Task::Object(ObjectChange::Seal { next, .. }) => Some(&next[..]),
             Task::Create(..) => Some(&op.homes[..]),
             _ => op.installs.then_some(&op.homes[..]),
         })
@@ -423,6 +427,7 @@ impl Peer {
             Task::Create(_, Fresh::Keyed | Fresh::No)
                 | Task::Job(Change::Rebind { .. } | Change::Files(FilesChange::Report { .. }))
                 | Task::Ledger(LedgerChange::Share { .. })
+                | Task::Object(ObjectChange::Files(FilesChange::Report { .. }))
         ) || matches!(&op.purpose, Purpose::Renew { contact, .. } if unrenewed(contact));
         let body = match (op.phase, &op.proposed) {
             (Phase::Reading, _) => RegisterBody::Read,
@@ -460,7 +465,10 @@ impl Peer {
                 // In a later generation a home that does not know the record learns it meanwhile. One that was taken for a
                 // holder gets the origin this time.
                 || (op.unknown.contains(&home.peer) && generation == 0 && !op.fast);
-            if done {
+            // A replica's name may have passed to a new disk with a version that cannot read the request.
+            let older =
+                || self.view.members.get(&home.peer).and_then(MemberView::keeps_objects) == Some(false);
+            if done || (matches!(key, RecordKey::Object(_)) && older()) {
                 continue;
             }
             let mut body = body.clone();
@@ -884,6 +892,9 @@ impl Peer {
             OpResult::Value { value, .. } => {
                 self.watch_chosen(&key, value);
                 self.note_ledger(value);
+                if let Value::Object(record) = value {
+                    self.with_objects(|objects, cx| objects.on_chosen(cx, record));
+                }
                 self.tell_new_owner(&op, value);
             }
             _ => {
@@ -1003,6 +1014,9 @@ fn apply(task: &Task, value: &Value) -> Option<Result<Value, Refused>> {
         (Task::Ledger(change), Value::Ledger(record)) => {
             Some(record.apply(change).map(|r| Value::Ledger(Box::new(r))))
         }
+        (Task::Object(change), Value::Object(record)) => {
+            Some(record.apply(change).map(|r| Value::Object(Box::new(r))))
+        }
         _ => None,
     }
 }
@@ -1012,6 +1026,7 @@ fn reflected(task: &Task, value: &Value) -> bool {
         (Task::Job(change), Value::Job(record)) => record.reflects(change),
         (Task::Contact(change), Value::Contact(record)) => record.reflects(change),
         (Task::Ledger(change), Value::Ledger(record)) => record.reflects(change),
+        (Task::Object(change), Value::Object(record)) => record.reflects(change),
         _ => true,
     }
 }

@@ -160,7 +160,7 @@ impl Peer {
         }
         let cards = self.tenants.cards().clone();
         let Findings { mut census, candidates, changes, sets } =
-            self.with(|_, cx| census::count(cx, request, &cards));
+            self.with(|parts, cx| census::count(cx, request, &cards, parts.objects.cards()));
         let rest = leaving::without(&self.staying, |peer| request.without.contains(peer));
         let movable =
             |homes: &[Home]| self.view.has_majority(homes) && self.next_homes(&rest, homes, 0).is_some();
@@ -209,6 +209,11 @@ impl Peer {
 
     fn rebuild(&mut self, key: RecordKey, origin: Origin, copy: Value, generation: u32) {
         let me = Home { peer: self.cfg.name.clone(), store: self.cfg.store };
+        let what = match &copy {
+            Value::Object(copy) => copy.origin.name.to_string(),
+            Value::Job(_) => "the record".into(),
+            _ => "a quota".into(),
+        };
         let (job, value) = match copy {
             Value::Job(copy) => {
                 let mut record = copy.recovered(generation, &me, self.now.wall);
@@ -234,6 +239,7 @@ impl Peer {
                 let ledger = copy.recovered(generation, &me, |home| self.disk_gone(home));
                 (None, Value::Ledger(Box::new(ledger)))
             }
+            Value::Object(copy) => (None, Value::Object(Box::new(copy.recovered(generation, &me)))),
             Value::Contact(_) => return,
         };
         let text = match self.acceptor.rebuild(origin.clone(), value) {
@@ -241,12 +247,9 @@ impl Peer {
                 self.write(write);
                 self.proposer.fast.remove(&key);
                 self.on_accepted(&key);
-                // The read announces a quota to the other peers.
+                // The read announces a quota or an object to the other peers.
                 self.propose(origin, Task::Read, Purpose::Nothing, PATIENCE);
-                format!(
-                    "{} was rebuilt from a surviving copy",
-                    if job.is_some() { "the record" } else { "a quota" }
-                )
+                format!("{what} was rebuilt from a surviving copy")
             }
             Err(why) => format!("the record cannot be rebuilt: {why}"),
         };

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{Home, Instant, PeerName, Span};
 use starling_model::recovery::next_generation;
+use starling_model::report::MemberView;
 use starling_protocol::message::{
     AnswerBody, Ballot, Message, Origin, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
 };
@@ -33,7 +34,7 @@ pub(crate) struct Candidate {
     pub key: RecordKey,
     pub origin: Origin,
     pub generation: u32,
-    /// What to rebuild it from if no member has a copy: a quota's summary, or an array's description of its job.
+    /// What to rebuild it from if no member has a copy: the summary of a quota or object, or an array's description of its job.
     pub seed: Option<Value>,
 }
 
@@ -129,7 +130,8 @@ impl Recovery {
         let Candidate { key, generation, .. } = survey.candidate;
         let prepare = |ballot| RegisterBody::Prepare { ballot, origin: None };
         let body = survey.ballot.clone().map_or(RegisterBody::Read, prepare);
-        for member in cx.view.members.values().filter(|member| !survey.answered.contains(&member.peer)) {
+        let readable = |member: &&MemberView| reads(member, &key) == Some(true);
+        for member in cx.view.members.values().filter(|member| survey.awaits(member)).filter(readable) {
             let request = RegisterRequest { op, key, generation, store: member.store, body: body.clone() };
             cx.send(member.peer.clone(), Message::Register(request), false);
         }
@@ -148,7 +150,7 @@ impl Recovery {
         let mut survey = ours.then(|| self.active.remove(&answer.op))??;
         let verdict = match survey.note(cx, disk, answer.body) {
             None if survey.outbid.is_some()
-                || cx.view.members.keys().any(|m| !survey.answered.contains(m)) =>
+                || cx.view.members.values().any(|member| survey.awaits(member)) =>
             {
                 self.active.insert(answer.op, survey);
                 return None;
@@ -190,7 +192,17 @@ impl Recovery {
     }
 }
 
+/// Whether a member can read requests for this record. None means that it has not been heard from yet.
+fn reads(member: &MemberView, key: &RecordKey) -> Option<bool> {
+    if matches!(key, RecordKey::Object(_)) { member.keeps_objects() } else { Some(true) }
+}
+
 impl Survey {
+    /// Whether this member's answer is still needed. One that cannot read the record has no copy of it.
+    fn awaits(&self, member: &MemberView) -> bool {
+        !self.answered.contains(&member.peer) && reads(member, &self.candidate.key) != Some(false)
+    }
+
     /// Notes one answer, and returns a verdict if that alone decides.
     fn note(&mut self, cx: &Context, from: Home, body: AnswerBody) -> Option<Verdict> {
         match body {

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::files;
+use crate::objects::{self, Objects};
 use starling_base::{Home, Instant, JobId, PeerName, Span, WallTime};
 use starling_model::JobRecord;
 use starling_model::array::ArrayChange;
@@ -85,6 +86,7 @@ impl Peer {
         self.with(|parts, cx| parts.recovery.tick(cx));
         self.keeper.backlog.clear();
         self.tend_ledgers();
+        self.tend_objects();
         let away = self
             .keeper
             .away
@@ -134,6 +136,24 @@ impl Peer {
             self.keeper.kept = ended.len();
             let over = ended.len().checked_sub(keep).filter(|over| *over > 0);
             self.keeper.cutoff = over.map_or(0, |over| *ended.select_nth_unstable(over).1);
+        }
+    }
+
+    /// Does the objects' periodic work, and moves those whose replicas should change.
+    fn tend_objects(&mut self) {
+        self.with_objects(Objects::tick);
+        let mut due = Vec::new();
+        for record in self.acceptor.objects() {
+            let (homes, sealed) = (record.homes(), record.sealed.is_some());
+            let view = objects::replica_view(&self.staying, homes);
+            let next = self.better_homes_in(&view, homes, objects::ring_key(&record.origin.name));
+            if sealed || next.is_some() {
+                due.push((record.clone(), next.filter(|_| !sealed), sealed || self.overdue(homes)));
+            }
+        }
+        self.keeper.counting += if self.keeper.cursor.is_none() { due.len() } else { 0 };
+        for (record, next, urgent) in due {
+            self.with_objects(|objects, cx| objects.relocate(cx, &record, next, urgent));
         }
     }
 
@@ -222,7 +242,11 @@ impl Peer {
 
     /// Where a record should move that these homes hold; none where it should not.
     pub(crate) fn better_homes(&self, homes: &[Home], ring_key: u64) -> Option<Vec<Home>> {
-        let view = &self.staying;
+        self.better_homes_in(&self.staying, homes, ring_key)
+    }
+
+    /// The same among the members of this view.
+    fn better_homes_in(&self, view: &View, homes: &[Home], ring_key: u64) -> Option<Vec<Home>> {
         if view.members.is_empty() || view.isolated {
             return None;
         }

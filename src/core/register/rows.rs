@@ -40,6 +40,7 @@ pub(crate) fn key_bytes(key: &RecordKey) -> Vec<u8> {
         RecordKey::Job(id) => (b'j', id.0),
         RecordKey::Contact(id) => (b'c', id.0),
         RecordKey::Ledger(id) => (b'l', id.0),
+        RecordKey::Object(id) => (b'o', id.0),
     };
     [&[tag], &id[..]].concat()
 }

@@ -24,6 +24,7 @@ mod files;
 mod grants;
 mod groups;
 mod membership;
+mod objects;
 mod places;
 mod reserve;
 mod why;

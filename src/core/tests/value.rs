@@ -236,3 +236,34 @@ fn an_array_whose_later_jobs_have_other_replicas_keeps_its_format() {
     assert_eq!(String::from_utf8_lossy(&written(&stored)), String::from_utf8_lossy(&golden));
     assert_eq!(read(&golden), Ok(stored));
 }
+
+#[test]
+fn an_object_keeps_its_format_and_the_fields_of_later_versions() {
+    let json = include_str!("value_object.golden").trim_end();
+    let stored: starling_model::object::ObjectRecord = serde_json::from_str(json).expect("reads");
+    let (key, golden) = (RecordKey::Object(stored.origin.id()), [&[9], json.as_bytes()].concat());
+    let value = Value::decode(&key, &golden).expect("reads");
+    assert_eq!(String::from_utf8_lossy(&value.encode().expect("encodes")), String::from_utf8_lossy(&golden));
+    assert!(stored.keeping[&1].in_place && stored.files.tree(Role::Version { version: 1 }).is_some());
+    assert_eq!(Value::decode(&RecordKey::Object(Default::default()), &golden), Err(ValueError::NotCertified));
+}
+
+#[test]
+fn the_pins_of_jobs_and_objects_and_the_catalog_are_read_from_their_rows() {
+    use starling_protocol::api::{DiskImage, Now, Table};
+    let trees = [TreeId::from_bytes([1; 32]), TreeId::from_bytes([2; 32])];
+    let origin = json!({"name": {"kind": "note", "name": "n"}, "homes": record().birth.homes});
+    let card = json!({
+        "origin": origin, "generation": 0, "homes": origin["homes"], "revision": 1, "version": 1, "exists": true,
+    });
+    let rows = [
+        ("pins/1", json!({"birth": record().birth, "pins": {"0": trees[0]}})),
+        ("pins/2", json!({"object": origin, "pins": {"3": trees[1]}})),
+        ("object/note/n", json!({"card": card})),
+    ];
+    let meta = rows.map(|(key, row)| (key.into(), row.to_string().into_bytes())).into();
+    let disk = DiskImage { tables: [(Table::Meta, meta)].into() };
+    let config = crate::testing::config("a", StoreId([1; 16]));
+    let (peer, _) = crate::Peer::recover(config, &disk, Now::default()).expect("reads");
+    assert_eq!((peer.pinned_trees(), peer.parts.objects.cards().count()), (trees.into(), 1));
+}

@@ -75,7 +75,7 @@ impl Files {
         TreeCopy { number, holder: holder.clone(), confirmed: false, problem: None }
     }
 
-    fn replan(&mut self, role: Role, plan: &Plan) -> Result<(), Refused> {
+    fn replan(&mut self, role: Role, plan: &Plan, copies_max: usize) -> Result<(), Refused> {
         let added: Vec<TreeCopy> = plan.add.iter().map(|holder| self.enter(holder)).collect();
         self.next = self.next.saturating_add(1);
         let stored = self.trees.iter_mut().find(|stored| stored.role == role).ok_or(Refused::NoCopy)?;
@@ -85,7 +85,43 @@ impl Files {
         stored.copies.extend(added);
         // A planner's view of the mesh may be stale, so the record itself refuses to lose its last confirmed copy.
         let loses_last = confirmed > 0 && stored.holders().next().is_none();
-        if loses_last || stored.copies.len() > COPIES_MAX { Err(Refused::NoCopy) } else { Ok(()) }
+        if loses_last || stored.copies.len() > copies_max { Err(Refused::NoCopy) } else { Ok(()) }
+    }
+
+    /// Applies a holder's change. These are the same for every kind of record.
+    pub(crate) fn apply_holder(&mut self, change: &FilesChange, copies_max: usize) -> Result<(), Refused> {
+        match change {
+            FilesChange::Replan { role, based_on, plan } if self.next == *based_on => {
+                self.replan(*role, plan, copies_max)
+            }
+            FilesChange::Report { number, problem } => {
+                let mut copies = self.trees.iter_mut().flat_map(|stored| &mut stored.copies);
+                let copy = copies.find(|copy| copy.number == *number).ok_or(Refused::NoCopy)?;
+                copy.confirmed = problem.is_none();
+                copy.problem = problem.as_deref().map(|why| words(why, PROBLEM_BYTES_MAX));
+                Ok(())
+            }
+            _ => Err(Refused::NoCopy),
+        }
+    }
+
+    pub(crate) fn reflects_holder(&self, change: &FilesChange) -> bool {
+        match change {
+            // Either this plan or a competing one was applied. The planner looks at the result in both cases.
+            FilesChange::Replan { based_on, .. } => self.next > *based_on,
+            FilesChange::Report { number, problem } => self.copies().any(|(_, copy)| {
+                copy.number == *number
+                    && copy.confirmed == problem.is_none()
+                    && copy.problem.is_some() == problem.is_some()
+            }),
+            _ => false,
+        }
+    }
+
+    pub(crate) fn note_durable(&mut self) {
+        for stored in &mut self.trees {
+            stored.durable |= stored.holders().count() >= usize::from(stored.wanted);
+        }
     }
 
     /// A job that ends before its code is durable needs no copies, and no late confirmation may make it look accepted.
@@ -126,17 +162,8 @@ impl JobRecord {
                     files.trees.retain(|stored| stored.role != Role::Logs(oldest));
                 }
             }
-            FilesChange::Replan { role, based_on, plan } => {
-                if files.next != *based_on {
-                    return Err(Refused::NoCopy);
-                }
-                files.replan(*role, plan)?;
-            }
-            FilesChange::Report { number, problem } => {
-                let mut copies = files.trees.iter_mut().flat_map(|stored| &mut stored.copies);
-                let copy = copies.find(|copy| copy.number == *number).ok_or(Refused::NoCopy)?;
-                copy.confirmed = problem.is_none();
-                copy.problem = problem.as_deref().map(|why| words(why, PROBLEM_BYTES_MAX));
+            FilesChange::Replan { .. } | FilesChange::Report { .. } => {
+                files.apply_holder(change, COPIES_MAX)?
             }
             FilesChange::Abandon { at } => {
                 if self.state.is_final() || !files.awaits_code() {
@@ -150,9 +177,7 @@ impl JobRecord {
                 self.finish(JobState::Failed, why, *at);
             }
         }
-        for stored in &mut self.files.trees {
-            stored.durable |= stored.holders().count() >= usize::from(stored.wanted);
-        }
+        self.files.note_durable();
         Ok(())
     }
 
@@ -161,13 +186,7 @@ impl JobRecord {
         match change {
             FilesChange::AddOutputs { epoch, .. } => files.collecting != Some(*epoch),
             FilesChange::AddLogs { epoch, .. } => files.tree(Role::Logs(*epoch)).is_some(),
-            // Either this plan or a competing one was applied. The planner looks at the result in both cases.
-            FilesChange::Replan { based_on, .. } => files.next > *based_on,
-            FilesChange::Report { number, problem } => files.copies().any(|(_, copy)| {
-                copy.number == *number
-                    && copy.confirmed == problem.is_none()
-                    && copy.problem.is_some() == problem.is_some()
-            }),
+            FilesChange::Replan { .. } | FilesChange::Report { .. } => files.reflects_holder(change),
             FilesChange::Abandon { .. } => self.state.is_final(),
         }
     }

@@ -178,6 +178,10 @@ pub(super) fn refused(message: String, hint: impl Into<String>) -> ApiError {
 /// A number of jobs whose files are at risk, with those that the census names.
 pub(super) fn jobs(count: u64, census: &Census) -> String {
     let ids: Vec<String> = census.files_of.iter().map(|job| job.short().to_string()).collect();
+    if !census.objects_of.is_empty() {
+        let named: Vec<String> = census.objects_of.iter().cloned().chain(ids).collect();
+        return format!("{count} job(s) or stored object(s), among them {}", named.join(", "));
+    }
     match ids.len() as u64 {
         0 => format!("{count} job(s)"),
         named if named < count => format!("{count} job(s), among them {}", ids.join(", ")),

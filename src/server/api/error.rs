@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use starling_base::JobId;
 use starling_client::documents::{ErrorBody, ErrorDocument};
 use starling_protocol::api::ClientError;
+use starling_protocol::objects::ObjectError;
 use starling_runtime::CallError;
 
 /// Why a request was not answered. Nothing changed unless the text says that the outcome is unknown.
@@ -252,6 +253,22 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
             "no_storage",
             "see `starling clusters` for each cluster's version, region and state",
         ),
+        ClientError::Object(ObjectError::Conflict(_) | ObjectError::Exists(_)) => {
+            (S::CONFLICT, "conflict", "look at its present state, then try again or use another name")
+        }
+        ClientError::Object(ObjectError::Invalid(_)) => (
+            S::UNPROCESSABLE_ENTITY,
+            "invalid_object",
+            "nothing was changed; correct the request and send it again",
+        ),
+        ClientError::Object(ObjectError::Unavailable(_)) => (
+            S::SERVICE_UNAVAILABLE,
+            "no_homes",
+            "nothing was changed; see `starling clusters` for each member's state and version",
+        ),
+        ClientError::Object(ObjectError::Unknown(..)) => {
+            (S::GATEWAY_TIMEOUT, "outcome_unknown", "look at its present state before you try again")
+        }
         ClientError::NoSuchTenant(_) => (
             S::NOT_FOUND,
             "no_such_tenant",

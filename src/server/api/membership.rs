@@ -179,6 +179,10 @@ impl Assessment {
                     ),
                 }
             }
+            Removal::LosesFiles(count) if self.alive && !self.left.objects_of.is_empty() => (
+                format!("no other member may store the files of {}", census::jobs(count, &self.left)),
+                "pin a copy at a member that may store it, or save the files and delete them from the mesh".to_owned(),
+            ),
             Removal::LosesFiles(jobs) if self.alive => (
                 format!("no other member may store the code, outputs or logs of {}", census::jobs(jobs, &self.left)),
                 "add a peer in those jobs' region, or save their files with `starling get` and `starling logs`".to_owned(),

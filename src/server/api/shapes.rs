@@ -50,13 +50,28 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
     (
         409,
         "Conflict",
-        &["ambiguous", "refused", "key_reused", "still_home", "not_made_yet", "outputs_not_ready"],
+        &[
+            "ambiguous",
+            "refused",
+            "conflict",
+            "key_reused",
+            "still_home",
+            "not_made_yet",
+            "outputs_not_ready",
+        ],
     ),
     (413, "TooLarge", &["too_large"]),
     (
         422,
         "Unprocessable",
-        &["invalid_spec", "fits_nowhere", "groups_fit_nowhere", "over_quota", "no_reservation"],
+        &[
+            "invalid_spec",
+            "invalid_object",
+            "fits_nowhere",
+            "groups_fit_nowhere",
+            "over_quota",
+            "no_reservation",
+        ],
     ),
     (500, "Internal", &["internal"]),
     (

@@ -10,7 +10,7 @@ use starling_protocol::data::{DataCommand, DataEvent};
 use super::*;
 
 impl Mesh {
-    fn census(&mut self, without: &[&str], action: CensusAction) -> Census {
+    pub(super) fn census(&mut self, without: &[&str], action: CensusAction) -> Census {
         let without = without.iter().map(|peer| name(peer)).collect();
         let request = CensusRequest { without, action, ..CensusRequest::default() };
         let peers: Vec<PeerName> = self.sites.keys().cloned().collect();
@@ -22,12 +22,12 @@ impl Mesh {
     }
 
     /// Only the last members can go, because a member's disk is numbered by its position.
-    fn lose(&mut self, peers: &[&str]) {
+    pub(super) fn lose(&mut self, peers: &[&str]) {
         self.sites.retain(|peer, _| !peers.contains(&peer.as_str()));
         self.tell_views();
     }
 
-    fn remove(&mut self, peer: &str) {
+    pub(super) fn remove(&mut self, peer: &str) {
         self.sites.get_mut(&name(peer)).expect("a site").draining = true;
         self.input(&name(peer), Input::Drain(true));
         for _ in 0..40 {
@@ -47,7 +47,7 @@ impl Mesh {
         panic!("{peer} cannot leave: {:?}", self.census(&[peer], CensusAction::Count));
     }
 
-    fn recover(&mut self) {
+    pub(super) fn recover(&mut self) {
         for _ in 0..40 {
             let census = self.census(&[], CensusAction::Recover);
             if census.stranded + census.rebuilding == 0 {

@@ -50,6 +50,9 @@ fn majorities(own: &Diagnosis, elsewhere: &[&str]) -> Finding {
     if !own.stranded_quotas.is_empty() {
         kinds.push(format!("the quota of {}", few(&own.stranded_quotas)));
     }
+    if !own.stranded_objects.is_empty() {
+        kinds.push(few(&own.stranded_objects));
+    }
     let text = format!(
         "{} record(s) have no majority of live replicas and cannot be read or changed: {}. Missing peers: {}",
         own.stranded(),

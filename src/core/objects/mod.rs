@@ -1,0 +1,424 @@
+//! Named, versioned objects: users' requests, and the messages about names. See docs/decisions/18-objects.md.
+//!
+//! An object is an ordinary register. `catalog` maps each name to its register, `sync` copies that between members, and
+//! `naming` has the members agree on the register of a new name. `upkeep` is the work of the register's replicas.
+
+mod catalog;
+mod naming;
+mod sync;
+mod upkeep;
+
+use std::collections::BTreeMap;
+
+use catalog::Catalog;
+use naming::{Found, Search};
+use ring::digest;
+use starling_base::{Home, Instant, PeerName, Rng, Span};
+use starling_model::object::{
+    Content, ObjectChange, ObjectName, ObjectOrigin, ObjectRecord, ObjectWrite, TreeEdit,
+};
+use starling_model::record::Refused;
+use starling_model::report::{Liveness, MemberView};
+use starling_protocol::api::{ClientError, ClientResponse, Output};
+use starling_protocol::message::{Message, Origin, RecordKey};
+use starling_protocol::objects::{
+    Entry, ObjectCard, ObjectError, ObjectMessage, ObjectRequest, ObjectResponse,
+};
+use starling_protocol::value::{Value, ValueError};
+use sync::{Page, Sync};
+use upkeep::Upkeep;
+pub(crate) use upkeep::replica_view;
+
+use crate::completion::Purpose;
+use crate::context::Context;
+use crate::files::Subject;
+use crate::register::proposer::{Fresh, OpResult, Task};
+
+/// The most requests that wait for the members' answer about a name.
+const SEARCHES_MAX: usize = 1_024;
+/// How often the catalog is compared with one other member's, and with the records on this disk.
+const COMPARE_EVERY: Span = Span::secs(5);
+/// Holders that have not confirmed are reminded in one comparison out of this many.
+const REMIND_ONE_IN: u64 = 6;
+
+/// A user's read, or write if there is one.
+#[derive(Debug, Clone)]
+pub struct Request {
+    token: u64,
+    write: Option<Box<ObjectWrite>>,
+}
+
+/// What a register operation of this subsystem is for.
+#[derive(Debug, Clone)]
+pub enum ObjectPurpose {
+    /// A user's request.
+    Request(Box<ObjectOrigin>, Request),
+    /// Creates the register for the first write, which follows.
+    Create(Box<ObjectOrigin>, Request),
+    /// A replica settles or moves the record.
+    Upkeep(Box<ObjectOrigin>),
+}
+
+/// All that this peer does for objects, apart from holding their trees.
+pub(crate) struct Objects {
+    catalog: Catalog,
+    sync: Sync,
+    searches: Vec<Search>,
+    upkeep: Upkeep,
+    compare_at: Instant,
+    /// Its own stream, so that objects do not change the core's other random choices.
+    rng: Rng,
+    /// The records whose cards changed during this call. Their holders on this disk must read them.
+    pub changed: Vec<RecordKey>,
+}
+
+impl Objects {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, seed: u64) -> Result<Self, ValueError> {
+        Ok(Self {
+            catalog: Catalog::recover(meta)?,
+            sync: Sync::recover(meta),
+            searches: Vec::new(),
+            upkeep: Upkeep::default(),
+            compare_at: Instant(0),
+            rng: Rng::new(seed),
+            changed: Vec::new(),
+        })
+    }
+
+    pub fn cards(&self) -> impl Iterator<Item = &ObjectCard> {
+        self.catalog.cards()
+    }
+
+    pub fn on_request(&mut self, cx: &mut Context, token: u64, request: ObjectRequest) {
+        self.sync.want(cx);
+        let started = match request {
+            ObjectRequest::Known { kind, name } => {
+                let named =
+                    |own: &ObjectName| own.kind == kind && name.as_ref().is_none_or(|n| *n == own.name);
+                let cards = self.cards().filter(|card| card.exists && named(&card.origin.name));
+                let versions = cards.map(|card| (card.origin.name.name.clone(), card.version)).collect();
+                return reply(cx, token, Ok(ObjectResponse::Known { versions, loaded: self.sync.loaded() }));
+            }
+            ObjectRequest::Get(name) => self.resolve(cx, name, Request { token, write: None }),
+            ObjectRequest::Write { name, based_on, content, trees } => self
+                .plan(cx, based_on, content, trees)
+                .and_then(|write| self.resolve(cx, name, Request { token, write: Some(Box::new(write)) })),
+        };
+        if let Err(error) = started {
+            reply(cx, token, Err(error));
+        }
+    }
+
+    /// Chooses the holders of the trees that a write adds.
+    fn plan(
+        &mut self,
+        cx: &Context,
+        based_on: u64,
+        content: Option<Content>,
+        trees: Vec<TreeEdit>,
+    ) -> Result<ObjectWrite, ObjectError> {
+        let restriction = content.as_ref().map(|content| content.restriction.clone()).unwrap_or_default();
+        let planned = trees.into_iter().map(|edit| edit.plan(cx.view, &restriction).map(|plan| (edit, plan)));
+        let trees = planned.collect::<Result<_, _>>().map_err(ObjectError::Invalid)?;
+        Ok(ObjectWrite { based_on, id: id(&mut self.rng), content, trees })
+    }
+
+    /// Passes a request to its object's register, after a search if the catalog does not name one.
+    fn resolve(&mut self, cx: &mut Context, name: ObjectName, request: Request) -> Result<(), ObjectError> {
+        name.check().map_err(ObjectError::Invalid)?;
+        if let Some(card) = self.catalog.card(&name) {
+            propose(cx, &card.origin, request);
+            return Ok(());
+        }
+        let older = cx.view.members.values().filter(|member| member.keeps_objects() == Some(false));
+        let older: Vec<&PeerName> = older.map(|member| &member.peer).collect();
+        if !older.is_empty() && 2 * older.len() >= cx.view.members.len() {
+            let why = format!("{name} needs a majority of upgraded members: upgrade {}", names(older));
+            return Err(ObjectError::Unavailable(why));
+        }
+        if self.searches.len() >= SEARCHES_MAX {
+            return Err(ObjectError::Unavailable("this peer is looking up too many names: try again".into()));
+        }
+        let creates = request.write.as_ref().is_some_and(|write| write.based_on == 0);
+        let proposal = creates.then(|| new_origin(cx, &name)).transpose()?;
+        self.searches.push(Search::new(cx, name, Some(request), proposal));
+        self.on_timer(cx);
+        Ok(())
+    }
+
+    /// Advances the searches that are due.
+    pub fn on_timer(&mut self, cx: &mut Context) {
+        self.sync.tick(cx);
+        let loading = self.sync.awaited(cx);
+        for mut search in std::mem::take(&mut self.searches) {
+            let found = search.tick(cx, &mut self.rng, &loading);
+            self.conclude(cx, search, found);
+        }
+    }
+
+    /// Acts on the end of a search, or keeps it if it has not ended.
+    fn conclude(&mut self, cx: &mut Context, search: Search, found: Option<Found>) {
+        let Some(found) = found else { return self.searches.push(search) };
+        let answer = match found {
+            Found::Chosen(origin) => {
+                self.searches.push(search);
+                return self.on_chosen(cx, &ObjectRecord::blank(origin));
+            }
+            Found::Nothing if search.request.as_ref().is_some_and(|request| request.write.is_some()) => {
+                Err(ObjectError::Conflict(search.name))
+            }
+            Found::Nothing => Ok(ObjectResponse::Record(None)),
+            Found::Failed(error) => Err(error),
+        };
+        if let Some(request) = search.request {
+            reply(cx, request.token, answer);
+        }
+    }
+
+    /// This peer has learned a chosen value. If that is news, it tells every member.
+    pub fn on_chosen(&mut self, cx: &mut Context, record: &ObjectRecord) {
+        let card = ObjectCard::of(record);
+        if self.on_card(cx, &card) {
+            for peer in cx.view.members.keys().filter(|peer| **peer != cx.cfg.name) {
+                send(cx, peer, ObjectMessage::Card(card.clone()));
+            }
+        }
+    }
+
+    /// Takes a card, and returns whether it was news.
+    fn on_card(&mut self, cx: &mut Context, card: &ObjectCard) -> bool {
+        let news = self.catalog.merge_card(cx, card);
+        if news {
+            self.changed.push(RecordKey::Object(card.origin.id()));
+            let ended = self.searches.extract_if(.., |search| search.name == card.origin.name);
+            ended.filter_map(|search| search.request).for_each(|request| propose(cx, &card.origin, request));
+        }
+        news
+    }
+
+    pub fn on_message(&mut self, cx: &mut Context, from: PeerName, message: ObjectMessage) {
+        self.sync.want(cx);
+        match message {
+            ObjectMessage::Ask { round, members, name, step } => {
+                if let Some(card) = self.catalog.card(&name) {
+                    answer(cx, from, ObjectMessage::Card(card.clone()));
+                } else if self.sync.loaded() && members_hash(cx) == Some(members) && name.check().is_ok() {
+                    let vote = self.catalog.answer(cx, name, step);
+                    answer(cx, from, ObjectMessage::Voted { round, vote });
+                }
+            }
+            ObjectMessage::Voted { round, vote } => {
+                let Some(at) = self.searches.iter().position(|search| search.awaits(round)) else { return };
+                let mut search = self.searches.swap_remove(at);
+                let found = search.on_vote(cx, &mut self.rng, from, vote);
+                self.conclude(cx, search, found);
+            }
+            ObjectMessage::Card(card) => _ = self.on_card(cx, &card),
+            ObjectMessage::Digest(digest) if digest != self.catalog.digest() => self.sync.fetch(cx, &from),
+            ObjectMessage::Fetch { after } => {
+                let Some(members) = members_hash(cx) else { return };
+                let ((entries, more), loaded) = (self.catalog.page(after.as_ref()), self.sync.loaded());
+                answer(cx, from, ObjectMessage::Page { after, members, loaded, entries, more });
+            }
+            ObjectMessage::Page { after, members, loaded, entries, more } => {
+                for entry in &entries {
+                    if let Entry::Card(card) = entry {
+                        self.on_card(cx, card);
+                    }
+                }
+                self.sync.on_page(
+                    cx,
+                    &mut self.catalog,
+                    from,
+                    Page { after, members, loaded, entries, more },
+                );
+            }
+            ObjectMessage::Digest(_) | ObjectMessage::Hold(_) => {}
+        }
+    }
+
+    pub fn on_result(&mut self, cx: &mut Context, purpose: ObjectPurpose, result: OpResult) {
+        let (origin, request) = match (purpose, &result) {
+            (ObjectPurpose::Upkeep(origin), _) => return self.upkeep.on_result(cx, &origin, &result),
+            (ObjectPurpose::Create(origin, request), OpResult::Value { .. }) => {
+                return propose(cx, &origin, request);
+            }
+            (ObjectPurpose::Request(origin, request), OpResult::Missing)
+                if request.write.as_ref().is_some_and(|write| write.based_on == 0) =>
+            {
+                return create_blank(
+                    cx,
+                    &origin,
+                    Purpose::Object(ObjectPurpose::Create(origin.clone(), request)),
+                );
+            }
+            (ObjectPurpose::Request(origin, request) | ObjectPurpose::Create(origin, request), _) => {
+                (origin, request)
+            }
+        };
+        let answer = outcome(cx, origin.name, request.write.as_deref(), result);
+        reply(cx, request.token, answer);
+    }
+
+    /// The periodic work. It does nothing in a mesh that has never used objects.
+    pub fn tick(&mut self, cx: &mut Context) {
+        self.sync.tick(cx);
+        if cx.now.mono < self.compare_at {
+            return;
+        }
+        self.compare_at = cx.now.mono + COMPARE_EVERY;
+        // A register is created only after its origin was chosen, so a replica can make up for a lost card.
+        for record in cx.acceptor.objects() {
+            if self.catalog.card(&record.origin.name).is_none() {
+                self.on_chosen(cx, &ObjectRecord::blank(record.origin.clone()));
+            }
+        }
+        let remind = self.rng.below(REMIND_ONE_IN) == 0;
+        self.catalog.cards().for_each(|card| self.upkeep.compare(cx, card, remind));
+        let other = |m: &&MemberView| m.peer != cx.cfg.name && m.liveness == Liveness::Alive;
+        let others: Vec<&MemberView> = cx.view.members.values().filter(other).collect();
+        if self.catalog.digest() != 0 && !others.is_empty() {
+            let partner = others[self.rng.below(others.len() as u64) as usize];
+            send(cx, &partner.peer, ObjectMessage::Digest(self.catalog.digest()));
+        }
+        self.finish_creation(cx);
+    }
+
+    /// Decides a name whose creator gave up half way, while the replicas that it proposed still exist.
+    fn finish_creation(&mut self, cx: &mut Context) {
+        let undecided = self.catalog.entries().find_map(|entry| match entry {
+            Entry::Vote(name, vote) if self.searches.iter().all(|search| search.name != *name) => {
+                vote.accepted.clone()
+            }
+            _ => None,
+        });
+        if let Some((_, origin)) = undecided {
+            self.searches.push(Search::new(cx, origin.name.clone(), None, Some(origin)));
+            self.on_timer(cx);
+        }
+    }
+
+    /// Moves a record to the `next` replicas, or finishes its move. The first live replica does that. The others help
+    /// now and then with a record that is `urgent`, in case the first has an old copy.
+    pub fn relocate(
+        &mut self,
+        cx: &mut Context,
+        record: &ObjectRecord,
+        next: Option<Vec<Home>>,
+        urgent: bool,
+    ) {
+        let first = record.homes().iter().find(|home| cx.view.is_live(home));
+        if first.is_some_and(|home| cx.is_me(home)) || (urgent && self.rng.below(4) == 0) {
+            self.upkeep.relocate(cx, record, next);
+        }
+    }
+}
+
+/// The answer to a user whose register operation has ended.
+fn outcome(
+    cx: &mut Context,
+    name: ObjectName,
+    write: Option<&ObjectWrite>,
+    result: OpResult,
+) -> Result<ObjectResponse, ObjectError> {
+    let why = match (result, write) {
+        (OpResult::Value { value: Value::Object(record), refused: None }, _) => {
+            if write.is_some() {
+                Subject::Object(&record).hint_holders(cx);
+            }
+            return Ok(ObjectResponse::Record(Some(record)));
+        }
+        (
+            OpResult::Value { value: Value::Object(record), refused: Some(Refused::ObjectChanged) },
+            Some(write),
+        ) => {
+            if write.based_on > record.version || record.writer_after(write.based_on).is_some() {
+                return Err(ObjectError::Conflict(name));
+            }
+            "it has been written many times since it was read".to_owned()
+        }
+        (OpResult::Value { refused: Some(why), .. }, _) => return Err(ObjectError::Invalid(why.to_string())),
+        (OpResult::Missing, None) => return Ok(ObjectResponse::Record(None)),
+        (OpResult::Missing, Some(_)) => return Err(ObjectError::Conflict(name)),
+        (OpResult::Timeout { answered, needed }, _) => {
+            format!("only {answered} of the {needed} replicas needed answered in time")
+        }
+        (OpResult::Rejected(why), _) => format!("its replicas refuse: {why}"),
+        (OpResult::Value { .. } | OpResult::Forgotten, _) => {
+            "its replicas gave an answer of the wrong kind".into()
+        }
+    };
+    Err(match write {
+        Some(_) => ObjectError::Unknown(name, why),
+        None => ObjectError::Unavailable(format!("cannot read {name}: {why}")),
+    })
+}
+
+/// Chooses the first replicas for a new name.
+fn new_origin(cx: &Context, name: &ObjectName) -> Result<ObjectOrigin, ObjectError> {
+    let homes = cx.ring.homes(&replica_view(cx.staying, &[]), ring_key(name), cx.cfg.replicas, None);
+    let homes = homes.map_err(|(alive, needed)| {
+        let why =
+            format!("cannot create {name}: only {alive} of the {needed} replicas needed can be reached");
+        ObjectError::Unavailable(why)
+    })?;
+    let homes = homes.try_into().map_err(|_| ObjectError::Invalid("`replicas` must be at most 5".into()))?;
+    Ok(ObjectOrigin { name: name.clone(), homes })
+}
+
+fn propose(cx: &mut Context, origin: &ObjectOrigin, request: Request) {
+    let task = request.write.clone().map_or(Task::Read, |write| Task::Object(ObjectChange::Write(write)));
+    let purpose = Purpose::Object(ObjectPurpose::Request(Box::new(origin.clone()), request));
+    cx.proposals.push((Origin::Object(origin.clone()), task, purpose));
+}
+
+/// Creates an object's register unless it exists. Everybody proposes the same first value, so there is no race to lose.
+fn create_blank(cx: &mut Context, origin: &ObjectOrigin, purpose: Purpose) {
+    let blank = Value::Object(Box::new(ObjectRecord::blank(origin.clone())));
+    cx.proposals.push((Origin::Object(origin.clone()), Task::Create(Box::new(blank), Fresh::No), purpose));
+}
+
+fn reply(cx: &mut Context, token: u64, answer: Result<ObjectResponse, ObjectError>) {
+    let response =
+        answer.map_or_else(|e| ClientResponse::Error(ClientError::Object(e)), ClientResponse::Object);
+    cx.out.push(Output::Reply { token, response });
+}
+
+/// Sends a message, unless the member may be of a version that cannot read it.
+pub(crate) fn send(cx: &mut Context, to: &PeerName, message: ObjectMessage) {
+    if *to == cx.cfg.name || cx.view.members.get(to).and_then(MemberView::keeps_objects) == Some(true) {
+        cx.send(to.clone(), Message::Object(Box::new(message)), false);
+    }
+}
+
+/// Answers a member with what this disk holds, so the answer waits for the writes before it.
+fn answer(cx: &mut Context, to: PeerName, message: ObjectMessage) {
+    cx.send(to, Message::Object(Box::new(message)), true);
+}
+
+/// The hash of the members and their disks. None until the view includes this disk.
+fn members_hash(cx: &Context) -> Option<u64> {
+    let mut list = Vec::new();
+    for member in cx.view.members.values() {
+        list.extend([member.peer.as_str().as_bytes(), b"/", &member.store.0].concat());
+    }
+    cx.view.members.get(&cx.cfg.name).filter(|me| me.store == cx.cfg.store).map(|_| hash(&list))
+}
+
+/// Where a name lies on the ring.
+pub(crate) fn ring_key(name: &ObjectName) -> u64 {
+    hash(name.to_string().as_bytes())
+}
+
+fn hash(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(digest::digest(&digest::SHA256, bytes).as_ref()[..8].try_into().expect("8 of 32"))
+}
+
+/// A random id below 2^53, so that every JSON reader keeps it exact.
+fn id(rng: &mut Rng) -> u64 {
+    rng.u64() >> 11
+}
+
+fn names<'a>(peers: impl IntoIterator<Item = &'a PeerName>) -> String {
+    peers.into_iter().map(PeerName::as_str).collect::<Vec<_>>().join(", ")
+}

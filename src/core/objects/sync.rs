@@ -1,0 +1,117 @@
+//! Copies catalogs between members: the first load of a new disk, and anti-entropy afterwards.
+//!
+//! A disk may vote on names only once it has loaded the catalog. It has when, among the members that may have voted before,
+//! more have sent it their whole catalog than have not. Those include a member of every earlier majority. They count only
+//! if their member list equals this one, because from then on they no longer vote under a list that lacks this disk.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Instant, PeerName, Span};
+use starling_model::object::ObjectName;
+use starling_protocol::objects::{Entry, ObjectMessage};
+
+use super::catalog::Catalog;
+use super::{members_hash, send};
+use crate::context::Context;
+
+const LOADED_KEY: &[u8] = b"objects/loaded";
+/// The pause before a loading disk repeats its unanswered requests.
+const ASK_EVERY: Span = Span::millis(500);
+
+#[derive(Debug, Default)]
+pub(super) struct Sync {
+    loaded: bool,
+    /// Loading starts with the first use of objects, so that a core without any sends nothing.
+    wanted: bool,
+    /// For each member whose catalog is being fetched, the last name that has arrived.
+    cursors: BTreeMap<PeerName, Option<ObjectName>>,
+    /// The members that have answered the load, and whether each had a loaded catalog to send.
+    answers: BTreeMap<PeerName, bool>,
+    /// The member list under which they did.
+    members: u64,
+    asked_at: Option<Instant>,
+}
+
+/// A page of another member's catalog, without its cards.
+pub(super) struct Page {
+    pub after: Option<ObjectName>,
+    pub members: u64,
+    pub loaded: bool,
+    pub entries: Vec<Entry>,
+    pub more: bool,
+}
+
+impl Sync {
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Self {
+        Self { loaded: meta.contains_key(LOADED_KEY), ..Self::default() }
+    }
+
+    pub fn loaded(&self) -> bool {
+        self.loaded
+    }
+
+    /// Starts the load if this disk needs one.
+    pub fn want(&mut self, cx: &mut Context) {
+        self.wanted = true;
+        self.tick(cx);
+    }
+
+    /// The members for whose answer the load still waits. One of an older version cannot have voted.
+    pub fn awaited(&self, cx: &Context) -> Vec<PeerName> {
+        let others = cx.view.members.values().filter(|m| m.peer != cx.cfg.name && !self.loaded);
+        let silent =
+            others.filter(|m| m.keeps_objects() != Some(false) && !self.answers.contains_key(&m.peer));
+        silent.map(|m| m.peer.clone()).collect()
+    }
+
+    /// Ends the load if enough members have answered, and otherwise asks the others.
+    pub fn tick(&mut self, cx: &mut Context) {
+        if self.loaded || !self.wanted {
+            return;
+        }
+        let Some(members) = members_hash(cx) else { return };
+        if members != self.members {
+            *self = Self { wanted: true, members, ..Self::default() };
+        }
+        let awaited = self.awaited(cx);
+        if awaited.is_empty() || self.answers.values().filter(|loaded| **loaded).count() > awaited.len() {
+            self.loaded = true;
+            cx.write_meta(LOADED_KEY.to_vec(), Some(Vec::new()));
+        } else if self.asked_at.is_none_or(|at| cx.now.mono.since(at) >= ASK_EVERY) {
+            self.asked_at = Some(cx.now.mono);
+            awaited.iter().for_each(|peer| self.fetch(cx, peer));
+        }
+    }
+
+    /// Asks a member for the next page of its catalog.
+    pub fn fetch(&mut self, cx: &mut Context, from: &PeerName) {
+        let after = self.cursors.entry(from.clone()).or_default().clone();
+        send(cx, from, ObjectMessage::Fetch { after });
+    }
+
+    pub fn on_page(&mut self, cx: &mut Context, catalog: &mut Catalog, from: PeerName, page: Page) {
+        if self.cursors.get(&from) != Some(&page.after) {
+            return;
+        }
+        self.cursors.remove(&from);
+        let next = page.entries.last().filter(|_| page.more).map(|entry| entry.name().clone());
+        if !self.loaded {
+            if page.members != self.members {
+                return;
+            }
+            for entry in page.entries {
+                if let Entry::Vote(name, vote) = entry {
+                    catalog.merge_vote(cx, name, vote);
+                }
+            }
+            if next.is_none() || !page.loaded {
+                self.answers.insert(from, page.loaded);
+                return self.tick(cx);
+            }
+        }
+        if next.is_some() {
+            self.cursors.insert(from.clone(), next);
+            self.fetch(cx, &from);
+        }
+    }
+}
