@@ -14,7 +14,7 @@ use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
-               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files]
+               [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--checkpoints]
                [--members | --recover] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
@@ -48,6 +48,7 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             "--groups" => ask.fixed.groups = true,
             "--reserved" => ask.fixed.reserved = true,
             "--files" => ask.fixed.files = true,
+            "--checkpoints" => ask.fixed.checkpoints = true,
             "--five" => ask.fixed.five = true,
             "--members" => ask.fixed.members = true,
             "--recover" => ask.fixed.recover = true,
@@ -216,6 +217,7 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
         ("--limited", fixed.limited),
         ("--five", fixed.five),
         ("--files", fixed.files),
+        ("--checkpoints", fixed.checkpoints),
         ("--members", fixed.members),
         ("--recover", fixed.recover),
     ];

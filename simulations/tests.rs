@@ -11,7 +11,7 @@ use starling_base::{Rng, Span};
 use world::{Bug, FAULTS, Faults, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 21] = [
+const PLANTED: [(Bug, u64); 22] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -31,6 +31,7 @@ const PLANTED: [(Bug, u64); 21] = [
     (Bug::ConfirmsUnfetched, 40),
     (Bug::UnpinsOnSilence, 20),
     (Bug::NeverUnpins, 10),
+    (Bug::StartsOver, 10),
     (Bug::RemovesAtOnce, 10),
     (Bug::LostKeepRunning, 10),
 ];
@@ -106,6 +107,18 @@ fn files_hold_under_every_fault() {
         (made, deleted) = (made + outcome.copies_made, deleted + outcome.copies_deleted);
     }
     assert!(made > 400 && deleted > 40, "{made} {deleted}");
+}
+
+/// Checkpoints: no attempt starts from less than what was durable, and a corrupt one gives way to the one before it.
+#[test]
+fn checkpoints_hold_under_every_fault() {
+    let (mut resumed, mut fell_back) = (0, 0);
+    for seed in 900..=930 {
+        let outcome = run(seed, &Fixed { checkpoints: true, groups: seed % 3 == 0, ..Fixed::default() });
+        holds(&outcome);
+        (resumed, fell_back) = (resumed + outcome.resumed, fell_back + outcome.fell_back);
+    }
+    assert!(resumed > 30 && fell_back > 0, "{resumed} {fell_back}");
 }
 
 /// Reservations: no cluster promises more than it has, nobody else runs on what is reserved past his notice, and in the end

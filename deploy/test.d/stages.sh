@@ -169,12 +169,12 @@ seeds() {
 }
 
 # all_forms FIRST COUNT: also with a limited tenant, groups over clusters, reservations, five replicas, files,
-# membership changes, and recovery.
+# checkpoints, membership changes, and recovery.
 all_forms() {
     local form
     seeds "$1" "$2"
     for form in --limited --groups --reserved --five --files; do seeds "$1" $(($2 / 4)) "$form"; done
-    for form in --members --recover; do seeds "$1" $(($2 / 10)) "$form"; done
+    for form in --checkpoints --members --recover; do seeds "$1" $(($2 / 10)) "$form"; done
 }
 
 stage_simulation_short() { seeds 1 200; }

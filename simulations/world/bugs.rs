@@ -45,10 +45,12 @@ pub enum Bug {
     RemovesAtOnce,
     /// The attempts of machines that are declared lost keep running, without a supervisor.
     LostKeepRunning,
+    /// Attempts start with an empty checkpoint folder.
+    StartsOver,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 21] = [
+    pub const ALL: [Bug; 22] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -70,10 +72,12 @@ impl Bug {
         Bug::NeverUnpins,
         Bug::RemovesAtOnce,
         Bug::LostKeepRunning,
+        Bug::StartsOver,
     ];
 
     pub fn name(self) -> &'static str {
         match self {
+            Bug::StartsOver => "starts-over",
             Bug::NoGuard => "no-guard",
             Bug::GuardLate => "guard-late",
             Bug::SuspendWithoutBoottime => "suspend-without-boottime",

@@ -2,10 +2,10 @@
 //!
 //! Garbage collection is as harsh as the protocol allows: a tree is deleted the moment nothing pins it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
-use starling_model::files::{COPIES, FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
+use starling_model::files::{FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::Input;
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -13,6 +13,7 @@ use starling_protocol::data::{DataCommand, DataEvent};
 use starling_protocol::message::RANKS_KEYS;
 use starling_protocol::message::SPEAKS;
 
+use super::checkpoints::Spool;
 use super::scenario::Bug;
 use super::users::Act;
 use super::{Event, World};
@@ -24,7 +25,8 @@ pub struct Trees {
     pub kept: BTreeSet<TreeId>,
     /// Trees that were uploaded or collected here. Others can fetch them.
     pub made: BTreeSet<TreeId>,
-    pinned: BTreeSet<TreeId>,
+    pub pinned: BTreeSet<TreeId>,
+    pub spools: BTreeMap<AttemptKey, Spool>,
 }
 
 /// Work of a data service that ends later.
@@ -32,6 +34,7 @@ pub struct Trees {
 pub enum DataWork {
     Fetch(TreeId, Vec<PeerName>),
     Collect(AttemptKey, bool, bool),
+    Tell(DataEvent),
 }
 
 /// What the judge remembers.
@@ -45,7 +48,7 @@ pub struct FilesSeen {
     pub deleted: usize,
 }
 
-fn tree(kind: u8, name: &[u8], epoch: u64) -> Tree {
+pub(super) fn tree(kind: u8, name: &[u8], epoch: u64) -> Tree {
     let mut bytes = [kind; 32];
     bytes[1..=name.len()].copy_from_slice(name);
     bytes[24..].copy_from_slice(&epoch.to_be_bytes());
@@ -59,7 +62,11 @@ impl World {
             return SPEAKS;
         }
         let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
-        if self.scenario.files && !older { WIRE_FILES } else { RANKS_KEYS }
+        match self.scenario.files && !older {
+            true if self.scenario.checkpoints => SPEAKS,
+            true => WIRE_FILES,
+            false => RANKS_KEYS,
+        }
     }
 
     /// Gives most jobs code, which several of them share, and uploads it as the API of peer `i` would.
@@ -69,6 +76,9 @@ impl World {
         }
         let code = tree(1, &[], shape.below(4));
         spec.files = Some(FilesSpec { code: Some(code), ..FilesSpec::default() });
+        if self.scenario.checkpoints {
+            super::checkpoints::keep_checkpoints(spec, shape);
+        }
         if shape.chance(0.3) && spec.groups.list.is_empty() {
             spec.placement.regions = vec![format!("r{}", self.net.region[0])];
         }
@@ -112,7 +122,10 @@ impl World {
                 }
                 return;
             }
-            DataCommand::CheckpointProgress { .. } | DataCommand::FinishCheckpoints(_) => return,
+            DataCommand::CheckpointProgress { key, listed, durable, fenced } => {
+                return self.checkpoint_progress(i, key, listed, durable, fenced);
+            }
+            DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
             DataCommand::Collect { key, outputs, logs } => DataWork::Collect(key, outputs.is_some(), logs),
         };
@@ -135,6 +148,7 @@ impl World {
                 let confirms = stored || self.scenario.bug == Some(Bug::ConfirmsUnfetched);
                 DataEvent::Fetched { tree, problem: (!confirms).then(|| "no source, or no room".into()) }
             }
+            DataWork::Tell(event) => event,
             DataWork::Collect(key, outputs, logs) => {
                 let faults = &self.scenario.faults;
                 let folders_last = faults.lost_disk == Span::ZERO && faults.roll_back == Span::ZERO;
@@ -238,7 +252,7 @@ impl World {
     }
 
     /// No listed disk has the tree.
-    fn is_lost(&self, stored: &StoredTree) -> bool {
+    pub(super) fn is_lost(&self, stored: &StoredTree) -> bool {
         !stored.copies.iter().any(|copy| {
             let m = &self.machines[self.index[&copy.holder.peer]];
             m.has_disk(copy.holder.store) && m.trees.has(&stored.tree.id)
@@ -316,7 +330,7 @@ impl World {
         let wanted = (0..self.machines.len())
             .filter(|i| eligible(*i) && !self.machines[*i].absent)
             .count()
-            .min(COPIES.into());
+            .min(stored.target.into());
         let short = good < wanted || !stored.durable;
         // A job that was cancelled before its code was durable needs no copies.
         let needed = stored.durable || stored.role != Role::Code;
@@ -350,7 +364,7 @@ impl World {
 }
 
 impl Trees {
-    fn has(&self, tree: &TreeId) -> bool {
+    pub(super) fn has(&self, tree: &TreeId) -> bool {
         self.kept.contains(tree) || self.made.contains(tree)
     }
 }

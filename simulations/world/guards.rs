@@ -99,6 +99,9 @@ impl World {
         if self.users.turned_away.contains(start.spec.name.as_str()) {
             self.violation(format!("S2: {} was refused, and runs", start.spec.name));
         }
+        if !self.restore(i, &start) {
+            return;
+        }
         if !self.machines[i].ever_started.insert(key) {
             if self.machines[i].ended.contains_key(&key) {
                 self.report_end(i, key);

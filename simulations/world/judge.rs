@@ -35,6 +35,10 @@ pub struct Outcomes {
     /// Copies of trees that were made, and that were deleted again.
     pub copies_made: usize,
     pub copies_deleted: usize,
+    /// Attempts that started from a checkpoint,
+    pub resumed: usize,
+    /// and checkpoints that they found corrupt.
+    pub fell_back: usize,
     /// Keys under which a second job ran, where that is a stated limit: the first one was forgotten.
     pub twice_forgotten: usize,
     /// Faults injected, by kind; lost and repeated messages are counted apart.
@@ -253,6 +257,8 @@ impl World {
             settle_bound: self.scenario.settle_bound(),
             reserved: self.reserved.kept.len(),
             inside: self.reserved.inside,
+            resumed: self.checkpoints.resumed,
+            fell_back: self.checkpoints.fell_back,
             copies_made: self.files.fetched,
             copies_deleted: self.files.deleted,
             twice_forgotten: self.users.twice_forgotten,

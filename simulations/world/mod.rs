@@ -7,6 +7,7 @@
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
 mod bugs;
+mod checkpoints;
 mod files;
 mod gossip;
 mod guards;
@@ -140,6 +141,7 @@ pub struct World {
     users: Users,
     reserved: reserved::Reservations,
     files: files::FilesSeen,
+    checkpoints: checkpoints::CheckpointsSeen,
     membership: membership::Membership,
     ledger: Vec<Execution>,
     violations: Vec<String>,
@@ -205,6 +207,7 @@ impl World {
             users: Users::default(),
             reserved: reserved::Reservations::default(),
             files: files::FilesSeen::default(),
+            checkpoints: checkpoints::CheckpointsSeen::default(),
             membership: membership::Membership::default(),
             ledger: Vec::new(),
             violations: Vec::new(),

@@ -45,6 +45,8 @@ pub struct Scenario {
     pub reserved: bool,
     /// Most jobs have code and outputs, and logs are copied. Without it, peers announce a version that has no files.
     pub files: bool,
+    /// The mesh keeps the checkpoints of most jobs with files.
+    pub checkpoints: bool,
     /// From which of its starts on a peer wants five homes for each record, not three.
     pub five_from_start: Option<u64>,
     /// How many replicas a record has otherwise.
@@ -230,6 +232,8 @@ pub struct Fixed {
     pub reserved: bool,
     /// Most jobs have code and outputs.
     pub files: bool,
+    /// The mesh keeps the checkpoints of most jobs with files.
+    pub checkpoints: bool,
     /// Records have five homes: from the beginning in even seeds, in odd ones raised as peers start again.
     pub five: bool,
     /// A peer joins, and members are removed.
@@ -293,7 +297,8 @@ impl Scenario {
             limit_told_wrong: 0,
             groups: fixed.groups,
             reserved: fixed.reserved,
-            files: fixed.files,
+            files: fixed.files || fixed.checkpoints,
+            checkpoints: fixed.checkpoints,
             five_from_start: fixed.five.then_some(1 + seed % 2),
             replicas,
             plan,
@@ -340,6 +345,7 @@ impl Scenario {
                 self.faults.lost_disk = Span::ZERO;
             }
             Bug::ConfirmedAlive => self.never_of = 1,
+            Bug::StartsOver => (self.files, self.checkpoints) = (true, true),
             Bug::PinsForgotten => self.files = true,
             Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => {
                 (self.files, self.faults.partition) = (true, Span::secs(5))

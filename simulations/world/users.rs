@@ -33,6 +33,7 @@ pub enum Act {
     Operate,
     /// Users look after their jobs' code.
     TendFiles,
+    TendCheckpoints,
 }
 
 /// A job as its users know it.
@@ -105,6 +106,9 @@ impl World {
         if self.scenario.files {
             self.at(Span::secs(3), Event::User(Act::TendFiles));
         }
+        if self.scenario.checkpoints {
+            self.at(Span::secs(3), Event::User(Act::TendCheckpoints));
+        }
         self.users.jobs = vec![UserJob::default(); self.scenario.jobs];
         for n in 0..self.scenario.jobs {
             let when = Span::secs(3) + Span(self.rng.below(chaos.0.saturating_sub(4_000_000).max(1)));
@@ -113,7 +117,7 @@ impl World {
                 let read = when + Span(self.rng.below(25_000_000));
                 self.at(read, Event::User(Act::Read(n)));
             }
-            if self.rng.chance(0.1) {
+            if self.rng.chance(if self.scenario.checkpoints { 0.6 } else { 0.1 }) {
                 let goes = when + Span(self.rng.below(20_000_000));
                 self.at(goes, Event::User(Act::Move(n)));
             }
@@ -138,6 +142,7 @@ impl World {
             Act::Limit => self.limit(),
             Act::Operate => self.operate(),
             Act::TendFiles => self.tend_files(),
+            Act::TendCheckpoints => self.tend_checkpoints(),
             Act::Read(n) | Act::LastRead(n) => {
                 let Some(job) = self.users.jobs[n].id else { return };
                 let last = matches!(act, Act::LastRead(_));

@@ -212,8 +212,15 @@ mod tests {
 
     #[test]
     fn the_exit_code_hides_neither_a_job_that_was_taken_nor_one_that_may_be() {
-        let taken =
-            || Ok(SubmitDocument { id: JobId([1; 20]), homes: vec![], existed: false, hints: vec![] });
+        let taken = || {
+            Ok(SubmitDocument {
+                id: JobId([1; 20]),
+                homes: vec![],
+                existed: false,
+                hints: vec![],
+                warnings: vec![],
+            })
+        };
         let with = |code| Err((code, not_sent().1));
         assert_eq!(code(&[taken(), taken()]), exit::OK);
         assert_eq!(code(&[taken(), with(exit::REFUSED)]), exit::PARTIAL);

@@ -1,4 +1,4 @@
-//! `starling get`: downloads a job's outputs through any peer.
+//! `starling get`: downloads a job's outputs or newest checkpoint through any peer.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,10 @@ use serde::Serialize;
 use serde_json::json;
 use starling_base::{JobId, TreeId};
 use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{ErrorBody, JobDocument, JobList, OutputList, OutputsState, size_words};
+use starling_client::documents::{
+    CheckpointsDocument, ErrorBody, JobDocument, JobList, KeptCheckpoint, OutputList, OutputsState,
+    size_words,
+};
 use starling_data::{ErrorKind, Kind, Manifest};
 use starling_host::say;
 
@@ -16,6 +19,9 @@ use super::{Asking, CommandResult, Failure, Reply, exit, plain, progress};
 
 /// The most jobs that an array has.
 const ARRAY_JOBS_MAX: usize = 10_000;
+/// How often, and at what interval, a download asks whether an ended attempt's last checkpoint has arrived.
+const SAVING_ROUNDS: u32 = 2_400;
+const SAVING_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
 /// How many broken links a warning names.
 const LINKS_SHOWN: usize = 10;
 
@@ -44,6 +50,9 @@ impl Fetched {
 /// `starling get ID [DIR]`
 pub async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
     let job: JobDocument = asking.client.get(&format!("/v1/jobs/{}", escape(&args.id))).await?;
+    if args.checkpoint {
+        return get_checkpoint(asking, job, args.dir).await;
+    }
     let folder = args.dir.unwrap_or_else(|| PathBuf::from(format!("results-{}", job.id.short())));
     if job.outputs_state() == OutputsState::InParts {
         return get_parts(asking, &job, &folder).await;
@@ -53,17 +62,56 @@ pub async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
     Ok(Reply::new(&fetched, fetched.text()).with_code(code))
 }
 
+/// `starling get ID --checkpoint`
+async fn get_checkpoint(asking: &Asking, mut job: JobDocument, folder: Option<PathBuf>) -> CommandResult {
+    let (id, checkpoints) = (job.id.short(), |job: &JobDocument| job.files.as_ref()?.checkpoints.clone());
+    let copied = |kept: &KeptCheckpoint| {
+        kept.stored.copies.iter().any(|copy| copy.confirmed || copy.problem.is_some())
+    };
+    let done = job.done;
+    let coming = |all: CheckpointsDocument| all.saving || (done && !all.kept.first().is_none_or(copied));
+    for round in 0..SAVING_ROUNDS {
+        if !checkpoints(&job).is_some_and(coming) {
+            break;
+        }
+        if round == 4 {
+            say!("waiting for the last checkpoint of job {id}");
+        }
+        tokio::time::sleep(SAVING_PAUSE).await;
+        job = asking.client.get(&format!("/v1/jobs/{}", job.id)).await?;
+    }
+    let Some(newest) = checkpoints(&job).and_then(|all| all.kept.into_iter().find(copied)) else {
+        let hint = "Starling keeps the checkpoints of jobs with `--checkpoint auto`; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP";
+        let error = ErrorBody {
+            code: "no_checkpoint".into(),
+            message: format!("job {id} has no stored checkpoint"),
+            hint: hint.into(),
+            details: Vec::new(),
+        };
+        return Err(ClientFailure::Api(404, error).into());
+    };
+    let folder = folder.unwrap_or_else(|| PathBuf::from(format!("checkpoint-{id}")));
+    let fetched = download(asking, job.id, newest.stored.tree, &folder).await?;
+    let mut document = json!(fetched);
+    document["checkpoint"] = json!(newest.name);
+    Ok(Reply::new(&document, format!("checkpoint {} in {}", plain(&newest.name), fetched.text())))
+}
+
 async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetched, Failure> {
+    // If there is nothing to download, this request says why.
+    let listing = format!("/v1/jobs/{}/outputs?limit=1", job.id);
+    let OutputList { tree, .. } = asking.client.get(&listing).await.map_err(older_peer)?;
+    let note = job.files.as_ref().and_then(|files| files.outputs_note.clone());
+    Ok(Fetched { note, ..download(asking, job.id, tree, folder).await? })
+}
+
+async fn download(asking: &Asking, job: JobId, tree: TreeId, folder: &Path) -> Result<Fetched, Failure> {
     if let Some(file) = folder.ancestors().find(|path| path.exists() && !path.is_dir()) {
         let text = format!("{} is not a folder", file.display());
         return Err(Failure::usage(text, "name a folder to download into; it is created if necessary"));
     }
-    // If there is nothing to download, this request says why.
-    let listing = format!("/v1/jobs/{}/outputs?limit=1", job.id);
-    let OutputList { tree, .. } = asking.client.get(&listing).await.map_err(older_peer)?;
-    let remote = asking.client.trees(&format!("/v1/jobs/{}/trees", job.id))?;
-    let download =
-        || remote.download(tree, folder, progress::meter(format!("downloading {}", job.id.short())));
+    let remote = asking.client.trees(&format!("/v1/jobs/{job}/trees"))?;
+    let download = || remote.download(tree, folder, progress::meter(format!("downloading {}", job.short())));
     let (manifest, received) = match download().await {
         // The holder now knows that its copy is damaged, so the second try reads another.
         Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
@@ -71,13 +119,13 @@ async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetc
     };
     warn_of_broken_links(&manifest, folder);
     Ok(Fetched {
-        id: job.id,
+        id: job,
         folder: folder.display().to_string(),
         tree,
         files: manifest.files(),
         bytes: manifest.bytes(),
         received_bytes: received.content_bytes,
-        note: job.files.as_ref().and_then(|files| files.outputs_note.clone()),
+        note: None,
     })
 }
 

@@ -200,6 +200,12 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
     rows.extend(
         job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (attempt {})", plain(&c.uri), c.epoch))),
     );
+    if let Some(checkpoints) = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()) {
+        let lines = checkpoints.lines(age).into_iter().chain(checkpoints.remarks().cloned());
+        rows.extend(
+            lines.enumerate().map(|(n, line)| (if n == 0 { "checkpoint" } else { "" }, plain(&line))),
+        );
+    }
     rows.extend(job.files.iter().flat_map(file_rows));
     let mut text: String =
         rows.iter().map(|(k, v)| format!("{} {}\n", style.dim(&format!("{k:<11}")), v.trim_end())).collect();

@@ -4,6 +4,7 @@ use axum::http::Method;
 use serde_json::{Value, json};
 use starling_client::client::{Payload, escape};
 use starling_client::documents::JobDocument;
+use starling_host::say;
 
 use super::args::{JobArgs, JobWord, MoveArgs};
 use super::output::plain;
@@ -56,6 +57,9 @@ pub async fn move_job(asking: &Asking, args: MoveArgs) -> CommandResult {
     let path = format!("/v1/jobs/{}/move", escape(&args.id));
     let to = json!({ "to": args.cluster });
     let job: JobDocument = asking.client.send(Method::POST, &path, body(&to)).await?;
+    if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {
+        say!("starling: warning: {}", plain(&warning));
+    }
     Ok(said(&job))
 }
 

@@ -426,6 +426,7 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
         }
         answer => answer?,
     };
+    taken.warnings.iter().for_each(|warning| say!("starling: warning: {}", super::plain(warning)));
     let id = taken.id.to_string();
     if !after.wait && !after.follow {
         return Ok(with_upload(Reply::new(&taken, text(asking, &taken)), &job));

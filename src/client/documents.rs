@@ -3,6 +3,7 @@
 
 // tidy: long because it is a list of documents, each of them short
 
+mod checkpoints;
 mod files;
 mod incidents;
 mod mesh;
@@ -13,6 +14,7 @@ mod trace;
 
 use std::collections::BTreeMap;
 
+pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
 pub use files::*;
 pub use incidents::*;
 pub use mesh::*;
@@ -40,6 +42,9 @@ pub struct SubmitDocument {
     pub existed: bool,
     /// Commands that are useful next.
     pub hints: Vec<String>,
+    /// What may not work as the submitter expects.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Jobs in one `POST /v1/submissions`.

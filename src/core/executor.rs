@@ -16,6 +16,7 @@ mod why;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::files::checkpoints::{self, Reporter};
 use serde::{Deserialize, Serialize};
 use starling_base::text::{WORDS_MAX, node_list, words};
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, TraceId, WallTime};
@@ -371,6 +372,16 @@ impl Executor {
         all.find_map(|(_, a)| Some((a.row.spec.tenant.clone(), a.row.trail.as_ref()?.trace)))
     }
 
+    /// What is needed to list this attempt's snapshots, if it is here and the mesh keeps its checkpoints.
+    pub fn reporter(&self, key: &AttemptKey) -> Option<Reporter> {
+        let Row { birth, spec, .. } = &self.attempts.get(key)?.row;
+        Some(Reporter {
+            birth: birth.clone(),
+            placement: spec.placement.clone(),
+            copies: spec.checkpointing()?.copies,
+        })
+    }
+
     /// An attempt of this job is here and not closed.
     pub fn runs(&self, job: &JobId) -> bool {
         self.of_job(job).any(|(_, a)| a.phase != Phase::Closed)
@@ -502,7 +513,11 @@ impl Peer {
         if record.is_reservation() {
             return self.reservation_seen(&record);
         }
-        let awaited = record.files.collecting.map(|epoch| AttemptKey { job, epoch });
+        let awaited = record
+            .files
+            .collecting
+            .or(record.files.checkpointing.saving)
+            .map(|epoch| AttemptKey { job, epoch });
         if let Some(key) = awaited.filter(|key| !self.exec.attempts.contains_key(key)) {
             self.with(|parts, cx| parts.files.outputs_awaited(cx, key, &record));
         }
@@ -646,6 +661,7 @@ impl Peer {
         let renewed_at =
             self.contacts.get(&binding.0).filter(|c| c.incarnation == binding.1).and_then(|c| c.renewed);
         let Some(renewed_at) = renewed_at.filter(|at| self.young_enough(*at, &record.spec)) else { return };
+        let Some(restore) = checkpoints::restore(&self.view, record) else { return };
         let mut spec = attempt.row.spec.clone();
         if let Some(of) = &record.group_of {
             // Where the others are: known only now.
@@ -664,7 +680,7 @@ impl Peer {
                 .map(|c| c.uri.clone())
                 .or_else(|| spec.checkpoint.as_ref().map(|c| c.path.clone())),
             trace: record.trace,
-            restore: Default::default(),
+            restore,
             code_from: crate::files::code_sources(&self.view, record),
             spec,
         };
@@ -950,6 +966,7 @@ impl Peer {
     /// Lets the backend remove the attempt's folder. If outputs are still to be collected from it, the collector does that later.
     fn forget_attempt(&mut self, key: AttemptKey) {
         if !self.parts.files.needs_folder(&key) {
+            self.parts.files.attempt_forgotten(&key);
             self.backend(BackendCommand::Forget { key });
         }
     }

@@ -215,7 +215,10 @@ impl Peer {
             }
             Input::Drain(draining) => self.on_drain(draining),
             Input::Policies(policies) => self.on_policies(*policies),
-            Input::Data(event) => self.with(|parts, cx| parts.files.on_event(cx, event)),
+            Input::Data(event) => {
+                let running = event.checkpoints_of().and_then(|key| self.exec.reporter(&key));
+                self.with(|parts, cx| parts.files.on_event(cx, event, running));
+            }
         }
         self.run_timers();
         self.flush_asked();

@@ -672,6 +672,9 @@ impl JobRecord {
                 if self.files.awaits_code() {
                     return Err(Refused::Held("its code is still being copied".into()));
                 }
+                if self.files.checkpointing.saving.is_some() {
+                    return Err(Refused::Held("its last checkpoint is still being stored".into()));
+                }
                 if self.array.is_some() {
                     return Err(Refused::Held("it is an array: its jobs are placed".into()));
                 }
@@ -728,6 +731,10 @@ impl JobRecord {
                 next.ran_on(*epoch, nodes.as_deref());
                 next.close(*epoch, outcome.clone(), *started_at, *at);
                 next.expect_outputs(*epoch, outcome);
+                // Once an attempt was given up as lost, it stays fenced.
+                if self.placement.is_some() {
+                    next.expect_checkpoints(*epoch);
+                }
                 if let Some(note) = note {
                     next.noted(*epoch, note);
                 }

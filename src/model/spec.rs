@@ -220,7 +220,8 @@ pub enum Run {
 /// Where progress is kept and how often.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CheckpointSpec {
-    /// A path or URI that every cluster the job may run at can reach; given as CHECKPOINT_PATH.
+    /// A path or URI that every cluster the job may run at can reach; given as CHECKPOINT_PATH. It is empty if
+    /// the mesh keeps the checkpoints.
     pub path: String,
     /// How often the job promises to write one; informs placement, not enforced.
     pub every: Option<Span>,

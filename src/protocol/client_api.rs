@@ -139,6 +139,15 @@ pub enum ClientRequest {
     Census(CensusRequest),
     /// Read, write or list objects.
     Object(Box<ObjectRequest>),
+    /// Give up a checkpoint, so that the job's next attempt resumes from the one before it.
+    RejectCheckpoint {
+        /// Which job.
+        job: JobId,
+        /// Which checkpoint. None lets a job whose checkpoints are all lost start from the beginning.
+        checkpoint: Option<starling_model::files::CheckpointId>,
+        /// Who asks.
+        by: String,
+    },
 }
 
 /// How far into its queue a peer looks for an `Inspect`; by default not at all: that is asked many times a second.

@@ -100,6 +100,18 @@ pub enum DataEvent {
     },
 }
 
+impl DataEvent {
+    /// The attempt, if this is a report about its checkpoints.
+    pub fn checkpoints_of(&self) -> Option<AttemptKey> {
+        match self {
+            Self::Snapshot { key, .. }
+            | Self::CheckpointProgress(key)
+            | Self::CheckpointCorrupt { key, .. } => Some(*key),
+            _ => None,
+        }
+    }
+}
+
 /// What an attempt's checkpoint folder must hold when its program starts, if the mesh keeps the job's checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Restore {
@@ -115,7 +127,7 @@ pub enum Restore {
         /// The peers that may have it, in the order to try.
         from: Vec<PeerName>,
     },
-    /// The job had checkpoints and none is left, so the attempt must be refused with this reason.
+    /// The job's checkpoints are lost or cannot be reached, so the attempt must be refused with this reason.
     Lost(String),
 }
 

@@ -407,6 +407,10 @@ impl PeerHandle for Fake {
                 let change = Change::Files(starling_model::files::FilesChange::Abandon { at: WallTime(9) });
                 self.try_change(job, change, |r| ClientResponse::Job(Box::new(r.clone())))
             }
+            ClientRequest::RejectCheckpoint { job, checkpoint, by } => {
+                let change = starling_model::files::CheckpointChange::rejection(checkpoint, &by);
+                self.try_change(job, change.into(), |r| ClientResponse::Job(Box::new(r.clone())))
+            }
             ClientRequest::Publish { job, epoch, uri } => {
                 let checkpoint = starling_model::Checkpoint { epoch, uri };
                 self.try_change(job, Change::Publish { checkpoint }, |_| ClientResponse::Published)

@@ -56,6 +56,9 @@ pub struct GetArgs {
     pub id: String,
     /// Folder to write into (default: results-ID); files of the same name are replaced
     pub dir: Option<PathBuf>,
+    /// Download the job's newest checkpoint instead of its outputs (default folder: checkpoint-ID)
+    #[arg(long)]
+    pub checkpoint: bool,
 }
 
 /// `starling run`.
@@ -91,7 +94,7 @@ pub struct RunArgs {
     /// Set an environment variable; NAME alone passes on your current value (repeatable)
     #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
     pub env: Vec<(String, String)>,
-    /// Path at which the job keeps its checkpoints
+    /// `auto` lets Starling keep and move the job's checkpoints; a path must be shared by all clusters
     #[arg(long, value_name = "PATH")]
     pub checkpoint: Option<String>,
     /// Dataset that the job reads, as NAME or NAME@VERSION; add :stream or :follow to change its stage (repeatable)

@@ -36,6 +36,9 @@ pub struct FilesDocument {
     pub outputs_problem: Option<String>,
     /// The logs of ended attempts.
     pub logs: Vec<StoredDocument>,
+    /// The checkpoints, if the mesh keeps them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoints: Option<super::CheckpointsDocument>,
 }
 
 /// The state of a job's outputs.
@@ -111,7 +114,7 @@ pub struct OutputDocument {
 }
 
 impl StoredDocument {
-    fn new(stored: &StoredTree) -> Self {
+    pub(super) fn new(stored: &StoredTree) -> Self {
         let copies = stored.copies.iter().map(|copy| CopyDocument {
             cluster: copy.holder.peer.clone(),
             confirmed: copy.confirmed,
@@ -151,9 +154,10 @@ impl FilesDocument {
     /// What a record says about its files; none if it has none.
     pub fn of(record: &JobRecord) -> Option<Self> {
         let files = &record.files;
-        let outputs_state = match record.spec.files {
+        let outputs_state = match &record.spec.files {
             None if files.trees.is_empty() => return None,
             None => OutputsState::NotKept,
+            Some(wanted) if !wanted.has_outputs() => OutputsState::NotKept,
             _ if record.array.is_some() || record.groups.is_some() => OutputsState::InParts,
             _ if files.copying_outputs() => OutputsState::Copying,
             _ if files.outputs().is_some() => OutputsState::Stored,
@@ -168,11 +172,22 @@ impl FilesDocument {
             outputs_note: files.outputs_note.clone(),
             outputs_problem: None,
             logs: logs.map(StoredDocument::new).collect(),
+            checkpoints: super::CheckpointsDocument::of(record),
         })
     }
 
     /// Adds what only a view of the mesh shows: that the clusters with the outputs are unreachable or gone.
     pub fn observe(&mut self, record: &JobRecord, view: &View, now: WallTime) {
+        if let Some(checkpoints) = &mut self.checkpoints {
+            let saver = record
+                .files
+                .checkpointing
+                .saving
+                .and_then(|epoch| view.members.get(record.cluster_of(epoch)?));
+            checkpoints.saving = saver.is_some_and(|member| member.liveness != Liveness::Lost);
+            checkpoints.problem =
+                record.checkpoint_wait(view).filter(|_| record.state == starling_model::JobState::Pending);
+        }
         let sources = sources(record, view);
         if sources.is_empty() {
             return;

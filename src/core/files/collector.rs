@@ -1,4 +1,5 @@
-//! Turns the outputs and logs of an ended attempt into trees, and lists them in the job's record.
+//! Turns the outputs and logs of an ended attempt into trees, and lists them in the job's record. Before that, it
+//! waits for the attempt's last snapshots and tells the record that no more will come.
 //!
 //! This begins only after the record has the attempt's exit, so copying holds no GPUs and can never make a job run
 //! again. A row on disk remembers the work until the record lists the trees, so it survives a restart.
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, Instant, Span};
-use starling_model::files::{FilesChange, Tree, holders};
+use starling_model::files::{CheckpointChange, FilesChange, Tree, holders};
 use starling_model::record::{Birth, Change};
 use starling_model::report::MemberView;
 use starling_model::spec::PlacementSpec;
@@ -16,6 +17,7 @@ use starling_protocol::api::{AttemptKey, BackendCommand, Output};
 use starling_protocol::data::DataCommand;
 use starling_protocol::value::ValueError;
 
+use super::checkpoints::Reporter;
 use super::pins::Pins;
 use super::{FilesPurpose, predates, rows};
 use crate::completion::Purpose;
@@ -37,6 +39,15 @@ struct Row {
     /// The job's spec, if its outputs are wanted.
     outputs: Option<Box<JobSpec>>,
     logs: bool,
+    /// How many copies its checkpoints have, if the record waits for its last snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checkpoint_copies: Option<u8>,
+}
+
+impl Row {
+    fn needs_folder(&self) -> bool {
+        self.outputs.is_some() || self.checkpoint_copies.is_some()
+    }
 }
 
 /// The outputs of an attempt, and a note on what is missing from them.
@@ -46,6 +57,12 @@ type Outputs = (Option<Tree>, Option<String>);
 enum Phase {
     /// The data service has not been asked in this run of the peer.
     New,
+    /// The data service is reporting the last snapshots.
+    Saving,
+    /// The record does not know yet that there are no more. `retry` is none while that change is under way.
+    Saved { retry: Option<Instant> },
+    /// Outputs and logs are next.
+    Ready,
     /// The data service is storing the trees.
     Storing,
     /// These are pinned, and the record does not list them yet. `retry` is none while a change is under way.
@@ -76,7 +93,23 @@ impl Collector {
     }
 
     pub fn needs_folder(&self, key: &AttemptKey) -> bool {
-        self.0.get(key).is_some_and(|(row, _)| row.outputs.is_some())
+        self.0.get(key).is_some_and(|(row, _)| row.needs_folder())
+    }
+
+    pub fn reporter(&self, key: &AttemptKey) -> Option<Reporter> {
+        let (row, _) = self.0.get(key)?;
+        Some(Reporter {
+            birth: row.birth.clone(),
+            placement: row.placement.clone(),
+            copies: row.checkpoint_copies?,
+        })
+    }
+
+    pub fn snapshots_finished(&mut self, cx: &mut Context, key: AttemptKey) {
+        if let Some((_, phase @ Phase::Saving)) = self.0.get_mut(&key) {
+            *phase = Phase::Saved { retry: Some(cx.now.mono) };
+            self.advance(cx, key);
+        }
     }
 
     pub fn pending(&self) -> usize {
@@ -84,7 +117,7 @@ impl Collector {
     }
 
     pub fn outputs_pending(&self) -> usize {
-        self.0.values().filter(|(row, _)| row.outputs.is_some()).count()
+        self.0.values().filter(|(row, _)| row.needs_folder()).count()
     }
 
     /// Begins to collect what is wanted of an attempt.
@@ -92,13 +125,15 @@ impl Collector {
         let outputs = record.files.collecting == Some(key.epoch);
         let ran = record.attempts.iter().any(|a| a.epoch == key.epoch && a.started_at.is_some());
         let logs = ran && self.0.len() < PENDING_MAX && copies_logs(cx, record);
-        if (outputs || logs) && !self.0.contains_key(&key) {
+        let saving = record.files.checkpointing.saving == Some(key.epoch);
+        if (outputs || logs || saving) && !self.0.contains_key(&key) {
             let row = Row {
                 birth: record.birth.clone(),
                 epoch: key.epoch,
                 placement: record.spec.placement.clone(),
                 outputs: outputs.then(|| Box::new(JobSpec::clone(&record.spec))),
                 logs,
+                checkpoint_copies: record.spec.checkpointing().filter(|_| saving).map(|wanted| wanted.copies),
             };
             cx.write_meta(
                 row_key(&key),
@@ -134,6 +169,15 @@ impl Collector {
     }
 
     pub fn on_result(&mut self, cx: &mut Context, pins: &mut Pins, key: AttemptKey, result: &OpResult) {
+        if let Some((_, phase @ Phase::Saved { .. })) = self.0.get_mut(&key) {
+            *phase = match result {
+                OpResult::Value { .. } | OpResult::Forgotten | OpResult::Missing => Phase::Ready,
+                OpResult::Rejected(_) | OpResult::Timeout { .. } => {
+                    Phase::Saved { retry: Some(cx.now.mono + RETRY_AFTER) }
+                }
+            };
+            return self.advance(cx, key);
+        }
         let Some((_, Phase::Listing { outputs, logs, retry })) = self.0.get_mut(&key) else { return };
         let over = match result {
             OpResult::Value { .. } | OpResult::Forgotten | OpResult::Missing => true,
@@ -152,7 +196,20 @@ impl Collector {
     fn advance(&mut self, cx: &mut Context, key: AttemptKey) {
         let Some((row, phase)) = self.0.get_mut(&key) else { return };
         let (outputs, logs, retry) = match phase {
-            Phase::New => {
+            Phase::New if row.checkpoint_copies.is_some() => {
+                *phase = Phase::Saving;
+                return cx.out.push(Output::Data(DataCommand::FinishCheckpoints(key)));
+            }
+            Phase::Saved { retry } if retry.is_some_and(|at| at <= cx.now.mono) => {
+                *retry = None;
+                let change = CheckpointChange::Saved { epoch: key.epoch, note: None };
+                return cx.propose(
+                    &row.birth,
+                    Task::Job(change.into()),
+                    Purpose::Files(FilesPurpose::Add(key)),
+                );
+            }
+            Phase::New | Phase::Ready => {
                 *phase = Phase::Storing;
                 let command = DataCommand::Collect { key, outputs: row.outputs.clone(), logs: row.logs };
                 return cx.out.push(Output::Data(command));
@@ -179,7 +236,7 @@ impl Collector {
             (None, Some(tree)) => plan(&tree).map(|plan| FilesChange::AddLogs { epoch, tree, plan }),
             (None, None) => {
                 cx.write_meta(row_key(&key), None);
-                if row.outputs.is_some() {
+                if row.needs_folder() {
                     cx.out.push(Output::Backend(BackendCommand::Forget { key }));
                 }
                 self.0.remove(&key);

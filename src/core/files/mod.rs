@@ -1,9 +1,11 @@
 //! Keeps copies of the trees of jobs and objects on the disks that their records name.
 //!
 //! `holder` follows the records that list this disk: it pins, fetches and confirms copies, replaces lost ones, and unpins
-//! what a record has dropped. `collector` turns the results of ended attempts into trees. `pins` is the table of pinned
+//! what a record has dropped. `collector` turns the results of ended attempts into trees, and `checkpoints` lists
+//! the snapshots of running ones. `pins` is the table of pinned
 //! trees that both use. The bytes themselves are moved by the data service, outside the core. See docs/explanation/files.md.
 
+pub(crate) mod checkpoints;
 mod collector;
 mod holder;
 mod pins;
@@ -11,12 +13,16 @@ mod subject;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use checkpoints::{Checkpoints, Reporter, Step};
 use collector::Collector;
 use holder::{Holder, Owner};
 use pins::Pins;
 use starling_base::{Home, PeerName, Span, TreeId};
 use starling_model::JobRecord;
-use starling_model::files::{CheckpointId, FilesChange, RECORD_ROOM_BYTES, Role, holders};
+use starling_model::files::{
+    CheckpointId, Checkpointing, FilesChange, FilesSpec, RECORD_ROOM_BYTES, Role, WIRE_DATA, WIRE_FILES,
+    holders,
+};
 use starling_model::flow::{Class, Flow};
 use starling_model::object::ObjectOrigin;
 use starling_model::record::Change;
@@ -45,6 +51,8 @@ pub enum FilesPurpose {
     Hold(RecordKey),
     /// An attempt's outputs or logs are added to the record.
     Add(AttemptKey),
+    /// An attempt's checkpoints are read or changed.
+    Checkpoint(AttemptKey, Step),
 }
 
 /// All that this peer does for jobs' files.
@@ -52,12 +60,18 @@ pub(crate) struct Files {
     pins: Pins,
     holder: Holder,
     collector: Collector,
+    checkpoints: Checkpoints,
 }
 
 impl Files {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
         let mut pins = Pins::default();
-        Ok(Self { holder: Holder::recover(meta, &mut pins)?, collector: Collector::recover(meta)?, pins })
+        Ok(Self {
+            holder: Holder::recover(meta, &mut pins)?,
+            collector: Collector::recover(meta)?,
+            checkpoints: Checkpoints::default(),
+            pins,
+        })
     }
 
     /// Every tree that must not be garbage-collected.
@@ -103,10 +117,11 @@ impl Files {
 
     /// The record has an attempt's exit, so its results can be collected.
     pub fn attempt_closed(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
+        self.checkpoints.closing(cx, key, record);
         self.collector.begin(cx, key, record);
     }
 
-    /// The record waits for outputs of an attempt that ran here and has no row any more. If this disk is a new one, it
+    /// The record waits for outputs or snapshots of an attempt that ran here and has no row any more. If this disk is a new one, it
     /// knows nothing of them, and collects whatever is left.
     pub fn outputs_awaited(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
         if record.cluster_of(key.epoch) == Some(&cx.cfg.name) {
@@ -119,14 +134,27 @@ impl Files {
         self.collector.needs_folder(key)
     }
 
-    pub fn on_event(&mut self, cx: &mut Context, event: DataEvent) {
+    /// The backend has been told to forget this attempt.
+    pub fn attempt_forgotten(&mut self, key: &AttemptKey) {
+        self.checkpoints.forget(key);
+    }
+
+    /// `running` describes the attempt whose checkpoints the event is about, if the executor still has it.
+    pub fn on_event(&mut self, cx: &mut Context, event: DataEvent, running: Option<Reporter>) {
         let jobs = match event {
             DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
-            DataEvent::Snapshot { .. }
-            | DataEvent::CheckpointProgress(_)
-            | DataEvent::CheckpointsFinished(_)
-            | DataEvent::CheckpointCorrupt { .. } => return,
+            DataEvent::Snapshot { key, .. }
+            | DataEvent::CheckpointProgress(key)
+            | DataEvent::CheckpointCorrupt { key, .. } => {
+                return self.checkpoints.on_event(
+                    cx,
+                    key,
+                    running.or_else(|| self.collector.reporter(&key)),
+                    event,
+                );
+            }
+            DataEvent::CheckpointsFinished(key) => return self.collector.snapshots_finished(cx, key),
             DataEvent::Collected { key, outputs, note, logs } => {
                 return self.collector.collected(cx, &mut self.pins, key, (outputs, note), logs);
             }
@@ -142,8 +170,31 @@ impl Files {
                 if let OpResult::Value { value: Value::Job(record), .. } = result {
                     hint_holders(cx, record, false);
                     self.holder.adopt(cx, &mut self.pins, record);
+                    self.checkpoints.hint_dropped(cx, key, record);
+                    self.checkpoints.forget(&key);
                 }
                 self.collector.on_result(cx, &mut self.pins, key, result);
+            }
+            FilesPurpose::Checkpoint(key, step) => {
+                let record = match result {
+                    OpResult::Value { value: Value::Job(record), .. } => Some(&**record),
+                    _ => None,
+                };
+                // The pin comes before the answer that lets the data service release the snapshot.
+                let unconfirmed = |record: &&JobRecord| {
+                    record.files.copies().any(|(_, copy)| !copy.confirmed && cx.is_me(&copy.holder))
+                };
+                if let Some(record) = record.filter(unconfirmed) {
+                    self.holder.adopt(cx, &mut self.pins, record);
+                }
+                match result {
+                    // Nobody is left to take the snapshots.
+                    OpResult::Forgotten | OpResult::Missing => {
+                        self.checkpoints.forget(&key);
+                        checkpoints::fence(cx, key);
+                    }
+                    _ => self.checkpoints.on_result(cx, key, step, record),
+                }
             }
         }
     }
@@ -201,8 +252,21 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
     }
     if let Some(older) = older_majority(view, record.homes()) {
         return Err(ClientError::NoStorage(format!(
-            "{older} must be upgraded before jobs can upload code or keep outputs"
+            "{older} must be upgraded before jobs can upload code or keep outputs or checkpoints"
         )));
+    }
+    if record.spec.files.as_ref().is_some_and(FilesSpec::needs_wire_data) {
+        // Such a member takes part in jobs with files, so it would be given this job and fail to read it.
+        let between = |member: &&MemberView| {
+            let build = member.report.as_ref().and_then(|report| report.build.as_ref());
+            build.is_some_and(|build| (WIRE_FILES..WIRE_DATA).contains(&build.wire))
+        };
+        if let Some(older) = view.members.values().find(between) {
+            return Err(ClientError::NoStorage(format!(
+                "{} must be upgraded before jobs can use stored checkpoints, datasets or S3",
+                older.peer
+            )));
+        }
     }
     if let Some(code) = record.spec.code().copied() {
         let plan = holders::first_plan(view, &record.spec.placement, &code.id, &record.birth.minter);
@@ -213,7 +277,7 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
         }
         record.files.add(Role::Code, code, &plan);
     }
-    Ok(RECORD_ROOM_BYTES)
+    Ok(RECORD_ROOM_BYTES + record.spec.checkpointing().map_or(0, Checkpointing::room))
 }
 
 /// The names of the replicas that cannot read a record with files, if the others are not a majority.

@@ -204,7 +204,8 @@ impl Peer {
             return;
         }
         let from = self.owner.waits_since(&job, record, now);
-        if record.held.is_some() || crate::files::waits(&self.view, record).is_some() {
+        let checkpoint = || crate::files::checkpoints::waits(&self.view, &self.acceptor, record);
+        if record.held.is_some() || crate::files::waits(&self.view, record).or_else(checkpoint).is_some() {
             self.give_back(job, "");
             return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::files;
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, KeyId, PeerName, Span, TraceId, WallTime};
-use starling_model::files::FilesChange;
+use starling_model::files::{CheckpointChange, FilesChange};
 use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
 use starling_model::report::Liveness;
@@ -118,6 +118,7 @@ impl Peer {
             | ClientRequest::Move { job, .. }
             | ClientRequest::Release { job, .. }
             | ClientRequest::AbandonUpload { job }
+            | ClientRequest::RejectCheckpoint { job, .. }
             | ClientRequest::Why { job } => self.with_birth(token, job, request),
         }
     }
@@ -425,6 +426,9 @@ impl Peer {
                 intent: MoveIntent { to: to.clone(), by: by.clone(), at: self.now.wall },
             }),
             ClientRequest::Release { by, .. } => Task::Job(Change::Release { by: by.clone() }),
+            ClientRequest::RejectCheckpoint { checkpoint, by, .. } => {
+                Task::Job(CheckpointChange::rejection(*checkpoint, by).into())
+            }
             ClientRequest::AbandonUpload { .. } => {
                 Task::Job(Change::Files(FilesChange::Abandon { at: self.now.wall }))
             }
@@ -474,6 +478,10 @@ impl Peer {
             }
             (ClientRequest::Release { .. }, None) => {
                 self.tell_about("job.released", &record);
+                ClientResponse::Job(Box::new((*record).clone()))
+            }
+            (ClientRequest::RejectCheckpoint { .. }, None) => {
+                self.with(|_, cx| files::checkpoints::dropped(cx, &record));
                 ClientResponse::Job(Box::new((*record).clone()))
             }
             (ClientRequest::Publish { epoch, uri, .. }, None) => {
@@ -543,7 +551,11 @@ impl Peer {
             (None, _) if record.group_of.is_some() => record.reason.clone(),
             (Some(placement), _) => format!("runs at {} as epoch {}", placement.cluster, record.epoch),
             (None, _) => {
-                let why = match self.quota_never(&record.spec).or_else(|| files::waits(&self.view, record)) {
+                let why = match self
+                    .quota_never(&record.spec)
+                    .or_else(|| files::waits(&self.view, record))
+                    .or_else(|| files::checkpoints::waits(&self.view, &self.acceptor, record))
+                {
                     Some(never) => never,
                     None if record.held.is_some() => {
                         format!("it waits for `starling job {} release`", record.id().short())

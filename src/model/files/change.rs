@@ -6,8 +6,8 @@ use starling_base::{Epoch, Home, WallTime};
 
 use super::holders::Plan;
 use super::{
-    COPIES, COPIES_MAX, Files, FilesSpec, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, Role, StoredTree,
-    Tree, TreeCopy,
+    COPIES, COPIES_MAX, CheckpointChange, Files, FilesSpec, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX,
+    Role, StoredTree, Tree, TreeCopy,
 };
 use crate::record::Refused;
 use crate::{JobRecord, JobState, Outcome};
@@ -54,6 +54,8 @@ pub enum FilesChange {
         /// When.
         at: WallTime,
     },
+    /// A checkpoint is added or dropped.
+    Checkpoint(CheckpointChange),
 }
 
 impl Files {
@@ -176,8 +178,10 @@ impl JobRecord {
                 let why = format!("its code did not reach enough clusters{}", missing.collect::<String>());
                 self.finish(JobState::Failed, why, *at);
             }
+            FilesChange::Checkpoint(change) => self.checkpoint_apply(change)?,
         }
         self.files.note_durable();
+        self.prune_checkpoints();
         Ok(())
     }
 
@@ -188,6 +192,7 @@ impl JobRecord {
             FilesChange::AddLogs { epoch, .. } => files.tree(Role::Logs(*epoch)).is_some(),
             FilesChange::Replan { .. } | FilesChange::Report { .. } => files.reflects_holder(change),
             FilesChange::Abandon { .. } => self.state.is_final(),
+            FilesChange::Checkpoint(change) => self.checkpoint_reflects(change),
         }
     }
 

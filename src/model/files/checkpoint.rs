@@ -4,9 +4,20 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, WallTime};
+use starling_base::{Epoch, PeerName, WallTime};
 
-use super::{COPIES, Tree};
+use super::{COPIES, Files, StoredTree, Tree, TreeCopy};
+use crate::JobRecord;
+use crate::report::{Liveness, View};
+
+/// The most copies that a job may ask for. Repair needs room in the record for two more.
+pub const CHECKPOINT_COPIES_MAX: u8 = 3;
+/// The most durable checkpoints that a job may keep.
+pub const CHECKPOINTS_KEPT_MAX: u8 = 8;
+/// How many checkpoints a record may list beyond `keep`: two commits, and two that are being copied.
+const LISTED_BEYOND_KEEP: usize = 4;
+/// The room that one checkpoint may take in a record.
+const LISTED_BYTES: usize = 2_000;
 
 /// How the mesh keeps a job's checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -23,6 +34,13 @@ pub struct Checkpointing {
 impl Default for Checkpointing {
     fn default() -> Self {
         Self { copies: COPIES, keep: 3, to: None }
+    }
+}
+
+impl Checkpointing {
+    /// The room that a new record leaves for listing the checkpoints.
+    pub fn room(&self) -> usize {
+        (usize::from(self.keep) + LISTED_BEYOND_KEEP) * LISTED_BYTES
     }
 }
 
@@ -59,4 +77,100 @@ pub struct Snapshot {
     pub tree: Tree,
     /// When and how it was taken.
     pub taken: Taken,
+}
+
+/// What a record remembers about checkpoints, besides their trees.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CheckpointState {
+    /// The newest checkpoint that was ever listed. Only newer ones may follow.
+    pub newest: Option<CheckpointId>,
+    /// The attempt that has ended and whose cluster has yet to list its last snapshots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub saving: Option<Epoch>,
+    /// A checkpoint has been durable, so the job must not start from the beginning unless a user says so.
+    pub ever_durable: bool,
+    /// The last time that the job had to fall back, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
+}
+
+impl CheckpointState {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Files {
+    /// Whether the job has had a durable checkpoint, and has none any more.
+    pub fn checkpoints_lost(&self) -> bool {
+        self.checkpointing.ever_durable && self.checkpoints().next().is_none()
+    }
+}
+
+fn liveness(view: &View, copy: &TreeCopy) -> Option<Liveness> {
+    view.members.get(&copy.holder.peer).filter(|m| m.store == copy.holder.store).map(|m| m.liveness)
+}
+
+impl StoredTree {
+    /// The peers whose answers decide whether the tree still exists: those with a confirmed copy, and reachable ones
+    /// that may have one. The most promising come first.
+    pub fn witnesses(&self, view: &View) -> Vec<PeerName> {
+        let counts =
+            |copy: &&TreeCopy| liveness(view, copy).is_some_and(|l| copy.confirmed || l != Liveness::Lost);
+        let mut copies: Vec<&TreeCopy> = self.copies.iter().filter(counts).collect();
+        copies.sort_by_key(|copy| (liveness(view, copy) != Some(Liveness::Alive), !copy.confirmed));
+        copies.into_iter().map(|copy| copy.holder.peer.clone()).collect()
+    }
+
+    /// Whether asking the [`witnesses`](Self::witnesses) now can neither give the tree nor show that it is gone.
+    pub fn out_of_reach(&self, view: &View) -> bool {
+        let best = |confirmed: bool| {
+            let copies = self.copies.iter().filter(|copy| copy.confirmed == confirmed);
+            copies.filter_map(|copy| liveness(view, copy)).map(|liveness| liveness != Liveness::Lost).max()
+        };
+        best(true).or_else(|| best(false)) != Some(true)
+    }
+
+    /// The clusters that are listed for it, for messages.
+    pub fn places(&self) -> String {
+        self.copies.iter().map(|copy| copy.holder.peer.as_str()).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl JobRecord {
+    /// Why the next attempt cannot get its checkpoint now, if so.
+    pub fn checkpoint_wait(&self, view: &View) -> Option<String> {
+        self.spec.checkpointing()?;
+        if let Some(epoch) = self.files.checkpointing.saving {
+            let cluster = self.cluster_of(epoch).map_or("its last cluster", |cluster| cluster.as_str());
+            return Some(format!("{cluster} is storing the last checkpoint of attempt {epoch}"));
+        }
+        let reject = format!("`starling checkpoint reject {}`", self.id().short());
+        if self.files.checkpoints_lost() {
+            return Some(format!(
+                "all of its checkpoints are lost; {reject} lets it start from the beginning"
+            ));
+        }
+        let (id, newest) = self.files.checkpoints().next_back()?;
+        newest.out_of_reach(view).then(|| {
+            format!(
+                "no cluster that has its checkpoint {id} can be reached (it was stored at {}); {reject} gives that checkpoint up",
+                newest.places()
+            )
+        })
+    }
+}
+
+impl crate::JobSpec {
+    /// A warning for a job whose progress stays behind when it moves, unless its clusters share the checkpoint's path.
+    pub fn checkpoint_warning(&self) -> Option<String> {
+        let path = &self.checkpoint.as_ref()?.path;
+        (path.starts_with('/') && self.placement.clusters.len() != 1).then(|| {
+            format!(
+                "the job resumes at another cluster only if that cluster shares the folder {path}; with \
+                 `--checkpoint auto` or `checkpoint: auto`, Starling moves the checkpoints itself"
+            )
+        })
+    }
 }

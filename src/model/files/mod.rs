@@ -7,6 +7,9 @@
 
 mod change;
 mod checkpoint;
+mod checkpoint_change;
+#[cfg(test)]
+mod checkpoint_tests;
 mod dataset_use;
 pub mod holders;
 mod restricted;
@@ -17,7 +20,11 @@ mod tests;
 use std::collections::BTreeMap;
 
 pub use change::FilesChange;
-pub use checkpoint::{CheckpointId, Checkpointing, Snapshot, Taken};
+pub use checkpoint::{
+    CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, CheckpointId, CheckpointState, Checkpointing, Snapshot,
+    Taken,
+};
+pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, StageMode, split_entry};
 pub use restricted::Restricted;
 pub use restriction::Restriction;
@@ -189,6 +196,9 @@ pub struct Files {
     /// What is missing from the outputs, and why.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outputs_note: Option<String>,
+    /// How far the job's checkpoints have come.
+    #[serde(skip_serializing_if = "CheckpointState::is_empty")]
+    pub checkpointing: CheckpointState,
 }
 
 impl Files {

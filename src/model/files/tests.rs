@@ -13,18 +13,18 @@ use crate::report::{BuildReport, CapacityReport, Liveness, MemberView, Terms, Vi
 use crate::spec::PlacementSpec;
 use crate::{JobState, Outcome, Placement, Report};
 
-const TREE: Tree = Tree { id: TreeId::from_bytes([7; 32]), files: 2, bytes: Bytes(10) };
+pub(super) const TREE: Tree = Tree { id: TreeId::from_bytes([7; 32]), files: 2, bytes: Bytes(10) };
 
-fn home(name: &str) -> Home {
+pub(super) fn home(name: &str) -> Home {
     Home { peer: name.parse().unwrap(), store: StoreId([1; 16]) }
 }
 
-fn plan(names: &[&str]) -> Plan {
+pub(super) fn plan(names: &[&str]) -> Plan {
     Plan { add: names.iter().map(|name| home(name)).collect(), drop: Vec::new(), wanted: 2 }
 }
 
 /// A job whose code is entered at a and b.
-fn record() -> JobRecord {
+pub(super) fn record() -> JobRecord {
     let homes = vec![home("a")].try_into().unwrap();
     let birth = Birth { tenant: "default".into(), minter: home("a").peer, sequence: 1, homes };
     let mut spec = crate::spec_input::parse_spec(b"{run: x, retries: 9}").unwrap().spec;
@@ -35,14 +35,14 @@ fn record() -> JobRecord {
 }
 
 /// Applies a change, and checks that it is recognised afterwards, also by the history checker.
-fn after(record: &JobRecord, change: FilesChange) -> JobRecord {
+pub(super) fn after(record: &JobRecord, change: FilesChange) -> JobRecord {
     let change = Change::Files(change);
     let next = record.apply(&change).unwrap();
     assert!(!record.reflects(&change) && next.reflects(&change) && one_change(record, &next), "{change:?}");
     next
 }
 
-fn confirm(number: u64) -> FilesChange {
+pub(super) fn confirm(number: u64) -> FilesChange {
     FilesChange::Report { number, problem: None }
 }
 
@@ -50,7 +50,7 @@ fn durable() -> JobRecord {
     after(&after(&record(), confirm(0)), confirm(1))
 }
 
-fn place(epoch: u64) -> Change {
+pub(super) fn place(epoch: u64) -> Change {
     let (cluster, contact, contact_homes) = (home("c").peer, ContactId([7; 20]), BoundedVec::default());
     let placement = Placement { cluster, contact, incarnation: 1, series: 1, contact_homes, at: WallTime(2) };
     Change::Place { placement, epoch: Epoch(epoch) }
@@ -138,7 +138,7 @@ fn the_list_stays_within_the_room_that_a_record_leaves() {
     assert!(bytes <= RECORD_ROOM_BYTES, "{bytes}");
 }
 
-fn view(members: &[(&str, &str, Liveness, u16)]) -> View {
+pub(super) fn view(members: &[(&str, &str, Liveness, u16)]) -> View {
     let member = |&(name, region, liveness, wire): &(&str, &str, Liveness, u16)| {
         let Home { peer, store } = home(name);
         let capacity = CapacityReport {

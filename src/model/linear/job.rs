@@ -6,7 +6,7 @@
 //! the invariants that every chain of changes keeps.
 
 use crate::files::holders::Plan;
-use crate::files::{FilesChange, Role};
+use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, Snapshot};
 use starling_base::Epoch;
 
 use super::{Interval, Sequential, Verdict, check};
@@ -339,7 +339,13 @@ fn files_changes(old: &JobRecord, new: &JobRecord) -> impl Iterator<Item = Files
         };
         tries.push(FilesChange::Replan { role: stored.role, based_on: old.files.next, plan: plan.clone() });
         match stored.role {
-            Role::Code | Role::Checkpoint(_) | Role::Version { .. } => {}
+            Role::Code | Role::Version { .. } => {}
+            Role::Checkpoint(CheckpointId { epoch, sequence }) => {
+                let snapshot = stored.taken.map(|taken| Snapshot { sequence, tree: stored.tree, taken });
+                tries.extend(snapshot.map(|snapshot| {
+                    FilesChange::Checkpoint(CheckpointChange::Add { epoch, snapshot, plan })
+                }));
+            }
             Role::Logs(epoch) => tries.push(FilesChange::AddLogs { epoch, tree: stored.tree, plan }),
             Role::Outputs(epoch) => {
                 tries.push(FilesChange::AddOutputs {
@@ -352,5 +358,21 @@ fn files_changes(old: &JobRecord, new: &JobRecord) -> impl Iterator<Item = Files
         let reports = stored.copies.iter().map(|copy| (copy.number, copy.problem.clone()));
         tries.extend(reports.map(|(number, problem)| FilesChange::Report { number, problem }));
     }
+    tries.extend(checkpoint_changes(old, new).into_iter().map(FilesChange::Checkpoint));
     tries.into_iter()
+}
+
+/// The same for the checkpoint changes that add nothing.
+fn checkpoint_changes(old: &JobRecord, new: &JobRecord) -> Vec<CheckpointChange> {
+    let note = &new.files.checkpointing.note;
+    let saved =
+        old.files.checkpointing.saving.map(|epoch| CheckpointChange::Saved { epoch, note: note.clone() });
+    let mut tries = Vec::from_iter(saved);
+    let Some(note) = note else { return tries };
+    tries.push(CheckpointChange::StartOver { note: note.clone() });
+    for (checkpoint, _) in old.files.checkpoints() {
+        let drop = |cause| CheckpointChange::Drop { checkpoint, cause, note: note.clone() };
+        tries.extend([DropCause::Corrupt, DropCause::Rejected].map(drop));
+    }
+    tries
 }

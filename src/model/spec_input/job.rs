@@ -5,7 +5,7 @@ use starling_base::Span;
 use super::keys::{FAMILIAR_JOB, JOB};
 use super::{ParsedSpec, SpecDefaults, later, parts};
 use crate::input::{Field, Fields, Mistakes, Value, words};
-use crate::spec::{CheckpointSpec, Communication, JobSpec, OnLostContact, Run, Then, limits};
+use crate::spec::{Communication, JobSpec, OnLostContact, Run, Then, limits};
 
 /// Longest `max_runtime` and `grace`.
 pub const SPAN_MAX: Span = Span::secs(10 * 366 * 86_400);
@@ -40,7 +40,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     if !data.stage.is_empty() {
         files.get_or_insert_default().stage = data.stage;
     }
-    let checkpoint = checkpoint(&mut fields, m);
+    let checkpoint = super::checkpoint::read(&mut fields, &mut files, m);
     let communication = either(&mut fields, "communication", "communication_mode", m).and_then(|f| {
         let modes =
             [("sync", Communication::Sync), ("async", Communication::Async), ("none", Communication::None)];
@@ -196,15 +196,6 @@ fn argv(field: Field, m: &mut Mistakes) -> Option<Run> {
         m.add(crate::input::Mistake { key: path, line, value, want });
     }
     (good && args.len() == count).then_some(Run::Argv(args))
-}
-
-fn checkpoint(fields: &mut Fields, m: &mut Mistakes) -> Option<CheckpointSpec> {
-    let ours = fields.take("checkpoint", m);
-    let request = fields.take("checkpoint_path", m);
-    if let (Some(_), Some(field)) = (&ours, &request) {
-        field.wrong(m, "says the same as checkpoint: keep one of them");
-    }
-    ours.or(request).and_then(|f| parts::checkpoint(f, m))
 }
 
 fn max_runtime(fields: &mut Fields, m: &mut Mistakes) -> Option<Span> {

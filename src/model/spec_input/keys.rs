@@ -60,7 +60,7 @@ pub const SEED_GPU: &[Key] = &[ready("count"), ready("model")];
 /// Keys of one entry of `data`.
 pub const DATA: &[Key] = &[ready("uri"), ready("size"), ready("stage")];
 /// Keys of `checkpoint`.
-pub const CHECKPOINT: &[Key] = &[ready("path"), ready("every")];
+pub const CHECKPOINT: &[Key] = &[ready("path"), ready("every"), ready("copies"), ready("keep"), ready("to")];
 /// Keys of `code`.
 pub const CODE: &[Key] = &[ready("tree"), ready("files"), ready("bytes")];
 /// Keys of `warn`.
@@ -208,4 +208,5 @@ pub(super) const FAMILIAR_CHECKPOINT: &[Familiar] = &[
     ("dir", "write path"),
     ("interval", "write every: 10m"),
     ("frequency", "write every: 10m"),
+    ("replicas", "write copies"),
 ];

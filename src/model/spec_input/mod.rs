@@ -4,6 +4,7 @@
 //! the plain job request (`job_id`, `gpu: {count, model}`, `dataset`…) are taken beside them.
 
 mod array;
+mod checkpoint;
 mod data;
 mod files;
 mod groups;

@@ -1,21 +1,17 @@
-//! The mappings inside a job: resources, environment, checkpoint, contact, placement.
+//! The mappings inside a job: resources, environment, contact, placement.
 
 use std::collections::BTreeMap;
 
 use starling_base::{MilliCpu, PeerName, Span};
 
-use super::job::SPAN_MAX;
 use super::keys::{
-    CHECKPOINT, FAMILIAR_CHECKPOINT, FAMILIAR_PLACEMENT, FAMILIAR_RESOURCES, LOST_CONTACT, PLACEMENT,
-    RESOURCES, SEED_GPU, WARN,
+    FAMILIAR_PLACEMENT, FAMILIAR_RESOURCES, LOST_CONTACT, PLACEMENT, RESOURCES, SEED_GPU, WARN,
 };
 use super::later;
 use crate::gpu;
 use crate::input::fill::{cpus, labels, memory, span, span_want};
 use crate::input::{Field, Fields, Mistakes, Value, words};
-use crate::spec::{
-    CheckpointSpec, OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits,
-};
+use crate::spec::{OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits};
 
 /// Variables that the peer sets itself.
 const RESERVED: &[&str] = &[
@@ -162,25 +158,6 @@ pub fn env(field: Field, m: &mut Mistakes) -> BTreeMap<String, String> {
         m.add(crate::input::Mistake { key: path, line, value: Some(format!("{bytes} bytes")), want });
     }
     out
-}
-
-/// `checkpoint`: a path, or `{path, every}`.
-pub fn checkpoint(field: Field, m: &mut Mistakes) -> Option<CheckpointSpec> {
-    const WANT: &str =
-        "must be an absolute path or a URI such as s3://bucket/run that every cluster can reach";
-    let read = |t: &str| (words::uri(t) || words::absolute(t)).then(|| t.to_owned());
-    if !matches!(field.node.value, Value::Map(_)) {
-        return field.read(m, WANT, read).map(|path| CheckpointSpec { path, every: None });
-    }
-    let mut fields = Fields::of(field, m)?;
-    let path = fields.take("path", m);
-    if path.is_none() && !fields.had("path") {
-        fields.missing(m, "path", "is missing: where the job keeps its progress");
-    }
-    let path = path.and_then(|f| f.read(m, WANT, read));
-    let every = fields.take("every", m).and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
-    fields.finish(m, CHECKPOINT, FAMILIAR_CHECKPOINT);
-    Some(CheckpointSpec { path: path?, every })
 }
 
 /// `warn`.

@@ -68,14 +68,8 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     if !spec.data.is_empty() {
         put("data", super::data::render(spec));
     }
-    if let Some(c) = &spec.checkpoint {
-        put(
-            "checkpoint",
-            match c.every {
-                Some(every) => json!({"path": c.path, "every": span_text(every)}),
-                None => json!({"path": c.path}),
-            },
-        );
+    if let Some(checkpoint) = super::checkpoint::value(spec) {
+        put("checkpoint", checkpoint);
     }
     match spec.communication {
         Communication::Sync => {}

@@ -61,7 +61,13 @@ fn data(what: &str) -> Value {
 fn checkpoint(what: &str) -> Value {
     or_text(
         what,
-        json!({ "path": text("the checkpoint's path or URI"), "every": text("how often the job writes a checkpoint") }),
+        json!({
+            "path": text("a path or URI that the job manages itself; without it, Starling keeps the checkpoints"),
+            "every": text("how often the job writes a checkpoint"),
+            "copies": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINT_COPIES_MAX, "description": "how many clusters store each checkpoint" },
+            "keep": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINTS_KEPT_MAX, "description": "how many durable checkpoints are kept" },
+            "to": text("an s3:// address to which checkpoints are also written"),
+        }),
     )
 }
 
@@ -86,7 +92,7 @@ pub fn schema() -> Value {
         }))),
         ("image", text("container image")),
         ("data", data("what it reads")),
-        ("checkpoint", checkpoint("where the job writes its checkpoints")),
+        ("checkpoint", checkpoint("auto, or where the job writes its checkpoints")),
         ("communication", words("how the job's nodes communicate", &modes)),
         ("max_runtime", text("longest run of one attempt: 2h")),
         ("retries", count("how often a failed attempt is tried again", 0, limits::RETRIES_MAX)),

@@ -125,12 +125,14 @@ pub(super) async fn take(
     upload::check_code(api, &spec).await?;
     // What is not well formed is as good as none, as the recommendation says.
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
+    let warnings = Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
     match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
         ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
             id: job,
             homes: homes.into_iter().map(|home| home.peer).collect(),
             existed,
             hints: hints(job),
+            warnings,
         }),
         _ => Err(ApiError::Internal("submit")),
     }

@@ -99,6 +99,38 @@ pub async fn confirm_lost(
     changed(&api, ClientRequest::ConfirmLost { job, epoch: Epoch(epoch), cluster, by: named(caller) }).await
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RejectBody {
+    /// The checkpoint's name, such as `2.14`. Without it, a job whose checkpoints are all lost may start over.
+    checkpoint: Option<String>,
+}
+
+/// `POST /v1/jobs/{id}/checkpoints/reject`: the job's next attempt resumes from an earlier checkpoint.
+pub async fn reject_checkpoint(
+    State(api): State<Api>,
+    caller: Option<Extension<Caller>>,
+    id: Segment,
+    body: Bounded,
+) -> ApiResult<Json<JobDocument>> {
+    let RejectBody { checkpoint } = body.json()?;
+    let job = resolve::resolve(&api, &id.0).await?;
+    let files = resolve::get(&api, job).await?.files;
+    let checkpoint = match checkpoint {
+        Some(name) => {
+            let listed = files.checkpoints().map(|(id, _)| id).find(|id| id.to_string() == name);
+            Some(
+                listed.ok_or_else(|| {
+                    ApiError::NotFound(format!("checkpoint {name:.40} in job {}", job.short()))
+                })?,
+            )
+        }
+        None if files.checkpoints_lost() => None,
+        None => return Err(ApiError::Conflict(format!("job {} has not lost its checkpoints", job.short()))),
+    };
+    changed(&api, ClientRequest::RejectCheckpoint { job, checkpoint, by: named(caller) }).await
+}
+
 /// `POST /v1/jobs/{id}/release`: a held job may run again.
 pub async fn release(
     State(api): State<Api>,

@@ -140,7 +140,7 @@ pub async fn reserve(State(api): State<Api>, headers: HeaderMap, body: Bounded) 
                 format!("starling unreserve {}", job.short()),
             ];
             let homes = homes.into_iter().map(|home| home.peer).collect();
-            let document = SubmitDocument { id: job, homes, existed, hints };
+            let document = SubmitDocument { id: job, homes, existed, hints, warnings: Vec::new() };
             let location = [("location", format!("/v1/reservations/{job}"))];
             Ok((StatusCode::CREATED, location, Json(document)).into_response())
         }

@@ -63,6 +63,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("POST" "/v1/jobs/{id}/move" "Stop a job gracefully and restart it on another cluster" &[], JSON, post(operator::move_job)),
     route!("POST" "/v1/jobs/{id}/confirm-lost" "Confirm that an attempt on an unreachable cluster has stopped" &[], JSON, post(operator::confirm_lost)),
     route!("POST" "/v1/jobs/{id}/release" "Release a held job" &[], JSON, post(operator::release)),
+    route!("POST" "/v1/jobs/{id}/checkpoints/reject" "Give up a stored checkpoint, so that the job resumes from the one before it" &[], JSON, post(operator::reject_checkpoint)),
     route!("POST" "/v1/jobs/{id}/checkpoint" "Publish a checkpoint; an attempt that has been replaced is refused" &[], JSON, post(jobs::checkpoint)),
     route!("GET" "/v1/clusters" "List the clusters as this peer sees them" &[], JSON, get(mesh::clusters)),
     route!("GET" "/v1/clusters/{name}" "Get a cluster" REPORT, JSON, get(mesh::cluster)),

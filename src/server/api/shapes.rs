@@ -207,6 +207,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "POST" "/v1/jobs/{id}/move" takes of::<operator::MoveBody>, gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/confirm-lost" takes of::<operator::ConfirmBody>, gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/release" gives 200 of::<JobDocument>;
+    "POST" "/v1/jobs/{id}/checkpoints/reject" takes of::<operator::RejectBody>, gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/checkpoint" takes of::<jobs::CheckpointBody>, gives 200 of::<PublishedDocument>;
     "GET" "/v1/clusters" gives 200 of::<ClusterList>;
     "GET" "/v1/clusters/{name}" gives 200 either::<ClusterDocument, StatusReport>;

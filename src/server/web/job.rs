@@ -217,6 +217,13 @@ fn details(record: &JobRecord, job: &JobDocument) -> Markup {
             @if let Some(moving) = &record.moving {
                 dt { "Moving to" } dd { (moving.to.as_str()) ", requested by " (moving.by) }
             }
+            @if let Some(checkpoints) = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()) {
+                dt { "Checkpoint" }
+                dd {
+                    @for line in checkpoints.lines(|at| format!("{} ago", html::brief(wall_now().0.saturating_sub(at)))) { div { (line) } }
+                    @for remark in checkpoints.remarks() { div.late { (remark) } }
+                }
+            }
             @if let Some(checkpoint) = &job.checkpoint {
                 dt { "Checkpoint" } dd { (checkpoint.uri) " (attempt " (checkpoint.epoch) ")" }
             }

@@ -51,6 +51,8 @@ pub(crate) struct Driven {
     freeing: bool,
     scheduled: Option<Instant>,
     looked_at: Option<Instant>,
+    /// When the wait for its checkpoint was last looked into.
+    chased_at: Option<Instant>,
     pub(crate) read_at: Option<Instant>,
     pub(crate) agreed: Agreed,
     held_from: Option<(u64, Instant)>,
@@ -210,6 +212,7 @@ impl Peer {
             self.forget_gathering(&job);
             return self.idle(job, &record);
         }
+        self.drive_checkpoint(job, &record);
         match record.placement.clone() {
             None if record.files.awaits_code() => self.drive_upload(job, &record),
             None if record.is_reservation() => self.drive_reservation(job, &record),
@@ -320,6 +323,23 @@ impl Peer {
         self.drive_at(job, now + waited.max(CLAIM_EVERY).min(READ_EVERY));
     }
 
+    /// Looks into the wait of a job whose next attempt cannot get its checkpoint yet.
+    fn drive_checkpoint(&mut self, job: JobId, record: &JobRecord) {
+        let next_attempt = record.placement.is_none() || record.files.checkpointing.saving.is_some();
+        if !next_attempt || record.checkpoint_wait(&self.view).is_none() {
+            return;
+        }
+        let now = self.now.mono;
+        let waited = now.since(self.owner.waits_since(&job, record, now));
+        let every = waited.scale(1, 4).max(CLAIM_EVERY).min(READ_EVERY);
+        let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
+        if driven.chased_at.is_none_or(|at| now.since(at) >= every) {
+            driven.chased_at = Some(now);
+            self.with(|_, cx| files::checkpoints::chase(cx, record, waited));
+        }
+        self.drive_at(job, now + every);
+    }
+
     fn drive_pending(&mut self, job: JobId, record: &JobRecord) {
         let now = self.now.mono;
         if !self.after_met(job, record) {
@@ -328,13 +348,14 @@ impl Peer {
         let never = self.quota_never(&record.spec).is_some();
         // The code of an array's job is listed in the array's record, which has the same replicas.
         let with_code = record.array_of.and_then(|of| self.acceptor.job(&of.parent)).unwrap_or(record);
-        let lacks_code = files::waits(&self.view, with_code).is_some();
+        let lacks_files =
+            files::waits(&self.view, with_code).or_else(|| record.checkpoint_wait(&self.view)).is_some();
         let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
         if driven.placing.is_some() {
             return self.drive_at(job, now + CLAIM_EVERY);
         }
         let from = driven.since(record, now);
-        if record.held.is_some() || lacks_code {
+        if record.held.is_some() || lacks_files {
             self.withdraw_all(job, None);
             return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }

@@ -1,0 +1,70 @@
+//! The checkpoints that the mesh keeps for a job.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_model::JobRecord;
+
+use super::StoredDocument;
+
+/// A job's checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CheckpointsDocument {
+    /// The checkpoints, from the newest to the oldest.
+    pub kept: Vec<KeptCheckpoint>,
+    /// True while an attempt has ended and its last snapshots may still follow.
+    pub saving: bool,
+    /// The last time that a checkpoint was given up, and why.
+    pub note: Option<String>,
+    /// Why the next attempt cannot get its checkpoint now, as the responding peer sees it.
+    pub problem: Option<String>,
+}
+
+/// One checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct KeptCheckpoint {
+    /// Its name within the job: the attempt and a rising number, such as `2.14`.
+    pub name: String,
+    /// When it was taken, in milliseconds since the Unix epoch.
+    pub taken_at_ms: u64,
+    /// True if the job committed it, and false if Starling took it by itself.
+    pub committed: bool,
+    /// Its files and their copies.
+    pub stored: StoredDocument,
+}
+
+impl CheckpointsDocument {
+    /// What a record says about its checkpoints; none unless the mesh keeps them for this very job.
+    pub(super) fn of(record: &JobRecord) -> Option<Self> {
+        record.spec.checkpointing().filter(|_| record.children() == 0)?;
+        let kept = record.files.checkpoints().rev().map(|(id, stored)| KeptCheckpoint {
+            name: id.to_string(),
+            taken_at_ms: stored.taken.map_or(0, |taken| taken.at.0),
+            committed: stored.committed(),
+            stored: StoredDocument::new(stored),
+        });
+        let state = &record.files.checkpointing;
+        Some(Self {
+            kept: kept.collect(),
+            saving: state.saving.is_some(),
+            note: state.note.clone(),
+            problem: None,
+        })
+    }
+
+    /// The last durable checkpoint, and a newer one that is being copied, in words. `age` describes a time.
+    pub fn lines(&self, age: impl Fn(u64) -> String) -> Vec<String> {
+        let line = |kept: &KeptCheckpoint| {
+            let how = if kept.committed { "committed" } else { "taken automatically" };
+            format!("{}, {how} {}: {}", kept.name, age(kept.taken_at_ms), kept.stored.words())
+        };
+        let durable = self.kept.iter().find(|kept| kept.stored.durable);
+        let copying = self.kept.first().filter(|kept| !kept.stored.durable);
+        let first = durable.map_or_else(|| "none is durable".to_owned(), line);
+        std::iter::once(first).chain(copying.map(|kept| format!("not durable yet: {}", line(kept)))).collect()
+    }
+
+    /// What a user should know besides: the note and the problem.
+    pub fn remarks(&self) -> impl Iterator<Item = &String> {
+        self.note.iter().chain(&self.problem)
+    }
+}

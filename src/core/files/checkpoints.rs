@@ -1,0 +1,263 @@
+//! Lists an attempt's snapshots in its job's record, and decides what the next attempt resumes from.
+//!
+//! Nothing here is stored on disk. The data service repeats its reports until they are answered, and every answer comes
+//! from a value that a majority of the record's replicas holds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_base::{JobId, PeerName, Span, TreeId};
+use starling_model::JobRecord;
+use starling_model::files::{CheckpointChange, CheckpointId, DropCause, Snapshot, holders};
+use starling_model::record::Birth;
+use starling_model::report::{Liveness, View};
+use starling_model::spec::{Group, PlacementSpec};
+use starling_model::trace::{self, SpanNote};
+use starling_protocol::api::{AttemptKey, Event, Output};
+use starling_protocol::data::{DataCommand, DataEvent, Restore};
+use starling_protocol::message::Message;
+
+use super::{FilesPurpose, hint, hint_holders};
+use crate::completion::Purpose;
+use crate::context::Context;
+use crate::register::acceptor::Acceptor;
+use crate::register::proposer::Task;
+
+/// How long a job waits for the last snapshots of a cluster that is lost, unless it has a grace period of its own.
+const LOST_WAITS: Span = Span::secs(120);
+/// How long it waits for a cluster that is alive.
+const SAVING_WAITS: Span = Span::secs(3_600);
+
+/// What an operation for an attempt's checkpoints does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Step {
+    /// Lists the snapshot with this sequence number.
+    Add(u64),
+    /// Reads the record.
+    Read,
+    /// Drops a corrupt checkpoint.
+    Drop,
+}
+
+/// What this cluster's rows say about an attempt whose job has checkpoints.
+#[derive(Debug)]
+pub(crate) struct Reporter {
+    pub birth: Birth,
+    pub placement: PlacementSpec,
+    pub copies: u8,
+}
+
+#[derive(Debug, Default)]
+struct Attempt {
+    /// Repeated reports must not queue up behind an operation that is slow.
+    under_way: BTreeSet<Step>,
+    /// The holder of each copy of a checkpoint, as last read, so that it can be told when the copy is dropped.
+    copies: BTreeMap<u64, PeerName>,
+}
+
+/// The attempts here that report snapshots.
+#[derive(Debug, Default)]
+pub(super) struct Checkpoints(BTreeMap<AttemptKey, Attempt>);
+
+fn copies_of(record: &JobRecord) -> BTreeMap<u64, PeerName> {
+    let copies = record.files.checkpoints().flat_map(|(_, stored)| &stored.copies);
+    copies.map(|copy| (copy.number, copy.holder.peer.clone())).collect()
+}
+
+/// All checkpoints of a job go to the same clusters, so that only the chunks that changed have to travel.
+fn rendezvous_key(job: JobId) -> TreeId {
+    TreeId::from_bytes(std::array::from_fn(|i| job.0.get(i).copied().unwrap_or(0)))
+}
+
+fn event(cx: &mut Context, kind: &str, record: &JobRecord, text: String, spans: Vec<SpanNote>) {
+    let (tenant, trace) = (Some(record.spec.tenant.clone()), Some(record.trace));
+    cx.out.push(Output::Event(Event { tenant, trace, spans, ..Event::new(kind, Some(record.id()), text) }));
+}
+
+/// The change that lists a snapshot, unless no cluster is known to be able to store it.
+fn add(cx: &Context, key: AttemptKey, reporter: &Reporter, snapshot: Snapshot) -> Option<CheckpointChange> {
+    let (placement, me) = (&reporter.placement, &cx.cfg.name);
+    // Just after a start this peer may not have heard its own report, and would leave itself out.
+    holders::may_store(cx.view.members.get(me)?, placement)?;
+    let plan =
+        holders::first_plan_with_target(cx.view, placement, &rendezvous_key(key.job), me, reporter.copies);
+    (!plan.add.is_empty()).then_some(CheckpointChange::Add { epoch: key.epoch, snapshot, plan })
+}
+
+impl Checkpoints {
+    pub fn forget(&mut self, key: &AttemptKey) {
+        self.0.remove(key);
+    }
+
+    /// Takes a report about an attempt. Without `reporter`, this cluster is done with the attempt.
+    pub fn on_event(
+        &mut self,
+        cx: &mut Context,
+        key: AttemptKey,
+        reporter: Option<Reporter>,
+        event: DataEvent,
+    ) {
+        let Some(reporter) = reporter else { return fence(cx, key) };
+        let (step, task) = match event {
+            DataEvent::Snapshot { snapshot, .. } => {
+                let Some(change) = add(cx, key, &reporter, snapshot) else { return };
+                (Step::Add(snapshot.sequence), Task::Job(change.into()))
+            }
+            DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {
+                let note =
+                    format!("checkpoint {checkpoint} was dropped, because no copy of it was intact: {why}");
+                (
+                    Step::Drop,
+                    Task::Job(CheckpointChange::Drop { checkpoint, cause: DropCause::Corrupt, note }.into()),
+                )
+            }
+            _ => (Step::Read, Task::Read),
+        };
+        if self.0.entry(key).or_default().under_way.insert(step) {
+            cx.propose(&reporter.birth, task, Purpose::Files(FilesPurpose::Checkpoint(key, step)));
+        }
+    }
+
+    /// Remembers the copies that an ended attempt finds, because its last change to the record may drop some.
+    pub fn closing(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
+        if record.files.checkpointing.saving == Some(key.epoch) {
+            self.0.entry(key).or_default();
+            self.hint_dropped(cx, key, record);
+        }
+    }
+
+    /// An operation has ended, with the record if it succeeded. This disk's copies in it must be pinned already.
+    pub fn on_result(&mut self, cx: &mut Context, key: AttemptKey, step: Step, record: Option<&JobRecord>) {
+        if let Some(attempt) = self.0.get_mut(&key) {
+            attempt.under_way.remove(&step);
+        }
+        let Some(record) = record else { return };
+        self.hint_dropped(cx, key, record);
+        let mut own = record.files.checkpoints().rev().filter(|(id, _)| id.epoch == key.epoch);
+        match step {
+            Step::Add(sequence) => {
+                if let Some((id, stored)) = record
+                    .files
+                    .checkpoints()
+                    .find(|(id, _)| *id == CheckpointId { epoch: key.epoch, sequence })
+                {
+                    hint_holders(cx, record, false);
+                    let from = stored.taken.map_or(cx.now.wall, |taken| taken.at.min(cx.now.wall));
+                    let span =
+                        SpanNote::new(trace::CHECKPOINT, key.epoch, from, cx.now.wall).note(id.to_string());
+                    let text = format!(
+                        "checkpoint {id} of {} is being stored at {}",
+                        stored.tree.bytes,
+                        stored.places()
+                    );
+                    event(cx, "job.checkpoint", record, text, vec![span]);
+                }
+            }
+            Step::Drop => dropped(cx, record),
+            Step::Read => {}
+        }
+        let fenced = !record.takes_checkpoints(key.epoch);
+        let newest = record.files.checkpointing.newest.filter(|id| id.epoch == key.epoch);
+        let listed = if fenced { u64::MAX } else { newest.map_or(0, |id| id.sequence) };
+        let durable =
+            own.find(|(_, stored)| stored.durable && stored.committed()).map_or(0, |(id, _)| id.sequence);
+        cx.out.push(Output::Data(DataCommand::CheckpointProgress { key, listed, durable, fenced }));
+    }
+
+    /// Tells the holders of copies that the record has dropped, so that they free the space now and not at their next check.
+    pub fn hint_dropped(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
+        let Some(attempt) = self.0.get_mut(&key) else { return };
+        let before = std::mem::replace(&mut attempt.copies, copies_of(record));
+        let gone = before.into_iter().filter(|(number, _)| record.files.dropped(*number));
+        for peer in gone.map(|(_, peer)| peer).collect::<BTreeSet<_>>() {
+            hint(cx, &peer, record, true);
+        }
+    }
+}
+
+/// Tells the data service that no snapshot of this attempt is wanted any more.
+pub(super) fn fence(cx: &mut Context, key: AttemptKey) {
+    cx.out.push(Output::Data(DataCommand::CheckpointProgress {
+        key,
+        listed: u64::MAX,
+        durable: 0,
+        fenced: true,
+    }));
+}
+
+/// Announces that the record has just given a checkpoint up.
+pub(crate) fn dropped(cx: &mut Context, record: &JobRecord) {
+    if let Some(note) = &record.files.checkpointing.note {
+        event(cx, "job.checkpoint_dropped", record, note.clone(), Vec::new());
+    }
+}
+
+/// What an attempt that starts now resumes from. None means that it must wait for the last snapshots of the one before
+/// it, which only a task group can be placed without.
+pub(crate) fn restore(view: &View, record: &JobRecord) -> Option<Restore> {
+    if record.files.checkpointing.saving.is_some() {
+        return None;
+    }
+    let newest = record.files.checkpoints().rfind(|(id, _)| id.epoch < record.epoch);
+    Some(match (newest, record.checkpoint_wait(view)) {
+        (_, Some(why)) => Restore::Lost(why),
+        (Some((checkpoint, stored)), None) => {
+            Restore::From { checkpoint, tree: stored.tree, from: stored.witnesses(view) }
+        }
+        (None, None) => Restore::Nothing,
+    })
+}
+
+/// Why the job, or one of its groups, cannot get its checkpoint now. Groups have the replicas of their job.
+pub(crate) fn waits(view: &View, acceptor: &Acceptor, record: &JobRecord) -> Option<String> {
+    record.spec.checkpointing()?;
+    let of_group = |(index, group): (u32, &Group)| {
+        let why = acceptor.job(&record.child_birth(index)?.id())?.checkpoint_wait(view)?;
+        Some(format!("group {}: {why}", group.name))
+    };
+    record.checkpoint_wait(view).or_else(|| (0..).zip(&record.spec.groups.list).find_map(of_group))
+}
+
+/// The owner's part while a job waits for its checkpoint, `waited` after the record last changed. It gives up snapshots
+/// that never became durable and cannot be reached.
+pub(crate) fn chase(cx: &mut Context, record: &JobRecord, waited: Span) {
+    // A view without this peer is not loaded yet, and an isolated peer believes everybody else to be lost.
+    if cx.view.isolated || !cx.view.members.contains_key(&cx.cfg.name) {
+        return;
+    }
+    let change = if let Some(epoch) = record.files.checkpointing.saving {
+        let member = record.cluster_of(epoch).and_then(|cluster| cx.view.members.get(cluster));
+        let alive =
+            member.filter(|member| member.liveness != Liveness::Lost).map(|member| member.peer.clone());
+        let patience = if alive.is_some() {
+            SAVING_WAITS
+        } else {
+            record.spec.on_lost_contact.grace.unwrap_or(LOST_WAITS)
+        };
+        if waited == Span::ZERO {
+            return;
+        }
+        if waited < patience {
+            // This replica may have missed the last change, or the cluster may have lost its disk.
+            cx.propose(&record.birth, Task::Read, Purpose::OwnerRead);
+            alive
+                .into_iter()
+                .for_each(|cluster| cx.send(cluster, Message::Look { birth: record.birth.clone() }, false));
+            return;
+        }
+        let note =
+            Some(format!("the cluster of attempt {epoch} did not hand over its last snapshots in time"));
+        CheckpointChange::Saved { epoch, note }
+    } else {
+        let newest = record.files.checkpoints().next_back();
+        let Some((checkpoint, _)) =
+            newest.filter(|(_, stored)| !stored.durable && stored.out_of_reach(cx.view))
+        else {
+            return;
+        };
+        let note = format!(
+            "checkpoint {checkpoint} was dropped, because it was not durable yet when its cluster was lost"
+        );
+        CheckpointChange::Drop { checkpoint, cause: DropCause::Unreachable, note }
+    };
+    cx.propose(&record.birth, Task::Job(change.into()), Purpose::OwnerRead);
+}
