@@ -50,6 +50,8 @@ pub struct ContainerRun<'a> {
     pub checkpoint: Option<&'a Path>,
     /// Files and folders that it may read: datasets.
     pub data: &'a [&'a Path],
+    /// Files that it may read under another path.
+    pub read_only: &'a [(PathBuf, PathBuf)],
     /// Real GPUs by index; none where they are declared only.
     pub gpus: &'a [u32],
 }
@@ -68,6 +70,9 @@ pub fn command(runtime: &Path, run: &ContainerRun<'_>) -> Vec<String> {
     }
     for path in run.data {
         argv.extend(["-v".into(), format!("{0}:{0}:ro", path.display())]);
+    }
+    for (from, to) in run.read_only {
+        argv.extend(["-v".into(), format!("{}:{}:ro", from.display(), to.display())]);
     }
     argv.extend(["-w".into(), run.workdir.display().to_string()]);
     if !run.gpus.is_empty() {
@@ -145,6 +150,7 @@ mod tests {
             workdir: Path::new("/w"),
             checkpoint: Some(Path::new("/c")),
             data: &[Path::new("/sets/a")],
+            read_only: &[],
             gpus: &[0, 3],
         };
         let docker = command(Path::new("/usr/bin/docker"), &run).join(" ");

@@ -1,5 +1,5 @@
 //! Builds the command line and environment variables for each rank of a job. The functions are pure, except that they
-//! inspect paths and create a container's checkpoint folder.
+//! inspect paths and create what a container mounts.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
@@ -14,9 +14,11 @@ use starling_model::staging::{Part, PartKind, Staging};
 use starling_model::trace::traceparent;
 use starling_model::{JobSpec, sbatch};
 use starling_protocol::api::StartCommand;
+use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
 
 use super::container::{self, ContainerRun};
 use super::files::{GuardSpec, NoticeTo, RankSpec};
+use crate::checkpoints::binary;
 use crate::local::LocalConfig;
 
 /// What of the peer's own environment a job may see.
@@ -58,8 +60,13 @@ pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, 
     let warning = Warning::of(spec);
     let cookie = data_encoding::HEXLOWER.encode(&rand::random::<[u8; 16]>());
     let master_port = free_port().map_err(|e| format!("no free port for MASTER_PORT: {e}"))?;
-    let master = [("MASTER_ADDR", "127.0.0.1".to_owned()), ("MASTER_PORT", master_port.to_string())];
-    let common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &master);
+    let own = if spec.image.is_some() { Path::new(binary::IN_CONTAINER) } else { &host.config.self_exe };
+    let first = [
+        ("MASTER_ADDR", "127.0.0.1".to_owned()),
+        ("MASTER_PORT", master_port.to_string()),
+        ("STARLING_BIN", own.display().to_string()),
+    ];
+    let common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
     let ranks = (0..command.shares.len())
         .map(|rank| rank_spec(command, host, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
@@ -175,8 +182,12 @@ pub fn common_env(
         set(&mut env, name, value);
     }
     let checkpoint = command.checkpoint.as_ref().or(spec.checkpoint.as_ref().map(|c| &c.path));
-    if let Some(path) = checkpoint {
+    if let Some(path) = checkpoint.filter(|path| !path.is_empty()) {
         set(&mut env, "CHECKPOINT_PATH", path);
+    }
+    if let Some(spool) = spool_of(command) {
+        set(&mut env, SPOOL_VARIABLE, spool.root().display());
+        set(&mut env, RANKS_VARIABLE, command.shares.len());
     }
     if let Some(every) = spec.checkpoint.as_ref().and_then(|c| c.every) {
         set(&mut env, "STARLING_CHECKPOINT_EVERY", every.0.div_ceil(1_000_000));
@@ -205,6 +216,22 @@ pub fn common_env(
         }
     }
     env
+}
+
+/// The attempt's spool, if the mesh keeps the job's checkpoints.
+fn spool_of(command: &StartCommand) -> Option<Spool> {
+    command.spec.checkpointing()?;
+    Spool::of_folder(Path::new(command.checkpoint.as_ref()?))
+}
+
+/// Sets the number of ranks that commit a checkpoint together, where it is not the number of nodes. With none, the
+/// program has nothing to do with checkpoints.
+pub fn set_checkpoint_ranks(env: &mut Env, ranks: u32) {
+    if ranks == 0 {
+        env.retain(|(name, _)| ![SPOOL_VARIABLE, RANKS_VARIABLE, "CHECKPOINT_PATH"].contains(&name.as_str()));
+    } else if env.iter().any(|(name, _)| name == RANKS_VARIABLE) {
+        set(env, RANKS_VARIABLE, ranks);
+    }
 }
 
 /// Sets a variable, once.
@@ -256,6 +283,14 @@ fn rank_spec(
     let checkpoint = checkpoints_to_share(command)?;
     let data: Vec<&Path> =
         spec.data.iter().filter_map(|name| host.config.datasets.get(name).map(PathBuf::as_path)).collect();
+    let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
+        Ok(mounts) => mounts,
+        Err(error) if spec.files.is_some() => {
+            return Err(format!("cannot mount the starling binary: {error}"));
+        }
+        // Such a job is unlikely to call it.
+        Err(_) => Vec::new(),
+    };
     let run = ContainerRun {
         name: &name,
         image,
@@ -264,6 +299,7 @@ fn rank_spec(
         workdir,
         checkpoint: checkpoint.as_deref(),
         data: &data,
+        read_only: &binary,
         gpus: if host.gpus.is_some() { &gpus } else { &[] },
     };
     let argv = container::command(runtime, &run);
@@ -274,6 +310,9 @@ fn rank_spec(
 /// What a container must see of this machine to read and write checkpoints: else they would go with it. The job's own place is
 /// made a folder where there is nothing yet; a checkpoint that was published outside of it is shared instead, where it is there.
 fn checkpoints_to_share(command: &StartCommand) -> Result<Option<PathBuf>, String> {
+    if let Some(spool) = spool_of(command) {
+        return Ok(Some(spool.shared()));
+    }
     let own = command.spec.checkpoint.as_ref().map(|c| Path::new(&c.path)).filter(|path| path.is_absolute());
     let outside = |path: &&Path| path.is_absolute() && own.is_none_or(|own| !path.starts_with(own));
     let published = command.checkpoint.as_deref().map(Path::new).filter(outside).filter(|path| path.exists());

@@ -427,6 +427,14 @@ impl AttemptDir {
     pub fn write_staging(&self, staging: &Staging) -> io::Result<()> {
         write_json_unsynced(&self.file("staging"), staging)
     }
+    /// Reads the warning that its guard, or that of its first node, left before the start.
+    pub fn note(&self) -> Option<String> {
+        ["note", "node-0/note"].iter().find_map(|name| read_json(&self.file(name)).ok())
+    }
+    /// Leaves a warning for the job's record.
+    pub fn write_note(&self, text: &str) -> io::Result<()> {
+        write_json_unsynced(&self.file("note"), &text)
+    }
     /// Reads since when it runs.
     pub fn started(&self) -> io::Result<Option<Started>> {
         optional(read_json(&self.file("started")))

@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod cgroup;
+pub mod checkpoints;
 pub mod conformance;
 mod container;
 pub mod environment;
@@ -88,6 +89,17 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Gives the backend the trees that its guards fetch and send. Called once, before `adopt`.
     fn serve_trees(&self, _trees: Arc<dyn Trees>) {}
+
+    /// With a remote workspace: passes `progress` on to the attempt's guards, and returns the snapshots above
+    /// `progress.listed` that they have sent. It is polled while the attempt runs, and with `finishing` after its end.
+    async fn sent_snapshots(
+        &self,
+        _key: AttemptKey,
+        _progress: &checkpoints::Progress,
+        finishing: bool,
+    ) -> checkpoints::Snapshots {
+        checkpoints::Snapshots { finished: finishing, ..Default::default() }
+    }
 
     /// With a remote workspace: waits until each rank of an ended attempt has sent its outputs or never will.
     async fn sent_outputs(&self, _key: AttemptKey) -> Vec<SentOutputs> {

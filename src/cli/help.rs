@@ -39,6 +39,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
     ]),
     ("Data", &[
         ("logs", &["starling logs train --follow", "starling logs k3vq7m2a --tail 50 --stream stderr"]),
+        ("checkpoint", &["starling checkpoint commit --wait", "starling checkpoint commit step-2000"]),
         ("get", &["starling get train ./results"]),
     ]),
     ("Clusters", &[

@@ -8,6 +8,7 @@ mod audit;
 mod batch;
 mod bundle;
 mod cancel;
+mod checkpoint;
 mod events;
 pub mod exit;
 mod get;
@@ -147,6 +148,9 @@ pub fn run(
         Command::Guard { dir, pod: Some(spec), .. } => (wiring.guard)(&dir, GuardEntry::Pod(spec)),
         Command::Guard { dir, .. } => (wiring.guard)(&dir, GuardEntry::Attempt),
         Command::Work(command) => work(command),
+        Command::Checkpoint(checkpoint::CheckpointCommand::Commit(args)) => {
+            show(&global, checkpoint::commit(&args))
+        }
         Command::Audit(args) if args.files => {
             show(&global, audit::verify_files(&state_folder(global.state.as_deref())))
         }
@@ -235,6 +239,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         | Command::Chaos(_)
         | Command::Guard { .. }
         | Command::Work(_)
+        | Command::Checkpoint(_)
         | Command::Completions(_)
         | Command::Man(_)
         | Command::Config(_) => {

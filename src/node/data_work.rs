@@ -38,6 +38,9 @@ impl Trees for Service {
     fn output_limits(&self) -> Limits {
         self.0.output_limits()
     }
+    fn checkpoint_limits(&self) -> Limits {
+        self.0.checkpoint_limits()
+    }
     fn runtime(&self) -> &tokio::runtime::Handle {
         self.0.runtime()
     }
@@ -104,6 +107,8 @@ impl DataWork {
     /// Lets collections begin. Call it after the backend's `adopt`.
     pub fn adopted(&self) {
         self.adopted.cancel();
+        let checkpoints = self.files.checkpoints().clone();
+        self.spawn(async move { checkpoints.resume().await });
     }
 
     /// Takes one item of the backend's queue. That queue also carries lease renewals, so bulk work is only started here.
@@ -122,7 +127,13 @@ impl DataWork {
         match command {
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),
-            DataCommand::CheckpointProgress { .. } | DataCommand::FinishCheckpoints(_) => {}
+            DataCommand::CheckpointProgress { key, listed, durable, fenced } => {
+                self.files.checkpoints().answer(key, listed, durable, fenced);
+            }
+            DataCommand::FinishCheckpoints(key) => self.spawn(async move {
+                this.adopted.cancelled().await;
+                this.files.checkpoints().finish(key);
+            }),
             DataCommand::Fetch { tree, from, flow } => self.spawn(async move {
                 let problem = this.fetch(tree, &from, &flow).await.err().map(|error| error.to_string());
                 this.core.input(Input::Data(DataEvent::Fetched { tree, problem })).await;

@@ -242,6 +242,9 @@ impl Keeper {
 
     fn say_started(&self, key: AttemptKey, started: Started) {
         self.say_where(key, started.nodes);
+        if let Some(text) = self.dir(key).note() {
+            self.out.say(BackendEvent::Note { key, text });
+        }
         self.out.say(BackendEvent::Started { key, at: started.at });
     }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
-use starling_backend::environment::{Warning, common_env, set};
+use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
 use starling_base::{Instant, Span};
 use starling_model::JobSpec;
@@ -143,6 +143,8 @@ pub fn prepare(
 
     let argv = if parts == 0 { program.clone() } else { launcher(config, path, parts) };
     let mut first = whole.guard(argv, path, "");
+    // A batch script is one program, on however many nodes. A gang's first guard only runs srun.
+    first.ranks.iter_mut().for_each(|rank| set_checkpoint_ranks(&mut rank.env, u32::from(parts == 0)));
     if parts > 0 {
         first.first_rank = parts;
         first.notice_signal = Some(NO_NOTICE);
@@ -191,7 +193,8 @@ impl Whole<'_> {
         let (command, spec) = (self.command, &self.command.spec);
         let warning = Warning::of(spec);
         let cookie = HEXLOWER.encode(&rand::random::<[u8; 16]>());
-        let mut env = common_env(command, &self.config.peer, &self.config.datasets, &cookie, &[]);
+        let binary = [("STARLING_BIN", self.config.guard_path().display().to_string())];
+        let mut env = common_env(command, &self.config.peer, &self.config.datasets, &cookie, &binary);
         for variable in ["STARLING_RANK", "RANK", "NODE_RANK"] {
             set(&mut env, variable, 0);
         }

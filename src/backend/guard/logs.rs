@@ -35,7 +35,7 @@ pub struct RotatingFile {
 }
 
 /// Whether a write of `PIPE_BUF` bytes would return at once, if only with an error; waits so long for that.
-fn has_room(to: BorrowedFd<'_>, seconds: i64) -> bool {
+pub(super) fn has_room(to: BorrowedFd<'_>, seconds: i64) -> bool {
     let within = Timespec { tv_sec: seconds, tv_nsec: 0 };
     let ask = || poll(&mut [PollFd::from_borrowed_fd(to, PollFlags::OUT)], Some(&within));
     rustix::io::retry_on_intr(ask).is_ok_and(|ready| ready > 0)

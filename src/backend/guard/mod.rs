@@ -6,6 +6,7 @@
 // tidy: long because it is one loop over one state, and each voice that it hears changes it
 
 mod bring;
+mod checkpoints;
 mod deadline;
 pub mod logs;
 mod pod;
@@ -63,6 +64,9 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(step) = std::env::var(transfer::STEP_VARIABLE) {
         return transfer::main(dir, &step);
     }
+    if let Ok(guard) = std::env::var(checkpoints::WATCHER_VARIABLE) {
+        return checkpoints::watch(dir, &guard);
+    }
     let done = match entry {
         Entry::Attempt => guard(AttemptDir::new(dir.to_owned())),
         Entry::Install => pod::install(dir).map(|()| ExitCode::SUCCESS),
@@ -112,6 +116,9 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     if let Some(ended) = guard.close(outcome) {
         guard.send_outputs(&ended);
     }
+    if let Some(until) = guard.others_save_until {
+        guard.wait_for_other_nodes(until);
+    }
     Ok(ExitCode::from(code))
 }
 
@@ -155,6 +162,8 @@ struct Guard {
     terminated: bool,
     /// The files that it moves itself, because it shares no disk with its peer.
     transfers: Option<Transfers>,
+    /// The end of the notice, if its own ranks have exited before that.
+    others_save_until: Option<Instant>,
     _lock: Option<File>,
 }
 
@@ -188,6 +197,7 @@ impl Guard {
             signals,
             terminated: false,
             transfers,
+            others_save_until: None,
             _lock: lock,
         };
         Ok(guard)
@@ -197,7 +207,7 @@ impl Guard {
     fn run(&mut self) -> Outcome {
         let begun = self.begin();
         if begun.is_ok() {
-            while self.ranks.iter().any(|r| r.status.is_none()) {
+            while self.ranks.iter().any(|r| r.status.is_none()) || self.is_saving() {
                 self.look();
                 if self.kill_at().is_some_and(|at| clock::now() >= at) {
                     // The look may have taken until now: what is killed here has not ended by itself.
@@ -211,7 +221,10 @@ impl Guard {
                 self.reap();
             }
         }
+        let after_notice = begun.is_ok() && self.exited_after_notice();
+        self.others_save_until = self.stopping.as_ref().filter(|_| after_notice).map(|s| s.kill_at);
         self.end_tree();
+        self.note_exit(after_notice);
         match (begun, self.stopping.take()) {
             (_, Some(stopping)) => stopping.outcome,
             (Err(reason), None) => Outcome::NotStarted(reason),
@@ -253,6 +266,7 @@ impl Guard {
             .write_guarded(&guarded)
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
+        let missing_checkpoint = self.missing_checkpoint();
         if let Some(deadline) = self.deadline {
             // Writing may have taken any time.
             if clock::now() >= deadline.kill_at() {
@@ -272,6 +286,10 @@ impl Guard {
             let latest = self.deadline.map_or(clock::now() + EXEC_TIME_MAX, |d| d.kill_at());
             rank.wait(latest.min(clock::now() + EXEC_TIME_MAX))
                 .map_err(|reason| format!("rank {index}: {reason}"))?;
+            if index == 0 {
+                missing_checkpoint.iter().for_each(|text| checkpoints::warn(&rank.warnings, text));
+                self.start_watcher(rank.warnings);
+            }
             let stream = |pipe, name, to| {
                 let number = u64::from(self.spec.first_rank) + index as u64;
                 let path = self.dir.logs().join(format!("rank-{number}.{name}"));
@@ -583,7 +601,8 @@ impl Guard {
         };
         let notice = self.deadline.filter(|_| self.stopping.is_none()).map(|d| d.notice_at());
         let renewal = self.deadline.map(|d| now + d.look_every());
-        self.kill_at().into_iter().chain(limit).chain(notice).chain(renewal).chain(self.warn_at()).min()
+        let saving = self.is_saving().then(|| now + checkpoints::SAVING_POLL);
+        [self.kill_at(), limit, notice, renewal, saving, self.warn_at()].into_iter().flatten().min()
     }
 
     /// Waits for output, an end, the peer or the clock.

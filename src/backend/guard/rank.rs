@@ -37,6 +37,8 @@ pub struct Starting {
     pub stdout: OwnedFd,
     /// Its errors.
     pub stderr: OwnedFd,
+    /// The writing end of its errors, for Starling's own warnings.
+    pub warnings: OwnedFd,
     ready: OwnedFd,
 }
 
@@ -45,6 +47,7 @@ pub fn start(dir: &AttemptDir, index: usize, inherit: bool) -> std::io::Result<S
     let (ready, tell) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stdout, out) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stderr, err) = pipe_with(PipeFlags::CLOEXEC)?;
+    let warnings = err.try_clone()?;
     let own = rustix::process::getpid().as_raw_nonzero();
     // Still this binary when the file was replaced by an upgrade.
     let mut step = Command::new("/proc/self/exe");
@@ -62,7 +65,7 @@ pub fn start(dir: &AttemptDir, index: usize, inherit: bool) -> std::io::Result<S
         .spawn()?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| std::io::Error::other("the child has no pid"))?;
-    Ok(Starting { pid, stdout, stderr, ready })
+    Ok(Starting { pid, stdout, stderr, warnings, ready })
 }
 
 impl Starting {

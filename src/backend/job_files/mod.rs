@@ -1,4 +1,4 @@
-//! Brings a job's uploaded code to its attempt, and stores the attempt's outputs and logs as trees.
+//! Brings a job's uploaded code and checkpoint to its attempt, and stores the attempt's outputs and logs as trees.
 //!
 //! [`JobFiles`] stands between the core and a backend, so that all backends share one implementation. A backend only
 //! says where working folders belong ([`Workspace`]). If its nodes share no disk with the peer, its guards move the
@@ -6,6 +6,8 @@
 
 pub mod channel;
 mod collect;
+mod parts;
+mod restore;
 mod staging;
 #[cfg(test)]
 mod tests;
@@ -29,6 +31,7 @@ use self::staging::Stage;
 pub use self::staging::run_in;
 pub use self::workspace::Workspace;
 use crate::Backend;
+use crate::checkpoints::Reporter;
 use crate::hold::open;
 
 /// How many attempts may check out their code at once. The same number may store outputs, and logs.
@@ -41,6 +44,10 @@ pub trait Trees: Send + Sync + 'static {
     fn store(&self) -> &Store;
     /// The limit on one attempt's outputs.
     fn output_limits(&self) -> Limits;
+    /// The limit on one checkpoint.
+    fn checkpoint_limits(&self) -> Limits {
+        self.output_limits()
+    }
     /// The runtime for bulk work.
     fn runtime(&self) -> &tokio::runtime::Handle;
     /// The local copy of a tree, fetched first if necessary.
@@ -82,6 +89,7 @@ pub struct JobFiles {
     /// How long a failing fetch of code is retried.
     patience: Span,
     stages: Mutex<BTreeMap<AttemptKey, Stage>>,
+    checkpoints: Arc<Reporter>,
     checkouts: Semaphore,
     /// Separate from the checkouts, so that storing results never delays a start.
     outputs: Semaphore,
@@ -100,6 +108,7 @@ impl JobFiles {
         backend.serve_trees(trees.clone());
         Self {
             workspace: backend.workspace(),
+            checkpoints: Reporter::new(backend.clone(), trees.clone(), core.clone(), cancel.clone()),
             backend,
             trees,
             core,
@@ -125,13 +134,22 @@ impl JobFiles {
             }
             BackendCommand::Forget { key } => {
                 open(&self.stages).remove(&key);
+                self.checkpoints.forget(key);
                 self.backend.command(command).await;
                 if let Some(workspace) = self.workspace.clone() {
-                    self.spawn(&self.cancel, async move { workspace.remove(key).await });
+                    self.spawn(&self.cancel, async move {
+                        workspace.remove(key).await;
+                        workspace.remove_spool(key).await;
+                    });
                 }
             }
             other => self.backend.command(other).await,
         }
+    }
+
+    /// What reports the checkpoints of running attempts.
+    pub fn checkpoints(&self) -> &Arc<Reporter> {
+        &self.checkpoints
     }
 
     /// Removes working folders that a crash left behind, and kept ones whose attempt's logs are gone.
@@ -147,7 +165,7 @@ impl JobFiles {
 }
 
 /// Runs file I/O on a blocking thread.
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     tokio::task::spawn_blocking(work).await.map_err(|e| Error::new(ErrorKind::Io, e.to_string()))?

@@ -1,29 +1,31 @@
-//! Gets a job's code ready before its attempt starts.
+//! Gets a job's code and checkpoint ready before its attempt starts.
 //!
-//! Staging can outlast a lease, so it never starts the attempt itself. When the code is ready, it asks the core to
+//! Staging can outlast a lease, so it never starts the attempt itself. When all is ready, it asks the core to
 //! repeat `Start`. The core does so only under a current lease, and in order with `Stop` and `Rebind`. Nothing here
 //! needs to survive a restart: the core repeats `Start`, and staging begins again unless the backend has the attempt.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use starling_base::{Bytes, Span};
+use starling_base::Span;
 use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
 use starling_host::clock;
+use starling_model::files::CheckpointId;
 use starling_model::flow::{Class, Flow};
-use starling_model::staging::{Part, PartKind, PartState, Staging};
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand};
+use starling_protocol::data::{DataEvent, Restore};
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio_util::sync::DropGuard;
 
+use super::parts::Parts;
 use super::{JobFiles, Workspace, blocking};
 use crate::hold::open;
 
 /// How often progress is reported, and how often a ready attempt asks to be started.
 const TICK: Duration = Duration::from_secs(1);
-/// The longest pause between two tries to get the code.
+/// The longest pause between two tries to get a tree.
 const PAUSE_MAX: Span = Span::secs(8);
 /// The folder from which Slurm says that a script was submitted.
 const SUBMIT_DIR: &str = "SLURM_SUBMIT_DIR";
@@ -38,8 +40,36 @@ pub(super) struct Stage {
 #[derive(Clone)]
 enum State {
     Preparing,
-    Ready(Place),
+    Ready(Staged),
     Failed(Outcome),
+    /// Its checkpoint is corrupt. The next `Start` names the one before it, and staging begins again.
+    Outdated,
+}
+
+/// What has been made ready for an attempt.
+#[derive(Clone)]
+struct Staged {
+    place: Place,
+    /// The checkpoint that was restored.
+    restored: Option<CheckpointId>,
+    /// Keeps that checkpoint in the store, for guards that fetch it.
+    _checkpoint: Option<Hold>,
+}
+
+/// Why an attempt cannot start as it was asked to.
+pub(super) enum NotStaged {
+    /// Every holder has said that its copy of the checkpoint is corrupt or missing.
+    Corrupt(CheckpointId, String),
+    /// The job must wait for this reason, which is no fault of this cluster.
+    Unreachable(String),
+    Failed(Error),
+}
+
+fn checkpoint_of(start: &StartCommand) -> Option<CheckpointId> {
+    match start.restore {
+        Restore::From { checkpoint, .. } => Some(checkpoint),
+        Restore::Nothing | Restore::Lost(_) => None,
+    }
 }
 
 /// Where an attempt runs.
@@ -68,30 +98,47 @@ impl JobFiles {
                 .end(key, Outcome::NotStarted("this cluster's backend cannot run jobs with files".into()))
                 .await;
         };
-        let known = open(&self.stages).get(&key).map(|stage| stage.state.clone());
-        let place = match known {
-            Some(State::Preparing) => return,
-            Some(State::Failed(outcome)) => return self.end(key, outcome).await,
-            Some(State::Ready(place)) => place,
+        let known = open(&self.stages).get(&key).map(|stage| (stage.state.clone(), stage.is_early()));
+        let has_checkpoints = start.spec.checkpointing().is_some();
+        let staged = match known {
+            Some((State::Preparing, _)) => return,
+            Some((State::Failed(outcome), _)) => return self.end(key, outcome).await,
+            Some((State::Outdated, _)) => return self.begin(workspace, *start),
+            // A newer checkpoint has become durable meanwhile, or the staged one was dropped.
+            Some((State::Ready(staged), true)) if staged.restored != checkpoint_of(&start) => {
+                return self.begin(workspace, *start);
+            }
+            Some((State::Ready(staged), _)) => staged,
             None => {
                 let code = start.spec.code().map(|code| code.id);
-                let needed = code.is_some() || (workspace.shared && start.spec.workdir.is_none());
+                let needed = code.is_some() || has_checkpoints || needs_folder(&workspace, &start.spec);
                 let dir = workspace.attempt(key);
                 if needed && blocking(move || Ok(dir.is_absent())).await.unwrap_or(true) {
                     return self.begin(workspace, *start);
                 }
                 // There is nothing to stage, or the backend has the attempt and ignores this command's spec.
-                let fetched_later = code.filter(|_| !workspace.shared);
-                Place::Backend { _code: fetched_later.and_then(|code| self.trees.store().hold(code)) }
+                let hold = |tree| self.trees.store().hold(tree).filter(|_| !workspace.shared);
+                let checkpoint = match &start.restore {
+                    Restore::From { tree, .. } => hold(tree.id),
+                    Restore::Nothing | Restore::Lost(_) => None,
+                };
+                let place = Place::Backend { _code: code.and_then(hold) };
+                Staged { place, restored: checkpoint_of(&start), _checkpoint: checkpoint }
             }
         };
-        match &place {
+        match &staged.place {
             Place::Workdir => name_submit_dir(&mut start.spec),
             Place::Folder(folder) => run_in(&mut start.spec, folder),
             Place::Backend { .. } => {}
         }
-        open(&self.stages).insert(key, Stage { state: State::Ready(place), task: None });
+        if has_checkpoints {
+            start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
+        }
+        open(&self.stages).insert(key, Stage { state: State::Ready(staged), task: None });
         self.backend.command(BackendCommand::Start(start)).await;
+        if has_checkpoints {
+            self.checkpoints.follow(key, false);
+        }
     }
 
     fn begin(self: &Arc<Self>, workspace: Workspace, start: StartCommand) {
@@ -100,15 +147,11 @@ impl JobFiles {
         open(&self.stages).insert(key, stage);
         self.spawn(&task, async move {
             let state = match this.prepare_and_report(&workspace, &start).await {
-                Ok(place) => State::Ready(place),
-                Err(error) => {
+                Ok(staged) => State::Ready(staged),
+                Err(failure) => {
                     workspace.remove(key).await;
-                    let why = format!("this cluster could not prepare the job's files: {error}");
-                    // A holder may come back at any time. Other causes count towards the limit on failed starts.
-                    State::Failed(match error.kind {
-                        ErrorKind::Network | ErrorKind::NotFound | ErrorKind::Busy => Outcome::Refused(why),
-                        _ => Outcome::NotStarted(why),
-                    })
+                    workspace.remove_spool(key).await;
+                    this.failed(key, failure).await
                 }
             };
             match open(&this.stages).get_mut(&key).filter(|stage| stage.is_early()) {
@@ -125,56 +168,86 @@ impl JobFiles {
         });
     }
 
+    async fn failed(&self, key: AttemptKey, failure: NotStaged) -> State {
+        match failure {
+            NotStaged::Corrupt(checkpoint, why) => {
+                self.core.tell(DataEvent::CheckpointCorrupt { key, checkpoint, why }).await;
+                // Until the record has changed, a `Start` would name the same checkpoint.
+                tokio::time::sleep(TICK).await;
+                State::Outdated
+            }
+            NotStaged::Unreachable(why) => State::Failed(Outcome::Refused(why)),
+            NotStaged::Failed(error) => {
+                let why = format!("this cluster could not prepare the job's files: {error}");
+                // A holder may come back at any time. Other causes count towards the limit on failed starts.
+                State::Failed(match error.kind {
+                    ErrorKind::Network | ErrorKind::NotFound | ErrorKind::Busy => Outcome::Refused(why),
+                    _ => Outcome::NotStarted(why),
+                })
+            }
+        }
+    }
+
     async fn end(&self, key: AttemptKey, outcome: Outcome) {
         let at = clock::wall();
         self.core.report(BackendEvent::Ended { key, outcome, started_at: None, at }).await;
     }
 
-    async fn prepare_and_report(&self, workspace: &Workspace, start: &StartCommand) -> Result<Place, Error> {
-        let mut part = Part::needed(PartKind::Data, "uploaded code");
-        (part.state, part.from) = (PartState::Comes, Some(clock::wall()));
-        part.total = start.spec.code().map(|code| code.bytes);
-        let part = Mutex::new(part);
-        let report = || async {
-            if let Some(code) = start.spec.code() {
-                let mut part = open(&part).clone();
-                part.done = part.done.or_else(|| Some(Bytes(self.trees.progress(code.id)?.done)));
-                let staging = Box::new(Staging { parts: vec![part], at: clock::wall() });
-                self.core.report(BackendEvent::Staging { key: start.key, staging }).await;
-            }
-        };
-        let mut prepared = std::pin::pin!(self.prepare_patiently(workspace, start, &part));
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let place = loop {
-            tokio::select! { biased;
-                place = &mut prepared => break place?,
-                _ = ticks.tick() => report().await,
-            }
-        };
-        {
-            let mut part = open(&part);
-            (part.state, part.done, part.note) = (PartState::There, part.total, String::new());
-            match place {
-                Place::Workdir => (part.from, part.note) = (None, "it runs in its own folder".into()),
-                _ => part.to = Some(clock::wall()),
-            }
-        }
-        report().await;
-        Ok(place)
-    }
-
-    /// Tries again while the trouble may pass: a holder that restarts, or a damaged copy that a fetch repairs.
-    async fn prepare_patiently(
+    async fn prepare_and_report(
         &self,
         workspace: &Workspace,
         start: &StartCommand,
-        part: &Mutex<Part>,
-    ) -> Result<Place, Error> {
+    ) -> Result<Staged, NotStaged> {
+        let parts = Parts::default();
+        let report = || async {
+            if let Some(staging) = parts.report(&*self.trees) {
+                self.core.report(BackendEvent::Staging { key: start.key, staging: Box::new(staging) }).await;
+            }
+        };
+        let mut prepared = std::pin::pin!(self.prepare_all(workspace, start, &parts));
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let staged = loop {
+            tokio::select! { biased;
+                staged = &mut prepared => break staged?,
+                _ = ticks.tick() => report().await,
+            }
+        };
+        report().await;
+        Ok(staged)
+    }
+
+    async fn prepare_all(
+        &self,
+        workspace: &Workspace,
+        start: &StartCommand,
+        parts: &Parts,
+    ) -> Result<Staged, NotStaged> {
+        let part = start.spec.code().map(|code| parts.begin("uploaded code", code));
+        let place = self.patiently(parts, part, || self.prepare(workspace, start)).await;
+        let place = place.map_err(NotStaged::Failed)?;
+        if let Some(part) = part {
+            parts.done(part);
+            if matches!(place, Place::Workdir) {
+                let note = "it runs in its own folder".into();
+                parts.update(part, |part| (part.from, part.to, part.note) = (None, None, note));
+            }
+        }
+        let checkpoint = self.restore(workspace, start, parts).await?;
+        Ok(Staged { place, restored: checkpoint_of(start), _checkpoint: checkpoint })
+    }
+
+    /// Tries again while the trouble may pass: a holder that restarts, or a damaged copy that a fetch repairs.
+    pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        parts: &Parts,
+        part: Option<usize>,
+        work: impl Fn() -> F,
+    ) -> Result<T, Error> {
         let (mut pause, mut failing_since) = (Span::millis(250), None);
         loop {
-            let error = match self.prepare(workspace, start).await {
-                Ok(place) => return Ok(place),
+            let error = match work().await {
+                Ok(done) => return Ok(done),
                 Err(error) => error,
             };
             let now = clock::now();
@@ -183,7 +256,9 @@ impl JobFiles {
             {
                 return Err(error);
             }
-            open(part).note = format!("trying again: {error}");
+            if let Some(part) = part {
+                parts.update(part, |part| part.note = format!("trying again: {error}"));
+            }
             tokio::time::sleep(pause.to_std()).await;
             pause = pause.scale(2, 1).min(PAUSE_MAX);
         }
@@ -200,7 +275,7 @@ impl JobFiles {
             let flow = Flow::of_job(Class::Start, spec, "code");
             code = Some(self.trees.fetch(tree.id, &start.code_from, &flow).await?);
         }
-        if !workspace.shared {
+        if !workspace.shared || code.is_none() && !needs_folder(workspace, spec) {
             return Ok(Place::Backend { _code: code });
         }
         let _permit = self.checkouts.acquire().await;
@@ -218,6 +293,11 @@ impl JobFiles {
         let manifest = self.trees.manifest(code.id, &start.code_from).await?;
         blocking(move || Ok(resembles(&workdir, &manifest))).await
     }
+}
+
+/// Whether a job needs a working folder to collect its outputs from.
+fn needs_folder(workspace: &Workspace, spec: &JobSpec) -> bool {
+    workspace.shared && spec.workdir.is_none() && spec.files.as_ref().is_some_and(|files| files.has_outputs())
 }
 
 /// Whether a folder has most of a tree's top-level entries. Asking for all of them would move a job out of its folder

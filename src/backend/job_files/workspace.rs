@@ -1,13 +1,14 @@
-//! The working folders of attempts that have code or outputs.
+//! The folders of attempts that have code, outputs or checkpoints.
 //!
 //! ```text
 //! work/ATTEMPT/files/          where the program runs; all ranks share it
 //! work/ATTEMPT/code.manifest   the code as it was checked out, to tell new files from old ones
 //! work/ATTEMPT/image           the image that ran there, if any
 //! work/ATTEMPT/disposable      renamed to `keep` if some outputs could not be stored
+//! checkpoints/ATTEMPT/         its checkpoint folder and [`Spool`], with the same `image` and markers
 //! ```
 //!
-//! An attempt that runs in its own `workdir` has no such folder.
+//! An attempt that runs in its own `workdir` has no working folder.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -16,8 +17,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
+use starling_data::{Error, ErrorKind, Hold, Kind, Limits, Manifest};
 use starling_protocol::api::AttemptKey;
+use starling_spool::{Settings, Spool};
 
 use super::blocking;
 use crate::container;
@@ -38,7 +40,7 @@ pub struct Workspace {
     attempts: PathBuf,
     root: PathBuf,
     /// Whether the nodes see these folders.
-    pub(super) shared: bool,
+    pub(crate) shared: bool,
     container_runtime: Option<PathBuf>,
 }
 
@@ -118,19 +120,85 @@ impl Workspace {
         .await
     }
 
+    fn spools(&self) -> PathBuf {
+        self.root.with_file_name("checkpoints")
+    }
+
+    /// With a remote workspace it stays empty, and only marks the attempt as one with checkpoints.
+    pub(crate) fn spool(&self, key: AttemptKey) -> Spool {
+        Spool::at(self.spools().join(key.to_string()))
+    }
+
+    /// Makes a fresh spool whose folder holds this checkpoint. A remote workspace only verifies the checkpoint.
+    pub(super) async fn create_spool(
+        &self,
+        key: AttemptKey,
+        limits: Limits,
+        checkpoint: Option<&Hold>,
+        image: Option<String>,
+    ) -> Result<(), Error> {
+        let (spool, made) = (self.spool(key), self.spool(key));
+        blocking(move || {
+            let make = || {
+                made.create(&Settings { limits, lockstep: false })?;
+                fs::write(made.root().join(DISPOSABLE), "")
+            };
+            make().map_err(|e| failed("create", made.root(), &e))
+        })
+        .await?;
+        match checkpoint {
+            Some(checkpoint) if self.shared => checkpoint.checkout(&spool.folder()).await?,
+            Some(checkpoint) => checkpoint.verify().await?,
+            None => {}
+        }
+        blocking(move || {
+            let finish = || {
+                if let Some(image) = image {
+                    fs::write(spool.root().join(IMAGE), image)?;
+                    spool.open_to_any_user()?;
+                }
+                spool.restored()
+            };
+            finish().map_err(|e| failed("write to", spool.root(), &e))
+        })
+        .await
+    }
+
+    /// The attempts with checkpoints that the backend has and has not forgotten.
+    pub(crate) async fn started_with_spools(&self) -> Vec<AttemptKey> {
+        let this = self.clone();
+        let is_started = move |attempt: AttemptDir| !attempt.is_absent() && attempt.forgotten().is_none();
+        let found =
+            move || Ok(keys_in(&this.spools()).filter(|key| is_started(this.attempt(*key))).collect());
+        blocking(found).await.unwrap_or_default()
+    }
+
     /// Keeps the folder for as long as the attempt's logs. It is a rename, so it works on a full disk. Blocks.
     pub(super) fn keep(&self, key: AttemptKey) -> bool {
-        let home = self.home(key);
-        fs::rename(home.join(DISPOSABLE), home.join(KEEP)).is_ok() || home.join(KEEP).exists()
+        keep(&self.home(key))
+    }
+
+    /// The same for the spool. Blocks.
+    pub(crate) fn keep_spool(&self, key: AttemptKey) -> bool {
+        keep(self.spool(key).root())
     }
 
     /// Makes what a container wrote as another user accessible to the peer. Only a container can do that.
     pub(super) async fn reclaim(&self, key: AttemptKey) {
+        self.reclaim_in(key, self.home(key), self.files(key)).await;
+    }
+
+    /// The same for the spool.
+    pub(crate) async fn reclaim_spool(&self, key: AttemptKey) {
+        let spool = self.spool(key);
+        self.reclaim_in(key, spool.root().into(), spool.shared()).await;
+    }
+
+    async fn reclaim_in(&self, key: AttemptKey, home: PathBuf, files: PathBuf) {
         let Some(runtime) = self.container_runtime.as_ref().filter(|_| !rustix::process::geteuid().is_root())
         else {
             return;
         };
-        let (home, files) = (self.home(key), self.files(key));
         let foreign = move || Ok(fs::read_to_string(home.join(IMAGE)).ok().filter(|_| unlock(&home)));
         let Ok(Some(image)) = blocking(foreign).await else { return };
         let mut command = tokio::process::Command::new(runtime);
@@ -146,18 +214,25 @@ impl Workspace {
 
     /// Removes an attempt's working folder, unless it is kept.
     pub(super) async fn remove(&self, key: AttemptKey) {
-        let home = self.home(key);
-        if blocking(move || Ok(home.exists() && !home.join(KEEP).exists())).await.unwrap_or(false) {
-            self.delete(key).await;
+        if is_disposable(self.home(key)).await {
+            self.delete(key, self.home(key), self.files(key)).await;
         }
     }
 
-    async fn delete(&self, key: AttemptKey) {
-        self.reclaim(key).await;
-        let home = self.home(key);
+    /// The same for the spool.
+    pub(super) async fn remove_spool(&self, key: AttemptKey) {
+        let spool = self.spool(key);
+        if is_disposable(spool.root().into()).await {
+            self.delete(key, spool.root().into(), spool.shared()).await;
+        }
+    }
+
+    /// `files` is the part of `home` that a container may have written to.
+    async fn delete(&self, key: AttemptKey, home: PathBuf, files: PathBuf) {
+        self.reclaim_in(key, home.clone(), files.clone()).await;
         let deleted = blocking(move || {
             // The markers go last, so that a sweep can finish after a crash.
-            let delete = || [home.join(FILES), home.clone()].iter().try_for_each(|p| remove_all(p));
+            let delete = || [&files, &home].into_iter().try_for_each(|p| remove_all(p));
             let again = |_| {
                 unlock(&home);
                 delete()
@@ -170,19 +245,39 @@ impl Workspace {
     }
 
     pub(super) async fn sweep(&self) {
+        for key in self.stale_in(self.root.clone()).await {
+            self.delete(key, self.home(key), self.files(key)).await;
+        }
+        for key in self.stale_in(self.spools()).await {
+            let spool = self.spool(key);
+            self.delete(key, spool.root().into(), spool.shared()).await;
+        }
+    }
+
+    async fn stale_in(&self, root: PathBuf) -> Vec<AttemptKey> {
         let this = self.clone();
         let stale = blocking(move || {
-            let entries = fs::read_dir(&this.root).into_iter().flatten().flatten();
-            let is_stale = |key: &AttemptKey| match this.home(*key).join(KEEP).exists() {
+            let is_stale = |key: &AttemptKey| match root.join(key.to_string()).join(KEEP).exists() {
                 true => this.attempt(*key).is_absent(),
                 false => this.attempt(*key).forgotten().is_some(),
             };
-            Ok(entries.filter_map(|entry| parse_key_of(&entry.path())).filter(is_stale).collect::<Vec<_>>())
+            Ok(keys_in(&root).filter(is_stale).collect())
         });
-        for key in stale.await.unwrap_or_default() {
-            self.delete(key).await;
-        }
+        stale.await.unwrap_or_default()
     }
+}
+
+/// The attempts that have a folder in `root`. Blocks.
+fn keys_in(root: &Path) -> impl Iterator<Item = AttemptKey> + use<> {
+    fs::read_dir(root).into_iter().flatten().flatten().filter_map(|entry| parse_key_of(&entry.path()))
+}
+
+fn keep(home: &Path) -> bool {
+    fs::rename(home.join(DISPOSABLE), home.join(KEEP)).is_ok() || home.join(KEEP).exists()
+}
+
+async fn is_disposable(home: PathBuf) -> bool {
+    blocking(move || Ok(home.exists() && !home.join(KEEP).exists())).await.unwrap_or(false)
 }
 
 fn remove_all(path: &Path) -> io::Result<()> {

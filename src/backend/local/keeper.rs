@@ -389,6 +389,9 @@ impl Keeper {
             if let Some(live) = open(&self.live).get_mut(&key) {
                 live.announced = true;
             }
+            if let Some(text) = dir.note() {
+                self.say(BackendEvent::Note { key, text });
+            }
             self.say(BackendEvent::Started { key, at: started.at });
         }
         // Whether the guard lives is asked first: the last thing that it does is to write the end.

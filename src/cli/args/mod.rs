@@ -80,6 +80,9 @@ pub enum Command {
     Logs(LogsArgs),
     /// Download a job's outputs
     Get(GetArgs),
+    /// Save a job's progress, so that it follows the job to other clusters
+    #[command(subcommand)]
+    Checkpoint(crate::checkpoint::CheckpointCommand),
     /// Cancel jobs by id, name or filter
     Cancel(CancelArgs),
     /// Stop a job gracefully and resume it on another cluster

@@ -29,6 +29,10 @@ pub struct DataConfig {
     pub output_bytes: Bytes,
     /// The most files among those outputs.
     pub output_files: u64,
+    /// The largest checkpoint of an attempt at this cluster.
+    pub checkpoint_bytes: Bytes,
+    /// The most files in such a checkpoint.
+    pub checkpoint_files: u64,
     /// How much is kept of trees that no record needs.
     pub cache_bytes: Bytes,
     /// How long such a tree is kept after its last use.
@@ -45,6 +49,8 @@ impl Default for DataConfig {
             upload_bytes: Bytes::gib(2),
             upload_files: 100_000,
             in_place_roots: Vec::new(),
+            checkpoint_bytes: Bytes::gib(1024),
+            checkpoint_files: FILES_MAX,
             output_bytes: Bytes::gib(2),
             output_files: 100_000,
             cache_bytes: Bytes::gib(10),
@@ -62,6 +68,8 @@ pub(super) fn read(data: &mut DataConfig, mut t: Fields, m: &mut Mistakes) {
         data.in_place_roots =
             field.one_or_many(m, ROOTS_MAX).into_iter().filter_map(|f| path(f, m)).collect();
     }
+    set(&mut data.checkpoint_bytes, t.take("checkpoint_bytes", m).and_then(|f| memory(f, m)));
+    set(&mut data.checkpoint_files, t.take("checkpoint_files", m).and_then(|f| f.whole(m, 1..=FILES_MAX)));
     set(&mut data.output_bytes, t.take("output_bytes", m).and_then(|f| memory(f, m)));
     set(&mut data.output_files, t.take("output_files", m).and_then(|f| f.whole(m, 1..=FILES_MAX)));
     set(&mut data.cache_bytes, t.take("cache_bytes", m).and_then(|f| memory(f, m)));

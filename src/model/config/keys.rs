@@ -73,6 +73,8 @@ pub(super) const DATA: &[Key] = &[
     key("upload_bytes"),
     key("upload_files"),
     key("in_place_roots"),
+    key("checkpoint_bytes"),
+    key("checkpoint_files"),
     key("output_bytes"),
     key("output_files"),
     key("cache_bytes"),

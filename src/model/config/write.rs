@@ -197,6 +197,8 @@ fn data(c: &Config) -> Table {
             "in_place_roots",
             Some(Value::Array(d.in_place_roots.iter().map(|root| text(root.to_string_lossy())).collect())),
         ),
+        ("checkpoint_bytes", Some(text(size_text(d.checkpoint_bytes)))),
+        ("checkpoint_files", Some(whole(d.checkpoint_files))),
         ("output_bytes", Some(text(size_text(d.output_bytes)))),
         ("output_files", Some(whole(d.output_files))),
         ("cache_bytes", Some(text(size_text(d.cache_bytes)))),

@@ -149,6 +149,11 @@ impl DataService {
         Limits { bytes: self.0.config.output_bytes.0, files: self.0.config.output_files }
     }
 
+    /// The limits on a checkpoint of an attempt at this cluster.
+    pub fn checkpoint_limits(&self) -> Limits {
+        Limits { bytes: self.0.config.checkpoint_bytes.0, files: self.0.config.checkpoint_files }
+    }
+
     /// The runtime for bulk work.
     pub fn runtime(&self) -> &Handle {
         &self.0.runtime

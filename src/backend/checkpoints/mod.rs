@@ -1,0 +1,174 @@
+//! Reports the snapshots of running attempts to the core, and tells each job how far they have come.
+//!
+//! The core keeps no state for this, so events are repeated until they are answered. Nothing here needs to survive a
+//! restart either: a snapshot stays in the attempt's spool, or with the backend, until the job's record lists it.
+
+pub(crate) mod binary;
+mod importer;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use starling_base::{Instant, Span};
+use starling_data::Hold;
+use starling_host::clock;
+use starling_model::files::Snapshot;
+use starling_protocol::api::AttemptKey;
+use starling_protocol::data::DataEvent;
+pub use starling_spool::Progress;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use self::importer::Importer;
+use crate::Backend;
+use crate::hold::open;
+use crate::job_files::{Core, Trees, Workspace};
+
+/// How often an attempt's spool is looked at, and the first pause before an event is repeated.
+const POLL: Span = Span::millis(100);
+/// With many attempts each is looked at less often, which bounds the load on a shared file system.
+const POLL_PER_ATTEMPT: Span = Span::millis(5);
+const REPEAT_MAX: Span = Span::secs(1);
+
+/// The snapshots of an attempt that are in the peer's store and not yet in the job's record.
+#[derive(Default)]
+pub struct Snapshots {
+    /// Each has the files of all ranks. The oldest comes first.
+    pub ready: Vec<(Snapshot, Hold)>,
+    /// The number of the last committed snapshot, or 0.
+    pub last_commit: u64,
+    /// The attempt has ended, and no further snapshot will come.
+    pub finished: bool,
+}
+
+/// Follows the attempts whose checkpoints the mesh keeps.
+pub struct Reporter {
+    backend: Arc<dyn Backend>,
+    trees: Arc<dyn Trees>,
+    core: Arc<dyn Core>,
+    workspace: Option<Workspace>,
+    attempts: Mutex<BTreeMap<AttemptKey, Arc<Attempt>>>,
+    cancel: CancellationToken,
+}
+
+struct Attempt {
+    progress: Mutex<Progress>,
+    finishing: AtomicBool,
+    news: Notify,
+    cancel: CancellationToken,
+}
+
+/// Repeats an event at growing intervals.
+#[derive(Default)]
+struct Repeater(Option<(u64, Instant, Span)>);
+
+impl Repeater {
+    /// Whether to send the event about this snapshot now.
+    fn is_due(&mut self, sequence: u64) -> bool {
+        let now = clock::now();
+        let pause = match self.0.filter(|(last, ..)| *last == sequence) {
+            Some((_, sent, pause)) if now < sent + pause => return false,
+            Some((.., pause)) => pause.scale(2, 1).min(REPEAT_MAX),
+            None => POLL,
+        };
+        self.0 = Some((sequence, now, pause));
+        true
+    }
+}
+
+impl Reporter {
+    pub(crate) fn new(
+        backend: Arc<dyn Backend>,
+        trees: Arc<dyn Trees>,
+        core: Arc<dyn Core>,
+        cancel: CancellationToken,
+    ) -> Arc<Self> {
+        let workspace = backend.workspace();
+        Arc::new(Self { backend, trees, core, workspace, attempts: Mutex::default(), cancel })
+    }
+
+    /// Follows the attempts that an earlier run of the peer started. Call it after the backend's `adopt`.
+    pub async fn resume(self: &Arc<Self>) {
+        let Some(workspace) = &self.workspace else { return };
+        for key in workspace.started_with_spools().await {
+            self.follow(key, false);
+        }
+    }
+
+    /// Takes the core's answer about an attempt's snapshots.
+    pub fn answer(&self, key: AttemptKey, listed: u64, durable: u64, fenced: bool) {
+        let Some(attempt) = open(&self.attempts).get(&key).cloned() else { return };
+        let mut progress = open(&attempt.progress);
+        // Answers may overtake each other.
+        (progress.listed, progress.durable) = (progress.listed.max(listed), progress.durable.max(durable));
+        progress.fenced |= fenced;
+        attempt.news.notify_one();
+    }
+
+    /// Reports what an ended attempt has left, and then `CheckpointsFinished`.
+    pub fn finish(self: &Arc<Self>, key: AttemptKey) {
+        self.follow(key, true);
+    }
+
+    pub(crate) fn forget(&self, key: AttemptKey) {
+        if let Some(attempt) = open(&self.attempts).remove(&key) {
+            attempt.cancel.cancel();
+        }
+    }
+
+    pub(crate) fn follow(self: &Arc<Self>, key: AttemptKey, finishing: bool) {
+        let mut attempts = open(&self.attempts);
+        if let Some(attempt) = attempts.get(&key) {
+            attempt.finishing.fetch_or(finishing, Ordering::SeqCst);
+            return attempt.news.notify_one();
+        }
+        let (this, cancel) = (self.clone(), self.cancel.child_token());
+        let attempt = Arc::new(Attempt {
+            progress: Mutex::default(),
+            finishing: finishing.into(),
+            news: Notify::new(),
+            cancel: cancel.clone(),
+        });
+        attempts.insert(key, attempt.clone());
+        self.trees.runtime().spawn(cancel.run_until_cancelled_owned(async move {
+            if let Some(workspace) = &this.workspace {
+                this.report(workspace, key, &attempt).await;
+            }
+            open(&this.attempts).remove(&key);
+            this.core.tell(DataEvent::CheckpointsFinished(key)).await;
+        }));
+    }
+
+    /// Returns when the attempt has ended and all of its snapshots are listed.
+    async fn report(&self, workspace: &Workspace, key: AttemptKey, attempt: &Attempt) {
+        let mut importer =
+            workspace.shared.then(|| Importer::new(key, workspace.clone(), self.trees.clone()));
+        let (mut offers, mut questions) = (Repeater::default(), Repeater::default());
+        loop {
+            let (progress, finishing) =
+                (open(&attempt.progress).clone(), attempt.finishing.load(Ordering::SeqCst));
+            let found = match &mut importer {
+                Some(importer) => importer.poll(&progress, finishing).await,
+                None => self.backend.sent_snapshots(key, &progress, finishing).await,
+            };
+            // The record refuses a lower number after a higher one, so snapshots are offered one at a time.
+            let next = found.ready.iter().find(|(snapshot, _)| snapshot.sequence > progress.listed);
+            if progress.fenced {
+                if finishing {
+                    return;
+                }
+            } else if let Some((snapshot, _)) = next {
+                if offers.is_due(snapshot.sequence) {
+                    self.core.tell(DataEvent::Snapshot { key, snapshot: *snapshot }).await;
+                }
+            } else if finishing && found.finished {
+                return;
+            } else if progress.durable < found.last_commit && questions.is_due(found.last_commit) {
+                self.core.tell(DataEvent::CheckpointProgress(key)).await;
+            }
+            let pause = POLL_PER_ATTEMPT.scale(open(&self.attempts).len() as u64, 1).max(POLL);
+            let _ = tokio::time::timeout(pause.to_std(), attempt.news.notified()).await;
+        }
+    }
+}

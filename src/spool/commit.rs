@@ -1,0 +1,174 @@
+//! What `starling checkpoint commit` does inside a job.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use starling_base::Span;
+use starling_data::{Error, ErrorKind, Limits};
+use starling_host::clock;
+
+use crate::barrier::Round;
+use crate::copy::{self, PARTIAL, Survey};
+use crate::dir::{self, Dir};
+use crate::{BYPASSED, FOLDER, Progress, SAVED, SPOOL, Spool, not_taken, queue, settings};
+
+/// A background writer, such as a logger, may touch the folder during a copy. Only what changed is copied again.
+const TRIES: u32 = 4;
+const POLL: Duration = Duration::from_millis(50);
+
+/// One rank's request for a snapshot.
+#[derive(Debug, Clone, Copy)]
+pub struct Commit<'a> {
+    /// A folder to take by rename, in place of a copy of the checkpoint folder.
+    pub folder: Option<&'a Path>,
+    /// The caller's rank among those that share the spool.
+    pub rank: u32,
+    /// How many ranks share it.
+    pub ranks: u32,
+    /// How long to wait for the other ranks.
+    pub patience: Span,
+}
+
+/// A snapshot that is in the spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Committed {
+    /// Its number within the attempt.
+    pub sequence: u64,
+    /// Its files and links.
+    pub files: u64,
+    /// Their size.
+    pub bytes: u64,
+}
+
+fn invalid(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message)
+}
+
+impl Spool {
+    /// Takes a snapshot, once all ranks have asked for it. On return the job may change its files again.
+    pub fn commit(&self, commit: &Commit<'_>) -> Result<Committed, Error> {
+        if commit.rank > 0 {
+            return Round::join(self, commit).map_err(not_taken)?.follow();
+        }
+        let spool = self.open(SPOOL).map_err(not_taken)?;
+        let _lock = spool.lock().map_err(not_taken)?;
+        let round = Round::join(self, commit).map_err(not_taken)?;
+        let (mut renamed, mut other) = (false, None);
+        let prepared = round.gather().and_then(|()| {
+            let mut prepare = || {
+                let settings = settings(&spool)?;
+                if settings.lockstep {
+                    queue::wait_for_room(&spool, commit.patience)?;
+                }
+                other = self.other_folder(commit.folder)?;
+                let survey = match &other {
+                    Some(folder) => take(folder, &spool, settings.limits, &mut renamed)?,
+                    None => self.copy_patiently(&spool, settings.limits)?,
+                };
+                if survey.files == 0 && !settings.lockstep {
+                    let path = other.clone().unwrap_or_else(|| self.folder());
+                    return Err(invalid(format!("there are no files in {}", path.display())));
+                }
+                let sequence = if settings.lockstep {
+                    round.number.saturating_mul(2)
+                } else {
+                    queue::next_sequence(&spool)
+                };
+                Ok((Committed { sequence, files: survey.files, bytes: survey.bytes }, survey.fingerprint))
+            };
+            prepare().map_err(not_taken)
+        });
+        let outcome = round.decide(prepared.clone().map(|(committed, _)| committed)).and_then(|committed| {
+            let publish = || {
+                if other.is_some() {
+                    spool.set(BYPASSED, &true)?;
+                }
+                queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true)
+            };
+            publish().map(|()| committed).map_err(not_taken)
+        });
+        // None of these steps decides whether the snapshot counts.
+        let _ = match (&outcome, other, prepared) {
+            (Ok(_), None, Ok((_, fingerprint))) => spool.set(SAVED, &fingerprint),
+            (Ok(_), Some(folder), _) if !renamed => dir::remove(&folder),
+            (Err(_), Some(folder), _) if renamed => fs::rename(spool.at(PARTIAL), folder),
+            _ => dir::remove(&spool.at(PARTIAL)),
+        };
+        outcome
+    }
+
+    /// The real path of the folder that the job named, unless that is the checkpoint folder.
+    fn other_folder(&self, named: Option<&Path>) -> io::Result<Option<PathBuf>> {
+        let Some(named) = named else { return Ok(None) };
+        let real = named.canonicalize().ok().filter(|real| real.is_dir());
+        let real = real.ok_or_else(|| invalid(format!("there is no folder {}", named.display())))?;
+        if self.folder().canonicalize().is_ok_and(|folder| folder == real) {
+            return Ok(None);
+        }
+        let needed = [self.shared().join(SPOOL).canonicalize(), std::env::current_dir()];
+        if needed.iter().flatten().any(|path| path.starts_with(&real)) {
+            let named = named.display();
+            return Err(invalid(format!(
+                "{named} would be moved away, but it holds the current folder or the spool"
+            )));
+        }
+        Ok(Some(real))
+    }
+
+    fn copy_patiently(&self, spool: &Dir, limits: Limits) -> io::Result<Survey> {
+        let path = self.folder();
+        let folder = self.open(FOLDER).map_err(|_| invalid(format!("{} is not a folder", path.display())))?;
+        let mut tries = 1;
+        loop {
+            match copy::copy(&folder, &path, spool, limits) {
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy && tries < TRIES => tries += 1,
+                result => return result,
+            }
+        }
+    }
+
+    /// Waits until this snapshot, or a later commit, is durable. Returns false if the time runs out first.
+    pub fn wait(&self, sequence: u64, limit: Option<Span>) -> Result<bool, Error> {
+        let until = limit.map(|limit| clock::now() + limit);
+        loop {
+            let unreadable = |error| Error::new(ErrorKind::Io, format!("cannot read the spool: {error}"));
+            let Progress { listed, durable, fenced, problem } = self.progress().map_err(unreadable)?;
+            if durable >= sequence {
+                return Ok(true);
+            } else if fenced {
+                let message =
+                    "this attempt was superseded, so the job's record takes no more of its checkpoints";
+                return Err(Error::new(ErrorKind::Denied, message));
+            }
+            // A snapshot that is not listed yet may have been replaced by the later one that failed.
+            if let Some(problem) =
+                problem.filter(|p| p.sequence == sequence || p.sequence > sequence && listed < sequence)
+            {
+                let message = format!("the checkpoint is not durable: {}", problem.why);
+                return Err(Error::new(ErrorKind::Io, message));
+            } else if until.is_some_and(|until| clock::now() >= until) {
+                return Ok(false);
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+}
+
+/// Brings another folder to [`PARTIAL`]: by rename, or by a copy if it is on another file system.
+fn take(path: &Path, spool: &Dir, limits: Limits, renamed: &mut bool) -> io::Result<Survey> {
+    let folder = Dir::open(path)?;
+    let survey = copy::survey(&folder, limits, &mut |_| {})?;
+    dir::remove(&spool.at(PARTIAL))?;
+    match fs::rename(path, spool.at(PARTIAL)) {
+        Ok(()) => {
+            *renamed = true;
+            copy::prepare_in_place(&folder, path, &survey).map(|()| survey)
+        }
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            copy::copy(&folder, path, spool, limits)
+        }
+        Err(error) => Err(io::Error::other(format!("{} cannot be moved: {error}", path.display()))),
+    }
+}

@@ -1,0 +1,153 @@
+//! Access to an open folder that a hostile job cannot redirect with links, and small values that are stored in it.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// A walk holds a descriptor for each level.
+const DEPTH_MAX: usize = 100;
+/// Twice the largest limit on a checkpoint's files.
+const NAMES_MAX: usize = 2_000_000;
+/// Without NONBLOCK, opening a FIFO would wait for ever.
+const SAFELY: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
+
+pub(crate) struct Dir(pub File);
+
+/// What a walk finds.
+pub(crate) struct Entry<'a> {
+    pub parent: &'a Dir,
+    pub name: &'a OsStr,
+    /// Relative to where the walk began.
+    pub path: &'a Path,
+    pub meta: &'a Metadata,
+}
+
+impl Entry<'_> {
+    pub fn location(&self) -> PathBuf {
+        self.parent.at(self.name)
+    }
+}
+
+impl Dir {
+    /// The last component must not be a link.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self(rustix::fs::open(path, SAFELY | OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())?.into()))
+    }
+
+    /// The path of an entry by way of the descriptor. Use it only with calls that do not follow a final link.
+    pub fn at(&self, name: impl AsRef<Path>) -> PathBuf {
+        Path::new("/proc/self/fd").join(self.0.as_raw_fd().to_string()).join(name)
+    }
+
+    pub fn sub(&self, name: impl AsRef<Path>) -> io::Result<Self> {
+        Self::open(&self.at(name))
+    }
+
+    /// Makes a subfolder that every user may change, because an image may run as anybody. The root above is private.
+    pub fn make(&self, name: impl AsRef<Path>) -> io::Result<Self> {
+        fs::create_dir(self.at(&name))?;
+        let made = self.sub(name)?;
+        made.0.set_permissions(Permissions::from_mode(0o777))?;
+        Ok(made)
+    }
+
+    pub fn read(&self, name: impl AsRef<Path>) -> io::Result<File> {
+        Ok(rustix::fs::open(self.at(name), SAFELY | OFlags::RDONLY, Mode::empty())?.into())
+    }
+
+    pub fn create(&self, name: impl AsRef<Path>, mode: u32) -> io::Result<File> {
+        let file = File::create_new(self.at(name))?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        Ok(file)
+    }
+
+    /// Waits for an exclusive lock. A file system without locks grants it.
+    pub fn lock(&self) -> io::Result<File> {
+        let _ = self.create("lock", 0o666);
+        let file = File::from(rustix::fs::open(self.at("lock"), SAFELY | OFlags::RDWR, Mode::empty())?);
+        let lock = || rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive);
+        let _ = rustix::io::retry_on_intr(lock);
+        Ok(file)
+    }
+
+    /// The names of its entries, sorted.
+    pub fn names(&self) -> io::Result<Vec<OsString>> {
+        let entries = fs::read_dir(self.at("."))?.take(NAMES_MAX + 1);
+        let mut names = entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+        if names.len() > NAMES_MAX {
+            let message = format!("a folder has more than {NAMES_MAX} entries");
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Visits the files, folders and links below it, each folder before its content. Sockets and FIFOs are left out.
+    pub fn walk(&self, visit: &mut dyn FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
+        self.walk_below(Path::new(""), visit)
+    }
+
+    fn walk_below(&self, here: &Path, visit: &mut dyn FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
+        if here.iter().count() > DEPTH_MAX {
+            let message = format!("folders are nested more than {DEPTH_MAX} deep");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        for name in self.names()? {
+            let path = here.join(&name);
+            let named = |error: io::Error| match error.kind() {
+                io::ErrorKind::NotFound => changed(),
+                io::ErrorKind::FileTooLarge | io::ErrorKind::ResourceBusy => error,
+                kind => io::Error::new(kind, format!("{path:?}: {error}")),
+            };
+            let meta = self.at(&name).symlink_metadata().map_err(named)?;
+            if meta.is_file() || meta.is_dir() || meta.is_symlink() {
+                visit(&Entry { parent: self, name: &name, path: &path, meta: &meta }).map_err(named)?;
+            }
+            if meta.is_dir() {
+                self.sub(&name).map_err(named)?.walk_below(&path, visit)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a small value. It is the JSON target of a symbolic link: that is written atomically, also on NFS, is
+    /// bounded, cannot block its reader, and mostly needs no disk block.
+    pub fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        serde_json::from_str(fs::read_link(self.at(name)).ok()?.to_str()?).ok()
+    }
+
+    pub fn set(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        let aside = self.at(format!("{name}.{:08x}", rand::random::<u32>()));
+        symlink(serde_json::to_string(value)?, &aside)?;
+        fs::rename(&aside, self.at(name)).inspect_err(|_| drop(fs::remove_file(&aside)))
+    }
+
+    /// Sets a value unless it is set, and returns the one that counts.
+    pub fn set_once<T: Serialize + DeserializeOwned>(&self, name: &str, value: T) -> io::Result<T> {
+        match symlink(serde_json::to_string(&value)?, self.at(name)) {
+            Ok(()) => Ok(value),
+            Err(error) => self.get(name).ok_or(error),
+        }
+    }
+}
+
+pub(crate) fn changed() -> io::Error {
+    io::Error::new(io::ErrorKind::ResourceBusy, "files changed while they were copied")
+}
+
+/// Removes whatever is at a path, without following links.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Ok(meta) if meta.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}

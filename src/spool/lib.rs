@@ -1,0 +1,174 @@
+//! An attempt's checkpoint folder, and the spool in which its snapshots wait to be stored.
+//!
+//! The job (`starling checkpoint commit`) and its supervisor (for `every`) put snapshots into the spool. The peer, or
+//! the supervisor of a pod, takes them out and writes back how far they have come. They share only these files, so a
+//! commit needs no network and no credentials, and any of them may crash.
+//!
+//! ```text
+//! ROOT/job/checkpoint/                  CHECKPOINT_PATH
+//! ROOT/job/spool/snapshot-7-KIND-TIME/  a complete snapshot; it gets this name by a rename
+//! ROOT/job/spool/cache/                 hard links to the last snapshot's files, so unchanged ones are not copied again
+//! ROOT/job/spool/NAME                   small values, such as counters
+//! ROOT/claimed/snapshot-…/              snapshots that are being stored
+//! ```
+//!
+//! A container sees only `ROOT/job`. The job may have put anything there, so no link below it is ever followed.
+//! Every function blocks.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod automatic;
+mod barrier;
+mod commit;
+mod copy;
+mod dir;
+mod queue;
+#[cfg(test)]
+mod tests;
+mod times;
+
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use starling_data::{Error, ErrorKind, Limits};
+
+pub use self::automatic::Watcher;
+pub use self::commit::{Commit, Committed};
+use self::dir::Dir;
+pub use self::queue::Spooled;
+
+/// The environment variable that names the root of the attempt's spool.
+pub const SPOOL_VARIABLE: &str = "STARLING_CHECKPOINT_SPOOL";
+/// The environment variable that says how many ranks share that spool.
+pub const RANKS_VARIABLE: &str = "STARLING_CHECKPOINT_RANKS";
+
+const JOB: &str = "job";
+const FOLDER: &str = "checkpoint";
+const SPOOL: &str = "spool";
+const CLAIMED: &str = "claimed";
+
+// The small values in the spool.
+const SETTINGS: &str = "settings";
+const PROGRESS: &str = "progress";
+/// The highest sequence number given out.
+const SEQUENCE: &str = "sequence";
+/// The sequence number of the last commit.
+const LAST_COMMIT: &str = "last-commit";
+/// The fingerprint of the checkpoint folder when it was restored or last copied.
+const SAVED: &str = "saved";
+/// Set once the job has committed another folder. The checkpoint folder is then older than its last checkpoint.
+const BYPASSED: &str = "bypassed";
+
+/// What is fixed for the life of a spool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// The limit on one snapshot. Whoever stores it enforces the limit again.
+    pub limits: Limits,
+    /// Each rank of a gang has a spool of its own. So that their numbers agree, the n-th call of `commit` gets 2n
+    /// and the last snapshot 2n + 1. None is skipped, and a rank's part may be empty or unchanged. There are no
+    /// periodic snapshots, because they would be of different moments.
+    pub lockstep: bool,
+}
+
+/// How far an attempt's snapshots have come.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Snapshots up to this number are in the job's record, or not wanted.
+    pub listed: u64,
+    /// The number of the newest committed snapshot that is durable.
+    pub durable: u64,
+    /// The attempt was superseded, so its checkpoints are refused.
+    pub fenced: bool,
+    /// The last snapshot that could not be stored.
+    pub problem: Option<Problem>,
+}
+
+/// Why a snapshot could not be stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// Its number.
+    pub sequence: u64,
+    /// The cause, for people.
+    pub why: String,
+}
+
+/// The checkpoint folder and the spool of one attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Spool(PathBuf);
+
+impl Spool {
+    /// The spool with this root, whether or not it exists.
+    pub fn at(root: impl Into<PathBuf>) -> Self {
+        Self(root.into())
+    }
+
+    /// The spool that a checkpoint folder belongs to.
+    pub fn of_folder(folder: &Path) -> Option<Self> {
+        folder.ancestors().nth(2).map(Self::at).filter(|spool| spool.folder() == folder)
+    }
+
+    /// Its root, which is private to the peer's user.
+    pub fn root(&self) -> &Path {
+        &self.0
+    }
+
+    /// What a container must see.
+    pub fn shared(&self) -> PathBuf {
+        self.0.join(JOB)
+    }
+
+    /// The checkpoint folder.
+    pub fn folder(&self) -> PathBuf {
+        self.shared().join(FOLDER)
+    }
+
+    /// Makes it, with an empty checkpoint folder. Whatever was at its root is removed.
+    pub fn create(&self, settings: &Settings) -> io::Result<()> {
+        dir::remove(&self.0)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        let root = Dir::open(&self.0)?;
+        root.make(CLAIMED)?;
+        let job = root.make(JOB)?;
+        job.make(FOLDER)?;
+        job.make(SPOOL)?.set(SETTINGS, settings)?;
+        self.restored()
+    }
+
+    /// Call this after a checkpoint was written into the folder, and before the job starts.
+    pub fn restored(&self) -> io::Result<()> {
+        let folder = self.open(FOLDER)?;
+        times::apply(&folder)?;
+        self.open(SPOOL)?.set(SAVED, &copy::survey(&folder, Limits::NONE, &mut |_| {})?.fingerprint)
+    }
+
+    /// Lets a container that runs as any user change the restored files. Call it before [`Self::restored`].
+    pub fn open_to_any_user(&self) -> io::Result<()> {
+        copy::grant(&self.open(FOLDER)?, 0o666)
+    }
+
+    /// Opens a folder below `job`. Opening it anew also makes an NFS client notice what others have changed.
+    fn open(&self, name: &str) -> io::Result<Dir> {
+        Dir::open(&self.shared())?.sub(name)
+    }
+}
+
+fn settings(spool: &Dir) -> io::Result<Settings> {
+    spool.get(SETTINGS).ok_or_else(|| io::Error::other("the spool's settings are missing"))
+}
+
+/// Explains why no snapshot was taken.
+fn not_taken(error: io::Error) -> Error {
+    use io::ErrorKind as Io;
+    let (kind, next) = match error.kind() {
+        Io::StorageFull | Io::QuotaExceeded => {
+            (ErrorKind::DiskFull, "The disk is full: free some space and commit again")
+        }
+        Io::FileTooLarge => (ErrorKind::TooLarge, "Remove older files from the folder, or raise the limit"),
+        Io::ResourceBusy => (ErrorKind::Changed, "Commit when nothing writes to the folder"),
+        Io::InvalidInput => (ErrorKind::Invalid, "Earlier checkpoints are unaffected"),
+        _ => (ErrorKind::Io, "Earlier checkpoints are unaffected"),
+    };
+    Error::new(kind, format!("no snapshot was taken: {error}. {next}"))
+}

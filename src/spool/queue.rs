@@ -1,0 +1,162 @@
+//! The queue of complete snapshots: how they enter it, and how the peer takes them out and reports on them.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use starling_base::text::words;
+use starling_base::{Span, WallTime};
+use starling_data::{Error, ErrorKind, Limits, Outputs, Scan, SkipReason, scan_outputs};
+use starling_host::clock;
+use starling_model::files::Taken;
+
+use crate::dir::{self, Dir};
+use crate::{CLAIMED, LAST_COMMIT, PROGRESS, Progress, SEQUENCE, SPOOL, Spool};
+
+/// How many committed snapshots wait in the spool. If the job commits faster than they are stored, the oldest go.
+const COMMITS_WAITING_MAX: usize = 2;
+/// Keeps the progress within the shortest limit that file systems put on a link's target.
+const PROBLEM_BYTES_MAX: usize = 400;
+
+/// A complete snapshot that is out of the job's reach.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Spooled {
+    /// Its number within the attempt.
+    pub sequence: u64,
+    /// When and how it was taken.
+    pub taken: Taken,
+    /// Its folder.
+    pub path: PathBuf,
+}
+
+impl Spooled {
+    /// Lists and hashes its files. It fails rather than leave any out.
+    pub fn scan(&self, limits: Limits) -> Result<Scan, Error> {
+        if !self.path.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
+            return Err(Error::new(ErrorKind::Invalid, "the snapshot is not a folder"));
+        }
+        // The list of modification times comes on top.
+        let limits = Limits { files: limits.files.saturating_add(1), ..limits };
+        let scan = scan_outputs(&self.path, Outputs::Paths(&[".".into()]), limits, |_| {})?;
+        match scan.skipped().iter().find(|path| path.reason != SkipReason::Special) {
+            Some(lost) if lost.reason == SkipReason::OverLimit => Err(Error::new(
+                ErrorKind::TooLarge,
+                "the snapshot is over the limit of data.checkpoint_bytes or data.checkpoint_files",
+            )),
+            Some(lost) => Err(Error::new(
+                ErrorKind::Invalid,
+                format!("{:?} cannot be stored: {}", lost.path, lost.reason),
+            )),
+            None => Ok(scan),
+        }
+    }
+}
+
+fn name(sequence: u64, taken: Taken) -> String {
+    format!("snapshot-{sequence}-{}-{}", if taken.committed { "committed" } else { "automatic" }, taken.at.0)
+}
+
+fn parse(text: &str) -> Option<(u64, Taken)> {
+    let mut parts = text.split('-').skip(1);
+    let (sequence, committed) = (parts.next()?.parse().ok()?, parts.next()? == "committed");
+    let taken = Taken { committed, at: WallTime(parts.next()?.parse().ok()?) };
+    (name(sequence, taken) == text).then_some((sequence, taken))
+}
+
+/// The snapshots in a folder, oldest first.
+fn list(folder: &Dir) -> io::Result<Vec<(u64, Taken)>> {
+    let mut found: Vec<_> = folder.names()?.iter().filter_map(|name| parse(name.to_str()?)).collect();
+    found.sort_by_key(|(sequence, _)| *sequence);
+    Ok(found)
+}
+
+/// With `lockstep` no commit may be dropped, so the spool is bounded by waiting for room.
+pub(crate) fn wait_for_room(spool: &Dir, patience: Span) -> io::Result<()> {
+    let until = clock::now() + patience;
+    while list(spool)?.len() >= COMMITS_WAITING_MAX {
+        if clock::now() >= until {
+            return Err(io::Error::other(format!("earlier snapshots were not sent within {patience}")));
+        }
+        std::thread::sleep(Span::millis(50).to_std());
+    }
+    Ok(())
+}
+
+pub(crate) fn next_sequence(spool: &Dir) -> u64 {
+    spool.get(SEQUENCE).unwrap_or(0u64).saturating_add(1)
+}
+
+/// Moves a synced folder into the queue, and drops the snapshots that it makes needless. The caller holds the lock.
+pub(crate) fn push(spool: &Dir, folder: &Path, sequence: u64, committed: bool) -> io::Result<()> {
+    spool.set(SEQUENCE, &sequence)?;
+    fs::rename(folder, spool.at(name(sequence, Taken { at: clock::wall(), committed })))?;
+    if committed {
+        spool.set(LAST_COMMIT, &sequence)?;
+    }
+    spool.0.sync_all()?;
+    let mut commits = usize::from(committed);
+    for (older, taken) in list(spool)?.into_iter().rev().filter(|(older, _)| *older < sequence) {
+        commits += usize::from(taken.committed);
+        // The rename comes first, so that the peer never claims half of a snapshot.
+        if (!taken.committed || commits > COMMITS_WAITING_MAX)
+            && dir::remove(&spool.at("dropped")).is_ok()
+            && fs::rename(spool.at(name(older, taken)), spool.at("dropped")).is_ok()
+        {
+            let _ = dir::remove(&spool.at("dropped"));
+        }
+    }
+    Ok(())
+}
+
+impl Spool {
+    /// The oldest snapshot with a number above `after`. It is returned again, also after a restart, until it is released.
+    pub fn next(&self, after: u64) -> io::Result<Option<Spooled>> {
+        let (claimed, wanted) = (self.0.join(CLAIMED), |(sequence, _): &(u64, Taken)| *sequence > after);
+        let spooled =
+            |(sequence, taken)| Spooled { sequence, taken, path: claimed.join(name(sequence, taken)) };
+        if let Some(found) = list(&Dir::open(&claimed)?)?.into_iter().find(wanted) {
+            return Ok(Some(spooled(found)));
+        }
+        let spool = self.open(SPOOL)?;
+        for found in list(&spool)?.into_iter().filter(wanted).map(spooled) {
+            match fs::rename(spool.at(name(found.sequence, found.taken)), &found.path) {
+                Ok(()) => return Ok(Some(found)),
+                // A newer one has just replaced it.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Deletes the claimed snapshots up to this number.
+    pub fn release(&self, up_to: u64) -> io::Result<()> {
+        let claimed = Dir::open(&self.0.join(CLAIMED))?;
+        for (sequence, taken) in list(&claimed)?.into_iter().filter(|(sequence, _)| *sequence <= up_to) {
+            // After a crash, half of a snapshot must not have a snapshot's name.
+            let released = claimed.at(format!("released-{sequence}"));
+            fs::rename(claimed.at(name(sequence, taken)), &released)?;
+            claimed.0.sync_all()?;
+            dir::remove(&released)?;
+        }
+        Ok(())
+    }
+
+    /// Tells the job how far its snapshots have come.
+    pub fn publish(&self, progress: &Progress) -> io::Result<()> {
+        let mut progress = progress.clone();
+        if let Some(problem) = &mut progress.problem {
+            problem.why = words(&problem.why, PROBLEM_BYTES_MAX);
+        }
+        self.open(SPOOL)?.set(PROGRESS, &progress)
+    }
+
+    /// What was last published.
+    pub fn progress(&self) -> io::Result<Progress> {
+        Ok(self.open(SPOOL)?.get(PROGRESS).unwrap_or_default())
+    }
+
+    /// The number of the last committed snapshot, or 0.
+    pub fn last_commit(&self) -> io::Result<u64> {
+        Ok(self.open(SPOOL)?.get(LAST_COMMIT).unwrap_or(0))
+    }
+}

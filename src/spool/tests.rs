@@ -1,0 +1,243 @@
+//! Tests of the spool on real folders.
+
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::time::{Duration, SystemTime};
+
+use starling_base::Span;
+
+use super::*;
+
+const ALONE: Commit<'static> = Commit { folder: None, rank: 0, ranks: 1, patience: Span::secs(60) };
+const LIMITS: Limits = Limits { bytes: 1_000, files: 10 };
+
+fn spool(lockstep: bool) -> (Spool, tempfile::TempDir) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let spool = Spool::at(folder.path().join("attempt"));
+    spool.create(&Settings { limits: LIMITS, lockstep }).expect("created");
+    (spool, folder)
+}
+
+fn write(path: PathBuf, text: &str) {
+    fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+    fs::write(path, text).expect("written");
+}
+
+/// Saves a step. Each has another length, so that it is noticed within one tick of the clock.
+fn save(spool: &Spool, step: usize) {
+    write(spool.folder().join("step"), &"x".repeat(step));
+}
+
+/// Empties the spool, and returns each snapshot's number, whether it was committed, and its step.
+fn drain(spool: &Spool) -> Vec<(u64, bool, usize)> {
+    let next = || {
+        let found = spool.next(0).expect("read")?;
+        assert_eq!(spool.next(0).expect("read").as_ref(), Some(&found), "it stays until it is released");
+        found.scan(LIMITS).expect("scanned");
+        let step = fs::read(found.path.join("step")).expect("a step").len();
+        spool.release(found.sequence).expect("released");
+        Some((found.sequence, found.taken.committed, step))
+    };
+    std::iter::from_fn(next).collect()
+}
+
+fn looks(watcher: &mut Watcher) -> bool {
+    (0..2).any(|_| watcher.look().expect("looked"))
+}
+
+#[test]
+fn the_spool_is_bounded_and_an_automatic_snapshot_replaces_no_commit() {
+    let (spool, _folder) = spool(false);
+    for step in 1..=4 {
+        save(&spool, step);
+        assert_eq!(spool.commit(&ALONE).expect("committed").sequence, step as u64);
+    }
+    let mut watcher = Watcher::new(spool.clone(), 0, 1);
+    for step in 5..=7 {
+        save(&spool, step);
+        assert!(looks(&mut watcher));
+    }
+    assert_eq!(drain(&spool), [(3, true, 3), (4, true, 4), (7, false, 7)]);
+    assert_eq!(spool.last_commit().expect("read"), 4);
+}
+
+#[test]
+fn an_unchanged_file_is_not_copied_again_and_a_rewritten_one_is() {
+    let (spool, _folder) = spool(false);
+    let (weights, mut held) = (spool.folder().join("weights"), Vec::new());
+    write(weights.clone(), "old");
+    let mut snapshot = || {
+        let sequence = spool.commit(&ALONE).expect("committed").sequence;
+        let path = spool.next(sequence - 1).expect("read").expect("a snapshot").path.join("weights");
+        // An open file keeps its inode number from being used again.
+        held.push(fs::File::open(&path).expect("opened"));
+        (path.metadata().expect("a file").ino(), fs::read_to_string(path).expect("read"))
+    };
+    // A file is reused only once its time stamp is in the past.
+    let mut last = snapshot();
+    assert!((0..900).any(|_| std::mem::replace(&mut last, snapshot()).0 == last.0));
+    write(weights, "new");
+    assert_eq!(snapshot().1, "new");
+}
+
+#[test]
+fn links_into_the_folder_and_modification_times_survive() {
+    let ((old, _first), (new, _second)) = (spool(false), spool(false));
+    let time = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+    for (name, seconds) in [("run/step-1000", 2_000), ("run/step-900", 1_000)] {
+        write(old.folder().join(name), name);
+        fs::File::open(old.folder().join(name)).expect("opened").set_modified(time(seconds)).expect("set");
+    }
+    symlink(old.folder().join("run/step-1000"), old.folder().join("run/latest")).expect("a link");
+    old.commit(&ALONE).expect("committed");
+    fs::rename(old.next(0).expect("read").expect("a snapshot").path, new.folder()).expect("restored");
+    fs::remove_dir_all(old.root()).expect("removed");
+    new.restored().expect("noted");
+    assert_eq!(fs::read_to_string(new.folder().join("run/latest")).expect("it resolves"), "run/step-1000");
+    let modified =
+        |name| new.folder().join(name).metadata().and_then(|meta| meta.modified()).expect("a time");
+    assert_eq!([modified("run/step-900"), modified("run/step-1000")], [time(1_000), time(2_000)]);
+    assert_eq!(fs::read_dir(new.folder()).expect("listed").count(), 1, "the list of times is gone");
+    assert!(!looks(&mut Watcher::new(new, 0, 1)), "a restored folder is not new");
+}
+
+#[test]
+fn a_bad_commit_names_its_cause_and_changes_nothing() {
+    let (spool, folder) = spool(false);
+    let refused = |folder: Option<&Path>, kind, part: &str| {
+        let error = spool.commit(&Commit { folder, ..ALONE }).expect_err(part);
+        assert!(error.kind == kind && error.message.contains(part), "{error:?}");
+    };
+    refused(None, ErrorKind::Invalid, "there are no files in");
+    refused(Some(&folder.path().join("absent")), ErrorKind::Invalid, "there is no folder");
+    refused(Some(folder.path()), ErrorKind::Invalid, "would be moved away");
+    save(&spool, 1_001);
+    refused(None, ErrorKind::TooLarge, "data.checkpoint_bytes");
+    let many = folder.path().join("many");
+    (0..11).for_each(|n| write(many.join(n.to_string()), ""));
+    refused(Some(&many), ErrorKind::TooLarge, "data.checkpoint_files");
+    assert!(many.join("0").exists() && drain(&spool).is_empty());
+}
+
+#[test]
+fn a_committed_folder_is_moved_and_the_stale_checkpoint_folder_is_never_taken() {
+    let (spool, folder) = spool(false);
+    save(&spool, 1);
+    let next = folder.path().join("next");
+    write(next.join("step"), "xx");
+    spool.commit(&Commit { folder: Some(&next), ..ALONE }).expect("committed");
+    assert!(!next.exists() && !looks(&mut Watcher::new(spool.clone(), 0, 1)));
+    spool.note_exit(0, 1, true).expect("noted");
+    spool.take_last().expect("nothing to take");
+    assert_eq!(drain(&spool), [(1, true, 2)]);
+}
+
+#[test]
+fn a_gang_commits_together_or_not_at_all() {
+    let (spool, _folder) = spool(false);
+    save(&spool, 1);
+    let rank = |rank, patience| spool.commit(&Commit { rank, ranks: 3, patience, ..ALONE });
+    let error = rank(1, Span::ZERO).expect_err("it is alone");
+    assert!(error.message.contains("ranks 0, 2 did not commit within"), "{error}");
+    // Rank 1 has gone on writing, so the round is over for the late ranks too.
+    assert_eq!([rank(0, ALONE.patience), rank(2, ALONE.patience)], [Err(error.clone()), Err(error)]);
+    assert!(drain(&spool).is_empty());
+    let all = std::thread::scope(|scope| {
+        [0, 1, 2].map(|n| scope.spawn(move || rank(n, ALONE.patience))).map(|call| call.join().expect("ends"))
+    });
+    assert!(all.iter().all(|one| *one == Ok(Committed { sequence: 1, files: 1, bytes: 1 })), "{all:?}");
+    assert_eq!(drain(&spool), [(1, true, 1)]);
+}
+
+#[test]
+fn ranks_with_separate_spools_number_their_snapshots_alike() {
+    let (spool, _folder) = spool(true);
+    save(&spool, 1_001);
+    spool.commit(&ALONE).expect_err("it is too large, and counts all the same");
+    for step in 1..=2 {
+        save(&spool, step);
+        spool.commit(&ALONE).expect("committed");
+    }
+    spool.commit(&Commit { patience: Span::ZERO, ..ALONE }).expect_err("none may be dropped to make room");
+    assert!(!looks(&mut Watcher::new(spool.clone(), 0, 1)));
+    spool.note_exit(0, 1, true).expect("noted");
+    spool.take_last().expect("taken");
+    assert_eq!(drain(&spool), [(4, true, 1), (6, true, 2), (9, false, 2)]);
+}
+
+#[test]
+fn a_periodic_snapshot_waits_until_the_files_are_quiet_and_closed_on_every_node() {
+    let (spool, _folder) = spool(false);
+    let (mut first, mut second) = (Watcher::new(spool.clone(), 0, 2), Watcher::new(spool.clone(), 1, 2));
+    let mut both = || (0..3).any(|_| looks(&mut first) | looks(&mut second));
+    assert!(!both(), "the folder is empty");
+    save(&spool, 1);
+    let writer = fs::File::options().append(true).open(spool.folder().join("step")).expect("opened");
+    assert!(!both(), "a file is open");
+    drop(writer);
+    let _reader = fs::File::open(spool.folder().join("step")).expect("opened");
+    assert!(both());
+    assert!(!both(), "nothing is new");
+    let mut alone = Watcher::new(spool.clone(), 0, 1);
+    for step in 2..6 {
+        save(&spool, step);
+        assert_eq!(alone.look(), Ok(false), "it is still changing");
+    }
+    assert!(!looks(&mut first) && !looks(&mut first), "the other node has not confirmed");
+    assert_eq!(drain(&spool), [(1, false, 1)]);
+}
+
+#[test]
+fn the_last_snapshot_needs_every_rank_to_exit_after_a_notice() {
+    let (spool, _folder) = spool(false);
+    save(&spool, 1);
+    let last = || {
+        spool.take_last().expect("looked");
+        drain(&spool)
+    };
+    spool.note_exit(0, 2, true).expect("noted");
+    assert!(last().is_empty(), "the supervisor of rank 1 was killed");
+    spool.note_exit(1, 2, false).expect("noted");
+    assert!(last().is_empty(), "rank 1 was killed");
+    spool.note_exit(1, 2, true).expect("noted");
+    assert_eq!([last(), last()], [vec![(1, false, 1)], vec![]]);
+}
+
+#[test]
+fn waiting_ends_with_durability_a_problem_or_fencing() {
+    let (spool, _folder) = spool(false);
+    let wait = |progress: Progress| {
+        spool.publish(&progress).expect("published");
+        spool.wait(5, Some(Span::ZERO)).map_err(|error| error.message)
+    };
+    let problem = |sequence| Some(Problem { sequence, why: "the disk is full".into() });
+    assert_eq!(wait(Progress { listed: 5, durable: 4, problem: problem(6), fenced: false }), Ok(false));
+    assert_eq!(wait(Progress { durable: 6, ..Progress::default() }), Ok(true));
+    assert!(
+        wait(Progress { problem: problem(5), ..Progress::default() }).is_err_and(|e| e.contains("is full"))
+    );
+    assert!(wait(Progress { fenced: true, ..Progress::default() }).is_err_and(|e| e.contains("superseded")));
+}
+
+#[test]
+fn links_that_the_job_makes_are_not_followed() {
+    let (spool, folder) = spool(false);
+    let outside = folder.path().join("outside");
+    write(outside.join("snapshot-1-committed-1/step"), "private");
+    let values = spool.shared().join(SPOOL);
+    symlink(outside.join("snapshot-1-committed-1"), values.join("snapshot-1-committed-1")).expect("a link");
+    let found = spool.next(0).expect("read").expect("claimed");
+    assert_eq!(found.scan(LIMITS).map(drop).map_err(|error| error.kind), Err(ErrorKind::Invalid));
+    spool.release(1).expect("released");
+
+    fs::remove_dir(spool.folder()).expect("removed");
+    symlink(&outside, spool.folder()).expect("a link");
+    spool.note_exit(0, 1, true).expect("noted");
+    spool.take_last().expect("nothing to take");
+    assert!(!looks(&mut Watcher::new(spool.clone(), 0, 1)) && drain(&spool).is_empty());
+
+    fs::remove_dir_all(&values).expect("removed");
+    symlink(&outside, &values).expect("a link");
+    assert!(spool.next(0).is_err() && spool.publish(&Progress::default()).is_err());
+    assert_eq!(fs::read_dir(&outside).expect("listed").count(), 1);
+    assert!(outside.join("snapshot-1-committed-1/step").exists());
+}

@@ -1,0 +1,75 @@
+//! Carries modification times through a checkpoint, because scripts often resume from "the newest file".
+//!
+//! A tree has no times, so a snapshot with several entries gets a hidden file that lists them. Restoring applies and
+//! removes that file.
+
+use std::collections::HashMap;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+
+use crate::dir::{self, Dir};
+
+/// The name ends in a hash, so that the files of a gang's ranks can be merged into one folder.
+const PREFIX: &[u8] = b".starling-times-";
+/// Beyond this size, only the entries directly in the folder are listed.
+const DEEP_BYTES_MAX: usize = 4 << 20;
+const BYTES_MAX: usize = 8 << 20;
+/// Bounds the memory that restoring takes.
+const ENTRIES_MAX: usize = 200_000;
+
+/// Lists the times of `folder` in a new file in `snapshot`.
+pub(crate) fn record(folder: &Dir, snapshot: &Dir) -> io::Result<()> {
+    // An interrupted commit may have left a list behind.
+    for name in snapshot.names()?.iter().filter(|name| name.as_bytes().starts_with(PREFIX)) {
+        dir::remove(&snapshot.at(name))?;
+    }
+    let (mut list, mut count) = (Vec::new(), 0);
+    folder.walk(&mut |entry| {
+        if list.len() < if entry.path == entry.name { BYTES_MAX } else { DEEP_BYTES_MAX } {
+            write!(list, "{} {} ", entry.meta.mtime(), entry.meta.mtime_nsec())?;
+            list.extend(entry.path.as_os_str().as_bytes().iter().chain(&[0]));
+            count += 1;
+        }
+        Ok(())
+    })?;
+    if count < 2 {
+        return Ok(());
+    }
+    let name = format!("{}{:.8}", PREFIX.escape_ascii(), blake3::hash(&list).to_hex().as_str());
+    snapshot.create(name, 0o644)?.write_all(&list)
+}
+
+/// Applies and removes the lists in a restored folder.
+pub(crate) fn apply(folder: &Dir) -> io::Result<()> {
+    let mut times: HashMap<Vec<u8>, (i64, i64)> = HashMap::new();
+    for name in folder.names()?.iter().filter(|name| name.as_bytes().starts_with(PREFIX)) {
+        let mut list = Vec::new();
+        // The job may have made anything under this name, and that must not keep it from resuming.
+        let _ = folder.read(name).and_then(|file| file.take(BYTES_MAX as u64).read_to_end(&mut list));
+        dir::remove(&folder.at(name))?;
+        for (path, time) in list.split(|byte| *byte == 0).filter_map(parse) {
+            if times.len() < ENTRIES_MAX && path.len() <= 255 {
+                // A rank also lists its stale copies of the other ranks' files.
+                times.entry(path.to_vec()).and_modify(|known| *known = time.max(*known)).or_insert(time);
+            }
+        }
+    }
+    folder.walk(&mut |entry| {
+        if let Some((seconds, nanos)) = times.get(entry.path.as_os_str().as_bytes()) {
+            let time = Timespec { tv_sec: *seconds, tv_nsec: *nanos as _ };
+            let times = Timestamps { last_access: time, last_modification: time };
+            let _ = utimensat(CWD, entry.location(), &times, AtFlags::SYMLINK_NOFOLLOW);
+        }
+        Ok(())
+    })
+}
+
+fn parse(line: &[u8]) -> Option<(&[u8], (i64, i64))> {
+    let mut fields = line.splitn(3, |byte| *byte == b' ');
+    let mut number = || std::str::from_utf8(fields.next()?).ok()?.parse::<i64>().ok();
+    let time = (number()?, number()?);
+    Some((fields.next()?, time))
+}
