@@ -1,6 +1,8 @@
 //! Claims and grants between production cores on a small, exact network: what a wrong view, a refusing cluster, a cluster
 //! that grants and dies, lost messages and a dead owner cost, in simulated time.
 
+mod datasets;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -24,6 +26,7 @@ enum Event {
     Wake(PeerName),
     View(PeerName),
     Ended(PeerName, AttemptKey),
+    Prefetched(PeerName, u64, starling_model::staging::PartState),
 }
 
 struct Machine {
@@ -55,6 +58,7 @@ struct Net {
     replies: BTreeMap<u64, ClientResponse>,
     claims: BTreeMap<PeerName, u64>,
     tokens: u64,
+    services: datasets::Services,
 }
 
 fn name(text: &str) -> PeerName {
@@ -105,6 +109,7 @@ impl Net {
             replies: BTreeMap::new(),
             claims: BTreeMap::new(),
             tokens: 0,
+            services: Default::default(),
         };
         for (i, (peer, usd)) in peers.iter().enumerate() {
             let store = StoreId([i as u8 + 1; 16]);
@@ -117,7 +122,7 @@ impl Net {
                 price_milli: usd * 1_000,
                 pue_milli: 1_200,
                 nodes: nodes(),
-                container_runtime: None,
+                container_runtime: Some("podman".into()),
                 terms: Terms::default(),
                 nodes_out: Default::default(),
                 slurm: None,
@@ -192,6 +197,7 @@ impl Net {
                         self.machines.get_mut(from).expect("known").core = None;
                         return;
                     }
+                    self.services.started.push((from.clone(), start.spec.clone()));
                     let (key, at) = (start.key, self.now().wall);
                     self.input(from, Input::Backend(BackendEvent::Started { key, at }));
                     let work = self.work;
@@ -201,11 +207,8 @@ impl Net {
                     self.at(Span::millis(10), Event::Ended(from.clone(), key));
                 }
                 Output::Quarantine { .. } => panic!("nothing was put back here"),
-                Output::Backend(_)
-                | Output::Data(_)
-                | Output::Flash(_)
-                | Output::Renewed { .. }
-                | Output::Event(_) => {}
+                Output::Data(command) => self.data_command(from, command),
+                Output::Backend(_) | Output::Flash(_) | Output::Renewed { .. } | Output::Event(_) => {}
             }
         }
         let deadline = self.machines.get(from).and_then(|m| m.core.as_ref()).and_then(Peer::next_deadline);
@@ -234,6 +237,7 @@ impl Net {
                     let view = Arc::new(self.view());
                     self.input(&peer, Input::View(view));
                 }
+                Event::Prefetched(peer, ticket, state) => self.prefetched(&peer, ticket, state),
                 Event::Ended(peer, key) => {
                     let at = self.now().wall;
                     let ended =
@@ -287,6 +291,10 @@ impl Net {
 
     fn submit(&mut self, at: &str, text: &str) -> JobId {
         let spec = parse_spec(format!("run: x\n{text}").as_bytes()).expect("a job").spec;
+        self.submit_spec(at, spec)
+    }
+
+    fn submit_spec(&mut self, at: &str, spec: starling_model::JobSpec) -> JobId {
         self.tokens += 1;
         let token = self.tokens;
         let request = ClientRequest::Submit { spec: Box::new(spec), key: None };
@@ -359,7 +367,7 @@ fn config() -> CoreConfig {
         retain_jobs: 10_000,
         nodes: nodes(),
         schedule: Default::default(),
-        runs_images: false,
+        runs_images: true,
         policies: Default::default(),
         pace: Default::default(),
         seed: 1,

@@ -15,7 +15,7 @@ use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
                [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--checkpoints]
-               [--members | --recover] [--threads T] [--trace] [--json]
+               [--datasets] [--members | --recover] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
@@ -47,6 +47,7 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             "--limited" => ask.fixed.limited = true,
             "--groups" => ask.fixed.groups = true,
             "--reserved" => ask.fixed.reserved = true,
+            "--datasets" => ask.fixed.datasets = true,
             "--files" => ask.fixed.files = true,
             "--checkpoints" => ask.fixed.checkpoints = true,
             "--five" => ask.fixed.five = true,
@@ -147,6 +148,7 @@ impl Totals {
             ("reservations_kept", seen.reserved as u64),
             ("keys_run_twice_after_forgetting", seen.twice_forgotten as u64),
             ("copies_made", seen.copies_made as u64),
+            ("datasets_fetched", seen.datasets_fetched as u64),
             ("copies_deleted", seen.copies_deleted as u64),
             ("messages", seen.messages),
             ("messages_lost", seen.lost),
@@ -216,6 +218,7 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
         ("--reserved", fixed.reserved),
         ("--limited", fixed.limited),
         ("--five", fixed.five),
+        ("--datasets", fixed.datasets),
         ("--files", fixed.files),
         ("--checkpoints", fixed.checkpoints),
         ("--members", fixed.members),

@@ -11,7 +11,7 @@ use starling_base::{Rng, Span};
 use world::{Bug, FAULTS, Faults, Fixed, Outcomes, RttMatrix, Scenario, World};
 
 /// Planted bugs, and within how many seeds each must be found; `simulate bugs` says which seed is the first.
-const PLANTED: [(Bug, u64); 22] = [
+const PLANTED: [(Bug, u64); 23] = [
     (Bug::NoGuard, 10),
     (Bug::GuardLate, 20),
     (Bug::SuspendWithoutBoottime, 10),
@@ -29,6 +29,7 @@ const PLANTED: [(Bug, u64); 22] = [
     (Bug::ConfirmedAlive, 10),
     (Bug::PinsForgotten, 10),
     (Bug::ConfirmsUnfetched, 40),
+    (Bug::GrantsUnfetched, 10),
     (Bug::UnpinsOnSilence, 20),
     (Bug::NeverUnpins, 10),
     (Bug::StartsOver, 10),
@@ -119,6 +120,19 @@ fn checkpoints_hold_under_every_fault() {
         (resumed, fell_back) = (resumed + outcome.resumed, fell_back + outcome.fell_back);
     }
     assert!(resumed > 30 && fell_back > 0, "{resumed} {fell_back}");
+}
+
+/// Datasets: no capacity is offered before the data is there, and every job still ends.
+#[test]
+fn datasets_hold_under_every_fault() {
+    let mut fetched = 0;
+    for seed in 900..=908 {
+        let (groups, reserved, limited) = (seed % 3 == 0, seed % 6 == 1, seed % 6 == 2);
+        let outcome = run(seed, &Fixed { datasets: true, groups, reserved, limited, ..Fixed::default() });
+        holds(&outcome);
+        fetched += outcome.datasets_fetched;
+    }
+    assert!(fetched > 25, "{fetched}");
 }
 
 /// Reservations: no cluster promises more than it has, nobody else runs on what is reserved past his notice, and in the end

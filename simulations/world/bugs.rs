@@ -37,6 +37,8 @@ pub enum Bug {
     PinsForgotten,
     /// A fetch that failed is reported as done.
     ConfirmsUnfetched,
+    /// A dataset that was not fetched is reported as present.
+    GrantsUnfetched,
     /// A peer that hears nobody deletes its copies.
     UnpinsOnSilence,
     /// Unpinned trees are never deleted.
@@ -50,7 +52,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Bug; 22] = [
+    pub const ALL: [Bug; 23] = [
         Bug::NoGuard,
         Bug::GuardLate,
         Bug::SuspendWithoutBoottime,
@@ -68,6 +70,7 @@ impl Bug {
         Bug::ConfirmedAlive,
         Bug::PinsForgotten,
         Bug::ConfirmsUnfetched,
+        Bug::GrantsUnfetched,
         Bug::UnpinsOnSilence,
         Bug::NeverUnpins,
         Bug::RemovesAtOnce,
@@ -95,6 +98,7 @@ impl Bug {
             Bug::ConfirmedAlive => "confirmed-alive",
             Bug::PinsForgotten => "pins-forgotten",
             Bug::ConfirmsUnfetched => "confirms-unfetched",
+            Bug::GrantsUnfetched => "grants-unfetched",
             Bug::UnpinsOnSilence => "unpins-on-silence",
             Bug::NeverUnpins => "never-unpins",
             Bug::RemovesAtOnce => "removes-at-once",

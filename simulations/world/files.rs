@@ -35,6 +35,7 @@ pub enum DataWork {
     Fetch(TreeId, Vec<PeerName>),
     Collect(AttemptKey, bool, bool),
     Tell(DataEvent),
+    Prefetch(u64),
 }
 
 /// What the judge remembers.
@@ -58,7 +59,7 @@ pub(super) fn tree(kind: u8, name: &[u8], epoch: u64) -> Tree {
 impl World {
     /// The wire version that a peer announces. In every fourth seed one peer of a large mesh is not upgraded yet.
     pub(super) fn wire_of(&self, i: usize) -> u16 {
-        if self.scenario.plan.is_some() {
+        if self.scenario.plan.is_some() || self.scenario.datasets {
             return SPEAKS;
         }
         let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
@@ -109,6 +110,8 @@ impl World {
     pub(super) fn data_command(&mut self, i: usize, command: DataCommand) {
         self.note(|w| format!("{} {command:?}", w.machines[i].name).chars().take(200).collect());
         let work = match command {
+            DataCommand::Prefetch { ticket, what } => return self.prefetch(i, ticket, *what),
+            DataCommand::Release { ticket } => return self.release_prefetch(i, ticket),
             DataCommand::Pin(tree) => {
                 self.machines[i].trees.pinned.insert(tree);
                 return;
@@ -136,6 +139,7 @@ impl World {
 
     pub(super) fn data_done(&mut self, i: usize, work: DataWork) {
         let event = match work {
+            DataWork::Prefetch(ticket) => return self.prefetch_done(i, ticket),
             DataWork::Fetch(tree, from) => {
                 let has = |at: usize| self.machines[at].trees.has(&tree);
                 let mut sources = from.iter().map(|peer| self.index[peer]);

@@ -34,6 +34,7 @@ pub struct Outcomes {
     pub inside: usize,
     /// Copies of trees that were made, and that were deleted again.
     pub copies_made: usize,
+    pub datasets_fetched: usize,
     pub copies_deleted: usize,
     /// Attempts that started from a checkpoint,
     pub resumed: usize,
@@ -260,6 +261,7 @@ impl World {
             resumed: self.checkpoints.resumed,
             fell_back: self.checkpoints.fell_back,
             copies_made: self.files.fetched,
+            datasets_fetched: self.caches.fetched,
             copies_deleted: self.files.deleted,
             twice_forgotten: self.users.twice_forgotten,
             ..Outcomes::default()

@@ -8,6 +8,7 @@
 
 mod bugs;
 mod checkpoints;
+mod datasets;
 mod files;
 mod gossip;
 mod guards;
@@ -140,6 +141,7 @@ pub struct World {
     net: Network,
     users: Users,
     reserved: reserved::Reservations,
+    caches: datasets::Caches,
     files: files::FilesSeen,
     checkpoints: checkpoints::CheckpointsSeen,
     membership: membership::Membership,
@@ -206,6 +208,7 @@ impl World {
             net,
             users: Users::default(),
             reserved: reserved::Reservations::default(),
+            caches: Default::default(),
             files: files::FilesSeen::default(),
             checkpoints: checkpoints::CheckpointsSeen::default(),
             membership: membership::Membership::default(),

@@ -144,6 +144,7 @@ impl World {
     pub(super) fn post(&mut self, from: usize, to: &PeerName, message: Message) {
         let Some(&to) = self.index.get(to) else { return };
         self.net.messages += 1;
+        self.check_grant(from, &message);
         if self.scenario.bug.is_some_and(Bug::of_a_disk)
             && let Message::Disk(word) = &message
         {

@@ -43,6 +43,8 @@ pub struct Scenario {
     pub groups: bool,
     /// GPUs are reserved for tenants, two at a time for the same ones.
     pub reserved: bool,
+    /// Most jobs read stored datasets. This implies `files`.
+    pub datasets: bool,
     /// Most jobs have code and outputs, and logs are copied. Without it, peers announce a version that has no files.
     pub files: bool,
     /// The mesh keeps the checkpoints of most jobs with files.
@@ -230,6 +232,8 @@ pub struct Fixed {
     pub groups: bool,
     /// GPUs are reserved.
     pub reserved: bool,
+    /// Most jobs read stored datasets. This implies `files`.
+    pub datasets: bool,
     /// Most jobs have code and outputs.
     pub files: bool,
     /// The mesh keeps the checkpoints of most jobs with files.
@@ -297,8 +301,9 @@ impl Scenario {
             limit_told_wrong: 0,
             groups: fixed.groups,
             reserved: fixed.reserved,
-            files: fixed.files || fixed.checkpoints,
             checkpoints: fixed.checkpoints,
+            datasets: fixed.datasets,
+            files: fixed.files || fixed.checkpoints || fixed.datasets,
             five_from_start: fixed.five.then_some(1 + seed % 2),
             replicas,
             plan,
@@ -346,6 +351,7 @@ impl Scenario {
             }
             Bug::ConfirmedAlive => self.never_of = 1,
             Bug::StartsOver => (self.files, self.checkpoints) = (true, true),
+            Bug::GrantsUnfetched => (self.files, self.datasets) = (true, true),
             Bug::PinsForgotten => self.files = true,
             Bug::ConfirmsUnfetched | Bug::UnpinsOnSilence => {
                 (self.files, self.faults.partition) = (true, Span::secs(5))

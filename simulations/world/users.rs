@@ -281,6 +281,7 @@ impl World {
         if !self.upload(i, &mut spec, &mut shape) {
             return self.at(Span::secs(1), Event::User(Act::Submit(n)));
         }
+        self.read_datasets(&mut spec, &mut shape);
         if key.is_some() {
             self.users.jobs[n].key = key.clone();
             let again = Span::secs(11) + Span(self.rng.below(4_000_000));

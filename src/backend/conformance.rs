@@ -83,6 +83,7 @@ pub fn start(key: AttemptKey, spec: JobSpec) -> StartCommand {
     let shares = (0..spec.nodes).map(|node| NodeShare { node, gpus: Vec::new() }).collect();
     let renewed_at = starling_host::clock::now();
     StartCommand {
+        data: Default::default(),
         code_from: Vec::new(),
         restore: Default::default(),
         key,

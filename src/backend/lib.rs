@@ -22,7 +22,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use starling_base::{ContactId, Instant};
+use starling_data::Hold;
 use starling_model::NodeCapacity;
+use starling_model::files::DatasetUse;
 use starling_model::report::Item;
 use starling_model::topology::Topology;
 use starling_protocol::api::AttemptKey;
@@ -86,6 +88,15 @@ pub trait Backend: Send + Sync + 'static {
     fn workspace(&self) -> Option<Workspace> {
         None
     }
+
+    /// Pulls an image while a job that needs it is queued here. The job waits for this for a bounded time, and a failure
+    /// does not keep it from starting. The future is dropped when no job wants the image any more.
+    async fn prefetch_image(&self, _image: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// With a remote workspace: a version of a dataset that the attempt reads is whole in the peer's store.
+    async fn dataset_arrived(&self, _key: AttemptKey, _dataset: &DatasetUse, _tree: Hold) {}
 
     /// Gives the backend the trees that its guards fetch and send. Called once, before `adopt`.
     fn serve_trees(&self, _trees: Arc<dyn Trees>) {}

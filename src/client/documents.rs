@@ -610,7 +610,7 @@ pub struct WhyDocument {
     pub refused: Option<String>,
     /// One entry for each cluster, best first.
     pub clusters: Vec<CandidateDocument>,
-    /// What the placed attempt is fetching before its program starts.
+    /// What is being fetched for the job, while it queues or before its program starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<Staging>,
 }
@@ -626,7 +626,7 @@ impl From<WhyReport> for WhyDocument {
             groups: r.groups.map(GroupsDocument::from),
             refused: r.refused,
             clusters: r.clusters.into_iter().map(CandidateDocument::from).collect(),
-            staging: None,
+            staging: r.staging,
         }
     }
 }

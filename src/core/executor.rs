@@ -9,6 +9,7 @@
 
 mod cluster;
 mod elsewhere;
+mod prefetch;
 mod queue;
 mod quota;
 mod rebind;
@@ -137,6 +138,8 @@ struct Waiting {
     place: Option<u32>,
     /// So many attempts of its own tenant would have to go, so that the tenant's limit lets it start.
     own_victims: u32,
+    /// It waits for datasets or an image, outside the scheduler, so that it holds up no other job.
+    blocked: bool,
 }
 
 impl Waiting {
@@ -189,6 +192,7 @@ pub(super) struct Executor {
     /// When each came first.
     arrived: BTreeSet<(Instant, JobId)>,
     grants: BTreeMap<JobId, Granted>,
+    prefetches: prefetch::Prefetches,
     /// Some of them were taken back: others may start.
     released: bool,
     looking: BTreeSet<JobId>,
@@ -260,6 +264,7 @@ impl Executor {
             heard: BTreeSet::new(),
             arrived: BTreeSet::new(),
             grants: BTreeMap::new(),
+            prefetches: Default::default(),
             released: false,
             looking: BTreeSet::new(),
             strays: BTreeSet::new(),
@@ -445,8 +450,18 @@ impl Executor {
         self.heard.remove(&(waiting.heard, *job));
         self.arrived.remove(&(waiting.arrived, *job));
         self.sched.leave(&waiting.key(*job));
+        self.prefetches.unclaim(*job);
         self.report_dirty = true;
         Some(waiting)
+    }
+
+    /// Lets go of what was brought for jobs that have neither a claim nor an attempt here any more.
+    pub fn release_prefetches(&mut self, out: &mut Vec<Output>) {
+        for job in self.prefetches.take_unclaimed() {
+            if !self.claims.contains_key(&job) && !self.runs(&job) {
+                self.prefetches.release(job, out);
+            }
+        }
     }
 
     /// How often the whole queue was looked at.
@@ -668,9 +683,11 @@ impl Peer {
             let names = spec.env.get("STARLING_GROUPS").cloned().unwrap_or_default();
             let at = names.split(',').zip(&of.clusters).map(|(name, cluster)| format!("{name}={cluster}"));
             spec.env.insert("STARLING_GROUP_CLUSTERS".into(), at.collect::<Vec<_>>().join(","));
+            spec.keep_shards_of(of.index as usize, &of.clusters);
         }
         let start = StartCommand {
             key,
+            data: Default::default(),
             shares: attempt.row.shares.clone(),
             binding,
             renewed_at,
@@ -815,6 +832,7 @@ impl Peer {
         let nodes = attempt.nodes.clone();
         attempt.row.closed = Some(Closed { outcome, started_at, at, note, nodes });
         self.exec.sched.end(&key, self.now.mono);
+        self.exec.prefetches.unclaim(key.job);
         if let Some(began) = started_at.filter(|_| by_itself) {
             self.exec.sched.ran(Span::millis(at.0.saturating_sub(began.0)));
         }

@@ -14,6 +14,7 @@ use starling_protocol::api::{
     BackendCommand, CoreConfig, DiskImage, Durations, Event, Flash, Input, InspectReport, Look, Now, Output,
     Table, Write,
 };
+use starling_protocol::data::DataEvent;
 use starling_protocol::message::{Message, Prospects, RecordKey, SPEAKS_TERMS, Terms};
 use starling_protocol::objects::ObjectMessage;
 use starling_protocol::ring::Ring;
@@ -215,6 +216,7 @@ impl Peer {
             }
             Input::Drain(draining) => self.on_drain(draining),
             Input::Policies(policies) => self.on_policies(*policies),
+            Input::Data(DataEvent::Prefetched { ticket, part }) => self.on_prefetched(ticket, *part),
             Input::Data(event) => {
                 let running = event.checkpoints_of().and_then(|key| self.exec.reporter(&key));
                 self.with(|parts, cx| parts.files.on_event(cx, event, running));
@@ -223,6 +225,7 @@ impl Peer {
         self.run_timers();
         self.flush_asked();
         self.flush_quota();
+        self.exec.release_prefetches(&mut self.out);
         self.flush_report();
     }
 

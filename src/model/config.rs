@@ -8,6 +8,7 @@ mod data;
 mod economy;
 mod keys;
 mod kubernetes;
+mod node_cache;
 mod read;
 mod schedule;
 #[cfg(test)]
@@ -22,6 +23,7 @@ pub use alerts::{AlertsConfig, NotifierConfig, Through};
 pub use data::DataConfig;
 pub use keys::SECTIONS;
 pub use kubernetes::KubernetesBackendConfig;
+pub use node_cache::NodeCacheConfig;
 pub use schedule::{GpuSets, ScheduleConfig};
 use starling_base::{Bytes, PeerName, Span};
 
@@ -91,6 +93,8 @@ pub struct Config {
     pub limits: LimitsConfig,
     /// How the files of jobs are stored and moved.
     pub data: DataConfig,
+    /// Where nodes keep datasets on their own disks.
+    pub node_cache: NodeCacheConfig,
     /// How the queue is ordered.
     pub schedule: ScheduleConfig,
     /// How often and how long.
@@ -342,6 +346,7 @@ impl Default for Config {
                 retain_jobs: 100_000,
             },
             data: DataConfig::default(),
+            node_cache: NodeCacheConfig::default(),
             schedule: ScheduleConfig::default(),
             timing: TimingConfig {
                 renew_every: Span::secs(5),

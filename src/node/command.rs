@@ -291,6 +291,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.nodes.clone_from(&config.nodes);
     settings.terms.clone_from(&config.terms);
     settings.datasets.clone_from(&config.datasets);
+    settings.node_cache.clone_from(&config.node_cache);
     settings.images.clone_from(&config.images);
     settings.policies.clone_from(&config.policies);
     settings.schedule = schedule(config);

@@ -125,6 +125,8 @@ impl DataWork {
     fn command(&self, command: DataCommand) {
         let this = self.clone();
         match command {
+            DataCommand::Prefetch { ticket, what } => self.files.prefetch(ticket, *what),
+            DataCommand::Release { ticket } => self.files.release(ticket),
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),
             DataCommand::CheckpointProgress { key, listed, durable, fenced } => {

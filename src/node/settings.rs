@@ -96,6 +96,8 @@ pub struct Settings {
     pub disk_reserve: Bytes,
     /// How the files of jobs are stored and moved.
     pub data: DataConfig,
+    /// Where nodes keep datasets on their own disks.
+    pub node_cache: starling_model::config::NodeCacheConfig,
     /// Logs kept.
     pub logs: LogLimits,
     /// Ended attempts whose logs are kept.
@@ -176,6 +178,7 @@ impl Settings {
             rehome_after: Span::secs(600),
             disk_reserve: Bytes::mib(256),
             data: DataConfig::default(),
+            node_cache: Default::default(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,
             grace: Span::secs(120),

@@ -415,6 +415,8 @@ pub struct StartCommand {
     pub checkpoint: Option<String>,
     /// For TRACEPARENT.
     pub trace: starling_base::TraceId,
+    /// Where its stored datasets are.
+    pub data: crate::prefetch::StagedData,
     /// The peers that may have the job's code, in the order to try.
     pub code_from: Vec<PeerName>,
     /// The checkpoint to resume from, if the mesh keeps the job's checkpoints.

@@ -312,6 +312,9 @@ pub struct WhyReport {
     pub refused: Option<String>,
     /// One row per cluster, best first.
     pub clusters: Vec<Candidate>,
+    /// What clusters are fetching for the job while it queues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub staging: Option<Staging>,
 }
 
 /// A peer's insides, for the surface and tests.

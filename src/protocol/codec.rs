@@ -263,6 +263,7 @@ mod tests {
                     gathers: false,
                     lean: false,
                     card: None,
+                    needs: None,
                 },
             },
             Message::ClaimStateWith {
@@ -277,6 +278,7 @@ mod tests {
                     waits: String::new(),
                     reserved: String::new(),
                     yields: false,
+                    staging: vec![],
                 },
             },
         ]

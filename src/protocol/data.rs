@@ -17,6 +17,18 @@ pub enum DataCommand {
     Pin(TreeId),
     /// No record needs this disk's copy any more, so it becomes cache.
     Unpin(TreeId),
+    /// Brings something for queued jobs, and keeps it until `Release`. [`DataEvent::Prefetched`] answers.
+    Prefetch {
+        /// Names the request in this run of the peer.
+        ticket: u64,
+        /// What to bring.
+        what: Box<crate::prefetch::Prefetch>,
+    },
+    /// No job needs this any more. A transfer stops, and a dataset may be evicted.
+    Release {
+        /// The request.
+        ticket: u64,
+    },
     /// Makes sure that a pinned tree is here, verified and synced. [`DataEvent::Fetched`] answers.
     Fetch {
         /// The tree.
@@ -62,6 +74,13 @@ pub enum DataEvent {
         tree: TreeId,
         /// Why it is not here, if it failed. The core tries again later.
         problem: Option<String>,
+    },
+    /// How far a `Prefetch` has come. After `There` or `Fails`, nothing more is said.
+    Prefetched {
+        /// The request.
+        ticket: u64,
+        /// Its state, and the reason if it failed.
+        part: Box<starling_model::staging::Part>,
     },
     /// A pinned tree that was here is missing or corrupt.
     Damaged(TreeId),

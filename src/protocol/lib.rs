@@ -15,6 +15,7 @@ pub mod history;
 mod job_filter;
 pub mod message;
 pub mod objects;
+pub mod prefetch;
 pub mod reservations;
 pub mod ring;
 pub mod tenants;

@@ -394,6 +394,9 @@ pub struct Terms {
     /// What the owner knows of the tenant's ledger: whoever grants the claim must know of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub card: Option<Box<Card>>,
+    /// What the cluster should bring before it grants.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub needs: Option<Box<crate::prefetch::Needs>>,
 }
 
 /// What a cluster says of a waiting claim beside its place. Fields travel by name, as in `Terms`.
@@ -415,6 +418,9 @@ pub struct Prospects {
     /// It is first in line, and nodes are held for jobs that wait longer elsewhere.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub yields: bool,
+    /// The datasets and the image that it still waits for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub staging: Vec<starling_model::staging::Part>,
 }
 
 /// A value inside a positional message whose fields have names: bytes of JSON, bounded.
@@ -423,7 +429,8 @@ mod named {
     use serde::ser::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    const BYTES_MAX: usize = 16_384;
+    /// Peers before `WIRE_DATA` read only 16 KiB. Only claims that name many datasets are longer, and they get none.
+    const BYTES_MAX: usize = 65_536;
 
     pub fn serialize<T: Serialize, S: Serializer>(value: &T, out: S) -> Result<S::Ok, S::Error> {
         serde_json::to_vec(value).map_err(S::Error::custom)?.serialize(out)

@@ -207,6 +207,7 @@ impl Fake {
             groups,
             refused: None,
             clusters,
+            staging: None,
         }))
     }
 

@@ -7,6 +7,7 @@
 pub mod channel;
 mod collect;
 mod parts;
+mod prefetch;
 mod restore;
 mod staging;
 #[cfg(test)]
@@ -24,7 +25,7 @@ use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(crate) use self::collect::{losses, scan_working_folder};
 use self::staging::Stage;
@@ -90,6 +91,8 @@ pub struct JobFiles {
     patience: Span,
     stages: Mutex<BTreeMap<AttemptKey, Stage>>,
     checkpoints: Arc<Reporter>,
+    /// The tasks of the core's prefetch requests, by ticket.
+    prefetches: Mutex<BTreeMap<u64, DropGuard>>,
     checkouts: Semaphore,
     /// Separate from the checkouts, so that storing results never delays a start.
     outputs: Semaphore,
@@ -114,6 +117,7 @@ impl JobFiles {
             core,
             patience: Span::secs(60),
             stages: Mutex::default(),
+            prefetches: Mutex::default(),
             checkouts: Semaphore::new(COPIES_AT_ONCE),
             outputs: Semaphore::new(COPIES_AT_ONCE),
             logs: Semaphore::new(COPIES_AT_ONCE),

@@ -1,10 +1,13 @@
 //! A cluster's queue. It receives placement requests ("claims"), answers with capacity offers ("grants") or queue
 //! positions, and reports its state to the other peers.
+// tidy: long because claims, grants and the report of them change in one step
 
 use starling_model::report::{Liveness, QueueReport};
+use starling_model::staging::Part;
 use starling_scheduler::schedule::Decision;
 use starling_scheduler::schedule::outlook::FRONT;
 
+use super::prefetch::News;
 use super::quota::Promises;
 use super::*;
 
@@ -22,8 +25,17 @@ const PRICED_MAX: usize = 8;
 const CLAIMS_MAX: usize = 200_000;
 /// A grant for one of several groups is kept no longer than this while the others are gathered.
 const GATHERED_MAX: Span = Span::secs(40);
+/// Of the jobs that wait for one transfer, so many hear each report of its progress. Others hear it when they ask.
+const PROGRESS_TOLD_MAX: usize = 16;
 /// No age beyond this is believed.
 const WAITED_MAX: Span = Span::secs(30 * 86_400);
+
+impl Executor {
+    /// Whether a claim must not be granted yet, because of what it or the rest of its job needs.
+    fn is_blocked(&self, job: &JobId, terms: &Terms) -> bool {
+        terms.needs.as_ref().is_some_and(|needs| needs.only || !self.prefetches.missing(job).is_empty())
+    }
+}
 
 impl Peer {
     pub(crate) fn on_claim(&mut self, from: PeerName, claim: Claim, mut terms: Terms) {
@@ -63,8 +75,10 @@ impl Peer {
         let turned = self.exec.claims.get(&job).is_some_and(|w| w.terms.lean != terms.lean);
         let in_front = self.exec.sched.in_front(&key);
         let firm = !terms.lean;
-        let changed =
-            self.exec.claims.get(&job).is_none_or(|w| w.claim != claim || w.terms.token != terms.token);
+        self.exec.prefetches.want(job, &claim.birth.tenant, &terms, now, &mut self.out);
+        let blocked = !self.exec.grants.contains_key(&job) && self.exec.is_blocked(&job, &terms);
+        let differs = |w: &Waiting| w.claim != claim || w.terms.token != terms.token || w.blocked != blocked;
+        let changed = self.exec.claims.get(&job).is_none_or(differs);
         let old = self.exec.claims.remove(&job);
         if let Some(old) = &old {
             self.exec.queued_gpus -= gpus_of(&old.claim);
@@ -82,7 +96,7 @@ impl Peer {
         self.exec.arrived.insert((arrived, job));
         let gathers = terms.gathers;
         let (owner, heard) = (from.clone(), now);
-        let waiting = Waiting { claim, terms, owner, arrived, heard, prospects, place, own_victims };
+        let waiting = Waiting { claim, terms, owner, arrived, heard, prospects, place, own_victims, blocked };
         self.exec.claims.insert(job, waiting);
         if let Some(grant) = self.exec.grants.get_mut(&job) {
             if gathers {
@@ -90,6 +104,14 @@ impl Peer {
                 self.timers.insert((grant.until, Timer::Grants));
             }
             return self.send_grant(&job);
+        }
+        if blocked {
+            self.exec.report_dirty |= changed;
+            self.exec.unplace(&job);
+            if self.exec.sched.leave(&key) && in_front {
+                self.queue_changed();
+            }
+            return self.tell_place(job, false);
         }
         self.exec.sched.join(key, request, now);
         if key.epoch.0 > 1 {
@@ -105,6 +127,57 @@ impl Peer {
         }
         if !self.exec.grants.contains_key(&job) {
             self.tell_place(job, changed);
+        }
+    }
+
+    /// The data service says how far something that claims wait for has come.
+    pub(crate) fn on_prefetched(&mut self, ticket: u64, part: Part) {
+        let Some((news, mut jobs)) = self.exec.prefetches.heard(ticket, part, &mut self.out) else { return };
+        jobs.retain(|job| self.exec.claims.get(job).is_some_and(|waiting| waiting.blocked));
+        match news {
+            News::Progress => {
+                jobs.into_iter().take(PROGRESS_TOLD_MAX).for_each(|job| self.tell_place(job, false))
+            }
+            News::Done => self.unblock(&jobs),
+            News::Failed(why) => {
+                for job in jobs {
+                    let Some(Waiting { owner, claim, .. }) = self.exec.drop_claim(&job) else { continue };
+                    let refused = Some(why.clone());
+                    self.send(
+                        owner,
+                        Message::ClaimState { job, epoch: claim.epoch, ahead: 0, refused },
+                        false,
+                    );
+                }
+            }
+        }
+    }
+
+    /// Hands those of these claims that have all they need to the scheduler. They keep their age.
+    fn unblock(&mut self, jobs: &[JobId]) {
+        let (now, mut joined) = (self.now.mono, false);
+        for job in jobs {
+            let ready = |w: &&Waiting| w.blocked && !self.exec.is_blocked(job, &w.terms);
+            let Some(waiting) = self.exec.claims.get(job).filter(ready) else { continue };
+            let terms = Terms {
+                waited: waiting.terms.waited.min(WAITED_MAX) + now.since(waiting.heard),
+                ..waiting.terms.clone()
+            };
+            let (key, request) = (waiting.key(*job), self.request_of_claim(&waiting.claim, &terms));
+            self.exec.claims.entry(*job).and_modify(|waiting| waiting.blocked = false);
+            self.exec.sched.join(key, request, now);
+            if key.epoch.0 > 1 {
+                self.exec.sched.returns(key);
+            }
+            joined = true;
+        }
+        if joined {
+            self.queue_changed();
+        }
+        for job in jobs {
+            if !self.exec.grants.contains_key(job) {
+                self.tell_place(*job, true);
+            }
         }
     }
 
@@ -144,6 +217,7 @@ impl Peer {
         if prospects.waits.is_empty() && self.exec.sched.buffered(&AttemptKey { job, epoch }) {
             prospects.waits = self.buffer_words();
         }
+        prospects.staging = self.exec.prefetches.missing(&job);
         prospects.yields = self.exec.sched.yields(&AttemptKey { job, epoch });
         prospects.reserved = self.reserved_against(&AttemptKey { job, epoch });
         let message = match self.speaks_terms(&to) {
@@ -251,6 +325,8 @@ impl Peer {
             self.write(Write { table: Table::Meta, key: USAGE_KEY.to_vec(), value: Some(row) });
         }
         self.drop_old_claims();
+        let overdue = self.exec.prefetches.expire(self.now.mono);
+        self.unblock(&overdue);
         self.queue_changed();
         self.tell_first();
     }

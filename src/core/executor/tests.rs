@@ -414,6 +414,7 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
         prospects: Prospects::default(),
         place: None,
         own_victims: 0,
+        blocked: false,
     };
     peer.exec.claims.insert(key.job, waiting);
     peer.exec.grants.insert(key.job, Granted { epoch: Epoch(2), since, until });

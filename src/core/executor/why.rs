@@ -12,13 +12,14 @@ use crate::quota::Room;
 const SAID_MAX: usize = 256;
 
 impl Peer {
-    /// The claims: those that hold a grant, then the others in order.
+    /// The claims: those that hold a grant, then the others in order, then those that wait for data.
     pub(crate) fn queue_view(&self, look: Look) -> Vec<ClaimView> {
         let (exec, now) = (&self.exec, self.now.mono);
         let made = exec.places_of.map_or(now, |(at, _)| at);
         let mut why = Why::new(self, look);
         let granted = exec.grants.keys().copied();
-        let order = granted.chain(exec.sched.in_order(now).map(|key| key.job));
+        let blocked = exec.claims.iter().filter(|(_, waiting)| waiting.blocked).map(|(job, _)| *job);
+        let order = granted.chain(exec.sched.in_order(now).map(|key| key.job)).chain(blocked);
         let known = order.filter_map(|job| Some((job, exec.claims.get(&job)?)));
         known
             .take(look.claims)
@@ -92,6 +93,11 @@ impl<'a> Why<'a> {
         let away = peer.view.members.get(&w.owner).is_some_and(|m| m.liveness == Liveness::Lost);
         if away && w.owner != peer.cfg.name {
             return format!("the job's coordinator, {}, is unreachable", w.owner);
+        }
+        if w.blocked {
+            let first = peer.exec.prefetches.missing(job).first().map(|part| part.words(peer.now.wall));
+            return first
+                .unwrap_or_else(|| "it waits until the other groups of its job have their data".into());
         }
         if !w.prospects.waits.is_empty() {
             return w.prospects.waits.clone();

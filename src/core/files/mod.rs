@@ -143,6 +143,8 @@ impl Files {
     pub fn on_event(&mut self, cx: &mut Context, event: DataEvent, running: Option<Reporter>) {
         let jobs = match event {
             DataEvent::Fetched { tree, problem } => self.pins.fetched(cx, tree, problem),
+            // The executor takes these.
+            DataEvent::Prefetched { .. } => return,
             DataEvent::Damaged(tree) => self.pins.damaged(tree),
             DataEvent::Snapshot { key, .. }
             | DataEvent::CheckpointProgress(key)

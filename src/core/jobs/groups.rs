@@ -9,6 +9,9 @@
 //! repeating its claim, for at most `GATHER_MAX`. After that time, or when a claim is refused, it returns all grants and
 //! starts over after a random delay.
 //!
+//! **Staging.** If the job needs datasets or an image, all planned clusters first bring them at once and offer nothing.
+//! Otherwise the first group's GPUs would be held while the last group's data is still on its way.
+//!
 //! **Acting.** The owner acts only on a value that a quorum was seen to hold. A value that only this disk accepted may
 //! never have been chosen, and its groups must not start.
 // tidy: long because gathering, placing and following change the same soft state of one job
@@ -19,8 +22,10 @@ use std::sync::Arc;
 use starling_base::{BoundedVec, ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
 use starling_model::groups::GroupsChange;
 use starling_model::record::{Change, contact_id};
-use starling_model::{JobRecord, JobState, Outcome, Placement};
+use starling_model::staging::Part;
+use starling_model::{JobRecord, JobSpec, JobState, Outcome, Placement};
 use starling_protocol::message::{Claim, Message, Origin, Prospects, SPEAKS_GROUPS, Terms};
+use starling_protocol::prefetch::Needs;
 
 use crate::completion::Purpose;
 use crate::peer::Peer;
@@ -63,6 +68,8 @@ struct Asked {
     ahead: Option<u32>,
     granted: Option<(Instant, GrantTerms)>,
     keep_at: Instant,
+    /// What the cluster is still bringing for the group.
+    staging: Vec<Part>,
 }
 
 /// Claims for one epoch.
@@ -75,6 +82,10 @@ struct Gather {
     /// Since when a grant is held.
     holds: Option<Instant>,
     since: Instant,
+    /// The claims name what to bring, which all of their clusters understand.
+    prefetches: bool,
+    /// Some cluster is still bringing it, so no grant is asked for.
+    staging: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -115,6 +126,13 @@ impl Gangs {
     /// Claims for this group's record are laid here.
     pub fn claims(&self, group: &JobId) -> bool {
         self.claimed.contains_key(group)
+    }
+
+    /// What clusters are bringing for a job's groups.
+    pub fn staging(&self, job: &JobId) -> impl Iterator<Item = (&PeerName, &Part)> + use<'_> {
+        let gather = self.jobs.get(job).and_then(|gang| gang.gather.as_ref());
+        let asked = gather.into_iter().flat_map(|gather| gather.asked.values());
+        asked.flat_map(|asked| asked.staging.iter().map(|part| (&asked.cluster, part)))
     }
 }
 
@@ -188,6 +206,8 @@ impl Peer {
             let how = match gather.asked.get(group) {
                 None => "is next".to_owned(),
                 Some(asked) if asked.granted.is_some() => "is held".to_owned(),
+                Some(asked) if !asked.staging.is_empty() => format!("waits for {}", asked.staging[0].name),
+                Some(Asked { ahead: Some(_), .. }) if gather.staging => "has its data".to_owned(),
                 Some(Asked { ahead: Some(n), .. }) => format!("waits with {n} ahead"),
                 Some(_) => "is asked for".to_owned(),
             };
@@ -246,7 +266,11 @@ impl Peer {
             for (index, child) in (0u32..).zip(children) {
                 self.gangs.claimed.insert(child, (job, index));
             }
-            let gather = Gather { epoch, order, asked: BTreeMap::new(), holds: None, since: now };
+            let upgraded =
+                |(at, _): &(PeerName, u32)| self.view.members.get(at).is_some_and(|m| m.serves_data());
+            let staging = Needs::of(&record.spec).is_some() && order.iter().all(upgraded);
+            let (asked, prefetches) = (BTreeMap::new(), staging);
+            let gather = Gather { epoch, order, asked, holds: None, since: now, prefetches, staging };
             let gang = self.gangs.jobs.entry(job).or_default();
             (gang.gather, gang.unplanned) = (Some(gather), 0);
         }
@@ -286,6 +310,13 @@ impl Peer {
                 asked.granted = None;
             }
         }
+        if gather.staging {
+            let ready = gather.asked.values().filter(|a| a.ahead.is_some() && a.staging.is_empty()).count();
+            (gather.staging, gather.since) = (ready < gather.order.len(), now);
+            if !gather.staging {
+                gather.asked.values_mut().for_each(|asked| asked.tries = 0);
+            }
+        }
         let granted = |g: &Gather, group: u32| g.asked.get(&group).is_some_and(|a| a.granted.is_some());
         let holds = gather.asked.values().any(|a| a.granted.is_some());
         gather.holds = if holds { gather.holds.or(Some(now)) } else { None };
@@ -320,7 +351,7 @@ impl Peer {
         }
         // All before the first that is not granted, and that one.
         let first = gather.order.iter().position(|(_, group)| !granted(gather, *group));
-        let upto = first.map_or(gather.order.len(), |at| at + 1);
+        let upto = first.filter(|_| !gather.staging).map_or(gather.order.len(), |at| at + 1);
         let epoch = gather.epoch;
         let (mut lay, mut silent, mut due) = (Vec::new(), None, now + CLAIM_EVERY);
         for (cluster, group) in gather.order[..upto].iter().cloned() {
@@ -331,6 +362,7 @@ impl Peer {
                 ahead: None,
                 granted: None,
                 keep_at: now,
+                staging: Vec::new(),
             });
             let next = match &asked.granted {
                 Some(_) => asked.keep_at,
@@ -364,6 +396,15 @@ impl Peer {
     fn claim_group(&mut self, record: &JobRecord, epoch: Epoch, cluster: &PeerName, group: u32) {
         let Some(child) = record.group(group) else { return };
         let spec = &child.spec;
+        let gather = self.gangs.jobs.get(&record.id()).and_then(|gang| gang.gather.as_ref());
+        let needs = gather.filter(|gather| gather.prefetches).map(|gather| {
+            let mut by_group = gather.order.clone();
+            by_group.sort_by_key(|(_, group)| *group);
+            let clusters: Vec<PeerName> = by_group.into_iter().map(|(cluster, _)| cluster).collect();
+            let mut own = JobSpec::clone(spec);
+            own.keep_shards_of(group as usize, &clusters);
+            Box::new(Needs { only: gather.staging, ..*Needs::of(&own).unwrap_or_default() })
+        });
         let claim = Claim {
             birth: child.birth.clone(),
             epoch,
@@ -380,6 +421,7 @@ impl Peer {
             card: self.card_of(&spec.tenant),
             gathers: true,
             lean: false,
+            needs,
         };
         self.send(cluster.clone(), Message::ClaimWith { claim: Box::new(claim), terms }, false);
     }
@@ -409,6 +451,7 @@ impl Peer {
         };
         asked.granted = Some((now + held, (contact, series, homes, incarnation)));
         (asked.tries, asked.ahead) = (0, Some(0));
+        asked.staging.clear();
         asked.keep_at = now + Span(held.0 / KEEP_PART);
         self.drive_soon(job);
     }
@@ -430,17 +473,23 @@ impl Peer {
         epoch: Epoch,
         ahead: u32,
         refused: Option<String>,
-        _prospects: &Prospects,
+        prospects: &Prospects,
     ) {
         let Some((job, group)) = self.gangs.claimed.get(&child).copied() else { return };
         let gather = self.gangs.jobs.get_mut(&job).and_then(|g| g.gather.as_mut());
+        let staging = gather.as_ref().is_some_and(|gather| gather.staging);
         let asked = gather.filter(|g| g.epoch == epoch).and_then(|g| g.asked.get_mut(&group));
         let Some(asked) = asked.filter(|a| a.cluster == *from) else { return };
         match refused {
             Some(why) => self.group_refused(job, from, &why),
             None => {
+                let was_ready = asked.ahead.is_some() && asked.staging.is_empty();
                 // Whoever waits there holds nothing there.
                 (asked.ahead, asked.tries, asked.granted) = (Some(ahead), 0, None);
+                asked.staging.clone_from(&prospects.staging);
+                if staging && !was_ready && prospects.staging.is_empty() {
+                    self.drive_soon(job);
+                }
             }
         }
     }

@@ -10,6 +10,7 @@ use starling_model::groups::{HOMES_BYTES, PLACED_BYTES};
 use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent, Refused, key_id};
 use starling_model::report::Liveness;
 use starling_model::spec::JobSpec;
+use starling_model::staging::{Part, Staging};
 use starling_model::trace::{self, SpanNote, TraceParent};
 use starling_model::{JobRecord, JobState, Outcome};
 use starling_protocol::api::{Candidate, ClientError, ClientRequest, ClientResponse, Output, WhyReport};
@@ -522,7 +523,7 @@ impl Peer {
         let policy = self.placer.weights_of(spec);
         let refused = self.can_take(spec).err().map(|why| why.to_string());
         let summary = refused.as_ref().map_or(summary, |why| format!("would be refused: {why}"));
-        WhyReport { summary, state: None, owner: None, policy, groups, refused, clusters }
+        WhyReport { summary, state: None, owner: None, policy, groups, refused, clusters, staging: None }
     }
 
     pub(crate) fn why(&mut self, record: &JobRecord) -> WhyReport {
@@ -532,6 +533,16 @@ impl Peer {
             placement::explained(&mut self.placer, &of_one(&record.spec), self.now.mono, &told);
         self.note_claims(record, &mut clusters);
         let owner = self.owner_of(record);
+        let coming = self.prefetching(&record.id());
+        let at = |(cluster, part): &(&PeerName, &Part)| Part {
+            name: format!("{} for {cluster}", part.name),
+            ..(*part).clone()
+        };
+        let staging = Some(Staging { parts: coming.iter().map(at).collect(), at: self.now.wall });
+        let staging =
+            staging.filter(|staging| record.state == JobState::Pending && !staging.parts.is_empty());
+        let fetching =
+            coming.first().map(|(at, part)| format!("it waits until {at} has fetched {}", part.name));
         let summary = match (&record.placement, record.state) {
             (_, state) if state.is_final() => format!("{}: {}", state.as_str(), record.reason),
             (Some(placement), JobState::Placed) => {
@@ -561,7 +572,7 @@ impl Peer {
                         format!("it waits for `starling job {} release`", record.id().short())
                     }
                     None if record.groups.is_some() => self.gathering(record),
-                    None => summarize(&clusters),
+                    None => fetching.unwrap_or_else(|| summarize(&clusters)),
                 };
                 format!("pending ({}): {why}", record.reason)
             }
@@ -569,7 +580,16 @@ impl Peer {
         let policy = self.placer.weights_of(&record.spec);
         let waits = record.groups.is_some() && record.state == JobState::Pending;
         let groups = waits.then(|| self.placer.plan_groups(&record.spec));
-        WhyReport { summary, state: Some(record.state), owner, policy, groups, refused: None, clusters }
+        WhyReport {
+            summary,
+            state: Some(record.state),
+            owner,
+            policy,
+            groups,
+            refused: None,
+            clusters,
+            staging,
+        }
     }
 
     /// A home that missed a write: puts the present value on all homes again.

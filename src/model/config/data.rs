@@ -33,8 +33,8 @@ pub struct DataConfig {
     pub checkpoint_bytes: Bytes,
     /// The most files in such a checkpoint.
     pub checkpoint_files: u64,
-    /// How much is kept of trees that no record needs.
-    pub cache_bytes: Bytes,
+    /// How much is kept of trees that no record needs, such as cached datasets. None means a share of the disk.
+    pub cache_bytes: Option<Bytes>,
     /// How long such a tree is kept after its last use.
     pub cache_time: Span,
     /// Whether files travel over TCP, on the port number of `listen`.
@@ -53,8 +53,8 @@ impl Default for DataConfig {
             checkpoint_files: FILES_MAX,
             output_bytes: Bytes::gib(2),
             output_files: 100_000,
-            cache_bytes: Bytes::gib(10),
-            cache_time: Span::secs(86_400),
+            cache_bytes: None,
+            cache_time: Span::secs(7 * 86_400),
             tcp: true,
             udp_rate: Bytes::mib(16),
         }
@@ -72,7 +72,7 @@ pub(super) fn read(data: &mut DataConfig, mut t: Fields, m: &mut Mistakes) {
     set(&mut data.checkpoint_files, t.take("checkpoint_files", m).and_then(|f| f.whole(m, 1..=FILES_MAX)));
     set(&mut data.output_bytes, t.take("output_bytes", m).and_then(|f| memory(f, m)));
     set(&mut data.output_files, t.take("output_files", m).and_then(|f| f.whole(m, 1..=FILES_MAX)));
-    set(&mut data.cache_bytes, t.take("cache_bytes", m).and_then(|f| memory(f, m)));
+    data.cache_bytes = t.take("cache_bytes", m).and_then(|f| memory(f, m));
     let year = Span::secs(365 * 86_400);
     set(&mut data.cache_time, t.take("cache_time", m).and_then(|f| span(f, m, Span::secs(1), year)));
     set(&mut data.tcp, t.take("tcp", m).and_then(|f| f.flag(m)));

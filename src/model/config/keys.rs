@@ -29,6 +29,7 @@ pub(super) const TOP: &[Key] = &[
     key("replicas"),
     key("witness"),
     key("limits"),
+    key("node_cache"),
     key("data"),
     key("schedule"),
     key("timing"),
@@ -69,6 +70,7 @@ pub(super) const LIMITS: &[Key] = &[
     key("retain"),
     key("retain_jobs"),
 ];
+pub(super) const NODE_CACHE: &[Key] = &[key("path"), key("bytes")];
 pub(super) const DATA: &[Key] = &[
     key("upload_bytes"),
     key("upload_files"),
@@ -181,6 +183,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("placement", PLACEMENT),
     ("weights", WEIGHTS),
     ("limits", LIMITS),
+    ("node_cache", NODE_CACHE),
     ("data", DATA),
     ("schedule", SCHEDULE),
     ("timing", TIMING),

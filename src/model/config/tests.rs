@@ -55,6 +55,9 @@ gpus = 2
 name = "cpu"
 [limits]
 jobs = 5
+[node_cache]
+path = "/scratch/starling"
+bytes = "1TiB"
 [data]
 upload_bytes = "5GiB"
 output_files = 7

@@ -97,6 +97,7 @@ pub(super) fn write(c: &Config) -> String {
             ]))),
         ),
         ("limits", Some(Value::Table(limits(c)))),
+        ("node_cache", Some(Value::Table(node_cache(c)))),
         ("data", Some(Value::Table(data(c)))),
         ("schedule", Some(Value::Table(schedule::write(&c.schedule)))),
         ("timing", Some(Value::Table(timing(c)))),
@@ -188,6 +189,13 @@ fn limits(c: &Config) -> Table {
     ])
 }
 
+fn node_cache(c: &Config) -> Table {
+    table([
+        ("path", c.node_cache.path.as_ref().map(|path| text(path.display().to_string()))),
+        ("bytes", Some(text(size_text(c.node_cache.bytes)))),
+    ])
+}
+
 fn data(c: &Config) -> Table {
     let d = &c.data;
     table([
@@ -201,7 +209,7 @@ fn data(c: &Config) -> Table {
         ("checkpoint_files", Some(whole(d.checkpoint_files))),
         ("output_bytes", Some(text(size_text(d.output_bytes)))),
         ("output_files", Some(whole(d.output_files))),
-        ("cache_bytes", Some(text(size_text(d.cache_bytes)))),
+        ("cache_bytes", d.cache_bytes.map(|bytes| text(size_text(bytes)))),
         ("cache_time", Some(text(span_text(d.cache_time)))),
         ("tcp", Some(Value::Boolean(d.tcp))),
         ("udp_rate", Some(text(size_text(d.udp_rate)))),

@@ -17,6 +17,8 @@ pub enum StageMode {
     Stream,
     /// As `Wait`, and new versions are brought while the job runs.
     Follow,
+    /// As `Wait`, but in a job with groups only one group gets the dataset, preferably one at a cluster that keeps it.
+    Split,
 }
 
 impl StageMode {
@@ -26,6 +28,7 @@ impl StageMode {
             Self::Wait => "wait",
             Self::Stream => "stream",
             Self::Follow => "follow",
+            Self::Split => "split",
         }
     }
 }
@@ -53,4 +56,11 @@ pub struct DatasetUse {
     pub tree: Tree,
     /// The clusters that kept it at that time. This is only a hint, because copies move.
     pub holders: Vec<PeerName>,
+}
+
+impl DatasetUse {
+    /// `NAME@VERSION`.
+    pub fn label(&self) -> String {
+        format!("{}@{}", self.name, self.version)
+    }
 }

@@ -12,6 +12,7 @@ mod checkpoint_change;
 mod checkpoint_tests;
 mod dataset_use;
 pub mod holders;
+mod locality;
 mod restricted;
 mod restriction;
 #[cfg(test)]
@@ -26,6 +27,7 @@ pub use checkpoint::{
 };
 pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, StageMode, split_entry};
+pub use locality::dataset_sources;
 pub use restricted::Restricted;
 pub use restriction::Restriction;
 use schemars::JsonSchema;

@@ -70,7 +70,8 @@ fn mapping(item: Field, data: &mut Data, m: &mut Mistakes) {
 
 fn stage(field: Field, entry: Option<&str>, data: &mut Data, m: &mut Mistakes) {
     let whole = Field { path: field.path.clone(), node: field.node.clone() };
-    let modes = [StageMode::Wait, StageMode::Stream, StageMode::Follow].map(|mode| (mode.as_str(), mode));
+    let modes = [StageMode::Wait, StageMode::Stream, StageMode::Follow, StageMode::Split]
+        .map(|mode| (mode.as_str(), mode));
     let (Some(mode), Some(entry)) = (field.word(m, &modes), entry) else { return };
     let want = match split_entry(entry) {
         None => {

@@ -48,7 +48,7 @@ fn resources() -> Value {
 fn data(what: &str) -> Value {
     let stage = json!({
         "description": "when the job may start, relative to the arrival of a stored dataset",
-        "anyOf": [{ "type": "string", "enum": ["wait", "stream", "follow"] }, { "type": "boolean", "const": false }],
+        "anyOf": [{ "type": "string", "enum": ["wait", "stream", "follow", "split"] }, { "type": "boolean", "const": false }],
     });
     let entry = or_text(
         "a dataset's name, NAME@VERSION, a URI or an absolute path, or a mapping",

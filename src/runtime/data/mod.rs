@@ -61,6 +61,7 @@ pub struct DataService(Arc<Shared>);
 struct Shared {
     store: Store,
     config: DataConfig,
+    cache_bytes: Bytes,
     runtime: Handle,
     routes: Arc<Routes>,
     server: Arc<Server>,
@@ -88,8 +89,9 @@ impl DataService {
     /// Opens the store and starts the threads. It does not [`listen`](Self::listen) yet. Blocks.
     pub fn start(parts: DataParts) -> Result<(Self, DataThreads)> {
         let DataParts { state, config, keep_free, net, serves } = parts;
+        let cache_bytes = config.cache_bytes.unwrap_or_else(|| default_cache_bytes(&state));
         let store_config = StoreConfig {
-            cache_bytes: config.cache_bytes.0,
+            cache_bytes: cache_bytes.0,
             cache_time: config.cache_time.to_std(),
             keep_free: keep_free.0,
             ..StoreConfig::default()
@@ -112,7 +114,7 @@ impl DataService {
         let server = Arc::new(Server::new(store.clone(), limits, routes.clone()));
         let fetcher = Fetcher::new(store.clone(), routes.clone(), metrics.clone());
         runtime.spawn(collect(store.clone(), metrics.clone()));
-        let shared = Shared { store, config, runtime, routes, server, fetcher, metrics };
+        let shared = Shared { store, config, cache_bytes, runtime, routes, server, fetcher, metrics };
         Ok((Self(Arc::new(shared)), DataThreads(Some(threads))))
     }
 
@@ -132,6 +134,11 @@ impl DataService {
     /// The trees on this peer's disk.
     pub fn store(&self) -> &Store {
         &self.0.store
+    }
+
+    /// How much the store keeps of trees that no record needs.
+    pub fn cache_bytes(&self) -> Bytes {
+        self.0.cache_bytes
     }
 
     /// The limits on a folder that is uploaded through this peer.
@@ -226,6 +233,12 @@ impl DataService {
     fn others(&self, peers: &[PeerName]) -> Vec<PeerName> {
         peers.iter().filter(|peer| *peer != self.0.routes.net.identity().name()).cloned().collect()
     }
+}
+
+/// A quarter of the disk, so that datasets fit where there is room for them, but at least 10 GiB. Blocks.
+fn default_cache_bytes(state: &std::path::Path) -> Bytes {
+    let disk = rustix::fs::statvfs(state).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+    Bytes(disk / 4).max(Bytes::gib(10))
 }
 
 async fn collect(store: Store, metrics: Metrics) {

@@ -244,6 +244,7 @@ fn check_capacity(c: &CapacityReport) -> Result<(), String> {
 
 fn check_inventory(held: &Inventory) -> Result<(), String> {
     at_most("items", held.items.len() as u64, 1_024)?;
+    at_most("trees", held.trees.len() as u64, 1_024)?;
     held.items.iter().try_for_each(|item| {
         plain("name", &item.name)?;
         at_most("size", item.size.0, 1 << 60)
@@ -468,7 +469,7 @@ mod tests {
     #[test]
     fn oversize_and_foreign_keys_are_typed_errors() {
         let item = Item { name: "x".repeat(VALUE_BYTES_MAX), size: Bytes(1) };
-        let big = Facet::Data(Inventory { items: vec![item], more: 0 });
+        let big = Facet::Data(Inventory { items: vec![item], ..Inventory::default() });
         assert!(matches!(big.write(), Err(FacetError::TooLarge(..))));
         for bad in ["", "é", "Queue", "queue x", &"k".repeat(65), "1a"] {
             assert!(matches!(Facet::read(bad, "{}"), Err(FacetError::Key(_))), "{bad:?}");
@@ -479,10 +480,14 @@ mod tests {
     fn a_full_inventory_fits_its_facet_and_an_absurd_one_is_refused() {
         let item =
             |i: u64| Item { name: format!("team/corpus-with-a-long-name-{i:04}"), size: Bytes(i << 30) };
-        let full = Facet::Data(Inventory::of((0..5_000).map(item)));
+        let full = Inventory::of((0..5_000).map(item));
+        let tree = |i: u8| starling_base::TreeId::from_bytes([255 - i; 32]);
+        let full = full.with_trees((0..=255).map(|i| (tree(i), i.into())).collect(), Bytes::gib(1));
+        assert!(full.lists(&tree(255)), "the largest trees are listed beside the declared datasets");
+        let full = Facet::Data(full);
         let (key, text) = full.write().expect("bounded by its maker").remove(0);
         assert_eq!((key.as_str(), Facet::read("data", &text)), ("data", Ok(full)));
-        let wrong = Inventory { items: vec![Item { name: "a".into(), size: Bytes(u64::MAX) }], more: 0 };
+        let wrong = Inventory::of([Item { name: "a".into(), size: Bytes(u64::MAX) }]);
         assert!(matches!(Facet::Images(wrong).write(), Err(FacetError::Absurd(..))));
         assert!(matches!(
             Facet::read("data", r#"{"items":[{"name":"a","size":-1}]}"#),

@@ -251,7 +251,7 @@ async fn quiet_nodes_are_not_starved_by_big_ones() {
         let noise = |rng: &mut Rng| {
             let name = |rng: &mut Rng| (0..30).map(|_| format!("{:016x}", rng.u64())).collect();
             let items = (0..28).map(|_| Item { name: name(rng), size: starling_base::Bytes(1) }).collect();
-            Inventory { items, more: 0 }
+            Inventory { items, ..Inventory::default() }
         };
         p.gossip.publish(&Facet::Data(noise(&mut rng))).expect("sane");
         p.gossip.publish(&Facet::Images(noise(&mut rng))).expect("sane");

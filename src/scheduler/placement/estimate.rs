@@ -2,8 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, PeerName, Span};
+use starling_model::files::StageMode;
 use starling_model::gpu;
-use starling_model::report::{CapacityReport, Inventory};
+use starling_model::report::{CapacityReport, Inventory, Liveness};
 use starling_model::spec::JobSpec;
 
 use super::reason::Reason;
@@ -53,6 +54,8 @@ pub struct Estimate {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Goods {
     pub data: Span,
+    /// The part of `data` that passes before the job can start. Streamed datasets arrive while it runs.
+    pub awaited: Span,
     pub image: Span,
     pub data_bytes: Bytes,
     pub image_bytes: Bytes,
@@ -75,6 +78,8 @@ pub(super) struct Wanted {
     pub cut: bool,
     /// Who holds it, with what it can send to each site, bits per second; 0 was never measured.
     pub sources: Vec<(usize, Vec<u64>)>,
+    /// If it is a stored dataset, which the mesh moves: how it is staged, and every site that has it.
+    pub stored: Option<(StageMode, Vec<usize>)>,
 }
 
 /// A name in the mesh's own inventories, not a URI or path that a job opens by itself.
@@ -105,10 +110,15 @@ fn one_wanted(
     name: &str,
     image: bool,
 ) -> Wanted {
-    let named = !image && is_dataset_name(name);
+    let stored = spec.datasets().iter().find(|dataset| !image && dataset.entry == name);
+    let named = !image && stored.is_none() && is_dataset_name(name);
     let mut size = if image { None } else { spec.data_sizes.get(name).copied() };
     let (mut holders, mut cut) = (Vec::new(), false);
     for (i, site) in sites.iter().enumerate().filter(|(_, s)| !s.member.witness) {
+        if let Some(dataset) = stored {
+            holders.extend(site.member.has_dataset(dataset).then_some(i));
+            continue;
+        }
         let held = inventory(site, image);
         cut |= held.is_none_or(|inv| inv.more > 0);
         if let Some(bytes) = held.and_then(|inv| inv.size(name)) {
@@ -126,8 +136,13 @@ fn one_wanted(
         }
         (from, to)
     };
+    let size = stored.map(|dataset| dataset.tree.bytes).or(size);
+    let stored = stored.map(|dataset| (spec.stage_of(dataset), holders.clone()));
+    if stored.is_some() {
+        holders.retain(|i| sites[*i].member.liveness != Liveness::Lost);
+    }
     let sources = holders.into_iter().take(SOURCES_MAX).map(bandwidth).collect();
-    Wanted { name: name.to_owned(), size, image, named, cut, sources }
+    Wanted { name: name.to_owned(), size, image, named, cut, sources, stored }
 }
 
 /// USD per byte from one cluster into a region.
@@ -138,14 +153,26 @@ fn egress(capacity: Option<&CapacityReport>, region: Option<&str>) -> f64 {
 }
 
 /// What one site must be brought. Things from several sources come one after another: their paths may share a link.
-pub(super) fn goods(wanted: &[Wanted], sites: &[Site], to: usize) -> Goods {
+pub(super) fn goods<'w>(wanted: impl IntoIterator<Item = &'w Wanted>, sites: &[Site], to: usize) -> Goods {
     let mut out = Goods::default();
     let Some(site) = sites.get(to) else { return out };
     let region = site.report().and_then(|r| r.capacity.as_ref()).map(|c| c.region.as_str());
     let (mut largest, mut data, mut image) = (0, 0.0, 0.0);
+    let (mut streamed, mut cached) = (0.0, 0u64);
     for want in wanted {
-        if want.sources.iter().any(|(from, _)| *from == to) {
+        let stored_here = want.stored.as_ref().is_some_and(|(_, sites)| sites.contains(&to));
+        if stored_here || want.sources.iter().any(|(from, _)| *from == to) {
             continue;
+        }
+        let mode = want.stored.as_ref().map(|(mode, _)| *mode);
+        // Which shards a cluster gets is not known yet.
+        if mode.is_some_and(|mode| mode != StageMode::Split) {
+            cached = cached.saturating_add(want.size.unwrap_or_default().0);
+        }
+        if let (Some(size), Some(_), []) = (want.size, mode, want.sources.as_slice()) {
+            // Its holders are lost, and may come back.
+            data += seconds(size, 0);
+            out.assumed = true;
         }
         if want.image {
             let size = want.size.unwrap_or(IMAGE_ASSUMED);
@@ -178,6 +205,9 @@ pub(super) fn goods(wanted: &[Wanted], sites: &[Site], to: usize) -> Goods {
         let rate = bps.get(to).copied().unwrap_or(0);
         out.assumed |= rate == 0;
         data += seconds(size, rate);
+        if mode == Some(StageMode::Stream) {
+            streamed += seconds(size, rate);
+        }
         out.egress_usd += price(*from) * size.0 as f64;
         out.data_bytes = Bytes(out.data_bytes.0.saturating_add(size.0));
         if size.0 >= largest {
@@ -185,7 +215,11 @@ pub(super) fn goods(wanted: &[Wanted], sites: &[Site], to: usize) -> Goods {
             out.source = sites.get(*from).map(|s| s.member.peer.clone());
         }
     }
-    (out.data, out.image) = (span(data), span(image));
+    (out.data, out.awaited, out.image) = (span(data), span(data - streamed), span(image));
+    if let Some(cache) = inventory(site, false).and_then(|held| held.cache).filter(|cache| cache.0 < cached) {
+        let hard = out.absent.take().filter(|reason| !reason.passing());
+        out.absent = hard.or(Some(Reason::CacheTooSmall { needed: Bytes(cached), cache }));
+    }
     out
 }
 

@@ -14,6 +14,7 @@ use starling_base::{Instant, PeerName, Span};
 use starling_model::report::Liveness;
 use starling_model::spec::{Communication, JobSpec};
 
+use super::estimate;
 use super::filter::{self, Does};
 use super::index::Index;
 use super::site::{Shape, Site};
@@ -27,6 +28,8 @@ const ROUNDS_MAX: usize = 64;
 const STARTS_MAX: usize = 16;
 /// What overload of a link costs beside its use.
 const OVERLOAD: f64 = 100.0;
+/// The cost of a busy cluster, which is taken to mean an hour of waiting.
+const BUSY: f64 = 10.0;
 
 /// One link between two clusters, both directions alike.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -369,6 +372,7 @@ impl Index {
             })
         };
         let sites: Vec<&Site> = self.sites().iter().filter(|s| open(s) && could(s)).collect();
+        let transfers = self.transfer_hours(spec, &sites);
         let number = |name: &str| groups.iter().position(|g| g.name == name);
         let traffic: Vec<(usize, usize, f64)> = spec
             .groups
@@ -383,7 +387,7 @@ impl Index {
             let price = sites[s].report().and_then(|r| r.capacity.as_ref()).map_or(0, |c| c.price_milli);
             // Free now comes before near, near before cheap.
             let price = price as f64 / 1e3 * spec.gpus_total() as f64 * 1e-6;
-            price + if free >= spec.gpus_total() { 0.0 } else { 10.0 }
+            price + BUSY * transfers[g][s] + if free >= spec.gpus_total() { 0.0 } else { BUSY }
         };
         let link = |a: usize, b: usize| self.link(sites[a], sites[b]);
         // Of one model's free GPUs each group may take its part, and all together no more than there are.
@@ -400,7 +404,10 @@ impl Index {
             if let Some(fits) = known.borrow().get(&(s, set)) {
                 return *fits;
             }
-            let fits = (!tight || free(s, there)) && packs(&needs, there, &sites[s].shapes);
+            // Free GPUs are no gain if the data takes longer to reach them than others take to become free.
+            let most = if tight { 1.0 } else { f64::MAX };
+            let reached = there.iter().all(|g| transfers[*g][s] <= most);
+            let fits = reached && (!tight || free(s, there)) && packs(&needs, there, &sites[s].shapes);
             known.borrow_mut().insert((s, set), fits);
             fits
         };
@@ -424,7 +431,7 @@ impl Index {
                 let link = link(plan.sites[*a], plan.sites[*b]);
                 let share = rate * 8.0 / link.bps.max(1.0);
                 let (from, to) = (groups[*a].name.clone(), groups[*b].name.clone());
-                (from, to, *rate as u64, share, super::estimate::span(link.rtt_s))
+                (from, to, *rate as u64, share, estimate::span(link.rtt_s))
             });
         GroupPlan {
             groups: groups
@@ -438,6 +445,37 @@ impl Index {
         }
     }
 
+    /// For each group and site, the hours until the group's stored datasets would be there. It is infinite where they
+    /// do not fit in the cache.
+    ///
+    /// Shards are dealt out only once the plan is made. Here, each group stands for an equal run of the shards, sorted by
+    /// their holders, which draws the groups to the clusters in proportion to the bytes that these keep.
+    fn transfer_hours(&self, spec: &JobSpec, sites: &[&Site]) -> Vec<Vec<f64>> {
+        let groups = spec.groups.list.len();
+        if spec.datasets().is_empty() {
+            return vec![vec![0.0; sites.len()]; groups];
+        }
+        let mut shards: Vec<_> = spec.shards().collect();
+        shards.sort_by_key(|shard| &shard.holders);
+        let total: f64 = shards.iter().map(|shard| shard.tree.bytes.0 as f64).sum();
+        let (mut before, mut readers) = (0.0, std::collections::BTreeMap::new());
+        for shard in shards {
+            let bytes = shard.tree.bytes.0 as f64;
+            readers.insert(&shard.entry, ((before + bytes / 2.0) / total.max(1.0) * groups as f64) as usize);
+            before += bytes;
+        }
+        let wanted = estimate::wanted(spec, self.sites(), |name| self.place(name));
+        let hours = |group: usize, site: &Site| {
+            let own = |want: &&estimate::Wanted| {
+                want.stored.is_some() && readers.get(&want.name).is_none_or(|g| *g == group)
+            };
+            let at = self.place(&site.member.peer).unwrap_or(usize::MAX);
+            let goods = estimate::goods(wanted.iter().filter(own), self.sites(), at);
+            if goods.absent.is_some() { f64::INFINITY } else { goods.awaited.as_secs_f64() / 3_600.0 }
+        };
+        (0..groups).map(|group| sites.iter().map(|site| hours(group, site)).collect()).collect()
+    }
+
     /// The link between two clusters as either end measured it; an unknown one is slow and far.
     fn link(&self, a: &Site, b: &Site) -> Link {
         let seen = |x: &Site, y: &Site| {
@@ -445,7 +483,7 @@ impl Index {
         };
         let samples = [seen(a, b), seen(b, a)];
         let known = || samples.iter().flatten();
-        let bps = known().filter_map(|l| l.bandwidth_bps).min().unwrap_or(super::estimate::BANDWIDTH_ASSUMED);
+        let bps = known().filter_map(|l| l.bandwidth_bps).min().unwrap_or(estimate::BANDWIDTH_ASSUMED);
         let rtt = known().map(|l| l.rtt_us).max().unwrap_or(200_000);
         Link { bps: bps as f64, rtt_s: rtt as f64 / 1e6 }
     }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_base::{Instant, Now, PeerName, Span, WallTime};
+use starling_model::files::FilesSpec;
 use starling_model::partitions::Needs;
 use starling_model::policy::{Policies, Term, Weights};
 use starling_model::report::{Liveness, View};
@@ -218,6 +219,11 @@ impl Index {
         &self.sites
     }
 
+    /// The position of a member among the sites.
+    pub(super) fn place(&self, name: &PeerName) -> Option<usize> {
+        self.places.get(name).copied()
+    }
+
     pub(super) fn model_names(&self) -> &[String] {
         &self.models.0
     }
@@ -249,6 +255,7 @@ impl Index {
         self.expire(ask.now);
         let id = self.class(spec);
         let Some(class) = self.classes.get_mut(&id) else { return Vec::new() };
+        let transfers = !spec.datasets().is_empty() || spec.image.is_some();
         let wanted = spec.gpus_total();
         let waited = ask.waited.as_secs_f64() / 3_600.0;
         let told: Vec<(usize, f64)> = ask
@@ -273,6 +280,10 @@ impl Index {
             }
             if row.never || row.shut {
                 continue;
+            }
+            if transfers && let Some(report) = self.sites[i].report() {
+                // An idle cluster's queue report does not change while it fetches, but the cluster is still heard from.
+                row.heard = report.heard_at;
             }
             let m = measure(row, &class.weights, wanted, stamp.taken, ask.now, waited, told_of(i));
             let entry = (!m.fits, m.score, mix(ask.salt, i as u64), i, m.soonest);
@@ -344,7 +355,7 @@ impl Index {
                     wait: hours(m.wait),
                     data: goods.data,
                     image: goods.image,
-                    start: hours(m.wait).max(goods.data).max(goods.image),
+                    start: hours(m.wait).max(goods.awaited).max(goods.image),
                     data_bytes: goods.data_bytes,
                     image_bytes: goods.image_bytes,
                     source: goods.source.clone(),
@@ -469,7 +480,7 @@ fn make_row(
         row.idle_hours =
             f64::from(queue.queued.saturating_add(1)) / f64::from(queue.running.saturating_add(1));
     }
-    row.floor = goods.data.max(goods.image).as_secs_f64() / 3_600.0;
+    row.floor = goods.awaited.max(goods.image).as_secs_f64() / 3_600.0;
     row.usd = goods.egress_usd;
     if let Some(capacity) = &report.capacity {
         let watts = estimate::watts(site, |m| does.get(usize::from(m)).copied().unwrap_or(false), names);
@@ -552,7 +563,11 @@ fn key_of(spec: &JobSpec) -> JobSpec {
         workdir: None,
         checkpoint: None,
         warn: None,
-        files: spec.files.as_ref().map(|_| Default::default()),
+        files: spec.files.as_ref().map(|files| FilesSpec {
+            code: None,
+            outputs: Vec::new(),
+            ..files.clone()
+        }),
         retries: 0,
         on_lost_contact: starling_model::spec::OnLostContact::default(),
         preemptible: Some(spec.may_be_preempted()),
@@ -582,7 +597,10 @@ fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
         && key.preemptible == Some(spec.may_be_preempted())
         && key.placement == spec.placement
         && key.groups == spec.groups
-        && key.files.is_some() == spec.files.is_some()
+        && key.files.as_ref().map(FilesSpec::needs_wire_data)
+            == spec.files.as_ref().map(FilesSpec::needs_wire_data)
+        && key.datasets() == spec.datasets()
+        && key.datasets().iter().all(|dataset| key.stage_of(dataset) == spec.stage_of(dataset))
 }
 
 /// FNV-1a over the parts that differ most between jobs; equality is checked beside it.
@@ -607,8 +625,12 @@ fn hash(spec: &JobSpec) -> u64 {
     for name in &spec.placement.clusters {
         eat(name.as_str().as_bytes());
     }
-    if spec.files.is_some() {
-        eat(b"files");
+    if let Some(files) = &spec.files {
+        eat(if files.needs_wire_data() { b"data" } else { b"files" });
+    }
+    for dataset in spec.datasets() {
+        eat(dataset.tree.id.as_bytes());
+        eat(&[spec.stage_of(dataset) as u8]);
     }
     eat(&spec.max_runtime.map_or(0, |s| s.0).to_le_bytes());
     if let Run::Script(lines) = run_of(&spec.run) {

@@ -230,6 +230,18 @@ pub enum Reason {
     },
     /// The job has files, and the cluster runs a version that cannot move them.
     NeedsUpgrade,
+    /// The stored datasets that the cluster lacks are larger than its cache.
+    CacheTooSmall {
+        /// Their size together.
+        needed: Bytes,
+        /// The size of the cache.
+        cache: Bytes,
+    },
+    /// The job is queued there, and waits for a dataset or its image.
+    Staging {
+        /// Which, and how far it has come.
+        text: String,
+    },
 }
 
 impl Reason {
@@ -254,6 +266,8 @@ impl Reason {
             Self::Shape { .. } => "shape",
             Self::Price { .. } => "price",
             Self::DataAbsent { .. } => "data-absent",
+            Self::CacheTooSmall { .. } => "cache-too-small",
+            Self::Staging { .. } => "staging",
             Self::Quota { .. } => "quota",
             Self::Reserved { .. } => "reserved",
             Self::NotReported { .. } => "not-reported",
@@ -295,7 +309,7 @@ impl Reason {
             | Self::NeedsUpgrade
             | Self::Partition { .. }
             | Self::Feature { .. } => 3,
-            Self::Label { .. } | Self::DataAbsent { cut: false, .. } => 2,
+            Self::Label { .. } | Self::DataAbsent { cut: false, .. } | Self::CacheTooSmall { .. } => 2,
             Self::GpusPerNode { .. }
             | Self::GpusTotal { .. }
             | Self::Cpus { .. }
@@ -391,7 +405,13 @@ impl fmt::Display for Reason {
                     (true, false) => f.write_str("; no cluster reports having it"),
                 }
             }
-            Self::Quota { text, .. } | Self::Reserved { text } => f.write_str(text),
+            Self::CacheTooSmall { needed, cache } => {
+                write!(
+                    f,
+                    "would have to fetch {needed} of datasets, but its cache holds only {cache} (data.cache_bytes)"
+                )
+            }
+            Self::Quota { text, .. } | Self::Reserved { text } | Self::Staging { text } => f.write_str(text),
             Self::NotReported { part } if part == "it" => f.write_str("has not reported yet"),
             Self::NotReported { part } => write!(f, "has not reported its {part} yet"),
             Self::Lost => f.write_str("is lost: it has been unreachable for a long time"),

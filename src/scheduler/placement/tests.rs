@@ -228,8 +228,9 @@ fn every_reason_is_typed_and_in_words() {
     }
     let (codes, ever, said) = one("data: corpus-v2", &as_is);
     assert!(codes == "data-absent" && !ever && said.contains("no cluster reports having it"), "{said}");
-    let (codes, ever, _) =
-        one("data: corpus-v2", &|m| edit(m, |r| r.data = Some(Inventory { items: vec![], more: 3 })));
+    let (codes, ever, _) = one("data: corpus-v2", &|m| {
+        edit(m, |r| r.data = Some(Inventory { more: 3, ..Inventory::default() }))
+    });
     assert_eq!((codes.as_str(), ever), ("data-absent", true), "it may be among those not named");
     let (codes, ever, _) = one("image: a/b:1", &|m| capacity(m, |c| c.container_runtime = None));
     assert_eq!((codes.as_str(), ever), ("no-images", false));

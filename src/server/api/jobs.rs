@@ -17,6 +17,7 @@ use starling_model::report::{Liveness, View};
 use starling_model::staging::Staging;
 use starling_model::{Birth, JobRecord, JobSpec, JobState};
 use starling_protocol::api::{AttemptView, JobFilter, Look};
+use starling_protocol::prefetch::Needs;
 use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, OnceCell};
@@ -230,8 +231,16 @@ async fn read_record(api: &Api, job: JobId) -> ApiResult<JobRecord> {
     }
 }
 
-/// How far what its attempt needs has come, as its cluster says; none where it runs or does not answer in time.
+/// How far what the job needs has come, as its coordinator or its attempt's cluster says; none where it runs or does not answer in time.
 pub async fn staging(api: &Api, record: &JobRecord) -> Option<Staging> {
+    if record.state == JobState::Pending && Needs::of(&record.spec).is_some() {
+        let why = tokio::time::timeout(QUEUE_ANSWERS_WITHIN.to_std(), why_at_owner(api, record)).await;
+        return Some(why.ok()?.ok()?.staging?.bounded());
+    }
+    attempt_staging(api, record).await
+}
+
+async fn attempt_staging(api: &Api, record: &JobRecord) -> Option<Staging> {
     let placement = record.placement.as_ref().filter(|_| record.state == JobState::Placed)?;
     let core = report_of(api, &placement.cluster, Look::default(), QUEUE_ANSWERS_WITHIN).await.ok()?;
     let mine = |a: &&AttemptView| a.job == record.id() && a.epoch == record.epoch;
@@ -249,18 +258,24 @@ pub async fn record(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobRe
 pub async fn why(State(api): State<Api>, id: Segment) -> ApiResult<Json<WhyDocument>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = read_record(&api, job).await?;
-    let me = api.handle.about().name;
-    if let Some(owner) = acting_owner(&record, &api.handle.view()).filter(|owner| *owner != me) {
+    let mut document = why_at_owner(&api, &record).await?;
+    document.staging = attempt_staging(&api, &record).await.or(document.staging);
+    Ok(Json(document))
+}
+
+/// The explanation of the job's coordinator, or this peer's if that one does not answer.
+async fn why_at_owner(api: &Api, record: &JobRecord) -> ApiResult<WhyDocument> {
+    let (job, me) = (record.id(), api.handle.about().name);
+    if let Some(owner) = acting_owner(record, &api.handle.view()).filter(|owner| *owner != me) {
         let uri = format!("/v1/local/jobs/{job}/why");
-        let answer = tokio::time::timeout(OWNER_ANSWERS_WITHIN, resolve::ask(&api, &owner, "GET", uri)).await;
+        let answer = tokio::time::timeout(OWNER_ANSWERS_WITHIN, resolve::ask(api, &owner, "GET", uri)).await;
         let read =
             answer.ok().and_then(Result::ok).and_then(|b| serde_json::from_slice::<WhyDocument>(&b).ok());
         if let Some(document) = read {
-            return Ok(Json(WhyDocument { staging: staging(&api, &record).await, ..document }));
+            return Ok(document);
         }
     }
-    let document = why_here(&api, job).await?;
-    Ok(Json(WhyDocument { staging: staging(&api, &record).await, ..document }))
+    why_here(api, job).await
 }
 
 /// The first home that looks alive drives the job.

@@ -5,9 +5,11 @@
 
 use starling_base::{BoundedVec, Epoch, Home, WallTime};
 use starling_model::spec::{JobSpec, Run};
+use starling_model::staging::{Part, PartState};
 use starling_model::{Outcome, gpu};
 use starling_protocol::api::Candidate;
 use starling_protocol::message::{Claim, Prospects, Terms};
+use starling_protocol::prefetch::Needs;
 use starling_scheduler::placement::{Ask, Pick, Reason};
 
 use super::offers::PATIENCE_FOR_BETTER;
@@ -55,6 +57,13 @@ pub(super) struct Laid {
     pub lean: bool,
     /// What the cluster said last of the job's chances there.
     pub prospects: Prospects,
+}
+
+impl Laid {
+    /// Whether the cluster is bringing something that the job waits for.
+    pub fn is_staging(&self) -> bool {
+        self.refused.is_none() && self.prospects.staging.iter().any(|part| part.state == PartState::Comes)
+    }
 }
 
 /// A grant that waits a moment for a better one.
@@ -166,10 +175,11 @@ impl Peer {
             let rest = picks.iter().filter(|p| !out.contains(&p.cluster)).take(self.cfg.claims_max);
             wanted = rest.map(|p| p.cluster.clone()).collect();
         }
-        // A claim that stands keeps its place in that queue, unless the cluster is far worse by now.
+        // A claim that stands keeps its place in that queue, unless the cluster is far worse by now and fetches nothing.
         let standing = self.owner.claims(&job).into_iter().flatten();
-        for (cluster, _) in standing.filter(|(_, l)| l.refused.is_none() && l.ahead.is_some()) {
-            let worth = picks.iter().any(|p| p.cluster == *cluster && p.soonest <= most);
+        for (cluster, laid) in standing.filter(|(_, l)| l.refused.is_none() && l.ahead.is_some()) {
+            let worth =
+                picks.iter().any(|p| p.cluster == *cluster && (p.soonest <= most || laid.is_staging()));
             if worth && wanted.len() < CLAIMS_MOST && !wanted.contains(cluster) {
                 wanted.push(cluster.clone());
             }
@@ -192,6 +202,12 @@ impl Peer {
     pub(super) fn lay_claims(&mut self, job: JobId, record: &JobRecord, epoch: Epoch, wanted: &[PeerName]) {
         let (now, every_max) = (self.now.mono, self.cfg.pace.claim_every_max);
         let sizes = if wanted.len() > 1 { self.sizes(&record.spec, wanted) } else { BTreeMap::new() };
+        let fetches = Needs::of(&record.spec).is_some_and(|needs| !needs.datasets.is_empty());
+        let mut picks = Vec::new();
+        if fetches {
+            let waited = now.since(self.owner.waits_since(&job, record, now));
+            picks = self.picks(job, record, 256, waited);
+        }
         let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
         let dropped: Vec<PeerName> = driven
             .claims
@@ -202,7 +218,10 @@ impl Peer {
         driven.claims.retain(|c, l| wanted.contains(c) || l.refused.is_some());
         driven.offers.retain(|c, _| wanted.contains(c));
         primary_claim::give_token(driven, now);
-        let firm = primary_claim::choose(driven, wanted, &sizes, self.now.wall);
+        let firm = match fetches {
+            true => primary_claim::choose_by_score(driven, wanted, &picks),
+            false => primary_claim::choose(driven, wanted, &sizes, self.now.wall),
+        };
         let token = driven.token.as_ref().map(|(cluster, _)| cluster.clone());
         let (mut lay, mut silent) = (Vec::new(), Vec::new());
         for cluster in wanted {
@@ -257,6 +276,12 @@ impl Peer {
                 image: spec.image.is_some() || spec.run == Run::Image,
                 max_runtime: spec.max_runtime,
             };
+            if !spec.datasets().is_empty()
+                && !self.view.members.get(&cluster).is_some_and(|m| m.serves_data())
+            {
+                // It would grant without bringing them.
+                continue;
+            }
             let speaks = self.speaks_terms(&cluster);
             if !speaks && self.card_of(&spec.tenant).is_some() {
                 // It could not be told of the tenant's limits.
@@ -272,6 +297,7 @@ impl Peer {
                         waited: Span::millis(self.now.wall.0.saturating_sub(record.submitted_at.0)),
                         card: self.card_of(&spec.tenant),
                         gathers: false,
+                        needs: Needs::of(spec),
                         lean: firm.as_ref() != Some(&cluster),
                     },
                 },
@@ -312,6 +338,7 @@ impl Peer {
         (laid.ahead, laid.tries) = (Some(ahead), 0);
         // Somebody could be sent away for it: who may do so is looked at once all have answered.
         let victims = prospects.victims.is_some_and(|n| n > 0);
+        let queued = prospects.staging.is_empty();
         laid.prospects = prospects;
         let waits = !driven.offers.is_empty() || victims || first;
         match refused {
@@ -322,13 +349,22 @@ impl Peer {
                 self.drive_soon(job);
             }
             None => {
-                // Whoever queues it does not refuse.
-                self.owner.strikes.remove(from);
+                // Whoever queues it does not refuse. One that is still fetching for it may yet.
+                if queued {
+                    self.owner.strikes.remove(from);
+                }
                 if waits {
                     self.drive_soon(job);
                 }
             }
         }
+    }
+
+    /// What clusters are bringing for a job that queues.
+    pub(crate) fn prefetching(&self, job: &JobId) -> Vec<(&PeerName, &Part)> {
+        let claims = self.owner.claims(job).into_iter().flatten().filter(|(_, laid)| laid.is_staging());
+        let parts = claims.flat_map(|(at, laid)| laid.prospects.staging.iter().map(move |part| (at, part)));
+        parts.chain(self.gangs.staging(job)).collect()
     }
 
     /// Adds to the rows of `why` what the clusters said to this owner's claims.
@@ -344,6 +380,9 @@ impl Peer {
                 Some((_, why)) => row.reasons.push(Reason::Refused { why: why.clone() }),
                 None => {
                     row.claim = laid.ahead;
+                    let staging = laid.prospects.staging.iter().map(|part| part.words(self.now.wall));
+                    row.reasons.extend(staging.map(|text| Reason::Staging { text }));
+                    row.fits_now &= laid.prospects.staging.is_empty();
                     row.reasons.push(Reason::ClaimStands { ahead: laid.ahead });
                     let waits = Some(&laid.prospects.waits).filter(|waits| !waits.is_empty());
                     // There may be room, and the tenant may not have it.

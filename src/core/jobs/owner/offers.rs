@@ -62,6 +62,7 @@ impl Peer {
             if let Some(laid) = driven.claims.get_mut(&from) {
                 // It has answered; what it may say again comes later.
                 (laid.ahead, laid.tries, laid.prospects.starts_in) = (Some(0), 0, None);
+                laid.prospects.staging.clear();
             }
             let before = driven.offers.get(&from).filter(|o| o.epoch == epoch);
             let (since, came) = before.map_or((now, offer.came), |o| (o.since, o.came));
@@ -113,6 +114,13 @@ impl Peer {
         for p in better.by_ref() {
             wait |= unheard(p);
             decline |= worth(p);
+        }
+        // A cluster that is as good offers later only because it brings the job's data or image first.
+        for p in picks.iter().filter(|p| p.score <= mine && p.cluster != cluster) {
+            let pulls = |l: &Laid| !l.lean && l.ahead.is_none() && record.spec.image.is_some();
+            let staging = laid(&p).is_some_and(Laid::is_staging);
+            wait |= !hurry && (staging || laid(&p).is_some_and(pulls));
+            decline |= hurry && staging;
         }
         if decline {
             self.decline(job, epoch, cluster, "its offer was declined: waiting elsewhere is better");

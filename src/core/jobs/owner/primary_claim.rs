@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use starling_base::{Instant, PeerName, Span, WallTime};
+use starling_scheduler::placement::Pick;
 
 use super::Driven;
-use super::claims::Laid;
+use super::claims::{Laid, TAKE_SLACK};
 
 /// A cluster that has the preemption token and does not start the job by then loses it to another.
 const TOKEN_FOR: Span = Span::secs(180);
@@ -46,7 +47,27 @@ pub(super) fn choose(
             mine.or(best.map(|(_, c)| c)).or_else(|| wanted.iter().rev().max_by_key(|c| size(c)))
         }
     };
-    let chosen = chosen.cloned();
+    announce(driven, chosen.cloned())
+}
+
+/// The primary claim of a job that waits for datasets. Only that claim fetches them, so it goes to the cluster with the best
+/// score. A move wastes a transfer. So it never happens during one, and otherwise only for a clearly better cluster, or
+/// from a busy cluster to a better, free one.
+pub(super) fn choose_by_score(driven: &mut Driven, wanted: &[PeerName], picks: &[Pick]) -> Option<PeerName> {
+    let is_primary = |c: &PeerName| driven.claims.get(c).is_some_and(|l| l.refused.is_none() && !l.lean);
+    let mut ranked = picks.iter().filter(|pick| wanted.contains(&pick.cluster));
+    let (mine, best) = (ranked.clone().find(|pick| is_primary(&pick.cluster)), ranked.next());
+    let stays = |mine: &&Pick| {
+        let slack = |best: &Pick| if best.fits_now && !mine.fits_now { 0.0 } else { TAKE_SLACK };
+        driven.claims.get(&mine.cluster).is_some_and(Laid::is_staging)
+            || best.is_none_or(|best| mine.score <= best.score + slack(best))
+    };
+    let token = driven.token.as_ref().map(|(cluster, _)| cluster).filter(|c| wanted.contains(c));
+    let chosen = token.or(mine.filter(stays).or(best).map(|pick| &pick.cluster)).or(wanted.first());
+    announce(driven, chosen.cloned())
+}
+
+fn announce(driven: &mut Driven, chosen: Option<PeerName>) -> Option<PeerName> {
     for (cluster, laid) in &mut driven.claims {
         if laid.refused.is_none() && laid.lean == (chosen.as_ref() == Some(cluster)) {
             // It hears so at once.

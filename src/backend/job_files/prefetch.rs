@@ -1,0 +1,86 @@
+//! Brings datasets and images for jobs that are still queued, and tells the core how far each has come.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use starling_base::Bytes;
+use starling_host::clock;
+use starling_model::files::DatasetUse;
+use starling_model::flow::Flow;
+use starling_model::staging::{Part, PartKind, PartState};
+use starling_protocol::data::DataEvent;
+use starling_protocol::prefetch::Prefetch;
+
+use super::JobFiles;
+use crate::hold::open;
+
+/// How often progress is reported, and how often a dataset that must not be fetched is looked for.
+const TICK: Duration = Duration::from_secs(1);
+
+impl JobFiles {
+    /// Begins to bring something. It is kept until [`Self::release`].
+    pub fn prefetch(self: &Arc<Self>, ticket: u64, what: Prefetch) {
+        let (task, this) = (self.cancel.child_token(), self.clone());
+        open(&self.prefetches).insert(ticket, task.clone().drop_guard());
+        self.spawn(&task, async move {
+            match what {
+                Prefetch::Image(image) => this.prefetch_image(ticket, &image).await,
+                Prefetch::Dataset { dataset, flow, fetch } => {
+                    this.prefetch_dataset(ticket, &dataset, &flow, fetch).await;
+                }
+            }
+        });
+    }
+
+    /// Stops bringing something, and lets it be evicted.
+    pub fn release(&self, ticket: u64) {
+        open(&self.prefetches).remove(&ticket);
+    }
+
+    async fn prefetch_image(&self, ticket: u64, image: &str) {
+        let mut part = Part::needed(PartKind::Image, image);
+        (part.state, part.note) = match self.backend.prefetch_image(image).await {
+            Ok(()) => (PartState::There, String::new()),
+            Err(why) => (PartState::Fails, why),
+        };
+        self.tell_prefetched(ticket, part).await;
+    }
+
+    async fn prefetch_dataset(&self, ticket: u64, dataset: &DatasetUse, flow: &Flow, fetch: bool) {
+        let (tree, total) = (dataset.tree.id, Some(dataset.tree.bytes));
+        let mut part = Part { total, ..Part::needed(PartKind::Data, &dataset.label()) };
+        let absent = || self.trees.store().hold(tree).is_none();
+        if !fetch && absent() {
+            let note = "it is not fetched while another cluster is the job's first choice".into();
+            self.tell_prefetched(ticket, Part { note, ..part.clone() }).await;
+            while absent() {
+                tokio::time::sleep(TICK).await;
+            }
+        }
+        (part.state, part.from) = (PartState::Comes, Some(clock::wall()));
+        let trouble = Mutex::new(String::new());
+        let mut brought = std::pin::pin!(self.trees.fetch(tree, &dataset.holders, flow));
+        let result = loop {
+            if let Ok(result) = tokio::time::timeout(TICK, &mut brought).await {
+                break result;
+            }
+            part.done = self.trees.progress(tree).map(|progress| Bytes(progress.done)).or(part.done);
+            part.note.clone_from(&open(&trouble));
+            self.tell_prefetched(ticket, part.clone()).await;
+        };
+        match result {
+            Ok(_kept) => {
+                self.tell_prefetched(ticket, part.there(total)).await;
+                std::future::pending().await
+            }
+            Err(error) => {
+                self.tell_prefetched(ticket, Part { state: PartState::Fails, note: error.message, ..part })
+                    .await;
+            }
+        }
+    }
+
+    async fn tell_prefetched(&self, ticket: u64, part: Part) {
+        self.core.tell(DataEvent::Prefetched { ticket, part: Box::new(part) }).await;
+    }
+}

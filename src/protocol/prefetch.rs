@@ -1,0 +1,75 @@
+//! What a cluster brings before it offers capacity to a job, and where the attempt then finds its datasets.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use starling_model::JobSpec;
+use starling_model::files::{DatasetUse, StageMode};
+use starling_model::flow::Flow;
+
+/// A claim names this many holders of each dataset, which bounds its size. Gossip tells of the others.
+const HOLDERS_MAX: usize = 3;
+
+/// The part of a placement request ("claim") that names what the cluster should bring. Fields travel by name.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Needs {
+    /// No capacity is offered until all of these are at the cluster.
+    pub datasets: Vec<DatasetUse>,
+    /// Its pull delays the offer for a bounded time.
+    pub image: Option<String>,
+    /// The regions that the datasets must stay in, if any.
+    pub regions: Vec<String>,
+    /// The compliance domains that they must stay in.
+    pub compliance: Vec<String>,
+    /// The cluster brings these things and offers nothing yet, because other groups of the job are not ready.
+    pub only: bool,
+}
+
+impl Needs {
+    /// What must be brought for this job, or none if nothing must. Streamed datasets are not waited for.
+    pub fn of(spec: &JobSpec) -> Option<Box<Self>> {
+        let awaited = spec.datasets().iter().filter(|dataset| spec.stage_of(dataset) != StageMode::Stream);
+        let brief = |dataset: &DatasetUse| DatasetUse {
+            entry: String::new(),
+            holders: dataset.holders.iter().take(HOLDERS_MAX).cloned().collect(),
+            ..dataset.clone()
+        };
+        let mut needs = Self { datasets: awaited.map(brief).collect(), ..Self::default() };
+        needs.image.clone_from(&spec.image);
+        if !needs.datasets.is_empty() {
+            needs.regions.clone_from(&spec.placement.regions);
+            needs.compliance.clone_from(&spec.placement.compliance);
+        }
+        (needs != Self::default()).then(|| Box::new(needs))
+    }
+}
+
+/// One thing that the core asks the data service to bring.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "commands carry it in a box")]
+pub enum Prefetch {
+    /// A version of a dataset. It is protected from eviction until it is released.
+    Dataset {
+        /// Which.
+        dataset: DatasetUse,
+        /// What the transfer is for.
+        flow: Flow,
+        /// If false, nothing is fetched: the dataset is made ready only if it is here, or once it has come otherwise.
+        fetch: bool,
+    },
+    /// A container image.
+    Image(String),
+}
+
+/// Where an attempt finds its stored datasets. The core leaves this empty, and staging fills it in.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StagedData {
+    /// The local folder of each entry of the job's `data`.
+    pub paths: BTreeMap<String, PathBuf>,
+    /// The folders that a container must be able to read.
+    pub mounts: Vec<PathBuf>,
+    /// What each node copies to its own disk before the program starts, encoded for the supervisor.
+    pub node_cache: Option<String>,
+}
