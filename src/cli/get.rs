@@ -136,7 +136,7 @@ fn warn_of_broken_links(outputs: &Manifest, folder: &Path) {
         let Ok(end) = root.join(link).canonicalize() else { return false };
         end == root || end.strip_prefix(&root).is_ok_and(|path| outputs.entry(path).is_some())
     };
-    let mut broken = outputs.entries().iter().filter_map(|entry| match &entry.kind {
+    let mut broken = outputs.entries().iter().filter_map(|entry| match entry.kind {
         Kind::Symlink { target } if !is_kept(&entry.path) => Some((folder.join(&entry.path), target)),
         _ => None,
     });

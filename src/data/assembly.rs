@@ -2,7 +2,6 @@
 //!
 //! There is no journal. To resume, the files that an earlier try left are hashed again.
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -14,8 +13,10 @@ use bytes::Bytes;
 use rustix::fs::{AtFlags, FileType};
 
 use crate::chunker::Hash;
-use crate::error::{Error, Result};
+use crate::encryption::EncryptedFile;
+use crate::error::{Error, ErrorKind, Result};
 use crate::folder::{Folder, file_type, is_executable};
+use crate::freshness::Stamp;
 use crate::manifest::{Entry, Kind, Manifest};
 use crate::reader::{Files, Reader, holds, sized, unpack};
 
@@ -29,6 +30,8 @@ const FLUSH_BYTES: u64 = 32 << 20;
 pub(crate) struct Assembly {
     pub manifest: Arc<Manifest>,
     pub folder: Folder,
+    /// If set, all chunks go into this file, and `folder` only contains it.
+    encrypted: Option<EncryptedFile>,
     /// For each chunk, whether it is in place.
     have: Vec<bool>,
     /// The chunks sorted by content, to find those that occur more than once.
@@ -46,12 +49,9 @@ impl Assembly {
         durable: bool,
         skip: impl Fn(usize) -> bool,
     ) -> Result<Self> {
-        let mut by_content: Vec<u32> = (0..manifest.chunks().len() as u32).collect();
-        by_content.sort_unstable_by_key(|index| (content(&manifest, *index), *index));
-        let have = vec![false; by_content.len()];
-        let mut assembly = Self { manifest: manifest.clone(), folder, have, by_content, durable };
-        let mut buffer = Vec::new();
-        for (index, entry) in manifest.entries().iter().enumerate() {
+        let (mut assembly, mut buffer) = (Self::empty(manifest.clone(), folder, durable), Vec::new());
+        for (index, entry) in manifest.entries().enumerate() {
+            let entry = &entry;
             let folder = &mut assembly.folder;
             let made = match &entry.kind {
                 Kind::Folder => folder.make_folder(&entry.path).map(drop),
@@ -73,6 +73,46 @@ impl Assembly {
         Ok(assembly)
     }
 
+    /// Like [`Self::begin`], for a tree that is kept in one encrypted file.
+    pub fn begin_encrypted(
+        manifest: Arc<Manifest>,
+        folder: Folder,
+        file: EncryptedFile,
+        resume: bool,
+    ) -> Self {
+        let (mut assembly, mut buffer) = (Self::empty(manifest.clone(), folder, true), Vec::new());
+        for chunk in manifest.chunks().take_while(|_| resume).map(|index| manifest.chunk(index)) {
+            let bytes = sized(&mut buffer, &chunk);
+            assembly.have[chunk.index as usize] = file.read(chunk.index, chunk.start, bytes).is_ok();
+        }
+        Self { encrypted: Some(file), ..assembly }
+    }
+
+    fn empty(manifest: Arc<Manifest>, folder: Folder, durable: bool) -> Self {
+        let by_content = manifest.by_content(manifest.chunks());
+        Self { manifest, folder, encrypted: None, have: vec![false; by_content.len()], by_content, durable }
+    }
+
+    pub fn has(&self, chunk: u32) -> bool {
+        self.have.get(chunk as usize) == Some(&true)
+    }
+
+    /// Reads the chunks that are in place. It stays valid when the staging folder is renamed.
+    pub fn reader(&mut self) -> Result<Reader> {
+        let root = Path::new("");
+        let files = match &self.encrypted {
+            Some(file) => Files::Encrypted(file.clone()),
+            None => {
+                Files::Folder(self.folder.subfolder(root).map_err(|e| self.folder.error("open", root, e))?)
+            }
+        };
+        let mismatch =
+            |path: &Path| Error::new(ErrorKind::Busy, format!("{path:?} has not arrived intact yet"));
+        let mut reader = Reader::new(self.manifest.clone(), files, Box::new(mismatch));
+        reader.linkable = Some(Stamp::JUST_WRITTEN);
+        Ok(reader)
+    }
+
     /// Keeps the good chunks of a staged file, or removes a file that cannot be completed in place.
     fn resume(&mut self, entry: &Entry, buffer: &mut Vec<u8>) -> io::Result<()> {
         let Some(stat) = self.folder.stat(&entry.path)? else { return Ok(()) };
@@ -82,10 +122,10 @@ impl Assembly {
         {
             let file = self.folder.read(&entry.path)?;
             for index in entry.chunks.clone() {
-                self.have[index as usize] = holds(&file, self.manifest.chunk(index), buffer);
+                self.have[index as usize] = holds(&file, &self.manifest.chunk(index), buffer);
             }
             // Writing to a file with a second hard link would change another tree.
-            if stat.st_nlink == 1 || !self.have[span(entry)].contains(&false) {
+            if stat.st_nlink == 1 && stat.st_mode & 0o200 != 0 || !self.have[span(entry)].contains(&false) {
                 return Ok(());
             }
         }
@@ -97,15 +137,15 @@ impl Assembly {
     pub fn missing(&self) -> Vec<u32> {
         let mut missing: Vec<u32> =
             self.by_content.iter().copied().filter(|at| !self.have[*at as usize]).collect();
-        missing.dedup_by_key(|index| content(&self.manifest, *index));
+        missing.dedup_by_key(|index| self.manifest.identity(*index));
         missing.sort_unstable();
         missing
     }
 
     /// The bytes that are still to be written.
     pub fn unwritten(&self) -> u64 {
-        let chunks = self.manifest.chunks().iter().zip(&self.have);
-        chunks.filter(|(_, have)| !**have).map(|(chunk, _)| u64::from(chunk.len)).sum()
+        let chunks = self.manifest.chunks().filter(|index| !self.has(*index));
+        chunks.map(|index| self.manifest.bytes_of(&[index])).sum()
     }
 
     /// Verifies and writes a batch, and returns the size of its chunks.
@@ -123,28 +163,31 @@ impl Assembly {
         if self.have[index as usize] {
             return Ok(());
         }
-        let (manifest, wanted) = (&*self.manifest, content(&self.manifest, index));
-        let first = self.by_content.partition_point(|other| content(manifest, *other) < wanted);
-        for &place in self.by_content[first..].iter().take_while(|other| content(manifest, **other) == wanted)
-        {
+        let manifest = &*self.manifest;
+        for place in equal_chunks(manifest, &self.by_content, manifest.identity(index)) {
             if self.have[place as usize] {
                 continue;
             }
             let chunk = manifest.chunk(place);
-            let entry = manifest.file_of(chunk);
             let mut write = || {
+                if let Some(file) = &self.encrypted {
+                    return file.write(chunk.index, chunk.start, bytes);
+                }
                 let file = match open.take() {
                     Some((at, file)) if at == chunk.entry => file,
-                    _ => self.folder.write(&entry.path, entry.kind.is_executable())?,
+                    _ => {
+                        let entry = manifest.file_of(&chunk);
+                        self.folder.write(&entry.path, entry.kind.is_executable())?
+                    }
                 };
                 file.write_all_at(bytes, chunk.offset)?;
-                if self.durable && chunk.offset % FLUSH_BYTES + u64::from(chunk.len) >= FLUSH_BYTES {
+                if self.durable && ends_interval(chunk.offset, bytes) {
                     file.sync_data()?;
                 }
                 *open = Some((chunk.entry, file));
                 io::Result::Ok(())
             };
-            write().map_err(|e| self.folder.error("write", &entry.path, e))?;
+            write().map_err(|e| self.folder.error("write", manifest.path_of(&chunk), e))?;
             self.have[place as usize] = true;
         }
         Ok(())
@@ -152,27 +195,28 @@ impl Assembly {
 
     /// Hard-links the files that a stored tree has whole. What fails is simply left missing.
     pub fn link_from(&mut self, source: &mut Reader) {
+        if self.encrypted.is_some() || source.linkable.is_none() || !matches!(source.files, Files::Folder(_))
+        {
+            return;
+        }
         let (ours, theirs) = (self.manifest.clone(), source.manifest.clone());
-        let firsts = theirs.chunks().iter().filter(|chunk| chunk.offset == 0);
-        let by_first_chunk: HashMap<&Hash, &Entry> = firsts.map(|c| (&c.hash, theirs.file_of(c))).collect();
+        let firsts = theirs.by_content(theirs.chunks().filter(|index| theirs.chunk(*index).offset == 0));
         let mut buffer = Vec::new();
         for entry in ours.entries() {
-            if !self.have[span(entry)].contains(&false) {
+            if !self.have[span(&entry)].contains(&false) {
                 continue;
             }
-            let renamed = by_first_chunk.get(&ours.chunk(entry.chunks.start).hash).copied();
             let same =
-                |other: &&Entry| other.kind == entry.kind && theirs.content(other).eq(ours.content(entry));
-            let Some(other) = theirs.entry(&entry.path).filter(same).or(renamed.filter(same)) else {
-                continue;
-            };
-            let mut chunks = other.chunks.clone().map(|index| theirs.chunk(index));
-            if !chunks.all(|chunk| source.read(chunk, sized(&mut buffer, chunk)).is_ok()) {
-                continue;
-            }
-            if let Files::Folder(from) = &mut source.files {
-                let linked = self.link(from, &other.path, entry).is_ok();
-                self.have[span(entry)].fill(linked);
+                |other: &Entry| other.kind == entry.kind && theirs.content(other).eq(ours.content(&entry));
+            let renamed = equal_chunks(&theirs, &firsts, ours.identity(entry.chunks.start)).next();
+            let Some(renamed) = renamed.map(|index| theirs.file_of(&theirs.chunk(index))) else { continue };
+            let at_same_path = (renamed.path != entry.path).then(|| theirs.entry(&entry.path)).flatten();
+            let Some(other) = at_same_path.into_iter().chain([renamed]).find(same) else { continue };
+            if source.check(&other, &mut buffer).is_ok()
+                && let Files::Folder(from) = &mut source.files
+            {
+                let linked = self.link(from, &other.path, &entry).is_ok();
+                self.have[span(&entry)].fill(linked);
             }
         }
     }
@@ -189,13 +233,16 @@ impl Assembly {
 
     /// Copies the missing chunks that a stored tree has. One that cannot be read is left missing.
     pub fn copy_from(&mut self, source: &mut Reader) -> Result<()> {
-        let theirs = source.manifest.clone();
-        let by_content: HashMap<_, _> = theirs.chunks().iter().map(|c| ((&c.hash, c.len), c)).collect();
-        let (ours, mut buffer, mut open) = (self.manifest.clone(), Vec::new(), None);
-        for index in self.missing() {
-            let Some(chunk) = by_content.get(&content(&ours, index)) else { continue };
-            let bytes = sized(&mut buffer, chunk);
-            if source.read(chunk, bytes).is_ok() {
+        let (ours, theirs) = (self.manifest.clone(), source.manifest.clone());
+        let (missing, mut buffer, mut open) = (self.missing(), Vec::new(), None);
+        let by_content = theirs.by_content(theirs.chunks().take_while(|_| !missing.is_empty()));
+        for index in missing {
+            let Some(found) = equal_chunks(&theirs, &by_content, ours.identity(index)).next() else {
+                continue;
+            };
+            let chunk = theirs.chunk(found);
+            let bytes = sized(&mut buffer, &chunk);
+            if source.read(&chunk, bytes).is_ok() {
                 self.put(index, bytes, &mut open)?;
             }
         }
@@ -204,28 +251,38 @@ impl Assembly {
 
     /// Makes everything that was staged durable.
     pub fn sync(&mut self) -> Result<()> {
-        if !self.durable {
-            return Ok(());
+        match &self.encrypted {
+            Some(file) => file.sync().map_err(|e| Error::io("sync", self.folder.path(), e)),
+            None if self.durable => sync_tree(&self.manifest, &mut self.folder),
+            None => Ok(()),
         }
-        let folder = &mut self.folder;
-        if self.manifest.entries().len() > SYNC_SINGLY_MAX {
-            return rustix::fs::syncfs(&*folder).map_err(|e| Error::io("sync", folder.path(), e));
-        }
-        for entry in self.manifest.entries().iter().filter(|e| !matches!(e.kind, Kind::Symlink { .. })) {
-            match folder.read(&entry.path).and_then(|file| file.sync_all()) {
-                // A skipped file was never staged.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                synced => synced.map_err(|e| folder.error("sync", &entry.path, e))?,
-            }
-        }
-        rustix::fs::fsync(&*folder).map_err(|e| Error::io("sync", folder.path(), e))
     }
 }
 
-/// Includes the length, because a hostile manifest may state one hash with two lengths.
-fn content(manifest: &Manifest, index: u32) -> (&Hash, u32) {
-    let chunk = manifest.chunk(index);
-    (&chunk.hash, chunk.len)
+/// Makes the files of a tree below a folder durable.
+pub(crate) fn sync_tree(manifest: &Manifest, folder: &mut Folder) -> Result<()> {
+    if manifest.entries().len() > SYNC_SINGLY_MAX {
+        return rustix::fs::syncfs(&*folder).map_err(|e| Error::io("sync", folder.path(), e));
+    }
+    for entry in manifest.entries().filter(|entry| !matches!(entry.kind, Kind::Symlink { .. })) {
+        match folder.read(&entry.path).and_then(|file| file.sync_all()) {
+            // A skipped file was never staged.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            synced => synced.map_err(|e| folder.error("sync", &entry.path, e))?,
+        }
+    }
+    rustix::fs::fsync(&*folder).map_err(|e| Error::io("sync", folder.path(), e))
+}
+
+/// Whether a file is due for a flush after these bytes were written at `offset`.
+pub(crate) fn ends_interval(offset: u64, bytes: &[u8]) -> bool {
+    offset % FLUSH_BYTES + bytes.len() as u64 >= FLUSH_BYTES
+}
+
+/// The chunks with this identity, among those that [`Manifest::by_content`] has sorted.
+fn equal_chunks(manifest: &Manifest, sorted: &[u32], wanted: (Hash, u32)) -> impl Iterator<Item = u32> {
+    let first = sorted.partition_point(|other| manifest.identity(*other) < wanted);
+    sorted[first..].iter().copied().take_while(move |other| manifest.identity(*other) == wanted)
 }
 
 fn span(entry: &Entry) -> Range<usize> {

@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result, blocking, lock};
 use crate::folder::{Folder, file_type, is_executable, try_lock};
 use crate::manifest::{Entry, Kind, Manifest};
 use crate::progress::Meter;
-use crate::reader::holds;
+use crate::reader::holds_all;
 
 /// The start of the name of a staging folder.
 pub(crate) const STAGING_PREFIX: &str = ".starling-partial-";
@@ -84,20 +84,19 @@ impl Checkout {
         blocking(move || {
             let State { assembly, target, steps, durable } = &mut *lock(&self.0);
             assembly.sync()?;
-            let moving =
-                assembly.manifest.entries().iter().zip(&*steps).filter(|(_, step)| **step == Step::Move);
-            let mut parents = std::collections::BTreeSet::from([Path::new("")]);
+            let moving = assembly.manifest.entries().zip(&*steps).filter(|(_, step)| **step == Step::Move);
+            let mut parents = std::collections::BTreeSet::from([PathBuf::new()]);
             for (entry, _) in moving {
                 let mut rename = || {
                     let (old, new) = (assembly.folder.locate(&entry.path)?, target.locate(&entry.path)?);
                     io::Result::Ok(rustix::fs::renameat(old.0, old.1, new.0, new.1)?)
                 };
                 rename().map_err(|e| target.error("create", &entry.path, e))?;
-                parents.extend(entry.path.parent());
+                parents.extend(entry.path.parent().map(Path::to_owned));
             }
             let staging = assembly.folder.path();
             std::fs::remove_dir_all(staging).map_err(|e| Error::io("remove", staging, e))?;
-            for parent in parents.into_iter().filter(|_| *durable) {
+            for parent in parents.iter().filter(|_| *durable) {
                 let synced = target.directory(parent).and_then(|fd| Ok(rustix::fs::fsync(fd)?));
                 synced.map_err(|e| target.error("sync", parent, e))?;
             }
@@ -109,9 +108,9 @@ impl Checkout {
 
 fn plan(manifest: &Manifest, target: &mut Folder) -> Result<Vec<Step>> {
     let (mut steps, mut buffer) = (Vec::new(), Vec::new());
-    let mut moved: Option<&Path> = None;
+    let mut moved: Option<PathBuf> = None;
     for entry in manifest.entries() {
-        if moved.is_some_and(|folder| entry.path.starts_with(folder)) {
+        if moved.as_ref().is_some_and(|folder| entry.path.starts_with(folder)) {
             steps.push(Step::Follow);
             continue;
         }
@@ -120,9 +119,9 @@ fn plan(manifest: &Manifest, target: &mut Folder) -> Result<Vec<Step>> {
             Some(stat) if (file_type(&stat) == FileType::Directory) != (entry.kind == Kind::Folder) => {
                 return Err(in_the_way(&target.path().join(&entry.path), &stat));
             }
-            Some(stat) if is_same(manifest, entry, &stat, target, &mut buffer) => Step::Keep,
+            Some(stat) if is_same(manifest, &entry, &stat, target, &mut buffer) => Step::Keep,
             _ => {
-                moved = Some(&entry.path);
+                moved = Some(entry.path);
                 Step::Move
             }
         });
@@ -143,9 +142,7 @@ fn is_same(
         Kind::File { size, executable } => {
             file_type(stat) == FileType::RegularFile
                 && (stat.st_size as u64, is_executable(stat)) == (*size, *executable)
-                && target
-                    .read(&entry.path)
-                    .is_ok_and(|file| entry.chunks.clone().all(|at| holds(&file, manifest.chunk(at), buffer)))
+                && target.read(&entry.path).is_ok_and(|file| holds_all(&file, manifest, entry, buffer))
         }
     }
 }

@@ -27,7 +27,7 @@ pub enum ErrorKind {
     NotFound,
     /// The tree exceeds the [`Limits`](crate::Limits).
     TooLarge,
-    /// A file changed while it was being uploaded.
+    /// A file changed while it was being uploaded, or after it was registered in place.
     Changed,
     /// Stored or received bytes do not match their hash.
     Corrupt,
@@ -54,6 +54,11 @@ impl Error {
     /// An error of this kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
+    }
+
+    /// Whether the content is missing, corrupt or changed, as opposed to out of reach for now.
+    pub fn is_lost(&self) -> bool {
+        matches!(self.kind, ErrorKind::NotFound | ErrorKind::Corrupt | ErrorKind::Changed)
     }
 
     /// A failure to `verb` a path. Paths are quoted and escaped, because names may hold any byte.

@@ -36,6 +36,10 @@ pub(crate) fn is_executable(stat: &Stat) -> bool {
     stat.st_mode & 0o100 != 0
 }
 
+pub(crate) fn read_only(executable: bool) -> Mode {
+    Mode::from_raw_mode(if executable { 0o555 } else { 0o444 })
+}
+
 impl Folder {
     /// Opens a folder. The path itself is the caller's choice and may go through links.
     pub fn open(path: &Path) -> io::Result<Self> {
@@ -107,6 +111,29 @@ impl Folder {
         Ok(entries)
     }
 
+    /// The names in a subfolder, sorted. It fails if there are more than `max`.
+    pub fn names(&mut self, path: &Path, max: usize) -> io::Result<Vec<OsString>> {
+        let mut names = Vec::new();
+        for entry in fs::Dir::read_from(self.directory(path)?)? {
+            let entry = entry?;
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." {
+                names.push(name.to_owned());
+            }
+            if names.len() > max {
+                return Err(io::Error::other(format!("it has more than {max} entries")));
+            }
+        }
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Lets everybody who can reach a file or folder read it, and nobody write to it. It must not be a link.
+    pub fn make_read_only(&mut self, path: &Path, executable: bool) -> io::Result<()> {
+        let (at, name) = self.locate(path)?;
+        Ok(fs::chmodat(at, name, read_only(executable), AtFlags::empty())?)
+    }
+
     pub fn read(&mut self, path: &Path) -> io::Result<File> {
         let (at, name) = self.locate(path)?;
         Ok(fs::openat(at, name, FILE | OFlags::RDONLY, Mode::empty())?.into())
@@ -174,6 +201,29 @@ impl AsFd for Folder {
 /// Takes an exclusive lock, and says false if someone else has it. A file system without locks grants it.
 pub(crate) fn try_lock(file: impl AsFd) -> bool {
     fs::flock(file, fs::FlockOperation::NonBlockingLockExclusive) != Err(Errno::WOULDBLOCK)
+}
+
+/// Removes a folder with its content, also if that is read-only. A missing folder is no error.
+pub(crate) fn remove_all(path: &Path) -> Result<()> {
+    let mut removed = std::fs::remove_dir_all(path);
+    if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+        let mut folders = vec![path.to_owned()];
+        while let Some(folder) = folders.pop() {
+            make_writable(&folder);
+            let entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
+            folders.extend(entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).map(|e| e.path()));
+        }
+        removed = std::fs::remove_dir_all(path);
+    }
+    match removed {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
+        _ => Ok(()),
+    }
+}
+
+/// A read-only folder can be neither emptied nor moved. A failure here shows in that next step.
+pub(crate) fn make_writable(folder: &Path) {
+    let _ = fs::chmod(folder, Mode::from_raw_mode(0o755));
 }
 
 /// Makes a file's content, or a folder's list of names, durable.

@@ -13,8 +13,10 @@
 mod assembly;
 mod checkout;
 mod chunker;
+mod encryption;
 mod error;
 mod folder;
+mod freshness;
 mod http;
 mod limits;
 mod manifest;
@@ -25,11 +27,14 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+pub use encryption::Key;
 pub use error::{Error, ErrorKind, Result};
-pub use http::{Body, Remote, Route, handle, serve};
+pub use http::{Body, FetchError, Remote, Route, fetch, handle, handle_arriving, serve};
 pub use limits::Limits;
-pub use manifest::{Entry, Kind, Manifest};
+pub use manifest::{Entries, Entry, Kind, Manifest};
 pub use progress::{Progress, Transfer};
 pub use reader::FileStream;
-pub use scan::{Outputs, Scan, SkipReason, Skipped, UploadOptions, scan_files, scan_outputs, scan_upload};
-pub use store::{Collected, Hold, Store, StoreConfig, StoredTree};
+pub use scan::{
+    Outputs, Scan, SkipReason, Skipped, UploadOptions, scan_files, scan_folder, scan_outputs, scan_upload,
+};
+pub use store::{CacheReservation, Collected, Hold, Store, StoreConfig, StoredTree, TreeWriter, View};

@@ -15,8 +15,10 @@ use futures::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use rustix::io::Errno;
 
 use crate::chunker::{CHUNK_MAX, hash};
+use crate::encryption::EncryptedFile;
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::Folder;
+use crate::freshness::Stamp;
 use crate::manifest::{Chunk, Entry, Kind, Manifest};
 
 /// A batch ends with the chunk that takes it to this size, or to [`BATCH_CHUNKS`].
@@ -33,6 +35,8 @@ pub(crate) enum Files {
     Folder(Folder),
     /// Anywhere: the file on disk for each path in the tree.
     Listed(Arc<BTreeMap<PathBuf, PathBuf>>),
+    /// In one encrypted file.
+    Encrypted(EncryptedFile),
 }
 
 /// Makes the error for a file that does not match the manifest.
@@ -44,19 +48,21 @@ pub(crate) struct Reader {
     pub files: Files,
     /// False only where the receiver's check is enough.
     pub verify: bool,
-    mismatch: OnMismatch,
+    /// Set if the files belong to the store and may be hard-linked: when they were known to be right.
+    pub linkable: Option<Stamp>,
+    pub mismatch: OnMismatch,
     open: Option<(u32, File)>,
 }
 
 impl Reader {
     pub fn new(manifest: Arc<Manifest>, files: Files, mismatch: OnMismatch) -> Self {
-        Self { manifest, files, verify: true, mismatch, open: None }
+        Self { manifest, files, verify: true, linkable: None, mismatch, open: None }
     }
 
     /// Fills `buffer`, which has the chunk's length, and verifies it.
     pub fn read(&mut self, chunk: &Chunk, buffer: &mut [u8]) -> Result<()> {
-        let read = self.file(chunk).and_then(|file| file.read_exact_at(buffer, chunk.offset));
-        let path = &self.manifest.file_of(chunk).path;
+        let read = self.read_unverified(chunk, buffer);
+        let path = self.manifest.path_of(chunk);
         match read {
             Ok(()) if !self.verify || hash(buffer) == chunk.hash => Ok(()),
             Err(error) if !is_mismatch(&error) => Err(Error::io("read", path, error)),
@@ -64,33 +70,47 @@ impl Reader {
         }
     }
 
-    fn file(&mut self, chunk: &Chunk) -> io::Result<&File> {
-        let path = &self.manifest.file_of(chunk).path;
+    /// Reads and verifies a whole file.
+    pub fn check(&mut self, entry: &Entry, buffer: &mut Vec<u8>) -> Result<()> {
+        entry.chunks.clone().try_for_each(|index| {
+            let chunk = self.manifest.chunk(index);
+            self.read(&chunk, sized(buffer, &chunk))
+        })
+    }
+
+    fn read_unverified(&mut self, chunk: &Chunk, buffer: &mut [u8]) -> io::Result<()> {
+        let path = self.manifest.path_of(chunk);
         let file = match (self.open.take(), &mut self.files) {
+            (_, Files::Encrypted(file)) => return file.read(chunk.index, chunk.start, buffer),
             (Some((entry, file)), _) if entry == chunk.entry => file,
             (_, Files::Folder(folder)) => folder.read(path)?,
             (_, Files::Listed(files)) => open_listed(files.get(path).ok_or(Errno::NOENT)?)?,
         };
-        Ok(&self.open.insert((chunk.entry, file)).1)
+        self.open.insert((chunk.entry, file)).1.read_exact_at(buffer, chunk.offset)
     }
 
     /// Reads a batch from the start of `chunks`, and says how many chunks it holds.
-    fn batch(&mut self, chunks: &[u32]) -> Result<(Batch, usize)> {
-        let manifest = self.manifest.clone();
+    ///
+    /// It ends before a bad chunk, so that the receiver learns which one to get elsewhere.
+    pub fn batch(&mut self, chunks: &[u32]) -> Result<(Batch, usize)> {
         let (mut count, mut size) = (0, 0);
         while count < chunks.len().min(BATCH_CHUNKS) && size < BATCH_BYTES {
-            size += 4 + manifest.chunk(chunks[count]).len as usize;
+            size += 4 + self.manifest.chunk(chunks[count]).len as usize;
             count += 1;
         }
-        let (mut bytes, mut at) = (vec![0; size], 0);
+        let (mut bytes, mut at, mut read) = (vec![0; size], 0, 0);
         for index in &chunks[..count] {
-            let chunk = manifest.chunk(*index);
+            let chunk = self.manifest.chunk(*index);
             let end = at + 4 + chunk.len as usize;
             bytes[at..at + 4].copy_from_slice(&index.to_be_bytes());
-            self.read(chunk, &mut bytes[at + 4..end])?;
-            at = end;
+            match self.read(&chunk, &mut bytes[at + 4..end]) {
+                Ok(()) => (at, read) = (end, read + 1),
+                Err(error) if read == 0 => return Err(error),
+                Err(_) => break,
+            }
         }
-        Ok((Batch { bytes: bytes.into(), content: (size - 4 * count) as u64 }, count))
+        bytes.truncate(at);
+        Ok((Batch { bytes: bytes.into(), content: (at - 4 * read) as u64 }, read))
     }
 
     /// Streams these chunks. One batch is read ahead, and no thread waits for a slow consumer.
@@ -124,7 +144,7 @@ pub(crate) fn open_listed(path: &Path) -> io::Result<File> {
 pub(crate) fn is_mismatch(error: &io::Error) -> bool {
     use Errno as E;
     let about_the_file = [E::NOENT, E::NOTDIR, E::ISDIR, E::LOOP, E::SPIPE, E::NXIO, E::IO];
-    error.kind() == io::ErrorKind::UnexpectedEof
+    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
         || Errno::from_io_error(error).is_some_and(|errno| about_the_file.contains(&errno))
 }
 
@@ -138,17 +158,18 @@ pub(crate) struct Batch {
 pub(crate) fn unpack(manifest: &Manifest, mut batch: Bytes) -> Result<Vec<(u32, Bytes)>> {
     let mut chunks = Vec::new();
     while !batch.is_empty() {
-        let found = batch.try_get_u32().ok().and_then(|at| Some((at, manifest.chunks().get(at as usize)?)));
-        let (index, chunk) = found
-            .filter(|(_, chunk)| chunk.len as usize <= batch.len())
+        let found = batch.try_get_u32().ok().filter(|index| manifest.chunks().contains(index));
+        let chunk = found
+            .map(|index| manifest.chunk(index))
+            .filter(|chunk| chunk.len as usize <= batch.len())
             .ok_or_else(|| Error::invalid("the sender sent a chunk that the tree does not have"))?;
         let bytes = batch.split_to(chunk.len as usize);
         if hash(&bytes) != chunk.hash {
-            let path = &manifest.file_of(chunk).path;
+            let path = manifest.path_of(&chunk);
             let message = format!("a chunk of {path:?} arrived corrupt and was discarded. Try again");
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
-        chunks.push((index, bytes));
+        chunks.push((chunk.index, bytes));
     }
     Ok(chunks)
 }
@@ -157,6 +178,11 @@ pub(crate) fn unpack(manifest: &Manifest, mut batch: Bytes) -> Result<Vec<(u32, 
 pub(crate) fn holds(file: &File, chunk: &Chunk, buffer: &mut Vec<u8>) -> bool {
     let buffer = sized(buffer, chunk);
     file.read_exact_at(buffer, chunk.offset).is_ok() && hash(buffer) == chunk.hash
+}
+
+/// Whether an open file starts with the content of an entry.
+pub(crate) fn holds_all(file: &File, manifest: &Manifest, entry: &Entry, buffer: &mut Vec<u8>) -> bool {
+    entry.chunks.clone().all(|index| holds(file, &manifest.chunk(index), buffer))
 }
 
 /// A part of a reusable buffer with the length of a chunk.
@@ -172,8 +198,8 @@ pub(crate) fn chunks_from(manifest: &Manifest, path: &Path, offset: u64) -> Resu
     let Some(Entry { kind: Kind::File { .. }, chunks, .. }) = manifest.entry(path) else {
         return Err(Error::new(ErrorKind::NotFound, format!("the tree has no file {path:?}")));
     };
-    let ends_later = |chunk: &Chunk| chunk.offset + u64::from(chunk.len) > offset;
-    Ok(chunks.clone().filter(|index| ends_later(manifest.chunk(*index))).collect())
+    let ends_later = |chunk: Chunk| chunk.offset + u64::from(chunk.len) > offset;
+    Ok(chunks.filter(|index| ends_later(manifest.chunk(*index))).collect())
 }
 
 /// Turns the batches of [`chunks_from`] into the file's bytes. A stream that ends early is an error.

@@ -12,13 +12,15 @@
 //! A writer repeats `offer`, and sends what it is asked for, until the store says that it is done.
 
 mod connection;
+mod fetch;
 mod idle;
 mod remote;
 mod route;
 mod server;
 pub(crate) mod wire;
 
+pub use self::fetch::{FetchError, fetch};
 pub use self::remote::Remote;
 pub use self::route::Route;
-pub use self::server::{handle, serve};
+pub use self::server::{handle, handle_arriving, serve};
 pub use self::wire::Body;

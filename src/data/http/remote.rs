@@ -14,6 +14,7 @@ use starling_base::TreeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::connection::{Connection, Duplex};
+use super::fetch::{FetchError, fetch};
 use super::route::{Action, Route};
 use super::wire::{self, Body, CHUNKS_WANTED_MAX, Frame, UPLOAD_BYTES, unexpected};
 use crate::checkout::Checkout;
@@ -25,10 +26,10 @@ use crate::manifest::pages::{Collector, WANTED_MAX};
 use crate::progress::{Meter, Progress, Transfer};
 use crate::reader::{FileStream, Reader, chunks_from, file_stream};
 use crate::scan::Scan;
-use crate::store::{Hold, Need, Store};
+use crate::store::{Hold, Store};
 
 /// The pauses before each new try after an interruption. Progress starts the list again.
-const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(250), Duration::from_secs(1)];
+pub(super) const PAUSES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(250), Duration::from_secs(1)];
 /// A push needs one round for each level of the manifest, and a few more for a huge tree.
 const ROUNDS_MAX: u32 = 256;
 
@@ -130,20 +131,10 @@ impl Remote {
         limits: Limits,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<(Hold, Transfer)> {
-        let mut run = Run::new(self, Meter::new(progress));
-        let receiver = into.receiver(tree, limits).await?;
-        let mut pages = Vec::new();
-        loop {
-            let round = match receiver.advance(std::mem::take(&mut pages)).await? {
-                Need::Nothing(hold) => return Ok((hold.clone(), run.finish(hold.bytes()))),
-                Need::Pages(hashes) => self.pages(tree, hashes).await.map(|received| pages = received),
-                Need::Chunks(manifest, chunks) => {
-                    run.meter.expect(manifest.bytes(), manifest.bytes_of(&chunks));
-                    receiver.write(self.chunks(&manifest, &chunks), &run.meter).await
-                }
-            };
-            run.go_on(round).await?;
-        }
+        fetch(tree, std::slice::from_ref(self), into, limits, progress).await.map_err(|error| match error {
+            FetchError::Local(error) => error,
+            FetchError::Holders(errors) => errors.into_iter().next().unwrap_or_else(unexpected),
+        })
     }
 
     /// Writes a tree into a plain folder, which is created if needed.
@@ -225,8 +216,13 @@ impl Remote {
         response
     }
 
+    /// All bytes that were sent and received so far.
+    pub(super) fn wire_bytes(&self) -> u64 {
+        self.0.bytes()
+    }
+
     /// The first pages of `hashes`, at least one.
-    async fn pages(&self, tree: TreeId, hashes: Vec<Hash>) -> Result<Vec<Bytes>> {
+    pub(super) async fn pages(&self, tree: TreeId, hashes: Vec<Hash>) -> Result<Vec<Bytes>> {
         let request = wire::whole([Frame::WantPages(hashes.clone())]);
         let mut answer = self.0.call(Route { tree, action: Action::Pages }, request).await?;
         let (mut pages, mut bytes) = (Vec::new(), 0);
@@ -243,7 +239,7 @@ impl Remote {
     }
 
     /// Unverified batches of these chunks, in as many requests as it takes.
-    fn chunks(&self, manifest: &Manifest, chunks: &[u32]) -> BoxStream<'static, Result<Bytes>> {
+    pub(super) fn chunks(&self, manifest: &Manifest, chunks: &[u32]) -> BoxStream<'static, Result<Bytes>> {
         let (connection, route) = (self.0.clone(), Route { tree: manifest.id(), action: Action::Chunks });
         // The exact size of an honest answer, which bounds a dishonest one.
         let mut left = manifest.bytes_of(chunks) + 4 * chunks.len() as u64;
@@ -301,7 +297,7 @@ impl Remote {
         chunks: &[u32],
         meter: &Arc<Meter>,
     ) -> Result<()> {
-        if chunks.last().is_none_or(|last| *last as usize >= manifest.chunks().len()) {
+        if chunks.last().is_none_or(|last| !manifest.chunks().contains(last)) {
             return Err(unexpected());
         }
         meter.expect(manifest.bytes(), manifest.bytes_of(chunks));

@@ -16,8 +16,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::idle::{IDLE, Watched};
 use super::route::{Action, Route};
 use super::wire::{self, Body, CHUNKS_WANTED_MAX, Frame, MEDIA_TYPE, UPLOAD_BYTES, unexpected};
+use crate::chunker::Hash;
 use crate::error::{Error, ErrorKind, Result, blocking};
 use crate::limits::Limits;
+use crate::manifest::Manifest;
 use crate::manifest::pages::WANTED_MAX;
 use crate::progress::Meter;
 use crate::reader::BATCH_BYTES_MAX;
@@ -39,7 +41,47 @@ where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    match answer(store, route, limits, wire::frames(wire::boxed(body), IDLE)).await {
+    respond(answer(store, route, limits, wire::frames(wire::boxed(body), IDLE)).await)
+}
+
+/// Like [`handle`], but a tree that the store is still receiving can be read too: the answer waits for
+/// each chunk. If the tree is neither stored nor being received, the error is [`ErrorKind::Busy`].
+///
+/// Do not offer this to the peers that the store fetches from, or both sides may wait for each other.
+pub async fn handle_arriving<B>(store: &Store, route: Route, limits: Limits, body: B) -> Response<Body>
+where
+    B: hyper::body::Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    if route.writes() || store.hold(route.tree).is_some() {
+        return handle(store, route, limits, body).await;
+    }
+    let (store, tree) = (store.clone(), route.tree);
+    let frames = only_frame(wire::frames(wire::boxed(body), IDLE)).await.and_then(|frame| match frame {
+        Frame::WantPages(hashes) if route.action == Action::Pages => {
+            let pages = async move {
+                let manifest = store.arriving_manifest(tree).await?;
+                blocking(move || Ok(stream::iter(page_frames(&manifest, &hashes).into_iter().map(Ok)))).await
+            };
+            Ok(stream::once(pages).try_flatten().boxed())
+        }
+        Frame::WantChunks(chunks) if route.action == Action::Chunks => {
+            Ok(store.arriving_batches(tree, chunks).map_ok(Frame::Batch).boxed())
+        }
+        _ => Err(unexpected()),
+    });
+    respond(frames.map(|frames: Frames| {
+        wire::body(stream::unfold(frames, |mut frames| async move {
+            match tokio::time::timeout(HEARTBEAT, frames.next()).await {
+                Ok(frame) => Some((frame?.unwrap_or_else(Frame::Failed), frames)),
+                Err(_) => Some((Frame::Heartbeat, frames)),
+            }
+        }))
+    }))
+}
+
+fn respond(answer: Result<Body>) -> Response<Body> {
+    match answer {
         Ok(body) => {
             let mut response = Response::new(body);
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
@@ -68,21 +110,12 @@ async fn answer(store: &Store, route: Route, limits: Limits, mut request: Frames
         Action::Pages => {
             let Frame::WantPages(hashes) = only_frame(request).await? else { return Err(unexpected()) };
             let manifest = store.hold_for_reading(route.tree)?.manifest().await?;
-            blocking(move || {
-                let mut bytes = 0;
-                let pages = hashes.iter().take(WANTED_MAX).filter_map(|hash| manifest.pages().get(hash));
-                let fitting = pages.take_while(|page| {
-                    bytes += page.len();
-                    bytes <= OFFER_BYTES_MAX
-                });
-                Ok(wire::whole(fitting.map(Frame::Page)))
-            })
-            .await
+            blocking(move || Ok(wire::whole(page_frames(&manifest, &hashes)))).await
         }
         Action::Chunks => {
             let Frame::WantChunks(chunks) = only_frame(request).await? else { return Err(unexpected()) };
             let reader = store.hold_for_reading(route.tree)?.reader().await?;
-            if chunks.last().is_some_and(|last| *last as usize >= reader.manifest.chunks().len()) {
+            if chunks.last().is_some_and(|last| !reader.manifest.chunks().contains(last)) {
                 return Err(unexpected());
             }
             let batches = reader.stream(chunks);
@@ -122,6 +155,17 @@ async fn answer(store: &Store, route: Route, limits: Limits, mut request: Frames
             written.map(|()| wire::whole([]))
         }
     }
+}
+
+/// The first of these pages, as many as fit in one answer.
+fn page_frames(manifest: &Manifest, hashes: &[Hash]) -> Vec<Frame> {
+    let mut bytes = 0;
+    let pages = hashes.iter().take(WANTED_MAX).filter_map(|hash| manifest.pages().get(hash));
+    let fitting = pages.take_while(|page| {
+        bytes += page.len();
+        bytes <= OFFER_BYTES_MAX
+    });
+    fitting.map(Frame::Page).collect()
 }
 
 fn too_long() -> Error {

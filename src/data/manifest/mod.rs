@@ -43,13 +43,66 @@ const SYMLINK: u8 = 3;
 const CHUNK: u8 = 4;
 
 /// The content of a tree. Every value of this type has passed validation.
+///
+/// Names and hashes are kept only in their encoded form, so a file costs about 65 bytes plus its path.
 pub struct Manifest {
     records: Bytes,
-    entries: Vec<Entry>,
-    chunks: Vec<Chunk>,
+    entries: Vec<EntryAt>,
+    chunks: Vec<ChunkAt>,
     pages: Pages,
     size: Size,
 }
+
+#[derive(Clone, Copy)]
+struct EntryAt {
+    /// Where its record starts.
+    position: u32,
+    first_chunk: u32,
+}
+
+#[derive(Clone, Copy)]
+struct ChunkAt {
+    position: u32,
+    entry: u32,
+    start: u64,
+}
+
+/// The entries of a manifest. Each is decoded when it is reached.
+#[derive(Clone)]
+pub struct Entries<'a> {
+    manifest: &'a Manifest,
+    range: Range<usize>,
+}
+
+impl Entries<'_> {
+    /// The entries that are left, without using them up.
+    pub fn iter(&self) -> Self {
+        self.clone()
+    }
+
+    /// Whether none are left.
+    pub fn is_empty(&self) -> bool {
+        self.range.is_empty()
+    }
+}
+
+impl Iterator for Entries<'_> {
+    type Item = Entry;
+
+    fn next(&mut self) -> Option<Entry> {
+        self.nth(0)
+    }
+
+    fn nth(&mut self, n: usize) -> Option<Entry> {
+        self.range.nth(n).map(|index| self.manifest.entry_at(index))
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.range.size_hint()
+    }
+}
+
+impl ExactSizeIterator for Entries<'_> {}
 
 /// A folder, file or symlink in a tree.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,7 +141,12 @@ pub(crate) struct Chunk {
     pub len: u32,
     /// The file's position in the list of entries.
     pub entry: u32,
+    /// Where it lies in its file.
     pub offset: u64,
+    /// Its position in the list of chunks.
+    pub index: u32,
+    /// The sum of the lengths of all chunks before it.
+    pub start: u64,
 }
 
 impl Kind {
@@ -112,13 +170,14 @@ impl Manifest {
     }
 
     /// All entries, sorted, with each folder before its content.
-    pub fn entries(&self) -> &[Entry] {
-        &self.entries
+    pub fn entries(&self) -> Entries<'_> {
+        Entries { manifest: self, range: 0..self.entries.len() }
     }
 
     /// The entry at a path.
-    pub fn entry(&self, path: &Path) -> Option<&Entry> {
-        self.entries.binary_search_by(|entry| entry.path.as_path().cmp(path)).ok().map(|at| &self.entries[at])
+    pub fn entry(&self, path: &Path) -> Option<Entry> {
+        let found = self.entries.binary_search_by(|at| self.name_at(at.position as usize + 1).cmp(path));
+        found.ok().map(|index| self.entry_at(index))
     }
 
     /// The number of files and symlinks.
@@ -133,18 +192,30 @@ impl Manifest {
 
     /// The form that is kept in a file.
     pub fn encode(&self) -> Vec<u8> {
-        let (files, bytes) = (self.files().to_be_bytes(), self.bytes().to_be_bytes());
-        [MAGIC, &[VERSION][..], &files, &bytes, &self.records].concat()
+        [&self.header()[..], &self.records].concat()
     }
 
     /// Reads and validates what [`Self::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
-        let stated = read_header(bytes)?;
-        let manifest = Self::from_records(Bytes::copy_from_slice(&bytes[HEADER_BYTES..]))?;
+        Self::from_encoded(Bytes::copy_from_slice(bytes))
+    }
+
+    /// Like [`Self::decode`], without a copy.
+    pub(crate) fn from_encoded(bytes: Bytes) -> Result<Self> {
+        let stated = read_header(&bytes)?;
+        let manifest = Self::from_records(bytes.slice(HEADER_BYTES..))?;
         if stated != (manifest.files(), manifest.bytes()) {
             return Err(malformed("its header does not match its entries"));
         }
         Ok(manifest)
+    }
+
+    pub(crate) fn header(&self) -> Vec<u8> {
+        [MAGIC, &[VERSION][..], &self.files().to_be_bytes(), &self.bytes().to_be_bytes()].concat()
+    }
+
+    pub(crate) fn records(&self) -> &[u8] {
+        &self.records
     }
 
     pub(crate) fn size(&self) -> Size {
@@ -155,62 +226,126 @@ impl Manifest {
         &self.pages
     }
 
-    pub(crate) fn chunks(&self) -> &[Chunk] {
-        &self.chunks
+    /// The positions of all chunks.
+    pub(crate) fn chunks(&self) -> Range<u32> {
+        0..self.chunks.len() as u32
     }
 
-    pub(crate) fn chunk(&self, index: u32) -> &Chunk {
-        &self.chunks[index as usize]
+    pub(crate) fn chunk(&self, index: u32) -> Chunk {
+        let ChunkAt { entry, start, .. } = self.chunks[index as usize];
+        let offset = start - self.start_of(self.entries[entry as usize].first_chunk);
+        let (hash, len) = self.identity(index);
+        Chunk { hash, len, entry, offset, index, start }
     }
 
-    pub(crate) fn file_of(&self, chunk: &Chunk) -> &Entry {
-        &self.entries[chunk.entry as usize]
+    /// What makes two chunks equal. It includes the length, because a hostile manifest may state one
+    /// hash with two lengths.
+    pub(crate) fn identity(&self, index: u32) -> (Hash, u32) {
+        let mut record = &self.records[self.chunks[index as usize].position as usize + 1..];
+        let (len, mut hash) = (record.get_u32(), Hash::default());
+        record.copy_to_slice(&mut hash);
+        (hash, len)
+    }
+
+    pub(crate) fn entry_at(&self, index: usize) -> Entry {
+        let EntryAt { position, first_chunk } = self.entries[index];
+        let end = self.entries.get(index + 1).map_or(self.chunks().end, |next| next.first_chunk);
+        let position = position as usize;
+        let path = self.name_at(position + 1);
+        let kind = match self.records[position] {
+            FOLDER => Kind::Folder,
+            SYMLINK => Kind::Symlink { target: self.name_at(position + 3 + path.as_os_str().len()).into() },
+            tag => Kind::File {
+                size: self.start_of(end) - self.start_of(first_chunk),
+                executable: tag == EXECUTABLE,
+            },
+        };
+        Entry { path: path.to_owned(), kind, chunks: first_chunk..end }
+    }
+
+    pub(crate) fn file_of(&self, chunk: &Chunk) -> Entry {
+        self.entry_at(chunk.entry as usize)
+    }
+
+    pub(crate) fn path_of(&self, chunk: &Chunk) -> &Path {
+        self.name_at(self.entries[chunk.entry as usize].position as usize + 1)
     }
 
     /// The lengths and hashes of a file's chunks.
     pub(crate) fn content(&self, entry: &Entry) -> impl Iterator<Item = (u32, Hash)> {
-        entry.chunks.clone().map(|index| self.chunk(index)).map(|chunk| (chunk.len, chunk.hash))
+        entry.chunks.clone().map(|index| self.identity(index)).map(|(hash, len)| (len, hash))
     }
 
     pub(crate) fn bytes_of(&self, chunks: &[u32]) -> u64 {
-        chunks.iter().map(|index| u64::from(self.chunk(*index).len)).sum()
+        chunks.iter().map(|index| self.start_of(index + 1) - self.start_of(*index)).sum()
+    }
+
+    /// Sorts chunks by [`Self::identity`], and equal ones by position.
+    pub(crate) fn by_content(&self, chunks: impl Iterator<Item = u32>) -> Vec<u32> {
+        // Comparing the starts of the hashes first avoids most jumps through the records.
+        let mut keyed: Vec<(u32, u32)> =
+            chunks.map(|index| ((&self.identity(index).0[..]).get_u32(), index)).collect();
+        let full = |index: u32| (self.identity(index), index);
+        keyed.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| full(a.1).cmp(&full(b.1))));
+        keyed.iter().map(|(_, index)| *index).collect()
+    }
+
+    fn start_of(&self, chunk: u32) -> u64 {
+        self.chunks.get(chunk as usize).map_or(self.size.bytes, |chunk| chunk.start)
+    }
+
+    fn name_at(&self, position: usize) -> &Path {
+        let mut record = &self.records[position..];
+        let len = usize::from(record.get_u16());
+        Path::new(OsStr::from_bytes(&record[..len]))
     }
 
     /// The only constructor, so local scans and remote senders pass the same checks.
     pub(crate) fn from_records(records: Bytes) -> Result<Self> {
-        if records.len() as u64 > MANIFEST_BYTES_MAX {
-            return Err(Error::new(ErrorKind::TooLarge, "the tree has too many entries for one manifest"));
-        }
-        let (mut entries, mut chunks) = (Vec::<Entry>::new(), Vec::new());
+        check_length(&records)?;
+        let (mut entries, mut chunks, mut size) = (Vec::<EntryAt>::new(), Vec::new(), Size::default());
         let mut pager = Pager::new(records.clone());
-        let mut rest = &records[..];
+        let (mut rest, mut previous) = (&records[..], None);
         while let Ok(tag) = rest.try_get_u8() {
             let position = records.len() - rest.len() - 1;
             if tag == CHUNK {
-                let chunk = read_chunk(&mut rest, &mut entries)?;
+                let (len, hash) = read_chunk(&mut rest)?;
+                let (Some(file), Some((_, FILE | EXECUTABLE))) = (entries.last(), previous) else {
+                    return Err(malformed("a chunk belongs to no file"));
+                };
                 // Editing a small file must not move a page boundary, so its chunk never makes one.
-                if chunk.offset > 0 {
-                    pager.record(position, &chunk.hash);
+                if chunks.len() > file.first_chunk as usize {
+                    pager.record(position, &hash);
                 }
-                chunks.push(chunk);
+                let entry = entries.len() as u32 - 1;
+                chunks.push(ChunkAt { position: position as u32, entry, start: size.bytes });
+                size.bytes += u64::from(len);
                 continue;
             }
             let path = read_name(&mut rest)?;
             check_path(path)?;
-            check_position(path, entries.last())?;
+            check_position(path, previous)?;
             pager.record(position, &hash(path.as_os_str().as_bytes()));
-            let kind = match tag {
-                FOLDER => Kind::Folder,
-                FILE | EXECUTABLE => Kind::File { size: 0, executable: tag == EXECUTABLE },
-                SYMLINK => Kind::Symlink { target: read_name(&mut rest)?.to_owned() },
+            match tag {
+                FOLDER => size.folders += 1,
+                FILE | EXECUTABLE => size.files += 1,
+                SYMLINK => size.files += read_name(&mut rest).map(|_| 1)?,
                 _ => return Err(malformed(format!("record type {tag} is unknown"))),
-            };
-            let next = chunks.len() as u32;
-            entries.push(Entry { path: path.to_owned(), kind, chunks: next..next });
+            }
+            entries.push(EntryAt { position: position as u32, first_chunk: chunks.len() as u32 });
+            previous = Some((path, tag));
         }
-        let size = entries.iter().fold(Size::default(), |sum, entry| sum.plus(entry.kind.size()));
         Ok(Self { pages: pager.finish(), records, entries, chunks, size })
     }
+}
+
+/// Fails once a list of records is too long for a manifest.
+pub(crate) fn check_length(records: &[u8]) -> Result<()> {
+    if records.len() as u64 <= MANIFEST_BYTES_MAX {
+        return Ok(());
+    }
+    let message = "the tree has too many entries for one manifest. Pack small files into archives";
+    Err(Error::new(ErrorKind::TooLarge, message))
 }
 
 impl fmt::Debug for Manifest {
@@ -276,22 +411,14 @@ fn read_name<'a>(rest: &mut &'a [u8]) -> Result<&'a Path> {
     Ok(Path::new(OsStr::from_bytes(name)))
 }
 
-/// Reads a chunk record and adds it to the last entry.
-fn read_chunk(rest: &mut &[u8], entries: &mut [Entry]) -> Result<Chunk> {
+fn read_chunk(rest: &mut &[u8]) -> Result<(u32, Hash)> {
     let len = take(rest, 4)?.get_u32();
     let mut hash = Hash::default();
     hash.copy_from_slice(take(rest, 32)?);
     if len == 0 || len as usize > CHUNK_MAX {
         return Err(malformed(format!("a chunk has {len} bytes")));
     }
-    let count = entries.len() as u32;
-    let Some(Entry { kind: Kind::File { size, .. }, chunks, .. }) = entries.last_mut() else {
-        return Err(malformed("a chunk belongs to no file"));
-    };
-    let chunk = Chunk { hash, len, entry: count - 1, offset: *size };
-    *size += u64::from(len);
-    chunks.end += 1;
-    Ok(chunk)
+    Ok((len, hash))
 }
 
 /// Works on bytes, because `Path::components` hides `.` and repeated slashes.
@@ -304,14 +431,13 @@ pub(crate) fn check_path(path: &Path) -> Result<()> {
 }
 
 /// In sorted order, an entry's parent is the previous entry or one of that entry's folders.
-fn check_position(path: &Path, previous: Option<&Entry>) -> Result<()> {
-    if previous.is_some_and(|previous| previous.path.as_path() >= path) {
+fn check_position(path: &Path, previous: Option<(&Path, u8)>) -> Result<()> {
+    if previous.is_some_and(|(previous, _)| previous >= path) {
         return Err(malformed(format!("{path:?} is listed twice or out of order")));
     }
     let parent = path.parent().unwrap_or(Path::new(""));
-    let listed = previous.is_some_and(|previous| {
-        previous.path.starts_with(parent) && (previous.kind == Kind::Folder || previous.path != parent)
-    });
+    let listed = previous
+        .is_some_and(|(previous, tag)| previous.starts_with(parent) && (tag == FOLDER || previous != parent));
     if listed || parent.as_os_str().is_empty() {
         return Ok(());
     }

@@ -47,8 +47,9 @@ impl Pages {
         self.pages.get(hash).map(|(level, payload)| [&[VERSION, *level][..], payload].concat().into())
     }
 
-    pub fn hashes(&self) -> impl Iterator<Item = &Hash> {
-        self.pages.keys()
+    /// The hash and level of every page.
+    pub fn hashes(&self) -> impl Iterator<Item = (&Hash, u8)> {
+        self.pages.iter().map(|(hash, (level, _))| (hash, *level))
     }
 
     fn add(&mut self, level: u8, payload: Bytes) -> Hash {
@@ -108,7 +109,7 @@ impl Pager {
 /// Gathers the pages of a tree from the root down, trusting nothing but the tree's id.
 pub(crate) struct Collector {
     root: Hash,
-    pages: HashMap<Hash, Bytes>,
+    pages: HashMap<Hash, (u8, Bytes)>,
     wanted: BTreeSet<Hash>,
     bytes: u64,
 }
@@ -139,29 +140,52 @@ impl Collector {
         if page.len() > PAGE_BYTES_MAX || *level > LEVEL_MAX || *level > 0 && payload.len() % 32 != 0 {
             return Err(malformed("a page has an impossible size or level"));
         }
-        charge(&mut self.bytes, &page, limits)?;
-        if *level > 0 {
+        self.insert(hash, *level, page.slice(2..), limits).map(|()| true)
+    }
+
+    /// Takes the wanted pages that another manifest has, with all pages below them. Their
+    /// bytes are shared, not copied.
+    pub fn reuse(&mut self, other: &Pages, limits: Limits) -> Result<()> {
+        let mut stack: Vec<Hash> = self.wanted().filter(|hash| other.pages.contains_key(hash)).collect();
+        while let Some(hash) = stack.pop() {
+            let Some((level, payload)) = other.pages.get(&hash).filter(|_| self.wanted.contains(&hash))
+            else {
+                continue;
+            };
+            self.insert(hash, *level, payload.clone(), limits)?;
+            if *level > 0 {
+                stack.extend(payload.as_chunks::<32>().0);
+            }
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, hash: Hash, level: u8, payload: Bytes, limits: Limits) -> Result<()> {
+        charge(&mut self.bytes, &payload, limits)?;
+        if level > 0 {
             self.wanted.extend(payload.as_chunks().0.iter().filter(|child| !self.pages.contains_key(*child)));
         }
         self.wanted.remove(&hash);
-        self.pages.insert(hash, page);
-        Ok(true)
+        self.pages.insert(hash, (level, payload));
+        Ok(())
     }
 
     /// Joins and validates the pages.
-    pub fn finish(&self, limits: Limits) -> Result<Manifest> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
+    pub fn finish(self, limits: Limits) -> Result<Manifest> {
+        let (mut records, mut bytes) = (Vec::with_capacity(self.bytes as usize), 0);
         let mut stack = vec![(&self.root, LEVEL_MAX + 1)];
         while let Some((hash, parent_level)) = stack.pop() {
-            let page = self.pages.get(hash).filter(|page| page[1] < parent_level);
-            let page = page.ok_or_else(|| malformed("a page is missing or at the wrong level"))?;
+            let page = self.pages.get(hash).filter(|(level, _)| *level < parent_level);
+            let (level, payload) =
+                page.ok_or_else(|| malformed("a page is missing or at the wrong level"))?;
             // Charged at every use: a few pages that repeat each other can describe terabytes.
-            charge(&mut bytes, page, limits)?;
-            match page[1] {
-                0 => records.extend_from_slice(&page[2..]),
-                level => stack.extend(page[2..].as_chunks().0.iter().rev().map(|child| (child, level))),
+            charge(&mut bytes, payload, limits)?;
+            match *level {
+                0 => records.extend_from_slice(payload),
+                level => stack.extend(payload.as_chunks().0.iter().rev().map(|child| (child, level))),
             }
         }
+        drop(self.pages);
         let manifest = Manifest::from_records(records.into())?;
         if manifest.id().as_bytes() != &self.root {
             return Err(malformed("its pages are not cut at the standard boundaries"));

@@ -1,10 +1,11 @@
-//! Describes files on disk as a tree: a folder to upload, a job's outputs, or a list of files.
+//! Describes files on disk as a tree: a folder to upload, a whole folder, a job's outputs, or a list of files.
 
 mod outputs;
 mod report;
 mod rules;
 mod upload;
 mod walk;
+mod whole;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,9 +20,12 @@ pub use self::outputs::{Outputs, scan_files, scan_outputs};
 use self::report::Report;
 pub use self::report::{SkipReason, Skipped};
 pub use self::upload::{UploadOptions, scan_upload};
+pub(crate) use self::whole::is_left_out;
+pub use self::whole::scan_folder;
 use crate::chunker::{Chunker, Hash};
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::Folder;
+use crate::freshness::Stamp;
 use crate::manifest::{Kind, Manifest, write_entry};
 use crate::progress::Progress;
 use crate::reader::{Files, Reader};
@@ -43,6 +47,8 @@ pub struct Scan {
 #[derive(Debug, Clone)]
 enum Origin {
     Folder(PathBuf),
+    /// Everything below a folder, as it was at that time.
+    Whole(PathBuf, Stamp),
     Listed(Arc<BTreeMap<PathBuf, PathBuf>>),
 }
 
@@ -74,11 +80,20 @@ impl Scan {
     pub(crate) fn reader(&self) -> Result<Reader> {
         let files = match &self.origin {
             Origin::Listed(files) => Files::Listed(files.clone()),
-            Origin::Folder(path) => {
+            Origin::Folder(path) | Origin::Whole(path, _) => {
                 Files::Folder(Folder::open(path).map_err(|e| Error::io("open", path, e))?)
             }
         };
-        Ok(Reader::new(self.manifest.clone(), files, Box::new(Error::changed)))
+        let changed = if matches!(self.origin, Origin::Whole(..)) { whole::changed } else { Error::changed };
+        Ok(Reader::new(self.manifest.clone(), files, Box::new(changed)))
+    }
+
+    /// The folder that [`scan_folder`] scanned, and when.
+    pub(crate) fn whole_folder(&self) -> Result<(&Path, Stamp)> {
+        match &self.origin {
+            Origin::Whole(path, stamp) => Ok((path, *stamp)),
+            _ => Err(Error::invalid("only a scan of a whole folder can be stored without a copy")),
+        }
     }
 
     fn new(entries: BTreeMap<PathBuf, Hashed>, origin: Origin, report: Report) -> Result<Self> {
@@ -86,6 +101,10 @@ impl Scan {
         for (path, (kind, chunks)) in entries {
             write_entry(&mut records, &path, &kind, &chunks);
         }
+        Self::of_records(records, origin, report)
+    }
+
+    fn of_records(records: Vec<u8>, origin: Origin, report: Report) -> Result<Self> {
         Ok(Self {
             manifest: Arc::new(Manifest::from_records(records.into())?),
             origin,

@@ -70,7 +70,7 @@ pub fn scan_outputs(
         }
         let hashed = hasher.entry(&mut walk.root, &path, kind);
         let unchanged = matches!((&hashed, old), (Ok(Some((_, chunks))), Some((base, old)))
-            if base.content(old).eq(chunks.iter().copied()));
+            if base.content(&old).eq(chunks.iter().copied()));
         if !unchanged {
             kept.add(path, hashed);
         }

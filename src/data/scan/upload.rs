@@ -12,7 +12,7 @@ use super::walk::{Filter, Walk};
 use super::{Hasher, Origin, Scan, SkipReason, open_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{Limits, Size};
-use crate::manifest::Kind;
+use crate::manifest::{Kind, write_entry};
 use crate::progress::Progress;
 
 /// How many of the largest entries an error names.
@@ -50,13 +50,14 @@ pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Pro
         return Err(too_large(&walk, size, options.limits));
     }
     let mut hasher = Hasher::new(size.bytes, &progress);
-    let mut entries = BTreeMap::new();
+    let mut records = Vec::new();
+    walk.found.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     for (path, kind) in walk.found {
         let hashed = hasher.entry(&mut walk.root, &path, kind).map_err(|e| unreadable(&path, e))?;
-        let hashed = hashed.ok_or_else(|| Error::changed(&path))?;
-        entries.insert(path, hashed);
+        let (kind, chunks) = hashed.ok_or_else(|| Error::changed(&path))?;
+        write_entry(&mut records, &path, &kind, &chunks);
     }
-    let scan = Scan::new(entries, Origin::Folder(walk.root.path().to_owned()), walk.report)?;
+    let scan = Scan::of_records(records, Origin::Folder(walk.root.path().to_owned()), walk.report)?;
     // Files may have grown since the walk.
     options.limits.check(scan.manifest.size())?;
     Ok(scan)

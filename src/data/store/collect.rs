@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 
 use starling_base::TreeId;
 
-use super::{COMPLETE, INCOMING, Slot, State, Store, TRASH, modified, now, trees_in};
+use super::{COMPLETE, Form, INCOMING, Slot, State, Store, TRASH, modified, now, trees_in};
 use crate::error::{Error, Result, lock};
-use crate::folder::sync_path;
+use crate::folder::{remove_all, sync_path};
 
 /// An interrupted transfer can be resumed for this long, or for the cache time if that is shorter.
 const RESUME_TIME: Duration = Duration::from_secs(3600);
@@ -23,52 +23,66 @@ pub struct Collected {
     pub bytes: u64,
 }
 
-fn age(time: SystemTime) -> Duration {
+pub(super) fn age(time: SystemTime) -> Duration {
     now().duration_since(time).unwrap_or_default()
 }
 
+impl Slot {
+    /// What the tree counts against the cache.
+    pub(super) fn cache_bytes(&self) -> u64 {
+        if matches!(self.form, Form::InPlace(_)) { 0 } else { self.bytes }
+    }
+}
+
 impl State {
-    fn is_unpinned(&self, tree: &TreeId) -> bool {
+    pub(super) fn is_unpinned(&self, tree: &TreeId) -> bool {
         self.pins_known && !self.pinned.contains(tree)
     }
 
     fn is_cache(&self, tree: &TreeId, slot: &Slot) -> bool {
         self.is_unpinned(tree) && Arc::strong_count(&slot.holds) == 1
     }
+
+    pub(super) fn may_evict(&self, tree: &TreeId, slot: &Slot, grace: Duration) -> bool {
+        self.is_cache(tree, slot) && (slot.cached || age(slot.used.max(slot.viewed)) >= grace)
+    }
 }
 
 impl Store {
     /// Deletes cached trees that are too old or exceed the cache's size, and the leftovers of
-    /// interrupted transfers. Blocks.
+    /// interrupted transfers. It also encrypts the trees that are not in use, if the store has a key. Blocks.
     pub fn collect(&self) -> Result<Collected> {
         self.save_times_of_use();
-        self.evict(0)
+        lock(&self.0.manifests).release_large();
+        let collected = self.evict(0, self.0.config.cache_bytes)?;
+        self.recheck_sources();
+        self.encrypt_idle_trees();
+        self.empty_trash().map(|()| collected)
     }
 
-    /// The same, and at least `extra` bytes of the cache if it has them.
-    pub(super) fn evict(&self, extra: u64) -> Result<Collected> {
+    /// Deletes the least recently used trees, until at least `bytes` are gone and at most `keep` are left.
+    pub(super) fn evict(&self, bytes: u64, keep: u64) -> Result<Collected> {
         let config = self.0.config;
         let state = lock(&self.0.state);
         let cache = state.trees.iter().filter(|(tree, slot)| state.is_cache(tree, slot));
-        let mut cache: Vec<_> = cache.map(|(tree, slot)| (slot.used, slot.bytes, *tree)).collect();
+        let mut cache: Vec<_> = cache.map(|(tree, slot)| (slot.used, slot.cache_bytes(), *tree)).collect();
         drop(state);
         cache.sort_unstable();
-        let total: u64 =
-            cache.iter().map(|(_, bytes, _)| bytes).fold(0, |sum, bytes| sum.saturating_add(*bytes));
-        let excess = total.saturating_sub(config.cache_bytes).max(extra);
+        let total = cache.iter().map(|(_, size, _)| *size).fold(0, u64::saturating_add);
+        let excess = total.saturating_sub(keep).max(bytes);
         let mut collected = Collected::default();
-        for (used, bytes, tree) in cache {
-            if (collected.bytes < excess || age(used) >= config.cache_time) && self.remove(tree)? {
+        for (used, size, tree) in cache {
+            let due = collected.bytes < excess && size > 0 || age(used) >= config.cache_time;
+            if due && self.remove(tree)? {
                 collected.trees += 1;
-                collected.bytes = collected.bytes.saturating_add(bytes);
+                collected.bytes = collected.bytes.saturating_add(size);
             }
         }
         if collected.trees > 0 {
-            self.index_collected();
             // Otherwise a crash could bring back a tree whose files are deleted.
             sync_path(&self.0.folder.join(COMPLETE))?;
         }
-        self.remove_leftovers(if extra > 0 { Duration::ZERO } else { RESUME_TIME.min(config.cache_time) })?;
+        self.remove_leftovers(RESUME_TIME.min(config.cache_time))?;
         self.empty_trash()?;
         Ok(collected)
     }
@@ -77,8 +91,7 @@ impl Store {
     fn remove(&self, tree: TreeId) -> Result<bool> {
         let mut renames = lock(&self.0.renames);
         let mut state = lock(&self.0.state);
-        let unused = |slot: &Slot| state.is_cache(&tree, slot) && age(slot.used) >= self.0.config.grace;
-        if !state.trees.get(&tree).is_some_and(unused) {
+        if !state.trees.get(&tree).is_some_and(|slot| state.may_evict(&tree, slot, self.0.config.grace)) {
             return Ok(false);
         }
         state.trees.remove(&tree);
@@ -86,7 +99,7 @@ impl Store {
         self.move_to_trash(&self.path(COMPLETE, tree), &mut renames).map(|()| true)
     }
 
-    fn remove_leftovers(&self, older_than: Duration) -> Result<()> {
+    pub(super) fn remove_leftovers(&self, older_than: Duration) -> Result<()> {
         for (tree, path) in trees_in(&self.0.folder.join(INCOMING))? {
             let sessions = self.live_sessions();
             let unpinned = lock(&self.0.state).is_unpinned(&tree);
@@ -112,7 +125,7 @@ impl Store {
             // A full disk may refuse even the rename. Without its manifest, a half-deleted tree opens as damaged.
             Err(_) if path.exists() => {
                 let _ = fs::remove_file(path.join(super::MANIFEST));
-                fs::remove_dir_all(path).map_err(|e| Error::io("remove", path, e))
+                remove_all(path)
             }
             _ => Ok(()),
         }
@@ -121,11 +134,7 @@ impl Store {
     pub(super) fn empty_trash(&self) -> Result<()> {
         let trash = self.0.folder.join(TRASH);
         for entry in fs::read_dir(&trash).map_err(|e| Error::io("read", &trash, e))?.flatten() {
-            match fs::remove_dir_all(entry.path()) {
-                // Another thread is emptying the trash too.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                removed => removed.map_err(|e| Error::io("remove", &entry.path(), e))?,
-            }
+            remove_all(&entry.path())?;
         }
         Ok(())
     }
@@ -136,6 +145,9 @@ impl Store {
         for (tree, slot) in &mut lock(&self.0.state).trees {
             if Arc::strong_count(&slot.holds) > 1 {
                 slot.used = now();
+            }
+            if Arc::strong_count(&slot.views) > 1 {
+                slot.viewed = now();
             }
             if std::mem::replace(&mut slot.saved, slot.used) != slot.used {
                 changed.push((*tree, slot.used));

@@ -1,23 +1,24 @@
 //! A hold on a stored tree, through which it is read.
 
 use std::fmt;
-use std::io::{self, Read};
-use std::path::Path;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt};
 use starling_base::TreeId;
 
-use super::{COMPLETE, DAMAGED, FILES, MANIFEST, Slot, Store};
+use super::{COMPLETE, DAMAGED, ENCRYPTED, FILES, Form, MANIFEST, Slot, Store, VIEWED};
 use crate::checkout::Checkout;
-use crate::error::{Error, ErrorKind, Result, blocking, lock};
+use crate::encryption::EncryptedFile;
+use crate::error::{Error, Result, blocking, lock};
 use crate::folder::Folder;
-use crate::limits::MANIFEST_BYTES_MAX;
-use crate::manifest::{HEADER_BYTES, Manifest};
+use crate::freshness::{Stamp, modified_at};
+use crate::manifest::Manifest;
 use crate::progress::Meter;
 use crate::reader::{FileStream, Files, Reader, chunks_from, file_stream, is_mismatch};
-
-const MANIFESTS_CACHED: usize = 4;
 
 /// Keeps a tree from being collected while it exists.
 ///
@@ -25,7 +26,7 @@ const MANIFESTS_CACHED: usize = 4;
 /// then returns `None`, and the next fetch or push replaces the bad chunks.
 #[derive(Clone)]
 pub struct Hold {
-    store: Store,
+    pub(super) store: Store,
     id: TreeId,
     files: u64,
     bytes: u64,
@@ -85,9 +86,9 @@ impl Hold {
 
     /// Reads the whole tree from disk and checks it against its hashes.
     pub async fn verify(&self) -> Result<()> {
-        lock(&self.store.0.manifests).retain(|manifest| manifest.id() != self.id);
+        lock(&self.store.0.manifests).forget(self.id);
         let reader = self.reader().await?;
-        let all = (0..reader.manifest.chunks().len() as u32).collect();
+        let all = reader.manifest.chunks().collect();
         reader.stream(all).try_for_each(|_| std::future::ready(Ok(()))).await
     }
 
@@ -98,56 +99,67 @@ impl Hold {
 
     /// Blocks. The reader keeps the hold.
     pub(super) fn open_reader(&self) -> Result<Reader> {
-        let (hold, generation) = (self.clone(), self.generation());
+        let (hold, (generation, form)) = (self.clone(), self.copy());
         let manifest = self.load_manifest()?;
-        let path = self.store.path(COMPLETE, self.id).join(FILES);
-        let folder = Folder::open(&path).map_err(|error| self.failed(generation, &path, error))?;
-        Ok(Reader::new(manifest, Files::Folder(folder), Box::new(move |path| hold.damaged(generation, path))))
+        let files = match &form {
+            Form::Plain => Folder::open(&self.path(FILES)).map(Files::Folder),
+            Form::InPlace(source) => Folder::open(&source.folder).map(Files::Folder),
+            Form::Encrypted => File::open(self.path(ENCRYPTED))
+                .and_then(|file| EncryptedFile::open(file, self.store.0.key.as_ref()))
+                .map(Files::Encrypted),
+        };
+        let files = files.map_err(|error| self.failed(generation, Path::new(""), error))?;
+        let mut reader = Reader::new(manifest, files, Box::new(move |path| hold.damaged(generation, path)));
+        reader.linkable = matches!(form, Form::Plain).then(|| self.stamp());
+        Ok(reader)
     }
 
-    /// Blocks.
-    pub(super) fn load_manifest(&self) -> Result<Arc<Manifest>> {
-        let cache = &self.store.0.manifests;
-        if let Some(cached) = lock(cache).iter().find(|manifest| manifest.id() == self.id) {
-            return Ok(cached.clone());
+    /// A part of the tree's folder in the store.
+    pub(super) fn path(&self, part: &str) -> PathBuf {
+        self.store.path(COMPLETE, self.id).join(part)
+    }
+
+    /// When the plain files were last known to be right. Blocks.
+    pub(super) fn stamp(&self) -> Stamp {
+        let stat = rustix::fs::stat(self.path(VIEWED)).or_else(|_| rustix::fs::stat(self.path(MANIFEST)));
+        stat.map_or(Stamp::NEVER, |stat| Stamp::Modified(modified_at(&stat)))
+    }
+
+    /// The generation and form of the stored copy.
+    pub(super) fn copy(&self) -> (u64, Form) {
+        self.with_slot(|slot| (slot.generation, slot.form.clone())).unwrap_or((0, Form::Plain))
+    }
+
+    pub(super) fn with_slot<T>(&self, work: impl FnOnce(&mut Slot) -> T) -> Option<T> {
+        lock(&self.store.0.state).trees.get_mut(&self.id).map(work)
+    }
+
+    pub(super) fn failed(&self, generation: u64, path: &Path, error: io::Error) -> Error {
+        if is_mismatch(&error) {
+            return self.damaged(generation, path);
         }
-        let (generation, path) = (self.generation(), self.store.path(COMPLETE, self.id).join(MANIFEST));
-        let mut bytes = Vec::new();
-        std::fs::File::open(&path)
-            .and_then(|file| file.take(MANIFEST_BYTES_MAX + HEADER_BYTES as u64).read_to_end(&mut bytes))
-            .map_err(|error| self.failed(generation, &path, error))?;
-        let manifest = Manifest::decode(&bytes).ok().filter(|manifest| manifest.id() == self.id);
-        let manifest = Arc::new(manifest.ok_or_else(|| self.damaged(generation, &path))?);
-        let mut cache = lock(cache);
-        cache.push_front(manifest.clone());
-        cache.truncate(MANIFESTS_CACHED);
-        Ok(manifest)
-    }
-
-    fn generation(&self) -> u64 {
-        lock(&self.store.0.state).trees.get(&self.id).map_or(0, |slot| slot.generation)
-    }
-
-    fn failed(&self, generation: u64, path: &Path, error: io::Error) -> Error {
-        if is_mismatch(&error) { self.damaged(generation, path) } else { Error::io("read", path, error) }
+        match self.copy().1 {
+            Form::InPlace(source) => Error::io("read", &source.folder.join(path), error),
+            _ => Error::io("read", &self.path("").join(path), error),
+        }
     }
 
     /// Marks the tree as damaged, unless it has been repaired since `generation`.
-    fn damaged(&self, generation: u64, path: &Path) -> Error {
+    pub(super) fn damaged(&self, generation: u64, path: &Path) -> Error {
         let _renames = lock(&self.store.0.renames);
-        let mut state = lock(&self.store.0.state);
-        let slot = state.trees.get_mut(&self.id).filter(|slot| slot.generation == generation);
-        let news = slot.is_some_and(|slot| !std::mem::replace(&mut slot.damaged, true));
-        drop(state);
-        if news {
-            tracing::warn!(tree = %self.id, ?path, "a stored tree is corrupt and must be fetched again");
+        let news = self.with_slot(|slot| {
+            let news = slot.generation == generation && slot.damage.is_none();
+            slot.damage = slot.damage.take().or(news.then(|| path.to_owned()));
+            news
+        });
+        let error = self.copy().1.mismatch(self.id, path);
+        if news == Some(true) {
+            tracing::warn!(tree = %self.id, "{error}");
+            // A store with a key writes no names in plain text.
+            let name = if self.store.0.key.is_some() { &[][..] } else { path.as_os_str().as_bytes() };
             // Without the marker, the damage is found again by the first read after a restart.
-            let _ = std::fs::write(self.store.path(COMPLETE, self.id).join(DAMAGED), b"");
+            let _ = std::fs::write(self.path(DAMAGED), name);
         }
-        let next = "Fetch or upload the tree again to repair it";
-        Error::new(
-            ErrorKind::Corrupt,
-            format!("the stored copy of {path:?} in tree {} is corrupt. {next}", self.id),
-        )
+        error
     }
 }

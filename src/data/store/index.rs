@@ -1,10 +1,10 @@
-//! Finds a stored tree that has a given chunk or manifest page.
+//! Finds the stored tree that shares most with a new one, such as its previous version.
 //!
-//! The index is only a hint: it lives in memory, covers the most recently used trees, and what it
-//! points to is verified. A miss costs a transfer and nothing else.
+//! Every stored tree has a small sample of its hashes in memory. Samples are only hints: what they point
+//! to is verified, and a miss costs a transfer and nothing else.
 
-use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::BinaryHeap;
+use std::sync::Arc;
 
 use starling_base::TreeId;
 
@@ -13,80 +13,101 @@ use crate::chunker::Hash;
 use crate::error::lock;
 use crate::manifest::Manifest;
 
-/// Building stops at this many hashes or trees, and an index twice as large is built anew.
-const KEYS_MAX: usize = 500_000;
-const TREES_MAX: usize = 2_000;
-/// The most trees that one lookup returns, since each must be loaded.
-const SOURCES_MAX: usize = 8;
+/// A sample has one chunk for each MiB of its tree, within these bounds.
+const CHUNKS_MIN: u64 = 64;
+const CHUNKS_MAX: u64 = 4096;
+/// It also has this many pages from the top of the manifest, and as many from anywhere in it.
+const PAGES: usize = 64;
+/// A small chunk costs a transfer about this much more than its length.
+const CHUNK_OVERHEAD: u64 = 4096;
 
+/// The starts of some of a tree's hashes.
 #[derive(Default)]
-pub(super) struct Index {
-    /// From the start of a hash to a position in `trees`.
-    keys: HashMap<[u8; 8], u32>,
-    trees: Vec<TreeId>,
+pub(super) struct Sample(Vec<u64>);
+
+/// The sorted starts of the hashes that a transfer needs.
+pub(super) struct Wanted(Vec<u64>);
+
+fn key(hash: &Hash) -> u64 {
+    u64::from_be_bytes(hash.as_chunks().0[0])
 }
 
-fn key(hash: &Hash) -> [u8; 8] {
-    hash.as_chunks().0[0]
-}
-
-impl Index {
-    fn add(&mut self, manifest: &Manifest, replace: bool) {
-        let position = self.trees.len() as u32;
-        self.trees.push(manifest.id());
-        for hash in manifest.chunks().iter().map(|chunk| &chunk.hash).chain(manifest.pages().hashes()) {
-            let known = self.keys.entry(key(hash)).or_insert(position);
-            if replace {
-                *known = position;
-            }
+/// The `count` keys with the lowest ranks.
+fn lowest(count: usize, ranked: impl Iterator<Item = (u64, u64)>) -> impl Iterator<Item = u64> {
+    let mut kept = BinaryHeap::new();
+    for item in ranked {
+        if kept.len() < count || kept.peek().is_some_and(|highest| item < *highest) {
+            kept.push(item);
         }
+        if kept.len() > count {
+            kept.pop();
+        }
+    }
+    kept.into_iter().map(|(_, key)| key)
+}
+
+impl Sample {
+    pub fn of(manifest: &Manifest) -> Self {
+        let count = (manifest.bytes() >> 20).clamp(CHUNKS_MIN, CHUNKS_MAX) as usize;
+        // A larger chunk is more likely to be chosen, because finding it saves more.
+        let chunks = manifest.by_content(manifest.chunks());
+        let distinct = chunks.chunk_by(|a, b| manifest.identity(*a) == manifest.identity(*b));
+        let chunks = distinct.map(|equal| manifest.identity(equal[0]));
+        let chunks = chunks.map(|(hash, len)| (key(&hash) / (u64::from(len) + CHUNK_OVERHEAD), key(&hash)));
+        let pages = || manifest.pages().hashes().map(|(hash, level)| (u64::from(u8::MAX - level), key(hash)));
+        let anywhere = pages().map(|(_, key)| (0, key));
+        let mut keys: Vec<u64> =
+            lowest(count, chunks).chain(lowest(PAGES, pages())).chain(lowest(PAGES, anywhere)).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        keys.shrink_to_fit();
+        Self(keys)
+    }
+}
+
+impl Wanted {
+    pub fn new(hashes: impl Iterator<Item = Hash>) -> Self {
+        let mut keys: Vec<u64> = hashes.map(|hash| key(&hash)).collect();
+        keys.sort_unstable();
+        Self(keys)
     }
 }
 
 impl Store {
-    /// Stored trees that have some of these hashes, the most useful first. Blocks.
-    pub(super) fn sources(&self, hashes: &[Hash]) -> Vec<Hold> {
-        let mut index = lock(&self.0.index);
-        let index = index.get_or_insert_with(|| self.build_index());
-        let mut hits: HashMap<u32, usize> = HashMap::new();
-        for position in hashes.iter().filter_map(|hash| index.keys.get(&key(hash))) {
-            *hits.entry(*position).or_default() += 1;
+    /// The stored tree that seems to have most of what is wanted; of equals, the one used last. Blocks.
+    pub(super) fn best_source(&self, wanted: &Wanted, except: &[TreeId]) -> Option<Hold> {
+        if wanted.0.is_empty() {
+            return None;
         }
-        let mut hits: Vec<(u32, usize)> = hits.into_iter().collect();
-        hits.sort_unstable_by_key(|(position, count)| (Reverse(*count), *position));
-        hits.iter()
-            .filter_map(|(position, _)| self.peek(index.trees[*position as usize]))
-            .take(SOURCES_MAX)
-            .collect()
+        self.sample_new_trees();
+        let state = lock(&self.0.state);
+        let trees = state.trees.iter().filter(|(tree, _)| !except.contains(tree));
+        let samples: Vec<_> =
+            trees.filter_map(|(tree, slot)| Some((slot.sample.clone()?, slot.used, *tree))).collect();
+        drop(state);
+        let hits =
+            |sample: &Sample| sample.0.iter().filter(|key| wanted.0.binary_search(key).is_ok()).count();
+        let mut found: Vec<_> =
+            samples.iter().map(|(sample, used, tree)| (hits(sample), *used, *tree)).collect();
+        found.retain(|(hits, ..)| *hits > 0);
+        found.sort_unstable();
+        found.iter().rev().find_map(|(.., tree)| self.peek(*tree))
     }
 
-    pub(super) fn index_added(&self, manifest: &Manifest) {
-        let mut index = lock(&self.0.index);
-        index.take_if(|index| index.keys.len() > 2 * KEYS_MAX || index.trees.len() > 2 * TREES_MAX);
-        if let Some(index) = index.as_mut() {
-            index.add(manifest, true);
+    /// Reads the manifests of the trees that were stored before this process started.
+    fn sample_new_trees(&self) {
+        let _sampling = lock(&self.0.sampling);
+        let state = lock(&self.0.state);
+        let trees: Vec<TreeId> =
+            state.trees.iter().filter(|(_, slot)| slot.sample.is_none()).map(|(tree, _)| *tree).collect();
+        drop(state);
+        for hold in trees.into_iter().filter_map(|tree| self.peek(tree)) {
+            let sample = match hold.load_manifest() {
+                Ok(manifest) => Sample::of(&manifest),
+                Err(error) if error.is_lost() => Sample::default(),
+                Err(_) => continue,
+            };
+            hold.with_slot(|slot| slot.sample = Some(Arc::new(sample)));
         }
-    }
-
-    /// Drops the index once half of its trees are gone; they may hide older trees with the same chunks.
-    pub(super) fn index_collected(&self) {
-        lock(&self.0.index).take_if(|index| {
-            let state = lock(&self.0.state);
-            2 * index.trees.iter().filter(|tree| !state.trees.contains_key(tree)).count() >= index.trees.len()
-        });
-    }
-
-    fn build_index(&self) -> Index {
-        let mut trees: Vec<_> = lock(&self.0.state).trees.iter().map(|(id, slot)| (slot.used, *id)).collect();
-        trees.sort_unstable();
-        let mut index = Index::default();
-        for (_, tree) in trees.into_iter().rev().take(TREES_MAX) {
-            if index.keys.len() >= KEYS_MAX {
-                break;
-            } else if let Some(Ok(manifest)) = self.peek(tree).map(|hold| hold.load_manifest()) {
-                index.add(&manifest, false);
-            }
-        }
-        index
     }
 }

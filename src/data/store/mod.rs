@@ -1,44 +1,68 @@
 //! The store: a folder of complete, verified and synced trees.
 //!
 //! ```text
-//! complete/ID/manifest    the encoded manifest
+//! complete/ID/manifest    the encoded manifest, encrypted if the store has a key
 //! complete/ID/files/      the tree as plain files; equal files of different trees are hard links
+//! complete/ID/encrypted   or the tree's chunks in one encrypted file; `files` is then a temporary copy
+//! complete/ID/source      or the path of a folder outside the store that holds the tree
+//! complete/ID/viewed      present once `files` has been made read-only for jobs
 //! complete/ID/damaged     present once a read has found corruption
 //! incoming/ID/            the same for a tree that is being received
+//! scratch/                work that cannot be resumed
 //! trash/                  trees on their way out
 //! ```
 //!
 //! A tree enters and leaves `complete` by one rename, so a crash never leaves half of one there.
 
+mod adopt;
+mod arriving;
 mod collect;
+mod encrypt;
 mod hold;
+mod in_place;
 mod index;
+mod install;
+mod manifests;
+mod mirror;
 mod receive;
+mod space;
+mod view;
+mod writer;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::Read;
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use starling_base::TreeId;
 
 pub use self::collect::Collected;
 pub use self::hold::Hold;
-use self::index::Index;
+use self::in_place::Source;
+use self::index::Sample;
+use self::manifests::Manifests;
 use self::receive::Session;
 pub(crate) use self::receive::{Need, Receiver};
+pub use self::space::CacheReservation;
+pub use self::view::View;
+pub use self::writer::TreeWriter;
+use crate::encryption::Key;
 use crate::error::{Error, ErrorKind, Result, lock};
 use crate::folder::{sync_path, try_lock};
-use crate::manifest::{HEADER_BYTES, Manifest, read_header};
 
 const COMPLETE: &str = "complete";
 const INCOMING: &str = "incoming";
+const SCRATCH: &str = "scratch";
 const TRASH: &str = "trash";
 const MANIFEST: &str = "manifest";
 const FILES: &str = "files";
+const ENCRYPTED: &str = "encrypted";
+const SOURCE: &str = "source";
+const VIEWED: &str = "viewed";
 const DAMAGED: &str = "damaged";
 
 /// How much a store keeps besides the trees that are pinned or held.
@@ -78,6 +102,12 @@ pub struct StoredTree {
     pub pinned: bool,
     /// Whether a read found corruption. Fetching or pushing the tree again repairs it.
     pub damaged: bool,
+    /// Whether its files lie outside the store; see [`Store::register`].
+    pub in_place: bool,
+    /// Whether it is kept encrypted. It has a plain copy as well while a [`View`] exists.
+    pub encrypted: bool,
+    /// Whether a [`Hold`] on it exists.
+    pub held: bool,
 }
 
 /// A handle to a store. It is cheap to clone.
@@ -88,15 +118,17 @@ pub struct Store(Arc<Shared>);
 struct Shared {
     folder: PathBuf,
     config: StoreConfig,
+    key: Option<Key>,
     _lock: File,
-    index: Mutex<Option<Index>>,
+    /// Held while trees are sampled or a large manifest is read, so that neither is done twice at once.
+    sampling: Mutex<()>,
+    loading: Mutex<()>,
     sessions: Mutex<HashMap<TreeId, Session>>,
     /// Held across renames of trees. It counts them, which gives unique names in the trash.
     renames: Mutex<u64>,
     /// Never held across I/O, so that any thread may take a hold.
     state: Mutex<State>,
-    /// The manifests read last, because one transfer makes several requests.
-    manifests: Mutex<VecDeque<Arc<Manifest>>>,
+    manifests: Mutex<Manifests>,
 }
 
 struct State {
@@ -104,6 +136,18 @@ struct State {
     pinned: BTreeSet<TreeId>,
     /// The caller has given the whole set, so a tree outside it may be deleted.
     pins_known: bool,
+    /// The bytes that each running transfer has yet to write.
+    claims: Vec<Weak<AtomicU64>>,
+    /// The sizes of the trees for which the cache keeps room.
+    reserved: HashMap<TreeId, Weak<u64>>,
+}
+
+/// Where the content of a tree is.
+#[derive(Clone)]
+enum Form {
+    Plain,
+    Encrypted,
+    InPlace(Arc<Source>),
 }
 
 struct Slot {
@@ -114,7 +158,16 @@ struct Slot {
     saved: SystemTime,
     /// Every [`Hold`] has a clone.
     holds: Arc<()>,
-    damaged: bool,
+    /// Every [`View`] has a clone. It is locked, before all other locks, to add or remove the plain files.
+    views: Arc<Mutex<()>>,
+    /// When a view was last known to exist.
+    viewed: SystemTime,
+    form: Form,
+    /// It came into the cache by a reservation, so no pin is on its way and it needs no grace.
+    cached: bool,
+    sample: Option<Arc<Sample>>,
+    /// The first path that was found corrupt or changed. It is empty if that is not known.
+    damage: Option<PathBuf>,
     /// Rises with each repair, so that a reader of the old copy cannot mark the new one as damaged.
     generation: u64,
 }
@@ -127,7 +180,13 @@ fn now() -> SystemTime {
 impl Store {
     /// Opens a store, and creates its folder if needed. Only one process may have it open. Blocks.
     pub fn open(folder: &Path, config: StoreConfig) -> Result<Self> {
-        for part in ["", COMPLETE, INCOMING, TRASH].map(|part| folder.join(part)) {
+        Self::open_with_key(folder, config, None)
+    }
+
+    /// Like [`Self::open`]. With a key, trees are encrypted as they arrive, and [`Self::collect`] encrypts
+    /// older ones. It fails, and changes nothing, if a tree is encrypted and this is not its key.
+    pub fn open_with_key(folder: &Path, config: StoreConfig, key: Option<Key>) -> Result<Self> {
+        for part in ["", COMPLETE, INCOMING, SCRATCH, TRASH].map(|part| folder.join(part)) {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&part);
             made.map_err(|e| Error::io("create", &part, e))?;
             // A folder that was copied or restored may be open to others. One that belongs to somebody else, such as a
@@ -141,24 +200,33 @@ impl Store {
         if !try_lock(&guard) {
             return Err(Error::new(ErrorKind::Busy, format!("another process uses the store {folder:?}")));
         }
-        let trees = trees_in(&folder.join(COMPLETE))?.into_iter().map(|(id, path)| (id, read_slot(&path)));
-        Ok(Self(Arc::new(Shared {
-            state: Mutex::new(State { trees: trees.collect(), pinned: BTreeSet::new(), pins_known: false }),
+        let mut trees = HashMap::new();
+        for (id, path) in trees_in(&folder.join(COMPLETE))? {
+            trees.insert(id, read_slot(&path, key.as_ref())?);
+        }
+        let (pinned, claims, reserved) = Default::default();
+        let store = Self(Arc::new(Shared {
+            state: Mutex::new(State { trees, pinned, pins_known: false, claims, reserved }),
             folder,
             config,
+            key,
             _lock: guard,
-            index: Mutex::default(),
+            sampling: Mutex::default(),
+            loading: Mutex::default(),
             sessions: Mutex::default(),
             renames: Mutex::default(),
             manifests: Mutex::default(),
-        })))
+        }));
+        store.clear_scratch()?;
+        store.finish_adoptions()?;
+        Ok(store)
     }
 
     /// Protects a tree from collection, if it is complete and not known to be damaged. Does no I/O.
     pub fn hold(&self, tree: TreeId) -> Option<Hold> {
         self.hold_if(tree, |slot| {
             slot.used = now();
-            !slot.damaged
+            slot.damage.is_none()
         })
     }
 
@@ -187,12 +255,22 @@ impl Store {
             files: slot.files,
             bytes: slot.bytes,
             pinned: state.pinned.contains(id),
-            damaged: slot.damaged,
+            damaged: slot.damage.is_some(),
+            in_place: matches!(slot.form, Form::InPlace(_)),
+            encrypted: matches!(slot.form, Form::Encrypted),
+            held: Arc::strong_count(&slot.holds) > 1,
         };
         let mut trees: Vec<StoredTree> = state.trees.iter().map(describe).collect();
         drop(state);
         trees.sort_unstable_by_key(|tree| tree.id);
         trees
+    }
+
+    /// Why a tree that is listed cannot be held. Does no I/O.
+    pub fn problem(&self, tree: TreeId) -> Option<Error> {
+        let state = lock(&self.0.state);
+        let slot = state.trees.get(&tree)?;
+        Some(slot.form.mismatch(tree, slot.damage.as_ref()?))
     }
 
     /// Also holds a damaged tree, whose intact files are still worth reading. Not counted as a use.
@@ -231,11 +309,46 @@ fn modified(path: &Path) -> SystemTime {
     path.metadata().and_then(|meta| meta.modified()).unwrap_or_else(|_| now())
 }
 
-fn read_slot(path: &Path) -> Slot {
-    let mut header = [0; HEADER_BYTES];
-    let read = File::open(path.join(MANIFEST)).and_then(|mut file| file.read_exact(&mut header));
-    let size = read.ok().and_then(|()| read_header(&header).ok());
-    let ((files, bytes), used) = (size.unwrap_or_default(), modified(path));
-    let damaged = size.is_none() || path.join(DAMAGED).exists();
-    Slot { files, bytes, used, saved: used, holds: Arc::default(), damaged, generation: 0 }
+impl Form {
+    /// The error for a file that does not match the manifest.
+    fn mismatch(&self, tree: TreeId, path: &Path) -> Error {
+        if let Self::InPlace(source) = self {
+            return source.changed(path);
+        }
+        let file = if path.as_os_str().is_empty() { "a file".to_owned() } else { format!("{path:?}") };
+        let next = "Fetch or upload the tree again to repair it";
+        Error::new(ErrorKind::Corrupt, format!("the stored copy of {file} in tree {tree} is corrupt. {next}"))
+    }
+}
+
+impl Slot {
+    fn new((files, bytes): (u64, u64), form: Form) -> Self {
+        let (holds, views) = Default::default();
+        let (used, saved, viewed) = (now(), SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
+        let (cached, sample, damage, generation) = (false, None, None, 0);
+        Self { files, bytes, used, saved, holds, views, viewed, form, cached, sample, damage, generation }
+    }
+}
+
+/// Fails only for a tree that is intact but needs another key or a newer version.
+fn read_slot(path: &Path, key: Option<&Key>) -> Result<Slot> {
+    let size = match manifests::read_size(&path.join(MANIFEST), key) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            return Err(Error::invalid(format!(
+                "cannot read the stored tree {path:?}: {error}. Nothing was deleted"
+            )));
+        }
+        other => other.ok(),
+    };
+    let form = match Source::read(&path.join(SOURCE)) {
+        Some(source) => Form::InPlace(Arc::new(source)),
+        None if path.join(ENCRYPTED).exists() => Form::Encrypted,
+        None => Form::Plain,
+    };
+    let marked = in_place::read_path(&path.join(DAMAGED));
+    let damage = marked.or_else(|| size.is_none().then(|| MANIFEST.into()));
+    // Jobs outlive a restart of the peer, and may be reading the files that they were given before it.
+    let viewed = if path.join(VIEWED).exists() { now() } else { SystemTime::UNIX_EPOCH };
+    let used = modified(path);
+    Ok(Slot { used, saved: used, viewed, damage, ..Slot::new(size.unwrap_or_default(), form) })
 }

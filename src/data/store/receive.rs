@@ -4,7 +4,7 @@
 //! So concurrent uploads cooperate, and a stalled sender blocks nobody.
 
 use std::collections::HashMap;
-use std::fs;
+use std::fs::{self, File};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
@@ -12,11 +12,14 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use starling_base::TreeId;
 
-use super::{COMPLETE, FILES, Hold, INCOMING, MANIFEST, Slot, Store, now};
+use super::index::Wanted;
+use super::space::{Claim, ENTRY_BYTES};
+use super::{ENCRYPTED, FILES, Form, Hold, INCOMING, Store, now};
 use crate::assembly::Assembly;
 use crate::chunker::Hash;
+use crate::encryption::{EncryptedFile, TAG_BYTES};
 use crate::error::{Error, ErrorKind, Result, blocking, lock};
-use crate::folder::{Folder, sync_path};
+use crate::folder::{Folder, remove_all};
 use crate::limits::{Limits, Size};
 use crate::manifest::Manifest;
 use crate::manifest::pages::{Collector, WANTED_MAX};
@@ -26,18 +29,18 @@ use crate::scan::Scan;
 const SESSIONS_MAX: usize = 256;
 /// A session without a sender leaves memory after this long. Its files stay for a later resume.
 const SESSION_IDLE: Duration = Duration::from_secs(120);
-/// Disk space that is counted for each entry besides its content.
-const ENTRY_BYTES: u64 = 4096;
+/// The most stored trees from which one step takes pages or chunks, since each must be loaded.
+const SOURCES_MAX: usize = 8;
 
 pub(super) struct Session {
-    stage: Arc<Mutex<Stage>>,
+    pub stage: Arc<Mutex<Stage>>,
     used: SystemTime,
 }
 
-enum Stage {
+pub(super) enum Stage {
     Idle,
     Pages(Collector),
-    Chunks(Assembly),
+    Chunks(Box<Assembly>, Claim),
 }
 
 /// What a store lacks of a tree.
@@ -60,20 +63,18 @@ impl Store {
     /// Copies a scanned folder into the store. On return the tree is verified and synced.
     pub async fn import(&self, scan: &Scan) -> Result<Hold> {
         let receiver = self.receiver(scan.id(), Limits::NONE).await?;
-        let (mut pages, meter) = (Vec::new(), Meter::new(|_| {}));
+        let meter = Meter::new(|_| {});
         loop {
-            pages = match receiver.advance(pages).await? {
+            receiver.seed(scan.manifest().clone(), &[]).await?;
+            match receiver.advance(Vec::new()).await? {
                 Need::Nothing(hold) => return Ok(hold),
-                Need::Pages(hashes) => {
-                    hashes.iter().filter_map(|hash| scan.manifest().pages().get(hash)).collect()
-                }
+                Need::Pages(_) => {}
                 Need::Chunks(_, chunks) => {
                     let scan = scan.clone();
                     let reader = blocking(move || scan.reader()).await?;
                     receiver.write(reader.stream(chunks).map_ok(|batch| batch.bytes), &meter).await?;
-                    Vec::new()
                 }
-            };
+            }
         }
     }
 
@@ -106,7 +107,7 @@ impl Store {
             let begun = match &*lock(&session.stage) {
                 Stage::Idle => false,
                 Stage::Pages(collector) => !collector.is_empty(),
-                Stage::Chunks(_) => true,
+                Stage::Chunks(..) => true,
             };
             begun && now().duration_since(session.used).unwrap_or_default() < SESSION_IDLE
         });
@@ -128,12 +129,37 @@ impl Receiver {
         meter: &Meter,
     ) -> Result<()> {
         while let Some(batch) = batches.try_next().await? {
-            let receiver = self.clone();
-            meter.add(
-                blocking(move || receiver.with_stage(|stage| receiver.write_batch(stage, batch))).await?,
-            );
+            meter.add(self.write_batch(batch).await?);
         }
         Ok(())
+    }
+
+    /// Verifies and writes one batch. It returns the size of its chunks, or 0 if the tree is complete.
+    pub async fn write_batch(&self, batch: Bytes) -> Result<u64> {
+        let receiver = self.clone();
+        blocking(move || receiver.with_stage(|stage| receiver.store_batch(stage, batch))).await
+    }
+
+    /// Begins with a manifest that the caller has, so that no pages are needed. Files and chunks are taken
+    /// from `sources` first.
+    pub async fn seed(&self, manifest: Arc<Manifest>, sources: &[Hold]) -> Result<()> {
+        let (receiver, sources) = (self.clone(), sources.to_vec());
+        blocking(move || {
+            receiver.with_stage(|stage| {
+                if !matches!(stage, Stage::Chunks(..)) && receiver.store.hold(receiver.tree).is_none() {
+                    *stage = receiver.begin(manifest, sources)?;
+                }
+                Ok(())
+            })
+        })
+        .await
+    }
+
+    /// Ends the session's work so far, and keeps its senders waiting while `work` runs. Blocks.
+    pub(super) fn exclusively<T>(&self, work: impl FnOnce() -> T) -> T {
+        let mut stage = lock(&self.stage);
+        *stage = Stage::Idle;
+        work()
     }
 
     /// After a disk error nothing staged is trusted, and a full disk gets its space back at once.
@@ -144,7 +170,7 @@ impl Receiver {
             Err(ErrorKind::DiskFull | ErrorKind::Io) => {
                 *stage = Stage::Idle;
                 // What cannot be removed now is removed by a later collection.
-                let _ = fs::remove_dir_all(self.store.path(INCOMING, self.tree));
+                let _ = remove_all(&self.store.path(INCOMING, self.tree));
             }
             Err(_) if matches!(*stage, Stage::Pages(_)) => *stage = Stage::Idle,
             _ => {}
@@ -152,11 +178,11 @@ impl Receiver {
         result
     }
 
-    fn write_batch(&self, stage: &mut Stage, batch: Bytes) -> Result<u64> {
+    fn store_batch(&self, stage: &mut Stage, batch: Bytes) -> Result<u64> {
         match stage {
-            Stage::Chunks(assembly) => {
-                self.require_space(&assembly.folder, batch.len() as u64)?;
-                assembly.write(batch)
+            Stage::Chunks(assembly, claim) => {
+                self.store.require_space(&assembly.folder, batch.len() as u64)?;
+                assembly.write(batch).inspect(|bytes| claim.spend(*bytes))
             }
             // Another sender has completed the tree.
             _ if self.store.hold(self.tree).is_some() => Ok(0),
@@ -167,6 +193,9 @@ impl Receiver {
     fn step(&self, stage: &mut Stage, pages: Vec<Bytes>) -> Result<Need> {
         if let Some(hold) = self.store.hold(self.tree) {
             self.limits.check(Size { bytes: hold.bytes(), files: hold.files(), folders: 0 })?;
+            // The sender may be about to have it pinned.
+            hold.with_slot(|slot| slot.cached = false);
+            *stage = Stage::Idle;
             return Ok(Need::Nothing(hold));
         }
         let mut pages = pages.into_iter();
@@ -179,9 +208,12 @@ impl Receiver {
                     if !wanted.is_empty() {
                         return Ok(Need::Pages(wanted));
                     }
-                    *stage = Stage::Chunks(self.begin(Arc::new(collector.finish(self.limits)?))?);
+                    lock(&self.store.0.manifests).release_large();
+                    let manifest =
+                        std::mem::replace(collector, Collector::new(self.tree)).finish(self.limits)?;
+                    *stage = self.begin(Arc::new(manifest), Vec::new())?;
                 }
-                Stage::Chunks(assembly) => {
+                Stage::Chunks(assembly, _) => {
                     self.limits.check(assembly.manifest.size())?;
                     let missing = assembly.missing();
                     if !missing.is_empty() {
@@ -197,78 +229,81 @@ impl Receiver {
 
     /// Takes the pages that stored trees have, and returns some of those that are still wanted.
     fn reuse_pages(&self, collector: &mut Collector) -> Result<Vec<Hash>> {
-        loop {
-            let mut wanted: Vec<Hash> = collector.wanted().collect();
-            let mut found = false;
-            for manifest in self.store.sources(&wanted).iter().filter_map(|hold| hold.load_manifest().ok()) {
-                for page in wanted.iter().filter_map(|hash| manifest.pages().get(hash)) {
-                    found |= collector.add(page, self.limits)?;
-                }
-            }
-            if !found {
-                wanted.truncate(WANTED_MAX);
-                return Ok(wanted);
+        let mut tried = Vec::new();
+        while tried.len() < SOURCES_MAX
+            && let Some(source) = self.store.best_source(&Wanted::new(collector.wanted()), &tried)
+        {
+            tried.push(source.id());
+            if let Ok(manifest) = source.load_manifest() {
+                collector.reuse(manifest.pages(), self.limits)?;
             }
         }
+        Ok(collector.wanted().take(WANTED_MAX).collect())
     }
 
     /// Stages what an earlier try and the stored trees provide.
-    fn begin(&self, manifest: Arc<Manifest>) -> Result<Assembly> {
-        let path = self.store.path(INCOMING, self.tree).join(FILES);
-        let resume = path.exists();
-        let folder = fs::create_dir_all(&path).and_then(|()| Folder::open(&path));
-        let folder = folder.map_err(|e| Error::io("create", &path, e))?;
-        self.require_space(&folder, manifest.entries().len() as u64 * ENTRY_BYTES)?;
-        let mut assembly = Assembly::begin(manifest.clone(), folder, resume, true, |_| false)?;
-        let hashes: Vec<Hash> = assembly.missing().iter().map(|index| manifest.chunk(*index).hash).collect();
+    fn begin(&self, manifest: Arc<Manifest>, given: Vec<Hold>) -> Result<Stage> {
+        let mut assembly = self.resume(&manifest)?;
+        let mut tried = Vec::new();
         // A damaged copy of the same tree is the best source.
-        let sources: Vec<Hold> =
-            self.store.peek(self.tree).into_iter().chain(self.store.sources(&hashes)).collect();
-        for mut source in sources.iter().filter_map(|hold| hold.open_reader().ok()) {
+        let mut sources: Vec<Hold> = self.store.peek(self.tree).into_iter().chain(given).collect();
+        let most = sources.len() + SOURCES_MAX;
+        sources.reverse();
+        while tried.len() < most {
+            let best = || {
+                let missing = assembly.missing().into_iter().map(|index| manifest.identity(index).0);
+                self.store.best_source(&Wanted::new(missing), &tried)
+            };
+            let Some(source) = sources.pop().or_else(best) else { break };
+            tried.push(source.id());
+            let Ok(mut source) = source.open_reader() else { continue };
             assembly.link_from(&mut source);
-        }
-        self.require_space(&assembly.folder, assembly.unwritten())?;
-        for mut source in sources.iter().filter_map(|hold| hold.open_reader().ok()) {
+            let _claim = self.claim(&assembly)?;
             assembly.copy_from(&mut source)?;
         }
-        Ok(assembly)
+        lock(&self.store.0.manifests).release_large();
+        let claim = self.claim(&assembly)?;
+        Ok(Stage::Chunks(Box::new(assembly), claim))
     }
 
-    /// Gives up cached trees before it refuses.
-    fn require_space(&self, folder: &Folder, bytes: u64) -> Result<()> {
-        let needed = bytes.saturating_add(self.store.0.config.keep_free);
-        while let short @ 1.. = folder.shortfall(needed) {
-            if self.store.evict(short)?.trees == 0 {
-                return folder.require_space(needed);
+    /// Opens the staging area with what an earlier try left in it.
+    fn resume(&self, manifest: &Arc<Manifest>) -> Result<Assembly> {
+        let staged = self.store.path(INCOMING, self.tree);
+        let (files, encrypted) = (staged.join(FILES), staged.join(ENCRYPTED));
+        let open = |path| {
+            let folder = fs::create_dir_all(path).and_then(|()| Folder::open(path));
+            folder.map_err(|e| Error::io("create", path, e))
+        };
+        let Some(key) = &self.store.0.key else {
+            let resume = files.exists() && !encrypted.exists();
+            if !resume {
+                remove_all(&staged)?;
             }
+            let folder = open(&files)?;
+            self.store.require_space(&folder, manifest.entries().len() as u64 * ENTRY_BYTES)?;
+            return Assembly::begin(manifest.clone(), folder, resume, true, |_| false);
+        };
+        let earlier = File::options().read(true).write(true).open(&encrypted);
+        if let Ok(file) = earlier.and_then(|file| EncryptedFile::open(file, Some(key))) {
+            return Ok(Assembly::begin_encrypted(manifest.clone(), open(&staged)?, file, true));
         }
-        Ok(())
+        remove_all(&staged)?;
+        let folder = open(&staged)?;
+        let file = EncryptedFile::create(&encrypted, key).map_err(|e| Error::io("create", &encrypted, e))?;
+        Ok(Assembly::begin_encrypted(manifest.clone(), folder, file, false))
+    }
+
+    fn claim(&self, assembly: &Assembly) -> Result<Claim> {
+        let tags =
+            self.store.0.key.as_ref().map_or(0, |_| TAG_BYTES * u64::from(assembly.manifest.chunks().end));
+        self.store.claim_space(assembly.unwritten() + tags + assembly.manifest.records().len() as u64)
     }
 
     fn commit(&self, assembly: &mut Assembly) -> Result<Hold> {
-        let (store, manifest) = (&self.store, assembly.manifest.clone());
-        let (staged, complete) = (store.path(INCOMING, self.tree), store.path(COMPLETE, self.tree));
-        let file = staged.join(MANIFEST);
-        fs::write(&file, manifest.encode()).map_err(|e| Error::io("write", &file, e))?;
+        let staged = self.store.path(INCOMING, self.tree);
+        self.store.write_manifest(&staged, &assembly.manifest)?;
         assembly.sync()?;
-        sync_path(&file)?;
-        sync_path(&staged)?;
-
-        let mut renames = lock(&store.0.renames);
-        store.move_to_trash(&complete, &mut renames)?;
-        fs::rename(&staged, &complete).map_err(|e| Error::io("create", &complete, e))?;
-        sync_path(&store.0.folder.join(COMPLETE))?;
-        let mut state = lock(&store.0.state);
-        // Holds on a damaged copy carry over to the repaired one.
-        let (holds, generation) =
-            state.trees.remove(&self.tree).map(|s| (s.holds, s.generation + 1)).unwrap_or_default();
-        let (files, bytes, used) = (manifest.files(), manifest.bytes(), now());
-        let slot =
-            Slot { files, bytes, used, saved: SystemTime::UNIX_EPOCH, holds, damaged: false, generation };
-        let hold = Hold::new(store.clone(), self.tree, &slot);
-        state.trees.insert(self.tree, slot);
-        drop((state, renames));
-        store.index_added(&manifest);
-        Ok(hold)
+        let form = if self.store.0.key.is_some() { Form::Encrypted } else { Form::Plain };
+        self.store.install(&staged, &assembly.manifest, form)
     }
 }

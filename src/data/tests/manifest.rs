@@ -36,7 +36,7 @@ fn format_1_is_unchanged() {
     let scan = scan(awkward_folder().path());
     assert_eq!(data_encoding::HEXLOWER.encode(&scan.manifest().encode()), text);
     let decoded = Manifest::decode(&golden).expect("decodes");
-    assert_eq!(decoded.entries(), scan.manifest().entries());
+    assert!(decoded.entries().eq(scan.manifest().entries()));
     assert_eq!(decoded.id().to_string(), "5ba079f27f201971d5257792e3ad564df880ba49096a7ca3b46896e916e1630e");
 }
 

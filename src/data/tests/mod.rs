@@ -1,7 +1,11 @@
 //! Tests of the whole crate on real folders, and the helpers that they share.
 
+mod encryption;
+mod holders;
+mod in_place;
 mod manifest;
 mod outputs;
+mod sharing;
 mod store;
 mod transfer;
 mod upload;
@@ -90,10 +94,14 @@ fn scan(folder: &Path) -> Scan {
     scan_upload(folder, &UploadOptions::default(), |_| {}).expect("scans")
 }
 
+fn scan_all(folder: &Path) -> Scan {
+    scan_folder(folder, Limits::NONE, |_| {}).expect("scans")
+}
+
 /// The files and links of a scan.
-fn files(scan: &Scan) -> Vec<&str> {
+fn files(scan: &Scan) -> Vec<String> {
     let entries = scan.manifest().entries().iter().filter(|entry| entry.kind != Kind::Folder);
-    entries.map(|entry| entry.path.to_str().expect("is UTF-8")).collect()
+    entries.map(|entry| entry.path.to_str().expect("is UTF-8").to_owned()).collect()
 }
 
 fn skipped(scan: &Scan) -> Vec<(&str, SkipReason)> {
@@ -109,7 +117,20 @@ struct Disk {
     folder: TempDir,
 }
 
+/// Removes what a view has made read-only.
+struct Writable(PathBuf);
+
+impl Drop for Writable {
+    fn drop(&mut self) {
+        crate::folder::remove_all(&self.0).expect("removes");
+    }
+}
+
 impl Disk {
+    fn cleanup(&self) -> Writable {
+        Writable(self.folder.path().to_owned())
+    }
+
     /// Collects everything that it may.
     const EAGER: StoreConfig =
         StoreConfig { cache_bytes: 0, cache_time: Duration::ZERO, grace: Duration::ZERO, keep_free: 0 };
@@ -125,6 +146,10 @@ impl Disk {
 
     /// Another store with the same files, as a restart after a kill would find them.
     fn restarted(&self) -> Self {
+        self.restarted_with(None).expect("opens")
+    }
+
+    fn restarted_with(&self, key: Option<Key>) -> Result<Self> {
         let folder = temporary();
         let mut copy = std::process::Command::new("cp");
         assert!(
@@ -135,7 +160,7 @@ impl Disk {
                 .expect("runs")
                 .success()
         );
-        Self { store: Store::open(folder.path(), Self::EAGER).expect("opens"), folder }
+        Ok(Self { store: Store::open_with_key(folder.path(), Self::EAGER, key)?, folder })
     }
 
     fn stored(&self, scan: &Scan) -> PathBuf {
@@ -160,9 +185,15 @@ impl Disk {
 }
 
 fn flip_byte(path: &Path, at: usize) {
+    let mode = path.metadata().expect("exists").permissions().mode();
+    fs::set_permissions(path, fs::Permissions::from_mode(mode | 0o200)).expect("sets the mode");
     let mut bytes = fs::read(path).expect("reads");
     bytes[at] ^= 1;
     fs::write(path, bytes).expect("writes");
+    // File times are coarse, so a write may otherwise get the time of the one before it.
+    let later =
+        path.metadata().and_then(|meta| meta.modified()).expect("has a time") + Duration::from_secs(1);
+    fs::File::open(path).and_then(|file| file.set_modified(later)).expect("sets the time");
 }
 
 #[track_caller]

@@ -50,7 +50,7 @@ async fn only_new_and_changed_files_are_implicit_outputs() {
     let base = disk.add(awkward_folder().path()).await;
     disk.store.hold(base.id()).expect("is stored").checkout(&work).await.expect("checks out");
     let changed = || scan_outputs(&work, Outputs::ChangedSince(base.manifest()), Limits::default(), |_| {});
-    assert_eq!(changed().expect("scans").manifest().entries(), []);
+    assert!(changed().expect("scans").manifest().entries().is_empty());
     write(&work, "train.py", "TRAIN.PY");
     for path in ["a/b/new", "__pycache__/x.pyc", "venv/pyvenv.cfg", ".git/HEAD"] {
         write(&work, path, "x");

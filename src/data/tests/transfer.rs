@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use super::*;
 use crate::http::wire::{Frame, whole};
 
-fn connect(store: &Store, limits: Limits) -> DuplexStream {
+pub(super) fn connect(store: &Store, limits: Limits) -> DuplexStream {
     let (store, (near, far)) = (store.clone(), duplex(64 << 10));
     tokio::spawn(serve(far, move |request| {
         let store = store.clone();
@@ -24,18 +24,20 @@ fn connect(store: &Store, limits: Limits) -> DuplexStream {
     near
 }
 
-fn remote(disk: &Disk) -> Remote {
+pub(super) fn remote(disk: &Disk) -> Remote {
     Remote::over(connect(&disk.store, Limits::default()))
 }
 
 #[derive(Clone, Copy)]
-enum Fault {
+pub(super) enum Fault {
     Break,
     Flip,
+    /// Nothing more arrives, but the connection stays open.
+    Stall,
 }
 
 /// A connection with a fault once `after` bytes have gone in one direction.
-fn faulty(store: &Store, fault: Fault, after: u64) -> DuplexStream {
+pub(super) fn faulty(store: &Store, fault: Fault, after: u64) -> DuplexStream {
     let (near, middle) = duplex(64 << 10);
     let (client, server) = (tokio::io::split(middle), tokio::io::split(connect(store, Limits::default())));
     let pump = move |mut from: tokio::io::ReadHalf<_>, mut to: tokio::io::WriteHalf<_>| async move {
@@ -43,6 +45,9 @@ fn faulty(store: &Store, fault: Fault, after: u64) -> DuplexStream {
         if let Fault::Flip = fault {
             to.write_u8(from.read_u8().await? ^ 1).await?;
             tokio::io::copy(&mut from, &mut to).await?;
+        }
+        if let Fault::Stall = fault {
+            std::future::pending::<()>().await;
         }
         std::io::Result::Ok(())
     };
@@ -52,7 +57,7 @@ fn faulty(store: &Store, fault: Fault, after: u64) -> DuplexStream {
     near
 }
 
-fn large_folder() -> TempDir {
+pub(super) fn large_folder() -> TempDir {
     let folder = folder_with(&["a", "z"]);
     write(folder.path(), "large", noise("large", 16 * MIB));
     folder
@@ -144,7 +149,10 @@ async fn an_interrupted_download_leaves_no_final_name_and_resumes() {
     let broken = Remote::over(faulty(&disk.store, Fault::Break, 12 * MIB as u64));
     assert_fails(broken.download(tree, target.path(), |_| {}).await, ErrorKind::Network, "interrupted");
     assert!(!target.path().join("a").exists() && !target.path().join("large").exists());
-    assert_eq!(scan(target.path()).manifest().entries(), [], "the partial download would not be uploaded");
+    assert!(
+        scan(target.path()).manifest().entries().is_empty(),
+        "the partial download would not be uploaded"
+    );
     let (_, transfer) = remote(&disk).download(tree, target.path(), |_| {}).await.expect("downloads");
     assert!(transfer.content_bytes < 10 * MIB as u64, "{transfer:?}");
     assert_eq!(snapshot(target.path()), snapshot(folder.path()));
@@ -175,7 +183,9 @@ async fn a_chunk_that_is_corrupted_on_the_way_is_never_stored() {
     let scan = source.add(folder.path()).await;
     let flipping = |disk: &Disk| Remote::over(faulty(&disk.store, Fault::Flip, 100_000));
     assert_fails(flipping(&disk).push(&scan, |_| {}).await, ErrorKind::Corrupt, "\"large\" arrived corrupt");
-    let fetched = flipping(&source).fetch(scan.id(), &disk.store, Limits::NONE, |_| {}).await;
+    let store = source.store.clone();
+    let always = Remote::new(move || std::future::ready(Ok(faulty(&store, Fault::Flip, 100_000))));
+    let fetched = always.fetch(scan.id(), &disk.store, Limits::NONE, |_| {}).await;
     assert_fails(fetched, ErrorKind::Corrupt, "arrived corrupt");
     assert!(disk.store.hold(scan.id()).is_none());
     remote(&disk).push(&scan, |_| {}).await.expect("pushes");
@@ -232,7 +242,7 @@ async fn a_full_disk_refuses_a_tree_and_keeps_the_pinned_ones() {
     full.store.set_pinned([kept.id()].into());
     let new = folder_with(&["new"]);
     assert_fails(remote(&full).push(&scan(new.path()), |_| {}).await, ErrorKind::DiskFull, "too full");
-    assert_eq!((full.leftovers(), full.store.list().len()), (0, 1), "the cache went first");
+    assert_eq!((full.leftovers(), full.store.list().len()), (0, 2), "evicting would not have been enough");
     full.assert_has(&kept, old.path()).await;
 }
 

@@ -41,6 +41,8 @@ pub struct DataConfig {
     pub tcp: bool,
     /// Bytes per second of files that this peer sends over its UDP links, where TCP does not connect.
     pub udp_rate: Bytes,
+    /// The file with the key under which stored trees are encrypted.
+    pub key_file: Option<PathBuf>,
 }
 
 impl Default for DataConfig {
@@ -57,6 +59,7 @@ impl Default for DataConfig {
             cache_time: Span::secs(7 * 86_400),
             tcp: true,
             udp_rate: Bytes::mib(16),
+            key_file: None,
         }
     }
 }
@@ -80,5 +83,6 @@ pub(super) fn read(data: &mut DataConfig, mut t: Fields, m: &mut Mistakes) {
         let rate = |text: &str| text.parse().ok().filter(|rate| (RATE_MIN..=Bytes::gib(1)).contains(rate));
         set(&mut data.udp_rate, field.read(m, format_args!("{}, from 64KiB to 1GiB", words::SIZE), rate));
     }
+    data.key_file = t.take("key_file", m).and_then(|f| path(f, m));
     t.finish(m, DATA, &[]);
 }

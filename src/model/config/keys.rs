@@ -83,6 +83,7 @@ pub(super) const DATA: &[Key] = &[
     key("cache_time"),
     key("tcp"),
     key("udp_rate"),
+    key("key_file"),
 ];
 pub(super) const SCHEDULE: &[Key] = &[
     key("weights"),

@@ -213,6 +213,7 @@ fn data(c: &Config) -> Table {
         ("cache_time", Some(text(span_text(d.cache_time)))),
         ("tcp", Some(Value::Boolean(d.tcp))),
         ("udp_rate", Some(text(size_text(d.udp_rate)))),
+        ("key_file", d.key_file.as_ref().map(|path| text(path.to_string_lossy()))),
     ])
 }
 

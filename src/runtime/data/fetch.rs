@@ -1,18 +1,21 @@
-//! Fetches a tree from the first holder that can give it, once however many callers want it.
+//! Fetches a tree from its holders, once however many callers want it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use starling_base::{PeerName, TreeId};
-use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Result, Store};
-use tokio::sync::Semaphore;
+use starling_data::{Error, ErrorKind, FetchError, Hold, Limits, Progress, Result, Store};
+use starling_model::flow::Class;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::lock;
 use super::metrics::Metrics;
 use super::routes::Routes;
 
+/// For each class, so that throttled prefetches cannot hold up a checkpoint.
 const FETCHES_MAX: usize = 32;
+const CLASSES: usize = Class::Prefetch as usize + 1;
 
 /// What the callers for one tree share.
 #[derive(Default)]
@@ -20,6 +23,8 @@ struct Fetch {
     /// Callers take turns. It holds the last failure, which also answers those who waited for it.
     turn: tokio::sync::Mutex<Option<Failure>>,
     progress: Mutex<Option<Progress>>,
+    /// The callers of one class share one of its places.
+    places: [OnceCell<Option<OwnedSemaphorePermit>>; CLASSES],
 }
 
 struct Failure {
@@ -33,27 +38,30 @@ pub(super) struct Fetcher {
     routes: Arc<Routes>,
     metrics: Metrics,
     fetches: Mutex<HashMap<TreeId, Weak<Fetch>>>,
-    running: Semaphore,
+    places: [Arc<Semaphore>; CLASSES],
 }
 
 impl Fetcher {
     pub fn new(store: Store, routes: Arc<Routes>, metrics: Metrics) -> Self {
-        Self { store, routes, metrics, fetches: Mutex::default(), running: Semaphore::new(FETCHES_MAX) }
+        let places = std::array::from_fn(|_| Arc::new(Semaphore::new(FETCHES_MAX)));
+        Self { store, routes, metrics, fetches: Mutex::default(), places }
     }
 
-    pub async fn fetch(&self, tree: TreeId, from: Vec<PeerName>) -> Result<Hold> {
+    pub async fn fetch(&self, tree: TreeId, from: Vec<PeerName>, class: Class) -> Result<Hold> {
         let (asked, fetch) = (Instant::now(), self.join(tree));
+        let place = self.places[class as usize].clone().acquire_owned();
+        fetch.places[class as usize].get_or_init(|| async { place.await.ok() }).await;
         let mut last = fetch.turn.lock().await;
         if let Some(hold) = self.store.hold(tree) {
             return Ok(hold);
         }
         if let Some(failure) = &*last
             && failure.at > asked
+            && from.len() == failure.from.len()
             && from.iter().all(|peer| failure.from.contains(peer))
         {
             return Err(failure.error.clone());
         }
-        let _running = self.running.acquire().await;
         self.try_holders(tree, &from, &fetch).await.inspect_err(|error| {
             self.metrics.failed_fetches.inc();
             *last = Some(Failure { at: Instant::now(), from, error: error.clone() });
@@ -73,30 +81,35 @@ impl Fetcher {
         fetch
     }
 
-    /// Each holder continues where the one before it failed.
     async fn try_holders(&self, tree: TreeId, from: &[PeerName], fetch: &Arc<Fetch>) -> Result<Hold> {
-        let mut failures = Vec::new();
-        for peer in from {
-            let fetch = fetch.clone();
-            let report = move |progress| *lock(&fetch.progress) = Some(progress);
-            // The limits were applied where the tree entered the mesh.
-            match self.routes.remote(peer).fetch(tree, &self.store, Limits::NONE, report).await {
-                Ok((hold, transfer)) => {
-                    self.metrics.fetches.inc();
-                    self.metrics.fetched_bytes.inc_by(transfer.content_bytes);
-                    return Ok(hold);
-                }
-                Err(error) if error.kind == ErrorKind::DiskFull => return Err(error),
-                Err(error) => failures.push((peer.clone(), error)),
+        let holders: Vec<_> = from.iter().map(|peer| self.routes.remote(peer)).collect();
+        let fetch = fetch.clone();
+        let report = move |progress| *lock(&fetch.progress) = Some(progress);
+        // The limits were applied where the tree entered the mesh.
+        match starling_data::fetch(tree, &holders, &self.store, Limits::NONE, report).await {
+            Ok((hold, transfer)) => {
+                self.metrics.fetches.inc();
+                self.metrics.fetched_bytes.inc_by(transfer.content_bytes);
+                Ok(hold)
+            }
+            Err(FetchError::Local(error)) => Err(error),
+            Err(FetchError::Holders(errors)) => {
+                let own =
+                    self.store.problem(tree).map(|error| (self.routes.net.identity().name().clone(), error));
+                let failures: Vec<_> = own.into_iter().chain(from.iter().cloned().zip(errors)).collect();
+                Err(from_nobody(tree, &failures))
             }
         }
-        Err(from_nobody(tree, &failures))
     }
 }
 
-/// Names every holder's failure. The kind is `NotFound` only if all of them said so.
+/// Names every holder's failure. The error [`is_lost`](Error::is_lost) only if all of them are, and is
+/// `NotFound` only if all of them are.
 pub(super) fn from_nobody(tree: TreeId, failures: &[(PeerName, Error)]) -> Error {
-    let kind = failures.iter().map(|(_, error)| error.kind).find(|kind| *kind != ErrorKind::NotFound);
+    let errors = failures.iter().map(|(_, error)| error);
+    let kind = errors
+        .min_by_key(|error| (error.is_lost(), error.kind == ErrorKind::NotFound))
+        .map(|error| error.kind);
     let causes: Vec<String> = failures.iter().map(|(peer, error)| format!("{peer}: {error}")).collect();
     let causes = if causes.is_empty() { "no other peer holds it".to_owned() } else { causes.join("; ") };
     Error::new(kind.unwrap_or(ErrorKind::NotFound), format!("cannot get tree {tree:.12}: {causes}"))

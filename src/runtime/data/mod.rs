@@ -96,7 +96,8 @@ impl DataService {
             keep_free: keep_free.0,
             ..StoreConfig::default()
         };
-        let store = Store::open(&state.join(FOLDER), store_config)?;
+        let key = config.key_file.as_deref().map(starling_data::Key::read).transpose()?;
+        let store = Store::open_with_key(&state.join(FOLDER), store_config, key)?;
         let threads = Builder::new_multi_thread()
             .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX))
             .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -171,18 +172,21 @@ impl DataService {
         self.0.routes.serves(peer)
     }
 
-    /// Holds the local copy of a tree, after fetching or repairing it from the first of `from` that
-    /// can give it. On return the tree is verified and synced.
+    /// Holds the local copy of a tree, after fetching or repairing it from several of `from` at once,
+    /// which lists the nearest first. On return the tree is verified and synced. The error
+    /// [`is_lost`](Error::is_lost) only if every holder answered that its copy is missing or corrupt.
     ///
     /// The work runs on the service's threads, so this may be awaited anywhere. Concurrent calls for
     /// one tree share one transfer. It stops when all are dropped, and a later call resumes it.
-    pub async fn fetch(&self, tree: TreeId, from: &[PeerName], _flow: &Flow) -> Result<Hold> {
+    pub async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Hold> {
         if let Some(hold) = self.0.store.hold(tree) {
             return Ok(hold);
         }
-        let (shared, from) = (self.0.clone(), self.others(from));
-        AbortOnDropHandle::new(self.0.runtime.spawn(async move { shared.fetcher.fetch(tree, from).await }))
-            .await?
+        let (shared, from, class) = (self.0.clone(), self.others(from), flow.class);
+        AbortOnDropHandle::new(
+            self.0.runtime.spawn(async move { shared.fetcher.fetch(tree, from, class).await }),
+        )
+        .await?
     }
 
     /// How far a running [`fetch`](Self::fetch) has come, once the tree's size is known.

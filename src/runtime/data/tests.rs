@@ -171,6 +171,9 @@ async fn a_holder_that_is_down_empty_or_corrupt_is_passed_over() {
         error.kind == ErrorKind::Corrupt && error.message.contains("corrupt: the stored copy"),
         "{error}"
     );
+    assert!(error.is_lost());
+    let error = me.fetch(&scan, &[&corrupt, &down]).await.expect_err("reaches no good copy");
+    assert!(!error.is_lost(), "the holder that is down may have one: {error}");
     me.fetch(&scan, &[&down, &empty, &corrupt, &good])
         .await
         .expect("fetches")

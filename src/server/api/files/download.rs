@@ -98,7 +98,7 @@ pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize)
     let manifest =
         AbortOnDropHandle::new(opened).await.map_err(|_| starling_runtime::CallError::Stopping)??;
     let files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Folder).skip(offset).take(limit);
-    let files = files.map(|entry| describe(record.id(), entry)).collect();
+    let files = files.map(|entry| describe(record.id(), &entry)).collect();
     Ok(OutputList { tree: stored.tree.id, total: manifest.files(), files })
 }
 
@@ -154,7 +154,7 @@ pub async fn file(
     let own = api.clone();
     let work = move |data: DataService| async move {
         let tree = OpenTree::open(&own, &data, &stored).await?;
-        let Some(&Kind::File { size, .. }) = tree.manifest.entry(&path).map(|entry| &entry.kind) else {
+        let Some(Kind::File { size, .. }) = tree.manifest.entry(&path).map(|entry| entry.kind) else {
             let message = format!("the outputs have no file {path:?}");
             return Err(error(
                 StatusCode::NOT_FOUND,

@@ -1,0 +1,109 @@
+//! Checks that a folder still holds exactly a tree, and reads only the files whose times have changed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FileType, Stat};
+
+use crate::error::{Error, Result};
+use crate::folder::{Folder, file_type, is_executable};
+use crate::manifest::{Entry, Kind, Manifest};
+use crate::reader::{holds_all, is_mismatch};
+use crate::scan::is_left_out;
+
+/// More names than any manifest can hold.
+pub(crate) const NAMES_MAX: usize = 4_000_000;
+
+/// A time at which files were known to be right, in nanoseconds on their file system's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stamp {
+    /// Compared with the status change time, which no program can set back.
+    Changed(i128),
+    /// Compared with the modification time. This is for the store's files, whose status changes with every hard link.
+    Modified(i128),
+}
+
+pub(crate) fn changed_at(stat: &Stat) -> i128 {
+    i128::from(stat.st_ctime) * 1_000_000_000 + i128::from(stat.st_ctime_nsec)
+}
+
+pub(crate) fn modified_at(stat: &Stat) -> i128 {
+    i128::from(stat.st_mtime) * 1_000_000_000 + i128::from(stat.st_mtime_nsec)
+}
+
+impl Stamp {
+    /// For files that are being received, and were verified as they were written.
+    pub const JUST_WRITTEN: Self = Self::Modified(i128::MAX);
+    /// Trusts no file.
+    pub const NEVER: Self = Self::Modified(i128::MIN);
+
+    /// Whether a file has been left alone since.
+    pub fn covers(self, stat: &Stat) -> bool {
+        match self {
+            Self::Changed(time) => changed_at(stat) <= time,
+            Self::Modified(time) => modified_at(stat) <= time,
+        }
+    }
+}
+
+/// The first path that is missing, different or extra. `each` sees every entry that is right.
+pub(crate) fn first_difference(
+    manifest: &Manifest,
+    folder: &mut Folder,
+    stamp: Stamp,
+    mut each: impl FnMut(&Stat),
+) -> Result<Option<PathBuf>> {
+    let mut buffer = Vec::new();
+    let root = rustix::fs::fstat(&*folder).map_err(|e| Error::io("read", folder.path(), e))?;
+    let mut changed_folders = Vec::from_iter((!stamp.covers(&root)).then(PathBuf::new));
+    for entry in manifest.entries() {
+        match check_entry(manifest, &entry, folder, stamp, &mut buffer) {
+            Ok(Some(stat)) => {
+                each(&stat);
+                if entry.kind == Kind::Folder && !stamp.covers(&stat) {
+                    changed_folders.push(entry.path);
+                }
+            }
+            Err(error) if !is_mismatch(&error) => return Err(folder.error("read", &entry.path, error)),
+            _ => return Ok(Some(entry.path)),
+        }
+    }
+    for path in changed_folders {
+        if let Some(extra) = extra_in(manifest, folder, &path).map_err(|e| folder.error("read", &path, e))? {
+            return Ok(Some(extra));
+        }
+    }
+    Ok(None)
+}
+
+/// The status of an entry, if the folder has it as the manifest describes it.
+pub(crate) fn check_entry(
+    manifest: &Manifest,
+    entry: &Entry,
+    folder: &mut Folder,
+    stamp: Stamp,
+    buffer: &mut Vec<u8>,
+) -> io::Result<Option<Stat>> {
+    let Some(stat) = folder.stat(&entry.path)? else { return Ok(None) };
+    let right = match (&entry.kind, file_type(&stat)) {
+        (Kind::Folder, FileType::Directory) => true,
+        (Kind::Symlink { target }, FileType::Symlink) => folder.read_link(&entry.path)? == *target,
+        (Kind::File { size, executable }, FileType::RegularFile) => {
+            (stat.st_size as u64, is_executable(&stat)) == (*size, *executable)
+                && (stamp.covers(&stat) || holds_all(&folder.read(&entry.path)?, manifest, entry, buffer))
+        }
+        _ => false,
+    };
+    Ok(right.then_some(stat))
+}
+
+fn extra_in(manifest: &Manifest, folder: &mut Folder, parent: &Path) -> io::Result<Option<PathBuf>> {
+    for path in folder.names(parent, NAMES_MAX)?.into_iter().map(|name| parent.join(name)) {
+        if manifest.entry(&path).is_none()
+            && folder.stat(&path)?.is_some_and(|stat| is_left_out(folder, &path, &stat).is_none())
+        {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,340 @@
+//! Fetches a tree into a store from several holders at once.
+//!
+//! The missing chunks wait in one queue, in the manifest's order. Each holder takes as many as it can
+//! send in a few seconds, so a faster one sends more. What a holder fails to send returns to the queue.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use futures::future::try_join_all;
+use starling_base::TreeId;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use super::remote::{PAUSES, Remote};
+use crate::chunker::Hash;
+use crate::error::{Error, ErrorKind, lock};
+use crate::limits::Limits;
+use crate::manifest::Manifest;
+use crate::progress::{Meter, Progress, Transfer};
+use crate::store::{Hold, Need, Receiver, Store};
+
+/// Further holders wait until one of these fails.
+const HOLDERS_AT_ONCE: usize = 4;
+/// The size of a holder's first request. A smaller tree comes from the nearest holder alone.
+const FIRST_REQUEST_BYTES: u64 = 8 << 20;
+/// Later requests are sized to take this long, so that the round trip between two of them costs little.
+const REQUEST_TIME: Duration = Duration::from_secs(4);
+/// How often a late request looks for an idle holder to take its chunks.
+const TAKEOVER_CHECK: Duration = Duration::from_millis(500);
+/// A holder is not asked further in a round after this many corrupt chunks in a row.
+const CORRUPT_MAX: usize = 8;
+/// The fetch fails after this many rounds in a row that bring nothing.
+const IDLE_ROUNDS_MAX: u32 = 2;
+
+/// Why a fetch failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FetchError {
+    /// The local store cannot take the tree.
+    Local(Error),
+    /// The holders together could not give it. This has one error for each of them, in their order.
+    Holders(Vec<Error>),
+}
+
+/// Copies what a store lacks of a tree from `holders`, which are listed nearest first. On return the tree
+/// is verified and synced. It succeeds if every chunk is intact at some holder that can be reached.
+pub async fn fetch(
+    tree: TreeId,
+    holders: &[Remote],
+    into: &Store,
+    limits: Limits,
+    progress: impl Fn(Progress) + Send + Sync + 'static,
+) -> Result<(Hold, Transfer), FetchError> {
+    let wire_bytes = || holders.iter().map(Remote::wire_bytes).sum::<u64>();
+    let (meter, wire_before) = (Meter::new(progress), wire_bytes());
+    let mut holders: Vec<Holder> = holders.iter().map(Holder::new).collect();
+    let receiver = into.receiver(tree, limits).await.map_err(FetchError::Local)?;
+    let (mut pages, mut fewest, mut idle_rounds) = (Vec::new(), usize::MAX, 0);
+    loop {
+        match receiver.advance(std::mem::take(&mut pages)).await.map_err(FetchError::Local)? {
+            Need::Nothing(hold) => {
+                meter.expect(hold.bytes(), 0);
+                return Ok((
+                    hold,
+                    Transfer { content_bytes: meter.moved(), wire_bytes: wire_bytes() - wire_before },
+                ));
+            }
+            Need::Pages(hashes) => match first_pages(&mut holders, tree, &hashes).await {
+                Some(received) => pages = received,
+                None => break,
+            },
+            Need::Chunks(manifest, chunks) => {
+                idle_rounds = if chunks.len() < fewest { 0 } else { idle_rounds + 1 };
+                fewest = fewest.min(chunks.len());
+                if idle_rounds >= IDLE_ROUNDS_MAX {
+                    break;
+                }
+                Round::run(manifest, chunks, &receiver, &meter, &mut holders)
+                    .await
+                    .map_err(FetchError::Local)?;
+            }
+        }
+    }
+    let stuck = || Error::invalid("the transfer makes no progress. Try another peer");
+    Err(FetchError::Holders(holders.into_iter().map(|holder| holder.failure.unwrap_or_else(stuck)).collect()))
+}
+
+/// Pages from the nearest holder that answers.
+async fn first_pages(holders: &mut [Holder], tree: TreeId, hashes: &[Hash]) -> Option<Vec<Bytes>> {
+    for holder in holders {
+        while !holder.gone {
+            match holder.remote.pages(tree, hashes.to_vec()).await {
+                Ok(pages) => {
+                    holder.delivered();
+                    return Some(pages);
+                }
+                Err(error) => sleep(holder.failed(error)).await,
+            }
+        }
+    }
+    None
+}
+
+struct Holder {
+    remote: Remote,
+    request_bytes: u64,
+    /// Failures since it last delivered something.
+    failures: usize,
+    /// The failure that explains most.
+    failure: Option<Error>,
+    /// It is not asked again.
+    gone: bool,
+}
+
+impl Holder {
+    fn new(remote: &Remote) -> Self {
+        Self {
+            remote: remote.clone(),
+            request_bytes: FIRST_REQUEST_BYTES,
+            failures: 0,
+            failure: None,
+            gone: false,
+        }
+    }
+
+    fn delivered(&mut self) {
+        self.failures = 0;
+        self.failure.take_if(|failure| !failure.is_lost());
+    }
+
+    /// The first failure says more than those that follow it. But a holder that was cut off may still
+    /// have the missing chunks, so it must not count as one whose copy is lost.
+    fn note(&mut self, error: Error) {
+        if self.failure.as_ref().is_none_or(|first| first.is_lost() && !error.is_lost()) {
+            self.failure = Some(error);
+        }
+    }
+
+    /// Returns the pause before the next try.
+    fn failed(&mut self, error: Error) -> Duration {
+        let pauses = match error.kind {
+            // A holder that was never reached is not tried again.
+            ErrorKind::Network | ErrorKind::Busy if self.remote.wire_bytes() > 0 => &PAUSES[..],
+            // The damage may have happened on the way.
+            ErrorKind::Corrupt => &PAUSES[..1],
+            _ => &[],
+        };
+        self.note(error);
+        let pause = pauses.get(self.failures);
+        (self.failures, self.gone) = (self.failures + 1, pause.is_none());
+        pause.copied().unwrap_or_default()
+    }
+}
+
+/// One pass over the chunks that are missing.
+struct Round<'a> {
+    manifest: Arc<Manifest>,
+    receiver: &'a Receiver,
+    meter: &'a Meter,
+    queue: Mutex<Queue>,
+    changed: Notify,
+    places: Semaphore,
+}
+
+struct Queue {
+    chunks: VecDeque<u32>,
+    bytes: u64,
+    /// The holders that are still part of the round, and how many of them are sending or have no work.
+    holders: usize,
+    sending: usize,
+    idle: usize,
+    /// A request that takes longer gives way to an idle holder. This doubles each time, so that
+    /// holders that are all slow do not pass the same chunks around for ever.
+    patience: Duration,
+}
+
+/// Why a round ends while some holders still work or wait.
+enum End {
+    /// The store is asked again what it needs.
+    Over,
+    Local(Error),
+}
+
+/// Why a request ended.
+enum Outcome {
+    Complete,
+    Late,
+    Failed(Error),
+}
+
+impl<'a> Round<'a> {
+    async fn run(
+        manifest: Arc<Manifest>,
+        chunks: Vec<u32>,
+        receiver: &'a Receiver,
+        meter: &'a Meter,
+        holders: &mut [Holder],
+    ) -> Result<(), Error> {
+        let bytes = manifest.bytes_of(&chunks);
+        meter.expect(manifest.bytes(), bytes);
+        let holders: Vec<&mut Holder> = holders.iter_mut().filter(|holder| !holder.gone).collect();
+        let (chunks, patience) = (chunks.into(), 2 * REQUEST_TIME);
+        let queue =
+            Mutex::new(Queue { chunks, bytes, holders: holders.len(), sending: 0, idle: 0, patience });
+        let (changed, places) = (Notify::new(), Semaphore::new(HOLDERS_AT_ONCE));
+        let round = Self { manifest, receiver, meter, queue, changed, places };
+        let mut workers = Vec::new();
+        for holder in holders {
+            workers.push(round.work(holder));
+        }
+        match try_join_all(workers).await {
+            Err(End::Local(error)) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes chunks from one holder until it has none to give.
+    async fn work(&self, holder: &mut Holder) -> Result<(), End> {
+        let _place = self.places.acquire().await;
+        let (mut corrupt, mut in_a_row) = (BTreeSet::new(), 0);
+        while !holder.gone && in_a_row < CORRUPT_MAX {
+            let Some(chunks) = self.take(holder.request_bytes, &corrupt).await else { break };
+            let (began, mut count) = (Instant::now(), 0);
+            let outcome = tokio::select! {
+                outcome = self.request(&holder.remote, &chunks, &mut count) => outcome?,
+                () = self.late() => Outcome::Late,
+            };
+            self.give_back(&chunks[count..])?;
+            if count > 0 {
+                holder.delivered();
+                in_a_row = 0;
+            }
+            let rate = self.manifest.bytes_of(&chunks[..count]) as f64 / began.elapsed().as_secs_f64();
+            let most = holder.request_bytes.max(FIRST_REQUEST_BYTES).saturating_mul(8);
+            holder.request_bytes = ((rate * REQUEST_TIME.as_secs_f64()) as u64).clamp(1, most);
+            match outcome {
+                Outcome::Complete => {}
+                Outcome::Late => sleep(TAKEOVER_CHECK).await,
+                Outcome::Failed(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Changed) => {
+                    corrupt.extend(chunks.get(count));
+                    (in_a_row, holder.request_bytes) = (in_a_row + 1, FIRST_REQUEST_BYTES);
+                    holder.note(error);
+                }
+                Outcome::Failed(error) => sleep(holder.failed(error)).await,
+            }
+        }
+        lock(&self.queue).holders -= 1;
+        Ok(())
+    }
+
+    /// The next chunks for a holder. It waits as long as another holder may give some back.
+    async fn take(&self, bytes: u64, except: &BTreeSet<u32>) -> Option<Vec<u32>> {
+        loop {
+            let changed = self.changed.notified();
+            {
+                let mut queue = lock(&self.queue);
+                // Towards the end, each holder takes only its share, so that all finish together.
+                let share =
+                    (queue.bytes / queue.holders.min(HOLDERS_AT_ONCE) as u64).max(FIRST_REQUEST_BYTES);
+                let limit = if queue.holders == 1 { u64::MAX } else { bytes.min(share) };
+                let (mut taken, mut passed, mut size) = (Vec::new(), Vec::new(), 0);
+                while size < limit
+                    && let Some(chunk) = queue.chunks.pop_front()
+                {
+                    if except.contains(&chunk) {
+                        passed.push(chunk);
+                    } else {
+                        size += self.manifest.bytes_of(&[chunk]);
+                        taken.push(chunk);
+                    }
+                }
+                passed.into_iter().rev().for_each(|chunk| queue.chunks.push_front(chunk));
+                if !taken.is_empty() {
+                    (queue.bytes, queue.sending) = (queue.bytes - size, queue.sending + 1);
+                    // The protocol takes positions in ascending order.
+                    taken.sort_unstable();
+                    return Some(taken);
+                } else if queue.sending == 0 {
+                    return None;
+                }
+                queue.idle += 1;
+            }
+            changed.await;
+            lock(&self.queue).idle -= 1;
+        }
+    }
+
+    /// Ends a request, and the round if nothing is left.
+    fn give_back(&self, chunks: &[u32]) -> Result<(), End> {
+        let mut queue = lock(&self.queue);
+        chunks.iter().rev().for_each(|chunk| queue.chunks.push_front(*chunk));
+        (queue.bytes, queue.sending) = (queue.bytes + self.manifest.bytes_of(chunks), queue.sending - 1);
+        self.changed.notify_waiters();
+        if queue.chunks.is_empty() && queue.sending == 0 { Err(End::Over) } else { Ok(()) }
+    }
+
+    /// Asks for chunks and stores them. `count` says how many of them have arrived.
+    async fn request(&self, remote: &Remote, chunks: &[u32], count: &mut usize) -> Result<Outcome, End> {
+        let mut batches = remote.chunks(&self.manifest, chunks);
+        loop {
+            let batch = match batches.try_next().await {
+                Ok(Some(batch)) => batch,
+                Ok(None) if *count == chunks.len() => return Ok(Outcome::Complete),
+                Ok(None) => {
+                    return Ok(Outcome::Failed(Error::new(ErrorKind::Network, "the answer ended early")));
+                }
+                Err(error) => return Ok(Outcome::Failed(error)),
+            };
+            let mut bytes = match self.receiver.write_batch(batch).await {
+                Ok(bytes @ 1..) => bytes,
+                // Another sender has completed the tree, or has made the store start again.
+                Ok(0) | Err(Error { kind: ErrorKind::Busy, .. }) => return Err(End::Over),
+                Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {
+                    return Ok(Outcome::Failed(error));
+                }
+                Err(error) => return Err(End::Local(error)),
+            };
+            self.meter.add(bytes);
+            while bytes > 0 && *count < chunks.len() {
+                bytes = bytes.saturating_sub(self.manifest.bytes_of(&[chunks[*count]]));
+                *count += 1;
+            }
+        }
+    }
+
+    /// Returns when a request that starts now has taken too long while another holder is idle.
+    async fn late(&self) {
+        let began = Instant::now();
+        loop {
+            sleep(TAKEOVER_CHECK).await;
+            let mut queue = lock(&self.queue);
+            if queue.idle > 0 && began.elapsed() >= queue.patience {
+                queue.patience *= 2;
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Scans everything below a folder, in the manifest's order, so that only the manifest is in memory.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{FileType, Stat};
+use rustix::io::Errno;
+
+use super::report::Report;
+use super::rules::is_state_folder;
+use super::{Hasher, Origin, Scan, SkipReason, open_root};
+use crate::checkout::STAGING_PREFIX;
+use crate::error::{Error, ErrorKind, Result};
+use crate::folder::{Folder, file_type, is_executable};
+use crate::freshness::{NAMES_MAX, Stamp, changed_at};
+use crate::limits::{Limits, MANIFEST_BYTES_MAX, Size};
+use crate::manifest::{Kind, PATH_BYTES_MAX, check_length, write_entry};
+use crate::progress::Progress;
+
+/// The longest tick of the kernel's clock for file times.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+/// Lists and hashes a whole folder, such as a dataset or a checkpoint. Blocks.
+///
+/// No ignore files apply. Only sockets, FIFOs, devices, unfinished downloads and peers' state folders are
+/// left out. The limits are checked before any file is read.
+pub fn scan_folder(folder: &Path, limits: Limits, progress: impl Fn(Progress)) -> Result<Scan> {
+    let mut root = open_root(folder)?;
+    if is_state_folder(root.path()) {
+        let message =
+            format!("{folder:?} is a peer's state folder, which is never copied. Use another folder");
+        return Err(Error::new(ErrorKind::Refused, message));
+    }
+    let mut newest = changed_at(&rustix::fs::fstat(&root).map_err(|e| Error::io("read", folder, e))?);
+    let (mut size, mut record_bytes) = (Size::default(), 0);
+    walk(&mut root, |_, path, kind, stat| {
+        newest = newest.max(changed_at(stat));
+        size = size.plus(kind.size());
+        record_bytes += path.as_os_str().len() as u64 + 40 + kind.size().bytes / 16_384;
+        Ok(())
+    })?;
+    limits.check(size)?;
+    // After this pause, any change to a file that has been hashed gets a later time than `newest`.
+    std::thread::sleep(CLOCK_TICK);
+    let mut hasher = Hasher::new(size.bytes, &progress);
+    let mut records = Vec::with_capacity(record_bytes.min(MANIFEST_BYTES_MAX) as usize);
+    let report = walk(&mut root, |root, path, kind, _| {
+        let hashed = hasher.entry(root, path, kind).map_err(|e| unreadable(root, path, e))?;
+        let (kind, chunks) = hashed.ok_or_else(|| changed(path))?;
+        write_entry(&mut records, path, &kind, &chunks);
+        check_length(&records)
+    })?;
+    let scan =
+        Scan::of_records(records, Origin::Whole(root.path().to_owned(), Stamp::Changed(newest)), report)?;
+    limits.check(scan.manifest.size())?;
+    Ok(scan)
+}
+
+/// Why [`scan_folder`] leaves a path out, if it does.
+pub(crate) fn is_left_out(root: &Folder, path: &Path, stat: &Stat) -> Option<SkipReason> {
+    match file_type(stat) {
+        _ if path.file_name()?.as_bytes().starts_with(STAGING_PREFIX.as_bytes()) => {
+            Some(SkipReason::Generated)
+        }
+        FileType::Directory => is_state_folder(&root.path().join(path)).then_some(SkipReason::StateFolder),
+        FileType::RegularFile | FileType::Symlink => None,
+        _ => Some(SkipReason::Special),
+    }
+}
+
+/// Visits the entries depth first, and returns what it left out.
+fn walk(
+    root: &mut Folder,
+    mut visit: impl FnMut(&mut Folder, &Path, Kind, &Stat) -> Result<()>,
+) -> Result<Report> {
+    let open = |root: &mut Folder, path: PathBuf| {
+        let names = root.names(&path, NAMES_MAX).map_err(|e| unreadable(root, &path, e))?;
+        Result::Ok((path, names.into_iter()))
+    };
+    let (mut stack, mut report) = (vec![open(root, PathBuf::new())?], Report::default());
+    while let Some((parent, names)) = stack.last_mut() {
+        let Some(path) = names.next().map(|name| parent.join(name)) else {
+            stack.pop();
+            continue;
+        };
+        let stat = root.stat(&path).map_err(|e| unreadable(root, &path, e))?.ok_or_else(|| changed(&path))?;
+        if let Some(reason) = is_left_out(root, &path, &stat) {
+            report.add(&path, reason);
+            continue;
+        }
+        let kind = match file_type(&stat) {
+            _ if path.as_os_str().len() > PATH_BYTES_MAX => Err(Errno::NAMETOOLONG.into()),
+            FileType::Directory => Ok(Kind::Folder),
+            FileType::Symlink => root.read_link(&path).map(|target| Kind::Symlink { target }),
+            _ => Ok(Kind::File { size: stat.st_size as u64, executable: is_executable(&stat) }),
+        };
+        let kind = kind.map_err(|e| unreadable(root, &path, e))?;
+        visit(root, &path, kind, &stat)?;
+        if file_type(&stat) == FileType::Directory {
+            stack.push(open(root, path)?);
+        }
+    }
+    Ok(report)
+}
+
+pub(super) fn changed(path: &Path) -> Error {
+    let next = "Try again when nothing writes to the folder";
+    Error::new(ErrorKind::Changed, format!("{path:?} changed or vanished while its folder was read. {next}"))
+}
+
+fn unreadable(root: &Folder, path: &Path, error: io::Error) -> Error {
+    if error.kind() == io::ErrorKind::NotFound { changed(path) } else { root.error("read", path, error) }
+}

@@ -1,0 +1,113 @@
+//! Reserves room on the disk and in the cache before a tree is written.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use starling_base::{Bytes, TreeId};
+
+use super::Store;
+use crate::error::{Error, ErrorKind, Result, blocking, lock};
+use crate::folder::Folder;
+
+/// Disk space that is counted for each entry besides its content.
+pub(super) const ENTRY_BYTES: u64 = 4096;
+
+/// Disk space that one transfer has yet to fill, and that later ones must leave to it.
+pub(super) struct Claim(Arc<AtomicU64>);
+
+impl Claim {
+    pub fn spend(&self, bytes: u64) {
+        self.0.store(self.0.load(Relaxed).saturating_sub(bytes), Relaxed);
+    }
+}
+
+/// Keeps room in the cache for a tree that is being fetched.
+#[derive(Debug, Clone)]
+#[must_use = "the room is given up when this is dropped"]
+pub struct CacheReservation {
+    _bytes: Option<Arc<u64>>,
+}
+
+impl Store {
+    /// Makes room in the cache for a tree of this size, by evicting the least recently used trees.
+    ///
+    /// The error is [`ErrorKind::TooLarge`] if the tree can never fit, and [`ErrorKind::Busy`] if trees in use
+    /// take the room. Nothing is evicted in either case. A tree that is stored or pinned needs no room, and
+    /// several reservations for one tree count once.
+    pub async fn reserve_cache(&self, tree: TreeId, bytes: u64) -> Result<CacheReservation> {
+        let (store, config) = (self.clone(), self.0.config);
+        let (reservation, excess) = {
+            let mut state = lock(&self.0.state);
+            state.reserved.retain(|_, bytes| bytes.strong_count() > 0);
+            let shared = state.reserved.get(&tree).and_then(Weak::upgrade);
+            if shared.is_some() || state.trees.contains_key(&tree) || state.pinned.contains(&tree) {
+                return Ok(CacheReservation { _bytes: shared });
+            }
+            let (size, cache) = (Bytes(bytes), Bytes(config.cache_bytes));
+            if bytes > config.cache_bytes {
+                let message =
+                    format!("its {size} are larger than the cache of {cache}. Raise `data.cache_bytes`");
+                return Err(Error::new(ErrorKind::TooLarge, message));
+            }
+            let arriving = state.reserved.iter().filter(|(tree, _)| !state.trees.contains_key(tree));
+            let mut busy =
+                arriving.filter_map(|(_, bytes)| Some(*bytes.upgrade()?)).fold(0, u64::saturating_add);
+            let mut evictable = 0u64;
+            for (tree, slot) in state.trees.iter().filter(|(tree, _)| state.is_unpinned(tree)) {
+                let sum = if state.may_evict(tree, slot, config.grace) { &mut evictable } else { &mut busy };
+                *sum = sum.saturating_add(slot.cache_bytes());
+            }
+            let Some(room) = (config.cache_bytes - bytes).checked_sub(busy) else {
+                let next = "Wait until they are not needed, or raise `data.cache_bytes`";
+                let used = format!("files in use take {} of the cache of {cache}", Bytes(busy));
+                return Err(Error::new(
+                    ErrorKind::Busy,
+                    format!("its {size} do not fit, because {used}. {next}"),
+                ));
+            };
+            let reservation = Arc::new(bytes);
+            state.reserved.insert(tree, Arc::downgrade(&reservation));
+            (reservation, evictable.saturating_sub(room))
+        };
+        if excess > 0 {
+            blocking(move || store.evict(excess, u64::MAX)).await?;
+        }
+        Ok(CacheReservation { _bytes: Some(reservation) })
+    }
+
+    /// Fails unless `bytes` fit on the disk besides what running transfers have claimed. Blocks.
+    pub(super) fn claim_space(&self, bytes: u64) -> Result<Claim> {
+        let claim = Claim(Arc::new(bytes.into()));
+        let mut state = lock(&self.0.state);
+        state.claims.retain(|claim| claim.strong_count() > 0);
+        state.claims.push(Arc::downgrade(&claim.0));
+        let claims = state.claims.iter().filter_map(Weak::upgrade);
+        let total = claims.map(|claim| claim.load(Relaxed)).fold(0, u64::saturating_add);
+        drop(state);
+        let folder = Folder::open(&self.0.folder).map_err(|e| Error::io("open", &self.0.folder, e))?;
+        self.require_space(&folder, total).map(|()| claim)
+    }
+
+    /// Gives up cached trees before it refuses, but only if that can be enough. Blocks.
+    pub(super) fn require_space(&self, folder: &Folder, bytes: u64) -> Result<()> {
+        let needed = bytes.saturating_add(self.0.config.keep_free);
+        if folder.shortfall(needed) > 0 {
+            self.remove_leftovers(Duration::ZERO)?;
+            self.empty_trash()?;
+        }
+        while let short @ 1.. = folder.shortfall(needed) {
+            if short > self.evictable_bytes() || self.evict(short, u64::MAX)?.trees == 0 {
+                return folder.require_space(needed);
+            }
+        }
+        Ok(())
+    }
+
+    fn evictable_bytes(&self) -> u64 {
+        let state = lock(&self.0.state);
+        let trees =
+            state.trees.iter().filter(|(tree, slot)| state.may_evict(tree, slot, self.0.config.grace));
+        trees.map(|(_, slot)| slot.cache_bytes()).fold(0, u64::saturating_add)
+    }
+}

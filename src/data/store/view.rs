@@ -1,0 +1,112 @@
+//! One read-only folder with the files of a stored tree, which any number of jobs can share.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use super::mirror::{CancelOnDrop, Mirror};
+use super::space::ENTRY_BYTES;
+use super::{FILES, Form, Hold, VIEWED, now};
+use crate::error::{Error, Result, blocking, lock};
+use crate::folder::{Folder, read_only};
+use crate::freshness::{Stamp, first_difference};
+use crate::manifest::{Kind, Manifest};
+
+/// Keeps the plain files of a tree at one path while it exists. The path is the same after a restart.
+#[derive(Debug, Clone)]
+pub struct View {
+    hold: Hold,
+    path: PathBuf,
+    _count: Arc<Mutex<()>>,
+}
+
+impl View {
+    /// The folder that holds the tree.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The tree.
+    pub fn hold(&self) -> &Hold {
+        &self.hold
+    }
+}
+
+impl Hold {
+    /// The tree as a folder of plain files.
+    ///
+    /// A plain tree is made read-only and is not copied. An encrypted one is decrypted once for all views. A
+    /// tree in place is its own folder, with the permissions that it has.
+    ///
+    /// Reads through the folder are not verified. So this first checks every file's size and time, and reads
+    /// those that were touched.
+    pub async fn view(&self) -> Result<View> {
+        let (hold, cancel) = (self.clone(), CancelOnDrop::default());
+        let cancelled = cancel.0.clone();
+        blocking(move || {
+            let views = hold.with_slot(|slot| slot.views.clone()).ok_or_else(|| Error::no_tree(hold.id()))?;
+            let path = {
+                let _views = lock(&views);
+                hold.prepare_view(cancelled)?
+            };
+            Ok(View { hold, path, _count: views })
+        })
+        .await
+    }
+
+    fn prepare_view(&self, cancelled: Arc<AtomicBool>) -> Result<PathBuf> {
+        let ((generation, form), manifest) = (self.copy(), self.load_manifest()?);
+        let difference = |path: &Path, stamp: Stamp| match Folder::open(path) {
+            Ok(mut folder) => first_difference(&manifest, &mut folder, stamp, |_| {}),
+            Err(error) => Err(self.failed(generation, Path::new(""), error)),
+        };
+        let files = self.path(FILES);
+        match form {
+            Form::InPlace(source) => {
+                // The tree is not marked as damaged: a new file beside the others spoils only the view.
+                let changed = difference(&source.folder, source.stamp)?;
+                return changed.map_or_else(|| Ok(source.folder.clone()), |path| Err(source.changed(&path)));
+            }
+            Form::Plain => {
+                if let Some(path) = difference(&files, self.stamp())? {
+                    return Err(self.damaged(generation, &path));
+                }
+            }
+            Form::Encrypted => {
+                if !files.exists() || difference(&files, self.stamp())?.is_some() {
+                    self.decrypt(&manifest, cancelled)?;
+                }
+            }
+        }
+        if !self.path(VIEWED).exists() {
+            protect(&manifest, &files)?;
+            fs::write(self.path(VIEWED), b"").map_err(|e| Error::io("write", &self.path(VIEWED), e))?;
+        }
+        self.with_slot(|slot| slot.viewed = now());
+        Ok(files)
+    }
+
+    fn decrypt(&self, manifest: &Manifest, cancelled: Arc<AtomicBool>) -> Result<()> {
+        let _claim =
+            self.store.claim_space(manifest.bytes() + manifest.entries().len() as u64 * ENTRY_BYTES)?;
+        let scratch = self.store.scratch()?;
+        let (copy, mut reader) = (scratch.path.join(FILES), self.open_reader()?);
+        let mut mirror = Mirror::open(&copy, cancelled)?;
+        mirror.place(&mut reader, manifest.entries().len(), |_| {})?;
+        mirror.sync(manifest)?;
+        self.discard_plain_files()?;
+        fs::rename(&copy, self.path(FILES)).map_err(|e| Error::io("create", &self.path(FILES), e))
+    }
+}
+
+/// Takes the write permission from every file and folder.
+fn protect(manifest: &Manifest, path: &Path) -> Result<()> {
+    let mut folder = Folder::open(path).map_err(|e| Error::io("open", path, e))?;
+    for entry in manifest.entries().filter(|entry| !matches!(entry.kind, Kind::Symlink { .. })) {
+        let made =
+            folder.make_read_only(&entry.path, entry.kind == Kind::Folder || entry.kind.is_executable());
+        made.map_err(|e| folder.error("protect", &entry.path, e))?;
+    }
+    rustix::fs::fchmod(&folder, read_only(true)).map_err(|e| Error::io("protect", path, e))
+}
