@@ -146,9 +146,15 @@ fn views(scene: &Scene) {
     scene.mark();
     scene.submit(0, "name: filler\nresources: {gpus: 6, gpu: [H100]}\nrun: [sleep, \"600\"]\n");
     scene.submit(1, "name: too-big-for-now\ntenant: vision\nresources: {gpus: 8, gpu: [A100-80G]}\nnodes: 2\nrun: [sleep, \"600\"]\n");
-    for (key, view) in
-        [("o", "Overview"), ("j", "Jobs"), ("c", "Clusters"), ("l", "Links"), ("r", "Ring"), ("e", "Events")]
-    {
+    for (key, view) in [
+        ("o", "Overview"),
+        ("j", "Jobs"),
+        ("d", "Datasets"),
+        ("c", "Clusters"),
+        ("l", "Links"),
+        ("r", "Ring"),
+        ("e", "Events"),
+    ] {
         browser.keys(&format!("g{key}"));
         browser.until(view, &format!("document.querySelector('main').dataset.view === '{view}'"));
     }

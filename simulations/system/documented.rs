@@ -69,6 +69,35 @@ impl Asker {
     }
 }
 
+fn datasets(a: &mut Asker, mesh: &Mesh) {
+    let source = mesh.folder.path().join("set");
+    std::fs::create_dir(&source).expect("a folder");
+    std::fs::write(source.join("file"), "x").expect("written");
+    let put = ["--json", "data", "put", "set", source.to_str().expect("a path")];
+    let tree = super::harness::cli(mesh.state("alpha"), &put).ok().json()["tree"].take();
+    let request = json!({"tree": {"id": tree, "files": 1, "bytes": 1}});
+    a.post(mesh, "/v1/datasets/set/check", request.clone());
+    let put = a.post(mesh, "/v1/datasets/set/versions", request);
+    for action in ["prefetch", "pin", "unpin"] {
+        a.post(mesh, &format!("/v1/datasets/set/{action}"), json!({"clusters": ["beta"]}));
+    }
+    a.post(mesh, "/v1/local/prefetch", json!({"name": "set", "version": 1}));
+    let job = a.id(mesh, json!({"run": "true", "hold": true, "data": [{"uri": "set", "stage": "stream"}]}));
+    let (put, tree) = (put["id"].as_str().expect("an id"), tree.as_str().expect("an id"));
+    for path in [
+        "/v1/datasets".into(),
+        "/v1/datasets/set".into(),
+        format!("/v1/puts/{put}"),
+        format!("/v1/clusters/beta/trees/{tree}"),
+        format!("/v1/local/trees/{tree}"),
+        format!("/v1/jobs/{job}"),
+    ] {
+        a.get(mesh, &path);
+    }
+    a.ask(mesh, "alpha", Method::PUT, "/v1/tenants/stores", json!({"storage": "1T"})).expect("set");
+    a.ask(mesh, "alpha", Method::DELETE, "/v1/datasets/set?force=true", Value::Null).expect("removed");
+}
+
 #[test]
 fn every_answer_is_as_the_document_says() {
     let alerts = "[alerts]\nnotify_after = \"1s\"\nrecover_after = \"2s\"\n";
@@ -89,6 +118,7 @@ fn every_answer_is_as_the_document_says() {
     assert_eq!(a.get(&mesh, &format!("/v1/jobs/{kept}/wait?timeout=60s"))["done"], true);
     a.get(&mesh, &format!("/v1/jobs/{kept}/outputs"));
     a.get(&mesh, "/v1/uploads");
+    datasets(&mut a, &mesh);
     let failed = a.id(&mesh, json!({"run": "exit 3", "retries": 1}));
     ended(mesh.state("alpha"), &failed);
     let moved = a.id(

@@ -15,6 +15,7 @@ use super::harness::{STARLING, cli, command_of, get, kill_attempts, until};
 pub struct Plan {
     pub name: &'static str,
     pub region: &'static str,
+    pub compliance: &'static [&'static str],
     pub gpu: &'static str,
     pub gpus: u32,
     pub listen: String,
@@ -47,6 +48,7 @@ impl Plan {
         Self {
             name,
             region,
+            compliance: &[],
             gpu,
             gpus,
             listen,
@@ -67,7 +69,7 @@ impl Plan {
         );
         format!(
             "name = \"{}\"\nregion = \"{}\"\nlisten = \"{}\"\nprice_per_gpu_hour = 2.5\nwitness = {}\n\
-             replicas = {}\n\
+             replicas = {}\ncompliance = {:?}\n\
              [api]\nlisten = \"{}\"\n{}\
              [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"{}\"\n{}",
             self.name,
@@ -75,6 +77,7 @@ impl Plan {
             self.listen,
             self.witness,
             self.replicas,
+            self.compliance,
             self.api,
             if self.witness { String::new() } else { nodes },
             self.probe_every,

@@ -1,6 +1,7 @@
 //! `starling get`: downloads a job's outputs or newest checkpoint through any peer.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::json;
@@ -10,7 +11,7 @@ use starling_client::documents::{
     CheckpointsDocument, ErrorBody, JobDocument, JobList, KeptCheckpoint, OutputList, OutputsState,
     size_words,
 };
-use starling_data::{ErrorKind, Kind, Manifest};
+use starling_data::{ErrorKind, Kind, Manifest, Transfer};
 use starling_host::say;
 
 use super::args::GetArgs;
@@ -105,18 +106,30 @@ async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetc
     Ok(Fetched { note, ..download(asking, job.id, tree, folder).await? })
 }
 
-async fn download(asking: &Asking, job: JobId, tree: TreeId, folder: &Path) -> Result<Fetched, Failure> {
+/// Downloads a tree from the routes under `prefix`, and shows the progress.
+pub async fn download_tree(
+    asking: &Asking,
+    prefix: &str,
+    tree: TreeId,
+    folder: &Path,
+    what: &str,
+) -> Result<(Arc<Manifest>, Transfer), Failure> {
     if let Some(file) = folder.ancestors().find(|path| path.exists() && !path.is_dir()) {
         let text = format!("{} is not a folder", file.display());
         return Err(Failure::usage(text, "name a folder to download into; it is created if necessary"));
     }
-    let remote = asking.client.trees(&format!("/v1/jobs/{job}/trees"))?;
-    let download = || remote.download(tree, folder, progress::meter(format!("downloading {}", job.short())));
-    let (manifest, received) = match download().await {
+    let remote = asking.client.trees(prefix)?;
+    let download = || remote.download(tree, folder, progress::meter(format!("downloading {what}")));
+    Ok(match download().await {
         // The holder now knows that its copy is damaged, so the second try reads another.
         Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
         first => first?,
-    };
+    })
+}
+
+async fn download(asking: &Asking, job: JobId, tree: TreeId, folder: &Path) -> Result<Fetched, Failure> {
+    let prefix = format!("/v1/jobs/{job}/trees");
+    let (manifest, received) = download_tree(asking, &prefix, tree, folder, &job.short()).await?;
     warn_of_broken_links(&manifest, folder);
     Ok(Fetched {
         id: job,

@@ -41,6 +41,18 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("logs", &["starling logs train --follow", "starling logs k3vq7m2a --tail 50 --stream stderr"]),
         ("checkpoint", &["starling checkpoint commit --wait", "starling checkpoint commit step-2000"]),
         ("get", &["starling get train ./results"]),
+        ("data", &[
+            "starling data put corpus ./corpus",
+            "starling data put patients s3://clinic/scans --region eu --compliance gdpr",
+            "starling data put archive /mnt/sets/archive --in-place",
+            "starling data list",
+            "starling data show corpus",
+            "starling data get corpus@2 ./old",
+            "starling data prefetch corpus berlin paris",
+            "starling data pin corpus@3 oslo",
+            "starling data unpin corpus oslo",
+            "starling data rm corpus@1",
+        ]),
     ]),
     ("Clusters", &[
         ("clusters", &["starling clusters", "starling clusters berlin"]),

@@ -219,6 +219,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
 /// A job's code, outputs and stored logs, with their copies.
 fn file_rows(files: &FilesDocument) -> Vec<(&'static str, String)> {
     let mut rows: Vec<_> = files.code.iter().map(|code| ("code", plain(&code.words()))).collect();
+    rows.extend(files.datasets.iter().map(|used| ("data", plain(&used.words()))));
     if files.outputs_state != OutputsState::NotKept {
         rows.push(("outputs", plain(&files.outputs_words())));
     }

@@ -9,6 +9,7 @@ mod batch;
 mod bundle;
 mod cancel;
 mod checkpoint;
+mod data;
 mod events;
 pub mod exit;
 mod get;
@@ -202,6 +203,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Move(args) => operator::move_job(asking, args).await,
         Command::Logs(args) => logs::logs(asking, args).await,
         Command::Get(args) => get::get(asking, args).await,
+        Command::Data(command) => data::data(asking, command).await,
         Command::Cancel(args) => cancel::cancel(asking, args).await,
         Command::Wait(args) => jobs::wait(asking, args).await,
         Command::Why(args) => why::why(asking, &args.id).await,

@@ -53,6 +53,9 @@ pub struct SetArgs {
     /// Maximum memory in use, such as 512G
     #[arg(long, value_name = "SIZE|none")]
     pub memory: Option<String>,
+    /// Maximum size of all versions of the tenant's datasets, such as 10T
+    #[arg(long, value_name = "SIZE|none")]
+    pub storage: Option<String>,
     /// Total budget of GPU-hours, counted until --reset-hours
     #[arg(long, value_name = "H|none")]
     pub gpu_hours: Option<String>,
@@ -106,7 +109,9 @@ fn body(args: &SetArgs) -> Result<Map<String, Value>, Failure> {
             body.insert(key.into(), number(key, text)?);
         }
     }
-    for (key, text) in [("cpus", &args.cpus), ("memory", &args.memory), ("grace", &args.grace)] {
+    for (key, text) in
+        [("cpus", &args.cpus), ("memory", &args.memory), ("storage", &args.storage), ("grace", &args.grace)]
+    {
         if let Some(text) = text {
             let lifted = text == "none" && key != "grace";
             body.insert(key.into(), if lifted { Value::Null } else { json!(text) });
@@ -133,10 +138,19 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
             let style = asking.style;
             let mut table = Table::new(
                 style,
-                &["TENANT", "GPUS ALLOCATED/LIMIT", "GUARANTEED", "CPUS", "MEMORY", "GPU-HOURS", "WEIGHT"],
+                &[
+                    "TENANT",
+                    "GPUS ALLOCATED/LIMIT",
+                    "GUARANTEED",
+                    "CPUS",
+                    "MEMORY",
+                    "GPU-HOURS",
+                    "WEIGHT",
+                    "STORAGE",
+                ],
             );
             for t in &list.tenants {
-                table.row(row(t));
+                table.row(row(t).into_iter().chain([storage(t).unwrap_or_else(|| "-".into())]));
             }
             let text = if list.tenants.is_empty() {
                 "no tenant has a quota; set one with: starling tenant set NAME --gpus N\n".into()
@@ -154,6 +168,9 @@ pub async fn tenant(asking: &Asking, command: TenantCommand) -> CommandResult {
             let sent = Some(("application/json", payload));
             let document: TenantDocument = asking.client.send(Method::PUT, &path(&args.name), sent).await?;
             let name = plain(&document.tenant);
+            if document.limits.is_none() {
+                return Ok(Reply::new(&document, shown(asking, &document)));
+            }
             let text = format!(
                 "{}the quota of {name} is replicated on {}; each cluster enforces it as soon as it learns of it, see: starling tenant show {name}\n",
                 shown(asking, &document),
@@ -191,11 +208,25 @@ fn most<T: std::fmt::Display>(limit: Option<T>) -> String {
     limit.map_or_else(|| "no limit".into(), |n| n.to_string())
 }
 
+/// `2 GiB/10 GiB`, if the tenant has a storage quota.
+fn storage(t: &TenantDocument) -> Option<String> {
+    let StorageDocument { limit_bytes, used_bytes, complete } = *t.storage.as_ref()?;
+    Some(format!("{}{}/{}", if complete { "" } else { "at least " }, Bytes(used_bytes), Bytes(limit_bytes)))
+}
+
 fn row(t: &TenantDocument) -> [String; 7] {
     let name = plain(&t.tenant);
     let Some(limits) = &t.limits else {
         let dash = || "-".to_owned();
-        return [name, "no limits".into(), dash(), dash(), dash(), dash(), dash()];
+        return [
+            name,
+            if t.storage.is_some() { dash() } else { "no limits".into() },
+            dash(),
+            dash(),
+            dash(),
+            dash(),
+            dash(),
+        ];
     };
     [
         name,
@@ -218,6 +249,12 @@ fn shown(asking: &Asking, t: &TenantDocument) -> String {
         |key: &str, value: String| text.push_str(&format!("{} {value}\n", style.dim(&format!("{key:<11}"))));
     let [name, gpus, guaranteed, cpus, memory, hours, weight] = row(t);
     line("tenant", name);
+    if t.storage.is_some() || t.ledger.is_empty() {
+        line("storage", storage(t).unwrap_or_else(|| "no limit".into()));
+    }
+    if t.ledger.is_empty() {
+        return text;
+    }
     line("GPUs", format!("{gpus} allocated, {guaranteed} guaranteed"));
     line("CPUs", cpus);
     line("memory", memory);

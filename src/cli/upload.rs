@@ -10,7 +10,7 @@ use starling_base::{Bytes, TreeId};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
-use starling_data::{ErrorKind, Limits, Scan, SkipReason, Skipped, UploadOptions};
+use starling_data::{ErrorKind, Limits, Progress, Scan, SkipReason, Skipped, UploadOptions};
 use starling_host::say;
 use starling_model::files::Tree;
 use starling_model::spec::{PlacementSpec, Run};
@@ -133,36 +133,56 @@ impl<'a> Uploader<'a> {
         let limits = Limits { bytes: bytes_max, files: files_max };
         let options =
             UploadOptions { implicit: *reason == Reason::Implicit, limits, ..UploadOptions::default() };
-        let (path, meter) = (folder.clone(), progress::meter("reading".into()));
-        let scan = tokio::task::spawn_blocking(move || starling_data::scan_upload(&path, &options, meter));
-        let scan = scan.await.map_err(|error| Failure::Io(error.to_string()))?;
-        let scan = scan.map_err(|error| match error.kind {
-            ErrorKind::NotFound => {
-                Failure::usage(error.message, "workdir must name a folder on this machine")
-            }
-            _ => error.into(),
-        })?;
+        let path = folder.clone();
+        let read = move |meter| starling_data::scan_upload(&path, &options, meter);
+        let scan = scan(read, "workdir must name a folder on this machine").await?;
         let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
-        let shown = folder.canonicalize().unwrap_or_else(|_| folder.clone()).display().to_string();
-        let verb = if self.dry_run { "would upload" } else { "uploading" };
-        say!("{verb} {}: {}", plain(&shown), size_words(files, bytes));
-        skipped_lines(&scan).iter().for_each(|line| say!("  {line}"));
-        let mut sent_bytes = 0;
-        if !self.dry_run {
-            let mut remote = client.trees("/v1/uploads")?;
-            for (name, value) in &headers {
-                remote = remote.header(name, value)?;
-            }
-            let sent = remote.push(&scan, progress::meter("uploading".into())).await?;
-            match bytes.saturating_sub(sent.content_bytes) {
-                0 => say!("  sent {}", Bytes(sent.wire_bytes)),
-                rest => say!("  sent {}; {} was stored already", Bytes(sent.wire_bytes), Bytes(rest)),
-            }
-            sent_bytes = sent.wire_bytes;
-        }
+        let shown = announce(if self.dry_run { "would upload" } else { "uploading" }, folder, &scan);
+        let sent_bytes =
+            if self.dry_run { 0 } else { send(self.asking, "/v1/uploads", &headers, &scan).await? };
         let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());
         Ok(Uploaded { folder: shown, tree: scan.id(), files, bytes, sent_bytes, skipped, skipped_count })
     }
+}
+
+/// Reads a folder and shows the progress. `hint` is for a folder that does not exist.
+pub async fn scan(
+    read: impl FnOnce(Box<dyn Fn(Progress) + Send>) -> starling_data::Result<Scan> + Send + 'static,
+    hint: &str,
+) -> Result<Scan, Failure> {
+    let meter = Box::new(progress::meter("reading".into()));
+    let scan = tokio::task::spawn_blocking(move || read(meter)).await;
+    scan.map_err(|error| Failure::Io(error.to_string()))?.map_err(|error| match error.kind {
+        ErrorKind::NotFound => Failure::usage(error.message, hint),
+        _ => error.into(),
+    })
+}
+
+/// Says what is about to be uploaded and what is left out. Returns the folder's real path.
+pub fn announce(verb: &str, folder: &Path, scan: &Scan) -> String {
+    let shown = folder.canonicalize().unwrap_or_else(|_| folder.to_owned()).display().to_string();
+    say!("{verb} {}: {}", plain(&shown), size_words(scan.manifest().files(), scan.manifest().bytes()));
+    skipped_lines(scan).iter().for_each(|line| say!("  {line}"));
+    shown
+}
+
+/// Sends what the peer lacks of a folder to the routes under `prefix`. Returns all bytes on the connection.
+pub async fn send(
+    asking: &Asking,
+    prefix: &str,
+    headers: &[(&str, String)],
+    scan: &Scan,
+) -> Result<u64, Failure> {
+    let mut remote = asking.client.trees(prefix)?;
+    for (name, value) in headers {
+        remote = remote.header(name, value)?;
+    }
+    let sent = remote.push(scan, progress::meter("uploading".into())).await?;
+    match scan.manifest().bytes().saturating_sub(sent.content_bytes) {
+        0 => say!("  sent {}", Bytes(sent.wire_bytes)),
+        rest => say!("  sent {}; {} was stored already", Bytes(sent.wire_bytes), Bytes(rest)),
+    }
+    Ok(sent.wire_bytes)
 }
 
 /// Whether a failed optional upload is an error. The job goes without its folder only if the cause is the folder itself

@@ -4,6 +4,7 @@
 // tidy: long because it is a list of documents, each of them short
 
 mod checkpoints;
+mod datasets;
 mod files;
 mod incidents;
 mod mesh;
@@ -15,6 +16,7 @@ mod trace;
 use std::collections::BTreeMap;
 
 pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
+pub use datasets::*;
 pub use files::*;
 pub use incidents::*;
 pub use mesh::*;

@@ -7,6 +7,7 @@ pub mod array;
 pub mod array_homes;
 pub mod brought;
 pub mod config;
+pub mod dataset;
 pub mod files;
 pub mod flow;
 pub mod gpu;

@@ -83,6 +83,9 @@ pub enum Command {
     /// Save a job's progress, so that it follows the job to other clusters
     #[command(subcommand)]
     Checkpoint(crate::checkpoint::CheckpointCommand),
+    /// Store datasets in the mesh, and bring them to clusters
+    #[command(subcommand)]
+    Data(crate::data::DataCommand),
     /// Cancel jobs by id, name or filter
     Cancel(CancelArgs),
     /// Stop a job gracefully and resume it on another cluster

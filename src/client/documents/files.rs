@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, PeerName, TreeId, WallTime};
 use starling_model::JobRecord;
-use starling_model::files::{Role, StoredTree};
+use starling_model::files::{Role, StoredTree, TreeCopy};
 use starling_model::report::{Liveness, View};
 
 /// If collecting the outputs takes longer than this, the user is told.
@@ -26,6 +26,9 @@ pub struct UploadLimitsDocument {
 pub struct FilesDocument {
     /// The uploaded folder. For a job of an array or a group, its parent lists the copies.
     pub code: Option<StoredDocument>,
+    /// The stored datasets that the job reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub datasets: Vec<super::DatasetUseDocument>,
     /// The outputs, once they have been collected.
     pub outputs: Option<StoredDocument>,
     /// The state of the outputs.
@@ -113,13 +116,15 @@ pub struct OutputDocument {
     pub url: Option<String>,
 }
 
+impl From<&TreeCopy> for CopyDocument {
+    fn from(copy: &TreeCopy) -> Self {
+        Self { cluster: copy.holder.peer.clone(), confirmed: copy.confirmed, problem: copy.problem.clone() }
+    }
+}
+
 impl StoredDocument {
     pub(super) fn new(stored: &StoredTree) -> Self {
-        let copies = stored.copies.iter().map(|copy| CopyDocument {
-            cluster: copy.holder.peer.clone(),
-            confirmed: copy.confirmed,
-            problem: copy.problem.clone(),
-        });
+        let copies = stored.copies.iter().map(CopyDocument::from);
         Self {
             tree: stored.tree.id,
             epoch: match stored.role {
@@ -167,6 +172,7 @@ impl FilesDocument {
         let logs = files.trees.iter().filter(|stored| matches!(stored.role, Role::Logs(_)));
         Some(Self {
             code: files.tree(Role::Code).map(StoredDocument::new),
+            datasets: record.spec.files.as_ref().map(super::DatasetUseDocument::all).unwrap_or_default(),
             outputs: files.outputs().map(StoredDocument::new),
             outputs_state,
             outputs_note: files.outputs_note.clone(),

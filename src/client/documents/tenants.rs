@@ -76,17 +76,31 @@ pub struct SpendDocument {
     pub waits: Option<String>,
 }
 
+/// A tenant's storage quota, and what its datasets take of it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StorageDocument {
+    /// The quota.
+    pub limit_bytes: u64,
+    /// The size of the versions of the tenant's datasets.
+    pub used_bytes: u64,
+    /// False if some datasets could not be read, so that the usage may be higher.
+    pub complete: bool,
+}
+
 /// A tenant's quota and usage.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct TenantDocument {
     /// The tenant's name.
     pub tenant: String,
-    /// The id of the quota record.
+    /// The id of the quota record; empty if the tenant has only a storage quota.
     pub ledger: String,
     /// The replicas: the peers that store the quota record.
     pub homes: Vec<PeerName>,
     /// The quota; null if it was removed.
     pub limits: Option<LimitsDocument>,
+    /// The storage quota, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<StorageDocument>,
     /// The sum of all clusters' shares.
     pub held: AmountDocument,
     /// The GPU-hours used since the last reset.
@@ -159,6 +173,7 @@ impl From<TenantReport> for TenantDocument {
             homes: card.held_by.iter().map(|home| home.peer.clone()).collect(),
             limits: (!card.removed).then(|| LimitsDocument::from(&card.limits)),
             tenant: card.tenant,
+            storage: None,
             held: held.into(),
             spent_gpu_hours: hours(spent),
             shares: shares.collect(),

@@ -220,6 +220,7 @@ impl Error {
         let kind = stated.filter(|kind| *kind != ErrorKind::Io).unwrap_or(match status.as_u16() {
             401 | 403 => ErrorKind::Denied,
             404 => ErrorKind::NotFound,
+            409 if field("code") == Some("restricted") => ErrorKind::Denied,
             413 => ErrorKind::TooLarge,
             429 | 503 => ErrorKind::Busy,
             502 | 504 => ErrorKind::Network,

@@ -88,6 +88,11 @@ impl Scan {
         Ok(Reader::new(self.manifest.clone(), files, Box::new(changed)))
     }
 
+    /// The real path of the folder that [`scan_folder`] scanned.
+    pub fn folder(&self) -> Option<&Path> {
+        Some(self.whole_folder().ok()?.0)
+    }
+
     /// The folder that [`scan_folder`] scanned, and when.
     pub(crate) fn whole_folder(&self) -> Result<(&Path, Stamp)> {
         match &self.origin {

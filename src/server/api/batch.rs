@@ -52,8 +52,8 @@ pub async fn submit(
     }
     // Each job counts as a request; the first has this request's own permit.
     let _permits = api.limits.requests(jobs.len() as u32 - 1)?;
-    let parents = jobs::Parents::default();
-    let jobs = futures::future::join_all(jobs.iter().map(|job| one(&api, &head, job, &parents, until))).await;
+    let named = jobs::Named::default();
+    let jobs = futures::future::join_all(jobs.iter().map(|job| one(&api, &head, job, &named, until))).await;
     Ok(Json(BatchDocument { jobs }))
 }
 
@@ -61,13 +61,13 @@ async fn one(
     api: &Api,
     head: &request::Parts,
     job: &RawValue,
-    parents: &jobs::Parents,
+    named: &jobs::Named,
     until: Instant,
 ) -> BatchEntry {
     let mut owed = api.handle.log().map(|log| Owed::new(log, &head.extensions, "POST /v1/jobs".into()));
     let received = wall_now();
     let taken = tokio::time::timeout_at(until, async {
-        let (spec, key) = jobs::read(api, &head.headers, job.get().as_bytes(), parents).await?;
+        let (spec, key) = jobs::read(api, &head.headers, job.get().as_bytes(), named).await?;
         let code = spec.code().copied();
         Ok((jobs::take(api, &head.headers, spec, key, received).await?, code))
     });

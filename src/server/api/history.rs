@@ -202,7 +202,7 @@ fn is_dry(route: &str, query: &str) -> bool {
 pub(super) async fn audited(api: &Api, route: &str, request: Request, next: Next) -> Response {
     let routed = request.extensions().get::<axum::extract::MatchedPath>().is_some();
     let Some(log) = api.handle.log().filter(|_| routed) else { return next.run(request).await };
-    let dry = is_dry(route, request.uri().query().unwrap_or_default());
+    let dry = is_dry(route, request.uri().query().unwrap_or_default()) || route.ends_with("/check");
     // A job's own checkpoints stand in its record, and are many.
     let of_a_job = route.ends_with("/checkpoint");
     // A removal or recovery takes many of these, and is audited itself.
@@ -285,7 +285,13 @@ async fn tenant_stands(api: &Api, tenant: &str) -> String {
     };
     let card = known.into_iter().map(|r| r.card).find(|card| card.tenant == tenant && !card.removed);
     let limits = card.map(|card| serde_json::to_string(&card.limits).unwrap_or_default());
-    limits.unwrap_or_else(|| "no limits".into()).chars().take(STANDS_MAX).collect()
+    let limits = match (limits, super::datasets::quota::known_limit(api, tenant).await) {
+        (limits, Some(storage)) => {
+            format!("storage {storage} {}", limits.unwrap_or_default()).trim_end().to_owned()
+        }
+        (limits, None) => limits.unwrap_or_else(|| "no limits".into()),
+    };
+    limits.chars().take(STANDS_MAX).collect()
 }
 
 /// How the object stands: a job by its record, a member or cluster as this peer knows it.

@@ -56,7 +56,7 @@ pub async fn submit(
     body: Bounded,
 ) -> ApiResult<Response> {
     let received = wall_now();
-    let (spec, key) = read(&api, &headers, &body.0, &Parents::default()).await?;
+    let (spec, key) = read(&api, &headers, &body.0, &Named::default()).await?;
     if query.dry_run {
         let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec }).await? else {
             return Err(ApiError::Internal("why"));
@@ -78,13 +78,16 @@ pub async fn submit(
 /// A job's birth, and whether it has files.
 type Parent = ApiResult<(Birth, bool)>;
 
-/// Jobs that those of one request wait for. Each is read once: reads of one register wait in a line.
+/// The jobs and datasets that the jobs of one request name. Each is read once: reads of one register wait in a line.
 #[derive(Default)]
-pub(super) struct Parents(Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>);
+pub(super) struct Named {
+    parents: Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>,
+    datasets: super::datasets::submit::Lookups,
+}
 
-impl Parents {
+impl Named {
     async fn birth(&self, api: &Api, id: &str) -> Parent {
-        let known = self.0.lock().await.entry(id.to_owned()).or_default().clone();
+        let known = self.parents.lock().await.entry(id.to_owned()).or_default().clone();
         let read = || async {
             let record = resolve::get(api, resolve::resolve(api, id).await?).await?;
             Ok((record.birth, record.spec.files.is_some()))
@@ -93,24 +96,27 @@ impl Parents {
     }
 }
 
-/// A submission's spec, with the jobs that it waits for looked up, and its idempotency key.
+/// A submission's spec, with its datasets and the jobs that it waits for looked up, and its idempotency key.
 pub(super) async fn read(
     api: &Api,
     headers: &HeaderMap,
     body: &[u8],
-    parents: &Parents,
+    named: &Named,
 ) -> ApiResult<(Box<JobSpec>, Option<String>)> {
     let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
     let mut spec = Box::new(submission.spec);
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
-        let (birth, has_files) = parents.birth(api, &text).await?;
+        let (birth, has_files) = named.birth(api, &text).await?;
         // An older peer cannot read the record of a job with files, so it would never see that job end. Giving this job
         // an empty list of files keeps such peers from owning it.
         if has_files && api.handle.view().members.values().any(|member| member.predates_files()) {
             spec.files.get_or_insert_default();
         }
         spec.after.push(After { birth, on });
+    }
+    if !spec.data.is_empty() {
+        Box::pin(named.datasets.resolve(api, &mut spec)).await?;
     }
     Ok((spec, submission.key))
 }

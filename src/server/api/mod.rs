@@ -5,6 +5,7 @@
 
 mod batch;
 mod census;
+pub(crate) mod datasets;
 mod doctor;
 mod error;
 mod events;
@@ -73,13 +74,22 @@ pub(crate) struct Parts {
     pub measures: Arc<std::sync::Mutex<crate::measure::Measures>>,
     pub desk: Arc<crate::incidents::Desk>,
     pub exported: Arc<crate::otlp::Counters>,
+    pub datasets: datasets::Work,
 }
 
 impl Api {
     /// Of a peer and what is gathered beside its API.
     pub fn new(handle: Arc<dyn PeerHandle>, watched: Watched) -> Self {
         let Watched { memory, measures, desk, exported } = watched;
-        Self(Arc::new(Parts { handle, limits: Arc::default(), memory, measures, desk, exported }))
+        Self(Arc::new(Parts {
+            handle,
+            limits: Arc::default(),
+            memory,
+            measures,
+            desk,
+            exported,
+            datasets: Default::default(),
+        }))
     }
 
     /// Asks the core; its errors become the API's.

@@ -150,6 +150,10 @@ pub(super) const REMOVE: &[Parameter] = &[
     ("force", Flag, "Remove the member at once, even if that leaves records without a majority."),
     PATIENCE,
 ];
+pub(super) const REMOVE_DATASET: &[Parameter] = &[
+    ("version", Integer(1, EXACT_MAX), "Remove only this version."),
+    ("force", Flag, "Remove it even if unfinished jobs use it."),
+];
 pub(super) const RECOVER: &[Parameter] = &[PATIENCE];
 
 const KEY: &[Parameter] = &[(
@@ -158,8 +162,8 @@ const KEY: &[Parameter] = &[(
     "A key that makes it safe to repeat the request: a repetition returns what the first request created.",
 )];
 const PLACEMENT: &[Parameter] = &[
-    (REGIONS_HEADER, PLACES, "The job's `placement.regions`, separated by commas."),
-    (COMPLIANCE_HEADER, PLACES, "The job's `placement.compliance`, separated by commas."),
+    (REGIONS_HEADER, PLACES, "The regions that an upload must stay in, separated by commas."),
+    (COMPLIANCE_HEADER, PLACES, "The compliance domains that an upload must stay in, separated by commas."),
 ];
 
 /// The variable `name` of a route's path.
@@ -175,6 +179,11 @@ fn variable(path: &str, name: &'static str) -> Parameter {
         }
         ("reservations", "id") => (ID_PREFIX, "A reservation's id, or its first 4 or more characters."),
         ("tenants", "name") => (TENANT, "A tenant's name."),
+        ("datasets", "name") => (Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,127}", "corpus"), "A dataset's name."),
+        ("datasets", "action") => {
+            (Words(&["offer", "upload", "pages", "chunks"]), "The step of the tree protocol.")
+        }
+        ("puts", "id") => (Pattern("[0-9]{1,20}-[0-9]{1,20}", "1-7"), "A put's id."),
         (_, "name") => (PEER, "The name of a peer and its cluster."),
         (_, "tree") => (
             Pattern("[0-9a-fA-F]{64}", "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"),
@@ -209,7 +218,9 @@ pub(super) fn of(route: &Route) -> Vec<Value> {
     let variables: Vec<Parameter> = names.map(|name| variable(route.path, name)).collect();
     let headers = match (route.method, route.path) {
         ("POST", "/v1/jobs" | "/v1/reservations") => KEY,
-        (_, path) if path.starts_with("/v1/uploads") => PLACEMENT,
+        (_, path) if path.starts_with("/v1/uploads") || path.starts_with("/v1/datasets/{name}/trees") => {
+            PLACEMENT
+        }
         _ => &[],
     };
     let mut objects = Vec::new();

@@ -23,6 +23,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/local/touched"),
     ("GET", "/v1/local/inspect"),
     ("GET", "/v1/local/history"),
+    ("GET", "/v1/local/trees/{}"),
+    ("POST", "/v1/local/prefetch"),
     ("GET", "/v1/peer"),
     ("GET", "/healthz"),
     ("POST", "/v1/local/census"),

@@ -263,7 +263,7 @@ fn the_only(api: &Api, text: &str, found: &JobList, none: fn(String) -> ApiError
     }
 }
 
-fn may_hide_a_job(api: &Api, found: &JobList) -> bool {
+pub(super) fn may_hide_a_job(api: &Api, found: &JobList) -> bool {
     found.unanswered.len() >= holders_min(api)
 }
 

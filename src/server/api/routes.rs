@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::routing::{MethodRouter, delete, get, post, put};
 use starling_runtime::PeerHandle;
 
+use super::datasets::{self, copies};
 use super::files::{download, upload};
 use super::parameters::*;
 use super::{
@@ -65,6 +66,19 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("POST" "/v1/jobs/{id}/release" "Release a held job" &[], JSON, post(operator::release)),
     route!("POST" "/v1/jobs/{id}/checkpoints/reject" "Give up a stored checkpoint, so that the job resumes from the one before it" &[], JSON, post(operator::reject_checkpoint)),
     route!("POST" "/v1/jobs/{id}/checkpoint" "Publish a checkpoint; an attempt that has been replaced is refused" &[], JSON, post(jobs::checkpoint)),
+    route!("GET" "/v1/datasets" "List the stored datasets" &[], JSON, get(datasets::list)),
+    route!("GET" "/v1/datasets/{name}" "Get a dataset, with its versions and their copies" &[], JSON, get(datasets::show)),
+    route!("DELETE" "/v1/datasets/{name}" "Remove a dataset, or one version of it" REMOVE_DATASET, JSON, delete(datasets::remove::remove)),
+    route!("POST" "/v1/datasets/{name}/check" "Check that a put would be accepted, and get its limits" &[], JSON, post(datasets::put::check)),
+    route!("POST" "/v1/datasets/{name}/trees/{tree}/{action}" "Upload or download a dataset's files with the tree protocol" &[], BYTES, post(datasets::transfer)),
+    route!("POST" "/v1/datasets/{name}/versions" "Start a put, which adds a version; poll it until it is durable" &[], JSON, post(datasets::put::start)),
+    route!("GET" "/v1/puts/{id}" "Get the progress of a put at this peer" &[], JSON, get(datasets::put::progress)),
+    route!("POST" "/v1/datasets/{name}/prefetch" "Start copying a version into the caches of clusters" &[], JSON, post(copies::prefetch)),
+    route!("POST" "/v1/datasets/{name}/pin" "Keep a copy of a version at clusters" &[], JSON, post(copies::pin)),
+    route!("POST" "/v1/datasets/{name}/unpin" "Let clusters evict a pinned copy again" &[], JSON, post(copies::unpin)),
+    route!("GET" "/v1/clusters/{name}/trees/{tree}" "Get how much of a tree has arrived at a cluster" &[], JSON, get(copies::arrival)),
+    route!("GET" "/v1/local/trees/{tree}" "Get how much of a tree has arrived at this cluster" &[], JSON, get(copies::local_arrival)),
+    route!("POST" "/v1/local/prefetch" "Start copying a version of a dataset into this cluster's cache" &[], JSON, post(copies::local_prefetch)),
     route!("GET" "/v1/clusters" "List the clusters as this peer sees them" &[], JSON, get(mesh::clusters)),
     route!("GET" "/v1/clusters/{name}" "Get a cluster" REPORT, JSON, get(mesh::cluster)),
     route!("GET" "/v1/clusters/{name}/queue" "List a cluster's queue in order, with the reason why each job waits" QUEUE, JSON, get(mesh::queue)),

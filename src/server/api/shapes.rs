@@ -39,6 +39,7 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
             "no_such_reservation",
             "no_such_incident",
             "no_share",
+            "no_such_dataset",
             "no_such_tree",
             "no_outputs",
             "not_found",
@@ -58,6 +59,7 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
             "still_home",
             "not_made_yet",
             "outputs_not_ready",
+            "restricted",
         ],
     ),
     (413, "TooLarge", &["too_large"]),
@@ -87,6 +89,7 @@ pub(super) const ERRORS: &[(u16, &str, &[&str])] = &[
             "stopping",
             "no_storage",
             "code_not_stored",
+            "not_durable",
         ],
     ),
     (504, "Unknown", &["outcome_unknown", "timeout"]),
@@ -209,6 +212,19 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "POST" "/v1/jobs/{id}/release" gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/checkpoints/reject" takes of::<operator::RejectBody>, gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/checkpoint" takes of::<jobs::CheckpointBody>, gives 200 of::<PublishedDocument>;
+    "GET" "/v1/datasets" gives 200 of::<DatasetList>;
+    "GET" "/v1/datasets/{name}" gives 200 of::<DatasetDocument>;
+    "DELETE" "/v1/datasets/{name}" gives 200 of::<DatasetRemoval>;
+    "POST" "/v1/datasets/{name}/check" takes of::<PutRequest>, gives 200 of::<UploadLimitsDocument>; fails 422;
+    "POST" "/v1/datasets/{name}/trees/{tree}/{action}" takes binary, gives 200 binary;
+    "POST" "/v1/datasets/{name}/versions" takes of::<PutRequest>, gives 200 of::<PutDocument>; fails 422;
+    "GET" "/v1/puts/{id}" gives 200 of::<PutDocument>; fails 413 422;
+    "POST" "/v1/datasets/{name}/prefetch" takes of::<CopiesRequest>, gives 200 of::<PrefetchDocument>;
+    "POST" "/v1/datasets/{name}/pin" takes of::<CopiesRequest>, gives 200 of::<DatasetDocument>; fails 422;
+    "POST" "/v1/datasets/{name}/unpin" takes of::<CopiesRequest>, gives 200 of::<DatasetDocument>;
+    "GET" "/v1/clusters/{name}/trees/{tree}" gives 200 of::<ArrivalDocument>;
+    "GET" "/v1/local/trees/{tree}" gives 200 of::<ArrivalDocument>;
+    "POST" "/v1/local/prefetch" takes of::<super::datasets::copies::LocalPrefetch>, gives 200 of::<ArrivalDocument>; fails 404;
     "GET" "/v1/clusters" gives 200 of::<ClusterList>;
     "GET" "/v1/clusters/{name}" gives 200 either::<ClusterDocument, StatusReport>;
     "GET" "/v1/clusters/{name}/queue" gives 200 of::<QueueDocument>;

@@ -17,6 +17,7 @@ use starling_model::tenant::LimitsPatch;
 use starling_protocol::tenants::TenantReport;
 use starling_protocol::{ClientRequest, ClientResponse};
 
+use super::datasets::quota as storage;
 use super::input::{Bounded, NoBody, Segment};
 use super::{Api, ApiError, ApiResult, recovery, resolve};
 
@@ -47,7 +48,8 @@ async fn asked(api: &Api, request: ClientRequest) -> ApiResult<TenantDocument> {
 
 /// `GET /v1/tenants`: as this peer last saw them.
 pub async fn list(State(api): State<Api>) -> ApiResult<Json<TenantList>> {
-    let tenants = known(&api).await?.into_iter().map(TenantDocument::from).collect();
+    let mut tenants = known(&api).await?.into_iter().map(TenantDocument::from).collect();
+    storage::add_all(&api, &mut tenants).await?;
     Ok(Json(TenantList { tenants }))
 }
 
@@ -69,7 +71,15 @@ pub async fn local(State(api): State<Api>) -> ApiResult<Json<LocalTenants>> {
 /// `GET /v1/tenants/{name}`: the ledger as a quorum holds it, and what every cluster says.
 pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
-    let mut document = asked(&api, ClientRequest::TenantGet { tenant: tenant.clone() }).await?;
+    let document = with_clusters(&api, tenant.clone()).await;
+    match storage::is_known(&api, &tenant).await {
+        true => storage::added(&api, &tenant, document).await.map(Json),
+        false => document.map(Json),
+    }
+}
+
+async fn with_clusters(api: &Api, tenant: String) -> ApiResult<TenantDocument> {
+    let mut document = asked(api, ClientRequest::TenantGet { tenant: tenant.clone() }).await?;
     let me = api.handle.about().name;
     let view = api.handle.view();
     let mut others = Vec::new();
@@ -79,14 +89,14 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Ten
             _ => others.push(member.peer.clone()),
         }
     }
-    let own = known(&api).await?.into_iter().find(|r| r.card.tenant == tenant);
+    let own = known(api).await?.into_iter().find(|r| r.card.tenant == tenant);
     if view.members.get(&me).is_none_or(|m| !m.witness) {
         document.clusters.extend(own.map(|r| SpendDocument::new(me, r.here)));
     }
     let mut answers = futures::stream::iter(others)
         .map(|peer| async {
             let uri = "/v1/local/tenants".to_owned();
-            let answer = tokio::time::timeout(ANSWERS_WITHIN, resolve::ask(&api, &peer, "GET", uri)).await;
+            let answer = tokio::time::timeout(ANSWERS_WITHIN, resolve::ask(api, &peer, "GET", uri)).await;
             let said = answer.ok().and_then(Result::ok);
             (peer, said.and_then(|bytes| serde_json::from_slice::<LocalTenants>(&bytes).ok()))
         })
@@ -105,14 +115,28 @@ pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<Ten
     }
     document.clusters.sort_by(|a, b| a.cluster.cmp(&b.cluster));
     document.unanswered.sort();
-    Ok(Json(document))
+    Ok(document)
 }
 
 /// `PUT /v1/tenants/{name}`: what is not named stays; null lifts a limit.
 pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
-    let patch = patch(body.json::<Map<String, Value>>()?)?;
-    change(&api, tenant, Some(Box::new(patch))).await.map(Json)
+    let mut body: Map<String, Value> = body.json()?;
+    // The storage quota is an object of its own, which peers without datasets never see.
+    let read = |value: Value| lifted(&value, |value| spelled::<Bytes>("storage", value));
+    let limit = body.remove("storage").map(read).transpose()?.flatten();
+    let patch = (limit.is_none() || !body.is_empty()).then(|| patch(body)).transpose()?;
+    if let Some(limit) = limit {
+        storage::set(&api, &tenant, limit).await?;
+    }
+    let document = match patch {
+        Some(patch) => Ok(change(&api, tenant.clone(), Some(Box::new(patch))).await?),
+        None => asked(&api, ClientRequest::TenantGet { tenant: tenant.clone() }).await,
+    };
+    match limit.is_some() || storage::is_known(&api, &tenant).await {
+        true => storage::added(&api, &tenant, document).await.map(Json),
+        false => document.map(Json),
+    }
 }
 
 async fn change(api: &Api, tenant: String, patch: Option<Box<LimitsPatch>>) -> ApiResult<TenantDocument> {
@@ -125,7 +149,11 @@ async fn change(api: &Api, tenant: String, patch: Option<Box<LimitsPatch>>) -> A
 /// `DELETE /v1/tenants/{name}`: nothing is limited any more.
 pub async fn remove(State(api): State<Api>, tenant: Segment, _: NoBody) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
-    change(&api, tenant, None).await.map(Json)
+    if !storage::is_known(&api, &tenant).await {
+        return change(&api, tenant, None).await.map(Json);
+    }
+    storage::set(&api, &tenant, None).await?;
+    storage::added(&api, &tenant, change(&api, tenant.clone(), None).await).await.map(Json)
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -195,6 +223,7 @@ impl JsonSchema for LimitsPatchBody {
                 "gpus": count,
                 "cpus": spelled,
                 "memory": spelled,
+                "storage": spelled,
                 "gpu_hours": { "type": ["number", "null"], "minimum": 0 },
                 "guaranteed": { "type": "integer", "minimum": 0 },
                 "borrow": count,
@@ -254,7 +283,7 @@ fn patch(body: Map<String, Value>) -> ApiResult<LimitsPatch> {
             other => {
                 let other: String = other.chars().take(40).collect();
                 return Err(ApiError::BadRequest(format!(
-                    "{other}: not one of gpus, cpus, memory, gpu_hours, guaranteed, borrow, weight, grace, keep, reset_hours"
+                    "{other}: not one of gpus, cpus, memory, storage, gpu_hours, guaranteed, borrow, weight, grace, keep, reset_hours"
                 )));
             }
         }

@@ -41,6 +41,7 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Respo
             (heading(&record, &job, why.as_ref()))
             @if let Some(staging) = &job.staging { (preparation(staging)) }
             (timeline(&job))
+            (super::datasets::of_job(&job))
             (files)
             div.pair.wide { (logs(&job)) (details(&record, &job)) }
             @if let Some(why) = &why { (candidates(why)) }

@@ -120,6 +120,7 @@ fn dialogs() -> Markup {
     let shortcuts = [
         ("g o", "Go to the overview"),
         ("g j", "Go to jobs"),
+        ("g d", "Go to datasets"),
         ("g c", "Go to clusters"),
         ("g l", "Go to links"),
         ("g r", "Go to the ring"),

@@ -7,6 +7,7 @@
 //! forbids external resources. `guard` decides which requests are allowed.
 
 mod cluster;
+mod datasets;
 mod events;
 mod files;
 pub(crate) mod guard;
@@ -49,9 +50,10 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Views in the order of the menu: address, name.
-const VIEWS: [(&str, &str); 6] = [
+const VIEWS: [(&str, &str); 7] = [
     ("/", "Overview"),
     ("/jobs", "Jobs"),
+    ("/datasets", "Datasets"),
     ("/clusters", "Clusters"),
     ("/links", "Links"),
     ("/ring", "Ring"),
@@ -64,6 +66,8 @@ pub(crate) fn routes() -> Router<Api> {
         .route("/", get(overview::overview))
         .route("/jobs", get(jobs::jobs))
         .route("/jobs/{id}", get(job::job))
+        .route("/datasets", get(datasets::datasets))
+        .route("/datasets/{name}", get(datasets::dataset))
         .route("/clusters", get(cluster::clusters))
         .route("/clusters/{name}", get(cluster::cluster))
         .route("/links", get(links::links))
@@ -119,7 +123,7 @@ pub(crate) fn before_token(request: &Request<hyper::body::Incoming>) -> Option<R
         _ => {
             let wants = request.headers().get(header::ACCEPT).and_then(|v| v.to_str().ok());
             let of_the_page = VIEWS.iter().any(|(view, _)| *view == path)
-                || ["/jobs/", "/clusters/"].iter().any(|start| path.starts_with(start));
+                || ["/jobs/", "/datasets/", "/clusters/"].iter().any(|start| path.starts_with(start));
             if !of_the_page || !wants.is_some_and(|kinds| kinds.contains("text/html")) {
                 return None;
             }

@@ -13,13 +13,14 @@ use serde::Deserialize;
 use starling_base::JobId;
 use starling_client::client::escape_bytes;
 use starling_client::documents::{JobDocument, OutputDocument, OutputList, OutputsState};
-use starling_data::{Entry, Kind, Limits, Route};
+use starling_data::{Entry, Kind, Route};
 use starling_model::JobRecord;
 use starling_model::files::StoredTree;
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_runtime::data::DataService;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::inside::require_inside_for;
 use super::{Bulk, Location, OpenTree, error};
 use crate::api::input::{Q, Segment};
 use crate::api::{Api, ApiError, ApiResult, resolve};
@@ -35,8 +36,11 @@ pub struct ListQuery {
     limit: Option<usize>,
 }
 
+/// The record of a job whose files this peer may pass on.
 async fn record(api: &Api, id: &str) -> ApiResult<JobRecord> {
-    resolve::get(api, resolve::resolve(api, id).await?).await
+    let record = resolve::get(api, resolve::resolve(api, id).await?).await?;
+    require_inside_for(api, &record).await?;
+    Ok(record)
 }
 
 /// The tree of a job's outputs, or the reason why there is none to read.
@@ -89,6 +93,8 @@ pub async fn list(
 
 /// One page of a job's output files.
 pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize) -> ApiResult<OutputList> {
+    // The web UI calls this with a record of its own.
+    require_inside_for(api, record).await?;
     let stored = outputs(api, record)?;
     // The manifest may have to come from another peer, which is bulk work.
     let (data, _permit) = (api.data()?, api.limits.stream()?);
@@ -196,12 +202,7 @@ pub async fn read(
         stored.ok_or_else(|| ApiError::NotFound(format!("tree {} in job {}", route.tree, record.id())))?;
     let own = api.clone();
     let work = move |data: DataService| async move {
-        let body = request.into_body();
-        let response = match Location::of(&own, &data, &stored).await? {
-            Location::Here(_held) => starling_data::handle(data.store(), route, Limits::NONE, body).await,
-            Location::There(remote) => remote.forward(route, body).await,
-        };
-        Ok(response.map(Body::new))
+        Ok(Location::of(&own, &data, &stored).await?.answer(&data, route, request.into_body()).await)
     };
     bulk.answer(&api, permit, work).await
 }

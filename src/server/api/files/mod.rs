@@ -4,6 +4,7 @@
 //! Transfers run on the data service's threads, together with their connection.
 
 pub(crate) mod download;
+pub(super) mod inside;
 #[cfg(test)]
 mod tests;
 pub(super) mod upload;
@@ -20,7 +21,7 @@ use futures::stream::FuturesUnordered;
 use http_body_util::BodyExt;
 use starling_base::{PeerName, TreeId};
 use starling_client::documents::{ErrorBody, JobDocument, wall_now};
-use starling_data::{ErrorKind, FileStream, Hold, Manifest, Remote};
+use starling_data::{ErrorKind, FileStream, Hold, Limits, Manifest, Remote, Route};
 use starling_model::JobRecord;
 use starling_model::files::StoredTree;
 use starling_model::report::Liveness;
@@ -42,12 +43,12 @@ impl Api {
         job
     }
 
-    fn data(&self) -> ApiResult<DataService> {
+    pub(super) fn data(&self) -> ApiResult<DataService> {
         self.handle.data().ok_or_else(|| no_storage("this peer has no data service".into()))
     }
 }
 
-fn error(status: StatusCode, code: &str, message: String, hint: &str) -> ApiError {
+pub(super) fn error(status: StatusCode, code: &str, message: String, hint: &str) -> ApiError {
     ApiError::Passed(status, ErrorBody { code: code.into(), message, hint: hint.into(), details: Vec::new() })
 }
 
@@ -119,6 +120,15 @@ impl Location {
             }
             unreadable(cause)
         })
+    }
+
+    /// Answers a request of the tree protocol that reads the tree.
+    pub async fn answer(self, data: &DataService, route: Route, body: Body) -> Response {
+        let response = match self {
+            Self::Here(_held) => starling_data::handle(data.store(), route, Limits::NONE, body).await,
+            Self::There(remote) => remote.forward(route, body).await,
+        };
+        response.map(Body::new)
     }
 
     /// This peer's copy, or else that of the first peer to answer. All are asked at once, because one may have just died.

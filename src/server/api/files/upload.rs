@@ -34,7 +34,7 @@ const SEARCH_WITHIN: Duration = Duration::from_secs(10);
 const REPORTS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The regions and compliance domains that a request's headers name.
-fn placement(headers: &HeaderMap) -> ApiResult<PlacementSpec> {
+pub fn placement(headers: &HeaderMap) -> ApiResult<PlacementSpec> {
     let list = |name: &str| {
         let lines = headers.get_all(name).iter().map(|value| value.to_str().unwrap_or("?"));
         let items = lines.flat_map(|line| line.split(',')).map(str::trim).filter(|item| !item.is_empty());
@@ -112,6 +112,8 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
             let mistake = format!("code: the tree has {} files and {} bytes", hold.files(), hold.bytes());
             Err(ApiError::InvalidSpec(vec![mistake]))
         }
+        // The sender has not shown that it has these bytes, so they may be ones that it must not get.
+        Ok(Ok(Ok(Location::There(_)))) => crate::api::datasets::submit::refuse_as_code(api, code.id).await,
         Ok(Ok(Err(cause))) if cause.kind == ErrorKind::NotFound => Err(error(
             StatusCode::NOT_FOUND,
             "no_such_tree",

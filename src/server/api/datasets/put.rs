@@ -1,0 +1,352 @@
+//! Adds a version to a dataset: reads its source, gives it a number, and waits until it is durable.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use starling_base::Bytes;
+use starling_client::documents::{
+    PutDocument, PutRequest, PutState, UploadLimitsDocument, VersionDocument, wall_now,
+};
+use starling_data::{Hold, Progress};
+use starling_model::dataset::{
+    COPIES_ASKED_MAX, Dataset, Reservation, SOURCE_BYTES_MAX, VERSIONS_MAX, Version,
+};
+use starling_model::files::{COPIES, Restriction, Tree};
+use starling_model::input::words;
+use starling_model::object::{Draft, Object, TreeEdit};
+use starling_model::spec::limits::LIST_MAX;
+use starling_runtime::CallError;
+use tokio::time::Instant;
+
+use super::tasks::{Reporter, Task};
+use super::{LIMITS, check_name, copies, existing, failed, in_place, no_version, quota, refused};
+use crate::api::files::error;
+use crate::api::files::inside::require_storage;
+use crate::api::input::{Bounded, Segment};
+use crate::api::{Api, ApiError, ApiResult};
+use crate::objects;
+
+/// A request about a put is answered after this long, or as soon as the put has ended.
+const ANSWER_AFTER: Duration = Duration::from_secs(1);
+/// A put gives up after losing so many races for the next version number or the quota.
+const TRIES_MAX: usize = 32;
+/// A put stops waiting when every missing copy has been failing for this long.
+const FAILING_FOR: Duration = Duration::from_secs(15);
+/// It also stops when no byte has arrived anywhere for this long. Syncing a million files takes minutes.
+const STALLED_FOR: Duration = Duration::from_secs(1_800);
+
+/// `POST /v1/datasets/{name}/check`
+pub async fn check(
+    State(api): State<Api>,
+    name: Segment,
+    body: Bounded,
+) -> ApiResult<Json<UploadLimitsDocument>> {
+    let request: PutRequest = body.json()?;
+    let (current, draft) = admit(&api, &name.0, &request).await?;
+    if let Some(tree) = request.tree
+        && let Step::Add(draft) = step(&api, &name.0, current.as_ref(), draft, &request, tree)?
+    {
+        quota::check(&api, &draft.tenant, reservation(&name.0, &draft, tree)).await?;
+    }
+    Ok(Json(UploadLimitsDocument { bytes_max: LIMITS.bytes, files_max: LIMITS.files }))
+}
+
+/// `POST /v1/datasets/{name}/versions`
+pub async fn start(State(api): State<Api>, name: Segment, body: Bounded) -> ApiResult<Json<PutDocument>> {
+    let (name, request): (String, PutRequest) = (name.0, body.json()?);
+    let sources = [request.tree.is_some(), request.s3.is_some(), request.in_place.is_some()];
+    if sources.into_iter().filter(|given| *given).count() != 1 {
+        return Err(ApiError::BadRequest("body: give exactly one of tree, s3 and in_place".into()));
+    }
+    admit(&api, &name, &request).await?;
+    let (key, own) = ((name.clone(), request.clone()), api.clone());
+    let task = api.datasets.puts.start(api.data()?.runtime(), key, |reporter| {
+        reporter.update(|put| put.name.clone_from(&name));
+        run(own, name, request, reporter)
+    })?;
+    report(&api, task).await
+}
+
+/// `GET /v1/puts/{id}`
+pub async fn progress(State(api): State<Api>, id: Segment) -> ApiResult<Json<PutDocument>> {
+    let number = id.0.strip_prefix(&format!("{}-", api.handle.about().boot)).and_then(|n| n.parse().ok());
+    let task = number.and_then(|number| api.datasets.puts.numbered(number)).ok_or_else(|| {
+        let message = "this peer does not know the put; it may have restarted".into();
+        error(StatusCode::NOT_FOUND, "not_found", message, "run the same put again; it resumes")
+    })?;
+    report(&api, task).await
+}
+
+async fn report(api: &Api, task: Task<PutDocument>) -> ApiResult<Json<PutDocument>> {
+    let id = format!("{}-{}", api.handle.about().boot, task.number);
+    let status = task.status(ANSWER_AFTER).await;
+    status.outcome.transpose()?;
+    Ok(Json(PutDocument { id, ..status.progress }))
+}
+
+/// Checks that this peer may take the put's bytes. Returns the dataset's object, and a draft with the put's settings.
+pub(super) async fn admit(
+    api: &Api,
+    name: &str,
+    request: &PutRequest,
+) -> ApiResult<(Option<Object<Dataset>>, Draft<Dataset>)> {
+    check_name(name)?;
+    check_request(request)?;
+    let current = objects::get::<Dataset>(&*api.handle, name).await?;
+    let draft = settings(current.as_ref(), request)?;
+    require_storage(api, &draft.restriction, &format!("dataset {name}")).await?;
+    Ok((current, draft))
+}
+
+fn check_request(request: &PutRequest) -> ApiResult<()> {
+    let places = |list: &[String]| list.len() <= LIST_MAX && list.iter().all(|name| words::place(name));
+    let mistake = match request {
+        PutRequest { tenant: Some(tenant), .. } if !words::name(tenant) => format!("tenant: {}", words::NAME),
+        PutRequest { regions, compliance, .. } if !places(regions) || !places(compliance) => {
+            format!("regions and compliance domains: give at most {LIST_MAX} of each; each {}", words::PLACE)
+        }
+        PutRequest { copies: Some(_), in_place: Some(_), .. } => {
+            "copies: a dataset that is registered in place has none; add some with `starling data pin`".into()
+        }
+        PutRequest { copies: Some(copies), .. } if !(1..=COPIES_ASKED_MAX).contains(copies) => {
+            format!("copies: must be from 1 to {COPIES_ASKED_MAX}")
+        }
+        _ => return Ok(()),
+    };
+    Err(ApiError::BadRequest(mistake))
+}
+
+fn sorted(names: &[String]) -> Vec<String> {
+    names.iter().cloned().collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// The first put fixes the tenant and the restriction, because copies and jobs already rely on them afterwards.
+fn settings(current: Option<&Object<Dataset>>, request: &PutRequest) -> ApiResult<Draft<Dataset>> {
+    let asked = Restriction { regions: sorted(&request.regions), compliance: sorted(&request.compliance) };
+    let Some(dataset) = current.filter(|dataset| !dataset.body.removed) else {
+        let last = current.map_or(0, |removed| removed.body.last);
+        let body =
+            Dataset { copies: request.copies.unwrap_or(COPIES), last, versions: Vec::new(), removed: false };
+        let draft = Draft::new(request.tenant.as_deref().unwrap_or("default"), body);
+        return Ok(Draft { restriction: asked, ..draft });
+    };
+    let (name, has) = (&dataset.name, &dataset.restriction);
+    let hint = "use another name, or remove the dataset first; to add a version, leave the flag out";
+    if request.tenant.as_ref().is_some_and(|tenant| *tenant != dataset.tenant) {
+        return Err(refused(
+            format!("dataset {name} belongs to tenant {}, which cannot change", dataset.tenant),
+            hint,
+        ));
+    }
+    let differs = |asked: &[String], has: &[String]| !asked.is_empty() && asked != has;
+    if differs(&asked.regions, &has.regions) || differs(&asked.compliance, &has.compliance) {
+        return Err(refused(format!("dataset {name} was created for {has}, which cannot change"), hint));
+    }
+    let mut draft = dataset.edit();
+    draft.body.copies = request.copies.unwrap_or(draft.body.copies);
+    Ok(draft)
+}
+
+/// What a put does to its dataset.
+enum Step {
+    /// This version has the content already.
+    Unchanged(u64),
+    /// The draft's last version is new.
+    Add(Draft<Dataset>),
+}
+
+fn step(
+    api: &Api,
+    name: &str,
+    current: Option<&Object<Dataset>>,
+    mut draft: Draft<Dataset>,
+    request: &PutRequest,
+    tree: Tree,
+) -> ApiResult<Step> {
+    let (here, in_place) = (api.handle.about().name, request.in_place.is_some());
+    let copies = if in_place { 1 } else { draft.body.copies };
+    let source = request.s3.as_ref().or(request.in_place.as_ref());
+    let source = source.map(|text| starling_base::text::words(text, SOURCE_BYTES_MAX));
+    if let Some(dataset) = current
+        && let Some((version, stored)) = dataset.versions().next_back()
+        && let Some(newest) = VersionDocument::new(dataset, version.number, &api.handle.view())
+        && stored.tree == tree
+    {
+        // Putting the content again is also how a version whose holders are all gone is restored.
+        let mut reachable = newest.copies.iter().filter(|copy| !newest.unreachable.contains(&copy.cluster));
+        let available = reachable.any(|copy| copy.cluster == here || (copy.confirmed && !in_place));
+        let kept_alike =
+            (newest.in_place, stored.target) == (in_place, copies) && (!in_place || newest.source == source);
+        if available && kept_alike {
+            return Ok(Step::Unchanged(version.number));
+        }
+        if !stored.durable {
+            draft.body.versions.pop();
+            draft.trees.push(TreeEdit::Remove { version: version.number });
+        }
+    }
+    if draft.body.versions.len() >= VERSIONS_MAX {
+        let hint = format!("remove an old one with `starling data rm {name}@VERSION`");
+        return Err(refused(
+            format!("dataset {name} has {VERSIONS_MAX} versions, which is the limit"),
+            &hint,
+        ));
+    }
+    draft.body.last += 1;
+    let number = draft.body.last;
+    draft.body.versions.push(Version { number, created_at: wall_now(), source });
+    draft.trees.push(TreeEdit::Add { version: number, tree, source: here, copies, in_place });
+    Ok(Step::Add(draft))
+}
+
+fn reservation(name: &str, draft: &Draft<Dataset>, tree: Tree) -> Reservation {
+    Reservation {
+        dataset: name.into(),
+        version: draft.body.last,
+        tree: tree.id,
+        bytes: tree.bytes,
+        at: wall_now(),
+    }
+}
+
+async fn run(
+    api: Api,
+    name: String,
+    mut request: PutRequest,
+    reporter: Reporter<PutDocument>,
+) -> ApiResult<()> {
+    // The hold protects the tree until this peer has pinned it.
+    let hold = read_source(&api, &mut request, &reporter).await?;
+    let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
+    if tree.files == 0 {
+        return Err(refused(
+            "the source has no files".into(),
+            "check its path; an empty version is never stored",
+        ));
+    }
+    let (number, created) = add_version(&api, &name, &request, tree).await?;
+    reporter.update(|put| put.created = created);
+    await_durable(&api, &name, number, &reporter).await
+}
+
+/// Brings the source into this peer's store. A path to register in place is replaced by its real path.
+async fn read_source(
+    api: &Api,
+    request: &mut PutRequest,
+    reporter: &Reporter<PutDocument>,
+) -> ApiResult<Hold> {
+    let (data, own) = (api.data()?, reporter.clone());
+    let progress =
+        move |Progress { done, total }| own.update(|put| (put.done_bytes, put.total_bytes) = (done, total));
+    if let Some(address) = &request.s3 {
+        return Err(refused(format!("this peer has no store for {address}"), "put a folder instead"));
+    }
+    if let Some(path) = &mut request.in_place {
+        let (asked, roots) = (path.clone(), data.in_place_roots().to_vec());
+        let scan = tokio::task::spawn_blocking(move || {
+            let folder = in_place::allowed_folder(&asked, &roots)?;
+            let scan = starling_data::scan_folder(&folder, LIMITS, progress).map_err(failed)?;
+            match scan.folder() == Some(&folder) {
+                true => Ok((folder, scan)),
+                false => Err(refused(
+                    format!("{folder:?} was replaced by a link after it was checked"),
+                    "try again",
+                )),
+            }
+        });
+        let (folder, scan) = scan.await.map_err(|_| CallError::Interrupted)??;
+        *path = folder.display().to_string();
+        let skipped = scan.skipped().iter().take(10).map(|s| format!("skipped {:?}: {}", s.path, s.reason));
+        reporter.update(|put| put.notes = skipped.collect());
+        return data.store().register(&scan).await.map_err(failed);
+    }
+    request.tree.and_then(|tree| data.store().hold(tree.id)).ok_or_else(|| {
+        let message = "the tree has not been uploaded to this peer, or is no longer stored".into();
+        error(
+            StatusCode::NOT_FOUND,
+            "no_such_tree",
+            message,
+            "upload it first; `starling data put` does that",
+        )
+    })
+}
+
+/// Returns the version that has this content, and whether it is new.
+async fn add_version(api: &Api, name: &str, request: &PutRequest, tree: Tree) -> ApiResult<(u64, bool)> {
+    let mut tries = 0;
+    loop {
+        let (current, draft) = admit(api, name, request).await?;
+        let draft = match step(api, name, current.as_ref(), draft, request, tree)? {
+            Step::Unchanged(number) => return Ok((number, false)),
+            Step::Add(draft) => draft,
+        };
+        let number = draft.body.last;
+        let added = async {
+            if request.in_place.is_none() {
+                quota::reserve(api, &draft.tenant, reservation(name, &draft, tree)).await?;
+            }
+            match &current {
+                Some(dataset) => objects::replace(&*api.handle, dataset, draft).await,
+                None => objects::create(&*api.handle, name, draft).await,
+            }
+        };
+        tries += 1;
+        match added.await {
+            Err(lost) if lost.code() == "conflict" && tries < TRIES_MAX => {}
+            result => return result.map(|_| (number, true)),
+        }
+    }
+}
+
+async fn await_durable(
+    api: &Api,
+    name: &str,
+    number: u64,
+    reporter: &Reporter<PutDocument>,
+) -> ApiResult<()> {
+    let (mut most, mut advanced_at, mut healthy_at) = (0, Instant::now(), Instant::now());
+    let mut pause = Duration::from_millis(5);
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = (pause * 3 / 2).min(Duration::from_secs(1));
+        let dataset = match existing(api, name).await {
+            Ok(dataset) => dataset,
+            Err(cause) if cause.code() == "no_such_dataset" || advanced_at.elapsed() > STALLED_FOR => {
+                return Err(cause);
+            }
+            // Too few replicas answer at the moment.
+            Err(_) => continue,
+        };
+        let version = VersionDocument::new(&dataset, number, &api.handle.view());
+        let version = version.ok_or_else(|| no_version(&dataset, Some(number)))?;
+        let missing = || version.copies.iter().filter(|copy| !copy.confirmed && !version.durable);
+        let arrivals = missing().map(|copy| copies::arrival_at(api, &copy.cluster, version.tree));
+        let arrivals = futures::future::join_all(arrivals).await;
+        let done = arrivals.iter().map(|arrival| arrival.as_ref().map_or(0, |a| a.done_bytes)).min();
+        let done = done.unwrap_or(version.bytes);
+        reporter.update(|put| {
+            put.state = if version.durable { PutState::Durable } else { PutState::Copying };
+            (put.done_bytes, put.total_bytes, put.version) = (done, version.bytes, Some(version.clone()));
+        });
+        if version.durable {
+            return Ok(());
+        }
+        if done != most {
+            (most, advanced_at, healthy_at) = (done, Instant::now(), Instant::now());
+        } else if missing().any(|copy| copy.problem.is_none()) {
+            healthy_at = Instant::now();
+        }
+        if healthy_at.elapsed() > FAILING_FOR || advanced_at.elapsed() > STALLED_FOR {
+            let message =
+                format!("{name}@{number} is not durable, so jobs cannot use it yet: {}", version.places());
+            let hint = format!(
+                "the clusters keep trying. Run the put again to wait for them, lower --copies, or give up with \
+                 `starling data rm {name}@{number}`"
+            );
+            return Err(error(StatusCode::SERVICE_UNAVAILABLE, "not_durable", message, &hint));
+        }
+    }
+}

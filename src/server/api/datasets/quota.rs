@@ -1,0 +1,125 @@
+//! Sets, shows and enforces tenants' storage quotas. `starling_model::dataset` explains how racing puts stay within one.
+
+use axum::http::StatusCode;
+use starling_base::Bytes;
+use starling_client::documents::{StorageDocument, TenantDocument};
+use starling_model::dataset::{Dataset, Reservation, StorageQuota, usage};
+use starling_model::object::{Draft, Edit, Object};
+use starling_protocol::api::ClientError;
+
+use crate::api::files::error;
+use crate::api::{Api, ApiError, ApiResult};
+use crate::objects;
+
+/// Refuses a version for which its tenant has no room now.
+pub(super) async fn check(api: &Api, tenant: &str, new: Reservation) -> ApiResult<()> {
+    with_reservation(api, tenant, new).await.map(drop)
+}
+
+/// Reserves room for a version. The error `conflict` means that another put came first, so this one must count again.
+pub(super) async fn reserve(api: &Api, tenant: &str, new: Reservation) -> ApiResult<()> {
+    let Some((quota, body)) = with_reservation(api, tenant, new).await? else { return Ok(()) };
+    objects::replace(&*api.handle, &quota, Draft { body, ..quota.edit() }).await.map(drop)
+}
+
+/// The tenant's quota as it is, and with the reservation; none if it has no quota.
+async fn with_reservation(
+    api: &Api,
+    tenant: &str,
+    new: Reservation,
+) -> ApiResult<Option<(Object<StorageQuota>, StorageQuota)>> {
+    let peer = &*api.handle;
+    let Some(quota) = objects::get::<StorageQuota>(peer, tenant).await? else { return Ok(None) };
+    let mut listing = objects::list::<Dataset>(peer).await?;
+    if !listing.complete || !listing.unreadable.is_empty() {
+        let message =
+            format!("the storage of tenant {tenant} cannot be counted, because some datasets cannot be read");
+        let hint = "`starling data list` names them; try again when their replicas are back";
+        return Err(error(StatusCode::SERVICE_UNAVAILABLE, "unreachable", message, hint));
+    }
+    for Reservation { dataset: name, .. } in &quota.body.reservations {
+        if listing.objects.iter().all(|dataset| dataset.name != *name) {
+            listing.objects.extend(objects::get::<Dataset>(peer, name).await?);
+        }
+    }
+    let body = quota.body.reserve(tenant, &listing.objects, new).map_err(|why| {
+        let hint = format!("remove versions with `starling data rm`, or raise it: `starling tenant set {tenant} --storage SIZE`");
+        error(StatusCode::UNPROCESSABLE_ENTITY, "over_quota", why, &hint)
+    })?;
+    Ok(Some((quota, body)))
+}
+
+/// Sets a tenant's storage quota, or removes it.
+pub async fn set(api: &Api, tenant: &str, limit: Option<Bytes>) -> ApiResult<()> {
+    let edit = |current: Option<&Object<StorageQuota>>| {
+        let reservations = current.map(|quota| quota.body.reservations.clone());
+        Ok(match (limit, reservations) {
+            (None, None) => Edit::Keep,
+            (None, Some(_)) => Edit::Delete,
+            (Some(limit), kept) => {
+                Edit::Put(Draft::new(tenant, StorageQuota { limit, reservations: kept.unwrap_or_default() }))
+            }
+        })
+    };
+    objects::update::<StorageQuota, _>(&*api.handle, tenant, edit).await.map(drop)
+}
+
+/// Whether this peer has heard of a storage quota for the tenant. It asks no other peer.
+pub async fn is_known(api: &Api, tenant: &str) -> bool {
+    matches!(objects::known_version::<StorageQuota>(&*api.handle, tenant).await, Ok(Some(_)))
+}
+
+/// The tenant's storage quota, if this peer has heard of one and can read it.
+pub async fn known_limit(api: &Api, tenant: &str) -> Option<Bytes> {
+    if !is_known(api, tenant).await {
+        return None;
+    }
+    Some(objects::get::<StorageQuota>(&*api.handle, tenant).await.ok()??.body.limit)
+}
+
+/// Adds the storage quota to a tenant's other limits, of which it may have none.
+pub async fn added(api: &Api, tenant: &str, others: ApiResult<TenantDocument>) -> ApiResult<TenantDocument> {
+    let mut document = match others {
+        Err(ApiError::Core(ClientError::NoSuchTenant(_))) => {
+            TenantDocument { tenant: tenant.into(), ..TenantDocument::default() }
+        }
+        others => others?,
+    };
+    if let Some(quota) = objects::get::<StorageQuota>(&*api.handle, tenant).await? {
+        describe(&mut document, &quota, &objects::list::<Dataset>(&*api.handle).await?);
+    }
+    Ok(document)
+}
+
+/// Adds every storage quota that can be read to a list of tenants.
+pub async fn add_all(api: &Api, tenants: &mut Vec<TenantDocument>) -> ApiResult<()> {
+    let quotas = objects::list::<StorageQuota>(&*api.handle).await?.objects;
+    if quotas.is_empty() {
+        return Ok(());
+    }
+    let datasets = objects::list::<Dataset>(&*api.handle).await?;
+    for quota in quotas {
+        if tenants.iter().all(|document| document.tenant != quota.name) {
+            tenants.push(TenantDocument { tenant: quota.name.clone(), ..TenantDocument::default() });
+        }
+        let own = tenants.iter_mut().filter(|document| document.tenant == quota.name);
+        own.for_each(|document| describe(document, &quota, &datasets));
+    }
+    tenants.sort_by(|a, b| a.tenant.cmp(&b.tenant));
+    Ok(())
+}
+
+fn describe(
+    document: &mut TenantDocument,
+    quota: &Object<StorageQuota>,
+    datasets: &objects::Listing<Dataset>,
+) {
+    document.storage = Some(StorageDocument {
+        limit_bytes: quota.body.limit.0,
+        used_bytes: usage(&quota.name, &datasets.objects).0,
+        complete: datasets.complete && datasets.unreadable.is_empty(),
+    });
+    if document.homes.is_empty() {
+        document.homes = quota.replicas.iter().map(|home| home.peer.clone()).collect();
+    }
+}

@@ -1,0 +1,100 @@
+//! Removes a dataset or one of its versions, unless unfinished jobs use it.
+
+use axum::Json;
+use axum::extract::State;
+use serde::Deserialize;
+use starling_client::documents::{DatasetDocument, DatasetRemoval, DatasetUseDocument, JobDocument};
+use starling_model::JobState;
+use starling_model::dataset::Dataset;
+use starling_model::files::StageMode;
+use starling_model::object::{Edit, Object, TreeEdit};
+use starling_protocol::api::JobFilter;
+
+use super::{existing, no_dataset, no_version, refused};
+use crate::api::input::{NoBody, Q, Segment};
+use crate::api::{Api, ApiResult, resolve};
+use crate::objects;
+
+/// How many jobs are read at once.
+const PAGE: usize = 2_000;
+/// How many jobs a refusal names.
+const JOBS_NAMED: usize = 5;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveQuery {
+    version: Option<u64>,
+    #[serde(default)]
+    force: bool,
+}
+
+/// `DELETE /v1/datasets/{name}`
+pub async fn remove(
+    State(api): State<Api>,
+    name: Segment,
+    Q(query): Q<RemoveQuery>,
+    _: NoBody,
+) -> ApiResult<Json<DatasetRemoval>> {
+    let (name, dataset) = (&name.0, existing(&api, &name.0).await?);
+    let mut removed = DatasetDocument::new(&dataset, &api.handle.view()).versions;
+    removed.retain(|version| query.version.is_none_or(|number| number == version.version));
+    if removed.is_empty() && query.version.is_some() {
+        return Err(no_version(&dataset, query.version));
+    }
+    let numbers: Vec<u64> = removed.iter().map(|version| version.version).collect();
+    if !query.force {
+        require_unused(&api, &dataset, &numbers).await?;
+    }
+    let edit = |current: Option<&Object<Dataset>>| {
+        let current = current.ok_or_else(|| no_dataset(name))?;
+        let mut draft = current.edit();
+        draft.body.versions.retain(|version| !numbers.contains(&version.number));
+        let listed = numbers.iter().filter(|number| current.tree(**number).is_some());
+        draft.trees.extend(listed.map(|&version| TreeEdit::Remove { version }));
+        if query.version.is_none() && !draft.body.versions.is_empty() {
+            return Err(refused(
+                format!("dataset {name} has just got a new version"),
+                "look at it, and try again",
+            ));
+        }
+        draft.body.removed |= query.version.is_none();
+        Ok(Edit::Put(draft))
+    };
+    objects::update::<Dataset, _>(&*api.handle, name, edit).await?;
+    Ok(Json(DatasetRemoval { name: name.clone(), removed }))
+}
+
+async fn require_unused(api: &Api, dataset: &Object<Dataset>, numbers: &[u64]) -> ApiResult<()> {
+    let loses_latest = dataset.latest().is_some_and(|latest| numbers.contains(&latest));
+    let needs = |used: &DatasetUseDocument| {
+        let follows = used.stage == StageMode::Follow;
+        used.name == dataset.name && (numbers.contains(&used.version) || (follows && loses_latest))
+    };
+    let uses = |job: &&JobDocument| job.files.iter().flat_map(|files| &files.datasets).any(needs);
+    let states = [JobState::Pending, JobState::Placed, JobState::Running].into();
+    let mut filter = JobFilter { states, limit: PAGE, ..JobFilter::default() };
+    loop {
+        let list = resolve::list(api, &filter).await?;
+        let users = list.jobs.iter().filter(uses).take(JOBS_NAMED);
+        let users: Vec<String> = users.map(|job| format!("{} ({})", job.id.short(), job.name)).collect();
+        if !users.is_empty() {
+            let message =
+                format!("unfinished jobs use dataset {}, among them {}", dataset.name, users.join(", "));
+            return Err(refused(
+                message,
+                "wait for them or cancel them; with --force, they may be unable to start",
+            ));
+        }
+        if resolve::may_hide_a_job(api, &list) {
+            let silent: Vec<&str> = list.unanswered.iter().map(|peer| peer.as_str()).collect();
+            let message = format!(
+                "it is unknown whether jobs use dataset {}: no answer from {}",
+                dataset.name,
+                silent.join(", ")
+            );
+            return Err(refused(message, "try again when they are back, or add --force"));
+        }
+        let Some(next) = list.next else { return Ok(()) };
+        filter.before = Some(resolve::place(&next)?);
+    }
+}

@@ -1,0 +1,101 @@
+//! Resolves the entries of a job's `data` to versions of stored datasets, and narrows the job's placement to theirs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_base::TreeId;
+use starling_model::JobSpec;
+use starling_model::dataset::Dataset;
+use starling_model::files::{DatasetUse, Restriction, split_entry};
+use starling_model::object::Object;
+use tokio::sync::{Mutex, OnceCell};
+
+use super::{no_dataset, usable};
+use crate::api::{Api, ApiError, ApiResult};
+use crate::objects;
+
+/// How long a submit looks for a name that this peer has not heard of.
+const LOOKUP_WITHIN: Duration = Duration::from_secs(3);
+
+type Lookup = ApiResult<Option<Arc<Object<Dataset>>>>;
+
+/// The datasets that the jobs of one request name. Each is read once, so all of them get the same version.
+#[derive(Default)]
+pub struct Lookups(Mutex<BTreeMap<String, Arc<OnceCell<Lookup>>>>);
+
+impl Lookups {
+    /// Fills in the spec's datasets. A job file has no key for them, so clients cannot.
+    pub async fn resolve(&self, api: &Api, spec: &mut JobSpec) -> ApiResult<()> {
+        for entry in spec.data.clone() {
+            let Some((name, version)) = split_entry(&entry) else { continue };
+            if spec.datasets().iter().any(|used| used.entry == entry) {
+                continue;
+            }
+            let staged = spec.files.as_ref().is_some_and(|files| files.stage.contains_key(&entry));
+            let dataset = match version.is_some() || staged {
+                true => Some(self.read(api, name).await?.ok_or_else(|| no_dataset(name))?),
+                false => self.read_if_stored(api, name).await?,
+            };
+            let Some(dataset) = dataset else { continue };
+            let used = DatasetUse { entry, ..usable(&dataset, version)? };
+            narrow(spec, &dataset)?;
+            spec.files.get_or_insert_default().datasets.push(used);
+        }
+        Ok(())
+    }
+
+    async fn read(&self, api: &Api, name: &str) -> Lookup {
+        let known = self.0.lock().await.entry(name.to_owned()).or_default().clone();
+        let read = || async {
+            let found = objects::get::<Dataset>(&*api.handle, name).await?;
+            Ok(found.filter(|dataset| !dataset.body.removed).map(Arc::new))
+        };
+        known.get_or_init(read).await.clone()
+    }
+
+    /// Reads a name that may as well be one of `[[datasets]]`. Such a job must not wait for other peers, or fail with them.
+    async fn read_if_stored(&self, api: &Api, name: &str) -> Lookup {
+        let view = api.handle.view();
+        let mut inventories =
+            view.members.values().filter_map(|member| member.report.as_ref()?.data.as_ref());
+        let declared = inventories.any(|inventory| inventory.size(name).is_some());
+        let dataset = match objects::known_version::<Dataset>(&*api.handle, name).await {
+            Ok(Some(_)) => self.read(api, name).await?,
+            _ if declared => None,
+            // It may have been put a moment ago at another peer.
+            _ => tokio::time::timeout(LOOKUP_WITHIN, self.read(api, name))
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .flatten(),
+        };
+        // A declared dataset stays in use until the first put of its name has finished.
+        Ok(dataset.filter(|dataset| !declared || dataset.latest().is_some()))
+    }
+}
+
+fn narrow(spec: &mut JobSpec, dataset: &Object<Dataset>) -> ApiResult<()> {
+    if spec.restrict(&dataset.restriction) {
+        return Ok(());
+    }
+    let (name, allowed, so_far) = (&dataset.name, &dataset.restriction, Restriction::of(&spec.placement));
+    let limited_by =
+        if spec.restriction().is_some() { "its placement and its other datasets" } else { "its placement" };
+    let mistake = format!(
+        "data: dataset {name} is restricted to {allowed}, but the job is limited to {so_far} by {limited_by}"
+    );
+    Err(ApiError::InvalidSpec(vec![mistake]))
+}
+
+/// Refuses a job that names the tree of a restricted dataset as its code, which would be copied wherever the job may run.
+pub async fn refuse_as_code(api: &Api, tree: TreeId) -> ApiResult<()> {
+    let Ok(listing) = objects::list::<Dataset>(&*api.handle).await else { return Ok(()) };
+    let mut restricted = listing.objects.iter().filter(|dataset| !dataset.restriction.is_none());
+    match restricted.find(|dataset| dataset.versions().any(|(_, stored)| stored.tree.id == tree)) {
+        None => Ok(()),
+        Some(Object { name, restriction, .. }) => Err(ApiError::InvalidSpec(vec![format!(
+            "code: this is dataset {name}, which is restricted to {restriction}: name it under data instead"
+        )])),
+    }
+}
