@@ -23,8 +23,16 @@ stage_packages() {
     if ! cargo fmt --version >/dev/null 2>&1 || ! cargo clippy --version >/dev/null 2>&1; then
         rustup component add rustfmt clippy
     fi
+    install_minio
     cargo --version
     cargo fetch --locked
+}
+
+# Debian has no MinIO. Without micromamba, the tests of object storage report that they were skipped.
+install_minio() {
+    if [[ -x $STARLING_MINIO ]] || ! command -v micromamba >/dev/null; then return; fi
+    rm -rf "${STARLING_MINIO%/bin/minio}"
+    micromamba create -q -y -p "${STARLING_MINIO%/bin/minio}" -c conda-forge "minio-server=$minio_version"
 }
 
 install_packages() {

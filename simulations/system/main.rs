@@ -21,6 +21,7 @@ mod images;
 mod keys;
 mod logs;
 mod mesh;
+mod object_storage;
 mod one_peer;
 mod operations;
 mod peer_image;

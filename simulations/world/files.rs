@@ -129,6 +129,7 @@ impl World {
                 return self.checkpoint_progress(i, key, listed, durable, fenced);
             }
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
+            DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
             DataCommand::Collect { key, outputs, logs } => DataWork::Collect(key, outputs.is_some(), logs),
         };

@@ -224,6 +224,7 @@ fn file_rows(files: &FilesDocument) -> Vec<(&'static str, String)> {
         rows.push(("outputs", plain(&files.outputs_words())));
     }
     rows.extend(files.outputs_problem.iter().chain(&files.outputs_note).map(|remark| ("", plain(remark))));
+    rows.extend(files.notable_exports().iter().map(|export| ("export", plain(&export.words()))));
     let log =
         |log: &StoredDocument| format!("attempt {}: {}", log.epoch.unwrap_or_default(), plain(&log.words()));
     rows.extend(files.logs.iter().map(|stored| ("logs", log(stored))));
@@ -238,6 +239,7 @@ fn outputs_text(job: &JobDocument) -> String {
     let mut text = format!("  outputs: {}\n", plain(&files.outputs_words()));
     let remarks = files.outputs_problem.iter().chain(&files.outputs_note);
     text.extend(remarks.map(|remark| format!("  {}\n", plain(remark))));
+    text.extend(files.outputs_export().map(|export| format!("  {}\n", plain(&export.words()))));
     if matches!(files.outputs_state, OutputsState::Stored | OutputsState::InParts) {
         text.push_str(&format!("  download them with: starling get {}\n", job.id.short()));
     }
@@ -374,7 +376,7 @@ pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
         if let Some(hint) = failure_hint(&job).filter(|_| job.state == JobState::Failed) {
             say!("{hint}");
         }
-        code = code.max(if job.outputs_state() == OutputsState::Lost {
+        code = code.max(if job.outputs_state() == OutputsState::Lost || job.export_failed() {
             exit::PARTIAL
         } else {
             code_of(job.state)

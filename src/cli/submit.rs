@@ -285,7 +285,10 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "image", args.image.clone().map(Value::from));
     put(&mut job, "max_runtime", args.max_runtime.clone().map(Value::from));
     put(&mut job, "retries", args.retries.map(Value::from));
-    put(&mut job, "checkpoint", args.checkpoint.as_ref().map(|path| json!({ "path": path })));
+    let mut checkpoint = Map::new();
+    put(&mut checkpoint, "path", args.checkpoint.clone().map(Value::from));
+    put(&mut checkpoint, "to", args.checkpoint_to.as_ref().map(|to| to.to_string().into()));
+    put(&mut job, "checkpoint", (!checkpoint.is_empty()).then_some(Value::Object(checkpoint)));
     let mut placement = Map::new();
     put(&mut placement, "regions", list(&args.region));
     put(&mut placement, "clusters", (!args.cluster.is_empty()).then(|| json!(args.cluster)));
@@ -299,7 +302,12 @@ pub fn document(args: &RunArgs) -> Value {
         "data",
         (!args.data.is_empty()).then(|| args.data.iter().map(|text| data_entry(text)).collect()),
     );
-    put(&mut job, "outputs", list(&args.output));
+    let outputs = match (list(&args.output), args.output_to.as_ref().map(ToString::to_string)) {
+        (Some(paths), Some(to)) => Some(json!({ "paths": paths, "to": to })),
+        (None, Some(to)) => Some(json!({ "to": to })),
+        (paths, None) => paths,
+    };
+    put(&mut job, "outputs", outputs);
     put(&mut job, "run", Some(json!(args.command)));
     Value::Object(job)
 }

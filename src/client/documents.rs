@@ -5,6 +5,7 @@
 
 mod checkpoints;
 mod datasets;
+mod exports;
 mod files;
 mod incidents;
 mod mesh;
@@ -17,6 +18,7 @@ use std::collections::BTreeMap;
 
 pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
 pub use datasets::*;
+pub use exports::{ExportDocument, ExportState};
 pub use files::*;
 pub use incidents::*;
 pub use mesh::*;

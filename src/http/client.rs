@@ -23,7 +23,7 @@ pub(crate) const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const OPEN_WITHIN: Duration = Duration::from_secs(20);
 /// Common servers close an idle connection after 5 seconds or more.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(4);
-const IDLE_CONNECTIONS_MAX: usize = 8;
+const IDLE_CONNECTIONS_MAX: usize = 16;
 
 struct Connection {
     sender: SendRequest<Full<Bytes>>,
@@ -60,13 +60,14 @@ pub struct Client {
     server: Server,
     proxies: Proxies,
     open_within: Duration,
+    idempotent: bool,
     pool: Pool,
 }
 
 impl Client {
     /// A client of this server. It connects when the first request is sent.
     pub fn new(server: Server, proxies: Proxies) -> Self {
-        Self { server, proxies, open_within: OPEN_WITHIN, pool: Pool::default() }
+        Self { server, proxies, open_within: OPEN_WITHIN, idempotent: false, pool: Pool::default() }
     }
 
     /// A client of a URL's server. For `https` it trusts the PEM file `ca`, or else the system's certificates.
@@ -84,6 +85,15 @@ impl Client {
         Self { open_within, ..self }
     }
 
+    /// Declares that every request to this server is safe to repeat, so that uploads reuse connections too.
+    pub fn idempotent(self) -> Self {
+        Self { idempotent: true, ..self }
+    }
+
+    fn may_repeat<B>(&self, request: &Request<B>) -> bool {
+        self.idempotent || request.method().is_safe()
+    }
+
     /// Opens a connection for a caller that speaks HTTP itself and sets its own time limit.
     pub async fn connect(&self) -> Result<Box<dyn Stream>, Error> {
         match self.server.connect(&self.proxies).await? {
@@ -98,7 +108,7 @@ impl Client {
     /// had just gone away would look like one that failed after it received the request.
     pub async fn send(&self, request: Request<Bytes>, within: Duration) -> Result<Response, Error> {
         let mut broken = None;
-        if request.method().is_safe()
+        if self.may_repeat(&request)
             && let Some(mut idle) = self.pool.take()
             && matches!(timeout(self.open_within, idle.sender.ready()).await, Ok(Ok(())))
         {
@@ -137,7 +147,7 @@ impl Client {
             headers.extend(proxy.basic_auth().map(|credentials| (PROXY_AUTHORIZATION, credentials.clone())));
             *request.uri_mut() = format!("http://{host}{}", request.uri()).parse().map_err(|_| invalid())?;
         }
-        let pool = request.method().is_safe().then(|| self.pool.clone());
+        let pool = self.may_repeat(&request).then(|| self.pool.clone());
         match connection.sender.try_send_request(request).await {
             Ok(response) => Ok(Response { response, connection: Some(connection), pool }),
             Err(mut error) => Err(match error.take_message() {

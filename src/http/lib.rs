@@ -1,7 +1,7 @@
 //! The HTTP/1.1 client for outgoing requests, with proxies, TLS, connection reuse, and limits on time and size.
 //!
 //! Every error says whether the request may have reached the server. Only requests that change nothing, such as `GET`,
-//! reuse a connection or are repeated. Redirects are not followed.
+//! reuse a connection or are repeated, unless the client is [`idempotent`](Client::idempotent). Redirects are not followed.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 

@@ -10,6 +10,7 @@ mod keys;
 mod kubernetes;
 mod node_cache;
 mod read;
+mod s3;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ pub use data::DataConfig;
 pub use keys::SECTIONS;
 pub use kubernetes::KubernetesBackendConfig;
 pub use node_cache::NodeCacheConfig;
+pub use s3::{S3Config, S3Credentials};
 pub use schedule::{GpuSets, ScheduleConfig};
 use starling_base::{Bytes, PeerName, Span};
 
@@ -113,6 +115,8 @@ pub struct Config {
     pub kubernetes: KubernetesBackendConfig,
     /// Where traces are sent.
     pub trace: TraceConfig,
+    /// The object stores that datasets come from and results go to. Default none.
+    pub s3: Vec<S3Config>,
 }
 
 /// Where traces are sent.
@@ -371,6 +375,7 @@ impl Default for Config {
             slurm: SlurmBackendConfig::default(),
             kubernetes: KubernetesBackendConfig::default(),
             trace: TraceConfig::default(),
+            s3: Vec::new(),
         }
     }
 }
@@ -382,9 +387,10 @@ impl Config {
     }
 
     /// The same without what is nobody else's business: addresses of webhooks beyond their host, header values, what
-    /// commands are given.
+    /// commands are given, and the keys of object stores.
     pub fn without_secrets(&self) -> Config {
-        Config { alerts: self.alerts.without_secrets(), ..self.clone() }
+        let s3 = self.s3.iter().map(S3Config::without_secrets).collect();
+        Config { alerts: self.alerts.without_secrets(), s3, ..self.clone() }
     }
 
     /// Writes the whole configuration, defaults included; `check` of it gives the same one.

@@ -130,6 +130,9 @@ pub struct Terms {
     pub egress_milli: u64,
     /// and where it costs something else to reach a region.
     pub egress_to_milli: BTreeMap<String, u64>,
+    /// The object stores that it is configured for, in the order in which it tries them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stores: Vec<crate::files::StoreScope>,
 }
 
 /// A dataset or an image, and its size.

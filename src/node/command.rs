@@ -290,6 +290,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     (settings.price_milli, settings.pue_milli) = (config.price_milli, config.pue_milli);
     settings.nodes.clone_from(&config.nodes);
     settings.terms.clone_from(&config.terms);
+    settings.s3.clone_from(&config.s3);
     settings.datasets.clone_from(&config.datasets);
     settings.node_cache.clone_from(&config.node_cache);
     settings.images.clone_from(&config.images);

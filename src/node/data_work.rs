@@ -15,6 +15,7 @@ use starling_protocol::api::Flash;
 use starling_protocol::data::{DataCommand, DataEvent};
 use starling_protocol::{BackendEvent, Input};
 use starling_runtime::data::DataService;
+use starling_s3::S3;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -79,6 +80,7 @@ pub struct DataWork {
     backend: Arc<dyn Backend>,
     files: Arc<JobFiles>,
     data: DataService,
+    s3: S3,
     core: CoreHandle,
     fetches: Arc<Semaphore>,
     /// Cancelled once the backend knows its attempts again.
@@ -91,6 +93,7 @@ impl DataWork {
     pub fn start(
         backend: Arc<dyn Backend>,
         data: DataService,
+        s3: S3,
         core: CoreHandle,
         pinned: BTreeSet<TreeId>,
         cancel: CancellationToken,
@@ -99,7 +102,8 @@ impl DataWork {
         let (trees, to_core) = (Arc::new(Service(data.clone())), Arc::new(ToCore(core.clone())));
         let files = Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()));
         let fetches = Arc::new(Semaphore::new(FETCHES_AT_ONCE));
-        let this = Self { backend, files, data, core, fetches, adopted: CancellationToken::new(), cancel };
+        let this =
+            Self { backend, files, data, s3, core, fetches, adopted: CancellationToken::new(), cancel };
         this.spawn(this.clone().check());
         this
     }
@@ -140,6 +144,9 @@ impl DataWork {
                 let problem = this.fetch(tree, &from, &flow).await.err().map(|error| error.to_string());
                 this.core.input(Input::Data(DataEvent::Fetched { tree, problem })).await;
             }),
+            DataCommand::Export(task) => self.spawn(async move {
+                this.core.input(Input::Data(crate::export::export(&this.data, &this.s3, &task).await)).await;
+            }),
             DataCommand::Collect { key, outputs, logs } => self.spawn(async move {
                 this.adopted.cancelled().await;
                 let collected = this.files.collect(key, outputs.as_deref(), logs).await;
@@ -173,6 +180,8 @@ impl DataWork {
             }
             if round.is_multiple_of(CHECKS_PER_SWEEP) {
                 self.files.sweep().await;
+                let s3 = self.s3.clone();
+                drop(tokio::task::spawn_blocking(move || s3.sweep()));
             }
             tokio::time::sleep(CHECK_EVERY.to_std()).await;
         }

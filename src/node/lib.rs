@@ -8,6 +8,7 @@ mod backends;
 pub mod command;
 mod data_work;
 mod datasets;
+mod export;
 mod joining;
 mod node;
 mod open;
@@ -32,7 +33,7 @@ use starling_base::{Span, WallTime};
 use starling_core::Peer;
 use starling_driver::DriverParts;
 use starling_host::clock;
-use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, MemberView, NodesOut};
+use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, MemberView, NodesOut, Terms};
 use starling_protocol::api::Pace;
 use starling_protocol::message::SPEAKS;
 use starling_protocol::{CoreConfig, Input, Now, Table};
@@ -237,7 +238,9 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     mesh.notes_to(core.event_sender());
 
     let (adopted, adoption) = tokio::sync::oneshot::channel();
-    let data_work = DataWork::start(backend.clone(), data.clone(), core.clone(), pinned, cancel.clone());
+    let s3 = starling_s3::S3::new(&settings.s3, settings.state.join(starling_s3::FOLDER));
+    let data_work =
+        DataWork::start(backend.clone(), data.clone(), s3.clone(), core.clone(), pinned, cancel.clone());
     let worker = data_work.clone();
     tracker.spawn(tasks::backend_work(move |work| worker.clone().carry_out(work), work, adoption));
     let (events, backend_events) = mpsc::channel(4_096);
@@ -254,7 +257,10 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         pue_milli: settings.pue_milli,
         nodes,
         container_runtime: found.container_runtime,
-        terms: settings.terms.clone(),
+        terms: Terms {
+            stores: settings.s3.iter().map(|store| store.scope.clone()).collect(),
+            ..settings.terms.clone()
+        },
         nodes_out: NodesOut::default(),
         slurm: None,
     };
@@ -290,6 +296,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         backend: backend.clone(),
         store: store.clone(),
         data: data.clone(),
+        s3,
         log: log.clone(),
         api,
         api_tls,

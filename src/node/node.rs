@@ -56,6 +56,7 @@ pub(super) struct NodeParts {
     pub backend: Arc<dyn Backend>,
     pub store: Store,
     pub data: DataService,
+    pub s3: starling_s3::S3,
     pub log: EventLog,
     pub api: Option<SocketAddr>,
     pub api_tls: Option<SocketAddr>,
@@ -261,6 +262,10 @@ impl PeerHandle for Node {
     fn log(&self) -> Option<EventLog> {
         let seen = self.seen.load(std::sync::atomic::Ordering::Relaxed);
         seen.then(|| self.parts.log.clone())
+    }
+
+    fn s3(&self) -> Option<starling_s3::S3> {
+        Some(self.parts.s3.clone())
     }
 
     fn data(&self) -> Option<DataService> {

@@ -58,6 +58,8 @@ pub struct Settings {
     pub pue_milli: u32,
     /// Compliance domains, power and egress prices.
     pub terms: Terms,
+    /// Its object stores.
+    pub s3: Vec<starling_model::config::S3Config>,
     /// Datasets held here.
     pub datasets: Vec<DatasetConfig>,
     /// Images declared to be here.
@@ -159,6 +161,7 @@ impl Settings {
             price_milli: 0,
             pue_milli: 1_000,
             terms: Terms::default(),
+            s3: Vec::new(),
             datasets: Vec::new(),
             images: Vec::new(),
             policies: Policies::default(),

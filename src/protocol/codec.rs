@@ -443,7 +443,8 @@ mod tests {
             sequence: 1,
             homes: Default::default(),
         };
-        let hint = encode(&Message::Files(crate::data::FilesHint { birth, ending: true })).expect("writes");
+        let hint = encode(&Message::Files(crate::data::FilesHint { birth, ending: true, export: false }))
+            .expect("writes");
         let named = br#"{"birth":{"tenant":"t","minter":"a","sequence":1,"homes":[]},"ending":true}"#;
         assert_eq!(hint, [&[0x12, named.len() as u8], &named[..]].concat());
         assert_eq!(HEXLOWER.encode(&frame(Kind::Core, b"xyz").expect("writes")), "5301030000000378797a");

@@ -1,9 +1,9 @@
 //! What the core asks of the peer's data service, and what it hears back. The core names trees; it never sees bytes.
 
 use serde::{Deserialize, Serialize};
-use starling_base::{PeerName, TreeId};
+use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
-use starling_model::files::{CheckpointId, Snapshot, Tree};
+use starling_model::files::{CheckpointId, Role, S3Address, Snapshot, Tree};
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
 
@@ -63,6 +63,38 @@ pub enum DataCommand {
         /// Whether the logs are wanted.
         logs: bool,
     },
+    /// Writes a tree to object storage. [`DataEvent::Exported`] answers.
+    Export(Box<ExportTask>),
+}
+
+/// The export of one of a job's trees.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExportTask {
+    /// The job.
+    pub job: JobId,
+    /// What the tree is to the job.
+    pub role: Role,
+    /// The tree.
+    pub tree: TreeId,
+    /// The peers that may have it, in the order to try.
+    pub from: Vec<PeerName>,
+    /// What the transfer is for.
+    pub flow: Flow,
+    /// The folder to write.
+    pub to: S3Address,
+    /// For a checkpoint, the ones that stay once it is written.
+    pub kept: Option<KeptCheckpoints>,
+}
+
+/// The checkpoints of a job that stay in object storage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeptCheckpoints {
+    /// The job's folder.
+    pub folder: S3Address,
+    /// The checkpoints that its record lists.
+    pub listed: Vec<CheckpointId>,
+    /// Other complete ones stay too, from the newest, until there are this many.
+    pub keep: u8,
 }
 
 /// News from the data service.
@@ -105,6 +137,15 @@ pub enum DataEvent {
         checkpoint: CheckpointId,
         /// What the holders said.
         why: String,
+    },
+    /// An export has ended.
+    Exported {
+        /// The job.
+        job: JobId,
+        /// The tree.
+        role: Role,
+        /// Why it failed, if it did. It is not tried again.
+        problem: Option<String>,
     },
     /// A collection has ended.
     Collected {
@@ -158,4 +199,7 @@ pub struct FilesHint {
     /// The record is about to be forgotten, so it is worth reading again soon.
     #[serde(default)]
     pub ending: bool,
+    /// The receiver should export the tree that is due.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub export: bool,
 }

@@ -176,6 +176,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn data(&self) -> Option<crate::data::DataService> {
         None
     }
+    /// Its object stores.
+    fn s3(&self) -> Option<crate::S3> {
+        None
+    }
     /// The address given by `--api-tls`, if any.
     fn api_tls(&self) -> Option<String> {
         None

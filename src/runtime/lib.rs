@@ -13,3 +13,4 @@ pub mod reactor;
 pub mod tokens;
 
 pub use handle::{CallError, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo};
+pub use starling_s3::S3;

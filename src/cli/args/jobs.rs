@@ -97,6 +97,9 @@ pub struct RunArgs {
     /// `auto` lets Starling keep and move the job's checkpoints; a path must be shared by all clusters
     #[arg(long, value_name = "PATH")]
     pub checkpoint: Option<String>,
+    /// Also write the checkpoints to object storage, below s3://BUCKET/PREFIX (implies --checkpoint auto)
+    #[arg(long, value_name = "URL")]
+    pub checkpoint_to: Option<starling_model::files::S3Address>,
     /// Dataset that the job reads, as NAME or NAME@VERSION; add :stream or :follow to change its stage (repeatable)
     #[arg(long, value_name = "NAME[@VERSION][:STAGE]")]
     pub data: Vec<String>,
@@ -124,6 +127,9 @@ pub struct RunArgs {
     /// File or folder to keep for `starling get` (repeatable; default: every new or changed file)
     #[arg(long, value_name = "PATH", value_parser = starling_model::spec_input::output_path)]
     pub output: Vec<String>,
+    /// Also write the outputs to object storage, below s3://BUCKET/PREFIX
+    #[arg(long, value_name = "URL")]
+    pub output_to: Option<starling_model::files::S3Address>,
     /// Hold the job until `starling job ID release`
     #[arg(long)]
     pub hold: bool,

@@ -9,6 +9,8 @@ use starling_model::JobRecord;
 use starling_model::files::{Role, StoredTree, TreeCopy};
 use starling_model::report::{Liveness, View};
 
+use super::exports::{ExportDocument, export_delay};
+
 /// If collecting the outputs takes longer than this, the user is told.
 const COLLECTED_WITHIN_MS: u64 = 60_000;
 
@@ -42,6 +44,9 @@ pub struct FilesDocument {
     /// The checkpoints, if the mesh keeps them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoints: Option<super::CheckpointsDocument>,
+    /// The exports to object storage: the outputs first, then the checkpoints from the newest.
+    #[serde(default)]
+    pub exports: Vec<ExportDocument>,
 }
 
 /// The state of a job's outputs.
@@ -54,7 +59,7 @@ pub enum OutputsState {
     InParts,
     /// The job has not ended.
     Pending,
-    /// The job has ended, and its outputs are being collected or copied to a second cluster.
+    /// The job has ended, and its outputs are being collected, copied to a second cluster, or exported.
     Copying,
     /// The outputs are durable.
     Stored,
@@ -159,12 +164,14 @@ impl FilesDocument {
     /// What a record says about its files; none if it has none.
     pub fn of(record: &JobRecord) -> Option<Self> {
         let files = &record.files;
+        let exporting =
+            record.next_export().is_some_and(|(stored, _)| matches!(stored.role, Role::Outputs(_)));
         let outputs_state = match &record.spec.files {
             None if files.trees.is_empty() => return None,
             None => OutputsState::NotKept,
             Some(wanted) if !wanted.has_outputs() => OutputsState::NotKept,
             _ if record.array.is_some() || record.groups.is_some() => OutputsState::InParts,
-            _ if files.copying_outputs() => OutputsState::Copying,
+            _ if files.copying_outputs() || exporting => OutputsState::Copying,
             _ if files.outputs().is_some() => OutputsState::Stored,
             _ if record.state.is_final() => OutputsState::Empty,
             _ => OutputsState::Pending,
@@ -179,6 +186,7 @@ impl FilesDocument {
             outputs_problem: None,
             logs: logs.map(StoredDocument::new).collect(),
             checkpoints: super::CheckpointsDocument::of(record),
+            exports: ExportDocument::all(record),
         })
     }
 
@@ -216,6 +224,7 @@ impl FilesDocument {
                     Some(format!("{} cannot store them: {}", copy.cluster, copy.problem.as_ref()?))
                 })
                 .next()
+                .or_else(|| export_delay(record, view))
         };
     }
 
@@ -223,7 +232,7 @@ impl FilesDocument {
     pub fn outputs_words(&self) -> String {
         match (self.outputs_state, &self.outputs) {
             (OutputsState::Lost, _) => "lost".into(),
-            (OutputsState::Copying, Some(stored)) => format!("copying {}", stored.words()),
+            (OutputsState::Copying, Some(stored)) if !stored.durable => format!("copying {}", stored.words()),
             (OutputsState::Copying, None) => "copying".into(),
             (_, Some(stored)) => stored.words(),
             (OutputsState::NotKept, None) => "none are kept".into(),
@@ -275,6 +284,7 @@ impl super::JobDocument {
         match self.outputs_state() {
             OutputsState::Copying => format!("copying outputs; {}", self.reason),
             OutputsState::Lost => format!("outputs lost; {}", self.reason),
+            _ if self.export_failed() => format!("export failed; {}", self.reason),
             _ => self.reason.clone(),
         }
     }

@@ -7,6 +7,7 @@
 
 pub(crate) mod checkpoints;
 mod collector;
+mod exporter;
 mod holder;
 mod pins;
 mod subject;
@@ -15,9 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use checkpoints::{Checkpoints, Reporter, Step};
 use collector::Collector;
+use exporter::Exporter;
 use holder::{Holder, Owner};
 use pins::Pins;
-use starling_base::{Home, PeerName, Span, TreeId};
+use starling_base::{Home, JobId, PeerName, Span, TreeId};
 use starling_model::JobRecord;
 use starling_model::files::{
     CheckpointId, Checkpointing, FilesChange, FilesSpec, RECORD_ROOM_BYTES, Role, WIRE_DATA, WIRE_FILES,
@@ -53,6 +55,8 @@ pub enum FilesPurpose {
     Add(AttemptKey),
     /// An attempt's checkpoints are read or changed.
     Checkpoint(AttemptKey, Step),
+    /// The exporter reads a record or notes a result in it.
+    Export(JobId),
 }
 
 /// All that this peer does for jobs' files.
@@ -61,6 +65,7 @@ pub(crate) struct Files {
     holder: Holder,
     collector: Collector,
     checkpoints: Checkpoints,
+    exporter: Exporter,
 }
 
 impl Files {
@@ -70,6 +75,7 @@ impl Files {
             holder: Holder::recover(meta, &mut pins)?,
             collector: Collector::recover(meta)?,
             checkpoints: Checkpoints::default(),
+            exporter: Exporter::default(),
             pins,
         })
     }
@@ -96,11 +102,15 @@ impl Files {
 
     /// Does what is due. `leaving` names the members that have been lost or draining long enough to be replaced.
     pub fn tick(&mut self, cx: &mut Context, leaving: BTreeSet<PeerName>) {
+        self.exporter.tick(cx, &leaving);
         self.holder.tick(cx, leaving);
         self.collector.tick(cx);
     }
 
     pub fn on_hint(&mut self, cx: &mut Context, hint: FilesHint) {
+        if hint.export {
+            return self.exporter.hinted(cx, hint.birth);
+        }
         self.holder.hinted(cx, Owner::Job(hint.birth), hint.ending);
     }
 
@@ -157,6 +167,9 @@ impl Files {
                 );
             }
             DataEvent::CheckpointsFinished(key) => return self.collector.snapshots_finished(cx, key),
+            DataEvent::Exported { job, role, problem } => {
+                return self.exporter.exported(cx, job, role, problem);
+            }
             DataEvent::Collected { key, outputs, note, logs } => {
                 return self.collector.collected(cx, &mut self.pins, key, (outputs, note), logs);
             }
@@ -165,8 +178,13 @@ impl Files {
     }
 
     pub fn on_result(&mut self, cx: &mut Context, purpose: FilesPurpose, result: &OpResult) {
+        if let (FilesPurpose::Hold(_), OpResult::Value { value: Value::Job(record), .. }) = (&purpose, result)
+        {
+            self.exporter.saw(cx, record);
+        }
         match purpose {
             FilesPurpose::Hold(key) => self.holder.on_result(cx, &mut self.pins, key, result),
+            FilesPurpose::Export(job) => self.exporter.on_result(cx, job, result),
             FilesPurpose::Add(key) => {
                 // The durable pin is written before the collector lets go of its own.
                 if let OpResult::Value { value: Value::Job(record), .. } = result {
@@ -205,7 +223,7 @@ impl Files {
 /// Tells a peer to read a job's record, unless its version would not understand that.
 fn hint(cx: &mut Context, to: &PeerName, record: &JobRecord, ending: bool) {
     if cx.view.members.get(to).is_some_and(MemberView::serves_files) {
-        let hint = FilesHint { birth: record.birth.clone(), ending };
+        let hint = FilesHint { birth: record.birth.clone(), ending, export: false };
         cx.send(to.clone(), Message::Files(hint), false);
     }
 }
@@ -270,6 +288,7 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
             )));
         }
     }
+    exporter::check_targets(view, &record.spec)?;
     if let Some(code) = record.spec.code().copied() {
         let plan = holders::first_plan(view, &record.spec.placement, &code.id, &record.birth.minter);
         if plan.add.is_empty() {

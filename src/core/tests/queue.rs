@@ -20,6 +20,7 @@ use crate::Peer;
 use crate::testing::{config, name, spec};
 
 mod arrays;
+mod exports;
 mod files;
 mod grants;
 mod groups;
@@ -61,6 +62,8 @@ struct Mesh {
     claims: u64,
     /// What a GPU hour costs, of those that ask for something.
     prices: BTreeMap<PeerName, u64>,
+    /// The object stores of those that have some.
+    stores: BTreeMap<PeerName, Vec<starling_model::files::StoreScope>>,
     /// Commands for the data services that no test has answered yet.
     data: Vec<(PeerName, starling_protocol::data::DataCommand)>,
 }
@@ -101,6 +104,7 @@ impl Mesh {
             unheard: BTreeSet::new(),
             claims: 0,
             prices: BTreeMap::new(),
+            stores: BTreeMap::new(),
             data: Vec::new(),
         };
         let mut first = Vec::new();
@@ -149,7 +153,10 @@ impl Mesh {
                     pue_milli: 1_000,
                     nodes: site.nodes.clone(),
                     container_runtime: None,
-                    terms: Default::default(),
+                    terms: starling_model::report::Terms {
+                        stores: self.stores.get(peer).cloned().unwrap_or_default(),
+                        ..Default::default()
+                    },
                     nodes_out: Default::default(),
                     slurm: None,
                 }),

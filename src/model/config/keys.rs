@@ -40,6 +40,7 @@ pub(super) const TOP: &[Key] = &[
     key("slurm"),
     key("kubernetes"),
     key("trace"),
+    key("s3"),
 ];
 pub(super) const API: &[Key] = &[key("listen"), key("unix")];
 pub(super) const NODES: &[Key] = &[
@@ -172,6 +173,24 @@ pub(super) const KUBERNETES: &[Key] = &[
     key("guard_listen"),
     key("guard_host"),
 ];
+pub(super) const S3: &[Key] = &[
+    key("endpoint"),
+    key("region"),
+    key("buckets"),
+    key("read_only"),
+    key("mesh_regions"),
+    key("compliance"),
+    key("path_style"),
+    key("checksums"),
+    key("ca"),
+    key("credentials_file"),
+    key("profile"),
+    key("access_key_id"),
+    key("secret_access_key"),
+    key("anonymous"),
+    key("instance_role"),
+    key("metadata_endpoint"),
+];
 pub(super) const TRACE: &[Key] = &[key("otlp"), key("ca")];
 
 /// Every table with its path; the empty path is the document.
@@ -197,6 +216,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("slurm", SLURM),
     ("kubernetes", KUBERNETES),
     ("trace", TRACE),
+    ("s3", S3),
 ];
 
 /// What people may write by habit, and what to write here.

@@ -128,6 +128,7 @@ pub(super) fn write(c: &Config) -> String {
             ]))),
         ),
         ("slurm", Some(Value::Table(slurm(c)))),
+        ("s3", (!c.s3.is_empty()).then(|| Value::Array(c.s3.iter().map(super::s3::write).collect()))),
         ("kubernetes", Some(Value::Table(super::kubernetes::write(&c.kubernetes)))),
         (
             "trace",

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::text::words;
 use starling_base::{Epoch, Home, WallTime};
 
+use super::export::{EXPORT_PROBLEM_BYTES_MAX, Export};
 use super::holders::Plan;
 use super::{
     COPIES, COPIES_MAX, CheckpointChange, Files, FilesSpec, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX,
@@ -56,6 +57,13 @@ pub enum FilesChange {
     },
     /// A checkpoint is added or dropped.
     Checkpoint(CheckpointChange),
+    /// A peer reports how the export of a tree ended. A success replaces a failure, and nothing replaces a success.
+    Exported {
+        /// The tree.
+        role: Role,
+        /// The result.
+        export: Export,
+    },
 }
 
 impl Files {
@@ -68,7 +76,16 @@ impl Files {
     pub fn add_with_target(&mut self, role: Role, tree: Tree, plan: &Plan, target: u8) {
         let copies = plan.add.iter().take(COPIES_MAX).map(|holder| self.enter(holder)).collect();
         let wanted = plan.wanted.max(1);
-        self.trees.push(StoredTree { role, tree, wanted, target, taken: None, durable: false, copies });
+        self.trees.push(StoredTree {
+            role,
+            tree,
+            wanted,
+            target,
+            taken: None,
+            durable: false,
+            copies,
+            export: None,
+        });
     }
 
     fn enter(&mut self, holder: &Home) -> TreeCopy {
@@ -167,6 +184,14 @@ impl JobRecord {
             FilesChange::Replan { .. } | FilesChange::Report { .. } => {
                 files.apply_holder(change, COPIES_MAX)?
             }
+            FilesChange::Exported { role, export } => {
+                let stored =
+                    files.trees.iter_mut().find(|stored| stored.role == *role).ok_or(Refused::NoCopy)?;
+                let problem = export.problem.as_deref().map(|why| words(why, EXPORT_PROBLEM_BYTES_MAX));
+                if export.replaces(stored.export.as_ref()) {
+                    stored.export = Some(Export { by: export.by.clone(), problem });
+                }
+            }
             FilesChange::Abandon { at } => {
                 if self.state.is_final() || !files.awaits_code() {
                     return Err(Refused::NoCopy);
@@ -191,6 +216,9 @@ impl JobRecord {
             FilesChange::AddOutputs { epoch, .. } => files.collecting != Some(*epoch),
             FilesChange::AddLogs { epoch, .. } => files.tree(Role::Logs(*epoch)).is_some(),
             FilesChange::Replan { .. } | FilesChange::Report { .. } => files.reflects_holder(change),
+            FilesChange::Exported { role, export } => {
+                files.tree(*role).is_some_and(|stored| !export.replaces(stored.export.as_ref()))
+            }
             FilesChange::Abandon { .. } => self.state.is_final(),
             FilesChange::Checkpoint(change) => self.checkpoint_reflects(change),
         }

@@ -11,6 +11,7 @@ mod checkpoint_change;
 #[cfg(test)]
 mod checkpoint_tests;
 mod dataset_use;
+mod export;
 pub mod holders;
 mod locality;
 mod restricted;
@@ -27,6 +28,7 @@ pub use checkpoint::{
 };
 pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, StageMode, split_entry};
+pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use locality::dataset_sources;
 pub use restricted::Restricted;
 pub use restriction::Restriction;
@@ -167,6 +169,9 @@ pub struct StoredTree {
     pub durable: bool,
     /// Its copies.
     pub copies: Vec<TreeCopy>,
+    /// How its export to object storage ended, once it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub export: Option<Export>,
 }
 
 fn usual_copies() -> u8 {

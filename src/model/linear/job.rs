@@ -355,6 +355,7 @@ fn files_changes(old: &JobRecord, new: &JobRecord) -> impl Iterator<Item = Files
                 });
             }
         }
+        tries.extend(stored.export.clone().map(|export| FilesChange::Exported { role: stored.role, export }));
         let reports = stored.copies.iter().map(|copy| (copy.number, copy.problem.clone()));
         tries.extend(reports.map(|(number, problem)| FilesChange::Report { number, problem }));
     }

@@ -61,11 +61,7 @@ fn mapping(mut fields: Fields, m: &mut Mistakes) -> Option<(CheckpointSpec, Chec
     let kept = Checkpointing {
         copies: count(managed("copies", m), CHECKPOINT_COPIES_MAX, m).unwrap_or(usual.copies),
         keep: count(managed("keep", m), CHECKPOINTS_KEPT_MAX, m).unwrap_or(usual.keep),
-        to: managed("to", m).and_then(|field| {
-            let address =
-                |text: &str| (text.starts_with("s3://") && words::uri(text)).then(|| text.to_owned());
-            field.read(m, "must be an address such as s3://bucket/prefix", address)
-        }),
+        to: managed("to", m).and_then(|field| super::files::export_target(field, m)),
     };
     fields.finish(m, CHECKPOINT, FAMILIAR_CHECKPOINT);
     Some((CheckpointSpec { path: path?, every }, kept))

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use serde_json::json;
 use starling_base::{Bytes, TreeId};
 
-use super::keys::CODE;
+use super::keys::{CODE, OUTPUTS};
 use super::{ParsedSpec, SpecDefaults, SpecErrors, read_job, read_tree, render};
-use crate::files::{FilesSpec, Tree};
+use crate::files::{FilesSpec, S3Address, Tree};
 use crate::input::{Field, Fields, Mistakes, Node, Value, from_json, words};
 use crate::spec::limits::LIST_MAX;
 
@@ -19,10 +19,12 @@ pub(super) fn read(fields: &mut Fields, m: &mut Mistakes) -> (Option<String>, Op
     let code = fields.take("code", m).and_then(|field| code(field, m));
     let uploaded = fields.had("code");
     let workdir = fields.take("workdir", m).and_then(|field| workdir(field, uploaded, m));
-    let outputs = fields.take("outputs", m).map(|field| outputs(field, m)).unwrap_or_default();
+    let (outputs, outputs_to) =
+        fields.take("outputs", m).map(|f| outputs(f, uploaded, m)).unwrap_or_default();
     let files = (code.is_some() || !outputs.is_empty()).then_some(FilesSpec {
         code,
         outputs,
+        outputs_to,
         ..FilesSpec::default()
     });
     (workdir, files)
@@ -63,7 +65,37 @@ fn code(field: Field, m: &mut Mistakes) -> Option<Tree> {
     Some(Tree { id: id?, files: files?, bytes: Bytes(bytes?) })
 }
 
-fn outputs(field: Field, m: &mut Mistakes) -> Vec<String> {
+/// Reads a list of paths, or a mapping with `paths` and `to`.
+fn outputs(field: Field, uploaded: bool, m: &mut Mistakes) -> (Vec<String>, Option<String>) {
+    if !matches!(field.node.value, Value::Map(_)) {
+        return (output_paths(field, m), None);
+    }
+    let Some(mut fields) = Fields::of(field, m) else { return Default::default() };
+    if !fields.has("paths") && !uploaded {
+        fields.missing(
+            m,
+            "paths",
+            "is missing: a job without an uploaded folder must name the files to keep",
+        );
+    }
+    let paths = fields.take("paths", m).map(|field| output_paths(field, m)).unwrap_or_default();
+    let to = fields.take("to", m).and_then(|field| export_target(field, m));
+    fields.finish(m, OUTPUTS, &[("path", "write paths"), ("uri", "write to"), ("url", "write to")]);
+    (paths, to)
+}
+
+/// Reads the `s3://` address of a `to` key, and returns its plain form.
+pub(super) fn export_target(field: Field, m: &mut Mistakes) -> Option<String> {
+    let text = if let Value::Text(text) = &field.node.value { text.as_str() } else { "" };
+    match text.parse::<S3Address>() {
+        Ok(address) => return Some(address.to_string()),
+        Err(want) if text.contains(['@', '?']) => field.wrong_secret(m, want),
+        Err(want) => field.wrong(m, want),
+    }
+    None
+}
+
+fn output_paths(field: Field, m: &mut Mistakes) -> Vec<String> {
     if matches!(&field.node.value, Value::List(items) if items.is_empty()) {
         field.wrong(m, "must name at least one path; without the key, new and changed files are kept");
     }
@@ -88,7 +120,10 @@ pub fn output_path(text: &str) -> Result<String, &'static str> {
         return Err("must be a path of 1 to 1024 bytes without control characters");
     }
     if text.starts_with('/') || text.starts_with("~/") || text.contains("://") {
-        return Err("must be a path relative to the job's working folder, such as out");
+        return Err(match text.starts_with("s3://") {
+            true => "must be a relative path; give an s3:// address as outputs.to, or with --output-to",
+            false => "must be a path relative to the job's working folder, such as out",
+        });
     }
     if text.contains(['*', '?']) {
         return Err("must not be a pattern: name a file, or a folder that holds the files");
@@ -192,6 +227,8 @@ mod tests {
         for text in [
             "job_id: a\nworkdir: ./src\nenv: {LR: 1.10, ON: true, N: 007, E: 1e3}\nafter: abcd\nrun: |\n  a \"é\" # b\n  c\n",
             "\u{feff}  workdir: .\r\n  run: [a, 1.50, 'no']\r\n  outputs: out\r\n...\r\n",
+            "workdir: .\nrun: x\noutputs: {to: 's3://b/x/'}",
+            "workdir: .\nrun: x\noutputs: {paths: [out], to: 's3://b'}",
             r#"{"workdir": "..", "run": "a\tb", "resources": {"cpus": 0.5}}"#,
         ] {
             assert!(folder_to_upload(text.as_bytes()).is_some(), "{text}");
@@ -235,7 +272,9 @@ mod tests {
             ("'*.pt'", "pattern"),
             ("''", "1 to 1024"),
             ("\"a\\nb\"", "control"),
-            ("{a: b}", "must be a path"),
+            ("[{a: b}]", "must be a path"),
+            ("{to: s3://b}", "must name the files"),
+            ("{paths: out, to: /mnt}", "such as s3://"),
             ("[]", "at least one"),
             (&many, "at most 64"),
         ] {

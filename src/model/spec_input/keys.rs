@@ -63,6 +63,8 @@ pub const DATA: &[Key] = &[ready("uri"), ready("size"), ready("stage")];
 pub const CHECKPOINT: &[Key] = &[ready("path"), ready("every"), ready("copies"), ready("keep"), ready("to")];
 /// Keys of `code`.
 pub const CODE: &[Key] = &[ready("tree"), ready("files"), ready("bytes")];
+/// Keys of `outputs`.
+pub const OUTPUTS: &[Key] = &[ready("paths"), ready("to")];
 /// Keys of `warn`.
 pub const WARN: &[Key] = &[ready("signal"), ready("command"), ready("before")];
 /// Keys of `on_lost_contact`.
@@ -95,6 +97,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("on_lost_contact", LOST_CONTACT),
     ("warn", WARN),
     ("code", CODE),
+    ("outputs", OUTPUTS),
     ("after", AFTER),
     ("placement", PLACEMENT),
     ("groups", GROUPS),

@@ -62,8 +62,11 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     if let Some(code) = spec.code() {
         put("code", super::files::code_value(code));
     }
-    if let Some(files) = spec.files.as_ref().filter(|files| !files.outputs.is_empty()) {
-        put("outputs", json!(files.outputs));
+    match spec.files.as_ref().map(|files| (&files.outputs, &files.outputs_to)) {
+        Some((paths, Some(to))) if paths.is_empty() => put("outputs", json!({ "to": to })),
+        Some((paths, Some(to))) => put("outputs", json!({ "paths": paths, "to": to })),
+        Some((paths, None)) if !paths.is_empty() => put("outputs", json!(paths)),
+        _ => {}
     }
     if !spec.data.is_empty() {
         put("data", super::data::render(spec));

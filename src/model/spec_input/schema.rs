@@ -36,6 +36,14 @@ fn or_text(what: &str, properties: Value) -> Value {
     json!({ "type": ["string", "object"], "additionalProperties": false, "properties": properties, "description": what })
 }
 
+fn outputs() -> Value {
+    let mut schema = list("paths to keep, relative to the working folder, or a mapping");
+    schema["type"] = json!(["string", "array", "object"]);
+    schema["additionalProperties"] = json!(false);
+    schema["properties"] = json!({ "paths": list("paths to keep"), "to": text("an s3:// address that they are also written to") });
+    schema
+}
+
 fn resources() -> Value {
     mapping(json!({
         "gpus": amount("GPUs of each node, or MODEL:COUNT"),
@@ -84,7 +92,7 @@ pub fn schema() -> Value {
         ("env", texts("variables")),
         ("workdir", text("an absolute path at the cluster, or the relative path of the folder that was uploaded as code")),
         ("setup", text("a script that runs before run")),
-        ("outputs", list("paths to keep, relative to the working folder")),
+        ("outputs", outputs()),
         ("code", mapping(json!({
             "tree": text("the id of the uploaded tree"),
             "files": count("its number of files", 0, u32::MAX),

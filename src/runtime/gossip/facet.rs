@@ -221,6 +221,11 @@ fn check_capacity(c: &CapacityReport) -> Result<(), String> {
     let terms = &c.terms;
     at_most("compliance domains", terms.compliance.len() as u64, 64)?;
     terms.compliance.iter().try_for_each(|domain| plain("compliance", domain))?;
+    at_most("object stores", terms.stores.len() as u64, 64)?;
+    for store in &terms.stores {
+        let mut names = store.buckets.iter().chain(&store.regions).chain(&store.compliance);
+        names.try_for_each(|name| plain("object store", name))?;
+    }
     at_most("tariff_milli", terms.tariff_milli, 1_000_000_000)?;
     at_most("egress_milli", terms.egress_milli, 1_000_000_000)?;
     for (region, milli) in &terms.egress_to_milli {

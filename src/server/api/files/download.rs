@@ -226,6 +226,9 @@ pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDocument> {
             Err(other) => return Err(other),
         }
     }
+    if let (Some(files), Some(part)) = (&mut job.files, parts.iter().find(|part| part.export_failed())) {
+        files.exports = part.files.iter().filter_map(|files| files.outputs_export().cloned()).collect();
+    }
     let problem = |part: &JobDocument| part.files.as_ref()?.outputs_problem.clone();
     let unsettled =
         |part: &&JobDocument| matches!(part.outputs_state(), OutputsState::Copying | OutputsState::Lost);

@@ -1,0 +1,119 @@
+//! Object storage as a user meets it, with real peers and a real MinIO.
+
+#[path = "../../src/s3/tests/minio.rs"]
+mod minio;
+
+use std::net::TcpListener;
+
+use serde_json::Value;
+
+use self::minio::{ACCESS_KEY, Minio, SECRET_KEY, section};
+use super::harness::*;
+use super::mesh::{Mesh, Plan};
+use super::round_trip::cli_at;
+
+const MARKER: &str = "_starling.json";
+
+fn with_store(name: &'static str, endpoint: &str) -> Plan {
+    Plan { tables: section(endpoint), ..Plan::new(name) }
+}
+
+/// Runs a job at alpha that writes `out/a`.
+fn run(mesh: &Mesh, flags: &str) -> Out {
+    let line = format!("--json run --no-upload --cluster alpha --output out {flags} -- sh -c");
+    let words: Vec<&str> = line.split(' ').chain(["mkdir out; echo result > out/a"]).collect();
+    cli_at(mesh.folder.path(), mesh.state("alpha"), &words)
+}
+
+fn id(job: &Value) -> &str {
+    job["id"].as_str().unwrap_or_else(|| panic!("no id in {job:#}"))
+}
+
+#[test]
+fn outputs_are_exported_by_a_peer_that_has_the_store() {
+    let Some(minio) = Minio::start() else { return };
+    let mesh = Mesh::start([Plan::new("alpha"), with_store("beta", &minio.endpoint)]);
+    let alpha = mesh.state("alpha");
+    let done = run(&mesh, "--output-to s3://bucket/runs/ --wait").ok().json()["jobs"][0].take();
+    let folder = format!("runs/{}/1", id(&done));
+    assert!(minio.has(&format!("{folder}/out/a")) && minio.has(&format!("{folder}/{MARKER}")));
+    assert_eq!(done["files"]["exports"][0]["cluster"], "beta");
+    let shown = cli(alpha, &["job", id(&done)]).ok().out;
+    assert!(shown.contains(&format!("outputs are in s3://bucket/{folder}/")), "{shown}");
+
+    for (flags, part) in [
+        ("--output-to s3://other", "add an [[s3]] section"),
+        ("--output-to s3://bucket --region eu-central", "s3.mesh_regions"),
+    ] {
+        let refused = run(&mesh, flags);
+        assert!(refused.code != 0 && format!("{refused:?}").contains(part), "{refused:?}");
+    }
+
+    let failed = run(&mesh, "--output-to s3://bucket-absent --wait");
+    let job = failed.json()["jobs"][0].take();
+    assert_eq!((failed.code, &job["state"]), (7, &"succeeded".into()), "{failed:?}");
+    assert!(job["files"]["exports"][0]["problem"].to_string().contains("NoSuchBucket"), "{job:#}");
+    cli_at(mesh.folder.path(), alpha, &["get", id(&job), "got"]).ok();
+    assert_eq!(std::fs::read_to_string(mesh.folder.path().join("got/out/a")).expect("a file"), "result\n");
+
+    let beta = mesh.peer("beta");
+    let said = format!("{}{:?}{}", beta.words(), cli(&beta.state, &["doctor"]), beta.get("/v1/local/config"));
+    assert!(
+        said.contains(&minio.endpoint) && !said.contains(SECRET_KEY) && !said.contains(ACCESS_KEY),
+        "{said}"
+    );
+}
+
+#[test]
+fn an_export_holds_up_wait_and_survives_a_restart() {
+    let Some(minio) = Minio::start() else { return };
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+    silent.set_nonblocking(true).expect("a socket");
+    let endpoint = format!("http://{}", silent.local_addr().expect("an address"));
+    let mut mesh = Mesh::start([with_store("alpha", &endpoint)]);
+    let taken = run(&mesh, "--output-to s3://bucket").ok().json();
+    let _request = until("the export begins", || silent.accept().map_err(|error| error.to_string()));
+    let waited = mesh.peer("alpha").get(&format!("/v1/jobs/{}/wait?timeout=10ms", id(&taken)));
+    assert_eq!((&waited["done"], &waited["job"]["state"]), (&false.into(), &"succeeded".into()));
+
+    let alpha = mesh.peer_mut("alpha");
+    alpha.kill();
+    alpha.replan(|plan| plan.tables = section(&minio.endpoint));
+    alpha.restart();
+    cli(&alpha.state, &["wait", id(&taken), "--timeout", "90s"]).ok();
+    assert!(minio.has(&format!("{}/1/{MARKER}", id(&taken))));
+}
+
+#[test]
+fn the_bucket_keeps_as_many_checkpoints_as_the_job() {
+    let Some(minio) = Minio::start() else { return };
+    let mesh = Mesh::start([with_store("alpha", &minio.endpoint)]);
+    let (alpha, gate) = (mesh.state("alpha"), mesh.folder.path().join("go"));
+    let script = format!(
+        "for n in 1 2 3; do echo $n > $CHECKPOINT_PATH/step; $STARLING_BIN checkpoint commit --wait; \
+         until rm {} 2>/dev/null; do sleep 0.1; done; done",
+        gate.display()
+    );
+    let spec = serde_json::json!({ "run": script, "checkpoint": { "keep": 2, "to": "s3://bucket" } });
+    let id = submit(alpha, &spec.to_string());
+    let mut folders: Vec<String> = Vec::new();
+    while folders.len() < 3 {
+        let folder = until("another checkpoint is exported", || {
+            let newest = job(alpha, &id)?["files"]["exports"][0].clone();
+            let folder = newest["url"].as_str().unwrap_or_default().replace("s3://bucket/", "");
+            if newest["state"] == "done" && !folders.contains(&folder) {
+                Ok(folder)
+            } else {
+                Err(newest.to_string())
+            }
+        });
+        assert!(
+            folder.starts_with(&format!("{id}/1/checkpoint-")) && minio.has(&format!("{folder}{MARKER}"))
+        );
+        folders.push(folder);
+        std::fs::write(&gate, "").expect("a file");
+    }
+    succeeded(alpha, &id);
+    let left: Vec<bool> = folders.iter().map(|folder| minio.has(&format!("{folder}step"))).collect();
+    assert_eq!(left, [false, true, true]);
+}
