@@ -153,7 +153,7 @@ impl World {
             Restore::Nothing => None,
             Restore::Lost(why) => return self.refuse(i, key, why),
             Restore::From { checkpoint, tree, from } => {
-                if !self.healed && self.rng.chance(0.1) {
+                if self.rng.chance(0.1) {
                     self.checkpoints.destroyed.insert(tree.id);
                 }
                 let sources: Vec<usize> = from.iter().map(|peer| self.index[peer]).collect();
