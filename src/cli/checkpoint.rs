@@ -1,4 +1,5 @@
 //! `starling checkpoint commit`, which a job runs to save its progress. It needs no peer and no credentials.
+//! `starling checkpoint reject` is in `operator.rs`.
 
 use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
@@ -24,6 +25,13 @@ const PROGRESS_EVERY: Span = Span::secs(30);
 pub enum CheckpointCommand {
     /// Inside a job, take a snapshot of $CHECKPOINT_PATH; it is replicated in the background
     Commit(CommitArgs),
+    /// Give up a stored checkpoint, so that the job's next attempt resumes from the one before it
+    Reject {
+        /// Job id (at least its first 4 characters) or job name
+        id: String,
+        /// The checkpoint, such as 2.14; leave it out to let a job whose checkpoints are all lost start over
+        name: Option<String>,
+    },
 }
 
 /// `starling checkpoint commit`

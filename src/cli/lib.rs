@@ -228,6 +228,9 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Join(args) => join::join(asking, args).await,
         Command::Member(args) => mesh::member(asking, args).await,
         Command::Recover(args) => membership::recover(asking, args).await,
+        Command::Checkpoint(checkpoint::CheckpointCommand::Reject { id, name }) => {
+            operator::reject_checkpoint(asking, &id, name).await
+        }
         Command::Tenant(args) => tenants::tenant(asking, args).await,
         Command::Reserve(args) => reserve::reserve(asking, args).await,
         Command::Reservations(args) => reserve::reservations(asking, args).await,

@@ -1,4 +1,4 @@
-//! The commands with which an operator intervenes in a job: `move`, `job ID confirm-lost` and `job ID release`.
+//! The commands with which an operator intervenes in a job: `move`, `checkpoint reject`, `job ID confirm-lost` and `job ID release`.
 
 use axum::http::Method;
 use serde_json::{Value, json};
@@ -61,6 +61,17 @@ pub async fn move_job(asking: &Asking, args: MoveArgs) -> CommandResult {
         say!("starling: warning: {}", plain(&warning));
     }
     Ok(said(&job))
+}
+
+/// `starling checkpoint reject ID [NAME]`
+pub async fn reject_checkpoint(asking: &Asking, id: &str, name: Option<String>) -> CommandResult {
+    let path = format!("/v1/jobs/{}/checkpoints/reject", escape(id));
+    let job: JobDocument =
+        asking.client.send(Method::POST, &path, body(&json!({ "checkpoint": name }))).await?;
+    let newest = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()?.kept.first());
+    let from =
+        newest.map_or_else(|| "the beginning".to_owned(), |kept| format!("checkpoint {}", plain(&kept.name)));
+    Ok(Reply::new(&job, format!("job {}: its next attempt starts from {from}\n", job.id.short())))
 }
 
 fn body(value: &Value) -> Payload {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value as Json, json};
 use starling_base::{Bytes, Epoch, Home, StoreId, TreeId, WallTime};
 use starling_model::files::holders::Plan;
-use starling_model::files::{FilesChange, FilesSpec, Role, Tree};
+use starling_model::files::{CheckpointChange, FilesChange, FilesSpec, Role, Snapshot, Taken, Tree};
 use starling_model::record::{Birth, Change, Checkpoint, ContactChange, contact_id};
 use starling_model::tenant::{Amount, Binding, LedgerChange, LedgerRecord, Limits};
 use starling_model::{ContactRecord, JobRecord, Outcome, Placement};
@@ -73,6 +73,22 @@ fn a_value_of_version_7_is_read_and_written_as_it_was() {
     record.files.add(Role::Logs(Epoch(1)), tree, &plan);
     record.files.collecting = Some(Epoch(1));
     let record = after(&record, &[Change::Files(FilesChange::Report { number: 0, problem: None })]);
+    assert_eq!(String::from_utf8_lossy(&written(&record)), String::from_utf8_lossy(&golden));
+    assert_eq!(read(&golden), Ok(record));
+}
+
+#[test]
+fn a_value_of_version_9_is_read_and_written_as_it_was() {
+    let golden = [&[9], include_str!("value_checkpoints.golden").trim_end().as_bytes()].concat();
+    let mut record = record();
+    let spec =
+        starling_model::spec_input::parse_spec(b"{run: x, checkpoint: {copies: 3}}").expect("a spec").spec;
+    record.spec = Arc::new(spec);
+    let tree = Tree { id: TreeId::from_bytes([7; 32]), files: 2, bytes: Bytes(10) };
+    let snapshot = Snapshot { sequence: 4, tree, taken: Taken { at: WallTime(5), committed: true } };
+    let plan = Plan { add: record.homes()[..2].to_vec(), drop: Vec::new(), wanted: 2 };
+    let record =
+        after(&record, &[place(1), CheckpointChange::Add { epoch: Epoch(1), snapshot, plan }.into()]);
     assert_eq!(String::from_utf8_lossy(&written(&record)), String::from_utf8_lossy(&golden));
     assert_eq!(read(&golden), Ok(record));
 }

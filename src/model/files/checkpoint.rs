@@ -146,16 +146,16 @@ impl JobRecord {
             let cluster = self.cluster_of(epoch).map_or("its last cluster", |cluster| cluster.as_str());
             return Some(format!("{cluster} is storing the last checkpoint of attempt {epoch}"));
         }
-        let reject = format!("`starling checkpoint reject {}`", self.id().short());
+        let reject = format!("starling checkpoint reject {}", self.id().short());
         if self.files.checkpoints_lost() {
             return Some(format!(
-                "all of its checkpoints are lost; {reject} lets it start from the beginning"
+                "all of its checkpoints are lost; `{reject}` lets it start from the beginning"
             ));
         }
         let (id, newest) = self.files.checkpoints().next_back()?;
         newest.out_of_reach(view).then(|| {
             format!(
-                "no cluster that has its checkpoint {id} can be reached (it was stored at {}); {reject} gives that checkpoint up",
+                "no cluster that has its checkpoint {id} can be reached (it was stored at {}); `{reject} {id}` gives that checkpoint up",
                 newest.places()
             )
         })

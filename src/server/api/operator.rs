@@ -126,7 +126,12 @@ pub async fn reject_checkpoint(
             )
         }
         None if files.checkpoints_lost() => None,
-        None => return Err(ApiError::Conflict(format!("job {} has not lost its checkpoints", job.short()))),
+        None => {
+            return Err(ApiError::Conflict(format!(
+                "job {0} has not lost its checkpoints, so name the one to reject; `starling job {0}` shows the newest",
+                job.short()
+            )));
+        }
     };
     changed(&api, ClientRequest::RejectCheckpoint { job, checkpoint, by: named(caller) }).await
 }
