@@ -106,6 +106,7 @@ fn record() -> JobRecord {
         preemptible: None,
         hold: false,
         files: None,
+        image_digest: None,
         reserve: None,
     };
     JobRecord::new(birth, spec, TraceId::default(), WallTime(1))

@@ -17,6 +17,7 @@ mod ground;
 #[allow(dead_code, reason = "shared with the system tests, which use more of it")]
 #[path = "../system/harness.rs"]
 mod harness;
+mod images;
 mod incluster;
 mod kueue;
 mod load;
@@ -24,6 +25,8 @@ mod mesh;
 #[path = "../system/project.rs"]
 mod project;
 mod proxy;
+#[path = "../system/registry.rs"]
+mod registry;
 mod request;
 #[allow(dead_code, reason = "shared with the tests of the other backends")]
 #[path = "../system/round_trip.rs"]
@@ -60,6 +63,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,
     backend::it_keeps_the_contract,
     backend::it_runs_programs,
+    images::nodes_pull_ahead_of_jobs_and_the_origin_is_not_asked_again,
     backend::a_gang_begins_together_and_its_first_failure_counts,
     backend::without_a_guard_exit_codes_are_the_kubelets,
     backend::a_creation_that_lands_after_its_attempt_is_forgotten_is_removed,

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::podman::{IMAGE, OWN, Podman};
+use super::registry::Registry;
 
 fn peer(podman: &Podman) -> Plan {
     let mut plan = Plan::new("alpha");
@@ -119,4 +120,58 @@ fn a_container_does_not_outlive_its_lease() {
         let there = podman.containers();
         there.is_empty().then_some(()).ok_or_else(|| format!("{there:?}"))
     });
+}
+
+#[test]
+fn a_job_keeps_the_digest_of_its_submit_and_the_image_comes_through_the_mirror_while_it_queues() {
+    let podman = match Registry::check().and_then(|()| Podman::make()) {
+        Ok(podman) => podman,
+        Err(why) => return eprintln!("not tried: images from a registry: {why}"),
+    };
+    let origin = Registry::start("127.0.0.1", None);
+    let mirror = Registry::start("127.0.0.1", Some(&origin));
+    podman.trust(&mirror.address);
+    let mut alpha = peer(&podman);
+    alpha.tables +=
+        &format!("[registries]\nmirrors = {{ \"{}\" = \"{}\" }}\n", origin.address, mirror.address);
+    let tables = format!("[registries]\nplain_http = [\"{}\"]\n", origin.address);
+    let mesh = Mesh::start([alpha, Plan { tables, ..Plan::new("beta") }]);
+    let (beta, tag) = (mesh.state("beta"), format!("{}/team/train:1", origin.address));
+    let has = |digest: &str| {
+        podman.run(&["image", "exists", &format!("{}/team/train@{digest}", mirror.address)]).status.success()
+    };
+    let at_alpha = "resources: {gpus: 4, cpus: 0.1}\nplacement: {clusters: [alpha]}\n";
+    let blocker = submit(beta, &format!("{at_alpha}run: sleep 600\n"));
+    in_state(beta, &blocker, &["running"]);
+
+    let (first, layer) = origin.push("team/train:1", "one");
+    let spec = format!("{at_alpha}image: {tag}\nrun: [/bin/cat, /version]\n");
+    let id = try_submit(beta, &spec, Some("key")).expect("taken");
+    let (second, _) = origin.push("team/train:1", "two");
+    assert_eq!(
+        try_submit(beta, &spec, Some("key")).expect("taken"),
+        id,
+        "a new digest does not make it another job"
+    );
+    until("the image is pulled", || has(&first).then_some(()).ok_or_else(String::new));
+    let queued = in_state(beta, &id, &["pending"]);
+    assert_eq!((&queued["spec"]["image"], &queued["spec"]["image_digest"]), (&json!(tag), &json!(first)));
+    cli(beta, &["cancel", &blocker]).ok();
+    succeeded(beta, &id);
+    assert_eq!(cli(beta, &["logs", &id]).ok().out.trim(), "one");
+    assert_eq!(mirror.downloads(&layer), 1);
+
+    let pulled = cli(beta, &["image", "prefetch", &tag, "alpha", "--json"]).ok().json();
+    assert_eq!(pulled["image"], format!("{tag}@{second}"));
+    assert!(has(&second));
+    let absent = format!("{}/team/absent:1", origin.address);
+    let failed = cli(beta, &["image", "prefetch", &absent, "alpha"]);
+    assert!(
+        failed.code != 0 && failed.out.contains("alpha: failed: ") && failed.out.contains("absent"),
+        "{}",
+        failed.out
+    );
+    assert!(cli(beta, &["image", "prefetch", &tag, "nowhere"]).err.contains("nowhere"));
+    let warned = cli(beta, &["run", "--hold", "--no-upload", "--image", &absent, "--", "true"]).ok();
+    assert!(warned.err.contains("has no such image"), "{}", warned.err);
 }

@@ -28,6 +28,7 @@ mod peer_image;
 mod podman;
 mod preempt;
 mod project;
+mod registry;
 mod relay;
 mod remote;
 mod removal;

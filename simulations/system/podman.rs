@@ -77,9 +77,10 @@ impl Podman {
              [engine]\ncgroup_manager = \"cgroupfs\"\nevents_logger = \"file\"\n{runtime}"
         );
         fs::write(here.join("containers.conf"), conf).expect("written");
+        fs::write(here.join("registries.conf"), "").expect("written");
         let program = here.join("podman");
         let script = format!(
-            "#!/bin/sh\nexport CONTAINERS_CONF={0}/containers.conf\nexec {1} --root {0}/root --runroot {0}/runroot \"$@\"\n",
+            "#!/bin/sh\nexport CONTAINERS_CONF={0}/containers.conf CONTAINERS_REGISTRIES_CONF={0}/registries.conf\nexec {1} --root {0}/root --runroot {0}/runroot \"$@\"\n",
             here.display(),
             podman.display()
         );
@@ -110,6 +111,12 @@ impl Podman {
         }
         this.said(&["run", "--rm", "--network", "host", IMAGE, "/bin/echo", "here"])?;
         Ok(this)
+    }
+
+    /// Lets it pull from this registry without TLS.
+    pub fn trust(&self, registry: &str) {
+        let conf = format!("[[registry]]\nlocation = \"{registry}\"\ninsecure = true\n");
+        fs::write(self.folder.path().join("registries.conf"), conf).expect("written");
     }
 
     pub fn run(&self, args: &[&str]) -> Output {

@@ -13,13 +13,15 @@ use super::mesh::{Mesh, Plan};
 const IMAGE: &str = "registry.example.com/nlp/train:7";
 const MIB: u64 = 1 << 20;
 
-/// A stand-in for podman with no image: `pull` says what docker's does, and goes on as files appear.
+/// A stand-in for podman with no image: `pull` says what docker's does, and goes on as files appear. The peer's
+/// own pull, which names the image after `--`, fails until the file `early` exists, and leaves the pull to the guard.
 fn runtime(folder: &Path) -> String {
     let path = folder.join("podman");
     let script = format!(
         "#!/bin/sh\ncd {}\ncase \"$1\" in\n\
          image) [ -e have ] && echo 7340032 && exit 0; exit 1;;\n\
-         pull) echo $$ > pulls; echo '4abcf2066143: Pulling fs layer'; echo 'e95bfee0e1a5: Pulling fs layer'\n\
+         pull) [ \"$2\" = -- ] && [ ! -e early ] && exit 1\n\
+         echo $$ > pulls; echo '4abcf2066143: Pulling fs layer'; echo 'e95bfee0e1a5: Pulling fs layer'\n\
          echo '4abcf2066143: Downloading  1.5MiB/3MiB'\n\
          while [ ! -e more ]; do sleep 0.05; done\n\
          echo '4abcf2066143: Pull complete'; echo 'e95bfee0e1a5: Downloading  1MiB/2MiB'\n\
@@ -113,6 +115,22 @@ fn what_an_attempt_waits_for_is_seen_from_any_peer_and_is_in_its_trace() {
     assert_eq!(spans.iter().filter(|s| s["name"] == "bring").count(), 1, "the dataset was there: {trace:#}");
     let text = cli(beta, &["trace", &id]).ok().out;
     assert!(text.lines().any(|l| l.contains("bring") && l.contains("alpha")), "{text}");
+
+    // While the job queues, the peer's own pull shows the same progress.
+    for file in ["have", "go", "more"] {
+        fs::remove_file(here.join(file)).expect("removed");
+    }
+    fs::write(here.join("early"), "").expect("written");
+    let queued = submit(beta, &spec);
+    until("the pull is seen", || {
+        let text = cli(beta, &["job", &queued]).ok().out;
+        text.contains("pulling, 1.5 MiB of 3 MiB").then_some(()).ok_or(text)
+    });
+    assert_eq!(job_state(beta, &queued), "pending");
+    for file in ["more", "go"] {
+        fs::write(here.join(file), "").expect("written");
+    }
+    succeeded(beta, &queued);
 
     // A pull ends with its job, with all that it started.
     for file in ["have", "go", "more", "pulls"] {

@@ -68,6 +68,7 @@ pub fn spec(name: &str, gpus: u32, grace: Option<Span>) -> JobSpec {
         preemptible: None,
         hold: false,
         files: None,
+        image_digest: None,
         reserve: None,
     }
 }

@@ -61,6 +61,7 @@ pub fn spec(run: Run) -> JobSpec {
         preemptible: None,
         hold: false,
         files: None,
+        image_digest: None,
         reserve: None,
     }
 }

@@ -16,6 +16,7 @@ pub mod job_files;
 pub mod lease;
 pub mod line;
 pub mod local;
+pub mod pull;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -91,8 +92,14 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Pulls an image while a job that needs it is queued here. The job waits for this for a bounded time, and a failure
     /// does not keep it from starting. The future is dropped when no job wants the image any more.
-    async fn prefetch_image(&self, _image: &str) -> Result<(), String> {
-        Ok(())
+    /// With `every_node`, a user has asked for the image on all nodes.
+    async fn prefetch_image(
+        &self,
+        _image: &str,
+        _every_node: bool,
+        _progress: pull::PullProgress<'_>,
+    ) -> Result<(), String> {
+        Err("this cluster runs no images".into())
     }
 
     /// With a remote workspace: a version of a dataset that the attempt reads is whole in the peer's store.

@@ -171,6 +171,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         ("submitted", age(job.submitted_at_ms)),
         ("replicas", homes.join(", ")),
     ];
+    rows.extend(job.spec.as_ref().and_then(|spec| spec.pinned_image()).map(|image| ("image", plain(&image))));
     rows.extend(staging_lines(job.staging.as_ref(), now).map(|text| ("staging", text)));
     rows.extend(job.array.as_ref().map(|a| {
         let text = format!(

@@ -14,6 +14,7 @@ mod events;
 pub mod exit;
 mod get;
 mod help;
+mod image;
 mod incidents;
 mod jobs;
 mod join;
@@ -231,6 +232,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Checkpoint(checkpoint::CheckpointCommand::Reject { id, name }) => {
             operator::reject_checkpoint(asking, &id, name).await
         }
+        Command::Image(command) => image::image(asking, command).await,
         Command::Tenant(args) => tenants::tenant(asking, args).await,
         Command::Reserve(args) => reserve::reserve(asking, args).await,
         Command::Reservations(args) => reserve::reservations(asking, args).await,

@@ -678,6 +678,7 @@ impl Peer {
         let Some(renewed_at) = renewed_at.filter(|at| self.young_enough(*at, &record.spec)) else { return };
         let Some(restore) = checkpoints::restore(&self.view, record) else { return };
         let mut spec = attempt.row.spec.clone();
+        (spec.image, spec.image_digest) = (spec.pinned_image(), None);
         if let Some(of) = &record.group_of {
             // Where the others are: known only now.
             let names = spec.env.get("STARLING_GROUPS").cloned().unwrap_or_default();

@@ -24,6 +24,7 @@ pub mod names;
 pub mod nodes;
 pub mod objects;
 pub mod pods;
+mod pull;
 mod remove;
 mod run;
 pub mod stream;
@@ -295,6 +296,16 @@ impl Backend for KubernetesBackend {
 
     async fn renewed(&self, contact: ContactId, incarnation: u64, sent_at: Instant) {
         self.keeper.renewed(contact, incarnation, sent_at);
+    }
+
+    async fn prefetch_image(
+        &self,
+        image: &str,
+        every_node: bool,
+        _: starling_backend::pull::PullProgress<'_>,
+    ) -> Result<(), String> {
+        let api = self.api().await.map_err(|e| format!("{e:#}"))?;
+        pull::pull(api, &self.keeper.config, image, every_node).await
     }
 
     async fn shutdown(&self) {

@@ -242,6 +242,11 @@ impl Load {
 }
 
 impl NodeMap {
+    /// Whether jobs may run on this node.
+    pub fn uses(&self, node: &str) -> bool {
+        self.index.contains_key(node)
+    }
+
     /// Of the nodes that our pods may go to.
     pub fn new<'a>(nodes: impl IntoIterator<Item = &'a Node>, rules: &Rules) -> Self {
         let mut map = Self::default();
@@ -408,7 +413,9 @@ pub fn images<'a>(nodes: impl IntoIterator<Item = &'a Node>, map: &NodeMap) -> V
     let mut seen: BTreeMap<String, (usize, u64)> = BTreeMap::new();
     for node in nodes.into_iter().filter(|n| map.index.contains_key(&n.metadata.name)) {
         for image in &node.status.images {
-            for name in image.names.iter().filter(|n| !n.contains("@sha256:")) {
+            // An image that was pulled by its digest has no other name.
+            let tagged = image.names.iter().any(|n| !n.contains("@sha256:"));
+            for name in image.names.iter().filter(|n| !tagged || !n.contains("@sha256:")) {
                 let entry = seen.entry(name.clone()).or_default();
                 *entry = (entry.0 + 1, entry.1.max(image.size_bytes));
             }

@@ -10,6 +10,7 @@ mod keys;
 mod kubernetes;
 mod node_cache;
 mod read;
+mod registries;
 mod s3;
 mod schedule;
 #[cfg(test)]
@@ -25,6 +26,7 @@ pub use data::DataConfig;
 pub use keys::SECTIONS;
 pub use kubernetes::KubernetesBackendConfig;
 pub use node_cache::NodeCacheConfig;
+pub use registries::RegistriesConfig;
 pub use s3::{S3Config, S3Credentials};
 pub use schedule::{GpuSets, ScheduleConfig};
 use starling_base::{Bytes, PeerName, Span};
@@ -78,6 +80,8 @@ pub struct Config {
     pub datasets: Vec<DatasetConfig>,
     /// Images that are declared to be here, at most 4,096. Default none.
     pub images: Vec<Item>,
+    /// How images are resolved and pulled.
+    pub registries: RegistriesConfig,
     /// What the placement policies weigh.
     pub policies: Policies,
     /// Declared node groups, at most 256 and 4,096 nodes: offered instead of this machine's own and
@@ -333,6 +337,7 @@ impl Default for Config {
             terms: Terms::default(),
             datasets: Vec::new(),
             images: Vec::new(),
+            registries: RegistriesConfig::default(),
             policies: Policies::default(),
             nodes: Vec::new(),
             gpu_sets: BTreeMap::new(),

@@ -13,6 +13,7 @@ pub mod flow;
 pub mod gpu;
 pub mod gres;
 pub mod groups;
+pub mod image;
 pub mod input;
 pub mod invariants;
 pub mod later;

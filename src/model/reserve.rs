@@ -227,6 +227,7 @@ pub fn reservation(
         preemptible: None,
         hold: false,
         files: None,
+        image_digest: None,
         reserve: Some(ReserveSpec { at, from: asked.from, until: asked.until }),
     })
 }

@@ -99,6 +99,9 @@ pub struct JobSpec {
     /// The folder that was uploaded for it and the outputs to keep. None means that no files travel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<super::files::FilesSpec>,
+    /// The digest that the image's tag had when the job was submitted. The accepting peer fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_digest: Option<String>,
 }
 
 /// How a job is told that its end comes, so that it can save its progress.

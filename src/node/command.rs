@@ -294,6 +294,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.datasets.clone_from(&config.datasets);
     settings.node_cache.clone_from(&config.node_cache);
     settings.images.clone_from(&config.images);
+    settings.registries.clone_from(&config.registries);
     settings.policies.clone_from(&config.policies);
     settings.schedule = schedule(config);
     settings.alerts.clone_from(&config.alerts);

@@ -13,11 +13,14 @@ use starling_host::clock;
 use starling_model::flow::Flow;
 use starling_protocol::api::Flash;
 use starling_protocol::data::{DataCommand, DataEvent};
-use starling_protocol::{BackendEvent, Input};
+use starling_protocol::prefetch::Prefetch;
+use starling_protocol::{BackendCommand, BackendEvent, Input};
 use starling_runtime::data::DataService;
 use starling_s3::S3;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+
+use crate::images::Images;
 
 /// How many copies are fetched at once. The code of starting attempts does not wait behind them.
 const FETCHES_AT_ONCE: usize = 8;
@@ -81,6 +84,7 @@ pub struct DataWork {
     files: Arc<JobFiles>,
     data: DataService,
     s3: S3,
+    images: Arc<Images>,
     core: CoreHandle,
     fetches: Arc<Semaphore>,
     /// Cancelled once the backend knows its attempts again.
@@ -94,6 +98,7 @@ impl DataWork {
         backend: Arc<dyn Backend>,
         data: DataService,
         s3: S3,
+        images: Arc<Images>,
         core: CoreHandle,
         pinned: BTreeSet<TreeId>,
         cancel: CancellationToken,
@@ -102,8 +107,17 @@ impl DataWork {
         let (trees, to_core) = (Arc::new(Service(data.clone())), Arc::new(ToCore(core.clone())));
         let files = Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()));
         let fetches = Arc::new(Semaphore::new(FETCHES_AT_ONCE));
-        let this =
-            Self { backend, files, data, s3, core, fetches, adopted: CancellationToken::new(), cancel };
+        let this = Self {
+            backend,
+            files,
+            data,
+            s3,
+            images,
+            core,
+            fetches,
+            adopted: CancellationToken::new(),
+            cancel,
+        };
         this.spawn(this.clone().check());
         this
     }
@@ -118,7 +132,12 @@ impl DataWork {
     /// Takes one item of the backend's queue. That queue also carries lease renewals, so bulk work is only started here.
     pub async fn carry_out(self, work: BackendWork) {
         match work {
-            BackendWork::Command(command) => self.files.command(command).await,
+            BackendWork::Command(mut command) => {
+                if let BackendCommand::Start(start) = &mut command {
+                    start.spec.image = start.spec.image.as_ref().map(|image| self.images.name_here(image));
+                }
+                self.files.command(command).await;
+            }
             BackendWork::Renewed(contact, incarnation, sent_at) => {
                 self.backend.renewed(contact, incarnation, sent_at).await;
             }
@@ -129,7 +148,12 @@ impl DataWork {
     fn command(&self, command: DataCommand) {
         let this = self.clone();
         match command {
-            DataCommand::Prefetch { ticket, what } => self.files.prefetch(ticket, *what),
+            DataCommand::Prefetch { ticket, what } => match *what {
+                Prefetch::Image(image) => {
+                    self.files.prefetch(ticket, Prefetch::Image(self.images.name_here(&image)))
+                }
+                other => self.files.prefetch(ticket, other),
+            },
             DataCommand::Release { ticket } => self.files.release(ticket),
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),

@@ -9,6 +9,7 @@ pub mod command;
 mod data_work;
 mod datasets;
 mod export;
+mod images;
 mod joining;
 mod node;
 mod open;
@@ -237,10 +238,23 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let (core, failure) = starling_driver::start(parts, &reactor, &tracker, cancel.clone());
     mesh.notes_to(core.event_sender());
 
+    let pulls = Arc::new(images::Images::new(
+        settings.registries.clone(),
+        settings.images.clone(),
+        backend.clone(),
+        cancel.clone(),
+    ));
     let (adopted, adoption) = tokio::sync::oneshot::channel();
     let s3 = starling_s3::S3::new(&settings.s3, settings.state.join(starling_s3::FOLDER));
-    let data_work =
-        DataWork::start(backend.clone(), data.clone(), s3.clone(), core.clone(), pinned, cancel.clone());
+    let data_work = DataWork::start(
+        backend.clone(),
+        data.clone(),
+        s3.clone(),
+        pulls.clone(),
+        core.clone(),
+        pinned,
+        cancel.clone(),
+    );
     let worker = data_work.clone();
     tracker.spawn(tasks::backend_work(move |work| worker.clone().carry_out(work), work, adoption));
     let (events, backend_events) = mpsc::channel(4_096);
@@ -294,6 +308,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         identity,
         issuer,
         backend: backend.clone(),
+        images: pulls,
         store: store.clone(),
         data: data.clone(),
         s3,

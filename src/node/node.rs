@@ -54,6 +54,7 @@ pub(super) struct NodeParts {
     pub identity: Arc<Identity>,
     pub issuer: Arc<TokenIssuer>,
     pub backend: Arc<dyn Backend>,
+    pub images: Arc<crate::images::Images>,
     pub store: Store,
     pub data: DataService,
     pub s3: starling_s3::S3,
@@ -160,6 +161,18 @@ impl PeerHandle for Node {
             started_at: parts.started_at,
             draining: self.draining.load(std::sync::atomic::Ordering::Relaxed),
         }
+    }
+
+    async fn resolve_image(&self, image: &str) -> Result<Option<String>, String> {
+        // TLS and the system's certificates are too slow for the commit thread.
+        let (images, image) = (self.parts.images.clone(), image.to_owned());
+        let resolved = self.parts.data.runtime().spawn(async move { images.resolve(&image).await });
+        resolved.await.map_err(|_| CallError::Stopping.to_string())?
+    }
+
+    fn pull_image(&self, image: &str) -> starling_runtime::ImagePull {
+        let _there = self.parts.data.runtime().enter();
+        self.parts.images.pull(image)
     }
 
     fn view(&self) -> Arc<View> {

@@ -64,6 +64,8 @@ pub struct Settings {
     pub datasets: Vec<DatasetConfig>,
     /// Images declared to be here.
     pub images: Vec<Item>,
+    /// How images are resolved and pulled.
+    pub registries: starling_model::config::RegistriesConfig,
     /// What the placement policies weigh.
     pub policies: Policies,
     /// The file these came from, read again on SIGHUP.
@@ -164,6 +166,7 @@ impl Settings {
             s3: Vec::new(),
             datasets: Vec::new(),
             images: Vec::new(),
+            registries: Default::default(),
             policies: Policies::default(),
             config_file: None,
             nodes: Vec::new(),

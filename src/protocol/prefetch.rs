@@ -37,7 +37,7 @@ impl Needs {
             ..dataset.clone()
         };
         let mut needs = Self { datasets: awaited.map(brief).collect(), ..Self::default() };
-        needs.image.clone_from(&spec.image);
+        needs.image = spec.pinned_image();
         if !needs.datasets.is_empty() {
             needs.regions.clone_from(&spec.placement.regions);
             needs.compliance.clone_from(&spec.placement.compliance);

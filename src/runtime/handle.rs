@@ -124,6 +124,17 @@ pub struct PeerSettings {
     pub config: String,
 }
 
+/// How far a cluster has come with pulling an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ImagePull {
+    /// The pull is under way.
+    Pulling,
+    /// Every node has the image.
+    Done,
+    /// The pull failed for this reason.
+    Failed(String),
+}
+
 /// A running peer.
 #[async_trait]
 pub trait PeerHandle: Send + Sync + 'static {
@@ -151,6 +162,14 @@ pub trait PeerHandle: Send + Sync + 'static {
     /// What a job gets that does not say.
     fn spec_defaults(&self) -> SpecDefaults {
         SpecDefaults::default()
+    }
+    /// The digest of an image's tag, or why its registry gave none. None means that the image is not looked up.
+    async fn resolve_image(&self, _image: &str) -> Result<Option<String>, String> {
+        Ok(None)
+    }
+    /// Begins to pull an image to this cluster's nodes, or says how far that has come.
+    fn pull_image(&self, _image: &str) -> ImagePull {
+        ImagePull::Failed("this cluster runs no images".into())
     }
     /// Log files of an attempt at this cluster; none if it never ran here.
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>>;

@@ -12,5 +12,7 @@ pub mod mesh;
 pub mod reactor;
 pub mod tokens;
 
-pub use handle::{CallError, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo};
+pub use handle::{
+    CallError, ImagePull, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo,
+};
 pub use starling_s3::S3;

@@ -102,10 +102,11 @@ impl Guard {
         heard: &mut dyn FnMut(Option<&str>),
     ) -> Result<Done, String> {
         let failed = |e: &dyn std::fmt::Display| Ok(Done { well: false, said: e.to_string() });
-        let (pipe, mut child) = match start(runtime, args) {
-            Ok(started) => started,
-            Err(error) => return failed(&error),
-        };
+        let (pipe, mut child) =
+            match command(runtime, args).and_then(|(pipe, mut command)| Ok((pipe, command.spawn()?))) {
+                Ok(started) => started,
+                Err(error) => return failed(&error),
+            };
         let (mut lines, mut pipe) = (Lines::default(), Some(pipe));
         let until = clock::now() + most;
         loop {
@@ -158,18 +159,13 @@ impl Guard {
 }
 
 /// In a group of its own, so that all of it can be ended; what it says comes through one pipe.
-fn start(runtime: &Path, args: &[&str]) -> std::io::Result<(File, Child)> {
+pub(crate) fn command(runtime: &Path, args: &[&str]) -> std::io::Result<(File, Command)> {
     let (pipe, out) = pipe_with(PipeFlags::CLOEXEC)?;
     fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
     let errors = out.try_clone()?;
-    let child = Command::new(runtime)
-        .args(args)
-        .stdin(Stdio::null())
-        .stdout(out)
-        .stderr(errors)
-        .process_group(0)
-        .spawn()?;
-    Ok((File::from(pipe), child))
+    let mut command = Command::new(runtime);
+    command.args(args).stdin(Stdio::null()).stdout(out).stderr(errors).process_group(0);
+    Ok((File::from(pipe), command))
 }
 
 fn end(child: &mut Child) {
@@ -189,9 +185,9 @@ fn write(dir: &AttemptDir, staging: Staging) {
 
 /// Lines, also those that are drawn over each other with a carriage return.
 #[derive(Default)]
-struct Lines {
+pub(crate) struct Lines {
     open: Vec<u8>,
-    last: String,
+    pub(crate) last: String,
 }
 
 impl Lines {
@@ -210,7 +206,7 @@ impl Lines {
         false
     }
 
-    fn take(&mut self, bytes: &[u8], heard: &mut dyn FnMut(Option<&str>)) {
+    pub(crate) fn take(&mut self, bytes: &[u8], heard: &mut dyn FnMut(Option<&str>)) {
         for b in bytes {
             if matches!(b, b'\n' | b'\r') {
                 self.rest(heard);
@@ -221,7 +217,7 @@ impl Lines {
     }
 
     /// The line so far.
-    fn rest(&mut self, heard: &mut dyn FnMut(Option<&str>)) {
+    pub(crate) fn rest(&mut self, heard: &mut dyn FnMut(Option<&str>)) {
         let line = String::from_utf8_lossy(&self.open).trim().to_owned();
         self.open.clear();
         if !line.is_empty() {

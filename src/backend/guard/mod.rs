@@ -5,7 +5,7 @@
 //! before anyone may assume that the attempt has ended, and records the outcome on disk.
 // tidy: long because it is one loop over one state, and each voice that it hears changes it
 
-mod bring;
+pub(crate) mod bring;
 mod checkpoints;
 mod deadline;
 pub mod logs;

@@ -7,7 +7,7 @@ use starling_base::Bytes;
 use starling_host::clock;
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
-use starling_model::staging::{Part, PartKind, PartState};
+use starling_model::staging::{Part, PartKind, PartState, PullWords};
 use starling_protocol::data::DataEvent;
 use starling_protocol::prefetch::Prefetch;
 
@@ -38,12 +38,27 @@ impl JobFiles {
     }
 
     async fn prefetch_image(&self, ticket: u64, image: &str) {
-        let mut part = Part::needed(PartKind::Image, image);
-        (part.state, part.note) = match self.backend.prefetch_image(image).await {
-            Ok(()) => (PartState::There, String::new()),
-            Err(why) => (PartState::Fails, why),
+        let part = Mutex::new(Part {
+            state: PartState::Comes,
+            from: Some(clock::wall()),
+            ..Part::needed(PartKind::Image, image)
+        });
+        let progress = |said: &PullWords| {
+            let mut part = open(&part);
+            ((part.done, part.total), part.note) = (said.bytes(), said.layers());
         };
-        self.tell_prefetched(ticket, part).await;
+        let mut pulled = self.backend.prefetch_image(image, false, &progress);
+        let result = loop {
+            if let Ok(result) = tokio::time::timeout(TICK, &mut pulled).await {
+                break result;
+            }
+            let so_far = open(&part).clone();
+            self.tell_prefetched(ticket, so_far).await;
+        };
+        let (state, note) =
+            result.map_or_else(|why| (PartState::Fails, why), |()| (PartState::There, String::new()));
+        let ended = Part { state, note, to: Some(clock::wall()), ..open(&part).clone() };
+        self.tell_prefetched(ticket, ended).await;
     }
 
     async fn prefetch_dataset(&self, ticket: u64, dataset: &DatasetUse, flow: &Flow, fetch: bool) {

@@ -139,6 +139,17 @@ impl Backend for LocalBackend {
         Ok(tokio::task::spawn_blocking(move || keeper.discover()).await?)
     }
 
+    async fn prefetch_image(
+        &self,
+        image: &str,
+        _every_node: bool,
+        progress: crate::pull::PullProgress<'_>,
+    ) -> Result<(), String> {
+        let runtime =
+            self.keeper.runtime().ok_or("neither podman nor docker is installed at this cluster")?;
+        crate::pull::pull(&runtime, image, progress).await
+    }
+
     fn topologies(&self) -> std::collections::BTreeMap<String, starling_model::topology::Topology> {
         self.keeper.topologies()
     }

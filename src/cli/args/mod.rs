@@ -132,6 +132,9 @@ pub enum Command {
     Member(MemberCommand),
     /// Rebuild the records whose majority of replicas is lost for good
     Recover(crate::membership::RecoverArgs),
+    /// Pull container images to clusters ahead of their jobs
+    #[command(subcommand)]
+    Image(crate::image::ImageCommand),
     /// Manage tenants' quotas across all clusters
     #[command(subcommand)]
     Tenant(super::tenants::TenantCommand),

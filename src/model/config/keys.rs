@@ -23,6 +23,7 @@ pub(super) const TOP: &[Key] = &[
     key("compliance"),
     key("datasets"),
     key("images"),
+    key("registries"),
     key("placement"),
     key("nodes"),
     key("backend"),
@@ -56,6 +57,8 @@ pub(super) const NODES: &[Key] = &[
     key("numa"),
 ];
 pub(super) const DATASETS: &[Key] = &[key("name"), key("size"), key("path")];
+pub(super) const REGISTRIES: &[Key] =
+    &[key("resolve"), key("auth_file"), key("ca_file"), key("plain_http"), key("mirrors")];
 pub(super) const IMAGES: &[Key] = &[key("name"), key("size")];
 pub(super) const PLACEMENT: &[Key] =
     &[key("balanced"), key("data-first"), key("cheapest"), key("fastest"), key("spread"), key("green")];
@@ -200,6 +203,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("nodes", NODES),
     ("datasets", DATASETS),
     ("images", IMAGES),
+    ("registries", REGISTRIES),
     ("placement", PLACEMENT),
     ("weights", WEIGHTS),
     ("limits", LIMITS),

@@ -245,6 +245,9 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
         config.api.unix = api.take("unix", m).and_then(|f| path(f, m));
         api.finish(m, API, &[]);
     }
+    if let Some(table) = table(fields, "registries", m) {
+        super::registries::read(&mut config.registries, table, m);
+    }
     if let Some(table) = table(fields, "limits", m) {
         limits(config, table, m);
     }

@@ -53,6 +53,9 @@ gpu_memory = "40GiB"
 gpus = 2
 [[nodes]]
 name = "cpu"
+[registries]
+plain_http = ["cache.example.com:5000"]
+mirrors = { "docker.io" = "cache.example.com:5000/hub" }
 [limits]
 jobs = 5
 [node_cache]
@@ -187,6 +190,7 @@ fn wrong_values_are_refused_by_name() {
     );
     wrong("nodes = 3", &["a list"]);
     wrong("[limits]\nlog_bytes = \"1B\"", &["from 64KiB"]);
+    wrong("[registries.mirrors]\n\"docker.io\" = \"http://cache\"", &["without http://"]);
     wrong("[data]\nupload_files = 0", &["data.upload_files"]);
     wrong("[data]\nudp_rate = \"1KiB\"", &["from 64KiB"]);
     wrong("[limits]\njobs = 0", &["limits.jobs"]);

@@ -96,6 +96,7 @@ pub(super) fn write(c: &Config) -> String {
                 ("unix", c.api.unix.as_ref().map(path)),
             ]))),
         ),
+        ("registries", Some(Value::Table(super::registries::write(&c.registries)))),
         ("limits", Some(Value::Table(limits(c)))),
         ("node_cache", Some(Value::Table(node_cache(c)))),
         ("data", Some(Value::Table(data(c)))),

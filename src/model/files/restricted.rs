@@ -39,7 +39,7 @@ impl JobSpec {
 
     /// The spec without what the accepting peer has filled in, which may differ when the same job file is sent again.
     pub fn as_submitted(&self) -> Self {
-        let mut spec = self.clone();
+        let mut spec = Self { image_digest: None, ..self.clone() };
         if let Some(mut files) = spec.files.take() {
             files.datasets.clear();
             if let Some(Restricted { asked, .. }) = files.restricted.take() {

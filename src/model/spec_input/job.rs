@@ -79,6 +79,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         workdir,
         files,
         image,
+        image_digest: None,
         data: data.entries,
         checkpoint,
         communication: communication.unwrap_or_default(),

@@ -438,6 +438,7 @@ fn spec() -> impl Strategy<Value = JobSpec> {
             reserve: None,
             hold: priority % 2 == 1,
             files: None,
+            image_digest: None,
             max_runtime: limit,
             workdir: at,
             name,

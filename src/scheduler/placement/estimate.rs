@@ -113,6 +113,12 @@ fn one_wanted(
     let stored = spec.datasets().iter().find(|dataset| !image && dataset.entry == name);
     let named = !image && stored.is_none() && is_dataset_name(name);
     let mut size = if image { None } else { spec.data_sizes.get(name).copied() };
+    // A runtime lists an image that it pulled by digest under that digest alone.
+    let digest = spec.image_digest.as_deref().filter(|_| image);
+    let by_digest = |held: &Inventory| {
+        let digest = digest?;
+        held.items.iter().find(|item| item.name.ends_with(digest)).map(|item| item.size)
+    };
     let (mut holders, mut cut) = (Vec::new(), false);
     for (i, site) in sites.iter().enumerate().filter(|(_, s)| !s.member.witness) {
         if let Some(dataset) = stored {
@@ -121,7 +127,7 @@ fn one_wanted(
         }
         let held = inventory(site, image);
         cut |= held.is_none_or(|inv| inv.more > 0);
-        if let Some(bytes) = held.and_then(|inv| inv.size(name)) {
+        if let Some(bytes) = held.and_then(|inv| inv.size(name).or_else(|| by_digest(inv))) {
             // What the holders say counts before what the job says.
             size = if holders.is_empty() { Some(bytes) } else { size.max(Some(bytes)) };
             holders.push(i);

@@ -125,14 +125,16 @@ pub(super) async fn read(
 pub(super) async fn take(
     api: &Api,
     headers: &HeaderMap,
-    spec: Box<JobSpec>,
+    mut spec: Box<JobSpec>,
     key: Option<String>,
     received: WallTime,
 ) -> ApiResult<SubmitDocument> {
     upload::check_code(api, &spec).await?;
     // What is not well formed is as good as none, as the recommendation says.
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
-    let warnings = Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
+    let mut warnings =
+        Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
+    warnings.extend(super::images::pin(api, &mut spec).await);
     match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
         ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
             id: job,

@@ -11,6 +11,7 @@ mod error;
 mod events;
 pub(crate) mod files;
 pub(crate) mod history;
+mod images;
 mod incidents;
 pub(crate) mod input;
 pub(crate) mod jobs;

@@ -28,6 +28,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/peer"),
     ("GET", "/healthz"),
     ("POST", "/v1/local/census"),
+    ("POST", "/v1/local/images/prefetch"),
     ("POST", "/v1/drain"),
     ("POST", "/v1/undrain"),
 ];

@@ -63,6 +63,8 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("POST" "/v1/jobs/{id}/cancel" "Cancel a job" &[], JSON, post(jobs::cancel)),
     route!("POST" "/v1/jobs/{id}/move" "Stop a job gracefully and restart it on another cluster" &[], JSON, post(operator::move_job)),
     route!("POST" "/v1/jobs/{id}/confirm-lost" "Confirm that an attempt on an unreachable cluster has stopped" &[], JSON, post(operator::confirm_lost)),
+    route!("POST" "/v1/images/prefetch" "Have clusters pull a container image, or ask how far they are" &[], JSON, post(super::images::prefetch)),
+    route!("POST" "/v1/local/images/prefetch" "The same for this peer's cluster alone" &[], JSON, post(super::images::prefetch_here)),
     route!("POST" "/v1/jobs/{id}/release" "Release a held job" &[], JSON, post(operator::release)),
     route!("POST" "/v1/jobs/{id}/checkpoints/reject" "Give up a stored checkpoint, so that the job resumes from the one before it" &[], JSON, post(operator::reject_checkpoint)),
     route!("POST" "/v1/jobs/{id}/checkpoint" "Publish a checkpoint; an attempt that has been replaced is refused" &[], JSON, post(jobs::checkpoint)),

@@ -209,6 +209,8 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "POST" "/v1/jobs/{id}/cancel" gives 200 of::<CancelDocument>;
     "POST" "/v1/jobs/{id}/move" takes of::<operator::MoveBody>, gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/confirm-lost" takes of::<operator::ConfirmBody>, gives 200 of::<JobDocument>;
+    "POST" "/v1/images/prefetch" takes of::<ImagePrefetchBody>, gives 200 of::<ImagePrefetchDocument>;
+    "POST" "/v1/local/images/prefetch" takes of::<ImagePrefetchBody>, gives 200 of::<ImagePullDocument>;
     "POST" "/v1/jobs/{id}/release" gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/checkpoints/reject" takes of::<operator::RejectBody>, gives 200 of::<JobDocument>;
     "POST" "/v1/jobs/{id}/checkpoint" takes of::<jobs::CheckpointBody>, gives 200 of::<PublishedDocument>;

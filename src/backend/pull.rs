@@ -1,0 +1,50 @@
+//! Has podman or docker pull an image for the peer, ahead of the jobs that need it.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use rustix::process::Signal;
+use starling_base::text::words;
+use starling_host::processes;
+use starling_model::staging::PullWords;
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::{Child, Command};
+
+use crate::guard::bring::{Lines, command};
+
+/// Is told how far a pull has come, whenever the runtime prints something.
+pub type PullProgress<'a> = &'a (dyn Fn(&PullWords) + Send + Sync);
+
+/// Ends the runtime's whole process group when a pull is no longer wanted.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // There is an id only until the process is reaped, so it cannot be another's.
+        if let Some(leader) = self.0.id().and_then(|id| i32::try_from(id).ok()) {
+            processes::signal_group(leader, Signal::KILL);
+        }
+    }
+}
+
+/// Pulls an image, unless the runtime has it. Dropping the future ends the pull.
+pub(crate) async fn pull(runtime: &Path, image: &str, progress: PullProgress<'_>) -> Result<(), String> {
+    let failed = |e: std::io::Error| format!("{} cannot be run: {e}", runtime.display());
+    let mut inspect = Command::new(runtime);
+    inspect.args(["image", "inspect", "--", image]).stdin(Stdio::null()).kill_on_drop(true);
+    if inspect.output().await.map_err(failed)?.status.success() {
+        return Ok(());
+    }
+    let (pipe, pull) = command(runtime, &["pull", "--", image]).map_err(failed)?;
+    let mut running = Running(Command::from(pull).spawn().map_err(failed)?);
+    let mut pipe = Receiver::from_file(pipe).map_err(failed)?;
+    let (mut lines, mut said, mut buffer) = (Lines::default(), PullWords::default(), [0; 4_096]);
+    while let read @ 1.. = pipe.read(&mut buffer).await.map_err(failed)? {
+        lines.take(&buffer[..read], &mut |line| said.line(line.unwrap_or_default()));
+        progress(&said);
+    }
+    lines.rest(&mut |_| {});
+    let status = running.0.wait().await.map_err(failed)?;
+    status.success().then_some(()).ok_or_else(|| words(&lines.last, 300))
+}

@@ -1,0 +1,133 @@
+//! The `[registries]` section: how a peer reaches image registries, and which mirrors its cluster pulls from.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use toml::{Table, Value};
+
+use super::keys::REGISTRIES;
+use super::read::{path, set};
+use crate::image::ImageName;
+use crate::input::{Fields, Mistakes};
+use crate::report::Item;
+
+/// The most registries in one list.
+const REGISTRIES_MAX: usize = 64;
+
+/// How a peer deals with image registries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegistriesConfig {
+    /// Whether this peer resolves the tags of submitted jobs to digests.
+    pub resolve: bool,
+    /// A file of credentials as `docker login` and `podman login` write it.
+    pub auth_file: Option<PathBuf>,
+    /// The certificates to trust in place of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// The registries that speak HTTP without TLS.
+    pub plain_http: Vec<String>,
+    /// For each registry, the pull-through cache from which this cluster pulls its images.
+    pub mirrors: BTreeMap<String, String>,
+}
+
+impl Default for RegistriesConfig {
+    fn default() -> Self {
+        Self {
+            resolve: true,
+            auth_file: None,
+            ca_file: None,
+            plain_http: Vec::new(),
+            mirrors: BTreeMap::new(),
+        }
+    }
+}
+
+impl RegistriesConfig {
+    /// The same image at this cluster's mirror of its registry, if there is one.
+    pub fn mirrored(&self, name: &ImageName) -> Option<ImageName> {
+        let mirror = self.mirrors.get(&name.registry)?;
+        let moved = ImageName::parse(&format!("{mirror}/{}", name.repository))?;
+        Some(ImageName { registry: moved.registry, repository: moved.repository, ..name.clone() })
+    }
+
+    /// The name under which this cluster's runtime gets an image. One that the operator has declared is used as it is,
+    /// because a copy that was loaded from a file has no digest.
+    pub fn name_here(&self, image: &str, declared: &[Item]) -> String {
+        let Some(name) = ImageName::parse(image) else { return image.to_owned() };
+        let typed = image.split('@').next().unwrap_or(image);
+        let is_declared = |item: &&Item| item.name == image || item.name == typed;
+        match (declared.iter().find(is_declared), self.mirrored(&name)) {
+            (Some(item), _) => item.name.clone(),
+            (None, Some(mirrored)) => mirrored.to_string(),
+            (None, None) if name.digest.is_some() => name.to_string(),
+            // The runtime may know a short name that is in no registry.
+            (None, None) => image.to_owned(),
+        }
+    }
+}
+
+/// Whether images below this prefix are in the registry that the prefix begins with.
+fn is_prefix(text: &str) -> bool {
+    ImageName::parse(&format!("{text}/a/b"))
+        .is_some_and(|name| text.split('/').next() == Some(&name.registry))
+}
+
+fn is_registry(text: &str) -> bool {
+    !text.contains('/') && is_prefix(text)
+}
+
+pub(super) fn read(config: &mut RegistriesConfig, mut t: Fields, m: &mut Mistakes) {
+    const REGISTRY: &str = "must be a registry such as docker.io or registry.example.com:5000";
+    set(&mut config.resolve, t.take("resolve", m).and_then(|f| f.flag(m)));
+    config.auth_file = t.take("auth_file", m).and_then(|f| path(f, m));
+    config.ca_file = t.take("ca_file", m).and_then(|f| path(f, m));
+    for field in t.take("plain_http", m).map(|f| f.one_or_many(m, REGISTRIES_MAX)).unwrap_or_default() {
+        config.plain_http.extend(field.read(m, REGISTRY, |text| is_registry(text).then(|| text.to_owned())));
+    }
+    for (registry, field) in t.take("mirrors", m).and_then(|f| f.pairs(m, REGISTRIES_MAX)).unwrap_or_default()
+    {
+        let want =
+            "must be a registry without http://, perhaps with a path, such as cache.example.com:5000/hub";
+        if !is_registry(&registry) {
+            field.wrong(m, format!("the key {REGISTRY}, in quotes"));
+        } else if let Some(mirror) = field.read(m, want, |text| is_prefix(text).then(|| text.to_owned())) {
+            config.mirrors.insert(registry, mirror);
+        }
+    }
+    t.finish(m, REGISTRIES, &[("insecure", "write plain_http")]);
+}
+
+pub(super) fn write(config: &RegistriesConfig) -> Table {
+    let file = |path: &PathBuf| Value::from(path.display().to_string());
+    let entries = [
+        ("resolve", Some(config.resolve.into())),
+        ("auth_file", config.auth_file.as_ref().map(file)),
+        ("ca_file", config.ca_file.as_ref().map(file)),
+        ("plain_http", (!config.plain_http.is_empty()).then(|| config.plain_http.clone().into())),
+        ("mirrors", (!config.mirrors.is_empty()).then(|| config.mirrors.clone().into())),
+    ];
+    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_cluster_pulls_by_digest_from_its_mirror_unless_it_declares_the_image() {
+        let mirrors = [("docker.io".to_owned(), "cache.example.com:5000/hub".to_owned())].into();
+        let config = RegistriesConfig { mirrors, ..RegistriesConfig::default() };
+        let (declared, digest) =
+            ([Item { name: "own:1".into(), size: Bytes(1) }], format!("sha256:{}", "0".repeat(64)));
+        let here = |image: &str| config.name_here(image, &declared);
+        assert_eq!(
+            here(&format!("python:3@{digest}")),
+            format!("cache.example.com:5000/hub/library/python@{digest}")
+        );
+        assert_eq!(here("team/train"), "cache.example.com:5000/hub/team/train:latest");
+        assert_eq!(here(&format!("a.example/b:1@{digest}")), format!("a.example/b@{digest}"));
+        assert_eq!(here(&format!("own:1@{digest}")), "own:1");
+        assert_eq!(RegistriesConfig::default().name_here("built-here", &[]), "built-here");
+    }
+}

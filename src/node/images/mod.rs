@@ -1,0 +1,123 @@
+//! Resolves images' tags to digests, and has the cluster's container runtime pull images ahead of their jobs.
+
+mod registry;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use starling_backend::Backend;
+use starling_backend::hold::open;
+use starling_model::config::RegistriesConfig;
+use starling_model::image::ImageName;
+use starling_model::report::Item;
+use starling_runtime::ImagePull;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::registry::Unresolved;
+
+/// A digest is reused for this long, which covers a batch of jobs but not a push between two submits.
+const DIGEST_LASTS: Duration = Duration::from_millis(500);
+/// A registry that did not answer is not asked for this long, so that it does not slow every submit.
+const SILENCE_LASTS: Duration = Duration::from_secs(60);
+/// The most images that are being resolved at once, and the most that users have pulled at once.
+const IMAGES_MAX: usize = 64;
+/// A pull's result waits this long for whoever asked for it.
+const RESULT_LASTS: Duration = Duration::from_secs(30);
+
+/// What a registry said, and until when that holds.
+type Answer = Arc<tokio::sync::OnceCell<(Result<String, Unresolved>, Instant)>>;
+
+/// The peer's work on container images.
+pub struct Images {
+    config: RegistriesConfig,
+    declared: Vec<Item>,
+    backend: Arc<dyn Backend>,
+    answers: Mutex<BTreeMap<String, Answer>>,
+    /// The pulls that users asked for, with their results and when those came.
+    pulls: Mutex<BTreeMap<String, Option<(ImagePull, Instant)>>>,
+    cancel: CancellationToken,
+}
+
+impl Images {
+    /// Pulls end with `cancel`.
+    pub fn new(
+        config: RegistriesConfig,
+        declared: Vec<Item>,
+        backend: Arc<dyn Backend>,
+        cancel: CancellationToken,
+    ) -> Self {
+        Self { config, declared, backend, answers: Mutex::default(), pulls: Mutex::default(), cancel }
+    }
+
+    /// The name under which this cluster's runtime gets an image.
+    pub fn name_here(&self, image: &str) -> String {
+        self.config.name_here(image, &self.declared)
+    }
+
+    /// The digest of an image's tag. None means that the image needs none, or is not to be looked up.
+    pub async fn resolve(&self, image: &str) -> Result<Option<String>, String> {
+        let wanted = self.config.resolve && self.declared.iter().all(|item| item.name != image);
+        let Some(name) =
+            ImageName::parse(image).filter(|name| wanted && name.digest.is_none() && !name.is_local())
+        else {
+            return Ok(None);
+        };
+        let mut answer = self.ask(&name).await;
+        if let (Err(Unresolved::Unreachable(_)), Some(mirrored)) = (&answer, self.config.mirrored(&name)) {
+            answer = self.ask(&mirrored).await;
+        }
+        answer.map(Some).map_err(|(Unresolved::Unreachable(why) | Unresolved::Refused(why))| why)
+    }
+
+    /// Asks a registry once, however many jobs of a batch name the image.
+    async fn ask(&self, name: &ImageName) -> Result<String, Unresolved> {
+        let answer = {
+            let mut answers = open(&self.answers);
+            answers.retain(|_, answer| {
+                answer.get().map_or(Arc::strong_count(answer) > 1, |(_, until)| *until > Instant::now())
+            });
+            let room = answers.len() < IMAGES_MAX;
+            match answers.entry(name.to_string()) {
+                entry if room => entry.or_default().clone(),
+                std::collections::btree_map::Entry::Occupied(known) => known.get().clone(),
+                _ => Answer::default(),
+            }
+        };
+        let ask = || async {
+            let digest = registry::digest(&self.config, name).await;
+            let lasts =
+                if matches!(digest, Err(Unresolved::Unreachable(_))) { SILENCE_LASTS } else { DIGEST_LASTS };
+            (digest, Instant::now() + lasts)
+        };
+        answer.get_or_init(ask).await.0.clone()
+    }
+
+    /// Begins to pull an image to every node, or says how far that has come. Each result is given out once, so the
+    /// next call pulls again.
+    pub fn pull(self: &Arc<Self>, image: &str) -> ImagePull {
+        let mut pulls = open(&self.pulls);
+        pulls.retain(|_, result| result.as_ref().is_none_or(|(_, at)| at.elapsed() < RESULT_LASTS));
+        match pulls.get(image).cloned() {
+            Some(None) => return ImagePull::Pulling,
+            Some(Some((result, _))) => {
+                pulls.remove(image);
+                return result;
+            }
+            None if pulls.len() >= IMAGES_MAX => {
+                return ImagePull::Failed(format!(
+                    "{IMAGES_MAX} images are being pulled already; try again later"
+                ));
+            }
+            None => drop(pulls.insert(image.to_owned(), None)),
+        }
+        let (this, image) = (self.clone(), image.to_owned());
+        tokio::spawn(self.cancel.clone().run_until_cancelled_owned(async move {
+            let pulled = this.backend.prefetch_image(&this.name_here(&image), true, &|_| {}).await;
+            let result = pulled.map_or_else(ImagePull::Failed, |()| ImagePull::Done);
+            open(&this.pulls).insert(image, Some((result, Instant::now())));
+        }));
+        ImagePull::Pulling
+    }
+}

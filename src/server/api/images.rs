@@ -1,0 +1,88 @@
+//! Pins a submitted job's image to a digest, and has clusters pull an image ahead of its jobs.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::State;
+use starling_base::PeerName;
+use starling_client::documents::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
+use starling_model::JobSpec;
+use starling_model::image::ImageName;
+use starling_model::input::words;
+use starling_runtime::{ImagePull, ProxyRequest};
+
+use super::input::Bounded;
+use super::{Api, ApiError, ApiResult, resolve};
+
+/// Makes every attempt run the image that the job's tag names now. If that is not possible, it returns a warning.
+pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> Option<String> {
+    let image = spec.image.as_ref()?;
+    match api.handle.resolve_image(image).await {
+        Ok(digest) => {
+            spec.image_digest = digest;
+            None
+        }
+        Err(why) => Some(format!(
+            "{image} has no known digest, so each attempt runs what that tag names at its cluster: {why}"
+        )),
+    }
+}
+
+fn read(body: &Bounded) -> ApiResult<ImagePrefetchBody> {
+    let body: ImagePrefetchBody = body.json()?;
+    match words::image(&body.image) && ImageName::parse(&body.image).is_some() {
+        true => Ok(body),
+        false => Err(ApiError::BadRequest(
+            "image: must be a name such as registry.example.com/team/train:1.2".into(),
+        )),
+    }
+}
+
+/// `POST /v1/images/prefetch`
+pub async fn prefetch(State(api): State<Api>, body: Bounded) -> ApiResult<Json<ImagePrefetchDocument>> {
+    let ImagePrefetchBody { mut image, clusters } = read(&body)?;
+    let (clusters, view): (BTreeSet<PeerName>, _) = (clusters.into_iter().collect(), api.handle.view());
+    if let Some(unknown) = clusters.iter().find(|cluster| !view.members.contains_key(*cluster)) {
+        return Err(ApiError::NotFound(format!("cluster {unknown}")));
+    }
+    if let Ok(Some(digest)) = api.handle.resolve_image(&image).await {
+        image = format!("{image}@{digest}");
+    }
+    let clusters =
+        futures::future::join_all(clusters.into_iter().map(|cluster| pull_at(&api, cluster, &image))).await;
+    Ok(Json(ImagePrefetchDocument { image, clusters }))
+}
+
+async fn pull_at(api: &Api, cluster: PeerName, image: &str) -> ImagePullDocument {
+    if cluster == api.handle.about().name {
+        return pull_here(api, image);
+    }
+    let body = serde_json::json!({ "image": image, "clusters": [] }).to_string().into_bytes();
+    let request = ProxyRequest { method: "POST".into(), uri: "/v1/local/images/prefetch".into(), body };
+    let asked = async {
+        let answer = resolve::read_answer(api.handle.proxy(&cluster, request).await?).await?;
+        serde_json::from_slice(&answer).map_err(|_| ApiError::Internal("proxy"))
+    };
+    let why = match asked.await {
+        Ok(pull) => return pull,
+        Err(ApiError::Passed(status, _)) if status == axum::http::StatusCode::FORBIDDEN => {
+            "its peer must be upgraded before it can prefetch images".to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    ImagePullDocument { cluster, done: true, error: Some(why) }
+}
+
+/// `POST /v1/local/images/prefetch`
+pub async fn prefetch_here(State(api): State<Api>, body: Bounded) -> ApiResult<Json<ImagePullDocument>> {
+    Ok(Json(pull_here(&api, &read(&body)?.image)))
+}
+
+fn pull_here(api: &Api, image: &str) -> ImagePullDocument {
+    let (done, error) = match api.handle.pull_image(image) {
+        ImagePull::Pulling => (false, None),
+        ImagePull::Done => (true, None),
+        ImagePull::Failed(why) => (true, Some(why)),
+    };
+    ImagePullDocument { cluster: api.handle.about().name, done, error }
+}
