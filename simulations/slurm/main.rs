@@ -7,6 +7,7 @@
 
 mod absence;
 mod backend;
+mod datasets;
 mod faults;
 mod files;
 mod ground;
@@ -63,6 +64,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     mesh::jobs_with_gpus_failures_and_cancels,
     mesh::other_peoples_jobs_and_drained_nodes_are_not_offered,
     mesh::an_sbatch_file_runs_as_it_is,
+    datasets::a_gang_reads_awaited_and_streamed_datasets,
     files::a_training_script_runs_and_its_results_come_back,
     files::the_ranks_of_a_failed_gang_leave_their_outputs,
     files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,

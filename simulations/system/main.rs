@@ -8,6 +8,7 @@ mod bad_input;
 mod batches;
 mod bring;
 mod conforms;
+mod dataset_staging;
 mod datasets;
 mod disk;
 mod documented;

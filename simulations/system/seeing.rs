@@ -125,7 +125,7 @@ const MEANT: [&str; 6] = [
     "starling_link_age_seconds",
 ];
 
-fn metrics(mesh: &Mesh, name: &str) -> String {
+pub fn metrics(mesh: &Mesh, name: &str) -> String {
     use starling::surface::client::{Client, Target};
     let client = Client::new(Target::Unix(mesh.state(name).join("api.sock")), None, None).expect("a client");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");

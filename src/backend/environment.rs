@@ -19,6 +19,7 @@ use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
 use super::container::{self, ContainerRun};
 use super::files::{GuardSpec, NoticeTo, RankSpec};
 use crate::checkpoints::binary;
+use crate::job_files::datasets::node_cache::PLAN_VARIABLE;
 use crate::local::LocalConfig;
 
 /// What of the peer's own environment a job may see.
@@ -196,7 +197,13 @@ pub fn common_env(
     set(&mut env, "STARLING_JOB_NAME", &spec.name);
     set(&mut env, "STARLING_EPOCH", key.epoch);
     set(&mut env, "STARLING_CLUSTER", peer);
-    let place = |name: &String| datasets.get(name).map_or_else(|| name.clone(), |p| p.display().to_string());
+    let place = |name: &String| {
+        let path = command.data.paths.get(name).or_else(|| datasets.get(name));
+        path.map_or_else(|| name.clone(), |path| path.display().to_string())
+    };
+    // The supervisor acts on this outside any container, so a job must not set it.
+    env.retain(|(name, _)| name != PLAN_VARIABLE);
+    env.extend(command.data.node_cache.clone().map(|plan| (PLAN_VARIABLE.to_owned(), plan)));
     set(&mut env, "STARLING_DATA", spec.data.iter().map(place).collect::<Vec<_>>().join("\n"));
     set(&mut env, "TRACEPARENT", traceparent(&command.trace, &key.job, key.epoch));
     set(&mut env, "STARLING_NODES", command.shares.len());
@@ -281,8 +288,11 @@ fn rank_spec(
         .ok_or_else(|| format!("image {image} needs podman or docker, and this cluster has neither"))?;
     let name = format!("starling-{}-{rank}", command.key);
     let checkpoint = checkpoints_to_share(command)?;
-    let data: Vec<&Path> =
-        spec.data.iter().filter_map(|name| host.config.datasets.get(name).map(PathBuf::as_path)).collect();
+    let declared = spec.data.iter().filter(|name| !command.data.paths.contains_key(*name));
+    let declared = declared.filter_map(|name| host.config.datasets.get(name));
+    // A runtime refuses to mount twice at one path, and two entries may name the same files.
+    let stored: std::collections::BTreeSet<&PathBuf> = command.data.mounts.iter().collect();
+    let data: Vec<&Path> = declared.chain(stored).map(PathBuf::as_path).collect();
     let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
         Ok(mounts) => mounts,
         Err(error) if spec.files.is_some() => {

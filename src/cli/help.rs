@@ -53,6 +53,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling data pin corpus@3 oslo",
             "starling data unpin corpus oslo",
             "starling data rm corpus@1",
+            "starling data wait shard-0001.tar --timeout 10m",
         ]),
     ]),
     ("Clusters", &[

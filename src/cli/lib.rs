@@ -150,6 +150,7 @@ pub fn run(
         Command::Guard { dir, pod: Some(spec), .. } => (wiring.guard)(&dir, GuardEntry::Pod(spec)),
         Command::Guard { dir, .. } => (wiring.guard)(&dir, GuardEntry::Attempt),
         Command::Work(command) => work(command),
+        Command::Data(data::DataCommand::Wait(args)) => show(&global, data::wait::wait(&args)),
         Command::Checkpoint(checkpoint::CheckpointCommand::Commit(args)) => {
             show(&global, checkpoint::commit(&args))
         }

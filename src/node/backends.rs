@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use starling_backend::Backend;
+use starling_backend::job_files::datasets::DatasetOptions;
 use starling_backend::local::{LocalBackend, LocalConfig};
 use starling_base::address::Address;
 use starling_base::{Bytes, PeerName};
@@ -32,6 +33,18 @@ pub(super) fn make(
         BackendKind::Local => local(settings, name, exe, datasets),
         BackendKind::Slurm => slurm(settings, name, exe),
         BackendKind::Kubernetes => kubernetes(settings, name, mesh),
+    }
+}
+
+pub(super) fn dataset_options(settings: &Settings, cache_bytes: Bytes) -> DatasetOptions {
+    // Without `slurm.shared`, the state folder itself must be on the shared file system.
+    let shared = settings.slurm.shared.as_ref().filter(|_| settings.backend == BackendKind::Slurm);
+    let nodes_see_store = shared.is_none_or(|shared| settings.state.starts_with(shared));
+    DatasetOptions {
+        cache_bytes,
+        nodes_see_store,
+        node_cache: settings.node_cache.clone(),
+        ..Default::default()
     }
 }
 

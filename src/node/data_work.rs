@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use starling_backend::Backend;
+use starling_backend::job_files::datasets::{DatasetOptions, Datasets};
 use starling_backend::job_files::{Core, JobFiles, Trees};
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
+use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
 use starling_protocol::api::Flash;
 use starling_protocol::data::{DataCommand, DataEvent};
@@ -20,6 +22,7 @@ use starling_s3::S3;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::dataset_lookup::DatasetLookup;
 use crate::images::Images;
 
 /// How many copies are fetched at once. The code of starting attempts does not wait behind them.
@@ -32,7 +35,7 @@ const CHECKS_PER_SCRUB: u64 = 8_640;
 const CHECKS_PER_SWEEP: u64 = 60;
 
 /// The data service as backends see it.
-struct Service(DataService);
+struct Service(DataService, DatasetOptions, Arc<DatasetLookup>);
 
 #[async_trait]
 impl Trees for Service {
@@ -53,6 +56,15 @@ impl Trees for Service {
     }
     fn progress(&self, tree: TreeId) -> Option<Progress> {
         self.0.progress(tree)
+    }
+    fn dataset_options(&self) -> DatasetOptions {
+        self.1.clone()
+    }
+    fn sources(&self, dataset: &DatasetUse, flow: &Flow) -> Vec<PeerName> {
+        self.2.sources(dataset, flow)
+    }
+    async fn newest(&self, name: &str, flow: &Flow) -> Option<DatasetUse> {
+        self.2.newest(name, flow).await
     }
     async fn manifest(&self, tree: TreeId, from: &[PeerName]) -> Result<Arc<Manifest>, Error> {
         match self.0.store().hold(tree) {
@@ -94,6 +106,7 @@ pub struct DataWork {
 
 impl DataWork {
     /// `pinned` must be what the core had pinned before it gave its first command.
+    #[allow(clippy::too_many_arguments, reason = "it joins the parts of a peer that work on files")]
     pub fn start(
         backend: Arc<dyn Backend>,
         data: DataService,
@@ -101,10 +114,12 @@ impl DataWork {
         images: Arc<Images>,
         core: CoreHandle,
         pinned: BTreeSet<TreeId>,
+        (options, lookup): (DatasetOptions, Arc<DatasetLookup>),
         cancel: CancellationToken,
     ) -> Self {
         data.store().set_pinned(pinned);
-        let (trees, to_core) = (Arc::new(Service(data.clone())), Arc::new(ToCore(core.clone())));
+        let (trees, to_core) =
+            (Arc::new(Service(data.clone(), options, lookup)), Arc::new(ToCore(core.clone())));
         let files = Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()));
         let fetches = Arc::new(Semaphore::new(FETCHES_AT_ONCE));
         let this = Self {
@@ -120,6 +135,11 @@ impl DataWork {
         };
         this.spawn(this.clone().check());
         this
+    }
+
+    /// The datasets at this cluster.
+    pub fn datasets(&self) -> Arc<Datasets> {
+        self.files.datasets().clone()
     }
 
     /// Lets collections begin. Call it after the backend's `adopt`.

@@ -7,9 +7,11 @@ mod api_listeners;
 mod backends;
 pub mod command;
 mod data_work;
+mod dataset_lookup;
 mod datasets;
 mod export;
 mod images;
+mod inventory;
 mod joining;
 mod node;
 mod open;
@@ -246,6 +248,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     ));
     let (adopted, adoption) = tokio::sync::oneshot::channel();
     let s3 = starling_s3::S3::new(&settings.s3, settings.state.join(starling_s3::FOLDER));
+    let lookup = Arc::new(dataset_lookup::DatasetLookup::new(name.clone(), mesh.view()));
+    let staging = (backends::dataset_options(&settings, data.cache_bytes()), lookup.clone());
     let data_work = DataWork::start(
         backend.clone(),
         data.clone(),
@@ -253,6 +257,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         pulls.clone(),
         core.clone(),
         pinned,
+        staging,
         cancel.clone(),
     );
     let worker = data_work.clone();
@@ -285,7 +290,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let facets = [
         Facet::Capacity(capacity.clone()),
         Facet::Build(build),
-        Facet::Data(inventory),
+        Facet::Data(inventory.clone()),
         Facet::Images(images),
     ];
     for facet in facets {
@@ -293,6 +298,11 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
             tracing::error!("cannot publish this cluster's status: {error}");
         }
     }
+    tracker.spawn(cancel.clone().run_until_cancelled_owned(inventory::publish(
+        inventory,
+        data.clone(),
+        mesh.clone(),
+    )));
     let events_on = tasks::BackendEvents { core: core.clone(), mesh: mesh.clone(), capacity, images: held };
     tracker.spawn(events_on.run(backend_events, cancel.clone()));
 
@@ -312,6 +322,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         store: store.clone(),
         data: data.clone(),
         s3,
+        datasets: data_work.datasets(),
         log: log.clone(),
         api,
         api_tls,
@@ -321,6 +332,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         drain_file,
         drain,
     }));
+    lookup.read_through(&node);
     let mut alerts = settings.alerts.clone();
     // A lease that is renewed seldom is not overdue between two renewals.
     alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));

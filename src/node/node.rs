@@ -16,6 +16,8 @@ use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_driver::CoreHandle;
 use starling_model::alert::AlertsReport;
+use starling_model::files::DatasetUse;
+use starling_model::flow::Flow;
 use starling_model::report::View;
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event, Flash, Look};
@@ -58,6 +60,7 @@ pub(super) struct NodeParts {
     pub store: Store,
     pub data: DataService,
     pub s3: starling_s3::S3,
+    pub datasets: Arc<starling_backend::job_files::datasets::Datasets>,
     pub log: EventLog,
     pub api: Option<SocketAddr>,
     pub api_tls: Option<SocketAddr>,
@@ -285,6 +288,9 @@ impl PeerHandle for Node {
         Some(self.parts.data.clone())
     }
 
+    async fn prefetch(&self, dataset: DatasetUse, flow: Flow) -> starling_data::Result<()> {
+        self.parts.datasets.prefetch(&dataset, &flow).await.map(drop)
+    }
     fn api_tls(&self) -> Option<String> {
         self.parts.api_tls.map(|address| address.to_string())
     }

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use starling_base::address::Address;
 use starling_base::{PeerName, Span, StoreId, WallTime};
 use starling_model::alert::AlertsReport;
+use starling_model::files::DatasetUse;
+use starling_model::flow::Flow;
 use starling_model::report::View;
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event};
@@ -198,6 +200,14 @@ pub trait PeerHandle: Send + Sync + 'static {
     /// Its object stores.
     fn s3(&self) -> Option<crate::S3> {
         None
+    }
+    /// Brings a dataset into this cluster's cache, and returns when a job could start on it at once.
+    async fn prefetch(&self, dataset: DatasetUse, flow: Flow) -> starling_data::Result<()> {
+        let none =
+            || starling_data::Error::new(starling_data::ErrorKind::Refused, "this peer has no data service");
+        let data = self.data().ok_or_else(none)?;
+        let _room = data.store().reserve_cache(dataset.tree.id, dataset.tree.bytes.0).await?;
+        data.fetch(dataset.tree.id, &dataset.holders, &flow).await.map(drop)
     }
     /// The address given by `--api-tls`, if any.
     fn api_tls(&self) -> Option<String> {

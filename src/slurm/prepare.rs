@@ -11,6 +11,7 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
+use starling_backend::job_files::datasets::node_cache;
 use starling_base::{Instant, Span};
 use starling_model::JobSpec;
 use starling_model::sbatch::{self, Directive};
@@ -145,6 +146,10 @@ pub fn prepare(
     let mut first = whole.guard(argv, path, "");
     // A batch script is one program, on however many nodes. A gang's first guard only runs srun.
     first.ranks.iter_mut().for_each(|rank| set_checkpoint_ranks(&mut rank.env, u32::from(parts == 0)));
+    if spec.nodes > 1 {
+        // Its steps run on other nodes too, which would not have this node's copy of the datasets.
+        first.ranks.iter_mut().for_each(|rank| drop(node_cache::take_plan(rank)));
+    }
     if parts > 0 {
         first.first_rank = parts;
         first.notice_signal = Some(NO_NOTICE);

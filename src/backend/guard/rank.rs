@@ -21,6 +21,7 @@ use starling_host::clock;
 
 use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
+use crate::job_files::datasets::node_cache;
 
 /// Set by the guard alone, for its own second run; the program never sees it.
 pub const RANK_VARIABLE: &str = "STARLING_GUARD_RANK";
@@ -95,16 +96,24 @@ pub fn become_program(dir: &Path, rank: &str) -> ExitCode {
     let Ok(tell) = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3) else {
         return ExitCode::from(NOT_STARTED);
     };
-    let reason = match try_become(&AttemptDir::new(dir.to_owned()), rank) {
+    let mut tell = Some(tell);
+    let reason = match try_become(&AttemptDir::new(dir.to_owned()), rank, &mut tell) {
         Err(reason) => reason,
         Ok(never) => match never {},
     };
-    // Without a listener there is nobody to tell.
-    let _ = File::from(tell).write_all(reason.as_bytes());
+    match tell {
+        // Without a listener there is nobody to tell.
+        Some(tell) => drop(File::from(tell).write_all(reason.as_bytes())),
+        None => starling_host::say!("starling: {reason}"),
+    }
     ExitCode::from(NOT_STARTED)
 }
 
-fn try_become(dir: &AttemptDir, rank: &str) -> Result<std::convert::Infallible, String> {
+fn try_become(
+    dir: &AttemptDir,
+    rank: &str,
+    tell: &mut Option<OwnedFd>,
+) -> Result<std::convert::Infallible, String> {
     let (index, guard) = rank.split_once(':').ok_or("no rank was named")?;
     let index: usize = index.parse().map_err(|_| "the rank is no number")?;
     set_parent_process_death_signal(Some(Signal::KILL))
@@ -113,7 +122,7 @@ fn try_become(dir: &AttemptDir, rank: &str) -> Result<std::convert::Infallible, 
     if getppid().map(|p| p.as_raw_nonzero().to_string()).as_deref() != Some(guard) {
         return Err("the supervisor has exited".into());
     }
-    let spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
+    let mut spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
     let guarded = dir.guarded().map_err(|e| format!("the supervisor's process id cannot be read: {e}"))?;
     if let Some(path) = guarded.and_then(|g| g.cgroup) {
         // Where it fails, the tree of processes is what is killed.
@@ -121,6 +130,13 @@ fn try_become(dir: &AttemptDir, rank: &str) -> Result<std::convert::Infallible, 
     }
     // Short of memory, the kernel shall take the job and not the guard that must report it.
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
+    let _datasets = spec.ranks.get_mut(index).and_then(|rank| {
+        let plan = node_cache::take_plan(rank)?;
+        // The copy may take longer than the guard waits for a start, so the rank counts as started from here on.
+        File::open("/dev/null").and_then(|null| Ok(rustix::stdio::dup2_stdin(null)?)).ok()?;
+        *tell = None;
+        Some(node_cache::carry_out(&plan, rank))
+    });
     exec(&spec, index)
 }
 

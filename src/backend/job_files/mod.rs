@@ -6,6 +6,7 @@
 
 pub mod channel;
 mod collect;
+pub mod datasets;
 mod parts;
 mod prefetch;
 mod restore;
@@ -20,6 +21,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
@@ -28,6 +30,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub(crate) use self::collect::{losses, scan_working_folder};
+use self::datasets::{DatasetOptions, Datasets};
 use self::staging::Stage;
 pub use self::staging::run_in;
 pub use self::workspace::Workspace;
@@ -55,6 +58,18 @@ pub trait Trees: Send + Sync + 'static {
     async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Hold, Error>;
     /// How far a running fetch has come.
     fn progress(&self, _tree: TreeId) -> Option<Progress> {
+        None
+    }
+    /// How this cluster keeps datasets.
+    fn dataset_options(&self) -> DatasetOptions {
+        DatasetOptions::default()
+    }
+    /// The peers to ask for a dataset, nearest first.
+    fn sources(&self, dataset: &DatasetUse, _flow: &Flow) -> Vec<PeerName> {
+        dataset.holders.clone()
+    }
+    /// The newest durable version of a dataset, if it can be found now and a job within the bounds of `flow` may read it.
+    async fn newest(&self, _name: &str, _flow: &Flow) -> Option<DatasetUse> {
         None
     }
     /// The list of a tree's files, without fetching their content.
@@ -93,6 +108,7 @@ pub struct JobFiles {
     checkpoints: Arc<Reporter>,
     /// The tasks of the core's prefetch requests, by ticket.
     prefetches: Mutex<BTreeMap<u64, DropGuard>>,
+    datasets: Arc<Datasets>,
     checkouts: Semaphore,
     /// Separate from the checkouts, so that storing results never delays a start.
     outputs: Semaphore,
@@ -112,6 +128,7 @@ impl JobFiles {
         Self {
             workspace: backend.workspace(),
             checkpoints: Reporter::new(backend.clone(), trees.clone(), core.clone(), cancel.clone()),
+            datasets: Datasets::open(backend.clone(), trees.clone(), cancel.clone()),
             backend,
             trees,
             core,
@@ -139,6 +156,7 @@ impl JobFiles {
             BackendCommand::Forget { key } => {
                 open(&self.stages).remove(&key);
                 self.checkpoints.forget(key);
+                self.datasets.forget(key);
                 self.backend.command(command).await;
                 if let Some(workspace) = self.workspace.clone() {
                     self.spawn(&self.cancel, async move {
@@ -156,11 +174,17 @@ impl JobFiles {
         &self.checkpoints
     }
 
+    /// The datasets at this cluster.
+    pub fn datasets(&self) -> &Arc<Datasets> {
+        &self.datasets
+    }
+
     /// Removes working folders that a crash left behind, and kept ones whose attempt's logs are gone.
     pub async fn sweep(&self) {
         if let Some(workspace) = &self.workspace {
             workspace.sweep().await;
         }
+        self.datasets.sweep().await;
     }
 
     fn spawn(&self, until: &CancellationToken, work: impl Future<Output = ()> + Send + 'static) {

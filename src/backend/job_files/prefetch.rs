@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_base::Bytes;
 use starling_host::clock;
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
@@ -73,14 +72,14 @@ impl JobFiles {
             }
         }
         (part.state, part.from) = (PartState::Comes, Some(clock::wall()));
-        let trouble = Mutex::new(String::new());
-        let mut brought = std::pin::pin!(self.trees.fetch(tree, &dataset.holders, flow));
+        let seen = Mutex::new((None, String::new()));
+        let watcher = |done, note| *open(&seen) = (done, note);
+        let mut brought = std::pin::pin!(self.datasets.bring(dataset, flow, false, &watcher));
         let result = loop {
             if let Ok(result) = tokio::time::timeout(TICK, &mut brought).await {
                 break result;
             }
-            part.done = self.trees.progress(tree).map(|progress| Bytes(progress.done)).or(part.done);
-            part.note.clone_from(&open(&trouble));
+            (part.done, part.note) = open(&seen).clone();
             self.tell_prefetched(ticket, part.clone()).await;
         };
         match result {

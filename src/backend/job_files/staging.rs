@@ -1,4 +1,4 @@
-//! Gets a job's code and checkpoint ready before its attempt starts.
+//! Gets a job's code, checkpoint and datasets ready before its attempt starts.
 //!
 //! Staging can outlast a lease, so it never starts the attempt itself. When all is ready, it asks the core to
 //! repeat `Start`. The core does so only under a current lease, and in order with `Stop` and `Rebind`. Nothing here
@@ -16,6 +16,7 @@ use starling_model::flow::{Class, Flow};
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{DataEvent, Restore};
+use starling_protocol::prefetch::StagedData;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio_util::sync::DropGuard;
 
@@ -54,6 +55,7 @@ struct Staged {
     restored: Option<CheckpointId>,
     /// Keeps that checkpoint in the store, for guards that fetch it.
     _checkpoint: Option<Hold>,
+    data: StagedData,
 }
 
 /// Why an attempt cannot start as it was asked to.
@@ -112,6 +114,7 @@ impl JobFiles {
             None => {
                 let code = start.spec.code().map(|code| code.id);
                 let needed = code.is_some() || has_checkpoints || needs_folder(&workspace, &start.spec);
+                let needed = needed || !start.spec.datasets().is_empty();
                 let dir = workspace.attempt(key);
                 if needed && blocking(move || Ok(dir.is_absent())).await.unwrap_or(true) {
                     return self.begin(workspace, *start);
@@ -123,7 +126,12 @@ impl JobFiles {
                     Restore::Nothing | Restore::Lost(_) => None,
                 };
                 let place = Place::Backend { _code: code.and_then(hold) };
-                Staged { place, restored: checkpoint_of(&start), _checkpoint: checkpoint }
+                Staged {
+                    place,
+                    restored: checkpoint_of(&start),
+                    _checkpoint: checkpoint,
+                    data: StagedData::default(),
+                }
             }
         };
         match &staged.place {
@@ -131,6 +139,7 @@ impl JobFiles {
             Place::Folder(folder) => run_in(&mut start.spec, folder),
             Place::Backend { .. } => {}
         }
+        start.data = staged.data.clone();
         if has_checkpoints {
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
@@ -234,7 +243,8 @@ impl JobFiles {
             }
         }
         let checkpoint = self.restore(workspace, start, parts).await?;
-        Ok(Staged { place, restored: checkpoint_of(start), _checkpoint: checkpoint })
+        let data = self.datasets.stage(start, parts).await.map_err(NotStaged::Failed)?;
+        Ok(Staged { place, restored: checkpoint_of(start), _checkpoint: checkpoint, data })
     }
 
     /// Tries again while the trouble may pass: a holder that restarts, or a damaged copy that a fetch repairs.

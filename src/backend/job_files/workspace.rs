@@ -120,6 +120,11 @@ impl Workspace {
         .await
     }
 
+    /// The folder for datasets that jobs read outside the store.
+    pub(super) fn datasets(&self) -> PathBuf {
+        self.root.with_file_name("data")
+    }
+
     fn spools(&self) -> PathBuf {
         self.root.with_file_name("checkpoints")
     }
@@ -323,7 +328,7 @@ fn unlock(root: &Path) -> bool {
     foreign
 }
 
-fn failed(verb: &str, path: &Path, error: &io::Error) -> Error {
+pub(super) fn failed(verb: &str, path: &Path, error: &io::Error) -> Error {
     let full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let kind = if full { ErrorKind::DiskFull } else { ErrorKind::Io };
     Error::new(kind, format!("cannot {verb} {}: {error}", path.display()))

@@ -2,6 +2,7 @@
 
 mod copies;
 mod put;
+pub(crate) mod wait;
 
 use std::path::PathBuf;
 
@@ -60,6 +61,8 @@ pub enum DataCommand {
     Prefetch(CopiesArgs),
     /// Keep a copy of a version at clusters until it is unpinned
     Pin(CopiesArgs),
+    /// Inside a job, wait until files of a streamed dataset have arrived
+    Wait(wait::WaitArgs),
     /// Let clusters evict a pinned copy again
     Unpin {
         /// Dataset; without a version, all of them are unpinned
@@ -127,6 +130,7 @@ pub async fn data(asking: &Asking, command: DataCommand) -> CommandResult {
         DataCommand::Get { dataset, dir } => download(asking, &dataset, dir).await,
         DataCommand::Rm { dataset, force } => remove(asking, &dataset, force).await,
         DataCommand::Prefetch(args) => copies::prefetch(asking, args).await,
+        DataCommand::Wait(args) => wait::wait(&args),
         DataCommand::Pin(args) => copies::pin(asking, args).await,
         DataCommand::Unpin { dataset, clusters } => copies::unpin(asking, &dataset, clusters).await,
     };

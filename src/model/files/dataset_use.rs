@@ -6,6 +6,11 @@ use starling_base::PeerName;
 
 use super::Tree;
 
+/// While files of a streamed dataset are to come, a file with this suffix lies beside its folder.
+pub const STREAMING_SUFFIX: &str = ".streaming";
+/// A file with this suffix beside the folder says why the stream has failed.
+pub const STREAM_FAILED_SUFFIX: &str = ".failed";
+
 /// When a job may start, relative to the arrival of a dataset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]

@@ -27,7 +27,7 @@ pub use checkpoint::{
     Taken,
 };
 pub use checkpoint_change::{CheckpointChange, DropCause};
-pub use dataset_use::{DatasetUse, StageMode, split_entry};
+pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use locality::dataset_sources;
 pub use restricted::Restricted;

@@ -117,11 +117,8 @@ async fn prefetch_here(
     let dataset = existing(api, name).await?;
     require_storage(api, &dataset.restriction, &format!("dataset {name}")).await?;
     let (used, flow) = (usable(&dataset, Some(*version))?, dataset.transfer(Class::Prefetch, *version));
-    let (tree, data) = (used.tree.id, api.data()?);
-    let work = |_| async move {
-        let _room = data.store().reserve_cache(tree, used.tree.bytes.0).await.map_err(failed)?;
-        data.fetch(tree, &used.holders, &flow).await.map(drop).map_err(failed)
-    };
+    let (tree, peer) = (used.tree.id, api.handle.clone());
+    let work = |_| async move { peer.prefetch(used, flow).await.map_err(failed) };
     api.datasets.prefetches.start(api.data()?.runtime(), tree, work)?;
     arrival_here(api, tree).await
 }
