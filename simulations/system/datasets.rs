@@ -151,6 +151,14 @@ fn racing_puts_get_versions_of_their_own_and_stay_within_the_quota() {
         race(1, |_| "shared".into()).into_iter().map(|out| out.ok().json()["version"].as_u64().unwrap());
     assert_eq!(versions.collect::<BTreeSet<_>>(), [1, 2, 3].into());
 
+    let same = folder(&mesh, "same", &[("file", b"the same at every peer")]);
+    std::thread::scope(|scope| {
+        for at in ["alpha", "beta", "gamma"] {
+            let (mesh, same) = (&mesh, &same);
+            scope.spawn(move || assert_eq!(data(mesh, at, &["put", "same", same]).ok().json()["version"], 1));
+        }
+    });
+
     // There is room for one more.
     let storage = |at: &str, args: &[&str]| {
         cli(mesh.state(at), &[&["--json", "tenant"], args].concat()).ok().json()["storage"].take()
@@ -338,4 +346,34 @@ fn a_bad_put_stores_nothing_and_says_why() {
         refused(&data(&mesh, "alpha", &[command, "set"]), 3, "no_such_dataset", "no dataset set");
     }
     assert_eq!(holders(&data(&mesh, "alpha", &["put", "set", &good]).ok().json()), ["alpha"].into());
+}
+
+#[test]
+fn a_version_that_is_not_durable_is_never_given_to_a_job() {
+    // Over this link the copy would take a minute.
+    let slow =
+        |name| Plan { tables: "[data]\ntcp = false\nudp_rate = \"64KiB\"\n".into(), ..Plan::new(name) };
+    let mut mesh = Mesh::start(["alpha", "beta", "gamma"].map(slow));
+    let source = folder(&mesh, "set", &[("file", b"first")]);
+    data(&mesh, "alpha", &["put", "set", &source]).ok();
+    folder(&mesh, "set", &[("file", &noise(1, 4 << 20))]);
+    let state = mesh.state("alpha").to_owned();
+    let put = std::thread::spawn({
+        let source = source.clone();
+        move || cli(&state, &["--json", "data", "put", "set", &source])
+    });
+    until("version 2 is listed", || match data(&mesh, "beta", &["show", "set@2"]) {
+        Out { code: 0, .. } => Ok(()),
+        other => Err(other.out),
+    });
+    let beta = mesh.state("beta");
+    assert_eq!(version_of(beta, &submit(beta, "hold: true\nrun: x\ndata: set")), 1);
+    let early = try_submit(beta, "run: x\ndata: set@2", None).unwrap_err().1;
+    assert_eq!(early.message, "set@2 is still being copied");
+
+    // The only holder dies. Putting the content again elsewhere replaces the version that never became durable.
+    mesh.peer_mut("alpha").kill();
+    assert_ne!(put.join().unwrap().code, 0);
+    assert_eq!(data(&mesh, "gamma", &["put", "set", &source, "--copies", "1"]).ok().json()["version"], 3);
+    refused(&data(&mesh, "beta", &["show", "set@2"]), 3, "no_such_dataset", "no version 2");
 }

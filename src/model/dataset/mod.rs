@@ -93,3 +93,29 @@ impl Object<Dataset> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn round_trip<K: Kind>(kind: &str, stored: &str) {
+        let body: K = serde_json::from_str(stored).expect("a stored body reads");
+        assert_eq!((K::KIND, body.validate()), (kind, Ok(())));
+        assert_eq!(serde_json::to_string(&body).expect("it is written"), stored);
+    }
+
+    #[test]
+    fn the_stored_bodies_keep_their_format() {
+        let version = r#"{"number":3,"created_at":9,"source":"s3://a/b"}"#;
+        round_trip::<Dataset>(
+            "dataset",
+            &format!(r#"{{"copies":2,"last":4,"versions":[{version}],"removed":false}}"#),
+        );
+        let reservation =
+            format!(r#"{{"dataset":"a","version":5,"tree":"{}","bytes":7,"at":9}}"#, "ab".repeat(32));
+        round_trip::<StorageQuota>(
+            "storage-quota",
+            &format!(r#"{{"limit":100,"reservations":[{reservation}]}}"#),
+        );
+    }
+}

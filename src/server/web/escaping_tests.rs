@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use starling_base::{Epoch, JobId, Span, WallTime};
+use starling_base::{Bytes, Epoch, JobId, Span, TreeId, WallTime};
 use starling_client::documents::{ClusterList, GpuCount, IncidentList, OutputList};
 use starling_model::alert::{AlertKind, Severity};
+use starling_model::dataset::{Dataset, Version};
+use starling_model::files::Tree;
+use starling_model::object::{Draft, TreeEdit};
 use starling_model::record::{CancelIntent, MoveIntent};
 use starling_model::staging::{Part, PartKind, Staging};
 use starling_model::{Checkpoint, Outcome};
@@ -127,6 +130,19 @@ async fn in_jobs_queues_and_events() {
 }
 
 #[tokio::test]
+async fn in_datasets() {
+    let a = Fake::new("a");
+    let version = Version { number: 1, created_at: WallTime(9), source: Some(hostile("source")) };
+    let mut draft =
+        Draft::new("team", Dataset { copies: 1, last: 1, versions: vec![version], removed: false });
+    let tree = Tree { id: TreeId::from_bytes([1; 32]), files: 1, bytes: Bytes(1) };
+    draft.trees.push(TreeEdit::Add { version: 1, tree, source: name("a"), copies: 1, in_place: true });
+    crate::objects::create(&*a, "set", draft).await.expect("created");
+    assert!(page(&a, "/datasets").await.contains("href=\"/datasets/set\""));
+    stays_text(&page(&a, "/datasets/set").await, "source");
+}
+
+#[tokio::test]
 async fn in_addresses() {
     let a = Fake::new("a");
     hostile_job(&a);
@@ -143,7 +159,9 @@ async fn in_addresses() {
         stays_text(&page(&a, &format!("{start}{text}")).await, "asked");
     }
     // These need not repeat the text at all.
-    for start in ["/jobs/", "/clusters/", "/jobs?", "/jobs?page=", "/events?kind=", "/links?show="] {
+    for start in
+        ["/jobs/", "/clusters/", "/datasets/", "/jobs?", "/jobs?page=", "/events?kind=", "/links?show="]
+    {
         stays_text(&page(&a, &format!("{start}{text}")).await, "");
     }
 }

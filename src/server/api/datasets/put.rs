@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use starling_base::Bytes;
 use starling_client::documents::{
-    PutDocument, PutRequest, PutState, UploadLimitsDocument, VersionDocument, wall_now,
+    CopyDocument, PutDocument, PutRequest, PutState, UploadLimitsDocument, VersionDocument, wall_now,
 };
 use starling_data::{Hold, Progress};
 use starling_model::dataset::{
@@ -176,8 +176,12 @@ fn step(
         && stored.tree == tree
     {
         // Putting the content again is also how a version whose holders are all gone is restored.
-        let mut reachable = newest.copies.iter().filter(|copy| !newest.unreachable.contains(&copy.cluster));
-        let available = reachable.any(|copy| copy.cluster == here || (copy.confirmed && !in_place));
+        // The first copy is the source's, which a racing put of the same content may not have confirmed yet.
+        let has_bytes = |(index, copy): (usize, &CopyDocument)| {
+            let elsewhere = !in_place && (copy.confirmed || (index == 0 && copy.problem.is_none()));
+            !newest.unreachable.contains(&copy.cluster) && (copy.cluster == here || elsewhere)
+        };
+        let available = newest.copies.iter().enumerate().any(has_bytes);
         let kept_alike =
             (newest.in_place, stored.target) == (in_place, copies) && (!in_place || newest.source == source);
         if available && kept_alike {
@@ -336,7 +340,8 @@ async fn await_durable(
         }
         if done != most {
             (most, advanced_at, healthy_at) = (done, Instant::now(), Instant::now());
-        } else if missing().any(|copy| copy.problem.is_none()) {
+        } else if missing().any(|copy| copy.problem.is_none() && !version.unreachable.contains(&copy.cluster))
+        {
             healthy_at = Instant::now();
         }
         if healthy_at.elapsed() > FAILING_FOR || advanced_at.elapsed() > STALLED_FOR {
