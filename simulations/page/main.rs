@@ -5,6 +5,7 @@
 mod driver;
 mod logs;
 mod outputs;
+mod transfers;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -76,7 +77,10 @@ fn scene() -> Option<Scene> {
     let browser = Browser::start()?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
-    let adapt = |_: u32, config: &mut Config| config.api.listen = Some(([127, 0, 0, 1], 0).into());
+    let adapt = |_: u32, config: &mut Config| {
+        config.api.listen = Some(([127, 0, 0, 1], 0).into());
+        config.bandwidth.tenants.insert(transfers::TENANT.into(), Some(Bytes::mib(1)));
+    };
     let exe = Some(PathBuf::from(env!("CARGO_BIN_EXE_starling")));
     let shape = Shape {
         clusters: 3,
@@ -112,6 +116,7 @@ fn the_page_shows_a_live_mesh_and_acts_on_it() {
     logs_and_cancel(&scene, &job);
     logs::show_progress_bars_and_say_what_is_left_out(&scene);
     outputs::are_listed_and_downloaded(&scene);
+    transfers::are_shown_as_they_run(&scene);
     let touched = jobs_at_the_third(&scene);
     a_peer_is_lost(&mut scene, &touched);
     nothing_else_happened(&scene);

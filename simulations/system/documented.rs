@@ -225,6 +225,8 @@ fn every_answer_is_as_the_document_says() {
         "/v1/clusters/alpha",
         "/v1/clusters/alpha?report=true",
         "/v1/links",
+        "/v1/transfers",
+        "/v1/local/transfers",
         "/v1/view",
         "/v1/peer",
         "/v1/members",

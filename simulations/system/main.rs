@@ -5,6 +5,7 @@
 mod addresses;
 mod alerts;
 mod bad_input;
+mod bandwidth;
 mod batches;
 mod bring;
 mod conforms;

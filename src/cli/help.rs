@@ -62,6 +62,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("page", &["starling page"]),
         ("view", &["starling view"]),
         ("links", &["starling links"]),
+        ("transfers", &["starling transfers", "starling transfers --json"]),
         ("events", &["starling events --kind job.", "starling events --job train --past"]),
         ("reserve", &["starling reserve --tenant vision --gpus 8 --gpu H100 --for 4h"]),
         ("reservations", &["starling reservations --all"]),

@@ -35,6 +35,7 @@ mod submit;
 mod tenants;
 mod top;
 mod trace;
+mod transfers;
 mod upload;
 mod watch;
 mod why;
@@ -214,6 +215,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Trace(args) => trace::trace(asking, args).await,
         Command::Clusters(args) => mesh::clusters(asking, args).await,
         Command::Links => mesh::links(asking).await,
+        Command::Transfers => transfers::transfers(asking).await,
         Command::View(_) => mesh::view(asking).await,
         Command::Peer => mesh::peer(asking).await,
         Command::Page => page::page(asking).await,

@@ -9,7 +9,7 @@ use serde::Serialize;
 use starling_base::{Bytes, TreeId};
 use starling_client::client::ClientFailure;
 use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
-use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
+use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
 use starling_data::{ErrorKind, Limits, Progress, Scan, SkipReason, Skipped, UploadOptions};
 use starling_host::say;
 use starling_model::files::Tree;
@@ -95,7 +95,7 @@ impl<'a> Uploader<'a> {
         let spec = parse_before_upload(&draft.document).map_err(invalid)?.spec;
         let destination = (folder, reason, limits_of(&spec.placement));
         if !self.done.contains_key(&destination) {
-            let uploaded = match self.upload(&destination).await {
+            let uploaded = match self.upload(&destination, &spec.tenant).await {
                 Ok(uploaded) => Some(uploaded),
                 Err(failure) if reason == Reason::Named || blocks_the_submit(&failure) => {
                     return Err(failure);
@@ -125,9 +125,14 @@ impl<'a> Uploader<'a> {
     async fn upload(
         &self,
         (folder, reason, [regions, compliance]): &Destination,
+        tenant: &str,
     ) -> Result<Uploaded, Failure> {
         let client = &self.asking.client;
-        let headers = [(REGIONS_HEADER, regions.clone()), (COMPLIANCE_HEADER, compliance.clone())];
+        let headers = [
+            (REGIONS_HEADER, regions.clone()),
+            (COMPLIANCE_HEADER, compliance.clone()),
+            (TENANT_HEADER, tenant.to_owned()),
+        ];
         let limits = client.json(Method::GET, "/v1/uploads", None, &headers, LIMITS_WITHIN).await;
         let UploadLimitsDocument { bytes_max, files_max } = limits.map_err(older_peer)?;
         let limits = Limits { bytes: bytes_max, files: files_max };

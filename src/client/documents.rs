@@ -14,6 +14,7 @@ mod recovery;
 mod reservations;
 mod tenants;
 mod trace;
+mod transfers;
 
 use std::collections::BTreeMap;
 
@@ -36,6 +37,7 @@ use starling_scheduler::placement::groups::GroupPlan;
 use starling_scheduler::placement::{Estimate, Reason};
 pub use tenants::*;
 pub use trace::*;
+pub use transfers::*;
 
 /// The response to a submission.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -11,6 +11,8 @@ pub const CLAIMS_MAX: usize = 10_000;
 
 /// The header that limits an upload to clusters in these regions, with commas between them.
 pub const REGIONS_HEADER: &str = "starling-regions";
+/// The header of an upload that names the tenant whose bandwidth it uses between peers.
+pub const TENANT_HEADER: &str = "starling-tenant";
 /// The header that limits an upload to clusters in all of these compliance domains.
 pub const COMPLIANCE_HEADER: &str = "starling-compliance";
 

@@ -4,6 +4,7 @@
 //! reference page is docs/reference/config.md; a test compares its tables with the keys here.
 
 mod alerts;
+mod bandwidth;
 mod data;
 mod economy;
 mod keys;
@@ -22,6 +23,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 pub use alerts::{AlertsConfig, NotifierConfig, Through};
+pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
 pub use keys::SECTIONS;
 pub use kubernetes::KubernetesBackendConfig;
@@ -101,6 +103,8 @@ pub struct Config {
     pub data: DataConfig,
     /// Where nodes keep datasets on their own disks.
     pub node_cache: NodeCacheConfig,
+    /// Quotas on the files that travel between peers.
+    pub bandwidth: BandwidthConfig,
     /// How the queue is ordered.
     pub schedule: ScheduleConfig,
     /// How often and how long.
@@ -356,6 +360,7 @@ impl Default for Config {
             },
             data: DataConfig::default(),
             node_cache: NodeCacheConfig::default(),
+            bandwidth: BandwidthConfig::default(),
             schedule: ScheduleConfig::default(),
             timing: TimingConfig {
                 renew_every: Span::secs(5),

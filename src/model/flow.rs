@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::JobSpec;
+use crate::{CapacityReport, JobSpec};
 
 /// The classes of bulk traffic, from the most urgent to the least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
@@ -17,6 +17,21 @@ pub enum Class {
     Result,
     /// Something that nobody waits for yet.
     Prefetch,
+}
+
+impl Class {
+    /// All classes, from the most urgent to the least.
+    pub const ALL: [Self; 4] = [Self::Checkpoint, Self::Start, Self::Result, Self::Prefetch];
+
+    /// As in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Checkpoint => "checkpoint",
+            Self::Start => "start",
+            Self::Result => "result",
+            Self::Prefetch => "prefetch",
+        }
+    }
 }
 
 /// The purpose of one transfer.
@@ -38,6 +53,14 @@ impl Flow {
     /// A transfer that may pass through any peer.
     pub fn new(class: Class, tenant: &str, what: impl Into<String>) -> Self {
         Self { class, tenant: tenant.into(), what: what.into(), regions: Vec::new(), compliance: Vec::new() }
+    }
+
+    /// Whether the bytes may pass through a peer. One that has not said where it is may carry only unrestricted flows.
+    pub fn may_pass(&self, peer: Option<&CapacityReport>) -> bool {
+        let in_region =
+            self.regions.is_empty() || peer.is_some_and(|peer| self.regions.contains(&peer.region));
+        let in_domain = |domain: &String| peer.is_some_and(|peer| peer.terms.compliance.contains(domain));
+        in_region && self.compliance.iter().all(in_domain)
     }
 
     /// A transfer of a job's files, such as its `code`. They stay within the job's regions and compliance domains.

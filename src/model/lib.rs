@@ -37,6 +37,7 @@ pub mod tenant;
 pub mod timestamp;
 pub mod topology;
 pub mod trace;
+pub mod transfer;
 
 pub use policy::{Policies, Term, Weights};
 pub use record::{

@@ -291,6 +291,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.nodes.clone_from(&config.nodes);
     settings.terms.clone_from(&config.terms);
     settings.s3.clone_from(&config.s3);
+    settings.bandwidth.clone_from(&config.bandwidth);
     settings.datasets.clone_from(&config.datasets);
     settings.node_cache.clone_from(&config.node_cache);
     settings.images.clone_from(&config.images);

@@ -12,7 +12,7 @@ use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
 use starling_model::files::DatasetUse;
-use starling_model::flow::Flow;
+use starling_model::flow::{Class, Flow};
 use starling_protocol::api::Flash;
 use starling_protocol::data::{DataCommand, DataEvent};
 use starling_protocol::prefetch::Prefetch;
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::dataset_lookup::DatasetLookup;
 use crate::images::Images;
 
-/// How many copies are fetched at once. The code of starting attempts does not wait behind them.
+/// How many copies of each class are fetched at once. The code of starting attempts does not wait behind them.
 const FETCHES_AT_ONCE: usize = 8;
 /// Damage that a read has found is reported this often.
 const CHECK_EVERY: Span = Span::secs(10);
@@ -66,6 +66,9 @@ impl Trees for Service {
     async fn newest(&self, name: &str, flow: &Flow) -> Option<DatasetUse> {
         self.2.newest(name, flow).await
     }
+    fn track(&self, flow: &Flow, from: &str, to: &str) -> Box<dyn Fn(Progress) + Send + Sync> {
+        self.0.track(flow, from, to)
+    }
     async fn manifest(&self, tree: TreeId, from: &[PeerName]) -> Result<Arc<Manifest>, Error> {
         match self.0.store().hold(tree) {
             Some(hold) => hold.manifest().await,
@@ -98,7 +101,7 @@ pub struct DataWork {
     s3: S3,
     images: Arc<Images>,
     core: CoreHandle,
-    fetches: Arc<Semaphore>,
+    fetches: Arc<[Semaphore; Class::ALL.len()]>,
     /// Cancelled once the backend knows its attempts again.
     adopted: CancellationToken,
     cancel: CancellationToken,
@@ -121,7 +124,7 @@ impl DataWork {
         let (trees, to_core) =
             (Arc::new(Service(data.clone(), options, lookup)), Arc::new(ToCore(core.clone())));
         let files = Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()));
-        let fetches = Arc::new(Semaphore::new(FETCHES_AT_ONCE));
+        let fetches = Arc::new(Class::ALL.map(|_| Semaphore::new(FETCHES_AT_ONCE)));
         let this = Self {
             backend,
             files,
@@ -159,6 +162,7 @@ impl DataWork {
                 self.files.command(command).await;
             }
             BackendWork::Renewed(contact, incarnation, sent_at) => {
+                tracing::trace!(took_us = clock::now().since(sent_at).0, "the lease was renewed");
                 self.backend.renewed(contact, incarnation, sent_at).await;
             }
             BackendWork::Data(command) => self.command(command),
@@ -202,7 +206,7 @@ impl DataWork {
     async fn fetch(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<(), Error> {
         // A tree that is here must not wait behind slow transfers.
         if self.data.store().hold(tree).is_none() {
-            let _permit = self.fetches.acquire().await;
+            let _permit = self.fetches[flow.class as usize].acquire().await;
             self.data.fetch(tree, from, flow).await?;
         }
         Ok(())

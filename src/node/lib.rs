@@ -400,13 +400,18 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
 }
 
 fn start_data(settings: &Settings, net: &Net, mesh: &Mesh) -> Result<(DataService, DataThreads), UpError> {
-    let view = mesh.view();
+    let (view, places) = (mesh.view(), mesh.view());
     let parts = DataParts {
         state: settings.state.clone(),
         config: settings.data.clone(),
         keep_free: settings.disk_reserve,
         net: net.clone(),
         serves: Arc::new(move |peer| view.borrow().members.get(peer).is_some_and(MemberView::serves_files)),
+        bandwidth: settings.bandwidth.clone(),
+        may_relay: Arc::new(move |peer, flow| {
+            let view = places.borrow();
+            flow.may_pass(view.members.get(peer).and_then(|member| member.report.as_ref()?.capacity.as_ref()))
+        }),
     };
     DataService::start(parts).map_err(|error| {
         OpenError::Store(StoreError::Folder { dir: settings.state.clone(), text: error.message.into() })

@@ -17,7 +17,7 @@ use starling_base::{PeerName, Span, WallTime};
 use starling_driver::CoreHandle;
 use starling_model::alert::AlertsReport;
 use starling_model::files::DatasetUse;
-use starling_model::flow::Flow;
+use starling_model::flow::{Class, Flow};
 use starling_model::report::View;
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event, Flash, Look};
@@ -126,11 +126,12 @@ impl Node {
         CallError::Unreachable(peer.clone(), self.parts.identity.name().clone())
     }
 
-    async fn ask(&self, peer: &PeerName, head: Vec<u8>) -> Result<ProxyResponse, CallError> {
-        let opened = self.parts.net.open(peer, head).await;
-        let (_send, mut recv) = opened.map_err(|e| match e {
+    async fn ask(&self, peer: &PeerName, head: Vec<u8>, flow: &Flow) -> Result<ProxyResponse, CallError> {
+        let opened =
+            self.parts.net.open_within(peer, head, &|relay| self.parts.data.may_relay(relay, flow)).await;
+        let (_send, mut recv, _) = opened.map_err(|e| match e {
             NetError::Timeout(after) => CallError::Timeout(peer.clone(), after),
-            NetError::TooLarge { .. } => CallError::Invalid(e.to_string()),
+            NetError::TooLarge { .. } | NetError::NoAllowedRelay(..) => CallError::Invalid(e.to_string()),
             _ => self.unreachable(peer),
         })?;
         let mut length = [0; 4];
@@ -199,11 +200,20 @@ impl PeerHandle for Node {
     }
 
     async fn proxy(&self, peer: &PeerName, request: ProxyRequest) -> Result<ProxyResponse, CallError> {
+        self.proxy_within(peer, request, &Flow::new(Class::Result, "default", "a request")).await
+    }
+
+    async fn proxy_within(
+        &self,
+        peer: &PeerName,
+        request: ProxyRequest,
+        flow: &Flow,
+    ) -> Result<ProxyResponse, CallError> {
         if self.parts.members.list().member(peer).is_none() {
             return Err(CallError::NoSuchPeer(peer.clone()));
         }
         let head = codec::encode(&request).map_err(|e| CallError::Invalid(e.to_string()))?;
-        let asked = tokio::time::timeout(PROXY_PATIENCE.to_std(), self.ask(peer, head)).await;
+        let asked = tokio::time::timeout(PROXY_PATIENCE.to_std(), self.ask(peer, head, flow)).await;
         asked.unwrap_or_else(|_| Err(CallError::Timeout(peer.clone(), PROXY_PATIENCE)))
     }
 

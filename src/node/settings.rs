@@ -9,7 +9,8 @@ use starling_backend::local::LogLimits;
 use starling_base::{Bytes, Leeway, Span};
 use starling_model::NodeCapacity;
 use starling_model::config::{
-    AlertsConfig, BackendKind, DataConfig, DatasetConfig, KubernetesBackendConfig, SlurmBackendConfig,
+    AlertsConfig, BackendKind, BandwidthConfig, DataConfig, DatasetConfig, KubernetesBackendConfig,
+    SlurmBackendConfig,
 };
 use starling_model::policy::Policies;
 use starling_model::report::{Item, Terms};
@@ -102,6 +103,8 @@ pub struct Settings {
     pub data: DataConfig,
     /// Where nodes keep datasets on their own disks.
     pub node_cache: starling_model::config::NodeCacheConfig,
+    /// Quotas on the files that travel between peers.
+    pub bandwidth: BandwidthConfig,
     /// Logs kept.
     pub logs: LogLimits,
     /// Ended attempts whose logs are kept.
@@ -185,6 +188,7 @@ impl Settings {
             disk_reserve: Bytes::mib(256),
             data: DataConfig::default(),
             node_cache: Default::default(),
+            bandwidth: BandwidthConfig::default(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,
             grace: Span::secs(120),

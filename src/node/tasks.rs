@@ -19,7 +19,7 @@ use starling_runtime::handle::ProxyRequest;
 use starling_runtime::mesh::Mesh;
 use starling_server::api::serve_proxy;
 use starling_store::Store;
-use starling_transport::{Arrivals, Incoming, Net, SendStream, TUNNEL_HEAD};
+use starling_transport::{Arrivals, Incoming, Net, SendStream};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -280,8 +280,8 @@ pub async fn incoming(
                 mesh.note_flash(&origin, &flash);
                 core.input(Input::Flash(flash)).await;
             }
-            Some(Incoming::Request { from, head, send, recv, .. }) if head == TUNNEL_HEAD => {
-                data.accept_tunnel(from, send, recv);
+            Some(Incoming::Request { from, head, send, recv, .. }) if DataService::accepts(&head) => {
+                data.accept(from, &head, send, recv);
             }
             Some(Incoming::Request { head, send, .. }) => {
                 let (router, cancel) = (router.clone(), cancel.clone());

@@ -150,6 +150,15 @@ pub trait PeerHandle: Send + Sync + 'static {
     async fn call(&self, request: ClientRequest) -> Result<ClientResponse, CallError>;
     /// Asks another peer's API, straight or through one that reaches both.
     async fn proxy(&self, peer: &PeerName, request: ProxyRequest) -> Result<ProxyResponse, CallError>;
+    /// Like [`Self::proxy`], but never through a peer outside the flow's regions and compliance domains.
+    async fn proxy_within(
+        &self,
+        peer: &PeerName,
+        request: ProxyRequest,
+        _flow: &Flow,
+    ) -> Result<ProxyResponse, CallError> {
+        self.proxy(peer, request).await
+    }
     /// A single-use join token of this peer, good for `ttl` (at most one hour).
     async fn token_create(&self, ttl: Span) -> Result<String, CallError>;
     /// Takes a member off the list, for good.

@@ -177,6 +177,11 @@ pub enum NetError {
     /// No link, and no linked peer reaches it.
     #[error("{0} cannot be reached, either directly or through another peer")]
     Unreachable(PeerName),
+    /// No link, and the request may not pass through any of the peers that reach it.
+    #[error(
+        "{0} can be reached only through {1}, outside the regions or compliance domains that these files must stay in. Let the two peers connect directly, or add a peer inside that reaches both"
+    )]
+    NoAllowedRelay(PeerName, String),
     /// More than may be sent at once.
     #[error("{what} has {got} bytes; at most {max} may be sent")]
     TooLarge {

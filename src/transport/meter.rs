@@ -38,6 +38,17 @@ const FADE_SECS_MAX: f64 = 600.0;
 /// What probes carry; QUIC encrypts it, so that nothing on the way can shrink it.
 static FILLER: [u8; 64 * 1024] = [0; 64 * 1024];
 
+/// Where a bandwidth estimate came from.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Source {
+    #[default]
+    Probe,
+    /// A transfer, which shows the least that the link can do.
+    Transfer,
+    /// Transfers that filled the link.
+    Saturation,
+}
+
 /// Figures of one peer.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
@@ -49,6 +60,7 @@ pub(super) struct Meter {
     probing: Option<usize>,
     at: Option<WallTime>,
     bandwidth: Option<(u64, WallTime)>,
+    source: Source,
     probe_bytes: u64,
     probe_after: Option<Instant>,
 }
@@ -84,21 +96,37 @@ impl Meter {
         })
     }
 
-    /// A probe measured this.
+    /// The estimate, unless it is old.
+    fn recent(&self, now: WallTime) -> Option<u64> {
+        self.bandwidth
+            .filter(|(_, at)| now.0.saturating_sub(at.0) < ESTIMATE_OLD.as_millis())
+            .map(|(bps, _)| bps)
+    }
+
+    /// A probe measured this. Probes are short, so what transfers have shown lately counts for more.
     fn probed(&mut self, bps: u64, now: WallTime) {
-        self.bandwidth = Some((bps, now));
+        let keep = self.recent(now).is_some_and(|known| match self.source {
+            Source::Probe => false,
+            Source::Transfer => known > bps,
+            Source::Saturation => true,
+        });
+        if !keep {
+            (self.bandwidth, self.source) = (Some((bps, now)), Source::Probe);
+        }
     }
 
     /// A real transfer ran at this rate. It may have been held up by something else than the link, so it
     /// lowers an estimate only when that is old.
     pub fn transferred(&mut self, bytes: u64, took: Span, now: WallTime) {
         let Some(bps) = rate(bytes, took.0).filter(|_| bytes >= TRANSFER_BYTES_MIN) else { return };
-        let keep = self
-            .bandwidth
-            .is_some_and(|(known, at)| known > bps && now.0.saturating_sub(at.0) < ESTIMATE_OLD.as_millis());
-        if !keep {
-            self.bandwidth = Some((bps, now));
+        if self.recent(now).is_none_or(|known| known <= bps) {
+            (self.bandwidth, self.source) = (Some((bps, now)), Source::Transfer);
         }
+    }
+
+    /// Transfers filled the link at this rate.
+    pub fn saturated(&mut self, bps: u64, now: WallTime) {
+        (self.bandwidth, self.source) = (Some((bps, now)), Source::Saturation);
     }
 }
 
@@ -327,6 +355,19 @@ mod tests {
                 assert!(bytes > 0.0);
             }
         }
+    }
+
+    #[test]
+    fn a_probe_does_not_undo_what_transfers_have_shown_lately() {
+        let mut meter = Meter::default();
+        meter.transferred(1_000_000, Span::secs(1), WallTime(0));
+        meter.probed(1_000, WallTime(1));
+        assert_eq!(meter.bandwidth, Some((8_000_000, WallTime(0))));
+        meter.saturated(5_000_000, WallTime(2));
+        meter.probed(9_000_000, WallTime(3));
+        assert_eq!(meter.bandwidth, Some((5_000_000, WallTime(2))));
+        meter.probed(1_000, WallTime(700_000));
+        assert_eq!(meter.bandwidth, Some((1_000, WallTime(700_000))));
     }
 
     #[test]

@@ -163,6 +163,16 @@ impl Net {
     /// Opens a request, straight or through one other peer. The head arrives whole; after it, bytes go
     /// both ways. Ends with an error within `hello_timeout` per way tried.
     pub async fn open(&self, to: &PeerName, head: Vec<u8>) -> Result<(SendStream, RecvStream), NetError> {
+        self.open_within(to, head, &|_| true).await.map(|(send, recv, _)| (send, recv))
+    }
+
+    /// Like [`Self::open`], but only through a relay that `allowed` accepts. It also returns the relay, if it uses one.
+    pub async fn open_within(
+        &self,
+        to: &PeerName,
+        head: Vec<u8>,
+        allowed: &(dyn Fn(&PeerName) -> bool + Sync),
+    ) -> Result<(SendStream, RecvStream, Option<PeerName>), NetError> {
         if head.len() > HEAD_BYTES_MAX {
             return Err(NetError::TooLarge { what: "the head", got: head.len(), max: HEAD_BYTES_MAX });
         }
@@ -172,13 +182,13 @@ impl Net {
         if let Some(link) = self.shared.pool.link(to) {
             let limit = self.shared.config.hello_timeout;
             match timeout(limit.to_std(), relay::open_direct(&link, &head)).await {
-                Ok(Ok(streams)) => return Ok(streams),
+                Ok(Ok((send, recv))) => return Ok((send, recv, None)),
                 // The link stands and its peer takes no more: a detour would only hide that.
                 Err(_late) if link.alive() => return Err(NetError::Timeout(limit)),
                 Ok(Err(_)) | Err(_) => {}
             }
         }
-        relay::open(&self.shared, to, &head).await
+        relay::open(&self.shared, to, &head, allowed).await
     }
 
     /// What is measured on the way to every peer that was ever linked.
@@ -197,6 +207,11 @@ impl Net {
     /// Feeds a real transfer of bytes to a peer into its bandwidth estimate.
     pub fn note_transfer(&self, to: &PeerName, bytes: u64, took: Span) {
         self.shared.pool.meter(to, |meter| meter.transferred(bytes, took, WallTime(certs::now())));
+    }
+
+    /// Replaces the bandwidth estimate with the bits per second at which transfers filled the link to a peer.
+    pub fn note_capacity(&self, to: &PeerName, bps: u64) {
+        self.shared.pool.meter(to, |meter| meter.saturated(bps, WallTime(certs::now())));
     }
 
     /// Peers with a direct link, now.

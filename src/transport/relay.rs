@@ -85,13 +85,22 @@ pub(super) async fn open_direct(link: &Link, head: &[u8]) -> Result<(SendStream,
     Ok((send, recv))
 }
 
-/// Opens a request through one of the peers that reach the other one.
+/// Opens a request through one of the allowed peers that reach the other one, and says which.
 pub(super) async fn open(
     shared: &Shared,
     to: &PeerName,
     head: &[u8],
-) -> Result<(SendStream, RecvStream), NetError> {
-    for relay in relays(shared, to).into_iter().take(RELAYS_TRIED_MAX) {
+    allowed: &(dyn Fn(&PeerName) -> bool + Sync),
+) -> Result<(SendStream, RecvStream, Option<PeerName>), NetError> {
+    let (inside, outside): (Vec<_>, Vec<_>) =
+        relays(shared, to).into_iter().partition(|link| allowed(&link.peer));
+    if inside.is_empty() && !outside.is_empty() {
+        let mut names: Vec<&str> = outside.iter().map(|link| link.peer.as_str()).collect();
+        names.sort_unstable();
+        names.truncate(RELAYS_TRIED_MAX);
+        return Err(NetError::NoAllowedRelay(to.clone(), names.join(" or ")));
+    }
+    for relay in inside.into_iter().take(RELAYS_TRIED_MAX) {
         let attempt = async {
             let hop = RelayHead::To(to.clone(), Kind::Request as u8);
             let (send, mut recv) = open_with(&relay, &hop, head).await?;
@@ -100,7 +109,7 @@ pub(super) async fn open(
             Ok::<_, FrameError>((send, recv, word[0]))
         };
         match timeout(shared.config.hello_timeout.to_std(), attempt).await {
-            Ok(Ok((send, recv, ACCEPTED))) => return Ok((send, recv)),
+            Ok(Ok((send, recv, ACCEPTED))) => return Ok((send, recv, Some(relay.peer.clone()))),
             other => debug!(peer = %to, relay = %relay.peer, ?other, "a relay did not get through"),
         }
     }

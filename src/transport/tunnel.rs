@@ -1,7 +1,7 @@
 //! Bulk data over a QUIC link, for pairs of peers that TCP does not connect.
 //!
 //! The link also carries gossip and lease renewals, and runs on the commit thread. So a tunnel has
-//! the lowest priority, all tunnels share a rate limit, and each has a small window of its own. That
+//! the lowest priority, the data service limits the rate of all tunnels, and each has a small window. That
 //! window matters in two ways. A slow reader cannot use up the flow-control credit that all streams
 //! of the connection share. And a lossy path cannot leave the 1,024 gaps in one stream at which quinn
 //! closes the connection.
@@ -10,17 +10,16 @@
 //! that many bytes of window; otherwise that many bytes follow. The first grant accepts the tunnel.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{RecvStream, SendStream};
-use starling_base::{Bytes, PeerName};
+use starling_base::PeerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::Net;
-use super::shared::lock;
 
 /// The head of a request that opens a tunnel. No encoded API request begins with this byte.
 pub const TUNNEL_HEAD: &[u8] = b"\xffstarling-data/1";
@@ -30,37 +29,43 @@ pub(super) const PRIORITY: i32 = -100;
 /// With [`TUNNELS_MAX`] each way, tunnels take at most half of a connection's 16 MiB window.
 const WINDOW: u32 = 512 << 10;
 const TUNNELS_MAX: usize = 8;
+/// Transfers that can wait leave some places to those that cannot.
+const PATIENT_MAX: usize = 6;
 const PIECE_BYTES: usize = 32 << 10;
 const GRANT: u32 = 1 << 31;
 /// How long a tunnel waits for a free place or for window.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Unused rate carries over for this long, which makes up for coarse timers.
-const BURST: Duration = Duration::from_millis(20);
 
 /// Opens and accepts the tunnels of one peer. Their tasks run on the caller's runtime.
 pub struct Tunnels {
     net: Net,
-    pacer: Arc<Pacer>,
     opened: Arc<Semaphore>,
+    patient: Arc<Semaphore>,
     accepted: Arc<Semaphore>,
 }
 
 impl Tunnels {
-    /// All tunnels together send and receive at most `rate` per second.
-    pub fn new(net: Net, rate: Bytes) -> Self {
-        let pacer = Arc::new(Pacer { rate: rate.0.max(1), next: Mutex::new(Instant::now()) });
+    /// The tunnels of this endpoint. Their users must limit the rate.
+    pub fn new(net: Net) -> Self {
         let places = || Arc::new(Semaphore::new(TUNNELS_MAX));
-        Self { net, pacer, opened: places(), accepted: places() }
+        Self { net, opened: places(), patient: Arc::new(Semaphore::new(PATIENT_MAX)), accepted: places() }
     }
 
-    /// Opens a tunnel, directly or through a relay. The caller must know that the peer has tunnels.
-    pub async fn open(&self, peer: &PeerName) -> io::Result<DuplexStream> {
-        let place = place(&self.opened).await?;
-        let (mut send, mut recv) =
-            self.net.open(peer, TUNNEL_HEAD.to_vec()).await.map_err(io::Error::other)?;
+    /// Opens a tunnel, directly or through a relay that `allowed` accepts, which it then returns too. The caller must know
+    /// that the peer has tunnels.
+    pub async fn open(
+        &self,
+        peer: &PeerName,
+        urgent: bool,
+        allowed: &(dyn Fn(&PeerName) -> bool + Sync),
+    ) -> io::Result<(DuplexStream, Option<PeerName>)> {
+        let patient = if urgent { None } else { Some(place(&self.patient).await?) };
+        let place = (patient, place(&self.opened).await?);
+        let (mut send, mut recv, relay) =
+            self.net.open_within(peer, TUNNEL_HEAD.to_vec(), allowed).await.map_err(io::Error::other)?;
         send.write_u32(GRANT | WINDOW).await?;
         match timeout(PATIENCE, recv.read_u32()).await? {
-            Ok(first) if first == GRANT | WINDOW => Ok(self.start(send, recv, place)),
+            Ok(first) if first == GRANT | WINDOW => Ok((Self::start(send, recv, place), relay)),
             _ => Err(io::Error::other(format!("{peer} did not accept the transfer"))),
         }
     }
@@ -72,14 +77,14 @@ impl Tunnels {
         }
         let place = place(&self.accepted).await?;
         send.write_u32(GRANT | WINDOW).await?;
-        Ok(self.start(send, recv, place))
+        Ok(Self::start(send, recv, place))
     }
 
-    fn start(&self, send: SendStream, recv: RecvStream, place: OwnedSemaphorePermit) -> DuplexStream {
-        let (pacer, (user, local)) = (self.pacer.clone(), duplex(2 * PIECE_BYTES));
+    fn start(send: SendStream, recv: RecvStream, place: impl Send + 'static) -> DuplexStream {
+        let (user, local) = duplex(2 * PIECE_BYTES);
         let _closed = send.set_priority(PRIORITY);
         tokio::spawn(async move {
-            run(send, recv, local, &pacer).await;
+            run(send, recv, local).await;
             drop(place);
         });
         user
@@ -92,7 +97,7 @@ async fn place(places: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePermit> {
 }
 
 /// Moves bytes both ways until either user closes its end or the link breaks.
-async fn run(send: SendStream, mut recv: RecvStream, local: DuplexStream, pacer: &Pacer) {
+async fn run(send: SendStream, mut recv: RecvStream, local: DuplexStream) {
     let (mut from_user, mut to_user) = tokio::io::split(local);
     let (send, window) = (tokio::sync::Mutex::new(send), Semaphore::new(WINDOW as usize));
     // It holds a whole window, so reading from the link never waits for the user.
@@ -102,7 +107,6 @@ async fn run(send: SendStream, mut recv: RecvStream, local: DuplexStream, pacer:
         while let Ok(len @ 1..) = from_user.read(&mut frame[4..]).await {
             let Ok(Ok(permit)) = timeout(PATIENCE, window.acquire_many(len as u32)).await else { return };
             permit.forget();
-            pacer.wait(len).await;
             frame[..4].copy_from_slice(&(len as u32).to_be_bytes());
             if send.lock().await.write_all(&frame[..4 + len]).await.is_err() {
                 // The other side has stopped reading, but what it sent is still delivered.
@@ -129,7 +133,6 @@ async fn run(send: SendStream, mut recv: RecvStream, local: DuplexStream, pacer:
     let delivery = async {
         let mut piece = vec![0; PIECE_BYTES];
         while let Ok(len @ 1..) = undelivered.read(&mut piece).await {
-            pacer.wait(len).await;
             if to_user.write_all(&piece[..len]).await.is_err() {
                 break;
             }
@@ -140,49 +143,5 @@ async fn run(send: SendStream, mut recv: RecvStream, local: DuplexStream, pacer:
     tokio::select! {
         () = outgoing => {}
         _ = async { tokio::join!(incoming, delivery) } => {}
-    }
-}
-
-/// Spaces pieces so that they average at most `rate` bytes per second.
-struct Pacer {
-    rate: u64,
-    next: Mutex<Instant>,
-}
-
-impl Pacer {
-    /// When a piece that is ready at `now` may go.
-    fn reserve(&self, bytes: usize, now: Instant) -> Instant {
-        let mut next = lock(&self.next);
-        let at = now.checked_sub(BURST).map_or(*next, |earliest| earliest.max(*next));
-        *next = at + Duration::from_nanos(bytes as u64 * 1_000_000_000 / self.rate);
-        at
-    }
-
-    async fn wait(&self, bytes: usize) {
-        let now = Instant::now();
-        let at = self.reserve(bytes, now);
-        if at > now {
-            sleep_until(at).await;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pieces_are_spaced_by_the_rate_and_idle_time_is_not_saved_up() {
-        let (start, second) = (Instant::now(), Duration::from_secs(1));
-        let pacer = Pacer { rate: 1000, next: Mutex::new(start) };
-        assert_eq!(
-            [1000, 2000, 1].map(|bytes| pacer.reserve(bytes, start) - start),
-            [0, 1, 3].map(|n| n * second)
-        );
-        let later = start + 100 * second;
-        assert_eq!(
-            [1000, 1].map(|bytes| pacer.reserve(bytes, later)),
-            [later - BURST, later - BURST + second]
-        );
     }
 }

@@ -104,6 +104,8 @@ pub enum Command {
     Clusters(ClustersArgs),
     /// Show round-trip time, packet loss and bandwidth between clusters
     Links,
+    /// Show which files are moving between clusters, how fast, and when they will arrive
+    Transfers,
     /// Show capacity by pool, region and cluster
     View(ViewArgs),
     /// Show the status of the peer that you are connected to

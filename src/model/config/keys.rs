@@ -32,6 +32,7 @@ pub(super) const TOP: &[Key] = &[
     key("limits"),
     key("node_cache"),
     key("data"),
+    key("bandwidth"),
     key("schedule"),
     key("timing"),
     key("alerts"),
@@ -89,6 +90,8 @@ pub(super) const DATA: &[Key] = &[
     key("udp_rate"),
     key("key_file"),
 ];
+pub(super) const BANDWIDTH: &[Key] =
+    &[key("total"), key("link"), key("tenant"), key("links"), key("tenants")];
 pub(super) const SCHEDULE: &[Key] = &[
     key("weights"),
     key("half_life"),
@@ -209,6 +212,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("limits", LIMITS),
     ("node_cache", NODE_CACHE),
     ("data", DATA),
+    ("bandwidth", BANDWIDTH),
     ("schedule", SCHEDULE),
     ("timing", TIMING),
     ("alerts", ALERTS),

@@ -257,6 +257,9 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if let Some(table) = table(fields, "data", m) {
         data::read(&mut config.data, table, m);
     }
+    if let Some(table) = table(fields, "bandwidth", m) {
+        super::bandwidth::read(&mut config.bandwidth, table, m);
+    }
     if let Some(table) = table(fields, "schedule", m) {
         schedule::read(&mut config.schedule, table, m);
     }

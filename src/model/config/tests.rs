@@ -66,6 +66,11 @@ upload_bytes = "5GiB"
 output_files = 7
 cache_bytes = 0
 tcp = false
+[bandwidth]
+link = "800Mbit"
+tenant = "10MiB/s"
+links = { oslo = "unlimited" }
+tenants = { vision = "1GiB" }
 [timing]
 renew_every = "500ms"
 rho = 0.02
@@ -193,6 +198,8 @@ fn wrong_values_are_refused_by_name() {
     wrong("[registries.mirrors]\n\"docker.io\" = \"http://cache\"", &["without http://"]);
     wrong("[data]\nupload_files = 0", &["data.upload_files"]);
     wrong("[data]\nudp_rate = \"1KiB\"", &["from 64KiB"]);
+    wrong("[bandwidth]\nlink = 100", &["bandwidth.link", "800Mbit"]);
+    wrong("[bandwidth.links]\nOslo = \"1MiB\"", &["the peer's name"]);
     wrong("[limits]\njobs = 0", &["limits.jobs"]);
     wrong("[limits]\nretain = \"0s\"", &["limits.retain"]);
     wrong("[limits]\nretain_jobs = 0", &["limits.retain_jobs"]);

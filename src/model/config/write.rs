@@ -100,6 +100,7 @@ pub(super) fn write(c: &Config) -> String {
         ("limits", Some(Value::Table(limits(c)))),
         ("node_cache", Some(Value::Table(node_cache(c)))),
         ("data", Some(Value::Table(data(c)))),
+        ("bandwidth", Some(Value::Table(super::bandwidth::write(&c.bandwidth)))),
         ("schedule", Some(Value::Table(schedule::write(&c.schedule)))),
         ("timing", Some(Value::Table(timing(c)))),
         ("alerts", Some(Value::Table(alerts::write(&c.alerts)))),

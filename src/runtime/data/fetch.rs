@@ -82,7 +82,7 @@ impl Fetcher {
     }
 
     async fn try_holders(&self, tree: TreeId, from: &[PeerName], fetch: &Arc<Fetch>) -> Result<Hold> {
-        let holders: Vec<_> = from.iter().map(|peer| self.routes.remote(peer)).collect();
+        let holders: Vec<_> = from.iter().map(|peer| self.routes.source(tree, peer)).collect();
         let fetch = fetch.clone();
         let report = move |progress| *lock(&fetch.progress) = Some(progress);
         // The limits were applied where the tree entered the mesh.

@@ -1,9 +1,27 @@
 //! The data service's metrics.
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
+use starling_base::PeerName;
 use starling_data::{Store, StoredTree};
+use starling_model::flow::Class;
+
+type Label = [(&'static str, String); 1];
+
+/// A counter for each class, all present from the start.
+#[derive(Clone)]
+struct ByClass(Family<Label, Counter>, [Counter; 4]);
+
+impl Default for ByClass {
+    fn default() -> Self {
+        let family = Family::<Label, Counter>::default();
+        let counters =
+            Class::ALL.map(|class| family.get_or_create(&[("class", class.as_str().into())]).clone());
+        Self(family, counters)
+    }
+}
 
 #[derive(Clone, Default)]
 pub(super) struct Metrics {
@@ -13,9 +31,42 @@ pub(super) struct Metrics {
     pub tcp_connections: Counter,
     pub udp_connections: Counter,
     pub collected: Counter,
+    pub backoffs: Counter,
+    sent: ByClass,
+    received: ByClass,
 }
 
 impl Metrics {
+    pub fn sent(&self, class: Class) -> &Counter {
+        &self.sent.1[class as usize]
+    }
+
+    pub fn received(&self, class: Class) -> &Counter {
+        &self.received.1[class as usize]
+    }
+
+    /// `limits` has the bytes per second of each link that is limited to a share of its capacity.
+    pub fn register_transfers(&self, running: usize, limits: Vec<(PeerName, u64)>, registry: &mut Registry) {
+        let registry = registry.sub_registry_with_prefix("starling_data");
+        registry.register("sent_bytes", "Bytes sent on data connections to other peers", self.sent.0.clone());
+        registry.register("received_bytes", "Bytes received on data connections", self.received.0.clone());
+        registry.register(
+            "backoffs",
+            "Times that sending slowed down for a full link",
+            self.backoffs.clone(),
+        );
+        registry.register(
+            "transfers",
+            "Running transfers that this peer started",
+            ConstGauge::new(running as i64),
+        );
+        let family = Family::<Label, Gauge>::default();
+        for (peer, rate) in limits {
+            family.get_or_create(&[("to", peer.to_string())]).set(i64::try_from(rate).unwrap_or(i64::MAX));
+        }
+        registry.register("link_limit_bytes_per_second", "The rate allowed on a link that was full", family);
+    }
+
     pub fn register(&self, store: &Store, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("starling_data");
         for (name, help, counter) in [

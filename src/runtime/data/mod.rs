@@ -3,12 +3,14 @@
 //! It runs on threads of its own, never on the commit thread. Members reach it over TLS on the TCP
 //! port with the number of `listen`, and otherwise through a tunnel in their QUIC link.
 
+mod bandwidth;
 mod fetch;
 mod metrics;
 mod routes;
 mod server;
 #[cfg(test)]
 mod tests;
+mod transfers;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,12 +19,14 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use starling_base::{Bytes, PeerName, TreeId};
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, Store, StoreConfig};
-use starling_model::config::DataConfig;
-use starling_model::flow::Flow;
-use starling_transport::{Net, RecvStream, SendStream};
+use starling_model::config::{BandwidthConfig, DataConfig};
+use starling_model::flow::{Class, Flow};
+use starling_model::transfer::TransferReport;
+use starling_transport::{Net, RecvStream, SendStream, TUNNEL_HEAD};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::bandwidth::FEEDBACK_HEAD;
 use self::fetch::Fetcher;
 use self::metrics::Metrics;
 use self::routes::Routes;
@@ -40,6 +44,9 @@ const STOP_WITHIN: Duration = Duration::from_secs(2);
 /// Says whether a member is known to run a data service. It must not block.
 pub type Serves = Arc<dyn Fn(&PeerName) -> bool + Send + Sync>;
 
+/// Says whether a flow's bytes may pass through a member. It must not block.
+pub type MayRelay = Arc<dyn Fn(&PeerName, &Flow) -> bool + Send + Sync>;
+
 /// What a data service is made of.
 pub struct DataParts {
     /// The peer's state folder.
@@ -52,6 +59,10 @@ pub struct DataParts {
     pub net: Net,
     /// Older peers have no data service, and no tunnel is opened to them.
     pub serves: Serves,
+    /// The `[bandwidth]` section.
+    pub bandwidth: BandwidthConfig,
+    /// Keeps restricted flows within their regions and compliance domains.
+    pub may_relay: MayRelay,
 }
 
 /// A handle to the data service. It is cheap to clone.
@@ -88,8 +99,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl DataService {
     /// Opens the store and starts the threads. It does not [`listen`](Self::listen) yet. Blocks.
     pub fn start(parts: DataParts) -> Result<(Self, DataThreads)> {
-        let DataParts { state, config, keep_free, net, serves } = parts;
-        let cache_bytes = config.cache_bytes.unwrap_or_else(|| default_cache_bytes(&state));
+        let DataParts { state, config, keep_free, .. } = &parts;
+        let cache_bytes = config.cache_bytes.unwrap_or_else(|| default_cache_bytes(state));
         let store_config = StoreConfig {
             cache_bytes: cache_bytes.0,
             cache_time: config.cache_time.to_std(),
@@ -106,7 +117,7 @@ impl DataService {
             .build()
             .map_err(|error| Error::new(ErrorKind::Io, format!("cannot start threads: {error}")))?;
         let (runtime, metrics) = (threads.handle().clone(), Metrics::default());
-        let routes = Arc::new(Routes::new(net, &config, serves, runtime.clone(), metrics.clone()));
+        let routes = Arc::new(Routes::new(&parts, runtime.clone(), metrics.clone()));
         // A member may pass on either an upload or outputs.
         let limits = Limits {
             bytes: config.upload_bytes.max(config.output_bytes).0,
@@ -115,7 +126,8 @@ impl DataService {
         let server = Arc::new(Server::new(store.clone(), limits, routes.clone()));
         let fetcher = Fetcher::new(store.clone(), routes.clone(), metrics.clone());
         runtime.spawn(collect(store.clone(), metrics.clone()));
-        let shared = Shared { store, config, cache_bytes, runtime, routes, server, fetcher, metrics };
+        let shared =
+            Shared { store, config: parts.config, cache_bytes, runtime, routes, server, fetcher, metrics };
         Ok((Self(Arc::new(shared)), DataThreads(Some(threads))))
     }
 
@@ -127,9 +139,18 @@ impl DataService {
         }
     }
 
-    /// Serves a request on a QUIC link whose head is `TUNNEL_HEAD`. Returns at once.
-    pub fn accept_tunnel(&self, from: PeerName, send: SendStream, recv: RecvStream) {
-        self.0.runtime.spawn(self.0.server.clone().serve_tunnel(from, send, recv));
+    /// Whether a request on a QUIC link with this head is meant for [`Self::accept`].
+    pub fn accepts(head: &[u8]) -> bool {
+        head == TUNNEL_HEAD || head == FEEDBACK_HEAD
+    }
+
+    /// Serves a tunnel, or gives receipts for another peer's transfers. Returns at once.
+    pub fn accept(&self, from: PeerName, head: &[u8], send: SendStream, recv: RecvStream) {
+        if head == TUNNEL_HEAD {
+            self.0.runtime.spawn(self.0.server.clone().serve_tunnel(from, send, recv));
+        } else if self.0.routes.net.is_member(&from) {
+            self.0.runtime.spawn(self.0.routes.bandwidth.clone().give_receipts(from, send, recv));
+        }
     }
 
     /// The trees on this peer's disk.
@@ -182,6 +203,7 @@ impl DataService {
         if let Some(hold) = self.0.store.hold(tree) {
             return Ok(hold);
         }
+        let _waiting = self.0.routes.join(tree, flow);
         let (shared, from, class) = (self.0.clone(), self.others(from), flow.class);
         AbortOnDropHandle::new(
             self.0.runtime.spawn(async move { shared.fetcher.fetch(tree, from, class).await }),
@@ -196,15 +218,15 @@ impl DataService {
 
     /// Another member's store. It connects on first use, and its TLS runs on the runtime of the task
     /// that uses it, which therefore must not be the commit thread's.
-    pub fn remote(&self, peer: &PeerName) -> Remote {
-        self.0.routes.remote(peer)
+    pub fn remote_for(&self, peer: &PeerName, flow: &Flow) -> Remote {
+        self.0.routes.remote(peer, flow)
     }
 
     /// The first of `from` that has a tree, to read it from there without storing it here.
-    pub async fn locate(&self, tree: TreeId, from: &[PeerName]) -> Result<Remote> {
+    pub async fn locate_for(&self, tree: TreeId, from: &[PeerName], flow: &Flow) -> Result<Remote> {
         let mut failures = Vec::new();
         for peer in self.others(from) {
-            let remote = self.remote(&peer);
+            let remote = self.remote_for(&peer, flow);
             match remote.has(tree).await {
                 Ok(true) => return Ok(remote),
                 Ok(false) => failures.push((peer, Error::new(ErrorKind::NotFound, "it has no copy"))),
@@ -212,6 +234,36 @@ impl DataService {
             }
         }
         Err(fetch::from_nobody(tree, &failures))
+    }
+
+    /// Like [`Self::remote_for`], but through any relay, so it is not for the content of files.
+    pub fn remote(&self, peer: &PeerName) -> Remote {
+        self.remote_for(peer, &lookup())
+    }
+
+    /// Like [`Self::locate_for`], but through any relay, so it is not for the content of files.
+    pub async fn locate(&self, tree: TreeId, from: &[PeerName]) -> Result<Remote> {
+        self.locate_for(tree, from, &lookup()).await
+    }
+
+    /// Whether a flow's bytes may pass through a member.
+    pub fn may_relay(&self, relay: &PeerName, flow: &Flow) -> bool {
+        (self.0.routes.may_relay)(relay, flow)
+    }
+
+    /// The running transfers that this peer has started.
+    pub fn transfers(&self) -> Vec<TransferReport> {
+        self.0.routes.transfers.list(self.0.routes.net.identity().name(), |tree| self.progress(tree))
+    }
+
+    /// Lists work that has no peer at its other end among the [`transfers`](Self::transfers), without pacing it.
+    ///
+    /// An empty `from` or `to` means this cluster. The returned function takes the progress, with a total of 0 if that is
+    /// unknown. The work is listed until the function is dropped.
+    pub fn track(&self, flow: &Flow, from: &str, to: &str) -> Box<dyn Fn(Progress) + Send + Sync> {
+        let kind = transfers::Kind::Outside { from: from.into(), to: to.into() };
+        let transfer = self.0.routes.transfers.begin(kind, flow);
+        Box::new(move |progress| transfer.report(progress))
     }
 
     /// Whether the configuration allows TCP.
@@ -232,6 +284,7 @@ impl DataService {
     /// Adds the service's metrics, with the store's size as it is now.
     pub fn register(&self, registry: &mut Registry) {
         self.0.metrics.register(&self.0.store, registry);
+        self.0.metrics.register_transfers(self.transfers().len(), self.0.routes.bandwidth.limits(), registry);
     }
 
     fn others(&self, peers: &[PeerName]) -> Vec<PeerName> {
@@ -243,6 +296,10 @@ impl DataService {
 fn default_cache_bytes(state: &std::path::Path) -> Bytes {
     let disk = rustix::fs::statvfs(state).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
     Bytes(disk / 4).max(Bytes::gib(10))
+}
+
+fn lookup() -> Flow {
+    Flow::new(Class::Start, "default", "list of files")
 }
 
 async fn collect(store: Store, metrics: Metrics) {

@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
 use tracing::{debug, warn};
 
+use super::bandwidth::Path;
 use super::lock;
 use super::routes::Routes;
 
@@ -89,7 +90,7 @@ impl Server {
                 };
                 if let Ok(Ok(_place)) = tokio::time::timeout(QUEUE_TIME, server.connections.acquire()).await {
                     drop(handshake);
-                    server.serve(&peer, stream).await;
+                    server.serve(&peer, stream, Path::Tcp).await;
                 }
             });
         }
@@ -100,12 +101,16 @@ impl Server {
             return;
         }
         match self.routes.tunnels.accept(send, recv).await {
-            Ok(stream) => self.serve(&peer, stream).await,
+            Ok(stream) => self.serve(&peer, stream, Path::Tunnel(None)).await,
             Err(error) => debug!(%peer, %error, "a tunnel was not accepted"),
         }
     }
 
-    async fn serve(&self, peer: &PeerName, stream: impl AsyncRead + AsyncWrite + Unpin) {
+    async fn serve(&self, peer: &PeerName, stream: impl AsyncRead + AsyncWrite + Unpin, path: Path) {
+        let stream = match self.routes.bandwidth.accepted(stream, peer, path).await {
+            Ok(stream) => stream,
+            Err(error) => return debug!(%peer, %error, "a data connection ended before its first request"),
+        };
         let served = starling_data::serve(stream, |request| async move {
             // Checked for every request, because a connection can outlive a membership.
             if !self.routes.net.is_member(peer) {

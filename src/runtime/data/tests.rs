@@ -1,5 +1,7 @@
 //! Data services on real endpoints on loopback.
 
+mod pacing;
+
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -8,7 +10,7 @@ use starling_base::StoreId;
 use starling_data::{Scan, UploadOptions, scan_upload};
 use starling_model::flow::{Class, Flow};
 use starling_transport::identity::LIFETIME;
-use starling_transport::{Admission, Directory, Identity, Incoming, NetConfig, TUNNEL_HEAD};
+use starling_transport::{Admission, Directory, Identity, Incoming, NetConfig};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -45,7 +47,13 @@ struct Peer {
 }
 
 impl Peer {
-    fn start(root: &Identity, name: PeerName, book: &Arc<Book>, config: DataConfig) -> Self {
+    fn start(
+        root: &Identity,
+        name: PeerName,
+        book: &Arc<Book>,
+        config: DataConfig,
+        bandwidth: BandwidthConfig,
+    ) -> Self {
         let folder = tempfile::tempdir().expect("makes a folder");
         let issued = root.sign(&Identity::joining_key(folder.path()).expect("makes a key"), &name);
         let joined =
@@ -54,20 +62,32 @@ impl Peer {
         let bind = || {
             let reserved = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("binds");
             let config = NetConfig::new(reserved.local_addr().expect("is bound"), StoreId([1; 16]), 1);
+            let config = NetConfig { probe_every: starling_base::Span::ZERO, ..config };
             Some((reserved, Net::bind(config, identity.clone(), book.clone(), book.clone()).ok()?))
         };
         let (reserved, (net, mut arrivals)) = (0..100).find_map(|_| bind()).expect("a port is free for both");
         lock(&book.0).insert(name.clone(), net.local_addr());
         let serves = Arc::new(|peer: &PeerName| peer.as_str() != "old");
-        let parts =
-            DataParts { state: folder.path().into(), config, keep_free: Bytes(0), net: net.clone(), serves };
+        // A name that begins with a region is in it.
+        let may_relay = Arc::new(|peer: &PeerName, flow: &Flow| {
+            flow.regions.iter().all(|region| peer.as_str().starts_with(region))
+        });
+        let parts = DataParts {
+            state: folder.path().into(),
+            config,
+            keep_free: Bytes(0),
+            net: net.clone(),
+            serves,
+            bandwidth,
+            may_relay,
+        };
         let (data, _threads) = DataService::start(parts).expect("starts");
         let (service, (heard, gossip)) = (data.clone(), mpsc::channel(16));
         tokio::spawn(async move {
             while let Some(incoming) = arrivals.recv().await {
                 match incoming {
-                    Incoming::Request { from, head, send, recv, .. } if head == TUNNEL_HEAD => {
-                        service.accept_tunnel(from, send, recv);
+                    Incoming::Request { from, head, send, recv, .. } if DataService::accepts(&head) => {
+                        service.accept(from, &head, send, recv);
                     }
                     Incoming::Gossip { bytes, .. } => drop(heard.send(bytes).await),
                     _ => {}
@@ -112,10 +132,16 @@ impl Peer {
 
 /// Peers that are members of one mesh. None listens on TCP yet.
 fn peers<const N: usize>(names: [&str; N], config: DataConfig) -> [Peer; N] {
+    peers_with_quotas(names.map(|name| (name, BandwidthConfig::default())), config)
+}
+
+fn peers_with_quotas<const N: usize>(peers: [(&str, BandwidthConfig); N], config: DataConfig) -> [Peer; N] {
     let (folder, book) = (tempfile::tempdir().expect("makes a folder"), Arc::default());
-    let names = names.map(|name| PeerName::new(name).expect("is a name"));
+    let names = peers.each_ref().map(|(name, _)| PeerName::new(name).expect("is a name"));
     let root = Identity::create_mesh(folder.path(), &names[0], LIFETIME).expect("makes a mesh");
-    let peers = names.clone().map(|name| Peer::start(&root, name, &book, config.clone()));
+    let peers = std::array::from_fn(|n| {
+        Peer::start(&root, names[n].clone(), &book, config.clone(), peers[n].1.clone())
+    });
     peers.iter().for_each(|peer| peer.net.set_members(names.to_vec()));
     peers
 }
@@ -223,6 +249,7 @@ async fn a_relay_carries_trees_both_ways() {
     let (fetched, pushed) = (a.add(2).await, b.add(5).await);
     let hold = b.data.store().hold(pushed.id()).expect("is stored");
     b.data.remote(&a.name).push_stored(&hold, |_| {}).await.expect("pushes");
+    drop(hold);
     b.fetch(&fetched, &[&a]).await.expect("fetches");
     assert_eq!((a.data.store().list(), b.connections()), (b.data.store().list(), (0, 2)));
 }

@@ -19,6 +19,7 @@ use starling_base::{Epoch, JobId, PeerName};
 use starling_client::documents::JobDocument;
 use starling_client::logs::{Frame, IDLE_FRAMES, Renderer, Source, StreamId};
 use starling_model::files::Role;
+use starling_model::flow::Flow;
 use starling_model::report::Liveness;
 use starling_protocol::api::{AttemptKey, Look};
 use starling_runtime::ProxyRequest;
@@ -160,11 +161,12 @@ pub async fn logs(
         return Err(ApiError::NotFound(format!("rank {rank} in job {}: {ranks}", job.short())));
     }
     let epoch = Epoch(attempt.epoch);
+    let flow = super::files::download_of(&record, "logs");
     let from_cluster = async {
         if attempt.cluster == api.handle.about().name {
             return stream_here(&api, AttemptKey { job, epoch }, &query, permit).await;
         }
-        passed_on(&api, &attempt.cluster, query.uri(job, epoch), permit).await
+        passed_on(&api, &attempt.cluster, query.uri(job, epoch), &flow, permit).await
     };
     let Some(copy) = record.files.tree(Role::Logs(epoch)).cloned() else { return from_cluster.await };
     if api
@@ -178,9 +180,9 @@ pub async fn logs(
     {
         return Ok(response);
     }
-    let (own, query) = (api.clone(), query.clone());
+    let (own, query, flow) = (api.clone(), query.clone(), flow.clone());
     let work = move |data: DataService| async move {
-        let tree = OpenTree::open(&own, &data, &copy).await?;
+        let tree = OpenTree::open(&own, &data, &copy, &flow).await?;
         Ok((TEXT, stored::body(tree, &query).await?).into_response())
     };
     bulk.answer(&api, api.limits.stream()?, work).await
@@ -190,10 +192,11 @@ async fn passed_on(
     api: &Api,
     cluster: &PeerName,
     uri: String,
+    flow: &Flow,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> ApiResult<Response> {
     let request = ProxyRequest { method: "GET".into(), uri, body: Vec::new() };
-    let answer = api.handle.proxy(cluster, request).await?;
+    let answer = api.handle.proxy_within(cluster, request, flow).await?;
     let status = StatusCode::from_u16(answer.status).map_err(|_| ApiError::Internal("logs"))?;
     let body = answer.body.map(move |chunk| {
         let _held = &permit;

@@ -35,6 +35,7 @@ mod routes;
 mod shapes;
 mod tenants;
 pub(crate) mod trace;
+pub(crate) mod transfers;
 
 #[cfg(test)]
 #[path = "../../../simulations/system/conforms.rs"]

@@ -3,7 +3,7 @@
 //! Whatever a schema here allows, the server accepts. The server may accept more, such as a sum of durations.
 
 use serde_json::{Value, json};
-use starling_client::limits::{CLAIMS_MAX, COMPLIANCE_HEADER, REGIONS_HEADER};
+use starling_client::limits::{CLAIMS_MAX, COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
 
 use self::Kind::{Flag, Integer, Pattern, Required, Text, Words};
 use super::resolve::LIST_MAX;
@@ -164,6 +164,7 @@ const KEY: &[Parameter] = &[(
 const PLACEMENT: &[Parameter] = &[
     (REGIONS_HEADER, PLACES, "The regions that an upload must stay in, separated by commas."),
     (COMPLIANCE_HEADER, PLACES, "The compliance domains that an upload must stay in, separated by commas."),
+    (TENANT_HEADER, TENANT, "The tenant whose bandwidth quota applies if this peer passes the upload on."),
 ];
 
 /// The variable `name` of a route's path.

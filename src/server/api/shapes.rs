@@ -231,6 +231,8 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/clusters/{name}" gives 200 either::<ClusterDocument, StatusReport>;
     "GET" "/v1/clusters/{name}/queue" gives 200 of::<QueueDocument>;
     "GET" "/v1/links" gives 200 of::<LinkList>;
+    "GET" "/v1/transfers" gives 200 of::<TransferList>;
+    "GET" "/v1/local/transfers" gives 200 of::<TransferList>;
     "GET" "/v1/view" gives 200 of::<ViewDocument>;
     "GET" "/v1/peer" gives 200 of::<PeerDocument>;
     "GET" "/v1/members" gives 200 of::<MemberList>;

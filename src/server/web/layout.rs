@@ -123,6 +123,7 @@ fn dialogs() -> Markup {
         ("g d", "Go to datasets"),
         ("g c", "Go to clusters"),
         ("g l", "Go to links"),
+        ("g t", "Go to transfers"),
         ("g r", "Go to the ring"),
         ("g e", "Go to events"),
         ("/", "Search"),

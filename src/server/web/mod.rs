@@ -23,6 +23,7 @@ mod memory;
 mod notices;
 mod overview;
 mod ring;
+mod transfers;
 mod waterfall;
 
 #[cfg(test)]
@@ -50,12 +51,13 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Views in the order of the menu: address, name.
-const VIEWS: [(&str, &str); 7] = [
+const VIEWS: [(&str, &str); 8] = [
     ("/", "Overview"),
     ("/jobs", "Jobs"),
     ("/datasets", "Datasets"),
     ("/clusters", "Clusters"),
     ("/links", "Links"),
+    ("/transfers", "Transfers"),
     ("/ring", "Ring"),
     ("/events", "Events"),
 ];
@@ -71,6 +73,7 @@ pub(crate) fn routes() -> Router<Api> {
         .route("/clusters", get(cluster::clusters))
         .route("/clusters/{name}", get(cluster::cluster))
         .route("/links", get(links::links))
+        .route("/transfers", get(transfers::transfers))
         .route("/ring", get(ring::ring))
         .route("/events", get(events::events))
         .route("/page/live", get(live::live))

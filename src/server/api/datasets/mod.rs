@@ -132,11 +132,12 @@ pub async fn transfer(
     let dataset = existing(&api, &name).await?;
     require_inside(&api, &dataset.restriction, &format!("dataset {name}")).await?;
     let found = dataset.versions().rfind(|(_, stored)| stored.tree.id == route.tree);
-    let (_, stored) =
+    let (version, stored) =
         found.ok_or_else(|| ApiError::NotFound(format!("tree {} in dataset {name}", route.tree)))?;
     let (own, stored) = (api.clone(), stored.clone());
+    let flow = dataset.transfer(starling_model::flow::Class::Result, version.number);
     let work = move |data: DataService| async move {
-        Ok(Location::of(&own, &data, &stored).await?.answer(&data, route, request.into_body()).await)
+        Ok(Location::of(&own, &data, &stored, &flow).await?.answer(&data, route, request.into_body()).await)
     };
     bulk.answer(&api, permit, work).await
 }

@@ -99,8 +99,9 @@ pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize)
     // The manifest may have to come from another peer, which is bulk work.
     let (data, _permit) = (api.data()?, api.limits.stream()?);
     let (runtime, api, tree) = (data.runtime().clone(), api.clone(), stored.clone());
-    let opened =
-        runtime.spawn(async move { OpenTree::open(&api, &data, &tree).await.map(|tree| tree.manifest) });
+    let flow = super::download_of(record, "outputs");
+    let opened = runtime
+        .spawn(async move { OpenTree::open(&api, &data, &tree, &flow).await.map(|tree| tree.manifest) });
     let manifest =
         AbortOnDropHandle::new(opened).await.map_err(|_| starling_runtime::CallError::Stopping)??;
     let files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Folder).skip(offset).take(limit);
@@ -156,10 +157,11 @@ pub async fn file(
     let wanted = "query: give path=PATH, percent-encoded, and nothing else";
     let path = path_of(query.as_deref()).ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
     let permit = api.limits.stream()?;
-    let stored = outputs(&api, &record(&api, &id.0).await?)?.clone();
+    let record = record(&api, &id.0).await?;
+    let (stored, flow) = (outputs(&api, &record)?.clone(), super::download_of(&record, "outputs"));
     let own = api.clone();
     let work = move |data: DataService| async move {
-        let tree = OpenTree::open(&own, &data, &stored).await?;
+        let tree = OpenTree::open(&own, &data, &stored, &flow).await?;
         let Some(Kind::File { size, .. }) = tree.manifest.entry(&path).map(|entry| entry.kind) else {
             let message = format!("the outputs have no file {path:?}");
             return Err(error(
@@ -200,9 +202,9 @@ pub async fn read(
     let stored = record.files.trees.iter().find(|stored| stored.tree.id == route.tree).cloned();
     let stored =
         stored.ok_or_else(|| ApiError::NotFound(format!("tree {} in job {}", route.tree, record.id())))?;
-    let own = api.clone();
+    let (own, flow) = (api.clone(), super::download_of(&record, "files"));
     let work = move |data: DataService| async move {
-        Ok(Location::of(&own, &data, &stored).await?.answer(&data, route, request.into_body()).await)
+        Ok(Location::of(&own, &data, &stored, &flow).await?.answer(&data, route, request.into_body()).await)
     };
     bulk.answer(&api, permit, work).await
 }

@@ -24,6 +24,7 @@ use starling_client::documents::{ErrorBody, JobDocument, wall_now};
 use starling_data::{ErrorKind, FileStream, Hold, Limits, Manifest, Remote, Route};
 use starling_model::JobRecord;
 use starling_model::files::StoredTree;
+use starling_model::flow::{Class, Flow};
 use starling_model::report::Liveness;
 use starling_runtime::data::DataService;
 use tokio::sync::OwnedSemaphorePermit;
@@ -59,6 +60,11 @@ fn no_storage(why: String) -> ApiError {
 pub(super) fn unreadable(cause: starling_data::Error) -> ApiError {
     let hint = "`starling job` with this job's id lists the clusters that keep its files, and `starling clusters` shows their state";
     error(StatusCode::SERVICE_UNAVAILABLE, "unreachable", format!("the files cannot be read: {cause}"), hint)
+}
+
+/// The flow in which a client reads a part of a job's files through this peer.
+pub(super) fn download_of(record: &JobRecord, part: &str) -> Flow {
+    Flow::of_job(Class::Result, &record.spec, &format!("download of {part}"))
 }
 
 /// The means to answer a request with bulk bytes away from the commit thread.
@@ -107,13 +113,13 @@ pub(super) enum Location {
 
 impl Location {
     /// A copy of one of a job's trees.
-    pub async fn of(api: &Api, data: &DataService, stored: &StoredTree) -> ApiResult<Self> {
+    pub async fn of(api: &Api, data: &DataService, stored: &StoredTree, flow: &Flow) -> ApiResult<Self> {
         let view = api.handle.view();
         let reachable =
             |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness != Liveness::Lost);
         let (peers, away): (Vec<PeerName>, Vec<PeerName>) =
             stored.copies.iter().map(|copy| copy.holder.peer.clone()).partition(reachable);
-        Self::among(data, stored.tree.id, &peers).await.map_err(|mut cause| {
+        Self::among(data, stored.tree.id, &peers, flow).await.map_err(|mut cause| {
             if !away.is_empty() {
                 let names: Vec<&str> = away.iter().map(PeerName::as_str).collect();
                 cause.message = format!("{} cannot be reached; {cause}", names.join(" and "));
@@ -132,11 +138,17 @@ impl Location {
     }
 
     /// This peer's copy, or else that of the first peer to answer. All are asked at once, because one may have just died.
-    async fn among(data: &DataService, tree: TreeId, peers: &[PeerName]) -> starling_data::Result<Self> {
+    async fn among(
+        data: &DataService,
+        tree: TreeId,
+        peers: &[PeerName],
+        flow: &Flow,
+    ) -> starling_data::Result<Self> {
         if let Some(hold) = data.store().hold(tree) {
             return Ok(Self::Here(hold));
         }
-        let mut answers: FuturesUnordered<_> = peers.chunks(1).map(|peer| data.locate(tree, peer)).collect();
+        let mut answers: FuturesUnordered<_> =
+            peers.chunks(1).map(|peer| data.locate_for(tree, peer, flow)).collect();
         let mut failure = starling_data::Error::new(ErrorKind::NotFound, "no reachable cluster has a copy");
         while let Some(answer) = answers.next().await {
             match answer {
@@ -156,8 +168,8 @@ pub(super) struct OpenTree {
 }
 
 impl OpenTree {
-    pub async fn open(api: &Api, data: &DataService, stored: &StoredTree) -> ApiResult<Self> {
-        Self::at(Location::of(api, data, stored).await?, stored.tree.id).await
+    pub async fn open(api: &Api, data: &DataService, stored: &StoredTree, flow: &Flow) -> ApiResult<Self> {
+        Self::at(Location::of(api, data, stored, flow).await?, stored.tree.id).await
     }
 
     pub async fn at(location: Location, tree: TreeId) -> ApiResult<Self> {

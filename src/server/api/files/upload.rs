@@ -9,9 +9,10 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use starling_base::{JobId, PeerName, TreeId};
 use starling_client::documents::UploadLimitsDocument;
-use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, copy_allowance};
+use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER, copy_allowance};
 use starling_data::{ErrorKind, Route};
 use starling_model::files::{COPIES_MAX, Files, Role, Tree, holders};
+use starling_model::flow::{Class, Flow};
 use starling_model::input::words;
 use starling_model::record::Refused;
 use starling_model::spec::PlacementSpec;
@@ -54,6 +55,15 @@ pub fn placement(headers: &HeaderMap) -> ApiResult<PlacementSpec> {
     })
 }
 
+/// The tenant whose bandwidth an upload uses if this peer passes it on.
+fn tenant(headers: &HeaderMap) -> ApiResult<&str> {
+    let tenant = headers.get(TENANT_HEADER).map_or("default", |value| value.to_str().unwrap_or_default());
+    match words::name(tenant) {
+        true => Ok(tenant),
+        false => Err(ApiError::BadRequest(format!("{TENANT_HEADER}: {}", words::NAME))),
+    }
+}
+
 /// The first peers that may store a tree, in the order in which the core chooses holders. It is never empty.
 async fn candidates(api: &Api, placement: &PlacementSpec, tree: &TreeId) -> ApiResult<Vec<PeerName>> {
     let (here, begun) = (api.handle.about().name, Instant::now());
@@ -88,14 +98,17 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
     let route = Route::parse(request.method(), request.uri().path()).ok().filter(Route::writes);
     let wanted = "path: give a tree id of 64 hexadecimal digits, and then offer or upload";
     let route = route.ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
-    let holder = candidates(&api, &placement(request.headers())?, &route.tree).await?.swap_remove(0);
+    let placement = placement(request.headers())?;
+    let holder = candidates(&api, &placement, &route.tree).await?.swap_remove(0);
+    let flow = Flow::new(Class::Start, tenant(request.headers())?, "upload");
+    let flow = Flow { regions: placement.regions, compliance: placement.compliance, ..flow };
     let here = holder == api.handle.about().name;
     let work = move |data: starling_runtime::data::DataService| async move {
         let response = match here {
             true => {
                 starling_data::handle(data.store(), route, data.upload_limits(), request.into_body()).await
             }
-            false => data.remote(&holder).forward(route, request.into_body()).await,
+            false => data.remote_for(&holder, &flow).forward(route, request.into_body()).await,
         };
         Ok(response.map(Body::new))
     };
@@ -106,7 +119,9 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
 pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     let Some(&code) = spec.code() else { return Ok(()) };
     let (data, peers) = (api.data()?, candidates(api, &spec.placement, &code.id).await?);
-    let search = data.runtime().clone().spawn(async move { Location::among(&data, code.id, &peers).await });
+    let flow = Flow::of_job(Class::Start, spec, "code");
+    let search =
+        data.runtime().clone().spawn(async move { Location::among(&data, code.id, &peers, &flow).await });
     match tokio::time::timeout(SEARCH_WITHIN, AbortOnDropHandle::new(search)).await {
         Ok(Ok(Ok(Location::Here(hold)))) if (hold.files(), hold.bytes()) != (code.files, code.bytes.0) => {
             let mistake = format!("code: the tree has {} files and {} bytes", hold.files(), hold.bytes());

@@ -1,0 +1,66 @@
+//! Lists the running transfers of files. Each is reported by the peer that started it.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use futures::StreamExt;
+use starling_base::PeerName;
+use starling_client::documents::TransferList;
+use starling_model::report::Liveness;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Api, ApiError, resolve};
+
+const LISTED_MAX: usize = 1_000;
+/// A peer that has not answered by then is named in `unanswered`.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+const ASKED_AT_ONCE: usize = 64;
+
+/// `GET /v1/local/transfers`
+pub async fn local(State(api): State<Api>) -> Json<TransferList> {
+    let transfers = api.handle.data().map(|data| data.transfers()).unwrap_or_default();
+    Json(ordered(TransferList { transfers, ..TransferList::default() }))
+}
+
+/// `GET /v1/transfers`
+pub async fn list(State(api): State<Api>) -> Json<TransferList> {
+    let (me, deadline) = (api.handle.about().name, Instant::now() + ANSWERS_WITHIN);
+    let others = api.handle.members().into_iter().filter(|member| !member.removed && member.name != me);
+    let mut answers = futures::stream::iter(others)
+        .map(|member| {
+            let api = api.clone();
+            async move { (timeout_at(deadline, ask(&api, &member.name)).await.ok().flatten(), member.name) }
+        })
+        .buffer_unordered(ASKED_AT_ONCE);
+    let mut list = local(State(api.clone())).await.0;
+    while let Some((answer, peer)) = answers.next().await {
+        match answer {
+            Some(theirs) => {
+                list.transfers.extend(theirs.transfers);
+                list.more = list.more.saturating_add(theirs.more);
+            }
+            None => list.unanswered.push(peer),
+        }
+    }
+    list.unanswered.sort();
+    Json(ordered(list))
+}
+
+async fn ask(api: &Api, peer: &PeerName) -> Option<TransferList> {
+    api.handle.view().members.get(peer).filter(|member| member.liveness != Liveness::Lost)?;
+    match resolve::ask(api, peer, "GET", "/v1/local/transfers".into()).await {
+        Ok(bytes) => serde_json::from_slice(&bytes).ok(),
+        // The release without this route moves no files either.
+        Err(ApiError::Passed(_, error)) if error.code == "forbidden" => Some(TransferList::default()),
+        Err(_) => None,
+    }
+}
+
+fn ordered(mut list: TransferList) -> TransferList {
+    list.transfers.sort_by_key(|transfer| (transfer.class, Reverse(transfer.elapsed_ms)));
+    list.more = list.more.saturating_add(list.transfers.len().saturating_sub(LISTED_MAX) as u64);
+    list.transfers.truncate(LISTED_MAX);
+    list
+}
