@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// A little under 80 %, because searches briefly take the whole link.
 const SHARE: f64 = 0.78;
-/// The round trip has risen if it exceeds the idle one by this much, and by an eighth.
+/// The round trip has risen if it exceeds the idle one by this much and by an eighth, plus twice the jitter.
 const RISE_MIN: Duration = Duration::from_millis(15);
 /// The round trip is smoothed by taking the least over this time. A busy CPU delays some samples, a queue delays all.
 const SMOOTH_OVER: Duration = Duration::from_millis(200);
@@ -22,6 +22,8 @@ const LAN_RATE: f64 = 100e6;
 /// A connection with this much in flight may be limited by the kernel's default buffers and not by the link.
 const TCP_WINDOW: f64 = 1.5e6;
 const RATE_MIN: f64 = 16_384.0;
+/// A back-off lowers the rate to no less than this part of what it was.
+const BACK_OFF_MAX: f64 = 0.25;
 /// The time of full use between searches. It doubles while they confirm the capacity.
 const CRUISE_MIN: Duration = Duration::from_secs(2);
 const CRUISE_MAX: Duration = Duration::from_secs(32);
@@ -31,7 +33,7 @@ const SEARCH_MAX: Duration = Duration::from_secs(5);
 const REBASE_AFTER: Duration = Duration::from_secs(3);
 /// Smaller transfers say nothing about a link.
 const REPORT_BYTES_MIN: u64 = 4 << 20;
-const SAMPLES_MAX: usize = 128;
+const SAMPLES_MAX: usize = 256;
 
 /// What happened on a link between two receipts.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,8 +41,9 @@ pub struct Sample {
     pub took: Duration,
     /// The round trip on the control link.
     pub rtt: Duration,
-    /// The bytes per second at which the sender wrote.
-    pub send_rate: f64,
+    /// The time between the two queries, which is shorter than `took` while a queue grows.
+    pub sending: Duration,
+    pub sent: u64,
     pub delivered: u64,
     /// The connections with bytes that wait at the sender although the receiver is ready for them.
     pub backlogged: u32,
@@ -64,7 +67,9 @@ pub enum Finding {
 struct Window {
     took: Duration,
     least_rtt: Duration,
-    sent: f64,
+    sending: Duration,
+    sent: u64,
+    throttled: bool,
     paced: bool,
     delivered: u64,
     samples: u32,
@@ -76,7 +81,9 @@ impl Window {
     fn add(&mut self, sample: &Sample) {
         self.least_rtt = if self.samples == 0 { sample.rtt } else { self.least_rtt.min(sample.rtt) };
         self.took += sample.took;
-        self.sent += sample.send_rate * sample.took.as_secs_f64();
+        self.sending += sample.sending;
+        self.sent += sample.sent;
+        self.throttled |= sample.throttled;
         self.paced |= sample.paced;
         self.delivered += sample.delivered;
         self.samples += 1;
@@ -86,6 +93,14 @@ impl Window {
 
     fn rate(&self) -> f64 {
         per_second(self.delivered, self.took)
+    }
+
+    fn send_rate(&self) -> f64 {
+        per_second(self.sent, self.sending)
+    }
+
+    fn is_partly_backlogged(&self) -> bool {
+        4 * self.backlogged_samples >= self.samples
     }
 
     fn is_backlogged(&self) -> bool {
@@ -105,7 +120,9 @@ enum Phase {
     /// Raises the rate ever faster, until the link is full.
     Search { from: f64, elapsed: Duration },
     /// Lets a queue empty. `full` sums the samples in which the link was full of our bytes.
-    Drain { rate: f64, floor: f64, elapsed: Duration, full: Option<Window> },
+    Drain { rate: f64, before: f64, elapsed: Duration, full: Option<Window> },
+    /// Doubles the rate every second, after a back-off that measured nothing.
+    Recover { rate: f64, before: f64 },
     /// Keeps to the share of the capacity.
     Cruise { left: Duration },
 }
@@ -113,6 +130,8 @@ enum Phase {
 #[derive(Debug, Default)]
 pub struct Controller {
     idle_rtt: Option<Duration>,
+    /// The average by which a round trip is shorter than the one before it, when it is.
+    jitter: Duration,
     /// Bytes per second.
     capacity: Option<f64>,
     phase: Phase,
@@ -136,11 +155,7 @@ impl Controller {
 
     /// Whether the rate is below the share because of congestion.
     pub fn is_backing_off(&self) -> bool {
-        match self.phase {
-            Phase::Drain { .. } => true,
-            Phase::Search { from, .. } => self.share().is_none_or(|share| from < share),
-            Phase::Open | Phase::Cruise { .. } => false,
-        }
+        matches!(self.phase, Phase::Drain { .. } | Phase::Recover { .. })
     }
 
     /// The transfers have ended, so the next sample will not follow the last one.
@@ -155,10 +170,14 @@ impl Controller {
 
     pub fn observe(&mut self, sample: Sample) -> Option<Finding> {
         self.idle_rtt = Some(self.idle_rtt.map_or(sample.rtt, |idle| idle.min(sample.rtt)));
+        if let Some(fall) = self.recent.front().and_then(|last| last.rtt.checked_sub(sample.rtt)) {
+            // The cap keeps the emptying of one queue from counting for much.
+            self.jitter = (15 * self.jitter + fall.min(3 * self.jitter + RISE_MIN / 3)) / 16;
+        }
         self.recent.truncate(SAMPLES_MAX);
         self.recent.push_front(sample);
-        if let Phase::Drain { rate, floor, elapsed, full } = self.phase {
-            return self.drain(&sample, rate, floor, elapsed + sample.took, full);
+        if let Phase::Drain { rate, before, elapsed, full } = self.phase {
+            return self.drain(&sample, rate, before, elapsed + sample.took, full);
         }
         if let Some(window) = self.queue().or_else(|| self.plateau()) {
             self.back_off(window);
@@ -167,8 +186,21 @@ impl Controller {
         let used = self.window(0, SMOOTH_OVER).is_some_and(|window| self.uses_limit(&window));
         match self.phase {
             Phase::Open => return self.carried(&sample),
+            Phase::Recover { rate, before } if rate < before => {
+                self.phase =
+                    Phase::Recover { rate: before.min(rate * sample.took.as_secs_f64().exp2()), before };
+            }
+            Phase::Recover { .. } if self.capacity.is_some() => {
+                self.phase = Phase::Cruise { left: self.cruise }
+            }
+            Phase::Recover { before, .. } => {
+                self.phase = Phase::Search { from: before, elapsed: Duration::ZERO }
+            }
+            Phase::Search { elapsed, .. } if elapsed > SEARCH_MAX => self.open(),
             Phase::Search { .. } if used && self.has_risen(sample.rtt) => {}
-            Phase::Search { from, elapsed } if used => self.search(from, elapsed + sample.took),
+            Phase::Search { from, elapsed } if used => {
+                self.phase = Phase::Search { from, elapsed: elapsed + sample.took }
+            }
             Phase::Search { .. } if self.has_room() => self.open(),
             Phase::Cruise { left } if used => {
                 self.phase = match left.checked_sub(sample.took) {
@@ -192,7 +224,7 @@ impl Controller {
                 let seconds = elapsed.as_secs_f64();
                 Some(from * (1.0 + 0.05 * seconds + 0.001 * seconds.powi(6)))
             }
-            Phase::Drain { rate, .. } => Some(rate),
+            Phase::Drain { rate, .. } | Phase::Recover { rate, .. } => Some(rate),
             Phase::Cruise { .. } => self.share(),
         }
     }
@@ -206,7 +238,7 @@ impl Controller {
     }
 
     fn rise(&self) -> Duration {
-        RISE_MIN.max(self.idle() / 8)
+        RISE_MIN.max(self.idle() / 8) + 2 * self.jitter
     }
 
     fn has_risen(&self, rtt: Duration) -> bool {
@@ -214,8 +246,7 @@ impl Controller {
     }
 
     fn uses_limit(&self, window: &Window) -> bool {
-        window.paced
-            && self.limit().is_some_and(|limit| window.sent >= 0.7 * limit * window.took.as_secs_f64())
+        window.paced && self.limit().is_some_and(|limit| window.send_rate() >= 0.7 * limit)
     }
 
     fn is_searching(&self, window: &Window) -> bool {
@@ -236,7 +267,7 @@ impl Controller {
         self.window(0, SMOOTH_OVER).filter(|window| {
             let credible = self.idle() >= LOCAL_RTT || self.capacity.is_some() || window.is_backlogged();
             // Unless we are pushing the link, it takes twice the rise to tell a queue from jitter.
-            let pushing = window.backlogged_samples > 0 || self.is_searching(window);
+            let pushing = window.is_partly_backlogged() || self.is_searching(window);
             credible && window.least_rtt > self.idle() + self.rise() * if pushing { 1 } else { 2 }
         })
     }
@@ -265,23 +296,23 @@ impl Controller {
         (self.phase, self.capacity, self.unlimited) = (Phase::Open, None, Default::default());
     }
 
-    fn search(&mut self, from: f64, elapsed: Duration) {
-        self.phase = Phase::Search { from, elapsed };
-        if self.share().is_some_and(|share| from < share && self.limit() >= Some(share)) {
-            self.phase = Phase::Cruise { left: self.cruise };
-        } else if elapsed > SEARCH_MAX {
-            self.open();
-        }
-    }
-
     fn back_off(&mut self, window: Window) {
-        let overrun = self.uses_limit(&window) && (window.delivered as f64) < 0.9 * window.sent;
+        let flat_out = match self.phase {
+            Phase::Open => !window.throttled,
+            Phase::Recover { .. } => false,
+            _ => self.uses_limit(&window),
+        };
+        let overrun = flat_out && window.rate() < 0.9 * window.send_rate();
         // If a search stops far below the capacity although its bytes keep arriving, other traffic is in the way.
         let found = self.is_searching(&window) && window.rate() > 0.9 * self.capacity.unwrap_or(0.0);
-        let full = (window.backlogged_samples > 0 || overrun || found).then_some(window);
-        let floor = (self.capacity.unwrap_or(window.rate()) / 16.0).max(RATE_MIN);
-        let rate = (window.rate().min(self.limit().unwrap_or(f64::MAX)) / 2.0).max(floor);
-        self.phase = Phase::Drain { rate, floor, elapsed: Duration::ZERO, full };
+        let full = (window.is_partly_backlogged() || overrun || found).then_some(window);
+        let now = window.rate().min(self.limit().unwrap_or(f64::MAX)).max(RATE_MIN);
+        let before = match self.phase {
+            Phase::Recover { before, .. } if full.is_none() => before,
+            _ => now,
+        };
+        let rate = (now / 2.0).max(before * BACK_OFF_MAX);
+        self.phase = Phase::Drain { rate, before, elapsed: Duration::ZERO, full };
         self.recent.clear();
     }
 
@@ -289,45 +320,48 @@ impl Controller {
         &mut self,
         sample: &Sample,
         mut rate: f64,
-        floor: f64,
+        before: f64,
         mut elapsed: Duration,
         mut full: Option<Window>,
     ) -> Option<Finding> {
         if sample.backlogged == 0 && !self.has_risen(sample.rtt) {
-            return self.settle(rate, full);
+            // A queue that was gone before the lower rate could take effect was not ours.
+            let ours = elapsed >= self.idle();
+            return self.settle(rate, before, full.filter(|full| ours || full.is_backlogged()));
         }
-        // While more arrives than is sent, the queue is ours and is shrinking.
-        let emptying = per_second(sample.delivered, sample.took) > 1.2 * rate;
-        if let Some(full) = full.as_mut().filter(|_| emptying || sample.backlogged > 0) {
+        if let Some(full) = &mut full {
             full.add(sample);
         }
+        let floor = before * BACK_OFF_MAX;
         let patience =
             if rate > floor { Duration::from_millis(500).max(4 * self.idle()) } else { REBASE_AFTER };
+        // While more arrives than is sent, the queue is ours and is shrinking.
         if let Some(window) =
             self.window(0, patience).filter(|w| elapsed >= patience && w.rate() <= 1.2 * rate)
         {
+            full = window.is_backlogged().then_some(window);
             if rate <= floor {
                 self.idle_rtt = Some(window.least_rtt);
-                return self.settle(rate, full.filter(Window::is_backlogged));
+                return self.settle(rate, before, full);
             }
             (rate, elapsed) = ((rate / 2.0).max(floor), Duration::ZERO);
         }
-        self.phase = Phase::Drain { rate, floor, elapsed, full };
+        self.phase = Phase::Drain { rate, before, elapsed, full };
         None
     }
 
     /// Ends a back-off: with the capacity that it measured, or else by climbing back from `rate`.
-    fn settle(&mut self, rate: f64, full: Option<Window>) -> Option<Finding> {
+    fn settle(&mut self, rate: f64, before: f64, full: Option<Window>) -> Option<Finding> {
         self.recent.clear();
         let Some(full) = full.filter(|full| full.delivered > 0) else {
-            self.phase = Phase::Search { from: rate, elapsed: Duration::ZERO };
+            self.phase = Phase::Recover { rate, before };
             return None;
         };
         let capacity = full.rate();
         let confirmed = self.capacity.is_some_and(|old| (capacity / old - 1.0).abs() < 0.15);
         self.cruise = if confirmed { (2 * self.cruise).clamp(CRUISE_MIN, CRUISE_MAX) } else { CRUISE_MIN };
         (self.capacity, self.phase) = (Some(capacity), Phase::Cruise { left: self.cruise });
-        (confirmed || full.backlogged_samples > 0).then_some(Finding::Capacity(capacity as u64))
+        (confirmed || full.is_partly_backlogged()).then_some(Finding::Capacity(capacity as u64))
     }
 
     /// Reports the average of a stretch without any limit, each time that its bytes have doubled.

@@ -1,10 +1,15 @@
 //! The controller against a fluid model of a link.
 
+use std::collections::VecDeque;
 use std::time::Duration;
+
+use starling_base::Rng;
 
 use super::controller::{Controller, Finding, Sample};
 
 const MB: f64 = 1e6;
+/// The time between queries.
+const STEP: f64 = 0.025;
 
 /// Rates are bytes per second, and times are seconds.
 struct Link {
@@ -18,7 +23,13 @@ struct Link {
     throttled: bool,
     /// Delay that is not ours, from other traffic or a busy CPU.
     foreign: f64,
+    /// Random stalls hold up all packets for at most this long.
+    stalls: (f64, Rng),
+    stalled_until: f64,
+    now: f64,
     pending: f64,
+    /// Each with the time at which it reaches the sender.
+    receipts: VecDeque<(f64, Sample)>,
     findings: Vec<Finding>,
 }
 
@@ -34,39 +45,50 @@ impl Link {
             demand,
             throttled,
             foreign,
+            stalls: (0.0, Rng::new(1)),
+            stalled_until: 0.0,
+            now: 0.0,
             pending,
+            receipts: VecDeque::new(),
             findings: Vec::new(),
         }
     }
 
-    fn round_trip(&self) -> f64 {
-        self.rtt + self.foreign + (self.pending / self.capacity).min(self.queue_max)
-    }
-
     /// Returns the average rate and the longest queue.
     fn run(&mut self, seconds: f64) -> (f64, f64) {
-        let (mut now, mut bytes, mut longest) = (0.0, 0.0, 0.0_f64);
-        while now < seconds {
-            let took = self.round_trip().max(0.025);
+        let (end, mut bytes, mut longest) = (self.now + seconds, 0.0, 0.0_f64);
+        while self.now < end {
             let limit = self.controller.rate().map_or(f64::MAX, |rate| rate as f64);
-            let room = self.capacity * (took + self.queue_max + 2.0 * self.rtt + 0.05) - self.pending;
-            let sent = (self.demand.min(limit) * took).min(room.max(0.0));
-            let delivered = (self.pending + sent).min(self.capacity * took);
+            let room = self.capacity * (STEP + self.queue_max + 2.0 * self.rtt + 0.05) - self.pending;
+            let sent = (self.demand.min(limit) * STEP).min(room.max(0.0));
+            let delivered = (self.pending + sent).min(self.capacity * STEP);
             self.pending += sent - delivered;
-            let rtt = self.round_trip();
-            self.findings.extend(self.controller.observe(Sample {
-                took: Duration::from_secs_f64(took),
+            self.now += STEP;
+            let stall = self.stalls.0 * self.stalls.1.below(1_000) as f64 / 1e3;
+            self.stalled_until = self.stalled_until.max(self.now + stall);
+            let queue = (self.pending / self.capacity).min(self.queue_max);
+            let rtt = self.rtt + self.foreign + queue + (self.stalled_until - self.now);
+            let sample = Sample {
+                took: Duration::from_secs_f64(STEP),
                 rtt: Duration::from_secs_f64(rtt),
-                send_rate: sent / took,
-                paced: limit <= self.demand,
+                sending: Duration::from_secs_f64(STEP),
+                sent: sent as u64,
                 delivered: delivered as u64,
                 backlogged: (self.pending > self.capacity * (self.queue_max + 0.02)).into(),
                 throttled: self.throttled || limit <= self.demand,
-            }));
-            (now, bytes) = (now + took, bytes + delivered);
-            longest = longest.max(rtt - self.rtt - self.foreign);
+                paced: limit <= self.demand,
+            };
+            // The fluid's delivery already includes the time in the queue.
+            self.receipts.push_back((self.now + rtt - queue, sample));
+            while let Some(&(_, sample)) =
+                self.receipts.front().filter(|(at, _)| *at <= self.now + STEP / 2.0)
+            {
+                self.receipts.pop_front();
+                self.findings.extend(self.controller.observe(sample));
+            }
+            (bytes, longest) = (bytes + delivered, longest.max(queue));
         }
-        (bytes / now, longest)
+        (bytes / seconds, longest)
     }
 
     fn assert_share(&mut self) {
@@ -109,14 +131,23 @@ fn a_rising_round_trip_halves_the_rate_until_it_falls_again() {
     link.run(45.0);
     let (before, findings) = (link.controller.rate().expect("is limited"), link.findings.len());
     link.foreign = 0.05;
-    link.run(0.35);
+    link.run(0.4);
     assert!(link.controller.is_backing_off() && link.controller.rate() <= Some(before / 2));
     link.run(1.0);
     assert!(link.controller.rate() <= Some(before / 4));
     link.foreign = 0.0;
-    link.run(6.0);
+    link.run(3.0);
     assert_eq!(link.controller.rate(), Some(before));
     assert_eq!(link.findings.len(), findings, "the lowered rates say nothing about the link");
+}
+
+#[test]
+fn jitter_does_not_wear_the_rate_down() {
+    let mut link = Link::new(10.0 * MB, 0.1, 0.4);
+    link.stalls.0 = 0.08;
+    link.run(30.0);
+    let (rate, _) = link.run(200.0);
+    assert!(rate > 7.0 * MB, "{rate}");
 }
 
 #[test]

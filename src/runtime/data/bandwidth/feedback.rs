@@ -3,11 +3,12 @@
 //! An idle control link carries about one packet a second, which is too few to notice a queue in time. Each query and
 //! its receipt are therefore also the measurement of the round trip.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
 use starling_base::{PeerName, Span};
 use starling_model::spec::limits::NAME_BYTES_MAX;
 use starling_model::transfer::Bottleneck;
@@ -23,8 +24,9 @@ use super::{Bandwidth, Connection, Path, State, lock};
 /// The head of a request that opens a feedback stream. No encoded API request begins with this byte.
 pub const FEEDBACK_HEAD: &[u8] = b"\xffstarling-feedback/1";
 
-/// The least time between queries. Only one is outstanding at a time.
+/// Queries do not wait for receipts, so a long link gives as many samples as a short one.
 const ASK_EVERY: Duration = Duration::from_millis(25);
+const OUTSTANDING_MAX: usize = 32;
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// A connection is asked about until it has sent nothing for this long, which is more than any lane has to wait.
@@ -44,6 +46,13 @@ struct Seen {
     sent_at: Instant,
     received: u64,
     waited_us: u64,
+    stalled: bool,
+}
+
+/// A query that is on its way: when it left, and what each connection had sent by then.
+struct Asked {
+    at: Instant,
+    sent: HashMap<u64, u64>,
 }
 
 /// Asks a peer for receipts for as long as this peer sends to it. Without them, quotas and the last limit still hold.
@@ -76,7 +85,7 @@ impl Session {
             let status = lock(&connection.status);
             let seen = self.seen.entry(connection.id).or_insert_with(|| {
                 let (connection, sent_at) = (connection.clone(), Instant::now());
-                Seen { connection, sent: 0, counted: 0, sent_at, received: 0, waited_us: 0 }
+                Seen { connection, sent: 0, counted: 0, sent_at, received: 0, waited_us: 0, stalled: false }
             });
             if std::mem::replace(&mut seen.sent, status.sent) != status.sent {
                 seen.sent_at = Instant::now();
@@ -111,51 +120,66 @@ impl Session {
     async fn ask(&mut self) -> io::Result<()> {
         let bandwidth = self.bandwidth.clone();
         let opened = bandwidth.net.open(&self.peer, FEEDBACK_HEAD.to_vec()).await;
-        let (mut send, mut recv) = opened.map_err(io::Error::other)?;
+        let (mut send, recv) = opened.map_err(io::Error::other)?;
+        // Unlike a read, taking the next item of a stream can be interrupted.
+        let mut receipts = std::pin::pin!(futures::stream::unfold(recv, |mut recv| async move {
+            Some((wire::read::<Receipt>(&mut recv).await, recv))
+        }));
+        let (mut outstanding, mut next) = (VecDeque::<Asked>::new(), Instant::now());
         let mut previous = None::<(Instant, u64)>;
         loop {
-            let (query, asked) = (self.query(&lock(&bandwidth.state)), Instant::now());
-            if query.connections.is_empty() {
-                return Ok(());
+            let late = outstanding.front().map_or(next, |asked| asked.at) + ANSWER_WITHIN;
+            tokio::select! { biased;
+                Some(receipt) = receipts.next() => {
+                    let (receipt, asked) = (receipt?, outstanding.pop_front().ok_or(io::ErrorKind::InvalidData)?);
+                    let since = previous.replace((asked.at, receipt.at_us)).map(|(before, at_us)| {
+                        (asked.at - before, Duration::from_micros(receipt.at_us.saturating_sub(at_us)))
+                    });
+                    self.conclude(&asked, receipt, since);
+                }
+                () = sleep_until(next), if outstanding.len() < OUTSTANDING_MAX => {
+                    let (query, at) = (self.query(&lock(&bandwidth.state)), Instant::now());
+                    if query.connections.is_empty() {
+                        return Ok(());
+                    }
+                    let sent = self.seen.iter().map(|(id, seen)| (*id, seen.sent)).collect();
+                    outstanding.push_back(Asked { at, sent });
+                    next = at + ASK_EVERY;
+                    timeout(ANSWER_WITHIN, wire::write(&mut send, &query)).await??;
+                }
+                () = sleep_until(late) => return Err(io::ErrorKind::TimedOut.into()),
             }
-            let exchange = async {
-                wire::write(&mut send, &query).await?;
-                wire::read::<Receipt>(&mut recv).await
-            };
-            let receipt = timeout(ANSWER_WITHIN, exchange).await??;
-            let since = previous.replace((asked, receipt.at_us)).map(|(asked_before, at_us)| {
-                (asked - asked_before, Duration::from_micros(receipt.at_us.saturating_sub(at_us)))
-            });
-            self.conclude(receipt, asked.elapsed(), since);
-            sleep_until(asked + ASK_EVERY).await;
         }
     }
 
     /// `since` has the time between the last two queries, and between their arrivals. The second is longer while a queue grows.
-    fn conclude(&mut self, receipt: Receipt, rtt: Duration, since: Option<(Duration, Duration)>) {
-        let bandwidth = self.bandwidth.clone();
+    fn conclude(&mut self, asked: &Asked, receipt: Receipt, since: Option<(Duration, Duration)>) {
+        let (bandwidth, rtt) = (self.bandwidth.clone(), asked.at.elapsed());
         let mut state = lock(&bandwidth.state);
         let link = state.links.get(&self.peer).and_then(|link| link.controller.as_ref());
         let backing_off = link.is_some_and(Controller::is_backing_off);
         let (sending, took) = since.unwrap_or((ASK_EVERY, rtt));
-        let mut sample = Sample { took: took.min(ANSWER_WITHIN), rtt, ..Sample::default() };
+        let mut sample = Sample { took: took.min(ANSWER_WITHIN), rtt, sending, ..Sample::default() };
         for received in receipt.connections {
-            let Some(seen) = self.seen.get_mut(&received.id) else { continue };
+            let (Some(seen), Some(&sent)) = (self.seen.get_mut(&received.id), asked.sent.get(&received.id))
+            else {
+                continue;
+            };
             let lane = (received.id, Direction::Send);
             let bytes = received.bytes.min(lock(&seen.connection.status).sent);
             let delivered = bytes.saturating_sub(std::mem::replace(&mut seen.received, bytes));
             let waited =
                 received.waited_us.saturating_sub(std::mem::replace(&mut seen.waited_us, received.waited_us));
             // These bytes were written before the query and have not been read, so they wait in a socket's buffer.
-            let overtaken = seen.sent.saturating_sub(bytes);
+            let overtaken = sent.saturating_sub(bytes);
             let rate = delivered as f64 / sample.took.as_secs_f64().max(1e-3);
             let piled_up = overtaken > BACKLOG_MIN.max((rate * 0.02) as u64);
             let starved = Duration::from_micros(waited) >= sample.took.mul_f64(0.7);
             let tcp = seen.connection.path == Path::Tcp;
             let held = state.shaper.held(lane, bandwidth.now().saturating_sub(HELD_FOR));
 
-            let sent = seen.sent - std::mem::replace(&mut seen.counted, seen.sent);
-            sample.send_rate += sent as f64 / sending.max(ASK_EVERY).as_secs_f64();
+            let written = sent.saturating_sub(std::mem::replace(&mut seen.counted, sent));
+            sample.sent += written;
             sample.paced |= held == Some(Bottleneck::LinkShare);
             sample.delivered += delivered;
             sample.backlogged += u32::from(tcp && piled_up && starved);
@@ -163,7 +187,10 @@ impl Session {
             // The receiver shares a quota among several senders. Full buffers would look like a dead connection.
             let crowded = received.held.is_some()
                 && overtaken > 4 * BACKLOG_MIN + (rate * 3.0 * rtt.as_secs_f64()) as u64;
-            state.shaper.pause(lane, crowded);
+            // TCP has all but stopped, as BBR does every ten seconds. It would later send whatever piles up in one burst.
+            let stopped = held.is_some() && overtaken > 4 * BACKLOG_MIN && 3 * delivered < written;
+            seen.stalled = tcp && piled_up && starved && (seen.stalled || stopped);
+            state.shaper.pause(lane, crowded || seen.stalled);
 
             let limited_by = match (held, received.held) {
                 _ if piled_up && starved => Bottleneck::Network,
