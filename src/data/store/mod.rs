@@ -23,6 +23,7 @@ mod in_place;
 mod index;
 mod install;
 mod manifests;
+mod merge;
 mod mirror;
 mod receive;
 mod space;

@@ -1,0 +1,121 @@
+//! Merges stored trees, which are different edits of one base, into a new tree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::{Hold, Need, Store};
+use crate::chunker::Hash;
+use crate::error::{Error, ErrorKind, Result, blocking};
+use crate::limits::Limits;
+use crate::manifest::{Entry, Kind, Manifest, write_entry};
+
+/// An entry with the lengths and hashes of its chunks.
+type Content = (Kind, Vec<(u32, Hash)>);
+
+impl Store {
+    /// Stores the tree that has the changes of all `parts` to `base`. Its files are links to theirs where possible.
+    ///
+    /// If several parts changed a path, the first one wins. A path that one part deleted and none changed is deleted.
+    pub async fn merge(&self, base: Option<&Hold>, parts: &[Hold], limits: Limits) -> Result<Hold> {
+        let (old, edits) = (base.cloned(), parts.to_vec());
+        let manifest = Arc::new(blocking(move || merged(old.as_ref(), &edits)).await?);
+        limits.check(manifest.size())?;
+        let receiver = self.receiver(manifest.id(), limits).await?;
+        // Every file that is kept is in some part, so the base is not needed as a source.
+        receiver.seed(manifest, parts).await?;
+        match receiver.advance(Vec::new()).await? {
+            Need::Nothing(hold) => Ok(hold),
+            _ => Err(Error::new(ErrorKind::Corrupt, "one of the trees to merge is corrupt")),
+        }
+    }
+}
+
+fn content(manifest: &Manifest, entry: &Entry) -> Content {
+    (entry.kind.clone(), manifest.content(entry).collect())
+}
+
+/// Loads one part at a time, because there may be thousands. Blocks.
+fn merged(base: Option<&Hold>, parts: &[Hold]) -> Result<Manifest> {
+    let base = base.map(Hold::load_manifest).transpose()?;
+    let in_base = |path: &Path| base.as_ref().and_then(|base| Some(content(base, &base.entry(path)?)));
+    let (mut entries, mut deleted) = (BTreeMap::<PathBuf, Content>::new(), BTreeSet::new());
+    for part in parts {
+        let part = part.load_manifest()?;
+        for entry in part.entries() {
+            let own = content(&part, &entry);
+            if in_base(&entry.path).as_ref() != Some(&own) {
+                entries.entry(entry.path).or_insert(own);
+            }
+        }
+        let old = base.iter().flat_map(|base| base.entries());
+        deleted.extend(old.map(|entry| entry.path).filter(|path| part.entry(path).is_none()));
+    }
+    if let Some(base) = &base {
+        for entry in base.entries().filter(|entry| !deleted.contains(&entry.path)) {
+            entries.entry(entry.path.clone()).or_insert_with(|| content(base, &entry));
+        }
+    }
+    // One part may have deleted a folder to which another has added.
+    let above =
+        entries.keys().flat_map(|path| path.ancestors().skip(1)).filter(|path| *path != Path::new(""));
+    let folders: BTreeSet<PathBuf> = above.map(Path::to_owned).collect();
+    for folder in folders {
+        if entries.entry(folder.clone()).or_insert((Kind::Folder, Vec::new())).0 != Kind::Folder {
+            return Err(Error::invalid(format!("{folder:?} is a file in one part and a folder in another")));
+        }
+    }
+    let mut records = Vec::new();
+    for (path, (kind, chunks)) in entries {
+        write_entry(&mut records, &path, &kind, &chunks);
+    }
+    Manifest::from_records(records.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::{StoreConfig, scan_folder};
+
+    async fn tree(store: &Store, files: &[(&str, &str)]) -> Hold {
+        let folder = tempfile::tempdir().expect("a folder");
+        for (name, text) in files {
+            let path = folder.path().join(name);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+            fs::write(path, text).expect("written");
+        }
+        store
+            .import(&scan_folder(folder.path(), Limits::NONE, |_| {}).expect("scanned"))
+            .await
+            .expect("stored")
+    }
+
+    #[tokio::test]
+    async fn a_change_wins_over_another_parts_stale_copy() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let config = StoreConfig { keep_free: 0, ..StoreConfig::default() };
+        let store = Store::open(folder.path(), config).expect("a store");
+        let base =
+            tree(&store, &[("0", "old"), ("1", "old"), ("same", "s"), ("gone/a", "a"), ("half/a", "a")])
+                .await;
+        let first = tree(&store, &[("0", "new 0"), ("1", "old"), ("same", "s"), ("both", "first")]).await;
+        let second = [("0", "old"), ("1", "new 1"), ("same", "s"), ("both", "second")];
+        let second =
+            tree(&store, &[&second[..], &[("gone/a", "a"), ("half/a", "a"), ("half/b", "b")]].concat()).await;
+        let parts = [first, second];
+        let merged = store.merge(Some(&base), &parts, Limits::NONE).await.expect("merged");
+        merged.verify().await.expect("its files are there");
+        let wanted = [("0", "new 0"), ("1", "new 1"), ("same", "s"), ("both", "first"), ("half/b", "b")];
+        assert_eq!(merged.id(), tree(&store, &wanted).await.id());
+
+        let kind = |merged: Result<Hold>| merged.expect_err("it is refused").kind;
+        assert_eq!(
+            kind(store.merge(None, &parts, Limits { files: 6, bytes: 100 }).await),
+            ErrorKind::TooLarge
+        );
+        let clash = [tree(&store, &[("half", "a file")]).await, base];
+        assert_eq!(kind(store.merge(None, &clash, Limits::NONE).await), ErrorKind::Invalid);
+    }
+}
