@@ -12,14 +12,19 @@ use super::mesh::Peer;
 use super::project::LAST_LINE;
 use super::round_trip::{fetch, logs_are_copied, settled, submit_file, text, train};
 
-/// A peer in front of the cluster, and the user's folder, which pods cannot see.
-fn peer_and_laptop(ground: &Ground) -> (Peer, PathBuf) {
-    let kube = Peer::start(&ground.folder("peers"), "kube", ground.peer_settings(), None);
+/// A peer in front of the cluster.
+pub fn kube_peer(ground: &Ground, settings: String) -> Peer {
+    let kube = Peer::start(&ground.folder("peers"), "kube", settings, None);
     until("the peer offers the cluster's GPUs", || {
         let cluster = kube.cluster("kube")?;
         if cluster["gpus"]["H100"].is_object() { Ok(()) } else { Err(cluster.to_string()) }
     });
-    (kube, ground.folder("laptop"))
+    kube
+}
+
+/// Such a peer, and the user's folder, which pods cannot see.
+pub fn peer_and_laptop(ground: &Ground) -> (Peer, PathBuf) {
+    (kube_peer(ground, ground.peer_settings()), ground.folder("laptop"))
 }
 
 pub fn a_training_script_runs_and_its_results_outlive_the_cluster() {

@@ -7,8 +7,10 @@
 
 mod absence;
 mod backend;
+mod checkpoints;
 mod cluster;
 mod containers;
+mod datasets;
 mod deploy;
 mod fake;
 mod faults;
@@ -73,6 +75,11 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::the_outputs_of_a_failed_gang_are_merged,
     files::a_pod_keeps_its_outputs_until_its_peer_is_back,
     files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,
+    checkpoints::a_deleted_pod_hands_its_last_snapshot_to_a_restarted_peer,
+    checkpoints::a_killed_program_resumes_from_its_periodic_snapshot,
+    checkpoints::a_gang_resumes_from_the_files_that_all_ranks_committed,
+    datasets::a_pod_waits_for_streams_and_follows_datasets,
+    datasets::pods_mount_datasets_from_the_nodes_cache_or_a_shared_volume,
     told::what_it_waits_for_and_how_long,
     told::that_it_was_killed_for_memory,
     told::a_gang_waits_for_an_image_that_is_late_on_one_node,

@@ -100,6 +100,8 @@ pub(super) struct Live {
     pub image: Option<Part>,
     /// and the wait for room.
     pub room: Option<Part>,
+    /// How far its pods are with fetching the job's files.
+    pub fetched: Option<Part>,
     /// What is to be said of its end beside the outcome.
     pub note: Option<String>,
     pub pending_since: Option<Instant>,
@@ -251,6 +253,7 @@ impl Keeper {
         match what {
             What::Ask | What::Begin => {}
             What::Outputs(report) => answer.may = Some(self.outputs_reported(key, index, &guard, report)),
+            What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Started(started) => {
                 if index == 0 && self.has_right(key, index, &guard) {
                     self.started(key, started.at);
@@ -406,7 +409,7 @@ impl Keeper {
         };
         self.renewals.first(start.binding, start.renewed_at);
         let line = open(&self.line).clone();
-        let transfers = self.server.transfers(&start.spec);
+        let transfers = self.transfers(start);
         match make::prepare(start, &self.config, &self.map(), gangs, line.as_ref(), transfers, &dir) {
             Ok(Some(kept)) => {
                 let mut live = Live::new(kept, Binding::to(start.binding));
@@ -485,6 +488,8 @@ impl Keeper {
         let dir = self.dir(key);
         match dir.ended() {
             Ok(Some(_)) if dir.forgotten().is_none() => {}
+            // Its datasets may have arrived although it never reached this backend.
+            Ok(None) if dir.is_absent() => return self.server.forget(key),
             Ok(_) => return,
             Err(error) => {
                 return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot read an attempt's outcome");
@@ -741,6 +746,7 @@ impl Live {
             pulling_since: None,
             image: None,
             room: None,
+            fetched: None,
             note: None,
             pending_since: None,
             doing: String::new(),
@@ -766,12 +772,14 @@ mod tests {
     fn lines_of_the_log_about_an_attempt_carry_its_trace() {
         let sources = [
             include_str!("back.rs"),
+            include_str!("datasets.rs"),
             include_str!("ends.rs"),
             include_str!("features.rs"),
             include_str!("follow.rs"),
             include_str!("keeper.rs"),
             include_str!("remove.rs"),
             include_str!("run.rs"),
+            include_str!("snapshots.rs"),
             include_str!("transfers.rs"),
         ];
         let mut about = 0;

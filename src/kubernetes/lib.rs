@@ -14,19 +14,23 @@
 mod account;
 pub mod api;
 mod back;
+mod datasets;
 mod ends;
 mod features;
 pub mod feed;
 mod follow;
+mod inbox;
 mod keeper;
 mod make;
 pub mod names;
 pub mod nodes;
 pub mod objects;
+mod pod_files;
 pub mod pods;
 mod pull;
 mod remove;
 mod run;
+mod snapshots;
 pub mod stream;
 mod transfers;
 mod waits;
@@ -37,12 +41,15 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
+use starling_backend::checkpoints::{Progress, Snapshots};
 use starling_backend::files::{optional, read_json, write_json};
 use starling_backend::job_files::{SentOutputs, Trees, Workspace};
 use starling_backend::local::LogLimits;
 use starling_backend::{Backend, Discovery, line};
-use starling_base::{ContactId, Instant, Leeway, PeerName, Span};
+use starling_base::{Bytes, ContactId, Instant, Leeway, PeerName, Span};
+use starling_data::Hold;
 use starling_model::NodeCapacity;
+use starling_model::files::DatasetUse;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::{broadcast, mpsc};
@@ -91,6 +98,12 @@ pub struct KubernetesConfig {
     pub pending_max: Span,
     /// An image may take so long.
     pub pull_max: Span,
+    /// How long a pod that is deleted, or has lost its lease, may take to hand over its checkpoints.
+    pub handover_max: Span,
+    /// A PersistentVolumeClaim from which pods mount datasets, and the real path at which the peer sees its root.
+    pub shared_volume: Option<(String, PathBuf)>,
+    /// A folder on each node that caches datasets, and how much it may hold.
+    pub node_cache: Option<(PathBuf, Bytes)>,
     /// Where guards are listened to.
     pub listen: SocketAddr,
     /// Name or address at which pods reach this peer; none means this pod's address, or the host's name.
@@ -128,6 +141,9 @@ impl KubernetesConfig {
             interval: Span::secs(2),
             pending_max: Span::secs(3_600),
             pull_max: Span::secs(1_800),
+            handover_max: Span::secs(300),
+            shared_volume: None,
+            node_cache: None,
             listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             host: None,
             notice: Span::secs(30),
@@ -274,7 +290,7 @@ impl Backend for KubernetesBackend {
         write_json(&config.line_file(), &known)?;
         self.keeper.set_line(known);
         let keeper = self.keeper.clone();
-        tokio::task::spawn_blocking(move || keeper.adopt()).await??;
+        tokio::task::spawn_blocking(move || keeper.adopt().map(|()| keeper.hold_files())).await??;
         let (wake, _) = broadcast::channel(1_024);
         let serve = line::serve(listener, self.keeper.clone(), wake.clone(), self.stop.clone());
         self.tasks.spawn(serve);
@@ -331,6 +347,14 @@ impl Backend for KubernetesBackend {
             Some(watch) => watch.sent_outputs(key).await,
             None => Vec::new(),
         }
+    }
+
+    async fn sent_snapshots(&self, key: AttemptKey, progress: &Progress, finishing: bool) -> Snapshots {
+        self.keeper.sent_snapshots(key, progress, self.watch.get().filter(|_| finishing).cloned()).await
+    }
+
+    async fn dataset_arrived(&self, key: AttemptKey, dataset: &DatasetUse, hold: Hold) {
+        self.keeper.dataset_arrived(key, dataset, hold).await;
     }
 }
 

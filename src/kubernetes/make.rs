@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use starling_backend::environment::{Warning, common_env};
+use starling_backend::environment::Warning;
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
 use starling_backend::guard::pod_spec_text;
 use starling_backend::guard::remote::LineFile;
@@ -25,7 +25,7 @@ use starling_protocol::api::{AttemptKey, StartCommand};
 
 use super::nodes::{NodeMap, Wanted, toleration};
 use super::pods::MAIN;
-use super::{Gangs, KubernetesConfig, names};
+use super::{Gangs, KubernetesConfig, names, pod_files};
 
 /// API group of Kueue.
 pub(super) const KUEUE: &str = "kueue.x-k8s.io";
@@ -34,11 +34,11 @@ pub(super) const VOLCANO: (&str, &str) = ("scheduling.volcano.sh", "v1beta1");
 /// and of the coscheduling plugin's.
 pub(super) const COSCHEDULING: (&str, &str) = ("scheduling.x-k8s.io", "v1alpha1");
 /// Folder of the guard in a pod.
-const FOLDER: &str = "/starling";
+pub(super) const FOLDER: &str = "/starling";
 /// The working folder of a job with uploaded code, and of one that has neither a `workdir` nor an image.
 const RUN: &str = "/starling/attempt/run";
 /// Folder of the Secret.
-const SECRET: &str = "/starling-secret";
+pub(super) const SECRET: &str = "/starling-secret";
 /// Where a container leaves its last word.
 const LAST_WORD: &str = "/dev/termination-log";
 /// How long a guard waits for its peer's first answer.
@@ -112,7 +112,7 @@ pub fn prepare(
         };
         if spec.files.is_some() {
             return Err(format!(
-                "{why}: only a guard can bring a job's code and outputs, so submit it without them"
+                "{why}: only a supervisor can move a job's code, outputs, checkpoints and datasets"
             ));
         }
         return Err(format!(
@@ -131,6 +131,7 @@ pub fn prepare(
         guarded,
         needs,
         gangs,
+        transfers: transfers.as_ref(),
         secret: HEXLOWER.encode(&rand::random::<[u8; 32]>()),
         mark: HEXLOWER.encode(&rand::random::<[u8; 8]>()),
     };
@@ -158,7 +159,7 @@ pub fn prepare(
         job: whole.job(argv.as_deref()),
         files,
         group: whole.group(),
-        transfers,
+        transfers: transfers.clone(),
     };
     let more = |aside: &Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);
     match dir.prepare_with(&guard, binding, &more) {
@@ -243,6 +244,7 @@ struct Whole<'a> {
     guarded: bool,
     needs: Needs,
     gangs: Gangs,
+    transfers: Option<&'a Transfers>,
     secret: String,
     mark: String,
 }
@@ -270,7 +272,7 @@ impl Whole<'_> {
     }
 
     fn env(&self, cookie: &str) -> Vec<(String, String)> {
-        common_env(self.command, &self.config.peer, &self.config.datasets, cookie, &[])
+        pod_files::env(self.command, self.config, self.transfers, cookie)
     }
 
     fn guard(&self, argv: Vec<String>) -> GuardSpec {
@@ -430,6 +432,9 @@ impl Whole<'_> {
             main["workingDir"] = workdir.as_str().into();
         }
         pod["containers"] = json!([main]);
+        if let Some(transfers) = self.transfers {
+            pod_files::extend(&mut pod, self.command, config, transfers);
+        }
         self.placing(&mut pod);
         pod
     }

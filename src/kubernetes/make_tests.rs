@@ -40,7 +40,7 @@ fn a_job_with_files_needs_a_guard() {
         config.guard_image = None;
     });
     let why = refused.expect_err("it would run without its files");
-    assert!(why.contains("kubernetes.guard_image") && why.contains("code and outputs"), "{why}");
+    assert!(why.contains("kubernetes.guard_image") && why.contains("code, outputs"), "{why}");
 }
 
 #[test]

@@ -1,7 +1,8 @@
-//! Serves code to pods and receives their outputs.
+//! Serves a job's files to its pods, and receives their snapshots and outputs.
 //!
-//! An attempt's token allows two things: reading its own code until it ends, and writing the one tree that each of
-//! its ranks has announced on the line, until that rank is done. It is void once the attempt is superseded or forgotten.
+//! An attempt's token allows reading its own code, checkpoint and datasets until it ends, and writing the trees that
+//! its ranks have announced on the line: one snapshot at a time, and one tree of outputs. It is void once the attempt
+//! is superseded or forgotten.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,21 +14,26 @@ use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response};
 use starling_backend::files::{optional, read_json, sync, write_json};
 use starling_backend::hold::open;
-use starling_backend::job_files::channel::{self, CONNECT_TIME, OutputsReport, ServerKey, Transfers};
+use starling_backend::job_files::channel::{
+    self, CONNECT_TIME, OutputsReport, ServerKey, TransferNews, TransferReport, Transfers,
+};
 use starling_backend::job_files::{SentOutputs, Trees};
 use starling_backend::line::Hears;
 use starling_base::text::words;
 use starling_base::{Span, TreeId};
-use starling_data::{Body, Error, ErrorKind, Hold, Route};
+use starling_data::{Body, Error, ErrorKind, Hold, Limits, Route};
 use starling_host::clock;
-use starling_model::JobSpec;
 use starling_model::files::NOTE_BYTES_MAX;
-use starling_protocol::api::{AttemptKey, StopReason};
+use starling_protocol::BackendEvent;
+use starling_protocol::api::{AttemptKey, StartCommand, StopReason};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
+use super::datasets::Served;
 use super::keeper::{Begun, Keeper};
 use super::run::Watch;
+use super::snapshots::Received;
+use super::{pod_files, waits};
 
 /// More connections are closed at once, and their guards try again.
 const CONNECTIONS_MAX: usize = 256;
@@ -46,6 +52,8 @@ pub(super) struct Server {
     connections: Arc<Semaphore>,
     /// By attempt and rank. A report is also on disk, unless the disk was full.
     reports: Mutex<BTreeMap<(AttemptKey, u32), Reported>>,
+    pub snapshots: Mutex<BTreeMap<AttemptKey, Arc<Mutex<Received>>>>,
+    pub datasets: Mutex<BTreeMap<AttemptKey, Served>>,
 }
 
 impl Server {
@@ -57,30 +65,40 @@ impl Server {
             certificate: key.certificate,
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             reports: Mutex::default(),
-        })
-    }
-
-    /// What the guards of a job must move. None if it has no files, or if the peer serves no trees.
-    pub fn transfers(&self, spec: &JobSpec) -> Option<Transfers> {
-        let files = spec.files.as_ref()?;
-        Some(Transfers {
-            code: files.code.map(|code| code.id),
-            outputs: files.outputs.iter().map(PathBuf::from).collect(),
-            limits: self.trees.get()?.output_limits(),
-            certificate: self.certificate.clone(),
+            snapshots: Mutex::default(),
+            datasets: Mutex::default(),
         })
     }
 
     pub fn forget(&self, key: AttemptKey) {
         open(&self.reports).retain(|(of, _), _| *of != key);
+        open(&self.snapshots).remove(&key);
+        open(&self.datasets).remove(&key);
     }
 
-    fn hold(&self, tree: Option<TreeId>) -> Option<Hold> {
+    pub fn hold(&self, tree: Option<TreeId>) -> Option<Hold> {
         self.trees.get()?.store().hold(tree?)
     }
 }
 
 impl Keeper {
+    /// What the guards of an attempt must move. None if it has no files, or if the peer serves no trees.
+    pub(super) fn transfers(&self, start: &StartCommand) -> Option<Transfers> {
+        let trees = self.server.trees.get()?.as_ref();
+        pod_files::plan(start, &self.config, trees, &self.server.certificate, &self.views(start.key))
+    }
+
+    /// After a restart, holds the trees again that the pods of unfinished attempts need. Blocks.
+    pub(super) fn hold_files(self: &Arc<Self>) {
+        let files =
+            |(key, live): (&AttemptKey, &super::keeper::Live)| Some((*key, live.kept.transfers.clone()?));
+        let all: Vec<_> = open(&self.live).iter().filter_map(files).collect();
+        for (key, transfers) in all {
+            self.received(key);
+            self.keep_mounted(key, &transfers);
+        }
+    }
+
     /// Serves one connection on the runtime for bulk work.
     pub(super) fn serve_files(self: Arc<Self>, stream: std::net::TcpStream) {
         let Some(trees) = self.server.trees.get().cloned() else { return };
@@ -112,27 +130,56 @@ impl Keeper {
         let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = header.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().to_owned();
         let allowed = tokio::task::spawn_blocking(move || self.allows(&token, route.tree, route.writes()));
-        if !allowed.await.unwrap_or(false) {
+        let Ok(Some(limits)) = allowed.await else {
             let message = "the credential does not allow this tree, or its attempt is over";
             return Error::new(ErrorKind::Denied, message).response();
-        }
-        starling_data::handle(trees.store(), route, trees.output_limits(), request.into_body()).await
+        };
+        // A streamed dataset is passed on while the peer is still fetching it.
+        starling_data::handle_arriving(trees.store(), route, limits, request.into_body()).await
     }
 
-    fn allows(&self, token: &str, tree: TreeId, writes: bool) -> bool {
-        let Some(key) = channel::verify(token, |key| self.secret(key)) else { return false };
-        let Some(kept) = self.kept(key) else { return false };
-        let stop = self.dir(key).stop().ok().flatten();
-        if stop.is_some_and(|stop| stop.reason == StopReason::Superseded) {
-            return false;
+    fn is_superseded(&self, key: AttemptKey) -> bool {
+        self.dir(key).stop().ok().flatten().is_some_and(|stop| stop.reason == StopReason::Superseded)
+    }
+
+    /// The limits within which the token allows the request, if it does.
+    fn allows(&self, token: &str, tree: TreeId, writes: bool) -> Option<Limits> {
+        let key = channel::verify(token, |key| self.secret(key)).filter(|key| !self.is_superseded(*key))?;
+        let kept = self.kept(key)?;
+        let files = kept.transfers?;
+        if !writes {
+            let restore = files.checkpoints.as_ref().and_then(|checkpoints| checkpoints.restore);
+            let followed = self.followed(key, &files).into_iter().map(|(_, (_, tree))| tree);
+            let datasets = files.datasets.iter().map(|dataset| dataset.tree).chain(followed);
+            let is_own = datasets.chain(files.code).chain(restore).any(|own| own == tree);
+            return (is_own && open(&self.live).contains_key(&key)).then_some(files.limits);
         }
-        if writes {
-            let mut reports = (0..kept.parts).filter_map(|rank| self.report(key, rank));
-            reports.any(|report| report.tree == Some(tree) && !report.done)
-        } else {
-            let code = kept.transfers.and_then(|transfers| transfers.code);
-            code == Some(tree) && open(&self.live).contains_key(&key)
+        if let Some(checkpoints) = files.checkpoints.filter(|_| self.expects_part(key, tree)) {
+            return Some(checkpoints.settings.limits);
         }
+        let mut reports = (0..kept.parts).filter_map(|rank| self.report(key, rank));
+        reports.any(|report| report.tree == Some(tree) && !report.done).then_some(files.limits)
+    }
+
+    /// Takes a report from a pod's transfer process.
+    pub(super) fn files_reported(
+        &self,
+        key: AttemptKey,
+        pod: (u32, &str),
+        report: &TransferReport,
+    ) -> TransferNews {
+        let (staging, versions) = match open(&self.live).get_mut(&key) {
+            Some(live) => (
+                report.fetching.and_then(|progress| waits::fetching(live, progress)),
+                live.kept.transfers.as_ref().map(|files| self.followed(key, files)),
+            ),
+            None => (None, None),
+        };
+        if let Some(staging) = staging {
+            self.out.say(BackendEvent::Staging { key, staging: Box::new(staging) });
+        }
+        let (verdict, progress) = self.snapshots_reported(key, pod, report, self.is_superseded(key));
+        TransferNews { verdict, progress, versions: versions.into_iter().flatten().collect() }
     }
 
     fn report_file(&self, key: AttemptKey, rank: u32) -> PathBuf {
@@ -145,7 +192,7 @@ impl Keeper {
     }
 
     /// The pods that ran the attempt, by rank.
-    fn ran(&self, key: AttemptKey) -> BTreeMap<u32, String> {
+    pub(super) fn ran(&self, key: AttemptKey) -> BTreeMap<u32, String> {
         optional(read_json::<Begun>(&self.dir(key).file("begun.json")))
             .ok()
             .flatten()

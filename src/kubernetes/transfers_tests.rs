@@ -6,13 +6,16 @@ use async_trait::async_trait;
 use starling_backend::conformance::{key, script, start, stop};
 use starling_backend::files::Ended;
 use starling_backend::guard::remote::{Question, What};
+use starling_backend::job_files::channel::{SnapshotPart, Verdict};
 use starling_backend::line;
 use starling_base::{Bytes, PeerName};
 use starling_data::{Limits, Manifest, Remote, Scan, Store, StoreConfig, UploadOptions, scan_upload};
-use starling_model::Outcome;
-use starling_model::files::{FilesSpec, Tree};
+use starling_model::files::{CheckpointId, Checkpointing, DatasetUse, FilesSpec, StageMode, Taken, Tree};
 use starling_model::flow::Flow;
+use starling_model::{JobSpec, Outcome};
 use starling_protocol::BackendCommand;
+use starling_protocol::data::Restore;
+use starling_spool::Progress;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::*;
@@ -96,10 +99,28 @@ impl Desk {
         let files =
             FilesSpec { code: Some(Tree { id: code, files: 1, bytes: Bytes(6) }), ..FilesSpec::default() };
         let spec = JobSpec { files: Some(files), ..script("true") };
-        self.keeper.command(BackendCommand::Start(Box::new(start(key(n), spec))));
-        assert_eq!(self.say(key(n), "pod", What::Begin), Some(true));
-        let secret = self.keeper.secret(key(n)).expect("a secret");
-        Pod { key: key(n), code, peer: self.connect(&channel::token(key(n), &secret)) }
+        self.run(start(key(n), spec), code)
+    }
+
+    fn run(&self, start: StartCommand, code: TreeId) -> Pod {
+        let key = start.key;
+        self.keeper.command(BackendCommand::Start(Box::new(start)));
+        assert_eq!(self.say(key, "pod", What::Begin), Some(true));
+        let secret = self.keeper.secret(key).expect("a secret");
+        Pod { key, code, peer: self.connect(&channel::token(key, &secret)) }
+    }
+
+    async fn stored(&self, content: &str) -> (Tree, Hold) {
+        let hold = self.store.import(&self.scan(content)).await.expect("stored");
+        (Tree { id: hold.id(), files: 1, bytes: Bytes(hold.bytes()) }, hold)
+    }
+
+    fn offer(&self, pod: &Pod, guard: &str, sequence: u64, scan: &Scan) -> Verdict {
+        let taken = Taken { at: clock::wall(), committed: true };
+        let offer = Some(SnapshotPart { sequence, tree: scan.id(), taken, whole_folder: true });
+        self.keeper
+            .files_reported(pod.key, (0, guard), &TransferReport { offer, ..Default::default() })
+            .verdict
     }
 
     fn say(&self, key: AttemptKey, guard: &str, what: What) -> Option<bool> {
@@ -206,4 +227,81 @@ async fn a_guard_trusts_only_its_own_peer() {
             channel::connect(vec![desk.address.clone()], &certificate(file), &token).expect("a client");
         assert_eq!(read(&peer, pod.code).await, wanted);
     }
+}
+
+#[tokio::test]
+async fn a_token_reads_its_checkpoint_and_writes_one_announced_snapshot_at_a_time() {
+    let desk = Desk::new().await;
+    let ((tree, _restored), other) = (desk.stored("restored").await, desk.begin(2).await);
+    let files = FilesSpec { checkpoints: Some(Checkpointing::default()), ..FilesSpec::default() };
+    let checkpoint = CheckpointId { epoch: key(1).epoch, sequence: 1 };
+    let restore = Restore::From { checkpoint, tree, from: Vec::new() };
+    let spec = JobSpec { files: Some(files), ..script("true") };
+    let pod = desk.run(StartCommand { restore, ..start(key(1), spec) }, tree.id);
+    assert_eq!((read(&pod.peer, tree.id).await, read(&other.peer, tree.id).await), (Ok(()), DENIED));
+
+    let [given_up, sent, late] = ["given up", "sent", "late"].map(|content| desk.scan(content));
+    assert_eq!(desk.offer(&pod, "a pod without the right to run", 1, &sent), Verdict::Skip);
+    assert_eq!(desk.offer(&other, "pod", 1, &sent), Verdict::Skip, "that job has no checkpoints");
+    assert_eq!((write(&pod.peer, &sent).await, write(&other.peer, &sent).await), (DENIED, DENIED));
+    assert_eq!(desk.offer(&pod, "pod", 1, &given_up), Verdict::Send);
+    desk.end(&pod);
+    assert_eq!(desk.offer(&pod, "pod", 2, &sent), Verdict::Send);
+    assert_eq!((write(&pod.peer, &given_up).await, write(&pod.peer, &sent).await), (DENIED, Ok(())));
+    assert_eq!(read(&pod.peer, sent.id()).await, DENIED);
+
+    // What a restart of the peer loses.
+    desk.keeper.server.forget(pod.key);
+    let ready = desk.keeper.sent_snapshots(pod.key, &Progress::default(), None).await.ready;
+    assert_eq!(
+        ready.iter().map(|(one, _)| (one.sequence, one.tree.id)).collect::<Vec<_>>(),
+        [(2, sent.id())]
+    );
+    let listed = Progress { listed: 2, durable: 2, ..Progress::default() };
+    assert!(desk.keeper.sent_snapshots(pod.key, &listed, None).await.ready.is_empty());
+    let done = TransferReport { done: true, ..Default::default() };
+    assert_eq!(desk.keeper.files_reported(pod.key, (0, "pod"), &done).progress, listed);
+    assert_eq!((desk.offer(&pod, "pod", 3, &late), write(&pod.peer, &late).await), (Verdict::Skip, DENIED));
+}
+
+#[tokio::test]
+async fn a_token_reads_newer_versions_only_of_the_datasets_that_its_job_follows() {
+    let desk = Desk::new().await;
+    let mut all = Vec::new();
+    for (name, version) in [("news", 1), ("fixed", 1), ("news", 2), ("fixed", 2)] {
+        let (tree, hold) = desk.stored(&format!("{name} {version}")).await;
+        all.push((
+            DatasetUse { entry: name.into(), name: name.into(), version, tree, holders: Vec::new() },
+            hold,
+        ));
+    }
+    let datasets = all[..2].iter().map(|(dataset, _)| dataset.clone()).collect();
+    let files =
+        FilesSpec { datasets, stage: [("news".into(), StageMode::Follow)].into(), ..FilesSpec::default() };
+    let pod = desk.run(start(key(1), JobSpec { files: Some(files), ..script("true") }), all[0].1.id());
+    assert_eq!(read(&pod.peer, all[2].1.id()).await, DENIED);
+    for ((dataset, hold), allowed) in all.iter().zip([Ok(()), Ok(()), Ok(()), DENIED]) {
+        desk.keeper.dataset_arrived(pod.key, dataset, hold.clone()).await;
+        assert_eq!(read(&pod.peer, hold.id()).await, allowed, "{dataset:?}");
+    }
+    let news = desk.keeper.files_reported(pod.key, (0, "pod"), &TransferReport::default());
+    assert_eq!(news.versions, [("news".into(), (2, all[2].1.id()))].into());
+}
+
+#[tokio::test]
+async fn a_pod_asks_for_room_for_its_copies_and_for_time_to_hand_over() {
+    let desk = Desk::new().await;
+    let tree = Tree { bytes: Bytes::gib(5), ..desk.stored("large").await.0 };
+    let datasets =
+        vec![DatasetUse { entry: "d".into(), name: "d".into(), version: 1, tree, holders: Vec::new() }];
+    let files = FilesSpec { datasets, checkpoints: Some(Checkpointing::default()), ..FilesSpec::default() };
+    let large = desk.run(start(key(1), JobSpec { files: Some(files), ..script("true") }), tree.id);
+    let asked = |pod: &Pod| {
+        let pod = desk.keeper.kept(pod.key).expect("the attempt").job["spec"]["template"]["spec"].take();
+        let room =
+            pod["containers"][0]["resources"]["requests"]["ephemeral-storage"].as_str().map(str::to_owned);
+        (room, pod["terminationGracePeriodSeconds"].as_u64())
+    };
+    assert_eq!(asked(&large), (Some(Bytes::gib(5).0.to_string()), Some(340)));
+    assert_eq!(asked(&desk.begin(2).await), (None, Some(40)));
 }

@@ -1,6 +1,6 @@
 //! Decides what an attempt that has not started may wait for, and when it is given back to the mesh instead.
 
-use starling_base::{Instant, Span, WallTime};
+use starling_base::{Bytes, Instant, Span, WallTime};
 use starling_host::clock;
 use starling_model::Outcome;
 use starling_model::staging::{Part, PartKind, PartState, Staging};
@@ -99,11 +99,29 @@ pub(super) fn waits(live: &mut Live, pod: &PodView, there: bool) -> Option<Outco
 pub(super) fn told(live: &mut Live, pulled_since: Option<Instant>) -> Option<Staging> {
     let now = clock::wall();
     let news = [room(live, now), image(live, pulled_since, now)];
-    if !news.contains(&true) {
+    news.contains(&true).then(|| staging(live, now))
+}
+
+/// A pod that has not begun has fetched so many of so many bytes. While that grows, the attempt is not overdue.
+pub(super) fn fetching(live: &mut Live, (done, total): (u64, u64)) -> Option<Staging> {
+    if live.begun.is_some() || live.fetched.as_ref().is_some_and(|part| part.done == Some(Bytes(done))) {
         return None;
     }
-    let parts = live.room.iter().chain(&live.image).cloned().collect();
-    Some(Staging { parts, at: now })
+    // Kubernetes does not tell a running init container from a pull.
+    for since in [&mut live.pending_since, &mut live.pulling_since].into_iter().flatten() {
+        *since = clock::now();
+    }
+    let at = clock::wall();
+    let from = live.fetched.as_ref().and_then(|part| part.from).or(Some(at));
+    let (state, to) = if done < total { (PartState::Comes, None) } else { (PartState::There, Some(at)) };
+    let (done, total) = (Some(Bytes(done)), Some(Bytes(total)));
+    live.fetched =
+        Some(Part { state, done, total, from, to, ..Part::needed(PartKind::Data, "into its pods") });
+    Some(staging(live, at))
+}
+
+fn staging(live: &Live, at: WallTime) -> Staging {
+    Staging { parts: live.room.iter().chain(&live.image).chain(&live.fetched).cloned().collect(), at }
 }
 
 /// Whether it may use what the cluster has for gangs and queues is not known yet.

@@ -122,6 +122,14 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     };
     config.interval = wish.interval;
     (config.pending_max, config.pull_max) = (wish.pending_max, wish.pull_max);
+    config.handover_max = wish.handover_max;
+    if let Some((claim, folder)) = &wish.shared_volume {
+        // The store names its trees by their real paths.
+        let unusable =
+            |e| anyhow::anyhow!("kubernetes.shared_path, {}, cannot be opened: {e}", folder.display());
+        config.shared_volume = Some((claim.clone(), folder.canonicalize().map_err(unusable)?));
+    }
+    config.node_cache = settings.node_cache.path.clone().map(|path| (path, settings.node_cache.bytes));
     (config.listen, config.host) =
         (guard_listen(wish.guard_listen, wish.guard_host.as_deref()), wish.guard_host.clone());
     config.datasets = places(settings);

@@ -84,6 +84,9 @@ impl Spool {
             let publish = || {
                 if other.is_some() {
                     spool.set(BYPASSED, &true)?;
+                    if settings(&spool)?.lockstep {
+                        spool.set(&queue::other_folder(committed.sequence), &true)?;
+                    }
                 }
                 queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true)
             };

@@ -26,6 +26,8 @@ pub struct Spooled {
     pub taken: Taken,
     /// Its folder.
     pub path: PathBuf,
+    /// With `lockstep`: it is the checkpoint folder, and not another folder that the job named.
+    pub whole_folder: bool,
 }
 
 impl Spooled {
@@ -53,6 +55,11 @@ impl Spooled {
 
 fn name(sequence: u64, taken: Taken) -> String {
     format!("snapshot-{sequence}-{}-{}", if taken.committed { "committed" } else { "automatic" }, taken.at.0)
+}
+
+/// The value that marks a snapshot as not being of the checkpoint folder.
+pub(crate) fn other_folder(sequence: u64) -> String {
+    format!("other-folder-{sequence}")
 }
 
 fn parse(text: &str) -> Option<(u64, Taken)> {
@@ -111,8 +118,15 @@ impl Spool {
     /// The oldest snapshot with a number above `after`. It is returned again, also after a restart, until it is released.
     pub fn next(&self, after: u64) -> io::Result<Option<Spooled>> {
         let (claimed, wanted) = (self.0.join(CLAIMED), |(sequence, _): &(u64, Taken)| *sequence > after);
-        let spooled =
-            |(sequence, taken)| Spooled { sequence, taken, path: claimed.join(name(sequence, taken)) };
+        let spooled = |(sequence, taken)| {
+            let other = self.open(SPOOL).ok().and_then(|spool| spool.get::<bool>(&other_folder(sequence)));
+            Spooled {
+                sequence,
+                taken,
+                path: claimed.join(name(sequence, taken)),
+                whole_folder: other.is_none(),
+            }
+        };
         if let Some(found) = list(&Dir::open(&claimed)?)?.into_iter().find(wanted) {
             return Ok(Some(spooled(found)));
         }
@@ -137,6 +151,8 @@ impl Spool {
             fs::rename(claimed.at(name(sequence, taken)), &released)?;
             claimed.0.sync_all()?;
             dir::remove(&released)?;
+            // The job may have removed its part of the spool.
+            let _ = self.open(SPOOL).and_then(|spool| dir::remove(&spool.at(other_folder(sequence))));
         }
         Ok(())
     }

@@ -241,3 +241,14 @@ fn links_that_the_job_makes_are_not_followed() {
     assert_eq!(fs::read_dir(&outside).expect("listed").count(), 1);
     assert!(outside.join("snapshot-1-committed-1/step").exists());
 }
+
+#[test]
+fn a_rank_with_its_own_spool_tells_which_snapshots_are_of_its_checkpoint_folder() {
+    let (spool, folder) = spool(true);
+    let other = folder.path().join("other");
+    write(other.join("step"), "x");
+    spool.commit(&Commit { folder: Some(&other), ..ALONE }).expect("committed");
+    spool.commit(&ALONE).expect("committed");
+    let whole = [0, 2].map(|after| spool.next(after).expect("read").expect("a snapshot").whole_folder);
+    assert_eq!(whole, [false, true]);
+}

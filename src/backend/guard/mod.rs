@@ -7,6 +7,7 @@
 
 pub(crate) mod bring;
 mod checkpoints;
+mod courier;
 mod deadline;
 pub mod logs;
 mod pod;
@@ -33,6 +34,7 @@ use starling_host::{clock, processes, say};
 use starling_model::Outcome;
 use starling_protocol::api::StopReason;
 
+pub use self::courier::{STEP_VARIABLE as TRANSFER_STEP_VARIABLE, Step as TransferStep};
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
 pub use self::pod::spec_text as pod_spec_text;
@@ -61,8 +63,8 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(rank) = std::env::var(rank::RANK_VARIABLE) {
         return rank::become_program(dir, &rank);
     }
-    if let Ok(step) = std::env::var(transfer::STEP_VARIABLE) {
-        return transfer::main(dir, &step);
+    if let Ok(step) = std::env::var(TRANSFER_STEP_VARIABLE) {
+        return courier::main(dir, &step);
     }
     if let Ok(guard) = std::env::var(checkpoints::WATCHER_VARIABLE) {
         return checkpoints::watch(dir, &guard);
@@ -111,10 +113,10 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     }
     let scheduled = spec.remote.is_some();
     let mut guard = Guard::new(dir, spec, lock)?;
-    let outcome = guard.fetch_code().err().unwrap_or_else(|| guard.run());
+    let outcome = guard.fetch_files().err().unwrap_or_else(|| guard.run());
     let code = if scheduled { code_of(&outcome) } else { 0 };
     if let Some(ended) = guard.close(outcome) {
-        guard.send_outputs(&ended);
+        guard.send_files(&ended);
     }
     if let Some(until) = guard.others_save_until {
         guard.wait_for_other_nodes(until);
@@ -162,6 +164,7 @@ struct Guard {
     terminated: bool,
     /// The files that it moves itself, because it shares no disk with its peer.
     transfers: Option<Transfers>,
+    moving: transfer::Running,
     /// The end of the notice, if its own ranks have exited before that.
     others_save_until: Option<Instant>,
     _lock: Option<File>,
@@ -179,7 +182,7 @@ impl Guard {
         let signals = spec.remote.as_ref().map(|_| Signals::new()).transpose()?;
         let name = format!("starling-{}-{}", spec.key, spec.cookie.get(..8).unwrap_or_default());
         let cgroup = spec.cgroup.then(|| Cgroup::create(&name)).flatten();
-        let transfers = optional(read_json(&dir.file(transfer::TRANSFERS)))?;
+        let transfers = optional(read_json(&dir.file(courier::TRANSFERS)))?;
         let guard = Self {
             dir,
             spec,
@@ -197,6 +200,7 @@ impl Guard {
             signals,
             terminated: false,
             transfers,
+            moving: transfer::Running::default(),
             others_save_until: None,
             _lock: lock,
         };
@@ -217,6 +221,7 @@ impl Guard {
                     }
                     break;
                 }
+                self.keep_courier(clock::now());
                 self.wait();
                 self.reap();
             }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::super::environment::set;
 use super::super::files::{AttemptDir, Binding, GuardSpec, read_json, write_json};
-use super::transfer::TRANSFERS;
+use super::courier::TRANSFERS;
 use crate::job_files::channel::Transfers;
 
 /// What Kubernetes tells a pod of an Indexed Job.
@@ -29,7 +29,7 @@ pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json:
     serde_json::to_string(&spec)
 }
 
-fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Option<Transfers>)> {
+pub(super) fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Option<Transfers>)> {
     let mut transfers = None;
     if spec["version"] == VERSION_WITH_FILES {
         transfers = Some(serde_json::from_value(spec["files"].take())?);
@@ -98,6 +98,9 @@ mod tests {
         assert_eq!(transfers.as_ref().map(|t| t.outputs.clone()), Some(vec!["out".into()]));
         let written = |transfers| serde_json::from_str::<Value>(&spec_text(&spec, transfers).expect("text"));
         assert_eq!(written(transfers.as_ref()).expect("JSON"), stored);
+        let all = transfers.as_ref().expect("it has files");
+        assert_eq!(all.checkpoints.as_ref().map(|c| c.settings.lockstep), Some(true));
+        assert_eq!(all.datasets.iter().map(|d| d.version).collect::<Vec<_>>(), [3]);
         // An older guard reads the text as a plain spec.
         let refusal = serde_json::from_value::<GuardSpec>(stored).expect_err("it is refused").to_string();
         assert!(refusal.contains("does not know version 2"), "{refusal}");

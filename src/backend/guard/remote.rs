@@ -22,7 +22,7 @@ use starling_host::clock;
 use starling_protocol::api::AttemptKey;
 
 use super::super::files::{AttemptDir, Ended, Remote, Started, Stop, read_json, write_json_unsynced};
-use crate::job_files::channel::OutputsReport;
+use crate::job_files::channel::{OutputsReport, TransferNews, TransferReport};
 
 /// Bytes of one line, either way.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
@@ -46,6 +46,8 @@ pub enum What {
     Ended(Ended),
     /// It is about to send its outputs, or has done so. The answer's `may` says whether all ranks are done.
     Outputs(OutputsReport),
+    /// How far its checkpoints and datasets have come. The answer has `files`.
+    Files(TransferReport),
 }
 
 /// One line of a guard.
@@ -81,6 +83,9 @@ pub struct Answer {
     /// Address of the first node of a gang.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<String>,
+    /// The answer to [`What::Files`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<TransferNews>,
 }
 
 /// Where a peer listens, in a shared file.
@@ -151,6 +156,8 @@ pub struct Told {
     pub may: Option<bool>,
     /// Address of the first node of a gang.
     pub master: Option<String>,
+    /// The answer to [`What::Files`].
+    pub files: Option<TransferNews>,
 }
 
 struct Line {
@@ -372,7 +379,7 @@ impl Asker {
 fn told(answer: Answer, asked_at: Instant) -> Told {
     // One from before this machine started has no place on its clock, and does not count.
     let renewed_at = answer.age_us.and_then(|age| asked_at.0.checked_sub(age)).map(Instant);
-    Told { renewed_at, stop: answer.stop, may: answer.may, master: answer.master }
+    Told { renewed_at, stop: answer.stop, may: answer.may, master: answer.master, files: answer.files }
 }
 
 fn nonce() -> String {

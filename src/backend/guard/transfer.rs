@@ -1,67 +1,102 @@
-//! A guard in a pod fetches the job's code before it asks to begin, and sends the outputs after it has reported the end.
+//! A guard in a pod moves the job's files itself: code, checkpoint and datasets before it asks to begin, snapshots and
+//! newer data while the program runs, and the last snapshots and the outputs after it has reported the end.
 //!
-//! The bytes move in a child process, which is this binary run once more. No program of the job is alive at either
-//! time, so no transfer can delay a deadline.
+//! The bytes always move in a child process ([`courier`](super::courier)), which is this binary run once more, so no
+//! transfer can delay a deadline. This file is the guard's side: it starts those children and waits for them.
 
-use std::fs;
+use std::fs::File;
 use std::io;
-use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Child, Command, Stdio};
 
-use data_encoding::HEXLOWER;
 use rustix::process::Signal;
-use starling_base::Span;
 use starling_base::text::words;
-use starling_data::{Error, ErrorKind, Manifest};
+use starling_base::{Instant, Span};
 use starling_host::clock;
 use starling_model::Outcome;
-use starling_model::files::NOTE_BYTES_MAX;
+use starling_model::files::{NOTE_BYTES_MAX, StageMode};
 
-use super::remote::{Asker, LineFile, What};
-use super::{Guard, LOST_CONTACT, code_of};
-use crate::files::{AttemptDir, Ended, GuardSpec, Remote, read_json, write_json_unsynced};
-use crate::job_files::channel::{self, OutputsReport, Transfers};
-use crate::job_files::{losses, scan_working_folder};
+use super::courier::{self, FAILURE, PAUSE, SEND_PATIENCE, STEP_VARIABLE, Step, TRANSFERS};
+use super::remote::What;
+use super::{Guard, LOST_CONTACT, code_of, logs};
+use crate::files::{Ended, read_json, write_json};
+use crate::job_files::channel::OutputsReport;
 
-/// Tells the child what to do.
-pub const STEP_VARIABLE: &str = "STARLING_GUARD_TRANSFER";
-/// The file in the attempt's folder that holds its [`Transfers`].
-pub const TRANSFERS: &str = "transfers.json";
-const FETCH: &str = "fetch";
-const SEND: &str = "send";
-/// The code as it was fetched.
-const MANIFEST: &str = "code.manifest";
-/// Why the child failed.
-const FAILURE: &str = "transfer-failure.json";
-/// How long the peer may be unreachable before the code is given up, so that the job can run elsewhere.
-const FETCH_PATIENCE: Span = Span::secs(120);
-/// The same for the outputs. It is long, because they exist nowhere else.
-const SEND_PATIENCE: Span = Span::secs(3_600);
-const PAUSE: Span = Span::secs(1);
 const LOOK_EVERY: Span = Span::millis(20);
+/// The least time between two starts of the child that runs beside the program.
+const RESTART_AFTER: Span = Span::secs(5);
+
+/// What a guard keeps for its transfers while the program runs.
+#[derive(Default)]
+pub(super) struct Running {
+    /// The child that runs beside the program, and when it was started.
+    courier: Option<(Child, Instant)>,
+    /// These keep the node's cache from evicting the job's datasets.
+    _locks: Vec<File>,
+}
 
 impl Guard {
-    /// Fetches the code, if the attempt has some. The error is how the attempt ends instead.
-    pub(super) fn fetch_code(&mut self) -> Result<(), Outcome> {
-        if self.transfers.as_ref().is_none_or(|transfers| transfers.code.is_none()) {
+    /// Fetches what the program needs at its start. The error is how the attempt ends instead.
+    pub(super) fn fetch_files(&mut self) -> Result<(), Outcome> {
+        let Some(transfers) = &mut self.transfers else { return Ok(()) };
+        if transfers.code.is_none() && transfers.checkpoints.is_none() && transfers.datasets.is_empty() {
             return Ok(());
         }
-        let fetched = self.run_child(FETCH, Self::told_to_end);
-        fetched.map_err(|why| Outcome::Refused(format!("its pod could not fetch the job's code: {why}")))
+        self.moving._locks = courier::choose_mounts(&mut transfers.datasets, &mut self.spec);
+        let saved = write_json(&self.dir.file(TRANSFERS), transfers)
+            .and_then(|()| write_json(&self.dir.file("spec.json"), &self.spec));
+        let fetched =
+            saved.map_err(|e| e.to_string()).and_then(|()| self.run_child(Step::Fetch, Self::told_to_end));
+        fetched.map_err(|why| Outcome::Refused(format!("its pod could not fetch the job's files: {why}")))
+    }
+
+    /// Starts the child that runs beside the program, and again if it has died. It ends with the job's processes.
+    pub(super) fn keep_courier(&mut self, now: Instant) {
+        let needed = self.transfers.as_ref().is_some_and(|transfers| {
+            let moves = |stage| matches!(stage, StageMode::Stream | StageMode::Follow);
+            transfers.checkpoints.is_some() || transfers.datasets.iter().any(|data| moves(data.stage))
+        });
+        // An error means that the guard's loop has reaped it.
+        let fine = |(child, since): &mut (Child, Instant)| {
+            matches!(child.try_wait(), Ok(None)) || now.since(*since) < RESTART_AFTER
+        };
+        if !needed || self.moving.courier.as_mut().is_some_and(fine) {
+            return;
+        }
+        match self.spawn(Step::Run) {
+            Ok(child) => self.moving.courier = Some((child, now)),
+            Err(error) => {
+                logs::note(&format!("the process that moves the job's files cannot start: {error}"))
+            }
+        }
+    }
+
+    /// Sends the last snapshots, and then the outputs.
+    pub(super) fn send_files(&mut self, ended: &Ended) {
+        let Some(transfers) = self.transfers.as_ref().filter(|_| ended.started_at.is_some()) else { return };
+        let has_outputs = transfers.code.is_some() || !transfers.outputs.is_empty();
+        let has_checkpoints = transfers.checkpoints.is_some();
+        let lost_contact = ended.outcome == Outcome::Stopped(LOST_CONTACT.into());
+        // SIGTERM does not cut this short: the pod's grace period has room for it, and SIGKILL ends that.
+        let step = if lost_contact { Step::HandOverBriefly } else { Step::HandOver };
+        if has_checkpoints && let Err(why) = self.run_child(step, |_| false) {
+            logs::note(&format!("the job's last checkpoints could not be handed to the peer: {why}"));
+        }
+        if !lost_contact && (has_outputs || has_checkpoints) {
+            self.send_outputs(ended, has_outputs);
+        }
     }
 
     /// Sends the outputs, but only once the peer has confirmed the end: then the job cannot run again, whatever
-    /// happens to the transfer.
-    pub(super) fn send_outputs(&mut self, ended: &Ended) {
-        let ran = ended.started_at.is_some() && ended.outcome != Outcome::Stopped(LOST_CONTACT.into());
-        if self.transfers.is_none() || !ran || !self.repeat(ended, None) {
+    /// happens to the transfer. A rank without outputs still reports that it is done, and waits for its gang.
+    fn send_outputs(&mut self, ended: &Ended, has_outputs: bool) {
+        if !self.repeat(ended, None) {
             return;
         }
         // A pod that is being deleted uses its remaining seconds, unless the peer has forgotten the attempt.
         let unwanted = |guard: &mut Self| {
             guard.told_to_end() && guard.asker.as_mut().and_then(|asker| asker.confirm(What::Ask)).is_none()
         };
-        let failure = self.run_child(SEND, unwanted).err();
+        let failure = if has_outputs { self.run_child(Step::Send, unwanted).err() } else { None };
         let note =
             failure.map(|why| words(&format!("the pod could not send the outputs: {why}"), NOTE_BYTES_MAX));
         self.repeat(ended, Some(OutputsReport { tree: None, note, done: true }));
@@ -95,10 +130,15 @@ impl Guard {
         }
     }
 
-    fn run_child(&mut self, step: &str, give_up: impl Fn(&mut Self) -> bool) -> Result<(), String> {
+    fn spawn(&self, step: Step) -> io::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
-        command.arg("guard").arg(self.dir.path()).env(STEP_VARIABLE, step).stdin(Stdio::null());
-        let mut child = command.spawn().map_err(|e| format!("cannot start a process: {e}"))?;
+        command.arg("guard").arg(self.dir.path()).env(STEP_VARIABLE, step.name()).stdin(Stdio::null()).spawn()
+    }
+
+    fn run_child(&mut self, step: Step, give_up: impl Fn(&mut Self) -> bool) -> Result<(), String> {
+        // An earlier child may have left its own reason.
+        let _ = std::fs::remove_file(self.dir.file(FAILURE));
+        let mut child = self.spawn(step).map_err(|e| format!("cannot start a process: {e}"))?;
         loop {
             match child.try_wait().map_err(|e| e.to_string())? {
                 Some(status) if status.success() => return Ok(()),
@@ -112,84 +152,6 @@ impl Guard {
                 }
                 None => std::thread::sleep(LOOK_EVERY.to_std()),
             }
-        }
-    }
-}
-
-/// The child process.
-pub fn main(dir: &Path, step: &str) -> ExitCode {
-    let dir = AttemptDir::new(dir.to_owned());
-    let work = || -> anyhow::Result<()> {
-        let child = Child::new(dir.clone())?;
-        if step == FETCH { child.fetch() } else { child.send() }
-    };
-    let Err(error) = work() else { return ExitCode::SUCCESS };
-    // If this fails too, the guard reports the exit code.
-    let _ = write_json_unsynced(&dir.file(FAILURE), &words(&error.to_string(), NOTE_BYTES_MAX));
-    ExitCode::FAILURE
-}
-
-struct Child {
-    dir: AttemptDir,
-    spec: GuardSpec,
-    line: Remote,
-    transfers: Transfers,
-    peer: starling_data::Remote,
-    runtime: tokio::runtime::Runtime,
-}
-
-impl Child {
-    fn new(dir: AttemptDir) -> anyhow::Result<Self> {
-        let (spec, transfers): (_, Transfers) = (dir.spec()?, read_json(&dir.file(TRANSFERS))?);
-        let line = spec.remote.clone().ok_or_else(|| io::Error::other("the spec names no peer"))?;
-        let addresses = read_json::<LineFile>(&line.line)?.addresses;
-        let token = channel::token(spec.key, &HEXLOWER.decode(line.secret.as_bytes())?);
-        let peer = channel::connect(addresses, &transfers.certificate, &token)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Self { dir, spec, line, transfers, peer, runtime })
-    }
-
-    fn fetch(&self) -> anyhow::Result<()> {
-        let Some(code) = self.transfers.code else { return Ok(()) };
-        let download = || self.runtime.block_on(self.peer.download(code, &self.spec.workdir, |_| {}));
-        let (manifest, _) = patiently(FETCH_PATIENCE, download)?;
-        Ok(fs::write(self.dir.file(MANIFEST), manifest.encode())?)
-    }
-
-    fn send(&self) -> anyhow::Result<()> {
-        let Transfers { code, outputs, limits, .. } = &self.transfers;
-        let code = match code.filter(|_| outputs.is_empty()) {
-            Some(_) => Some(Manifest::decode(&fs::read(self.dir.file(MANIFEST))?)?),
-            None => None,
-        };
-        let scan = scan_working_folder(&self.spec.workdir, outputs, code.as_ref(), *limits)?;
-        let tree = (scan.manifest().files() > 0).then(|| scan.id());
-        let report =
-            OutputsReport { tree, note: losses(&scan, *limits, self.line.part.is_empty()), done: false };
-        let mut asker = Asker::new(self.spec.key, self.line.clone(), self.dir.clone());
-        patiently(SEND_PATIENCE, || {
-            if asker.confirm(What::Outputs(report.clone())).is_none() {
-                return Err(Error::new(ErrorKind::Network, asker.trouble()));
-            }
-            tree.map_or(Ok(()), |_| self.runtime.block_on(self.peer.push(&scan, |_| {})).map(drop))
-        })?;
-        Ok(())
-    }
-}
-
-/// Repeats a transfer while the peer is unreachable or busy. Each try resumes the one before.
-fn patiently<T>(patience: Span, mut transfer: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
-    let mut failing_since = None;
-    loop {
-        match transfer() {
-            Err(error) if matches!(error.kind, ErrorKind::Network | ErrorKind::Busy) => {
-                let now = clock::now();
-                if now.since(*failing_since.get_or_insert(now)) >= patience {
-                    return Err(error);
-                }
-                std::thread::sleep(PAUSE.to_std());
-            }
-            result => return result,
         }
     }
 }

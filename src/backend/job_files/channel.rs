@@ -1,8 +1,10 @@
-//! The encrypted channel on which a guard without a shared disk fetches code and sends outputs.
+//! The encrypted channel on which a guard without a shared disk fetches and sends a job's files, and what the two ends
+//! say about them on the guard's line.
 //!
 //! It is TLS on the port of the guards' line, so it needs no further firewall rule. The guard trusts only the
 //! certificate in its spec, and shows a token that is derived from its attempt's secret.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,9 +14,11 @@ use data_encoding::{BASE64, HEXLOWER};
 use ring::hmac;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use serde::{Deserialize, Serialize};
-use starling_base::TreeId;
+use starling_base::{Bytes, Span, TreeId};
 use starling_data::{Error, ErrorKind, Limits, Remote};
+use starling_model::files::{StageMode, Taken};
 use starling_protocol::api::AttemptKey;
+use starling_spool::{Problem, Progress, Settings};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::files::{optional, read_json, sync, write_json};
@@ -37,6 +41,114 @@ pub struct Transfers {
     pub limits: Limits,
     /// The peer's certificate, as DER in base64.
     pub certificate: String,
+    /// Present if the mesh keeps the job's checkpoints.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoints: Option<CheckpointTransfers>,
+    /// The stored datasets that the job reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub datasets: Vec<DatasetTransfer>,
+    /// Where the init container finds the node's cache of datasets, and how much that may hold.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_cache: Option<(PathBuf, Bytes)>,
+}
+
+/// How a guard restores and sends checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointTransfers {
+    /// The root of the pod's spool.
+    pub spool: PathBuf,
+    /// The spool's settings.
+    pub settings: Settings,
+    /// The checkpoint to fetch before the program starts.
+    pub restore: Option<TreeId>,
+    /// How long a guard that has lost its lease keeps trying to reach the peer with its last snapshots.
+    pub handover: Span,
+}
+
+/// How one dataset reaches a pod.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatasetTransfer {
+    /// Its name.
+    pub name: String,
+    /// The version that the job starts with.
+    pub version: u64,
+    /// The files of that version.
+    pub tree: TreeId,
+    /// Their size.
+    pub bytes: Bytes,
+    /// When the job may start.
+    pub stage: StageMode,
+    /// Its line in `STARLING_DATA`, unless a mount takes its place.
+    pub root: PathBuf,
+    /// Its entry in the node's cache, which is empty if the init container could not fill it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cached: Option<Mount>,
+    /// Its files in the volume that the pod shares with the peer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared: Option<Mount>,
+}
+
+/// One folder of a volume, mounted read-only.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    /// The folder's path within the volume.
+    pub from: PathBuf,
+    /// Where the job sees it.
+    pub at: PathBuf,
+}
+
+/// One rank's files in a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotPart {
+    /// The snapshot's number, which is the same in every rank.
+    pub sequence: u64,
+    /// The files.
+    pub tree: TreeId,
+    /// When and how it was taken.
+    pub taken: Taken,
+    /// It is the checkpoint folder, which began as the restored checkpoint, and not a folder that the job named.
+    pub whole_folder: bool,
+}
+
+/// What a pod's transfer process reports. It always gives its whole state, so a restarted peer catches up.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TransferReport {
+    /// Before the program starts: the bytes fetched so far, and the bytes to fetch.
+    pub fetching: Option<(u64, u64)>,
+    /// The number of this rank's last commit.
+    pub last_commit: u64,
+    /// The part that it wants to send.
+    pub offer: Option<SnapshotPart>,
+    /// The last snapshot that it had to give up.
+    pub problem: Option<Problem>,
+    /// It will send no more snapshots.
+    pub done: bool,
+}
+
+/// The peer's answer to a [`TransferReport`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TransferNews {
+    /// What to do with the offered part.
+    pub verdict: Verdict,
+    /// How far the attempt's snapshots have come.
+    pub progress: Progress,
+    /// The newest version of each followed dataset that the peer has, by name.
+    pub versions: BTreeMap<String, (u64, TreeId)>,
+}
+
+/// What the peer says to an offered part.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// The token now allows writing its tree.
+    Send,
+    /// Other ranks are far behind, so it must be offered again later.
+    #[default]
+    Wait,
+    /// The peer has it already, or does not want it.
+    Skip,
 }
 
 /// What a guard says about its rank's outputs, before it sends them and again afterwards.

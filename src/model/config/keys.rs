@@ -176,6 +176,9 @@ pub(super) const KUBERNETES: &[Key] = &[
     key("interval"),
     key("pending_max"),
     key("pull_max"),
+    key("handover_max"),
+    key("shared_claim"),
+    key("shared_path"),
     key("guard_listen"),
     key("guard_host"),
 ];

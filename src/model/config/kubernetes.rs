@@ -53,6 +53,10 @@ pub struct KubernetesBackendConfig {
     pub pending_max: Span,
     /// An image may take so long, 1 s to 30 days. Default 30 min.
     pub pull_max: Span,
+    /// How long a pod that is being deleted may take to hand over its checkpoints, 1 s to 1 day. Default 5 min.
+    pub handover_max: Span,
+    /// A PersistentVolumeClaim from which pods mount datasets, and the folder at which the peer sees that volume.
+    pub shared_volume: Option<(String, PathBuf)>,
     /// TCP address at which guards are heard. Default `0.0.0.0:0`, a free port, the same again where it can be had.
     pub guard_listen: SocketAddr,
     /// Name or address at which pods reach this peer. Default none: this pod's address, else the host name.
@@ -80,6 +84,8 @@ impl Default for KubernetesBackendConfig {
             interval: Span::secs(2),
             pending_max: Span::secs(3_600),
             pull_max: Span::secs(1_800),
+            handover_max: Span::secs(300),
+            shared_volume: None,
             guard_listen: super::any(0),
             guard_host: None,
         }
@@ -145,9 +151,17 @@ pub(super) fn read(
         ("interval", &mut k.interval, Span::millis(200), Span::secs(600)),
         ("pending_max", &mut k.pending_max, Span::secs(1), month),
         ("pull_max", &mut k.pull_max, Span::secs(1), month),
+        ("handover_max", &mut k.handover_max, Span::secs(1), Span::secs(86_400)),
     ] {
         set(place, t.take(key, m).and_then(|f| span(f, m, low, high)));
     }
+    k.shared_volume = match (t.take("shared_claim", m), t.take("shared_path", m)) {
+        (Some(claim), Some(folder)) => claim.read(m, NAME, name).zip(path(folder, m)),
+        (Some(alone), None) | (None, Some(alone)) => {
+            alone.read(m, "works only if both shared_claim and shared_path are set", |_| None)
+        }
+        (None, None) => None,
+    };
     set(&mut k.guard_listen, t.take("guard_listen", m).and_then(|f| listen(f, 0, hosts, m)));
     k.guard_host = t.take("guard_host", m).and_then(|f| host_port(f, m));
     t.finish(m, KUBERNETES, &[("selector", "write node_selector"), ("kueue", "write queue")]);
@@ -180,6 +194,12 @@ pub(super) fn write(k: &KubernetesBackendConfig) -> Table {
         ("interval", span(k.interval)),
         ("pending_max", span(k.pending_max)),
         ("pull_max", span(k.pull_max)),
+        ("handover_max", span(k.handover_max)),
+        ("shared_claim", k.shared_volume.as_ref().map(|(claim, _)| text(claim))),
+        (
+            "shared_path",
+            k.shared_volume.as_ref().map(|(_, p)| Toml::String(p.to_string_lossy().into_owned())),
+        ),
         ("guard_listen", Some(Toml::String(k.guard_listen.to_string()))),
         ("guard_host", k.guard_host.as_ref().map(text)),
     ];

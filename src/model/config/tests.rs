@@ -102,6 +102,9 @@ pod_groups = false
 pull_secrets = ["one", "two"]
 tolerations = "team=ml:NoSchedule"
 pull_max = "2h"
+handover_max = "20m"
+shared_claim = "starling-data"
+shared_path = "/var/lib/starling"
 [kubernetes.node_selector]
 pool = "gpu"
 "#;

@@ -1,0 +1,128 @@
+//! Checkpoints follow a job from pod to pod: committed ones, automatic ones, and those of a gang.
+
+use serde_json::Value;
+
+use super::cluster::kubectl;
+use super::files::peer_and_laptop;
+use super::ground::{Ground, runtime};
+use super::harness::{cli, job, submit, succeeded, until};
+use super::mesh::Peer;
+
+/// Waits until an attempt's log has this text, and returns the log.
+pub fn logged(peer: &Peer, id: &str, epoch: u32, text: &str) -> String {
+    until(&format!("attempt {epoch} logs {text:?}"), || {
+        let log = cli(&peer.state, &["logs", id, "--epoch", &epoch.to_string()]).out;
+        if log.contains(text) { Ok(log) } else { Err(format!("{log}\n{:#}", job(&peer.state, id)?)) }
+    })
+}
+
+/// The names of a job's checkpoints, newest first, and whether each was committed.
+fn kept(job: &Value) -> Vec<(String, bool)> {
+    let all = job["files"]["checkpoints"]["kept"].as_array().into_iter().flatten();
+    all.map(|one| (one["name"].as_str().expect("a name").to_owned(), one["committed"] == true)).collect()
+}
+
+fn running_pod() -> String {
+    let pods = kubectl(&["get", "pods", "-o", "name", "--field-selector", "status.phase=Running"]);
+    pods.expect("its pod").trim().to_owned()
+}
+
+fn in_pod(pod: &str, script: &str) -> Result<String, String> {
+    kubectl(&["exec", pod, "-c", "main", "--", "/bin/sh", "-c", script])
+}
+
+pub fn a_deleted_pod_hands_its_last_snapshot_to_a_restarted_peer() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (mut kube, _) = peer_and_laptop(&ground);
+    let id = submit(
+        &kube.state,
+        r#"
+name: resumes
+image: localhost/nonroot:1
+checkpoint: {every: 1h}
+run: |
+  set -e; cd $CHECKPOINT_PATH
+  sent() { awk '/eth0/ { print $10 }' /proc/net/dev; }
+  if [ $STARLING_EPOCH = 2 ]; then echo "found $(cat step)"; md5sum -c sum; exit; fi
+  head -c 12000000 /dev/urandom >weights; echo 1 >step
+  $STARLING_BIN checkpoint commit --wait
+  before=$(sent); echo more >>weights; md5sum weights >sum; echo 2 >step
+  $STARLING_BIN checkpoint commit --wait
+  trap 'echo 3 >step; exit 1' TERM
+  echo "sent $before $(($(sent) - before)) bytes"
+  while :; do sleep 0.1 || true; done
+"#,
+    );
+    let log = logged(&kube, &id, 1, " bytes\n");
+    let sent = log.lines().find_map(|line| line.strip_prefix("sent ")).expect("the line");
+    let sent: Vec<u64> = sent.split(' ').filter_map(|number| number.parse().ok()).collect();
+    assert!(sent[0] > 12_000_000 && sent[1] < 6_000_000, "only the changed chunk travels again: {sent:?}");
+    assert_eq!(kept(&job(&kube.state, &id).expect("the job")), [("1.2".into(), true), ("1.1".into(), true)]);
+
+    let pod = running_pod();
+    kube.kill();
+    kubectl(&["delete", "--wait=false", &pod]).expect("deleted");
+    until("the program has exited", || in_pod(&pod, "[ -s /dev/termination-log ]"));
+    kube.spawn(None);
+    logged(&kube, &id, 2, "found 3\n");
+    assert_eq!(kept(&succeeded(&kube.state, &id))[0], ("1.3".into(), false));
+}
+
+pub fn a_killed_program_resumes_from_its_periodic_snapshot() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (kube, _) = peer_and_laptop(&ground);
+    let id = submit(
+        &kube.state,
+        r#"
+name: periodic
+retries: 1
+checkpoint: {every: 1s}
+run: |
+  cd $CHECKPOINT_PATH
+  if [ $STARLING_EPOCH = 2 ]; then echo "found $(cat step)"; exit; fi
+  echo whole >step
+  until [ -e /tmp/crash ]; do sleep 0.1; done
+  exec 3>step; echo half >&3; kill -9 $$
+"#,
+    );
+    until("a snapshot is taken", || {
+        let job = job(&kube.state, &id)?;
+        if kept(&job) == [("1.1".into(), false)] { Ok(()) } else { Err(format!("{job:#}")) }
+    });
+    // The pod may end before the command has.
+    let _ = in_pod(&running_pod(), "touch /tmp/crash");
+    logged(&kube, &id, 2, "found whole\n");
+}
+
+pub fn a_gang_resumes_from_the_files_that_all_ranks_committed() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (kube, _) = peer_and_laptop(&ground);
+    // In the second attempt each pod also has the other rank's old shard, which must not win over the new one.
+    let id = submit(
+        &kube.state,
+        r#"
+name: gang
+nodes: 2
+retries: 2
+checkpoint: auto
+run: |
+  set -e; cd $CHECKPOINT_PATH
+  echo "rank $RANK found $(echo $(ls) $(cat shard-* 2>/dev/null))."
+  [ $STARLING_EPOCH -lt 3 ] || exit 0
+  echo $STARLING_EPOCH >shard-$RANK
+  if [ $RANK = 1 ]; then rm -f epoch-*; touch epoch-$STARLING_EPOCH; fi
+  $STARLING_BIN checkpoint commit --wait
+  if [ $RANK = 1 ]; then exec sleep 600; fi
+  echo alone >shard-0; $STARLING_BIN checkpoint commit; exit 1
+"#,
+    );
+    for (epoch, found) in [(2, "epoch-1 shard-0 shard-1 1 1"), (3, "epoch-2 shard-0 shard-1 2 2")] {
+        for rank in 0..2 {
+            logged(&kube, &id, epoch, &format!("rank {rank} found {found}."));
+        }
+    }
+    assert_eq!(kept(&succeeded(&kube.state, &id)), [("2.2".into(), true), ("1.2".into(), true)]);
+}

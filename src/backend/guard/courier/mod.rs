@@ -1,0 +1,252 @@
+//! The child process of a pod's guard that moves the job's files to and from the peer (the "courier").
+//!
+//! The guard starts it once for each [`Step`]. It keeps no state of its own besides the files in the pod, so it may be
+//! killed at any time.
+
+mod datasets;
+mod snapshots;
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::{fs, io, thread};
+
+use data_encoding::HEXLOWER;
+use starling_base::text::words;
+use starling_base::{Span, TreeId};
+use starling_data::{Error, ErrorKind, Manifest, Progress};
+use starling_host::clock;
+use starling_model::files::NOTE_BYTES_MAX;
+use starling_spool::Spool;
+
+pub(super) use self::datasets::choose_mounts;
+use super::remote::{Asker, LineFile, What};
+use super::{logs, pod};
+use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
+use crate::hold::open;
+use crate::job_files::channel::{self, OutputsReport, TransferNews, TransferReport, Transfers};
+use crate::job_files::{losses, scan_working_folder};
+
+/// Tells the child which [`Step`] to take.
+pub const STEP_VARIABLE: &str = "STARLING_GUARD_TRANSFER";
+/// The file in the attempt's folder that holds its [`Transfers`].
+pub(super) const TRANSFERS: &str = "transfers.json";
+/// The file in which the child says why it failed.
+pub(super) const FAILURE: &str = "transfer-failure.json";
+/// The code as it was fetched.
+const MANIFEST: &str = "code.manifest";
+/// How long the peer may be unreachable before a start is given up, so that the job can run elsewhere.
+const FETCH_PATIENCE: Span = Span::secs(120);
+/// The same for outputs and snapshots. It is long, because they exist nowhere else.
+pub(super) const SEND_PATIENCE: Span = Span::secs(3_600);
+pub(super) const PAUSE: Span = Span::secs(1);
+
+/// What the child does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// In an init container: fills the node's cache of datasets. Its folder is the pod's Secret.
+    Cache,
+    /// Fetches what the program needs at its start.
+    Fetch,
+    /// Runs beside the program until it is killed.
+    Run,
+    /// Sends the remaining snapshots.
+    HandOver,
+    /// The same, but soon gives up on a peer that does not answer.
+    HandOverBriefly,
+    /// Sends the outputs.
+    Send,
+}
+
+impl Step {
+    const ALL: [Self; 6] =
+        [Self::Cache, Self::Fetch, Self::Run, Self::HandOver, Self::HandOverBriefly, Self::Send];
+
+    /// Its value in [`STEP_VARIABLE`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Cache => "cache",
+            Self::Fetch => "fetch",
+            Self::Run => "run",
+            Self::HandOver => "hand-over",
+            Self::HandOverBriefly => "hand-over-briefly",
+            Self::Send => "send",
+        }
+    }
+}
+
+/// The child process.
+pub(super) fn main(dir: &Path, step: &str) -> ExitCode {
+    let dir = AttemptDir::new(dir.to_owned());
+    let step = Step::ALL.into_iter().find(|known| known.name() == step);
+    let work = || -> anyhow::Result<()> {
+        let step = step.ok_or_else(|| anyhow::anyhow!("{STEP_VARIABLE} names no known step"))?;
+        let courier = Arc::new(Courier::new(dir.clone(), step)?);
+        if step != Step::Send {
+            let reporter = courier.clone();
+            thread::Builder::new().spawn(move || reporter.report_regularly())?;
+        }
+        match step {
+            Step::Cache => courier.fill_cache(),
+            Step::Fetch => courier.fetch(),
+            Step::Run => courier.run(),
+            Step::HandOver | Step::HandOverBriefly => courier.hand_over(step == Step::HandOverBriefly),
+            Step::Send => courier.send(),
+        }
+    };
+    let Err(error) = work() else { return ExitCode::SUCCESS };
+    if matches!(step, Some(Step::Cache | Step::Run)) {
+        // Nobody waits for these. A failed init container would fail the pod, which can do without the cache.
+        logs::note(&format!("moving the job's files failed: {error}"));
+        return ExitCode::SUCCESS;
+    }
+    // If this fails too, the guard reports the exit code.
+    let _ = write_json_unsynced(&dir.file(FAILURE), &words(&error.to_string(), NOTE_BYTES_MAX));
+    ExitCode::FAILURE
+}
+
+/// Its threads share it. Each has a connection of its own, so that a dataset never delays a snapshot.
+struct Courier {
+    dir: AttemptDir,
+    spec: GuardSpec,
+    transfers: Transfers,
+    addresses: Vec<String>,
+    token: String,
+    asker: Mutex<Asker>,
+    /// What the next report will say.
+    state: Mutex<TransferReport>,
+    /// The peer's last answer.
+    news: Mutex<TransferNews>,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl Courier {
+    fn new(dir: AttemptDir, step: Step) -> anyhow::Result<Self> {
+        let (spec, transfers) = match step {
+            Step::Cache => pod::parse_spec(read_json(&dir.file("spec.json"))?)?,
+            _ => (dir.spec()?, Some(read_json(&dir.file(TRANSFERS))?)),
+        };
+        let (line, transfers) =
+            spec.remote.clone().zip(transfers).ok_or_else(|| io::Error::other("the spec names no files"))?;
+        Ok(Self {
+            addresses: read_json::<LineFile>(&line.line)?.addresses,
+            token: channel::token(spec.key, &HEXLOWER.decode(line.secret.as_bytes())?),
+            asker: Mutex::new(Asker::new(spec.key, line, dir.clone())),
+            state: Mutex::default(),
+            news: Mutex::default(),
+            runtime: tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?,
+            dir,
+            spec,
+            transfers,
+        })
+    }
+
+    fn connect(&self) -> Result<starling_data::Remote, Error> {
+        channel::connect(self.addresses.clone(), &self.transfers.certificate, &self.token)
+    }
+
+    fn spool(&self) -> Option<Spool> {
+        self.transfers.checkpoints.as_ref().map(|checkpoints| Spool::at(&checkpoints.spool))
+    }
+
+    /// Says something on the line, and fails unless the peer has heard it.
+    fn say(&self, what: What) -> Result<Option<TransferNews>, Error> {
+        let mut asker = open(&self.asker);
+        let told = asker.confirm(what);
+        told.map(|told| told.files).ok_or_else(|| Error::new(ErrorKind::Network, asker.trouble()))
+    }
+
+    fn fetch(self: &Arc<Self>) -> anyhow::Result<()> {
+        if let Some(code) = self.transfers.code {
+            let manifest = self.download(code, &self.spec.workdir)?;
+            fs::write(self.dir.file(MANIFEST), manifest.encode())?;
+        }
+        if let (Some(checkpoints), Some(spool)) = (&self.transfers.checkpoints, self.spool()) {
+            spool.create(&checkpoints.settings)?;
+            if let Some(tree) = checkpoints.restore {
+                self.download(tree, &spool.folder())?;
+                spool.restored()?;
+            }
+        }
+        self.fetch_datasets()?;
+        // This only completes the progress that users see.
+        let _ = self.report(None);
+        Ok(())
+    }
+
+    fn download(self: &Arc<Self>, tree: TreeId, folder: &Path) -> Result<Arc<Manifest>, Error> {
+        let peer = self.connect()?;
+        let download = |moved: &Moved| self.runtime.block_on(peer.download(tree, folder, self.shown(moved)));
+        Ok(patiently(FETCH_PATIENCE, download)?.0)
+    }
+
+    /// Passes on the progress of a transfer that the program waits for.
+    fn shown(self: &Arc<Self>, moved: &Moved) -> impl Fn(Progress) + Send + Sync + 'static {
+        let (this, note) = (self.clone(), moved.watch());
+        move |progress| {
+            open(&this.state).fetching = Some((progress.done, progress.total));
+            note(progress);
+        }
+    }
+
+    fn run(self: &Arc<Self>) -> anyhow::Result<()> {
+        self.bring_datasets()?;
+        loop {
+            match self.spool() {
+                Some(spool) => self.send_snapshots_as_they_come(&spool),
+                None => thread::park(),
+            }
+        }
+    }
+
+    fn send(&self) -> anyhow::Result<()> {
+        let Transfers { code, outputs, limits, .. } = &self.transfers;
+        let code = match code.filter(|_| outputs.is_empty()) {
+            Some(_) => Some(Manifest::decode(&fs::read(self.dir.file(MANIFEST))?)?),
+            None => None,
+        };
+        let scan = scan_working_folder(&self.spec.workdir, outputs, code.as_ref(), *limits)?;
+        let tree = (scan.manifest().files() > 0).then(|| scan.id());
+        let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());
+        let report = OutputsReport { tree, note: losses(&scan, *limits, alone), done: false };
+        let peer = self.connect()?;
+        patiently(SEND_PATIENCE, |moved| {
+            self.say(What::Outputs(report.clone()))?;
+            tree.map_or(Ok(()), |_| self.runtime.block_on(peer.push(&scan, moved.watch())).map(drop))
+        })?;
+        Ok(())
+    }
+}
+
+/// The most bytes that a transfer has had done.
+#[derive(Default)]
+struct Moved(Arc<AtomicU64>);
+
+impl Moved {
+    fn watch(&self) -> impl Fn(Progress) + Send + Sync + 'static + use<> {
+        let most = self.0.clone();
+        move |progress| {
+            most.fetch_max(progress.done, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Repeats a transfer while the peer is unreachable or busy, until it has made no progress for `patience`. Each try
+/// resumes the one before.
+fn patiently<T>(patience: Span, mut transfer: impl FnMut(&Moved) -> Result<T, Error>) -> Result<T, Error> {
+    let (moved, mut stuck) = (Moved::default(), None);
+    loop {
+        match transfer(&moved) {
+            Err(error) if matches!(error.kind, ErrorKind::Network | ErrorKind::Busy) => {
+                let (now, done) = (clock::now(), moved.0.load(Ordering::Relaxed));
+                let (since, _) = *stuck.insert(stuck.filter(|(_, at)| *at == done).unwrap_or((now, done)));
+                if now.since(since) >= patience {
+                    return Err(error);
+                }
+                thread::sleep(PAUSE.to_std());
+            }
+            result => return result,
+        }
+    }
+}

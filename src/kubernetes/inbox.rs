@@ -1,0 +1,239 @@
+//! Keeps track of the snapshot parts that an attempt's pods send, and decides when a snapshot has all of them.
+//!
+//! It does no I/O. `snapshots` stores it, and merges the parts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use starling_backend::job_files::channel::{SnapshotPart, TransferReport, Verdict};
+use starling_base::{Instant, Span, TreeId};
+use starling_spool::{Problem, Progress};
+
+/// How many of a rank's parts wait at the peer for the other ranks, or for the job's record.
+const PARTS_MAX: usize = 8;
+/// A commit that another rank has not made after so long is reported as failed, so that `--wait` does not hang.
+const OTHERS_WITHIN: Span = Span::secs(600);
+
+/// What the peer keeps on disk of one rank.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Rank {
+    /// Oldest first. All but the last have arrived.
+    pub parts: Vec<SnapshotPart>,
+    pub last_commit: u64,
+    pub done: bool,
+}
+
+/// The parts of one attempt that its record does not list yet.
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    pub ranks: Vec<Rank>,
+    /// The trees that are in the peer's store.
+    pub arrived: BTreeSet<TreeId>,
+    /// What the record said last.
+    progress: Progress,
+    problem: Option<Problem>,
+    /// When a commit was first seen that some rank has not made.
+    awaited: BTreeMap<u64, Instant>,
+}
+
+impl Rank {
+    fn part(&self, sequence: u64) -> Option<&SnapshotPart> {
+        self.parts.iter().find(|part| part.sequence == sequence)
+    }
+}
+
+impl Inbox {
+    pub fn new(ranks: Vec<Rank>) -> Self {
+        Self { ranks, ..Self::default() }
+    }
+
+    /// Takes a rank's report, and answers its offer.
+    pub fn report(&mut self, rank: usize, report: &TransferReport) -> Verdict {
+        let gang = self.ranks.len() > 1;
+        let Some(own) = self.ranks.get_mut(rank).filter(|own| !own.done) else { return Verdict::Skip };
+        (own.last_commit, own.done) = (own.last_commit.max(report.last_commit), report.done);
+        if let Some(Problem { sequence, why }) = &report.problem {
+            self.fail(*sequence, if gang { format!("rank {rank}: {why}") } else { why.clone() });
+        }
+        report.offer.filter(|_| !report.done).map_or(Verdict::Skip, |offer| self.offer(rank, offer))
+    }
+
+    fn offer(&mut self, rank: usize, offer: SnapshotPart) -> Verdict {
+        // A rank sends one part at a time, so it has given up any other that has not arrived.
+        let parts = &mut self.ranks[rank].parts;
+        parts.retain(|part| *part == offer || self.arrived.contains(&part.tree));
+        if parts.last() != Some(&offer) {
+            let newest = parts.last().map_or(0, |part| part.sequence);
+            if offer.sequence <= newest.max(self.progress.listed) {
+                return Verdict::Skip;
+            }
+            if parts.len() >= PARTS_MAX && !self.drop_oldest(rank) {
+                return Verdict::Wait;
+            }
+            self.ranks[rank].parts.push(offer);
+        }
+        if self.arrived.contains(&offer.tree) { Verdict::Skip } else { Verdict::Send }
+    }
+
+    /// Makes room for another part, unless a slower rank is still to send its share of the oldest snapshot. The
+    /// newest complete commit is never dropped.
+    fn drop_oldest(&mut self, rank: usize) -> bool {
+        let commit = self.complete().into_iter().rfind(|parts| parts[0].taken.committed);
+        let kept = commit.map(|parts| parts[0].sequence);
+        let mut sequences = self.ranks[rank].parts.iter().map(|part| part.sequence);
+        let Some(oldest) = sequences.find(|sequence| Some(*sequence) != kept) else { return false };
+        let is_coming = |other: &Rank| {
+            let sent = other.parts.iter().any(|p| p.sequence >= oldest && self.arrived.contains(&p.tree));
+            !other.done && other.last_commit >= oldest && !sent
+        };
+        if self.ranks.iter().any(is_coming) {
+            return false;
+        }
+        self.ranks[rank].parts.retain(|part| part.sequence != oldest);
+        true
+    }
+
+    /// Whether the attempt's token may write this tree.
+    pub fn expects(&self, tree: TreeId) -> bool {
+        self.ranks.iter().any(|rank| !rank.done && rank.parts.last().is_some_and(|part| part.tree == tree))
+    }
+
+    /// The snapshots of which every rank's part has arrived, oldest first.
+    pub fn complete(&self) -> Vec<Vec<SnapshotPart>> {
+        let arrived =
+            |rank: &Rank, sequence| rank.part(sequence).filter(|p| self.arrived.contains(&p.tree)).copied();
+        let all = |part: &SnapshotPart| self.ranks.iter().map(|rank| arrived(rank, part.sequence)).collect();
+        self.ranks.first().into_iter().flat_map(|first| &first.parts).filter_map(all).collect()
+    }
+
+    /// The last commit that every rank has made.
+    pub fn last_commit(&self) -> u64 {
+        self.ranks.iter().map(|rank| rank.last_commit).min().unwrap_or(0)
+    }
+
+    /// Takes what the record says, and gives up commits that some rank will not make.
+    pub fn advance(&mut self, progress: &Progress, now: Instant) {
+        self.progress = progress.clone();
+        for rank in &mut self.ranks {
+            rank.parts.retain(|part| part.sequence > progress.listed);
+        }
+        let common = self.last_commit();
+        let ahead: BTreeSet<u64> =
+            self.ranks.iter().map(|rank| rank.last_commit).filter(|n| *n > common).collect();
+        self.awaited.retain(|sequence, _| ahead.contains(sequence));
+        for sequence in ahead {
+            let late = now.since(*self.awaited.entry(sequence).or_insert(now)) >= OTHERS_WITHIN;
+            if let Some(rank) = self.ranks.iter().position(|r| r.last_commit < sequence && (late || r.done)) {
+                let why = format!("rank {rank} has not committed it, and every rank of a gang must commit");
+                self.fail(sequence, why);
+            }
+        }
+    }
+
+    /// Notes why a snapshot will not be stored.
+    pub fn fail(&mut self, sequence: u64, why: String) {
+        if self.problem.as_ref().is_none_or(|known| known.sequence < sequence) {
+            self.problem = Some(Problem { sequence, why });
+        }
+    }
+
+    /// Gives up a snapshot whose parts cannot be merged.
+    pub fn discard(&mut self, sequence: u64, why: String) {
+        self.fail(sequence, why);
+        self.ranks.iter_mut().for_each(|rank| rank.parts.retain(|part| part.sequence != sequence));
+    }
+
+    /// What the pods are told.
+    pub fn progress(&self) -> Progress {
+        let problem =
+            self.problem.iter().chain(&self.progress.problem).max_by_key(|problem| problem.sequence);
+        Progress { problem: problem.cloned(), ..self.progress.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::WallTime;
+    use starling_model::files::Taken;
+
+    use super::*;
+
+    fn gang(ranks: usize) -> Inbox {
+        Inbox::new(vec![Rank::default(); ranks])
+    }
+
+    fn part(rank: usize, sequence: u64, committed: bool) -> SnapshotPart {
+        let tree = format!("{rank:032x}{sequence:032x}").parse().expect("a tree's name");
+        SnapshotPart { sequence, tree, taken: Taken { at: WallTime(0), committed }, whole_folder: true }
+    }
+
+    /// Offers a part, and sends it if the peer asks for it.
+    fn send(inbox: &mut Inbox, rank: usize, sequence: u64, committed: bool) -> Verdict {
+        let (offer, last_commit) = (part(rank, sequence, committed), if committed { sequence } else { 0 });
+        let verdict =
+            inbox.report(rank, &TransferReport { offer: Some(offer), last_commit, ..Default::default() });
+        inbox.arrived.extend((verdict == Verdict::Send).then_some(offer.tree));
+        verdict
+    }
+
+    fn complete(inbox: &Inbox) -> Vec<u64> {
+        inbox.complete().iter().map(|parts| parts[0].sequence).collect()
+    }
+
+    #[test]
+    fn a_snapshot_counts_when_every_ranks_part_has_arrived() {
+        let mut inbox = gang(2);
+        send(&mut inbox, 0, 2, true);
+        send(&mut inbox, 0, 4, true);
+        let offer = TransferReport { offer: Some(part(1, 2, true)), ..Default::default() };
+        assert_eq!((inbox.report(1, &offer), complete(&inbox)), (Verdict::Send, vec![]));
+        send(&mut inbox, 1, 2, true);
+        assert_eq!((complete(&inbox), inbox.last_commit()), (vec![2], 2));
+        assert_eq!(send(&mut inbox, 1, 2, true), Verdict::Skip, "it was repeated");
+        inbox.advance(&Progress { listed: 2, ..Progress::default() }, Instant(0));
+        assert_eq!((send(&mut inbox, 1, 2, true), complete(&inbox)), (Verdict::Skip, vec![]));
+    }
+
+    #[test]
+    fn a_commit_fails_if_another_rank_never_makes_it() {
+        let (mut late, mut ended, progress) = (gang(2), gang(2), Progress::default());
+        for inbox in [&mut late, &mut ended] {
+            send(inbox, 0, 2, true);
+            inbox.advance(&progress, Instant(0));
+            assert_eq!(inbox.progress().problem, None);
+        }
+        late.advance(&progress, Instant(0) + OTHERS_WITHIN);
+        ended.report(1, &TransferReport { done: true, ..Default::default() });
+        ended.advance(&progress, Instant(0));
+        for inbox in [late, ended] {
+            let problem = inbox.progress().problem.expect("a problem");
+            assert!(
+                problem.sequence == 2 && problem.why.starts_with("rank 1 has not committed"),
+                "{problem:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_rank_far_ahead_waits_only_for_one_that_is_sending() {
+        let mut inbox = gang(2);
+        for commit in 1..=PARTS_MAX as u64 + 1 {
+            assert_eq!(send(&mut inbox, 0, 2 * commit, true), Verdict::Send);
+        }
+        assert_eq!((inbox.ranks[0].parts.len(), inbox.ranks[0].parts[0].sequence), (PARTS_MAX, 4));
+        inbox.report(1, &TransferReport { last_commit: 4, ..Default::default() });
+        assert_eq!(send(&mut inbox, 0, 100, true), Verdict::Wait);
+        send(&mut inbox, 1, 4, true);
+        assert_eq!((send(&mut inbox, 0, 100, true), complete(&inbox)), (Verdict::Send, vec![4]));
+    }
+
+    #[test]
+    fn automatic_snapshots_never_push_out_the_last_commit() {
+        let mut inbox = gang(1);
+        send(&mut inbox, 0, 1, true);
+        for sequence in 2..=20 {
+            assert_eq!(send(&mut inbox, 0, sequence, false), Verdict::Send);
+        }
+        assert_eq!(complete(&inbox), [1, 14, 15, 16, 17, 18, 19, 20]);
+    }
+}

@@ -1,0 +1,171 @@
+//! Decides how a job's checkpoints and datasets reach its pods, and adds what that takes to the pod's manifest.
+//!
+//! A job mounts only its own datasets, read-only. The node's whole cache is seen only by an init container that runs
+//! Starling's own image.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use starling_backend::environment::{Env, common_env, set};
+use starling_backend::guard::{TRANSFER_STEP_VARIABLE, TransferStep};
+use starling_backend::job_files::Trees;
+use starling_backend::job_files::channel::{CheckpointTransfers, DatasetTransfer, Mount, Transfers};
+use starling_base::{Bytes, TreeId};
+use starling_host::clock::TEST_CLOCK;
+use starling_model::files::{DatasetUse, StageMode};
+use starling_protocol::api::StartCommand;
+use starling_protocol::data::Restore;
+use starling_spool::{RANKS_VARIABLE, Settings, Spool};
+
+use super::KubernetesConfig;
+use super::make::{FOLDER, SECRET};
+
+/// Where the job's container mounts datasets.
+const MOUNTS: &str = "/starling-data";
+/// Where the init container mounts the node's cache.
+const CACHE: &str = "/starling-cache";
+/// Less room than this is not requested, so that small jobs meet no quota on ephemeral storage.
+const REQUEST_MIN: Bytes = Bytes::gib(1);
+
+/// What the guards of an attempt must move. `views` has the folders in which the peer keeps whole datasets.
+pub(super) fn plan(
+    start: &StartCommand,
+    config: &KubernetesConfig,
+    trees: &dyn Trees,
+    certificate: &str,
+    views: &BTreeMap<TreeId, PathBuf>,
+) -> Option<Transfers> {
+    let files = start.spec.files.as_ref()?;
+    let checkpoints = files.checkpoints.as_ref().map(|_| CheckpointTransfers {
+        spool: Path::new(FOLDER).join("checkpoints"),
+        settings: Settings { limits: trees.checkpoint_limits(), lockstep: start.spec.nodes > 1 },
+        restore: match &start.restore {
+            Restore::From { tree, .. } => Some(tree.id),
+            _ => None,
+        },
+        handover: config.handover_max,
+    });
+    let dataset = |(index, used): (usize, &DatasetUse)| {
+        let (stage, tree) = (files.stage_of(used), used.tree);
+        let mount = |kind: &str, from| Mount { from, at: Path::new(MOUNTS).join(format!("{kind}/{index}")) };
+        let fits = config.node_cache.as_ref().is_some_and(|(_, room)| tree.bytes <= *room);
+        let shared = config.shared_volume.as_ref().zip(views.get(&tree.id));
+        DatasetTransfer {
+            name: used.name.clone(),
+            version: used.version,
+            tree: tree.id,
+            bytes: tree.bytes,
+            stage,
+            root: Path::new(FOLDER).join(format!("data/{index}/{}", used.name)),
+            // A streaming job must not wait for the init container.
+            cached: (fits && stage != StageMode::Stream).then(|| mount("cached", tree.id.to_string().into())),
+            shared: shared
+                .and_then(|((_, root), view)| Some(mount("shared", view.strip_prefix(root).ok()?.into()))),
+        }
+    };
+    let datasets: Vec<_> = files.datasets.iter().enumerate().map(dataset).collect();
+    let cache =
+        config.node_cache.as_ref().filter(|_| datasets.iter().any(|dataset| dataset.cached.is_some()));
+    Some(Transfers {
+        code: files.code.map(|code| code.id),
+        outputs: files.outputs.iter().map(PathBuf::from).collect(),
+        limits: trees.output_limits(),
+        certificate: certificate.to_owned(),
+        checkpoints,
+        datasets,
+        node_cache: cache.map(|(_, bytes)| (CACHE.into(), *bytes)),
+    })
+}
+
+/// The job's environment, with the places that its files have in the pod.
+pub(super) fn env(
+    start: &StartCommand,
+    config: &KubernetesConfig,
+    files: Option<&Transfers>,
+    cookie: &str,
+) -> Env {
+    let Some(files) = files else { return common_env(start, &config.peer, &config.datasets, cookie, &[]) };
+    let (mut start, mut places) = (start.clone(), config.datasets.clone());
+    let roots = start.spec.datasets().iter().zip(&files.datasets);
+    places.extend(roots.map(|(used, dataset)| (used.entry.clone(), dataset.root.clone())));
+    if let Some(checkpoints) = &files.checkpoints {
+        start.checkpoint = Some(Spool::at(&checkpoints.spool).folder().display().to_string());
+    }
+    let first = [("STARLING_BIN", format!("{FOLDER}/starling"))];
+    let mut env = common_env(&start, &config.peer, &places, cookie, &first);
+    if files.checkpoints.is_some() {
+        // Each rank has a spool of its own.
+        set(&mut env, RANKS_VARIABLE, 1);
+    }
+    env
+}
+
+/// Adds volumes, room on the node's disk, and time for the last snapshot to a guarded pod.
+pub(super) fn extend(pod: &mut Value, start: &StartCommand, config: &KubernetesConfig, files: &Transfers) {
+    if let (Some(checkpoints), Some(seconds)) =
+        (&files.checkpoints, pod["terminationGracePeriodSeconds"].as_u64())
+    {
+        pod["terminationGracePeriodSeconds"] = (seconds + checkpoints.handover.0.div_ceil(1_000_000)).into();
+    }
+    let needed = room(start, files);
+    if needed >= REQUEST_MIN {
+        // It is no limit, because nobody knows how much the job will write.
+        pod["containers"][0]["resources"]["requests"]["ephemeral-storage"] = needed.0.to_string().into();
+    }
+    for dataset in &files.datasets {
+        for (volume, mount) in [("starling-cache", &dataset.cached), ("starling-shared", &dataset.shared)] {
+            let Some(Mount { from, at }) = mount else { continue };
+            let mount = json!({ "name": volume, "mountPath": at, "subPath": from, "readOnly": true });
+            push(&mut pod["containers"][0]["volumeMounts"], mount);
+        }
+    }
+    if let Some((claim, _)) = &config.shared_volume
+        && files.datasets.iter().any(|dataset| dataset.shared.is_some())
+    {
+        let claim = json!({ "claimName": claim, "readOnly": true });
+        push(&mut pod["volumes"], json!({ "name": "starling-shared", "persistentVolumeClaim": claim }));
+    }
+    if let (Some((on_node, _)), Some((at, _))) = (&config.node_cache, &files.node_cache) {
+        let folder = json!({ "path": on_node, "type": "DirectoryOrCreate" });
+        push(&mut pod["volumes"], json!({ "name": "starling-cache", "hostPath": folder }));
+        let filler = json!({
+            "name": "cache", "image": config.guard_image, "args": ["guard", SECRET],
+            "env": [
+                { "name": TEST_CLOCK, "value": "" },
+                { "name": TRANSFER_STEP_VARIABLE, "value": TransferStep::Cache.name() },
+            ],
+            "volumeMounts": [
+                { "name": "starling-cache", "mountPath": at },
+                { "name": "starling-secret", "mountPath": SECRET, "readOnly": true },
+            ],
+            // The kubelet makes the folder for root.
+            "securityContext": {
+                "runAsUser": 0, "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] },
+            },
+        });
+        push(&mut pod["initContainers"], filler);
+    }
+}
+
+fn push(list: &mut Value, item: Value) {
+    list.as_array_mut().into_iter().for_each(|list| list.push(item.clone()));
+}
+
+/// What is known to go into the pod's `emptyDir`.
+fn room(start: &StartCommand, files: &Transfers) -> Bytes {
+    let code = start.spec.code().map_or(0, |code| code.bytes.0);
+    // The folder, the snapshot that is being sent, and the one after it.
+    let checkpoints = match &start.restore {
+        Restore::From { tree, .. } => tree.bytes.0.saturating_mul(3),
+        _ => 0,
+    };
+    let datasets = files.datasets.iter().map(|dataset| {
+        let copies = match dataset.stage {
+            StageMode::Follow => 2,
+            _ => u64::from(dataset.cached.is_none() && dataset.shared.is_none()),
+        };
+        dataset.bytes.0.saturating_mul(copies)
+    });
+    Bytes(datasets.chain([code, checkpoints]).fold(0, u64::saturating_add))
+}
