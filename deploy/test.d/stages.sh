@@ -121,7 +121,23 @@ stage_slurm_untimed() { suite slurm --run --untimed; }
 stage_slurm_timed() { suite slurm --run --timed; }
 stage_slurm_long() { suite slurm --run --ignored; }
 stage_kubernetes() { suite kubernetes --run; }
-stage_kubernetes_long() { suite kubernetes --run --ignored; }
+stage_kubernetes_long() { suite kubernetes --run --ignored --skip pytorch::; }
+
+# Moves a real training run over all three backends. PyTorch comes from conda-forge, as Kubernetes does, because
+# PyPI's build for Linux brings gigabytes of CUDA libraries.
+stage_pytorch() {
+    local version=2.13 why
+    export STARLING_PYTORCH=${STARLING_PYTORCH:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/pytorch-$version}
+    why=$(simulations/kubernetes/cluster.sh check 2>&1) || { skip "${why#error: }"; return; }
+    if ! "$STARLING_PYTORCH/bin/python" -c 'import torch' 2>/dev/null; then
+        command -v micromamba >/dev/null || {
+            skip "PyTorch is installed with micromamba, which is missing: see https://mamba.readthedocs.io"
+            return
+        }
+        micromamba create -q -y -p "$STARLING_PYTORCH" -c conda-forge "pytorch=$version.*=cpu_generic*" python=3.12
+    fi
+    suite kubernetes --run --ignored pytorch::
+}
 
 # Builds the binary of deploy/Containerfile, and runs it as a peer and as the guard in jobs' images.
 stage_static() {

@@ -27,6 +27,7 @@ mod mesh;
 #[path = "../system/project.rs"]
 mod project;
 mod proxy;
+mod pytorch;
 #[path = "../system/registry.rs"]
 mod registry;
 mod request;
@@ -35,6 +36,9 @@ mod request;
 mod round_trip;
 #[path = "../runner.rs"]
 mod runner;
+#[allow(dead_code, reason = "shared with the Slurm tests, which use more of it")]
+#[path = "../slurm/sandbox.rs"]
+mod sandbox;
 mod speed;
 mod told;
 
@@ -62,6 +66,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     // The longest first, so that none of them is the last alone.
     incluster::the_account_of_its_pod_is_used_and_follows_what_is_rotated,
     absence::ten_minutes_without_a_server_end_nothing_and_start_nothing_twice: Long,
+    pytorch::a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one: Long,
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,
     backend::it_keeps_the_contract,
     backend::it_runs_programs,
@@ -117,7 +122,7 @@ fn main() -> ExitCode {
     }
     let arguments = Arguments::read();
     runner::main(&arguments, SCENARIOS, |chosen, report| {
-        let (fake, real): (Vec<&Scenario>, Vec<&Scenario>) =
+        let (fake, mut real): (Vec<&Scenario>, Vec<&Scenario>) =
             chosen.iter().copied().partition(|s| s.name.starts_with("fake::"));
         for scenario in fake {
             run_in_a_process(Command::new(this_program()), scenario, report);
@@ -129,6 +134,10 @@ fn main() -> ExitCode {
         };
         if let Err(why) = possible {
             return report.skip(&real, &why);
+        }
+        if let Err(why) = pytorch::installed() {
+            let needing: Vec<&Scenario> = real.extract_if(.., |s| s.name.starts_with("pytorch::")).collect();
+            report.skip(&needing, &why);
         }
         let queue = Mutex::new(real.into_iter());
         let next = || queue.lock().expect("a queue").next();
