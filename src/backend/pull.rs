@@ -5,7 +5,10 @@ use std::process::Stdio;
 
 use rustix::process::Signal;
 use starling_base::text::words;
+use starling_data::Progress;
 use starling_host::processes;
+use starling_model::flow::{Class, Flow};
+use starling_model::image::ImageName;
 use starling_model::staging::PullWords;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
@@ -15,6 +18,21 @@ use crate::guard::bring::{Lines, command};
 
 /// Is told how far a pull has come, whenever the runtime prints something.
 pub type PullProgress<'a> = &'a (dyn Fn(&PullWords) + Send + Sync);
+
+/// Lists a pull in `starling transfers` until the result is dropped. `track` takes the pull's flow and its registry.
+pub fn list(
+    class: Class,
+    image: &str,
+    track: impl FnOnce(&Flow, &str) -> Box<dyn Fn(Progress) + Send + Sync>,
+) -> Box<dyn Fn(&PullWords) + Send + Sync> {
+    let registry = ImageName::parse(image).map_or_else(|| "a registry".to_owned(), |name| name.registry);
+    // The jobs of several tenants may wait for one pull.
+    let report = track(&Flow::new(class, "", format!("image {image}")), &registry);
+    Box::new(move |said: &PullWords| {
+        let (done, total) = said.bytes();
+        report(Progress { done: done.unwrap_or_default().0, total: total.unwrap_or_default().0 });
+    })
+}
 
 /// Ends the runtime's whole process group when a pull is no longer wanted.
 struct Running(Child);

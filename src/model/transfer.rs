@@ -57,7 +57,7 @@ pub struct TransferReport {
     pub what: String,
     /// The tree, if the transfer copies one into a cluster's store.
     pub tree: Option<TreeId>,
-    /// The tenant whose bandwidth it uses.
+    /// The tenant whose bandwidth it uses. It is empty for the pull of an image.
     pub tenant: String,
     /// The most urgent class among those who wait for it.
     pub class: Class,

@@ -244,6 +244,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         settings.registries.clone(),
         settings.images.clone(),
         backend.clone(),
+        data.clone(),
         cancel.clone(),
     ));
     let (adopted, adoption) = tokio::sync::oneshot::channel();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_host::clock;
 use starling_model::files::DatasetUse;
-use starling_model::flow::Flow;
+use starling_model::flow::{Class, Flow};
 use starling_model::staging::{Part, PartKind, PartState, PullWords};
 use starling_protocol::data::DataEvent;
 use starling_protocol::prefetch::Prefetch;
@@ -42,7 +42,9 @@ impl JobFiles {
             from: Some(clock::wall()),
             ..Part::needed(PartKind::Image, image)
         });
+        let listed = crate::pull::list(Class::Start, image, |flow, from| self.trees.track(flow, from, ""));
         let progress = |said: &PullWords| {
+            listed(said);
             let mut part = open(&part);
             ((part.done, part.total), part.note) = (said.bytes(), said.layers());
         };

@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use starling_backend::Backend;
 use starling_backend::hold::open;
+use starling_backend::{Backend, pull};
 use starling_model::config::RegistriesConfig;
+use starling_model::flow::Class;
 use starling_model::image::ImageName;
 use starling_model::report::Item;
 use starling_runtime::ImagePull;
+use starling_runtime::data::DataService;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +36,7 @@ pub struct Images {
     config: RegistriesConfig,
     declared: Vec<Item>,
     backend: Arc<dyn Backend>,
+    data: DataService,
     answers: Mutex<BTreeMap<String, Answer>>,
     /// The pulls that users asked for, with their results and when those came.
     pulls: Mutex<BTreeMap<String, Option<(ImagePull, Instant)>>>,
@@ -46,9 +49,10 @@ impl Images {
         config: RegistriesConfig,
         declared: Vec<Item>,
         backend: Arc<dyn Backend>,
+        data: DataService,
         cancel: CancellationToken,
     ) -> Self {
-        Self { config, declared, backend, answers: Mutex::default(), pulls: Mutex::default(), cancel }
+        Self { config, declared, backend, data, answers: Mutex::default(), pulls: Mutex::default(), cancel }
     }
 
     /// The name under which this cluster's runtime gets an image.
@@ -114,7 +118,9 @@ impl Images {
         }
         let (this, image) = (self.clone(), image.to_owned());
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(async move {
-            let pulled = this.backend.prefetch_image(&this.name_here(&image), true, &|_| {}).await;
+            let name = this.name_here(&image);
+            let listed = pull::list(Class::Prefetch, &name, |flow, from| this.data.track(flow, from, ""));
+            let pulled = this.backend.prefetch_image(&name, true, &listed).await;
             let result = pulled.map_or_else(ImagePull::Failed, |()| ImagePull::Done);
             open(&this.pulls).insert(image, Some((result, Instant::now())));
         }));

@@ -236,8 +236,8 @@ impl DataService {
         Err(fetch::from_nobody(tree, &failures))
     }
 
-    /// Like [`Self::remote_for`], but through any relay, so it is not for the content of files.
-    pub fn remote(&self, peer: &PeerName) -> Remote {
+    #[cfg(test)]
+    fn remote(&self, peer: &PeerName) -> Remote {
         self.remote_for(peer, &lookup())
     }
 
