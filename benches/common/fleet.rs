@@ -78,6 +78,11 @@ impl FleetPeer {
         let client = Client::new(Target::Unix(socket.clone()), None, None)?;
         Ok(Self { name: name.into(), socket, client, process: None })
     }
+
+    /// The id of its process, if it has one of its own.
+    pub fn process_id(&self) -> Option<u32> {
+        self.process.as_ref().map(Proc::id)
+    }
 }
 
 /// A mesh that agrees on its members.
