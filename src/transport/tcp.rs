@@ -11,7 +11,7 @@ use std::sync::Arc;
 use rustls::ConnectionCommon;
 use rustls_pki_types::{CertificateDer, ServerName};
 use starling_base::{PeerName, StoreId};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
@@ -22,9 +22,11 @@ const ALPN: &[u8] = b"starling-data/1";
 /// Keeps this signature from being valid anywhere else.
 const CONTEXT: &str = "data";
 const SIGNATURE_BYTES: usize = 64;
+/// Without a buffer, rustls makes a system call for every 4 KiB.
+const READ_BUFFER_BYTES: usize = 128 << 10;
 
 /// A TCP connection whose other end is a proven member.
-pub type MemberStream = TlsStream<TcpStream>;
+pub type MemberStream = TlsStream<BufReader<TcpStream>>;
 
 fn refused(why: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why.to_string())
@@ -56,6 +58,7 @@ impl Net {
             let mut config = tls::server_for_members(identity).map_err(refused)?;
             config.alpn_protocols = vec![ALPN.to_vec()];
             stream.set_nodelay(true)?;
+            let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
             let session = stream.get_ref().1;
             let binding = binding(session)?;
@@ -100,6 +103,7 @@ impl Net {
         config.alpn_protocols = vec![ALPN.to_vec()];
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let host = ServerName::try_from(certs::DNS_NAME).map_err(refused)?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(host, stream).await?;
         let binding = binding(stream.get_ref().1)?;
