@@ -16,11 +16,6 @@ pub(crate) fn hash(bytes: &[u8]) -> Hash {
     *blake3::hash(bytes).as_bytes()
 }
 
-/// The length of the first chunk of `bytes`, which must reach the file's end or hold [`CHUNK_MAX`] bytes.
-pub(crate) fn first_chunk(bytes: &[u8]) -> usize {
-    FastCDC::new(bytes, CHUNK_MIN, CHUNK_AVERAGE, CHUNK_MAX).cut(0, bytes.len()).1
-}
-
 /// A buffer that is reused from file to file.
 pub(crate) struct Chunker(Vec<u8>);
 
@@ -44,7 +39,7 @@ impl Chunker {
                 unread -= more as u64;
             }
             let rest = &buffer[start..end];
-            let len = first_chunk(rest);
+            let (_, len) = FastCDC::new(rest, CHUNK_MIN, CHUNK_AVERAGE, CHUNK_MAX).cut(0, rest.len());
             each(len as u32, hash(&rest[..len]));
             start += len;
         }

@@ -8,7 +8,7 @@ use starling_backend::Backend;
 use starling_backend::job_files::datasets::{DatasetOptions, Datasets};
 use starling_backend::job_files::{Core, JobFiles, Trees};
 use starling_base::{JobId, PeerName, Span, TreeId};
-use starling_data::{Error, ErrorKind, Hold, Limits, Manifest, Progress, Store};
+use starling_data::{Error, Hold, Limits, Manifest, Progress, Store};
 use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
 use starling_model::files::DatasetUse;
@@ -31,6 +31,7 @@ const FETCHES_AT_ONCE: usize = 8;
 const CHECK_EVERY: Span = Span::secs(10);
 /// Every pinned tree is read back once in this many checks, which is a day.
 const CHECKS_PER_SCRUB: u64 = 8_640;
+const SCRUBS_WAITING_MAX: usize = 4_096;
 /// Stale working folders are looked for less often, because they may lie on a busy shared file system.
 const CHECKS_PER_SWEEP: u64 = 60;
 
@@ -216,14 +217,18 @@ impl DataWork {
         self.data.runtime().spawn(self.cancel.clone().run_until_cancelled_owned(work));
     }
 
-    /// Reads each pinned tree back once a day, reports damaged ones, and removes stale working folders.
+    /// Has each tree that is pinned or in use read back once a day, reports damaged ones, and removes stale working folders.
     async fn check(self) {
+        let (due, queue) = tokio::sync::mpsc::channel(SCRUBS_WAITING_MAX);
+        self.spawn(self.clone().scrub(queue));
         // Counted from the time of day, so that a peer that restarts often still reaches every tree.
         for round in clock::wall().0 / CHECK_EVERY.as_millis().. {
-            for tree in self.data.store().list().into_iter().filter(|tree| tree.pinned) {
-                let due = scrub_round(tree.id) == round % CHECKS_PER_SCRUB;
-                if tree.damaged || (due && self.is_damaged(tree.id).await) {
+            for tree in self.data.store().list() {
+                if tree.damaged && tree.pinned {
                     self.core.input(Input::Data(DataEvent::Damaged(tree.id))).await;
+                } else if (tree.pinned || tree.held) && scrub_round(tree.id) == round % CHECKS_PER_SCRUB {
+                    // With a full queue, the tree has its turn again the next day.
+                    let _ = due.try_send(tree.id);
                 }
             }
             if round.is_multiple_of(CHECKS_PER_SWEEP) {
@@ -235,11 +240,15 @@ impl DataWork {
         }
     }
 
-    async fn is_damaged(&self, tree: TreeId) -> bool {
-        let Some(hold) = self.data.store().hold(tree) else { return true };
-        let Err(error) = hold.verify().await else { return false };
-        tracing::warn!(%tree, "a job's stored files failed their integrity check: {error}");
-        matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound)
+    /// Reads trees back one at a time. A large one takes hours, so this must not hold up the checks.
+    async fn scrub(self, mut due: tokio::sync::mpsc::Receiver<TreeId>) {
+        while let Some(tree) = due.recv().await {
+            if let Some(hold) = self.data.store().hold(tree)
+                && let Err(error) = hold.verify().await
+            {
+                tracing::warn!(%tree, "stored files failed their integrity check: {error}");
+            }
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt};
 use starling_base::TreeId;
 
+use super::space::ENTRY_BYTES;
 use super::{COMPLETE, DAMAGED, ENCRYPTED, FILES, Form, MANIFEST, Slot, Store, VIEWED};
 use crate::checkout::Checkout;
 use crate::encryption::EncryptedFile;
@@ -19,6 +20,9 @@ use crate::freshness::{Stamp, modified_at};
 use crate::manifest::Manifest;
 use crate::progress::Meter;
 use crate::reader::{FileStream, Files, Reader, chunks_from, file_stream, is_mismatch};
+
+/// A tree of up to this size is read whole before a job gets its files, because that costs almost nothing.
+const ALWAYS_READ_BYTES: u64 = 16 << 20;
 
 /// Keeps a tree from being collected while it exists.
 ///
@@ -121,6 +125,9 @@ impl Hold {
 
     /// When the plain files were last known to be right. Blocks.
     pub(super) fn stamp(&self) -> Stamp {
+        if self.bytes.saturating_add(self.files * ENTRY_BYTES) <= ALWAYS_READ_BYTES {
+            return Stamp::NEVER;
+        }
         let stat = rustix::fs::stat(self.path(VIEWED)).or_else(|_| rustix::fs::stat(self.path(MANIFEST)));
         stat.map_or(Stamp::NEVER, |stat| Stamp::Modified(modified_at(&stat)))
     }

@@ -7,8 +7,10 @@ use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::{DAMAGED, Form, Hold, SOURCE, Store};
+use super::collect::age;
+use super::{DAMAGED, Form, Hold, SOURCE, Store, now};
 use crate::error::{Error, ErrorKind, Result, blocking, lock};
 use crate::folder::{Folder, sync_path};
 use crate::freshness::{Stamp, first_difference};
@@ -80,8 +82,14 @@ impl Store {
     pub(super) fn recheck_sources(&self) {
         for tree in self.list().into_iter().filter(|tree| tree.in_place && tree.damaged) {
             let Some(hold) = self.peek(tree.id) else { continue };
-            let (generation, _) = hold.copy();
-            if hold.source_is_restored().unwrap_or(false) {
+            let ((generation, _), began) = (hold.copy(), now());
+            if hold.with_slot(|slot| slot.recheck > began) == Some(true) {
+                continue;
+            }
+            let restored = hold.source_is_restored().unwrap_or(false);
+            // A large file that stays wrong must not be read all the time.
+            hold.with_slot(|slot| slot.recheck = began + Duration::from_secs(age(began).as_secs() * 20));
+            if restored {
                 let _renames = lock(&self.0.renames);
                 if hold
                     .with_slot(|slot| slot.damage.take_if(|_| slot.generation == generation))

@@ -38,6 +38,8 @@ pub(super) struct Mirror {
     placed: usize,
     bytes: u64,
     changed: bool,
+    /// What copies must leave free on the disk.
+    keep_free: u64,
     buffer: Vec<u8>,
     cancelled: Arc<AtomicBool>,
 }
@@ -58,8 +60,8 @@ impl Store {
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Hold> {
         let (cancel, progress) = (CancelOnDrop::default(), Arc::new(progress));
-        let (folder, cancelled) = (folder.to_owned(), cancel.0.clone());
-        let mut mirror = blocking(move || Mirror::open(&folder, cancelled)).await?;
+        let (store, folder, cancelled) = (self.clone(), folder.to_owned(), cancel.0.clone());
+        let mut mirror = blocking(move || Mirror::open(&store, &folder, cancelled)).await?;
         loop {
             let (store, progress, placed) = (self.clone(), progress.clone(), mirror.placed);
             let step = blocking(move || mirror.follow(&store, tree, &*progress).map(|hold| (mirror, hold)));
@@ -75,9 +77,12 @@ impl Store {
 }
 
 impl Mirror {
-    pub fn open(path: &Path, cancelled: Arc<AtomicBool>) -> Result<Self> {
+    pub fn open(store: &Store, path: &Path, cancelled: Arc<AtomicBool>) -> Result<Self> {
         let opened = fs::create_dir_all(path).and_then(|()| Folder::open(&path.canonicalize()?));
         let folder = opened.map_err(|e| Error::io("create the folder", path, e))?;
+        let device = |path: &Path| rustix::fs::stat(path).ok().map(|stat| stat.st_dev);
+        let keep_free =
+            if device(folder.path()) == device(&store.0.folder) { store.0.config.keep_free } else { 0 };
         let mut partial = folder.path().as_os_str().to_owned();
         partial.push(".partial");
         Ok(Self {
@@ -86,6 +91,7 @@ impl Mirror {
             placed: 0,
             bytes: 0,
             changed: false,
+            keep_free,
             buffer: Vec::new(),
             cancelled,
         })
@@ -182,6 +188,7 @@ impl Mirror {
         self.changed = true;
         // It may be left from a crash, and may be a link to a stored file.
         let _ = fs::remove_file(&self.partial);
+        self.folder.require_space(entry.kind.size().bytes.saturating_add(self.keep_free))?;
         let copied = self.write_partial(reader, entry).and_then(|()| {
             let renamed = self.folder.locate(&entry.path);
             let renamed =

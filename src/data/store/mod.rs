@@ -28,7 +28,6 @@ mod mirror;
 mod receive;
 mod space;
 mod view;
-mod writer;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -50,7 +49,6 @@ use self::receive::Session;
 pub(crate) use self::receive::{Need, Receiver};
 pub use self::space::CacheReservation;
 pub use self::view::View;
-pub use self::writer::TreeWriter;
 use crate::encryption::Key;
 use crate::error::{Error, ErrorKind, Result, lock};
 use crate::folder::{sync_path, try_lock};
@@ -169,6 +167,8 @@ struct Slot {
     sample: Option<Arc<Sample>>,
     /// The first path that was found corrupt or changed. It is empty if that is not known.
     damage: Option<PathBuf>,
+    /// A damaged tree in place is not checked again before this time.
+    recheck: SystemTime,
     /// Rises with each repair, so that a reader of the old copy cannot mark the new one as damaged.
     generation: u64,
 }
@@ -327,7 +327,21 @@ impl Slot {
         let (holds, views) = Default::default();
         let (used, saved, viewed) = (now(), SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH);
         let (cached, sample, damage, generation) = (false, None, None, 0);
-        Self { files, bytes, used, saved, holds, views, viewed, form, cached, sample, damage, generation }
+        Self {
+            files,
+            bytes,
+            used,
+            saved,
+            holds,
+            views,
+            viewed,
+            form,
+            cached,
+            sample,
+            damage,
+            recheck: used,
+            generation,
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use crate::folder::Folder;
 pub(super) const ENTRY_BYTES: u64 = 4096;
 
 /// Disk space that one transfer has yet to fill, and that later ones must leave to it.
-pub(super) struct Claim(Arc<AtomicU64>);
+pub(crate) struct Claim(Arc<AtomicU64>);
 
 impl Claim {
     pub fn spend(&self, bytes: u64) {
@@ -76,8 +76,14 @@ impl Store {
         Ok(CacheReservation { _bytes: Some(reservation) })
     }
 
+    /// Fails unless files of this total size fit on the store's disk. It evicts cached trees if that is enough.
+    pub async fn make_room(&self, bytes: u64, files: u64) -> Result<()> {
+        let (store, bytes) = (self.clone(), bytes.saturating_add(files.saturating_mul(ENTRY_BYTES)));
+        blocking(move || store.claim_space(bytes).map(drop)).await
+    }
+
     /// Fails unless `bytes` fit on the disk besides what running transfers have claimed. Blocks.
-    pub(super) fn claim_space(&self, bytes: u64) -> Result<Claim> {
+    pub(crate) fn claim_space(&self, bytes: u64) -> Result<Claim> {
         let claim = Claim(Arc::new(bytes.into()));
         let mut state = lock(&self.0.state);
         state.claims.retain(|claim| claim.strong_count() > 0);

@@ -92,7 +92,7 @@ impl Hold {
             self.store.claim_space(manifest.bytes() + manifest.entries().len() as u64 * ENTRY_BYTES)?;
         let scratch = self.store.scratch()?;
         let (copy, mut reader) = (scratch.path.join(FILES), self.open_reader()?);
-        let mut mirror = Mirror::open(&copy, cancelled)?;
+        let mut mirror = Mirror::open(&self.store, &copy, cancelled)?;
         mirror.place(&mut reader, manifest.entries().len(), |_| {})?;
         mirror.sync(manifest)?;
         self.discard_plain_files()?;

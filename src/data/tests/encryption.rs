@@ -1,6 +1,5 @@
 //! Stores with a key: nothing readable on disk, every operation still works, and a wrong key deletes nothing.
 
-use super::in_place::write_streams;
 use super::sharing::stream_into;
 use super::transfer::{Fault, faulty, remote};
 use super::*;
@@ -64,12 +63,10 @@ async fn a_tree_is_encrypted_while_it_arrives_and_is_resumed_served_reused_and_r
 }
 
 #[tokio::test]
-async fn streams_and_adopted_folders_are_encrypted_too() {
-    let (folder, disk, outer) = (secrets(), encrypted(), folder_with(&["snapshot/secret"]));
-    write_streams(&disk.store, folder.path()).await.expect("writes");
+async fn mirrored_and_adopted_folders_are_encrypted_too() {
+    let (disk, outer) = (encrypted(), folder_with(&["snapshot/secret"]));
     let snapshot = scan_all(&outer.path().join("snapshot"));
     disk.store.adopt(&snapshot).await.expect("adopts").verify().await.expect("is whole");
-    disk.assert_has(&scan(folder.path()), folder.path()).await;
     stream_into(&disk).await;
     assert!(!shows_secrets(&disk) && !outer.path().join("snapshot").exists());
 }

@@ -1,9 +1,7 @@
-//! Folders that enter a store without a copy, by registration or by rename, and trees written from streams.
+//! Folders that enter a store without a copy, by registration or by rename.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
-
-use futures::stream;
 
 use super::transfer::remote;
 use super::*;
@@ -112,41 +110,4 @@ async fn a_folder_that_changed_since_its_scan_is_not_adopted_and_stays() {
     flip_byte(&folder.path().join("model"), 0);
     assert_fails(disk.store.adopt(&scan).await, ErrorKind::Changed, "\"model\" changed");
     assert!(folder.path().join("model").exists() && disk.store.list().is_empty());
-}
-
-/// Writes a folder's files through a [`TreeWriter`], in parts that are unrelated to chunks.
-pub(super) async fn write_streams(store: &Store, folder: &Path) -> Result<Hold> {
-    let mut writer = store.writer(0, 0).await?;
-    for entry in scan(folder).manifest().entries().filter(|entry| entry.kind != Kind::Folder) {
-        let bytes = fs::read(folder.join(&entry.path)).expect("reads");
-        let parts: Vec<_> = bytes.chunks(700_001).map(|part| Ok(part.to_vec().into())).collect();
-        assert_eq!(writer.add_file(&entry.path, stream::iter(parts)).await?, bytes.len() as u64);
-    }
-    writer.finish().await
-}
-
-#[tokio::test]
-async fn streams_make_the_same_tree_as_a_scan() {
-    let (folder, disk) = (folder_with(&["a/b/c", "a/d", "a.txt", "e/f"]), Disk::new());
-    write(folder.path(), "a/large", noise("large", 17 * MIB));
-    write(folder.path(), "empty", "");
-    write_streams(&disk.store, folder.path()).await.expect("writes");
-    disk.restarted().assert_has(&scan(folder.path()), folder.path()).await;
-}
-
-#[tokio::test]
-async fn a_writer_refuses_bad_paths_and_broken_streams_and_leaves_nothing() {
-    let disk = Disk::new();
-    assert_fails(disk.store.writer(u64::MAX, 1).await, ErrorKind::DiskFull, "too full");
-    for (second, words) in
-        [("a", "out of order"), ("m/x", "is a file"), ("n/../x", "plain relative"), ("z", "cut off")]
-    {
-        let mut writer = disk.store.writer(0, 2).await.expect("begins");
-        writer.add_file(Path::new("m"), stream::empty()).await.expect("adds");
-        let content = stream::iter((second == "z").then(|| Err(Error::invalid("cut off"))));
-        assert_fails(writer.add_file(Path::new(second), content).await, ErrorKind::Invalid, words);
-        assert_fails(writer.finish().await, ErrorKind::Invalid, "earlier file");
-    }
-    assert_eq!(fs::read_dir(disk.folder.path().join("scratch")).expect("lists").count(), 0);
-    assert_eq!(disk.store.list(), []);
 }

@@ -21,7 +21,10 @@ async fn a_view_is_the_stored_folder_without_write_permission_and_notices_a_writ
         .map(|path| view.path().join(path).metadata().expect("exists").mode() & 0o777);
     assert_eq!(modes, [0o555, 0o555, 0o444, 0o555]);
 
-    flip_byte(&view.path().join("a/b/c/deep"), 0);
+    // A failing disk changes no time.
+    let deep = view.path().join("a/b/c/deep");
+    flip_byte(&deep, 0);
+    fs::File::open(deep).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("sets the time");
     assert_fails(hold.view().await, ErrorKind::Corrupt, "a/b/c/deep");
     disk.add(folder.path()).await;
     assert_eq!(snapshot(hold.view().await.expect("is repaired").path()), snapshot(folder.path()));
@@ -129,9 +132,9 @@ async fn disk_space_that_one_transfer_has_reserved_is_refused_to_the_next() {
     disk.store.set_pinned(BTreeSet::new());
     let free =
         rustix::fs::statvfs(disk.folder.path()).map(|disk| disk.f_bavail * disk.f_frsize).expect("is known");
-    let first = disk.store.writer(free / 3 * 2, 0).await.expect("fits");
-    assert_fails(disk.store.writer(free / 3 * 2, 0).await, ErrorKind::DiskFull, "too full");
+    let first = disk.store.claim_space(free / 3 * 2).expect("fits");
+    assert_fails(disk.store.make_room(free / 3 * 2, 0).await, ErrorKind::DiskFull, "too full");
     assert_eq!(disk.store.list().len(), 1);
     drop(first);
-    disk.store.writer(free / 3 * 2, 0).await.expect("fits again");
+    disk.store.make_room(free / 3 * 2, 0).await.expect("fits again");
 }

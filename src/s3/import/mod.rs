@@ -92,7 +92,7 @@ async fn fill(
         return Ok(tree.clone());
     }
     // The store makes room by evicting cached trees, or refuses before anything is downloaded.
-    drop(store.writer(bytes.saturating_sub(bytes_here), fingerprints.len() as u64).await?);
+    store.make_room(bytes.saturating_sub(bytes_here), fingerprints.len() as u64).await?;
     let transfer = Transfer::new(bytes, progress);
     let import = Import { bucket: &source.bucket, prefix: &prefix, workspace, previous, transfer };
     workspace.listing().try_for_each_concurrent(OBJECTS_AT_ONCE, |object| import.object(object)).await?;
