@@ -30,7 +30,7 @@ fn id(job: &Value) -> &str {
 }
 
 #[test]
-fn outputs_are_exported_by_a_peer_that_has_the_store() {
+fn a_peer_that_has_the_store_exports_outputs_and_imports_datasets() {
     let Some(minio) = Minio::start() else { return };
     let mesh = Mesh::start([Plan::new("alpha"), with_store("beta", &minio.endpoint)]);
     let alpha = mesh.state("alpha");
@@ -40,6 +40,14 @@ fn outputs_are_exported_by_a_peer_that_has_the_store() {
     assert_eq!(done["files"]["exports"][0]["cluster"], "beta");
     let shown = cli(alpha, &["job", id(&done)]).ok().out;
     assert!(shown.contains(&format!("outputs are in s3://bucket/{folder}/")), "{shown}");
+
+    let put =
+        |peer: &str| cli(mesh.state(peer), &["data", "put", "results", &format!("s3://bucket/{folder}/out")]);
+    let refused = put("alpha");
+    assert!(refused.code != 0 && refused.err.contains("Add an [[s3]] section"), "{refused:?}");
+    put("beta").ok();
+    cli_at(mesh.folder.path(), alpha, &["data", "get", "results", "back"]).ok();
+    assert_eq!(std::fs::read_to_string(mesh.folder.path().join("back/a")).expect("a file"), "result\n");
 
     for (flags, part) in [
         ("--output-to s3://other", "add an [[s3]] section"),

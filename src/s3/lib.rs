@@ -62,11 +62,6 @@ impl S3 {
         }
     }
 
-    /// Checks that an address is valid and that a store is configured for it. Does no I/O.
-    pub fn check_source(&self, url: &str) -> Result<()> {
-        self.store_for(&parse(url)?).map(drop)
-    }
-
     /// Makes a tree from the objects below a prefix, or from one object. On return it is verified and synced.
     ///
     /// An import that fails or is dropped resumes with the next call for the same address. Objects that have not

@@ -246,7 +246,11 @@ async fn read_source(
     let progress =
         move |Progress { done, total }| own.update(|put| (put.done_bytes, put.total_bytes) = (done, total));
     if let Some(address) = &request.s3 {
-        return Err(refused(format!("this peer has no store for {address}"), "put a folder instead"));
+        let s3 = api
+            .handle
+            .s3()
+            .ok_or_else(|| refused("this peer has no object stores".into(), "put a folder"))?;
+        return s3.import(address, data.store(), LIMITS, progress).await.map_err(failed);
     }
     if let Some(path) = &mut request.in_place {
         let (asked, roots) = (path.clone(), data.in_place_roots().to_vec());
