@@ -83,6 +83,8 @@ fn an_export_holds_up_wait_and_survives_a_restart() {
     let _request = until("the export begins", || silent.accept().map_err(|error| error.to_string()));
     let waited = mesh.peer("alpha").get(&format!("/v1/jobs/{}/wait?timeout=10ms", id(&taken)));
     assert_eq!((&waited["done"], &waited["job"]["state"]), (&false.into(), &"succeeded".into()));
+    let transfers = cli(mesh.state("alpha"), &["--json", "transfers"]).ok().out;
+    assert!(transfers.contains(&format!("s3://bucket/{}/1", id(&taken))), "{transfers}");
 
     let alpha = mesh.peer_mut("alpha");
     alpha.kill();

@@ -35,5 +35,6 @@ pub(crate) async fn export(data: &DataService, s3: &S3, task: &ExportTask) -> Da
 
 async fn write(data: &DataService, s3: &S3, task: &ExportTask) -> Result<()> {
     let tree = data.fetch(task.tree, &task.from, &task.flow).await?;
-    s3.export(&tree, &task.to, &task.flow, &|_| {}).await
+    let progress = data.track(&task.flow, "", &task.to.to_string());
+    s3.export(&tree, &task.to, &task.flow, &*progress).await
 }

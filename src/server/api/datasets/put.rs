@@ -15,6 +15,7 @@ use starling_model::dataset::{
     COPIES_ASKED_MAX, Dataset, Reservation, SOURCE_BYTES_MAX, VERSIONS_MAX, Version,
 };
 use starling_model::files::{COPIES, Restriction, Tree};
+use starling_model::flow::{Class, Flow};
 use starling_model::input::words;
 use starling_model::object::{Draft, Object, TreeEdit};
 use starling_model::spec::limits::LIST_MAX;
@@ -223,7 +224,7 @@ async fn run(
     reporter: Reporter<PutDocument>,
 ) -> ApiResult<()> {
     // The hold protects the tree until this peer has pinned it.
-    let hold = read_source(&api, &mut request, &reporter).await?;
+    let hold = read_source(&api, &name, &mut request, &reporter).await?;
     let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
     if tree.files == 0 {
         return Err(refused(
@@ -239,6 +240,7 @@ async fn run(
 /// Brings the source into this peer's store. A path to register in place is replaced by its real path.
 async fn read_source(
     api: &Api,
+    name: &str,
     request: &mut PutRequest,
     reporter: &Reporter<PutDocument>,
 ) -> ApiResult<Hold> {
@@ -250,6 +252,12 @@ async fn read_source(
             .handle
             .s3()
             .ok_or_else(|| refused("this peer has no object stores".into(), "put a folder"))?;
+        let tenant = request.tenant.as_deref().unwrap_or("default");
+        let listed = data.track(&Flow::new(Class::Result, tenant, format!("dataset {name}")), address, "");
+        let progress = move |now: Progress| {
+            listed(now);
+            progress(now);
+        };
         return s3.import(address, data.store(), LIMITS, progress).await.map_err(failed);
     }
     if let Some(path) = &mut request.in_place {
