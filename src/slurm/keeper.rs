@@ -179,7 +179,7 @@ impl Keeper {
             live.on_line = Some(clock::now());
         }
         match what {
-            What::Ask | What::Begin | What::Outputs(_) => {}
+            What::Ask | What::Begin | What::Outputs(_) | What::Files(_) => {}
             What::Started(started) if part.is_empty() || part == "node-0" => {
                 self.started(key, &part, started);
             }
