@@ -15,7 +15,7 @@ use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
                [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--checkpoints]
-               [--datasets] [--members | --recover] [--threads T] [--trace] [--json]
+               [--datasets] [--objects] [--members | --recover] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
@@ -50,6 +50,7 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             "--datasets" => ask.fixed.datasets = true,
             "--files" => ask.fixed.files = true,
             "--checkpoints" => ask.fixed.checkpoints = true,
+            "--objects" => ask.fixed.objects = true,
             "--five" => ask.fixed.five = true,
             "--members" => ask.fixed.members = true,
             "--recover" => ask.fixed.recover = true,
@@ -150,6 +151,8 @@ impl Totals {
             ("copies_made", seen.copies_made as u64),
             ("datasets_fetched", seen.datasets_fetched as u64),
             ("copies_deleted", seen.copies_deleted as u64),
+            ("object_writes", seen.object_writes as u64),
+            ("object_conflicts", seen.object_conflicts as u64),
             ("messages", seen.messages),
             ("messages_lost", seen.lost),
             ("messages_repeated", seen.repeated),
@@ -221,6 +224,7 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
         ("--datasets", fixed.datasets),
         ("--files", fixed.files),
         ("--checkpoints", fixed.checkpoints),
+        ("--objects", fixed.objects),
         ("--members", fixed.members),
         ("--recover", fixed.recover),
     ];

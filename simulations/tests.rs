@@ -149,6 +149,30 @@ fn reservations_hold_under_every_fault() {
     assert!(kept > 40 && inside > 20 && faults > 200, "{kept} {inside} {faults}");
 }
 
+/// Objects: one per name, no acknowledged write lost, no listed tree deleted and no pin leaked, also while members change.
+#[test]
+fn objects_hold_under_every_fault() {
+    let (mut writes, mut conflicts, mut deleted) = (0, 0, 0);
+    for seed in 1..=16 {
+        let (members, recover) = (seed % 4 == 1, seed % 8 == 2);
+        let outcome =
+            run(seed, &Fixed { objects: true, members, recover, jobs: Some(2), ..Fixed::default() });
+        holds(&outcome);
+        (writes, conflicts) = (writes + outcome.object_writes, conflicts + outcome.object_conflicts);
+        deleted += outcome.copies_deleted;
+    }
+    assert!(writes > 300 && conflicts > 100 && deleted > 30, "{writes} {conflicts} {deleted}");
+}
+
+#[test]
+fn the_judge_sees_lost_writes_deleted_trees_and_leaked_pins_of_objects() {
+    for (bug, check) in [(Bug::LyingDisk, "O2"), (Bug::PinsForgotten, "O3"), (Bug::NeverUnpins, "O4")] {
+        let fixed = Fixed { objects: true, bug: Some(bug), jobs: Some(1), ..Fixed::default() };
+        let found = |seed| run(seed, &fixed).violations.iter().any(|v| v.starts_with(check));
+        assert!((1..=10).any(found), "{bug:?}");
+    }
+}
+
 /// Five homes: from the beginning, and raised from three while things go wrong.
 #[test]
 fn five_homes_hold_under_every_fault() {

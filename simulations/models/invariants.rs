@@ -26,9 +26,11 @@ pub const K2: &str = "K2";
 pub const F1: &str = "F1";
 /// A record never drops the last confirmed copy of a tree.
 pub const F2: &str = "F2";
+/// At most one origin is chosen for a name.
+pub const O1: &str = "O1";
 
 /// Every id with its sentence.
-pub const ALL: [(&str, &str); 13] = [
+pub const ALL: [(&str, &str); 14] = [
     (I1, "a chosen value is the base of every later proposal, across generations too"),
     (I2, "what runs is of no older epoch than any chosen placement"),
     (I3, "at most one attempt of a job runs"),
@@ -42,6 +44,7 @@ pub const ALL: [(&str, &str); 13] = [
     (K2, "no home drops a job that was chosen with it"),
     (F1, "a confirmed copy of a tree is on its disk"),
     (F2, "a record never drops the last confirmed copy of a tree"),
+    (O1, "at most one origin is chosen for a name"),
 ];
 
 /// The sentence of an id.

@@ -14,6 +14,7 @@ mod invariants;
 mod keys;
 mod lease;
 mod moving;
+mod names;
 pub mod production;
 mod quarantine;
 mod quota;
@@ -25,10 +26,11 @@ pub use command::command;
 use copies::Copies;
 use forgetting::Forgetting;
 pub use invariants::{ALL, sentence};
-use invariants::{F1, F2, I1, I2, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2};
+use invariants::{F1, F2, I1, I2, I4, I5, I5_SHARE, I8, I8_COPY, K1, K2, O1};
 use keys::Keys;
 use lease::{Lease, Sizes};
 use moving::Moving;
+use names::Names;
 use quarantine::Quarantine;
 use quota::Quota;
 use register::Register;
@@ -90,6 +92,10 @@ pub enum Bug {
     CopyNumberReused,
     RestoredDiskAsOld,
     LastCopyDropped,
+    VotesUnloaded,
+    VotesUnderAnyList,
+    LoadsFromOne,
+    LoadsUnderOldList,
 }
 
 /// A bug, the model that it is put into, and the invariant that it must break there.
@@ -112,8 +118,8 @@ const fn known(
 }
 
 /// All of them: first those of the basic protocol, then what the models found in production, those of quotas, of disks that
-/// are put back, of keys, and of copies of files. Some are limits that the protocol states.
-pub const BUGS: [Known; 53] = [
+/// are put back, of keys, of copies of files, and of names. Some are limits that the protocol states.
+pub const BUGS: [Known; 57] = [
     known(
         Bug::NoBallotCheck,
         "no-ballot-check",
@@ -431,10 +437,26 @@ pub const BUGS: [Known; 53] = [
         "a disk that is restored from a backup keeps its id",
     ),
     known(Bug::LastCopyDropped, "last-copy-dropped", "copies", F2, "two planners each drop the other copy"),
+    known(Bug::VotesUnloaded, "votes-unloaded", "names", O1, "a new disk votes before it has the catalog"),
+    known(
+        Bug::VotesUnderAnyList,
+        "votes-under-any-list",
+        "names",
+        O1,
+        "a member votes whatever the proposer's member list",
+    ),
+    known(Bug::LoadsFromOne, "loads-from-one", "names", O1, "one member's catalog is enough for a new disk"),
+    known(
+        Bug::LoadsUnderOldList,
+        "loads-under-old-list",
+        "names",
+        O1,
+        "a new disk loads from members that do not know of it",
+    ),
 ];
 
 /// The models by name: what runs them, small or large, with a bug or without.
-pub const MODELS: [&str; 16] = [
+pub const MODELS: [&str; 17] = [
     "register",
     "lease",
     "lease-register",
@@ -451,6 +473,7 @@ pub const MODELS: [&str; 16] = [
     "quarantine",
     "keys",
     "copies",
+    "names",
 ];
 
 fn lease(name: &str, large: bool) -> Sizes {
@@ -511,6 +534,7 @@ pub fn run(name: &str, bug: Option<&Known>, large: bool) -> Option<Report> {
         "forgetting" => run.check(Forgetting { ballots: if large { 6 } else { 4 }, bug }),
         "quarantine" => run.check(Quarantine { ballots: if large { 4 } else { 3 }, starts: 3, bug }),
         "copies" => run.check(Copies { numbers: if large { 8 } else { 5 }, bug }),
+        "names" => run.check(Names { bug }),
         "quota" => run.check(Quota { changes: if large { 4 } else { 2 }, bug }),
         "keys" if large => {
             run.check(Keys { cases: &[[(0, 2), (1, 2)], [(1, 2), (1, 2)], [(1, 2), (2, 2)]], bug })

@@ -14,7 +14,7 @@ use models::production::{
 use models::{ALL, BUGS, Known, MODELS, run};
 
 /// States below which a run would have tried too little, for each model in its small size.
-const AT_LEAST: [(&str, usize); 16] = [
+const AT_LEAST: [(&str, usize); 17] = [
     ("register", 9_000),
     ("lease", 21_000),
     ("lease-register", 270_000),
@@ -31,6 +31,7 @@ const AT_LEAST: [(&str, usize); 16] = [
     ("quarantine", 1_000),
     ("keys", 700_000),
     ("copies", 55_000),
+    ("names", 240_000),
 ];
 
 fn holds(name: &str) {
@@ -104,6 +105,13 @@ fn keys_hold() {
 fn copies_hold() {
     holds("copies");
     finds(&["copies"]);
+}
+
+/// A name gets one origin, while members join or lose their disk.
+#[test]
+fn names_hold() {
+    holds("names");
+    finds(&["names"]);
 }
 
 #[test]

@@ -63,6 +63,9 @@ impl World {
             return SPEAKS;
         }
         let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
+        if self.scenario.objects && !older {
+            return SPEAKS;
+        }
         match self.scenario.files && !older {
             true if self.scenario.checkpoints => SPEAKS,
             true => WIRE_FILES,
@@ -171,10 +174,10 @@ impl World {
         self.input(i, Input::Data(event));
     }
 
-    /// M3: the last copy of a tree that survived the loss is deleted only when a later attempt replaces it.
+    /// M3: the last copy of a tree that survived the loss is deleted only when it is replaced or removed.
     fn check_survives_recovery(&mut self, i: usize, unpinned: TreeId) {
         let holders = (0..self.machines.len()).filter(|at| self.machines[*at].trees.kept.contains(&unpinned));
-        if !self.survived(&unpinned) || !holders.eq([i]) {
+        if !self.survived(&unpinned) || self.objects.released.contains(&unpinned) || !holders.eq([i]) {
             return;
         }
         let replaced = self.ledger.iter().any(|run| {

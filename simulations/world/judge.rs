@@ -40,6 +40,9 @@ pub struct Outcomes {
     pub resumed: usize,
     /// and checkpoints that they found corrupt.
     pub fell_back: usize,
+    /// Writes to objects that were acknowledged, and that lost to another.
+    pub object_writes: usize,
+    pub object_conflicts: usize,
     /// Keys under which a second job ran, where that is a stated limit: the first one was forgotten.
     pub twice_forgotten: usize,
     /// Faults injected, by kind; lost and repeated messages are counted apart.
@@ -230,7 +233,7 @@ impl World {
                     self.user(Act::LastRead(n));
                 }
             }
-            Some(_) if files_settled => {
+            Some(_) if files_settled && self.unsettled_objects().is_none() => {
                 self.settled = Some(since);
                 return false;
             }
@@ -263,12 +266,15 @@ impl World {
             copies_made: self.files.fetched,
             datasets_fetched: self.caches.fetched,
             copies_deleted: self.files.deleted,
+            object_writes: self.objects.writes,
+            object_conflicts: self.objects.conflicts,
             twice_forgotten: self.users.twice_forgotten,
             ..Outcomes::default()
         };
         (0..self.machines.len()).for_each(|i| self.count_violations(i));
         self.judge_files();
         self.judge_membership();
+        self.unsettled_objects().into_iter().for_each(|wrong| self.violation(wrong));
         let jobs = std::mem::take(&mut self.users.jobs);
         for (n, job) in jobs.into_iter().enumerate() {
             let Some(id) = job.id else { continue };

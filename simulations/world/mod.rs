@@ -17,6 +17,7 @@ mod machine;
 mod membership;
 mod nemesis;
 mod network;
+mod objects;
 mod reserved;
 mod scenario;
 mod shapes;
@@ -145,6 +146,7 @@ pub struct World {
     files: files::FilesSeen,
     checkpoints: checkpoints::CheckpointsSeen,
     membership: membership::Membership,
+    objects: objects::Objects,
     ledger: Vec<Execution>,
     violations: Vec<String>,
     faults: BTreeMap<&'static str, u64>,
@@ -212,6 +214,7 @@ impl World {
             files: files::FilesSeen::default(),
             checkpoints: checkpoints::CheckpointsSeen::default(),
             membership: membership::Membership::default(),
+            objects: objects::Objects::default(),
             ledger: Vec::new(),
             violations: Vec::new(),
             faults: BTreeMap::new(),
@@ -283,6 +286,7 @@ impl World {
             Event::Deliver { to, from, message } => {
                 if let Some(message) = self.arrives(from, to, message) {
                     self.note(|w| format!("{from} to {to}: {}", w.sketch(&message)));
+                    self.check_not_older(to, &message);
                     // Whoever is down hears nothing.
                     if let Message::Disk(DiskWord::Mark { mark, .. }) = &*message
                         && self.machines[to].core.is_some()

@@ -49,6 +49,8 @@ pub struct Scenario {
     pub files: bool,
     /// The mesh keeps the checkpoints of most jobs with files.
     pub checkpoints: bool,
+    /// Users race to create, change and delete named objects.
+    pub objects: bool,
     /// From which of its starts on a peer wants five homes for each record, not three.
     pub five_from_start: Option<u64>,
     /// How many replicas a record has otherwise.
@@ -238,6 +240,8 @@ pub struct Fixed {
     pub files: bool,
     /// The mesh keeps the checkpoints of most jobs with files.
     pub checkpoints: bool,
+    /// Users also work on named objects.
+    pub objects: bool,
     /// Records have five homes: from the beginning in even seeds, in odd ones raised as peers start again.
     pub five: bool,
     /// A peer joins, and members are removed.
@@ -304,6 +308,7 @@ impl Scenario {
             checkpoints: fixed.checkpoints,
             datasets: fixed.datasets,
             files: fixed.files || fixed.checkpoints || fixed.datasets,
+            objects: fixed.objects,
             five_from_start: fixed.five.then_some(1 + seed % 2),
             replicas,
             plan,
@@ -395,6 +400,8 @@ impl Scenario {
             + (self.work_max + Span::secs(60)).scale(gathered, 1)
             // Jobs bound to one region may run one after another, and holders pause up to a minute between tries.
             + if self.files { Span::secs(150) + self.work_max.scale(self.jobs as u64, 1) } else { Span::ZERO }
+            // Holders pause up to a minute between tries, and users wait for lost requests.
+            + if self.objects { Span::secs(150) } else { Span::ZERO }
             // Members leave one after another, and one cluster may be left to run every job.
             + self.plan.map_or(Span::ZERO, |_| Span::secs(60).scale(self.peers as u64, 1) + self.work_max.scale(self.jobs as u64, 1))
             // The last one begins half a minute after it was asked for, and lasts 100 s; what waited for its end runs then.

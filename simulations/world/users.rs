@@ -27,6 +27,8 @@ pub enum Act {
     /// The nth reservation is asked for, or ended.
     Reserve(usize),
     Unreserve(usize),
+    /// Users create, change and delete objects.
+    UseObjects,
     /// An operator limits the tenant, until that is answered.
     Limit,
     /// An operator looks for attempts without a grace that have stopped for good, and says so.
@@ -100,6 +102,9 @@ impl World {
         if self.scenario.limit.is_some() {
             self.at(Span::millis(800), Event::User(Act::Limit));
         }
+        if self.scenario.objects {
+            self.at(Span::secs(1), Event::User(Act::UseObjects));
+        }
         if self.scenario.never_of > 0 {
             self.at(Span::secs(5), Event::User(Act::Operate));
         }
@@ -139,6 +144,7 @@ impl World {
             Act::Submit(n) => self.submit(n),
             Act::Reserve(n) => self.reserve(n),
             Act::Unreserve(n) => self.unreserve(n),
+            Act::UseObjects => self.use_objects(),
             Act::Limit => self.limit(),
             Act::Operate => self.operate(),
             Act::TendFiles => self.tend_files(),
@@ -346,6 +352,7 @@ impl World {
             return self.note(|_| format!("limit: {}", short(&response)));
         }
         self.answered_census(token, &response);
+        self.answered_object(token, &response);
         if self.answered_reserver(token, &response) {
             return;
         }
