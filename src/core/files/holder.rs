@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Home, Instant, PeerName, Span, StoreId, TreeId};
+use starling_base::{Home, Instant, ObjectId, PeerName, Span, StoreId, TreeId};
 use starling_model::JobRecord;
 use starling_model::files::{FilesChange, StoredTree};
 use starling_model::object::{ObjectChange, ObjectOrigin};
@@ -99,6 +99,8 @@ pub(super) struct Holder {
     pub only_here: BTreeSet<RecordKey>,
     leaving: BTreeSet<PeerName>,
     members: BTreeMap<PeerName, Standing>,
+    /// The members that were alive at the last tick.
+    alive: BTreeSet<PeerName>,
 }
 
 impl Holder {
@@ -185,6 +187,13 @@ impl Holder {
             let me = moved(&cx.cfg.name);
             let records = self.records.iter().filter(|(_, f)| me || f.short || f.partners.iter().any(moved));
             concerned.extend(records.map(|(key, _)| *key));
+        }
+        // A member that returns by way of being suspected can take a copy only once it is alive.
+        let alive = cx.view.members.values().filter(|m| m.liveness == Liveness::Alive);
+        let were_alive = std::mem::replace(&mut self.alive, alive.map(|m| m.peer.clone()).collect());
+        if !self.alive.is_subset(&were_alive) {
+            let objects = self.records.range(RecordKey::Object(ObjectId::default())..);
+            concerned.extend(objects.filter(|(_, followed)| followed.short).map(|(key, _)| *key));
         }
         self.wake(cx, concerned);
     }

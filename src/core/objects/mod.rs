@@ -89,6 +89,15 @@ impl Objects {
         self.catalog.cards()
     }
 
+    /// The first replicas of the names that are being created. Their registers may not be on any disk yet.
+    pub fn unborn(&self) -> impl Iterator<Item = &[Home]> {
+        let stored = self.catalog.entries().filter_map(|entry| match entry {
+            Entry::Card(card) => (card.revision == 0).then_some(&card.origin),
+            Entry::Vote(_, vote) => vote.accepted.as_ref().map(|(_, origin)| origin),
+        });
+        stored.chain(self.searches.iter().flat_map(Search::origins)).map(|origin| &origin.homes[..])
+    }
+
     pub fn on_request(&mut self, cx: &mut Context, token: u64, request: ObjectRequest) {
         self.sync.want(cx);
         let started = match request {

@@ -63,6 +63,15 @@ impl Search {
         Self { name, request, proposal, round: None, ballot_max: 0, conflicts: 0, due, deadline }
     }
 
+    /// The origins that this search may yet have chosen.
+    pub fn origins(&self) -> impl Iterator<Item = &ObjectOrigin> {
+        let proposed = self.round.as_ref().and_then(|round| match &round.step {
+            NameStep::Accept(_, origin) => Some(origin),
+            _ => None,
+        });
+        self.proposal.iter().chain(proposed)
+    }
+
     pub fn awaits(&self, round: u64) -> bool {
         self.round.as_ref().is_some_and(|own| own.id == round)
     }

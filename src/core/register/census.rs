@@ -21,6 +21,7 @@ use super::leaving::without;
 use super::proposer::Task;
 use super::recovery::Candidate;
 use crate::context::Context;
+use crate::objects::Objects;
 
 /// The most candidates, and the most changes, that one request yields. The next request finds the rest.
 const CANDIDATES_MAX: usize = 4_096;
@@ -63,11 +64,11 @@ struct Counter<'a> {
 }
 
 /// Takes the census of the records on this disk, of the quotas and objects that it knows, and of the operations under way.
-pub(crate) fn count<'a, 'c>(
+pub(crate) fn count<'a>(
     cx: &'a Context<'a>,
     request: &'a CensusRequest,
     cards: &BTreeMap<String, Card>,
-    objects: impl Iterator<Item = &'c ObjectCard>,
+    objects: &Objects,
 ) -> Findings {
     let rest = without(cx.view, |peer| request.without.contains(peer));
     let mut counter = Counter { cx, request, rest, found: Findings::default() };
@@ -80,10 +81,11 @@ pub(crate) fn count<'a, 'c>(
             _ => {}
         }
     }
-    objects.filter(|_| request.quota.is_none()).for_each(|card| counter.object_card(card));
+    objects.cards().filter(|_| request.quota.is_none()).for_each(|card| counter.object_card(card));
     cards.values().filter(|card| wanted(&card.tenant)).for_each(|card| counter.card(card));
     // A record that is being created or moved may not be on any disk yet.
-    let under_way = cx.proposer.targets().filter(|homes| counter.names(homes)).count() as u64;
+    let targets = cx.proposer.targets().chain(objects.unborn());
+    let under_way = targets.filter(|homes| counter.names(homes)).count() as u64;
     let mut found = counter.found;
     found.census.records = found.sets.values().sum::<u64>().max(under_way);
     found.census.members = cx.view.members.keys().cloned().collect();

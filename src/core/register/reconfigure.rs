@@ -160,7 +160,7 @@ impl Peer {
         }
         let cards = self.tenants.cards().clone();
         let Findings { mut census, candidates, changes, sets } =
-            self.with(|parts, cx| census::count(cx, request, &cards, parts.objects.cards()));
+            self.with(|parts, cx| census::count(cx, request, &cards, &parts.objects));
         let rest = leaving::without(&self.staying, |peer| request.without.contains(peer));
         let movable =
             |homes: &[Home]| self.view.has_majority(homes) && self.next_homes(&rest, homes, 0).is_some();

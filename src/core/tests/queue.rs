@@ -52,6 +52,8 @@ struct Mesh {
     stops: BTreeSet<AttemptKey>,
     gpus: BTreeMap<AttemptKey, u64>,
     wire: u16,
+    /// What the views say of every member but the first. Their messages arrive all the same.
+    others_seem: Liveness,
     /// True loses the message.
     drop: fn(&Message) -> bool,
     /// True brings it twice.
@@ -99,6 +101,7 @@ impl Mesh {
             stops: BTreeSet::new(),
             gpus: BTreeMap::new(),
             wire: SPEAKS,
+            others_seem: Liveness::Alive,
             drop: |_| false,
             twice: |_| false,
             unheard: BTreeSet::new(),
@@ -174,7 +177,7 @@ impl Mesh {
                 peer: peer.clone(),
                 store,
                 witness: false,
-                liveness: Liveness::Alive,
+                liveness: if n == 0 { Liveness::Alive } else { self.others_seem },
                 draining: site.draining,
                 report: Some(Arc::new(report)),
             };

@@ -287,6 +287,29 @@ fn objects_move_off_members_that_are_removed() {
 }
 
 #[test]
+fn a_member_is_not_removed_while_a_new_name_may_be_given_to_it() {
+    let mut mesh = mesh(3);
+    mesh.drop = |m| about_objects(m, |m| matches!(m, ObjectMessage::Voted { .. }));
+    mesh.input(&name("a"), Input::Client { token: 100, request: write("n", 0, Some("1"), Vec::new()) });
+    mesh.run(Span::secs(1));
+    assert_eq!(mesh.census(&["c"], CensusAction::Evacuate).records, 1);
+}
+
+#[test]
+fn a_tree_gets_its_second_copy_as_soon_as_a_returning_member_is_alive() {
+    let mut mesh = mesh(3);
+    mesh.put("a", "n", 0, "1").unwrap();
+    mesh.others_seem = Liveness::Lost;
+    mesh.tell_views();
+    mesh.edit_trees(add("a", false));
+    for (liveness, copies) in [(Liveness::Suspect, 1), (Liveness::Alive, 2)] {
+        mesh.others_seem = liveness;
+        mesh.serve_data();
+        assert_eq!(mesh.tree_holders().len(), copies);
+    }
+}
+
+#[test]
 fn a_recovery_rebuilds_an_object_from_one_copy_and_frees_a_name_without_any() {
     let mut mesh = mesh(5);
     let (kept, lost) = (mesh.object_on(&["c", "d", "e"], 2), mesh.object_on(&["c", "d", "e"], 3));
