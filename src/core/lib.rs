@@ -19,6 +19,7 @@ pub mod quota;
 pub mod register;
 pub mod reservations;
 mod step_cost;
+mod subsystems;
 #[doc(hidden)]
 pub mod testing;
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 pub(crate) use crate::context::Timer;
 use crate::context::{self, Context};
-use crate::files::Files;
 use starling_base::{Home, Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::policy::Policies;
 use starling_model::report::View;
@@ -23,7 +22,6 @@ use starling_scheduler::placement::Index;
 use super::executor::Executor;
 use crate::idempotency::Keys;
 use crate::invariant_monitor::Watch;
-use crate::jobs::array_cancel::ArrayCancels;
 use crate::jobs::arrays::Arrays;
 use crate::jobs::groups::Gangs;
 use crate::jobs::owner::Owner;
@@ -33,24 +31,13 @@ use crate::objects::Objects;
 use crate::quota::Tenants;
 use crate::register::acceptor::{Acceptor, ValueError};
 use crate::register::anti_entropy::Agreeing;
-use crate::register::deferred_replication::Deferred;
-use crate::register::leaving::Leaving;
 use crate::register::proposer::{PATIENCE, Proposer};
-use crate::register::recovery::{self, Recovery};
+use crate::register::recovery;
 use crate::register::repair::Keeper;
 use crate::register::retention_clock::Ageing;
 use crate::register::rollback_detection::Past;
 use crate::reservations::{Gatherings, Keeping};
-
-/// The subsystems that borrow a [`Context`] instead of extending [`Peer`]. New ones go here.
-pub(crate) struct Subsystems {
-    pub deferred: Deferred,
-    pub files: Files,
-    pub leaving: Leaving,
-    pub objects: Objects,
-    pub recovery: Recovery,
-    pub array_cancels: ArrayCancels,
-}
+use crate::subsystems::Subsystems;
 
 /// One peer.
 pub struct Peer {
@@ -104,14 +91,7 @@ impl Peer {
             timers: BTreeSet::new(),
             acceptor: Acceptor::recover(rows(Table::Acceptors))?,
             proposer: Proposer::default(),
-            parts: Subsystems {
-                array_cancels: ArrayCancels::default(),
-                deferred: Deferred::default(),
-                files: Files::recover(rows(Table::Meta))?,
-                leaving: Leaving::recover(rows(Table::Meta), now.mono)?,
-                objects: Objects::recover(rows(Table::Meta), nonce)?,
-                recovery: Recovery::default(),
-            },
+            parts: Subsystems::recover(rows(Table::Meta), now.mono, nonce)?,
             owner: Owner::default(),
             agreeing: Agreeing::default(),
             exec: Executor::recover(&cfg, rows(Table::Attempts), rows(Table::Meta), now)?,

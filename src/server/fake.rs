@@ -1,5 +1,7 @@
 //! A fake peer for tests. It keeps records in a map and represents other peers by their routers.
 
+mod objects;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -8,10 +10,9 @@ use async_trait::async_trait;
 use axum::Router;
 use starling_base::*;
 use starling_client::documents;
-use starling_model::files::FilesChange;
-use starling_model::object::{ObjectChange, ObjectName, ObjectOrigin, ObjectRecord, ObjectWrite};
+use starling_model::object::{ObjectName, ObjectRecord};
 use starling_model::partitions::{NodeSet, SlurmReport};
-use starling_model::record::{Birth, CancelIntent, Change, MoveIntent, Refused};
+use starling_model::record::{Birth, CancelIntent, Change, MoveIntent};
 use starling_model::report::{
     CapacityReport, HealthReport, LinkSample, Liveness, MemberView, NodeCapacity, Report, View,
 };
@@ -19,7 +20,6 @@ use starling_model::{JobRecord, JobSpec, Placement, QueueReport};
 use starling_protocol::api::*;
 use starling_protocol::census::Census;
 use starling_protocol::diagnosis::Diagnosis;
-use starling_protocol::objects::{ObjectError, ObjectRequest, ObjectResponse};
 use starling_runtime::*;
 use starling_scheduler::placement::{Estimate, Reason};
 use tokio::sync::broadcast;
@@ -107,39 +107,6 @@ impl Fake {
         let at = WallTime(1_000 + state.sequence);
         state.records.insert(id, JobRecord::new(birth, spec, TraceId([2; 16]), at));
         id
-    }
-
-    /// Answers as a mesh would in which this peer holds every tree, and confirms it at once.
-    fn object(&self, request: ObjectRequest) -> Result<ObjectResponse, ObjectError> {
-        let objects = &mut self.state.lock().expect("state").objects;
-        let (name, based_on, content, trees) = match request {
-            ObjectRequest::Get(name) => {
-                return Ok(ObjectResponse::Record(objects.get(&name).cloned().map(Box::new)));
-            }
-            ObjectRequest::Known { kind, .. } => {
-                let existing = objects.iter().filter(|(name, r)| name.kind == kind && r.content.is_some());
-                let versions = existing.map(|(name, r)| (name.name.clone(), r.version)).collect();
-                return Ok(ObjectResponse::Known { versions, loaded: true });
-            }
-            ObjectRequest::Write { name, based_on, content, trees } => (name, based_on, content, trees),
-        };
-        name.check().map_err(ObjectError::Invalid)?;
-        let add = vec![Home { peer: self.me.clone(), store: StoreId([1; 16]) }];
-        let origin = ObjectOrigin { name: name.clone(), homes: add.clone().try_into().expect("one") };
-        let plan = starling_model::files::holders::Plan { add, drop: Vec::new(), wanted: 1 };
-        let trees = trees.into_iter().map(|edit| (edit, plan.clone())).collect();
-        let write = ObjectChange::Write(Box::new(ObjectWrite { based_on, id: 0, content, trees }));
-        let mut record = match objects.get(&name).unwrap_or(&ObjectRecord::blank(origin)).apply(&write) {
-            Ok(record) => record,
-            Err(Refused::ObjectChanged) => return Err(ObjectError::Conflict(name)),
-            Err(why) => return Err(ObjectError::Invalid(why.to_string())),
-        };
-        for number in record.files.copies().map(|(_, copy)| copy.number).collect::<Vec<_>>() {
-            let confirm = ObjectChange::Files(FilesChange::Report { number, problem: None });
-            record = record.apply(&confirm).expect("a listed copy");
-        }
-        objects.insert(name, record.clone());
-        Ok(ObjectResponse::Record(Some(Box::new(record))))
     }
 
     /// Changes a record as the core would and tells it.
