@@ -100,7 +100,7 @@ fn datasets(a: &mut Asker, mesh: &Mesh) {
 
 #[test]
 fn every_answer_is_as_the_document_says() {
-    let alerts = "[alerts]\nnotify_after = \"1s\"\nrecover_after = \"2s\"\n";
+    let alerts = "[alerts]\nnotify_after = \"1s\"\nrecover_after = \"2s\"\n[local]\ncontainer_runtime = \"/bin/true\"\n";
     let plan = |name| Plan { tables: alerts.into(), ..Plan::new(name) };
     let mut mesh = Mesh::start(["alpha", "beta", "gamma"].map(plan));
     let document = get(mesh.state("alpha"), "/v1/openapi.json").expect("a document");
@@ -119,6 +119,16 @@ fn every_answer_is_as_the_document_says() {
     a.get(&mesh, &format!("/v1/jobs/{kept}/outputs"));
     a.get(&mesh, "/v1/uploads");
     datasets(&mut a, &mesh);
+    let saves = "echo 1 >$CHECKPOINT_PATH/step; $STARLING_BIN checkpoint commit --wait";
+    let saves = a.id(&mesh, json!({"run": saves, "checkpoint": "auto"}));
+    let name = succeeded(mesh.state("alpha"), &saves)["files"]["checkpoints"]["kept"][0]["name"].clone();
+    a.get(&mesh, &format!("/v1/jobs/{saves}"));
+    let rejected =
+        a.post(&mesh, &format!("/v1/jobs/{saves}/checkpoints/reject"), json!({"checkpoint": name}));
+    assert_eq!(rejected["files"]["checkpoints"]["kept"], json!([]));
+    for path in ["/v1/images/prefetch", "/v1/local/images/prefetch"] {
+        a.post(&mesh, path, json!({"image": "localhost/train:1", "clusters": ["beta"]}));
+    }
     let failed = a.id(&mesh, json!({"run": "exit 3", "retries": 1}));
     ended(mesh.state("alpha"), &failed);
     let moved = a.id(

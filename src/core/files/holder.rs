@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Home, Instant, ObjectId, PeerName, Span, StoreId, TreeId};
+use starling_base::{Home, Instant, PeerName, Span, StoreId, TreeId};
 use starling_model::JobRecord;
 use starling_model::files::{FilesChange, StoredTree};
 use starling_model::object::{ObjectChange, ObjectOrigin};
@@ -192,8 +192,7 @@ impl Holder {
         let alive = cx.view.members.values().filter(|m| m.liveness == Liveness::Alive);
         let were_alive = std::mem::replace(&mut self.alive, alive.map(|m| m.peer.clone()).collect());
         if !self.alive.is_subset(&were_alive) {
-            let objects = self.records.range(RecordKey::Object(ObjectId::default())..);
-            concerned.extend(objects.filter(|(_, followed)| followed.short).map(|(key, _)| *key));
+            concerned.extend(self.records.iter().filter(|(_, followed)| followed.short).map(|(key, _)| *key));
         }
         self.wake(cx, concerned);
     }
