@@ -56,6 +56,20 @@ fn cut_points_are_unchanged_and_independent_of_the_buffer() {
     let whole = fastcdc::v2020::FastCDC::new(&bytes, MIB / 4, MIB, 4 * MIB);
     assert_eq!(lengths, whole.map(|chunk| chunk.length).collect::<Vec<_>>());
     assert_eq!(lengths[..6], [1_353_216, 1_588_866, 399_139, 1_332_757, 1_192_744, 542_195]);
+
+    // Files that end around the smallest length, a step of reading, and a cut point of either parity.
+    let third = lengths[0] + lengths[1];
+    let ends = [(0, MIB / 4), (0, 3 * MIB / 8), (0, lengths[0]), (third, lengths[2])];
+    let parts = ends.iter().flat_map(|(start, len)| {
+        (0..4).map(|more| &bytes[*start..*start + *len + more - 1]).collect::<Vec<_>>()
+    });
+    let zeros = vec![0; 4 * MIB + 1];
+    for part in parts.chain([&zeros[..]]) {
+        let mut ours = Vec::new();
+        Chunker::new().cut(part, part.len() as u64, |len, _| ours.push(len as usize)).expect("cuts");
+        let theirs = fastcdc::v2020::FastCDC::new(part, MIB / 4, MIB, 4 * MIB);
+        assert_eq!(ours, theirs.map(|chunk| chunk.length).collect::<Vec<_>>(), "{} bytes", part.len());
+    }
 }
 
 #[test]
