@@ -126,17 +126,18 @@ async fn after_insertion(source: &Path, bytes: u64, encrypt: bool) -> anyhow::Re
     Ok((pair.transfer(source).await?, rsync.counted_upload(source).await?))
 }
 
-/// The peers' peak memory and the seconds of a first copy. A second version with one more file follows it.
-async fn memory(files: u64, bytes: u64, encrypt: bool) -> anyhow::Result<([f64; 2], f64)> {
+/// The peers' peak memory after a first copy and after a second version with one more file, and the seconds of the first.
+async fn memory(files: u64, bytes: u64, encrypt: bool) -> anyhow::Result<([[f64; 2]; 2], f64)> {
     let source = source(files, bytes)?;
     let (pair, begun) = (Pair::start(source.path(), encrypt).await?, Instant::now());
     let moved = pair.transfer(source.path()).await?;
     let wall = begun.elapsed().as_secs_f64();
     ensure!(moved == files * bytes, "{moved} of {} bytes travelled", files * bytes);
+    let first = pair.peaks()?;
     fs::write(source.path().join("more"), "more")?;
     let moved = pair.transfer(source.path()).await?;
     ensure!(moved == 4, "{moved} bytes travelled for a new file of 4");
-    Ok((pair.peaks()?, wall))
+    Ok(([first, pair.peaks()?], wall))
 }
 
 async fn bench(args: Args) -> anyhow::Result<()> {
@@ -178,12 +179,16 @@ async fn bench(args: Args) -> anyhow::Result<()> {
         [(format!("{large} MB"), 1, large * 1_000_000), (format!("{files} files"), files, 100)]
     {
         if files * bytes > 0 {
-            let ([sender, receiver], wall) = memory(files, bytes, encrypt).await?;
-            let (name, peak) = (format!("memory for {name}"), sender.max(receiver));
-            cases.push(json!({ "case": name, "sender_peak_mb": sender, "receiver_peak_mb": receiver, "wall_s": wall, "target": MEMORY_MEGABYTES_MAX }));
-            let ours = format!("sender {sender:.0} MB, receiver {receiver:.0} MB, {wall:.0} s");
-            let judged = [format!("{peak:.0} MB"), "300 MB".into(), verdict(peak < MEMORY_MEGABYTES_MAX)];
-            rows.push([[name, ours, String::new()], judged].concat());
+            let (peaks, wall) = memory(files, bytes, encrypt).await?;
+            let names = [format!("memory for {name}"), "and for a second version".to_owned()];
+            for ((name, wall), [sender, receiver]) in names.into_iter().zip([Some(wall), None]).zip(peaks) {
+                let (peak, took) = (sender.max(receiver), wall.map(|wall| format!(", {wall:.0} s")));
+                cases.push(json!({ "case": name, "files": files, "sender_peak_mb": sender, "receiver_peak_mb": receiver, "wall_s": wall, "target": MEMORY_MEGABYTES_MAX }));
+                let ours =
+                    format!("sender {sender:.0} MB, receiver {receiver:.0} MB{}", took.unwrap_or_default());
+                let judged = [format!("{peak:.0} MB"), "300 MB".into(), verdict(peak < MEMORY_MEGABYTES_MAX)];
+                rows.push([[name, ours, String::new()], judged].concat());
+            }
         }
         progress.inc(1);
     }

@@ -135,8 +135,8 @@ impl Assembly {
 
     /// The chunks to ask for. One that occurs several times is listed once.
     pub fn missing(&self) -> Vec<u32> {
-        let mut missing: Vec<u32> =
-            self.by_content.iter().copied().filter(|at| !self.have[*at as usize]).collect();
+        let mut missing = Vec::with_capacity(self.have.iter().filter(|have| !**have).count());
+        missing.extend(self.by_content.iter().copied().filter(|at| !self.have[*at as usize]));
         missing.dedup_by_key(|index| self.manifest.identity(*index));
         missing.sort_unstable();
         missing

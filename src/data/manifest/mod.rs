@@ -283,8 +283,8 @@ impl Manifest {
     /// Sorts chunks by [`Self::identity`], and equal ones by position.
     pub(crate) fn by_content(&self, chunks: impl Iterator<Item = u32>) -> Vec<u32> {
         // Comparing the starts of the hashes first avoids most jumps through the records.
-        let mut keyed: Vec<(u32, u32)> =
-            chunks.map(|index| ((&self.identity(index).0[..]).get_u32(), index)).collect();
+        let mut keyed = Vec::with_capacity(self.chunks.len());
+        keyed.extend(chunks.map(|index| ((&self.identity(index).0[..]).get_u32(), index)));
         let full = |index: u32| (self.identity(index), index);
         keyed.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| full(a.1).cmp(&full(b.1))));
         keyed.iter().map(|(_, index)| *index).collect()
@@ -303,7 +303,10 @@ impl Manifest {
     /// The only constructor, so local scans and remote senders pass the same checks.
     pub(crate) fn from_records(records: Bytes) -> Result<Self> {
         check_length(&records)?;
-        let (mut entries, mut chunks, mut size) = (Vec::<EntryAt>::new(), Vec::new(), Size::default());
+        // Lists that grew by doubling would leave as much garbage again.
+        let (entry_count, chunk_count) = count_records(&records)?;
+        let mut entries = Vec::<EntryAt>::with_capacity(entry_count);
+        let (mut chunks, mut size) = (Vec::with_capacity(chunk_count), Size::default());
         let mut pager = Pager::new(records.clone());
         let (mut rest, mut previous) = (&records[..], None);
         while let Ok(tag) = rest.try_get_u8() {
@@ -337,6 +340,19 @@ impl Manifest {
         }
         Ok(Self { pages: pager.finish(), records, entries, chunks, size })
     }
+}
+
+/// The numbers of entries and of chunks.
+fn count_records(mut rest: &[u8]) -> Result<(usize, usize)> {
+    let (mut entries, mut chunks) = (0, 0);
+    while let Ok(tag) = rest.try_get_u8() {
+        match tag {
+            CHUNK => chunks += read_chunk(&mut rest).map(|_| 1)?,
+            SYMLINK => entries += read_name(&mut rest).and_then(|_| read_name(&mut rest)).map(|_| 1)?,
+            _ => entries += read_name(&mut rest).map(|_| 1)?,
+        }
+    }
+    Ok((entries, chunks))
 }
 
 /// Fails once a list of records is too long for a manifest.

@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use starling_base::TreeId;
 
@@ -20,6 +21,7 @@ use crate::manifest::{HEADER_BYTES, Manifest, read_header};
 const RECENT_MAX: usize = 4;
 /// Of the manifests above this size, only one is kept while nothing uses it.
 const LARGE_BYTES: usize = 4 << 20;
+const UNUSED_SECONDS: u32 = 3;
 const BLOCK_BYTES: usize = 1 << 20;
 
 /// The manifests that are in memory.
@@ -75,11 +77,30 @@ impl Hold {
             Manifest::from_encoded(bytes.into()).ok().filter(|manifest| manifest.id() == self.id());
         let manifest = Arc::new(manifest.ok_or_else(|| self.damaged(generation, &path))?);
         lock(&shared.manifests).add(&manifest);
+        if large {
+            self.store.release_when_unused(Arc::downgrade(&manifest));
+        }
         Ok(manifest)
     }
 }
 
 impl Store {
+    /// Frees a large manifest a few seconds after its last use, so that the next version need not fit beside it.
+    fn release_when_unused(&self, manifest: Weak<Manifest>) {
+        let shared = Arc::downgrade(&self.0);
+        // Without the thread, the next collection frees it.
+        let _ = std::thread::Builder::new().name("data-manifest".into()).spawn(move || {
+            let mut unused = 0;
+            while unused < UNUSED_SECONDS {
+                std::thread::sleep(Duration::from_secs(1));
+                unused = if manifest.strong_count() > 1 { 0 } else { unused + 1 };
+            }
+            if let Some(shared) = shared.upgrade() {
+                lock(&shared.manifests).recent.retain(|kept| Arc::as_ptr(kept) != manifest.as_ptr());
+            }
+        });
+    }
+
     /// Writes and syncs the manifest in a tree's folder. Blocks.
     pub(super) fn write_manifest(&self, folder: &Path, manifest: &Manifest) -> Result<()> {
         let path = folder.join(MANIFEST);
