@@ -257,6 +257,8 @@ fn a_folder_in_place_is_prefetched_and_pinned_and_never_deleted() {
         fs::create_dir_all(&made).unwrap();
         fs::write(made.join("file"), format!("content of {}", made.file_name().unwrap().display())).unwrap();
     }
+    // Clusters do not report what they cache of smaller trees.
+    fs::write(root.join("archive/large"), noise(1, 1 << 20)).unwrap();
     symlink(&private, root.join("link")).unwrap();
     let tables = format!(
         "[data]\nin_place_roots = [{root:?}]\n[[datasets]]\nname = \"declared\"\npath = {private:?}\n"

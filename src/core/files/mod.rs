@@ -334,10 +334,13 @@ pub(crate) fn waits(view: &View, record: &JobRecord) -> Option<String> {
 pub(crate) fn code_sources(view: &View, record: &JobRecord) -> Vec<PeerName> {
     let Some(code) = record.spec.code() else { return Vec::new() };
     let mut from = sources(view, record, Role::Code);
-    let guesses = holders::candidates(view, &record.spec.placement, &code.id, &record.birth.minter);
-    let guesses: Vec<PeerName> =
-        guesses.iter().map(|m| m.peer.clone()).filter(|p| !from.contains(p)).take(GUESSES_MAX).collect();
-    from.extend(guesses);
+    let uploaded_within = record.spec.restriction().map(|_| record.spec.upload_placement());
+    for placement in std::iter::once(&record.spec.placement).chain(&uploaded_within) {
+        let guesses = holders::candidates(view, placement, &code.id, &record.birth.minter);
+        let guesses: Vec<PeerName> =
+            guesses.iter().map(|m| m.peer.clone()).filter(|p| !from.contains(p)).take(GUESSES_MAX).collect();
+        from.extend(guesses);
+    }
     from
 }
 

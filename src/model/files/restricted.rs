@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{FilesSpec, Restriction};
 use crate::JobSpec;
+use crate::spec::PlacementSpec;
 
 /// How the datasets of a job have narrowed its placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -19,6 +20,12 @@ impl JobSpec {
     /// Where the job's datasets allow its files to go, if they restrict that.
     pub fn restriction(&self) -> Option<&Restriction> {
         Some(&self.files.as_ref()?.restricted.as_ref()?.to)
+    }
+
+    /// Where the job's code may have been uploaded, which happens before its datasets narrow the placement.
+    pub fn upload_placement(&self) -> PlacementSpec {
+        let restricted = self.files.as_ref().and_then(|files| files.restricted.as_ref());
+        restricted.map_or_else(|| self.placement.clone(), |restricted| restricted.asked.placement())
     }
 
     /// Narrows the placement to what a dataset allows. Returns false, and changes nothing, if no region would be left.

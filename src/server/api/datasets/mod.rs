@@ -21,6 +21,7 @@ use starling_client::documents::{DatasetDocument, DatasetList, PutDocument, PutR
 use starling_data::{ErrorKind, Limits, Route};
 use starling_model::dataset::{BYTES_MAX, Dataset, FILES_MAX};
 use starling_model::files::{DatasetUse, Restriction};
+use starling_model::flow::Class;
 use starling_model::input::words;
 use starling_model::object::Object;
 use starling_runtime::data::DataService;
@@ -135,7 +136,7 @@ pub async fn transfer(
     let (version, stored) =
         found.ok_or_else(|| ApiError::NotFound(format!("tree {} in dataset {name}", route.tree)))?;
     let (own, stored) = (api.clone(), stored.clone());
-    let flow = dataset.transfer(starling_model::flow::Class::Result, version.number);
+    let flow = dataset.transfer(Class::Result, version.number);
     let work = move |data: DataService| async move {
         Ok(Location::of(&own, &data, &stored, &flow).await?.answer(&data, route, request.into_body()).await)
     };

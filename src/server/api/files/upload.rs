@@ -118,7 +118,10 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
 /// Refuses a job whose code was never uploaded, before it gets a record or uses up its idempotency key.
 pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     let Some(&code) = spec.code() else { return Ok(()) };
-    let (data, peers) = (api.data()?, candidates(api, &spec.placement, &code.id).await?);
+    let (data, mut peers) = (api.data()?, candidates(api, &spec.placement, &code.id).await?);
+    if spec.restriction().is_some() {
+        peers.extend(candidates(api, &spec.upload_placement(), &code.id).await?);
+    }
     let flow = Flow::of_job(Class::Start, spec, "code");
     let search =
         data.runtime().clone().spawn(async move { Location::among(&data, code.id, &peers, &flow).await });
