@@ -7,6 +7,7 @@
 
 mod absence;
 mod backend;
+mod checkpoints;
 mod datasets;
 mod faults;
 mod files;
@@ -20,6 +21,8 @@ mod peers;
 mod project;
 mod rest;
 mod rest_proxy;
+#[path = "../system/resuming.rs"]
+mod resuming;
 #[path = "../system/round_trip.rs"]
 mod round_trip;
 #[path = "../runner.rs"]
@@ -68,6 +71,8 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::a_training_script_runs_and_its_results_come_back,
     files::the_ranks_of_a_failed_gang_leave_their_outputs,
     files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,
+    checkpoints::progress_follows_a_job_to_and_from_slurm,
+    checkpoints::the_nodes_of_a_gang_save_together,
     mesh::partitions_and_features_are_told_and_decide_where,
     mesh::nodes_of_a_hidden_partition_are_not_offered,
     mesh::slurms_own_ends_are_told_apart: Timed,

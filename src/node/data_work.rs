@@ -149,8 +149,11 @@ impl DataWork {
     /// Lets collections begin. Call it after the backend's `adopt`.
     pub fn adopted(&self) {
         self.adopted.cancel();
-        let checkpoints = self.files.checkpoints().clone();
-        self.spawn(async move { checkpoints.resume().await });
+        let files = self.files.clone();
+        self.spawn(async move {
+            files.checkpoints().resume().await;
+            files.sweep().await;
+        });
     }
 
     /// Takes one item of the backend's queue. That queue also carries lease renewals, so bulk work is only started here.

@@ -12,7 +12,7 @@ use starling_host::clock;
 use crate::barrier::Round;
 use crate::copy::{self, PARTIAL, Survey};
 use crate::dir::{self, Dir};
-use crate::{BYPASSED, FOLDER, Progress, SAVED, SPOOL, Spool, not_taken, queue, settings};
+use crate::{AWAITED, BYPASSED, FOLDER, Progress, SAVED, SPOOL, Spool, not_taken, queue, settings};
 
 /// A background writer, such as a logger, may touch the folder during a copy. Only what changed is copied again.
 const TRIES: u32 = 4;
@@ -132,10 +132,18 @@ impl Spool {
         }
     }
 
+    /// The number of the last snapshot that the job has waited for, or 0.
+    pub fn awaited(&self) -> io::Result<u64> {
+        Ok(self.open(SPOOL)?.get(AWAITED).unwrap_or(0))
+    }
+
     /// Waits until this snapshot, or a later commit, is durable. Returns false if the time runs out first.
     pub fn wait(&self, sequence: u64, limit: Option<Span>) -> Result<bool, Error> {
         let until = limit.map(|limit| clock::now() + limit);
+        let mut asked = false;
         loop {
+            // On a full disk this may work only later.
+            asked = asked || self.open(SPOOL).and_then(|spool| spool.set(AWAITED, &sequence)).is_ok();
             let unreadable = |error| Error::new(ErrorKind::Io, format!("cannot read the spool: {error}"));
             let Progress { listed, durable, fenced, problem } = self.progress().map_err(unreadable)?;
             if durable >= sequence {

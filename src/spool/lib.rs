@@ -56,6 +56,8 @@ const PROGRESS: &str = "progress";
 const SEQUENCE: &str = "sequence";
 /// The sequence number of the last commit.
 const LAST_COMMIT: &str = "last-commit";
+/// The sequence number that `commit --wait` last waited for.
+const AWAITED: &str = "awaited";
 /// The fingerprint of the checkpoint folder when it was restored or last copied.
 const SAVED: &str = "saved";
 /// Set once the job has committed another folder. The checkpoint folder is then older than its last checkpoint.

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use starling_base::text::words;
 use starling_base::{Span, WallTime};
-use starling_data::{Error, ErrorKind, Limits, Outputs, Scan, SkipReason, scan_outputs};
+use starling_data::{Error, ErrorKind, Limits, Scan, SkipReason, scan_folder};
 use starling_host::clock;
 use starling_model::files::Taken;
 
@@ -38,12 +38,15 @@ impl Spooled {
         }
         // The list of modification times comes on top.
         let limits = Limits { files: limits.files.saturating_add(1), ..limits };
-        let scan = scan_outputs(&self.path, Outputs::Paths(&[".".into()]), limits, |_| {})?;
-        match scan.skipped().iter().find(|path| path.reason != SkipReason::Special) {
-            Some(lost) if lost.reason == SkipReason::OverLimit => Err(Error::new(
+        let scan = scan_folder(&self.path, limits, |_| {}).map_err(|error| match error.kind {
+            ErrorKind::TooLarge => Error::new(
                 ErrorKind::TooLarge,
                 "the snapshot is over the limit of data.checkpoint_bytes or data.checkpoint_files",
-            )),
+            ),
+            ErrorKind::Refused => Error::new(ErrorKind::Invalid, error.message),
+            _ => error,
+        })?;
+        match scan.skipped().iter().find(|path| path.reason != SkipReason::Special) {
             Some(lost) => Err(Error::new(
                 ErrorKind::Invalid,
                 format!("{:?} cannot be stored: {}", lost.path, lost.reason),

@@ -56,7 +56,8 @@ impl Importer {
 
     /// Makes what progress it can without waiting for a copy, and tells the job.
     pub async fn poll(&mut self, progress: &Progress, finishing: bool) -> Snapshots {
-        let last_commit = self.spool(Spool::last_commit).await.unwrap_or(0);
+        let (last_commit, awaited) =
+            self.spool(|spool| Ok((spool.last_commit()?, spool.awaited()?))).await.unwrap_or_default();
         let mut finished = false;
         if !progress.fenced {
             self.advance(progress.listed, last_commit, finishing).await;
@@ -72,7 +73,9 @@ impl Importer {
         };
         // A commit that was given up will never be durable.
         let lost = self.problem.as_ref().is_some_and(|problem| problem.sequence == last_commit);
-        Snapshots { ready, last_commit: if lost { 0 } else { last_commit }, finished }
+        // Each question costs a read of the record, so none is asked unless the job waits.
+        let is_awaited = !lost && awaited > progress.durable;
+        Snapshots { ready, last_commit: if is_awaited { last_commit } else { 0 }, finished }
     }
 
     async fn advance(&mut self, listed: u64, last_commit: u64, finishing: bool) {

@@ -30,13 +30,15 @@ const POLL: Span = Span::millis(100);
 /// With many attempts each is looked at less often, which bounds the load on a shared file system.
 const POLL_PER_ATTEMPT: Span = Span::millis(5);
 const REPEAT_MAX: Span = Span::secs(1);
+/// The longest pause between two new snapshots of this peer's running attempts.
+const SPACING_MAX: Span = Span::secs(2);
 
 /// The snapshots of an attempt that are in the peer's store and not yet in the job's record.
 #[derive(Default)]
 pub struct Snapshots {
     /// Each has the files of all ranks. The oldest comes first.
     pub ready: Vec<(Snapshot, Hold)>,
-    /// The number of the last committed snapshot, or 0.
+    /// The number of the last committed snapshot, or 0 if nobody waits to hear that it is durable.
     pub last_commit: u64,
     /// The attempt has ended, and no further snapshot will come.
     pub finished: bool,
@@ -49,6 +51,7 @@ pub struct Reporter {
     core: Arc<dyn Core>,
     workspace: Option<Workspace>,
     attempts: Mutex<BTreeMap<AttemptKey, Arc<Attempt>>>,
+    pacer: Mutex<Pacer>,
     cancel: CancellationToken,
 }
 
@@ -57,6 +60,25 @@ struct Attempt {
     finishing: AtomicBool,
     news: Notify,
     cancel: CancellationToken,
+}
+
+/// Spaces new snapshots by the time that the record took to list the last one. Jobs that commit very often then
+/// skip snapshots, and do not crowd out the renewal of leases.
+#[derive(Default)]
+struct Pacer {
+    last_turn: Option<Instant>,
+    spacing: Span,
+}
+
+impl Pacer {
+    /// When the caller may offer its snapshot.
+    fn take_turn(&mut self, now: Instant) -> Instant {
+        *self.last_turn.insert(self.last_turn.map_or(now, |last| now.max(last + self.spacing)))
+    }
+
+    fn listed_within(&mut self, time: Span) {
+        self.spacing = time.clamp(POLL, SPACING_MAX);
+    }
 }
 
 /// Repeats an event at growing intervals.
@@ -85,7 +107,15 @@ impl Reporter {
         cancel: CancellationToken,
     ) -> Arc<Self> {
         let workspace = backend.workspace();
-        Arc::new(Self { backend, trees, core, workspace, attempts: Mutex::default(), cancel })
+        Arc::new(Self {
+            backend,
+            trees,
+            core,
+            workspace,
+            attempts: Mutex::default(),
+            pacer: Mutex::default(),
+            cancel,
+        })
     }
 
     /// Follows the attempts that an earlier run of the peer started. Call it after the backend's `adopt`.
@@ -145,9 +175,14 @@ impl Reporter {
         let mut importer =
             workspace.shared.then(|| Importer::new(key, workspace.clone(), self.trees.clone()));
         let (mut offers, mut questions) = (Repeater::default(), Repeater::default());
+        // The snapshot that is being offered, and from when on.
+        let mut turn: Option<(u64, Instant)> = None;
         loop {
             let (progress, finishing) =
                 (open(&attempt.progress).clone(), attempt.finishing.load(Ordering::SeqCst));
+            if let Some((_, from)) = turn.take_if(|(sequence, _)| *sequence <= progress.listed) {
+                open(&self.pacer).listed_within(clock::now().since(from));
+            }
             let found = match &mut importer {
                 Some(importer) => importer.poll(&progress, finishing).await,
                 None => self.backend.sent_snapshots(key, &progress, finishing).await,
@@ -159,7 +194,12 @@ impl Reporter {
                     return;
                 }
             } else if let Some((snapshot, _)) = next {
-                if offers.is_due(snapshot.sequence) {
+                let now = clock::now();
+                // The job's next attempt waits for the snapshots of one that has ended.
+                let take_turn = || (snapshot.sequence, open(&self.pacer).take_turn(now));
+                if (finishing || turn.get_or_insert_with(take_turn).1 <= now)
+                    && offers.is_due(snapshot.sequence)
+                {
                     self.core.tell(DataEvent::Snapshot { key, snapshot: *snapshot }).await;
                 }
             } else if finishing && found.finished {
@@ -170,5 +210,19 @@ impl Reporter {
             let pause = POLL_PER_ATTEMPT.scale(open(&self.attempts).len() as u64, 1).max(POLL);
             let _ = tokio::time::timeout(pause.to_std(), attempt.news.notified()).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshots_take_turns_that_follow_the_speed_of_the_record() {
+        let (mut pacer, at) = (Pacer::default(), |millis| Instant(0) + Span::millis(millis));
+        pacer.listed_within(Span::millis(5));
+        assert_eq!([0, 0, 0, 900].map(|now| pacer.take_turn(at(now))), [0, 100, 200, 900].map(at));
+        pacer.listed_within(Span::secs(60));
+        assert_eq!(pacer.take_turn(at(900)), at(2_900));
     }
 }

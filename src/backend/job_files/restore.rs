@@ -1,8 +1,9 @@
 //! Puts a job's newest durable checkpoint into the folder of its next attempt.
 
-use starling_base::PeerName;
-use starling_data::{Error, ErrorKind, Hold};
-use starling_model::files::Tree;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use starling_data::{ErrorKind, Hold};
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
@@ -10,6 +11,19 @@ use starling_protocol::data::Restore;
 use super::parts::Parts;
 use super::staging::NotStaged;
 use super::{JobFiles, Workspace};
+
+/// How often the record is read again while a checkpoint is on its way.
+const RECHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// Whether a fetch that began with `old` waits for a checkpoint, or a holder, that no longer counts.
+fn is_outdated(old: &Restore, new: &Restore) -> bool {
+    match (old, new) {
+        (Restore::From { checkpoint, from, .. }, Restore::From { checkpoint: wanted, from: holders, .. }) => {
+            checkpoint != wanted || from.iter().any(|peer| !holders.contains(peer))
+        }
+        _ => true,
+    }
+}
 
 impl JobFiles {
     /// Makes the attempt's checkpoint folder, if the mesh keeps the job's checkpoints. Where the guards restore the
@@ -34,50 +48,44 @@ impl JobFiles {
         };
         let name = format!("checkpoint {checkpoint}");
         let (part, flow) = (parts.begin(&name, tree), Flow::of_job(Class::Start, &start.spec, &name));
+        let writing = AtomicBool::new(false);
         let restored = self.patiently(parts, Some(part), || async {
-            let hold = match self.fetch_checkpoint(tree, from, &flow).await? {
-                Ok(hold) => hold,
-                Err(answers) => return Ok(Err(answers)),
+            writing.store(false, Ordering::Relaxed);
+            let hold = match self.trees.fetch(tree.id, from, &flow).await {
+                // Every holder has answered, so waiting would not help.
+                Err(error) if error.is_lost() && !from.is_empty() => return Ok(Err(error.message)),
+                other => other?,
             };
+            writing.store(true, Ordering::Relaxed);
             let _permit = self.checkouts.acquire().await;
             // If this finds the local copy corrupt, the next try repairs it from the other holders.
             workspace.create_spool(start.key, limits, Some(&hold), image.clone()).await?;
             Ok(Ok(hold))
         });
-        match restored.await {
+        // After a failover, the holder that is waited for may be declared lost. A write is never interrupted, because
+        // the next staging uses the same folder.
+        let outdated = async {
+            while writing.load(Ordering::Relaxed)
+                || !self.latest_restore(start.key).is_some_and(|latest| is_outdated(&start.restore, &latest))
+            {
+                tokio::time::sleep(RECHECK_EVERY).await;
+                self.core.start_again(start.key.job).await;
+            }
+        };
+        let restored = tokio::select! { biased;
+            restored = restored => restored,
+            () = outdated => return Err(NotStaged::Outdated),
+        };
+        let failed_here =
+            |kind| kind == ErrorKind::DiskFull || kind == ErrorKind::Io && writing.load(Ordering::Relaxed);
+        match restored {
             Ok(Ok(hold)) => {
                 parts.done(part);
                 Ok(Some(hold).filter(|_| !workspace.shared))
             }
             Ok(Err(answers)) => Err(NotStaged::Corrupt(checkpoint, answers)),
-            Err(error) if matches!(error.kind, ErrorKind::DiskFull | ErrorKind::Io) => {
-                Err(NotStaged::Failed(error))
-            }
+            Err(error) if failed_here(error.kind) => Err(NotStaged::Failed(error)),
             Err(error) => Err(NotStaged::Unreachable(format!("no copy of {name} can be reached: {error}"))),
         }
-    }
-
-    /// The inner error has the holders' answers, if all of them said that their copy is corrupt or missing.
-    async fn fetch_checkpoint(
-        &self,
-        tree: &Tree,
-        from: &[PeerName],
-        flow: &Flow,
-    ) -> Result<Result<Hold, String>, Error> {
-        let is_lost = |error: &Error| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound);
-        let answers = match self.trees.fetch(tree.id, from, flow).await {
-            Ok(hold) => return Ok(Ok(hold)),
-            Err(error) if is_lost(&error) && !from.is_empty() => error.message,
-            Err(error) => return Err(error),
-        };
-        // Giving up a checkpoint is final, so each holder is asked once more by itself.
-        for holder in from {
-            match self.trees.fetch(tree.id, std::slice::from_ref(holder), flow).await {
-                Ok(hold) => return Ok(Ok(hold)),
-                Err(error) if is_lost(&error) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(Err(answers))
     }
 }

@@ -40,10 +40,11 @@ pub(super) struct Stage {
 
 #[derive(Clone)]
 enum State {
-    Preparing,
+    /// With the checkpoint that the latest `Start` named.
+    Preparing(Restore),
     Ready(Staged),
     Failed(Outcome),
-    /// Its checkpoint is corrupt. The next `Start` names the one before it, and staging begins again.
+    /// Its checkpoint is corrupt or no longer wanted, so staging begins again with the next `Start`.
     Outdated,
 }
 
@@ -64,6 +65,8 @@ pub(super) enum NotStaged {
     Corrupt(CheckpointId, String),
     /// The job must wait for this reason, which is no fault of this cluster.
     Unreachable(String),
+    /// The record names another checkpoint, or other holders, by now.
+    Outdated,
     Failed(Error),
 }
 
@@ -103,7 +106,16 @@ impl JobFiles {
         let known = open(&self.stages).get(&key).map(|stage| (stage.state.clone(), stage.is_early()));
         let has_checkpoints = start.spec.checkpointing().is_some();
         let staged = match known {
-            Some((State::Preparing, _)) => return,
+            Some((State::Preparing(_), _)) => {
+                let state = State::Preparing(start.restore);
+                // Staging may have ended since the state was read.
+                if let Some(stage) =
+                    open(&self.stages).get_mut(&key).filter(|s| matches!(s.state, State::Preparing(_)))
+                {
+                    stage.state = state;
+                }
+                return;
+            }
             Some((State::Failed(outcome), _)) => return self.end(key, outcome).await,
             Some((State::Outdated, _)) => return self.begin(workspace, *start),
             // A newer checkpoint has become durable meanwhile, or the staged one was dropped.
@@ -152,7 +164,8 @@ impl JobFiles {
 
     fn begin(self: &Arc<Self>, workspace: Workspace, start: StartCommand) {
         let (key, task, this) = (start.key, self.cancel.child_token(), self.clone());
-        let stage = Stage { state: State::Preparing, task: Some(task.clone().drop_guard()) };
+        let stage =
+            Stage { state: State::Preparing(start.restore.clone()), task: Some(task.clone().drop_guard()) };
         open(&self.stages).insert(key, stage);
         self.spawn(&task, async move {
             let state = match this.prepare_and_report(&workspace, &start).await {
@@ -177,6 +190,14 @@ impl JobFiles {
         });
     }
 
+    /// What the latest `Start` of an attempt that is being staged wants restored.
+    pub(super) fn latest_restore(&self, key: AttemptKey) -> Option<Restore> {
+        match &open(&self.stages).get(&key)?.state {
+            State::Preparing(restore) => Some(restore.clone()),
+            _ => None,
+        }
+    }
+
     async fn failed(&self, key: AttemptKey, failure: NotStaged) -> State {
         match failure {
             NotStaged::Corrupt(checkpoint, why) => {
@@ -185,6 +206,7 @@ impl JobFiles {
                 tokio::time::sleep(TICK).await;
                 State::Outdated
             }
+            NotStaged::Outdated => State::Outdated,
             NotStaged::Unreachable(why) => State::Failed(Outcome::Refused(why)),
             NotStaged::Failed(error) => {
                 let why = format!("this cluster could not prepare the job's files: {error}");

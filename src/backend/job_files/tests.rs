@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use starling_base::{Bytes, ContactId, Instant};
 use starling_data::{StoreConfig, UploadOptions, scan_upload};
-use starling_model::files::{FilesSpec, Tree};
+use starling_model::files::{CheckpointId, FilesSpec, Tree};
 use starling_model::flow::Flow;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{StartCommand, StopReason};
-use starling_protocol::data::DataEvent;
+use starling_protocol::data::{DataEvent, Restore};
 use tokio::sync::mpsc;
 
 use super::*;
@@ -70,9 +70,14 @@ impl Trees for Service {
     fn runtime(&self) -> &tokio::runtime::Handle {
         &self.runtime
     }
-    async fn fetch(&self, tree: TreeId, _: &[PeerName], _: &Flow) -> Result<Hold, Error> {
+    async fn fetch(&self, tree: TreeId, from: &[PeerName], _: &Flow) -> Result<Hold, Error> {
         let _permit = self.gate.acquire().await;
-        self.store.hold(tree).ok_or_else(|| Error::new(ErrorKind::NotFound, "no holder has it"))
+        let kind = if from.iter().any(|peer| peer.as_str() == "down") {
+            ErrorKind::Network
+        } else {
+            ErrorKind::NotFound
+        };
+        self.store.hold(tree).ok_or_else(|| Error::new(kind, "no holder has it"))
     }
     async fn manifest(&self, tree: TreeId, _: &[PeerName]) -> Result<Arc<Manifest>, Error> {
         self.store.hold(tree).expect("the tree is stored").manifest().await
@@ -242,6 +247,51 @@ async fn code_that_cannot_be_fetched_is_a_refusal() {
         );
     }
     assert!(desk.backend.fake.starts().is_empty());
+}
+
+/// A start of a job with checkpoints, whose first attempt has left this tree at that holder.
+fn resume(n: u8, sequence: u64, tree: Tree, holder: &str) -> StartCommand {
+    let files = FilesSpec { checkpoints: Some(Default::default()), ..FilesSpec::default() };
+    let checkpoint = CheckpointId { epoch: starling_base::Epoch(1), sequence };
+    let restore = Restore::From { checkpoint, tree, from: vec![PeerName::new(holder).expect("a name")] };
+    StartCommand { restore, ..start(key(n), JobSpec { files: Some(files), ..script("true") }) }
+}
+
+#[tokio::test]
+async fn an_attempt_starts_only_with_the_checkpoint_that_its_last_start_names() {
+    let mut desk = Desk::new(true);
+    let absent = Tree { id: TreeId::from_bytes([1; 32]), files: 1, bytes: Bytes(1) };
+    let lost = StartCommand { restore: Restore::Lost("all are lost".into()), ..resume(2, 1, absent, "up") };
+    for (command, part) in [(resume(1, 1, absent, "down"), "can be reached"), (lost, "all are lost")] {
+        desk.start(command).await;
+        let outcome = desk.heard.recv().await.flatten();
+        assert!(matches!(&outcome, Some(Outcome::Refused(why)) if why.contains(part)), "{outcome:?}");
+    }
+    let (old, new) = (desk.tree("old", &[("old", "1")]).await, desk.tree("new", &[("new", "2")]).await);
+    for command in [resume(3, 1, old.0, "up"), resume(3, 2, new.0, "up")] {
+        desk.start(command).await;
+        assert!(desk.backend.fake.starts().is_empty());
+        assert_eq!(desk.heard.recv().await, Some(None));
+    }
+    while desk.backend.fake.starts().is_empty() {
+        desk.start(resume(3, 2, new.0, "up")).await;
+        tokio::task::yield_now().await;
+    }
+    let folder = PathBuf::from(desk.backend.fake.starts().remove(0).checkpoint.expect("a folder"));
+    assert_eq!((folder.join("old").exists(), folder.join("new").exists()), (false, true));
+}
+
+#[tokio::test]
+async fn a_restore_stops_waiting_for_a_checkpoint_that_was_given_up() {
+    let mut desk = Desk::new(true);
+    let (service, tree) = (desk.service.clone(), desk.tree("old", &[("old", "1")]).await.0);
+    let _silent_holder = service.gate.acquire().await;
+    desk.start(resume(1, 1, tree, "up")).await;
+    while desk.backend.fake.starts().is_empty() {
+        assert_eq!(desk.heard.recv().await, Some(None));
+        desk.start(StartCommand { restore: Restore::Nothing, ..resume(1, 1, tree, "up") }).await;
+    }
+    assert_eq!(fs::read_dir(desk.backend.workspace.spool(key(1)).folder()).expect("a folder").count(), 0);
 }
 
 #[tokio::test]

@@ -1,0 +1,50 @@
+//! Checkpoints follow jobs between Slurm clusters and a local one.
+
+use serde_json::Value;
+
+use super::ground::Ground;
+use super::harness::{cli, ended, submit, succeeded};
+use super::resuming::{COUNTER, GANG, durable, said};
+use super::round_trip::is_cleaned;
+
+pub fn progress_follows_a_job_to_and_from_slurm(ground: &mut Ground) {
+    let (mesh, ..) = ground.mesh();
+    let loc = &mesh.loc.state;
+    let id = submit(loc, &format!("checkpoint: auto\nrun: {}\n", Value::from(COUNTER)));
+    let first = said(loc, &id, "saved 1");
+    let others =
+        ["alpha", "loc", "beta"].into_iter().cycle().skip_while(|name| !first.ends_with(name)).skip(1);
+    for (step, cluster) in (2..=4).zip(others) {
+        cli(loc, &["move", &id, cluster]).ok();
+        said(loc, &id, &format!("saved {step} at {cluster}"));
+    }
+    cli(loc, &["cancel", &id]).ok();
+    ended(loc, &id);
+    is_cleaned(&mesh.alpha.state.join("slurm/checkpoints"));
+}
+
+pub fn the_nodes_of_a_gang_save_together(ground: &mut Ground) {
+    let (mesh, ..) = ground.mesh();
+    let loc = &mesh.loc.state;
+    let gang = |checkpoint: &str, script: &str| {
+        let head = "nodes: 2\nretries: 1\nplacement: {clusters: [alpha, beta]}";
+        submit(loc, &format!("{head}\ncheckpoint: {checkpoint}\nrun: {}\n", Value::from(script)))
+    };
+    let id = gang("auto", GANG);
+    succeeded(loc, &id);
+    said(loc, &id, "rank 1 found 0 1");
+
+    // Rank 1 takes longer to save, and Slurm must not kill it when rank 0 exits.
+    let script = r#"cd "$CHECKPOINT_PATH"
+        if [ $STARLING_EPOCH != 1 ]; then echo "found" $(cat 0 1); exit; fi
+        trap 'sleep $((RANK * 2)); echo late >$RANK; exit 1' TERM
+        echo early >$RANK; echo "rank $RANK runs"; while :; do sleep 0.1; done"#;
+    let id = gang("{every: 1s}", script);
+    said(loc, &id, "rank 0 runs");
+    said(loc, &id, "rank 1 runs");
+    let periodic = durable(loc, &id, "1.1");
+    let other = if periodic["stored"]["copies"][0]["cluster"] == "alpha" { "beta" } else { "alpha" };
+    cli(loc, &["move", &id, other]).ok();
+    succeeded(loc, &id);
+    said(loc, &id, "found late late");
+}

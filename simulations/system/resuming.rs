@@ -1,0 +1,40 @@
+//! Scripts that resume from checkpoints, and ways to watch them. The tests of every backend share them.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::harness::{cli, job, until};
+
+/// Knows nothing of Starling but `CHECKPOINT_PATH`. Each attempt adds one to the saved number, and then waits.
+pub const COUNTER: &str = r#"cd "$CHECKPOINT_PATH"; step=$(($(cat step 2>/dev/null || echo 0) + 1))
+    echo $step >next && mv next step; echo "saved $step at $STARLING_CLUSTER"; sleep 600"#;
+
+/// Two ranks commit a file each, the second one late. The attempt then fails, and the next one says what it found.
+pub const GANG: &str = r#"cd "$CHECKPOINT_PATH"
+    if [ $STARLING_EPOCH != 1 ]; then echo "rank $RANK found" $(cat 0 1); exit; fi
+    [ $RANK = 0 ] || sleep 0.5
+    echo $RANK >$RANK; "$STARLING_BIN" checkpoint commit --wait && exit 3"#;
+
+/// Waits until the log of the job's latest attempt has a line with this text, and returns that line.
+pub fn said(state: &Path, id: &str, text: &str) -> String {
+    until(&format!("the job says {text:?}"), || {
+        let logs = cli(state, &["logs", id]);
+        let line = logs.out.lines().chain(logs.err.lines()).find(|line| line.contains(text));
+        line.map(str::to_owned).ok_or_else(|| format!("{logs:?}\n{}", cli(state, &["job", id]).out))
+    })
+}
+
+/// The checkpoints in a job's record.
+pub fn stored(state: &Path, id: &str) -> Result<Vec<Value>, String> {
+    Ok(job(state, id)?["files"]["checkpoints"]["kept"].as_array().cloned().unwrap_or_default())
+}
+
+/// Waits until the checkpoint of this name is durable.
+pub fn durable(state: &Path, id: &str, name: &str) -> Value {
+    until(&format!("checkpoint {name} is durable"), || {
+        let all = stored(state, id)?;
+        let found = all.iter().find(|kept| kept["name"] == name && kept["stored"]["durable"] == true);
+        found.cloned().ok_or_else(|| format!("{all:?}"))
+    })
+}
