@@ -1,14 +1,13 @@
 # Fits y = 3x + 1 by gradient descent, using only a shell and awk. It replaces its checkpoint file
-# atomically after each step, and resumes from that file when it is restarted.
+# atomically after each step, commits every tenth, and resumes from that file when it is restarted.
 name: awk-descent
 priority: low
 resources: {cpus: 0.5, memory: 64MiB}
 env: {STEPS: 40, PAUSE: 0.1}
-checkpoint: /tmp/starling-examples/awk-descent
+checkpoint: auto
 run: |
   set -eu
-  mkdir -p "$CHECKPOINT_PATH"
-  state=$CHECKPOINT_PATH/$STARLING_JOB_ID
+  state=$CHECKPOINT_PATH/state
   if [ -s "$state" ]; then read -r step a b < "$state"; else step=0 a=0 b=0; fi
   echo "epoch $STARLING_EPOCH at $STARLING_CLUSTER begins at step $step"
   while [ "$step" -lt "$STEPS" ]; do
@@ -19,8 +18,9 @@ run: |
       printf "%.6f %.6f %.6f", a - 1.5 * ga / n, b - 1.5 * gb / n, loss / n
     }')
     a=${new%% *}; rest=${new#* }; b=${rest%% *}
-    printf '%s %s %s\n' "$step" "$a" "$b" > "$state.$STARLING_EPOCH"
-    mv "$state.$STARLING_EPOCH" "$state"
+    printf '%s %s %s\n' "$step" "$a" "$b" > "$state.new"
+    mv "$state.new" "$state"
+    if [ $((step % 10)) = 0 ]; then "$STARLING_BIN" checkpoint commit; fi
     echo "step $step loss ${rest#* }"
     sleep "$PAUSE"
   done

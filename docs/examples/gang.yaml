@@ -6,9 +6,8 @@ resources: {gpus: "A100-80G:2", cpus: 4, memory: 8GiB}
 communication: sync
 run: |
   echo "rank $RANK of $WORLD_SIZE, GPUs $CUDA_VISIBLE_DEVICES, meets at $MASTER_ADDR:$MASTER_PORT"
-  export CHECKPOINT_PATH="$CHECKPOINT_PATH/$STARLING_JOB_ID/"
-  exec "${STARLING_BIN:-starling}" work train --steps 40 --step-ms 200 --checkpoint-every 5 \
+  exec "$STARLING_BIN" work train --steps 40 --step-ms 200 --checkpoint-every 5 \
     ${STARLING_LEDGER:+--ledger "$STARLING_LEDGER"}
-checkpoint: {path: /tmp/starling-examples/gang, every: 1s}
+checkpoint: auto
 max_runtime: 10m
 on_lost_contact: {grace: 10s, then: restart}

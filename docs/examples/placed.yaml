@@ -8,9 +8,8 @@ placement:
   regions: [eu-central, eu-north]
   labels: {net: ib}
 run: |
-  export CHECKPOINT_PATH="$CHECKPOINT_PATH/$STARLING_JOB_ID/"
-  exec "${STARLING_BIN:-starling}" work train --steps 20 --step-ms 200 --checkpoint-every 5 \
+  exec "$STARLING_BIN" work train --steps 20 --step-ms 200 --checkpoint-every 5 \
     ${STARLING_LEDGER:+--ledger "$STARLING_LEDGER"}
-checkpoint: {path: /tmp/starling-examples/placed, every: 1s}
+checkpoint: auto
 max_runtime: 10m
 on_lost_contact: {grace: 10s, then: restart}

@@ -2,12 +2,12 @@
 name: retry
 retries: 2
 resources: {cpus: 1}
-checkpoint: /tmp/starling-examples/retry
+checkpoint: auto
 run: |
   set -eu
-  mkdir -p "$CHECKPOINT_PATH"
-  tries=$CHECKPOINT_PATH/$STARLING_JOB_ID
+  tries=$CHECKPOINT_PATH/tries
   echo "epoch $STARLING_EPOCH" >> "$tries"
+  "$STARLING_BIN" checkpoint commit
   if [ "$(wc -l < "$tries")" -lt 2 ]; then
     echo "failing on purpose" >&2
     exit 3

@@ -8,6 +8,6 @@ run: |
   exec torchrun --nnodes="$STARLING_NODES" --node-rank="$NODE_RANK" --nproc-per-node=8 \
     --master-addr="$MASTER_ADDR" --master-port="$MASTER_PORT" train.py
 outputs: [out]
-checkpoint: /shared/checkpoints/ddp
+checkpoint: auto
 max_runtime: 24h
 retries: 2

@@ -26,7 +26,7 @@ pub enum Kind {
     Begin,
     /// It did this step, from `from_us` to `to_us`.
     Step,
-    /// Everything before `step` is kept in a checkpoint on disk.
+    /// Everything before `step` is kept in a durable checkpoint.
     Checkpoint,
     /// It was told to stop.
     Stopped,

@@ -2,6 +2,7 @@
 //! execution log ("ledger").
 
 mod checkpoint;
+mod commit;
 mod train;
 
 use std::path::{Path, PathBuf};

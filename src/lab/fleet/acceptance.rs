@@ -180,16 +180,13 @@ struct Yard<'a> {
     fleet: &'a mut Fleet,
     name: &'static str,
     ledger: PathBuf,
-    work: PathBuf,
     jobs: Vec<String>,
 }
 
 impl<'a> Yard<'a> {
     fn new(fleet: &'a mut Fleet, name: &'static str) -> Result<Self, FleetError> {
         let ledger = fleet.dir.join(format!("{name}.jsonl"));
-        let work = fleet.dir.join(format!("checkpoints-{name}"));
-        starling_host::private::make(&work).map_err(io(work.display()))?;
-        Ok(Yard { fleet, name, ledger, work, jobs: Vec::new() })
+        Ok(Yard { fleet, name, ledger, jobs: Vec::new() })
     }
 
     fn gpus(&self) -> usize {
@@ -200,13 +197,10 @@ impl<'a> Yard<'a> {
     fn spec(&self, name: &str, gpus: u32, priority: u8, work: &str) -> Result<JobSpec, FleetError> {
         let text = format!(
             "name: {name}\npriority: {priority}\nresources: {{gpus: {gpus}}}\nmax_runtime: 10m\nrun: |\n  \
-             export CHECKPOINT_PATH=\"$CHECKPOINT_PATH/$STARLING_JOB_ID/\"\n  \
              exec \"$STARLING_BIN\" work {work} --ledger \"$STARLING_LEDGER\"\n\
-             checkpoint: {{path: \"{}\", every: 1s}}\n",
-            self.work.display()
+             checkpoint: auto\n"
         );
         let mut spec = parse_spec(text.as_bytes()).map_err(|e| FleetError::Invalid(e.to_string()))?.spec;
-        spec.env.insert("STARLING_BIN".into(), self.fleet.exe.display().to_string());
         spec.env.insert("STARLING_LEDGER".into(), self.ledger.display().to_string());
         spec.on_lost_contact.grace = Some(Span::secs(30));
         Ok(spec)
@@ -368,7 +362,7 @@ async fn quota(yard: &mut Yard<'_>) -> Result<Verdict, FleetError> {
 /// goes on later from where it was.
 async fn preemption(yard: &mut Yard<'_>) -> Result<Verdict, FleetError> {
     let full = yard.gpus();
-    let work = format!("train --steps {LOW_STEPS} --step-ms {STEP_MS} --checkpoint-every 4");
+    let work = format!("train --steps {LOW_STEPS} --step-ms {STEP_MS} --checkpoint-every 20");
     for n in 0..full {
         let low = yard.spec(&format!("low-{n}"), 1, 10, &work)?;
         yard.submit(&low).await?;

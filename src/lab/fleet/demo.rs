@@ -1,7 +1,8 @@
-//! `starling demo` runs real jobs on a mesh of real peers and kills one peer halfway through.
+//! `starling demo` runs real jobs on a mesh of real peers and kills one peer halfway through. The peers share no
+//! files, so the jobs resume from checkpoints that the mesh has copied.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use starling_client::documents::{JobDocument, PeerDocument};
 use starling_host::say;
 use starling_model::NodeCapacity;
 use starling_model::config::Config;
-use starling_model::spec::{CheckpointSpec, JobSpec, Run};
+use starling_model::spec::{JobSpec, Run};
 use starling_model::spec_input::parse_spec;
 
 use super::super::ledger::{self, Expected, Kind};
@@ -143,9 +144,7 @@ struct Submitted {
 
 async fn show(fleet: &mut Fleet, args: &DemoArgs) -> Result<Summary, FleetError> {
     let ledger = fleet.dir.join("ledger.jsonl");
-    let work = fleet.dir.join("checkpoints");
-    starling_host::private::make(&work).map_err(io(work.display()))?;
-    let specs = specs(fleet, &ledger, &work)?;
+    let specs = specs(fleet, &ledger)?;
     let mut live = Live::new(specs.len() as u64);
     let mut submitted = Vec::new();
     for (n, spec) in specs.iter().enumerate() {
@@ -198,7 +197,7 @@ async fn watch(
                 fleet.ready(victim).await?;
             } else {
                 let wait = GRACE.scale(1_020, 1_000) + Span::secs(1);
-                live.say(&format!("the other peers wait for its lease to expire ({wait}), then resume its jobs from their checkpoints"));
+                live.say(&format!("the other peers wait for its lease to expire ({wait}), then resume its jobs from the copies of their checkpoints"));
             }
         }
         if begun.elapsed() > WITHIN {
@@ -239,7 +238,7 @@ fn half_way(fleet: &Fleet, path: &Path) -> Result<Option<usize>, FleetError> {
 }
 
 /// The examples once each, and the training job once more for every cluster.
-fn specs(fleet: &Fleet, ledger: &Path, work: &Path) -> Result<Vec<JobSpec>, FleetError> {
+fn specs(fleet: &Fleet, ledger: &Path) -> Result<Vec<JobSpec>, FleetError> {
     let mut specs = Vec::new();
     for (file, text) in EXAMPLES {
         let parsed = parse_spec(text.as_bytes())
@@ -253,19 +252,15 @@ fn specs(fleet: &Fleet, ledger: &Path, work: &Path) -> Result<Vec<JobSpec>, Flee
         specs.push(spec);
     }
     for spec in &mut specs {
-        adapt(spec, &fleet.exe, ledger, work);
+        adapt(spec, ledger);
     }
     Ok(specs)
 }
 
-/// Points an example at this demo's folders. A job that does not know the ledger notes its own end there
+/// Points an example at this demo's ledger. A job that does not know the ledger notes its own end there
 /// as its last act.
-fn adapt(spec: &mut JobSpec, exe: &Path, ledger: &Path, work: &Path) {
-    spec.env.insert("STARLING_BIN".into(), exe.display().to_string());
+fn adapt(spec: &mut JobSpec, ledger: &Path) {
     spec.env.insert("STARLING_LEDGER".into(), ledger.display().to_string());
-    let path: PathBuf = work.join(&spec.name);
-    spec.checkpoint =
-        spec.checkpoint.take().map(|c| CheckpointSpec { path: path.display().to_string(), ..c });
     spec.on_lost_contact.grace = Some(GRACE);
     if let Run::Script(script) = &mut spec.run
         && !script.contains("STARLING_LEDGER")

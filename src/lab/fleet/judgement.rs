@@ -17,6 +17,10 @@ pub struct Summary {
     pub succeeded: u64,
     /// Ran at more than one cluster.
     pub moved: u64,
+    /// Processes that began from a checkpoint that another cluster had written.
+    pub resumed: u64,
+    /// Processes that did not begin from the newest durable checkpoint.
+    pub checkpoints_lost: u64,
     /// Never came to their end.
     pub lost: u64,
     /// Two processes at once, or done twice.
@@ -50,6 +54,8 @@ impl Summary {
             submitted: verdict.expected,
             succeeded: verdict.succeeded,
             moved: verdict.moved,
+            resumed: verdict.resumed,
+            checkpoints_lost: verdict.checkpoints_lost + verdict.stale_restores,
             lost: verdict.lost,
             run_twice: verdict.run_twice,
             gaps: verdict.gaps,
@@ -65,7 +71,7 @@ impl Summary {
     pub fn holds(&self) -> bool {
         self.succeeded == self.submitted
             && self.records_succeeded == self.submitted
-            && (self.lost, self.run_twice, self.gaps, self.repeats) == (0, 0, 0, 0)
+            && (self.lost, self.run_twice, self.gaps, self.repeats, self.checkpoints_lost) == (0, 0, 0, 0, 0)
     }
 
     /// For people.
@@ -74,14 +80,16 @@ impl Summary {
             ("submitted", self.submitted),
             ("succeeded", self.succeeded),
             ("moved", self.moved),
+            ("resumed", self.resumed),
             ("lost", self.lost),
             ("run twice", self.run_twice),
             ("steps skipped", self.gaps),
             ("steps redone", self.repeats),
+            ("checkpoints lost", self.checkpoints_lost),
         ];
         let mut text = String::new();
         for (name, n) in rows {
-            text.push_str(&format!("  {name:<14}{n:>6}\n"));
+            text.push_str(&format!("  {name:<17}{n:>6}\n"));
         }
         for finding in &self.findings {
             text.push_str(&format!("  ! {finding}\n"));

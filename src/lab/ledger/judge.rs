@@ -45,6 +45,15 @@ pub struct Verdict {
     pub gaps: u64,
     /// Steps that were done again although a checkpoint held them, or twice by one process.
     pub repeats: u64,
+    /// Processes that began from a checkpoint that another cluster had written.
+    #[serde(default)]
+    pub resumed: u64,
+    /// Processes that began with nothing, although an earlier one had a durable checkpoint.
+    #[serde(default)]
+    pub checkpoints_lost: u64,
+    /// Processes that began from an older checkpoint than the newest durable one.
+    #[serde(default)]
+    pub stale_restores: u64,
     /// Processes that began after their work was complete, and did nothing.
     pub again: u64,
     /// Jobs in the ledgers that nobody expected.
@@ -65,6 +74,8 @@ impl Verdict {
             self.stale_writes,
             self.gaps,
             self.repeats,
+            self.checkpoints_lost,
+            self.stale_restores,
             self.malformed,
         ];
         self.succeeded == self.expected && wrong.iter().all(|n| *n == 0)
@@ -127,6 +138,7 @@ pub fn judge_entries(entries: &[Entry], expected: &[Expected]) -> Verdict {
         for (rank, lives) in ranks {
             twice |= ran_twice(job, *rank, lives, &mut verdict);
             complete &= steps_hold(job, *rank, lives, &mut verdict);
+            check_restores(job, *rank, lives, &mut verdict);
             clusters.extend(lives.values().flat_map(|l| &l.entries).map(|e| e.cluster.as_str()));
         }
         verdict.run_twice += u64::from(twice);
@@ -193,6 +205,28 @@ fn ran_twice(job: &str, rank: u32, lives: &Lives, verdict: &mut Verdict) -> bool
         verdict.note(format!("{job}/{rank}: done {dones} times"));
     }
     twice
+}
+
+/// Each process begins from the newest checkpoint that an earlier one knew to be durable, or from a later one.
+fn check_restores(job: &str, rank: u32, lives: &Lives, verdict: &mut Verdict) {
+    let (mut durable, mut last_worked_at) = (0, None);
+    for entry in lives.values().flat_map(|life| &life.entries) {
+        match (entry.kind, entry.step) {
+            (Kind::Checkpoint, Some(step)) => durable = durable.max(step),
+            (Kind::Step, _) => last_worked_at = Some(&entry.cluster),
+            (Kind::Begin, Some(step)) if step < durable => {
+                *if step == 0 { &mut verdict.checkpoints_lost } else { &mut verdict.stale_restores } += 1;
+                let epoch = entry.epoch;
+                verdict.note(format!(
+                    "{job}/{rank}: epoch {epoch} began at step {step}, but {durable} was durable"
+                ));
+            }
+            (Kind::Begin, Some(1..)) => {
+                verdict.resumed += u64::from(last_worked_at.is_some_and(|cluster| *cluster != entry.cluster));
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The chain of epochs covers every step: each epoch goes on from the last checkpoint of those before

@@ -38,6 +38,10 @@ impl Hand {
     fn kept(self, step: u64) -> Self {
         self.add(Kind::Checkpoint, Some(step), 0)
     }
+    fn restored(mut self, step: u64) -> Self {
+        self.entries[0].step = Some(step);
+        self
+    }
     fn done(self) -> Self {
         self.add(Kind::Done, None, 0)
     }
@@ -51,6 +55,20 @@ impl Hand {
 fn verdict(hands: Vec<Hand>, ranks: u32) -> Verdict {
     let entries: Vec<Entry> = hands.into_iter().flat_map(|h| h.entries).collect();
     judge_entries(&entries, &[Expected { job: "j".into(), ranks }])
+}
+
+#[test]
+fn a_lost_or_stale_checkpoint_is_found() {
+    for (step, wanted) in [(0, (1, 0, 0)), (3, (0, 1, 0)), (6, (0, 0, 1)), (8, (0, 0, 1))] {
+        // Step 8 was saved, but the first attempt never heard that it was durable.
+        let first = hand("j", 1, 7, "a", 0).steps(0..4).kept(3).steps(4..8).kept(6);
+        let v = verdict(vec![first, hand("j", 2, 8, "b", 500).restored(step).steps(step..10).done()], 1);
+        assert_eq!(
+            ((v.checkpoints_lost, v.stale_restores, v.resumed), v.holds()),
+            (wanted, step >= 6),
+            "{v:?}"
+        );
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use starling_base::Rng;
 use starling_client::documents::boottime_now;
 
 use super::checkpoint::Store;
+use super::commit::Committer;
 use super::{Identity, Notes, Stop, WorkError};
 use crate::ledger::Kind;
 
@@ -84,6 +85,7 @@ pub async fn train(
     let mut notes = Notes::open(identity.clone(), ledger)?;
     let path = identity.checkpoint.as_deref();
     let store = path.map(|p| Store::new(p, &identity.job, identity.rank, identity.epoch)).transpose()?;
+    let mut committer = Committer::from_env(identity.rank);
     let mut model = Model::new();
     let mut next = 0;
     if let Some(store) = &store {
@@ -95,7 +97,9 @@ pub async fn train(
         }
     }
     notes.add(Kind::Begin, Some(next), Some(plan.steps), boottime_now().0)?;
-    if next >= plan.steps && notes.done_before()? {
+    // The mesh may have lost the last commits of an attempt that finished, together with its result.
+    let may_be_done = next >= plan.steps || committer.is_some() && identity.epoch > 1;
+    if may_be_done && notes.done_before()? {
         say("all steps were done before");
         return notes.add(Kind::Again, None, None, boottime_now().0);
     }
@@ -107,7 +111,8 @@ pub async fn train(
         tokio::task::yield_now().await;
         if stop.within(plan.step).await {
             // The step that was cut short does not count: it is done again from what is kept here.
-            keep(&mut notes, store.as_ref(), next, &model)?;
+            // Where the mesh keeps the checkpoints, it takes a snapshot after the notice by itself.
+            save(&mut notes, store.as_ref(), committer.is_some(), next, &model)?;
             notes.add(Kind::Stopped, Some(next), None, from)?;
             return Err(WorkError::Stopped(next));
         }
@@ -116,18 +121,37 @@ pub async fn train(
         next += 1;
         if next % plan.checkpoint_every == 0 || next == plan.steps {
             say(&format!("step {next}/{} loss {:.6} at {}", plan.steps, model.loss(), identity.cluster));
-            keep(&mut notes, store.as_ref(), next, &model)?;
+            let saved = save(&mut notes, store.as_ref(), committer.is_some(), next, &model)?;
+            committer.iter_mut().filter(|_| saved).for_each(|committer| committer.commit(next));
+        }
+        if let Some(step) = committer.as_mut().and_then(Committer::newly_durable) {
+            notes.add(Kind::Checkpoint, Some(step), None, boottime_now().0)?;
         }
     }
     notes.add(Kind::Done, None, None, boottime_now().0)
 }
 
-/// On disk first, then noted: what the ledger calls kept is kept.
-fn keep(notes: &mut Notes, store: Option<&Store>, next: u64, model: &Model) -> Result<(), WorkError> {
-    let Some(store) = store else { return Ok(()) };
+/// Writes a checkpoint, and returns whether it did. The ledger lists only durable ones: at an explicit path that is at
+/// once, and in a `local` folder only when the mesh has copied it.
+fn save(
+    notes: &mut Notes,
+    store: Option<&Store>,
+    local: bool,
+    next: u64,
+    model: &Model,
+) -> Result<bool, WorkError> {
+    let Some(store) = store else { return Ok(false) };
     let from = boottime_now().0;
-    store.save(next, &model.0)?;
-    notes.add(Kind::Checkpoint, Some(next), None, from)
+    match store.save(next, &model.0) {
+        Ok(()) if local => Ok(true),
+        Ok(()) => notes.add(Kind::Checkpoint, Some(next), None, from).map(|()| true),
+        // The cluster's disk may be full for a while.
+        Err(error @ WorkError::Io(..)) if local => {
+            say(&format!("step {next} is not saved: {error}"));
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// A line of output; nobody reading it is no reason to stop training.

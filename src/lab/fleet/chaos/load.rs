@@ -34,7 +34,7 @@ pub struct Yard {
     pub exe: PathBuf,
     /// What the attempts note.
     pub ledger: PathBuf,
-    /// Their checkpoints.
+    /// The shared folder of the checkpoints of [`Self::training`].
     pub checkpoints: PathBuf,
     /// How long they go on without contact.
     pub grace: Span,
@@ -73,6 +73,23 @@ impl Yard {
                 ..PlacementSpec::default()
             },
             ..base
+        })
+    }
+
+    /// The same job with checkpoints that the mesh keeps, so that its clusters share no files.
+    pub fn training_with_mesh_checkpoints(
+        &self,
+        name: &str,
+        steps: u64,
+        clusters: &[PeerName],
+    ) -> Result<JobSpec, FleetError> {
+        let auto = parse_spec(b"run: 'true'\ncheckpoint: auto")
+            .map_err(|e| FleetError::Invalid(e.to_string()))?
+            .spec;
+        Ok(JobSpec {
+            checkpoint: auto.checkpoint,
+            files: auto.files,
+            ..self.training(name, steps, clusters)?
         })
     }
 }
@@ -125,7 +142,7 @@ pub async fn submit_all(
         }
         // Some run longer than a grace.
         let steps = if rng.chance(0.4) { 80 + rng.below(170) } else { 10 + rng.below(60) };
-        let spec = yard.training(&format!("chaos-{n}"), steps, &[])?;
+        let spec = yard.training_with_mesh_checkpoints(&format!("chaos-{n}"), steps, &[])?;
         tokio::time::sleep(at.saturating_sub(begun.elapsed())).await;
         let caller = Caller {
             clients: clients.to_vec(),

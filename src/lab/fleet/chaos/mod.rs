@@ -10,6 +10,7 @@ mod machines;
 mod nemesis;
 mod page;
 mod plan;
+mod storage;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +49,7 @@ pub const MARGIN: Span = Span::secs(1);
 /// How far the peers believe that clocks may be off, in thousandths.
 pub const RHO_MILLI: u64 = 10;
 /// Size of a peer's disk, and what it keeps free.
-pub const DISK_MIB: u32 = 96;
+pub const DISK_MIB: u32 = 192;
 const RESERVE: Bytes = Bytes::mib(8);
 /// After the healing every job must end within this.
 const ENDS_WITHIN: Duration = Duration::from_secs(150);
@@ -115,6 +116,8 @@ pub fn adapt(i: u32, config: &mut Config) {
     config.limits.log_bytes = Bytes(64 << 10);
     config.limits.log_files = 2;
     config.limits.attempts_kept = 200;
+    // Thousands of dropped checkpoints would otherwise fill the small disk as cache.
+    config.data.cache_time = Span::secs(1);
     config.shutdown.jobs = if i.is_multiple_of(2) { ShutdownJobs::Move } else { ShutdownJobs::Leave };
     config.shutdown.notice = Span::secs(2);
     config.shutdown.deadline = Span::secs(10);
@@ -210,7 +213,6 @@ async fn perform(
         checkpoints: dir.join("checkpoints"),
         grace: GRACE,
     };
-    starling_host::private::make(&yard.checkpoints).map_err(io(yard.checkpoints.display()))?;
     let clients: Vec<_> = stage.fleet.peers.iter().map(|p| p.client.clone()).collect();
     let troubles = Arc::new(Troubles::default());
     let say = |text: &str| say!("{:>6.1} s  {text}", begun.elapsed().as_secs_f64());
@@ -232,6 +234,8 @@ async fn perform(
 
     history::read_all(&clients, &troubles.histories, &sent).await;
 
+    let leaks = storage::leaks(&mut stage.fleet, &jobs).await?;
+
     let (entries, malformed) = read_all(&yard.ledger)?;
     let verdict = judged(&entries, malformed, &sent, &jobs);
     let diary = diary.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -241,6 +245,7 @@ async fn perform(
     // Nobody asks any more.
     let histories = Arc::into_inner(troubles).map(|t| t.histories.check()).unwrap_or_default();
     summary.histories(&histories);
+    summary.storage(leaks);
     for peer in &stage.fleet.peers {
         let log = std::fs::read(peer.dir.join("log")).map_err(io("a peer's log"))?;
         summary.log(peer.name.as_str(), &String::from_utf8_lossy(&log));
@@ -321,6 +326,9 @@ fn judged(entries: &[Entry], malformed: u64, sent: &[Sent], jobs: &[JobDocument]
     verdict.stale_writes += short.stale_writes;
     verdict.gaps += short.gaps;
     verdict.repeats += short.repeats;
+    verdict.checkpoints_lost += short.checkpoints_lost;
+    verdict.stale_restores += short.stale_restores;
+    verdict.resumed += short.resumed;
     verdict.moved += short.moved;
     verdict.again += short.again;
     verdict.notes.extend(short.notes);

@@ -101,7 +101,7 @@ fn css() -> String {
 
 fn figures(out: &mut String, s: &ChaosSummary) {
     let longest = |s: &super::bounds::Spread| format!("{:.1} s of {:.1} s", s.most_s, s.bound_s);
-    let rows: [(&str, String); 18] = [
+    let rows: [(&str, String); 21] = [
         ("faults", s.faults.to_string()),
         ("submitted", s.submitted.to_string()),
         ("succeeded", s.succeeded.to_string()),
@@ -109,6 +109,9 @@ fn figures(out: &mut String, s: &ChaosSummary) {
         ("attempts", s.attempts.to_string()),
         ("lost", s.lost.to_string()),
         ("run twice", s.run_twice.to_string()),
+        ("checkpoints lost", s.checkpoints_lost.to_string()),
+        ("stale restores", s.stale_restores.to_string()),
+        ("storage leaks", s.leaks.to_string()),
         ("overlaps", s.overlaps.to_string()),
         ("stale writes", s.stale_writes.to_string()),
         ("not final", s.not_final.to_string()),

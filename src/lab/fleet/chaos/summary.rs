@@ -17,7 +17,7 @@ use crate::ledger::{Entry, Kind, Verdict};
 /// Findings shown.
 const FINDINGS_MAX: usize = 50;
 
-/// The summary. Only `not_final`, `records_succeeded` and `invariants_broken` are Starling's own word.
+/// The summary. Only `not_final`, `records_succeeded`, `invariants_broken` and `leaks` rest on Starling's own word.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ChaosSummary {
     /// Of the faults and the jobs.
@@ -46,6 +46,14 @@ pub struct ChaosSummary {
     pub gaps: u64,
     /// Steps repeated although a checkpoint held them.
     pub repeats: u64,
+    /// Attempts that began from a checkpoint that another cluster had written.
+    pub resumed: u64,
+    /// Attempts that began with nothing, although the job had a durable checkpoint.
+    pub checkpoints_lost: u64,
+    /// Attempts that began from an older checkpoint than the newest durable one.
+    pub stale_restores: u64,
+    /// Peers that pin more than the records list, and attempts' folders that were not removed.
+    pub leaks: u64,
     /// Jobs that ran and that no answer had promised.
     pub unexpected: u64,
     /// Lines of the ledger that are none.
@@ -135,6 +143,8 @@ impl ChaosSummary {
             verdict.run_twice,
             verdict.gaps,
             verdict.repeats,
+            verdict.checkpoints_lost,
+            verdict.stale_restores,
             verdict.malformed,
             unexpected,
             not_final,
@@ -157,6 +167,9 @@ impl ChaosSummary {
             stale_writes: verdict.stale_writes,
             gaps: verdict.gaps,
             repeats: verdict.repeats,
+            resumed: verdict.resumed,
+            checkpoints_lost: verdict.checkpoints_lost,
+            stale_restores: verdict.stale_restores,
             unexpected,
             malformed: verdict.malformed,
             not_final,
@@ -184,6 +197,14 @@ impl ChaosSummary {
         self.violations += self.not_linearizable;
         // First: all else can be found again in the ledger and the kept states, histories cannot.
         self.findings.splice(..0, checked.broken.iter().take(FINDINGS_MAX / 2).cloned());
+        self.findings.truncate(FINDINGS_MAX);
+    }
+
+    /// What the check of the peers' storage found.
+    pub(super) fn storage(&mut self, leaks: Vec<String>) {
+        self.leaks = leaks.len() as u64;
+        self.violations += self.leaks;
+        self.findings.extend(leaks);
         self.findings.truncate(FINDINGS_MAX);
     }
 
@@ -222,12 +243,16 @@ impl ChaosSummary {
             ("submitted", self.submitted),
             ("succeeded", self.succeeded),
             ("moved", self.moved),
+            ("resumed", self.resumed),
             ("cancelled", self.cancelled),
             ("attempts", self.attempts),
             ("lost", self.lost),
             ("run twice", self.run_twice),
             ("overlaps", self.overlaps),
             ("stale writes", self.stale_writes),
+            ("checkpoints lost", self.checkpoints_lost),
+            ("stale restores", self.stale_restores),
+            ("storage leaks", self.leaks),
             ("not final", self.not_final),
             ("crashes", self.crashes),
             ("operations", self.operations),
@@ -238,13 +263,13 @@ impl ChaosSummary {
         ];
         let mut text = String::new();
         for (name, n) in rows {
-            text.push_str(&format!("  {name:<14}{n:>6}\n"));
+            text.push_str(&format!("  {name:<17}{n:>6}\n"));
         }
-        text.push_str(&format!("  {:<14}{:>6.1} s\n", "longest pause", self.longest_pause_s));
+        text.push_str(&format!("  {:<17}{:>6.1} s\n", "longest pause", self.longest_pause_s));
         let mut row = |name: &str, s: &Spread| {
             let (n, beyond) = (s.count, s.beyond);
             text.push_str(&format!(
-                "  {name:<14}{:>6.1} s at most, {:.1} s in the middle of {n} (bound {:.1} s, beyond it {beyond})\n",
+                "  {name:<17}{:>6.1} s at most, {:.1} s in the middle of {n} (bound {:.1} s, beyond it {beyond})\n",
                 s.most_s, s.median_s, s.bound_s
             ));
         };
