@@ -89,7 +89,7 @@ async fn start(fleet: &Fleet, dataset: &str, cluster: &str, files: u64) -> anyho
     let begun = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs_f64() * 1e3;
     let job = post(client, "/v1/jobs", Some(&spec)).await?;
     let ended: Value = client.get(&format!("/v1/jobs/{}/wait?timeout=60s", text(&job, "id")?)).await?;
-    ensure!(ended["state"] == "succeeded", "the job did not find its files: {ended}");
+    ensure!(ended["job"]["state"] == "succeeded", "the job did not find its files: {ended}");
     let nanos: f64 = std::fs::read_to_string(&ledger)?.trim().parse().context("the job wrote no time")?;
     Ok(nanos / 1e6 - begun)
 }
