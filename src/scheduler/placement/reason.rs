@@ -398,7 +398,10 @@ impl fmt::Display for Reason {
             }
             Self::DataAbsent { name, size, held_by, cut } => {
                 let size = size.map_or(String::new(), |s| format!(" ({s})"));
-                write!(f, "does not hold dataset {name}{size}, and datasets are not moved to it")?;
+                write!(
+                    f,
+                    "does not hold dataset {name}{size}, which is not stored with `starling data put`"
+                )?;
                 match (held_by.is_empty(), cut) {
                     (false, _) => write!(f, "; held by {}", names(held_by)),
                     (true, true) => f.write_str("; a cluster may hold it without listing it"),
