@@ -23,7 +23,7 @@ pub const EXIT_CODES: &[(u8, &str)] = &[
     ),
     (
         PARTIAL,
-        "Partial result: some peers did not answer (`jobs --complete`), only some jobs were handled (`submit`, `cancel`, `slurm scancel`), or outputs are missing (`get`, `wait`)",
+        "Partial result: some peers did not answer (`jobs --complete`), only some jobs were handled (`submit`, `cancel`, `slurm scancel`), or outputs are missing (`get`, `wait`) or could not be exported (`wait`)",
     ),
     (FAULT, "An internal error, or a fault of this machine. Please report it"),
 ];

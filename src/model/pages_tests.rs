@@ -94,6 +94,7 @@ fn attempt(spec: &JobSpec, folder: &Path, epoch: u32, env: &[(&str, &str)]) -> (
         .args(["-c", script])
         .envs(&spec.env)
         .env("CHECKPOINT_PATH", folder)
+        .env("STARLING_BIN", "true")
         .env("STARLING_JOB_ID", "a-job")
         .env("STARLING_EPOCH", epoch.to_string())
         .env("STARLING_CLUSTER", "here")

@@ -1,5 +1,4 @@
 //! What a job file may say, and what is said about a wrong one.
-// tidy: long because every field of the one document has its cases here
 
 use std::collections::BTreeMap;
 

@@ -232,7 +232,6 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/clusters/{name}/queue" gives 200 of::<QueueDocument>;
     "GET" "/v1/links" gives 200 of::<LinkList>;
     "GET" "/v1/transfers" gives 200 of::<TransferList>;
-    "GET" "/v1/local/transfers" gives 200 of::<TransferList>;
     "GET" "/v1/view" gives 200 of::<ViewDocument>;
     "GET" "/v1/peer" gives 200 of::<PeerDocument>;
     "GET" "/v1/members" gives 200 of::<MemberList>;
@@ -268,6 +267,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/local/jobs/{id}/why" gives 200 of::<WhyDocument>;
     "GET" "/v1/local/jobs/{id}/logs" gives 200 text;
     "GET" "/v1/local/tenants" gives 200 of::<tenants::LocalTenants>;
+    "GET" "/v1/local/transfers" gives 200 of::<TransferList>;
     "GET" "/v1/local/inspect" gives 200 of::<InspectDocument>;
     "POST" "/v1/local/census" takes of::<CensusRequest>, gives 200 of::<Census>;
     "GET" "/v1/openapi.json" gives 200 object;
