@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// A little under 80 %, because searches briefly take the whole link.
 const SHARE: f64 = 0.78;
-/// The round trip has risen if it exceeds the idle one by this much and by an eighth, plus twice the jitter.
+/// The round trip has risen if it exceeds the idle one by this much and by an eighth, plus four times the jitter.
 const RISE_MIN: Duration = Duration::from_millis(15);
 /// The round trip is smoothed by taking the least over this time. A busy CPU delays some samples, a queue delays all.
 const SMOOTH_OVER: Duration = Duration::from_millis(200);
@@ -238,7 +238,7 @@ impl Controller {
     }
 
     fn rise(&self) -> Duration {
-        RISE_MIN.max(self.idle() / 8) + 2 * self.jitter
+        RISE_MIN.max(self.idle() / 8) + 4 * self.jitter
     }
 
     fn has_risen(&self, rtt: Duration) -> bool {
@@ -264,6 +264,10 @@ impl Controller {
 
     /// The samples that show a standing queue. On a local link that was never full, a busy CPU is the likelier cause.
     fn queue(&self) -> Option<Window> {
+        // TCP's first round trips have a backlog on any link, and the jitter is not known yet.
+        if matches!(self.phase, Phase::Open) {
+            self.window(0, (6 * self.idle()).min(REBASE_AFTER))?;
+        }
         self.window(0, SMOOTH_OVER).filter(|window| {
             let credible = self.idle() >= LOCAL_RTT || self.capacity.is_some() || window.is_backlogged();
             // Unless we are pushing the link, it takes twice the rise to tell a queue from jitter.
