@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::backend::lines;
 use super::cluster::control;
-use super::ground::{Ground, runtime};
+use super::ground::{GATEWAY, Ground, runtime};
 use super::harness::{
     cli, command, ended, exited, get, in_state, job, kill_attempts, of_attempts, submit, succeeded, until,
 };
@@ -69,6 +69,8 @@ impl Peer {
         if let Some(join) = join {
             up.args(["--join", join]);
         }
+        // The harness names a dead proxy, which the API server must bypass.
+        up.env("no_proxy", GATEWAY);
         up.env("RUST_LOG", "info,chitchat=error,quinn=error,tower=error,kube_client=error");
         self.child = Some(up.stdout(Stdio::null()).stderr(log).spawn().expect("the binary starts"));
         let (state, log) = (self.state.clone(), self.log());

@@ -53,7 +53,8 @@ impl Proxies {
         })
     }
 
-    fn exempts(&self, server: &Uri) -> bool {
+    /// Whether a server is on this machine or in `NO_PROXY`.
+    pub fn exempts(&self, server: &Uri) -> bool {
         let host = server
             .host()
             .unwrap_or_default()

@@ -40,6 +40,19 @@ pub(super) async fn read(access: &Access) -> anyhow::Result<(Config, Account)> {
             }
         })?,
     };
+    // The client takes HTTPS_PROXY, which a peer may need for registries, but ignores NO_PROXY.
+    let variable = |name: &str| std::env::var(name).ok()?.parse::<hyper::Uri>().ok();
+    if [variable("HTTPS_PROXY"), variable("https_proxy")].contains(&config.proxy_url)
+        && starling_http::Proxies::from_env().exempts(&config.cluster_url)
+    {
+        config.proxy_url = None;
+    }
+    anyhow::ensure!(
+        config.proxy_url.is_none(),
+        "the API server cannot be reached through a proxy: add {} to NO_PROXY, and remove any proxy-url from \
+         the kubeconfig",
+        config.cluster_url.host().unwrap_or_default()
+    );
     config.connect_timeout = Some(Duration::from_secs(5));
     config.write_timeout = Some(CALL_TIME);
     // Bounded call by call; watches and logs are open for longer.
