@@ -195,10 +195,11 @@ impl<'a> Yard<'a> {
 
     /// A job that runs this binary's own work.
     fn spec(&self, name: &str, gpus: u32, priority: u8, work: &str) -> Result<JobSpec, FleetError> {
+        let checkpoint = if work.starts_with("train") { "checkpoint: auto" } else { "preemptible: true" };
         let text = format!(
             "name: {name}\npriority: {priority}\nresources: {{gpus: {gpus}}}\nmax_runtime: 10m\nrun: |\n  \
              exec \"$STARLING_BIN\" work {work} --ledger \"$STARLING_LEDGER\"\n\
-             checkpoint: auto\n"
+             {checkpoint}\n"
         );
         let mut spec = parse_spec(text.as_bytes()).map_err(|e| FleetError::Invalid(e.to_string()))?.spec;
         spec.env.insert("STARLING_LEDGER".into(), self.ledger.display().to_string());
