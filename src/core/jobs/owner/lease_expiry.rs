@@ -98,6 +98,56 @@ impl Owner {
 }
 
 impl Peer {
+    /// Frees the job once its cluster's contact has lapsed. Returns when to look again.
+    pub(super) fn watch_contact(
+        &mut self,
+        job: JobId,
+        record: &JobRecord,
+        placement: &Placement,
+        grace: Span,
+    ) -> Instant {
+        let now = self.now.mono;
+        if self.owner.jobs.get(&job).is_none_or(|d| !d.freeing) {
+            if let Some(at) = self.follow_lapse(placement, grace, Some(job)) {
+                return at.max(now + Span::millis(20));
+            }
+            self.freeing(job, true);
+            self.free(job, record, placement);
+        }
+        now + Span::secs(1)
+    }
+
+    fn freeing(&mut self, job: JobId, on: bool) {
+        if let Some(driven) = self.owner.jobs.get_mut(&job) {
+            driven.freeing = on;
+        }
+    }
+
+    fn free(&mut self, job: JobId, record: &JobRecord, placement: &Placement) {
+        let change = Change::Free {
+            epoch: record.epoch,
+            contact: placement.contact,
+            incarnation: placement.incarnation,
+            at: self.now.wall,
+        };
+        self.propose(Origin::Job(record.birth.clone()), Task::Job(change), Purpose::Free(job), PATIENCE);
+    }
+
+    pub(crate) fn owner_freed(&mut self, job: JobId, result: OpResult) {
+        self.freeing(job, false);
+        if let OpResult::Value { value: Value::Job(record), refused: None } = result {
+            self.count("jobs_freed");
+            if let Some(lost) = record.attempts.last().map(|a| a.cluster.clone()) {
+                self.strike(&lost, true);
+            }
+            let mut spans: Vec<SpanNote> =
+                record.attempts.last().map(SpanNote::of_attempt).into_iter().collect();
+            spans.extend(trace::whole(&record));
+            self.event_with("job.lost_contact", Some(job), record.reason.clone(), spans);
+        }
+        self.drive_soon(job);
+    }
+
     /// Takes the next step towards the end of the incarnation that a placement is bound to. None once all of this grace
     /// that was bound to it has stopped, drift and margin included; else when to ask again.
     pub(crate) fn follow_lapse(
