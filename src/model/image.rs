@@ -26,13 +26,22 @@ pub fn is_digest(text: &str) -> bool {
     text.strip_prefix("sha256:").is_some_and(hex)
 }
 
+/// The registry that a name begins with, and the rest of it.
+fn split_registry(text: &str) -> Option<(&str, &str)> {
+    text.split_once('/').filter(|(first, _)| first.contains(['.', ':']) || *first == "localhost")
+}
+
+/// Whether a name states no registry. A container runtime may then take it for an image that was built on its machine,
+/// or look for it in registries of its own choice.
+pub fn is_short_name(text: &str) -> bool {
+    split_registry(text).is_none()
+}
+
 impl ImageName {
     /// Reads a name. None means that no registry could serve it.
     pub fn parse(text: &str) -> Option<Self> {
         let (text, digest) = text.split_once('@').map_or((text, None), |(name, digest)| (name, Some(digest)));
-        let is_host = |first: &str| first.contains(['.', ':']) || first == "localhost";
-        let (registry, path) =
-            text.split_once('/').filter(|(first, _)| is_host(first)).unwrap_or((DOCKER_HUB, text));
+        let (registry, path) = split_registry(text).unwrap_or((DOCKER_HUB, text));
         let registry = if registry == "index.docker.io" { DOCKER_HUB } else { registry };
         let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
         let word = |word: &str| {

@@ -58,8 +58,14 @@ pub(super) const NODES: &[Key] = &[
     key("numa"),
 ];
 pub(super) const DATASETS: &[Key] = &[key("name"), key("size"), key("path")];
-pub(super) const REGISTRIES: &[Key] =
-    &[key("resolve"), key("auth_file"), key("ca_file"), key("plain_http"), key("mirrors")];
+pub(super) const REGISTRIES: &[Key] = &[
+    key("resolve"),
+    key("short_names"),
+    key("auth_file"),
+    key("ca_file"),
+    key("plain_http"),
+    key("mirrors"),
+];
 pub(super) const IMAGES: &[Key] = &[key("name"), key("size")];
 pub(super) const PLACEMENT: &[Key] =
     &[key("balanced"), key("data-first"), key("cheapest"), key("fastest"), key("spread"), key("green")];

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::keys::REGISTRIES;
 use super::read::{path, set};
-use crate::image::ImageName;
+use crate::image::{ImageName, is_short_name};
 use crate::input::{Fields, Mistakes};
 use crate::report::Item;
 
@@ -19,6 +19,8 @@ const REGISTRIES_MAX: usize = 64;
 pub struct RegistriesConfig {
     /// Whether this peer resolves the tags of submitted jobs to digests.
     pub resolve: bool,
+    /// Whether a name without a registry means Docker Hub, and is resolved and mirrored as such.
+    pub short_names: bool,
     /// A file of credentials as `docker login` and `podman login` write it.
     pub auth_file: Option<PathBuf>,
     /// The certificates to trust in place of the system's.
@@ -33,6 +35,7 @@ impl Default for RegistriesConfig {
     fn default() -> Self {
         Self {
             resolve: true,
+            short_names: false,
             auth_file: None,
             ca_file: None,
             plain_http: Vec::new(),
@@ -42,6 +45,12 @@ impl Default for RegistriesConfig {
 }
 
 impl RegistriesConfig {
+    /// What an image's name stands for. None means that this is left to the container runtime.
+    pub fn name_of(&self, image: &str) -> Option<ImageName> {
+        ImageName::parse(image)
+            .filter(|name| self.short_names || name.digest.is_some() || !is_short_name(image))
+    }
+
     /// The same image at this cluster's mirror of its registry, if there is one.
     pub fn mirrored(&self, name: &ImageName) -> Option<ImageName> {
         let mirror = self.mirrors.get(&name.registry)?;
@@ -52,14 +61,13 @@ impl RegistriesConfig {
     /// The name under which this cluster's runtime gets an image. One that the operator has declared is used as it is,
     /// because a copy that was loaded from a file has no digest.
     pub fn name_here(&self, image: &str, declared: &[Item]) -> String {
-        let Some(name) = ImageName::parse(image) else { return image.to_owned() };
+        let Some(name) = self.name_of(image) else { return image.to_owned() };
         let typed = image.split('@').next().unwrap_or(image);
         let is_declared = |item: &&Item| item.name == image || item.name == typed;
         match (declared.iter().find(is_declared), self.mirrored(&name)) {
             (Some(item), _) => item.name.clone(),
             (None, Some(mirrored)) => mirrored.to_string(),
             (None, None) if name.digest.is_some() => name.to_string(),
-            // The runtime may know a short name that is in no registry.
             (None, None) => image.to_owned(),
         }
     }
@@ -78,6 +86,7 @@ fn is_registry(text: &str) -> bool {
 pub(super) fn read(config: &mut RegistriesConfig, mut t: Fields, m: &mut Mistakes) {
     const REGISTRY: &str = "must be a registry such as docker.io or registry.example.com:5000";
     set(&mut config.resolve, t.take("resolve", m).and_then(|f| f.flag(m)));
+    set(&mut config.short_names, t.take("short_names", m).and_then(|f| f.flag(m)));
     config.auth_file = t.take("auth_file", m).and_then(|f| path(f, m));
     config.ca_file = t.take("ca_file", m).and_then(|f| path(f, m));
     for field in t.take("plain_http", m).map(|f| f.one_or_many(m, REGISTRIES_MAX)).unwrap_or_default() {
@@ -100,6 +109,7 @@ pub(super) fn write(config: &RegistriesConfig) -> Table {
     let file = |path: &PathBuf| Value::from(path.display().to_string());
     let entries = [
         ("resolve", Some(config.resolve.into())),
+        ("short_names", Some(config.short_names.into())),
         ("auth_file", config.auth_file.as_ref().map(file)),
         ("ca_file", config.ca_file.as_ref().map(file)),
         ("plain_http", (!config.plain_http.is_empty()).then(|| config.plain_http.clone().into())),
@@ -125,7 +135,9 @@ mod tests {
             here(&format!("python:3@{digest}")),
             format!("cache.example.com:5000/hub/library/python@{digest}")
         );
-        assert_eq!(here("team/train"), "cache.example.com:5000/hub/team/train:latest");
+        assert_eq!(here("team/train"), "team/train", "it may have been built here");
+        let hub = RegistriesConfig { short_names: true, ..config.clone() };
+        assert_eq!(hub.name_here("team/train", &[]), "cache.example.com:5000/hub/team/train:latest");
         assert_eq!(here(&format!("a.example/b:1@{digest}")), format!("a.example/b@{digest}"));
         assert_eq!(here(&format!("own:1@{digest}")), "own:1");
         assert_eq!(RegistriesConfig::default().name_here("built-here", &[]), "built-here");

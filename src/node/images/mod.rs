@@ -64,7 +64,7 @@ impl Images {
     pub async fn resolve(&self, image: &str) -> Result<Option<String>, String> {
         let wanted = self.config.resolve && self.declared.iter().all(|item| item.name != image);
         let Some(name) =
-            ImageName::parse(image).filter(|name| wanted && name.digest.is_none() && !name.is_local())
+            self.config.name_of(image).filter(|name| wanted && name.digest.is_none() && !name.is_local())
         else {
             return Ok(None);
         };

@@ -1,6 +1,7 @@
 //! Asks an image registry for the digest of a tag, by the OCI distribution protocol.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -91,8 +92,9 @@ async fn authorize(
     };
     let refused = |why: &str| Unresolved::Refused(format!("the token service of {} {why}", name.registry));
     let mut realm = parse(parameter(parameters, "realm").ok_or_else(|| refused("has no address"))?)?;
-    if tls && !realm.tls {
-        return Err(refused("does not use TLS"));
+    let is_listed = |listed: &String| listed.split(':').next() == Some(&realm.host);
+    if !realm.tls && (tls || !config.plain_http.iter().any(is_listed)) {
+        return Err(refused("does not use TLS, and is not on a host of registries.plain_http"));
     }
     let service = parameter(parameters, "service")
         .map(|service| format!("&service={}", utf8_percent_encode(service, NON_ALPHANUMERIC)));
@@ -133,6 +135,15 @@ async fn login(config: &RegistriesConfig, registry: &str) -> Result<Option<Strin
     Ok(file.auths.into_iter().find_map(|(key, login)| login.auth.filter(|_| is_ours(&key))))
 }
 
+/// Clouds serve a machine's credentials at such addresses, and it is a job's author who names the registry.
+fn is_link_local(host: &str) -> bool {
+    match host.parse().map(|address: IpAddr| address.to_canonical()) {
+        Ok(IpAddr::V4(address)) => address.is_link_local(),
+        Ok(IpAddr::V6(address)) => address.is_unicast_link_local(),
+        Err(_) => false,
+    }
+}
+
 fn parse(url: &str) -> Result<Url, Unresolved> {
     url.parse().map_err(|e: starling_http::Error| Unresolved::Refused(words(&e.to_string(), 200)))
 }
@@ -143,6 +154,9 @@ async fn send(
     url: &Url,
     authorization: Option<String>,
 ) -> Result<Response, Unresolved> {
+    if is_link_local(&url.host) {
+        return Err(Unresolved::Refused(format!("{} is a link-local address, not a registry", url.host)));
+    }
     let unreachable =
         |e: starling_http::Error| Unresolved::Unreachable(format!("{} cannot be reached: {e}", url.host));
     let mut request = Request::builder().method(method).uri(&url.path).header(ACCEPT, MANIFESTS);
@@ -164,6 +178,12 @@ mod tests {
     use axum::routing::get;
 
     use super::*;
+
+    #[test]
+    fn link_local_addresses_are_recognised() {
+        let hosts = ["169.254.0.1", "::ffff:169.254.0.1", "fe80::1", "10.0.0.1", "registry.example.com"];
+        assert_eq!(hosts.map(is_link_local), [true, true, true, false, false]);
+    }
 
     /// Debian's registry, which the system tests use, has no token service of its own.
     #[tokio::test]
