@@ -10,8 +10,8 @@ use starling_base::text::words;
 
 use super::holders::Plan;
 use super::{CheckpointId, Files, FilesChange, NOTE_BYTES_MAX, Role, Snapshot, StoredTree};
-use crate::JobRecord;
 use crate::record::{Change, Refused};
+use crate::{JobRecord, JobState};
 
 /// A change to the checkpoints in a job's record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,10 +107,11 @@ impl JobRecord {
         }
     }
 
-    /// Applies the job's `keep`. A job that has ended needs no checkpoint to fall back to.
+    /// Applies the job's `keep`. A job that has succeeded needs no checkpoint to fall back to, but one that failed may
+    /// have failed on its newest.
     pub(super) fn prune_checkpoints(&mut self) {
         if let Some(keep) = self.spec.checkpointing().map(|wanted| wanted.keep) {
-            self.files.prune_checkpoints(if self.state.is_final() { 1 } else { keep.into() });
+            self.files.prune_checkpoints(if self.state == JobState::Succeeded { 1 } else { keep.into() });
         }
     }
 

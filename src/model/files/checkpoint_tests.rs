@@ -75,6 +75,7 @@ fn automatic_snapshots_never_evict_the_last_commit() {
     record = stored(&record, 8, true);
     assert_eq!(kept(&record), [7, 8]);
     assert_eq!(kept(&saved(&close(&record, Outcome::Exited(0)))), [8]);
+    assert_eq!(kept(&saved(&close(&record, Outcome::TimedOut))), [7, 8]);
 }
 
 #[test]
