@@ -104,7 +104,7 @@ impl Checkpoints {
             }
             DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {
                 let note =
-                    format!("checkpoint {checkpoint} was dropped, because no copy of it was intact: {why}");
+                    format!("checkpoint {checkpoint} was dropped, because no whole copy of it was found: {why}");
                 (
                     Step::Drop,
                     Task::Job(CheckpointChange::Drop { checkpoint, cause: DropCause::Corrupt, note }.into()),
