@@ -228,6 +228,9 @@ fn restricted_data_and_what_its_jobs_write_never_reach_a_peer_outside() {
         let error = post("/v1/jobs", &format!("run: x\n{spec}"));
         assert!(error.code == "invalid_spec" && error.details.concat().contains(words), "{error:?}");
     }
+    let as_code = format!("run: x\ncode: {{tree: '{tree}', files: 1, bytes: {}}}", SECRET.len());
+    let at_holder = ask(mesh.state("alpha"), Method::POST, "/v1/jobs", Some(as_code.as_bytes()), &[]);
+    assert!(at_holder.unwrap_err().1.details.concat().contains("this is dataset scans"));
     assert_eq!(post("/v1/jobs", "run: x\ndata: [scans]\nplacement: {clusters: [beta]}").code, "fits_nowhere");
 
     // The job may be submitted outside, with code, but what it writes can be read only inside.
@@ -295,6 +298,10 @@ fn a_folder_in_place_is_prefetched_and_pinned_and_never_deleted() {
     shows("alpha (in place), beta (cached)");
     refused(&data(&mesh, "beta", &["unpin", "archive", "gamma"]), 5, "refused", "not pinned at gamma");
     refused(&data(&mesh, "beta", &["pin", "archive", "delta"]), 3, "no_such_peer", "delta");
+
+    let plain =
+        data(&mesh, "beta", &["put", "twin", root.join("archive").to_str().unwrap(), "--tenant", "lab"]);
+    refused(&plain, 5, "refused", "registered in place at alpha as archive@1");
 
     assert!(cli(mesh.state("beta"), &["data", "rm", "archive"]).ok().out.contains("were not touched"));
     assert_eq!(text(&root.join("archive/file")), "content of archive");

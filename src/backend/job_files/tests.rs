@@ -390,3 +390,27 @@ async fn logs_become_a_flat_tree_unless_they_are_empty() {
         assert_eq!(desk.content(logs).await, wanted);
     }
 }
+
+#[tokio::test]
+async fn a_folder_in_place_that_changed_after_its_prefetch_is_not_given_to_an_attempt() {
+    let desk = Desk::new(true);
+    let folder = desk.folder.path().join("set");
+    write(&folder.join("file"), "old");
+    let scan = starling_data::scan_folder(&folder, Limits::NONE, |_| {}).expect("scanned");
+    desk.service.store.register(&scan).await.expect("registered");
+    let (tree, name) = (Tree { id: scan.id(), files: 1, bytes: Bytes(3) }, String::from("set"));
+    let dataset = starling_model::files::DatasetUse {
+        entry: name.clone(),
+        name,
+        version: 1,
+        tree,
+        holders: Vec::new(),
+    };
+    let flow = Flow::new(starling_model::flow::Class::Start, "default", "dataset set");
+    let datasets = desk.files.datasets();
+    let _queued = datasets.prefetch(&dataset, &flow).await.expect("ready");
+    for (text, error) in [("edited", Some(ErrorKind::Changed)), ("old", None)] {
+        write(&folder.join("file"), text);
+        assert_eq!(datasets.lease(&dataset, &flow, false).await.err().map(|error| error.kind), error);
+    }
+}

@@ -46,6 +46,8 @@ pub enum FetchError {
 
 /// Copies what a store lacks of a tree from `holders`, which are listed nearest first. On return the tree
 /// is verified and synced. It succeeds if every chunk is intact at some holder that can be reached.
+///
+/// A tree that is registered in place is not copied. If its folder has changed, the fetch fails and names the file.
 pub async fn fetch(
     tree: TreeId,
     holders: &[Remote],
@@ -53,6 +55,9 @@ pub async fn fetch(
     limits: Limits,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<(Hold, Transfer), FetchError> {
+    if let Some(result) = into.fetch_in_place(tree) {
+        return result.map(|hold| (hold, Transfer::default())).map_err(FetchError::Local);
+    }
     let wire_bytes = || holders.iter().map(Remote::wire_bytes).sum::<u64>();
     let (meter, wire_before) = (Meter::new(progress), wire_bytes());
     let mut holders: Vec<Holder> = holders.iter().map(Holder::new).collect();

@@ -23,10 +23,14 @@ impl Store {
     /// links, and if the store has no key. Otherwise it is copied and then deleted.
     pub async fn adopt(&self, scan: &Scan) -> Result<Hold> {
         let folder = scan.whole_folder()?.0.to_owned();
-        if let Some(hold) = self.hold(scan.id()) {
+        // This is asked first, because the import replaces a registration in place.
+        let registered = self
+            .peek(scan.id())
+            .is_some_and(|hold| matches!(hold.copy().1, Form::InPlace(source) if source.folder == folder));
+        if let Some(hold) = self.hold_own(scan.id()) {
             // The folder must not be given up for a copy that has gone bad. This marks such a copy as damaged.
             hold.verify().await.or_else(|error| if error.is_lost() { Ok(()) } else { Err(error) })?;
-        } else if self.0.key.is_none() && scan.skipped_count() == 0 {
+        } else if !registered && self.0.key.is_none() && scan.skipped_count() == 0 {
             let (store, scan, receiver) =
                 (self.clone(), scan.clone(), self.receiver(scan.id(), Limits::NONE).await?);
             if let Some(hold) = blocking(move || receiver.exclusively(|| store.rename_in(&scan))).await? {
@@ -34,9 +38,7 @@ impl Store {
             }
         }
         let hold = self.import(scan).await?;
-        if !matches!(hold.copy().1, Form::InPlace(source) if source.folder == folder)
-            && let Err(error) = blocking(move || remove_all(&folder)).await
-        {
+        if !registered && let Err(error) = blocking(move || remove_all(&folder)).await {
             tracing::warn!("a folder was copied into the store, but stays where it was: {error}");
         }
         Ok(hold)

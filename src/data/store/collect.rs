@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use starling_base::TreeId;
 
-use super::{COMPLETE, Form, INCOMING, Slot, State, Store, TRASH, modified, now, trees_in};
+use super::{COMPLETE, Form, INCOMING, REPLACED, Slot, State, Store, TRASH, modified, now, trees_in};
 use crate::error::{Error, Result, lock};
 use crate::folder::{remove_all, sync_path};
 
@@ -57,6 +57,7 @@ impl Store {
         let collected = self.evict(0, self.0.config.cache_bytes)?;
         self.recheck_sources();
         self.encrypt_idle_trees();
+        self.remove_replaced_files()?;
         self.empty_trash().map(|()| collected)
     }
 
@@ -102,21 +103,52 @@ impl Store {
     pub(super) fn remove_leftovers(&self, older_than: Duration) -> Result<()> {
         for (tree, path) in trees_in(&self.0.folder.join(INCOMING))? {
             let sessions = self.live_sessions();
-            let unpinned = lock(&self.0.state).is_unpinned(&tree);
+            let state = lock(&self.0.state);
+            let whole = state.trees.get(&tree).is_some_and(|slot| slot.damage.is_none());
+            let unpinned = state.is_unpinned(&tree);
+            drop(state);
             if sessions.contains_key(&tree) {
                 set_modified(&path, now());
-            } else if unpinned && age(modified(&path)) >= older_than.max(self.0.config.grace) {
+            } else if whole || unpinned && age(modified(&path)) >= older_than.max(self.0.config.grace) {
                 self.move_to_trash(&path, &mut lock(&self.0.renames))?;
             }
         }
         Ok(())
     }
 
+    /// Removes what repairs have replaced, once no job can have it mounted.
+    fn remove_replaced_files(&self) -> Result<()> {
+        for tree in self.list() {
+            let replaced = self.path(COMPLETE, tree.id).join(REPLACED);
+            if replaced.exists() {
+                let mut renames = lock(&self.0.renames);
+                let unviewed =
+                    lock(&self.0.state).trees.get(&tree.id).is_some_and(|slot| self.is_unviewed(slot, 0));
+                if unviewed {
+                    self.move_to_trash(&replaced, &mut renames)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves `path` out of the way, into the folder of a tree. A container's mount follows the rename, so its job would
+    /// see an empty dataset if the files went to the trash.
+    pub(super) fn set_aside(&self, path: &Path, tree_folder: &Path, renames: &mut u64) -> Result<()> {
+        let replaced = tree_folder.join(REPLACED);
+        fs::create_dir_all(&replaced).map_err(|e| Error::io("create", &replaced, e))?;
+        Self::move_into(&replaced, path, renames)
+    }
+
     /// Does nothing if the path does not exist.
     pub(super) fn move_to_trash(&self, path: &Path, renames: &mut u64) -> Result<()> {
+        Self::move_into(&self.0.folder.join(TRASH), path, renames)
+    }
+
+    fn move_into(folder: &Path, path: &Path, renames: &mut u64) -> Result<()> {
         let target = loop {
             *renames += 1;
-            let target = self.0.folder.join(TRASH).join(renames.to_string());
+            let target = folder.join(renames.to_string());
             if !target.exists() {
                 break target;
             }

@@ -27,7 +27,7 @@ impl Store {
     }
 
     /// `ours` is the number of clones of `views` that the caller has.
-    fn is_unviewed(&self, slot: &Slot, ours: usize) -> bool {
+    pub(super) fn is_unviewed(&self, slot: &Slot, ours: usize) -> bool {
         Arc::strong_count(&slot.views) == 1 + ours && age(slot.viewed) >= self.0.config.grace
     }
 

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_base::TreeId;
+
 use super::collect::age;
 use super::{DAMAGED, Form, Hold, SOURCE, Store, now};
 use crate::error::{Error, ErrorKind, Result, blocking, lock};
@@ -59,9 +61,7 @@ impl Store {
                 let message = format!("{folder:?} is inside the peer's own store. Use another folder");
                 return Err(Error::new(ErrorKind::Refused, message));
             }
-            if let Some(hold) =
-                store.hold(scan.id()).filter(|hold| !matches!(hold.copy().1, Form::InPlace(_)))
-            {
+            if let Some(hold) = store.hold_own(scan.id()) {
                 return Ok(hold);
             }
             let (scratch, Stamp::Changed(time) | Stamp::Modified(time)) = (store.scratch()?, stamp);
@@ -76,6 +76,17 @@ impl Store {
             store.install(&scratch.path, scan.manifest(), Form::InPlace(Arc::new(source)))
         })
         .await
+    }
+
+    /// The result of a fetch, if the tree is registered in place and must therefore not be copied into the store. A damaged
+    /// one that is no longer pinned is only a leftover, which a fetch may replace. Does no I/O.
+    pub(crate) fn fetch_in_place(&self, tree: TreeId) -> Option<Result<Hold>> {
+        self.peek(tree).filter(|hold| matches!(hold.copy().1, Form::InPlace(_)))?;
+        if let Some(hold) = self.hold(tree) {
+            return Some(Ok(hold));
+        }
+        let unpinned = lock(&self.0.state).is_unpinned(&tree);
+        self.problem(tree).filter(|_| !unpinned).map(Err)
     }
 
     /// Clears the damage of the trees whose folders are as they were, as after a file system is mounted again.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use super::index::Sample;
-use super::{COMPLETE, FILES, Form, Hold, SCRATCH, Slot, Store, VIEWED};
+use super::{COMPLETE, FILES, Form, Hold, REPLACED, SCRATCH, Slot, Store, VIEWED};
 use crate::error::{Error, Result, lock};
 use crate::folder::{make_writable, sync_path};
 use crate::manifest::Manifest;
@@ -53,7 +53,12 @@ impl Store {
             make_writable(&complete.join(FILES));
             let _ = [VIEWED, FILES].map(|part| fs::rename(complete.join(part), staged.join(part)));
         }
-        self.move_to_trash(&complete, &mut renames)?;
+        let viewed = lock(&self.0.state).trees.get(&tree).is_some_and(|slot| !self.is_unviewed(slot, 0));
+        if viewed && [FILES, REPLACED].iter().any(|part| complete.join(part).exists()) {
+            self.set_aside(&complete, staged, &mut renames)?;
+        } else {
+            self.move_to_trash(&complete, &mut renames)?;
+        }
         fs::rename(staged, &complete).map_err(|e| Error::io("create", &complete, e))?;
         sync_path(&self.0.folder.join(COMPLETE))?;
         let mut state = lock(&self.0.state);

@@ -7,6 +7,7 @@
 //! complete/ID/source      or the path of a folder outside the store that holds the tree
 //! complete/ID/viewed      present once `files` has been made read-only for jobs
 //! complete/ID/damaged     present once a read has found corruption
+//! complete/ID/replaced/   files that a repair has replaced, while jobs may still have them mounted
 //! incoming/ID/            the same for a tree that is being received
 //! scratch/                work that cannot be resumed
 //! trash/                  trees on their way out
@@ -63,6 +64,7 @@ const ENCRYPTED: &str = "encrypted";
 const SOURCE: &str = "source";
 const VIEWED: &str = "viewed";
 const DAMAGED: &str = "damaged";
+const REPLACED: &str = "replaced";
 
 /// How much a store keeps besides the trees that are pinned or held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -231,6 +233,12 @@ impl Store {
         })
     }
 
+    /// Like [`Self::hold`], but only if the store has the bytes itself. A folder in place is no durable copy, because its
+    /// owner may delete it.
+    pub fn hold_own(&self, tree: TreeId) -> Option<Hold> {
+        self.hold(tree).filter(|hold| !matches!(hold.copy().1, Form::InPlace(_)))
+    }
+
     /// Replaces the set of trees that must be kept; it may name absent ones. No tree is collected
     /// before the first call. Does no I/O.
     pub fn set_pinned(&self, trees: BTreeSet<TreeId>) {
@@ -363,7 +371,8 @@ fn read_slot(path: &Path, key: Option<&Key>) -> Result<Slot> {
     let marked = in_place::read_path(&path.join(DAMAGED));
     let damage = marked.or_else(|| size.is_none().then(|| MANIFEST.into()));
     // Jobs outlive a restart of the peer, and may be reading the files that they were given before it.
-    let viewed = if path.join(VIEWED).exists() { now() } else { SystemTime::UNIX_EPOCH };
+    let given = path.join(VIEWED).exists() || path.join(REPLACED).exists();
+    let viewed = if given { now() } else { SystemTime::UNIX_EPOCH };
     let used = modified(path);
     Ok(Slot { used, saved: used, viewed, damage, ..Slot::new(size.unwrap_or_default(), form) })
 }

@@ -146,7 +146,7 @@ impl Receiver {
         let (receiver, sources) = (self.clone(), sources.to_vec());
         blocking(move || {
             receiver.with_stage(|stage| {
-                if !matches!(stage, Stage::Chunks(..)) && receiver.store.hold(receiver.tree).is_none() {
+                if !matches!(stage, Stage::Chunks(..)) && receiver.store.hold_own(receiver.tree).is_none() {
                     *stage = receiver.begin(manifest, sources)?;
                 }
                 Ok(())
@@ -185,13 +185,13 @@ impl Receiver {
                 assembly.write(batch).inspect(|bytes| claim.spend(*bytes))
             }
             // Another sender has completed the tree.
-            _ if self.store.hold(self.tree).is_some() => Ok(0),
+            _ if self.store.hold_own(self.tree).is_some() => Ok(0),
             _ => Err(Error::new(ErrorKind::Busy, "the store no longer expects these chunks. Try again")),
         }
     }
 
     fn step(&self, stage: &mut Stage, pages: Vec<Bytes>) -> Result<Need> {
-        if let Some(hold) = self.store.hold(self.tree) {
+        if let Some(hold) = self.store.hold_own(self.tree) {
             self.limits.check(Size { bytes: hold.bytes(), files: hold.files(), folders: 0 })?;
             // The sender may be about to have it pinned.
             hold.with_slot(|slot| slot.cached = false);
@@ -245,7 +245,7 @@ impl Receiver {
     fn begin(&self, manifest: Arc<Manifest>, given: Vec<Hold>) -> Result<Stage> {
         let mut assembly = self.resume(&manifest)?;
         let mut tried = Vec::new();
-        // A damaged copy of the same tree is the best source.
+        // A damaged copy of the same tree, or its folder in place, is the best source.
         let mut sources: Vec<Hold> = self.store.peek(self.tree).into_iter().chain(given).collect();
         let most = sources.len() + SOURCES_MAX;
         sources.reverse();

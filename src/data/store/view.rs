@@ -9,7 +9,7 @@ use super::mirror::{CancelOnDrop, Mirror};
 use super::space::ENTRY_BYTES;
 use super::{FILES, Form, Hold, VIEWED, now};
 use crate::error::{Error, Result, blocking, lock};
-use crate::folder::{Folder, read_only};
+use crate::folder::{Folder, make_writable, read_only};
 use crate::freshness::{Stamp, first_difference};
 use crate::manifest::{Kind, Manifest};
 
@@ -25,6 +25,11 @@ impl View {
     /// The folder that holds the tree.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Whether the folder is one that was registered in place, which its owner can change at any time.
+    pub fn is_in_place(&self) -> bool {
+        self.path != self.hold.path(FILES)
     }
 
     /// The tree.
@@ -95,6 +100,10 @@ impl Hold {
         let mut mirror = Mirror::open(&self.store, &copy, cancelled)?;
         mirror.place(&mut reader, manifest.entries().len(), |_| {})?;
         mirror.sync(manifest)?;
+        if self.path(FILES).exists() {
+            make_writable(&self.path(FILES));
+            self.store.set_aside(&self.path(FILES), &self.path(""), &mut lock(&self.store.0.renames))?;
+        }
         self.discard_plain_files()?;
         fs::rename(&copy, self.path(FILES)).map_err(|e| Error::io("create", &self.path(FILES), e))
     }

@@ -4,7 +4,7 @@ use super::sharing::stream_into;
 use super::transfer::{Fault, faulty, remote};
 use super::*;
 
-fn key(secret: &str) -> Key {
+pub(super) fn key(secret: &str) -> Key {
     let folder = temporary();
     write(folder.path(), "key", secret.repeat(32));
     Key::read(&folder.path().join("key")).expect("is a key")

@@ -111,3 +111,44 @@ async fn a_folder_that_changed_since_its_scan_is_not_adopted_and_stays() {
     assert_fails(disk.store.adopt(&scan).await, ErrorKind::Changed, "\"model\" changed");
     assert!(folder.path().join("model").exists() && disk.store.list().is_empty());
 }
+
+#[tokio::test]
+async fn a_tree_that_is_pushed_imported_or_adopted_outlives_its_folder_in_place() {
+    for way in ["push", "import", "adopt"] {
+        let (folder, twin, disk) = (folder_with(&["a", "b/c"]), folder_with(&["a", "b/c"]), Disk::new());
+        let scan = scan_all(folder.path());
+        disk.store.register(&scan).await.expect("registers");
+        fetch(scan.id(), &[], &disk.store, Limits::NONE, |_| {}).await.expect("is here");
+        assert!(disk.store.hold_own(scan.id()).is_none(), "a fetch makes no copy");
+        match way {
+            "push" => drop(remote(&disk).push(&scan, |_| {}).await.expect("pushes")),
+            "import" => drop(disk.store.import(&scan).await.expect("imports")),
+            _ => drop(disk.store.adopt(&scan).await.expect("adopts")),
+        }
+        assert_eq!(snapshot(folder.path()), snapshot(twin.path()), "{way}");
+        drop(folder);
+        disk.restarted().assert_has(&scan, twin.path()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_changed_folder_is_not_copied_and_a_whole_tree_keeps_no_partial_copy() {
+    let (folder, disk) = (folder_with(&["a", "b"]), Disk::new());
+    let scan = scan_all(folder.path());
+    let hold = disk.store.register(&scan).await.expect("registers");
+    disk.store.set_pinned([scan.id()].into());
+    flip_byte(&folder.path().join("b"), 0);
+    assert_fails(hold.verify().await, ErrorKind::Changed, "registered in place");
+    let fetched = fetch(scan.id(), &[], &disk.store, Limits::NONE, |_| {}).await;
+    assert!(matches!(fetched, Err(FetchError::Local(error)) if error.kind == ErrorKind::Changed));
+    assert_eq!(disk.leftovers(), 0);
+
+    write(&disk.folder.path().join("incoming").join(scan.id().to_string()), "files/a", "a");
+    flip_byte(&folder.path().join("b"), 0);
+    // The first collection finds the folder restored.
+    for _ in 0..2 {
+        disk.store.collect().expect("collects");
+    }
+    fetch(scan.id(), &[], &disk.store, Limits::NONE, |_| {}).await.expect("is whole");
+    assert_eq!((disk.leftovers(), disk.store.list()[0].in_place), (0, true));
+}

@@ -30,6 +30,31 @@ async fn a_view_is_the_stored_folder_without_write_permission_and_notices_a_writ
     assert_eq!(snapshot(hold.view().await.expect("is repaired").path()), snapshot(folder.path()));
 }
 
+#[tokio::test]
+async fn a_repair_leaves_the_old_files_to_the_jobs_that_have_them_mounted() {
+    for key in [None, Some(super::encryption::key("k"))] {
+        let (folder, disk) = (folder_with(&["a", "b"]), Disk::new().restarted_with(key).expect("opens"));
+        let (scan, _cleanup) = (disk.add(folder.path()).await, disk.cleanup());
+        let hold = disk.store.hold(scan.id()).expect("is stored");
+        let view = hold.view().await.expect("opens");
+        // Like a mount, an open folder follows renames.
+        let mut mounted = crate::folder::Folder::open(view.path()).expect("opens");
+        let mut is_there = || mounted.stat(Path::new("a")).expect("reads").is_some();
+        for _ in 0..2 {
+            flip_byte(&view.path().join("b"), 0);
+            // A plain tree is marked as damaged, and an encrypted one is decrypted again.
+            drop(hold.view().await);
+            disk.add(folder.path()).await;
+            disk.store.collect().expect("collects");
+            assert!(is_there());
+            assert_eq!(snapshot(view.path()), snapshot(folder.path()));
+        }
+        drop(view);
+        disk.store.collect().expect("collects");
+        assert!(!is_there());
+    }
+}
+
 /// Starts a fetch that stalls in the middle of the file `large`.
 pub(super) fn stalled_fetch(source: &Disk, disk: &Disk, tree: TreeId) -> tokio::task::JoinHandle<()> {
     let (stalling, store) =

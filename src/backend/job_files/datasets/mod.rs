@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use starling_base::{Bytes, Span, TreeId};
+use starling_base::{Bytes, Instant, Span, TreeId};
 use starling_data::{CacheReservation, Error, ErrorKind, Hold, View};
 use starling_host::clock;
 use starling_model::config::NodeCacheConfig;
@@ -78,6 +78,15 @@ struct Ready {
     hold: Hold,
     view: Option<View>,
     mirror: Option<Mirror>,
+    /// When the check of the view began.
+    checked: Instant,
+}
+
+impl Ready {
+    /// A folder in place may change at any time, so only a check that began after a request can answer that request.
+    fn is_fresh(&self, asked: Instant) -> bool {
+        self.checked > asked || !self.view.as_ref().is_some_and(View::is_in_place)
+    }
 }
 
 /// Users of one dataset take turns here, so that the first makes it ready and the others find it so.
@@ -197,8 +206,13 @@ impl Datasets {
         }
     }
 
-    async fn lease(&self, dataset: &DatasetUse, flow: &Flow, mirrored: bool) -> Result<Lease, Error> {
-        let (store, tree) = (self.trees.store(), dataset.tree.id);
+    pub(super) async fn lease(
+        &self,
+        dataset: &DatasetUse,
+        flow: &Flow,
+        mirrored: bool,
+    ) -> Result<Lease, Error> {
+        let (store, tree, asked) = (self.trees.store(), dataset.tree.id, clock::now());
         let access = self.access(tree, mirrored);
         let key = (dataset.name.clone(), tree, access);
         let slot = {
@@ -218,9 +232,11 @@ impl Datasets {
             never = join => never,
         };
         // The store gives no hold on a tree that was found damaged, and a fetch repairs it.
-        let ready = match turn.clone().filter(|_| store.hold(tree).is_some()) {
+        let ready = match turn.clone().filter(|ready| ready.is_fresh(asked) && store.hold(tree).is_some()) {
             Some(ready) => ready,
             None => {
+                // After an error, nobody may take the earlier result.
+                let _earlier = turn.take();
                 let (_room, mirror) = self.reserve(dataset, access).await?;
                 let from = self.trees.sources(dataset, flow);
                 let filled = async {
@@ -230,8 +246,9 @@ impl Datasets {
                     }
                 };
                 let (hold, ()) = tokio::try_join!(self.trees.fetch(tree, &from, flow), filled)?;
+                let checked = clock::now();
                 let view = if access == Access::View { Some(hold.view().await?) } else { None };
-                turn.insert(Arc::new(Ready { hold, view, mirror })).clone()
+                turn.insert(Arc::new(Ready { hold, view, mirror, checked })).clone()
             }
         };
         drop(turn);

@@ -1,8 +1,10 @@
 //! Stored datasets in the API: listing, showing, uploading and downloading them.
 //!
 //! `put` adds versions and `remove` takes them away, `copies` brings them to clusters, `quota` limits tenants, and `submit`
-//! resolves a job's `data`. Work that may outlast a request runs as one of the peer's `tasks`, which clients poll.
+//! resolves a job's `data`. `as_code` keeps restricted datasets out of jobs' code.
+//! Work that may outlast a request runs as one of the peer's `tasks`, which clients poll.
 
+pub(super) mod as_code;
 pub(super) mod copies;
 mod in_place;
 pub(super) mod put;
@@ -40,6 +42,7 @@ const LIMITS: Limits = Limits { bytes: BYTES_MAX, files: FILES_MAX };
 pub(crate) struct Work {
     puts: Tasks<(String, PutRequest), PutDocument>,
     prefetches: Tasks<TreeId, ()>,
+    pub(super) restrictions: as_code::Restrictions,
 }
 
 fn check_name(name: &str) -> ApiResult<()> {

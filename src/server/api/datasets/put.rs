@@ -232,9 +232,35 @@ async fn run(
             "check its path; an empty version is never stored",
         ));
     }
+    if request.in_place.is_none() {
+        refuse_if_in_place_elsewhere(&api, tree).await?;
+    }
     let (number, created) = add_version(&api, &name, &request, tree).await?;
     reporter.update(|put| put.created = created);
     await_durable(&api, &name, number, &reporter).await
+}
+
+/// A cluster that has the same content in place would confirm that folder as a durable copy. This peer has just stored
+/// the bytes, so only the others matter.
+async fn refuse_if_in_place_elsewhere(api: &Api, tree: Tree) -> ApiResult<()> {
+    let here = api.handle.about().name;
+    for dataset in objects::list::<Dataset>(&*api.handle).await?.objects {
+        for (version, stored) in dataset.versions() {
+            if stored.tree.id == tree.id
+                && dataset.is_in_place(version.number)
+                && let Some(copy) = stored.copies.first().filter(|copy| copy.holder.peer != here)
+            {
+                let (label, peer) = (format!("{}@{}", dataset.name, version.number), &copy.holder.peer);
+                let hint =
+                    format!("run the put at {peer}, or add copies with `starling data pin {label} CLUSTER`");
+                return Err(refused(
+                    format!("the same content is registered in place at {peer} as {label}"),
+                    &hint,
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Brings the source into this peer's store. A path to register in place is replaced by its real path.
@@ -279,7 +305,7 @@ async fn read_source(
         reporter.update(|put| put.notes = skipped.collect());
         return data.store().register(&scan).await.map_err(failed);
     }
-    request.tree.and_then(|tree| data.store().hold(tree.id)).ok_or_else(|| {
+    request.tree.and_then(|tree| data.store().hold_own(tree.id)).ok_or_else(|| {
         let message = "the tree has not been uploaded to this peer, or is no longer stored".into();
         error(
             StatusCode::NOT_FOUND,

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_base::TreeId;
 use starling_model::JobSpec;
 use starling_model::dataset::Dataset;
 use starling_model::files::{DatasetUse, Restriction, split_entry};
@@ -16,7 +15,7 @@ use crate::api::{Api, ApiError, ApiResult};
 use crate::objects;
 
 /// How long a submit looks for a name that this peer has not heard of.
-const LOOKUP_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const LOOKUP_WITHIN: Duration = Duration::from_secs(3);
 
 type Lookup = ApiResult<Option<Arc<Object<Dataset>>>>;
 
@@ -86,16 +85,4 @@ fn narrow(spec: &mut JobSpec, dataset: &Object<Dataset>) -> ApiResult<()> {
         "data: dataset {name} is restricted to {allowed}, but the job is limited to {so_far} by {limited_by}"
     );
     Err(ApiError::InvalidSpec(vec![mistake]))
-}
-
-/// Refuses a job that names the tree of a restricted dataset as its code, which would be copied wherever the job may run.
-pub async fn refuse_as_code(api: &Api, tree: TreeId) -> ApiResult<()> {
-    let Ok(listing) = objects::list::<Dataset>(&*api.handle).await else { return Ok(()) };
-    let mut restricted = listing.objects.iter().filter(|dataset| !dataset.restriction.is_none());
-    match restricted.find(|dataset| dataset.versions().any(|(_, stored)| stored.tree.id == tree)) {
-        None => Ok(()),
-        Some(Object { name, restriction, .. }) => Err(ApiError::InvalidSpec(vec![format!(
-            "code: this is dataset {name}, which is restricted to {restriction}: name it under data instead"
-        )])),
-    }
 }

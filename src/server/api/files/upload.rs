@@ -115,7 +115,7 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
     bulk.answer(&api, api.limits.stream()?, work).await
 }
 
-/// Refuses a job whose code was never uploaded, before it gets a record or uses up its idempotency key.
+/// Refuses a job whose code was never uploaded or is restricted, before it gets a record or uses up its idempotency key.
 pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     let Some(&code) = spec.code() else { return Ok(()) };
     let (data, mut peers) = (api.data()?, candidates(api, &spec.placement, &code.id).await?);
@@ -125,13 +125,11 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     let flow = Flow::of_job(Class::Start, spec, "code");
     let search =
         data.runtime().clone().spawn(async move { Location::among(&data, code.id, &peers, &flow).await });
-    match tokio::time::timeout(SEARCH_WITHIN, AbortOnDropHandle::new(search)).await {
+    let found = match tokio::time::timeout(SEARCH_WITHIN, AbortOnDropHandle::new(search)).await {
         Ok(Ok(Ok(Location::Here(hold)))) if (hold.files(), hold.bytes()) != (code.files, code.bytes.0) => {
             let mistake = format!("code: the tree has {} files and {} bytes", hold.files(), hold.bytes());
             Err(ApiError::InvalidSpec(vec![mistake]))
         }
-        // The sender has not shown that it has these bytes, so they may be ones that it must not get.
-        Ok(Ok(Ok(Location::There(_)))) => crate::api::datasets::submit::refuse_as_code(api, code.id).await,
         Ok(Ok(Err(cause))) if cause.kind == ErrorKind::NotFound => Err(error(
             StatusCode::NOT_FOUND,
             "no_such_tree",
@@ -140,7 +138,10 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
         )),
         // A peer that does not answer proves nothing. The holders will report whether they get the tree.
         _ => Ok(()),
-    }
+    };
+    found?;
+    // The sender has not shown that it has these bytes, so they may be ones that it must not get.
+    api.datasets.restrictions.check(&*api.handle, code.id, &spec.upload_placement()).await
 }
 
 /// Waits until a submitted job's code is durable. If that fails, the job is failed, so that `code_not_stored` means
