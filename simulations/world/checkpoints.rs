@@ -81,10 +81,10 @@ impl World {
                 let event = match spool.unlisted.front() {
                     _ if !known => {
                         let finishing = trees.spools.remove(&key).is_some_and(|spool| spool.finishing);
-                        finishing.then_some(DataEvent::CheckpointsFinished(key))
+                        finishing.then_some(DataEvent::CheckpointsFinished(key, None))
                     }
                     Some(snapshot) => Some(DataEvent::Snapshot { key, snapshot: *snapshot }),
-                    None if spool.finishing => Some(DataEvent::CheckpointsFinished(key)),
+                    None if spool.finishing => Some(DataEvent::CheckpointsFinished(key, None)),
                     None => (spool.durable < spool.committed).then_some(DataEvent::CheckpointProgress(key)),
                 };
                 if let Some(event) = event.filter(|_| self.runs(i)) {
@@ -98,7 +98,7 @@ impl World {
     pub(super) fn finish_checkpoints(&mut self, i: usize, key: AttemptKey) {
         match self.machines[i].trees.spools.get_mut(&key) {
             Some(spool) => spool.finishing = true,
-            None => self.tell(i, DataEvent::CheckpointsFinished(key)),
+            None => self.tell(i, DataEvent::CheckpointsFinished(key, None)),
         }
     }
 

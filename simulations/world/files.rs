@@ -128,7 +128,7 @@ impl World {
                 }
                 return;
             }
-            DataCommand::CheckpointProgress { key, listed, durable, fenced } => {
+            DataCommand::CheckpointProgress { key, listed, durable, fenced, .. } => {
                 return self.checkpoint_progress(i, key, listed, durable, fenced);
             }
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),

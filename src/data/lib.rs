@@ -37,4 +37,5 @@ pub use reader::FileStream;
 pub use scan::{
     Outputs, Scan, SkipReason, Skipped, UploadOptions, scan_files, scan_folder, scan_outputs, scan_upload,
 };
+pub use store::merge::Rewrites;
 pub use store::{CacheReservation, Collected, Hold, Store, StoreConfig, StoredTree, View};

@@ -7,12 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use starling_backend::job_files::channel::{SnapshotPart, TransferReport, Verdict};
 use starling_base::{Instant, Span, TreeId};
+use starling_data::{Error, ErrorKind};
 use starling_spool::{Problem, Progress};
 
 /// How many of a rank's parts wait at the peer for the other ranks, or for the job's record.
 const PARTS_MAX: usize = 8;
 /// A commit that another rank has not made after so long is reported as failed, so that `--wait` does not hang.
 const OTHERS_WITHIN: Span = Span::secs(600);
+/// The pause before a merge that failed is tried again.
+const RETRY_AFTER: Span = Span::secs(3);
+/// How long it is tried again.
+const MERGE_PATIENCE: Span = Span::secs(60);
 
 /// What the peer keeps on disk of one rank.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -34,6 +39,8 @@ pub(super) struct Inbox {
     problem: Option<Problem>,
     /// When a commit was first seen that some rank has not made.
     awaited: BTreeMap<u64, Instant>,
+    /// The snapshot whose merge failed last, and when it failed for the first and for the last time.
+    failing: Option<(u64, Instant, Instant)>,
 }
 
 impl Rank {
@@ -137,8 +144,39 @@ impl Inbox {
         }
     }
 
-    /// Gives up a snapshot whose parts cannot be merged.
-    pub fn discard(&mut self, sequence: u64, why: String) {
+    /// Whether to try to merge this snapshot now.
+    pub fn may_merge(&self, sequence: u64, now: Instant) -> bool {
+        self.failing.is_none_or(|(failed, _, last)| failed != sequence || now.since(last) >= RETRY_AFTER)
+    }
+
+    /// Returns true if the parts are kept for another try. Otherwise the snapshot is given up.
+    pub fn merge_failed(&mut self, sequence: u64, error: &Error, now: Instant) -> bool {
+        let first =
+            self.failing.filter(|(failed, ..)| *failed == sequence).map_or(now, |(_, first, _)| first);
+        self.failing = Some((sequence, first, now));
+        let is_final = matches!(
+            error.kind,
+            ErrorKind::Invalid | ErrorKind::TooLarge | ErrorKind::NotFound | ErrorKind::Corrupt
+        );
+        let again = !is_final && now.since(first) < MERGE_PATIENCE;
+        if !again {
+            self.discard(sequence, error.to_string());
+        }
+        again
+    }
+
+    /// Why the record lacks the newest snapshot, if it does and nothing more arrives.
+    pub fn unlisted(&self) -> Option<Problem> {
+        let newest = |rank: &Rank| rank.parts.last().map_or(0, |part| part.sequence).max(rank.last_commit);
+        let is_unlisted = |problem: &Problem| problem.sequence > self.progress.listed;
+        self.problem.clone().filter(is_unlisted).or_else(|| {
+            let sequence = self.ranks.iter().map(newest).max()?;
+            Some(Problem { sequence, why: "a pod ended before it had sent its files".into() })
+                .filter(is_unlisted)
+        })
+    }
+
+    fn discard(&mut self, sequence: u64, why: String) {
         self.fail(sequence, why);
         self.ranks.iter_mut().for_each(|rank| rank.parts.retain(|part| part.sequence != sequence));
     }
@@ -235,5 +273,31 @@ mod tests {
             assert_eq!(send(&mut inbox, 0, sequence, false), Verdict::Send);
         }
         assert_eq!(complete(&inbox), [1, 14, 15, 16, 17, 18, 19, 20]);
+    }
+
+    #[test]
+    fn a_merge_is_tried_again_for_a_while_unless_it_cannot_succeed() {
+        let (mut inbox, start) = (gang(1), Instant(0));
+        send(&mut inbox, 0, 1, true);
+        let full = Error::new(ErrorKind::DiskFull, "full");
+        assert!(inbox.merge_failed(1, &full, start));
+        assert!(!inbox.may_merge(1, start) && inbox.may_merge(1, start + RETRY_AFTER));
+        assert!(inbox.merge_failed(1, &full, start + RETRY_AFTER));
+        assert_eq!((complete(&inbox), inbox.progress().problem), (vec![1], None));
+        assert!(!inbox.merge_failed(1, &full, start + MERGE_PATIENCE));
+        assert_eq!(inbox.unlisted(), Some(Problem { sequence: 1, why: "full".into() }));
+        send(&mut inbox, 0, 2, true);
+        assert!(!inbox.merge_failed(2, &Error::new(ErrorKind::Invalid, "bad"), start + MERGE_PATIENCE));
+        assert!(complete(&inbox).is_empty());
+    }
+
+    #[test]
+    fn a_snapshot_that_never_arrived_is_reported_until_a_later_one_is_listed() {
+        let mut inbox = gang(1);
+        assert_eq!(inbox.unlisted(), None);
+        inbox.report(0, &TransferReport { last_commit: 3, ..Default::default() });
+        assert_eq!(inbox.unlisted().map(|problem| problem.sequence), Some(3));
+        inbox.advance(&Progress { listed: 4, ..Progress::default() }, Instant(0));
+        assert_eq!(inbox.unlisted(), None);
     }
 }

@@ -29,6 +29,7 @@ mod pod_files;
 pub mod pods;
 mod pull;
 mod remove;
+mod rewrites;
 mod run;
 mod snapshots;
 pub mod stream;

@@ -12,7 +12,7 @@ use starling_backend::files::{read_json, sync, write_json};
 use starling_backend::hold::open;
 use starling_backend::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferReport, Verdict};
 use starling_base::{Bytes, Instant, Span, TreeId};
-use starling_data::{Error, ErrorKind, Hold};
+use starling_data::{Error, ErrorKind, Hold, Rewrites};
 use starling_host::clock;
 use starling_model::files::{Snapshot, Taken, Tree};
 use starling_protocol::api::AttemptKey;
@@ -20,6 +20,7 @@ use starling_spool::Progress;
 
 use super::inbox::Inbox;
 use super::keeper::Keeper;
+use super::rewrites;
 use super::run::Watch;
 
 /// After the attempt's end, a pod that is silent for so long is not waited for, because the job's next attempt waits.
@@ -157,24 +158,37 @@ impl Keeper {
             Some(watch) => this.look_at_snapshots(key, &progress, Some(&|uid| watch.pod_is_over(uid))),
             None => this.look_at_snapshots(key, &progress, None),
         });
-        let Look { finished, complete, received } = look.await.unwrap_or_default();
+        let Look { mut finished, complete, received } = look.await.unwrap_or_default();
         let Some(received) = received else { return Snapshots { finished, ..Snapshots::default() } };
         for parts in complete {
             let sequence = parts[0].sequence;
             if open(&received).merged.contains_key(&sequence) {
                 continue;
             }
+            // Later snapshots wait behind one that is tried again, because the record would refuse it after them.
+            if !open(&received).inbox.may_merge(sequence, clock::now()) {
+                finished = false;
+                break;
+            }
             match self.merge(&received, &parts).await {
                 Ok(merged) => drop(open(&received).merged.insert(sequence, merged)),
                 Err(error) => {
                     tracing::warn!(%key, trace = self.dir(key).trace(), sequence, %error, "cannot store a checkpoint");
-                    open(&received).inbox.discard(sequence, error.to_string());
+                    if open(&received).inbox.merge_failed(sequence, &error, clock::now()) {
+                        finished = false;
+                        break;
+                    }
                 }
             }
         }
         let received = open(&received);
         let ready = received.merged.values().cloned().collect();
-        Snapshots { ready, last_commit: received.inbox.last_commit(), finished }
+        Snapshots {
+            ready,
+            last_commit: received.inbox.last_commit(),
+            finished,
+            problem: received.inbox.unlisted(),
+        }
     }
 
     async fn merge(
@@ -198,7 +212,11 @@ impl Keeper {
                 let edited = plan.restore.is_some() && parts.iter().all(|part| part.whole_folder);
                 let base =
                     edited.then(|| base.ok_or_else(|| missing("the restored checkpoint"))).transpose()?;
-                service.store().merge(base.as_ref(), &trees, plan.settings.limits).await?
+                let rewritten = match &base {
+                    Some(base) => rewrites::find(base, &trees).await?,
+                    None => Rewrites::default(),
+                };
+                service.store().merge(base.as_ref(), &trees, rewritten, plan.settings.limits).await?
             }
             (_, None) => return Err(missing("the store")),
         };

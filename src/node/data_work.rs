@@ -185,8 +185,8 @@ impl DataWork {
             DataCommand::Release { ticket } => self.files.release(ticket),
             DataCommand::Pin(tree) => self.data.store().pin(tree),
             DataCommand::Unpin(tree) => self.data.store().unpin(tree),
-            DataCommand::CheckpointProgress { key, listed, durable, fenced } => {
-                self.files.checkpoints().answer(key, listed, durable, fenced);
+            DataCommand::CheckpointProgress { key, listed, durable, fenced, problem } => {
+                self.files.checkpoints().answer(key, listed, durable, fenced, problem);
             }
             DataCommand::FinishCheckpoints(key) => self.spawn(async move {
                 this.adopted.cancelled().await;

@@ -48,6 +48,8 @@ pub enum DataCommand {
         durable: u64,
         /// The record takes no more checkpoints from this attempt, because it was superseded.
         fenced: bool,
+        /// Why, as the record stands, no commit above this sequence number and up to `listed` becomes durable.
+        problem: Option<(u64, String)>,
     },
     /// An attempt with checkpoints has ended. Its remaining snapshots are reported, the last one is taken if the attempt
     /// exited after a notice, and once all are `listed`, [`DataEvent::CheckpointsFinished`] answers. The backend is not
@@ -126,8 +128,8 @@ pub enum DataEvent {
     },
     /// Asks for [`DataCommand::CheckpointProgress`], while a committed checkpoint is not known to be durable.
     CheckpointProgress(AttemptKey),
-    /// An ended attempt has no more snapshots to report.
-    CheckpointsFinished(AttemptKey),
+    /// An ended attempt has no more snapshots to report. The text says why its last one was not stored, if it was not.
+    CheckpointsFinished(AttemptKey, Option<String>),
     /// Every holder has answered that its copy of the checkpoint which this attempt should restore is corrupt or missing.
     /// The core drops the checkpoint, and the attempt's next `Start` names the one before it.
     CheckpointCorrupt {

@@ -2,6 +2,7 @@
 //!
 //! Each rank counts its calls, and the n-th calls of all ranks form round n. Rank 0 takes the snapshot once all have
 //! arrived. A round has one result, which belongs to whoever sets it first: rank 0, or a rank whose time is up.
+//! A good result only lets rank 0 queue the snapshot, so the others then wait to hear that it has.
 
 use std::io;
 use std::time::Duration;
@@ -56,15 +57,28 @@ impl<'a> Round<'a> {
         format!("result-{}", self.number)
     }
 
+    fn queued_name(&self) -> String {
+        format!("queued-{}", self.number)
+    }
+
     /// Sets the round's result unless it has one, and returns the one that counts.
     pub fn decide(&self, outcome: Outcome) -> Outcome {
+        self.set_once(&self.result_name(), outcome)
+    }
+
+    /// Rank 0 tells the others whether the snapshot is in the queue. If they cannot be told, they fail at their deadline.
+    pub fn confirm(&self, outcome: &Outcome) {
+        let _ = self.set_once(&self.queued_name(), outcome.clone());
+    }
+
+    fn set_once(&self, name: &str, outcome: Outcome) -> Outcome {
         if self.ranks == 1 {
             return outcome;
         }
         let values = self.spool.open(SPOOL).map_err(not_taken)?;
-        values.set_once(&self.result_name(), outcome.clone()).unwrap_or_else(|error| {
+        values.set_once(name, outcome.clone()).unwrap_or_else(|error| {
             // A long message may not fit in a link, or on a full disk.
-            let _ = values.set_once(&self.result_name(), Outcome::Err(refused("see rank 0".into())));
+            let _ = values.set_once(name, Outcome::Err(refused("see rank 0".into())));
             outcome.and(Err(not_taken(error)))
         })
     }
@@ -80,6 +94,7 @@ impl<'a> Round<'a> {
             if arrivals.iter().all(|(number, _)| *number >= self.number) {
                 // Every rank has left the earlier rounds.
                 let _ = dir::remove(&values.at(format!("result-{}", self.number - 1)));
+                let _ = dir::remove(&values.at(format!("queued-{}", self.number - 1)));
                 return match arrivals.iter().position(|(_, folder)| *folder != self.folder) {
                     Some(rank) => Err(refused(format!(
                         "ranks 0 and {rank} named different folders. All ranks must commit the same one"
@@ -98,11 +113,19 @@ impl<'a> Round<'a> {
     pub fn follow(&self) -> Outcome {
         loop {
             let values = self.spool.open(SPOOL).map_err(not_taken)?;
-            if let Some(outcome) = values.get(&self.result_name()) {
+            if let Some(Err(error)) = values.get::<Outcome>(&self.result_name()) {
+                return Err(error);
+            }
+            if let Some(outcome) = values.get(&self.queued_name()) {
                 return outcome;
             }
             if clock::now() >= self.until {
-                return self.decide(Err(self.late(&values)));
+                self.decide(Err(self.late(&values)))?;
+                let message =
+                    format!("rank 0 did not confirm the snapshot within {}. Commit again", self.limit);
+                return values
+                    .get::<Outcome>(&self.queued_name())
+                    .unwrap_or(Err(Error::new(ErrorKind::Io, message)));
             }
             std::thread::sleep(POLL);
         }

@@ -90,7 +90,9 @@ impl Spool {
                 }
                 queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true)
             };
-            publish().map(|()| committed).map_err(not_taken)
+            let queued = publish().map(|()| committed).map_err(not_taken);
+            round.confirm(&queued);
+            queued
         });
         // None of these steps decides whether the snapshot counts.
         let _ = match (&outcome, other, prepared) {
@@ -145,7 +147,7 @@ impl Spool {
             // On a full disk this may work only later.
             asked = asked || self.open(SPOOL).and_then(|spool| spool.set(AWAITED, &sequence)).is_ok();
             let unreadable = |error| Error::new(ErrorKind::Io, format!("cannot read the spool: {error}"));
-            let Progress { listed, durable, fenced, problem } = self.progress().map_err(unreadable)?;
+            let Progress { listed, durable, fenced, problem, stuck } = self.progress().map_err(unreadable)?;
             if durable >= sequence {
                 return Ok(true);
             } else if fenced {
@@ -153,9 +155,11 @@ impl Spool {
                     "this attempt was superseded, so the job's record takes no more of its checkpoints";
                 return Err(Error::new(ErrorKind::Denied, message));
             }
+            let stuck = stuck.filter(|stuck| stuck.sequence < sequence && sequence <= listed);
             // A snapshot that is not listed yet may have been replaced by the later one that failed.
-            if let Some(problem) =
-                problem.filter(|p| p.sequence == sequence || p.sequence > sequence && listed < sequence)
+            if let Some(problem) = problem
+                .filter(|p| p.sequence == sequence || p.sequence > sequence && listed < sequence)
+                .or(stuck)
             {
                 let message = format!("the checkpoint is not durable: {}", problem.why);
                 return Err(Error::new(ErrorKind::Io, message));

@@ -38,6 +38,7 @@ pub use self::automatic::Watcher;
 pub use self::commit::{Commit, Committed};
 use self::dir::Dir;
 pub use self::queue::Spooled;
+pub use self::times::Times;
 
 /// The environment variable that names the root of the attempt's spool.
 pub const SPOOL_VARIABLE: &str = "STARLING_CHECKPOINT_SPOOL";
@@ -85,6 +86,9 @@ pub struct Progress {
     pub fenced: bool,
     /// The last snapshot that could not be stored.
     pub problem: Option<Problem>,
+    /// Why no commit above this problem's number and up to `listed` is becoming durable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stuck: Option<Problem>,
 }
 
 /// Why a snapshot could not be stored.
@@ -94,6 +98,11 @@ pub struct Problem {
     pub sequence: u64,
     /// The cause, for people.
     pub why: String,
+}
+
+impl Problem {
+    /// Stands for the number of a last snapshot that could not be taken.
+    pub const LAST: u64 = u64::MAX;
 }
 
 /// The checkpoint folder and the spool of one attempt.

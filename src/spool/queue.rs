@@ -166,6 +166,9 @@ impl Spool {
         if let Some(problem) = &mut progress.problem {
             problem.why = words(&problem.why, PROBLEM_BYTES_MAX);
         }
+        if let Some(stuck) = &mut progress.stuck {
+            stuck.why = words(&stuck.why, PROBLEM_BYTES_MAX / 2);
+        }
         self.open(SPOOL)?.set(PROGRESS, &progress)
     }
 

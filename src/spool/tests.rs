@@ -210,7 +210,13 @@ fn waiting_ends_with_durability_a_problem_or_fencing() {
         spool.wait(5, Some(Span::ZERO)).map_err(|error| error.message)
     };
     let problem = |sequence| Some(Problem { sequence, why: "the disk is full".into() });
-    assert_eq!(wait(Progress { listed: 5, durable: 4, problem: problem(6), fenced: false }), Ok(false));
+    assert_eq!(
+        wait(Progress { listed: 5, durable: 4, problem: problem(6), ..Progress::default() }),
+        Ok(false)
+    );
+    let stuck = |listed, above| wait(Progress { listed, stuck: problem(above), ..Progress::default() });
+    assert!(stuck(5, 4).is_err_and(|e| e.contains("is full")));
+    assert_eq!([stuck(4, 0), stuck(6, 5)], [Ok(false), Ok(false)]);
     assert_eq!(wait(Progress { durable: 6, ..Progress::default() }), Ok(true));
     assert!(
         wait(Progress { problem: problem(5), ..Progress::default() }).is_err_and(|e| e.contains("is full"))
@@ -251,4 +257,21 @@ fn a_rank_with_its_own_spool_tells_which_snapshots_are_of_its_checkpoint_folder(
     spool.commit(&ALONE).expect("committed");
     let whole = [0, 2].map(|after| spool.next(after).expect("read").expect("a snapshot").whole_folder);
     assert_eq!(whole, [false, true]);
+}
+
+#[test]
+fn no_rank_succeeds_unless_the_snapshot_is_queued() {
+    let (spool, _folder) = spool(false);
+    save(&spool, 1);
+    // A folder in the counter's place makes the queue refuse the snapshot.
+    write(spool.shared().join(SPOOL).join(SEQUENCE).join("file"), "");
+    let rank = |rank, patience| spool.commit(&Commit { rank, ranks: 2, patience, ..ALONE });
+    let all = std::thread::scope(|scope| {
+        [0, 1].map(|n| scope.spawn(move || rank(n, ALONE.patience))).map(|call| call.join().expect("ends"))
+    });
+    assert!(all[0].is_err() && all[0] == all[1], "{all:?}");
+    // Rank 0 dies between the second round's result and the queue.
+    let result = Ok::<_, Error>(Committed { sequence: 1, files: 1, bytes: 1 });
+    spool.open(SPOOL).expect("opened").set("result-2", &result).expect("set");
+    assert!(rank(1, Span::ZERO).is_err_and(|error| error.message.contains("did not confirm")));
 }

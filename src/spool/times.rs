@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
@@ -19,6 +20,38 @@ const DEEP_BYTES_MAX: usize = 4 << 20;
 const BYTES_MAX: usize = 8 << 20;
 /// Bounds the memory that restoring takes.
 const ENTRIES_MAX: usize = 200_000;
+
+/// The modification times that a snapshot lists, as restoring it would set them.
+#[derive(Debug, Default)]
+pub struct Times(HashMap<Vec<u8>, (i64, i64)>);
+
+impl Times {
+    /// How much of one list is read.
+    pub const LIST_BYTES_MAX: usize = BYTES_MAX;
+
+    /// Whether this path in a snapshot is a list of times.
+    pub fn is_list(path: &Path) -> bool {
+        path.as_os_str().as_bytes().starts_with(PREFIX) && path.iter().count() == 1
+    }
+
+    /// Adds the content of one list.
+    pub fn add(&mut self, list: &[u8]) {
+        for (path, time) in list.split(|byte| *byte == 0).filter_map(parse) {
+            if self.0.len() < ENTRIES_MAX && path.len() <= 255 {
+                // A rank also lists its stale copies of the other ranks' files.
+                self.0.entry(path.to_vec()).and_modify(|known| *known = time.max(*known)).or_insert(time);
+            }
+        }
+    }
+
+    /// Whether a file was written after it was restored with the times of `restored`. None if either lacks its time.
+    pub fn rewritten(&self, restored: &Self, path: &Path) -> Option<bool> {
+        let path = path.as_os_str().as_bytes();
+        let (now, before) = (*self.0.get(path)?, *restored.0.get(path)?);
+        // Some file systems keep only whole seconds.
+        Some(now != before && now != (before.0, 0))
+    }
+}
 
 /// Lists the times of `folder` in a new file in `snapshot`.
 pub(crate) fn record(folder: &Dir, snapshot: &Dir) -> io::Result<()> {
@@ -44,21 +77,16 @@ pub(crate) fn record(folder: &Dir, snapshot: &Dir) -> io::Result<()> {
 
 /// Applies and removes the lists in a restored folder.
 pub(crate) fn apply(folder: &Dir) -> io::Result<()> {
-    let mut times: HashMap<Vec<u8>, (i64, i64)> = HashMap::new();
+    let mut times = Times::default();
     for name in folder.names()?.iter().filter(|name| name.as_bytes().starts_with(PREFIX)) {
         let mut list = Vec::new();
         // The job may have made anything under this name, and that must not keep it from resuming.
         let _ = folder.read(name).and_then(|file| file.take(BYTES_MAX as u64).read_to_end(&mut list));
         dir::remove(&folder.at(name))?;
-        for (path, time) in list.split(|byte| *byte == 0).filter_map(parse) {
-            if times.len() < ENTRIES_MAX && path.len() <= 255 {
-                // A rank also lists its stale copies of the other ranks' files.
-                times.entry(path.to_vec()).and_modify(|known| *known = time.max(*known)).or_insert(time);
-            }
-        }
+        times.add(&list);
     }
     folder.walk(&mut |entry| {
-        if let Some((seconds, nanos)) = times.get(entry.path.as_os_str().as_bytes()) {
+        if let Some((seconds, nanos)) = times.0.get(entry.path.as_os_str().as_bytes()) {
             let time = Timespec { tv_sec: *seconds, tv_nsec: *nanos as _ };
             let times = Timestamps { last_access: time, last_modification: time };
             let _ = utimensat(CWD, entry.location(), &times, AtFlags::SYMLINK_NOFOLLOW);

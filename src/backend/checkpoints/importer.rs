@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use starling_base::text::words;
 use starling_base::{Bytes, Instant, Span};
 use starling_data::{Error, ErrorKind, Hold};
 use starling_host::clock;
@@ -18,6 +19,8 @@ use crate::job_files::{Trees, Workspace, blocking};
 const RETRY_AFTER: Span = Span::secs(3);
 /// How long the job's next attempt is kept waiting by such a snapshot.
 const PATIENCE: Span = Span::secs(60);
+/// Leaves room in the record's note for the path of the files.
+const CAUSE_BYTES_MAX: usize = 120;
 
 enum Step {
     Idle,
@@ -36,6 +39,10 @@ pub(super) struct Importer {
     problem: Option<Problem>,
     published: Option<Progress>,
     took_last: bool,
+    /// Why the last snapshot could not be taken or found.
+    missing: Option<String>,
+    /// The spool outlives the attempt.
+    kept: bool,
     /// Since when storing has failed, after the attempt's end.
     failing_since: Option<Instant>,
 }
@@ -43,7 +50,19 @@ pub(super) struct Importer {
 impl Importer {
     pub fn new(key: AttemptKey, workspace: Workspace, trees: Arc<dyn Trees>) -> Self {
         let (step, problem, published, failing_since) = (Step::Idle, None, None, None);
-        Self { key, workspace, trees, step, done: 0, problem, published, took_last: false, failing_since }
+        Self {
+            key,
+            workspace,
+            trees,
+            step,
+            done: 0,
+            problem,
+            published,
+            took_last: false,
+            missing: None,
+            kept: false,
+            failing_since,
+        }
     }
 
     async fn spool<T: Send + 'static>(
@@ -75,7 +94,23 @@ impl Importer {
         let lost = self.problem.as_ref().is_some_and(|problem| problem.sequence == last_commit);
         // Each question costs a read of the record, so none is asked unless the job waits.
         let is_awaited = !lost && awaited > progress.durable;
-        Snapshots { ready, last_commit: if is_awaited { last_commit } else { 0 }, finished }
+        Snapshots {
+            ready,
+            last_commit: if is_awaited { last_commit } else { 0 },
+            finished,
+            problem: self.last_problem(),
+        }
+    }
+
+    /// The newest snapshot that was not stored, and where its files are if they were kept.
+    fn last_problem(&self) -> Option<Problem> {
+        let missing = self.missing.clone().map(|why| Problem { sequence: Problem::LAST, why });
+        let mut problem = missing.or_else(|| self.problem.clone())?;
+        if self.kept {
+            let (why, spool) = (words(&problem.why, CAUSE_BYTES_MAX), self.workspace.spool(self.key));
+            problem.why = format!("{why}; its files remain in {}", spool.root().display());
+        }
+        Some(problem)
     }
 
     async fn advance(&mut self, listed: u64, last_commit: u64, finishing: bool) {
@@ -110,11 +145,13 @@ impl Importer {
             _ => error.to_string(),
         };
         self.complain(spooled.sequence, why);
-        if matches!(error.kind, ErrorKind::TooLarge | ErrorKind::Invalid) {
+        let is_final = matches!(error.kind, ErrorKind::TooLarge | ErrorKind::Invalid);
+        if is_final && !finishing {
             return self.release(spooled.sequence).await;
         }
         let now = clock::now();
-        if finishing && now.since(*self.failing_since.get_or_insert(now)) >= PATIENCE {
+        if is_final || (finishing && now.since(*self.failing_since.get_or_insert(now)) >= PATIENCE) {
+            self.problem = Some(Problem { sequence: spooled.sequence, why: error.to_string() });
             self.keep().await;
             self.done = spooled.sequence;
             return Step::Idle;
@@ -131,7 +168,8 @@ impl Importer {
     }
 
     /// Leaves the files to an operator, for as long as the attempt's logs.
-    async fn keep(&self) {
+    async fn keep(&mut self) {
+        self.kept = true;
         let (workspace, key) = (self.workspace.clone(), self.key);
         let _ = blocking(move || Ok(workspace.keep_spool(key))).await;
         let root = self.workspace.spool(key).root().display().to_string();
@@ -152,13 +190,18 @@ impl Importer {
             self.workspace.reclaim_spool(self.key).await;
             if let Err(error) = self.spool(Spool::take_last).await {
                 tracing::warn!(key = %self.key, "cannot take a snapshot after the notice: {error}");
+                self.missing = Some(error.to_string());
                 self.keep().await;
             }
         }
         let after = self.done;
         match self.spool(move |spool| spool.next(after)).await {
             Ok(Some(spooled)) => self.step = self.store(spooled),
-            Ok(None) => return false,
+            Ok(None) => {
+                // The spool can be read again.
+                self.problem.take_if(|problem| problem.sequence > after);
+                return false;
+            }
             // The attempt has no spool, or the job has removed it.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 return false;
@@ -167,6 +210,7 @@ impl Importer {
                 self.complain(after.saturating_add(1), format!("the spool cannot be read: {error}"));
                 let now = clock::now();
                 if finishing && now.since(*self.failing_since.get_or_insert(now)) >= PATIENCE {
+                    self.missing = Some(format!("the spool cannot be read: {error}"));
                     self.keep().await;
                     return false;
                 }

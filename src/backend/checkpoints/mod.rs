@@ -16,6 +16,7 @@ use starling_host::clock;
 use starling_model::files::Snapshot;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
+use starling_spool::Problem;
 pub use starling_spool::Progress;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,8 @@ const POLL_PER_ATTEMPT: Span = Span::millis(5);
 const REPEAT_MAX: Span = Span::secs(1);
 /// The longest pause between two new snapshots of this peer's running attempts.
 const SPACING_MAX: Span = Span::secs(2);
+/// How long a commit must be stuck before `--wait` fails. A holder tries again, and another one may take its place.
+const STUCK_AFTER: Span = Span::secs(30);
 
 /// The snapshots of an attempt that are in the peer's store and not yet in the job's record.
 #[derive(Default)]
@@ -42,6 +45,8 @@ pub struct Snapshots {
     pub last_commit: u64,
     /// The attempt has ended, and no further snapshot will come.
     pub finished: bool,
+    /// The newest snapshot that was not stored. It matters once the attempt is `finished`, unless a later one is listed.
+    pub problem: Option<Problem>,
 }
 
 /// Follows the attempts whose checkpoints the mesh keeps.
@@ -56,10 +61,34 @@ pub struct Reporter {
 }
 
 struct Attempt {
-    progress: Mutex<Progress>,
+    answers: Mutex<Answers>,
     finishing: AtomicBool,
     news: Notify,
     cancel: CancellationToken,
+}
+
+/// What the core has said about an attempt.
+#[derive(Default)]
+struct Answers {
+    /// None until the first answer in this run of the peer.
+    progress: Option<Progress>,
+    /// Why commits do not become durable, and since when.
+    stuck: Option<(Problem, Instant)>,
+}
+
+impl Answers {
+    fn take(&mut self, news: Progress, now: Instant) {
+        let progress = self.progress.get_or_insert_default();
+        // Answers may overtake each other.
+        if news.listed >= progress.listed {
+            let known = self.stuck.take().filter(|(known, _)| Some(known) == news.stuck.as_ref());
+            self.stuck = known.or_else(|| news.stuck.map(|problem| (problem, now)));
+            let lasting = self.stuck.as_ref().filter(|(_, since)| now.since(*since) >= STUCK_AFTER);
+            (progress.listed, progress.stuck) = (news.listed, lasting.map(|(problem, _)| problem.clone()));
+        }
+        progress.durable = progress.durable.max(news.durable);
+        progress.fenced |= news.fenced;
+    }
 }
 
 /// Spaces new snapshots by the time that the record took to list the last one. Jobs that commit very often then
@@ -127,12 +156,17 @@ impl Reporter {
     }
 
     /// Takes the core's answer about an attempt's snapshots.
-    pub fn answer(&self, key: AttemptKey, listed: u64, durable: u64, fenced: bool) {
+    pub fn answer(
+        &self,
+        key: AttemptKey,
+        listed: u64,
+        durable: u64,
+        fenced: bool,
+        problem: Option<(u64, String)>,
+    ) {
         let Some(attempt) = open(&self.attempts).get(&key).cloned() else { return };
-        let mut progress = open(&attempt.progress);
-        // Answers may overtake each other.
-        (progress.listed, progress.durable) = (progress.listed.max(listed), progress.durable.max(durable));
-        progress.fenced |= fenced;
+        let stuck = problem.map(|(sequence, why)| Problem { sequence, why });
+        open(&attempt.answers).take(Progress { listed, durable, fenced, problem: None, stuck }, clock::now());
         attempt.news.notify_one();
     }
 
@@ -155,31 +189,33 @@ impl Reporter {
         }
         let (this, cancel) = (self.clone(), self.cancel.child_token());
         let attempt = Arc::new(Attempt {
-            progress: Mutex::default(),
+            answers: Mutex::default(),
             finishing: finishing.into(),
             news: Notify::new(),
             cancel: cancel.clone(),
         });
         attempts.insert(key, attempt.clone());
         self.trees.runtime().spawn(cancel.run_until_cancelled_owned(async move {
-            if let Some(workspace) = &this.workspace {
-                this.report(workspace, key, &attempt).await;
-            }
+            let problem = match &this.workspace {
+                Some(workspace) => this.report(workspace, key, &attempt).await,
+                None => None,
+            };
             open(&this.attempts).remove(&key);
-            this.core.tell(DataEvent::CheckpointsFinished(key)).await;
+            this.core.tell(DataEvent::CheckpointsFinished(key, problem)).await;
         }));
     }
 
-    /// Returns when the attempt has ended and all of its snapshots are listed.
-    async fn report(&self, workspace: &Workspace, key: AttemptKey, attempt: &Attempt) {
+    /// Returns when the attempt has ended and all of its snapshots are listed, or with the reason why the last is not.
+    async fn report(&self, workspace: &Workspace, key: AttemptKey, attempt: &Attempt) -> Option<String> {
         let mut importer =
             workspace.shared.then(|| Importer::new(key, workspace.clone(), self.trees.clone()));
         let (mut offers, mut questions) = (Repeater::default(), Repeater::default());
         // The snapshot that is being offered, and from when on.
         let mut turn: Option<(u64, Instant)> = None;
         loop {
-            let (progress, finishing) =
-                (open(&attempt.progress).clone(), attempt.finishing.load(Ordering::SeqCst));
+            let answer = open(&attempt.answers).progress.clone();
+            let (answered, finishing) = (answer.is_some(), attempt.finishing.load(Ordering::SeqCst));
+            let progress = answer.unwrap_or_default();
             if let Some((_, from)) = turn.take_if(|(sequence, _)| *sequence <= progress.listed) {
                 open(&self.pacer).listed_within(clock::now().since(from));
             }
@@ -191,7 +227,7 @@ impl Reporter {
             let next = found.ready.iter().find(|(snapshot, _)| snapshot.sequence > progress.listed);
             if progress.fenced {
                 if finishing {
-                    return;
+                    return None;
                 }
             } else if let Some((snapshot, _)) = next {
                 let now = clock::now();
@@ -203,7 +239,14 @@ impl Reporter {
                     self.core.tell(DataEvent::Snapshot { key, snapshot: *snapshot }).await;
                 }
             } else if finishing && found.finished {
-                return;
+                let problem = found.problem.as_ref().filter(|problem| problem.sequence > progress.listed)?;
+                if answered {
+                    return Some(problem.why.clone());
+                }
+                // After a restart, only the record knows whether a later snapshot is listed.
+                if questions.is_due(problem.sequence) {
+                    self.core.tell(DataEvent::CheckpointProgress(key)).await;
+                }
             } else if progress.durable < found.last_commit && questions.is_due(found.last_commit) {
                 self.core.tell(DataEvent::CheckpointProgress(key)).await;
             }
@@ -224,5 +267,19 @@ mod tests {
         assert_eq!([0, 0, 0, 900].map(|now| pacer.take_turn(at(now))), [0, 100, 200, 900].map(at));
         pacer.listed_within(Span::secs(60));
         assert_eq!(pacer.take_turn(at(900)), at(2_900));
+    }
+
+    #[test]
+    fn the_job_hears_of_stuck_commits_only_while_that_lasts() {
+        let (mut answers, problem) = (Answers::default(), Problem { sequence: 0, why: "full".into() });
+        let mut stuck = |listed, stuck: Option<&Problem>, after: Span| {
+            answers
+                .take(Progress { listed, stuck: stuck.cloned(), ..Progress::default() }, Instant(0) + after);
+            answers.progress.as_ref().is_some_and(|progress| progress.stuck.is_some())
+        };
+        assert!(!stuck(1, Some(&problem), Span::ZERO));
+        assert!(stuck(1, Some(&problem), STUCK_AFTER));
+        assert!(!stuck(2, None, STUCK_AFTER));
+        assert!(!stuck(1, Some(&problem), STUCK_AFTER.scale(3, 1)), "this answer was overtaken");
     }
 }

@@ -414,3 +414,51 @@ async fn a_folder_in_place_that_changed_after_its_prefetch_is_not_given_to_an_at
         assert_eq!(datasets.lease(&dataset, &flow, false).await.err().map(|error| error.kind), error);
     }
 }
+
+/// Answers that the record lists nothing, as the core would, and returns why the last snapshot was not stored.
+async fn finish_checkpoints(desk: &Desk) -> Option<String> {
+    struct Told(mpsc::Sender<DataEvent>);
+
+    #[async_trait]
+    impl Core for Told {
+        async fn report(&self, _: BackendEvent) {}
+        async fn tell(&self, event: DataEvent) {
+            let _ = self.0.send(event).await;
+        }
+        async fn start_again(&self, _: JobId) {}
+    }
+
+    let (told, mut events) = mpsc::channel(64);
+    let reporter = crate::checkpoints::Reporter::new(
+        desk.backend.clone(),
+        desk.service.clone(),
+        Arc::new(Told(told)),
+        CancellationToken::new(),
+    );
+    reporter.finish(key(1));
+    loop {
+        match events.recv().await.expect("an event") {
+            DataEvent::CheckpointsFinished(_, problem) => return problem,
+            DataEvent::CheckpointProgress(attempt) => reporter.answer(attempt, 0, 0, false, None),
+            other => panic!("unexpected: {other:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_last_snapshot_that_cannot_be_taken_or_stored_is_reported_and_its_files_are_kept() {
+    // With the first limit it is not taken. With the second it is taken, and the store refuses it.
+    for bytes in [100, 1_000] {
+        let desk = Desk::new(true);
+        let workspace = &desk.backend.workspace;
+        workspace.create_spool(key(1), Limits { bytes, files: 10 }, None, None).await.expect("created");
+        let spool = workspace.spool(key(1));
+        write(&spool.folder().join("weights"), &"x".repeat(101));
+        spool.note_exit(0, 1, true).expect("noted");
+        let problem = finish_checkpoints(&desk).await.expect("a problem");
+        let root = spool.root().display().to_string();
+        assert!(problem.contains("over the limit") && problem.ends_with(&root), "{problem}");
+        let folder = spool.next(0).expect("read").map_or_else(|| spool.folder(), |snapshot| snapshot.path);
+        assert!(folder.join("weights").exists());
+    }
+}

@@ -103,8 +103,9 @@ impl Checkpoints {
                 (Step::Add(snapshot.sequence), Task::Job(change.into()))
             }
             DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {
-                let note =
-                    format!("checkpoint {checkpoint} was dropped, because no whole copy of it was found: {why}");
+                let note = format!(
+                    "checkpoint {checkpoint} was dropped, because no whole copy of it was found: {why}"
+                );
                 (
                     Step::Drop,
                     Task::Job(CheckpointChange::Drop { checkpoint, cause: DropCause::Corrupt, note }.into()),
@@ -160,7 +161,8 @@ impl Checkpoints {
         let listed = if fenced { u64::MAX } else { newest.map_or(0, |id| id.sequence) };
         let durable =
             own.find(|(_, stored)| stored.durable && stored.committed()).map_or(0, |(id, _)| id.sequence);
-        cx.out.push(Output::Data(DataCommand::CheckpointProgress { key, listed, durable, fenced }));
+        let problem = record.files.stuck_commits(key.epoch);
+        cx.out.push(Output::Data(DataCommand::CheckpointProgress { key, listed, durable, fenced, problem }));
     }
 
     /// Tells the holders of copies that the record has dropped, so that they free the space now and not at their next check.
@@ -181,6 +183,7 @@ pub(super) fn fence(cx: &mut Context, key: AttemptKey) {
         listed: u64::MAX,
         durable: 0,
         fenced: true,
+        problem: None,
     }));
 }
 

@@ -60,7 +60,7 @@ enum Phase {
     /// The data service is reporting the last snapshots.
     Saving,
     /// The record does not know yet that there are no more. `retry` is none while that change is under way.
-    Saved { retry: Option<Instant> },
+    Saved { note: Option<String>, retry: Option<Instant> },
     /// Outputs and logs are next.
     Ready,
     /// The data service is storing the trees.
@@ -105,9 +105,11 @@ impl Collector {
         })
     }
 
-    pub fn snapshots_finished(&mut self, cx: &mut Context, key: AttemptKey) {
+    pub fn snapshots_finished(&mut self, cx: &mut Context, key: AttemptKey, problem: Option<String>) {
         if let Some((_, phase @ Phase::Saving)) = self.0.get_mut(&key) {
-            *phase = Phase::Saved { retry: Some(cx.now.mono) };
+            let note = problem
+                .map(|why| format!("the last snapshot of attempt {} was not stored: {why}", key.epoch));
+            *phase = Phase::Saved { note, retry: Some(cx.now.mono) };
             self.advance(cx, key);
         }
     }
@@ -170,11 +172,14 @@ impl Collector {
 
     pub fn on_result(&mut self, cx: &mut Context, pins: &mut Pins, key: AttemptKey, result: &OpResult) {
         if let Some((_, phase @ Phase::Saved { .. })) = self.0.get_mut(&key) {
-            *phase = match result {
-                OpResult::Value { .. } | OpResult::Forgotten | OpResult::Missing => Phase::Ready,
-                OpResult::Rejected(_) | OpResult::Timeout { .. } => {
-                    Phase::Saved { retry: Some(cx.now.mono + RETRY_AFTER) }
+            let retry = Some(cx.now.mono + RETRY_AFTER);
+            *phase = match (result, &*phase) {
+                (OpResult::Timeout { .. }, Phase::Saved { note, .. }) => {
+                    Phase::Saved { note: note.clone(), retry }
                 }
+                // The record may have no room for the note, and the next attempt must not wait for that.
+                (OpResult::Rejected(_), _) => Phase::Saved { note: None, retry },
+                _ => Phase::Ready,
             };
             return self.advance(cx, key);
         }
@@ -200,9 +205,9 @@ impl Collector {
                 *phase = Phase::Saving;
                 return cx.out.push(Output::Data(DataCommand::FinishCheckpoints(key)));
             }
-            Phase::Saved { retry } if retry.is_some_and(|at| at <= cx.now.mono) => {
+            Phase::Saved { note, retry } if retry.is_some_and(|at| at <= cx.now.mono) => {
                 *retry = None;
-                let change = CheckpointChange::Saved { epoch: key.epoch, note: None };
+                let change = CheckpointChange::Saved { epoch: key.epoch, note: note.clone() };
                 return cx.propose(
                     &row.birth,
                     Task::Job(change.into()),

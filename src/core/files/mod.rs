@@ -166,7 +166,9 @@ impl Files {
                     event,
                 );
             }
-            DataEvent::CheckpointsFinished(key) => return self.collector.snapshots_finished(cx, key),
+            DataEvent::CheckpointsFinished(key, problem) => {
+                return self.collector.snapshots_finished(cx, key, problem);
+            }
             DataEvent::Exported { job, role, problem } => {
                 return self.exporter.exported(cx, job, role, problem);
             }

@@ -13,13 +13,28 @@ use crate::manifest::{Entry, Kind, Manifest, write_entry};
 /// An entry with the lengths and hashes of its chunks.
 type Content = (Kind, Vec<(u32, Hash)>);
 
+/// What a merge cannot see in the trees: the base's files that parts wrote again, perhaps with the same bytes.
+#[derive(Debug, Default)]
+pub struct Rewrites {
+    /// The index of the first part that rewrote each path. That counts as a change.
+    pub first: BTreeMap<PathBuf, usize>,
+    /// Paths that some part may have rewritten. They are not deleted, but any change wins over them.
+    pub possible: BTreeSet<PathBuf>,
+}
+
 impl Store {
     /// Stores the tree that has the changes of all `parts` to `base`. Its files are links to theirs where possible.
     ///
     /// If several parts changed a path, the first one wins. A path that one part deleted and none changed is deleted.
-    pub async fn merge(&self, base: Option<&Hold>, parts: &[Hold], limits: Limits) -> Result<Hold> {
+    pub async fn merge(
+        &self,
+        base: Option<&Hold>,
+        parts: &[Hold],
+        rewrites: Rewrites,
+        limits: Limits,
+    ) -> Result<Hold> {
         let (old, edits) = (base.cloned(), parts.to_vec());
-        let manifest = Arc::new(blocking(move || merged(old.as_ref(), &edits)).await?);
+        let manifest = Arc::new(blocking(move || merged(old.as_ref(), &edits, &rewrites)).await?);
         limits.check(manifest.size())?;
         let receiver = self.receiver(manifest.id(), limits).await?;
         // Every file that is kept is in some part, so the base is not needed as a source.
@@ -36,21 +51,23 @@ fn content(manifest: &Manifest, entry: &Entry) -> Content {
 }
 
 /// Loads one part at a time, because there may be thousands. Blocks.
-fn merged(base: Option<&Hold>, parts: &[Hold]) -> Result<Manifest> {
+fn merged(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<Manifest> {
     let base = base.map(Hold::load_manifest).transpose()?;
     let in_base = |path: &Path| base.as_ref().and_then(|base| Some(content(base, &base.entry(path)?)));
     let (mut entries, mut deleted) = (BTreeMap::<PathBuf, Content>::new(), BTreeSet::new());
-    for part in parts {
+    for (index, part) in parts.iter().enumerate() {
         let part = part.load_manifest()?;
         for entry in part.entries() {
             let own = content(&part, &entry);
-            if in_base(&entry.path).as_ref() != Some(&own) {
+            if rewrites.first.get(&entry.path) == Some(&index) || in_base(&entry.path).as_ref() != Some(&own)
+            {
                 entries.entry(entry.path).or_insert(own);
             }
         }
         let old = base.iter().flat_map(|base| base.entries());
         deleted.extend(old.map(|entry| entry.path).filter(|path| part.entry(path).is_none()));
     }
+    deleted.retain(|path| !rewrites.possible.contains(path));
     if let Some(base) = &base {
         for entry in base.entries().filter(|entry| !deleted.contains(&entry.path)) {
             entries.entry(entry.path.clone()).or_insert_with(|| content(base, &entry));
@@ -105,17 +122,21 @@ mod tests {
         let second =
             tree(&store, &[&second[..], &[("gone/a", "a"), ("half/a", "a"), ("half/b", "b")]].concat()).await;
         let parts = [first, second];
-        let merged = store.merge(Some(&base), &parts, Limits::NONE).await.expect("merged");
+        let merged =
+            store.merge(Some(&base), &parts, Rewrites::default(), Limits::NONE).await.expect("merged");
         merged.verify().await.expect("its files are there");
         let wanted = [("0", "new 0"), ("1", "new 1"), ("same", "s"), ("both", "first"), ("half/b", "b")];
         assert_eq!(merged.id(), tree(&store, &wanted).await.id());
 
         let kind = |merged: Result<Hold>| merged.expect_err("it is refused").kind;
         assert_eq!(
-            kind(store.merge(None, &parts, Limits { files: 6, bytes: 100 }).await),
+            kind(store.merge(None, &parts, Rewrites::default(), Limits { files: 6, bytes: 100 }).await),
             ErrorKind::TooLarge
         );
         let clash = [tree(&store, &[("half", "a file")]).await, base];
-        assert_eq!(kind(store.merge(None, &clash, Limits::NONE).await), ErrorKind::Invalid);
+        assert_eq!(
+            kind(store.merge(None, &clash, Rewrites::default(), Limits::NONE).await),
+            ErrorKind::Invalid
+        );
     }
 }

@@ -24,7 +24,7 @@ mod in_place;
 mod index;
 mod install;
 mod manifests;
-mod merge;
+pub(crate) mod merge;
 mod mirror;
 mod receive;
 mod space;

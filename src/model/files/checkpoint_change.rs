@@ -29,7 +29,7 @@ pub enum CheckpointChange {
     Saved {
         /// The attempt.
         epoch: Epoch,
-        /// Why the job's owner stopped waiting, if the attempt's cluster did not say so itself.
+        /// Why the attempt's last snapshots are missing, if they are.
         note: Option<String>,
     },
     /// A checkpoint is dropped, so that the job resumes from the one before it.
@@ -64,6 +64,14 @@ impl StoredTree {
     pub fn committed(&self) -> bool {
         self.taken.is_some_and(|taken| taken.committed)
     }
+
+    /// What the holders say, if it is not durable and every copy that is still missing has failed.
+    fn failure(&self) -> Option<String> {
+        let missing = self.copies.iter().filter(|copy| !copy.confirmed);
+        let problems = missing.map(|copy| Some(format!("{}: {}", copy.holder.peer, copy.problem.as_ref()?)));
+        let problems = problems.collect::<Option<Vec<String>>>()?;
+        (!self.durable && !problems.is_empty()).then(|| problems.join("; "))
+    }
 }
 
 impl Files {
@@ -73,6 +81,24 @@ impl Files {
             Role::Checkpoint(id) => Some((id, stored)),
             _ => None,
         })
+    }
+
+    /// A sequence number above which no commit that this attempt has listed so far is becoming durable, and why. There
+    /// may be no such commit, because the record does not remember whether a dropped checkpoint was committed.
+    pub fn stuck_commits(&self, epoch: Epoch) -> Option<(u64, String)> {
+        let newest = self.checkpointing.newest.filter(|id| id.epoch == epoch)?;
+        let (mut above, mut why) = (0, None);
+        for (id, stored) in
+            self.checkpoints().rev().filter(|(id, stored)| id.epoch == epoch && stored.committed())
+        {
+            let Some(failure) = stored.failure() else {
+                above = id.sequence;
+                break;
+            };
+            why = why.or(Some(failure));
+        }
+        let dropped = || "it was rejected or lost, so the job's record no longer lists it".to_owned();
+        (above < newest.sequence).then(|| (above, why.unwrap_or_else(dropped)))
     }
 
     /// Drops the checkpoints that newer ones have made needless.

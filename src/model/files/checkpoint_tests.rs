@@ -173,3 +173,17 @@ fn the_checkpoint_key_names_a_path_or_leaves_the_checkpoints_to_the_mesh() {
         assert!(parse(key).unwrap_err().to_string().contains(said), "{key}");
     }
 }
+
+#[test]
+fn a_commit_is_stuck_if_its_missing_copies_have_failed_or_it_was_rejected() {
+    let stuck = |record: &JobRecord| record.files.stuck_commits(Epoch(1));
+    let record = stored(&running(3), 1, true);
+    let first = record.files.next;
+    let copying = after(&after(&record, add(1, 2, true)), confirm(first));
+    assert_eq!((stuck(&record), stuck(&copying)), (None, None));
+    let failed = after(&copying, FilesChange::Report { number: first + 1, problem: Some("full".into()) });
+    assert_eq!(stuck(&failed), Some((1, "b: full".into())));
+    let rejected = after(&copying, dropping(id(1, 2), DropCause::Rejected));
+    assert!(stuck(&rejected).is_some_and(|(above, why)| above == 1 && why.contains("rejected")));
+    assert_eq!(stuck(&after(&rejected, add(1, 3, true))), None);
+}

@@ -82,12 +82,17 @@ impl Courier {
             return Ok(());
         };
         let patience = if briefly { checkpoints.handover } else { SEND_PATIENCE };
-        if let Err(error) = spool.take_last() {
+        let not_taken = spool.take_last().err();
+        if let Some(error) = &not_taken {
             logs::note(&format!(
                 "no snapshot was taken of the checkpoint folder after the job's end: {error}"
             ));
         }
         self.send_snapshots(&spool, patience, ROOM_PATIENCE)?;
+        if let Some(error) = not_taken {
+            let why = words(&error.to_string(), NOTE_BYTES_MAX);
+            open(&self.state).problem = Some(Problem { sequence: Problem::LAST, why });
+        }
         open(&self.state).done = true;
         patiently(patience, |_| self.report(None))?;
         Ok(())
