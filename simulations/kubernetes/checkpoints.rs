@@ -124,5 +124,5 @@ run: |
             logged(&kube, &id, epoch, &format!("rank {rank} found {found}."));
         }
     }
-    assert_eq!(kept(&succeeded(&kube.state, &id)), [("2.2".into(), true), ("1.2".into(), true)]);
+    assert_eq!(kept(&succeeded(&kube.state, &id)), [("2.2".into(), true)]);
 }

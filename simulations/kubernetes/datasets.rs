@@ -1,6 +1,7 @@
 //! Datasets reach pods: copied from the peer, streamed through it, followed, or mounted.
 
 use std::fs;
+use std::io::Read;
 
 use serde_json::json;
 
@@ -27,7 +28,8 @@ pub fn a_pod_waits_for_streams_and_follows_datasets() {
         Peer::start(&ground.folder("peers"), "home", "[bandwidth]\ntotal = \"64KiB\"\n".into(), Some(&kube));
     until("the peers know each other", || kube.cluster("home").and(home.cluster("kube")));
     // At that rate, the second file of `slow` takes longer than any wait of this test.
-    let large: Vec<u8> = (0..16 << 20).map(|_| rand::random()).collect();
+    let mut large = vec![0; 16 << 20];
+    fs::File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut large)).expect("read");
     put(&ground, &home, "slow", &[("a", b"first"), ("b", &large)]);
     put(&ground, &home, "small", &[("a", b"streamed")]);
     put(&ground, &home, "fixed", &[("a", b"waited")]);

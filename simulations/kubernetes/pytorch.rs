@@ -50,10 +50,10 @@ fn step(state: &Path, id: &str, epoch: u32, words: &str) -> u64 {
 }
 
 fn until_free(peer: &Peer, cluster: &str, wanted: bool) {
-    until(&format!("{cluster} has free GPUs: {wanted}"), || {
+    until(&format!("{cluster} takes jobs: {wanted}"), || {
         let seen = peer.cluster(cluster)?;
         let free = seen["gpus"]["H100"]["free"].as_u64().unwrap_or(0);
-        if (free > 0) == wanted { Ok(()) } else { Err(seen.to_string()) }
+        if (free > 0 && !seen["closed"].is_string()) == wanted { Ok(()) } else { Err(seen.to_string()) }
     });
 }
 
