@@ -124,5 +124,6 @@ run: |
             logged(&kube, &id, epoch, &format!("rank {rank} found {found}."));
         }
     }
-    assert_eq!(kept(&succeeded(&kube.state, &id)), [("2.2".into(), true)]);
+    let committed = kept(&succeeded(&kube.state, &id)).into_iter().find(|(_, committed)| *committed);
+    assert_eq!(committed, Some(("2.2".into(), true)));
 }

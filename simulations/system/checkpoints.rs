@@ -233,3 +233,16 @@ fn a_container_of_another_user_commits_and_resumes() {
     cli(state, &["move", &id, elsewhere(&mesh, &id)]).ok();
     assert_eq!(said(state, &id, "attempt 3 found"), "attempt 3 found noticed.");
 }
+
+#[test]
+fn what_a_job_saves_just_before_it_succeeds_is_kept() {
+    let mesh = Mesh::start([Plan::new("alpha")]);
+    let (state, folder) = (mesh.state("alpha"), mesh.folder.path().join("final"));
+    let run = "cd $CHECKPOINT_PATH; echo early >model; $STARLING_BIN checkpoint commit; echo final >model";
+    let id = submit(state, &format!("checkpoint: auto\nrun: {run}\n"));
+    succeeded(state, &id);
+    let get = || cli(state, &["get", &id, "--checkpoint", &folder.display().to_string()]).ok();
+    assert!(!get().err.contains("not empty"));
+    assert_eq!(std::fs::read_to_string(folder.join("model")).expect("the model"), "final\n");
+    assert!(get().err.contains("not empty"));
+}

@@ -323,7 +323,7 @@ fn a_bad_put_stores_nothing_and_says_why() {
         (format!("{good}/missing"), format!("{good}/file"), mesh.state("alpha").display().to_string());
     for (args, code, words) in [
         (&[missing.as_str()][..], "usage", "there is no folder"),
-        (&[&file], "usage", "there is no folder"),
+        (&[&file], "usage", "is a file"),
         (&[&empty], "usage", "has no files"),
         (&[&state], "usage", "state folder"),
         (&["gs://a/b"], "usage", "cannot read"),

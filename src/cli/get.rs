@@ -82,7 +82,7 @@ async fn get_checkpoint(asking: &Asking, mut job: JobDocument, folder: Option<Pa
         job = asking.client.get(&format!("/v1/jobs/{}", job.id)).await?;
     }
     let Some(newest) = checkpoints(&job).and_then(|all| all.kept.into_iter().find(copied)) else {
-        let hint = "Starling keeps the checkpoints of jobs with `--checkpoint auto`; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP";
+        let hint = "a job needs `--checkpoint auto`, and must have written into $CHECKPOINT_PATH and then committed, succeeded or been warned; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP";
         let error = ErrorBody {
             code: "no_checkpoint".into(),
             message: format!("job {id} has no stored checkpoint"),
@@ -92,6 +92,7 @@ async fn get_checkpoint(asking: &Asking, mut job: JobDocument, folder: Option<Pa
         return Err(ClientFailure::Api(404, error).into());
     };
     let folder = folder.unwrap_or_else(|| PathBuf::from(format!("checkpoint-{id}")));
+    warn_if_not_empty(&folder);
     let fetched = download(asking, job.id, newest.stored.tree, &folder).await?;
     let mut document = json!(fetched);
     document["checkpoint"] = json!(newest.name);
@@ -125,6 +126,15 @@ pub async fn download_tree(
         Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
         first => first?,
     })
+}
+
+/// Warns if the folder already has files, which a download would mix with those of a checkpoint or dataset.
+pub(crate) fn warn_if_not_empty(folder: &Path) {
+    if std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some()) {
+        say!(
+            "starling: warning: {folder:?} is not empty; files of the same name are replaced, and others stay"
+        );
+    }
 }
 
 async fn download(asking: &Asking, job: JobId, tree: TreeId, folder: &Path) -> Result<Fetched, Failure> {

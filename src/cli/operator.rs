@@ -71,7 +71,12 @@ pub async fn reject_checkpoint(asking: &Asking, id: &str, name: Option<String>) 
     let newest = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()?.kept.first());
     let from =
         newest.map_or_else(|| "the beginning".to_owned(), |kept| format!("checkpoint {}", plain(&kept.name)));
-    Ok(Reply::new(&job, format!("job {}: its next attempt starts from {from}\n", job.id.short())))
+    let text = match (job.done, newest) {
+        (false, _) => format!("its next attempt starts from {from}"),
+        (true, Some(_)) => format!("its newest is now {from}"),
+        (true, None) => "it has no checkpoint any more".to_owned(),
+    };
+    Ok(Reply::new(&job, format!("job {}: {text}\n", job.id.short())))
 }
 
 fn body(value: &Value) -> Payload {

@@ -127,7 +127,7 @@ impl Spool {
         (0..exit(0)?.0).try_fold(true, |all, rank| Some(all & exit(rank)?.1))
     }
 
-    /// Moves the checkpoint folder into the spool, if all ranks exited after a notice and it has new content. Call it
+    /// Moves the checkpoint folder into the spool, if all ranks succeeded or exited after a notice, and it has new content. Call it
     /// only when no process of the attempt is left. It may be repeated.
     pub fn take_last(&self) -> io::Result<()> {
         if self.exited_after_notice() != Some(true) {

@@ -112,11 +112,18 @@ impl Guard {
             && !self.watchdog.as_ref().is_some_and(Watchdog::fired)
     }
 
+    /// Whether every rank has exited with 0. Scripts often save their final model where they save checkpoints.
+    pub(super) fn succeeded(&self) -> bool {
+        !self.ranks.is_empty()
+            && self.ranks.iter().all(|rank| rank.status.map(outcome_of) == Some(Outcome::Exited(0)))
+            && !self.had_notice()
+    }
+
     /// Notes in the spool how the ranks ended. This decides whether the folder becomes a checkpoint.
-    pub(super) fn note_exit(&self, after_notice: bool) {
+    pub(super) fn note_exit(&self, orderly: bool) {
         let Some(Share { spool, first, ranks }) = share(&self.spec) else { return };
         let mut own = (first..).take(self.spec.ranks.len());
-        if let Err(error) = own.try_for_each(|rank| spool.note_exit(rank, ranks, after_notice)) {
+        if let Err(error) = own.try_for_each(|rank| spool.note_exit(rank, ranks, orderly)) {
             logs::note(&format!("{} gets no last snapshot: {error}", self.spec.key));
         }
     }

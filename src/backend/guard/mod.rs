@@ -228,8 +228,9 @@ impl Guard {
         }
         let after_notice = begun.is_ok() && self.exited_after_notice();
         self.others_save_until = self.stopping.as_ref().filter(|_| after_notice).map(|s| s.kill_at);
+        let orderly = after_notice || (begun.is_ok() && self.succeeded());
         self.end_tree();
-        self.note_exit(after_notice);
+        self.note_exit(orderly);
         match (begun, self.stopping.take()) {
             (_, Some(stopping)) => stopping.outcome,
             (Err(reason), None) => Outcome::NotStarted(reason),

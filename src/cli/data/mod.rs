@@ -246,6 +246,7 @@ async fn download(asking: &Asking, wanted: &Reference, folder: Option<PathBuf>) 
     let dataset: DatasetDocument = asking.client.get(&path(name)).await?;
     let VersionDocument { version, tree, files, bytes, .. } = *chosen(&dataset, wanted)?;
     let (prefix, what) = (format!("{}/trees", path(name)), format!("{name}@{version}"));
+    get::warn_if_not_empty(&folder);
     let (_, received) = get::download_tree(asking, &prefix, tree, &folder, &what).await?;
     let folder = folder.display().to_string();
     let text = format!("{}: {name}@{version}, {}\n", plain(&folder), size_words(files, bytes));

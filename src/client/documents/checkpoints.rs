@@ -51,7 +51,7 @@ impl CheckpointsDocument {
         })
     }
 
-    /// The last durable checkpoint, and a newer one that is being copied, in words. `age` describes a time.
+    /// The last durable checkpoint, a newer one that is being copied, and the names of older ones. `age` describes a time.
     pub fn lines(&self, age: impl Fn(u64) -> String) -> Vec<String> {
         let line = |kept: &KeptCheckpoint| {
             let how = if kept.committed { "committed" } else { "taken automatically" };
@@ -60,7 +60,17 @@ impl CheckpointsDocument {
         let durable = self.kept.iter().find(|kept| kept.stored.durable);
         let copying = self.kept.first().filter(|kept| !kept.stored.durable);
         let first = durable.map_or_else(|| "none is durable".to_owned(), line);
-        std::iter::once(first).chain(copying.map(|kept| format!("not durable yet: {}", line(kept)))).collect()
+        let mut lines = vec![first];
+        lines.extend(copying.map(|kept| format!("not durable yet: {}", line(kept))));
+        let older: Vec<&str> = self
+            .kept
+            .iter()
+            .filter(|kept| kept.stored.durable)
+            .skip(1)
+            .map(|kept| kept.name.as_str())
+            .collect();
+        lines.extend((!older.is_empty()).then(|| format!("older: {}", older.join(", "))));
+        lines
     }
 
     /// What a user should know besides: the note and the problem.

@@ -121,6 +121,9 @@ impl Scan {
 /// Opens the folder to scan under its real path.
 fn open_root(path: &Path) -> Result<Folder> {
     path.canonicalize().and_then(|real| Folder::open(&real)).map_err(|error| match error.kind() {
+        io::ErrorKind::NotADirectory if path.is_file() => {
+            Error::new(ErrorKind::NotFound, format!("{path:?} is a file. Name the folder that holds it"))
+        }
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
             Error::new(ErrorKind::NotFound, format!("there is no folder {path:?}. Check the path"))
         }

@@ -210,7 +210,7 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
         ClientError::FitsNowhere { .. } => (
             S::UNPROCESSABLE_ENTITY,
             "fits_nowhere",
-            "request fewer resources, or see `starling clusters` for what is available",
+            "change what the job asks for; `starling clusters` shows the GPUs and regions, and `starling data list` the datasets and their restrictions",
         ),
         ClientError::Unknown { .. } | ClientError::Undecided { .. } => (
             S::GATEWAY_TIMEOUT,
