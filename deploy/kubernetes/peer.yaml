@@ -77,6 +77,6 @@ spec:
     spec:
       accessModes: [ReadWriteOnce]
       resources:
-        # Checkpoints and datasets live here, and a quarter is cache: see "Size the disks" in docs/how-to/kubernetes.md.
-        # Kubernetes refuses to change this in an existing StatefulSet, so keep your value when you upgrade.
-        requests: {storage: 200Gi}
+        # Checkpoints and datasets live here and need more: see "Size the disks" in docs/how-to/kubernetes.md.
+        # The default must stay, because Kubernetes refuses to change it in an existing StatefulSet.
+        requests: {storage: 10Gi}

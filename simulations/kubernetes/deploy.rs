@@ -149,7 +149,7 @@ pub fn the_image_drives_the_cluster_it_runs_in() {
     // The cluster has no storage class, and a kubelet does not change the owner of a host's folder.
     chown(&state, Some(PEER_USER), Some(PEER_USER)).expect("the peer's");
     let volume = json!({ "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": "state" }, "spec": {
-        "capacity": { "storage": "200Gi" }, "accessModes": ["ReadWriteOnce"], "hostPath": { "path": state } } });
+        "capacity": { "storage": "10Gi" }, "accessModes": ["ReadWriteOnce"], "hostPath": { "path": state } } });
     runtime.block_on(ground.call("POST", "/api/v1/persistentvolumes", Some(&volume))).expect("a volume");
     kubectl(&["apply", "-k", manifests.to_str().expect("UTF-8")]).expect("applied");
 
