@@ -6,6 +6,7 @@ use std::io::Read;
 use serde_json::json;
 
 use super::checkpoints::logged;
+use super::cluster::kubectl;
 use super::files::kube_peer;
 use super::ground::{Ground, NAMESPACE, runtime};
 use super::harness::{cli, submit, succeeded, until};
@@ -74,6 +75,9 @@ pub fn pods_mount_datasets_from_the_nodes_cache_or_a_shared_volume() {
         let object = json!({ "apiVersion": "v1", "kind": kind, "metadata": { "name": name }, "spec": spec });
         runtime.block_on(ground.call("POST", path, Some(&object))).expect("created");
     }
+    // The scheduler can miss the binding of a claim whose pod exists already, and then waits for five minutes.
+    kubectl(&["wait", "--for=jsonpath={.status.phase}=Bound", "--timeout=90s", &format!("pvc/{name}")])
+        .expect("bound");
     let settings = format!(
         "{}shared_claim = \"{name}\"\nshared_path = \"{}\"\nnode_selector = {{ \"kubernetes.io/hostname\" = \"node1\" }}\n\
          [node_cache]\npath = \"/var/lib/{name}\"\nbytes = \"1MiB\"\n",

@@ -15,8 +15,11 @@ pub fn nodes_pull_ahead_of_jobs_and_the_origin_is_not_asked_again() {
     let mirror = Registry::start(GATEWAY, Some(&origin));
     let hosts = cluster::folder().join("state/registries").join(&mirror.address);
     fs::create_dir_all(&hosts).expect("a folder");
-    fs::write(hosts.join("hosts.toml"), format!("server = \"http://{}\"\n", mirror.address))
-        .expect("written");
+    fs::write(
+        hosts.join("hosts.toml"),
+        format!("server = \"http://{0}\"\n[host.\"http://{0}\"]\n", mirror.address),
+    )
+    .expect("written");
     let (digest, layer) = origin.push("team/train:1", "one");
     let image = format!("{}/team/train@{digest}", mirror.address);
     block_on(async {

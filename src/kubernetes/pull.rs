@@ -74,7 +74,7 @@ impl Drop for Created {
 }
 
 async fn pull_to(api: &Arc<Api>, config: &KubernetesConfig, image: &str, node: String) -> Result<(), String> {
-    let failed = |why: &str| format!("node {node}: {}", words(why, 300));
+    let failed = |why: &str| format!("node {node}: {}", words(why, 1_000));
     let job = api.create(&api.place("apis/batch/v1", "jobs"), &job(config, image, &node)).await;
     let job =
         Created(api.clone(), job.map_err(|e| failed(&format!("no Job for the pull can be created: {e}")))?);
