@@ -32,9 +32,9 @@ const PLANTED: [(Bug, u64); 23] = [
     (Bug::GrantsUnfetched, 10),
     (Bug::UnpinsOnSilence, 20),
     (Bug::NeverUnpins, 10),
-    (Bug::StartsOver, 10),
     (Bug::RemovesAtOnce, 10),
     (Bug::LostKeepRunning, 10),
+    (Bug::StartsOver, 10),
 ];
 
 fn run(seed: u64, fixed: &Fixed) -> Outcomes {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use starling_base::{JobId, Rng, Span, TreeId, WallTime};
-use starling_model::files::{CheckpointId, Checkpointing, Snapshot, Taken};
+use starling_model::files::{CheckpointId, Checkpointing, Role, Snapshot, Taken};
 use starling_model::spec::CheckpointSpec;
 use starling_model::{JobRecord, JobSpec, JobState, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand};
@@ -165,6 +165,7 @@ impl World {
                         return self.refuse(i, key, "a holder of its checkpoint does not answer");
                     }
                     self.note_destroyed(tree.id);
+                    self.note_replaced(key.job, *checkpoint);
                     self.checkpoints.fell_back += 1;
                     self.tell(
                         i,
@@ -193,6 +194,19 @@ impl World {
         }
     }
 
+    /// A newer durable commit replaces the promised checkpoint, and the attempt may not have been told of that yet.
+    fn note_replaced(&mut self, job: JobId, newer: CheckpointId) {
+        let promised = self.checkpoints.promised.get(&job).copied().filter(|promised| *promised < newer);
+        let (Some(promised), Some(files)) = (promised, self.newest(&job).map(|record| &record.files)) else {
+            return;
+        };
+        let committed =
+            files.checkpoints().any(|(id, stored)| id > promised && stored.durable && stored.committed());
+        if committed && files.tree(Role::Checkpoint(promised)).is_none() {
+            self.checkpoints.destroyed.insert(tree_of(job, promised).id);
+        }
+    }
+
     fn refuse(&mut self, i: usize, key: AttemptKey, why: &str) -> bool {
         let (at, m) = (WallTime(self.t.0 / 1000), &mut self.machines[i]);
         m.ever_started.insert(key);
@@ -217,6 +231,7 @@ impl World {
                 continue;
             };
             self.checkpoints.destroyed.extend(checkpoint.map(|id| tree_of(job, id).id));
+            checkpoint.into_iter().for_each(|id| self.note_replaced(job, id));
             let request = ClientRequest::RejectCheckpoint { job, checkpoint, by: "a user".into() };
             self.input(i, Input::Client { token: u64::MAX, request });
         }

@@ -247,6 +247,7 @@ impl World {
             return;
         }
         let records = self.users.jobs.iter().filter_map(|job| self.chosen(&job.id?));
+        let records = records.filter(|record| !self.is_being_forgotten(record));
         let missing = records.flat_map(|record| record.files.copies()).find(|(stored, copy)| {
             let m = &self.machines[self.index[&copy.holder.peer]];
             copy.confirmed && m.has_disk(copy.holder.store) && !m.trees.kept.contains(&stored.tree.id)
@@ -257,6 +258,16 @@ impl World {
                 copy.holder.peer, stored.tree.id
             ));
         }
+    }
+
+    /// One replica's tombstone lets holders unpin, while the other replicas may still have the expired record.
+    fn is_being_forgotten(&self, record: &JobRecord) -> bool {
+        let lacks = |peer: &PeerName| {
+            self.machines[self.index[peer]].core.as_ref().is_none_or(|core| core.hint(&record.id()).is_none())
+        };
+        self.scenario.retain.is_some()
+            && record.state.is_final()
+            && record.homes().iter().any(|home| lacks(&home.peer))
     }
 
     /// No listed disk has the tree.
