@@ -21,7 +21,7 @@ use starling_model::files::Tree;
 use super::mirrors::{remove_read_only, set_folder_modes};
 use crate::files::{RankSpec, optional};
 
-/// Carries a [`Plan`] to the step that starts a rank. The program never sees it.
+/// Carries a `Plan` to the step that starts a rank. The program never sees it.
 pub const PLAN_VARIABLE: &str = "STARLING_GUARD_NODE_CACHE";
 
 const FILES: &str = "files";
