@@ -26,7 +26,7 @@ const HELP: &str = "transfer: CPU time, bytes and memory of moving a dataset bet
 Needs rsync, ssh, ssh-keygen and /usr/sbin/sshd (as root, also the folder /run/sshd).
   --megabytes 1000         size of the file for the CPU time and the insertion
   --large-megabytes 20000  size of the dataset for memory; it needs twice that on disk (0: leave out)
-  --files 1000000          number of files of 100 bytes for memory (0: leave out)
+  --files 999999           files of 100 bytes for memory; the second version adds one (0: leave out)
   --rounds 3               of the CPU measurement; the median is shown
   --encrypt                the peers have a key file
   --json                   one JSON document";
@@ -143,7 +143,7 @@ async fn memory(files: u64, bytes: u64, encrypt: bool) -> anyhow::Result<([[f64;
 async fn bench(args: Args) -> anyhow::Result<()> {
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     let (megabytes, rounds) = (args.number("--megabytes", 1_000), args.number("--rounds", 3));
-    let (large, files) = (args.number("--large-megabytes", 20_000), args.number("--files", 1_000_000));
+    let (large, files) = (args.number("--large-megabytes", 20_000), args.number("--files", 999_999));
     ensure!(megabytes > 0 && rounds > 0, "--megabytes and --rounds must be at least 1");
     let (bytes, encrypt, progress) =
         (megabytes * 1_000_000, args.has("--encrypt"), bar(rounds + 3, "transfers"));
