@@ -107,6 +107,8 @@ fn record() -> JobRecord {
         hold: false,
         files: None,
         image_digest: None,
+        secrets: Vec::new(),
+        submitted_by: None,
         reserve: None,
     };
     JobRecord::new(birth, spec, TraceId::default(), WallTime(1))

@@ -69,6 +69,8 @@ pub fn spec(name: &str, gpus: u32, grace: Option<Span>) -> JobSpec {
         hold: false,
         files: None,
         image_digest: None,
+        secrets: Vec::new(),
+        submitted_by: None,
         reserve: None,
     }
 }

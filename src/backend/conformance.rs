@@ -62,6 +62,8 @@ pub fn spec(run: Run) -> JobSpec {
         hold: false,
         files: None,
         image_digest: None,
+        secrets: Vec::new(),
+        submitted_by: None,
         reserve: None,
     }
 }

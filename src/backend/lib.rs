@@ -105,6 +105,9 @@ pub trait Backend: Send + Sync + 'static {
     /// With a remote workspace: a version of a dataset that the attempt reads is whole in the peer's store.
     async fn dataset_arrived(&self, _key: AttemptKey, _dataset: &DatasetUse, _tree: Hold) {}
 
+    /// Says whether the mesh has users, whose jobs must be kept apart. Called before `adopt`, and at each change.
+    fn set_multi_user(&self, _has_users: bool) {}
+
     /// Gives the backend the trees that its guards fetch and send. Called once, before `adopt`.
     fn serve_trees(&self, _trees: Arc<dyn Trees>) {}
 

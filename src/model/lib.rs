@@ -2,6 +2,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod access;
 pub mod alert;
 pub mod array;
 pub mod array_homes;

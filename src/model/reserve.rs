@@ -228,6 +228,8 @@ pub fn reservation(
         hold: false,
         files: None,
         image_digest: None,
+        secrets: Vec::new(),
+        submitted_by: None,
         reserve: Some(ReserveSpec { at, from: asked.from, until: asked.until }),
     })
 }

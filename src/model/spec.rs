@@ -102,6 +102,12 @@ pub struct JobSpec {
     /// The digest that the image's tag had when the job was submitted. The accepting peer fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_digest: Option<String>,
+    /// Names of the tenant's secrets that its attempts get as environment variables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
+    /// Who submitted it. The accepting peer fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub submitted_by: Option<String>,
 }
 
 /// How a job is told that its end comes, so that it can save its progress.

@@ -167,6 +167,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn has_ca_key(&self) -> bool {
         true
     }
+    /// Whether the mesh has users or single sign-on.
+    fn has_users(&self) -> bool {
+        false
+    }
     /// Takes no new attempts (true) or takes them again. Running attempts are stopped with notice and
     /// run again elsewhere.
     async fn drain(&self, draining: bool) -> Result<(), CallError>;

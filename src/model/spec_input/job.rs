@@ -80,6 +80,8 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         files,
         image,
         image_digest: None,
+        secrets: Vec::new(),
+        submitted_by: None,
         data: data.entries,
         checkpoint,
         communication: communication.unwrap_or_default(),

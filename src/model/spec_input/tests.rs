@@ -438,6 +438,8 @@ fn spec() -> impl Strategy<Value = JobSpec> {
             hold: priority % 2 == 1,
             files: None,
             image_digest: None,
+            secrets: Vec::new(),
+            submitted_by: None,
             max_runtime: limit,
             workdir: at,
             name,

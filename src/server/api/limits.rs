@@ -12,6 +12,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use starling_base::PeerName;
 pub use starling_client::limits::BODY_BYTES_MAX;
+use starling_model::access::Principal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::history::audited;
@@ -37,6 +38,8 @@ pub enum Caller {
     Member(PeerName),
     /// Another peer, through `serve_proxy`.
     Peer,
+    /// A user, with a user token or a token of the identity provider.
+    User(Arc<Principal>),
 }
 
 /// Where a caller over TCP is.
@@ -50,6 +53,7 @@ pub(super) fn came_from(caller: Option<&Caller>, address: Option<&Address>) -> S
         Some(Caller::Local(_)) => "unix socket".into(),
         Some(Caller::Token) => format!("{at} with the token"),
         Some(Caller::Member(_)) => format!("{at} with a certificate"),
+        Some(Caller::User(_)) => format!("{at} with a user's token"),
         Some(Caller::Peer) => "another peer".into(),
         None => "inside".into(),
     }
@@ -62,6 +66,7 @@ impl std::fmt::Display for Caller {
             Self::Local(None) => f.write_str("a local user"),
             Self::Token => f.write_str("a token holder"),
             Self::Member(name) => write!(f, "member {name}"),
+            Self::User(user) => f.write_str(&user.name),
             Self::Peer => f.write_str("another peer"),
         }
     }

@@ -27,6 +27,7 @@ mod metrics_encoder;
 mod openapi;
 mod operator;
 mod parameters;
+pub(crate) mod permission;
 mod proxy;
 mod recovery;
 mod reservations;

@@ -1,0 +1,105 @@
+//! Users, roles and what a caller of the API may do. How a caller proves who it is belongs to the server.
+
+use std::collections::BTreeSet;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The first wire version whose peers check roles, deliver secrets and follow a rotation of the trust root.
+pub const WIRE_ACCESS: u16 = 0x530d;
+/// In a list of tenants, this stands for all of them.
+pub const ALL_TENANTS: &str = "*";
+/// A member's priority ceiling unless an administrator sets another: the default priority of a job.
+pub const MEMBER_PRIORITY_MAX: u8 = 50;
+
+/// What a user may do. Each role includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Sees the clusters, and the jobs, logs and data of its tenants.
+    Viewer,
+    /// Also submits and controls the jobs, data and secrets of its tenants.
+    Member,
+    /// May do everything, for every tenant.
+    Admin,
+}
+
+impl Role {
+    /// The role's name in commands and documents.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Viewer => "viewer",
+            Self::Member => "member",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl std::fmt::Display for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl std::str::FromStr for Role {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Self, String> {
+        let role = [Self::Viewer, Self::Member, Self::Admin].into_iter().find(|role| role.as_str() == text);
+        role.ok_or_else(|| format!("there is no role {text:.40}. The roles are viewer, member and admin"))
+    }
+}
+
+/// An authenticated caller with its rights.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Principal {
+    /// The name that job records and the audit log show.
+    pub name: String,
+    /// Its role.
+    pub role: Role,
+    /// Its tenants, or [`ALL_TENANTS`]. An administrator has all of them, whatever stands here.
+    pub tenants: BTreeSet<String>,
+    /// The highest priority that its jobs may have.
+    pub priority_max: u8,
+}
+
+impl Principal {
+    /// An administrator of this name.
+    pub fn administrator(name: impl Into<String>) -> Self {
+        Self { name: name.into(), role: Role::Admin, tenants: BTreeSet::new(), priority_max: 100 }
+    }
+
+    /// Whether it sees the jobs, logs and data of every tenant.
+    pub fn sees_all(&self) -> bool {
+        self.role == Role::Admin || self.tenants.contains(ALL_TENANTS)
+    }
+
+    /// Whether it sees this tenant's jobs, logs and data.
+    pub fn sees(&self, tenant: &str) -> bool {
+        self.sees_all() || self.tenants.contains(tenant)
+    }
+
+    /// Whether it may create and change this tenant's jobs, data and secrets.
+    pub fn controls(&self, tenant: &str) -> bool {
+        self.role >= Role::Member && self.sees(tenant)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rights_follow_the_role_and_the_tenants() {
+        let user = |role, tenant: &str| Principal {
+            role,
+            tenants: [tenant.to_owned()].into(),
+            ..Principal::administrator("ada")
+        };
+        let rights = |who: Principal| (who.sees("vision"), who.controls("vision"));
+        assert_eq!(rights(user(Role::Viewer, "vision")), (true, false));
+        assert_eq!(rights(user(Role::Viewer, ALL_TENANTS)), (true, false));
+        assert_eq!(rights(user(Role::Member, "vision")), (true, true));
+        assert_eq!(rights(user(Role::Member, "speech")), (false, false));
+        assert_eq!(rights(user(Role::Admin, "speech")), (true, true));
+    }
+}
