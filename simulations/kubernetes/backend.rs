@@ -76,12 +76,9 @@ impl Subject for Desk {
 }
 
 /// Checks the end of an attempt without a guard that was given back because its image never came.
-///
-/// It should be refused with the reason. But a kubelet reports a container that never ran as terminated when its pod is
-/// deleted, and the backend may take that for a run that was stopped: a known limit, stated in docs/how-to/kubernetes.md.
 pub fn assert_given_back(outcome: &Outcome) {
     let refused = matches!(outcome, Outcome::Refused(why) if why.contains("ImagePullBackOff"));
-    assert!(refused || *outcome == Outcome::Stopped("its pod was deleted".into()), "{outcome:?}");
+    assert!(refused, "{outcome:?}");
 }
 
 pub fn lines(file: &Path) -> Vec<String> {

@@ -27,12 +27,14 @@ use super::waits::failed_with;
 
 /// Where pods were seen to be put, by identity: on disk, since they may live on when neither is to be seen.
 const PLACED: &str = "placed.json";
+/// Exists once this peer has set out to delete the Job, so that the deletion is never taken for a user's cancel.
+const WITHDRAWN: &str = "withdrawn.json";
 
 /// An attempt that is to be given back, and how that stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Back {
     /// How it ends.
-    outcome: Outcome,
+    pub outcome: Outcome,
     /// Only because its Job is not there.
     absent: bool,
     /// Looks in a row at which nothing of it could run.
@@ -87,6 +89,11 @@ impl Keeper {
             drop(all);
             tracing::info!(%key, trace = self.dir(key).trace(), "checking for running pods before the attempt is requeued");
         }
+    }
+
+    /// Whether somebody other than this peer has deleted the attempt's Job.
+    pub(super) fn deleted_by_others(&self, key: AttemptKey, job: &Job) -> bool {
+        job.metadata.deletion_timestamp.is_some() && !self.dir(key).file(WITHDRAWN).exists()
     }
 
     /// A pod has a node now.
@@ -162,7 +169,13 @@ impl Keeper {
                 return match (live.kept.queued, job.spec.suspend) {
                     // Late, and it came: only who was told to stop is stopped.
                     _ if runs && stop.is_none() => Step::Wait,
-                    (true, _) => Step::Delete(uid),
+                    (true, _) => match write_json(&self.dir(key).file(WITHDRAWN), &true) {
+                        Ok(()) => Step::Delete(uid),
+                        Err(error) => {
+                            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt is withdrawn");
+                            Step::Wait
+                        }
+                    },
                     (false, false) => Step::Suspend(uid),
                     // Its controller has not seen it yet, and may still make pods.
                     (false, true) => Step::Wait,

@@ -284,3 +284,33 @@ fn a_short_pod_has_a_start_whoever_reads_of_it_and_though_nobody_saw_it_run() {
         );
     }
 }
+
+/// The kubelet's word and the Job's deletion come over two watches, in either order.
+#[test]
+fn the_peers_own_deletion_of_a_queued_job_is_no_cancel() {
+    let refused = Outcome::Refused("ImagePullBackOff".into());
+    let never_started = json!({ "terminated": { "exitCode": 137, "reason": "ContainerStatusUnknown" } });
+    let killed = json!({ "terminated": { "exitCode": 137, "reason": "Error" } });
+    for job_first in [true, false] {
+        for started in [false, true] {
+            let desk = Desk::new(true, |config| config.queue = Some("queue".into()));
+            desk.keeper.begin_back(key(1), refused.clone(), false);
+            assert_eq!(desk.weigh(desk.job(false, &[]), vec![], true), Step::Delete("u".into()));
+            let mut job = desk.job(false, &[]).expect("a Job");
+            job.metadata.deletion_timestamp = Some("2026-01-01T00:00:00Z".into());
+            if started {
+                desk.keeper.pod_seen(desk.pod(Some(NODE), json!({ "running": {} })), true);
+            }
+            if job_first {
+                desk.keeper.job_seen(&job, true);
+            }
+            let mut pod = desk.pod(Some(NODE), if started { killed.clone() } else { never_started.clone() });
+            pod.trouble = Some(super::super::pods::Trouble::Deleted(String::new()));
+            desk.keeper.pod_seen(pod, true);
+            desk.keeper.job_seen(&job, true);
+            desk.keeper.output_read(key(1), "p1");
+            let stopped = Outcome::Stopped("its pod was deleted".into());
+            assert_eq!(desk.ended(), Some(if started { stopped } else { refused.clone() }), "{job_first}");
+        }
+    }
+}

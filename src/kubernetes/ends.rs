@@ -111,7 +111,7 @@ impl Keeper {
         if over {
             live.over_since.get_or_insert(clock::now());
         }
-        let deleted_by_others = job.metadata.deletion_timestamp.is_some()
+        let deleted_by_others = self.deleted_by_others(key, job)
             && !over
             && live.hold.stop.is_none()
             && live.back.is_none();
@@ -141,6 +141,7 @@ impl Keeper {
                 self.placed(live, &pod);
             }
         }
+        let mut given_back = None;
         if live.begun.is_none() && !live.kept.guarded && (pod.running || pod.ended.is_some()) {
             // Without a guard nobody asks: what runs, runs.
             let pods = [(pod.index, pod.uid.clone())].into();
@@ -149,7 +150,7 @@ impl Keeper {
                 return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt began");
             }
             live.begun = Some(Begun { pods: [(pod.index, pod.uid.clone())].into() });
-            live.back = None;
+            given_back = live.back.take().filter(|_| pod.ended_without_container()).map(|back| back.outcome);
         }
         let Some(begun) = &mut live.begun else {
             let pulled_since = live.pulling_since;
@@ -185,8 +186,7 @@ impl Keeper {
         }
         let said = live.said.get(&pod.index).map(|(ended, _)| ended.clone());
         let suspended = live.kept.queued && live.job.as_ref().is_some_and(|j| j.spec.suspend);
-        let deleted =
-            live.job.as_ref().is_some_and(|j| j.metadata.deletion_timestamp.is_some()) && !live.deleted;
+        let deleted = live.job.as_ref().is_some_and(|job| self.deleted_by_others(key, job)) && !live.deleted;
         drop(all);
         if !mine {
             return;
@@ -200,6 +200,10 @@ impl Keeper {
             self.read_output(key, (&pod).into(), pod.ended.is_some());
         }
         let none = Ended { outcome: Outcome::Exited(0), started_at: None, at, output_lost: 0 };
+        if let Some(outcome) = given_back {
+            // Its pod ended because it was given back, so the reason for that is the attempt's outcome.
+            return self.part_ended(key, pod.index, Ended { outcome, ..none });
+        }
         let taken_back = suspended && matches!(pod.trouble, Some(Trouble::Deleted(_)));
         let by_pod = pod.outcome(guarded).map(|outcome| match outcome {
             Outcome::Stopped(_) if taken_back => {

@@ -118,6 +118,11 @@ impl PodView {
         self.ended.is_some() || self.over && refused
     }
 
+    /// It has ended, and its kubelet found no container. That is how a pod ends that is deleted while it waits.
+    pub fn ended_without_container(&self) -> bool {
+        self.ended.as_ref().is_some_and(|ended| ended.reason == "ContainerStatusUnknown")
+    }
+
     /// What the guard left as its last word.
     pub fn last_word(&self) -> Option<Ended> {
         serde_json::from_str(self.ended.as_ref()?.message.trim()).ok()
