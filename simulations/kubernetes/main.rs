@@ -40,6 +40,7 @@ mod runner;
 #[path = "../slurm/sandbox.rs"]
 mod sandbox;
 mod speed;
+mod tenants;
 mod told;
 
 use std::process::{Command, ExitCode};
@@ -103,6 +104,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     kueue::a_queue_that_comes_is_used_and_one_that_goes_gives_back,
     kueue::a_queue_says_when_and_takes_back,
     kueue::without_a_guard_a_queue_starts_it_once,
+    tenants::a_tenant_runs_in_its_own_namespace_under_its_own_account,
     containers::a_guard_enters_any_image,
     incluster::without_a_way_to_a_cluster_it_says_what_to_do,
     deploy::the_account_may_what_the_backend_does_and_no_more,

@@ -377,7 +377,18 @@ impl Api {
 
     /// Opens the output of a container.
     pub async fn output(&self, pod: &str, query: &str, silence: Duration) -> Result<Lines, ApiError> {
-        let path = format!("{}/{pod}/log?{query}", self.place("api/v1", "pods"));
+        self.output_in(&self.namespace, pod, query, silence).await
+    }
+
+    /// The same in any namespace.
+    pub(super) async fn output_in(
+        &self,
+        namespace: &str,
+        pod: &str,
+        query: &str,
+        silence: Duration,
+    ) -> Result<Lines, ApiError> {
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}/log?{query}");
         self.wait_turn().await;
         self.stream(&path, silence).await
     }

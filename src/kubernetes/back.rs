@@ -232,9 +232,10 @@ impl Watch {
             Step::Wait => Ok(()),
             Step::Suspend(uid) => self.suspend(key, Some(&uid), true).await,
             Step::LetGo => self.end(key, None).await,
-            Step::Delete(uid) => {
-                self.api.delete_first(&self.jobs_folder(), &names::native_name(key), &uid).await
-            }
+            Step::Delete(uid) => match self.jobs_folder(key) {
+                Ok(jobs) => self.api.delete_first(&jobs, &names::native_name(key), &uid).await,
+                Err(error) => Err(error),
+            },
         };
         if let Err(error) = done {
             tracing::info!(%key, trace = self.keeper.dir(key).trace(), %error, "an attempt's Job could not be stopped");
@@ -247,15 +248,15 @@ impl Watch {
             return Err(ApiError::Unknown("its folder is gone".into()));
         };
         let labels = self.keeper.labels(key, &kept.mark);
-        let job = match self.api.get::<Job>(&self.jobs_folder(), &names::native_name(key)).await {
+        let job = match self.api.get::<Job>(&self.jobs_folder(key)?, &names::native_name(key)).await {
             Ok(job) => Some(job).filter(|j| labels.iter().all(|(k, v)| j.metadata.labels.get(k) == Some(v))),
             Err(ApiError::Absent) => None,
             Err(other) => return Err(other),
         };
         let wanted: Vec<String> = labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         let query = format!("labelSelector={}", super::api::escape(&wanted.join(",")));
-        let (pods, _) = self.api.list::<Pod>(&self.api.place("api/v1", "pods"), &query).await?;
-        let own = self.own();
+        let (pods, _) = self.api.list::<Pod>(&self.folder(key, "api/v1", "pods")?, &query).await?;
+        let own = self.own(self.namespace(key)?);
         Ok((job, pods.iter().filter_map(|p| PodView::of(p, &own)).collect()))
     }
 

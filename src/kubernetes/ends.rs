@@ -111,10 +111,8 @@ impl Keeper {
         if over {
             live.over_since.get_or_insert(clock::now());
         }
-        let deleted_by_others = self.deleted_by_others(key, job)
-            && !over
-            && live.hold.stop.is_none()
-            && live.back.is_none();
+        let deleted_by_others =
+            self.deleted_by_others(key, job) && !over && live.hold.stop.is_none() && live.back.is_none();
         live.job = Some(job.clone());
         drop(all);
         if deleted_by_others {

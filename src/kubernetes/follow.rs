@@ -71,6 +71,8 @@ impl From<&PodView> for Source {
 pub struct Follower {
     /// Where to ask.
     pub api: Arc<Api>,
+    /// The pod's namespace.
+    pub namespace: String,
     /// The pod's name.
     pub pod: String,
     /// Its identity.
@@ -169,7 +171,7 @@ impl Follower {
         if !place.at.is_empty() {
             query.push_str(&format!("&sinceTime={}", escape(&place.at)));
         }
-        let lines = self.api.output(&self.pod, &query, SILENCE).await?;
+        let lines = self.api.output_in(&self.namespace, &self.pod, &query, SILENCE).await?;
         copy(lines, place, file, &|place| self.note(place)).await
     }
 }

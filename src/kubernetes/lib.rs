@@ -1,4 +1,4 @@
-//! The `kubernetes` backend drives a Kubernetes cluster with the rights of one account in one namespace.
+//! The `kubernetes` backend drives a Kubernetes cluster with the rights of one account.
 //!
 //! An attempt is a batch/v1 Job whose name derives from the job and its epoch (attempt number), so creating it is
 //! idempotent. The main container of its pods runs the supervisor, `starling guard`, which an init container installs.
@@ -33,6 +33,7 @@ mod rewrites;
 mod run;
 mod snapshots;
 pub mod stream;
+mod tenants;
 mod transfers;
 mod waits;
 
@@ -50,6 +51,7 @@ use starling_backend::{Backend, Discovery, line};
 use starling_base::{Bytes, ContactId, Instant, Leeway, PeerName, Span};
 use starling_data::Hold;
 use starling_model::NodeCapacity;
+use starling_model::config::KubernetesTenant;
 use starling_model::files::DatasetUse;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
@@ -89,6 +91,8 @@ pub struct KubernetesConfig {
     pub runtime_class: Option<String>,
     /// Their account; none: no token is put into them.
     pub service_account: Option<String>,
+    /// Tenants that have a namespace or an account of their own.
+    pub tenants: BTreeMap<String, KubernetesTenant>,
     /// Secrets for their images.
     pub pull_secrets: Vec<String>,
     /// Which nodes.
@@ -137,6 +141,7 @@ impl KubernetesConfig {
             priority_class: None,
             runtime_class: None,
             service_account: None,
+            tenants: BTreeMap::new(),
             pull_secrets: Vec::new(),
             rules: Rules::default(),
             interval: Span::secs(2),

@@ -76,6 +76,9 @@ pub struct Kept {
     /// The files that its guards move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfers: Option<Transfers>,
+    /// Its tenant's own namespace. None means the peer's default one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
 }
 
 /// Makes the attempt's folder. `Ok(None)`: its name was taken before. The error says why this cluster cannot run it.
@@ -160,6 +163,7 @@ pub fn prepare(
         files,
         group: whole.group(),
         transfers: transfers.clone(),
+        namespace: config.namespace_of(&spec.tenant).cloned(),
     };
     let more = |aside: &Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);
     match dir.prepare_with(&guard, binding, &more) {
@@ -387,7 +391,7 @@ impl Whole<'_> {
             "restartPolicy": "Never",
             "enableServiceLinks": false,
             // A job is somebody's program: it gets no account of the cluster unless the operator names one.
-            "automountServiceAccountToken": config.service_account.is_some(),
+            "automountServiceAccountToken": config.service_account_of(&spec.tenant).is_some(),
             "terminationGracePeriodSeconds": (config.notice + KILL_WAIT).0.div_ceil(1_000_000),
         });
         if self.guarded {
@@ -468,7 +472,7 @@ impl Whole<'_> {
         for (key, value) in [
             ("schedulerName", config.scheduler.as_deref().or(volcano)),
             ("priorityClassName", config.priority_class.as_deref()),
-            ("serviceAccountName", config.service_account.as_deref()),
+            ("serviceAccountName", config.service_account_of(&self.spec().tenant)),
             ("runtimeClassName", config.runtime_class.as_deref()),
         ] {
             if let Some(value) = value {

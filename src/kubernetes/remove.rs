@@ -34,8 +34,10 @@ pub(super) fn described<T>(
 
 /// The part of a description by which its objects are known as ours. It holds no secret, and outlives the rest.
 #[derive(Serialize, Deserialize)]
-struct Marked {
+pub(super) struct Marked {
     mark: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
 }
 
 impl Keeper {
@@ -75,7 +77,7 @@ impl Watch {
         if let Some(uid) = uid {
             patch["metadata"] = json!({ "uid": uid });
         }
-        self.api.patch(&self.jobs_folder(), &names::native_name(key), &patch).await
+        self.api.patch(&self.jobs_folder(key)?, &names::native_name(key), &patch).await
     }
 
     /// Deletes the Job of what has ended. Our finalizer keeps it until the result is kept; its pods stay as long.
@@ -89,7 +91,7 @@ impl Watch {
     }
 
     async fn withdraw_once(&self, key: AttemptKey) -> Result<(), ApiError> {
-        let (jobs, name) = (self.jobs_folder(), names::native_name(key));
+        let (jobs, name) = (self.jobs_folder(key)?, names::native_name(key));
         let Some(kept) = self.keeper.kept(key) else { return Ok(()) };
         let job: Job = self.api.get(&jobs, &name).await?;
         let ours = self.keeper.labels(key, &kept.mark);
@@ -139,7 +141,7 @@ impl Watch {
 
     /// True where nothing of ours is there under its name.
     async fn remove_once(&self, key: AttemptKey, mark: &str) -> Result<bool, ApiError> {
-        let (jobs, name) = (self.jobs_folder(), names::native_name(key));
+        let (jobs, name) = (self.jobs_folder(key)?, names::native_name(key));
         let job: Job = match self.api.get(&jobs, &name).await {
             Ok(job) => job,
             Err(ApiError::Absent) => return Ok(true),
@@ -158,14 +160,14 @@ impl Watch {
                 return Box::pin(self.remove_once(key, mark)).await;
             }
         }
-        match self.let_go(&name, meta).await {
+        match self.let_go(key, meta).await {
             Ok(()) | Err(ApiError::Absent) => Ok(true),
             Err(other) => Err(other),
         }
     }
 
     /// A Job that was deleted goes, as far as that is ours to say.
-    async fn let_go(&self, name: &str, meta: Meta) -> Result<(), ApiError> {
+    async fn let_go(&self, key: AttemptKey, meta: Meta) -> Result<(), ApiError> {
         let Meta { uid, resource_version, finalizers, .. } = meta;
         if finalizers.iter().all(|f| f != names::FINALIZER) {
             return Ok(());
@@ -173,21 +175,21 @@ impl Watch {
         let rest: Vec<&String> = finalizers.iter().filter(|f| *f != names::FINALIZER).collect();
         // Nobody else's finalizer is lost to a change in between.
         let meta = json!({ "finalizers": rest, "uid": uid, "resourceVersion": resource_version });
-        self.api.patch(&self.jobs_folder(), name, &json!({ "metadata": meta })).await
+        self.api.patch(&self.jobs_folder(key)?, &names::native_name(key), &json!({ "metadata": meta })).await
     }
 
     /// Ends its pods. A Job that was deleted does not do that by itself while our finalizer keeps it; it was to end,
     /// and what its pods say is heard from them.
     pub(super) async fn end(&self, key: AttemptKey, uid: Option<&str>) -> Result<(), ApiError> {
         let (name, kept) = (names::native_name(key), self.keeper.kept(key));
-        let job: Job = self.api.get(&self.jobs_folder(), &name).await?;
+        let job: Job = self.api.get(&self.jobs_folder(key)?, &name).await?;
         let ours = kept.map(|kept| self.keeper.labels(key, &kept.mark)).unwrap_or_default();
         let is_ours = !ours.is_empty() && ours.iter().all(|(k, v)| job.metadata.labels.get(k) == Some(v));
         if !is_ours || uid.is_some_and(|uid| uid != job.metadata.uid) {
             return Err(ApiError::Absent);
         }
         if job.metadata.deletion_timestamp.is_some() {
-            return self.let_go(&name, job.metadata).await;
+            return self.let_go(key, job.metadata).await;
         }
         self.suspend(key, Some(&job.metadata.uid), true).await
     }

@@ -74,6 +74,15 @@ impl Watch {
     /// One watch per kind.
     pub(super) fn feed(&self) {
         let (api, stop, selector) = (self.api.clone(), self.stop.clone(), self.keeper.config.selector());
+        let namespaces = self.namespaces();
+        // One namespace needs only a Role. For several, one watch over the cluster serves them all.
+        let watched = |group: &str, kind: &str| match namespaces.len() {
+            1 => api.place(group, kind),
+            _ => format!("/{group}/{kind}"),
+        };
+        let (jobs_folder, events_folder) = (watched("apis/batch/v1", "jobs"), watched("api/v1", "events"));
+        let owns: BTreeMap<String, names::Own> =
+            namespaces.iter().map(|namespace| (namespace.clone(), self.own(namespace.clone()))).collect();
         let nodes = Feed::<Node, Node> {
             folder: "/api/v1/nodes".into(),
             query: String::new(),
@@ -84,20 +93,20 @@ impl Watch {
         self.tasks.spawn(nodes.run(api.clone(), stop.clone()));
         let keeper = self.keeper.clone();
         let jobs = Feed::<Job, Job> {
-            folder: api.place("apis/batch/v1", "jobs"),
+            folder: jobs_folder,
             query: format!("labelSelector={selector}"),
-            keep: Box::new(|job| Some(job.clone())),
+            keep: Box::new(move |job| namespaces.contains(&job.metadata.namespace).then(|| job.clone())),
             mirror: self.jobs.clone(),
             seen: Box::new(move |job, there| keeper.note(Seen::Job(Box::new(job.clone()), there))),
         };
         self.tasks.spawn(jobs.run(api.clone(), stop.clone()));
-        let (keeper, own) = (self.keeper.clone(), self.own());
+        let keeper = self.keeper.clone();
         let pods = Feed::<Pod, PodRow> {
             // Everybody's: they all count as used.
             folder: "/api/v1/pods".into(),
             query: String::new(),
             keep: Box::new(move |pod| {
-                let view = PodView::of(pod, &own);
+                let view = owns.get(&pod.metadata.namespace).and_then(|own| PodView::of(pod, own));
                 Some((Load::of(pod, view.as_ref()), view))
             }),
             mirror: self.pods.clone(),
@@ -108,13 +117,15 @@ impl Watch {
             }),
         };
         self.tasks.spawn(pods.run(api.clone(), stop.clone()));
-        let keeper = self.keeper.clone();
+        let (keeper, watch) = (self.keeper.clone(), self.clone());
         let events = Feed::<Event, (AttemptKey, String)> {
-            folder: api.place("api/v1", "events"),
+            folder: events_folder,
             query: "fieldSelector=involvedObject.kind%3DJob,reason%3DFailedCreate".into(),
-            keep: Box::new(|event| {
+            keep: Box::new(move |event| {
                 let key = names::read_name(&event.involved_object.name)?;
-                Some((key, event.message.chars().take(300).collect()))
+                // Another tenant can write events about any name in its own namespace.
+                let there = watch.namespace(key).ok()? == event.metadata.namespace;
+                there.then(|| (key, event.message.chars().take(300).collect()))
             }),
             mirror: Arc::default(),
             seen: Box::new(move |(key, why), there| {
@@ -153,16 +164,6 @@ impl Watch {
         }
     }
 
-    pub(super) fn own(&self) -> names::Own {
-        let config = &self.keeper.config;
-        let (peer, mesh) = (config.peer.to_string(), config.mesh.clone());
-        names::Own { namespace: self.api.namespace.clone(), peer, mesh }
-    }
-
-    pub(super) fn jobs_folder(&self) -> String {
-        self.api.place("apis/batch/v1", "jobs")
-    }
-
     async fn carry_out(self, act: Act) {
         let keeper = self.keeper.clone();
         match act {
@@ -183,7 +184,9 @@ impl Watch {
                 keeper.held(key, done.is_ok());
             }
             Act::Look(key) => {
-                let answer = self.api.get::<Job>(&self.jobs_folder(), &names::native_name(key)).await;
+                let answer =
+                    async { self.api.get::<Job>(&self.jobs_folder(key)?, &names::native_name(key)).await }
+                        .await;
                 let _ = tokio::task::spawn_blocking(move || keeper.looked(key, answer)).await;
             }
             Act::End(key, uid) => {
@@ -213,7 +216,7 @@ impl Watch {
     /// Each step may be done already, by this or an earlier run of the peer.
     async fn make(&self, key: AttemptKey, release: bool) -> Result<Made, ApiError> {
         let Some(kept) = self.keeper.kept(key) else { return Ok(Made::Unknown("its folder is gone".into())) };
-        let (jobs, name) = (self.jobs_folder(), names::native_name(key));
+        let (jobs, name) = (self.jobs_folder(key)?, names::native_name(key));
         let may_release = || {
             let keeper = self.keeper.clone();
             async move { tokio::task::spawn_blocking(move || keeper.may_release(key)).await.unwrap_or(false) }
@@ -245,11 +248,11 @@ impl Watch {
         if !kept.files.is_empty() {
             let mut object = make::secret(key, &kept, &self.keeper.labels(key, &kept.mark), &meta.uid);
             object["metadata"]["name"] = secret.into();
-            already(self.api.create(&self.api.place("api/v1", "secrets"), &object).await)?;
+            already(self.api.create(&self.folder(key, "api/v1", "secrets")?, &object).await)?;
         }
         if let Some((group, made)) = &kept.group {
             let object = make::group(key, made, &meta.uid);
-            match already(self.api.create(&self.api.place(group, "podgroups"), &object).await) {
+            match already(self.api.create(&self.folder(key, group, "podgroups")?, &object).await) {
                 Err(error) if error.is_404() || matches!(error, ApiError::Refused(403, _)) => {
                     return Ok(Made::NoGroup(group.clone(), error.to_string()));
                 }
@@ -264,8 +267,10 @@ impl Watch {
     }
 
     async fn follow(&self, key: AttemptKey, pod: Source) {
+        let Ok(namespace) = self.namespace(key) else { return self.keeper.output_read(key, &pod.uid) };
         let follower = Follower {
             api: self.api.clone(),
+            namespace,
             pod: pod.name.clone(),
             uid: pod.uid.clone(),
             folder: self.keeper.dir(key).logs(),
@@ -294,7 +299,7 @@ impl Watch {
         let (mut failures, mut answered) = (0_u32, clock::now());
         let mut said: Option<ClusterState> = None;
         let mut nodes: Option<NodesNews> = None;
-        let (jobs, selector) = (self.jobs_folder(), self.keeper.config.selector());
+        let (jobs, selector) = (self.api.place("apis/batch/v1", "jobs"), self.keeper.config.selector());
         loop {
             let pulse = tokio::select! { biased;
                 () = self.stop.cancelled() => return,

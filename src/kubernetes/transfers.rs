@@ -85,7 +85,10 @@ impl Keeper {
     /// What the guards of an attempt must move. None if it has no files, or if the peer serves no trees.
     pub(super) fn transfers(&self, start: &StartCommand) -> Option<Transfers> {
         let trees = self.server.trees.get()?.as_ref();
-        pod_files::plan(start, &self.config, trees, &self.server.certificate, &self.views(start.key))
+        // A pod cannot mount a claim of another namespace.
+        let shared = self.config.namespace_of(&start.spec.tenant).is_none();
+        let views = if shared { self.views(start.key) } else { BTreeMap::new() };
+        pod_files::plan(start, &self.config, trees, &self.server.certificate, &views)
     }
 
     /// After a restart, holds the trees again that the pods of unfinished attempts need. Blocks.

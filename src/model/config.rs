@@ -26,7 +26,7 @@ pub use alerts::{AlertsConfig, NotifierConfig, Through};
 pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
 pub use keys::SECTIONS;
-pub use kubernetes::KubernetesBackendConfig;
+pub use kubernetes::{KubernetesBackendConfig, KubernetesTenant};
 pub use node_cache::NodeCacheConfig;
 pub use registries::RegistriesConfig;
 pub use s3::{S3Config, S3Credentials};

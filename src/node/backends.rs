@@ -114,6 +114,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     (config.scheduler, config.priority_class) = (wish.scheduler.clone(), wish.priority_class.clone());
     (config.runtime_class, config.service_account) =
         (wish.runtime_class.clone(), wish.service_account.clone());
+    config.tenants.clone_from(&wish.tenants);
     config.pull_secrets.clone_from(&wish.pull_secrets);
     config.rules = Rules {
         selector: wish.node_selector.clone(),

@@ -175,6 +175,7 @@ pub(super) const KUBERNETES: &[Key] = &[
     key("priority_class"),
     key("runtime_class"),
     key("service_account"),
+    key("tenants"),
     key("pull_secrets"),
     key("node_selector"),
     key("tolerations"),
@@ -188,6 +189,7 @@ pub(super) const KUBERNETES: &[Key] = &[
     key("guard_listen"),
     key("guard_host"),
 ];
+pub(super) const KUBERNETES_TENANTS: &[Key] = &[key("namespace"), key("service_account")];
 pub(super) const S3: &[Key] = &[
     key("endpoint"),
     key("region"),
@@ -232,6 +234,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("local", LOCAL),
     ("slurm", SLURM),
     ("kubernetes", KUBERNETES),
+    ("kubernetes.tenants.NAME", KUBERNETES_TENANTS),
     ("trace", TRACE),
     ("s3", S3),
 ];

@@ -7,12 +7,24 @@ use std::path::PathBuf;
 use starling_base::Span;
 use toml::{Table, Value as Toml};
 
-use super::keys::KUBERNETES;
+use super::keys::{KUBERNETES, KUBERNETES_TENANTS};
 use super::read::{host_port, listen, path, set};
 use crate::input::fill::{labels, span};
-use crate::input::words::span_text;
-use crate::input::{Fields, Mistakes};
+use crate::input::words::{self, span_text};
+use crate::input::{Field, Fields, Mistakes};
 use crate::spec::limits::LIST_MAX;
+
+/// The most tenants with settings of their own.
+const TENANTS_MAX: usize = 1_024;
+
+/// Where one tenant's pods run.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KubernetesTenant {
+    /// Its namespace. Default none: the one that all other tenants share.
+    pub namespace: Option<String>,
+    /// `serviceAccountName` of its pods.
+    pub service_account: Option<String>,
+}
 
 /// The Kubernetes backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +51,8 @@ pub struct KubernetesBackendConfig {
     pub runtime_class: Option<String>,
     /// `serviceAccountName` of pods. Default none: they get no token.
     pub service_account: Option<String>,
+    /// Tenants that have a namespace or a service account of their own. Default none.
+    pub tenants: BTreeMap<String, KubernetesTenant>,
     /// Secrets for their images, at most 64. Default none.
     pub pull_secrets: Vec<String>,
     /// Only nodes with these labels. Default none: all.
@@ -77,6 +91,7 @@ impl Default for KubernetesBackendConfig {
             priority_class: None,
             runtime_class: None,
             service_account: None,
+            tenants: BTreeMap::new(),
             pull_secrets: Vec::new(),
             node_selector: BTreeMap::new(),
             tolerations: Vec::new(),
@@ -107,6 +122,22 @@ fn name(text: &str) -> Option<String> {
     (good && text.bytes().all(inner)).then(|| text.to_owned())
 }
 
+fn tenants(field: Field, m: &mut Mistakes) -> BTreeMap<String, KubernetesTenant> {
+    let mut all = BTreeMap::new();
+    for (tenant, field) in field.pairs(m, TENANTS_MAX).unwrap_or_default() {
+        if !words::name(&tenant) {
+            field.wrong(m, "must be named after a tenant: letters, digits, '.', '_' and '-'");
+            continue;
+        }
+        let Some(mut t) = Fields::of(field, m) else { continue };
+        let mut take = |key: &str| t.take(key, m).and_then(|f| f.read(m, NAME, name));
+        let (namespace, service_account) = (take("namespace"), take("service_account"));
+        t.finish(m, KUBERNETES_TENANTS, &[]);
+        all.insert(tenant, KubernetesTenant { namespace, service_account });
+    }
+    all
+}
+
 pub(super) fn read(
     k: &mut KubernetesBackendConfig,
     hosts: &mut super::ListenHosts,
@@ -129,6 +160,7 @@ pub(super) fn read(
     ] {
         *place = t.take(key, m).and_then(|f| f.read(m, NAME, name));
     }
+    set(&mut k.tenants, t.take("tenants", m).map(|f| tenants(f, m)));
     set(&mut k.pod_groups, t.take("pod_groups", m).and_then(|f| f.flag(m)));
     if let Some(field) = t.take("pull_secrets", m) {
         let items = field.one_or_many(m, LIST_MAX).into_iter();
@@ -175,6 +207,11 @@ pub(super) fn write(k: &KubernetesBackendConfig) -> Table {
         (!table.is_empty()).then_some(Toml::Table(table))
     };
     let span = |s: Span| Some(Toml::String(span_text(s)));
+    let tenant = |(name, tenant): (&String, &KubernetesTenant)| {
+        let keys = [("namespace", &tenant.namespace), ("service_account", &tenant.service_account)];
+        let set = keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), text(value.as_ref()?))));
+        (name.clone(), Toml::Table(set.collect()))
+    };
     let all = [
         ("kubeconfig", k.kubeconfig.as_ref().map(|p| Toml::String(p.to_string_lossy().into_owned()))),
         ("context", k.context.as_ref().map(text)),
@@ -187,6 +224,7 @@ pub(super) fn write(k: &KubernetesBackendConfig) -> Table {
         ("priority_class", k.priority_class.as_ref().map(text)),
         ("runtime_class", k.runtime_class.as_ref().map(text)),
         ("service_account", k.service_account.as_ref().map(text)),
+        ("tenants", (!k.tenants.is_empty()).then(|| Toml::Table(k.tenants.iter().map(tenant).collect()))),
         ("pull_secrets", list(&k.pull_secrets)),
         ("node_selector", pairs(&k.node_selector)),
         ("tolerations", list(&k.tolerations)),
