@@ -368,6 +368,7 @@ fn config() -> CoreConfig {
         nodes: nodes(),
         schedule: Default::default(),
         runs_images: true,
+        allowed_tenants: Default::default(),
         policies: Default::default(),
         pace: Default::default(),
         seed: 1,

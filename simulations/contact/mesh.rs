@@ -201,6 +201,7 @@ fn config(i: usize, gpus: u32) -> CoreConfig {
         nodes: nodes(gpus),
         schedule: Default::default(),
         runs_images: false,
+        allowed_tenants: Default::default(),
         policies: Default::default(),
         pace: Default::default(),
         seed: i as u64,

@@ -170,6 +170,7 @@ impl Field {
                 nodes: nodes.clone(),
                 schedule: Default::default(),
                 runs_images: false,
+                allowed_tenants: Default::default(),
                 policies: Default::default(),
                 pace: Pace::default(),
                 seed: i as u64 + 1,

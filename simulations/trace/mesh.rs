@@ -157,6 +157,7 @@ impl Sim<'_> {
             nodes: shapes::nodes(&self.trace.sites[i]),
             schedule: Default::default(),
             runs_images: false,
+            allowed_tenants: Default::default(),
             policies: Default::default(),
             pace: Pace {
                 claim_every_max: Span::secs(3_600),

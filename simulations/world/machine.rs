@@ -247,6 +247,7 @@ impl World {
             nodes: shapes::nodes(),
             schedule: Default::default(),
             runs_images: false,
+            allowed_tenants: Default::default(),
             policies: Default::default(),
             pace: Pace::default(),
             seed,

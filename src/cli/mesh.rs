@@ -79,12 +79,18 @@ fn gpus_text(gpus: &BTreeMap<String, GpuCount>, declared: bool) -> String {
 
 fn cluster_text(style: Style, c: &ClusterDocument) -> String {
     let labels: Vec<String> = c.labels.iter().map(|(k, v)| format!("{}={}", plain(k), plain(v))).collect();
+    let tenants = match c.allowed_tenants.as_deref() {
+        None => "all".into(),
+        Some([]) => "none".into(),
+        Some(list) => format!("only {}", plain(&list.join(", "))),
+    };
     let mut rows = vec![
         ("cluster", c.name.to_string()),
         ("state", style.state(state_of(c))),
         ("backend", plain(&c.backend)),
         ("location", plain(&format!("{} {}", c.region, c.zone))),
         ("labels", labels.join(" ")),
+        ("tenants", tenants),
         ("GPUs", gpus_text(&c.gpus, c.declared)),
         ("free", format!("{} CPU, {} memory", c.cpus_free_milli as f64 / 1e3, Bytes(c.memory_free_bytes))),
         ("jobs", format!("{} running, {} queued for {} GPUs", c.running, c.queued, c.queued_gpus)),

@@ -612,7 +612,7 @@ impl Peer {
         let binding = (placement.contact, placement.incarnation);
         let current =
             self.contacts.get(&binding.0).is_some_and(|c| c.incarnation == binding.1 && c.renewed.is_some());
-        let refusal = if let Some(why) = self.closed_for() {
+        let refusal = if let Some(why) = self.closed_to(&record.birth.tenant) {
             Some(why)
         } else if record.cancel.is_some() {
             Some("cancelled before it started".into())

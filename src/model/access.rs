@@ -84,6 +84,35 @@ impl Principal {
     }
 }
 
+/// The tenants whose jobs a cluster's operator lets run there. `None` allows every tenant.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllowedTenants(pub Option<BTreeSet<String>>);
+
+impl AllowedTenants {
+    /// Names in the list, which must fit into the cluster's gossiped report.
+    pub const MAX: usize = 64;
+
+    /// Whether there is no list.
+    pub fn is_all(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Whether this tenant may run at the cluster.
+    pub fn allows(&self, tenant: &str) -> bool {
+        self.0.as_ref().is_none_or(|list| list.contains(tenant))
+    }
+
+    /// Why it may not, as words that follow the cluster's name.
+    pub fn refusal(&self, tenant: &str) -> Option<String> {
+        (!self.allows(tenant)).then(|| tenant_not_allowed(tenant))
+    }
+}
+
+/// Says that a cluster's list leaves a tenant out, as words that follow the cluster's name.
+pub fn tenant_not_allowed(tenant: &str) -> String {
+    format!("does not allow tenant {tenant}; its operator can add the tenant to allowed_tenants")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,6 +14,7 @@ mod read;
 mod registries;
 mod s3;
 mod schedule;
+mod slurm_access;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -31,6 +32,7 @@ pub use node_cache::NodeCacheConfig;
 pub use registries::RegistriesConfig;
 pub use s3::{S3Config, S3Credentials};
 pub use schedule::{GpuSets, ScheduleConfig};
+pub use slurm_access::{SlurmAccess, SlurmTenant, SubmitAs};
 use starling_base::{Bytes, PeerName, Span};
 
 use super::input::Mistake;
@@ -282,6 +284,8 @@ pub struct SlurmBackendConfig {
     pub account: Option<String>,
     /// Quality of service of jobs that name none.
     pub qos: Option<String>,
+    /// How tenants and users map to Slurm's accounts and users.
+    pub access: SlurmAccess,
     /// More options of sbatch, by long name; an empty value is a flag.
     pub options: BTreeMap<String, String>,
     /// Models of GRES types that do not say enough, such as `a100 = "A100-80G"`.
@@ -309,6 +313,7 @@ impl Default for SlurmBackendConfig {
             partition: None,
             account: None,
             qos: None,
+            access: SlurmAccess::default(),
             options: BTreeMap::new(),
             gpu_names: BTreeMap::new(),
             interval: Span::secs(2),

@@ -136,6 +136,9 @@ pub struct Terms {
     /// The object stores that it is configured for, in the order in which it tries them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stores: Vec<crate::files::StoreScope>,
+    /// The tenants whose jobs may run there.
+    #[serde(skip_serializing_if = "crate::access::AllowedTenants::is_all")]
+    pub tenants: crate::access::AllowedTenants,
 }
 
 /// Facet `queue`: what is free and what waits. Changes often.

@@ -214,6 +214,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         nodes: nodes.clone(),
         schedule,
         runs_images: found.container_runtime.is_some(),
+        allowed_tenants: settings.terms.tenants.clone(),
         policies: settings.policies.clone(),
         pace: Pace::default(),
         seed,

@@ -62,6 +62,8 @@ pub struct CoreConfig {
     pub schedule: starling_scheduler::schedule::Config,
     /// This cluster runs container images.
     pub runs_images: bool,
+    /// The tenants whose jobs may run at this cluster.
+    pub allowed_tenants: starling_model::access::AllowedTenants,
     /// What the placement policies weigh.
     pub policies: Policies,
     /// How often what nobody waits for is looked at.

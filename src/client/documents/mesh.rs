@@ -42,6 +42,9 @@ pub struct ClusterDocument {
     pub zone: String,
     /// The cluster's labels.
     pub labels: BTreeMap<String, String>,
+    /// The tenants whose jobs may run there; null if all may.
+    #[serde(default)]
+    pub allowed_tenants: Option<Vec<String>>,
     /// The price in US dollars per GPU-hour.
     pub price_usd: f64,
     /// The power usage effectiveness.
@@ -111,6 +114,7 @@ impl ClusterDocument {
             region: capacity.map(|c| c.region.clone()).unwrap_or_default(),
             zone: capacity.map(|c| c.zone.clone()).unwrap_or_default(),
             labels: capacity.map(|c| c.labels.clone()).unwrap_or_default(),
+            allowed_tenants: capacity.and_then(|c| c.terms.tenants.0.clone()).map(Vec::from_iter),
             price_usd: capacity.map_or(0.0, |c| c.price_milli as f64 / 1e3),
             pue: capacity.map_or(0.0, |c| f64::from(c.pue_milli) / 1e3),
             container_runtime: capacity.and_then(|c| c.container_runtime.clone()),

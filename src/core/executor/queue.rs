@@ -271,7 +271,7 @@ impl Peer {
     }
 
     pub(super) fn refuses(&self, claim: &Claim) -> Option<String> {
-        if let Some(why) = self.closed_for() {
+        if let Some(why) = self.closed_to(&claim.birth.tenant) {
             return Some(why);
         }
         if claim.image && !self.cfg.runs_images {
@@ -289,6 +289,11 @@ impl Peer {
             ));
         }
         (self.exec.claims.len() >= CLAIMS_MAX).then(|| "the queue is full".into())
+    }
+
+    /// Why nothing new of this tenant is taken. Placement checks the list too, but an older coordinator does not know it.
+    pub(crate) fn closed_to(&self, tenant: &str) -> Option<String> {
+        self.cfg.allowed_tenants.refusal(tenant).or_else(|| self.closed_for())
     }
 
     pub(crate) fn closed_for(&self) -> Option<String> {

@@ -429,3 +429,21 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
         peer.renewed(old, 1, now, chosen.clone());
     }
 }
+
+/// A coordinator of an older version asks although the cluster's report leaves the tenant out.
+#[test]
+fn a_tenant_that_is_not_allowed_gets_no_capacity_and_causes_no_transfer() {
+    let ask = |allowed: &str| {
+        let (mut peer, key, birth) = peer();
+        peer.closed_recorded(key, OpResult::Forgotten);
+        peer.cfg.allowed_tenants.0 = Some([allowed.to_owned()].into());
+        peer.out.clear();
+        let needs = starling_protocol::prefetch::Needs { image: Some("a/b:1".into()), ..Default::default() };
+        let terms = Terms { needs: Some(needs.into()), ..Terms::default() };
+        peer.on_claim(name("b"), second_claim(birth), terms);
+        assert!(!peer.out.iter().any(|output| matches!(output, Output::Data(_))), "{:?}", peer.out);
+        format!("{:?}", peer.out)
+    };
+    assert!(ask("other").contains("does not allow tenant t;"));
+    assert!(ask("t").contains("does not fit"), "an allowed tenant is judged by the next rule");
+}

@@ -234,7 +234,7 @@ impl Peer {
         if self.cfg.nodes.is_empty() {
             return never("is a witness: it runs nothing".into());
         }
-        if let Some(why) = self.closed_for() {
+        if let Some(why) = self.closed_to(&birth.tenant) {
             return never(why);
         }
         if !fits_empty(&self.cfg.nodes, asked.gpus, &asked.each()) {

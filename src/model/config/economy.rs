@@ -5,6 +5,7 @@ use starling_base::Bytes;
 use super::keys::{DATASETS, IMAGES, PLACEMENT, WEIGHTS};
 use super::read::{path, set, table};
 use super::{Config, DatasetConfig};
+use crate::access::AllowedTenants;
 use crate::input::{Field, Fields, Mistakes, words};
 use crate::policy::{POLICIES, Term, Weights};
 use crate::report::Item;
@@ -38,6 +39,11 @@ pub(super) fn read(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
         terms.compliance = items
             .filter_map(|f| f.read(m, words::PLACE, |t| words::place(t).then(|| t.to_owned())))
             .collect();
+    }
+    if let Some(field) = fields.take("allowed_tenants", m) {
+        let items = field.one_or_many(m, AllowedTenants::MAX).into_iter();
+        let names = items.filter_map(|f| f.read(m, words::NAME, |t| words::name(t).then(|| t.to_owned())));
+        terms.tenants = AllowedTenants(Some(names.collect()));
     }
     if let Some(field) = fields.take("datasets", m) {
         let items = field.items(m, HELD_MAX).unwrap_or_default();

@@ -21,6 +21,7 @@ pub(super) const TOP: &[Key] = &[
     key("egress_per_gb"),
     key("egress_to"),
     key("compliance"),
+    key("allowed_tenants"),
     key("datasets"),
     key("images"),
     key("registries"),
@@ -155,6 +156,9 @@ pub(super) const SLURM: &[Key] = &[
     key("partition"),
     key("account"),
     key("qos"),
+    key("tenants"),
+    key("submit_as"),
+    key("users"),
     key("options"),
     key("gpu_names"),
     key("interval"),
@@ -163,6 +167,7 @@ pub(super) const SLURM: &[Key] = &[
     key("guard_host"),
     key("notice_signal"),
 ];
+pub(super) const SLURM_TENANTS: &[Key] = &[key("account"), key("qos"), key("user")];
 pub(super) const KUBERNETES: &[Key] = &[
     key("kubeconfig"),
     key("context"),
@@ -233,6 +238,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("certificate", CERTIFICATE),
     ("local", LOCAL),
     ("slurm", SLURM),
+    ("slurm.tenants", SLURM_TENANTS),
     ("kubernetes", KUBERNETES),
     ("kubernetes.tenants.NAME", KUBERNETES_TENANTS),
     ("trace", TRACE),

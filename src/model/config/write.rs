@@ -3,7 +3,7 @@
 use starling_base::Span;
 use toml::{Table, Value};
 
-use super::{Config, DatasetConfig, GpuSets, ShutdownJobs, alerts, schedule};
+use super::{Config, DatasetConfig, GpuSets, ShutdownJobs, alerts, schedule, slurm_access};
 use crate::input::words::{size_text, span_text};
 use crate::policy::{POLICIES, Term, Weights};
 use crate::report::{Item, NodeCapacity};
@@ -75,6 +75,10 @@ pub(super) fn write(c: &Config) -> String {
         ("egress_to", (!egress.is_empty()).then_some(Value::Table(egress))),
         ("compliance", Some(Value::Array(c.terms.compliance.iter().map(text).collect()))),
         (
+            "allowed_tenants",
+            c.terms.tenants.0.as_ref().map(|all| Value::Array(all.iter().map(text).collect())),
+        ),
+        (
             "datasets",
             (!c.datasets.is_empty()).then(|| Value::Array(c.datasets.iter().map(dataset).collect())),
         ),
@@ -129,7 +133,10 @@ pub(super) fn write(c: &Config) -> String {
                 ("cgroups", Some(Value::Boolean(c.local.cgroups))),
             ]))),
         ),
-        ("slurm", Some(Value::Table(slurm(c)))),
+        (
+            "slurm",
+            Some(Value::Table(slurm(c).into_iter().chain(slurm_access::write(&c.slurm.access)).collect())),
+        ),
         ("s3", (!c.s3.is_empty()).then(|| Value::Array(c.s3.iter().map(super::s3::write).collect()))),
         ("kubernetes", Some(Value::Table(super::kubernetes::write(&c.kubernetes)))),
         (

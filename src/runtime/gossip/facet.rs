@@ -221,6 +221,8 @@ fn check_capacity(c: &CapacityReport) -> Result<(), String> {
     let terms = &c.terms;
     at_most("compliance domains", terms.compliance.len() as u64, 64)?;
     terms.compliance.iter().try_for_each(|domain| plain("compliance", domain))?;
+    at_most("allowed tenants", terms.tenants.0.iter().flatten().count() as u64, 1_024)?;
+    terms.tenants.0.iter().flatten().try_for_each(|tenant| plain("tenant", tenant))?;
     at_most("object stores", terms.stores.len() as u64, 64)?;
     for store in &terms.stores {
         let mut names = store.buckets.iter().chain(&store.regions).chain(&store.compliance);

@@ -80,6 +80,9 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
         no(Reason::NeedsUpgrade)?;
     }
     let Some(capacity) = member.report.as_ref().and_then(|r| r.capacity.as_ref()) else { return Some(()) };
+    if !capacity.terms.tenants.allows(&spec.tenant) {
+        no(Reason::TenantNotAllowed { tenant: spec.tenant.clone() })?;
+    }
     if !wish.regions.is_empty() && !wish.regions.contains(&capacity.region) {
         no(Reason::Region { have: capacity.region.clone(), wanted: wish.regions.clone() })?;
     }

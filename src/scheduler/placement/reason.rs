@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu, PeerName, Span, WallTime};
+use starling_model::access::tenant_not_allowed;
 use starling_model::timestamp::to_rfc3339;
 
 /// A reason against running one job at one cluster.
@@ -242,6 +243,11 @@ pub enum Reason {
         /// Which, and how far it has come.
         text: String,
     },
+    /// The cluster's operator does not let the job's tenant run there.
+    TenantNotAllowed {
+        /// The job's tenant.
+        tenant: String,
+    },
 }
 
 impl Reason {
@@ -250,6 +256,7 @@ impl Reason {
         match self {
             Self::Witness => "witness",
             Self::NotChosen => "not-chosen",
+            Self::TenantNotAllowed { .. } => "tenant-not-allowed",
             Self::Region { .. } => "region",
             Self::Zone { .. } => "zone",
             Self::Label { .. } => "label",
@@ -303,7 +310,7 @@ impl Reason {
             Self::Witness => 9,
             Self::GpuModel { .. } => 6,
             Self::NotChosen => 5,
-            Self::Region { .. } | Self::Compliance { .. } => 4,
+            Self::Region { .. } | Self::Compliance { .. } | Self::TenantNotAllowed { .. } => 4,
             Self::Zone { .. }
             | Self::NoImages
             | Self::NeedsUpgrade
@@ -356,6 +363,7 @@ impl fmt::Display for Reason {
         match self {
             Self::Witness => f.write_str("is a witness: it stores records and runs nothing"),
             Self::NotChosen => f.write_str("is not among placement.clusters"),
+            Self::TenantNotAllowed { tenant } => f.write_str(&tenant_not_allowed(tenant)),
             Self::Region { have, wanted } => {
                 write!(f, "is in region {have:?}; wanted: {}", wanted.join(", "))
             }

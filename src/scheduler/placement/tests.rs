@@ -234,6 +234,11 @@ fn every_reason_is_typed_and_in_words() {
     assert_eq!((codes.as_str(), ever), ("data-absent", true), "it may be among those not named");
     let (codes, ever, _) = one("image: a/b:1", &|m| capacity(m, |c| c.container_runtime = None));
     assert_eq!((codes.as_str(), ever), ("no-images", false));
+    let only_vision =
+        |m: &mut MemberView| capacity(m, |c| c.terms.tenants.0 = Some(["vision".into()].into()));
+    let (codes, ever, said) = one("tenant: speech", &only_vision);
+    assert!(codes == "tenant-not-allowed" && !ever && said.contains("tenant speech"), "{codes}: {said}");
+    assert!(one("tenant: vision", &only_vision).1);
     let (codes, ever, _) = one("", &|m| m.witness = true);
     assert!(codes.starts_with("witness") && !ever);
     type Change = &'static dyn Fn(&mut MemberView);
