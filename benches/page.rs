@@ -254,6 +254,7 @@ impl PeerHandle for Feed {
             addresses: vec!["127.0.0.1:1".into()],
             removed: false,
             witness: false,
+            can_admit: true,
         };
         self.names.iter().map(info).collect()
     }

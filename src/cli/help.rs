@@ -73,7 +73,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling up --virtual-gpus H100:8",
             "starling up --name paris --listen 0.0.0.0:7420 --join TOKEN@berlin.example.org:7420",
         ]),
-        ("token", &["starling token create --ttl 30m"]),
+        ("token", &["starling token create --ttl 30m", "starling token create --no-admit"]),
         ("join", &["starling join 10.0.0.1:7420"]),
         ("member", &["starling member list", "starling member remove oslo"]),
         ("recover", &["starling recover", "starling recover --yes"]),

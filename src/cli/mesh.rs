@@ -302,8 +302,13 @@ pub async fn doctor(asking: &Asking) -> CommandResult {
 
 /// `starling token create`
 pub async fn token(asking: &Asking, command: TokenCommand) -> CommandResult {
-    let TokenCommand::Create { ttl } = command;
-    let body = json!({ "ttl": format!("{}ms", ttl.as_millis()) }).to_string().into_bytes();
+    let TokenCommand::Create { ttl, no_admit } = command;
+    let mut body = json!({ "ttl": format!("{}ms", ttl.as_millis()) });
+    // A peer of an older version refuses the field, and so never gives away a key that it was asked to withhold.
+    if no_admit {
+        body["admit"] = false.into();
+    }
+    let body = body.to_string().into_bytes();
     let made: Value =
         asking.client.send(Method::POST, "/v1/tokens", Some(("application/json", body))).await?;
     let part = |key: &str| plain(made[key].as_str().unwrap_or_default());
@@ -334,11 +339,18 @@ pub async fn member(asking: &Asking, command: MemberCommand) -> CommandResult {
     match command {
         MemberCommand::List => {
             let list: MemberList = asking.client.get("/v1/members").await?;
-            let mut table = Table::new(asking.style, &["MEMBER", "STATE", "ROLE", "ADDRESSES"]);
+            let mut table = Table::new(asking.style, &["MEMBER", "STATE", "ROLE", "CA KEY", "ADDRESSES"]);
             for m in &list.members {
                 let role = if m.witness { "witness" } else { "cluster" };
                 let state = asking.style.state(&m.liveness);
-                table.row([m.name.to_string(), state, role.into(), plain(&m.addresses.join(" "))]);
+                let key = if m.can_admit { "yes" } else { "no" };
+                table.row([
+                    m.name.to_string(),
+                    state,
+                    role.into(),
+                    key.into(),
+                    plain(&m.addresses.join(" ")),
+                ]);
             }
             Ok(Reply::new(&list, table.render()))
         }

@@ -191,6 +191,7 @@ impl PeerHandle for Node {
             addresses: e.addresses.clone(),
             removed: e.removed,
             witness: e.witness,
+            can_admit: e.can_admit,
         };
         list.entries().map(info).collect()
     }
@@ -218,8 +219,12 @@ impl PeerHandle for Node {
     }
 
     async fn token_create(&self, ttl: Span) -> Result<String, CallError> {
+        self.token_create_with(ttl, true).await
+    }
+
+    async fn token_create_with(&self, ttl: Span, admit: bool) -> Result<String, CallError> {
         let issuer = self.parts.issuer.clone();
-        let made = tokio::task::spawn_blocking(move || issuer.create(ttl, true)).await;
+        let made = tokio::task::spawn_blocking(move || issuer.create(ttl, admit)).await;
         made.map_err(|_| CallError::Interrupted)?.map_err(|e| CallError::Invalid(e.to_string()))
     }
 

@@ -82,6 +82,14 @@ pub struct MemberInfo {
     pub removed: bool,
     /// Holds records only.
     pub witness: bool,
+    /// Holds the mesh's CA key.
+    #[serde(default = "holds_key")]
+    pub can_admit: bool,
+}
+
+/// Every member of an older version holds the key.
+fn holds_key() -> bool {
+    true
 }
 
 /// Facts about the peer itself.
@@ -161,6 +169,13 @@ pub trait PeerHandle: Send + Sync + 'static {
     }
     /// A single-use join token of this peer, good for `ttl` (at most one hour).
     async fn token_create(&self, ttl: Span) -> Result<String, CallError>;
+    /// Like [`Self::token_create`]. The newcomer gets the mesh's CA key only if `admit` is true.
+    async fn token_create_with(&self, ttl: Span, admit: bool) -> Result<String, CallError> {
+        if !admit {
+            return Err(CallError::Invalid("this peer cannot withhold the CA key".into()));
+        }
+        self.token_create(ttl).await
+    }
     /// Takes a member off the list, for good.
     async fn member_remove(&self, name: &PeerName) -> Result<(), CallError>;
     /// Whether it has the mesh's CA key, without which it cannot remove members.

@@ -339,6 +339,7 @@ impl PeerHandle for Fake {
             addresses: vec!["127.0.0.1:1".into()],
             removed: state.removed.contains(name),
             witness: false,
+            can_admit: true,
         };
         self.others.lock().expect("others").keys().chain([&self.me]).map(info).collect()
     }

@@ -144,6 +144,9 @@ pub enum TokenCommand {
         /// How long the token is valid (at most 1h)
         #[arg(long, default_value = "15m", value_name = "TIME")]
         ttl: Span,
+        /// Withhold the mesh's CA key, so that the new peer cannot admit or remove members
+        #[arg(long)]
+        no_admit: bool,
     },
 }
 

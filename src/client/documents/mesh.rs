@@ -287,10 +287,18 @@ pub struct MemberDocument {
     pub removed: bool,
     /// True if the peer only stores records and runs no jobs.
     pub witness: bool,
+    /// True if the member holds the mesh's CA key, and so may admit and remove members.
+    #[serde(default = "holds_key")]
+    pub can_admit: bool,
     /// The addresses at which other peers reach the member.
     pub addresses: Vec<String>,
     /// The id of the member's store, which changes when its disk is replaced.
     pub store: String,
+}
+
+/// A peer of an older version does not say so, and gives the key to every member.
+fn holds_key() -> bool {
+    true
 }
 
 /// The member list.

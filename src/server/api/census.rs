@@ -14,7 +14,6 @@ use starling_model::report::Liveness;
 use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, StrandedRecord};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::ProxyRequest;
-use starling_runtime::members::MembersError;
 use tokio::time::Instant;
 
 use super::input::{self, Bounded};
@@ -166,7 +165,12 @@ pub(super) fn check_authority(api: &Api) -> ApiResult<()> {
     if api.handle.has_ca_key() {
         return Ok(());
     }
-    Err(refused(MembersError::NoCaKey.to_string(), "choose another peer with --peer"))
+    let members = api.handle.members();
+    let holders = members.iter().filter(|m| m.can_admit && !m.removed).map(|m| &m.name);
+    Err(refused(
+        "this peer does not have the mesh's CA key, so it cannot change who belongs to the mesh".into(),
+        format!("run the command on a member that holds the key: {}", names(holders)),
+    ))
 }
 
 /// A 409 `refused` with a hint of its own.

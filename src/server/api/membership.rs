@@ -67,6 +67,16 @@ fn was_removed(api: &Api, name: &PeerName) -> ApiResult<bool> {
 
 /// Checked first, so that a member is not drained for a removal that cannot happen.
 fn check_remover(api: &Api, name: &PeerName) -> ApiResult<()> {
+    let members = api.handle.members();
+    let holders: Vec<_> = members.iter().filter(|m| m.can_admit && !m.removed).map(|m| &m.name).collect();
+    if holders == [name] && members.iter().any(|m| !m.can_admit && !m.removed) {
+        return Err(refused(
+            format!("{name} is the last member that holds the mesh's CA key, so it cannot be removed"),
+            format!(
+                "first give the key to another member: run `starling trust rotate --holders {name},OTHER` on {name}"
+            ),
+        ));
+    }
     if *name == api.handle.about().name {
         return Err(refused(
             "a peer does not remove itself".into(),

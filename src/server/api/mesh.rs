@@ -208,6 +208,7 @@ pub async fn members(State(api): State<Api>) -> Json<MemberList> {
             name: m.name,
             removed: m.removed,
             witness: m.witness,
+            can_admit: m.can_admit,
             addresses: m.addresses,
             store: m.store.to_string(),
         })
@@ -220,18 +221,26 @@ pub async fn members(State(api): State<Api>) -> Json<MemberList> {
 #[serde(deny_unknown_fields)]
 pub(super) struct TokenBody {
     ttl: Option<String>,
+    /// Whether the new peer gets the mesh's CA key. The default is true.
+    admit: Option<bool>,
 }
 
 /// `POST /v1/tokens`
 pub async fn token(State(api): State<Api>, body: Bounded) -> ApiResult<Response> {
-    let ttl = match body.json::<TokenBody>()?.ttl {
+    let TokenBody { ttl, admit } = body.json()?;
+    let ttl = match ttl {
         Some(text) => input::span("ttl", &text, TTL_MAX)?,
         None => TTL_DEFAULT,
     };
     if ttl == Span::ZERO {
         return Err(ApiError::BadRequest("ttl: not above 0".into()));
     }
-    let token = api.handle.token_create(ttl).await?;
+    super::census::check_authority(&api)?;
+    let admit = admit.unwrap_or(true);
+    if !admit {
+        super::trust::check_versions(&api, "a peer without the CA key")?;
+    }
+    let token = api.handle.token_create_with(ttl, admit).await?;
     let document = super::join::token_document(&*api.handle, token, ttl.as_millis());
     Ok((axum::http::StatusCode::CREATED, [("cache-control", "no-store")], Json(document)).into_response())
 }

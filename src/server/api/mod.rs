@@ -37,6 +37,7 @@ mod shapes;
 mod tenants;
 pub(crate) mod trace;
 pub(crate) mod transfers;
+mod trust;
 
 #[cfg(test)]
 #[path = "../../../simulations/system/conforms.rs"]

@@ -177,6 +177,7 @@ mod tests {
             addresses: vec![address.into()],
             removed: false,
             witness: false,
+            can_admit: true,
         };
         let me = name("a");
         let well = [member("a", "127.0.0.1:7"), member("b", "127.0.0.1:8")];
