@@ -78,6 +78,22 @@ stage_scripts() {
     shellcheck --external-sources "${scripts[@]}"
 }
 
+# Checks the dependencies' licences and sources against .deny.toml.
+stage_dependencies() { deny licenses bans sources; }
+
+# Looks the dependencies up in the RustSec database, which is fetched from GitHub.
+stage_advisories() { deny advisories; }
+
+deny() {
+    local version=0.19.0 program
+    program=$(command -v cargo-deny || realpath -m "$target/cargo-deny-$version/bin/cargo-deny")
+    if [[ ! -x $program ]]; then
+        command -v micromamba >/dev/null || { skip "cargo-deny is not installed (cargo install cargo-deny)"; return; }
+        micromamba create -q -y -p "${program%/bin/cargo-deny}" -c conda-forge "cargo-deny=$version"
+    fi
+    "$program" --locked check "$@"
+}
+
 # Checks the alert rules and tries them on made-up series.
 stage_alerts() {
     command -v promtool >/dev/null || { skip "promtool is not installed (Debian's prometheus)"; return; }
@@ -150,6 +166,24 @@ stage_static() {
     export STARLING_STATIC
     suite system peer_image::
     suite kubernetes --run containers:: deploy::the_image
+}
+
+# Runs each parser under libFuzzer for a bounded time. The corpus grows from run to run.
+stage_fuzz() {
+    local work corpus
+    work=$(realpath -m "$target/fuzz")
+    command -v g++ >/dev/null || install_packages g++
+    PATH=$PATH:$work/bin
+    command -v cargo-fuzz >/dev/null || cargo install --locked --debug --root "$work" cargo-fuzz
+    STARLING_WRITE_CORPUS=$work/corpus suite parsers
+    # The same versions of the dependencies as the product has.
+    cp Cargo.lock simulations/fuzz/
+    for corpus in "$work"/corpus/*; do
+        show "fuzzing ${corpus##*/}"
+        # The project has no unsafe code, so no sanitizer is needed, and stable Rust will do.
+        STARLING_PARSER=${corpus##*/} cargo fuzz run --fuzz-dir simulations/fuzz --target-dir "$work" --sanitizer none \
+            parsers "$corpus" -- -max_total_time="${STARLING_FUZZ_SECONDS:-60}" -timeout=10 -rss_limit_mb=1024
+    done
 }
 
 # ---- The simulator
