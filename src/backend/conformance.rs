@@ -86,6 +86,7 @@ pub fn start(key: AttemptKey, spec: JobSpec) -> StartCommand {
     let shares = (0..spec.nodes).map(|node| NodeShare { node, gpus: Vec::new() }).collect();
     let renewed_at = starling_host::clock::now();
     StartCommand {
+        secrets: Default::default(),
         data: Default::default(),
         code_from: Vec::new(),
         restore: Default::default(),

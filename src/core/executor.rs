@@ -689,6 +689,7 @@ impl Peer {
         let start = StartCommand {
             key,
             data: Default::default(),
+            secrets: Default::default(),
             shares: attempt.row.shares.clone(),
             binding,
             renewed_at,

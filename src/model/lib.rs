@@ -31,6 +31,7 @@ pub mod report;
 pub mod report_json;
 pub mod reserve;
 pub mod sbatch;
+pub mod secret;
 pub mod spec;
 pub mod spec_input;
 pub mod staging;

@@ -423,6 +423,8 @@ pub struct StartCommand {
     pub code_from: Vec<PeerName>,
     /// The checkpoint to resume from, if the mesh keeps the job's checkpoints.
     pub restore: crate::data::Restore,
+    /// The values of the job's secrets. The core leaves this empty, and staging fills it in for the local backend.
+    pub secrets: starling_model::secret::SecretValues,
 }
 
 /// From the backend.

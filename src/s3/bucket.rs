@@ -15,7 +15,7 @@ use starling_http::{Client, Proxies, Url};
 use starling_model::config::{S3Config, S3Credentials};
 
 use crate::connector::{Connector, Failure};
-use crate::credentials::CredentialsFile;
+use crate::credentials::{ConfigSecrets, CredentialsFile, CredentialsSecret};
 
 /// With pauses that grow at random up to 40 times the first, a request is given up after about half a minute.
 const RETRIES: usize = 12;
@@ -35,7 +35,13 @@ pub(crate) struct Bucket {
 
 impl Bucket {
     /// Blocks, because it reads certificates. It sends nothing.
-    pub fn open(config: &S3Config, name: String, proxies: Proxies, first_pause: Duration) -> Result<Self> {
+    pub fn open(
+        config: &S3Config,
+        name: String,
+        proxies: Proxies,
+        first_pause: Duration,
+        source: Option<Arc<dyn ConfigSecrets>>,
+    ) -> Result<Self> {
         let unusable = |why: String| {
             Error::new(
                 ErrorKind::Invalid,
@@ -74,6 +80,10 @@ impl Bucket {
             S3Credentials::Keys { id, secret } => builder.with_credentials(fixed(id, secret)),
             S3Credentials::File { path, profile } => builder
                 .with_credentials(Arc::new(CredentialsFile { path: path.clone(), profile: profile.clone() })),
+            S3Credentials::Secret { secret, profile } => {
+                let (secret, profile) = (secret.clone(), profile.clone());
+                builder.with_credentials(Arc::new(CredentialsSecret { secret, profile, source }))
+            }
             S3Credentials::InstanceRole(metadata) => {
                 // A proxy would answer with its own machine's role.
                 servers.push(server(metadata, Proxies::default())?);

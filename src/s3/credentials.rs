@@ -1,4 +1,4 @@
-//! Reads keys from a file in the format of `~/.aws/credentials`.
+//! Reads keys from a file or a secret in the format of `~/.aws/credentials`.
 
 use std::fs::File;
 use std::io::Read;
@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use starling_data::{Error, ErrorKind, Result};
+use starling_model::secret::SecretRef;
 
 use crate::transfer::blocking;
 
@@ -32,14 +33,54 @@ impl CredentialsFile {
         File::open(path)
             .and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text))
             .map_err(|error| unusable(format!("cannot be read: {error}")))?;
-        let value = |name: &str| setting(&text, profile, name).map(str::to_owned);
-        let needed = |name: &str| {
-            value(name).ok_or_else(|| unusable(format!("has no valid {name} under [{profile}]")))
+        parse(&text, profile).map_err(unusable)
+    }
+}
+
+fn parse(text: &str, profile: &str) -> std::result::Result<AwsCredential, String> {
+    let value = |name: &str| setting(text, profile, name).map(str::to_owned);
+    let needed = |name: &str| value(name).ok_or_else(|| format!("has no valid {name} under [{profile}]"));
+    Ok(AwsCredential {
+        key_id: needed("aws_access_key_id")?,
+        secret_key: needed("aws_secret_access_key")?,
+        token: value("aws_session_token"),
+    })
+}
+
+/// Reads the secrets that a peer's configuration names.
+#[async_trait]
+pub trait ConfigSecrets: Send + Sync + 'static {
+    /// The secret's value, or why it cannot be read. It is asked for every request.
+    async fn value(&self, secret: &SecretRef) -> std::result::Result<String, String>;
+}
+
+/// Keys that are stored as a secret.
+pub(crate) struct CredentialsSecret {
+    pub secret: SecretRef,
+    pub profile: String,
+    pub source: Option<Arc<dyn ConfigSecrets>>,
+}
+
+impl std::fmt::Debug for CredentialsSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.secret)
+    }
+}
+
+#[async_trait]
+impl CredentialProvider for CredentialsSecret {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let text = match &self.source {
+            Some(source) => source.value(&self.secret).await,
+            None => Err("this peer has no secrets".to_owned()),
         };
-        Ok(AwsCredential {
-            key_id: needed("aws_access_key_id")?,
-            secret_key: needed("aws_secret_access_key")?,
-            token: value("aws_session_token"),
+        let keys =
+            text.map_err(|why| format!("cannot be read: {why}")).and_then(|t| parse(&t, &self.profile));
+        keys.map(Arc::new).map_err(|why| {
+            let error = Error::new(ErrorKind::Denied, format!("the peer's s3.credentials_secret {why}"));
+            object_store::Error::Generic { store: "S3", source: Box::new(error) }
         })
     }
 }

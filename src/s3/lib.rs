@@ -27,6 +27,7 @@ use starling_model::flow::Flow;
 use tokio::sync::Semaphore;
 
 use self::bucket::Bucket;
+pub use self::credentials::ConfigSecrets;
 pub use self::export::MARKER;
 
 /// The name of the folder for imports inside the state folder.
@@ -47,6 +48,7 @@ pub struct S3 {
     first_pause: Duration,
     imports: Arc<Semaphore>,
     exports: Arc<Semaphore>,
+    secrets: Option<Arc<dyn ConfigSecrets>>,
 }
 
 impl S3 {
@@ -59,7 +61,13 @@ impl S3 {
             first_pause: FIRST_PAUSE,
             imports: Arc::new(Semaphore::new(IMPORTS_AT_ONCE)),
             exports: Arc::new(Semaphore::new(EXPORTS_AT_ONCE)),
+            secrets: None,
         }
+    }
+
+    /// Lets stores take their credentials from secrets.
+    pub fn with_secrets(self, secrets: Arc<dyn ConfigSecrets>) -> Self {
+        Self { secrets: Some(secrets), ..self }
     }
 
     /// Makes a tree from the objects below a prefix, or from one object. On return it is verified and synced.
@@ -124,8 +132,8 @@ impl S3 {
 
     async fn open(&self, address: &S3Address) -> Result<Bucket> {
         let (config, name) = (self.store_for(address)?.clone(), address.bucket.clone());
-        let (proxies, first_pause) = (self.proxies.clone(), self.first_pause);
-        transfer::blocking(move || Bucket::open(&config, name, proxies, first_pause)).await
+        let (proxies, first_pause, secrets) = (self.proxies.clone(), self.first_pause, self.secrets.clone());
+        transfer::blocking(move || Bucket::open(&config, name, proxies, first_pause, secrets)).await
     }
 }
 

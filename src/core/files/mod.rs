@@ -272,7 +272,7 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
     if record.spec.files.is_none() {
         return Ok(0);
     }
-    if let Some(older) = older_majority(view, record.homes()) {
+    if let Some(older) = older_majority(view, record.homes(), &record.spec) {
         return Err(ClientError::NoStorage(format!(
             "{older} must be upgraded before jobs can upload code or keep outputs or checkpoints"
         )));
@@ -303,11 +303,18 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
     Ok(RECORD_ROOM_BYTES + record.spec.checkpointing().map_or(0, Checkpointing::room))
 }
 
-/// The names of the replicas that cannot read a record with files, if the others are not a majority.
-pub(crate) fn older_majority(view: &View, homes: &[Home]) -> Option<String> {
+/// The names of the replicas that cannot read this job's record, if the others are not a majority.
+pub(crate) fn older_majority(view: &View, homes: &[Home], spec: &starling_model::JobSpec) -> Option<String> {
     let older: Vec<&str> =
-        homes.iter().filter(|h| predates(view, &h.peer)).map(|h| h.peer.as_str()).collect();
-    (2 * older.len() >= homes.len()).then(|| older.join(", "))
+        homes.iter().filter(|h| cannot_read(view, &h.peer, spec)).map(|h| h.peer.as_str()).collect();
+    (!older.is_empty() && 2 * older.len() >= homes.len()).then(|| older.join(", "))
+}
+
+/// Whether a member is known to run a version that cannot read this job's record.
+pub(crate) fn cannot_read(view: &View, peer: &PeerName, spec: &starling_model::JobSpec) -> bool {
+    // Most jobs have neither, and are spared the look-up.
+    (spec.files.is_some() || !spec.secrets.is_empty())
+        && view.members.get(peer).is_some_and(|member| member.cannot_read(spec))
 }
 
 /// Whether a member is known to run a version without files.

@@ -308,7 +308,7 @@ impl Peer {
             let rehomed = record.array.as_ref().is_some_and(|array| !array.born_at.is_empty());
             let older = |home: &Home| self.wire_of(&home.peer).is_some_and(|wire| wire < WIRE_OPERATIONS);
             !(rehomed && next.iter().any(older))
-                && (record.spec.files.is_none() || files::older_majority(&self.view, next).is_none())
+                && files::older_majority(&self.view, next, &record.spec).is_none()
         };
         let next = self.next_homes(&self.staying, record.homes(), job.ring_key()).filter(readable);
         let task = match (&record.sealed, next) {
@@ -373,9 +373,7 @@ impl Peer {
 
     fn forget_job(&mut self, job: JobId, record: &JobRecord) {
         // Forgetting needs every replica, and an older one cannot take this record. Trying would only hold up others.
-        if record.spec.files.is_some()
-            && record.homes().iter().any(|home| files::predates(&self.view, &home.peer))
-        {
+        if record.homes().iter().any(|home| files::cannot_read(&self.view, &home.peer, &record.spec)) {
             return;
         }
         // One that goes for the number of them does not wait: its room is needed.

@@ -78,6 +78,15 @@ fn a_value_of_version_7_is_read_and_written_as_it_was() {
 }
 
 #[test]
+fn a_job_with_secrets_has_version_10() {
+    let golden = [&[10], include_str!("value_secrets.golden").trim_end().as_bytes()].concat();
+    let mut record = after(&record(), &[place(1), publish("one")]);
+    Arc::make_mut(&mut record.spec).secrets = vec!["HF_TOKEN".into()];
+    assert_eq!(String::from_utf8_lossy(&written(&record)), String::from_utf8_lossy(&golden));
+    assert_eq!(read(&golden), Ok(record));
+}
+
+#[test]
 fn a_value_of_version_9_is_read_and_written_as_it_was() {
     let golden = [&[9], include_str!("value_checkpoints.golden").trim_end().as_bytes()].concat();
     let mut record = record();

@@ -112,12 +112,19 @@ pub(super) fn task(mut root: Keys, folder: &str, said: &mut Said) -> Map<String,
         out.insert("env".into(), Json::Object(env));
     }
     if let Some(field) = root.take("secrets") {
+        let mut names = Vec::new();
         for (name, field) in field.pairs(&mut said.wrong, super::KEYS_MAX).unwrap_or_default() {
-            let why =
-                format!("a job is read by many: keep {name} in a file at each cluster, and read it in run");
+            if matches!(field.node.value, Value::Null) {
+                names.push(name);
+                continue;
+            }
+            let why = format!("store the value with `starling secret set {name}`, and write null here");
             // Never its value.
             let want = format!("cannot be carried over: {why}");
             said.add(Mistake { key: field.path, line: field.node.line, value: None, want });
+        }
+        if !names.is_empty() {
+            out.insert("secrets".into(), json!(names));
         }
     }
     if let Some(field) = root.take("workdir") {

@@ -616,6 +616,7 @@ fn what_a_task_cannot_have_is_refused() {
         assert!(wrong.iter().any(|w| w.starts_with(named)), "{named}: {wrong:#?}");
     }
     assert!(wrong.len() == 7 && !wrong.iter().any(|w| w.contains("hush")), "{wrong:#?}");
+    assert_eq!(made("num_nodes: 1\nsecrets: {KEY: null}\nrun: x\n").0.secrets, ["KEY"]);
     let (spec, notes) = made("workdir: .\nresources: {cpus: 2+}\nrun: x\n");
     assert_eq!(spec.workdir.as_deref(), Some("/home/u"));
     assert!(notes.is_empty(), "{notes:?}");

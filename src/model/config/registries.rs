@@ -7,9 +7,11 @@ use toml::{Table, Value};
 
 use super::keys::REGISTRIES;
 use super::read::{path, set};
+use super::s3::secret_ref;
 use crate::image::{ImageName, is_short_name};
 use crate::input::{Fields, Mistakes};
 use crate::report::Item;
+use crate::secret::SecretRef;
 
 /// The most registries in one list.
 const REGISTRIES_MAX: usize = 64;
@@ -23,6 +25,8 @@ pub struct RegistriesConfig {
     pub short_names: bool,
     /// A file of credentials as `docker login` and `podman login` write it.
     pub auth_file: Option<PathBuf>,
+    /// A secret whose value is such a file.
+    pub auth_secret: Option<SecretRef>,
     /// The certificates to trust in place of the system's.
     pub ca_file: Option<PathBuf>,
     /// The registries that speak HTTP without TLS.
@@ -37,6 +41,7 @@ impl Default for RegistriesConfig {
             resolve: true,
             short_names: false,
             auth_file: None,
+            auth_secret: None,
             ca_file: None,
             plain_http: Vec::new(),
             mirrors: BTreeMap::new(),
@@ -88,6 +93,12 @@ pub(super) fn read(config: &mut RegistriesConfig, mut t: Fields, m: &mut Mistake
     set(&mut config.resolve, t.take("resolve", m).and_then(|f| f.flag(m)));
     set(&mut config.short_names, t.take("short_names", m).and_then(|f| f.flag(m)));
     config.auth_file = t.take("auth_file", m).and_then(|f| path(f, m));
+    if let Some(field) = t.take("auth_secret", m) {
+        if t.had("auth_file") {
+            field.wrong_secret(m, "cannot be combined with auth_file; keep one of them");
+        }
+        config.auth_secret = secret_ref(field, m);
+    }
     config.ca_file = t.take("ca_file", m).and_then(|f| path(f, m));
     for field in t.take("plain_http", m).map(|f| f.one_or_many(m, REGISTRIES_MAX)).unwrap_or_default() {
         config.plain_http.extend(field.read(m, REGISTRY, |text| is_registry(text).then(|| text.to_owned())));
@@ -111,6 +122,7 @@ pub(super) fn write(config: &RegistriesConfig) -> Table {
         ("resolve", Some(config.resolve.into())),
         ("short_names", Some(config.short_names.into())),
         ("auth_file", config.auth_file.as_ref().map(file)),
+        ("auth_secret", config.auth_secret.as_ref().map(|secret| secret.to_string().into())),
         ("ca_file", config.ca_file.as_ref().map(file)),
         ("plain_http", (!config.plain_http.is_empty()).then(|| config.plain_http.clone().into())),
         ("mirrors", (!config.mirrors.is_empty()).then(|| config.mirrors.clone().into())),

@@ -11,6 +11,7 @@ use super::keys::S3;
 use super::read::path;
 use crate::files::StoreScope;
 use crate::input::{self, Field, Fields, Mistakes, words};
+use crate::secret::SecretRef;
 
 /// These keep what a peer gossips about its stores small.
 const STORES_MAX: usize = 8;
@@ -67,6 +68,13 @@ pub enum S3Credentials {
         /// The section to use.
         profile: String,
     },
+    /// A secret whose value has the format of that file.
+    Secret {
+        /// The secret.
+        secret: SecretRef,
+        /// The section to use.
+        profile: String,
+    },
     /// The machine's instance role, from the metadata service at this endpoint.
     InstanceRole(String),
 }
@@ -77,6 +85,7 @@ impl fmt::Debug for S3Credentials {
             Self::Anonymous => write!(f, "Anonymous"),
             Self::Keys { .. } => write!(f, "Keys({REDACTED})"),
             Self::File { path, profile } => write!(f, "File({path:?}, {profile})"),
+            Self::Secret { secret, profile } => write!(f, "Secret({secret}, {profile})"),
             Self::InstanceRole(endpoint) => write!(f, "InstanceRole({endpoint})"),
         }
     }
@@ -181,18 +190,24 @@ fn key(field: Field, m: &mut Mistakes) -> Option<String> {
     })
 }
 
+/// A mistake is not quoted, because it may be the secret's value.
+pub(super) fn secret_ref(field: Field, m: &mut Mistakes) -> Option<SecretRef> {
+    SecretRef::parse(&unquoted(field, m, SecretRef::FORM, |text| SecretRef::parse(text).map(|_| text))?)
+}
+
 fn credentials(t: &mut Fields, m: &mut Mistakes) -> Option<S3Credentials> {
     let id = t.take("access_key_id", m).and_then(|f| key(f, m));
     let secret = t.take("secret_access_key", m).and_then(|f| key(f, m));
     let file = t.take("credentials_file", m).and_then(|f| path(f, m));
-    let profile = t.take("profile", m).and_then(|f| place(f, m));
+    let stored = t.take("credentials_secret", m).and_then(|f| secret_ref(f, m));
+    let profile = t.take("profile", m).and_then(|f| place(f, m)).unwrap_or_else(|| "default".into());
     let anonymous = t.take("anonymous", m).and_then(|f| f.flag(m)) == Some(true);
     let role = t.take("instance_role", m).and_then(|f| f.flag(m)) == Some(true);
     let metadata = t.take("metadata_endpoint", m).and_then(|f| endpoint(f, m));
     for (given, needed, there) in [
         ("access_key_id", "secret_access_key", t.had("secret_access_key")),
         ("secret_access_key", "access_key_id", t.had("access_key_id")),
-        ("profile", "credentials_file", t.had("credentials_file")),
+        ("profile", "credentials_file", t.had("credentials_file") || t.had("credentials_secret")),
         ("metadata_endpoint", "instance_role", role),
     ] {
         if t.had(given) && !there {
@@ -200,9 +215,10 @@ fn credentials(t: &mut Fields, m: &mut Mistakes) -> Option<S3Credentials> {
         }
     }
     let keys = t.had("access_key_id") || t.had("secret_access_key");
-    if [keys, t.had("credentials_file"), anonymous, role].into_iter().filter(|given| *given).count() != 1 {
-        let want = "give exactly one of credentials_file, access_key_id with secret_access_key, \
-                    anonymous = true, and instance_role = true";
+    let kinds = [keys, t.had("credentials_file"), t.had("credentials_secret"), anonymous, role];
+    if kinds.into_iter().filter(|given| *given).count() != 1 {
+        let want = "give exactly one of credentials_secret, credentials_file, access_key_id with \
+                    secret_access_key, anonymous = true, and instance_role = true";
         t.missing(m, "credentials_file", want);
         return None;
     }
@@ -212,8 +228,10 @@ fn credentials(t: &mut Fields, m: &mut Mistakes) -> Option<S3Credentials> {
         S3Credentials::InstanceRole(metadata.unwrap_or_else(|| METADATA_ENDPOINT.into()))
     } else if keys {
         S3Credentials::Keys { id: id?, secret: secret? }
+    } else if t.had("credentials_secret") {
+        S3Credentials::Secret { secret: stored?, profile }
     } else {
-        S3Credentials::File { path: file?, profile: profile.unwrap_or_else(|| "default".into()) }
+        S3Credentials::File { path: file?, profile }
     })
 }
 
@@ -241,6 +259,10 @@ pub(super) fn write(store: &S3Config) -> Value {
             put("credentials_file", path.display().to_string().into());
             put("profile", profile.as_str().into());
         }
+        S3Credentials::Secret { secret, profile } => {
+            put("credentials_secret", secret.to_string().into());
+            put("profile", profile.as_str().into());
+        }
         S3Credentials::InstanceRole(endpoint) => {
             put("instance_role", true.into());
             put("metadata_endpoint", endpoint.as_str().into());
@@ -258,12 +280,18 @@ mod tests {
 
     #[test]
     fn stores_read_back_and_their_keys_are_never_shown() {
-        let kinds = [KEYS, "anonymous = true", "instance_role = true", "credentials_file = '/k'\nca = '/ca'"];
+        let kinds = [
+            KEYS,
+            "anonymous = true",
+            "instance_role = true",
+            "credentials_file = '/k'\nca = '/ca'",
+            "credentials_secret = 'ops/S3'",
+        ];
         let config =
             Config::check(&kinds.map(|kind| format!("[[s3]]\n{STORE}{kind}\n")).concat()).expect("good");
         assert_eq!(
             config.s3.iter().map(|s| s.scope.read_only).collect::<Vec<_>>(),
-            [false, true, false, false]
+            [false, true, false, false, false]
         );
         assert_eq!(Config::check(&config.to_toml()).as_ref(), Ok(&config));
         assert!(!format!("{config:?}{}", config.without_secrets().to_toml()).contains("hush"));
@@ -282,6 +310,7 @@ mod tests {
             (format!("{STORE}access_key_id = 'a'\nsecret_key = 'hush'"), "write secret_access_key"),
             (format!("endpoint = 'https://a:hush@h'\nbuckets = '*'\n{KEYS}"), "without keys"),
             (format!("endpoint = 'https://h'\nbuckets = 's3://a'\n{KEYS}"), "without s3://"),
+            (format!("{STORE}credentials_secret = 'hush'"), "TENANT/NAME"),
             (KEYS.to_owned(), "the store's address"),
         ] {
             let said = format!("{:?}", Config::check(&format!("[[s3]]\n{text}")).expect_err(&text));

@@ -35,6 +35,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     if let Some(kind) = fields.take("task_type", m).and_then(|f| named(f, m)) {
         env.entry("TASK_TYPE".into()).or_insert(kind);
     }
+    let secrets = fields.take("secrets", m).map(|f| super::secrets::read(f, &env, m)).unwrap_or_default();
     let (workdir, mut files) = super::files::read(&mut fields, m);
     let data = either(&mut fields, "data", "dataset", m).map(|f| super::data::read(f, m)).unwrap_or_default();
     if !data.stage.is_empty() {
@@ -80,7 +81,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         files,
         image,
         image_digest: None,
-        secrets: Vec::new(),
+        secrets,
         submitted_by: None,
         data: data.entries,
         checkpoint,

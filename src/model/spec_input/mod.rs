@@ -14,6 +14,7 @@ mod later;
 mod parts;
 mod render;
 mod schema;
+mod secrets;
 mod setup;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use keys::{
     AFTER, CHECKPOINT, DATA, Familiar, GROUPS, JOB, LOST_CONTACT, PLACEMENT, RESOURCES, SECTIONS, SEED_GPU,
     TRAFFIC,
 };
+pub(crate) use parts::is_set_by_peer;
 pub use render::render_spec;
 pub use schema::schema;
 use serde::{Deserialize, Serialize};

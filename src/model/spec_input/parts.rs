@@ -128,19 +128,23 @@ fn models(field: Field, m: &mut Mistakes) -> Vec<String> {
     out
 }
 
+/// Whether a job may not set this variable.
+pub fn is_set_by_peer(name: &str) -> bool {
+    (name.starts_with("STARLING_") && !FREE.contains(&name)) || RESERVED.contains(&name)
+}
+
 /// `env`.
 pub fn env(field: Field, m: &mut Mistakes) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
     let mut bytes = 0;
     let (path, line) = (field.path.clone(), field.node.line);
     for (name, field) in field.pairs(m, limits::ENV_COUNT_MAX).unwrap_or_default() {
-        let ours = name.starts_with("STARLING_") && !FREE.contains(&name.as_str());
         if !words::env_name(&name) {
             field.wrong(
                 m,
                 "the name must be letters, digits and '_', not starting with a digit, at most 128 characters",
             );
-        } else if ours || RESERVED.contains(&name.as_str()) {
+        } else if is_set_by_peer(&name) {
             let hint = if name == "CHECKPOINT_PATH" { ": write checkpoint" } else { "" };
             field.wrong(m, format!("is set by the peer{hint}"));
         } else if matches!(&field.node.value, Value::Text(t) if t.contains('\0')) {

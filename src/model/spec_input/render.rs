@@ -54,6 +54,9 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     if !spec.env.is_empty() {
         put("env", json!(spec.env));
     }
+    if !spec.secrets.is_empty() {
+        put("secrets", json!(spec.secrets));
+    }
     for (key, text) in [("workdir", &spec.workdir), ("image", &spec.image)] {
         if let Some(text) = text {
             put(key, json!(text));

@@ -90,6 +90,7 @@ pub fn schema() -> Value {
         ("nodes", count("nodes (ranks)", 1, limits::NODES_MAX)),
         ("run", json!({ "type": ["string", "array"], "items": { "type": ["string", "number", "boolean"] }, "description": "a script, or a program and its arguments; needed unless image is given" })),
         ("env", texts("variables")),
+        ("secrets", json!({ "type": ["string", "array"], "items": { "type": "string" }, "maxItems": crate::secret::PER_JOB_MAX, "description": "names of the tenant's secrets, which the job gets as variables" })),
         ("workdir", text("an absolute path at the cluster, or the relative path of the folder that was uploaded as code")),
         ("setup", text("a script that runs before run")),
         ("outputs", outputs()),

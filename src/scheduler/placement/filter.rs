@@ -60,7 +60,8 @@ pub(super) fn hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String
 pub(super) fn needs_capacity(spec: &JobSpec) -> bool {
     let wish = &spec.placement;
     let any = !(wish.regions.is_empty() && wish.zones.is_empty() && wish.labels.is_empty());
-    any || !wish.compliance.is_empty() || wish.price_max_milli.is_some() || spec.files.is_some()
+    let needs_version = spec.files.is_some() || !spec.secrets.is_empty();
+    any || !wish.compliance.is_empty() || wish.price_max_milli.is_some() || needs_version
 }
 
 /// As `hard`; none once the sink has enough.
@@ -76,7 +77,7 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     }
     let too_old =
         |files: &FilesSpec| member.predates_files() || (files.needs_wire_data() && member.predates_data());
-    if spec.files.as_ref().is_some_and(too_old) {
+    if spec.files.as_ref().is_some_and(too_old) || member.cannot_read(spec) {
         no(Reason::NeedsUpgrade)?;
     }
     let Some(capacity) = member.report.as_ref().and_then(|r| r.capacity.as_ref()) else { return Some(()) };

@@ -229,7 +229,7 @@ pub enum Reason {
         /// Place in its queue from 0, once it has answered.
         ahead: Option<u32>,
     },
-    /// The job has files, and the cluster runs a version that cannot move them.
+    /// The job has files or secrets, and the cluster runs a version that cannot provide them.
     NeedsUpgrade,
     /// The stored datasets that the cluster lacks are larger than its cache.
     CacheTooSmall {
@@ -383,7 +383,9 @@ impl fmt::Display for Reason {
             Self::Compliance { wanted, have } => {
                 write!(f, "must stay in compliance domain {wanted}; is in: {}", or_none(have))
             }
-            Self::NeedsUpgrade => f.write_str("runs a version that cannot move a job's files: upgrade it"),
+            Self::NeedsUpgrade => {
+                f.write_str("runs a version that cannot provide the job's files or secrets: upgrade it")
+            }
             Self::NoImages => f.write_str("runs no images: neither podman nor docker is installed"),
             Self::GpuModel { wanted, have } => {
                 let have = if have.is_empty() { "no GPU".to_owned() } else { have.join(", ") };

@@ -124,8 +124,8 @@ impl Peer {
 
     /// Who acts as the job's owner, seen from here.
     pub(crate) fn owner_of(&self, record: &JobRecord) -> Option<PeerName> {
-        // A replica of an older version cannot read the record of a job with files, so it does not hold it.
-        let reads = |home: &&Home| record.spec.files.is_none() || !files::predates(&self.view, &home.peer);
+        // A replica of an older version cannot read the record of a job with files or secrets, so it does not hold it.
+        let reads = |home: &&Home| !files::cannot_read(&self.view, &home.peer, &record.spec);
         self.acting(record.homes().iter().filter(reads)).map(|h| h.peer.clone())
     }
 
@@ -380,9 +380,7 @@ impl Peer {
         let wanted = match &record.moving {
             // Refused a moment ago: asked again later, not at once.
             Some(intent) if self.rests_for(&job, &intent.to) => Vec::new(),
-            Some(intent) if record.spec.files.is_some() && files::predates(&self.view, &intent.to) => {
-                Vec::new()
-            }
+            Some(intent) if files::cannot_read(&self.view, &intent.to, &record.spec) => Vec::new(),
             Some(intent) => vec![intent.to.clone()],
             None => self.choose_claims(job, record, now.since(from)),
         };

@@ -75,6 +75,23 @@ fn a_mesh_of_older_peers_refuses_a_job_with_files() {
 }
 
 #[test]
+fn a_job_with_secrets_is_never_placed_at_older_peers() {
+    let mut mesh = Mesh::new(&[("a", 1), ("b", 1), ("c", 1)]);
+    let submit = |mesh: &mut Mesh, wire, secrets: &[&str]| {
+        mesh.wire = wire;
+        mesh.tell_views();
+        let mut spec = with_code();
+        (spec.files, spec.secrets) = (None, secrets.iter().map(|name| name.to_string()).collect());
+        mesh.ask("a", ClientRequest::Submit { spec: Box::new(spec), key: None })
+    };
+    let new = starling_model::access::WIRE_ACCESS;
+    assert!(matches!(submit(&mut mesh, new - 1, &[]), ClientResponse::Submitted { .. }));
+    let answer = submit(&mut mesh, new - 1, &["TOKEN"]);
+    assert!(matches!(answer, ClientResponse::Error(ClientError::FitsNowhere { .. })), "{answer:?}");
+    assert!(matches!(submit(&mut mesh, new, &["TOKEN"]), ClientResponse::Submitted { .. }));
+}
+
+#[test]
 fn outputs_are_given_up_when_their_cluster_is_removed() {
     let mut mesh = Mesh::new(&[("a", 0), ("b", 0), ("c", 1)]);
     let job = mesh.submit("a", with_code());

@@ -1,0 +1,25 @@
+//! `secrets`: the names of the tenant's secrets that a job gets.
+
+use std::collections::BTreeMap;
+
+use crate::input::{Field, Mistakes, Value};
+use crate::secret::{PER_JOB_MAX, check_name};
+
+/// No mistake quotes what it found, because that may be a value.
+pub(super) fn read(field: Field, env: &BTreeMap<String, String>, m: &mut Mistakes) -> Vec<String> {
+    let mut names = Vec::new();
+    for item in field.one_or_many(m, PER_JOB_MAX) {
+        let Value::Text(name) = &item.node.value else {
+            item.wrong_secret(m, "must list only names; store each value with `starling secret set NAME`");
+            continue;
+        };
+        if let Err(why) = check_name(name) {
+            item.wrong_secret(m, why);
+        } else if env.contains_key(name) {
+            item.wrong_secret(m, format!("{name} is also in env; remove it there"));
+        } else if !names.contains(name) {
+            names.push(name.clone());
+        }
+    }
+    names
+}
