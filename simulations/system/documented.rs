@@ -244,6 +244,8 @@ fn every_answer_is_as_the_document_says() {
         "/v1/local/history",
         "/v1/audit",
         "/v1/audit/verify",
+        "/v1/audit/search?action=job&limit=1",
+        "/v1/local/audit",
         "/v1/incidents",
         "/v1/silences",
         "/v1/local/config",

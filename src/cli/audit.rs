@@ -45,7 +45,15 @@ pub async fn history(asking: &Asking, args: EventsArgs) -> CommandResult {
 
 /// `starling audit`
 pub async fn audit(asking: &Asking, args: AuditArgs) -> CommandResult {
-    if args.word == Some(AuditWord::Verify) {
+    let (verifies, filters) = (args.word == Some(AuditWord::Verify), args.search != Default::default());
+    if args.files || (verifies && filters) {
+        let hint = "--files belongs to `starling audit verify`, and filters to `starling audit search`";
+        return Err(Failure::usage("a search and a verification cannot be combined", hint));
+    }
+    if filters || args.word == Some(AuditWord::Search) {
+        return super::audit_search::search(asking, args).await;
+    }
+    if verifies {
         let found: AuditVerdict = asking.client.get("/v1/audit/verify").await?;
         let text = format!("{}: {}", found.peer, verdict_text(&found.verdict));
         let code = if found.verdict.broken.is_some() { exit::REFUSED } else { exit::OK };

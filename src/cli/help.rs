@@ -90,7 +90,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("doctor", &["starling doctor"]),
         ("incidents", &["starling incidents --past"]),
         ("silence", &["starling silence link --for 2h"]),
-        ("audit", &["starling audit --limit 20", "starling audit verify"]),
+        ("audit", &["starling audit --limit 20", "starling audit search --user ada --since 7d", "starling audit search --tenant vision --all --csv", "starling audit verify"]),
         ("support-bundle", &["starling support-bundle --out support.tar.zst"]),
         ("config", &["starling config check starling.toml"]),
         ("completions", &["starling completions bash > ~/.local/share/bash-completion/completions/starling"]),

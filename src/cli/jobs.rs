@@ -117,7 +117,7 @@ async fn queue(asking: &Asking, cluster: &PeerName, limit: usize) -> CommandResu
 }
 
 /// A length of time means so long ago; whether another text is a date, the peer says.
-fn moment(text: &Option<String>) -> Option<String> {
+pub fn moment(text: &Option<String>) -> Option<String> {
     let text = text.as_ref()?;
     let ago = text.parse::<starling_base::Span>().ok();
     Some(ago.map_or_else(|| text.clone(), |ago| wall_now().0.saturating_sub(ago.as_millis()).to_string()))

@@ -5,6 +5,7 @@
 
 mod args;
 mod audit;
+mod audit_search;
 mod batch;
 mod bundle;
 mod cancel;
@@ -155,7 +156,7 @@ pub fn run(
         Command::Checkpoint(checkpoint::CheckpointCommand::Commit(args)) => {
             show(&global, checkpoint::commit(&args))
         }
-        Command::Audit(args) if args.files => {
+        Command::Audit(args) if args.files && args.word == Some(args::AuditWord::Verify) => {
             show(&global, audit::verify_files(&state_folder(global.state.as_deref())))
         }
         Command::Config(ConfigCommand::Check { file }) => show(&global, config_check(&file)),

@@ -3,6 +3,7 @@
 
 // tidy: long because it is a list of documents, each of them short
 
+mod audit;
 mod checkpoints;
 mod datasets;
 mod exports;
@@ -18,6 +19,7 @@ mod transfers;
 
 use std::collections::BTreeMap;
 
+pub use audit::{AuditPage, PeerAuditEntry};
 pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
 pub use datasets::*;
 pub use exports::{ExportDocument, ExportState};

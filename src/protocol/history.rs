@@ -52,7 +52,7 @@ impl Entry {
     }
 }
 
-/// A change that somebody asked for.
+/// A change or an access that somebody asked for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditNote {
     /// When it was answered, milliseconds since 1970.
@@ -63,11 +63,17 @@ pub struct AuditNote {
     pub from: String,
     /// Which call: `POST /v1/jobs/{id}/cancel`.
     pub what: String,
+    /// A stable name for what was done, such as `job.cancel`. Older versions wrote none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub action: String,
+    /// The tenant that the object belongs to, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
     /// On what: a job, a member, a cluster.
     pub object: String,
     /// How it stood before, where that is known.
     pub before: String,
-    /// How it stands after.
+    /// Its state afterwards, or what was read.
     pub after: String,
     /// Status of the answer; 499 where the call broke off, and may have been carried out all the same.
     pub status: u16,

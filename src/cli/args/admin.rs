@@ -118,15 +118,50 @@ pub struct BundleArgs {
 /// `starling audit`.
 #[derive(Debug, Clone, Args)]
 pub struct AuditArgs {
-    /// Verify the log instead of showing it
+    /// Without a word or a filter, this peer's own log is shown
     #[arg(value_enum)]
     pub word: Option<AuditWord>,
     /// Show the newest N entries
     #[arg(long, default_value_t = 50, value_name = "N")]
     pub limit: usize,
     /// Verify the files in the state folder directly; the peer need not be running
-    #[arg(long, requires = "word")]
+    #[arg(long, requires = "word", conflicts_with = "AuditSearchArgs")]
     pub files: bool,
+    /// Any of these flags searches the whole mesh.
+    #[command(flatten)]
+    pub search: AuditSearchArgs,
+}
+
+/// The flags of `starling audit search`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct AuditSearchArgs {
+    /// Only this user's entries
+    #[arg(long, value_name = "NAME")]
+    pub user: Option<String>,
+    /// Only entries about this tenant
+    #[arg(long, value_name = "NAME")]
+    pub tenant: Option<String>,
+    /// Only this action, such as job.cancel, or this group of actions, such as job
+    #[arg(long, value_name = "NAME")]
+    pub action: Option<String>,
+    /// Only entries whose object starts with this text, such as a job's id
+    #[arg(long, value_name = "TEXT")]
+    pub object: Option<String>,
+    /// Only entries since this time: a date (2026-06-01T12:00:00Z) or an age (2h)
+    #[arg(long, value_name = "WHEN")]
+    pub since: Option<String>,
+    /// Only entries before this time
+    #[arg(long, value_name = "WHEN")]
+    pub until: Option<String>,
+    /// Continue an earlier search from the cursor that it printed
+    #[arg(long, value_name = "CURSOR")]
+    pub before: Option<String>,
+    /// Show every entry that matches
+    #[arg(long, conflicts_with = "limit")]
+    pub all: bool,
+    /// Write CSV, with the newest entry first
+    #[arg(long)]
+    pub csv: bool,
 }
 
 /// What to do with the audit.
@@ -134,6 +169,8 @@ pub struct AuditArgs {
 pub enum AuditWord {
     /// Check the log's hash chain for altered or missing entries
     Verify,
+    /// Search the logs of every peer
+    Search,
 }
 
 /// `starling token`.

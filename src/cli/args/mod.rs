@@ -122,7 +122,7 @@ pub enum Command {
     SupportBundle(BundleArgs),
     /// Stream events, or list past ones
     Events(EventsArgs),
-    /// Show or verify this peer's audit log
+    /// Search the mesh's audit logs, or show or verify this peer's
     Audit(AuditArgs),
     /// Create tokens with which new peers join the mesh
     #[command(subcommand)]

@@ -14,7 +14,7 @@ use super::lines::{self, Lines};
 
 /// Bytes of one file of the audit.
 const FILE_BYTES: u64 = 4 << 20;
-/// Files kept; an entry has some 400 bytes, so this is more than 600,000 of them.
+/// Files kept; an entry has some 450 bytes, so this is more than 500,000 of them.
 const FILES: usize = 64;
 const PREFIX: &str = "audit";
 /// What the first entry names as the one before.
@@ -55,9 +55,18 @@ impl Audit {
         (self.seq, self.head) = (entry.seq, head);
         Ok(())
     }
-}
 
-impl Audit {
+    /// Adds an entry, after one that reports the `lost` entries before it. An error says how many are lost now.
+    pub(super) fn append_after_gap(&mut self, lost: u64, note: AuditNote) -> Result<(), (io::Error, u64)> {
+        if lost > 0 {
+            let after = format!("{lost} entries were lost because the disk was too slow or full");
+            let gap =
+                AuditNote { at_ms: note.at_ms, action: "audit.gap".into(), after, ..AuditNote::default() };
+            self.append(gap).map_err(|error| (error, lost + 1))?;
+        }
+        self.append(note).map_err(|error| (error, 1))
+    }
+
     /// Number and hash of the newest entry, as this process wrote or found it; nothing where there is none.
     pub fn head(&self) -> Option<(u64, String)> {
         (self.seq > 0).then(|| (self.seq, self.head.clone()))
@@ -82,6 +91,57 @@ pub fn newest(dir: &Path, limit: usize) -> io::Result<Vec<AuditEntry>> {
         found.len() < limit
     })?;
     Ok(found)
+}
+
+/// Selects entries. An empty text selects all.
+#[derive(Debug, Clone)]
+pub struct AuditFilter {
+    /// The caller.
+    pub who: String,
+    /// The tenant.
+    pub tenant: String,
+    /// The start of the object.
+    pub object: String,
+    /// The period, in milliseconds since 1970.
+    pub during: std::ops::Range<u64>,
+    /// Only entries with a lower number.
+    pub before_seq: Option<u64>,
+    /// The most entries to return.
+    pub limit: usize,
+}
+
+/// The newest entries that match and that `keep` accepts, newest first. `keep` may change an entry.
+pub fn search(
+    dir: &Path,
+    filter: &AuditFilter,
+    mut keep: impl FnMut(&mut AuditNote) -> bool,
+) -> io::Result<Vec<AuditEntry>> {
+    let AuditFilter { who, tenant, object, during, before_seq, limit } = filter;
+    // Most lines can be ruled out by their text, which is much faster than parsing them.
+    let texts = [who, tenant, object].into_iter().filter(|text| !text.contains(['"', '\\']));
+    let texts: Vec<&str> = texts.map(String::as_str).filter(|text| !text.is_empty()).collect();
+    let mut found = Vec::new();
+    lines::newest_first(dir, PREFIX, |line| {
+        let may_match = number(line, "\"seq\":").is_some_and(|seq| before_seq.is_none_or(|end| seq < end))
+            && number(line, "\"at_ms\":").is_some_and(|at| during.contains(&at))
+            && texts.iter().all(|text| line.contains(text));
+        if may_match
+            && let Some((_, mut entry)) = parse(line)
+            && (who.is_empty() || entry.note.who == *who)
+            && (tenant.is_empty() || entry.note.tenant.as_ref() == Some(tenant))
+            && entry.note.object.starts_with(object)
+            && keep(&mut entry.note)
+        {
+            found.push(entry);
+        }
+        found.len() < *limit
+    })?;
+    Ok(found)
+}
+
+/// The number after a key that comes before any text of a caller in the line.
+fn number(line: &str, key: &str) -> Option<u64> {
+    line.split_once(key)?.1.split_once(',')?.0.parse().ok()
 }
 
 /// Reads everything, oldest first, and checks each link. The folder is `events` in a state folder.
@@ -194,6 +254,24 @@ mod tests {
         assert_eq!(seqs, [10, 9, 8]);
     }
 
+    /// The first line has the form of the release, and the second also has an action and a tenant.
+    #[test]
+    fn the_chain_of_the_release_is_continued_in_the_pinned_format() {
+        let golden = include_str!("audit.golden");
+        let folder = tempfile::tempdir().expect("a folder");
+        let file = folder.path().join("audit-00000001.jsonl");
+        std::fs::write(&file, golden.split_inclusive('\n').next().expect("a line")).expect("written");
+        let mut audit = Audit::open(folder.path()).expect("opens");
+        let (who, what) = ("ada".into(), "GET /v1/jobs/{id}/logs".into());
+        let read =
+            AuditNote { who, what, action: "logs.read".into(), tenant: Some("vision".into()), ..note(6) };
+        audit.append(read).expect("written");
+        audit.sync().expect("synced");
+        assert_eq!(std::fs::read_to_string(&file).expect("text"), golden);
+        let verdict = verify(folder.path()).expect("read");
+        assert_eq!((verdict.entries, verdict.broken), (2, None));
+    }
+
     /// A disk that is full for a while breaks no chain: what was taken comes later, what was not is no entry.
     #[test]
     fn a_full_disk_breaks_no_chain() {
@@ -205,11 +283,14 @@ mod tests {
         let taken = (1..100_000).take_while(|n| audit.append(note(*n)).is_ok()).count();
         assert!(taken > 1_000, "{taken}");
         assert!(audit.sync().is_err());
+        let long = AuditNote { object: "x".repeat(1_000), ..note(1) };
+        assert_eq!(audit.append_after_gap(0, long).map_err(|(_, lost)| lost), Err(1));
         audit.lines.swap(file);
-        audit.append(note(1)).expect("written");
+        audit.append_after_gap(2, note(1)).expect("written");
         audit.sync().expect("synced");
         let verdict = verify_with(folder.path(), audit.head().as_ref()).expect("read");
-        assert_eq!((verdict.entries, &verdict.broken), (taken as u64 + 2, &None));
+        assert_eq!((verdict.entries, &verdict.broken), (taken as u64 + 3, &None));
+        assert!(newest(folder.path(), 2).expect("read")[1].note.after.starts_with("2 entries were lost"));
     }
 
     #[test]

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 pub use audit::{AuditEntry, AuditNote, Verdict};
 pub use lines::Lines;
-use starling_base::{JobId, WallTime};
+use starling_base::{Epoch, JobId, WallTime};
 use starling_protocol::api::Event;
 pub use starling_protocol::history::Entry;
 
@@ -88,6 +88,8 @@ pub struct EventLog {
     dir: Arc<std::path::PathBuf>,
     dropped: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
+    /// Audit entries that were dropped, and that the audit log does not mention yet.
+    audit_lost: Arc<AtomicU64>,
 }
 
 impl EventLog {
@@ -103,18 +105,31 @@ impl EventLog {
             dir: Arc::new(dir),
             dropped: Arc::default(),
             written: Arc::default(),
+            audit_lost: Arc::default(),
         };
-        let (dropped, written) = (log.dropped.clone(), log.written.clone());
+        let (dropped, written, audit_lost) =
+            (log.dropped.clone(), log.written.clone(), log.audit_lost.clone());
         std::thread::Builder::new().name("event-log".into()).spawn(move || {
-            Writer { events, audit, dropped, written, told: 0, since: None, unsynced: false, refused: false }
-                .run(&waiting)
+            Writer {
+                events,
+                audit,
+                dropped,
+                written,
+                audit_lost,
+                told: 0,
+                since: None,
+                unsynced: false,
+                refused: false,
+            }
+            .run(&waiting)
         })?;
         Ok(log)
     }
 
     fn send(&self, work: Work) {
-        if let Err(TrySendError::Full(_)) = self.work.try_send(work) {
+        if let Err(TrySendError::Full(work)) = self.work.try_send(work) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.audit_lost.fetch_add(matches!(work, Work::Audit(_)).into(), Ordering::Relaxed);
         }
     }
 
@@ -126,6 +141,30 @@ impl EventLog {
     /// Takes an audit entry.
     pub fn audit(&self, note: AuditNote) {
         self.send(Work::Audit(note));
+    }
+
+    /// Records that an attempt was given a secret, on behalf of the user who submitted its job.
+    pub fn audit_secret_delivery(
+        &self,
+        at: WallTime,
+        tenant: &str,
+        secret: &str,
+        job: JobId,
+        epoch: Epoch,
+        submitted_by: Option<&str>,
+    ) {
+        self.audit(AuditNote {
+            at_ms: at.0,
+            who: submitted_by.unwrap_or("an unnamed caller").into(),
+            from: "inside".into(),
+            what: "start of an attempt".into(),
+            action: "secret.deliver".into(),
+            tenant: Some(tenant.into()),
+            object: secret.into(),
+            before: String::new(),
+            after: format!("given to attempt {epoch} of job {job}"),
+            status: 200,
+        });
     }
 
     /// Entries that the disk was too slow for, and lines written, since the start.
@@ -195,6 +234,19 @@ impl EventLog {
         tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
     }
 
+    /// The newest audit entries that match and that `keep` accepts, newest first.
+    pub async fn audit_search(
+        &self,
+        filter: audit::AuditFilter,
+        keep: impl FnMut(&mut AuditNote) -> bool + Send + 'static,
+    ) -> std::io::Result<Vec<AuditEntry>> {
+        self.flushed().await;
+        let dir = self.dir.clone();
+        tokio::task::spawn_blocking(move || audit::search(&dir, &filter, keep))
+            .await
+            .map_err(std::io::Error::other)?
+    }
+
     /// Reads the whole audit and checks its chain, and that it goes to the newest entry that this peer wrote.
     pub async fn audit_verify(&self) -> std::io::Result<Verdict> {
         let (tell, told) = tokio::sync::oneshot::channel();
@@ -213,6 +265,7 @@ struct Writer {
     audit: audit::Audit,
     dropped: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
+    audit_lost: Arc<AtomicU64>,
     told: u64,
     /// When the oldest line came that is not in its file yet.
     since: Option<Instant>,
@@ -256,7 +309,11 @@ impl Writer {
             }
             Work::Audit(note) => {
                 self.unsynced = true;
-                self.audit.append(note)
+                let lost = self.audit_lost.swap(0, Ordering::Relaxed);
+                self.audit.append_after_gap(lost, note).map_err(|(error, lost)| {
+                    self.audit_lost.fetch_add(lost, Ordering::Relaxed);
+                    error
+                })
             }
             Work::Head(tell) => {
                 let newest = self.flush().map(|()| self.audit.head());
@@ -319,125 +376,4 @@ impl Writer {
 }
 
 #[cfg(test)]
-mod tests {
-    use starling_base::TraceId;
-
-    use super::*;
-
-    fn event(kind: &str, job: Option<JobId>, tenant: &str) -> Event {
-        let tenant = Some(tenant.to_owned());
-        Event { tenant, trace: Some(TraceId([7; 16])), ..Event::new(kind, job, "said \"so\"\n") }
-    }
-
-    #[tokio::test]
-    async fn events_are_found_by_what_they_are_also_after_a_restart() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let job = JobId([5; 20]);
-        let log = EventLog::open(folder.path()).expect("opens");
-        for n in 0..20 {
-            log.event(event("job.placed", Some(job), "a"), WallTime(n));
-            log.event(event("contact.taken", None, "b"), WallTime(n));
-        }
-        log.flushed().await;
-        drop(log);
-        let log = EventLog::open(folder.path()).expect("opens again");
-        log.event(event("job.closed", Some(job), "a"), WallTime(100));
-        let ask = |filter: HistoryFilter| log.history(HistoryFilter { limit: 1_000, ..filter });
-        let all = ask(HistoryFilter::default()).await.expect("read");
-        assert_eq!(all.len(), 41);
-        assert_eq!((all[0].at_ms, all[0].kind.as_str()), (100, "job.closed"), "the newest comes first");
-        let of_job = ask(HistoryFilter { job: Some(job), kind: "job.".into(), ..Default::default() })
-            .await
-            .expect("read");
-        assert_eq!(of_job.len(), 21);
-        let window =
-            HistoryFilter { since_ms: 5, until_ms: 7, tenant: Some("b".into()), ..Default::default() };
-        assert_eq!(ask(window).await.expect("read").iter().map(|e| e.at_ms).collect::<Vec<_>>(), [6, 5]);
-        let few = log.history(HistoryFilter { limit: 3, ..Default::default() }).await.expect("read");
-        assert_eq!(few.len(), 3);
-    }
-
-    #[tokio::test]
-    async fn who_reads_has_also_what_was_not_brought_yet() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = EventLog::open(folder.path()).expect("opens");
-        let (mut asked, brings) = (log.feed(), log.clone());
-        let brought = tokio::spawn(async move {
-            let reader = asked.recv().await.expect("a reader");
-            brings.event(event("job.closed", None, "a"), WallTime(1));
-            reader.send(()).expect("it waits");
-            // One more is asked for, and never brought.
-            drop(asked.recv().await);
-        });
-        let all = || log.history(HistoryFilter { limit: 9, ..HistoryFilter::default() });
-        assert_eq!(all().await.expect("read").len(), 1);
-        assert_eq!(all().await.expect("read").len(), 1, "nobody brings any more");
-        brought.await.expect("ends");
-        assert_eq!(all().await.expect("read").len(), 1);
-    }
-
-    #[tokio::test]
-    async fn a_tail_that_was_cut_from_the_audit_of_a_running_peer_is_found() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = EventLog::open(folder.path()).expect("opens");
-        for n in 0..5 {
-            log.audit(AuditNote { at_ms: n, ..AuditNote::default() });
-        }
-        let whole = log.audit_verify().await.expect("read");
-        assert_eq!((whole.entries, whole.broken), (5, None));
-        let file = folder.path().join("events/audit-00000001.jsonl");
-        let text = std::fs::read_to_string(&file).expect("text");
-        let lines: Vec<&str> = text.split_inclusive('\n').collect();
-        for kept in [4, 2, 0] {
-            std::fs::write(&file, lines[..kept].concat()).expect("written");
-            let cut = log.audit_verify().await.expect("read");
-            let why = cut.broken.expect("the cut is found");
-            assert!(why.contains("entry 5") && why.contains(&format!("ends at entry {kept}")), "{why}");
-        }
-        std::fs::write(&file, &text).expect("written");
-        assert_eq!(log.audit_verify().await.expect("read").broken, None);
-    }
-
-    /// A few at a time, never quiet for long: they used to wait until very many had come.
-    #[tokio::test]
-    async fn a_steady_few_reach_their_file_too() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = EventLog::open(folder.path()).expect("opens");
-        let file = folder.path().join("events/events-00000001.jsonl");
-        let written = async {
-            let mut every = tokio::time::interval(Duration::from_millis(20));
-            for n in 0.. {
-                every.tick().await;
-                log.event(event("job.placed", None, "a"), WallTime(n));
-                if std::fs::metadata(&file).is_ok_and(|m| m.len() > 0) {
-                    return n;
-                }
-                assert!(n < 300, "a buffer would be full next");
-            }
-            unreachable!("it goes on until it is there")
-        };
-        assert!(written.await > 0);
-    }
-
-    #[tokio::test]
-    async fn a_torn_line_is_cut_and_the_rest_is_kept() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = EventLog::open(folder.path()).expect("opens");
-        log.event(event("job.placed", None, "a"), WallTime(1));
-        log.flushed().await;
-        drop(log);
-        let file = std::fs::read_dir(folder.path().join("events"))
-            .expect("a folder")
-            .flatten()
-            .map(|e| e.path())
-            .find(|p| p.to_string_lossy().contains("events-"))
-            .expect("a file");
-        let mut text = std::fs::read_to_string(&file).expect("text");
-        text.push_str("{\"at_ms\":2,\"ki");
-        std::fs::write(&file, text).expect("written");
-        let log = EventLog::open(folder.path()).expect("opens");
-        log.event(event("job.closed", None, "a"), WallTime(3));
-        let all = log.history(HistoryFilter { limit: 10, ..Default::default() }).await.expect("read");
-        assert_eq!(all.iter().map(|e| e.at_ms).collect::<Vec<_>>(), [3, 1]);
-    }
-}
+mod tests;

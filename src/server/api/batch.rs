@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 use starling_client::documents::{BATCH_JOBS_MAX, BatchDocument, BatchEntry, wall_now};
 use tokio::time::Instant;
 
+use super::audit::Pending;
 use super::files::upload;
-use super::history::Owed;
 use super::input::{self, Bounded, Q};
 use super::limits::REQUEST_SECS;
 use super::{Api, ApiError, ApiResult, jobs};
@@ -64,7 +64,7 @@ async fn one(
     named: &jobs::Named,
     until: Instant,
 ) -> BatchEntry {
-    let mut owed = api.handle.log().map(|log| Owed::new(log, &head.extensions, "POST /v1/jobs".into()));
+    let audited = Pending::new(api, &head.method, "/v1/jobs", &head.uri, &head.extensions);
     let received = wall_now();
     let taken = tokio::time::timeout_at(until, async {
         let (spec, key) = jobs::read(api, &head.headers, job.get().as_bytes(), named).await?;
@@ -78,15 +78,19 @@ async fn one(
         }
         Ok::<_, ApiError>(job)
     };
-    let (status, id, entry) = match durable.await {
-        Ok(job) => (StatusCode::CREATED, job.id.to_string(), BatchEntry::Taken(job)),
+    let result = match &audited {
+        Some(audited) => audited.during(durable).await,
+        None => durable.await,
+    };
+    let (status, id, entry) = match result {
+        Ok(job) => (StatusCode::CREATED, Some(job.id.to_string()), BatchEntry::Taken(job)),
         Err(error) => {
             let (status, error) = error.into_body();
-            (status, String::new(), BatchEntry::Failed { status: status.as_u16(), error })
+            (status, None, BatchEntry::Failed { status: status.as_u16(), error })
         }
     };
-    if let Some(Owed { note, .. }) = &mut owed {
-        (note.status, note.object, note.after) = (status.as_u16(), id, String::new());
+    if let Some(mut audited) = audited {
+        audited.answered(status, id.as_deref());
     }
     entry
 }

@@ -105,6 +105,7 @@ pub(super) async fn read(
 ) -> ApiResult<(Box<JobSpec>, Option<String>)> {
     let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
     let mut spec = Box::new(submission.spec);
+    super::audit::concerns(&spec.tenant);
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
         let (birth, has_files) = named.birth(api, &text).await?;

@@ -15,7 +15,7 @@ pub use starling_client::limits::BODY_BYTES_MAX;
 use starling_model::access::Principal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::history::audited;
+use super::audit::audited;
 use super::{Api, ApiError, ApiResult};
 
 /// Requests answered at once.
@@ -152,11 +152,8 @@ async fn admitted(api: &Api, route: &str, mut request: Request, next: Next) -> A
     {
         return Err(ApiError::Forbidden(format!("{name} is not a member of this mesh")));
     }
-    // The steps of a transfer take a stream permit themselves. They change no job, so the audit leaves them out.
-    if route.ends_with("/{tree}/{action}") {
-        return Ok(next.run(request).await);
-    }
-    if is_long(route) {
+    // The steps of a transfer also take a stream permit themselves.
+    if is_long(route) || route.ends_with("/{tree}/{action}") {
         return Ok(audited(api, route, request, next).await);
     }
     let lane = if route.starts_with("/v1/local/") { &api.limits.local } else { &api.limits.requests };

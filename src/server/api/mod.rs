@@ -3,6 +3,7 @@
 //! One table (`routes::ROUTES`) names every route; the router and the OpenAPI document are built
 //! from it. Handlers see the peer only through `PeerHandle`.
 
+pub(crate) mod audit;
 mod batch;
 mod census;
 pub(crate) mod datasets;
@@ -79,6 +80,7 @@ pub(crate) struct Parts {
     pub desk: Arc<crate::incidents::Desk>,
     pub exported: Arc<crate::otlp::Counters>,
     pub datasets: datasets::Work,
+    pub audit: audit::Throttle,
 }
 
 impl Api {
@@ -93,6 +95,7 @@ impl Api {
             desk,
             exported,
             datasets: Default::default(),
+            audit: Default::default(),
         }))
     }
 

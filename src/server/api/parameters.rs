@@ -128,6 +128,20 @@ pub(super) const LOCAL_HISTORY: &[Parameter] = &history(FULL_ID);
 pub(super) const EVENTS: &[Parameter] =
     &[("job", JOB, "Only events about this job."), ("kind", Text(128), KIND)];
 pub(super) const AUDIT: &[Parameter] = &[("limit", LIMIT, "The most entries to return. The default is 200.")];
+pub(super) const AUDIT_SEARCH: &[Parameter] = &[
+    ("user", Text(256), "Only this caller's entries."),
+    ("tenant", Text(256), "Only entries about this tenant."),
+    ("action", Text(256), "Only this action, such as `job.cancel`, or this group of actions, such as `job`."),
+    ("object", Text(256), "Only entries whose object starts with this text."),
+    ("since", TIME, "Only entries at or after this time."),
+    ("until", TIME, "Only entries before this time."),
+    (
+        "before",
+        Pattern("[a-z]{1,63}:[0-9]{1,15}(,[a-z]{1,63}:[0-9]{1,15}){0,99}", "berlin:120,paris:7"),
+        "The `next` of the previous page.",
+    ),
+    ("limit", LIMIT, "The most entries to return. The default is 200."),
+];
 
 pub(super) const REPORT: &[Parameter] = &[("report", Flag, "Return the member's status report instead.")];
 pub(super) const QUEUE: &[Parameter] =

@@ -132,6 +132,7 @@ fn read(body: Body, now: WallTime) -> ApiResult<JobSpec> {
 /// `POST /v1/reservations`: stored at a majority of its homes; its owner asks the clusters then.
 pub async fn reserve(State(api): State<Api>, headers: HeaderMap, body: Bounded) -> ApiResult<Response> {
     let spec = read(body.json()?, wall_now())?;
+    super::audit::concerns(&spec.tenant);
     let request = ClientRequest::Submit { spec: Box::new(spec), key: input::key(&headers)? };
     match api.call(request).await? {
         ClientResponse::Submitted { job, homes, existed } => {

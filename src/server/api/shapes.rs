@@ -256,6 +256,8 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/history" gives 200 of::<HistoryList>; fails 404 409;
     "GET" "/v1/local/history" gives 200 of::<HistoryList>; fails 404 409;
     "GET" "/v1/audit" gives 200 of::<AuditList>; fails 404 409;
+    "GET" "/v1/audit/search" gives 200 of::<AuditPage>; fails 404 409;
+    "GET" "/v1/local/audit" gives 200 of::<AuditPage>; fails 404 409;
     "GET" "/v1/audit/verify" gives 200 of::<AuditVerdict>; fails 404 409;
     "GET" "/v1/incidents" gives 200 of::<IncidentList>;
     "GET" "/v1/incidents/{id}" gives 200 of::<IncidentDocument>;

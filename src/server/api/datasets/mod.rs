@@ -55,6 +55,7 @@ fn check_name(name: &str) -> ApiResult<()> {
 async fn existing(api: &Api, name: &str) -> ApiResult<Object<Dataset>> {
     check_name(name)?;
     let found = objects::get::<Dataset>(&*api.handle, name).await?;
+    found.iter().for_each(|dataset| super::audit::concerns(&dataset.tenant));
     found.filter(|dataset| !dataset.body.removed).ok_or_else(|| no_dataset(name))
 }
 

@@ -62,7 +62,8 @@ pub async fn start(State(api): State<Api>, name: Segment, body: Bounded) -> ApiR
     if sources.into_iter().filter(|given| *given).count() != 1 {
         return Err(ApiError::BadRequest("body: give exactly one of tree, s3 and in_place".into()));
     }
-    admit(&api, &name, &request).await?;
+    let (_, draft) = admit(&api, &name, &request).await?;
+    crate::api::audit::concerns(&draft.tenant);
     let (key, own) = ((name.clone(), request.clone()), api.clone());
     let task = api.datasets.puts.start(api.data()?.runtime(), key, |reporter| {
         reporter.update(|put| put.name.clone_from(&name));

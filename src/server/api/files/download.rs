@@ -15,7 +15,7 @@ use starling_client::client::escape_bytes;
 use starling_client::documents::{JobDocument, OutputDocument, OutputList, OutputsState};
 use starling_data::{Entry, Kind, Route};
 use starling_model::JobRecord;
-use starling_model::files::StoredTree;
+use starling_model::files::{Role, StoredTree};
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_runtime::data::DataService;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::inside::require_inside_for;
 use super::{Bulk, Location, OpenTree, error};
 use crate::api::input::{Q, Segment};
-use crate::api::{Api, ApiError, ApiResult, resolve};
+use crate::api::{Api, ApiError, ApiResult, audit, resolve};
 
 const LIST_DEFAULT: usize = 1_000;
 const LIST_MAX: usize = 10_000;
@@ -39,6 +39,7 @@ pub struct ListQuery {
 /// The record of a job whose files this peer may pass on.
 async fn record(api: &Api, id: &str) -> ApiResult<JobRecord> {
     let record = resolve::get(api, resolve::resolve(api, id).await?).await?;
+    audit::concerns_job(&record);
     require_inside_for(api, &record).await?;
     Ok(record)
 }
@@ -94,6 +95,8 @@ pub async fn list(
 /// One page of a job's output files.
 pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize) -> ApiResult<OutputList> {
     // The web UI calls this with a record of its own.
+    audit::action("outputs.list");
+    audit::concerns_job(record);
     require_inside_for(api, record).await?;
     let stored = outputs(api, record)?;
     // The manifest may have to come from another peer, which is bulk work.
@@ -156,6 +159,7 @@ pub async fn file(
 ) -> ApiResult<Response> {
     let wanted = "query: give path=PATH, percent-encoded, and nothing else";
     let path = path_of(query.as_deref()).ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
+    audit::outcome(&format!("file {}", path.display()));
     let permit = api.limits.stream()?;
     let record = record(&api, &id.0).await?;
     let (stored, flow) = (outputs(&api, &record)?.clone(), super::download_of(&record, "outputs"));
@@ -202,6 +206,13 @@ pub async fn read(
     let stored = record.files.trees.iter().find(|stored| stored.tree.id == route.tree).cloned();
     let stored =
         stored.ok_or_else(|| ApiError::NotFound(format!("tree {} in job {}", route.tree, record.id())))?;
+    match stored.role {
+        Role::Code => audit::action("code.read"),
+        Role::Outputs(_) => audit::action("outputs.read"),
+        Role::Logs(_) => audit::action("logs.read"),
+        Role::Checkpoint(_) => audit::action("checkpoint.read"),
+        Role::Version { .. } => {}
+    }
     let (own, flow) = (api.clone(), super::download_of(&record, "files"));
     let work = move |data: DataService| async move {
         Ok(Location::of(&own, &data, &stored, &flow).await?.answer(&data, route, request.into_body()).await)

@@ -101,6 +101,7 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
     let placement = placement(request.headers())?;
     let holder = candidates(&api, &placement, &route.tree).await?.swap_remove(0);
     let flow = Flow::new(Class::Start, tenant(request.headers())?, "upload");
+    crate::api::audit::concerns(&flow.tenant);
     let flow = Flow { regions: placement.regions, compliance: placement.compliance, ..flow };
     let here = holder == api.handle.about().name;
     let work = move |data: starling_runtime::data::DataService| async move {

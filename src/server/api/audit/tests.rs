@@ -1,0 +1,132 @@
+//! Tests what the audit log records, and the search of several peers' logs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Router;
+use serde_json::{Value, json};
+use starling_runtime::eventlog::{AuditNote, EventLog};
+
+use super::actions::{ACTIONS, UNRECORDED, of_route};
+use crate::api::router;
+use crate::api::routes::ROUTES;
+use crate::api::tests::{json_of, send};
+use crate::fake::Fake;
+
+struct Peer {
+    fake: Arc<Fake>,
+    app: Router,
+    log: EventLog,
+    _folder: tempfile::TempDir,
+}
+
+fn peer(name: &str) -> Peer {
+    let (fake, folder) = (Fake::new(name), tempfile::tempdir().expect("a folder"));
+    let log = EventLog::open(folder.path()).expect("opens");
+    fake.state.lock().expect("state").log = Some(log.clone());
+    Peer { app: router(fake.clone()), fake, log, _folder: folder }
+}
+
+impl Peer {
+    /// These fields of each entry of a search, oldest first.
+    async fn found(&self, query: &str, fields: &[&str]) -> Value {
+        let (status, page) = json_of(&self.app, "GET", &format!("/v1/audit/search?{query}"), "").await;
+        assert_eq!(status, 200, "{page}");
+        let entries = page["entries"].as_array().expect("a list").iter().rev();
+        entries.map(|entry| fields.iter().map(|field| entry[field].clone()).collect::<Value>()).collect()
+    }
+}
+
+#[test]
+fn every_change_has_an_action_that_the_manual_lists() {
+    for route in ROUTES.iter().filter(|route| route.method != "GET" && !UNRECORDED.contains(&route.path)) {
+        assert!(
+            of_route(route.method, route.path).is_some(),
+            "{} {} has no action",
+            route.method,
+            route.path
+        );
+    }
+    let manual = include_str!("../../../../docs/how-to/audit.md");
+    for (method, path, action) in ACTIONS {
+        assert!(ROUTES.iter().any(|route| (route.method, route.path) == (*method, *path)), "{method} {path}");
+        assert!(manual.contains(&format!("`{action}`")), "audit.md lacks {action}");
+    }
+}
+
+#[tokio::test]
+async fn changes_and_reads_name_their_action_tenant_and_job() {
+    let a = peer("a");
+    let (_, job) = json_of(&a.app, "POST", "/v1/jobs", "name: train\ntenant: vision\nrun: x\n").await;
+    let id = job["id"].as_str().expect("an id");
+    json_of(&a.app, "POST", "/v1/jobs?dry_run=true", "run: x\n").await;
+    json_of(&a.app, "GET", "/v1/jobs/train", "").await;
+    // A client that retries a read makes one entry.
+    for _ in 0..3 {
+        send(&a.app, "GET", "/v1/jobs/train/logs", "").await;
+    }
+    json_of(&a.app, "POST", "/v1/jobs/train/cancel", "").await;
+    let wanted = json!([
+        ["job.submit", "vision", id, 201],
+        ["logs.read", "vision", id, 404],
+        ["job.cancel", "vision", id, 200],
+    ]);
+    assert_eq!(a.found("", &["action", "tenant", "object", "status"]).await, wanted);
+}
+
+#[tokio::test]
+async fn a_search_filters_and_finds_entries_of_the_release() {
+    let a = peer("a");
+    let note = |at_ms, who: &str, action: &str, tenant: &str| AuditNote {
+        at_ms,
+        who: who.into(),
+        action: action.into(),
+        tenant: Some(tenant.into()),
+        object: format!("job{at_ms}"),
+        ..AuditNote::default()
+    };
+    a.log.audit(AuditNote { at_ms: 1, what: "POST /v1/jobs/{id}/cancel".into(), ..AuditNote::default() });
+    a.log.audit(note(2, "ada", "job.submit", "vision"));
+    a.log.audit(note(3, "adam", "logs.read", "vision2"));
+    a.log.audit(note(4, "a \"b\"", "jobs.other", "ada"));
+    for (query, wanted) in [
+        ("user=ada", json!([[2]])),
+        ("user=a%20%22b%22", json!([[4]])),
+        ("tenant=vision", json!([[2]])),
+        ("action=job", json!([[1], [2]])),
+        ("action=job.cancel", json!([[1]])),
+        ("object=job3", json!([[3]])),
+        ("since=2&until=4", json!([[2], [3]])),
+        ("user=ada&action=logs", json!([])),
+    ] {
+        assert_eq!(a.found(query, &["at_ms"]).await, wanted, "{query}");
+    }
+    for query in
+        ["limit=0", "before=a", "before=a:x", "since=soon", "kind=job", &format!("user={:x<257}", "")]
+    {
+        assert_eq!(json_of(&a.app, "GET", &format!("/v1/audit/search?{query}"), "").await.0, 400, "{query}");
+    }
+}
+
+#[tokio::test]
+async fn pages_hold_every_entry_once_even_if_clocks_go_back() {
+    let (a, b) = (peer("a"), peer("b"));
+    a.fake.knows("b", Some(b.app.clone()));
+    a.fake.knows("c", None);
+    for n in 0..20 {
+        a.log.audit(AuditNote { at_ms: 7, ..AuditNote::default() });
+        b.log.audit(AuditNote { at_ms: n * 7 % 13, ..AuditNote::default() });
+    }
+    let (mut seen, mut before) = (Vec::new(), Some(String::new()));
+    while let Some(cursor) = before {
+        let (_, page) =
+            json_of(&a.app, "GET", &format!("/v1/audit/search?limit=3&before={cursor}"), "").await;
+        assert_eq!(page["unanswered"], json!(["c"]));
+        seen.extend(
+            page["entries"].as_array().expect("a list").iter().map(|e| format!("{}{}", e["peer"], e["seq"])),
+        );
+        assert!(seen.len() <= 40, "{seen:?}");
+        before = page["next"].as_str().map(str::to_owned);
+    }
+    assert_eq!(BTreeSet::from_iter(seen).len(), 40);
+}
