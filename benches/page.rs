@@ -218,6 +218,8 @@ impl Feed {
             age: Span::secs(n),
             why: "3 of 4 GPUs wanted are free".into(),
             starts_in: Some(Span::secs(n)),
+            tenant: None,
+            place: None,
         };
         InspectReport {
             attempts: (0..60).map(attempt).collect(),

@@ -282,6 +282,8 @@ async fn the_queue_of_one_cluster_says_why_each_waits() {
         age: starling_base::Span::secs(95),
         why: why.into(),
         starts_in,
+        tenant: None,
+        place: None,
     };
     let soon = Some(starling_base::Span::secs(300));
     other.state.lock().expect("state").queue =

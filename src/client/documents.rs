@@ -230,6 +230,9 @@ pub struct JobDocument {
     pub name: String,
     /// The tenant that the job is accounted to.
     pub tenant: String,
+    /// Who submitted the job. It is absent if a peer of an older version accepted it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub submitted_by: Option<String>,
     /// The priority, from 0 (lowest) to 100.
     pub priority: u8,
     /// The job's state.
@@ -308,6 +311,7 @@ impl JobDocument {
             id: record.id(),
             name: record.spec.name.clone(),
             tenant: record.spec.tenant.clone(),
+            submitted_by: record.spec.submitted_by.clone(),
             priority: record.spec.priority,
             state: record.state,
             done: record.state.is_final(),
@@ -350,6 +354,7 @@ impl JobDocument {
             submitted_at: WallTime(self.submitted_at_ms),
             name: &self.name,
             tenant: &self.tenant,
+            submitted_by: self.submitted_by.as_deref(),
             state: self.state,
             cluster: self.cluster.as_ref().or(self.attempts.last().map(|attempt| &attempt.cluster)),
             reason: &self.reason,

@@ -196,6 +196,10 @@ impl PeerHandle for Node {
         list.entries().map(info).collect()
     }
 
+    fn can_admit(&self, member: &PeerName) -> bool {
+        self.parts.members.list().entry(member).is_some_and(|entry| entry.can_admit)
+    }
+
     async fn call(&self, request: ClientRequest) -> Result<ClientResponse, CallError> {
         self.parts.core.call(request).await
     }

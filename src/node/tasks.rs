@@ -17,7 +17,7 @@ use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::ProxyRequest;
 use starling_runtime::mesh::Mesh;
-use starling_server::api::serve_proxy;
+use starling_server::api::serve_proxy_from;
 use starling_store::Store;
 use starling_transport::{Arrivals, Incoming, Net, SendStream};
 use tokio::io::AsyncWriteExt;
@@ -283,9 +283,9 @@ pub async fn incoming(
             Some(Incoming::Request { from, head, send, recv, .. }) if DataService::accepts(&head) => {
                 data.accept(from, &head, send, recv);
             }
-            Some(Incoming::Request { head, send, .. }) => {
+            Some(Incoming::Request { from, head, send, .. }) => {
                 let (router, cancel) = (router.clone(), cancel.clone());
-                requests.spawn_on(cancel.run_until_cancelled_owned(answer(router, head, send)), &pool);
+                requests.spawn_on(cancel.run_until_cancelled_owned(answer(router, from, head, send)), &pool);
             }
         }
     }
@@ -294,11 +294,11 @@ pub async fn incoming(
 }
 
 /// Answers one request of another peer by this peer's own router.
-async fn answer(router: Router, head: Vec<u8>, mut send: SendStream) {
+async fn answer(router: Router, from: starling_base::PeerName, head: Vec<u8>, mut send: SendStream) {
     let Ok(request) = codec::decode::<ProxyRequest>(&head, head.len().max(1)) else {
         return tracing::debug!("a peer's request could not be read");
     };
-    let mut response = serve_proxy(router, request).await;
+    let mut response = serve_proxy_from(router, from, request).await;
     let head = ProxyHead { status: response.status, content_type: response.content_type };
     let Ok(head) = codec::encode(&head) else { return };
     let length = u32::try_from(head.len()).unwrap_or(PROXY_HEAD_BYTES_MAX);

@@ -22,7 +22,7 @@ pub use super::client_api::{
 };
 use super::data::{DataCommand, DataEvent};
 pub use super::durations::{BOUNDS_MS, Durations};
-pub use super::job_filter::{JobFilter, ListedJob};
+pub use super::job_filter::{JobFilter, JobScope, ListedJob};
 use super::message::Message;
 
 /// What a core is told once, at its start.

@@ -390,4 +390,10 @@ pub struct ClaimView {
     /// How long until it starts, if that can be known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_in: Option<Span>,
+    /// The job's tenant. Peers of an older version do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Its position in the queue, counted from 1, where other tenants' claims are left out of the list.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<u64>,
 }

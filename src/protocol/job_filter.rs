@@ -18,6 +18,12 @@ pub struct JobFilter {
     pub reservations: bool,
     /// Only of this tenant.
     pub tenant: Option<String>,
+    /// Only those that this user submitted.
+    #[serde(default)]
+    pub user: Option<String>,
+    /// Only those that a caller with limited rights sees.
+    #[serde(default)]
+    pub scope: Option<JobScope>,
     /// Only in these states; empty means all.
     pub states: BTreeSet<JobState>,
     /// Only jobs with exactly one of these names; empty means all.
@@ -42,6 +48,33 @@ pub struct JobFilter {
     pub limit: usize,
 }
 
+/// The jobs that a caller with limited rights sees.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobScope {
+    /// A user sees the jobs of its tenants.
+    Tenants(BTreeSet<String>),
+    /// A cluster's administrator sees the jobs that run or ended there, and those that it submitted.
+    Cluster {
+        /// The cluster.
+        name: PeerName,
+        /// The administrator's name as a submitter.
+        administrator: String,
+    },
+}
+
+impl JobScope {
+    /// Whether the caller sees this job.
+    pub fn contains(&self, job: &ListedJob<'_>) -> bool {
+        match self {
+            Self::Tenants(tenants) => tenants.contains(job.tenant),
+            Self::Cluster { name, administrator } => {
+                (job.cluster == Some(name) && job.state != JobState::Pending)
+                    || job.submitted_by == Some(administrator.as_str())
+            }
+        }
+    }
+}
+
 /// The fields of a job that users filter by, borrowed from its record or from its JSON document.
 #[derive(Debug, Clone, Copy)]
 pub struct ListedJob<'a> {
@@ -53,6 +86,8 @@ pub struct ListedJob<'a> {
     pub name: &'a str,
     /// Its tenant.
     pub tenant: &'a str,
+    /// Who submitted it, if its record says.
+    pub submitted_by: Option<&'a str>,
     /// Its state.
     pub state: JobState,
     /// The cluster where it runs, or ran last.
@@ -72,6 +107,7 @@ impl<'a> ListedJob<'a> {
             submitted_at: record.submitted_at,
             name: &record.spec.name,
             tenant: &record.spec.tenant,
+            submitted_by: record.spec.submitted_by.as_deref(),
             state: record.state,
             cluster: record.placement.as_ref().map(|placement| &placement.cluster).or(last),
             reason: &record.reason,
@@ -94,6 +130,8 @@ impl JobFilter {
         (self.states.is_empty() || self.states.contains(&job.state))
             && (self.names.is_empty() || self.names.contains(job.name))
             && self.tenant.as_ref().is_none_or(|tenant| job.tenant == tenant)
+            && self.user.as_deref().is_none_or(|user| job.submitted_by == Some(user))
+            && self.scope.as_ref().is_none_or(|scope| scope.contains(job))
             && self.cluster.as_ref().is_none_or(|name| job.cluster.is_some_and(|at| at.as_str() == name))
             && self.since.is_none_or(|since| job.submitted_at >= since)
             && self.until.is_none_or(|until| job.submitted_at < until)

@@ -182,6 +182,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn has_ca_key(&self) -> bool {
         true
     }
+    /// Whether the signed member list lets this member admit others. It does not for one that joined with `--no-admit`.
+    fn can_admit(&self, member: &PeerName) -> bool {
+        self.members().iter().all(|entry| entry.name != *member || entry.can_admit)
+    }
     /// Whether the mesh has users or single sign-on.
     fn has_users(&self) -> bool {
         false

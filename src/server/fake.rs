@@ -39,6 +39,8 @@ pub struct State {
     pub backend_closed: Option<String>,
     pub quotas: Vec<starling_protocol::tenants::Card>,
     pub removed: BTreeSet<PeerName>,
+    /// Members that joined without the CA key.
+    pub keyless: BTreeSet<PeerName>,
     pub queue: Vec<ClaimView>,
     /// How far it was told to look into it.
     pub looks: Vec<Look>,
@@ -339,7 +341,7 @@ impl PeerHandle for Fake {
             addresses: vec!["127.0.0.1:1".into()],
             removed: state.removed.contains(name),
             witness: false,
-            can_admit: true,
+            can_admit: !state.keyless.contains(name),
         };
         self.others.lock().expect("others").keys().chain([&self.me]).map(info).collect()
     }
@@ -435,7 +437,7 @@ impl PeerHandle for Fake {
         match router {
             None => Err(CallError::NoSuchPeer(peer.clone())),
             Some(None) => Err(CallError::Unreachable(peer.clone(), self.me.clone())),
-            Some(Some(router)) => Ok(crate::serve_proxy(router, request).await),
+            Some(Some(router)) => Ok(crate::serve_proxy_from(router, self.me.clone(), request).await),
         }
     }
     async fn token_create(&self, ttl: Span) -> Result<String, CallError> {

@@ -16,5 +16,5 @@ pub mod web;
 #[doc(hidden)]
 pub mod fake;
 
-pub use api::{router, serve_proxy};
+pub use api::{router, serve_proxy, serve_proxy_from};
 pub use serve::{ApiListeners, serve};

@@ -199,7 +199,7 @@ impl QueueDocument {
     /// A cluster's queue as its core tells it.
     pub fn new(cluster: PeerName, report: &InspectReport) -> Self {
         let claim = |(n, c): (usize, &ClaimView)| ClaimDocument {
-            place: n as u64 + 1,
+            place: c.place.unwrap_or(n as u64 + 1),
             job: c.job,
             owner: c.owner.clone(),
             priority: c.priority,

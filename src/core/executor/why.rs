@@ -32,6 +32,8 @@ impl Peer {
                 age: now.since(w.arrived),
                 why: why.of(&job, w),
                 starts_in: w.prospects.starts_in.map(|wait| wait - now.since(made)),
+                tenant: Some(w.claim.birth.tenant.clone()),
+                place: None,
             })
             .collect()
     }

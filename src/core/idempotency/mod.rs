@@ -131,7 +131,7 @@ fn same_asked(known: &JobRecord, spec: &JobSpec, now: WallTime) -> bool {
     let at_once = old.begins_at_once(known.submitted_at) && new.begins_at_once(now);
     let same_end = old.until == new.until || old.length() == new.length();
     let with_old = JobSpec { reserve: Some(old.clone()), ..spec.clone() };
-    at_once && same_end && old.at == new.at && *known.spec == with_old
+    at_once && same_end && old.at == new.at && known.spec.as_submitted() == with_old.as_submitted()
 }
 
 impl Keys {

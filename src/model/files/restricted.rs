@@ -46,7 +46,7 @@ impl JobSpec {
 
     /// The spec without what the accepting peer has filled in, which may differ when the same job file is sent again.
     pub fn as_submitted(&self) -> Self {
-        let mut spec = Self { image_digest: None, ..self.clone() };
+        let mut spec = Self { image_digest: None, submitted_by: None, ..self.clone() };
         if let Some(mut files) = spec.files.take() {
             files.datasets.clear();
             if let Some(Restricted { asked, .. }) = files.restricted.take() {

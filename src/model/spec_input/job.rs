@@ -68,6 +68,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let name = name.unwrap_or_else(|| "job".into());
     let (resources, nodes) =
         super::groups::largest(&groups).unwrap_or_else(|| (resources, nodes.unwrap_or(1)));
+    let (names_tenant, names_priority) = (tenant.is_some(), priority.is_some());
     let spec = JobSpec {
         tenant: tenant.unwrap_or_else(|| "default".into()),
         priority: priority.unwrap_or(50),
@@ -98,7 +99,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         hold: hold.unwrap_or(false),
         name: name.clone(),
     };
-    Some(ParsedSpec { spec, key: job_id.then_some(name), after })
+    Some(ParsedSpec { spec, key: job_id.then_some(name), after, names_tenant, names_priority })
 }
 
 /// Takes the key or the job request's name for it; both at once is a mistake.

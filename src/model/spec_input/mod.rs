@@ -47,6 +47,10 @@ pub struct ParsedSpec {
     pub key: Option<String>,
     /// Jobs that it waits for, by their ids or the start of them; whoever submits it finds out which they are.
     pub after: Vec<(String, On)>,
+    /// Whether the document names a tenant. If not, the accepting peer may choose the submitter's.
+    pub names_tenant: bool,
+    /// Whether it names a priority. If not, the accepting peer may lower it to the submitter's ceiling.
+    pub names_priority: bool,
 }
 
 /// What a job gets that does not say.

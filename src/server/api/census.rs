@@ -13,7 +13,6 @@ use starling_model::recovery::WIRE_OPERATIONS;
 use starling_model::report::Liveness;
 use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, StrandedRecord};
 use starling_protocol::{ClientRequest, ClientResponse};
-use starling_runtime::ProxyRequest;
 use tokio::time::Instant;
 
 use super::input::{self, Bounded};
@@ -47,8 +46,8 @@ async fn ask(api: &Api, peer: &PeerName, request: &CensusRequest) -> ApiResult<C
         return own(api, request.clone()).await;
     }
     let body = serde_json::to_vec(request).map_err(|_| ApiError::Internal("census"))?;
-    let request = ProxyRequest { method: "POST".into(), uri: "/v1/local/census".into(), body };
-    let bytes = resolve::read_answer(api.handle.proxy(peer, request).await?).await?;
+    let bytes =
+        resolve::read_answer(api.forward(peer, "POST", "/v1/local/census".into(), body).await?).await?;
     serde_json::from_slice(&bytes).map_err(|_| ApiError::Internal("census"))
 }
 

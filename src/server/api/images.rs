@@ -9,7 +9,7 @@ use starling_client::documents::{ImagePrefetchBody, ImagePrefetchDocument, Image
 use starling_model::JobSpec;
 use starling_model::image::ImageName;
 use starling_model::input::words;
-use starling_runtime::{ImagePull, ProxyRequest};
+use starling_runtime::ImagePull;
 
 use super::input::Bounded;
 use super::{Api, ApiError, ApiResult, resolve};
@@ -58,9 +58,9 @@ async fn pull_at(api: &Api, cluster: PeerName, image: &str) -> ImagePullDocument
         return pull_here(api, image);
     }
     let body = serde_json::json!({ "image": image, "clusters": [] }).to_string().into_bytes();
-    let request = ProxyRequest { method: "POST".into(), uri: "/v1/local/images/prefetch".into(), body };
     let asked = async {
-        let answer = resolve::read_answer(api.handle.proxy(&cluster, request).await?).await?;
+        let answer = api.forward(&cluster, "POST", "/v1/local/images/prefetch".into(), body).await?;
+        let answer = resolve::read_answer(answer).await?;
         serde_json::from_slice(&answer).map_err(|_| ApiError::Internal("proxy"))
     };
     let why = match asked.await {

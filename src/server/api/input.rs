@@ -207,6 +207,10 @@ pub struct Submission {
     pub key: Option<String>,
     /// Jobs that it waits for, as written.
     pub after: Vec<(String, On)>,
+    /// Whether the document names a tenant.
+    pub names_tenant: bool,
+    /// Whether it names a priority.
+    pub names_priority: bool,
 }
 
 #[derive(Deserialize)]
@@ -253,7 +257,13 @@ pub fn submission(headers: &HeaderMap, body: &[u8], defaults: &SpecDefaults) -> 
     }
     let parsed = seams::parse_spec(&document, defaults).map_err(|m| ApiError::InvalidSpec(m.0))?;
     let key = checked_key(header.or(inner).or(parsed.key))?;
-    Ok(Submission { spec: parsed.spec, key, after: parsed.after })
+    Ok(Submission {
+        spec: parsed.spec,
+        key,
+        after: parsed.after,
+        names_tenant: parsed.names_tenant,
+        names_priority: parsed.names_priority,
+    })
 }
 
 /// A JSON object with `spec` in it is an envelope; every other text is the spec itself.

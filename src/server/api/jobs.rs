@@ -105,7 +105,14 @@ pub(super) async fn read(
 ) -> ApiResult<(Box<JobSpec>, Option<String>)> {
     let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
     let mut spec = Box::new(submission.spec);
-    super::audit::concerns(&spec.tenant);
+    if let Some(tenant) = api.only_tenant().filter(|_| !submission.names_tenant) {
+        tenant.clone_into(&mut spec.tenant);
+    }
+    if !submission.names_priority {
+        spec.priority = spec.priority.min(api.principal().priority_max);
+    }
+    // Before anything is looked up for it.
+    api.accept(&mut spec)?;
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
         let (birth, has_files) = named.birth(api, &text).await?;
@@ -160,6 +167,7 @@ fn hints(job: JobId) -> Vec<String> {
 #[serde(deny_unknown_fields)]
 pub struct ListQuery {
     tenant: Option<String>,
+    user: Option<String>,
     state: Option<String>,
     name: Option<String>,
     cluster: Option<String>,
@@ -182,6 +190,7 @@ impl ListQuery {
         }
         let texts = [
             ("tenant", &self.tenant, 128),
+            ("user", &self.user, 512),
             ("prefix", &self.prefix, 128),
             ("cluster", &self.cluster, 128),
             ("q", &self.q, 128),
@@ -205,6 +214,8 @@ impl ListQuery {
             before: self.before.as_deref().map(resolve::place).transpose()?,
             prefix: self.prefix.map(|p| p.to_ascii_lowercase()),
             tenant: self.tenant,
+            user: self.user,
+            scope: None,
             states,
             names: self.name.iter().flat_map(|names| names.split(',')).map(str::to_owned).collect(),
             cluster: self.cluster,

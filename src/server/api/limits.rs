@@ -40,6 +40,15 @@ pub enum Caller {
     Peer,
     /// A user, with a user token or a token of the identity provider.
     User(Arc<Principal>),
+    /// Another peer, on behalf of one of its callers.
+    Forwarded {
+        /// The peer that forwards the call.
+        by: PeerName,
+        /// The caller, as that peer describes it.
+        user: Arc<Principal>,
+    },
+    /// Somebody without credentials, who may only call public routes.
+    Anonymous,
 }
 
 /// Where a caller over TCP is.
@@ -55,6 +64,8 @@ pub(super) fn came_from(caller: Option<&Caller>, address: Option<&Address>) -> S
         Some(Caller::Member(_)) => format!("{at} with a certificate"),
         Some(Caller::User(_)) => format!("{at} with a user's token"),
         Some(Caller::Peer) => "another peer".into(),
+        Some(Caller::Forwarded { by, .. }) => format!("forwarded by {by}"),
+        Some(Caller::Anonymous) => format!("{at} without credentials"),
         None => "inside".into(),
     }
 }
@@ -66,7 +77,8 @@ impl std::fmt::Display for Caller {
             Self::Local(None) => f.write_str("a local user"),
             Self::Token => f.write_str("a token holder"),
             Self::Member(name) => write!(f, "member {name}"),
-            Self::User(user) => f.write_str(&user.name),
+            Self::User(user) | Self::Forwarded { user, .. } => f.write_str(&user.name),
+            Self::Anonymous => f.write_str("an anonymous caller"),
             Self::Peer => f.write_str("another peer"),
         }
     }

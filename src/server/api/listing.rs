@@ -70,7 +70,7 @@ pub async fn list(api: &Api, filter: &JobFilter) -> ApiResult<JobList> {
     let (mut peers, unanswered): (BTreeSet<_>, BTreeSet<_>) = members.partition(reachable);
     peers.insert(me.clone());
     let mut listing = Listing { api, me, peers, unanswered, deadline: Instant::now() + LIST_WITHIN };
-    let mut filter = JobFilter { limit: filter.limit.min(LIST_MAX), ..filter.clone() };
+    let mut filter = api.scoped(JobFilter { limit: filter.limit.min(LIST_MAX), ..filter.clone() });
     let mut jobs = Vec::new();
     let end = loop {
         let end = listing.round(&filter, &mut jobs).await?;
@@ -234,12 +234,13 @@ impl Listing<'_> {
         }
     }
 
-    /// An older peer refuses `name`, `cluster` and `q`, so they are applied here, page after page.
+    /// An older peer refuses `name`, `cluster`, `user` and `q`, so they are applied here, page after page.
     async fn page_of_older_peer(&self, peer: &PeerName, filter: &JobFilter) -> ApiResult<Page> {
         let mut wide = JobFilter {
             names: BTreeSet::new(),
             cluster: None,
             text: None,
+            user: None,
             limit: OLDER_PEER_PAGE,
             ..filter.clone()
         };
@@ -273,6 +274,7 @@ fn local_uri(filter: &JobFilter) -> String {
     let parameters = [
         ("prefix", filter.prefix.clone()),
         ("tenant", filter.tenant.clone()),
+        ("user", filter.user.clone()),
         ("state", joined(filter.states.iter().map(|state| state.as_str()).collect())),
         ("name", joined(filter.names.iter().map(String::as_str).collect())),
         ("cluster", filter.cluster.clone()),

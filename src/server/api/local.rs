@@ -69,6 +69,7 @@ pub async fn report_of(api: &Api, name: &PeerName, look: Look, within: Span) -> 
     let mut core = read.core;
     core.queue_total.get_or_insert(core.queue.len() as u64);
     core.queue.truncate(look.claims);
+    api.confine_report(name, &mut core);
     Ok(core)
 }
 

@@ -22,7 +22,6 @@ use starling_model::files::Role;
 use starling_model::flow::Flow;
 use starling_model::report::Liveness;
 use starling_protocol::api::{AttemptKey, Look};
-use starling_runtime::ProxyRequest;
 use starling_runtime::data::DataService;
 
 use super::files::{Bulk, OpenTree};
@@ -196,7 +195,7 @@ async fn passed_on(
     flow: &Flow,
     permit: tokio::sync::OwnedSemaphorePermit,
 ) -> ApiResult<Response> {
-    let request = ProxyRequest { method: "GET".into(), uri, body: Vec::new() };
+    let request = api.request_to(cluster, "GET", uri, Vec::new());
     let answer = api.handle.proxy_within(cluster, request, flow).await?;
     let status = StatusCode::from_u16(answer.status).map_err(|_| ApiError::Internal("logs"))?;
     let body = answer.body.map(move |chunk| {

@@ -60,6 +60,8 @@ async fn crowded(peers: u32, others: u32) -> String {
                 age: Span::secs(1),
                 why: format!("reason {n}"),
                 starts_in: None,
+                tenant: None,
+                place: None,
             })
             .collect();
     }

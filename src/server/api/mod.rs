@@ -3,6 +3,7 @@
 //! One table (`routes::ROUTES`) names every route; the router and the OpenAPI document are built
 //! from it. Handlers see the peer only through `PeerHandle`.
 
+mod access;
 pub(crate) mod audit;
 mod batch;
 mod census;
@@ -34,6 +35,7 @@ mod recovery;
 mod reservations;
 pub(crate) mod resolve;
 mod routes;
+mod scope;
 mod shapes;
 mod tenants;
 pub(crate) mod trace;
@@ -54,25 +56,30 @@ use std::sync::Arc;
 
 pub use error::{ApiError, ApiResult};
 pub use limits::{Address, Caller};
-pub use proxy::serve_proxy;
+pub use proxy::{serve_proxy, serve_proxy_from};
 pub(crate) use resolve::escape;
 pub use routes::{Watched, router, router_with};
-use starling_protocol::{ClientRequest, ClientResponse};
+use starling_base::PeerName;
 use starling_runtime::PeerHandle;
 
-/// What every handler has; cloned for each layer of each request.
+/// What every handler has: the peer, and the rights of the request's caller.
 #[derive(Clone)]
-pub(crate) struct Api(Arc<Parts>);
+pub(crate) struct Api {
+    parts: Arc<Parts>,
+    access: access::Access,
+}
 
 impl std::ops::Deref for Api {
     type Target = Parts;
     fn deref(&self) -> &Parts {
-        &self.0
+        &self.parts
     }
 }
 
 /// What is in it.
 pub(crate) struct Parts {
+    /// This peer's name.
+    pub name: PeerName,
     pub handle: Arc<dyn PeerHandle>,
     pub limits: Arc<limits::Limits>,
     pub memory: Arc<crate::web::Memory>,
@@ -84,10 +91,11 @@ pub(crate) struct Parts {
 }
 
 impl Api {
-    /// Of a peer and what is gathered beside its API.
+    /// Of a peer and what is gathered beside its API, with an administrator's rights.
     pub fn new(handle: Arc<dyn PeerHandle>, watched: Watched) -> Self {
         let Watched { memory, measures, desk, exported } = watched;
-        Self(Arc::new(Parts {
+        let parts = Arc::new(Parts {
+            name: handle.about().name,
             handle,
             limits: Arc::default(),
             memory,
@@ -96,14 +104,7 @@ impl Api {
             exported,
             datasets: Default::default(),
             audit: Default::default(),
-        }))
-    }
-
-    /// Asks the core; its errors become the API's.
-    pub async fn call(&self, request: ClientRequest) -> ApiResult<ClientResponse> {
-        match self.handle.call(request).await? {
-            ClientResponse::Error(error) => Err(error.into()),
-            other => Ok(other),
-        }
+        });
+        Self { parts, access: access::Access::unlimited() }
     }
 }

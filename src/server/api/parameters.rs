@@ -63,9 +63,10 @@ pub(super) const OUTPUTS: &[Parameter] = &[
 pub(super) const OUTPUT: &[Parameter] =
     &[("path", Required(&Pattern(".{1,4096}", "model.pt")), "The file's path among the outputs.")];
 
-const fn list(array: Kind) -> [Parameter; 11] {
+const fn list(array: Kind) -> [Parameter; 12] {
     [
         ("tenant", Text(128), "Only those of this tenant."),
+        ("user", Text(512), "Only those that this user submitted."),
         ("state", STATES, "Only those in one of these states, separated by commas."),
         ("name", Text(512), "Only those with exactly one of these names, separated by commas."),
         ("cluster", Text(128), "Only jobs that run on this cluster, or last ran there."),

@@ -1,4 +1,19 @@
-//! The permission that each route declares.
+//! The permission that each route declares, and the one place that enforces it. A route without one is refused.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{MatchedPath, Request, State};
+use axum::handler::Handler;
+use axum::http::Method;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, get, post};
+
+use super::access::Access;
+use super::limits::{self, Caller};
+use super::{Api, ApiError, ApiResult};
 
 /// Who may call a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,4 +28,144 @@ pub(crate) enum Permission {
     AdministerCluster,
     /// Administrators of the mesh.
     Administer,
+}
+
+impl Permission {
+    /// Its name in the OpenAPI document and the reference.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Public => "public",
+            Self::View => "view",
+            Self::Use => "use",
+            Self::AdministerCluster => "administer-cluster",
+            Self::Administer => "administer",
+        }
+    }
+}
+
+/// A handler whose `State<Api>` carries the request's caller.
+#[derive(Clone)]
+pub(super) struct ForCaller<H>(pub H);
+
+impl<T, H: Handler<T, Api>> Handler<T, Api> for ForCaller<H> {
+    type Future = H::Future;
+
+    fn call(self, mut request: Request, nobody: Api) -> Self::Future {
+        let api = request.extensions_mut().remove::<Api>().unwrap_or(nobody);
+        self.0.call(request, api)
+    }
+}
+
+/// The permissions by path and method.
+type Declared = BTreeMap<&'static str, BTreeMap<&'static str, Permission>>;
+
+/// Routes with their permissions.
+#[derive(Default)]
+pub(crate) struct Routes {
+    router: Router<Api>,
+    declared: Declared,
+}
+
+impl Routes {
+    /// Adds a route for GET and HEAD.
+    pub fn get<T: 'static>(
+        self,
+        path: &'static str,
+        needs: Permission,
+        handler: impl Handler<T, Api>,
+    ) -> Self {
+        self.add("GET", path, needs, get(ForCaller(handler)))
+    }
+
+    /// Adds a route for POST.
+    #[allow(dead_code, reason = "the web UI has no such route yet")]
+    pub fn post<T: 'static>(
+        self,
+        path: &'static str,
+        needs: Permission,
+        handler: impl Handler<T, Api>,
+    ) -> Self {
+        self.add("POST", path, needs, post(ForCaller(handler)))
+    }
+
+    pub(super) fn add(
+        mut self,
+        method: &'static str,
+        path: &'static str,
+        needs: Permission,
+        handler: MethodRouter<Api>,
+    ) -> Self {
+        self.declared.entry(path).or_default().insert(method, needs);
+        self.map(|router| router.route(path, handler))
+    }
+
+    /// Changes the router, as for a layer. A route that is added this way has no permission, so nobody can call it.
+    pub fn map(self, change: impl FnOnce(Router<Api>) -> Router<Api>) -> Self {
+        Self { router: change(self.router), ..self }
+    }
+
+    pub(super) fn merge(mut self, other: Self) -> Self {
+        for (path, methods) in other.declared {
+            self.declared.entry(path).or_default().extend(methods);
+        }
+        self.map(|router| router.merge(other.router))
+    }
+
+    /// Every method and path.
+    #[cfg(test)]
+    #[allow(dead_code)]
+    pub(super) fn list(&self) -> Vec<(&'static str, &'static str)> {
+        let each =
+            self.declared.iter().flat_map(|(path, methods)| methods.keys().map(|method| (*method, *path)));
+        each.collect()
+    }
+
+    /// The router that checks every request.
+    pub(super) fn guarded(self, api: &Api) -> Router {
+        let gate = Gate { api: api.clone(), declared: Arc::new(self.declared) };
+        // The audit log lies between the two checks: it records refused users, but no flood of strangers can fill it.
+        self.router
+            .layer(from_fn_with_state(gate.clone(), enforce))
+            .layer(from_fn_with_state(gate, identify))
+            .with_state(api.with_access(Access::nobody()))
+    }
+}
+
+#[derive(Clone)]
+struct Gate {
+    api: Api,
+    declared: Arc<Declared>,
+}
+
+impl Gate {
+    /// The permission that a request needs, or the reason why nobody may make it.
+    fn needs(&self, request: &Request) -> ApiResult<Permission> {
+        let Some(path) = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str) else {
+            return Err(ApiError::NoRoute(request.uri().path().chars().take(120).collect()));
+        };
+        let undeclared =
+            || ApiError::Forbidden(format!("{path} declares no permission, so nobody may call it"));
+        let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
+        let permission = self.declared.get(path).ok_or_else(undeclared)?.get(method);
+        permission.copied().ok_or_else(|| ApiError::Method(request.method().to_string()))
+    }
+}
+
+/// Turns strangers away, and gives every other request the [`Api`] of its caller.
+async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
+    let anonymous = request.extensions().get::<Caller>() == Some(&Caller::Anonymous);
+    if anonymous && !matches!(gate.needs(&request), Ok(Permission::Public)) {
+        return ApiError::Unauthorized.into_response();
+    }
+    let api = gate.api.with_access(Access::of_request(&gate.api, request.extensions()));
+    request.extensions_mut().insert(api.clone());
+    limits::guard(State(api), request, next).await
+}
+
+async fn enforce(State(gate): State<Gate>, request: Request, next: Next) -> Response {
+    let api = request.extensions().get::<Api>().ok_or(ApiError::Unauthorized);
+    match api.and_then(|api| api.require(gate.needs(&request)?)) {
+        Ok(()) => next.run(request).await,
+        Err(refusal) => refusal.into_response(),
+    }
 }

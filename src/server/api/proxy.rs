@@ -1,17 +1,83 @@
-//! Serves API requests from other peers, which are allowed fewer operations than a user of this peer.
+//! Forwards API requests to other peers, and serves theirs.
+//!
+//! A forwarded request says on whose behalf it is made, never with a token. Its URI is `/as/CALLER` followed by the path
+//! and query, where `CALLER` is a [`Behalf`] as JSON in base64url. The receiver checks the route's permission for that
+//! caller. A peer that checks no roles knows no such path, and refuses it.
+
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, header};
 use axum::response::IntoResponse;
+use data_encoding::BASE64URL_NOPAD;
 use futures::StreamExt;
+use serde::{Deserialize, Serialize};
+use starling_base::PeerName;
+use starling_model::access::{Principal, WIRE_ACCESS};
 use starling_runtime::{ProxyRequest, ProxyResponse};
 use tower::ServiceExt;
 
+use super::access::OwnClusterOnly;
 use super::limits::{BODY_BYTES_MAX, Caller};
-use super::{ApiError, ApiResult};
+use super::{Api, ApiError, ApiResult};
 
 const URI_BYTES_MAX: usize = 4_096;
+/// The longest encoded [`Behalf`].
+const BEHALF_BYTES_MAX: usize = 48 << 10;
+const BEHALF_PREFIX: &str = "/as/";
+
+/// The caller for whom a request is forwarded.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Behalf {
+    user: Principal,
+    /// The caller is the forwarding peer's local administrator, and governs that cluster only.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    own_cluster: bool,
+}
+
+impl Behalf {
+    fn before(&self, uri: &str) -> String {
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        format!("{BEHALF_PREFIX}{}{uri}", BASE64URL_NOPAD.encode(&json))
+    }
+
+    /// Splits a forwarded URI into its caller, if it names one, and the rest.
+    fn split(uri: &str) -> ApiResult<(Option<Self>, &str)> {
+        let Some(rest) = uri.strip_prefix(BEHALF_PREFIX) else { return Ok((None, uri)) };
+        let read = || {
+            let (encoded, uri) = rest.split_at(rest.find('/').filter(|end| *end <= BEHALF_BYTES_MAX)?);
+            let behalf = serde_json::from_slice(&BASE64URL_NOPAD.decode(encoded.as_bytes()).ok()?).ok()?;
+            Some((Some(behalf), uri))
+        };
+        read().ok_or_else(|| ApiError::BadRequest("the forwarded request's caller cannot be read".into()))
+    }
+}
+
+impl Api {
+    /// A request to another peer on behalf of this request's caller.
+    pub fn request_to(&self, peer: &PeerName, method: &str, uri: String, body: Vec<u8>) -> ProxyRequest {
+        let (user, own_cluster) = (self.principal().clone(), self.own_cluster().is_some());
+        let view = self.handle.view();
+        let build = view.members.get(peer).and_then(|member| member.report.as_ref()?.build.as_ref());
+        // Only a mesh without users can have older peers.
+        let checks_roles = self.handle.has_users() || build.is_some_and(|build| build.wire >= WIRE_ACCESS);
+        let plain = !checks_roles && (own_cluster || self.governs(peer));
+        let uri = if plain { uri } else { Behalf { user, own_cluster }.before(&uri) };
+        ProxyRequest { method: method.into(), uri, body }
+    }
+
+    /// Asks another peer's API on behalf of this request's caller.
+    pub async fn forward(
+        &self,
+        peer: &PeerName,
+        method: &str,
+        uri: String,
+        body: Vec<u8>,
+    ) -> ApiResult<ProxyResponse> {
+        Ok(self.handle.proxy(peer, self.request_to(peer, method, uri, body)).await?)
+    }
+}
 
 /// Paths another peer may ask, exactly or, with `{}`, with any one part there. None of them asks a
 /// third peer, so that requests cannot go round in circles.
@@ -49,9 +115,18 @@ fn allowed(method: &str, uri: &str) -> bool {
     local && ALLOWED.iter().any(|(m, pattern)| *m == method && same(pattern))
 }
 
-/// Answers another peer's request with this peer's router.
+/// Answers the request of a peer that is trusted like this one, and whose name is not known.
 pub async fn serve_proxy(router: Router, request: ProxyRequest) -> ProxyResponse {
-    let response = match build(request) {
+    answer(router, build(None, request)).await
+}
+
+/// Answers another peer's request with this peer's router. The transport has proved that it comes from `from`.
+pub async fn serve_proxy_from(router: Router, from: PeerName, request: ProxyRequest) -> ProxyResponse {
+    answer(router, build(Some(from), request)).await
+}
+
+async fn answer(router: Router, request: ApiResult<Request<Body>>) -> ProxyResponse {
+    let response = match request {
         Ok(request) => match router.oneshot(request).await {
             Ok(response) => response,
             Err(never) => match never {},
@@ -68,25 +143,47 @@ pub async fn serve_proxy(router: Router, request: ProxyRequest) -> ProxyResponse
     }
 }
 
-fn build(request: ProxyRequest) -> ApiResult<Request<Body>> {
+fn build(from: Option<PeerName>, request: ProxyRequest) -> ApiResult<Request<Body>> {
     if request.body.len() > BODY_BYTES_MAX {
         return Err(ApiError::TooLarge(BODY_BYTES_MAX));
     }
-    if request.uri.len() > URI_BYTES_MAX || !allowed(&request.method, &request.uri) {
-        let what: String = request.uri.chars().take(80).collect();
-        return Err(ApiError::Forbidden(format!("another peer may not ask {} {what}", request.method)));
+    let (behalf, uri) = Behalf::split(&request.uri)?;
+    if uri.len() > URI_BYTES_MAX || !allowed(&request.method, uri) {
+        return Err(ApiError::Forbidden(format!(
+            "another peer may not ask {:.10} {uri:.80}",
+            request.method
+        )));
     }
-    Request::builder()
-        .method(request.method.as_str())
-        .uri(&request.uri)
-        .extension(Caller::Peer)
-        .body(Body::from(request.body))
-        .map_err(|e| ApiError::BadRequest(e.to_string()))
+    let mut built = Request::builder().method(request.method.as_str()).uri(uri);
+    if behalf.as_ref().is_some_and(|behalf| behalf.own_cluster) {
+        built = built.extension(OwnClusterOnly);
+    }
+    let caller = match (from, behalf.map(|behalf| Arc::new(behalf.user))) {
+        (Some(by), Some(user)) => Caller::Forwarded { by, user },
+        (Some(by), None) => {
+            Caller::Forwarded { by, user: Arc::new(Principal::administrator(Caller::Peer.to_string())) }
+        }
+        (None, Some(user)) => Caller::User(user),
+        (None, None) => Caller::Peer,
+    };
+    built.extension(caller).body(Body::from(request.body)).map_err(|e| ApiError::BadRequest(e.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_format_of_a_forwarded_caller_is_pinned() {
+        let json = r#"{"user":{"name":"ada","role":"member","tenants":["vision"],"priority_max":50}}"#;
+        let uri = format!("/as/{}/v1/peer?x=/", BASE64URL_NOPAD.encode(json.as_bytes()));
+        let (behalf, rest) = Behalf::split(&uri).expect("it reads");
+        assert_eq!((behalf.expect("a caller").before(rest), rest), (uri.clone(), "/v1/peer?x=/"));
+        assert!(!allowed("GET", &uri), "an older peer refuses it");
+        for bad in ["/as/", "/as//v1/peer", "/as/e30/v1/peer", "/as/!/v1/peer"] {
+            assert!(Behalf::split(bad).is_err(), "{bad}");
+        }
+    }
 
     /// What is there to be asked by other peers is not refused to them.
     #[test]

@@ -26,7 +26,7 @@ use super::{Api, ApiError, ApiResult, resolve};
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "ReserveBody")]
 pub(super) struct Body {
-    /// The tenant that may use the GPUs. The default is `default`.
+    /// The tenant that may use the GPUs. The default is the caller's only tenant, or else `default`.
     tenant: Option<String>,
     /// The reservation's name. The default is `reservation`.
     name: Option<String>,
@@ -131,8 +131,10 @@ fn read(body: Body, now: WallTime) -> ApiResult<JobSpec> {
 
 /// `POST /v1/reservations`: stored at a majority of its homes; its owner asks the clusters then.
 pub async fn reserve(State(api): State<Api>, headers: HeaderMap, body: Bounded) -> ApiResult<Response> {
-    let spec = read(body.json()?, wall_now())?;
-    super::audit::concerns(&spec.tenant);
+    let mut body: Body = body.json()?;
+    body.tenant = body.tenant.or_else(|| api.only_tenant().map(str::to_owned));
+    let mut spec = read(body, wall_now())?;
+    api.accept(&mut spec)?;
     let request = ClientRequest::Submit { spec: Box::new(spec), key: input::key(&headers)? };
     match api.call(request).await? {
         ClientResponse::Submitted { job, homes, existed } => {

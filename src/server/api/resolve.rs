@@ -10,7 +10,7 @@ use starling_model::input::words;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_protocol::{ClientRequest, ClientResponse};
-use starling_runtime::{ProxyRequest, ProxyResponse};
+use starling_runtime::ProxyResponse;
 
 use super::input::Segment;
 pub use super::listing::list;
@@ -43,9 +43,7 @@ pub async fn get(api: &Api, job: JobId) -> ApiResult<JobRecord> {
 
 /// Reads all of a peer's answer; an error of its own is passed on.
 pub async fn ask(api: &Api, peer: &PeerName, method: &str, uri: String) -> ApiResult<Vec<u8>> {
-    let request = ProxyRequest { method: method.into(), uri, body: Vec::new() };
-    let answer = api.handle.proxy(peer, request).await?;
-    read_answer(answer).await
+    read_answer(api.forward(peer, method, uri, Vec::new()).await?).await
 }
 
 pub(super) async fn read_answer(answer: ProxyResponse) -> ApiResult<Vec<u8>> {

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::Request;
 use axum::routing::{MethodRouter, delete, get, post, put};
 use starling_runtime::PeerHandle;
 
 use super::datasets::{self, copies};
 use super::files::{download, upload};
 use super::parameters::*;
-use super::permission::Permission;
+use super::permission::{ForCaller, Permission, Routes};
 use super::{
-    Api, ApiError, batch, census, doctor, events, history, incidents, jobs, limits, local, logs, membership,
-    mesh, metrics, openapi, operator, recovery, reservations, tenants, trace,
+    Api, batch, census, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
+    openapi, operator, recovery, reservations, tenants, trace,
 };
 use crate::web::{self, Memory};
 
@@ -41,7 +40,7 @@ macro_rules! route {
             summary: $summary,
             query: $query,
             answers: $answers,
-            handler: || $via($handler),
+            handler: || $via(ForCaller($handler)),
         }
     };
 }
@@ -127,7 +126,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/local/jobs/{id}/logs" View "Read the logs of an attempt on this peer's cluster" LOCAL_LOGS, "text/plain", get(logs::local_logs)),
     route!("GET" "/v1/local/tenants" View "Get this cluster's share and usage of each quota" &[], JSON, get(tenants::local)),
     route!("GET" "/v1/local/transfers" View "List the running transfers that this peer started" &[], JSON, get(super::transfers::local)),
-    route!("GET" "/v1/local/inspect" AdministerCluster "Get this peer's internal state, for debugging" INSPECT, JSON, get(local::inspect)),
+    route!("GET" "/v1/local/inspect" View "Get this peer's internal state, for debugging" INSPECT, JSON, get(local::inspect)),
     route!("POST" "/v1/local/census" Administer "Count, move or rebuild what depends on certain members at this peer" &[], JSON, post(census::local)),
     route!("GET" "/v1/openapi.json" View "Get this OpenAPI 3.1 document" &[], JSON, get(openapi::document)),
     route!("GET" "/v1/doctor" AdministerCluster "Check the health of this peer and the mesh, and suggest fixes" &[], JSON, get(doctor::doctor)),
@@ -159,18 +158,12 @@ pub fn router_with(handle: Arc<dyn PeerHandle>, watched: Watched) -> Router {
 }
 
 pub(crate) fn build(api: Api) -> Router {
-    let mut router = Router::new();
-    for route in ROUTES {
-        router = router.route(route.path, (route.handler)());
-    }
-    router
-        .merge(web::routes())
-        .method_not_allowed_fallback(|request: Request| async move {
-            ApiError::Method(request.method().to_string())
-        })
-        .fallback(|request: Request| async move {
-            ApiError::NoRoute(request.uri().path().chars().take(120).collect())
-        })
-        .layer(axum::middleware::from_fn_with_state(api.clone(), limits::guard))
-        .with_state(api)
+    all().guarded(&api)
+}
+
+/// The routes of the API and of the web UI.
+pub(super) fn all() -> Routes {
+    let add =
+        |all: Routes, route: &Route| all.add(route.method, route.path, route.permission, (route.handler)());
+    ROUTES.iter().fold(Routes::default(), add).merge(web::routes())
 }

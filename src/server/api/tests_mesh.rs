@@ -221,6 +221,8 @@ fn claim(n: u16) -> ClaimView {
         age: Span::secs(n.into()),
         why: "3 of 8 GPUs wanted are free".into(),
         starts_in: None,
+        tenant: None,
+        place: None,
     }
 }
 

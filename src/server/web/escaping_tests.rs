@@ -107,6 +107,8 @@ async fn in_jobs_queues_and_events() {
             age: Span::secs(1),
             why: hostile("why"),
             starts_in: None,
+            tenant: None,
+            place: None,
         });
     }
     for (path, fields) in [

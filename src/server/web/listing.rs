@@ -60,7 +60,7 @@ pub struct Cache {
 
 /// The jobs that match `filter`, from the cache if it has a fresh list.
 pub async fn jobs(api: &Api, filter: JobFilter) -> Result<Arc<Listing>, ApiError> {
-    let filter = JobFilter { limit: LIST_MAX, ..filter };
+    let filter = api.scoped(JobFilter { limit: LIST_MAX, ..filter });
     let mut lists = api.memory.jobs.lists.lock().await;
     lists.retain(|list| list.asked_at.elapsed() < list.fresh_for);
     if let Some(list) = lists.iter().find(|list| list.filter == filter) {

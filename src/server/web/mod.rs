@@ -33,13 +33,12 @@ mod seen_tests;
 #[cfg(test)]
 mod tests;
 
-use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 pub use memory::{Memory, watch};
 
+use super::api::permission::{Permission, Routes};
 use super::api::{Api, ApiError};
 
 const STYLE: &str = include_str!("style.css");
@@ -63,25 +62,25 @@ const VIEWS: [(&str, &str); 8] = [
 ];
 
 /// The page's routes, beside the API's.
-pub(crate) fn routes() -> Router<Api> {
-    Router::new()
-        .route("/", get(overview::overview))
-        .route("/jobs", get(jobs::jobs))
-        .route("/jobs/{id}", get(job::job))
-        .route("/datasets", get(datasets::datasets))
-        .route("/datasets/{name}", get(datasets::dataset))
-        .route("/clusters", get(cluster::clusters))
-        .route("/clusters/{name}", get(cluster::cluster))
-        .route("/links", get(links::links))
-        .route("/transfers", get(transfers::transfers))
-        .route("/ring", get(ring::ring))
-        .route("/events", get(events::events))
-        .route("/page/live", get(live::live))
-        .route("/page/style.css", get(|| async { asset("/page/style.css") }))
-        .route("/page/script.js", get(|| async { asset("/page/script.js") }))
-        .route("/page/icon.svg", get(|| async { asset("/page/icon.svg") }))
-        .route("/favicon.ico", get(|| async { asset("/page/icon.svg") }))
-        .layer(axum::middleware::map_response(sealed))
+pub(crate) fn routes() -> Routes {
+    Routes::default()
+        .get("/", Permission::View, overview::overview)
+        .get("/jobs", Permission::View, jobs::jobs)
+        .get("/jobs/{id}", Permission::View, job::job)
+        .get("/datasets", Permission::View, datasets::datasets)
+        .get("/datasets/{name}", Permission::View, datasets::dataset)
+        .get("/clusters", Permission::View, cluster::clusters)
+        .get("/clusters/{name}", Permission::View, cluster::cluster)
+        .get("/links", Permission::View, links::links)
+        .get("/transfers", Permission::View, transfers::transfers)
+        .get("/ring", Permission::View, ring::ring)
+        .get("/events", Permission::View, events::events)
+        .get("/page/live", Permission::View, live::live)
+        .get("/page/style.css", Permission::Public, || async { asset("/page/style.css") })
+        .get("/page/script.js", Permission::Public, || async { asset("/page/script.js") })
+        .get("/page/icon.svg", Permission::Public, || async { asset("/page/icon.svg") })
+        .get("/favicon.ico", Permission::Public, || async { asset("/page/icon.svg") })
+        .map(|router| router.layer(axum::middleware::map_response(sealed)))
 }
 
 fn asset(path: &str) -> Response {

@@ -310,6 +310,8 @@ async fn the_queue_of_a_cluster_says_why_each_waits() {
         age: Span::secs(95),
         why: why.into(),
         starts_in: (n == 2).then(|| Span::secs(300)),
+        tenant: None,
+        place: None,
     };
     set(&a, |s| {
         s.queue = vec![

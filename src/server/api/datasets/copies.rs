@@ -15,7 +15,7 @@ use starling_model::dataset::Dataset;
 use starling_model::flow::Class;
 use starling_model::object::{Edit, Object, TreeEdit};
 use starling_model::spec::limits::LIST_MAX;
-use starling_runtime::{CallError, ProxyRequest};
+use starling_runtime::CallError;
 
 use super::{existing, failed, no_dataset, refused, usable};
 use crate::api::files::inside::{outside, require_storage};
@@ -174,8 +174,8 @@ async fn ask(
     uri: String,
     body: String,
 ) -> ApiResult<ArrivalDocument> {
-    let request = ProxyRequest { method: method.into(), uri, body: body.into_bytes() };
-    let answer = async { resolve::read_answer(api.handle.proxy(cluster, request).await?).await };
+    let answer =
+        async { resolve::read_answer(api.forward(cluster, method, uri, body.into_bytes()).await?).await };
     let late = |_| CallError::Unreachable(cluster.clone(), api.handle.about().name);
     let bytes = tokio::time::timeout(ANSWERS_WITHIN, answer).await.map_err(late)??;
     serde_json::from_slice(&bytes).map_err(|_| ApiError::Internal("arrival"))
