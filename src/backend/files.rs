@@ -8,7 +8,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock, mkfifoat};
@@ -17,9 +17,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_base::{ContactId, Instant, Span, WallTime};
 use starling_host::processes::ProcessId;
+use starling_host::shared_folder;
 use starling_model::Outcome;
 use starling_model::staging::Staging;
 use starling_protocol::api::{AttemptKey, StopReason};
+
+use crate::other_user;
 
 /// Larger files of ours are not ours.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -324,7 +327,10 @@ impl AttemptDir {
         self.consume("run-token.revoked")
     }
     fn consume(&self, to: &str) -> io::Result<bool> {
-        match fs::rename(self.file("run-token"), self.file(to)) {
+        let folder = self.token_folder()?;
+        match fs::rename(folder.join("run-token"), folder.join(to)) {
+            // Another user cannot open the parent, which the peer has synced.
+            Ok(()) if folder != self.0 => sync(&folder).map(|()| true),
             Ok(()) => {
                 sync(&self.0)?;
                 self.sync_parent()?;
@@ -334,13 +340,20 @@ impl AttemptDir {
             Err(e) => Err(e),
         }
     }
+    fn token_folder(&self) -> io::Result<PathBuf> {
+        Ok(if shared_folder::is_shared(&self.0)? {
+            self.file(other_user::TOKEN_FOLDER)
+        } else {
+            self.0.clone()
+        })
+    }
     /// Somebody has, or had, the right to run; or that cannot be seen.
     pub fn token_taken(&self) -> bool {
         self.try_token_taken().unwrap_or(true)
     }
     /// The same for whom doubt is a no.
     pub fn try_token_taken(&self) -> io::Result<bool> {
-        self.file("run-token.taken").try_exists()
+        Ok(optional(self.token_folder()?.join("run-token.taken").symlink_metadata())?.is_some())
     }
 
     /// The folder is not there. One that cannot be looked at may be.
@@ -429,7 +442,8 @@ impl AttemptDir {
     }
     /// Reads the warning that its guard, or that of its first node, left before the start.
     pub fn note(&self) -> Option<String> {
-        ["note", "node-0/note"].iter().find_map(|name| read_json(&self.file(name)).ok())
+        let first_node = Some(self.file("node-0")).filter(|node| shared_folder::is_trusted(node));
+        [Some(self.0.clone()), first_node].iter().flatten().find_map(|dir| read_json(&dir.join("note")).ok())
     }
     /// Leaves a warning for the job's record.
     pub fn write_note(&self, text: &str) -> io::Result<()> {
@@ -446,11 +460,28 @@ impl AttemptDir {
     }
     /// Reads how it ended.
     pub fn ended(&self) -> io::Result<Option<Ended>> {
-        optional(read_json(&self.file("ended")))
+        use io::ErrorKind::{InvalidData, PermissionDenied, UnexpectedEof};
+        match optional(read_json(&self.file("ended"))) {
+            // What another user has put under this name must not keep the attempt open, or the peer from starting.
+            Err(error)
+                if matches!(error.kind(), InvalidData | PermissionDenied | UnexpectedEof)
+                    && shared_folder::is_shared(&self.0)? =>
+            {
+                Ok(None)
+            }
+            other => other,
+        }
     }
     /// Writes how it ended, durably, into space that was set aside when the folder was made.
     pub fn write_ended(&self, ended: &Ended) -> io::Result<()> {
         let mut text = serde_json::to_vec(ended)?;
+        if shared_folder::is_shared(&self.0)? {
+            return match other_user::replace(&self.file("ended"), &text, true) {
+                // The peer has written the end first, and the guard cannot replace its files.
+                Err(_) if matches!(self.ended(), Ok(Some(_))) => Ok(()),
+                written => written.and_then(|_| sync(&self.0)),
+            };
+        }
         text.resize(text.len().max(ENDED_BYTES), b' ');
         let aside = self.file("ended.tmp");
         let mut file =
@@ -465,7 +496,9 @@ impl AttemptDir {
     pub fn forget(&self) -> io::Result<()> {
         private_file(&self.file("forgotten"))?;
         for name in ["spec.json", "binding", "stop", "wake", "guarded", "guard.log", "staging"] {
-            remove(&self.file(name))?;
+            // Another user may have put a folder under one of these names.
+            remove(&self.file(name))
+                .or_else(|e| if e.kind() == io::ErrorKind::IsADirectory { Ok(()) } else { Err(e) })?;
         }
         // Only an empty one goes: results that the job left in it stay as long as its logs.
         let _ = fs::remove_dir(self.run());
@@ -473,7 +506,9 @@ impl AttemptDir {
     }
     /// When the result was kept elsewhere.
     pub fn forgotten(&self) -> Option<std::time::SystemTime> {
-        fs::metadata(self.file("forgotten")).and_then(|m| m.modified()).ok()
+        let mark = fs::symlink_metadata(self.file("forgotten")).ok()?;
+        let is_the_peers = mark.uid() == fs::metadata(&self.0).ok()?.uid();
+        mark.modified().ok().filter(|_| is_the_peers || shared_folder::is_shared(&self.0).is_ok_and(|is| !is))
     }
 
     /// The guard's end of the line on which the peer says "look".
@@ -507,6 +542,9 @@ pub fn lease_path(contacts: &Path, binding: Binding) -> PathBuf {
 
 /// Writes a file whole: aside, synced, renamed.
 pub fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    if shared_folder::holds(path)? {
+        return other_user::replace(path, &serde_json::to_vec(value)?, true).map(drop);
+    }
     let aside = path.with_extension("tmp");
     let mut file = private_file(&aside)?;
     file.write_all(&serde_json::to_vec(value)?)?;
@@ -516,6 +554,9 @@ pub fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
 
 /// The same for what need only be seen by this boot's processes.
 pub fn write_json_unsynced(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    if shared_folder::holds(path)? {
+        return other_user::replace(path, &serde_json::to_vec(value)?, false).map(drop);
+    }
     let aside = path.with_extension("tmp");
     private_file(&aside)?.write_all(&serde_json::to_vec(value)?)?;
     fs::rename(aside, path)
@@ -523,7 +564,7 @@ pub fn write_json_unsynced(path: &Path, value: &impl Serialize) -> io::Result<()
 
 /// Reads a file of ours.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
-    let file = File::open(path)?;
+    let file = shared_folder::open_file(path)?;
     let mut text = Vec::new();
     io::Read::read_to_end(&mut io::Read::take(file, FILE_BYTES_MAX), &mut text)?;
     Ok(serde_json::from_slice(&text)?)
@@ -543,6 +584,9 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 }
 
 pub(super) fn private_file(path: &Path) -> io::Result<File> {
+    if shared_folder::holds(path)? {
+        return other_user::replace(path, &[], false);
+    }
     OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)
 }
 

@@ -16,6 +16,7 @@ pub mod job_files;
 pub mod lease;
 pub mod line;
 pub mod local;
+pub mod other_user;
 pub mod pull;
 
 use std::collections::BTreeMap;
@@ -87,6 +88,11 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Where attempts with code or outputs have their working folders. Without one, such attempts are refused.
     fn workspace(&self) -> Option<Workspace> {
+        None
+    }
+
+    /// The id of the Unix user as whom this job will run, if that user needs access to the job's folders. Blocks.
+    fn job_user(&self, _spec: &starling_model::JobSpec) -> Option<u32> {
         None
     }
 

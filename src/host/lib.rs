@@ -7,6 +7,7 @@ pub mod log_files;
 pub mod network;
 pub mod private;
 pub mod processes;
+pub mod shared_folder;
 
 /// Prints a line on standard error and ignores failure. `eprintln!` panics on a full disk or a closed pipe, and a
 /// guard must outlive both.

@@ -2,10 +2,15 @@
 //!
 //! A stream is kept as `NAME` (newest), `NAME.1`, `NAME.2` and so on. Its writer keeps a [`Position`] in `NAME.position`.
 
-use std::fs::{self, OpenOptions};
-use std::io;
+use std::fs::OpenOptions;
+use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use crate::shared_folder;
+
+/// More than a position ever has.
+const POSITION_BYTES_MAX: u64 = 128;
 
 /// What the writer of a stream tells its readers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -21,7 +26,8 @@ pub struct Position {
 impl Position {
     /// Reads the position of the stream whose newest file is `log`. Older versions wrote none.
     pub fn read(log: &Path) -> Option<Self> {
-        let text = fs::read_to_string(with_suffix(log, "position")).ok()?;
+        let file = shared_folder::open_file(&with_suffix(log, "position")).ok()?;
+        let text = io::read_to_string(file.take(POSITION_BYTES_MAX)).ok()?;
         let mut numbers = text.split_whitespace().map(|number| number.parse::<u64>().ok());
         Some(Self { start: numbers.next()??, lost: numbers.next()??, rotating: numbers.next()?? != 0 })
     }
@@ -29,7 +35,8 @@ impl Position {
     /// Overwrites the position in place and at a fixed length, which also works on a full disk.
     pub fn write(self, log: &Path) -> io::Result<()> {
         let path = with_suffix(log, "position");
-        let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
+        let mode = shared_folder::file_mode(&path);
+        let file = OpenOptions::new().create(true).truncate(false).write(true).mode(mode).open(path)?;
         let text = format!("{:020} {:020} {}\n", self.start, self.lost, u8::from(self.rotating));
         file.write_all_at(text.as_bytes(), 0)
     }

@@ -87,6 +87,7 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     (config.partition, config.account, config.qos) =
         (wish.partition.clone(), wish.account.clone(), wish.qos.clone());
     config.options = wish.options.clone().into_iter().collect();
+    config.access = wish.access.clone();
     config.gpu_names.clone_from(&wish.gpu_names);
     (config.interval, config.pending_max) = (wish.interval, wish.pending_max);
     (config.listen, config.host) =

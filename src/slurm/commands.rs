@@ -35,9 +35,17 @@ pub struct Commands {
 }
 
 impl Commands {
-    fn command(&self, name: &str) -> Command {
+    fn command(&self, name: &str, user: Option<&str>) -> Command {
         let program = self.bin.as_ref().map_or_else(|| PathBuf::from(name), |bin| bin.join(name));
-        let mut command = Command::new(program);
+        let mut command = Command::new(if user.is_some() { "sudo".as_ref() } else { program.as_path() });
+        if let Some(user) = user {
+            command.args(["--non-interactive", "--set-home", &format!("--user={user}")]);
+            if self.conf.is_some() || std::env::var_os("SLURM_CONF").is_some() {
+                // If the policy forbids this, sudo fails, rather than let the job go to another cluster.
+                command.arg("--preserve-env=SLURM_CONF");
+            }
+            command.arg("--").arg(&program);
+        }
         command.env_clear();
         for name in INHERITED {
             if let Some(value) = std::env::var_os(name) {
@@ -54,12 +62,24 @@ impl Commands {
     }
 
     async fn run(&self, name: &str, args: &[&str], input: Option<&str>) -> Result<Output, DriverError> {
-        let mut command = self.command(name);
+        self.run_as(None, name, args, input).await
+    }
+
+    /// Runs a command through sudo, if a user is named.
+    async fn run_as(
+        &self,
+        user: Option<&str>,
+        name: &str,
+        args: &[&str],
+        input: Option<&str>,
+    ) -> Result<Output, DriverError> {
+        let mut command = self.command(name, user);
         command.args(args);
         if input.is_some() {
             command.stdin(Stdio::piped());
         }
-        let fault = |e: std::io::Error| DriverError(format!("{name}: {e}"));
+        let sudo = if user.is_some() { "sudo " } else { "" };
+        let fault = |e: std::io::Error| DriverError(format!("{sudo}{name}: {e}"));
         let mut child = command.spawn().map_err(fault)?;
         // A site may have a script in a command's place.
         let group = OwnGroup::of(&child);
@@ -91,6 +111,16 @@ impl Commands {
         }
         serde_json::from_slice(&output.stdout)
             .map_err(|e| DriverError(format!("{name}: its answer is not whole JSON: {e}")))
+    }
+
+    async fn scancel(&self, id: u64, name: &str, user: Option<&str>) -> Result<(), DriverError> {
+        // Both must be so, or nothing is cancelled.
+        let output =
+            self.run_as(user, "scancel", &[&format!("--name={name}"), &id.to_string()], None).await?;
+        if output.status.success() {
+            return Ok(());
+        }
+        Err(DriverError(format!("scancel: {}", first_words(&output))))
     }
 
     /// The version that the commands say they are, for the log.
@@ -216,8 +246,9 @@ impl Driver for Commands {
             args.push(if value.is_empty() { format!("--{name}") } else { format!("--{name}={value}") });
         }
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let output =
-            self.run("sbatch", &args, Some(&job.script)).await.map_err(|e| SubmitError::Unknown(e.0))?;
+        let user = job.user.as_ref().map(|user| user.name.as_str());
+        let output = self.run_as(user, "sbatch", &args, Some(&job.script)).await;
+        let output = output.map_err(|e| SubmitError::Unknown(e.0))?;
         let said = String::from_utf8_lossy(&output.stdout);
         // `id` or `id;cluster`.
         let id = said.trim().split(';').next().and_then(|t| t.parse().ok());
@@ -226,6 +257,14 @@ impl Driver for Commands {
             (true, None) => Err(SubmitError::Unknown("sbatch: it gave no job id".into())),
             (false, _) => {
                 let words = first_words(&output);
+                // Without a word of sbatch's own, it never ran.
+                let ran =
+                    words.split("; ").any(|line| line.contains("sbatch:") && !line.starts_with("sudo:"));
+                if let Some(user) = user.filter(|_| output.status.code() == Some(1) && !ran) {
+                    return Err(SubmitError::Refused(format!(
+                        "the peer may not run sbatch as {user}. Ask the cluster's operator to check sudoers: {words}"
+                    )));
+                }
                 let text = format!("sbatch: {words}");
                 Err(if is_refusal(&words) { SubmitError::Refused(text) } else { SubmitError::Unknown(text) })
             }
@@ -233,14 +272,11 @@ impl Driver for Commands {
     }
 
     async fn cancel(&self, id: u64, name: &str) -> Result<(), DriverError> {
-        // Both must be so, or nothing is cancelled.
-        let args = [format!("--name={name}"), id.to_string()];
-        let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let output = self.run("scancel", &args, None).await?;
-        if output.status.success() {
-            return Ok(());
-        }
-        Err(DriverError(format!("scancel: {}", first_words(&output))))
+        self.scancel(id, name, None).await
+    }
+
+    async fn cancel_as(&self, id: u64, name: &str, user: &str) -> Result<(), DriverError> {
+        self.scancel(id, name, Some(user)).await
     }
 
     async fn kill_wait(&self) -> Option<u64> {

@@ -1,6 +1,7 @@
 //! Defines the Slurm backend's configuration and the locations of its files.
 
 use starling_base::Leeway;
+use starling_model::config::{SlurmAccess, SubmitAs};
 
 use super::*;
 
@@ -27,6 +28,8 @@ pub struct SlurmConfig {
     pub account: Option<String>,
     /// Quality of service of jobs that name none.
     pub qos: Option<String>,
+    /// How tenants and users map to Slurm's accounts and users.
+    pub access: SlurmAccess,
     /// More options of sbatch for jobs that do not name them.
     pub options: Vec<(String, String)>,
     /// Canonical models of GRES types that do not say enough.
@@ -67,6 +70,7 @@ impl SlurmConfig {
             partition: None,
             account: None,
             qos: None,
+            access: SlurmAccess::default(),
             options: Vec::new(),
             gpu_names: BTreeMap::new(),
             interval: Span::secs(2),
@@ -83,6 +87,20 @@ impl SlurmConfig {
     }
     pub(super) fn attempts(&self) -> PathBuf {
         self.shared.join("attempts")
+    }
+    /// Whether jobs run as other users than the peer.
+    pub(super) fn has_real_users(&self) -> bool {
+        self.access.submit_as != SubmitAs::Peer
+    }
+    // These three are the folders of the `Workspace`.
+    pub(super) fn work_folder(&self) -> PathBuf {
+        self.shared.join("work")
+    }
+    pub(super) fn spools_folder(&self) -> PathBuf {
+        self.shared.join("checkpoints")
+    }
+    pub(super) fn datasets_folder(&self) -> PathBuf {
+        self.shared.join("data")
     }
     pub(super) fn bin_folder(&self) -> PathBuf {
         self.shared.join("bin")

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use starling_base::{Bytes, Span};
 
+pub use super::users::UnixUser;
+
 /// Where a native job stands, as far as that matters here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NativeState {
@@ -135,6 +137,8 @@ pub struct Submission {
     pub output: PathBuf,
     /// Options by their long names; an empty value is a flag.
     pub options: Vec<(String, String)>,
+    /// The user whose job it is; none for the peer's own.
+    pub user: Option<UnixUser>,
 }
 
 /// An answer that says nothing about the jobs: Slurm, or the way to it, did not work. Nothing is concluded from it.
@@ -187,6 +191,10 @@ pub trait Driver: Send + Sync + 'static {
     async fn submit(&self, job: &Submission) -> Result<u64, SubmitError>;
     /// Ends a job, if it has this number *and* this name.
     async fn cancel(&self, id: u64, name: &str) -> Result<(), DriverError>;
+    /// The same for a job that was submitted as this user.
+    async fn cancel_as(&self, id: u64, name: &str, _user: &str) -> Result<(), DriverError> {
+        self.cancel(id, name).await
+    }
     /// Seconds between Slurm's SIGTERM and SIGKILL.
     async fn kill_wait(&self) -> Option<u64> {
         None

@@ -9,10 +9,12 @@
 
 mod cancels;
 mod folders;
+mod real_users;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
@@ -35,6 +37,7 @@ use super::driver::{NativeJob, NativeState, Submission, SubmitError};
 use super::nodes::NodeMap;
 use super::prepare::{self, Kept, native_name, read_tag, tag};
 use super::seldom::Seldom;
+use super::users::{self, Users};
 
 /// Lists, one after another, in which an attempt must be missing before Slurm is asked about it by number.
 pub const MISSING_LISTS: u32 = 2;
@@ -117,6 +120,9 @@ pub struct Keeper {
     /// What is asked of Slurm seldom.
     pub(super) seldom: Seldom,
     wanted_within: Span,
+    users: Users,
+    /// The mesh has users, whose jobs must be kept apart.
+    pub(super) multi_user: AtomicBool,
 }
 
 impl Keeper {
@@ -127,6 +133,9 @@ impl Keeper {
         config.shared = fs::canonicalize(&config.shared)?;
         private.create(config.attempts())?;
         private.create(config.bin_folder())?;
+        if config.has_real_users() {
+            users::open_shared_folder(&config)?;
+        }
         Ok(Self {
             config,
             out: Outbox::default(),
@@ -137,6 +146,8 @@ impl Keeper {
             map: Mutex::default(),
             seldom: Seldom::default(),
             wanted_within: WANTED_WITHIN,
+            users: Users::default(),
+            multi_user: AtomicBool::new(false),
         })
     }
 
@@ -310,7 +321,11 @@ impl Keeper {
         }
         self.renewals.first(start.binding, start.renewed_at);
         let kill_wait = self.seldom.kill_wait().unwrap_or(KILL_WAIT);
-        match prepare::prepare(start, &self.config, &self.map(), kill_wait, &dir) {
+        let prepared = self.admit(&start.spec).and_then(|user| {
+            let kept = prepare::prepare(start, &self.config, &self.map(), kill_wait, &dir, user.as_ref())?;
+            self.grant_datasets(&start.spec, user.as_ref()).map(|()| kept)
+        });
+        match prepared {
             Ok(Some(kept)) => {
                 let live = Live::new(kept, Binding::to(start.binding));
                 open(&self.live).insert(key, live);
@@ -560,12 +575,15 @@ impl Keeper {
         for job in jobs.iter().filter(|j| j.name.starts_with("starling-")) {
             by_name.entry(&job.name).or_default().push(job);
         }
-        let keys: Vec<(AttemptKey, String)> =
-            open(&self.live).iter().map(|(key, l)| (*key, tag(*key, &l.kept.mark))).collect();
-        for (key, tag) in keys {
+        let known = |(key, l): (&AttemptKey, &Live)| (*key, tag(*key, &l.kept.mark), l.kept.user.clone());
+        let keys: Vec<_> = open(&self.live).iter().map(known).collect();
+        for (key, tag, user) in keys {
             let name = native_name(key);
             // One of the same name without our tag is somebody else's, and stays untouched.
             let all = by_name.get(name.as_str()).into_iter().flatten().filter(|j| j.comment == tag);
+            // Any user can copy a name and a comment. Some versions of Slurm name no user.
+            let all =
+                all.filter(|j| user.as_ref().is_none_or(|user| j.user.is_empty() || j.user == user.name));
             // Where it was made twice, the one that is not over counts, else the last.
             let job = all.max_by_key(|j| (!j.state.is_over(), j.id)).map(|j| (*j).clone());
             match job {

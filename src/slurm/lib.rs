@@ -12,6 +12,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod access;
 mod answers;
 pub mod commands;
 mod config;
@@ -21,12 +22,15 @@ pub mod nodes;
 pub mod parse;
 mod prepare;
 pub mod rest;
+mod rest_submission;
 mod seldom;
+mod users;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use rustix::process::Signal;
@@ -105,6 +109,14 @@ impl SlurmBackend {
     pub fn attempt_dir(&self, key: AttemptKey) -> PathBuf {
         self.keeper.dir(key).path().to_owned()
     }
+
+    /// Gives a file that holds no secret this mode, if guards run as other users.
+    fn open_to_users(&self, file: &Path, mode: u32) -> std::io::Result<()> {
+        match self.keeper.config.has_real_users() {
+            true => std::fs::set_permissions(file, std::os::unix::fs::PermissionsExt::from_mode(mode)),
+            false => Ok(()),
+        }
+    }
 }
 
 impl Drop for SlurmBackend {
@@ -146,6 +158,7 @@ impl Backend for SlurmBackend {
         let config = &self.keeper.config;
         place_guard(&config.self_exe, &config.guard_path())
             .map_err(|e| anyhow::anyhow!("the guard's copy {}: {e}", config.guard_path().display()))?;
+        self.open_to_users(&config.guard_path(), 0o755)?;
         let mut notes = vec![format!("Slurm is reached by {}", self.driver.describe())];
         self.keeper.seldom.ask_kill_wait(&*self.driver).await;
         let nodes = match self.driver.nodes().await {
@@ -178,6 +191,7 @@ impl Backend for SlurmBackend {
         let listener = line::listen(config.listen, &config.line_file()).await?;
         let host = config.host.clone().unwrap_or_else(host_name);
         line::announce(listener.local_addr()?, &host, &config.line_file())?;
+        self.open_to_users(&config.line_file(), 0o644)?;
         let keeper = self.keeper.clone();
         tokio::task::spawn_blocking(move || keeper.adopt()).await??;
         let (wake, _) = broadcast::channel(1_024);
@@ -220,6 +234,15 @@ impl Backend for SlurmBackend {
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.keeper.logs(key)
+    }
+
+    fn job_user(&self, spec: &starling_model::JobSpec) -> Option<u32> {
+        // A job that has no user is refused at its start.
+        Some(self.keeper.admit(spec).ok()??.uid)
+    }
+
+    fn set_multi_user(&self, has_users: bool) {
+        self.keeper.multi_user.store(has_users, Ordering::Relaxed);
     }
 
     fn workspace(&self) -> Option<Workspace> {
@@ -278,7 +301,11 @@ impl Watch {
                 Err(error) => tracing::info!(%key, %error, "whether an attempt is still there is unknown"),
             },
             Act::Cancel(key, id) => {
-                let taken = self.driver.cancel(id, &prepare::native_name(key)).await;
+                let (name, asked) = (prepare::native_name(key), keeper.clone());
+                let taken = match tokio::task::spawn_blocking(move || asked.user_name(key)).await {
+                    Ok(Some(user)) => self.driver.cancel_as(id, &name, &user).await,
+                    _ => self.driver.cancel(id, &name).await,
+                };
                 if let Err(error) = &taken {
                     tracing::warn!(%key, id, %error, "a batch job could not be cancelled, it is tried again");
                 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
 use starling_backend::job_files::datasets::node_cache;
+use starling_backend::other_user;
 use starling_base::{Instant, Span};
 use starling_model::JobSpec;
 use starling_model::sbatch::{self, Directive};
@@ -19,45 +20,17 @@ use starling_model::spec::{Run, WarnSignal};
 use starling_model::staging::Staging;
 use starling_protocol::api::{AttemptKey, StartCommand};
 
-use super::SlurmConfig;
 use super::driver::Submission;
 use super::nodes::NodeMap;
+use super::users::{self, UnixUser};
+use super::{SlurmConfig, access};
 
 /// How long a guard waits for its peer's first answer.
 const FIRST_ANSWER: Span = Span::secs(60);
 /// SIGCONT: says nothing to srun, whose tasks are told by their own guards.
 const NO_NOTICE: i32 = 18;
-/// Options that are ours, or are meant for the submission alone, and so are not passed on.
-const OURS: &[&str] = &[
-    "job-name",
-    "comment",
-    "output",
-    "error",
-    "input",
-    "open-mode",
-    "chdir",
-    "requeue",
-    "no-requeue",
-    "array",
-    "dependency",
-    "begin",
-    "hold",
-    "wait",
-    "test-only",
-    "parsable",
-    "quiet",
-    "verbose",
-    "signal",
-    "export",
-    "export-file",
-    "get-user-env",
-    "wrap",
-    "clusters",
-    "cluster",
-    "kill-on-invalid-dep",
-    "uid",
-    "gid",
-];
+/// Holds the name of the user of an attempt that runs as its real user. It outlasts `slurm.json`, for late cancels.
+pub(super) const USER_FILE: &str = "user.json";
 
 /// What is kept beside an attempt's folder, so that another run of the peer can go on with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +47,12 @@ pub struct Kept {
     pub options: Vec<(String, String)>,
     /// The batch script.
     pub script: String,
+    /// The real user as whom it is submitted; none for the peer's own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<UnixUser>,
+    /// The folders of datasets that were opened to that user.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub datasets: Vec<PathBuf>,
 }
 
 /// The name of an attempt's batch job.
@@ -102,6 +81,7 @@ impl Kept {
             folder: dir.to_owned(),
             output: dir.join("slurm.out"),
             options: self.options.clone(),
+            user: self.user.clone(),
         }
     }
 }
@@ -113,8 +93,19 @@ pub fn prepare(
     map: &NodeMap,
     kill_wait: Span,
     dir: &AttemptDir,
+    user: Option<&UnixUser>,
 ) -> Result<Option<Kept>, String> {
     let spec = &command.spec;
+    let files = config.work_folder().join(command.key.to_string()).join("files");
+    let has_outputs = spec.files.as_ref().is_some_and(|files| !files.outputs.is_empty());
+    if user.is_some()
+        && has_outputs
+        && spec.workdir.as_ref().is_some_and(|workdir| Path::new(workdir) != files)
+    {
+        return Err("this cluster runs jobs as their real users, so the peer does not collect outputs from a workdir. \
+                    Remove `outputs`, or remove `workdir`, or upload the folder"
+            .into());
+    }
     if spec.image.is_some() {
         return Err(
             "images are not run on Slurm clusters yet: give a command that starts the container".into()
@@ -140,7 +131,7 @@ pub fn prepare(
         let names: Vec<&str> = WarnSignal::ALL.iter().map(|(name, _)| *name).collect();
         return Err(format!("--signal={}: give one of {}, as [B:]NAME[@SECONDS]", d.value, names.join(", ")));
     }
-    let whole = Whole { command, config, secret: &secret, kill_wait };
+    let whole = Whole { command, config, secret: &secret, kill_wait, as_user: user.is_some() };
 
     let argv = if parts == 0 { program.clone() } else { launcher(config, path, parts) };
     let mut first = whole.guard(argv, path, "");
@@ -162,7 +153,13 @@ pub fn prepare(
         secret: secret.clone(),
         mark: HEXLOWER.encode(&rand::random::<[u8; 4]>()),
         options: options(spec, config, map, &directives),
-        script: script(command.key, config, path),
+        script: script(command.key, config, path, user),
+        user: user.cloned(),
+        datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
+    };
+    let spool = config.spools_folder().join(command.key.to_string()).join("job");
+    let share = |folder: &Path, readable: &[&str], hand_back: &[PathBuf]| {
+        user.map_or(Ok(()), |user| other_user::share(folder, user.uid, readable, hand_back))
     };
     let more = |aside: &Path| -> io::Result<()> {
         write_json(&aside.join("slurm.json"), &kept)?;
@@ -175,9 +172,15 @@ pub fn prepare(
                     set(&mut rank.env, variable, n);
                 }
             }
-            AttemptDir::new(aside.join(&name)).prepare(&guard, binding)?;
+            let run = [path.join(&name).join("run")];
+            AttemptDir::new(aside.join(&name))
+                .prepare_with(&guard, binding, &|node| share(node, &[], &run))?;
         }
-        Ok(())
+        if let Some(note) = access::override_note(&spec.tenant, &directives, config) {
+            AttemptDir::new(aside.to_owned()).write_note(&note)?;
+        }
+        user.map_or(Ok(()), |user| write_json(&aside.join(USER_FILE), &user.name))?;
+        share(aside, &[], &[path.join("run"), files.clone(), spool.clone()])
     };
     match dir.prepare_with(&first, binding, &more) {
         Ok(true) => Ok(Some(kept)),
@@ -191,6 +194,7 @@ struct Whole<'a> {
     config: &'a SlurmConfig,
     secret: &'a str,
     kill_wait: Span,
+    as_user: bool,
 }
 
 impl Whole<'_> {
@@ -204,10 +208,15 @@ impl Whole<'_> {
             set(&mut env, variable, 0);
         }
         let own = if part.is_empty() { attempt.to_owned() } else { attempt.join(part) };
+        let mut rank = RankSpec { argv, env, container: None };
+        if self.as_user {
+            // A node's cache belongs to one user, who could change what the others read.
+            node_cache::take_plan(&mut rank);
+        }
         GuardSpec {
             version: Default::default(),
             key: command.key,
-            ranks: vec![RankSpec { argv, env, container: None }],
+            ranks: vec![rank],
             workdir: spec.workdir.as_ref().map_or_else(|| own.join("run"), PathBuf::from),
             grace: spec.on_lost_contact.grace,
             renewed_at: Instant(0),
@@ -269,10 +278,16 @@ fn launcher(config: &SlurmConfig, dir: &Path, parts: u32) -> Vec<String> {
     vec!["/bin/sh".into(), "-c".into(), text]
 }
 
-fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path) -> String {
+fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixUser>) -> String {
+    // Some ways of authenticating to slurmrestd ignore the user that a request names.
+    let check = user.map_or_else(String::new, |UnixUser { name, uid, .. }| {
+        format!(
+            "[ \"$(id -u)\" = {uid} ] || {{ echo 'Slurm did not start it as {name}: check slurm.submit_as'; exit 1; }}\n"
+        )
+    });
     format!(
         "#!/bin/sh\n# Attempt {key} of Starling's peer {peer}. Its guard starts the job itself, and only once.\n\
-         MASTER_ADDR=${{SLURMD_NODENAME:-$(hostname)}}\n\
+         {check}MASTER_ADDR=${{SLURMD_NODENAME:-$(hostname)}}\n\
          MASTER_PORT=$((20000 + SLURM_JOB_ID % 20000))\n\
          export MASTER_ADDR MASTER_PORT\n\
          exec {guard} guard {dir}\n",
@@ -289,8 +304,8 @@ fn options(
     map: &NodeMap,
     directives: &[Directive],
 ) -> Vec<(String, String)> {
-    let mut all: Vec<(String, String)> = Vec::new();
-    for d in directives.iter().filter(|d| !OURS.contains(&d.name.as_str())) {
+    let mut all = access::fixed_options(&spec.tenant, config);
+    for d in directives.iter().filter(|d| access::passes(d, config)) {
         all.retain(|(name, _)| *name != d.name);
         all.push((d.name.clone(), d.value.clone()));
     }

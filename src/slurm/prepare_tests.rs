@@ -84,7 +84,7 @@ fn a_signal_before_the_limit_is_slurms_and_the_guards() {
         let folder = tempfile::tempdir().expect("a folder");
         let dir = AttemptDir::new(folder.path().join("a"));
         let command = conformance::start(conformance::key(1), spec);
-        let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir)?.expect("new");
+        let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir, None)?.expect("new");
         let told = kept.options.into_iter().find(|(name, _)| name == "signal").map(|(_, value)| value);
         Ok::<_, String>((told, dir.spec().expect("its spec")))
     };
@@ -110,11 +110,12 @@ fn where_no_guard_can_stand_it_is_said() {
     let folder = tempfile::tempdir().expect("a folder");
     let dir = AttemptDir::new(folder.path().join("a"));
     let command = conformance::start(conformance::key(1), spec.clone());
-    let why = prepare(&command, &config(), &map(), Span::secs(30), &dir).expect_err("no guard");
+    let why = prepare(&command, &config(), &map(), Span::secs(30), &dir, None).expect_err("no guard");
     assert!(why.contains("grace: never"), "{why}");
     spec.on_lost_contact.grace = None;
     let command = conformance::start(conformance::key(1), spec);
-    let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir).expect("prepares").expect("new");
+    let kept =
+        prepare(&command, &config(), &map(), Span::secs(30), &dir, None).expect("prepares").expect("new");
     assert_eq!((kept.parts, kept.grace), (0, None));
     assert!(kept.script.contains("guard '") && !kept.script.contains("#SBATCH"));
 }
@@ -126,7 +127,8 @@ fn a_gang_has_a_guard_on_every_node() {
     let mut spec = conformance::script("true");
     spec.nodes = 3;
     let command = conformance::start(conformance::key(1), spec);
-    let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir).expect("prepares").expect("new");
+    let kept =
+        prepare(&command, &config(), &map(), Span::secs(30), &dir, None).expect("prepares").expect("new");
     assert_eq!(kept.parts, 3);
     for n in 0..3 {
         let node = AttemptDir::new(dir.path().join(format!("node-{n}"))).spec().expect("its spec");
@@ -135,5 +137,36 @@ fn a_gang_has_a_guard_on_every_node() {
         assert!(node.workdir.ends_with(format!("a/node-{n}/run")), "{:?}", node.workdir);
     }
     assert!(dir.spec().expect("its spec").ranks[0].argv[2].contains("srun --nodes=3"));
-    assert_eq!(prepare(&command, &config(), &map(), Span::secs(30), &dir), Ok(None), "its name is taken");
+    assert_eq!(
+        prepare(&command, &config(), &map(), Span::secs(30), &dir, None),
+        Ok(None),
+        "its name is taken"
+    );
+}
+
+#[test]
+fn no_script_chooses_the_account_or_qos_once_tenants_are_mapped() {
+    let mut config = config();
+    config.qos = Some("normal".into());
+    let vision = starling_model::config::SlurmTenant { account: Some("cv".into()), ..Default::default() };
+    config.access.tenants.insert("vision".into(), vision);
+    let text = "#!/bin/sh\n#SBATCH -A rich --acc=rich -qhigh --qo high --ui=0 --=x\n#SBATCH --wckey\ntrue\n";
+    let directives = sbatch::directives(text).0;
+    let told = |tenant: &str| {
+        let spec = JobSpec { tenant: tenant.into(), ..conformance::script(text) };
+        let all = options(&spec, &config, &map(), &directives);
+        all.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
+    };
+    assert_eq!(told("vision"), ["account=cv", "qos=normal", "wckey=", "nodes=1", "cpus-per-task=1"]);
+    assert_eq!(told("unlisted"), ["qos=normal", "wckey=", "nodes=1", "cpus-per-task=1"]);
+    let note = access::override_note("vision", &directives, &config).expect("the user is told");
+    assert!(note.starts_with("--account was ignored"), "{note}");
+}
+
+#[test]
+fn what_is_kept_of_a_real_users_attempt_keeps_its_format() {
+    let text = r#"{"parts":0,"grace":null,"secret":"00","mark":"01","options":[["account","cv"]],"script":"s","user":{"name":"ada","uid":1001,"home":"/home/ada","shell":"/bin/sh"},"datasets":["/shared/data/corpus"]}"#;
+    let kept: Kept = serde_json::from_str(text).expect("it is read");
+    assert_eq!(serde_json::to_string(&kept).expect("it is written"), text);
+    assert_eq!(kept.submission(conformance::key(1), Path::new("/a")).user.map(|user| user.uid), Some(1001));
 }

@@ -8,18 +8,19 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use starling_backend::hold::open;
 use starling_base::{Instant, Span};
 use starling_host::clock;
 use starling_http::{Client, Method, Proxies, Request, Server, StatusCode, Url, header};
-use starling_model::sbatch;
+use starling_model::config::SubmitAs;
 
 use super::answers::{
     NO_SUCH_JOB, error_words, failures, few_words, no_job, refused, says_failed, slurms_own,
 };
 use super::commands::Commands;
 use super::driver::{Driver, DriverError, NativeJob, NativeNode, Submission, SubmitError, pause};
+use super::rest_submission::{body, unsupported};
 use super::{SlurmConfig, parse};
 
 /// slurmrestd waits 9 s for a slurmctld that is gone.
@@ -27,8 +28,6 @@ const PATIENCE: Span = Span::secs(20);
 const ANSWER_BYTES_MAX: usize = 512 << 20;
 /// Versions of the API, newest first; only those that were tried, and their neighbours.
 const VERSIONS: [u32; 9] = [44, 43, 42, 41, 40, 39, 38, 37, 36];
-/// From here on numbers are objects and the environment is a list.
-const OBJECTS_FROM: u32 = 40;
 /// Where distributions put the socket.
 const SOCKETS: [&str; 3] =
     ["/run/slurmrestd/slurmrestd.socket", "/run/slurmrestd.socket", "/var/lib/slurmrestd.socket"];
@@ -43,6 +42,8 @@ enum Target {
 pub struct Rest {
     target: Target,
     token: Option<PathBuf>,
+    /// The token may act for other users. Otherwise their jobs go through sudo.
+    acts_for_users: bool,
     /// The version of its API, once it is known.
     version: tokio::sync::Mutex<Option<u32>>,
     rests: Mutex<Rests>,
@@ -115,6 +116,7 @@ pub fn driver(config: &SlurmConfig) -> anyhow::Result<Arc<dyn Driver>> {
     Ok(Arc::new(Rest {
         target,
         token: config.token.clone(),
+        acts_for_users: config.access.submit_as == SubmitAs::Jwt,
         version: tokio::sync::Mutex::default(),
         rests: Mutex::default(),
         interval: config.interval,
@@ -128,6 +130,7 @@ impl Rest {
         method: Method,
         path: &str,
         body: Option<&Value>,
+        user: Option<&str>,
     ) -> Result<(StatusCode, Value), Fault> {
         let said = |e: &dyn std::fmt::Display| DriverError(format!("slurmrestd: {path}: {e}"));
         let fault = |e: &dyn std::fmt::Display| Fault::Other(said(e));
@@ -137,7 +140,8 @@ impl Rest {
             let token = std::fs::read_to_string(file).map_err(|e| fault(&e))?;
             let token = token.trim();
             let token = token.strip_prefix("SLURM_JWT=").unwrap_or(token);
-            let user = std::env::var("USER").unwrap_or_else(|_| "root".into());
+            let own = || std::env::var("USER").unwrap_or_else(|_| "root".into());
+            let user = user.map_or_else(own, str::to_owned);
             request = request.header("X-SLURM-USER-NAME", user).header("X-SLURM-USER-TOKEN", token);
         }
         let bytes = body.map(|b| b.to_string().into_bytes()).unwrap_or_default();
@@ -192,7 +196,7 @@ impl Rest {
         let mut last = DriverError("slurmrestd: it speaks no version that is known here".into());
         for version in VERSIONS {
             let path = format!("/slurm/v0.0.{version}/ping");
-            match self.send(Method::GET, &path, None).await {
+            match self.send(Method::GET, &path, None, None).await {
                 // One that fails would fail, or be waited for, once a version.
                 Ok((status, answer)) if !status.is_success() => {
                     last = refused(&path, status, &answer);
@@ -220,10 +224,11 @@ impl Rest {
         version: u32,
         what: &str,
         body: Option<&Value>,
+        user: Option<&str>,
     ) -> Result<Value, DriverError> {
         let path = format!("/slurm/v0.0.{version}/{what}");
         let gets = method == Method::GET;
-        let error = match self.send(method, &path, body).await {
+        let error = match self.send(method, &path, body, user).await {
             // Slurm's own no comes with any status, and slurmrestd did not fail.
             Ok((status, answer))
                 if no_job(&answer)
@@ -248,71 +253,23 @@ impl Rest {
 
     async fn get(&self, what: &str) -> Result<Value, DriverError> {
         let version = self.version().await?;
-        self.ask(Method::GET, version, what, None).await
+        self.ask(Method::GET, version, what, None, None).await
     }
 
     /// Its DELETE knows no name: whose number it is now is looked at first.
-    async fn delete(&self, id: u64, name: &str) -> Result<(), DriverError> {
+    async fn delete(&self, id: u64, name: &str, user: Option<&str>) -> Result<(), DriverError> {
         match self.job(id).await? {
             Some(job) if job.name == name && !job.state.is_over() => {}
             _ => return Ok(()),
         }
         let version = self.version().await?;
-        let answer = self.ask(Method::DELETE, version, &format!("job/{id}"), None).await?;
+        let answer = self.ask(Method::DELETE, version, &format!("job/{id}"), None, user).await?;
         let failed = failures(&answer);
         if failed.iter().all(|number| matches!(*number, 0 | NO_SUCH_JOB)) {
             return Ok(());
         }
         Err(DriverError(format!("slurmrestd: {}", error_words(&answer))))
     }
-}
-
-/// The body of a submission. None where an option has no place in the API.
-fn body(version: u32, job: &Submission) -> Option<Value> {
-    let objects = version >= OBJECTS_FROM;
-    let number =
-        |n: u64| if objects { json!({ "set": true, "infinite": false, "number": n }) } else { json!(n) };
-    let mut fields = Map::new();
-    for (key, value) in [("name", &job.name), ("comment", &job.comment)] {
-        fields.insert(key.into(), json!(value));
-    }
-    let folder = job.folder.display().to_string();
-    fields.insert("current_working_directory".into(), json!(folder));
-    fields.insert("standard_output".into(), json!(job.output.display().to_string()));
-    fields.insert("requeue".into(), json!(false));
-    for (name, value) in &job.options {
-        let whole = value.parse::<u64>().ok();
-        let (key, value) = match name.as_str() {
-            "partition" | "account" | "qos" | "reservation" => (name.as_str(), json!(value)),
-            "constraint" => ("constraints", json!(value)),
-            "nodes" if objects => ("nodes", json!(whole.map(|n| format!("{n}-{n}"))?)),
-            "nodes" => ("nodes", json!([whole?, whole?])),
-            "ntasks" => ("tasks", json!(whole?)),
-            "ntasks-per-node" => ("tasks_per_node", json!(whole?)),
-            "cpus-per-task" => ("cpus_per_task", json!(whole?)),
-            "mem" => ("memory_per_node", number(parse::megabytes(value)?)),
-            "gres" if objects => ("tres_per_node", json!(gres_list(value))),
-            "gres" => ("gres", json!(value)),
-            "time" => ("time_limit", number(sbatch::seconds(value)?.div_ceil(60))),
-            _ => return None,
-        };
-        fields.insert(key.into(), value);
-    }
-    let inherited = ["PATH", "HOME", "LANG", "USER", "LOGNAME", "SHELL"];
-    let env: Vec<(&str, String)> =
-        inherited.iter().filter_map(|n| std::env::var(n).ok().map(|v| (*n, v))).collect();
-    let env = if objects {
-        json!(env.iter().map(|(n, v)| format!("{n}={v}")).collect::<Vec<_>>())
-    } else {
-        Value::Object(env.into_iter().map(|(n, v)| (n.to_owned(), json!(v))).collect())
-    };
-    fields.insert("environment".into(), env);
-    Some(json!({ "script": job.script, "job": fields }))
-}
-
-fn gres_list(text: &str) -> String {
-    let item = |i: &str| if i.starts_with("gres") { i.to_owned() } else { format!("gres/{i}") };
-    text.split(',').map(item).collect::<Vec<_>>().join(",")
 }
 
 #[async_trait]
@@ -359,7 +316,7 @@ impl Driver for Rest {
         let version = self.version().await?;
         let path = format!("/slurm/v0.0.{version}/partitions");
         // One that cannot say this does not fail: its lists count.
-        match self.send(Method::GET, &path, None).await {
+        match self.send(Method::GET, &path, None, None).await {
             Ok((status, answer)) if status.is_success() && !says_failed(&answer) => Ok(parse::shown(&answer)),
             Ok((status, answer)) => Err(refused(&path, status, &answer)),
             Err(fault) => Err(fault.into()),
@@ -367,12 +324,18 @@ impl Driver for Rest {
     }
 
     async fn submit(&self, job: &Submission) -> Result<u64, SubmitError> {
-        let (version, body) = match self.version().await.ok().map(|v| (v, body(v, job))) {
-            Some((version, Some(body))) => (version, body),
+        let user = job.user.as_ref().map(|user| user.name.as_str());
+        if user.is_some() && !self.acts_for_users {
+            return self.commands.submit(job).await;
+        }
+        let (version, body) = match self.version().await.map(|v| (v, body(v, job))) {
+            Ok((version, Some(body))) => (version, body),
             // Nothing was asked yet.
-            _ => return self.commands.submit(job).await,
+            _ if user.is_none() => return self.commands.submit(job).await,
+            Ok((version, None)) => return Err(SubmitError::Refused(unsupported(version, job))),
+            Err(error) => return Err(SubmitError::Unknown(error.0)),
         };
-        let answer = self.ask(Method::POST, version, "job/submit", Some(&body)).await;
+        let answer = self.ask(Method::POST, version, "job/submit", Some(&body), user).await;
         let answer = answer.map_err(|e| SubmitError::Unknown(e.0))?;
         let failed = failures(&answer);
         let id = answer.get("job_id").and_then(|n| n.as_u64().or_else(|| n.get("number")?.as_u64()));
@@ -388,11 +351,18 @@ impl Driver for Rest {
 
     async fn cancel(&self, id: u64, name: &str) -> Result<(), DriverError> {
         // While slurmrestd is left alone, too: scancel goes by number and name.
-        match self.delete(id, name).await {
+        match self.delete(id, name, None).await {
             Ok(()) => Ok(()),
             Err(error) => {
                 self.commands.cancel(id, name).await.map_err(|e| DriverError(format!("{error}; {e}")))
             }
+        }
+    }
+
+    async fn cancel_as(&self, id: u64, name: &str, user: &str) -> Result<(), DriverError> {
+        match self.acts_for_users {
+            true => self.delete(id, name, Some(user)).await,
+            false => self.commands.cancel_as(id, name, user).await,
         }
     }
 
@@ -413,36 +383,6 @@ mod rest_tests;
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn submission(options: &[(&str, &str)]) -> Submission {
-        Submission {
-            name: "n".into(),
-            comment: "c".into(),
-            script: "#!/bin/sh\n".into(),
-            folder: "/f".into(),
-            output: "/f/o".into(),
-            options: options.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect(),
-        }
-    }
-
-    #[test]
-    fn a_submission_in_both_forms() {
-        let job = submission(&[("nodes", "2"), ("mem", "1G"), ("gres", "gpu:h100:2"), ("time", "1:30")]);
-        let old = body(38, &job).expect("can be said");
-        assert_eq!(old["job"]["nodes"], json!([2, 2]));
-        assert_eq!(
-            (&old["job"]["memory_per_node"], &old["job"]["gres"]),
-            (&json!(1024), &json!("gpu:h100:2"))
-        );
-        assert!(old["job"]["environment"].is_object() && old["job"]["time_limit"] == 2);
-        let new = body(42, &job).expect("can be said");
-        assert_eq!(
-            (&new["job"]["nodes"], &new["job"]["tres_per_node"]),
-            (&json!("2-2"), &json!("gres/gpu:h100:2"))
-        );
-        assert!(new["job"]["environment"].is_array() && new["job"]["time_limit"]["number"] == 2);
-        assert_eq!(body(42, &submission(&[("exclusive", "")])), None, "the commands can say it");
-    }
 
     #[test]
     fn a_token_is_needed_over_tcp() {

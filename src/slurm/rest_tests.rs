@@ -235,6 +235,7 @@ async fn an_answer_that_failed_counts_as_failed_unless_slurm_itself_says_no() {
     })
     .await;
     let submission = Submission {
+        user: None,
         name: "n".into(),
         comment: "c".into(),
         script: "#!/bin/sh\n".into(),

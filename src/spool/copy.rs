@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use starling_base::Bytes;
 use starling_data::Limits;
+use starling_host::shared_folder::Pinned;
 
 use crate::dir::{self, Dir, Entry};
 use crate::times;
@@ -190,8 +191,12 @@ pub(crate) fn grant(folder: &Dir, bits: u32) -> io::Result<()> {
     folder.walk(&mut |entry| {
         let run = if entry.meta.mode() & 0o100 == 0 { 0 } else { 0o111 };
         let mode = if entry.meta.is_dir() { 0o777 } else { entry.meta.mode() & 0o777 | bits | run };
-        if !entry.meta.is_symlink() && mode != entry.meta.mode() & 0o777 {
-            let _ = fs::set_permissions(entry.location(), Permissions::from_mode(mode));
+        // It may have been replaced by a link since the walk looked at it.
+        if mode != entry.meta.mode() & 0o777
+            && let Ok(pinned) = Pinned::open(&entry.location())
+            && pinned.metadata().is_ok_and(|meta| !meta.is_symlink())
+        {
+            let _ = fs::set_permissions(pinned.path(), Permissions::from_mode(mode));
         }
         Ok(())
     })

@@ -140,7 +140,8 @@ impl Spool {
         dir::remove(&self.0)?;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let root = Dir::open(&self.0)?;
-        root.make(CLAIMED)?;
+        // A job that runs as another user may pass through the root, and must not swap a claimed snapshot.
+        fs::DirBuilder::new().mode(0o700).create(root.at(CLAIMED))?;
         let job = root.make(JOB)?;
         job.make(FOLDER)?;
         job.make(SPOOL)?.set(SETTINGS, settings)?;

@@ -126,7 +126,8 @@ impl RotatingFile {
         let file = match &mut self.file {
             Some(file) => file,
             None => {
-                let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.path)?;
+                let mode = starling_host::shared_folder::file_mode(&self.path);
+                let file = OpenOptions::new().create(true).append(true).mode(mode).open(&self.path)?;
                 self.size = file.metadata()?.len();
                 // An earlier writer died after it had renamed the newest file.
                 if std::mem::take(&mut self.position.rotating) && self.size == 0 {

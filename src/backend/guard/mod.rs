@@ -231,6 +231,7 @@ impl Guard {
         let orderly = after_notice || (begun.is_ok() && self.succeeded());
         self.end_tree();
         self.note_exit(orderly);
+        crate::other_user::hand_back(&self.dir);
         match (begun, self.stopping.take()) {
             (_, Some(stopping)) => stopping.outcome,
             (Err(reason), None) => Outcome::NotStarted(reason),

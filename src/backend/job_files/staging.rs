@@ -254,6 +254,9 @@ impl JobFiles {
         start: &StartCommand,
         parts: &Parts,
     ) -> Result<Staged, NotStaged> {
+        let (backend, spec) = (self.backend.clone(), start.spec.clone());
+        let user = blocking(move || Ok(backend.job_user(&spec))).await.map_err(NotStaged::Failed)?;
+        let workspace = &workspace.for_user(user);
         let part = start.spec.code().map(|code| parts.begin("uploaded code", code));
         let place = self.patiently(parts, part, || self.prepare(workspace, start)).await;
         let place = place.map_err(NotStaged::Failed)?;
@@ -300,7 +303,10 @@ impl JobFiles {
         let (key, spec) = (start.key, &start.spec);
         let mut code = None;
         if let Some(tree) = spec.code() {
-            if workspace.shared && self.shares_workdir(start).await? {
+            // The peer would read another user's outputs with its own rights, from a folder that this user chose.
+            let needs_copy =
+                workspace.user.is_some() && spec.files.as_ref().is_some_and(|f| !f.outputs.is_empty());
+            if workspace.shared && !needs_copy && self.shares_workdir(start).await? {
                 workspace.remove(key).await;
                 return Ok(Place::Workdir);
             }

@@ -18,6 +18,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use starling_data::{Error, ErrorKind, Hold, Kind, Limits, Manifest};
+use starling_host::shared_folder::{self, ENTER};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Settings, Spool};
 
@@ -42,18 +43,25 @@ pub struct Workspace {
     /// Whether the nodes see these folders.
     pub(crate) shared: bool,
     container_runtime: Option<PathBuf>,
+    /// The other Unix user to whom new folders are opened.
+    pub(super) user: Option<u32>,
 }
 
 impl Workspace {
     /// For a backend whose nodes see its folder of attempts. Working folders lie beside that folder.
     pub fn shared(attempts: PathBuf, container_runtime: Option<PathBuf>) -> Self {
-        Self { root: attempts.with_file_name("work"), attempts, shared: true, container_runtime }
+        Self { root: attempts.with_file_name("work"), attempts, shared: true, container_runtime, user: None }
     }
 
     /// For a backend whose guards fetch code and send outputs themselves. The peer uses working folders only to merge
     /// the outputs of several ranks.
     pub fn remote(attempts: PathBuf) -> Self {
         Self { shared: false, ..Self::shared(attempts, None) }
+    }
+
+    /// The same workspace, for making the folders of a job that runs as this user.
+    pub(super) fn for_user(&self, user: Option<u32>) -> Self {
+        Self { user, ..self.clone() }
     }
 
     pub(super) fn attempt(&self, key: AttemptKey) -> AttemptDir {
@@ -89,14 +97,15 @@ impl Workspace {
         image: Option<String>,
     ) -> Result<(), Error> {
         let (home, files) = (self.home(key), self.files(key));
-        let at = home.clone();
+        let (at, user) = (home.clone(), self.user);
         blocking(move || {
             let make = || {
                 // An earlier run of the peer may have left half of one.
                 optional(fs::remove_dir_all(&at))?;
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(&at)?;
                 fs::write(at.join(DISPOSABLE), "")?;
-                fs::create_dir(at.join(FILES))
+                fs::create_dir(at.join(FILES))?;
+                user.map_or(Ok(()), |user| open_to(user, &at, &at.join(FILES)))
             };
             make().map_err(|e| failed("create", &at, &e))
         })
@@ -142,11 +151,12 @@ impl Workspace {
         checkpoint: Option<&Hold>,
         image: Option<String>,
     ) -> Result<(), Error> {
-        let (spool, made) = (self.spool(key), self.spool(key));
+        let (spool, made, user) = (self.spool(key), self.spool(key), self.user);
         blocking(move || {
             let make = || {
                 made.create(&Settings { limits, lockstep: false })?;
-                fs::write(made.root().join(DISPOSABLE), "")
+                fs::write(made.root().join(DISPOSABLE), "")?;
+                user.map_or(Ok(()), |user| open_to(user, made.root(), &made.shared()))
             };
             make().map_err(|e| failed("create", made.root(), &e))
         })
@@ -295,6 +305,17 @@ fn remove_all(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Lets a user pass through `home`, and change `files` in it, which holds only folders so far.
+fn open_to(user: u32, home: &Path, files: &Path) -> io::Result<()> {
+    let mut opened = Ok(());
+    shared_folder::walk(files, &mut |folder, _| {
+        if opened.is_ok() {
+            opened = shared_folder::open_tree(folder, user);
+        }
+    });
+    opened.and_then(|()| shared_folder::allow(home, user, ENTER))
+}
+
 /// An image may run as any user. The folder above this one is private, so the host's other users gain nothing.
 fn open_to_any_user(files: &Path, code: Option<&Manifest>) -> io::Result<()> {
     for entry in code.iter().flat_map(|code| code.entries()) {
@@ -311,20 +332,14 @@ fn open_to_any_user(files: &Path, code: Option<&Manifest>) -> io::Result<()> {
 /// Makes the peer's own read-only folders below `root` writable. Returns whether anything belongs to another user.
 fn unlock(root: &Path) -> bool {
     let own = rustix::process::geteuid().as_raw();
-    let (mut folders, mut foreign) = (vec![root.to_owned()], false);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
-            let Ok(meta) = entry.metadata() else { continue };
-            foreign |= meta.uid() != own;
-            if meta.is_dir() {
-                if meta.mode() & 0o700 != 0o700 {
-                    // If this fails, so does the removal, which reports it.
-                    let _ = fs::set_permissions(entry.path(), Permissions::from_mode(meta.mode() | 0o700));
-                }
-                folders.push(entry.path());
-            }
+    let mut foreign = false;
+    shared_folder::walk(root, &mut |path, meta| {
+        foreign |= meta.uid() != own;
+        if meta.is_dir() && meta.mode() & 0o700 != 0o700 {
+            // If this fails, so does the removal, which reports it.
+            let _ = fs::set_permissions(path, Permissions::from_mode(meta.mode() | 0o700));
         }
-    }
+    });
     foreign
 }
 

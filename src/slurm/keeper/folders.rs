@@ -9,7 +9,7 @@ use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::hold::open;
 use starling_backend::local::parse_key_of;
 use starling_base::text::words;
-use starling_host::clock;
+use starling_host::{clock, shared_folder};
 use starling_model::Outcome;
 use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
@@ -72,8 +72,10 @@ impl Keeper {
             }
         }
         open(&self.live).remove(&key);
-        let parts = self.kept(key).map_or(0, |kept| kept.parts);
-        for node in self.node_dirs(key, parts) {
+        let kept = self.kept(key);
+        // First, so that its user cannot put files of its own in the place of those that are removed.
+        self.revoke(key, kept.as_ref());
+        for node in self.node_dirs(key, kept.map_or(0, |kept| kept.parts)) {
             let _ = node.forget();
         }
         for name in ["slurm.json", "question.json", "answer.json"] {
@@ -185,6 +187,9 @@ impl Keeper {
         let mut n = 0;
         loop {
             let node = AttemptDir::new(dir.file(&format!("node-{n}")));
+            if !shared_folder::is_trusted(node.path()) {
+                break;
+            }
             match guard::logs::list(&node.logs()) {
                 Ok(files) => found.extend(files),
                 Err(_) => break,
@@ -192,6 +197,13 @@ impl Keeper {
             n += 1;
         }
         found.extend(guard::logs::list(&dir.logs()).ok()?);
+        if shared_folder::is_shared(dir.path()).ok()? {
+            // Another user's guard need not have kept to the limits.
+            let limits = &self.config.logs;
+            found.truncate((n + 1) * 2 * limits.files as usize);
+            let fits = |meta: fs::Metadata| meta.is_file() && meta.len() <= limits.file_bytes.0;
+            found.retain(|file| file.symlink_metadata().is_ok_and(fits));
+        }
         Some(found)
     }
 
@@ -221,7 +233,7 @@ pub(super) fn lives(dir: &AttemptDir) -> Option<bool> {
 /// The end of what the batch script itself wrote.
 pub(super) fn last_line(dir: &AttemptDir) -> String {
     let tail = || -> io::Result<Vec<u8>> {
-        let mut file = fs::File::open(dir.file("slurm.out"))?;
+        let mut file = shared_folder::open_file(&dir.file("slurm.out"))?;
         let from = file.metadata()?.len().saturating_sub(TAIL_BYTES);
         file.seek(io::SeekFrom::Start(from))?;
         let mut tail = Vec::new();

@@ -174,7 +174,15 @@ impl Mirrors {
 }
 
 /// Creates the folder for one dataset's mirrors and links. The folder above it keeps the machine's other users out.
+/// Where jobs run as other users, that folder lets them pass, and the backend opens this one to its readers.
 pub(super) fn make_name_folder(folder: &Path) -> io::Result<()> {
+    if folder
+        .parent()
+        .and_then(|all| all.metadata().ok())
+        .is_some_and(|all| all.permissions().mode() & 0o007 == 0o001)
+    {
+        return starling_host::private::make(folder);
+    }
     folder.parent().map_or(Ok(()), |all| DirBuilder::new().recursive(true).mode(0o700).create(all))?;
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o755))

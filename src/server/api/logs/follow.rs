@@ -183,7 +183,7 @@ impl Stream {
 fn open_parts(newest: &Path) -> io::Result<Vec<(u32, Part)>> {
     let (mut parts, mut absent) = (Vec::new(), 0);
     for age in 0.. {
-        match File::open(log_files::part(newest, age)) {
+        match starling_host::shared_folder::open_file(&log_files::part(newest, age)) {
             Ok(file) => {
                 let about = file.metadata()?;
                 parts.push((age, Part { file, inode: about.ino(), range: 0..about.len() }));

@@ -1,0 +1,114 @@
+//! Writes a submission in the form that slurmrestd takes.
+
+use serde_json::{Map, Value, json};
+use starling_model::sbatch;
+
+use super::driver::Submission;
+use super::parse;
+
+/// From here on numbers are objects and the environment is a list.
+const OBJECTS_FROM: u32 = 40;
+
+/// The body of a submission. None where an option has no place in the API.
+pub(super) fn body(version: u32, job: &Submission) -> Option<Value> {
+    let objects = version >= OBJECTS_FROM;
+    let number =
+        |n: u64| if objects { json!({ "set": true, "infinite": false, "number": n }) } else { json!(n) };
+    let mut fields = Map::new();
+    for (key, value) in [("name", &job.name), ("comment", &job.comment)] {
+        fields.insert(key.into(), json!(value));
+    }
+    let folder = job.folder.display().to_string();
+    fields.insert("current_working_directory".into(), json!(folder));
+    fields.insert("standard_output".into(), json!(job.output.display().to_string()));
+    fields.insert("requeue".into(), json!(false));
+    for (name, value) in &job.options {
+        let whole = value.parse::<u64>().ok();
+        let (key, value) = match name.as_str() {
+            "partition" | "account" | "qos" | "reservation" => (name.as_str(), json!(value)),
+            "constraint" => ("constraints", json!(value)),
+            "nodes" if objects => ("nodes", json!(whole.map(|n| format!("{n}-{n}"))?)),
+            "nodes" => ("nodes", json!([whole?, whole?])),
+            "ntasks" => ("tasks", json!(whole?)),
+            "ntasks-per-node" => ("tasks_per_node", json!(whole?)),
+            "cpus-per-task" => ("cpus_per_task", json!(whole?)),
+            "mem" => ("memory_per_node", number(parse::megabytes(value)?)),
+            "gres" if objects => ("tres_per_node", json!(gres_list(value))),
+            "gres" => ("gres", json!(value)),
+            "time" => ("time_limit", number(sbatch::seconds(value)?.div_ceil(60))),
+            _ => return None,
+        };
+        fields.insert(key.into(), value);
+    }
+    let inherited = ["PATH", "HOME", "LANG", "USER", "LOGNAME", "SHELL"];
+    let value = |name: &str| match (name, &job.user) {
+        ("HOME", Some(user)) => Some(user.home.clone()),
+        ("USER" | "LOGNAME", Some(user)) => Some(user.name.clone()),
+        ("SHELL", Some(user)) => Some(user.shell.clone()),
+        _ => std::env::var(name).ok(),
+    };
+    let env: Vec<(&str, String)> = inherited.iter().filter_map(|n| Some((*n, value(n)?))).collect();
+    let env = if objects {
+        json!(env.iter().map(|(n, v)| format!("{n}={v}")).collect::<Vec<_>>())
+    } else {
+        Value::Object(env.into_iter().map(|(n, v)| (n.to_owned(), json!(v))).collect())
+    };
+    fields.insert("environment".into(), env);
+    Some(json!({ "script": job.script, "job": fields }))
+}
+
+/// Says which options keep a job from having a [`body`].
+pub(super) fn unsupported(version: u32, job: &Submission) -> String {
+    let alone = |option: &(String, String)| {
+        body(version, &Submission { options: vec![option.clone()], ..job.clone() })
+    };
+    let names: Vec<&str> =
+        job.options.iter().filter(|o| alone(o).is_none()).map(|(name, _)| name.as_str()).collect();
+    format!(
+        "this cluster submits through slurmrestd, to which Starling cannot pass --{}. Remove it from the script",
+        names.join(", --")
+    )
+}
+
+fn gres_list(text: &str) -> String {
+    let item = |i: &str| if i.starts_with("gres") { i.to_owned() } else { format!("gres/{i}") };
+    text.split(',').map(item).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn submission(options: &[(&str, &str)]) -> Submission {
+        Submission {
+            name: "n".into(),
+            comment: "c".into(),
+            script: "#!/bin/sh\n".into(),
+            folder: "/f".into(),
+            output: "/f/o".into(),
+            options: options.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect(),
+            user: None,
+        }
+    }
+
+    #[test]
+    fn a_submission_in_both_forms() {
+        let job = submission(&[("nodes", "2"), ("mem", "1G"), ("gres", "gpu:h100:2"), ("time", "1:30")]);
+        let old = body(38, &job).expect("can be said");
+        assert_eq!(old["job"]["nodes"], json!([2, 2]));
+        assert_eq!(
+            (&old["job"]["memory_per_node"], &old["job"]["gres"]),
+            (&json!(1024), &json!("gpu:h100:2"))
+        );
+        assert!(old["job"]["environment"].is_object() && old["job"]["time_limit"] == 2);
+        let new = body(42, &job).expect("can be said");
+        assert_eq!(
+            (&new["job"]["nodes"], &new["job"]["tres_per_node"]),
+            (&json!("2-2"), &json!("gres/gpu:h100:2"))
+        );
+        assert!(new["job"]["environment"].is_array() && new["job"]["time_limit"]["number"] == 2);
+        assert_eq!(body(42, &submission(&[("exclusive", "")])), None, "the commands can say it");
+        let why = unsupported(42, &submission(&[("nodes", "1"), ("exclusive", "")]));
+        assert!(why.contains("cannot pass --exclusive. "), "{why}");
+    }
+}
