@@ -98,6 +98,19 @@ fn datasets(a: &mut Asker, mesh: &Mesh) {
     a.ask(mesh, "alpha", Method::DELETE, "/v1/datasets/set?force=true", Value::Null).expect("removed");
 }
 
+fn users(a: &mut Asker, mesh: &Mesh) {
+    a.post(mesh, "/v1/users", json!({"name": "ada", "role": "viewer", "tenants": ["vision"]}));
+    a.ask(mesh, "alpha", Method::PATCH, "/v1/users/ada", json!({"priority_max": 60})).expect("changed");
+    let token = a.post(mesh, "/v1/users/ada/tokens", json!({"ttl": "1h"}));
+    for path in ["/v1/users", "/v1/users/ada", "/v1/users/ada/tokens"] {
+        a.get(mesh, path);
+    }
+    let one = format!("/v1/users/ada/tokens/{}", token["id"].as_str().expect("an id"));
+    for path in [one.as_str(), "/v1/users/ada/tokens", "/v1/users/ada"] {
+        a.ask(mesh, "alpha", Method::DELETE, path, Value::Null).expect(path);
+    }
+}
+
 #[test]
 fn every_answer_is_as_the_document_says() {
     let alerts = "[alerts]\nnotify_after = \"1s\"\nrecover_after = \"2s\"\n[local]\ncontainer_runtime = \"/bin/true\"\n";
@@ -205,6 +218,10 @@ fn every_answer_is_as_the_document_says() {
     a.post(&mesh, "/v1/tokens", json!({"ttl": "5m"}));
     a.post(&mesh, &format!("/v1/join/{}", mesh.peer("beta").listen), Value::Null);
     a.post(&mesh, "/v1/silences", json!({"what": "link:x", "for": "1h"}));
+
+    a.get(&mesh, "/v1/whoami");
+    a.post(&mesh, "/v1/api-token/rotate", Value::Null);
+    users(&mut a, &mesh);
 
     // What is seen, as it is and after a member went away for good.
     for path in ["/v1/drain?cluster=beta", "/v1/undrain?cluster=beta"] {

@@ -4,6 +4,8 @@
 
 mod addresses;
 mod alerts;
+#[allow(dead_code, reason = "temporary")]
+mod as_user;
 mod bad_input;
 mod bandwidth;
 mod batches;

@@ -38,6 +38,7 @@ mod top;
 mod trace;
 mod transfers;
 mod upload;
+mod users;
 mod watch;
 mod why;
 
@@ -230,6 +231,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Events(args) => logs::while_read(events::events(asking, args)).await,
         Command::Audit(args) => audit::audit(asking, args).await,
         Command::Token(args) => mesh::token(asking, args).await,
+        Command::User(command) => users::user(asking, command).await,
         Command::Join(args) => join::join(asking, args).await,
         Command::Member(args) => mesh::member(asking, args).await,
         Command::Recover(args) => membership::recover(asking, args).await,

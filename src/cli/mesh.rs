@@ -302,7 +302,9 @@ pub async fn doctor(asking: &Asking) -> CommandResult {
 
 /// `starling token create`
 pub async fn token(asking: &Asking, command: TokenCommand) -> CommandResult {
-    let TokenCommand::Create { ttl, no_admit } = command;
+    let TokenCommand::Create { ttl, no_admit } = command else {
+        return super::users::rotate_api_token(asking).await;
+    };
     let mut body = json!({ "ttl": format!("{}ms", ttl.as_millis()) });
     // A peer of an older version refuses the field, and so never gives away a key that it was asked to withhold.
     if no_admit {

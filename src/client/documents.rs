@@ -16,6 +16,7 @@ mod reservations;
 mod tenants;
 mod trace;
 mod transfers;
+mod users;
 
 use std::collections::BTreeMap;
 
@@ -40,6 +41,7 @@ use starling_scheduler::placement::{Estimate, Reason};
 pub use tenants::*;
 pub use trace::*;
 pub use transfers::*;
+pub use users::*;
 
 /// The response to a submission.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -4,11 +4,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use starling_runtime::PeerHandle;
+use starling_server::auth::{ApiToken, Authenticator};
 use starling_server::serve::{self, ApiListeners};
 use starling_transport::Identity;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
-use super::{Settings, UpError};
+use super::{Node, Settings, UpError};
 
 /// The API's TCP sockets.
 pub(super) struct Tcp {
@@ -29,6 +32,18 @@ impl Tcp {
         (api.or(tls), tls)
     }
 
+    /// Knows the tokens that all of the peer's sockets accept. A peer without a TCP socket needs no `api.token`.
+    pub fn authenticator(&self, settings: &Settings, node: &Arc<Node>) -> Result<Authenticator, UpError> {
+        let path = settings.state.join("api.token");
+        let token = self.addresses().0.map(|_| serve::load_or_create_token(&path)).transpose();
+        let token = token.map_err(|e| UpError::Api(path.display().to_string(), e))?;
+        let mut authenticator = Authenticator::new(ApiToken::new(token.as_deref(), Some(path)));
+        if let Some(directory) = node.directory() {
+            authenticator = authenticator.with_users(directory);
+        }
+        Ok(authenticator)
+    }
+
     /// Adds the Unix socket. A set of listeners has room for one with TLS, so a second one gets its own set.
     pub fn with_socket(
         self,
@@ -40,9 +55,8 @@ impl Tcp {
         let mut sets = vec![ApiListeners { unix: Some(unix), ..ApiListeners::default() }];
         for (tcp, always_tls) in [(self.api, false), (self.tls, true)] {
             let Some(tcp) = tcp else { continue };
-            let path = settings.state.join("api.token");
-            let token = serve::load_or_create_token(&path)
-                .map_err(|e| UpError::Api(path.display().to_string(), e))?;
+            // The authenticator holds the token, so that it can be rotated.
+            let token = String::new();
             if !always_tls && tcp.local_addr().is_ok_and(|at| at.ip().is_loopback()) {
                 sets[0].loopback = Some((tcp, token));
                 continue;
@@ -57,6 +71,18 @@ impl Tcp {
             }
         }
         Ok(sets)
+    }
+}
+
+/// Serves one set of listeners until `cancel`.
+pub(super) async fn run(
+    listeners: ApiListeners,
+    router: axum::Router,
+    authenticator: Arc<Authenticator>,
+    cancel: CancellationToken,
+) {
+    if let Err(error) = serve::serve_with(listeners, router, Some(authenticator), cancel).await {
+        tracing::error!("the API stopped: {error}");
     }
 }
 

@@ -19,6 +19,7 @@ mod quarantine;
 mod seeing;
 mod settings;
 mod tasks;
+mod users;
 mod whereabouts;
 
 use std::io::{self, ErrorKind};
@@ -48,7 +49,6 @@ use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts, reconnect_at_start};
 use starling_runtime::reactor::Reactor;
 use starling_runtime::tokens::{IssuerParts, TokenBook, TokenIssuer};
 use starling_server::decisions::DecisionFile;
-use starling_server::serve::{self, ApiListeners};
 use starling_store::StoreError;
 use starling_transport::{Net, NetError};
 use tokio::sync::{mpsc, oneshot};
@@ -175,6 +175,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let issuer_parts =
         IssuerParts { identity: identity.clone(), members: members.clone(), book, now: clocks.clone() };
     let issuer = Arc::new(TokenIssuer::new(issuer_parts));
+    let directory = users::start(&opened, &mesh, &issuer)?;
     net.set_join_handler(Some(issuer.clone()));
 
     let (data, data_threads) = start_data(&settings, &net, &mesh)?;
@@ -183,6 +184,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let datasets = measure(&settings.datasets).await;
     let backend = backends::make(&settings, &name, &identity.mesh().to_string(), &datasets)
         .map_err(|e| UpError::Backend(kind, e))?;
+    users::tell_backend(&directory, &backend, &tracker, &cancel);
     let found = backend.discover().await.map_err(|e| UpError::Backend(kind, e))?;
     for note in &found.notes {
         tracing::info!("{note}");
@@ -319,6 +321,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         members,
         identity,
         issuer,
+        directory,
         backend: backend.clone(),
         images: pulls,
         store: store.clone(),
@@ -375,9 +378,15 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let _ = adopted.send(());
     data_work.adopted();
     let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
-    for listeners in tcp.with_socket(&settings, net.identity())? {
-        let listeners = ApiListeners { reactor: Some(reactor.handle().clone()), ..listeners };
-        api_tasks.spawn(serve_api(listeners, router.clone(), api_cancel.clone()));
+    let authenticator = Arc::new(tcp.authenticator(&settings, &node)?);
+    for mut listeners in tcp.with_socket(&settings, net.identity())? {
+        listeners.reactor = Some(reactor.handle().clone());
+        api_tasks.spawn(api_listeners::run(
+            listeners,
+            router.clone(),
+            authenticator.clone(),
+            api_cancel.clone(),
+        ));
     }
     if let Some(address) = joining::address(&settings)? {
         let reconnecting = reconnect_at_start(net.clone(), opened.roster.clone(), address);
@@ -419,12 +428,6 @@ fn start_data(settings: &Settings, net: &Net, mesh: &Mesh) -> Result<(DataServic
         OpenError::Store(StoreError::Folder { dir: settings.state.clone(), text: error.message.into() })
             .into()
     })
-}
-
-async fn serve_api(listeners: ApiListeners, router: axum::Router, cancel: CancellationToken) {
-    if let Err(error) = serve::serve(listeners, router, cancel).await {
-        tracing::error!("the API stopped: {error}");
-    }
 }
 
 impl Running {

@@ -23,6 +23,7 @@ use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event, Flash, Look};
 use starling_protocol::{ClientRequest, ClientResponse, Input, codec};
 use starling_runtime::data::DataService;
+use starling_runtime::directory::Directory;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::{
@@ -55,6 +56,7 @@ pub(super) struct NodeParts {
     pub members: Arc<Members>,
     pub identity: Arc<Identity>,
     pub issuer: Arc<TokenIssuer>,
+    pub directory: Arc<Directory>,
     pub backend: Arc<dyn Backend>,
     pub images: Arc<crate::images::Images>,
     pub store: Store,
@@ -230,6 +232,10 @@ impl PeerHandle for Node {
         let issuer = self.parts.issuer.clone();
         let made = tokio::task::spawn_blocking(move || issuer.create(ttl, admit)).await;
         made.map_err(|_| CallError::Interrupted)?.map_err(|e| CallError::Invalid(e.to_string()))
+    }
+
+    fn directory(&self) -> Option<Arc<Directory>> {
+        Some(self.parts.directory.clone())
     }
 
     fn has_ca_key(&self) -> bool {

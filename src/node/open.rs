@@ -173,6 +173,7 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
     let (store, image) = tokio::task::spawn_blocking(move || Store::open(&state))
         .await
         .map_err(|e| OpenError::Rows(e.to_string()))??;
+    let mut has_users = false;
     let (identity, lines, issuer) = match Identity::open(&folder, lifetime) {
         Ok(identity) => {
             if let Some(name) = settings.wish.name.clone().filter(|n| n != identity.name()) {
@@ -187,6 +188,7 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
                 Some(plan) => match plan.join(settings, &name, store.id()).await {
                     Ok(joined) => {
                         let issuer = joined.issuer();
+                        has_users = joined.has_users;
                         (joined.identity, joined.lines, issuer)
                     }
                     Err(error) => {
@@ -204,6 +206,9 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
     let replaced = quarantine::note_in(&image);
     let (signer, id, began_anew) = (identity.clone(), store.id(), replaced.is_some());
     let members = blocking(move || {
+        if has_users {
+            starling_runtime::directory::mark_in_use(&*rows)?;
+        }
         let members = Members::load(rows, ca)?;
         members.offer(lines)?;
         if began_anew && members.list().member(signer.name()).is_some() {

@@ -12,6 +12,7 @@ use starling_base::text::words;
 use starling_base::{PeerName, StoreId, WallTime};
 use starling_core::outlives_quarantine;
 use starling_protocol::{DiskImage, Table, Write};
+use starling_runtime::directory::IN_USE_ROW;
 use starling_runtime::mesh::GIVEN_ADDRESS_ROWS;
 use starling_store::{Store, StoreError, aside_folder};
 use starling_transport::Identity;
@@ -73,7 +74,7 @@ fn anew(state: &Path, name: &PeerName, why: &str, at: WallTime) -> Result<(), St
         });
         let member = |w: &Write| {
             w.table == Table::Runtime
-                && [MEMBERS, GIVEN_ADDRESS_ROWS].iter().any(|rows| w.key.starts_with(rows))
+                && [MEMBERS, GIVEN_ADDRESS_ROWS, IN_USE_ROW].iter().any(|rows| w.key.starts_with(rows))
         };
         kept.filter(|w| member(w) || outlives_quarantine(w))
             .chain([Write { table: Table::Runtime, key: ROW.to_vec(), value: Some(note) }])

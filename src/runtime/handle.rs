@@ -188,7 +188,11 @@ pub trait PeerHandle: Send + Sync + 'static {
     }
     /// Whether the mesh has users or single sign-on.
     fn has_users(&self) -> bool {
-        false
+        self.directory().is_some_and(|directory| directory.in_use())
+    }
+    /// Its copy of the directory of users, if it keeps one.
+    fn directory(&self) -> Option<Arc<crate::directory::Directory>> {
+        None
     }
     /// Takes no new attempts (true) or takes them again. Running attempts are stopped with notice and
     /// run again elsewhere.

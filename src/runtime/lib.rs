@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod data;
+pub mod directory;
 pub mod eventlog;
 pub mod gossip;
 pub mod handle;
@@ -11,6 +12,7 @@ pub mod members;
 pub mod mesh;
 pub mod reactor;
 pub mod tokens;
+pub mod users;
 
 pub use handle::{
     CallError, ImagePull, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo,

@@ -68,8 +68,9 @@ fn named(path: &Path, error: &io::Error) -> io::Error {
 }
 
 /// After a crash the file holds either the old bytes or the new ones.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let next = path.with_extension("json.new");
+pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut next = path.as_os_str().to_owned();
+    next.push(".new");
     let mut file = starling_host::private::options().write(true).create(true).truncate(true).open(&next)?;
     file.write_all(bytes)?;
     file.sync_all()?;

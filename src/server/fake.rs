@@ -73,16 +73,21 @@ pub struct Fake {
     pub state: Mutex<State>,
     pub logs: Mutex<BTreeMap<AttemptKey, Vec<PathBuf>>>,
     pub events: broadcast::Sender<Arc<Event>>,
+    pub directory: Arc<directory::Directory>,
 }
 
 impl Fake {
     pub fn new(me: &str) -> Arc<Self> {
+        let ca = Arc::new(starling_transport::keys::SecretKey::generate().expect("a key"));
         Arc::new(Self {
             me: name(me),
             others: Mutex::default(),
             state: Mutex::default(),
             logs: Mutex::default(),
             events: broadcast::channel(16).0,
+            directory: Arc::new(
+                directory::Directory::load(Arc::new(members::MemoryKv::default()), ca).expect("empty"),
+            ),
         })
     }
 
@@ -332,6 +337,9 @@ impl PeerHandle for Fake {
     }
     fn settings(&self) -> starling_runtime::handle::PeerSettings {
         starling_runtime::handle::PeerSettings { replicas: 3, ..Default::default() }
+    }
+    fn directory(&self) -> Option<Arc<directory::Directory>> {
+        Some(self.directory.clone())
     }
     fn members(&self) -> Vec<MemberInfo> {
         let state = self.state.lock().expect("state");

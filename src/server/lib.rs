@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod api;
+pub mod auth;
 pub mod decisions;
 pub mod incidents;
 pub mod measure;

@@ -2,7 +2,6 @@
 //! the mesh or a token.
 
 use std::io;
-use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,13 +9,11 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, HttpBody};
-use axum::http::{HeaderMap, Method, Request, header};
+use axum::http::{Method, Request};
 use axum::response::IntoResponse;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use ring::hmac;
 use rustls::ServerConfig;
 use starling_base::PeerName;
-use starling_host::private;
 use starling_transport::{Identity, server_certificate};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
@@ -26,11 +23,17 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tower::ServiceExt;
 
-use super::api::{Address, ApiError, Caller};
+use super::api::{ApiError, Caller};
+use super::auth::gate::Gate;
+pub use super::auth::load_or_create_token;
+use super::auth::lobby::Lobby;
+use super::auth::{ApiToken, Authenticator, ending};
 use super::web;
 
 /// Connections at once over all listeners.
 const CONNECTIONS_MAX: usize = 1_024;
+/// Of these, TCP connections that have not yet shown valid credentials.
+const UNAUTHENTICATED_MAX: usize = 512;
 /// A TLS handshake or a request's head that takes longer is cut off.
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 /// After the shutdown signal, open answers may go on for this long.
@@ -80,41 +83,6 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Reads the token file, or makes it (mode 0600, 256 random bits).
-pub fn load_or_create_token(path: &Path) -> io::Result<String> {
-    use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
-    match std::fs::read_to_string(path) {
-        Ok(text) if text.trim().len() >= 32 => {
-            private::tighten_secret(path)?;
-            return Ok(text.trim().to_owned());
-        }
-        Ok(_) => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!(
-                    "{} does not contain a token. Delete it, and the peer creates a new one",
-                    path.display()
-                ),
-            ));
-        }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => return Err(e),
-    }
-    let token = random_token()?;
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    file.write_all(format!("{token}\n").as_bytes())?;
-    file.sync_all()?;
-    Ok(token)
-}
-
-fn random_token() -> io::Result<String> {
-    use ring::rand::SecureRandom;
-    let mut bytes = [0; 32];
-    ring::rand::SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("no randomness"))?;
-    Ok(data_encoding::BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
-}
-
 /// TLS for remote clients: shows the peer's certificate as it is at that moment, and takes a client certificate of its mesh
 /// where one is given.
 pub fn tls_config(identity: Arc<Identity>) -> Result<ServerConfig, rustls::Error> {
@@ -134,58 +102,43 @@ pub fn tls_config(identity: Arc<Identity>) -> Result<ServerConfig, rustls::Error
     Ok(config)
 }
 
-/// A token, compared without telling by time how much of a guess is right.
-#[derive(Clone)]
-struct Token(Arc<(hmac::Key, hmac::Tag)>);
-
-impl Token {
-    fn new(token: &str) -> io::Result<Self> {
-        let rng = ring::rand::SystemRandom::new();
-        let key =
-            hmac::Key::generate(hmac::HMAC_SHA256, &rng).map_err(|_| io::Error::other("no randomness"))?;
-        let tag = hmac::sign(&key, token.as_bytes());
-        Ok(Self(Arc::new((key, tag))))
-    }
-
-    fn is(&self, guess: &str) -> bool {
-        hmac::verify(&self.0.0, guess.as_bytes(), self.0.1.as_ref()).is_ok()
-    }
-
-    fn in_head(&self, headers: &HeaderMap) -> bool {
-        let value = headers.get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
-        value.and_then(|v| v.strip_prefix("Bearer ")).is_some_and(|guess| self.is(guess.trim()))
-    }
-}
-
-/// What a connection has proved, and what its requests must still show.
-#[derive(Clone)]
-enum Gate {
-    Open(Caller),
-    Needs(Token),
-}
-
 /// Serves until `shutdown`, then lets open answers end for a bounded time.
 pub async fn serve(listeners: ApiListeners, router: Router, shutdown: CancellationToken) -> io::Result<()> {
+    serve_with(listeners, router, None, shutdown).await
+}
+
+/// Like [`serve`]. If an authenticator is given, it takes the place of the listeners' own tokens.
+pub async fn serve_with(
+    listeners: ApiListeners,
+    router: Router,
+    authenticator: Option<Arc<Authenticator>>,
+    shutdown: CancellationToken,
+) -> io::Result<()> {
+    let accepting = |token: Option<&str>| {
+        authenticator.clone().unwrap_or_else(|| Arc::new(Authenticator::new(ApiToken::new(token, None))))
+    };
     let server = Server {
         router,
         shutdown: shutdown.clone(),
         tasks: TaskTracker::new(),
         seats: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        lobby: Lobby::new(UNAUTHENTICATED_MAX),
         pool: Handle::current(),
     };
     {
         // A socket is watched by the runtime that it was made in.
         let _there = listeners.reactor.as_ref().map(Handle::enter);
         if let Some(unix) = listeners.unix {
-            server.tasks.spawn(server.clone().accept_unix(UnixListener::from_std(unix.into_std()?)?));
+            let unix = UnixListener::from_std(unix.into_std()?)?;
+            server.tasks.spawn(server.clone().accept_unix(unix, accepting(None)));
         }
         if let Some((tcp, token)) = listeners.loopback {
             let tcp = TcpListener::from_std(tcp.into_std()?)?;
-            server.tasks.spawn(server.clone().accept_tcp(tcp, None, Token::new(&token)?));
+            server.tasks.spawn(server.clone().accept_tcp(tcp, None, accepting(Some(&token))));
         }
     }
     if let Some((tcp, tls, token)) = listeners.tls {
-        server.tasks.spawn(server.clone().accept_tcp(tcp, Some(tls), Token::new(&token)?));
+        server.tasks.spawn(server.clone().accept_tcp(tcp, Some(tls), accepting(Some(&token))));
     }
     server.tasks.close();
     shutdown.cancelled().await;
@@ -199,6 +152,7 @@ struct Server {
     shutdown: CancellationToken,
     tasks: TaskTracker,
     seats: Arc<Semaphore>,
+    lobby: Arc<Lobby>,
     pool: Handle,
 }
 
@@ -228,24 +182,33 @@ impl Server {
         }
     }
 
-    async fn accept_unix(self, listener: UnixListener) {
+    async fn accept_unix(self, listener: UnixListener, authenticator: Arc<Authenticator>) {
         while let Some(((stream, _), seat)) = self.next(|| listener.accept()).await {
-            let uid = stream.peer_cred().ok().map(|cred| cred.uid());
+            let proved = Some(Caller::Local(stream.peer_cred().ok().map(|cred| cred.uid())));
+            let gate = Gate { authenticator: authenticator.clone(), proved, address: None, ticket: None };
             let server = self.clone();
             self.tasks.spawn(async move {
-                server.connection(stream, (Gate::Open(Caller::Local(uid)), None), true).await;
+                server.connection(stream, gate, true).await;
                 drop(seat);
             });
         }
     }
 
-    async fn accept_tcp(self, listener: TcpListener, tls: Option<Arc<ServerConfig>>, token: Token) {
+    async fn accept_tcp(
+        self,
+        listener: TcpListener,
+        tls: Option<Arc<ServerConfig>>,
+        authenticator: Arc<Authenticator>,
+    ) {
         while let Some(((stream, address), seat)) = self.next(|| listener.accept()).await {
-            let (server, tls, token) = (self.clone(), tls.clone(), token.clone());
+            let (server, tls, ticket) = (self.clone(), tls.clone(), self.lobby.enter());
+            let evicted = ticket.evicted.clone();
+            let (authenticator, address) = (authenticator.clone(), Some(address));
+            let mut gate = Gate { authenticator, proved: None, address, ticket: Some(ticket) };
             let _ = stream.set_nodelay(true);
-            self.tasks.spawn(async move {
+            self.tasks.spawn(evicted.run_until_cancelled_owned(async move {
                 match tls {
-                    None => server.connection(stream, (Gate::Needs(token), Some(address)), true).await,
+                    None => server.connection(stream, gate, true).await,
                     Some(config) => {
                         let acceptor = tokio_rustls::TlsAcceptor::from(config);
                         let handshake = tokio::time::timeout(HEAD_WITHIN, acceptor.accept(stream));
@@ -254,23 +217,23 @@ impl Server {
                             done = handshake => done,
                         };
                         if let Ok(Ok(stream)) = done {
-                            let gate = gate_of(stream.get_ref().1, token);
-                            server.connection(stream, (gate, Some(address)), false).await;
+                            gate.proved = member_of(stream.get_ref().1);
+                            server.connection(stream, gate, false).await;
                         }
                     }
                 }
                 drop(seat);
-            });
+            }));
         }
     }
 
     async fn connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         self,
         stream: S,
-        (gate, address): (Gate, Option<SocketAddr>),
+        gate: Gate,
         plain: bool,
     ) {
-        let (router, pool) = (self.router, self.pool);
+        let (router, pool, gate) = (self.router, self.pool, Arc::new(gate));
         let (mover, mut moves) = mpsc::channel(1);
         let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
             let (router, gate) = (router.clone(), gate.clone());
@@ -283,24 +246,30 @@ impl Server {
                 if let Some(why) = web::guard::refusal(request.headers(), plain) {
                     return Ok(ApiError::Forbidden(why.into()).into_response());
                 }
-                let caller = match gate {
-                    Gate::Open(caller) => caller,
-                    Gate::Needs(token) if token.in_head(request.headers()) => Caller::Token,
-                    Gate::Needs(_) if request.uri().path() == "/healthz" => Caller::Token,
-                    Gate::Needs(_) => {
-                        let shown = web::before_token(&request);
-                        return Ok(shown.unwrap_or_else(|| ApiError::Unauthorized.into_response()));
-                    }
+                let mut ended = match gate.admit(&mut request, pool.is_none()).await {
+                    Ok(ended) => ended,
+                    Err(answer) => return Ok(*answer),
                 };
-                let mut request = request.map(Body::new);
-                request.extensions_mut().insert(caller);
-                if let Some(address) = address {
-                    request.extensions_mut().insert(Address(address));
-                }
+                let reads = request.method() == Method::GET;
+                let request = request.map(Body::new);
                 let Ok(response) = match pool {
                     None => router.oneshot(request).await,
-                    // It ends when its caller hangs up; its panic ends the connection.
-                    Some(pool) => AbortOnDropHandle::new(pool.spawn(router.oneshot(request))).await?,
+                    Some(pool) => {
+                        // It ends when its caller hangs up; its panic ends the connection.
+                        let answer = AbortOnDropHandle::new(pool.spawn(router.oneshot(request)));
+                        match &mut ended {
+                            // A change that has begun is not broken off.
+                            Some(ended) if reads => tokio::select! { biased;
+                                answer = answer => answer?,
+                                refusal = ended => return Ok(ApiError::from(refusal).into_response()),
+                            },
+                            _ => answer.await?,
+                        }
+                    }
+                };
+                let response = match ended {
+                    Some(ended) => ending::until(response, ended),
+                    None => response,
                 };
                 // A quick handler may have asked for a move during this very poll. The channel has room again once the
                 // move is made, so waiting for room keeps the answer's body off this thread.
@@ -353,12 +322,8 @@ fn is_brief(request: &Request<impl HttpBody>) -> bool {
 }
 
 /// A client certificate was checked against the mesh's root by rustls; its SAN says whose it is.
-fn gate_of(connection: &rustls::ServerConnection, token: Token) -> Gate {
-    let leaf = connection.peer_certificates().and_then(|chain| chain.first());
-    match leaf.and_then(|leaf| peer_of(leaf)) {
-        Some(name) => Gate::Open(Caller::Member(name)),
-        None => Gate::Needs(token),
-    }
+fn member_of(connection: &rustls::ServerConnection) -> Option<Caller> {
+    peer_of(connection.peer_certificates()?.first()?).map(Caller::Member)
 }
 
 fn peer_of(certificate: &[u8]) -> Option<PeerName> {

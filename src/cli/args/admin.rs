@@ -185,6 +185,8 @@ pub enum TokenCommand {
         #[arg(long)]
         no_admit: bool,
     },
+    /// Replace the peer's api.token; the old one stops working at once
+    Rotate,
 }
 
 /// `starling member`.

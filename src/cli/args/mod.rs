@@ -124,7 +124,10 @@ pub enum Command {
     Events(EventsArgs),
     /// Search the mesh's audit logs, or show or verify this peer's
     Audit(AuditArgs),
-    /// Create tokens with which new peers join the mesh
+    /// Manage users, their roles and their tokens
+    #[command(subcommand)]
+    User(crate::users::UserCommand),
+    /// Create tokens with which new peers join the mesh, or replace this peer's API token
     #[command(subcommand)]
     Token(TokenCommand),
     /// Reconnect this peer to its mesh through a member whose address has changed

@@ -32,6 +32,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use view::Picture;
 
+use crate::directory::Directory;
+use crate::directory::replication::{self, Replicator};
 use crate::gossip::{Facet, FacetError, FacetSigner, Gossip, GossipConfig, GossipLink, GossipParts};
 use crate::liveness::Rules;
 use crate::members::Members;
@@ -120,6 +122,8 @@ enum Event {
 
 /// Events that may wait for the task; more is shed and comes again (gossip) or costs time (flash).
 const EVENTS_MAX: usize = 1_024;
+/// Messages about the directory that may wait. More are shed, and anti-entropy repairs the loss.
+const DIRECTORY_MESSAGES_MAX: usize = 256;
 
 /// A running mesh. Cheap to clone; the cancellation token ends it.
 #[derive(Clone)]
@@ -130,6 +134,8 @@ pub struct Mesh {
     members: Arc<Members>,
     counters: Arc<Counters>,
     notes: Notes,
+    directory: watch::Sender<Option<Arc<Directory>>>,
+    directory_messages: mpsc::Sender<(PeerName, Bytes)>,
 }
 
 /// Lines for watchers about what was heard and when, once somebody takes them: they show how fast news
@@ -185,7 +191,19 @@ impl Mesh {
         picture.set_members(&list, (parts.now)().mono);
         let first = picture.refresh(&list, (parts.now)().mono).unwrap_or_default();
         let (view_tx, view) = watch::channel(Arc::new(first));
+        let (directory, mut given) = watch::channel(None);
+        let (directory_messages, messages) = mpsc::channel(DIRECTORY_MESSAGES_MAX);
+        let (own, members, link, seed) =
+            (me.clone(), parts.members.clone(), parts.link.clone(), config.gossip.seed);
+        tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
+            let directory = given.wait_for(Option::is_some).await.ok().and_then(|given| given.clone());
+            if let Some(directory) = directory {
+                Replicator::new(own, directory, members, link, seed).run(messages).await;
+            }
+        }));
         let mesh = Self {
+            directory,
+            directory_messages,
             gossip: gossip.clone(),
             events,
             view,
@@ -228,6 +246,11 @@ impl Mesh {
         &self.members
     }
 
+    /// Keeps this directory the same as the other members' from now on.
+    pub fn replicate(&self, directory: Arc<Directory>) {
+        self.directory.send_replace(Some(directory));
+    }
+
     /// Says this of the peer from now on; its own view has it at once.
     pub fn publish(&self, facet: Facet) -> Result<(), FacetError> {
         self.gossip.publish(&facet)?;
@@ -237,6 +260,9 @@ impl Mesh {
 
     /// Takes what came in the gossip lane. False if it was shed.
     pub fn receive(&self, from: PeerName, via: Option<&PeerName>, bytes: Bytes) -> bool {
+        if bytes.first() == Some(&replication::FIRST_BYTE) {
+            return self.directory_messages.try_send((from, bytes)).is_ok();
+        }
         match Frame::read(bytes) {
             Some(Frame::Gossip(bytes)) => self.gossip.receive(from, via.is_none(), bytes),
             Some(Frame::Exchange(exchange)) => self.event(Event::Exchange(from, exchange)),

@@ -6,20 +6,23 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use starling_base::text::words;
 use starling_base::{PeerName, Span, StoreId};
+use starling_model::access::WIRE_ACCESS;
 use starling_protocol::api::Now;
+use starling_protocol::message::SPEAKS;
 use starling_transport::{
     Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call, join_call_from,
 };
 
 use super::book::NOT_VALID_HERE;
 use super::{Token, TokenBook, TokenError};
+use crate::directory::Directory;
 use crate::members::entry::hex;
 use crate::members::{Candidate, Members, MembersError, SignedEntry};
 
@@ -38,6 +41,9 @@ struct Request {
     #[serde(with = "hex")]
     public_key: PublicKey,
     witness: bool,
+    /// The newcomer's wire version. The first release does not send it.
+    #[serde(default)]
+    wire: u16,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +61,8 @@ struct Welcome {
     ca: String,
     ca_key: Option<String>,
     lines: Vec<SignedEntry>,
+    #[serde(default)]
+    has_users: bool,
 }
 
 impl std::fmt::Debug for Welcome {
@@ -112,12 +120,17 @@ pub struct IssuerParts {
 }
 
 /// Makes tokens and answers those who bring one.
-pub struct TokenIssuer(Arc<IssuerParts>);
+pub struct TokenIssuer(Arc<IssuerParts>, OnceLock<Arc<Directory>>);
 
 impl TokenIssuer {
     /// Over these parts.
     pub fn new(parts: IssuerParts) -> Self {
-        Self(Arc::new(parts))
+        Self(Arc::new(parts), OnceLock::new())
+    }
+
+    /// Makes it refuse newcomers that check no roles, once this directory is in use.
+    pub fn set_directory(&self, directory: Arc<Directory>) {
+        self.1.get_or_init(|| directory);
     }
 
     /// A token's text. Writes to disk: call it where waiting is allowed.
@@ -133,8 +146,8 @@ impl TokenIssuer {
 #[async_trait]
 impl JoinHandler for TokenIssuer {
     async fn handle(&self, request: Vec<u8>) -> Vec<u8> {
-        let parts = self.0.clone();
-        let answer = tokio::task::spawn_blocking(move || match parts.welcome(&request) {
+        let (parts, has_users) = (self.0.clone(), self.1.get().is_some_and(|directory| directory.in_use()));
+        let answer = tokio::task::spawn_blocking(move || match parts.welcome(&request, has_users) {
             Ok(welcome) => Answer::Welcome(Box::new(welcome)),
             Err(e) => {
                 tracing::warn!("refused a request to join: {e}");
@@ -153,7 +166,7 @@ impl JoinHandler for TokenIssuer {
 impl IssuerParts {
     /// Checks, spends, signs, adds, in this order: what is refused before the token is spent costs the
     /// newcomer nothing, and what crashes after it can be asked for again by the same newcomer.
-    fn welcome(&self, request: &[u8]) -> Result<Welcome, JoinError> {
+    fn welcome(&self, request: &[u8], has_users: bool) -> Result<Welcome, JoinError> {
         let request: Request =
             serde_json::from_slice(request).map_err(|e| JoinError::Answer(e.to_string()))?;
         if request.version != VERSION {
@@ -161,6 +174,11 @@ impl IssuerParts {
                 "the peer does not support version {} of the join protocol",
                 request.version
             )));
+        }
+        if has_users && request.wire < WIRE_ACCESS {
+            return Err(JoinError::Refused(
+                "this mesh has users, and the new peer's version of Starling checks no roles. Upgrade it, and join again with the same token".into(),
+            ));
         }
         let token = Token::from_text(&request.token).ok_or(JoinError::NotAToken)?;
         let ca_key = self.identity.ca_key().ok_or(MembersError::NoCaKey)?;
@@ -188,6 +206,7 @@ impl IssuerParts {
             ca: BASE64.encode(self.identity.ca_certificate()),
             ca_key: admit.then(|| BASE64.encode(ca_key)),
             lines,
+            has_users,
         })
     }
 }
@@ -220,6 +239,8 @@ pub struct Joined {
     pub identity: Identity,
     /// Member lines, for `Members::offer` under `identity.ca_public()`.
     pub lines: Vec<SignedEntry>,
+    /// Whether the mesh has users. Their entries come later, from the other members.
+    pub has_users: bool,
 }
 
 impl Joined {
@@ -271,6 +292,7 @@ fn request(joiner: &Joiner<'_>) -> Result<(Token, Vec<u8>), JoinError> {
         addresses: joiner.addresses.clone(),
         public_key: Identity::joining_key(joiner.folder)?,
         witness: joiner.witness,
+        wire: SPEAKS,
     };
     Ok((token, serde_json::to_vec(&request).map_err(|e| JoinError::Answer(e.to_string()))?))
 }
@@ -289,7 +311,7 @@ fn accept(joiner: &Joiner<'_>, token: &Token, answer: &[u8]) -> Result<Joined, J
     if identity.ca_fingerprint() != token.ca_fingerprint || identity.name() != joiner.name {
         return Err(JoinError::Answer("the certificate is for another mesh or another peer name".into()));
     }
-    Ok(Joined { identity, lines: welcome.lines })
+    Ok(Joined { identity, lines: welcome.lines, has_users: welcome.has_users })
 }
 
 #[cfg(test)]
@@ -333,6 +355,7 @@ mod tests {
             addresses: vec!["127.0.0.1:9".into()],
             public_key: PublicKey([salt; 32]),
             witness: false,
+            wire: SPEAKS,
         };
         serde_json::to_vec(&request).expect("json")
     }

@@ -10,6 +10,7 @@ mod records;
 #[cfg(test)]
 mod tests;
 mod transfers;
+mod users;
 
 use std::collections::BTreeMap;
 
@@ -66,6 +67,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(peers::check(&me, answers, wall_now().0));
     findings.extend(transfers::check(tcp, &network));
     findings.push(versions(&clusters));
+    findings.extend(users::check(&*api.handle));
     findings.extend(view.members.values().filter_map(|member| closed(member, &me.name, diagnosis.as_ref())));
     findings.push(disk(&api.handle.metrics()));
     findings.extend(records::check(&view, &me.name, diagnosis.as_ref()));

@@ -99,7 +99,7 @@ impl ApiError {
             Self::Unauthorized => (
                 S::UNAUTHORIZED,
                 "unauthorized",
-                "send `Authorization: Bearer TOKEN` with the text of api.token in the peer's state folder, or use its unix socket",
+                "send `Authorization: Bearer TOKEN` with a user's token or the text of api.token in the peer's state folder, or use its unix socket",
             ),
             Self::Forbidden(_) => (
                 S::FORBIDDEN,

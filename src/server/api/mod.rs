@@ -41,6 +41,7 @@ mod tenants;
 pub(crate) mod trace;
 pub(crate) mod transfers;
 mod trust;
+pub(crate) mod users;
 
 #[cfg(test)]
 #[path = "../../../simulations/system/conforms.rs"]
@@ -58,6 +59,7 @@ pub use error::{ApiError, ApiResult};
 pub use limits::{Address, Caller};
 pub use proxy::{serve_proxy, serve_proxy_from};
 pub(crate) use resolve::escape;
+pub(crate) use routes::is_public;
 pub use routes::{Watched, router, router_with};
 use starling_base::PeerName;
 use starling_runtime::PeerHandle;

@@ -200,6 +200,8 @@ fn variable(path: &str, name: &'static str) -> Parameter {
             (Words(&["offer", "upload", "pages", "chunks"]), "The step of the tree protocol.")
         }
         ("puts", "id") => (Pattern("[0-9]{1,20}-[0-9]{1,20}", "1-7"), "A put's id."),
+        ("users", "name") => (Pattern("[a-z0-9][a-z0-9._-]{0,62}", "ada"), "A user's name."),
+        ("users", "id") => (Pattern("[0-9a-f]{16}", "9f86d081884c7d65"), "A token's id."),
         (_, "name") => (PEER, "The name of a peer and its cluster."),
         (_, "tree") => (
             Pattern("[0-9a-fA-F]{64}", "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::routing::{MethodRouter, delete, get, post, put};
+use axum::routing::{MethodRouter, delete, get, patch, post, put};
 use starling_runtime::PeerHandle;
 
 use super::datasets::{self, copies};
@@ -12,7 +12,7 @@ use super::parameters::*;
 use super::permission::{ForCaller, Permission, Routes};
 use super::{
     Api, batch, census, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
-    openapi, operator, recovery, reservations, tenants, trace,
+    openapi, operator, recovery, reservations, tenants, trace, users,
 };
 use crate::web::{self, Memory};
 
@@ -106,6 +106,17 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("DELETE" "/v1/reservations/{id}" Use "Cancel a reservation" &[], JSON, delete(reservations::end)),
     route!("POST" "/v1/tokens" Administer "Create a single-use join token" &[], JSON, post(mesh::token)),
     route!("POST" "/v1/join/{address}" AdministerCluster "Connect to the member at HOST or HOST:PORT, and remember the address" &[], JSON, post(super::join::join)),
+    route!("GET" "/v1/whoami" View "Get the caller's name, role and tenants" &[], JSON, get(users::whoami)),
+    route!("GET" "/v1/users" Administer "List the users" &[], JSON, get(users::list)),
+    route!("POST" "/v1/users" Administer "Add a user" &[], JSON, post(users::add)),
+    route!("GET" "/v1/users/{name}" Administer "Get a user" &[], JSON, get(users::show)),
+    route!("PATCH" "/v1/users/{name}" Administer "Change a user's role, tenants or priority ceiling" &[], JSON, patch(users::set)),
+    route!("DELETE" "/v1/users/{name}" Administer "Remove a user, which ends all of its tokens" &[], JSON, delete(users::remove)),
+    route!("GET" "/v1/users/{name}/tokens" Administer "List a user's valid tokens" &[], JSON, get(users::tokens)),
+    route!("POST" "/v1/users/{name}/tokens" Administer "Create a token for a user" &[], JSON, post(users::issue)),
+    route!("DELETE" "/v1/users/{name}/tokens" Administer "Revoke all of a user's tokens" &[], JSON, delete(users::revoke_all)),
+    route!("DELETE" "/v1/users/{name}/tokens/{id}" Administer "Revoke one of a user's tokens" &[], JSON, delete(users::revoke)),
+    route!("POST" "/v1/api-token/rotate" AdministerCluster "Replace this peer's api.token; the old one stops working at once" &[], JSON, post(users::rotate_api_token)),
     route!("POST" "/v1/drain" AdministerCluster "Drain a cluster: accept no new attempts, and reschedule the running ones" CLUSTER, JSON, post(mesh::drain)),
     route!("POST" "/v1/undrain" AdministerCluster "Let a drained cluster accept attempts again" CLUSTER, JSON, post(mesh::undrain)),
     route!("GET" "/v1/events" View "Stream this peer's events as server-sent events" EVENTS, "text/event-stream", get(events::events)),
@@ -133,6 +144,12 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/metrics" View "Get the metrics in the OpenMetrics text format" &[], "application/openmetrics-text", get(metrics::metrics)),
     route!("GET" "/healthz" Public "Check that this peer is alive" &[], JSON, get(metrics::healthz)),
 ];
+
+/// Whether a route at this path needs no credentials.
+pub(crate) fn is_public(path: &str) -> bool {
+    let mut here = ROUTES.iter().filter(|route| route.path == path).peekable();
+    here.peek().is_some() && here.all(|route| route.permission == Permission::Public)
+}
 
 /// The API of one peer.
 pub fn router(handle: Arc<dyn PeerHandle>) -> Router {

@@ -8,7 +8,7 @@ use starling_model::JobRecord;
 use starling_model::report_json::StatusReport;
 use starling_protocol::census::{Census, CensusRequest};
 
-use super::{incidents, jobs, mesh, operator, recovery, reservations, tenants};
+use super::{incidents, jobs, mesh, operator, recovery, reservations, tenants, users};
 
 /// Makes the schema of a type; what it refers to goes into the components.
 pub(super) type Make = fn(&mut SchemaGenerator) -> Schema;
@@ -250,6 +250,17 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "DELETE" "/v1/reservations/{id}" gives 200 of::<ReservationDocument>;
     "POST" "/v1/tokens" takes of::<mesh::TokenBody>, gives 201 of::<TokenDocument>;
     "POST" "/v1/join/{address}" gives 200 of::<JoinDocument>; fails 409;
+    "GET" "/v1/whoami" gives 200 of::<WhoAmI>;
+    "GET" "/v1/users" gives 200 of::<UserList>;
+    "POST" "/v1/users" takes of::<users::NewUserBody>, gives 201 of::<UserDocument>;
+    "GET" "/v1/users/{name}" gives 200 of::<UserDocument>;
+    "PATCH" "/v1/users/{name}" takes of::<users::UserPatchBody>, gives 200 of::<UserDocument>;
+    "DELETE" "/v1/users/{name}" gives 200 of::<UserDocument>;
+    "GET" "/v1/users/{name}/tokens" gives 200 of::<UserTokenList>;
+    "POST" "/v1/users/{name}/tokens" takes of::<users::UserTokenBody>, gives 201 of::<IssuedTokenDocument>;
+    "DELETE" "/v1/users/{name}/tokens" gives 200 of::<UserTokenList>;
+    "DELETE" "/v1/users/{name}/tokens/{id}" gives 200 of::<UserTokenList>;
+    "POST" "/v1/api-token/rotate" gives 200 of::<ApiTokenDocument>;
     "POST" "/v1/drain" gives 200 of::<DrainDocument>; fails 404;
     "POST" "/v1/undrain" gives 200 of::<DrainDocument>; fails 404;
     "GET" "/v1/events" gives 200 events; fails 404 409;

@@ -39,6 +39,13 @@ pub(super) const ACTIONS: &[(&str, &str, &str)] = &[
     ("POST", "/v1/tokens", "member.invite"),
     ("POST", "/v1/join/{address}", "member.connect"),
     ("DELETE", "/v1/members/{name}", "member.remove"),
+    ("POST", "/v1/users", "user.add"),
+    ("PATCH", "/v1/users/{name}", "user.set"),
+    ("DELETE", "/v1/users/{name}", "user.remove"),
+    ("POST", "/v1/users/{name}/tokens", "token.create"),
+    ("DELETE", "/v1/users/{name}/tokens", "token.revoke"),
+    ("DELETE", "/v1/users/{name}/tokens/{id}", "token.revoke"),
+    ("POST", "/v1/api-token/rotate", "token.rotate"),
     ("POST", "/v1/recovery", "mesh.recover"),
     ("POST", "/v1/silences", "incident.silence"),
 ];

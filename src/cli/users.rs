@@ -1,0 +1,198 @@
+//! `starling user`, which manages users and their tokens, and `starling token rotate`.
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use starling_base::Span;
+use starling_client::client::escape;
+use starling_client::documents::*;
+use starling_host::say;
+use starling_model::access::Role;
+
+use super::output::{Table, brief, count, plain};
+use super::{Asking, CommandResult, Failure, Reply};
+
+/// `starling user`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum UserCommand {
+    /// Add a user
+    Add(UserArgs),
+    /// Change a user's role, tenants or priority ceiling
+    Set(UserArgs),
+    /// List the users
+    List,
+    /// Show a user and its tokens
+    Show {
+        /// Name of the user
+        name: String,
+    },
+    /// Remove a user, which ends all of its tokens
+    Rm {
+        /// Name of the user
+        name: String,
+    },
+    /// Print a new token for a user, which every peer accepts
+    Token {
+        /// Name of the user
+        name: String,
+        /// How long the token is valid (at most 366d)
+        #[arg(long, default_value = "30d", value_name = "TIME")]
+        ttl: Span,
+    },
+    /// List a user's valid tokens
+    Tokens {
+        /// Name of the user
+        name: String,
+    },
+    /// Revoke one of a user's tokens, or all of them
+    Revoke {
+        /// Name of the user
+        name: String,
+        /// Id of the token, as `starling user tokens` shows it
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        id: Option<String>,
+        /// Revoke all of the user's tokens
+        #[arg(long)]
+        all: bool,
+    },
+}
+
+/// `starling user add` and `starling user set`.
+#[derive(Debug, Clone, Args)]
+pub struct UserArgs {
+    /// Name of the user
+    pub name: String,
+    /// viewer, member or admin; a new user is a member by default
+    #[arg(long, value_name = "ROLE")]
+    pub role: Option<Role>,
+    /// A tenant of the user, or '*' for all; repeat it to name all of the user's tenants
+    #[arg(long = "tenant", value_name = "TENANT", value_delimiter = ',')]
+    pub tenants: Vec<String>,
+    /// The highest priority of the user's jobs, up to 100; 50 for a new user
+    #[arg(long, value_name = "N")]
+    pub priority_max: Option<u8>,
+}
+
+impl UserArgs {
+    fn body(&self) -> Value {
+        let tenants = Some(&self.tenants).filter(|tenants| !tenants.is_empty());
+        json!({ "role": self.role, "tenants": tenants, "priority_max": self.priority_max })
+    }
+}
+
+async fn send<T: DeserializeOwned>(
+    asking: &Asking,
+    method: Method,
+    path: &str,
+    body: Value,
+) -> Result<T, Failure> {
+    let payload = (!body.is_null()).then(|| ("application/json", body.to_string().into_bytes()));
+    Ok(asking.client.send(method, path, payload).await?)
+}
+
+fn path(name: &str, rest: &str) -> String {
+    format!("/v1/users/{}{rest}", escape(name))
+}
+
+/// `starling user`
+pub async fn user(asking: &Asking, command: UserCommand) -> CommandResult {
+    match command {
+        UserCommand::Add(args) => {
+            if args.tenants.is_empty() && args.role != Some(Role::Admin) {
+                let hint = "name one with --tenant, or all with --tenant '*'";
+                return Err(Failure::usage("a viewer or a member needs a tenant", hint));
+            }
+            let mut body = args.body();
+            body["name"] = args.name.into();
+            let user: UserDocument = send(asking, Method::POST, "/v1/users", body).await?;
+            let next = format!("Create a token with `starling user token {}`.\n", plain(&user.name));
+            Ok(Reply::new(&user, users_text(asking, std::slice::from_ref(&user)) + &next))
+        }
+        UserCommand::Set(args) => {
+            if args.tenants.is_empty() && args.role.is_none() && args.priority_max.is_none() {
+                return Err(Failure::usage("nothing to change", "give --role, --tenant or --priority-max"));
+            }
+            let user: UserDocument = send(asking, Method::PATCH, &path(&args.name, ""), args.body()).await?;
+            Ok(Reply::new(&user, users_text(asking, std::slice::from_ref(&user))))
+        }
+        UserCommand::List => {
+            let list: UserList = asking.client.get("/v1/users").await?;
+            let none = "There are no users. Add one with `starling user add NAME --tenant TENANT`.\n";
+            let text = if list.users.is_empty() { none.into() } else { users_text(asking, &list.users) };
+            Ok(Reply::new(&list, text))
+        }
+        UserCommand::Show { name } => {
+            let user: UserDocument = asking.client.get(&path(&name, "")).await?;
+            let list: UserTokenList = asking.client.get(&path(&name, "/tokens")).await?;
+            let text = users_text(asking, std::slice::from_ref(&user)) + "\n" + &tokens_text(asking, &list);
+            let mut document = json!(user);
+            document["tokens"] = json!(list.tokens);
+            Ok(Reply::new(&document, text))
+        }
+        UserCommand::Rm { name } => {
+            let user: UserDocument = send(asking, Method::DELETE, &path(&name, ""), Value::Null).await?;
+            let text =
+                format!("Removed {}. Its tokens no longer work, and its jobs go on.\n", plain(&user.name));
+            Ok(Reply::new(&user, text))
+        }
+        UserCommand::Token { name, ttl } => {
+            let body = json!({ "ttl": format!("{}ms", ttl.as_millis()) });
+            let issued: IssuedTokenDocument =
+                send(asking, Method::POST, &path(&name, "/tokens"), body).await?;
+            // Standard output holds the token alone, for scripts.
+            if !asking.json {
+                let (id, life) = (plain(&issued.id), brief(ttl.as_millis()));
+                say!("This token has the id {id} and is valid for {life}. It cannot be shown again.");
+            }
+            Ok(Reply::new(&issued, format!("{}\n", plain(&issued.token))))
+        }
+        UserCommand::Tokens { name } => {
+            let list: UserTokenList = asking.client.get(&path(&name, "/tokens")).await?;
+            Ok(Reply::new(&list, tokens_text(asking, &list)))
+        }
+        UserCommand::Revoke { name, id, .. } => {
+            // A path is written to the audit log, so a token's text must not be sent in it.
+            if id.as_ref().is_some_and(|id| id.len() != 16 || !id.bytes().all(|b| b.is_ascii_hexdigit())) {
+                let hint = "`starling user tokens NAME` lists the ids";
+                return Err(Failure::usage("a token's id has 16 hexadecimal digits", hint));
+            }
+            let rest = id.map_or_else(|| "/tokens".into(), |id| format!("/tokens/{id}"));
+            let list: UserTokenList = send(asking, Method::DELETE, &path(&name, &rest), Value::Null).await?;
+            let text = format!("Revoked {} of {}.\n", count(list.tokens.len(), "token"), plain(&list.user));
+            Ok(Reply::new(&list, text))
+        }
+    }
+}
+
+/// `starling token rotate`
+pub async fn rotate_api_token(asking: &Asking) -> CommandResult {
+    let made: ApiTokenDocument = send(asking, Method::POST, "/v1/api-token/rotate", Value::Null).await?;
+    let text = format!(
+        "The old API token of {} no longer works. The new one is in {} there.\n",
+        made.peer,
+        plain(&made.file)
+    );
+    Ok(Reply::new(&made, text))
+}
+
+fn users_text(asking: &Asking, users: &[UserDocument]) -> String {
+    let mut table = Table::new(asking.style, &["USER", "ROLE", "TENANTS", "PRIORITY MAX"]);
+    for user in users {
+        let tenants = if user.role == Role::Admin { "*".into() } else { plain(&user.tenants.join(",")) };
+        table.row([plain(&user.name), user.role.to_string(), tenants, user.priority_max.to_string()]);
+    }
+    table.render()
+}
+
+fn tokens_text(asking: &Asking, list: &UserTokenList) -> String {
+    if list.tokens.is_empty() {
+        return format!("{} has no valid token.\n", plain(&list.user));
+    }
+    let (now, mut table) = (wall_now().0, Table::new(asking.style, &["TOKEN ID", "AGE", "EXPIRES IN"]));
+    for token in &list.tokens {
+        let (age, left) = (now.saturating_sub(token.created_at_ms), token.expires_at_ms.saturating_sub(now));
+        table.row([plain(&token.id), brief(age), brief(left)]);
+    }
+    table.render()
+}

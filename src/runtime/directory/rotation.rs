@@ -1,0 +1,65 @@
+//! What a rotation of the trust root does to the directory.
+//!
+//! The peer that made the new root signs all of its lines again. Every other peer goes on enforcing its old lines until it
+//! has pulled the new ones, and then forgets those that were not replaced, because the retired key may have forged them.
+//! Only removals are carried over by the other key holders, so that a revocation made while cut off stays in force.
+
+use std::sync::PoisonError;
+
+use super::line::{Entry, Line, key};
+use super::{Changes, Directory, DirectoryError};
+
+/// The entry that the rotating peer adds. It sorts last, so a peer that has pulled it has all that was signed again.
+const SEAL: (&str, &str) = ("~", "sealed");
+
+impl Directory {
+    /// Signs with the current root what this peer may carry over from retired ones.
+    pub(super) fn follow_root(&self) -> Result<(), DirectoryError> {
+        let _alone = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let root = self.authority.root();
+        let mut changes = Changes::new();
+        {
+            let held = self.read();
+            if !held.has_older_than(root.number) {
+                return Ok(());
+            }
+            let old = held.after("").filter(|(_, line)| line.root < root.number);
+            for (key, line) in old.filter(|(_, line)| root.made_here || line.entry.body.is_none()) {
+                match line.sign_again(&*self.authority) {
+                    Ok(line) => changes.insert(key.clone(), Some(line)),
+                    Err(DirectoryError::NoCaKey) => return Ok(()),
+                    Err(error) => return Err(error),
+                };
+            }
+        }
+        if root.made_here {
+            let (kind, name, body) = (SEAL.0.into(), SEAL.1.into(), serde_json::value::to_raw_value(&true)?);
+            let seal = Entry { kind, name, generation: 1, revision: 0, expires: None, body: Some(body) };
+            changes.insert(seal.key(), Some(Line::sign(&seal, &*self.authority)?));
+        }
+        if changes.is_empty() { Ok(()) } else { self.keep(changes) }
+    }
+
+    /// The current root's number, if this copy holds everything that was carried over to that root.
+    pub(super) fn complete_under(&self) -> Option<u64> {
+        let (root, held) = (self.authority.root(), self.read());
+        let sealed = held.line(&key(SEAL.0, SEAL.1)).is_some_and(|seal| seal.root == root.number);
+        let signed_here = root.made_here && !held.has_older_than(root.number);
+        (sealed || signed_here).then_some(root.number)
+    }
+
+    /// Forgets the lines of retired roots in a range of keys that was pulled from a copy complete under `root`.
+    pub(super) fn retire(&self, root: u64, after: &str, until: Option<&str>) -> Result<(), DirectoryError> {
+        let _alone = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let old: Changes = {
+            let held = self.read();
+            if root != self.authority.root().number || !held.has_older_than(root) {
+                return Ok(());
+            }
+            let range =
+                held.after(after).take_while(|(key, _)| until.is_none_or(|until| key.as_str() <= until));
+            range.filter(|(_, line)| line.root < root).map(|(key, _)| (key.clone(), None)).collect()
+        };
+        if old.is_empty() { Ok(()) } else { self.keep(old) }
+    }
+}

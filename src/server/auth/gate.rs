@@ -1,0 +1,69 @@
+//! Authenticates the requests of one connection, and marks each with its caller.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::Request;
+use axum::response::{IntoResponse, Response};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hyper::body::Incoming;
+
+use super::lobby::Ticket;
+use super::{Authenticator, Expires, Proof, Refusal};
+use crate::api::{Address, ApiError, Caller, is_public};
+use crate::web;
+
+/// What is known of a connection.
+pub(crate) struct Gate {
+    pub authenticator: Arc<Authenticator>,
+    /// The caller that the socket or a client certificate proves.
+    pub proved: Option<Caller>,
+    pub address: Option<SocketAddr>,
+    pub ticket: Option<Arc<Ticket>>,
+}
+
+impl Gate {
+    /// Marks a request with its caller, or answers it. Unless the request is `brief`, returns a future that resolves when
+    /// its token no longer holds.
+    pub async fn admit(
+        &self,
+        request: &mut Request<Incoming>,
+        brief: bool,
+    ) -> Result<Option<BoxFuture<'static, Refusal>>, Box<Response>> {
+        let (proof, ended) =
+            match self.authenticator.authenticate(self.proved.as_ref(), request.headers()).await {
+                Ok((proof, token)) => {
+                    if let Some(ticket) = &self.ticket {
+                        ticket.leave();
+                    }
+                    let watch =
+                        |token: &str| self.authenticator.clone().ended(token.into(), proof.clone()).boxed();
+                    let ended = token.filter(|_| !brief).map(watch);
+                    (proof, ended)
+                }
+                Err(refusal) => {
+                    if let Some(page) = web::before_token(request) {
+                        return Err(page.into());
+                    }
+                    if refusal != Refusal::Missing && !is_public(request.uri().path()) {
+                        return Err(ApiError::from(refusal).into_response().into());
+                    }
+                    // The router lets it call public routes only.
+                    (Proof::from(Caller::Anonymous), None)
+                }
+            };
+        let extensions = request.extensions_mut();
+        extensions.insert(proof.caller);
+        if let Some(at) = proof.expires {
+            extensions.insert(Expires(at));
+        }
+        if let Some(address) = self.address {
+            extensions.insert(Address(address));
+        }
+        if !brief {
+            extensions.insert(self.authenticator.clone());
+        }
+        Ok(ended)
+    }
+}
