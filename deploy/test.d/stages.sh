@@ -25,6 +25,7 @@ stage_packages() {
         rustup component add rustfmt clippy
     fi
     install_minio
+    install_provider
     cargo --version
     cargo fetch --locked
 }
@@ -34,6 +35,24 @@ install_minio() {
     if [[ -x $STARLING_MINIO ]] || ! command -v micromamba >/dev/null; then return; fi
     rm -rf "${STARLING_MINIO%/bin/minio}"
     micromamba create -q -y -p "${STARLING_MINIO%/bin/minio}" -c conda-forge "minio-server=$minio_version"
+}
+
+# The identity provider of the single sign-on tests. Debian 12's Node.js is too old for it, so conda-forge's is used if
+# the system has none of version 20 or later. Without either, those tests report that they were skipped.
+install_provider() {
+    local source=simulations/system/provider folder=$STARLING_OIDC_PROVIDER
+    local PATH=$folder/node/bin:$PATH
+    if ! command -v npm >/dev/null || ! node -e 'process.exit(parseInt(process.versions.node) >= 20 ? 0 : 1)'; then
+        command -v micromamba >/dev/null || return 0
+        rm -rf "$folder/node"
+        micromamba create -q -y -p "$folder/node" -c conda-forge nodejs=22
+        hash -r
+    fi
+    if cmp -s "$source/package-lock.json" "$folder/installed.json"; then return; fi
+    mkdir -p "$folder"
+    cp "$source/package.json" "$source/package-lock.json" "$folder"
+    (cd "$folder" && npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier)
+    cp "$source/package-lock.json" "$folder/installed.json"
 }
 
 install_packages() {

@@ -17,6 +17,18 @@ pub fn options() -> OpenOptions {
     options
 }
 
+/// Replaces a private file durably. After a crash it holds either the old bytes or the new ones. Only one writer may
+/// replace a file at a time.
+pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut next = path.as_os_str().to_owned();
+    next.push(".new");
+    let mut file = options().write(true).create(true).truncate(true).open(&next)?;
+    io::Write::write_all(&mut file, bytes)?;
+    file.sync_all()?;
+    fs::rename(&next, path)?;
+    path.parent().map_or(Ok(()), |folder| fs::File::open(folder)?.sync_all())
+}
+
 /// Makes a folder, and those above it, with mode 0700. One that is there stays as it is.
 pub fn make(folder: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)

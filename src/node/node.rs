@@ -316,6 +316,9 @@ impl PeerHandle for Node {
     async fn prefetch(&self, dataset: DatasetUse, flow: Flow) -> starling_data::Result<()> {
         self.parts.datasets.prefetch(&dataset, &flow).await.map(drop)
     }
+    fn root_certificate(&self) -> Option<Vec<u8>> {
+        Some(self.parts.identity.ca_certificate().to_vec())
+    }
     fn api_tls(&self) -> Option<String> {
         self.parts.api_tls.map(|address| address.to_string())
     }

@@ -249,6 +249,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn api_tls(&self) -> Option<String> {
         None
     }
+    /// The mesh's root certificate, in DER.
+    fn root_certificate(&self) -> Option<Vec<u8>> {
+        None
+    }
     /// Connects to the member that answers at this address, remembers the address, and returns the member's name.
     async fn reconnect(&self, address: &Address) -> Result<PeerName, ReconnectError> {
         Err(ReconnectError::Unreachable(address.clone(), "this peer has no network".into()))

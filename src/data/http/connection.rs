@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use http_body_util::{BodyExt, Limited};
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -26,11 +26,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
 pub(super) type Connector = Arc<dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn Duplex>>> + Send + Sync>;
 
+pub(super) type Bearer = Arc<dyn Fn() -> BoxFuture<'static, Result<String>> + Send + Sync>;
+
 #[derive(Clone)]
 pub(super) struct Connection {
     connector: Connector,
     pub prefix: String,
     pub headers: HeaderMap,
+    pub bearer: Option<Bearer>,
     pub idle: Duration,
     /// A connection whose last answer was read to its end.
     spare: Arc<Mutex<Option<SendRequest<Body>>>>,
@@ -43,7 +46,7 @@ impl Connection {
         let headers =
             headers.into_iter().map(|(name, value)| (name, HeaderValue::from_static(value))).collect();
         let (spare, bytes) = Default::default();
-        Self { connector, prefix: "/v1/trees".into(), headers, idle: IDLE, spare, bytes }
+        Self { connector, prefix: "/v1/trees".into(), headers, bearer: None, idle: IDLE, spare, bytes }
     }
 
     /// All bytes that were sent and received so far.
@@ -76,6 +79,12 @@ impl Connection {
         let mut request =
             request.map_err(|e| Error::invalid(format!("the path prefix is not valid: {e}")))?;
         *request.headers_mut() = self.headers.clone();
+        if let Some(bearer) = &self.bearer {
+            let value = HeaderValue::try_from(format!("Bearer {}", bearer().await?));
+            let value =
+                value.map_err(|_| Error::invalid("the token has characters that HTTP does not allow"))?;
+            request.headers_mut().insert(AUTHORIZATION, value);
+        }
         let mut sender = self.open().await?;
         let response = sender.send_request(request).await.map_err(|error| broken(&error))?;
         Ok((response.map(wire::boxed), sender))

@@ -87,6 +87,15 @@ impl Remote {
         self.header("authorization", &format!("Bearer {bearer}"))
     }
 
+    /// Asks for the bearer token before each request, because a transfer may outlast a short-lived one.
+    pub fn token_from<Fut>(mut self, token: impl Fn() -> Fut + Send + Sync + 'static) -> Self
+    where
+        Fut: Future<Output = Result<String>> + Send + 'static,
+    {
+        self.0.bearer = Some(Arc::new(move || token().boxed()));
+        self
+    }
+
     /// Sends a header with every request. `Host` is `localhost` unless it is set here.
     pub fn header(mut self, name: &str, value: &str) -> Result<Self> {
         let (Ok(header), Ok(mut value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) else {
