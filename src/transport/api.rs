@@ -96,6 +96,12 @@ pub trait Admission: Send + Sync + 'static {
         self.admitted(name, store)
     }
 
+    /// The key in a current member's entry. A certificate for that name and any other key is refused.
+    fn key_of(&self, name: &PeerName) -> Option<crate::PublicKey> {
+        let _ = name;
+        None
+    }
+
     /// The signed line of this name, to be shown; none where there is none.
     fn line(&self, name: &PeerName) -> Option<Vec<u8>> {
         let _ = name;

@@ -27,6 +27,7 @@ use x509_parser::oid_registry::OID_SIG_ED25519;
 
 use super::identity::{IdentityError, Issued};
 use super::keys::{PublicKey, SecretKey};
+use super::root::Root;
 
 /// The DNS name in every certificate: constant, so that the stock verifier runs and nothing is told.
 pub(super) const DNS_NAME: &str = "mesh.internal";
@@ -73,13 +74,16 @@ pub(super) struct Proven {
     pub name: PeerName,
     pub key: PublicKey,
     pub validity: (WallTime, WallTime),
+    /// The number of the root that signed it.
+    pub root: u64,
 }
 
 /// The mesh's trust root, with its key where this peer holds it.
 #[derive(Debug)]
 pub(super) struct Authority {
     certificate: CertificateDer<'static>,
-    public: PublicKey,
+    root: Root,
+    subjects: Vec<rustls::DistinguishedName>,
     key: Option<SecretKey>,
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
@@ -98,10 +102,22 @@ impl PublicKeyData for Subject<'_> {
 impl Authority {
     /// A new mesh.
     pub fn create() -> Result<Self, IdentityError> {
+        Self::generate("mesh", None)
+    }
+
+    /// A later root of the same mesh.
+    pub fn successor(&self, number: u64, made_by: &PeerName) -> Result<Self, IdentityError> {
+        Self::generate(&format!("mesh root {number}"), Some(Root::uri(self.mesh(), number, made_by)))
+    }
+
+    fn generate(common_name: &str, uri: Option<String>) -> Result<Self, IdentityError> {
         let made = |e: rcgen::Error| IdentityError::Make("trust root", e.to_string());
         let key = SecretKey::generate().ok_or(IdentityError::Make("key", "no randomness".into()))?;
         let mut params = params(WallTime(now()), CA_LIFETIME)?;
-        params.distinguished_name.push(DnType::CommonName, "mesh");
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        if let Some(uri) = uri {
+            params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into().map_err(made)?)];
+        }
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&rcgen_key(&key)?).map_err(made)?;
@@ -112,7 +128,11 @@ impl Authority {
     pub fn new(certificate: &[u8], key: Option<&[u8]>) -> Result<Self, IdentityError> {
         let bad = |e: String| IdentityError::Bad("the trust root", e);
         let certificate = CertificateDer::from(certificate.to_vec());
-        let public = ed25519(&parse(&certificate).map_err(bad)?).map_err(bad)?;
+        let parsed = parse(&certificate).map_err(bad)?;
+        let public = ed25519(&parsed).map_err(bad)?;
+        let root =
+            Root::read(fingerprint(&certificate), public, uris(&parsed).map_err(bad)?.first().copied());
+        let root = root.ok_or_else(|| bad("it does not name its mesh".into()))?;
         let key = match key {
             None => None,
             Some(bytes) => match SecretKey::from_pkcs8(bytes) {
@@ -122,7 +142,7 @@ impl Authority {
         };
         let mut roots = RootCertStore::empty();
         roots.add(certificate.clone()).map_err(|e| bad(e.to_string()))?;
-        let roots = Arc::new(roots);
+        let (subjects, roots) = (roots.subjects(), Arc::new(roots));
         // Optional, since strangers may use the join channel: the mesh's own protocol insists after TLS.
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
             .allow_unauthenticated()
@@ -131,14 +151,20 @@ impl Authority {
             .map_err(|e| bad(e.to_string()))?;
         let servers = WebPkiServerVerifier::builder_with_provider(roots, provider());
         let servers = servers.build().map_err(|e| bad(e.to_string()))?;
-        Ok(Self { certificate, public, key, clients, servers })
+        Ok(Self { certificate, root, subjects, key, clients, servers })
     }
 
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
+    pub fn root(&self) -> &Root {
+        &self.root
+    }
+    pub fn subjects(&self) -> &[rustls::DistinguishedName] {
+        &self.subjects
+    }
     pub fn public(&self) -> PublicKey {
-        self.public
+        self.root.public
     }
     pub fn key_pkcs8(&self) -> Option<&[u8]> {
         self.key.as_ref().map(SecretKey::pkcs8)
@@ -150,7 +176,7 @@ impl Authority {
         self.servers.clone()
     }
     pub fn mesh(&self) -> MeshId {
-        MeshId(fingerprint(&self.certificate)[..16].try_into().expect("16 of 32"))
+        self.root.mesh
     }
     pub fn sign_bytes(&self, context: &str, bytes: &[u8]) -> Result<Vec<u8>, IdentityError> {
         Ok(self.key.as_ref().ok_or(IdentityError::NoCaKey)?.sign_bytes(context, bytes))
@@ -197,6 +223,7 @@ impl Authority {
             name: peer_name(&parsed, self.mesh()).map_err(bad)?,
             key: ed25519(&parsed).map_err(bad)?,
             validity: (millis(validity.not_before.timestamp()), millis(validity.not_after.timestamp())),
+            root: self.root.number,
         })
     }
 
@@ -262,18 +289,27 @@ fn ed25519(certificate: &x509_parser::certificate::X509Certificate<'_>) -> Resul
     }
 }
 
+/// The key in a certificate, whoever signed it and whenever it expires.
+pub(super) fn key_in(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
+    ed25519(&parse(certificate).ok()?).ok()
+}
+
+fn uris<'a>(certificate: &x509_parser::certificate::X509Certificate<'a>) -> Result<Vec<&'a str>, String> {
+    let names = certificate.subject_alternative_name().map_err(|e| e.to_string())?;
+    let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
+    let uris = names.iter().filter_map(|name| match name {
+        GeneralName::URI(uri) => Some(*uri),
+        _ => None,
+    });
+    Ok(uris.collect())
+}
+
 /// The one SAN URI must be this mesh's and name a peer.
 fn peer_name(
     certificate: &x509_parser::certificate::X509Certificate<'_>,
     mesh: MeshId,
 ) -> Result<PeerName, String> {
-    let names = certificate.subject_alternative_name().map_err(|e| e.to_string())?;
-    let names = names.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();
-    let mut uris = names.iter().filter_map(|name| match name {
-        GeneralName::URI(uri) => Some(*uri),
-        _ => None,
-    });
-    let (Some(uri), None) = (uris.next(), uris.next()) else {
+    let [uri] = uris(certificate)?[..] else {
         return Err("it does not name exactly one peer".into());
     };
     let name =

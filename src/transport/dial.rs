@@ -73,7 +73,12 @@ async fn call(shared: &Arc<Shared>, due: &Due, slots: Arc<Semaphore>) -> Option<
         }
         let linked = match connection {
             Ok(connection) => greet::dial(shared, &due.peer, &connection).await,
-            Err(error) => Err(error.to_string()),
+            Err(error) => {
+                if matches!(error, HandshakeError::OtherMesh | HandshakeError::Clock) {
+                    shared.trust.doubt(&due.peer);
+                }
+                Err(error.to_string())
+            }
         };
         match linked {
             Ok(()) => return None,

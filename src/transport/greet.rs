@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 use super::link::{Met, close};
 use super::shared::{GREETINGS_MAX, Shared};
 use super::wire::{FrameError, Greeting, HELLO_BYTES_MAX, Hello, read_frame, write_value};
-use super::{certs, join, tls};
+use super::{certs, join, tls, trust_channel};
 
 /// So begins why a dial failed, where the other side is of this mesh and takes no link from this peer: its words follow.
 pub const REFUSES: &str = "it refuses this peer: ";
@@ -114,6 +114,9 @@ async fn greet(shared: &Arc<Shared>, incoming: quinn::Incoming) {
     if tls::alpn(&connection).is_some_and(|alpn| alpn == tls::ALPN_JOIN) {
         return join::serve(shared, connection).await;
     }
+    if tls::alpn(&connection).is_some_and(|alpn| alpn == tls::ALPN_TRUST) {
+        return trust_channel::serve(shared, connection).await;
+    }
     match timeout(limit, answer(shared, &connection)).await {
         Ok(Ok((met, control))) => {
             if let Err(why) = shared.add_link(met, control) {
@@ -154,14 +157,14 @@ async fn answer(shared: &Arc<Shared>, connection: &Connection) -> Result<(Met, R
         // Two machines behind NAT may advertise the same private address.
         return Err(Failed::Misdialled(hello.name));
     }
-    shared.admits(&hello).map_err(Failed::Refused)?;
+    shared.admits(&hello, &proven).map_err(Failed::Refused)?;
     let proof = shared.proof(connection).ok_or(Failed::Stranger)?;
     write_value(&mut send, Kind::Hello, &Greeting::Welcome(shared.hello(), proof)).await?;
     let Greeting::Ready = read_greeting(&mut recv).await? else {
         return Err(Failed::Broken("the other side did not finish the greeting".into()));
     };
     // The caller chose how long that took, and a removal meanwhile has closed only the links that stood.
-    shared.admits(&hello).map_err(Failed::Refused)?;
+    shared.admits(&hello, &proven).map_err(Failed::Refused)?;
     Ok((met(connection, hello, false, &proven, send, clock_ahead_ms), recv))
 }
 
@@ -194,7 +197,7 @@ pub(super) async fn dial(
         if hello.name != *peer {
             return Err(Failed::Misdialled(hello.name));
         }
-        shared.admits(&hello).map_err(Failed::Refused)?;
+        shared.admits(&hello, &proven).map_err(Failed::Refused)?;
         write_value(&mut send, Kind::Hello, &Greeting::Ready).await?;
         Ok((met(connection, hello, true, &proven, send, clock_ahead_ms), recv))
     };
@@ -205,8 +208,8 @@ pub(super) async fn dial(
 /// Learns which member is at the other end, and closes the connection without making a link of it.
 pub(super) async fn identify(shared: &Arc<Shared>, connection: &Connection) -> Result<Hello, String> {
     let call = async {
-        let (hello, ..) = introduce(shared, connection).await?;
-        shared.admits(&hello).map_err(Failed::Refused)?;
+        let (hello, proven, ..) = introduce(shared, connection).await?;
+        shared.admits(&hello, &proven).map_err(Failed::Refused)?;
         Ok(hello)
     };
     let hello = in_time(shared, connection, call).await?;
@@ -260,5 +263,5 @@ fn met(
     clock_ahead_ms: i64,
 ) -> Met {
     let connection = connection.clone();
-    Met { connection, hello, dialled, good_until_ms: proven.validity.1.0, control, clock_ahead_ms }
+    Met { connection, hello, dialled, proven: proven.clone(), control, clock_ahead_ms }
 }

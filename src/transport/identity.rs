@@ -2,18 +2,23 @@
 //!
 //! Files, all 0600: `ca.pem` (the trust root), `ca.key` (its key, where this peer holds it), `peer.key`,
 //! and `peer.pem` (both certificates). `peer.pem` is written last: with it the identity is complete.
+//! A rotation of the trust root adds `ca.former` and, while it is under way, `rotation`.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use starling_base::{MeshId, PeerName, Span, WallTime};
 use starling_host::private;
-use tracing::info;
+use tokio::sync::watch;
+use tracing::{error, info};
 
 use super::certs::{self, Authority, Proven};
 use super::keys::{PublicKey, SecretKey};
+use super::root::{self, NewRoot, Root};
+use super::shared::lock;
 use super::state::{read_optional, unpem, write_atomic};
 
 /// Certificates live this long unless configured otherwise.
@@ -58,8 +63,28 @@ pub struct Identity {
     name: PeerName,
     lifetime: Span,
     key: SecretKey,
-    authority: Authority,
+    authorities: Authorities,
+    root: watch::Sender<Root>,
     current: ArcSwap<Current>,
+    /// Keeps a renewal and a rotation from writing at the same time.
+    writing: Mutex<()>,
+}
+
+/// Every root since this start, of which only the last counts. The list only grows, so that callers can borrow from it.
+#[derive(Debug)]
+struct Authorities {
+    authority: Authority,
+    next: OnceLock<Box<Authorities>>,
+}
+
+impl Authorities {
+    fn new(authority: Authority) -> Self {
+        Self { authority, next: OnceLock::new() }
+    }
+
+    fn last(&self) -> &Self {
+        std::iter::successors(Some(self), |each| each.next.get().map(Box::as_ref)).last().unwrap_or(self)
+    }
 }
 
 /// The certificates in use.
@@ -105,6 +130,7 @@ impl Identity {
     pub fn open(folder: &Path, lifetime: Span) -> Result<Self, IdentityError> {
         let missing = || IdentityError::Missing(folder.to_owned());
         close_to_others(folder)?;
+        root::finish(folder)?;
         let read = |file: &str| read_optional(&folder.join(file));
         let issued = unpem("peer.pem", &read("peer.pem")?.ok_or_else(missing)?)?;
         let ca = unpem("ca.pem", &read("ca.pem")?.ok_or_else(missing)?)?;
@@ -126,8 +152,8 @@ impl Identity {
         lifetime: Span,
     ) -> Result<Self, IdentityError> {
         let identity = Self::assemble(folder, key, authority, issued.clone(), lifetime, false)?;
-        write_atomic(&folder.join("ca.pem"), certs::pem(&[identity.authority.certificate()]).as_bytes())?;
-        if let Some(ca_key) = identity.authority.key_pkcs8() {
+        write_atomic(&folder.join("ca.pem"), certs::pem(&[identity.authority().certificate()]).as_bytes())?;
+        if let Some(ca_key) = identity.authority().key_pkcs8() {
             write_atomic(&folder.join("ca.key"), ca_key)?;
         }
         write_atomic(&folder.join("peer.pem"), certs::pem(&[&issued.named, &issued.nameless]).as_bytes())?;
@@ -150,8 +176,10 @@ impl Identity {
             name: proven.name,
             lifetime,
             key,
-            authority,
+            root: watch::Sender::new(authority.root().clone()),
+            authorities: Authorities::new(authority),
             current: ArcSwap::from_pointee(current),
+            writing: Mutex::default(),
         })
     }
 
@@ -159,25 +187,41 @@ impl Identity {
     pub fn name(&self) -> &PeerName {
         &self.name
     }
-    /// The mesh: the first 16 bytes of SHA-256 of the trust root.
+    /// The mesh: the first 16 bytes of SHA-256 of its first trust root.
     pub fn mesh(&self) -> MeshId {
-        self.authority.mesh()
+        self.authority().mesh()
+    }
+    /// The trust root in use.
+    pub fn root(&self) -> Root {
+        self.authority().root().clone()
+    }
+    /// The trust root as rotations change it.
+    pub fn watch_root(&self) -> watch::Receiver<Root> {
+        self.root.subscribe()
+    }
+    /// Whether this is the fingerprint of the trust root, or of one that this peer trusted before. Reads the disk.
+    pub fn has_trusted(&self, fingerprint: &[u8; 32]) -> bool {
+        *fingerprint == self.ca_fingerprint() || root::is_former(&self.folder, fingerprint)
+    }
+    /// The trust root in PEM, for clients.
+    pub fn ca_pem(&self) -> String {
+        certs::pem(&[self.ca_certificate()])
     }
     /// SHA-256 of the trust root, for join tokens.
     pub fn ca_fingerprint(&self) -> [u8; 32] {
-        certs::fingerprint(self.authority.certificate())
+        self.authority().root().fingerprint
     }
     /// The trust root, for join answers.
     pub fn ca_certificate(&self) -> &CertificateDer<'static> {
-        self.authority.certificate()
+        self.authority().certificate()
     }
-    /// The mesh's private key (PKCS#8), if this peer holds it. Only for the join answer.
+    /// The mesh's private key (PKCS#8), if this peer holds it. Only for a member that is to hold it too.
     pub fn ca_key(&self) -> Option<&[u8]> {
-        self.authority.key_pkcs8()
+        self.authority().key_pkcs8()
     }
-    /// The mesh's public key: checks what [`Self::ca_sign_bytes`] signed.
+    /// The mesh's public key: checks what [`Self::ca_sign_bytes`] signed. A rotation changes it.
     pub fn ca_public(&self) -> PublicKey {
-        self.authority.public()
+        self.authority().public()
     }
     /// This peer's public key.
     pub fn public(&self) -> PublicKey {
@@ -200,21 +244,66 @@ impl Identity {
 
     /// Signs certificates for another peer's (or the own) key. Needs the mesh's key.
     pub fn sign(&self, key: &PublicKey, name: &PeerName) -> Result<Issued, IdentityError> {
-        self.authority.issue(key, name, WallTime(certs::now()), self.lifetime)
+        self.authority().issue(key, name, WallTime(certs::now()), self.lifetime)
     }
 
     /// Takes renewed certificates for the own key and name on disk and into use. Prefer
     /// [`super::Net::install`], which also shows them to the peers.
     pub fn install(&self, issued: Issued) -> Result<(), IdentityError> {
-        let proven = self.authority.check(&issued, &self.key.public(), false)?;
+        let _alone = lock(&self.writing);
+        let proven = self.check_own(self.authority(), &issued)?;
+        let text = certs::pem(&[&issued.named, &issued.nameless]);
+        write_atomic(&self.folder.join("peer.pem"), text.as_bytes())?;
+        self.current.store(Arc::new(Current { issued, validity: proven.validity }));
+        info!(name = %self.name, good_until_ms = proven.validity.1.0, "certificates renewed");
+        Ok(())
+    }
+
+    fn check_own(&self, authority: &Authority, issued: &Issued) -> Result<Proven, IdentityError> {
+        let proven = authority.check(issued, &self.key.public(), false)?;
         if proven.name != self.name {
             return Err(IdentityError::Bad("the new certificate", format!("it names {}", proven.name)));
         }
-        let text = certs::pem(&[&issued.named, &issued.nameless]);
-        write_atomic(&self.folder.join("peer.pem"), text.as_bytes())?;
-        self.current.store(std::sync::Arc::new(Current { issued, validity: proven.validity }));
-        info!(name = %self.name, good_until_ms = proven.validity.1.0, "certificates renewed");
+        Ok(proven)
+    }
+
+    /// Makes another root for this mesh, in memory only.
+    pub fn propose_root(&self, number: u64) -> Result<NewRoot, IdentityError> {
+        let next = self.authority().successor(number, &self.name)?;
+        Ok(NewRoot {
+            certificate: next.certificate().to_vec(),
+            key: next.key_pkcs8().and_then(SecretKey::from_pkcs8),
+            issued: next.issue(&self.public(), &self.name, WallTime(certs::now()), self.lifetime)?,
+        })
+    }
+
+    /// Replaces the trust root with a later one of this mesh, which the caller has reason to trust. The old CA key is
+    /// deleted. After an error nothing has changed. [`super::Net::root_changed`] applies it to the links.
+    pub fn adopt(&self, new: &NewRoot) -> Result<(), IdentityError> {
+        let _alone = lock(&self.writing);
+        let authority = Authority::new(&new.certificate, new.key.as_ref().map(SecretKey::pkcs8))?;
+        let (old, next) = (self.root(), authority.root().clone());
+        if next.mesh != old.mesh || next.number <= old.number {
+            return Err(IdentityError::Bad(
+                "the new trust root",
+                "it does not follow the current one".into(),
+            ));
+        }
+        let validity = self.check_own(&authority, &new.issued)?.validity;
+        root::commit(&self.folder, &old, new)?;
+        if let Err(error) = root::finish(&self.folder) {
+            error!(%error, "cannot write the new trust root's files; the next start will do it");
+        }
+        self.authorities.last().next.get_or_init(|| Box::new(Authorities::new(authority)));
+        self.current.store(Arc::new(Current { issued: new.issued.clone(), validity }));
+        info!(number = next.number, fingerprint = next.fingerprint_text(), "the trust root was rotated");
+        self.root.send_replace(next);
         Ok(())
+    }
+
+    /// The name and key in a peer's certificate, if the current root signed it and it has not expired.
+    pub fn subject_of(&self, certificate: &[u8]) -> Option<(PeerName, PublicKey)> {
+        self.prove(&CertificateDer::from(certificate)).ok().map(|proven| (proven.name, proven.key))
     }
 
     /// Signs with the peer's key.
@@ -223,15 +312,15 @@ impl Identity {
     }
     /// Signs with the mesh's key, if this peer holds it.
     pub fn ca_sign_bytes(&self, context: &str, bytes: &[u8]) -> Result<Vec<u8>, IdentityError> {
-        self.authority.sign_bytes(context, bytes)
+        self.authority().sign_bytes(context, bytes)
     }
 
     /// Reads who a certificate of this mesh names. Refused: other meshes, expired, nameless, malformed.
     pub(super) fn prove(&self, named: &CertificateDer<'_>) -> Result<Proven, IdentityError> {
-        self.authority.prove(named, false)
+        self.authority().prove(named, false)
     }
     pub(super) fn authority(&self) -> &Authority {
-        &self.authority
+        &self.authorities.last().authority
     }
     pub(super) fn key(&self) -> &SecretKey {
         &self.key

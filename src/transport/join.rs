@@ -47,6 +47,10 @@ impl Gate {
         *lock(&self.handler) = handler;
     }
 
+    pub fn handler(&self) -> Option<Arc<dyn JoinHandler>> {
+        lock(&self.handler).clone()
+    }
+
     /// One question of this address, one a second after a burst.
     fn admits(&self, address: IpAddr) -> bool {
         let (now, mut buckets) = (Instant::now(), lock(&self.buckets));
@@ -71,15 +75,27 @@ impl Gate {
 
 /// Answers one connection of the join channel.
 pub(super) async fn serve(shared: &Arc<Shared>, connection: Connection) {
-    let handler = lock(&shared.join.handler).clone();
-    let slot = shared.join.slots.try_acquire();
-    let (Some(handler), Ok(_slot)) = (handler, slot) else { return refuse(shared, &connection) };
-    if !shared.join.admits(connection.remote_address().ip()) {
-        return refuse(shared, &connection);
-    }
-    match timeout(DEADLINE, answer(&connection, handler.as_ref())).await {
+    let counters = &shared.counters;
+    let count = |answered| if answered { counters.joins.add(1) } else { counters.joins_refused.add(1) };
+    serve_at(shared, &shared.join, JOIN_BYTES_MAX, connection, count).await;
+}
+
+/// Answers one question of at most `max` bytes from a caller without a certificate, and tells `count` whether it did.
+pub(super) async fn serve_at(
+    shared: &Shared,
+    gate: &Gate,
+    max: usize,
+    connection: Connection,
+    count: impl Fn(bool),
+) {
+    let place = gate.handler().zip(gate.slots.try_acquire().ok());
+    let Some((handler, _slot)) = place.filter(|_| gate.admits(connection.remote_address().ip())) else {
+        count(false);
+        return connection.close(VarInt::from_u32(close::REFUSED), b"");
+    };
+    match timeout(DEADLINE, answer(&connection, handler.as_ref(), max)).await {
         Ok(Ok(())) => {
-            shared.counters.joins.add(1);
+            count(true);
             // The caller closes when it has read the answer.
             let _late = timeout(Duration::from_secs(2), connection.closed()).await;
             connection.close(VarInt::from_u32(close::DONE), b"");
@@ -95,14 +111,9 @@ pub(super) async fn serve(shared: &Arc<Shared>, connection: Connection) {
     }
 }
 
-fn refuse(shared: &Shared, connection: &Connection) {
-    shared.counters.joins_refused.add(1);
-    connection.close(VarInt::from_u32(close::REFUSED), b"");
-}
-
-async fn answer(connection: &Connection, handler: &dyn JoinHandler) -> Result<(), FrameError> {
+async fn answer(connection: &Connection, handler: &dyn JoinHandler, max: usize) -> Result<(), FrameError> {
     let (mut send, mut recv) = connection.accept_bi().await?;
-    let request = read(&mut recv, JOIN_BYTES_MAX).await?;
+    let request = read(&mut recv, max).await?;
     let answer = handler.handle(request).await;
     send.write_chunk(codec::frame(Kind::Join, &answer)?.into()).await?;
     Ok(send.finish()?)
@@ -181,7 +192,7 @@ async fn connect(
     Err(failure)
 }
 
-async fn ask(connection: &Connection, request: &[u8]) -> Result<Vec<u8>, NetError> {
+pub(super) async fn ask(connection: &Connection, request: &[u8]) -> Result<Vec<u8>, NetError> {
     let lost = |e: FrameError| NetError::Lost(e.to_string());
     let talk = async {
         let (mut send, mut recv) = connection.open_bi().await?;

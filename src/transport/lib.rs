@@ -3,12 +3,12 @@
 //! The runtime uses [`Net`] and the words in [`api`]; [`Identity`] is the peer's name, its key and the
 //! mesh's trust root on disk. Everything else in this layer is private to it:
 //!
-//! - identity: `keys` (signatures), `certs` (the mesh's certificates), `state` (files), `tls`
+//! - identity: `keys` (signatures), `certs` (the mesh's certificates), `root` (its rotation), `state` (files), `tls`
 //! - bytes: `wire` (what travels in the frames of `starling_protocol::codec`)
 //! - links: `greet` (the hello), `pool` (one link per peer), `dial`, `handshake`, `link` (queues and writing),
 //!   `receive`, `inbox` (bounded way to the runtime)
 //! - services on links: `flash`, `relay`, `meter` (RTT, loss, bandwidth), `join` (strangers with a token),
-//!   `upkeep` (what happens by the clock), `counters`
+//!   `trust_channel` (renewals and rotations), `upkeep` (what happens by the clock), `counters`
 //! - bulk data: `tcp` (TLS over TCP between members), `tunnel` (the fallback inside a link)
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
@@ -30,12 +30,14 @@ mod net;
 mod pool;
 mod receive;
 mod relay;
+mod root;
 mod shared;
 mod state;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod trust_channel;
 mod tunnel;
 mod upkeep;
 mod wire;
@@ -48,6 +50,8 @@ pub use join::{join_call, join_call_from};
 pub use keys::PublicKey;
 pub use net::Net;
 pub use pool::{OTHER_DISK, STARTED_SINCE};
+pub use root::{NewRoot, Root};
 pub use tcp::MemberStream;
-pub use tls::server_certificate;
+pub use tls::{client_verifier, server_certificate};
+pub use trust_channel::{TRUST_BYTES_MAX, TRUST_HEAD};
 pub use tunnel::{TUNNEL_HEAD, Tunnels};

@@ -108,6 +108,12 @@ pub(super) struct Link {
     pub clock_ahead_ms: i64,
     /// When its certificate runs out, wall milliseconds.
     pub good_until_ms: AtomicU64,
+    /// The key that it proved to have.
+    pub key: super::PublicKey,
+    /// The number of the root that signed its certificate.
+    pub root: AtomicU64,
+    /// A renewed certificate that could not be verified, perhaps because its root is not known here yet.
+    pub unverified: Mutex<Option<super::wire::Proof>>,
     /// Whom the other side says that it reaches.
     pub reach: Mutex<BTreeSet<PeerName>>,
     /// What this side last told it about that.
@@ -133,7 +139,7 @@ pub(super) struct Met {
     pub connection: Connection,
     pub hello: Hello,
     pub dialled: bool,
-    pub good_until_ms: u64,
+    pub proven: super::certs::Proven,
     pub control: SendStream,
     pub clock_ahead_ms: i64,
 }
@@ -150,7 +156,10 @@ impl Link {
             dialled: met.dialled,
             since: Instant::now(),
             clock_ahead_ms: met.clock_ahead_ms,
-            good_until_ms: AtomicU64::new(met.good_until_ms),
+            good_until_ms: AtomicU64::new(met.proven.validity.1.0),
+            key: met.proven.key,
+            root: AtomicU64::new(met.proven.root),
+            unverified: Mutex::default(),
             reach: Mutex::default(),
             told: Mutex::default(),
             probe: Mutex::default(),

@@ -241,7 +241,8 @@ impl Net {
         let members = pool.members();
         lock(&self.shared.flashes).retain(|origin| members.contains(origin));
         for link in pool.all_links() {
-            if let Err(why) = self.shared.admission.admitted(&link.peer, &link.store) {
+            let admitted = self.shared.admission.admitted(&link.peer, &link.store);
+            if let Err(why) = admitted.and_then(|()| self.shared.check_key(&link.peer, &link.key)) {
                 link.close(close::REFUSED, &why);
             }
         }
@@ -266,7 +267,23 @@ impl Net {
     /// Takes renewed certificates into use for new links and shows them on the present ones; none is
     /// dropped. A peer that holds the mesh's key does this by itself in time. Writes to disk.
     pub fn install(&self, issued: Issued) -> Result<(), NetError> {
-        self.shared.install(issued)
+        self.shared.install(issued)?;
+        // The others have been refusing this peer if its old certificates had expired.
+        self.redial_all();
+        Ok(())
+    }
+
+    /// Applies the identity's new trust root to the links. Call it once the member list is that of the new root too.
+    pub fn root_changed(&self) -> Result<(), NetError> {
+        self.shared.trust.forget_doubts();
+        self.shared.review_links();
+        self.shared.show_certificates()?;
+        self.redial_all();
+        Ok(())
+    }
+
+    fn redial_all(&self) {
+        self.shared.pool.members().iter().for_each(|peer| self.redial(peer));
     }
 
     /// Offers what is no counter.

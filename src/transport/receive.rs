@@ -1,7 +1,6 @@
 //! What comes in on a link: streams are read, checked, and handed to whom they concern.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -169,13 +168,12 @@ async fn read_control(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream
                     return Err(CodecError::TooLarge { got: reach.len(), max: REACH_MAX }.into());
                 }
             }
-            Control::Renewed(proof) => match shared.check(&link.connection, &proof) {
-                Ok(proven) if proven.name == link.peer => {
-                    link.good_until_ms.store(proven.validity.1.0, Ordering::Relaxed);
+            Control::Renewed(proof) => {
+                *lock(&link.unverified) = Some(proof);
+                if !shared.take_renewal(&link) && shared.pool.members().contains(&link.peer) {
+                    shared.trust.doubt(&link.peer);
                 }
-                Ok(_) => return Err(CodecError::Malformed("a certificate of another peer".into()).into()),
-                Err(why) => return Err(CodecError::Malformed(why).into()),
-            },
+            }
             Control::Probed { token, bytes, micros } => meter::probed(&shared, &link, token, bytes, micros),
             Control::Pass { frame, to } => flash::pass(&shared, &link, *frame, &to)?,
         }

@@ -1,12 +1,13 @@
 //! What the tasks of one endpoint share.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::histogram::Histogram;
 use serde::Serialize;
-use starling_base::{PeerName, Rng};
+use starling_base::{PeerName, Rng, Span};
 use starling_protocol::codec::{self, Kind};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -20,8 +21,10 @@ use super::flash::Flashes;
 use super::identity::{Identity, Issued};
 use super::inbox::{Arrivals, Inbox};
 use super::join::Gate;
+use super::keys::PublicKey;
 use super::link::{Item, Lane, Link, Met, close};
 use super::pool::Pool;
+use super::trust_channel::TrustChannel;
 use super::wire::{Control, FrameError, Hello, Proof};
 use super::{certs, receive, tls};
 
@@ -37,6 +40,8 @@ pub(super) const EXTRA_LINE: &str = "line";
 pub(super) const EXTRA_PASS: &str = "pass";
 /// What the hello's signature is for.
 const HELLO_CONTEXT: &str = "hello";
+/// After a rotation, a member's link stands this long while the member fetches a certificate of the new root.
+const ROTATION_GRACE: Span = Span::secs(30);
 
 /// Locks; a panic elsewhere leaves plain data behind, never a half-made change.
 pub(super) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -60,9 +65,12 @@ pub(super) struct Shared {
     pub stop: CancellationToken,
     pub flashes: Mutex<Flashes>,
     pub join: Gate,
+    pub trust: TrustChannel,
     pub rng: Mutex<Rng>,
     pub greetings: Arc<Semaphore>,
     pub relays: Arc<Semaphore>,
+    /// Keeps a slow renewal from putting back the settings of an earlier root.
+    showing: Mutex<()>,
     started: Instant,
 }
 
@@ -98,9 +106,11 @@ impl Shared {
             stop,
             flashes: Mutex::default(),
             join: Gate::default(),
+            trust: TrustChannel::default(),
             rng: Mutex::new(Rng::new(parts.seed)),
             greetings: Arc::new(Semaphore::new(GREETINGS_MAX)),
             relays: Arc::new(Semaphore::new(RELAYED_REQUESTS_MAX)),
+            showing: Mutex::default(),
             started: Instant::now(),
         };
         (Arc::new(shared), receiver)
@@ -157,7 +167,7 @@ impl Shared {
     }
 
     /// Whether a proven peer may have a link; the text is for it to read.
-    pub fn admits(&self, hello: &Hello) -> Result<(), String> {
+    pub fn admits(&self, hello: &Hello, proven: &certs::Proven) -> Result<(), String> {
         if hello.name == *self.me() {
             return Err(format!("{} is this peer's own name", hello.name));
         }
@@ -176,7 +186,52 @@ impl Shared {
             Some(line) => self.admission.admitted_with(&hello.name, &hello.store, line)?,
             None => self.admission.admitted(&hello.name, &hello.store)?,
         }
+        self.check_key(&hello.name, &proven.key)?;
+        if proven.root != self.identity.root().number {
+            return Err("the trust root was rotated during the greeting".into());
+        }
         self.pool.refuses(hello)
+    }
+
+    /// A certificate outlives the admission that it was issued for, so a name alone proves nothing.
+    pub fn check_key(&self, peer: &PeerName, key: &PublicKey) -> Result<(), String> {
+        match self.admission.key_of(peer) {
+            Some(listed) if listed != *key => Err(format!(
+                "{peer} was admitted with another key. Join again with a new token, under another name"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Extends a link by the renewed certificate that its peer has shown, if that can be verified now.
+    pub fn take_renewal(&self, link: &Link) -> bool {
+        let mut shown = lock(&link.unverified);
+        let proven = shown.as_ref().and_then(|proof| self.check(&link.connection, proof).ok());
+        let Some(proven) = proven.filter(|proven| proven.name == link.peer && proven.key == link.key) else {
+            return false;
+        };
+        link.root.store(proven.root, Ordering::Relaxed);
+        link.good_until_ms.store(proven.validity.1.0, Ordering::Relaxed);
+        *shown = None;
+        true
+    }
+
+    /// Ends the links that rest on an earlier root: at once, unless the member list vouches for the peer's key.
+    pub fn review_links(&self) {
+        let root = self.identity.root().number;
+        for link in self.pool.all_links() {
+            if link.root.load(Ordering::Relaxed) == root || self.take_renewal(&link) {
+                continue;
+            }
+            if self.admission.key_of(&link.peer) != Some(link.key) {
+                link.close(close::REFUSED, "this peer was not carried over to the mesh's new trust root");
+            }
+            // Under this lock, a renewal that arrives now is not cut short.
+            let _shown = lock(&link.unverified);
+            if link.root.load(Ordering::Relaxed) != root {
+                link.good_until_ms.fetch_min(certs::now() + ROTATION_GRACE.as_millis(), Ordering::Relaxed);
+            }
+        }
     }
 
     /// Takes a new link into the pool and starts its tasks.
@@ -231,6 +286,12 @@ impl Shared {
     /// Takes renewed certificates on disk and into use: new handshakes show them, standing links hear of them.
     pub fn install(self: &Arc<Self>, issued: Issued) -> Result<(), NetError> {
         self.identity.install(issued)?;
+        self.show_certificates()
+    }
+
+    /// Uses the identity's current root and certificates in new handshakes, and tells the standing links.
+    pub fn show_certificates(self: &Arc<Self>) -> Result<(), NetError> {
+        let _alone = lock(&self.showing);
         self.endpoint.set_server_config(Some(tls::server_config(&self.identity, &self.config)?));
         self.client.store(Arc::new(tls::client_config(&self.identity, &self.config)?));
         self.counters.renewals.add(1);

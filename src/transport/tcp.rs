@@ -63,11 +63,11 @@ impl Net {
             let session = stream.get_ref().1;
             let binding = binding(session)?;
             let certificate = session.peer_certificates().and_then(<[_]>::first);
-            let peer =
-                identity.prove(certificate.ok_or_else(|| refused("no certificate"))?).map_err(refused)?.name;
+            let proven =
+                identity.prove(certificate.ok_or_else(|| refused("no certificate"))?).map_err(refused)?;
             let mut store = StoreId::default();
             stream.read_exact(&mut store.0).await?;
-            self.admit(&peer, &store)?;
+            self.admit(&proven, &store)?;
             let named = identity.issued().named;
             let length = u16::try_from(named.len()).map_err(refused)?.to_be_bytes();
             let signature = identity.sign_bytes(CONTEXT, &binding);
@@ -75,7 +75,7 @@ impl Net {
                 .write_all(&[&self.shared.config.store.0[..], &signature, &length, &named].concat())
                 .await?;
             stream.flush().await?;
-            Ok((peer, stream.into()))
+            Ok((proven.name, stream.into()))
         })
         .await
     }
@@ -118,11 +118,13 @@ impl Net {
         if proven.name != *peer || !proven.key.verify_bytes(CONTEXT, &binding, &signature) {
             return Err(refused(format!("another peer answers at {address}")));
         }
-        self.admit(peer, &store)?;
+        self.admit(&proven, &store)?;
         Ok(stream.into())
     }
 
-    fn admit(&self, peer: &PeerName, store: &StoreId) -> io::Result<()> {
+    fn admit(&self, proven: &certs::Proven, store: &StoreId) -> io::Result<()> {
+        let peer = &proven.name;
+        self.shared.check_key(peer, &proven.key).map_err(refused)?;
         if !self.is_member(peer) || self.shared.pool.blocked(peer) {
             return Err(refused(format!("{peer} is not a member")));
         }

@@ -8,6 +8,7 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
@@ -16,11 +17,14 @@ use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime}
 use super::api::{NetConfig, NetError};
 use super::certs::{self, fingerprint, provider};
 use super::identity::Identity;
+use super::keys::PublicKey;
 
 /// Between members.
 pub(super) const ALPN_MESH: &[u8] = b"starling/1";
 /// From strangers that hold a token.
 pub(super) const ALPN_JOIN: &[u8] = b"starling-join/1";
+/// From members whose certificates may be of no use.
+pub(super) const ALPN_TRUST: &[u8] = b"starling-trust/1";
 /// Packets that may come before one goes back for the acknowledgement alone.
 const ACKNOWLEDGED_AT_ONCE: u32 = 8;
 /// Streams and bytes that a side may use before its hello was accepted.
@@ -40,7 +44,7 @@ struct Nameless {
 impl ResolvesServerCert for Nameless {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let offered: Vec<&[u8]> = hello.alpn()?.collect();
-        if offered.contains(&ALPN_MESH) {
+        if offered.contains(&ALPN_MESH) || offered.contains(&ALPN_TRUST) {
             Some(self.mesh.clone())
         } else if offered.contains(&ALPN_JOIN) {
             Some(self.join.clone())
@@ -68,6 +72,50 @@ impl ResolvesServerCert for OfTheMoment {
 pub fn server_certificate(identity: Arc<Identity>) -> Result<Arc<dyn ResolvesServerCert>, rustls::Error> {
     let key = rustls::crypto::ring::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(identity.key().pkcs8()))?;
     Ok(Arc::new(OfTheMoment { identity, key }))
+}
+
+/// Checks optional client certificates against the trust root of the moment, for a server that outlives rotations.
+pub fn client_verifier(identity: Arc<Identity>) -> Arc<dyn ClientCertVerifier> {
+    Arc::new(CurrentRoot(identity))
+}
+
+#[derive(Debug)]
+struct CurrentRoot(Arc<Identity>);
+
+impl ClientCertVerifier for CurrentRoot {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+    fn root_hint_subjects(&self) -> &[rustls::DistinguishedName] {
+        self.0.authority().subjects()
+    }
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        self.0.authority().clients().verify_client_cert(end_entity, intermediates, now)
+    }
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.authority().clients().verify_tls12_signature(message, certificate, signature)
+    }
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.authority().clients().verify_tls13_signature(message, certificate, signature)
+    }
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.authority().clients().supported_verify_schemes()
+    }
 }
 
 /// The listening side on TCP, without its protocols.
@@ -102,7 +150,7 @@ pub(super) fn server_config(
         join: Arc::new(CertifiedKey::new(chain, key)),
     };
     let mut tls = server_showing(identity, Arc::new(shown))?;
-    tls.alpn_protocols = vec![ALPN_MESH.to_vec(), ALPN_JOIN.to_vec()];
+    tls.alpn_protocols = vec![ALPN_MESH.to_vec(), ALPN_JOIN.to_vec(), ALPN_TRUST.to_vec()];
     let mut quic =
         quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).map_err(failed)?));
     quic.migration(false).max_incoming(256).incoming_buffer_size_total(4 << 20);
@@ -136,13 +184,22 @@ pub(super) fn client_for_members(identity: &Identity) -> Result<rustls::ClientCo
 
 /// The calling side of a stranger that knows the mesh by its fingerprint only.
 pub(super) fn join_config(ca_fingerprint: [u8; 32]) -> Result<quinn::ClientConfig, NetError> {
+    without_certificate(Pinned::Root(ca_fingerprint), ALPN_JOIN)
+}
+
+/// The calling side of a member that knows the other side by its key only.
+pub(super) fn trust_config(keys: Vec<PublicKey>) -> Result<quinn::ClientConfig, NetError> {
+    without_certificate(Pinned::Keys(keys), ALPN_TRUST)
+}
+
+fn without_certificate(pinned: Pinned, protocol: &[u8]) -> Result<quinn::ClientConfig, NetError> {
     let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(failed)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ByFingerprint(ca_fingerprint)))
+        .with_custom_certificate_verifier(Arc::new(pinned))
         .with_no_client_auth();
-    tls.alpn_protocols = vec![ALPN_JOIN.to_vec()];
+    tls.alpn_protocols = vec![protocol.to_vec()];
     tls.resumption = rustls::client::Resumption::disabled();
     finish_client(tls, Arc::new(TransportConfig::default()))
 }
@@ -183,11 +240,16 @@ pub(super) fn widen(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(256));
 }
 
-/// Believes a server whose chain holds the trust root with this fingerprint, and is signed by it.
+/// Which server to believe.
 #[derive(Debug)]
-struct ByFingerprint([u8; 32]);
+enum Pinned {
+    /// One whose chain holds the trust root with this fingerprint, and is signed by it.
+    Root([u8; 32]),
+    /// One that has one of these keys, whatever else its certificate says.
+    Keys(Vec<PublicKey>),
+}
 
-impl ServerCertVerifier for ByFingerprint {
+impl ServerCertVerifier for Pinned {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -196,8 +258,15 @@ impl ServerCertVerifier for ByFingerprint {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let root = intermediates.iter().take(4).find(|der| fingerprint(der) == self.0);
-        let root = root.ok_or(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
+        let unknown = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        let root = match self {
+            Self::Root(pinned) => intermediates.iter().take(4).find(|der| fingerprint(der) == *pinned),
+            Self::Keys(keys) => {
+                let known = certs::key_in(end_entity).is_some_and(|key| keys.contains(&key));
+                return known.then(ServerCertVerified::assertion).ok_or(unknown);
+            }
+        };
+        let root = root.ok_or(unknown)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.clone().into_owned())?;
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())

@@ -36,6 +36,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         }
         let now = WallTime(certs::now());
         renew(&shared, now, &mut renew_after).await;
+        shared.review_links();
         for link in shared.pool.all_links().into_iter().filter(|link| link.expired(now.0)) {
             warn!(peer = %link.peer, "closed the connection to a peer whose certificate has expired");
             link.close(close::EXPIRED, "the certificate has expired");

@@ -74,6 +74,10 @@ impl Admission for Roster {
         Ok(())
     }
 
+    fn key_of(&self, name: &PeerName) -> Option<starling_transport::PublicKey> {
+        self.members.list().member(name).map(|entry| entry.public_key)
+    }
+
     fn line(&self, name: &PeerName) -> Option<Vec<u8>> {
         self.members.list().line(name).and_then(|line| serde_json::to_vec(line).ok())
     }
