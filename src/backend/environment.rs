@@ -98,6 +98,7 @@ pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, 
         warn_command: warning.command,
         echo: false,
         remote: None,
+        secrets: spec.secrets.clone(),
     })
 }
 
@@ -181,6 +182,10 @@ pub fn common_env(
     }
     for (name, value) in &spec.env {
         set(&mut env, name, value);
+    }
+    // The guard fills in the values, which must not be written anywhere.
+    for name in &spec.secrets {
+        set(&mut env, name, "");
     }
     let checkpoint = command.checkpoint.as_ref().or(spec.checkpoint.as_ref().map(|c| &c.path));
     if let Some(path) = checkpoint.filter(|path| !path.is_empty()) {
@@ -312,7 +317,11 @@ fn rank_spec(
         read_only: &binary,
         gpus: if host.gpus.is_some() { &gpus } else { &[] },
     };
-    let argv = container::command(runtime, &run);
+    let mut argv = container::command(runtime, &run);
+    if !spec.secrets.is_empty() {
+        // The runtime's own copy of the output would not be masked.
+        argv.insert(2, "--log-driver=none".into());
+    }
     env.retain(|(name, _)| !container::STEER_THE_CLIENT.contains(&name.as_str()));
     Ok(RankSpec { argv, env: inherit(env, INHERITED.iter().chain(&CLIENT)), container: Some(name) })
 }

@@ -29,6 +29,9 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// Space kept for the last file, so that an attempt can be closed on a full disk.
 const ENDED_BYTES: usize = 4_096;
 
+/// The version of a spec that names secrets. An older guard refuses it, rather than run the job without them.
+pub(crate) const VERSION_WITH_SECRETS: u32 = 3;
+
 /// Of a guard's spec. A guard in an image, or on a scheduler's node, may be older than the peer: it passes over fields that it does
 /// not know, so one that must not be passed over raises this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +48,7 @@ impl TryFrom<u32> for SpecVersion {
     type Error = String;
     fn try_from(version: u32) -> Result<Self, String> {
         match version {
-            1 => Ok(Self),
+            1 | VERSION_WITH_SECRETS => Ok(Self),
             _ => Err(format!(
                 "this guard does not know version {version} of a spec: upgrade it to the peer's build"
             )),
@@ -119,6 +122,20 @@ pub struct GuardSpec {
     /// The peer is on another machine: how it is asked. `renewed_at` and `boot` mean nothing then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<Remote>,
+    /// The variables of its ranks that get the values of secrets. The values themselves are never in a spec.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
+}
+
+impl GuardSpec {
+    /// The spec as a peer writes it, with the version that its content needs.
+    pub(crate) fn versioned(&self) -> serde_json::Result<serde_json::Value> {
+        let mut spec = serde_json::to_value(self)?;
+        if !self.secrets.is_empty() {
+            spec["version"] = VERSION_WITH_SECRETS.into();
+        }
+        Ok(spec)
+    }
 }
 
 /// Who of a rank's processes gets the notice's signal.
@@ -282,7 +299,7 @@ impl AttemptDir {
         let fill = || -> io::Result<()> {
             private.create(aside.logs())?;
             private.create(aside.run())?;
-            write_json(&aside.file("spec.json"), spec)?;
+            write_json(&aside.file("spec.json"), &spec.versioned()?)?;
             write_json(&aside.file("binding"), &binding)?;
             private_file(&aside.file("ended.tmp"))?.write_all(&[b' '; ENDED_BYTES])?;
             private_file(&aside.file("lock"))?;

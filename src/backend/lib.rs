@@ -18,6 +18,7 @@ pub mod line;
 pub mod local;
 pub mod other_user;
 pub mod pull;
+pub mod secrets;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -113,6 +114,14 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Says whether the mesh has users, whose jobs must be kept apart. Called before `adopt`, and at each change.
     fn set_multi_user(&self, _has_users: bool) {}
+
+    /// Gives the backend the peer's secrets. Called once, before `adopt`.
+    fn serve_secrets(&self, _source: Arc<dyn secrets::SecretSource>) {}
+
+    /// Whether its guards ask for a job's secrets on their line. Otherwise the values come with the start command.
+    fn guards_fetch_secrets(&self) -> bool {
+        false
+    }
 
     /// Gives the backend the trees that its guards fetch and send. Called once, before `adopt`.
     fn serve_trees(&self, _trees: Arc<dyn Trees>) {}

@@ -20,8 +20,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::files::{read_json, write_json};
-use crate::guard::remote::{Answer, From, LINE_BYTES_MAX, LineFile, Question, claimed, open, seal};
+use crate::guard::remote::{Answer, From, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal};
 use crate::job_files::channel::TLS_FIRST_BYTE;
+use crate::secrets::{SecretSource, exchange};
 
 /// Guards that may be connected at once; more use the files.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -34,6 +35,10 @@ pub trait Hears: Send + Sync + 'static {
     fn secret(&self, key: AttemptKey) -> Option<Vec<u8>>;
     /// A guard spoke, and proved that it is one.
     fn heard(&self, question: Question) -> Answer;
+    /// The peer's secrets, if it has any to deliver.
+    fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
+        None
+    }
     /// Takes a connection on which a guard wants to move files. By default it is closed.
     fn transfer(self: Arc<Self>, _stream: std::net::TcpStream) {}
 }
@@ -133,15 +138,20 @@ async fn converse(
                 }
                 let Some(question) = claimed(&line) else { return Ok(()) };
                 let text = std::mem::take(&mut line);
-                let keeper = keeper.clone();
+                let (keeper, source) = (keeper.clone(), keeper.secret_source());
                 let heard = tokio::task::spawn_blocking(move || {
                     let secret = keeper.secret(question.key)?;
                     let question: Question = open(&secret, From::Guard, &text)?;
-                    let key = question.key;
-                    let answer = keeper.heard(question);
-                    Some((key, seal(&secret, From::Peer, &answer)?))
+                    let public = if let What::Secrets(public) = &question.what { Some(public.clone()) } else { None };
+                    Some((question.key, secret, public, keeper.heard(question)))
                 });
-                let Some((key, answer)) = heard.await.map_err(io::Error::other)? else { return Ok(()) };
+                let Some((key, secret, public, mut answer)) = heard.await.map_err(io::Error::other)? else {
+                    return Ok(());
+                };
+                if let Some(public) = public.filter(|_| answer.stop.is_none()) {
+                    answer.secrets = Some(exchange::answer(source, key, &public).await);
+                }
+                let Some(answer) = seal(&secret, From::Peer, &answer) else { return Ok(()) };
                 about = Some(key);
                 writer.write_all(&answer).await?;
             }

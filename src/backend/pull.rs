@@ -15,6 +15,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 
 use crate::guard::bring::{Lines, command};
+use crate::secrets::{SecretSource, memory_file};
 
 /// Is told how far a pull has come, whenever the runtime prints something.
 pub type PullProgress<'a> = &'a (dyn Fn(&PullWords) + Send + Sync);
@@ -46,15 +47,52 @@ impl Drop for Running {
     }
 }
 
-/// Pulls an image, unless the runtime has it. Dropping the future ends the pull.
-pub(crate) async fn pull(runtime: &Path, image: &str, progress: PullProgress<'_>) -> Result<(), String> {
+/// Gives a pull the credentials of `registries.auth_secret` on its standard input, so that they are never on a disk.
+async fn log_in(
+    pull: &mut std::process::Command,
+    source: &dyn SecretSource,
+    state: &Path,
+) -> Result<(), String> {
+    const STDIN: &str = "/proc/self/fd/0";
+    let text = source.registry_login().await?;
+    let login: serde_json::Value =
+        serde_json::from_str(&text).map_err(|_| "it is not JSON as `docker login` writes it")?;
+    // Other keys could name programs for the runtime to run.
+    let auths = serde_json::json!({ "auths": login["auths"] }).to_string();
+    // Docker takes only the name of a folder.
+    let folder = state.join("registry-login");
+    let link = starling_host::private::make(&folder)
+        .and_then(|()| std::os::unix::fs::symlink(STDIN, folder.join("config.json")));
+    if let Some(error) = link.err().filter(|error| error.kind() != std::io::ErrorKind::AlreadyExists) {
+        return Err(format!("{}: {error}", folder.display()));
+    }
+    let input = memory_file(auths.as_bytes()).map_err(|error| error.to_string())?;
+    pull.stdin(input).env("REGISTRY_AUTH_FILE", STDIN).env("DOCKER_CONFIG", folder);
+    Ok(())
+}
+
+/// Pulls an image, unless the runtime has it. Dropping the future ends the pull. `login` has the source of the
+/// credentials and the state folder.
+pub(crate) async fn pull(
+    runtime: &Path,
+    image: &str,
+    login: Option<(&dyn SecretSource, &Path)>,
+    progress: PullProgress<'_>,
+) -> Result<(), String> {
     let failed = |e: std::io::Error| format!("{} cannot be run: {e}", runtime.display());
     let mut inspect = Command::new(runtime);
     inspect.args(["image", "inspect", "--", image]).stdin(Stdio::null()).kill_on_drop(true);
     if inspect.output().await.map_err(failed)?.status.success() {
         return Ok(());
     }
-    let (pipe, pull) = command(runtime, &["pull", "--", image]).map_err(failed)?;
+    let (pipe, mut pull) = command(runtime, &["pull", "--", image]).map_err(failed)?;
+    // A public image can do without the credentials.
+    let mut trouble = String::new();
+    if let Some((source, state)) = login
+        && let Err(why) = log_in(&mut pull, source, state).await
+    {
+        trouble = format!("registries.auth_secret cannot be used ({why}): ");
+    }
     let mut running = Running(Command::from(pull).spawn().map_err(failed)?);
     let mut pipe = Receiver::from_file(pipe).map_err(failed)?;
     let (mut lines, mut said, mut buffer) = (Lines::default(), PullWords::default(), [0; 4_096]);
@@ -64,5 +102,5 @@ pub(crate) async fn pull(runtime: &Path, image: &str, progress: PullProgress<'_>
     }
     lines.rest(&mut |_| {});
     let status = running.0.wait().await.map_err(failed)?;
-    status.success().then_some(()).ok_or_else(|| words(&lines.last, 300))
+    status.success().then_some(()).ok_or_else(|| words(&(trouble + &lines.last), 300))
 }

@@ -41,6 +41,12 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("logs", &["starling logs train --follow", "starling logs k3vq7m2a --tail 50 --stream stderr"]),
         ("checkpoint", &["starling checkpoint commit --wait", "starling checkpoint commit step-2000", "starling checkpoint reject train 2.14"]),
         ("image", &["starling image prefetch registry.example.com/team/train:1.2 berlin oslo"]),
+        ("secret", &[
+            "starling secret set HF_TOKEN --tenant vision",
+            "starling secret list",
+            "starling secret rm HF_TOKEN --tenant vision",
+            "starling secret rotate-key",
+        ]),
         ("get", &["starling get train ./results"]),
         ("data", &[
             "starling data put corpus ./corpus",

@@ -29,6 +29,7 @@ mod page;
 mod progress;
 mod reserve;
 mod sbatch;
+mod secret;
 mod slurm;
 mod squeue_format;
 mod states;
@@ -238,6 +239,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Checkpoint(checkpoint::CheckpointCommand::Reject { id, name }) => {
             operator::reject_checkpoint(asking, &id, name).await
         }
+        Command::Secret(command) => secret::secret(asking, command).await,
         Command::Image(command) => image::image(asking, command).await,
         Command::Tenant(args) => tenants::tenant(asking, args).await,
         Command::Reserve(args) => reserve::reserve(asking, args).await,

@@ -295,6 +295,7 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "placement", (!placement.is_empty()).then_some(Value::Object(placement)));
     put(&mut job, "array", args.array.clone().map(Value::from));
     put(&mut job, "resources", (!resources.is_empty()).then_some(Value::Object(resources)));
+    put(&mut job, "secrets", list(&args.secret));
     let env: Map<String, Value> = args.env.iter().map(|(k, v)| (k.clone(), json!(v))).collect();
     put(&mut job, "env", (!env.is_empty()).then_some(Value::Object(env)));
     put(

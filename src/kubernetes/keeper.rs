@@ -23,6 +23,7 @@ use starling_backend::guard::remote::{Answer, LineFile, Question, What};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
 use starling_backend::line::Hears;
 use starling_backend::local::parse_key_of;
+use starling_backend::secrets::SecretSource;
 use starling_base::{ContactId, Instant, Span, WallTime};
 use starling_host::clock;
 use starling_model::Outcome;
@@ -144,6 +145,7 @@ pub struct Keeper {
     pub(super) live: Mutex<BTreeMap<AttemptKey, Live>>,
     forgotten: Mutex<VecDeque<AttemptKey>>,
     renewals: Renewals,
+    pub(super) secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
     /// Ended, and the rest of the output is still being read: since when.
     closing: Mutex<BTreeMap<AttemptKey, (Ended, Instant)>>,
     /// Output being read, by attempt and pod.
@@ -182,6 +184,7 @@ impl Keeper {
             live: Mutex::default(),
             forgotten: Mutex::default(),
             renewals: Renewals::default(),
+            secrets: Default::default(),
             closing: Mutex::default(),
             reading: Mutex::default(),
             map: Mutex::default(),
@@ -251,7 +254,7 @@ impl Keeper {
             (answer.may, answer.master) = (may, master);
         }
         match what {
-            What::Ask | What::Begin => {}
+            What::Ask | What::Begin | What::Secrets(_) => {}
             What::Outputs(report) => answer.may = Some(self.outputs_reported(key, index, &guard, report)),
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Started(started) => {
@@ -711,6 +714,9 @@ impl Hears for Keeper {
     }
     fn heard(&self, question: Question) -> Answer {
         self.guard_spoke(question)
+    }
+    fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
+        self.secrets.get().cloned()
     }
     fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {
         self.serve_files(stream);

@@ -340,6 +340,14 @@ impl Backend for KubernetesBackend {
         self.keeper.logs(key)
     }
 
+    fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {
+        self.keeper.secrets.get_or_init(|| source);
+    }
+
+    fn guards_fetch_secrets(&self) -> bool {
+        true
+    }
+
     fn workspace(&self) -> Option<Workspace> {
         Some(Workspace::remote(self.keeper.config.attempts()))
     }

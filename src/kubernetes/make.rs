@@ -105,7 +105,8 @@ pub fn prepare(
     };
     let argv = program(spec);
     let guarded = config.guard_image.is_some() && line.is_some() && argv.is_some();
-    if !guarded && (spec.on_lost_contact.grace.is_some() || spec.files.is_some()) {
+    if !guarded && (spec.on_lost_contact.grace.is_some() || spec.files.is_some() || !spec.secrets.is_empty())
+    {
         let why = match (argv.is_some(), config.guard_image.is_some()) {
             (false, _) => {
                 "it runs its image's own entry point, which no guard can start (or give its command)"
@@ -113,6 +114,11 @@ pub fn prepare(
             (_, false) => "this cluster's pods have no supervisor (kubernetes.guard_image is not set)",
             _ => "pods cannot reach this peer",
         };
+        if !spec.secrets.is_empty() {
+            return Err(format!(
+                "{why}: only a supervisor can fetch a job's secrets and mask them in its logs"
+            ));
+        }
         if spec.files.is_some() {
             return Err(format!(
                 "{why}: only a supervisor can move a job's code, outputs, checkpoints and datasets"
@@ -311,6 +317,7 @@ impl Whole<'_> {
             warn_before: warning.before,
             warn_command: warning.command,
             echo: true,
+            secrets: spec.secrets.clone(),
             remote: Some(Remote {
                 part: if spec.nodes > 1 { "node-0".into() } else { String::new() },
                 secret: self.secret.clone(),

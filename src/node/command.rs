@@ -52,7 +52,7 @@ pub fn main(args: UpArgs) -> ExitCode {
 fn code(error: &UpError) -> u8 {
     use StoreError as S;
     match error {
-        UpError::Store(_) | UpError::Log(..) | UpError::Records(_) => exit::UP_DISK,
+        UpError::Store(_) | UpError::Log(..) | UpError::Records(_) | UpError::Keyring(_) => exit::UP_DISK,
         UpError::Open(open) => match open {
             OpenError::Store(
                 S::NoSpace { .. } | S::Io { .. } | S::Folder { .. } | S::Corrupt(_) | S::Poisoned(_),

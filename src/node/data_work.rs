@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::dataset_lookup::DatasetLookup;
 use crate::images::Images;
+use crate::secrets::Secrets;
 
 /// How many copies of each class are fetched at once. The code of starting attempts does not wait behind them.
 const FETCHES_AT_ONCE: usize = 8;
@@ -118,13 +119,14 @@ impl DataWork {
         images: Arc<Images>,
         core: CoreHandle,
         pinned: BTreeSet<TreeId>,
-        (options, lookup): (DatasetOptions, Arc<DatasetLookup>),
+        (options, lookup, secrets): (DatasetOptions, Arc<DatasetLookup>, Arc<Secrets>),
         cancel: CancellationToken,
     ) -> Self {
         data.store().set_pinned(pinned);
         let (trees, to_core) =
             (Arc::new(Service(data.clone(), options, lookup)), Arc::new(ToCore(core.clone())));
-        let files = Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()));
+        let files =
+            Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()).with_secrets(secrets));
         let fetches = Arc::new(Class::ALL.map(|_| Semaphore::new(FETCHES_AT_ONCE)));
         let this = Self {
             backend,

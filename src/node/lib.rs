@@ -16,6 +16,7 @@ mod joining;
 mod node;
 mod open;
 mod quarantine;
+mod secrets;
 mod seeing;
 mod settings;
 mod tasks;
@@ -45,6 +46,7 @@ use starling_runtime::data::{DataParts, DataService, DataThreads};
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::{Facet, GossipConfig};
 use starling_runtime::handle::PeerHandle;
+use starling_runtime::keyring::Keyring;
 use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts, reconnect_at_start};
 use starling_runtime::reactor::Reactor;
 use starling_runtime::tokens::{IssuerParts, TokenBook, TokenIssuer};
@@ -78,6 +80,9 @@ pub enum UpError {
     /// The file that holds an operator's decision cannot be read.
     #[error("cannot read {0}; repair the file, or delete it to discard the decision that it holds")]
     Decision(io::Error),
+    /// The keys of the secrets cannot be read.
+    #[error("cannot read {0}; restore the file, or delete it to fetch the keys from another member")]
+    Keyring(io::Error),
     /// The thread of commits.
     #[error("cannot start threads: {0}")]
     Threads(io::Error),
@@ -178,6 +183,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let directory = users::start(&opened, &mesh, &issuer)?;
     net.set_join_handler(Some(issuer.clone()));
 
+    let keyring = Keyring::open(&settings.state, Some(net.clone())).map_err(UpError::Keyring)?;
     let (data, data_threads) = start_data(&settings, &net, &mesh)?;
 
     let kind = settings.backend.as_str();
@@ -243,17 +249,20 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let (core, failure) = starling_driver::start(parts, &reactor, &tracker, cancel.clone());
     mesh.notes_to(core.event_sender());
 
+    let secrets = secrets::Secrets::new(settings.registries.auth_secret.clone());
     let pulls = Arc::new(images::Images::new(
         settings.registries.clone(),
+        secrets.clone(),
         settings.images.clone(),
         backend.clone(),
         data.clone(),
         cancel.clone(),
     ));
     let (adopted, adoption) = tokio::sync::oneshot::channel();
-    let s3 = starling_s3::S3::new(&settings.s3, settings.state.join(starling_s3::FOLDER));
+    let s3 = starling_s3::S3::new(&settings.s3, settings.state.join(starling_s3::FOLDER))
+        .with_secrets(secrets.clone());
     let lookup = Arc::new(dataset_lookup::DatasetLookup::new(name.clone(), mesh.view()));
-    let staging = (backends::dataset_options(&settings, data.cache_bytes()), lookup.clone());
+    let staging = (backends::dataset_options(&settings, data.cache_bytes()), lookup.clone(), secrets.clone());
     let data_work = DataWork::start(
         backend.clone(),
         data.clone(),
@@ -324,6 +333,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         directory,
         backend: backend.clone(),
         images: pulls,
+        keyring: keyring.clone(),
         store: store.clone(),
         data: data.clone(),
         s3,
@@ -338,6 +348,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         drain,
     }));
     lookup.read_through(&node);
+    secrets.read_through(&node);
     let mut alerts = settings.alerts.clone();
     // A lease that is renewed seldom is not overdue between two renewals.
     alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));
@@ -356,10 +367,12 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     tracker.spawn(cancel.clone().run_until_cancelled_owned(async move {
         // If this fails the peer is stopping, and its next start loads the catalog.
         let _ = starling_server::objects::load_catalog(&*loader).await;
+        starling_server::secrets::keep_keys(loader).await;
     }));
     let router = starling_server::api::router_with(node.clone(), watched);
     let asked = (router.clone(), tokio::runtime::Handle::current());
-    let incoming = tasks::incoming(core.clone(), mesh.clone(), data.clone(), asked, incoming, cancel.clone());
+    let incoming =
+        tasks::incoming(core.clone(), mesh.clone(), (data.clone(), keyring), asked, incoming, cancel.clone());
     tracker.spawn_on(incoming, reactor.handle());
     let health = tasks::Health {
         core,

@@ -59,6 +59,7 @@ pub(super) struct NodeParts {
     pub directory: Arc<Directory>,
     pub backend: Arc<dyn Backend>,
     pub images: Arc<crate::images::Images>,
+    pub keyring: Arc<starling_runtime::keyring::Keyring>,
     pub store: Store,
     pub data: DataService,
     pub s3: starling_s3::S3,
@@ -303,6 +304,10 @@ impl PeerHandle for Node {
     fn log(&self) -> Option<EventLog> {
         let seen = self.seen.load(std::sync::atomic::Ordering::Relaxed);
         seen.then(|| self.parts.log.clone())
+    }
+
+    fn keyring(&self) -> Option<Arc<starling_runtime::keyring::Keyring>> {
+        Some(self.parts.keyring.clone())
     }
 
     fn s3(&self) -> Option<starling_s3::S3> {

@@ -16,6 +16,7 @@ use starling_runtime::data::DataService;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::ProxyRequest;
+use starling_runtime::keyring::{self, Keyring};
 use starling_runtime::mesh::Mesh;
 use starling_server::api::serve_proxy_from;
 use starling_store::Store;
@@ -251,7 +252,7 @@ pub async fn peers(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cance
 pub async fn incoming(
     core: CoreHandle,
     mesh: Mesh,
-    data: DataService,
+    (data, keyring): (DataService, Arc<Keyring>),
     (router, pool): (Router, tokio::runtime::Handle),
     mut incoming: Arrivals,
     cancel: CancellationToken,
@@ -282,6 +283,12 @@ pub async fn incoming(
             }
             Some(Incoming::Request { from, head, send, recv, .. }) if DataService::accepts(&head) => {
                 data.accept(from, &head, send, recv);
+            }
+            Some(Incoming::Request { from, head, send, recv, .. }) if head == keyring::HEAD => {
+                if mesh.members().list().member(&from).is_some() {
+                    let serve = keyring.clone().serve(from, send, recv);
+                    requests.spawn_on(cancel.clone().run_until_cancelled_owned(serve), &pool);
+                }
             }
             Some(Incoming::Request { from, head, send, .. }) => {
                 let (router, cancel) = (router.clone(), cancel.clone());

@@ -233,6 +233,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn data(&self) -> Option<crate::data::DataService> {
         None
     }
+    /// The keys of the mesh's secrets.
+    fn keyring(&self) -> Option<Arc<crate::keyring::Keyring>> {
+        None
+    }
     /// Its object stores.
     fn s3(&self) -> Option<crate::S3> {
         None

@@ -7,6 +7,7 @@ pub mod directory;
 pub mod eventlog;
 pub mod gossip;
 pub mod handle;
+pub mod keyring;
 pub mod liveness;
 pub mod members;
 pub mod mesh;

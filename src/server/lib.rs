@@ -10,6 +10,7 @@ pub mod measure;
 pub mod objects;
 pub mod otlp;
 pub mod seams;
+pub mod secrets;
 pub mod serve;
 pub mod web;
 

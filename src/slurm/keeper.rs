@@ -23,6 +23,7 @@ use starling_backend::guard::remote::{Answer, Question, What};
 use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
 use starling_backend::line::Hears;
+use starling_backend::secrets::SecretSource;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{ContactId, Instant, Span};
 use starling_host::clock;
@@ -116,6 +117,7 @@ pub struct Keeper {
     forgotten: Mutex<VecDeque<AttemptKey>>,
     cancels: Mutex<Cancels>,
     renewals: Renewals,
+    pub(super) secrets: std::sync::OnceLock<std::sync::Arc<dyn SecretSource>>,
     map: Mutex<NodeMap>,
     /// What is asked of Slurm seldom.
     pub(super) seldom: Seldom,
@@ -143,6 +145,7 @@ impl Keeper {
             forgotten: Mutex::default(),
             cancels: Mutex::default(),
             renewals: Renewals::default(),
+            secrets: Default::default(),
             map: Mutex::default(),
             seldom: Seldom::default(),
             wanted_within: WANTED_WITHIN,
@@ -190,7 +193,7 @@ impl Keeper {
             live.on_line = Some(clock::now());
         }
         match what {
-            What::Ask | What::Begin | What::Outputs(_) | What::Files(_) => {}
+            What::Ask | What::Begin | What::Outputs(_) | What::Files(_) | What::Secrets(_) => {}
             What::Started(started) if part.is_empty() || part == "node-0" => {
                 self.started(key, &part, started);
             }
@@ -843,6 +846,9 @@ impl Hears for Keeper {
     }
     fn heard(&self, question: Question) -> Answer {
         self.guard_spoke(question)
+    }
+    fn secret_source(&self) -> Option<std::sync::Arc<dyn SecretSource>> {
+        self.secrets.get().cloned()
     }
 }
 

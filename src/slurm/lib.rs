@@ -245,6 +245,14 @@ impl Backend for SlurmBackend {
         self.keeper.multi_user.store(has_users, Ordering::Relaxed);
     }
 
+    fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {
+        self.keeper.secrets.get_or_init(|| source);
+    }
+
+    fn guards_fetch_secrets(&self) -> bool {
+        true
+    }
+
     fn workspace(&self) -> Option<Workspace> {
         Some(Workspace::shared(self.keeper.config.attempts(), None))
     }

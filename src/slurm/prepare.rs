@@ -143,6 +143,8 @@ pub fn prepare(
     }
     if parts > 0 {
         first.first_rank = parts;
+        // The guard of each node fetches them itself.
+        first.secrets.clear();
         first.notice_signal = Some(NO_NOTICE);
         (first.warn_before, first.warn_command) = (None, None);
         first.workdir = path.join("run");
@@ -240,6 +242,7 @@ impl Whole<'_> {
             warn_before: warning.before,
             warn_command: warning.command,
             echo: false,
+            secrets: spec.secrets.clone(),
             remote: Some(Remote {
                 part: part.to_owned(),
                 secret: self.secret.to_owned(),

@@ -5,10 +5,13 @@ use std::io::{self, Read, Write};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use starling_host::log_files::{self, Position, part};
+
+use super::mask::{Masker, Patterns};
 
 /// Read at once; other streams get their turn in between.
 const CHUNK: usize = 64 << 10;
@@ -183,6 +186,9 @@ pub struct Stream {
     pipe: Option<File>,
     /// Whether progress bars get a [`SOFT_BREAK`].
     soft_breaks: bool,
+    masker: Option<Masker>,
+    /// Masked output that an echo has had no room for yet.
+    ready: Vec<u8>,
     /// Its file.
     pub file: RotatingFile,
 }
@@ -191,7 +197,12 @@ impl Stream {
     /// Takes the reading end of a pipe.
     pub fn new(pipe: OwnedFd, file: RotatingFile) -> io::Result<Self> {
         fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
-        Ok(Self { pipe: Some(pipe.into()), soft_breaks: false, file })
+        Ok(Self { pipe: Some(pipe.into()), soft_breaks: false, masker: None, ready: Vec::new(), file })
+    }
+
+    /// Masks these patterns in everything that it copies.
+    pub(super) fn masking(self, patterns: Option<Arc<Patterns>>) -> Self {
+        Self { masker: patterns.map(Masker::new), ..self }
     }
 
     /// Copies a pipe to one of the guard's own outputs, which a container runtime reads.
@@ -201,6 +212,9 @@ impl Stream {
 
     /// To wait on; none once it has ended.
     pub fn awaited(&self) -> Option<PollFd<'_>> {
+        if let Some(to) = self.file.echo.filter(|_| !self.ready.is_empty()) {
+            return Some(PollFd::from_borrowed_fd(to, PollFlags::OUT));
+        }
         let pipe = self.pipe.as_ref()?;
         Some(match self.file.echo {
             Some(to) if !has_room(to, 0) => PollFd::from_borrowed_fd(to, PollFlags::OUT),
@@ -221,10 +235,11 @@ impl Stream {
     /// Copies the rest once the job is dead. What a reader leaves for so many seconds is counted as lost.
     pub fn finish(&mut self, seconds: i64) {
         while self.file.echo.is_none_or(|to| has_room(to, seconds)) {
-            if !self.copy_piece() {
+            if !self.copy_piece() && !self.release_held() {
                 return;
             }
         }
+        self.file.lost += std::mem::take(&mut self.ready).len() as u64;
         self.file.lost +=
             self.pipe.take().and_then(|pipe| rustix::io::ioctl_fionread(pipe).ok()).unwrap_or(0);
     }
@@ -237,24 +252,43 @@ impl Stream {
     /// True if there may be more.
     fn copy_piece(&mut self) -> bool {
         let most = self.piece();
-        let Some(pipe) = &mut self.pipe else { return false };
-        let mut buffer = [0; CHUNK];
-        match pipe.read(&mut buffer[..most]) {
-            Ok(n) if n > 0 => {
-                let mut unfinished = buffer[..n].iter().rev().take_while(|b| **b != b'\n');
-                if self.soft_breaks && unfinished.any(|b| *b == b'\r') {
-                    self.file.write(&[&buffer[..n], SOFT_BREAK, b"\n"].concat());
-                } else {
-                    self.file.write(&buffer[..n]);
+        if self.ready.is_empty() {
+            let Some(pipe) = &mut self.pipe else { return false };
+            let mut buffer = [0; CHUNK];
+            match (pipe.read(&mut buffer[..most]), &mut self.masker) {
+                (Ok(n @ 1..), Some(masker)) => masker.push(&buffer[..n], &mut self.ready),
+                (Ok(n @ 1..), None) => self.write(&buffer[..n]),
+                (Err(e), _) if e.kind() == io::ErrorKind::Interrupted => {}
+                (Err(e), _) if e.kind() == io::ErrorKind::WouldBlock => return false,
+                _ => {
+                    self.pipe = None;
+                    self.release_held();
                 }
-                true
             }
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => true,
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => false,
-            _ => {
-                self.pipe = None;
-                false
-            }
+        }
+        if !self.ready.is_empty() {
+            // Masked output can be longer than what was read, and more than a piece could block an echo.
+            let most = if self.file.echo.is_some() { most } else { usize::MAX };
+            let piece: Vec<u8> = self.ready.drain(..self.ready.len().min(most)).collect();
+            self.write(&piece);
+        }
+        true
+    }
+
+    /// Gives up waiting for the rest of a possible secret. True if there is something to write.
+    fn release_held(&mut self) -> bool {
+        if let Some(masker) = &mut self.masker {
+            masker.finish(&mut self.ready);
+        }
+        !self.ready.is_empty()
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        let mut unfinished = bytes.iter().rev().take_while(|b| **b != b'\n');
+        if self.soft_breaks && unfinished.any(|b| *b == b'\r') {
+            self.file.write(&[bytes, SOFT_BREAK, b"\n"].concat());
+        } else {
+            self.file.write(bytes);
         }
     }
 }
@@ -311,6 +345,22 @@ mod tests {
         }
         stream.finish(0);
         assert_eq!(stream.file.lost, (text.len() - 3 * piece) as u64);
+    }
+
+    #[test]
+    fn masked_output_that_outgrows_a_piece_is_echoed_whole() {
+        let ((from, mut job), (mut reader, to)) = (io::pipe().expect("a pipe"), io::pipe().expect("a pipe"));
+        let to = std::os::fd::AsFd::as_fd(&*Box::leak(Box::new(to)));
+        let patterns = Patterns::of(&["x".to_owned(), "hush".to_owned()]);
+        let mut stream = Stream::for_pod(from.into(), to).expect("a stream").masking(patterns);
+        job.write_all(("x ".repeat(2_000) + "hu").as_bytes()).expect("fits");
+        assert!(stream.copy_piece() && !stream.ready.is_empty());
+        stream.finish(0);
+        let wanted = "*** ".repeat(2_000) + "hu";
+        assert_eq!(rustix::io::ioctl_fionread(&reader), Ok(wanted.len() as u64));
+        let mut got = vec![0; wanted.len()];
+        reader.read_exact(&mut got).expect("reads");
+        assert!(got == wanted.as_bytes() && stream.file.lost == 0);
     }
 
     #[test]

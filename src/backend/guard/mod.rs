@@ -10,10 +10,12 @@ mod checkpoints;
 mod courier;
 mod deadline;
 pub mod logs;
+mod mask;
 mod pod;
 mod rank;
 pub(crate) mod reaper;
 pub mod remote;
+mod secrets;
 mod signals;
 mod transfer;
 mod watchdog;
@@ -167,6 +169,9 @@ struct Guard {
     moving: transfer::Running,
     /// The end of the notice, if its own ranks have exited before that.
     others_save_until: Option<Instant>,
+    secrets: starling_model::secret::SecretValues,
+    /// What is masked in the output of a job with secrets.
+    masked: Option<std::sync::Arc<mask::Patterns>>,
     _lock: Option<File>,
 }
 
@@ -202,6 +207,8 @@ impl Guard {
             transfers,
             moving: transfer::Running::default(),
             others_save_until: None,
+            secrets: Default::default(),
+            masked: None,
             _lock: lock,
         };
         Ok(guard)
@@ -259,6 +266,7 @@ impl Guard {
         } else if clock::boot_id().ok().as_deref() != Some(self.spec.boot.as_str()) {
             return Err("the machine restarted before the job started".into());
         }
+        self.obtain_secrets()?;
         self.look();
         if self.stopping.is_some() {
             return Err("the attempt was stopped before the job started".into());
@@ -285,7 +293,7 @@ impl Guard {
         }
         let mut starting = Vec::new();
         for index in 0..self.spec.ranks.len() {
-            let rank = rank::start(&self.dir, index, self.spec.inherit)
+            let rank = rank::start(&self.dir, index, self.spec.inherit, &self.secrets)
                 .map_err(|e| format!("rank {index} could not be forked: {e}"))?;
             starting.push(rank);
         }
@@ -307,7 +315,8 @@ impl Guard {
             let out = out.map_err(|e| format!("the job's standard output cannot be read: {e}"))?;
             let err = stream(rank.stderr, "err", rustix::stdio::stderr());
             let err = err.map_err(|e| format!("the job's standard error cannot be read: {e}"))?;
-            self.ranks.push(Rank { pid: rank.pid, status: None, streams: [out, err] });
+            let streams = [out, err].map(|stream| stream.masking(self.masked.clone()));
+            self.ranks.push(Rank { pid: rank.pid, status: None, streams });
         }
         let at = clock::wall();
         self.running_since = Some((clock::now(), at));
@@ -515,6 +524,7 @@ impl Guard {
             command.env_clear();
         }
         command.env_remove(clock::TEST_CLOCK).envs(spec.env.iter().map(|(k, v)| (k, v)));
+        command.envs(&self.secrets.0);
         command.env("STARLING_PID", rank.pid.as_raw_nonzero().to_string());
         command.current_dir(&self.spec.workdir).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

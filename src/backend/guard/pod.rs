@@ -8,7 +8,7 @@ use std::{fs, io};
 use serde_json::Value;
 
 use super::super::environment::set;
-use super::super::files::{AttemptDir, Binding, GuardSpec, read_json, write_json};
+use super::super::files::{AttemptDir, Binding, GuardSpec, VERSION_WITH_SECRETS, read_json, write_json};
 use super::courier::TRANSFERS;
 use crate::job_files::channel::Transfers;
 
@@ -20,18 +20,22 @@ const MASTER_PORT: u16 = 29_500;
 /// The version of a spec with [`Transfers`]. An older guard refuses it, rather than run the job without its files.
 const VERSION_WITH_FILES: u32 = 2;
 
-/// The text of `spec.json` in a pod's Secret. It has version 1 unless the guard must move files.
+/// The text of `spec.json` in a pod's Secret. It has version 1 unless the guard must move files or fetch secrets.
 pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json::Result<String> {
-    let Some(transfers) = transfers else { return serde_json::to_string(spec) };
-    let mut spec = serde_json::to_value(spec)?;
-    spec["version"] = VERSION_WITH_FILES.into();
-    spec["files"] = serde_json::to_value(transfers)?;
+    let mut spec = spec.versioned()?;
+    if let Some(transfers) = transfers {
+        if spec["version"] == 1 {
+            spec["version"] = VERSION_WITH_FILES.into();
+        }
+        spec["files"] = serde_json::to_value(transfers)?;
+    }
     serde_json::to_string(&spec)
 }
 
 pub(super) fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Option<Transfers>)> {
     let mut transfers = None;
-    if spec["version"] == VERSION_WITH_FILES {
+    let has_secrets_and_files = spec["version"] == VERSION_WITH_SECRETS && spec.get("files").is_some();
+    if spec["version"] == VERSION_WITH_FILES || has_secrets_and_files {
         transfers = Some(serde_json::from_value(spec["files"].take())?);
         spec["version"] = 1.into();
     }
@@ -107,6 +111,18 @@ mod tests {
         let plain = written(None).expect("JSON");
         assert_eq!((&plain["version"], plain.get("files")), (&1.into(), None));
         assert_eq!(parse_spec(plain).expect("version 1 is read"), (spec.clone(), None));
+    }
+
+    #[test]
+    fn a_spec_with_secrets_has_version_3_with_and_without_files() {
+        let stored: Value = serde_json::from_str(include_str!("fixtures/spec-3.json")).expect("JSON");
+        let (spec, transfers) = parse_spec(stored.clone()).expect("version 3 is read");
+        assert_eq!((&spec.secrets[..], transfers.is_some()), (&["HF_TOKEN".to_owned()][..], true));
+        let written = |transfers| serde_json::from_str::<Value>(&spec_text(&spec, transfers).expect("text"));
+        assert_eq!(written(transfers.as_ref()).expect("JSON"), stored);
+        let plain = written(None).expect("JSON");
+        assert_eq!(plain["version"], 3);
+        assert_eq!(parse_spec(plain).expect("it is read"), (spec.clone(), None));
     }
 
     #[test]

@@ -18,6 +18,7 @@ use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use rustix::time::Timespec;
 use starling_base::Instant;
 use starling_host::clock;
+use starling_model::secret::SecretValues;
 
 use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
@@ -44,7 +45,12 @@ pub struct Starting {
 }
 
 /// Starts the step for rank `index`.
-pub fn start(dir: &AttemptDir, index: usize, inherit: bool) -> std::io::Result<Starting> {
+pub fn start(
+    dir: &AttemptDir,
+    index: usize,
+    inherit: bool,
+    secrets: &SecretValues,
+) -> std::io::Result<Starting> {
     let (ready, tell) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stdout, out) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stderr, err) = pipe_with(PipeFlags::CLOEXEC)?;
@@ -55,6 +61,7 @@ pub fn start(dir: &AttemptDir, index: usize, inherit: bool) -> std::io::Result<S
     if !inherit {
         step.env_clear();
     }
+    super::secrets::pass_on(&mut step, secrets);
     let child = step
         .arg("guard")
         .arg(dir.path())
@@ -123,6 +130,7 @@ fn try_become(
         return Err("the supervisor has exited".into());
     }
     let mut spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
+    super::secrets::fill(&mut spec)?;
     let guarded = dir.guarded().map_err(|e| format!("the supervisor's process id cannot be read: {e}"))?;
     if let Some(path) = guarded.and_then(|g| g.cgroup) {
         // Where it fails, the tree of processes is what is killed.
@@ -149,6 +157,7 @@ fn exec(spec: &GuardSpec, index: usize) -> Result<std::convert::Infallible, Stri
     let mut command = Command::new(program);
     if spec.inherit {
         command.env_remove(RANK_VARIABLE).env_remove(clock::TEST_CLOCK);
+        super::secrets::remove_carriers(&mut command, spec);
     } else {
         command.env_clear();
     }

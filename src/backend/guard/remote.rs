@@ -23,6 +23,8 @@ use starling_protocol::api::AttemptKey;
 
 use super::super::files::{AttemptDir, Ended, Remote, Started, Stop, read_json, write_json_unsynced};
 use crate::job_files::channel::{OutputsReport, TransferNews, TransferReport};
+use crate::secrets::NoSecrets;
+use crate::secrets::exchange::Envelope;
 
 /// Bytes of one line, either way.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
@@ -48,6 +50,8 @@ pub enum What {
     Outputs(OutputsReport),
     /// How far its checkpoints and datasets have come. The answer has `files`.
     Files(TransferReport),
+    /// It wants the job's secrets, encrypted for this public key. The answer has `secrets`.
+    Secrets(String),
 }
 
 /// One line of a guard.
@@ -86,6 +90,9 @@ pub struct Answer {
     /// The answer to [`What::Files`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<TransferNews>,
+    /// The answer to [`What::Secrets`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<Result<Envelope, NoSecrets>>,
 }
 
 /// Where a peer listens, in a shared file.
@@ -158,6 +165,8 @@ pub struct Told {
     pub master: Option<String>,
     /// The answer to [`What::Files`].
     pub files: Option<TransferNews>,
+    /// The answer to [`What::Secrets`].
+    pub secrets: Option<Result<Envelope, NoSecrets>>,
 }
 
 struct Line {
@@ -379,7 +388,14 @@ impl Asker {
 fn told(answer: Answer, asked_at: Instant) -> Told {
     // One from before this machine started has no place on its clock, and does not count.
     let renewed_at = answer.age_us.and_then(|age| asked_at.0.checked_sub(age)).map(Instant);
-    Told { renewed_at, stop: answer.stop, may: answer.may, master: answer.master, files: answer.files }
+    Told {
+        renewed_at,
+        stop: answer.stop,
+        may: answer.may,
+        master: answer.master,
+        files: answer.files,
+        secrets: answer.secrets,
+    }
 }
 
 fn nonce() -> String {

@@ -10,6 +10,7 @@ pub mod datasets;
 mod parts;
 mod prefetch;
 mod restore;
+mod secrets;
 mod staging;
 #[cfg(test)]
 mod tests;
@@ -114,6 +115,7 @@ pub struct JobFiles {
     /// The tasks of the core's prefetch requests, by ticket.
     prefetches: Mutex<BTreeMap<u64, DropGuard>>,
     datasets: Arc<Datasets>,
+    secrets: Option<Arc<dyn crate::secrets::SecretSource>>,
     checkouts: Semaphore,
     /// Separate from the checkouts, so that storing results never delays a start.
     outputs: Semaphore,
@@ -140,6 +142,7 @@ impl JobFiles {
             patience: Span::secs(60),
             stages: Mutex::default(),
             prefetches: Mutex::default(),
+            secrets: None,
             checkouts: Semaphore::new(COPIES_AT_ONCE),
             outputs: Semaphore::new(COPIES_AT_ONCE),
             logs: Semaphore::new(COPIES_AT_ONCE),
@@ -150,7 +153,9 @@ impl JobFiles {
     /// Carries out one command. Commands must come one at a time; none of them waits for bulk work.
     pub async fn command(self: &Arc<Self>, command: BackendCommand) {
         match command {
-            BackendCommand::Start(start) if start.spec.files.is_some() => self.start(start).await,
+            BackendCommand::Start(start) if start.spec.files.is_some() || self.needs_secrets(&start.spec) => {
+                self.start(start).await
+            }
             // The backend does not know the attempt yet, and the next `Start` will carry the new binding.
             BackendCommand::Rebind { key, .. }
                 if open(&self.stages).get(&key).is_some_and(Stage::is_early) => {}

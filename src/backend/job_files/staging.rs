@@ -1,4 +1,4 @@
-//! Gets a job's code, checkpoint and datasets ready before its attempt starts.
+//! Gets a job's code, checkpoint, datasets and secrets ready before its attempt starts.
 //!
 //! Staging can outlast a lease, so it never starts the attempt itself. When all is ready, it asks the core to
 //! repeat `Start`. The core does so only under a current lease, and in order with `Stop` and `Rebind`. Nothing here
@@ -13,6 +13,7 @@ use starling_data::{Error, ErrorKind, Hold, Kind, Manifest};
 use starling_host::clock;
 use starling_model::files::CheckpointId;
 use starling_model::flow::{Class, Flow};
+use starling_model::secret::SecretValues;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{DataEvent, Restore};
@@ -57,6 +58,8 @@ struct Staged {
     /// Keeps that checkpoint in the store, for guards that fetch it.
     _checkpoint: Option<Hold>,
     data: StagedData,
+    /// Kept only until the backend has them.
+    secrets: SecretValues,
 }
 
 /// Why an attempt cannot start as it was asked to.
@@ -67,6 +70,8 @@ pub(super) enum NotStaged {
     Unreachable(String),
     /// The record names another checkpoint, or other holders, by now.
     Outdated,
+    /// The start fails for this reason, which counts towards the limit on failed starts.
+    Impossible(String),
     Failed(Error),
 }
 
@@ -105,7 +110,7 @@ impl JobFiles {
         };
         let known = open(&self.stages).get(&key).map(|stage| (stage.state.clone(), stage.is_early()));
         let has_checkpoints = start.spec.checkpointing().is_some();
-        let staged = match known {
+        let mut staged = match known {
             Some((State::Preparing(_), _)) => {
                 let state = State::Preparing(start.restore);
                 // Staging may have ended since the state was read.
@@ -126,7 +131,7 @@ impl JobFiles {
             None => {
                 let code = start.spec.code().map(|code| code.id);
                 let needed = code.is_some() || has_checkpoints || needs_folder(&workspace, &start.spec);
-                let needed = needed || !start.spec.datasets().is_empty();
+                let needed = needed || !start.spec.datasets().is_empty() || self.needs_secrets(&start.spec);
                 let dir = workspace.attempt(key);
                 if needed && blocking(move || Ok(dir.is_absent())).await.unwrap_or(true) {
                     return self.begin(workspace, *start);
@@ -143,6 +148,7 @@ impl JobFiles {
                     restored: checkpoint_of(&start),
                     _checkpoint: checkpoint,
                     data: StagedData::default(),
+                    secrets: SecretValues::default(),
                 }
             }
         };
@@ -152,6 +158,7 @@ impl JobFiles {
             Place::Backend { .. } => {}
         }
         start.data = staged.data.clone();
+        start.secrets = std::mem::take(&mut staged.secrets);
         if has_checkpoints {
             start.checkpoint = workspace.shared.then(|| workspace.spool(key).folder().display().to_string());
         }
@@ -208,6 +215,7 @@ impl JobFiles {
             }
             NotStaged::Outdated => State::Outdated,
             NotStaged::Unreachable(why) => State::Failed(Outcome::Refused(why)),
+            NotStaged::Impossible(why) => State::Failed(Outcome::NotStarted(why)),
             NotStaged::Failed(error) => {
                 let why = format!("this cluster could not prepare the job's files: {error}");
                 // A holder may come back at any time. Other causes count towards the limit on failed starts.
@@ -269,7 +277,8 @@ impl JobFiles {
         }
         let checkpoint = self.restore(workspace, start, parts).await?;
         let data = self.datasets.stage(start, parts).await.map_err(NotStaged::Failed)?;
-        Ok(Staged { place, restored: checkpoint_of(start), _checkpoint: checkpoint, data })
+        let secrets = self.stage_secrets(start).await?;
+        Ok(Staged { place, restored: checkpoint_of(start), _checkpoint: checkpoint, data, secrets })
     }
 
     /// Tries again while the trouble may pass: a holder that restarts, or a damaged copy that a fetch repairs.

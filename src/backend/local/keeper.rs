@@ -20,7 +20,7 @@ use super::{LocalConfig, discovery, orphan, parse_key_of};
 use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
 use crate::lease::Lease;
-use crate::{Discovery, container, guard};
+use crate::{Discovery, container, guard, secrets};
 
 /// Commands and checks of one attempt come one after another; attempts share this many locks.
 const LOCKS: usize = 64;
@@ -253,7 +253,7 @@ impl Keeper {
             Ok(false) => return,
             Err(reason) => return self.close_unstarted(key, Outcome::NotStarted(reason)),
         }
-        match self.spawn_guard(&dir) {
+        match self.spawn_guard(&dir, start) {
             Ok(child) => {
                 open(&self.live).insert(key, Live { child: Some(child), ..Live::default() });
             }
@@ -300,14 +300,18 @@ impl Keeper {
         Ok(made)
     }
 
-    fn spawn_guard(&self, dir: &AttemptDir) -> io::Result<Child> {
+    fn spawn_guard(&self, dir: &AttemptDir, start: &StartCommand) -> io::Result<Child> {
+        let values = match start.secrets.0.is_empty() {
+            true => Stdio::null(),
+            false => secrets::memory_file(&secrets::encode(&start.secrets))?.into(),
+        };
         Command::new(&self.config.self_exe)
             .arg("guard")
             .arg(dir.path())
             .env_clear()
             .envs(environment::guard_env())
             .current_dir("/")
-            .stdin(Stdio::null())
+            .stdin(values)
             .stdout(Stdio::null())
             .stderr(dir.guard_log()?)
             .spawn()

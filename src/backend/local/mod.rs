@@ -27,6 +27,7 @@ use self::keeper::Keeper;
 use super::{Backend, Discovery};
 use crate::guard;
 use crate::job_files::Workspace;
+use crate::secrets::SecretSource;
 
 /// How much output is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,6 +106,7 @@ impl LocalConfig {
 /// Runs attempts on this machine.
 pub struct LocalBackend {
     keeper: Arc<Keeper>,
+    secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -113,7 +115,12 @@ impl LocalBackend {
     /// Makes its folders. Nothing is started, adopted or cleaned before `adopt`.
     pub fn new(config: LocalConfig) -> std::io::Result<Self> {
         let keeper = Arc::new(Keeper::new(config)?);
-        Ok(Self { keeper, tasks: TaskTracker::new(), stop: CancellationToken::new() })
+        Ok(Self {
+            keeper,
+            secrets: Default::default(),
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        })
     }
 
     /// The folder of an attempt.
@@ -147,7 +154,13 @@ impl Backend for LocalBackend {
     ) -> Result<(), String> {
         let runtime =
             self.keeper.runtime().ok_or("neither podman nor docker is installed at this cluster")?;
-        crate::pull::pull(&runtime, image, progress).await
+        let login = self.secrets.get().filter(|source| source.has_registry_login());
+        let login = login.map(|source| (&**source, self.keeper.config.state_dir.as_path()));
+        crate::pull::pull(&runtime, image, login, progress).await
+    }
+
+    fn serve_secrets(&self, source: Arc<dyn SecretSource>) {
+        self.secrets.get_or_init(|| source);
     }
 
     fn topologies(&self) -> std::collections::BTreeMap<String, starling_model::topology::Topology> {

@@ -94,6 +94,9 @@ pub struct RunArgs {
     /// Set an environment variable; NAME alone passes on your current value (repeatable)
     #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
     pub env: Vec<(String, String)>,
+    /// Give the job one of its tenant's secrets as an environment variable (repeatable)
+    #[arg(long, value_name = "NAME")]
+    pub secret: Vec<String>,
     /// `auto` lets Starling keep and move the job's checkpoints; a path must be shared by all clusters
     #[arg(long, value_name = "PATH")]
     pub checkpoint: Option<String>,

@@ -86,6 +86,9 @@ pub enum Command {
     /// Store datasets in the mesh, and bring them to clusters
     #[command(subcommand)]
     Data(crate::data::DataCommand),
+    /// Store tokens and passwords that jobs get as environment variables
+    #[command(subcommand)]
+    Secret(crate::secret::SecretCommand),
     /// Cancel jobs by id, name or filter
     Cancel(CancelArgs),
     /// Stop a job gracefully and resume it on another cluster

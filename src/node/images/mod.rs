@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::registry::Unresolved;
+use crate::secrets::Secrets;
 
 /// A digest is reused for this long, which covers a batch of jobs but not a push between two submits.
 const DIGEST_LASTS: Duration = Duration::from_millis(500);
@@ -34,6 +35,7 @@ type Answer = Arc<tokio::sync::OnceCell<(Result<String, Unresolved>, Instant)>>;
 /// The peer's work on container images.
 pub struct Images {
     config: RegistriesConfig,
+    secrets: Arc<Secrets>,
     declared: Vec<Item>,
     backend: Arc<dyn Backend>,
     data: DataService,
@@ -47,12 +49,22 @@ impl Images {
     /// Pulls end with `cancel`.
     pub fn new(
         config: RegistriesConfig,
+        secrets: Arc<Secrets>,
         declared: Vec<Item>,
         backend: Arc<dyn Backend>,
         data: DataService,
         cancel: CancellationToken,
     ) -> Self {
-        Self { config, declared, backend, data, answers: Mutex::default(), pulls: Mutex::default(), cancel }
+        Self {
+            config,
+            secrets,
+            declared,
+            backend,
+            data,
+            answers: Mutex::default(),
+            pulls: Mutex::default(),
+            cancel,
+        }
     }
 
     /// The name under which this cluster's runtime gets an image.
@@ -90,7 +102,7 @@ impl Images {
             }
         };
         let ask = || async {
-            let digest = registry::digest(&self.config, name).await;
+            let digest = registry::digest(&self.config, &*self.secrets, name).await;
             let lasts =
                 if matches!(digest, Err(Unresolved::Unreachable(_))) { SILENCE_LASTS } else { DIGEST_LASTS };
             (digest, Instant::now() + lasts)

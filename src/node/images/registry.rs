@@ -11,6 +11,7 @@ use starling_http::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
 use starling_http::{Client, Method, Proxies, Request, Response, StatusCode, Url};
 use starling_model::config::RegistriesConfig;
 use starling_model::image::{DOCKER_HUB, ImageName, is_digest};
+use starling_s3::ConfigSecrets;
 
 /// An index comes first, so that the digest holds for every architecture.
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.docker.distribution.manifest.list.v2+json, \
@@ -47,12 +48,20 @@ struct Grant {
 }
 
 /// The digest to which the image's tag points now.
-pub async fn digest(config: &RegistriesConfig, name: &ImageName) -> Result<String, Unresolved> {
+pub async fn digest(
+    config: &RegistriesConfig,
+    secrets: &dyn ConfigSecrets,
+    name: &ImageName,
+) -> Result<String, Unresolved> {
     let slow = Unresolved::Unreachable(format!("{} did not answer within {RESOLVE_WITHIN:?}", name.registry));
-    tokio::time::timeout(RESOLVE_WITHIN, ask(config, name)).await.unwrap_or(Err(slow))
+    tokio::time::timeout(RESOLVE_WITHIN, ask(config, secrets, name)).await.unwrap_or(Err(slow))
 }
 
-async fn ask(config: &RegistriesConfig, name: &ImageName) -> Result<String, Unresolved> {
+async fn ask(
+    config: &RegistriesConfig,
+    secrets: &dyn ConfigSecrets,
+    name: &ImageName,
+) -> Result<String, Unresolved> {
     let registry = &name.registry;
     let scheme = if config.plain_http.contains(registry) { "http" } else { "https" };
     let host = if registry == DOCKER_HUB { "registry-1.docker.io" } else { registry };
@@ -61,7 +70,7 @@ async fn ask(config: &RegistriesConfig, name: &ImageName) -> Result<String, Unre
     let mut response = send(config, Method::HEAD, &url, None).await?;
     if response.status() == StatusCode::UNAUTHORIZED {
         let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
-        let authorization = authorize(config, name, url.tls, challenge.unwrap_or_default()).await?;
+        let authorization = authorize(config, secrets, name, url.tls, challenge.unwrap_or_default()).await?;
         response = send(config, Method::HEAD, &url, authorization).await?;
     }
     let digest = response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok());
@@ -70,7 +79,7 @@ async fn ask(config: &RegistriesConfig, name: &ImageName) -> Result<String, Unre
         (StatusCode::OK, None) => "sent no SHA-256 digest".to_owned(),
         (StatusCode::NOT_FOUND, _) => "has no such image".to_owned(),
         (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => {
-            "has no such image, or wants credentials (registries.auth_file)".to_owned()
+            "has no such image, or wants credentials (registries.auth_file or auth_secret)".to_owned()
         }
         (status, _) => format!("answered {status}"),
     };
@@ -80,11 +89,12 @@ async fn ask(config: &RegistriesConfig, name: &ImageName) -> Result<String, Unre
 /// The `Authorization` header that answers a registry's challenge.
 async fn authorize(
     config: &RegistriesConfig,
+    secrets: &dyn ConfigSecrets,
     name: &ImageName,
     tls: bool,
     challenge: &str,
 ) -> Result<Option<String>, Unresolved> {
-    let basic = login(config, &name.registry).await?.map(|auth| format!("Basic {auth}"));
+    let basic = login(config, secrets, &name.registry).await?.map(|auth| format!("Basic {auth}"));
     let Some((_, parameters)) =
         challenge.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
     else {
@@ -102,7 +112,10 @@ async fn authorize(
     realm.path += &format!("{joint}scope=repository:{}:pull{}", name.repository, service.unwrap_or_default());
     let response = send(config, Method::GET, &realm, basic).await?;
     if !response.status().is_success() {
-        return Err(refused(&format!("answered {}; check registries.auth_file", response.status())));
+        return Err(refused(&format!(
+            "answered {}; check registries.auth_file or auth_secret",
+            response.status()
+        )));
     }
     let body = response
         .bytes(TOKEN_BYTES_MAX, RESOLVE_WITHIN)
@@ -121,10 +134,18 @@ fn parameter<'c>(parameters: &'c str, name: &str) -> Option<&'c str> {
 }
 
 /// The stored credentials for a registry. The file is read each time, because short-lived ones are renewed in place.
-async fn login(config: &RegistriesConfig, registry: &str) -> Result<Option<String>, Unresolved> {
-    let Some(path) = &config.auth_file else { return Ok(None) };
-    let unusable = |why: String| Unresolved::Refused(format!("registries.auth_file cannot be used: {why}"));
-    let text = tokio::fs::read(path).await.map_err(|e| unusable(e.to_string()))?;
+async fn login(
+    config: &RegistriesConfig,
+    secrets: &dyn ConfigSecrets,
+    registry: &str,
+) -> Result<Option<String>, Unresolved> {
+    let (key, text) = match (&config.auth_file, &config.auth_secret) {
+        (Some(path), _) => ("auth_file", tokio::fs::read(path).await.map_err(|e| e.to_string())),
+        (None, Some(secret)) => ("auth_secret", secrets.value(secret).await.map(String::into_bytes)),
+        (None, None) => return Ok(None),
+    };
+    let unusable = |why: String| Unresolved::Refused(format!("registries.{key} cannot be used ({why})"));
+    let text = text.map_err(unusable)?;
     // The parser's message could quote a password.
     let file: AuthFile = serde_json::from_slice(&text)
         .map_err(|e| unusable(format!("line {} is not as `docker login` writes it", e.line())))?;
@@ -216,20 +237,21 @@ mod tests {
         ));
         let (folder, name) =
             (tempfile::tempdir().unwrap(), ImageName::parse(&format!("{host}/a/b:1")).unwrap());
+        let secrets = crate::secrets::Secrets::new(None);
         let mut config = RegistriesConfig { plain_http: vec![host.clone()], ..RegistriesConfig::default() };
         assert!(
-            matches!(digest(&config, &name).await, Err(Unresolved::Refused(why)) if why.contains("auth_file"))
+            matches!(digest(&config, &*secrets, &name).await, Err(Unresolved::Refused(why)) if why.contains("auth_file"))
         );
         let file = config.auth_file.insert(folder.path().join("auth.json")).clone();
         std::fs::write(&file, r#"{"auths": "secret"}"#).unwrap();
         assert!(
-            matches!(digest(&config, &name).await, Err(Unresolved::Refused(why)) if why.contains("line 1") && !why.contains("secret"))
+            matches!(digest(&config, &*secrets, &name).await, Err(Unresolved::Refused(why)) if why.contains("line 1") && !why.contains("secret"))
         );
         std::fs::write(
             &file,
             format!(r#"{{"auths": {{"0.example": {{"auth": "eDp5"}}, "{host}": {{"auth": "dTpw"}}}}}}"#),
         )
         .unwrap();
-        assert_eq!(digest(&config, &name).await, Ok(digest_of_tag));
+        assert_eq!(digest(&config, &*secrets, &name).await, Ok(digest_of_tag));
     }
 }

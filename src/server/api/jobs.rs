@@ -83,6 +83,7 @@ type Parent = ApiResult<(Birth, bool)>;
 pub(super) struct Named {
     parents: Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>,
     datasets: super::datasets::submit::Lookups,
+    secrets: super::secrets::Checks,
 }
 
 impl Named {
@@ -126,6 +127,9 @@ pub(super) async fn read(
     if !spec.data.is_empty() {
         Box::pin(named.datasets.resolve(api, &mut spec)).await?;
     }
+    if !spec.secrets.is_empty() {
+        Box::pin(named.secrets.check(api, &spec)).await?;
+    }
     Ok((spec, submission.key))
 }
 
@@ -142,6 +146,7 @@ pub(super) async fn take(
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
     let mut warnings =
         Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
+    warnings.extend(spec.credential_warning());
     warnings.extend(super::images::pin(api, &mut spec).await);
     match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
         ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {

@@ -43,6 +43,10 @@ pub async fn remove(
         cost(&api, name.clone()).await.stranded
     } else {
         evacuate(&api, &name, deadline).await?;
+        // This peer may have joined so lately that only the leaving member has the keys.
+        if let Err(error) = crate::secrets::fetch_keys(&*api.handle, None).await {
+            tracing::warn!("{name} is removed although this peer lacks a key of the secrets: {error}");
+        }
         0
     };
     api.handle.member_remove(&name).await?;

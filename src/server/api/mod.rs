@@ -36,6 +36,7 @@ mod reservations;
 pub(crate) mod resolve;
 mod routes;
 mod scope;
+mod secrets;
 mod shapes;
 mod tenants;
 pub(crate) mod trace;

@@ -169,6 +169,9 @@ pub(super) const REMOVE_DATASET: &[Parameter] = &[
     ("version", Integer(1, EXACT_MAX), "Remove only this version."),
     ("force", Flag, "Remove it even if unfinished jobs use it."),
 ];
+pub(super) const SECRETS: &[Parameter] = &[("tenant", TENANT, "Only those of this tenant.")];
+pub(super) const SECRET: &[Parameter] =
+    &[("tenant", TENANT, "The secret's tenant. The default is the caller's only tenant, or else `default`.")];
 pub(super) const RECOVER: &[Parameter] = &[PATIENCE];
 
 const KEY: &[Parameter] = &[(
@@ -195,6 +198,10 @@ fn variable(path: &str, name: &'static str) -> Parameter {
         }
         ("reservations", "id") => (ID_PREFIX, "A reservation's id, or its first 4 or more characters."),
         ("tenants", "name") => (TENANT, "A tenant's name."),
+        ("secrets", "name") => (
+            Pattern("[A-Za-z_][A-Za-z0-9_]{0,127}", "HF_TOKEN"),
+            "A secret's name. Those of system variables, such as PATH, are refused.",
+        ),
         ("datasets", "name") => (Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,127}", "corpus"), "A dataset's name."),
         ("datasets", "action") => {
             (Words(&["offer", "upload", "pages", "chunks"]), "The step of the tree protocol.")

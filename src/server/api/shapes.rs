@@ -227,6 +227,10 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/clusters/{name}/trees/{tree}" gives 200 of::<ArrivalDocument>;
     "GET" "/v1/local/trees/{tree}" gives 200 of::<ArrivalDocument>;
     "POST" "/v1/local/prefetch" takes of::<super::datasets::copies::LocalPrefetch>, gives 200 of::<ArrivalDocument>; fails 404;
+    "GET" "/v1/secrets" gives 200 of::<SecretList>;
+    "PUT" "/v1/secrets/{name}" takes of::<SecretBody>, gives 200 of::<SecretDocument>;
+    "DELETE" "/v1/secrets/{name}" gives 200 of::<SecretDocument>;
+    "POST" "/v1/secret-key" gives 200 of::<SecretKeyDocument>;
     "GET" "/v1/clusters" gives 200 of::<ClusterList>;
     "GET" "/v1/clusters/{name}" gives 200 either::<ClusterDocument, StatusReport>;
     "GET" "/v1/clusters/{name}/queue" gives 200 of::<QueueDocument>;

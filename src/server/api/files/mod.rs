@@ -49,7 +49,7 @@ impl Api {
     }
 }
 
-pub(super) fn error(status: StatusCode, code: &str, message: String, hint: &str) -> ApiError {
+pub(crate) fn error(status: StatusCode, code: &str, message: String, hint: &str) -> ApiError {
     ApiError::Passed(status, ErrorBody { code: code.into(), message, hint: hint.into(), details: Vec::new() })
 }
 
