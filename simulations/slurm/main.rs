@@ -19,6 +19,7 @@ mod mesh;
 mod peers;
 #[path = "../system/project.rs"]
 mod project;
+mod real_users;
 mod rest;
 mod rest_proxy;
 #[path = "../system/resuming.rs"]
@@ -64,6 +65,8 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     rest::answers_of_slurmrestd_after_45_seconds_start_nothing_twice,
     rest::clocks_that_are_ten_minutes_apart_end_nothing,
     rest::through_slurmrestd_with_a_token_over_tcp,
+    real_users::by_sudo_users_are_kept_apart_and_all_files_still_travel,
+    real_users::by_a_token_the_submitter_owns_the_batch_job,
     mesh::jobs_with_gpus_failures_and_cancels,
     mesh::other_peoples_jobs_and_drained_nodes_are_not_offered,
     mesh::an_sbatch_file_runs_as_it_is,

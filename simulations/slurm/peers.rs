@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use super::harness::{cli, command, get, kill_attempts, until};
+use super::harness::{STARLING, cli, command_of, get, kill_attempts, until};
 
 /// One peer; dropping it kills it.
 pub struct Peer {
@@ -13,15 +13,34 @@ pub struct Peer {
     listen: String,
     /// Everything before the tables, and tables.
     backend: String,
+    /// The program, and its arguments before `up`.
+    program: Vec<String>,
     child: Option<Child>,
 }
 
 impl Peer {
     /// Starts one; `backend` is the head and the tables of its configuration that say what it drives.
     pub fn start(folder: &Path, name: &'static str, backend: &str, join: Option<&Peer>) -> Self {
-        let state = folder.join(name);
-        let mut peer =
-            Self { name, state, listen: "127.0.0.1:0".into(), backend: backend.to_owned(), child: None };
+        Self::start_by(&[STARLING], folder, name, backend, join)
+    }
+
+    /// The same through a program that becomes the peer.
+    pub fn start_by(
+        program: &[&str],
+        folder: &Path,
+        name: &'static str,
+        backend: &str,
+        join: Option<&Peer>,
+    ) -> Self {
+        let (state, program) = (folder.join(name), program.iter().map(|word| (*word).to_owned()).collect());
+        let mut peer = Self {
+            name,
+            state,
+            listen: "127.0.0.1:0".into(),
+            backend: backend.to_owned(),
+            program,
+            child: None,
+        };
         let join = join.map(|other| {
             let token = cli(&other.state, &["token", "create", "--json"]).ok().json();
             format!("{}@{}", token["token"].as_str().expect("a token"), other.listen)
@@ -47,8 +66,8 @@ impl Peer {
         let config = self.state.with_extension("toml");
         fs::write(&config, text).expect("a configuration");
         let log = File::options().create(true).append(true).open(self.log()).expect("a log");
-        let mut up = command();
-        up.arg("up").arg("--config").arg(config).arg("--state").arg(&self.state);
+        let mut up = command_of(Path::new(&self.program[0]));
+        up.args(&self.program[1..]).arg("up").arg("--config").arg(config).arg("--state").arg(&self.state);
         if let Some(join) = join {
             up.args(["--join", join]);
         }
