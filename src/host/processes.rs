@@ -165,6 +165,42 @@ fn mark_of(cookie: &str) -> Option<u64> {
     u64::from_str_radix(cookie.get(..14)?, 16).ok().map(|bits| bits | (1 << 60))
 }
 
+/// Marks this process and its descendants as a confined job, for [`is_confined`]. Without capabilities, the mark cannot
+/// be removed: it is a lower hard limit on file locks than the peer's, together with `no_new_privs`.
+pub fn mark_confined() -> io::Result<()> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Locks);
+    // Where there is no limit, the new one stays above every attempt's own mark.
+    let maximum = maximum.map_or(1 << 62, |limit| limit.saturating_sub(1));
+    let current = current.map_or(maximum, |limit| limit.min(maximum));
+    setrlimit(Resource::Locks, Rlimit { current: Some(current), maximum: Some(maximum) })?;
+    Ok(rustix::thread::set_no_new_privs(true)?)
+}
+
+/// Whether the client of a Unix socket, with this user and process id, is a job that is confined while this process is
+/// not. A client that has exited counts as one, because it may have passed its connection on.
+pub fn is_confined(uid: u32, pid: i32) -> bool {
+    // Jobs that can open the socket have this process's user, and are visible in its PID namespace.
+    if pid == 0 || uid != rustix::process::geteuid().as_raw() {
+        return false;
+    }
+    let field = |file: &str, name: &str, index: usize| {
+        let text = file_of(pid, file).ok()??;
+        let text = String::from_utf8_lossy(&text);
+        Some(text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().nth(index)?.to_owned())
+    };
+    let own = getrlimit(Resource::Locks).maximum.unwrap_or(u64::MAX);
+    let is_lower = |limit: String| limit.parse().is_ok_and(|limit: u64| limit < own);
+    field("limits", "Max file locks", 1).is_none_or(is_lower)
+        && field("status", "NoNewPrivs:", 0).is_none_or(|set| set != "0")
+}
+
+/// The id that a process has in its own PID namespace.
+pub fn inner_pid(pid: i32) -> Option<i32> {
+    let status = file_of(pid, "status").ok()??;
+    let status = String::from_utf8_lossy(&status);
+    status.lines().find_map(|line| line.strip_prefix("NSpid:"))?.split_whitespace().last()?.parse().ok()
+}
+
 fn has_mark(pid: i32, cookie: &str) -> io::Result<bool> {
     let limits = file_of(pid, "limits")?.unwrap_or_default();
     let limits = String::from_utf8_lossy(&limits);

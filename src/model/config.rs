@@ -7,6 +7,7 @@ mod alerts;
 mod bandwidth;
 mod data;
 mod economy;
+mod isolation;
 mod keys;
 mod kubernetes;
 mod node_cache;
@@ -26,6 +27,7 @@ use std::path::PathBuf;
 pub use alerts::{AlertsConfig, NotifierConfig, Through};
 pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
+pub use isolation::{IsolationConfig, IsolationMethod, IsolationMode};
 pub use keys::SECTIONS;
 pub use kubernetes::{KubernetesBackendConfig, KubernetesTenant};
 pub use node_cache::NodeCacheConfig;
@@ -119,6 +121,8 @@ pub struct Config {
     pub certificate: CertificateConfig,
     /// The local backend.
     pub local: LocalBackendConfig,
+    /// How the local backend confines jobs.
+    pub isolation: IsolationConfig,
     /// The Slurm backend.
     pub slurm: SlurmBackendConfig,
     /// The Kubernetes backend.
@@ -387,6 +391,7 @@ impl Default for Config {
             },
             certificate: CertificateConfig { lifetime: Span::secs(30 * 86_400) },
             local: LocalBackendConfig { container_runtime: None, cgroups: true },
+            isolation: IsolationConfig::default(),
             slurm: SlurmBackendConfig::default(),
             kubernetes: KubernetesBackendConfig::default(),
             trace: TraceConfig::default(),

@@ -17,6 +17,7 @@ pub mod groups;
 pub mod image;
 pub mod input;
 pub mod invariants;
+pub mod isolation;
 pub mod later;
 pub mod linear;
 pub mod object;

@@ -186,6 +186,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn can_admit(&self, member: &PeerName) -> bool {
         self.members().iter().all(|entry| entry.name != *member || entry.can_admit)
     }
+    /// How well this cluster confines its jobs, if that is Starling's task here. Blocks.
+    fn isolation(&self) -> Option<starling_model::isolation::Status> {
+        None
+    }
     /// Whether the mesh has users or single sign-on.
     fn has_users(&self) -> bool {
         self.directory().is_some_and(|directory| directory.in_use())

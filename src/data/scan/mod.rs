@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use starling_base::TreeId;
 
-pub use self::outputs::{Outputs, scan_files, scan_outputs};
+pub use self::outputs::{Outputs, Permit, scan_files, scan_outputs, scan_permitted_outputs};
 use self::report::Report;
 pub use self::report::{SkipReason, Skipped};
 pub use self::upload::{UploadOptions, scan_upload};

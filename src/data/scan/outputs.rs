@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::fs::Metadata;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,6 +13,7 @@ use super::rules::is_state_folder;
 use super::walk::{Filter, Walk};
 use super::{Hashed, Hasher, Origin, Scan, SkipReason, open_root};
 use crate::error::{Error, ErrorKind, Result};
+use crate::folder::Folder;
 use crate::limits::{Limits, Size};
 use crate::manifest::{Kind, Manifest, check_path};
 use crate::progress::Progress;
@@ -34,6 +37,20 @@ pub fn scan_outputs(
     workdir: &Path,
     outputs: Outputs<'_>,
     limits: Limits,
+    progress: impl Fn(Progress),
+) -> Result<Scan> {
+    scan_permitted_outputs(workdir, outputs, limits, None, progress)
+}
+
+/// Says whether the file with this real path may be read.
+pub type Permit<'a> = &'a (dyn Fn(&Path, &Metadata) -> bool + Send + Sync);
+
+/// Like [`scan_outputs`], for a reader with more rights than the job had. What `permit` refuses counts as unreadable.
+pub fn scan_permitted_outputs(
+    workdir: &Path,
+    outputs: Outputs<'_>,
+    limits: Limits,
+    permit: Option<Permit<'_>>,
     progress: impl Fn(Progress),
 ) -> Result<Scan> {
     let root = open_root(workdir)?;
@@ -68,7 +85,10 @@ pub fn scan_outputs(
             kept.report.add(&path, SkipReason::OverLimit);
             continue;
         }
-        let hashed = hasher.entry(&mut walk.root, &path, kind);
+        let hashed = match permit {
+            Some(permit) => hash_permitted(&mut hasher, &mut walk.root, &path, kind, permit),
+            None => hasher.entry(&mut walk.root, &path, kind),
+        };
         let unchanged = matches!((&hashed, old), (Ok(Some((_, chunks))), Some((base, old)))
             if base.content(&old).eq(chunks.iter().copied()));
         if !unchanged {
@@ -77,6 +97,25 @@ pub fn scan_outputs(
     }
     progress(Progress { done: total, total });
     Scan::new(kept.entries, Origin::Folder(walk.root.path().to_owned()), kept.report)
+}
+
+fn hash_permitted(
+    hasher: &mut Hasher<'_>,
+    root: &mut Folder,
+    path: &Path,
+    kind: Kind,
+    permit: Permit<'_>,
+) -> io::Result<Option<Hashed>> {
+    let require = |permitted: bool| permitted.then_some(()).ok_or(io::ErrorKind::PermissionDenied);
+    if !matches!(kind, Kind::File { .. }) {
+        let real = root.path().join(path);
+        require(permit(&real, &real.symlink_metadata()?))?;
+        return Ok(Some((kind, Vec::new())));
+    }
+    // The open file is judged, because a path can be redirected between a check and its use.
+    let file = root.read(path)?;
+    require(permit(&std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?, &file.metadata()?))?;
+    hasher.file(file)
 }
 
 /// Makes a tree from pairs of a name in the tree and a file on disk. Blocks.

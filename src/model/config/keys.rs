@@ -40,6 +40,7 @@ pub(super) const TOP: &[Key] = &[
     key("shutdown"),
     key("certificate"),
     key("local"),
+    key("isolation"),
     key("slurm"),
     key("kubernetes"),
     key("trace"),
@@ -82,6 +83,16 @@ pub(super) const LIMITS: &[Key] = &[
     key("attempts_kept"),
     key("retain"),
     key("retain_jobs"),
+];
+pub(super) const ISOLATION: &[Key] = &[
+    key("mode"),
+    key("method"),
+    key("hide"),
+    key("paths"),
+    key("read_only_paths"),
+    key("users"),
+    key("first_uid"),
+    key("uid_count"),
 ];
 pub(super) const NODE_CACHE: &[Key] = &[key("path"), key("bytes")];
 pub(super) const DATA: &[Key] = &[
@@ -239,6 +250,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("shutdown", SHUTDOWN),
     ("certificate", CERTIFICATE),
     ("local", LOCAL),
+    ("isolation", ISOLATION),
     ("slurm", SLURM),
     ("slurm.tenants", SLURM_TENANTS),
     ("kubernetes", KUBERNETES),

@@ -251,6 +251,9 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if let Some(table) = table(fields, "limits", m) {
         limits(config, table, m);
     }
+    if let Some(table) = table(fields, "isolation", m) {
+        super::isolation::read(&mut config.isolation, table, m);
+    }
     if let Some(table) = table(fields, "node_cache", m) {
         super::node_cache::read(&mut config.node_cache, table, m);
     }

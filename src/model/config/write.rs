@@ -102,6 +102,7 @@ pub(super) fn write(c: &Config) -> String {
         ),
         ("registries", Some(Value::Table(super::registries::write(&c.registries)))),
         ("limits", Some(Value::Table(limits(c)))),
+        ("isolation", Some(Value::Table(super::isolation::write(&c.isolation)))),
         ("node_cache", Some(Value::Table(node_cache(c)))),
         ("data", Some(Value::Table(data(c)))),
         ("bandwidth", Some(Value::Table(super::bandwidth::write(&c.bandwidth)))),
