@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use starling_host::say;
 
+use crate::isolation::ContainerMounts;
+
 /// Looks for podman, then docker, in these folders.
 pub fn find(path: &std::ffi::OsStr) -> Option<PathBuf> {
     let folders: Vec<PathBuf> = std::env::split_paths(path).filter(|p| p.is_absolute()).collect();
@@ -15,24 +17,35 @@ pub fn find(path: &std::ffi::OsStr) -> Option<PathBuf> {
 
 /// These decide which daemon or which storage the runtime's client turns to. It must be the one that the guard asks whether the
 /// container is gone, so a job's values are for the container alone.
-pub const STEER_THE_CLIENT: [&str; 16] = [
+const STEER_THE_CLIENT: [&str; 12] = [
     "PATH",
     "HOME",
     "USER",
     "TMPDIR",
-    "LD_LIBRARY_PATH",
-    "XDG_CONFIG_HOME",
-    "XDG_DATA_HOME",
-    "XDG_RUNTIME_DIR",
-    "DBUS_SESSION_BUS_ADDRESS",
-    "DOCKER_CONFIG",
-    "DOCKER_CONTEXT",
-    "DOCKER_HOST",
-    "CONTAINER_CONNECTION",
-    "CONTAINER_HOST",
-    "CONTAINERS_CONF",
-    "CONTAINERS_STORAGE_CONF",
+    "ENV",
+    "LOCPATH",
+    "NLSPATH",
+    "HOSTALIASES",
+    "SHELLOPTS",
+    "PS4",
+    "GODEBUG",
+    "REGISTRY_AUTH_FILE",
 ];
+/// The same for the starts of names. The client runs as the peer and unconfined, so it must load no code of the job's.
+const STEERING_PREFIXES: &str = "LD_ GCONV_ GLIBC_ MALLOC_TRACE OPENSSL_ SSL_CERT_ BASH_ XDG_ DBUS_ DOCKER_CONFIG DOCKER_CONTEXT \
+    DOCKER_HOST DOCKER_CERT DOCKER_TLS DOCKER_API DOCKER_CLI DOCKER_CONTENT CONTAINER_ CONTAINERS_ _CONTAINERS_ PODMAN_ _PODMAN_ \
+    BUILDAH_ STORAGE_DRIVER STORAGE_OPTS REGISTRIES_CONFIG CONMON_ CNI_ NETAVARK_ CRUN_ _OCI_ LISTEN_ NOTIFY_SOCKET";
+
+/// Whether a job's variable must be kept out of the environment of the runtime's client.
+pub fn steers_the_client(name: &str) -> bool {
+    STEER_THE_CLIENT.contains(&name)
+        || STEERING_PREFIXES.split_whitespace().any(|start| name.starts_with(start))
+}
+
+/// Whether a runtime takes podman's options.
+pub fn is_podman(runtime: &Path) -> bool {
+    runtime.file_name().is_some_and(|name| name == "podman")
+}
 
 /// What one container is started with.
 pub struct ContainerRun<'a> {
@@ -44,12 +57,10 @@ pub struct ContainerRun<'a> {
     pub argv: &'a [String],
     /// Environment inside.
     pub env: &'a [(String, String)],
-    /// Folder that is shared with the host, and where it starts.
+    /// Where it starts.
     pub workdir: &'a Path,
-    /// Another shared folder: where checkpoints go.
-    pub checkpoint: Option<&'a Path>,
-    /// Files and folders that it may read: datasets.
-    pub data: &'a [&'a Path],
+    /// What it shares with the host: its working folder, checkpoints and datasets.
+    pub mounts: &'a ContainerMounts,
     /// Files that it may read under another path.
     pub read_only: &'a [(PathBuf, PathBuf)],
     /// Real GPUs by index; none where they are declared only.
@@ -62,13 +73,14 @@ pub fn command(runtime: &Path, run: &ContainerRun<'_>) -> Vec<String> {
     let mut argv: Vec<String> = vec![runtime.display().to_string(), "run".into(), "--rm".into()];
     argv.extend(["--name".into(), run.name.into(), "--network".into(), "host".into()]);
     for (key, value) in run.env {
-        let open = STEER_THE_CLIENT.contains(&key.as_str());
+        let open = steers_the_client(key);
         argv.extend(["-e".into(), if open { format!("{key}={value}") } else { key.clone() }]);
     }
-    for folder in std::iter::once(run.workdir).chain(run.checkpoint) {
+    argv.extend(run.mounts.options.iter().cloned());
+    for folder in &run.mounts.writable {
         argv.extend(["-v".into(), format!("{0}:{0}", folder.display())]);
     }
-    for path in run.data {
+    for path in &run.mounts.read_only {
         argv.extend(["-v".into(), format!("{0}:{0}:ro", path.display())]);
     }
     for (from, to) in run.read_only {
@@ -77,7 +89,7 @@ pub fn command(runtime: &Path, run: &ContainerRun<'_>) -> Vec<String> {
     argv.extend(["-w".into(), run.workdir.display().to_string()]);
     if !run.gpus.is_empty() {
         let list = run.gpus.iter().map(u32::to_string).collect::<Vec<_>>();
-        if runtime.file_name().is_some_and(|n| n == "podman") {
+        if is_podman(runtime) {
             argv.extend(list.iter().flat_map(|g| ["--device".into(), format!("nvidia.com/gpu={g}")]));
         } else {
             argv.extend(["--gpus".into(), format!("\"device={}\"", list.join(","))]);
@@ -142,14 +154,15 @@ mod tests {
     fn a_command_line_keeps_values_out_and_gpus_exact() {
         let env = [("TOKEN".to_owned(), "secret".to_owned()), ("PATH".to_owned(), "/x".to_owned())];
         let argv = ["train".to_owned(), "--fast".to_owned()];
+        let (writable, read_only) = (vec!["/w".into(), "/c".into()], vec!["/sets/a".into()]);
+        let mounts = ContainerMounts { writable, read_only, options: Vec::new() };
         let run = ContainerRun {
             name: "starling-a-1-0",
             image: "img:1",
             argv: &argv,
             env: &env,
             workdir: Path::new("/w"),
-            checkpoint: Some(Path::new("/c")),
-            data: &[Path::new("/sets/a")],
+            mounts: &mounts,
             read_only: &[],
             gpus: &[0, 3],
         };

@@ -19,6 +19,7 @@ use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
 use super::container::{self, ContainerRun};
 use super::files::{GuardSpec, NoticeTo, RankSpec};
 use crate::checkpoints::binary;
+use crate::isolation::{ContainerMounts, Isolation};
 use crate::job_files::datasets::node_cache::PLAN_VARIABLE;
 use crate::local::LocalConfig;
 
@@ -50,6 +51,15 @@ pub struct Host<'a> {
 
 /// What the guard is told; the error says why this cluster cannot run it.
 pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, String> {
+    isolated_guard_spec(command, host, None)
+}
+
+/// The same, with only those mounts for containers that `isolation` allows.
+pub(crate) fn isolated_guard_spec(
+    command: &StartCommand,
+    host: &Host<'_>,
+    isolation: Option<&Isolation>,
+) -> Result<GuardSpec, String> {
     let spec = &command.spec;
     let workdir = spec.workdir.as_ref().map_or_else(|| host.dir.join("run"), PathBuf::from);
     if !workdir.is_absolute() {
@@ -69,7 +79,7 @@ pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, 
     ];
     let common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
     let ranks = (0..command.shares.len())
-        .map(|rank| rank_spec(command, host, &common, rank, &workdir))
+        .map(|rank| rank_spec(command, host, isolation, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
     Ok(GuardSpec {
         version: Default::default(),
@@ -255,6 +265,7 @@ pub fn set(env: &mut Env, name: &str, value: impl ToString) {
 fn rank_spec(
     command: &StartCommand,
     host: &Host<'_>,
+    isolation: Option<&Isolation>,
     common: &Env,
     rank: usize,
     workdir: &Path,
@@ -292,12 +303,19 @@ fn rank_spec(
         .runtime
         .ok_or_else(|| format!("image {image} needs podman or docker, and this cluster has neither"))?;
     let name = format!("starling-{}-{rank}", command.key);
-    let checkpoint = checkpoints_to_share(command)?;
+    let checkpoint = checkpoints_to_share(command, isolation)?;
     let declared = spec.data.iter().filter(|name| !command.data.paths.contains_key(*name));
     let declared = declared.filter_map(|name| host.config.datasets.get(name));
     // A runtime refuses to mount twice at one path, and two entries may name the same files.
     let stored: std::collections::BTreeSet<&PathBuf> = command.data.mounts.iter().collect();
-    let data: Vec<&Path> = declared.chain(stored).map(PathBuf::as_path).collect();
+    let mut mounts = ContainerMounts {
+        writable: std::iter::once(workdir.to_owned()).chain(checkpoint).collect(),
+        read_only: declared.chain(stored).cloned().collect(),
+        options: Vec::new(),
+    };
+    if let Some(isolation) = isolation {
+        mounts = isolation.container_mounts(command, mounts, container::is_podman(runtime))?;
+    }
     let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
         Ok(mounts) => mounts,
         Err(error) if spec.files.is_some() => {
@@ -312,8 +330,7 @@ fn rank_spec(
         argv: &argv,
         env: &env,
         workdir,
-        checkpoint: checkpoint.as_deref(),
-        data: &data,
+        mounts: &mounts,
         read_only: &binary,
         gpus: if host.gpus.is_some() { &gpus } else { &[] },
     };
@@ -322,20 +339,24 @@ fn rank_spec(
         // The runtime's own copy of the output would not be masked.
         argv.insert(2, "--log-driver=none".into());
     }
-    env.retain(|(name, _)| !container::STEER_THE_CLIENT.contains(&name.as_str()));
+    env.retain(|(name, _)| !container::steers_the_client(name));
     Ok(RankSpec { argv, env: inherit(env, INHERITED.iter().chain(&CLIENT)), container: Some(name) })
 }
 
 /// What a container must see of this machine to read and write checkpoints: else they would go with it. The job's own place is
 /// made a folder where there is nothing yet; a checkpoint that was published outside of it is shared instead, where it is there.
-fn checkpoints_to_share(command: &StartCommand) -> Result<Option<PathBuf>, String> {
+fn checkpoints_to_share(
+    command: &StartCommand,
+    isolation: Option<&Isolation>,
+) -> Result<Option<PathBuf>, String> {
     if let Some(spool) = spool_of(command) {
         return Ok(Some(spool.shared()));
     }
     let own = command.spec.checkpoint.as_ref().map(|c| Path::new(&c.path)).filter(|path| path.is_absolute());
     let outside = |path: &&Path| path.is_absolute() && own.is_none_or(|own| !path.starts_with(own));
     let published = command.checkpoint.as_deref().map(Path::new).filter(outside).filter(|path| path.exists());
-    if let Some(own) = own.filter(|own| published.is_none() && !own.exists()) {
+    let may_create = |own: &Path| isolation.is_none_or(|isolation| isolation.may_create(&command.spec, own));
+    if let Some(own) = own.filter(|own| published.is_none() && !own.exists() && may_create(own)) {
         std::fs::create_dir_all(own)
             .map_err(|e| format!("its folder for checkpoints, {}: {e}", own.display()))?;
     }

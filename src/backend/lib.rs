@@ -12,6 +12,7 @@ pub mod fake;
 pub mod files;
 pub mod guard;
 pub mod hold;
+pub mod isolation;
 pub mod job_files;
 pub mod lease;
 pub mod line;
@@ -121,6 +122,11 @@ pub trait Backend: Send + Sync + 'static {
     /// Whether its guards ask for a job's secrets on their line. Otherwise the values come with the start command.
     fn guards_fetch_secrets(&self) -> bool {
         false
+    }
+
+    /// How well its jobs are confined, if that is Starling's task and not the cluster's. Blocks.
+    fn isolation(&self) -> Option<starling_model::isolation::Status> {
+        None
     }
 
     /// Gives the backend the trees that its guards fetch and send. Called once, before `adopt`.

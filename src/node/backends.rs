@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use starling_backend::Backend;
+use starling_backend::isolation::Policy;
 use starling_backend::job_files::datasets::DatasetOptions;
 use starling_backend::local::{LocalBackend, LocalConfig};
 use starling_base::address::Address;
@@ -12,7 +13,7 @@ use starling_base::{Bytes, PeerName};
 use starling_kubernetes::api::Access;
 use starling_kubernetes::nodes::Rules;
 use starling_kubernetes::{KubernetesBackend, KubernetesConfig};
-use starling_model::config::BackendKind;
+use starling_model::config::{BackendKind, S3Credentials};
 use starling_model::gpu;
 use starling_model::report::Item;
 use starling_slurm::{self as slurm, SlurmBackend, SlurmConfig};
@@ -59,6 +60,17 @@ fn places(settings: &Settings) -> std::collections::BTreeMap<String, PathBuf> {
     settings.datasets.iter().filter_map(|d| Some((d.name.clone(), d.path.clone()?))).collect()
 }
 
+/// The files that the configuration names and that no job may open. The configuration itself may hold keys too.
+fn credentials(settings: &Settings) -> Vec<PathBuf> {
+    let stores = settings.s3.iter().filter_map(|store| match &store.credentials {
+        S3Credentials::File { path, .. } => Some(path),
+        _ => None,
+    });
+    let named =
+        [&settings.config_file, &settings.unix, &settings.data.key_file, &settings.registries.auth_file];
+    named.into_iter().flatten().chain(stores).filter_map(|path| std::path::absolute(path).ok()).collect()
+}
+
 fn local(
     settings: &Settings,
     name: &PeerName,
@@ -69,6 +81,10 @@ fn local(
     config.declared = settings.nodes.clone();
     config.logs = settings.logs;
     config.cgroups = settings.cgroups;
+    let dataset_folders =
+        settings.data.in_place_roots.iter().chain(&settings.node_cache.path).cloned().collect();
+    config.isolation =
+        Policy { config: settings.isolation.clone(), credentials: credentials(settings), dataset_folders };
     config.notice = settings.notice;
     config.attempts_kept = settings.attempts_kept;
     config.container_runtime.clone_from(&settings.container_runtime);

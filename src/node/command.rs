@@ -159,6 +159,12 @@ fn banner(settings: &Settings, running: &Running) {
     if let Some(link) = links.first() {
         say!("  Web UI   {link} (`{starling} page` prints a link with the access token)");
     }
+    if let Some(status) = running.node.isolation() {
+        say!("  Jobs     {}{status}", if status.gaps.is_empty() { "" } else { "warning: " });
+        if !status.advice.is_empty() {
+            say!("           {}", status.advice);
+        }
+    }
     say!("To run a job:   {starling} run --wait -- echo hello");
     say!("To add a peer:  {starling} token create");
 }
@@ -324,6 +330,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.certificate_lifetime = config.certificate.lifetime;
     settings.container_runtime.clone_from(&config.local.container_runtime);
     settings.cgroups = config.local.cgroups;
+    settings.isolation.clone_from(&config.isolation);
     settings.backend = config.backend;
     settings.slurm.clone_from(&config.slurm);
     settings.kubernetes.clone_from(&config.kubernetes);

@@ -275,6 +275,11 @@ impl PeerHandle for Node {
         SpecDefaults { grace: Some(self.parts.settings.grace) }
     }
 
+    fn isolation(&self) -> Option<starling_model::isolation::Status> {
+        let is_witness = self.members().iter().any(|m| m.witness && m.name == *self.parts.identity.name());
+        if is_witness { None } else { self.parts.backend.isolation() }
+    }
+
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.parts.backend.logs(key)
     }

@@ -119,6 +119,8 @@ pub struct Settings {
     pub container_runtime: Option<PathBuf>,
     /// Use cgroups where the system allows.
     pub cgroups: bool,
+    /// How the local backend confines jobs.
+    pub isolation: starling_model::config::IsolationConfig,
     /// What runs the attempts,
     pub backend: BackendKind,
     /// and what it is told where that is Slurm.
@@ -196,6 +198,7 @@ impl Settings {
             probe_share_milli: 5,
             container_runtime: None,
             cgroups: true,
+            isolation: Default::default(),
             backend: BackendKind::Local,
             slurm: SlurmBackendConfig::default(),
             kubernetes: KubernetesBackendConfig::default(),

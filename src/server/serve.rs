@@ -184,7 +184,11 @@ impl Server {
 
     async fn accept_unix(self, listener: UnixListener, authenticator: Arc<Authenticator>) {
         while let Some(((stream, _), seat)) = self.next(|| listener.accept()).await {
-            let proved = Some(Caller::Local(stream.peer_cred().ok().map(|cred| cred.uid())));
+            let client = stream.peer_cred().ok();
+            // Landlock may not cover the socket, and a mount stops covering it once it is made anew.
+            let is_job =
+                client.is_some_and(|c| starling_host::processes::is_confined(c.uid(), c.pid().unwrap_or(0)));
+            let proved = (!is_job).then(|| Caller::Local(client.map(|client| client.uid())));
             let gate = Gate { authenticator: authenticator.clone(), proved, address: None, ticket: None };
             let server = self.clone();
             self.tasks.spawn(async move {

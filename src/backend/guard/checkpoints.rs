@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
-use rustix::process::{Signal, getppid, set_parent_process_death_signal, test_kill_process_group};
+use rustix::process::{Signal, test_kill_process_group};
 use starling_base::{Instant, Span};
 use starling_host::{clock, say};
 use starling_model::Outcome;
@@ -150,8 +150,7 @@ pub fn warn(stderr: &OwnedFd, text: &str) {
 
 /// The watcher's process. It is apart from the guard, so that a long copy cannot delay a deadline.
 pub fn watch(dir: &Path, guard: &str) -> ExitCode {
-    let tied = set_parent_process_death_signal(Some(Signal::KILL)).is_ok()
-        && getppid().is_some_and(|parent| parent.as_raw_nonzero().to_string() == guard);
+    let tied = super::rank::tie_to(guard).is_ok();
     let Some(spec) = AttemptDir::new(dir.to_owned()).spec().ok().filter(|_| tied) else {
         return ExitCode::FAILURE;
     };

@@ -22,9 +22,8 @@ mod watchdog;
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::ExitCode;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, wait};
@@ -47,6 +46,8 @@ use super::cgroup::Cgroup;
 use super::files::{
     AttemptDir, Ended, GuardSpec, Guarded, NoticeTo, Started, Stop, lease_path, optional, poke, read_json,
 };
+use super::isolation::sandbox::Sandbox;
+use super::isolation::{self, Confinement};
 use super::job_files::channel::Transfers;
 use super::lease::Lease;
 
@@ -64,6 +65,9 @@ const EXEC_TIME_MAX: Span = Span::secs(30);
 pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(rank) = std::env::var(rank::RANK_VARIABLE) {
         return rank::become_program(dir, &rank);
+    }
+    if let Ok(role) = std::env::var(isolation::HELPER_VARIABLE) {
+        return isolation::helper(&role);
     }
     if let Ok(step) = std::env::var(TRANSFER_STEP_VARIABLE) {
         return courier::main(dir, &step);
@@ -120,6 +124,7 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     if let Some(ended) = guard.close(outcome) {
         guard.send_files(&ended);
     }
+    guard.sandbox.clean_up();
     if let Some(until) = guard.others_save_until {
         guard.wait_for_other_nodes(until);
     }
@@ -154,6 +159,7 @@ struct Guard {
     deadline: Option<Deadline>,
     watchdog: Option<Watchdog>,
     cgroup: Option<Cgroup>,
+    sandbox: Sandbox,
     ranks: Vec<Rank>,
     running_since: Option<(Instant, WallTime)>,
     stopping: Option<Stopping>,
@@ -196,6 +202,7 @@ impl Guard {
             deadline,
             watchdog: None,
             cgroup,
+            sandbox: Sandbox::default(),
             ranks: Vec::new(),
             running_since: None,
             stopping: None,
@@ -282,6 +289,7 @@ impl Guard {
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
         let missing_checkpoint = self.missing_checkpoint();
+        self.sandbox = Sandbox::prepare(Confinement::read(self.dir.path())?.as_ref())?;
         if let Some(deadline) = self.deadline {
             // Writing may have taken any time.
             if clock::now() >= deadline.kill_at() {
@@ -291,6 +299,7 @@ impl Guard {
             self.watchdog =
                 Some(watchdog.map_err(|e| format!("the supervisor cannot start its watchdog thread: {e}"))?);
         }
+        self.sandbox.start()?;
         let mut starting = Vec::new();
         for index in 0..self.spec.ranks.len() {
             let rank = rank::start(&self.dir, index, self.spec.inherit, &self.secrets)
@@ -501,33 +510,9 @@ impl Guard {
 
     /// Starts the job's own command for a warning, beside its programs; it ends with them at the latest.
     fn run_command(&self) {
-        let (Some(text), Some(rank), Some(spec)) = (
-            &self.spec.warn_command,
-            self.ranks.iter().find(|r| r.status.is_none()),
-            self.spec.ranks.first(),
-        ) else {
-            return;
-        };
-        let mut command = match (&self.spec.containers, &spec.container) {
-            (Some(runtime), Some(name)) => {
-                let mut command = Command::new(runtime);
-                command.args(["exec", name, "/bin/sh", "-c", text]);
-                command
-            }
-            _ => {
-                let mut command = Command::new("/bin/sh");
-                command.args(["-c", text]);
-                command
-            }
-        };
-        if !self.spec.inherit {
-            command.env_clear();
-        }
-        command.env_remove(clock::TEST_CLOCK).envs(spec.env.iter().map(|(k, v)| (k, v)));
-        command.envs(&self.secrets.0);
-        command.env("STARLING_PID", rank.pid.as_raw_nonzero().to_string());
-        command.current_dir(&self.spec.workdir).process_group(0);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let running = self.ranks.iter().find(|r| r.status.is_none());
+        let Some(rank) = running.filter(|_| self.spec.warn_command.is_some()) else { return };
+        let mut command = rank::warning_step(&self.dir, rank.pid, self.spec.inherit, &self.secrets);
         // It is reaped with the other children that are no ranks.
         if let Err(error) = command.spawn() {
             logs::note(&format!("{}: the warning command could not be started: {error}", self.spec.key));

@@ -1,9 +1,9 @@
 //! Starts one rank of a job so that it can never outlive its guard unnoticed.
 //!
 //! The guard runs this binary again as an intermediate step. That step asks the kernel to kill it when the guard dies
-//! (a setting that survives exec), enters the attempt's cgroup, and only then executes the program. This work would
-//! otherwise have to run between fork and exec, where almost nothing is safe. A close-on-exec pipe tells the guard
-//! whether the program could be started.
+//! (a setting that survives exec), enters the attempt's cgroup, confines itself, and only then executes the program.
+//! The job's warning command takes the same way. This work would otherwise have to run between fork and exec, where
+//! almost nothing is safe. A close-on-exec pipe tells the guard whether the program could be started.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -17,15 +17,19 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use rustix::time::Timespec;
 use starling_base::Instant;
-use starling_host::clock;
+use starling_host::{clock, processes};
 use starling_model::secret::SecretValues;
 
 use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
+use crate::environment;
+use crate::isolation::Confinement;
 use crate::job_files::datasets::node_cache;
 
 /// Set by the guard alone, for its own second run; the program never sees it.
 pub const RANK_VARIABLE: &str = "STARLING_GUARD_RANK";
+/// In that variable, this and a process id stand for the warning command, in place of a rank.
+const WARNING: &str = "warning-";
 /// Exit code of the step when the program could not be started; the pipe says why.
 const NOT_STARTED: u8 = 127;
 /// Longest reason.
@@ -55,25 +59,62 @@ pub fn start(
     let (stdout, out) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stderr, err) = pipe_with(PipeFlags::CLOEXEC)?;
     let warnings = err.try_clone()?;
-    let own = rustix::process::getpid().as_raw_nonzero();
+    let mut step = step(dir, &index.to_string(), inherit, secrets);
+    let child = step.stdin(tell).stdout(out).stderr(err).spawn()?;
+    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
+    let pid = pid.ok_or_else(|| std::io::Error::other("the child has no pid"))?;
+    Ok(Starting { pid, stdout, stderr, warnings, ready })
+}
+
+/// The step for the command that warns the rank with this process id. If it fails, it says why in the guard's log.
+pub fn warning_step(dir: &AttemptDir, rank: Pid, inherit: bool, secrets: &SecretValues) -> Command {
+    let pid = rank.as_raw_nonzero().get();
+    let mut step =
+        step(dir, &format!("{WARNING}{}", processes::inner_pid(pid).unwrap_or(pid)), inherit, secrets);
+    let log = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stderr(), 3)
+        .map_or_else(|_| Stdio::null(), Stdio::from);
+    step.stdin(log).stdout(Stdio::null()).stderr(Stdio::null());
+    step
+}
+
+fn step(dir: &AttemptDir, role: &str, inherit: bool, secrets: &SecretValues) -> Command {
     // Still this binary when the file was replaced by an upgrade.
     let mut step = Command::new("/proc/self/exe");
     if !inherit {
         step.env_clear();
     }
     super::secrets::pass_on(&mut step, secrets);
-    let child = step
-        .arg("guard")
+    step.arg("guard")
         .arg(dir.path())
-        .env(RANK_VARIABLE, format!("{index}:{own}"))
-        .stdin(tell)
-        .stdout(out)
-        .stderr(err)
-        .process_group(0)
-        .spawn()?;
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or_else(|| std::io::Error::other("the child has no pid"))?;
-    Ok(Starting { pid, stdout, stderr, warnings, ready })
+        .env(RANK_VARIABLE, format!("{role}:{}", std::process::id()))
+        .process_group(0);
+    step
+}
+
+/// Has the kernel kill this process when its parent, the guard with this process id, dies.
+pub fn tie_to(guard: &str) -> Result<(), String> {
+    set_parent_process_death_signal(Some(Signal::KILL))
+        .map_err(|e| format!("the process could not be tied to its supervisor: {e}"))?;
+    // The guard may have died before the kernel knew of the tie. In the attempt's own PID namespace no parent is
+    // visible, and the namespace ends with the guard.
+    match getppid().is_none_or(|parent| parent.as_raw_nonzero().to_string() == guard) {
+        true => Ok(()),
+        false => Err("the supervisor has exited".into()),
+    }
+}
+
+/// Turns the first rank into the job's warning command.
+fn replace_with_warning(spec: &mut GuardSpec, pid: &str) -> Result<(), String> {
+    let (text, rank) =
+        spec.warn_command.as_ref().zip(spec.ranks.first_mut()).ok_or("there is no warning command")?;
+    rank.argv = match spec.containers.as_ref().zip(rank.container.as_ref()) {
+        Some((runtime, name)) => vec![runtime.display().to_string(), "exec".into(), name.clone()],
+        None => Vec::new(),
+    };
+    rank.argv.extend([environment::SHELL.into(), "-c".into(), text.clone()]);
+    node_cache::take_plan(rank);
+    environment::set(&mut rank.env, "STARLING_PID", pid);
+    Ok(())
 }
 
 impl Starting {
@@ -122,15 +163,14 @@ fn try_become(
     tell: &mut Option<OwnedFd>,
 ) -> Result<std::convert::Infallible, String> {
     let (index, guard) = rank.split_once(':').ok_or("no rank was named")?;
-    let index: usize = index.parse().map_err(|_| "the rank is no number")?;
-    set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|e| format!("the process could not be tied to its supervisor: {e}"))?;
-    // The guard may have died before the kernel knew of the tie.
-    if getppid().map(|p| p.as_raw_nonzero().to_string()).as_deref() != Some(guard) {
-        return Err("the supervisor has exited".into());
-    }
+    tie_to(guard)?;
     let mut spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
     super::secrets::fill(&mut spec)?;
+    let index: usize = match index.strip_prefix(WARNING) {
+        Some(pid) => replace_with_warning(&mut spec, pid).map(|()| 0)?,
+        None => index.parse().map_err(|_| "the rank is no number")?,
+    };
+    let confinement = Confinement::read(dir.path())?;
     let guarded = dir.guarded().map_err(|e| format!("the supervisor's process id cannot be read: {e}"))?;
     if let Some(path) = guarded.and_then(|g| g.cgroup) {
         // Where it fails, the tree of processes is what is killed.
@@ -138,13 +178,18 @@ fn try_become(
     }
     // Short of memory, the kernel shall take the job and not the guard that must report it.
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
-    let _datasets = spec.ranks.get_mut(index).and_then(|rank| {
+    let mut datasets = spec.ranks.get_mut(index).and_then(|rank| {
         let plan = node_cache::take_plan(rank)?;
         // The copy may take longer than the guard waits for a start, so the rank counts as started from here on.
         File::open("/dev/null").and_then(|null| Ok(rustix::stdio::dup2_stdin(null)?)).ok()?;
         *tell = None;
         Some(node_cache::carry_out(&plan, rank))
     });
+    if let Some(confinement) = confinement {
+        confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default())?;
+        // A change of user undoes the tie.
+        tie_to(guard)?;
+    }
     exec(&spec, index)
 }
 

@@ -6,6 +6,7 @@ use starling_base::Bytes;
 use starling_base::text::words;
 use starling_data::{
     Error, ErrorKind, Hold, Limits, Manifest, Outputs, Scan, SkipReason, scan_files, scan_outputs,
+    scan_permitted_outputs,
 };
 use starling_model::JobSpec;
 use starling_model::files::{NOTE_BYTES_MAX, Tree};
@@ -13,6 +14,7 @@ use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 
 use super::{JobFiles, Workspace, blocking};
+use crate::isolation::OutputPermit;
 
 /// How many lost paths a note names, and in how many bytes each.
 const LOSSES_NAMED: usize = 3;
@@ -65,9 +67,24 @@ impl JobFiles {
             );
             return Collected { tree: None, notes: vec![note] };
         }
+        // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
+        let (isolation, spec) = (workspace.isolation.clone().filter(|_| !own), spec.clone());
+        let permit = move || {
+            let permit = isolation.map_or(Ok(None), |isolation| isolation.output_permit(&spec));
+            permit.map_err(|why| Error::new(ErrorKind::Denied, why))
+        };
+        let readable = match blocking(permit).await {
+            Ok(readable) => readable,
+            Err(error) => {
+                return Collected {
+                    tree: None,
+                    notes: vec![format!("the outputs could not be stored: {error}")],
+                };
+            }
+        };
         let _permit = self.outputs.acquire().await;
         workspace.reclaim(key).await;
-        self.store_folder(workspace, key, folder, paths).await
+        self.store_folder(workspace, key, folder, paths, readable).await
     }
 
     /// Takes over what the guards have sent, and merges the trees of a gang.
@@ -105,7 +122,7 @@ impl JobFiles {
         }
         let paths =
             Some(declared(spec)).filter(|paths| !paths.is_empty()).unwrap_or_else(|| vec![".".into()]);
-        let mut merged = self.store_folder(workspace, key, folder, paths).await;
+        let mut merged = self.store_folder(workspace, key, folder, paths, None).await;
         merged.notes.append(&mut notes);
         merged
     }
@@ -116,11 +133,21 @@ impl JobFiles {
         key: AttemptKey,
         folder: PathBuf,
         paths: Vec<PathBuf>,
+        readable: Option<OutputPermit>,
     ) -> Collected {
         let limits = self.trees.output_limits();
         let (here, scanned) = (workspace.clone(), folder.clone());
         let stored = async {
             let scan = blocking(move || {
+                if let Some(readable) = &readable {
+                    return scan_permitted_outputs(
+                        &scanned,
+                        Outputs::Paths(&paths),
+                        limits,
+                        Some(&**readable),
+                        |_| {},
+                    );
+                }
                 let code = if paths.is_empty() { here.code(key)? } else { None };
                 scan_working_folder(&scanned, &paths, code.as_ref(), limits)
             });

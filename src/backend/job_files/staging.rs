@@ -315,7 +315,7 @@ impl JobFiles {
             // The peer would read another user's outputs with its own rights, from a folder that this user chose.
             let needs_copy =
                 workspace.user.is_some() && spec.files.as_ref().is_some_and(|f| !f.outputs.is_empty());
-            if workspace.shared && !needs_copy && self.shares_workdir(start).await? {
+            if workspace.shared && !needs_copy && self.shares_workdir(workspace, start).await? {
                 workspace.remove(key).await;
                 return Ok(Place::Workdir);
             }
@@ -330,11 +330,15 @@ impl JobFiles {
         Ok(Place::Folder(workspace.files(key)))
     }
 
-    /// Whether the job's `workdir` at this cluster is the folder that was uploaded.
-    async fn shares_workdir(&self, start: &StartCommand) -> Result<bool, Error> {
+    /// Whether the job's `workdir` at this cluster is the folder that was uploaded, and the job may use it.
+    async fn shares_workdir(&self, workspace: &Workspace, start: &StartCommand) -> Result<bool, Error> {
         let (Some(workdir), Some(code)) = (&start.spec.workdir, start.spec.code()) else { return Ok(false) };
         let (workdir, probe) = (PathBuf::from(workdir), PathBuf::from(workdir));
-        if !blocking(move || Ok(probe.is_absolute() && probe.is_dir())).await? {
+        let (isolation, spec) = (workspace.isolation.clone(), start.spec.clone());
+        let is_usable = move || {
+            probe.is_absolute() && probe.is_dir() && isolation.is_none_or(|i| i.allows(&spec, &probe))
+        };
+        if !blocking(move || Ok(is_usable())).await? {
             return Ok(false);
         }
         let manifest = self.trees.manifest(code.id, &start.code_from).await?;

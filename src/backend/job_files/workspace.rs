@@ -15,6 +15,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_data::{Error, ErrorKind, Hold, Kind, Limits, Manifest};
@@ -25,6 +26,7 @@ use starling_spool::{Settings, Spool};
 use super::blocking;
 use crate::container;
 use crate::files::{AttemptDir, optional};
+use crate::isolation::Isolation;
 use crate::local::parse_key_of;
 
 const FILES: &str = "files";
@@ -45,12 +47,25 @@ pub struct Workspace {
     container_runtime: Option<PathBuf>,
     /// The other Unix user to whom new folders are opened.
     pub(super) user: Option<u32>,
+    /// Present if jobs have fewer rights than the peer.
+    pub(super) isolation: Option<Arc<Isolation>>,
 }
 
 impl Workspace {
     /// For a backend whose nodes see its folder of attempts. Working folders lie beside that folder.
     pub fn shared(attempts: PathBuf, container_runtime: Option<PathBuf>) -> Self {
-        Self { root: attempts.with_file_name("work"), attempts, shared: true, container_runtime, user: None }
+        Self {
+            root: attempts.with_file_name("work"),
+            attempts,
+            shared: true,
+            container_runtime,
+            user: None,
+            isolation: None,
+        }
+    }
+
+    pub(crate) fn with_isolation(self, isolation: Arc<Isolation>) -> Self {
+        Self { isolation: Some(isolation).filter(|isolation| !isolation.is_off()), ..self }
     }
 
     /// For a backend whose guards fetch code and send outputs themselves. The peer uses working folders only to merge
@@ -64,7 +79,7 @@ impl Workspace {
         Self { user, ..self.clone() }
     }
 
-    pub(super) fn attempt(&self, key: AttemptKey) -> AttemptDir {
+    pub(crate) fn attempt(&self, key: AttemptKey) -> AttemptDir {
         AttemptDir::new(self.attempts.join(key.to_string()))
     }
 
@@ -73,7 +88,7 @@ impl Workspace {
     }
 
     /// The folder in which the program runs.
-    pub(super) fn files(&self, key: AttemptKey) -> PathBuf {
+    pub(crate) fn files(&self, key: AttemptKey) -> PathBuf {
         self.home(key).join(FILES)
     }
 

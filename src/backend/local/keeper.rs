@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fs, io};
 
 use rustix::fs::{Mode, mkfifoat};
@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use super::{LocalConfig, discovery, orphan, parse_key_of};
 use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
+use crate::isolation::Isolation;
 use crate::lease::Lease;
 use crate::{Discovery, container, guard, secrets};
 
@@ -39,6 +40,7 @@ struct Live {
 /// See the module.
 pub struct Keeper {
     pub(super) config: LocalConfig,
+    pub(super) isolation: Arc<Isolation>,
     /// Wakes the watcher: there are events.
     pub(super) changed: Notify,
     live: Mutex<BTreeMap<AttemptKey, Live>>,
@@ -73,6 +75,7 @@ impl Keeper {
             Err(e) => return Err(e.into()),
         }
         Ok(Self {
+            isolation: Arc::new(Isolation::new(&config.isolation, &config.state_dir, &config.self_exe)),
             config,
             changed: Notify::new(),
             live: Mutex::default(),
@@ -290,9 +293,11 @@ impl Keeper {
         let runtime = start.spec.image.as_ref().and_then(|_| self.runtime());
         let gpus = self.gpus.get().and_then(Option::as_deref);
         let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref(), gpus };
-        let spec = environment::guard_spec(start, &host)?;
+        let mut spec = environment::isolated_guard_spec(start, &host, Some(&self.isolation))?;
+        let confinement = self.isolation.confine(start, &self.config.datasets, &mut spec, dir.path())?;
         let (contact, incarnation) = start.binding;
-        let made = dir.prepare(&spec, Binding::to((contact, incarnation)));
+        let confine = |folder: &std::path::Path| confinement.iter().try_for_each(|c| c.write(folder));
+        let made = dir.prepare_with(&spec, Binding::to((contact, incarnation)), &confine);
         let made = made.map_err(|e| format!("its folder could not be made: {e}"))?;
         if made && !spec.staging.parts.is_empty() {
             self.say(BackendEvent::Staging { key, staging: Box::new(spec.staging) });

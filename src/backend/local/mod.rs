@@ -26,6 +26,7 @@ use self::discovery::CanonicalGpu;
 use self::keeper::Keeper;
 use super::{Backend, Discovery};
 use crate::guard;
+use crate::isolation::Policy;
 use crate::job_files::Workspace;
 use crate::secrets::SecretSource;
 
@@ -70,6 +71,8 @@ pub struct LocalConfig {
     pub datasets: BTreeMap<String, PathBuf>,
     /// Their sizes, where they are known.
     pub dataset_bytes: BTreeMap<String, Bytes>,
+    /// What jobs are kept away from.
+    pub isolation: Policy,
     /// Names GPUs.
     pub canonical_gpu: CanonicalGpu,
 }
@@ -89,6 +92,7 @@ impl LocalConfig {
             cgroups: true,
             datasets: BTreeMap::new(),
             dataset_bytes: BTreeMap::new(),
+            isolation: Policy::default(),
             canonical_gpu: |name, _| Some(name.to_owned()),
         }
     }
@@ -143,7 +147,16 @@ impl Backend for LocalBackend {
 
     async fn discover(&self) -> anyhow::Result<Discovery> {
         let keeper = self.keeper.clone();
-        Ok(tokio::task::spawn_blocking(move || keeper.discover()).await?)
+        let discover = move || keeper.isolation.check_required().map(|()| keeper.discover());
+        tokio::task::spawn_blocking(discover).await?.map_err(anyhow::Error::msg)
+    }
+
+    fn set_multi_user(&self, has_users: bool) {
+        self.keeper.isolation.set_has_users(has_users);
+    }
+
+    fn isolation(&self) -> Option<starling_model::isolation::Status> {
+        Some(self.keeper.isolation.status())
     }
 
     async fn prefetch_image(
@@ -211,7 +224,8 @@ impl Backend for LocalBackend {
     }
 
     fn workspace(&self) -> Option<Workspace> {
-        Some(Workspace::shared(self.keeper.config.attempts(), self.keeper.runtime()))
+        let workspace = Workspace::shared(self.keeper.config.attempts(), self.keeper.runtime());
+        Some(workspace.with_isolation(self.keeper.isolation.clone()))
     }
 }
 

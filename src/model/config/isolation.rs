@@ -89,7 +89,8 @@ impl Default for IsolationConfig {
 }
 
 fn allowed(field: Field, m: &mut Mistakes) -> Option<PathBuf> {
-    let want = "must be an absolute path other than /, without .., : or a comma; {tenant} may be its last component";
+    let want =
+        "must be an absolute path other than /, without .., : or a comma; {tenant} may be its last component";
     field.read(m, want, |text| {
         let fixed = text.strip_suffix("/{tenant}").unwrap_or(text);
         let parts: Vec<_> = std::path::Path::new(fixed).components().collect();
@@ -122,7 +123,8 @@ pub(super) fn write(config: &IsolationConfig) -> Table {
     fn word<T: PartialEq>(words: &[(&str, T)], value: &T) -> Value {
         words.iter().find(|(_, known)| known == value).map_or("auto", |(word, _)| *word).into()
     }
-    let list = |paths: &[PathBuf]| Value::Array(paths.iter().map(|p| p.display().to_string().into()).collect());
+    let list =
+        |paths: &[PathBuf]| Value::Array(paths.iter().map(|p| p.display().to_string().into()).collect());
     let users = config.users.iter().map(|(tenant, account)| (tenant.clone(), Value::from(account.as_str())));
     let pairs = [
         ("mode", word(&MODES, &config.mode)),

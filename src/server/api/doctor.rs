@@ -72,10 +72,22 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.push(disk(&api.handle.metrics()));
     findings.extend(records::check(&view, &me.name, diagnosis.as_ref()));
     findings.extend(refusal);
+    findings.extend(isolation(&api).await);
     let alive = |name: &PeerName| view.members.get(name).is_some_and(|m| m.liveness == Liveness::Alive);
     findings.push(compare::ports(&api.handle.members(), &me.name, &me.listen, alive).await);
     findings.sort_by_key(|f| std::cmp::Reverse(f.weight));
     Ok(Json(DoctorDocument { peer: me.name, at_ms: wall_now().0, findings }))
+}
+
+async fn isolation(api: &Api) -> Option<Finding> {
+    let handle = api.handle.clone();
+    let status = tokio::task::spawn_blocking(move || handle.isolation()).await.ok()??;
+    let weight = match (status.gaps.is_empty(), status.advice.is_empty()) {
+        (false, _) => Weight::Warn,
+        (true, false) => Weight::Note,
+        (true, true) => Weight::Ok,
+    };
+    Some(finding(weight, "isolation", status.to_string(), status.advice))
 }
 
 /// The alert of this kind that a member gossips about itself.

@@ -196,7 +196,7 @@ fn delete(home: &Path) {
 }
 
 /// Removes a folder whose subfolders may be read-only.
-pub(super) fn remove_read_only(folder: &Path) -> io::Result<()> {
+pub(crate) fn remove_read_only(folder: &Path) -> io::Result<()> {
     optional(set_folder_modes(folder, 0o755).and_then(|()| fs::remove_dir_all(folder))).map(drop)
 }
 

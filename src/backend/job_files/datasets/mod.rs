@@ -31,6 +31,7 @@ use starling_model::object::check_name;
 use starling_protocol::api::AttemptKey;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+pub(crate) use self::mirrors::remove_read_only;
 use self::mirrors::{Mirror, Mirrors};
 use super::{Trees, Workspace, blocking};
 use crate::Backend;

@@ -1,0 +1,47 @@
+//! Finds out whether a confinement works on this machine, by taking a process through the same steps as a job.
+//!
+//! Nothing less is reliable: sysctls, AppArmor, seccomp and container runtimes each refuse a different step.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::{Command, ExitCode, Stdio};
+
+use super::sandbox::Sandbox;
+use super::{Confinement, HELPER_VARIABLE};
+
+const AS_GUARD: &str = "guard:";
+const AS_RANK: &str = "rank:";
+const CONFINED: &str = "confined";
+
+/// The inner error says why it does not work. The outer one says nothing about the machine, and may pass. Blocks.
+pub fn run(binary: &Path, confinement: &Confinement) -> io::Result<Result<(), String>> {
+    confinement.tenancy.iter().try_for_each(|tenancy| tenancy.create_scratch())?;
+    spawn(binary, if confinement.tenancy.is_some() { AS_GUARD } else { AS_RANK }, confinement)
+}
+
+fn spawn(binary: &Path, role: &str, confinement: &Confinement) -> io::Result<Result<(), String>> {
+    let mut command = Command::new(binary);
+    let role = format!("{role}{}", serde_json::to_string(confinement)?);
+    command.args(["guard", "/"]).env_clear().env(HELPER_VARIABLE, role).current_dir("/");
+    let output = command.stdin(Stdio::null()).output()?;
+    Ok(match String::from_utf8_lossy(&output.stdout).trim() {
+        CONFINED => Ok(()),
+        "" => Err(format!("the trial ended with {}", output.status)),
+        why => Err(why.trim_start_matches("the job could not be isolated: ").to_owned()),
+    })
+}
+
+/// The process of a trial.
+pub fn main(role: &str) -> ExitCode {
+    let parse = |text: &str| serde_json::from_str::<Confinement>(text).map_err(|error| error.to_string());
+    let outcome = match role.strip_prefix(AS_GUARD) {
+        Some(text) => parse(text).and_then(|confinement| {
+            let mut sandbox = Sandbox::prepare(Some(&confinement))?;
+            sandbox.start()?;
+            spawn(Path::new("/proc/self/exe"), AS_RANK, &confinement).map_err(|error| error.to_string())?
+        }),
+        None => parse(role.trim_start_matches(AS_RANK)).and_then(Confinement::enter),
+    };
+    let said = io::stdout().write_all(outcome.err().as_deref().unwrap_or(CONFINED).as_bytes());
+    if said.and_then(|()| io::stdout().flush()).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
