@@ -7,6 +7,7 @@ use std::sync::Arc;
 use starling_runtime::PeerHandle;
 use starling_server::auth::{ApiToken, Authenticator};
 use starling_server::serve::{self, ApiListeners};
+use starling_server::web::certificate;
 use starling_transport::Identity;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -62,7 +63,11 @@ impl Tcp {
                 continue;
             }
             let config = serve::tls_config(identity.clone());
-            let config = config.map_err(|e| UpError::Api("its TLS address".into(), io::Error::other(e)))?;
+            let mut config =
+                config.map_err(|e| UpError::Api("its TLS address".into(), io::Error::other(e)))?;
+            let file = settings.state.join(certificate::FILE);
+            certificate::also_for_browsers(&mut config, &file)
+                .map_err(|e| UpError::Api(file.display().to_string(), e))?;
             let tls = Some((tcp, Arc::new(config), token));
             if sets[0].tls.is_none() {
                 sets[0].tls = tls;

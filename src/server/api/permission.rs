@@ -14,6 +14,7 @@ use axum::routing::{MethodRouter, get, post};
 use super::access::Access;
 use super::limits::{self, Caller};
 use super::{Api, ApiError, ApiResult};
+use crate::auth::Refusal;
 
 /// Who may call a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +124,7 @@ impl Routes {
     /// The router that checks every request.
     pub(super) fn guarded(self, api: &Api) -> Router {
         let gate = Gate { api: api.clone(), declared: Arc::new(self.declared) };
-        // The audit log lies between the two checks: it records refused users, but no flood of strangers can fill it.
+        // The audit log lies between the two checks: it records every refused user, but only a few strangers.
         self.router
             .layer(from_fn_with_state(gate.clone(), enforce))
             .layer(from_fn_with_state(gate, identify))
@@ -155,7 +156,9 @@ impl Gate {
 async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     let anonymous = request.extensions().get::<Caller>() == Some(&Caller::Anonymous);
     if anonymous && !matches!(gate.needs(&request), Ok(Permission::Public)) {
-        return ApiError::Unauthorized.into_response();
+        let refusal = request.extensions_mut().remove().unwrap_or(Refusal::Missing);
+        super::audit::unauthenticated(&gate.api, &request, &refusal);
+        return ApiError::from(refusal).into_response();
     }
     let api = gate.api.with_access(Access::of_request(&gate.api, request.extensions()));
     request.extensions_mut().insert(api.clone());

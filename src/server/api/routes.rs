@@ -149,12 +149,6 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/healthz" Public "Check that this peer is alive" &[], JSON, get(metrics::healthz)),
 ];
 
-/// Whether a route at this path needs no credentials.
-pub(crate) fn is_public(path: &str) -> bool {
-    let mut here = ROUTES.iter().filter(|route| route.path == path).peekable();
-    here.peek().is_some() && here.all(|route| route.permission == Permission::Public)
-}
-
 /// The API of one peer.
 pub fn router(handle: Arc<dyn PeerHandle>) -> Router {
     router_with(handle, Watched::default())

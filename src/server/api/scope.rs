@@ -69,6 +69,7 @@ impl Api {
     fn visible_part(&self, mut response: ClientResponse) -> ApiResult<ClientResponse> {
         match &mut response {
             ClientResponse::Job(record) if !self.sees_job(record) => {
+                super::audit::withheld(&record.spec.tenant, &record.id().to_string());
                 return Err(ClientError::NoSuchJob(record.id()).into());
             }
             ClientResponse::Inspect(report) => self.confine_report(&self.name, report),
@@ -127,7 +128,8 @@ impl Api {
         }
     }
 
-    fn require_control_of(&self, record: &JobRecord) -> ApiResult<()> {
+    /// Fails unless the caller may change this job, which it sees.
+    pub fn require_control_of(&self, record: &JobRecord) -> ApiResult<()> {
         match self.own_cluster() {
             Some(_) if record.spec.submitted_by.as_ref() == Some(&self.principal().name) => Ok(()),
             Some(_) => Err(self.denied("can only cancel the jobs of others")),

@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::http::Request;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 
 use super::lobby::Ticket;
 use super::{Authenticator, Expires, Proof, Refusal};
-use crate::api::{Address, ApiError, Caller, is_public};
+use crate::api::{Address, Caller};
 use crate::web;
 
 /// What is known of a connection.
@@ -46,10 +46,8 @@ impl Gate {
                     if let Some(page) = web::before_token(request) {
                         return Err(page.into());
                     }
-                    if refusal != Refusal::Missing && !is_public(request.uri().path()) {
-                        return Err(ApiError::from(refusal).into_response().into());
-                    }
-                    // The router lets it call public routes only.
+                    // The router lets it call public routes only. Elsewhere it answers with this refusal, and audits it.
+                    request.extensions_mut().insert(refusal);
                     (Proof::from(Caller::Anonymous), None)
                 }
             };

@@ -13,7 +13,7 @@ use starling_protocol::api::{InspectReport, Look};
 use super::html::{self, Gpus, UNKNOWN, ago, and_more, brief, cell, cut, panel, percent, remark};
 use super::layout::{Page, answer};
 use super::memory::Sample;
-use super::notices::{fetched_now, isolated, reachability, reported};
+use super::notices::{fetched_now, isolated, own_tenants_only, reachability, reported};
 use super::overview::utilization;
 use crate::api::input::Segment;
 use crate::api::{Api, ApiError, history, local};
@@ -83,9 +83,9 @@ pub async fn cluster(State(api): State<Api>, name: Result<Segment, ApiError>) ->
         );
         let body = html! {
             (isolated(&api))
-            (as_reported(c, &api.memory.samples()))
+            (as_reported(c, &api.memory.samples(), api.governs(&name)))
             @match &inside {
-                Ok(report) => { (attempts(report)) div.pair.wide { (queue(report)) (tenants(report)) } }
+                Ok(report) => { @if !api.governs(&name) { (own_tenants_only(&api)) } (attempts(report)) div.pair.wide { (queue(report)) (tenants(report)) } }
                 Err(error) => {
                     div.notice.bad { "This cluster's running and queued jobs cannot be fetched: " (error.to_string()) "." }
                 }
@@ -98,10 +98,10 @@ pub async fn cluster(State(api): State<Api>, name: Result<Segment, ApiError>) ->
 }
 
 /// The panels that come from gossip, and so are shown even when the cluster is unreachable.
-pub(super) fn as_reported(c: &ClusterDocument, samples: &[Sample]) -> Markup {
+pub(super) fn as_reported(c: &ClusterDocument, samples: &[Sample], may_drain: bool) -> Markup {
     let of = |s: &Sample| s.clusters.get(&c.name).map(|(used, all)| (u64::from(*used), u64::from(*all)));
     html! {
-        (heading(c))
+        (heading(c, may_drain))
         div.pair { (details(c)) (utilization(samples, of)) }
         @if !(c.nodes.is_empty() && c.nodes_out.is_empty()) { (nodes(c)) }
         @if !c.reservations.is_empty() { (reservations(c)) }
@@ -117,7 +117,7 @@ fn events(past: Result<Vec<HistoryEntry>, ApiError>) -> Markup {
     panel("Events", html! { "newest first, by this cluster's clock; " (fetched_now()) }, list)
 }
 
-fn heading(c: &ClusterDocument) -> Markup {
+fn heading(c: &ClusterDocument, may_drain: bool) -> Markup {
     let (name, standing) = (c.name.as_str(), html::standing(c));
     html! {
         section.panel {
@@ -126,10 +126,10 @@ fn heading(c: &ClusterDocument) -> Markup {
                 span.state.big.(standing) { (standing) }
                 span.soft { (c.region) " " (c.zone) }
                 span.acts {
-                    @if !c.witness && c.draining {
+                    @if may_drain && !c.witness && c.draining {
                         button type="button" data-act={ "POST /v1/undrain?cluster=" (name) }
                             data-ask={ "Let " (name) " accept jobs again?" } { "Undrain…" }
-                    } @else if !c.witness {
+                    } @else if may_drain && !c.witness {
                         button.danger type="button" data-act={ "POST /v1/drain?cluster=" (name) }
                             data-ask={ "Drain " (name) "?" }
                             data-risk="The cluster stops accepting jobs. Its running jobs are stopped and rescheduled on other clusters."
@@ -265,12 +265,12 @@ fn nodes(c: &ClusterDocument) -> Markup {
     panel("Nodes", html! { "identical nodes are grouped; " (reported([c])) }, body)
 }
 
-/// A panel with the first [`ROWS_MAX`] of `total` rows, or with a remark if there are none.
-fn listed(title: &str, empty: &str, columns: &[html::Column], rows: Markup, total: u64) -> Markup {
+/// A panel with these rows and the number of those that are left out, or with a remark if there are none.
+fn listed(title: &str, empty: &str, columns: &[html::Column], rows: Markup, unlisted: u64) -> Markup {
     let body = html! {
         @if rows.0.is_empty() { (remark(empty)) } @else {
             (html::table(columns, rows))
-            (and_more(total.saturating_sub(ROWS_MAX as u64)))
+            (and_more(unlisted))
         }
     };
     panel(title, fetched_now(), body)
@@ -300,7 +300,13 @@ fn attempts(report: &InspectReport) -> Markup {
             }
         }
     };
-    listed("Running jobs", "No jobs are running here.", &columns, rows, report.attempts.len() as u64)
+    listed(
+        "Running jobs",
+        "No jobs are running here.",
+        &columns,
+        rows,
+        report.attempts.len().saturating_sub(ROWS_MAX) as u64,
+    )
 }
 
 fn queue(report: &InspectReport) -> Markup {
@@ -317,7 +323,7 @@ fn queue(report: &InspectReport) -> Markup {
     let rows = html! {
         @for (place, c) in report.queue.iter().enumerate().take(ROWS_MAX) {
             tr data-key={ "q-" (c.job) } data-href={ "/jobs/" (c.job) } {
-                td.n { (place + 1) }
+                td.n { (c.place.unwrap_or(place as u64 + 1)) }
                 td.tight { (html::job_link(c.job)) }
                 (cell(c.gpus))
                 td.n { (c.priority) }
@@ -334,7 +340,15 @@ fn queue(report: &InspectReport) -> Markup {
         }
     };
     let total = report.queue_total.unwrap_or(report.queue.len() as u64);
-    listed("Queue", "No jobs are queued here.", &columns, rows, total)
+    let unlisted = total.saturating_sub(report.queue.len().min(ROWS_MAX) as u64);
+    let empty = match total {
+        0 => "No jobs are queued here.".into(),
+        _ => format!(
+            "The queue holds {}. None of those at its front is of your tenants.",
+            html::count(total, "job")
+        ),
+    };
+    listed("Queue", &empty, &columns, rows, unlisted)
 }
 
 fn tenants(report: &InspectReport) -> Markup {
@@ -348,9 +362,15 @@ fn tenants(report: &InspectReport) -> Markup {
     order.sort_by(|a, b| b.1.1.cmp(&a.1.1).then(a.0.cmp(b.0)));
     let rows = html! {
         @for (tenant, (jobs, gpus)) in order.iter().take(ROWS_MAX) {
-            tr { th scope="row" { (cut(tenant, 48)) } (cell(*jobs)) (cell(*gpus)) }
+            tr { th scope="row" { (html::tenant_link(tenant)) } (cell(*jobs)) (cell(*gpus)) }
         }
     };
     let columns = [("Tenant", ""), ("Jobs", "n"), ("GPUs", "n")];
-    listed("Usage by tenant", "No tenant is using this cluster.", &columns, rows, order.len() as u64)
+    listed(
+        "Usage by tenant",
+        "No tenant is using this cluster.",
+        &columns,
+        rows,
+        order.len().saturating_sub(ROWS_MAX) as u64,
+    )
 }

@@ -184,7 +184,7 @@ async fn in_a_clusters_report() {
         "idle": 1, "from_ms": 0, "until_ms": 1, "confirmed": true });
     c.reservations.push(serde_json::from_value(reservation).expect("a reservation"));
     let fields = "backend zone closed version runtime key value node gpu out why partition feature tenant";
-    stays_text(&cluster::as_reported(&c, &[]).0, fields);
+    stays_text(&cluster::as_reported(&c, &[], true).0, fields);
     stays_text(&cluster::row(&c).0, "backend version");
     let list = ClusterList { clusters: vec![c], isolated: false };
     stays_text(&overview::models(&list).0, "model");

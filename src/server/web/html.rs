@@ -167,6 +167,11 @@ pub fn cluster_link(name: &PeerName) -> Markup {
     html! { a href={ "/clusters/" (name.as_str()) } { (name.as_str()) } }
 }
 
+/// A tenant's name, linked to its page.
+pub fn tenant_link(name: &str) -> Markup {
+    html! { a href={ "/tenants/" (crate::api::escape(name)) } { (cut(name, 48)) } }
+}
+
 /// GPUs of some clusters: what is used, reserved, free, and what is down with its cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Gpus {

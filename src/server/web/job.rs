@@ -38,7 +38,7 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Respo
         let trace = trace::of(&api, &record, EVENTS_MAX).await;
         let body = html! {
             (isolated(&api))
-            (heading(&record, &job, why.as_ref()))
+            (heading(&api, &record, &job, why.as_ref()))
             @if let Some(staging) = &job.staging { (preparation(staging)) }
             (timeline(&job))
             (super::datasets::of_job(&job))
@@ -56,7 +56,7 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Respo
     answer(&api, "/jobs", page.await)
 }
 
-fn heading(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
+fn heading(api: &Api, record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
     let summary = why.map_or_else(|| job.summary(), |w| w.summary.clone());
     html! {
         section.panel {
@@ -64,7 +64,7 @@ fn heading(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> 
                 h1 { (cut(&job.name, 80)) }
                 span.state.big.(job.state.as_str()) { (job.state.as_str()) }
                 span.id.soft { (job.id) }
-                span.acts { (actions(record, job, why)) }
+                span.acts { (actions(api, record, job, why)) }
             }
             p.says { (sentence(&summary)) }
             @if let Some(reason) = &record.held { p.late { "Held: " (reason) } }
@@ -98,7 +98,7 @@ fn resubmission(record: &JobRecord) -> String {
         .collect()
 }
 
-fn actions(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
+fn actions(api: &Api, record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
     let name = cut(&job.name, 40);
     let post = |action: &str| format!("POST /v1/jobs/{}/{action}", job.id);
     let elsewhere: Vec<&str> = why
@@ -107,19 +107,21 @@ fn actions(record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> 
         .filter(|c| c.fits_ever && Some(&c.cluster) != job.cluster.as_ref())
         .map(|c| c.cluster.as_str())
         .collect();
+    let controls = api.require_control_of(record).is_ok();
     html! {
-        @if job.done {
+        @if job.done && controls {
             button type="button" data-act="POST /v1/jobs" data-goto="/jobs/" data-body=(resubmission(record))
                 data-ask={ "Run " (name) " again?" }
                 data-risk="This submits a new job with the same job file. The finished job is not changed."
                 { "Run again…" }
-        } @else {
-            @if let Some(reason) = &record.held {
+        // A cluster's administrator may cancel every job that it sees.
+        } @else if !job.done && (controls || api.own_cluster().is_some()) {
+            @if let Some(reason) = record.held.as_ref().filter(|_| controls) {
                 button type="button" data-act=(post("release")) data-ask={ "Release " (name) "?" }
                     data-risk={ "The job can be scheduled once it is released. It is held because: " (reason) "." }
                     { "Release…" }
             }
-            @if job.cluster.is_some() && !elsewhere.is_empty() {
+            @if controls && job.cluster.is_some() && !elsewhere.is_empty() {
                 button type="button" data-act=(post("move")) data-choices=(elsewhere.join(" "))
                     data-ask={ "Move " (name) " to another cluster?" }
                     data-risk="The job is stopped and resumes there from its last checkpoint. Without one, it starts over."
@@ -205,7 +207,8 @@ fn details(record: &JobRecord, job: &JobDocument) -> Markup {
     let time = |at: u64| html! { (ago(wall_now().0.saturating_sub(at))) ", " (clock(at)) };
     let list = html! {
         dl.facts {
-            dt { "Tenant" } dd { (job.tenant) }
+            dt { "Tenant" } dd { (html::tenant_link(&job.tenant)) }
+            @if let Some(user) = &job.submitted_by { dt { "Submitted by" } dd { (cut(user, 200)) } }
             dt { "Priority" } dd { (job.priority) }
             dt { "Resources" }
             dd {

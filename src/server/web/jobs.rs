@@ -1,4 +1,4 @@
-//! Renders `GET /jobs`. The server searches, sorts and paginates the list, so the page stays small for any number of
+//! Renders `GET /jobs` and `GET /my-jobs`. The server searches, sorts and paginates the list, so the page stays small for any number of
 //! jobs.
 
 use std::collections::BTreeSet;
@@ -14,8 +14,9 @@ use starling_protocol::api::JobFilter;
 use super::html::{self, cut, number};
 use super::layout::{Page, answer};
 use super::listing::{self, Listing, STATES};
-use super::{check_filters, notices};
+use super::{MY_JOBS, check_filters, notices};
 use crate::api::input::Q;
+use crate::api::permission::Permission;
 use crate::api::resolve::LIST_MAX;
 use crate::api::{Api, ApiError, escape};
 
@@ -24,13 +25,14 @@ const PER_PAGE: usize = 50;
 /// Options in a filter's drop-down list.
 const OPTIONS_MAX: usize = 500;
 /// Columns that sort: key, heading, class.
-const COLUMNS: [(&str, &str, &str); 8] = [
+const COLUMNS: [(&str, &str, &str); 9] = [
     ("id", "ID", "tight"),
     ("name", "Name", ""),
     ("state", "State", "tight"),
     ("cluster", "Cluster", "tight"),
     ("age", "Age", "n"),
     ("tenant", "Tenant", "tight opt"),
+    ("user", "User", "tight opt"),
     ("gpus", "GPUs", "n opt"),
     ("tries", "Attempts", "n opt"),
 ];
@@ -44,14 +46,22 @@ pub struct JobsQuery {
     cluster: String,
     sort: String,
     page: usize,
+    /// The caller, in the view of its own jobs.
+    #[serde(skip)]
+    me: Option<String>,
 }
 
 impl JobsQuery {
+    fn path(&self) -> &'static str {
+        if self.me.is_some() { MY_JOBS } else { "/jobs" }
+    }
+
     /// Every filter but the state, because the tabs count all states.
     fn filter(&self) -> JobFilter {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         JobFilter {
             tenant: given(&self.tenant),
+            user: self.me.clone(),
             cluster: given(&self.cluster),
             text: given(self.q.trim()),
             ..JobFilter::default()
@@ -61,7 +71,7 @@ impl JobsQuery {
     /// The address of the same list with one thing changed; a change of anything but the page begins at the first.
     fn with(&self, key: &str, value: &str) -> String {
         let page = self.page.to_string();
-        let mut out = String::from("/jobs");
+        let mut out = String::from(self.path());
         for (name, now) in [
             ("q", self.q.as_str()),
             ("state", &self.state),
@@ -93,6 +103,7 @@ fn sort(jobs: &mut [&JobDocument], by: &str) {
             "state" => a.state.cmp(&b.state),
             "cluster" => last_cluster(a).cmp(last_cluster(b)),
             "tenant" => a.tenant.cmp(&b.tenant),
+            "user" => a.submitted_by.cmp(&b.submitted_by),
             "gpus" => a.gpus.cmp(&b.gpus),
             "tries" => a.epoch.cmp(&b.epoch),
             _ => b.submitted_at_ms.cmp(&a.submitted_at_ms),
@@ -102,10 +113,21 @@ fn sort(jobs: &mut [&JobDocument], by: &str) {
     });
 }
 
-/// The view.
+/// The jobs of the caller's tenants.
 pub async fn jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>) -> Response {
+    view(api, query, None).await
+}
+
+/// The jobs that the caller submitted.
+pub async fn my_jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>) -> Response {
+    let me = api.principal().name.clone();
+    view(api, query, Some(me)).await
+}
+
+async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String>) -> Response {
+    let (menu, title) = if me.is_some() { (MY_JOBS, "My jobs") } else { ("/jobs", "Jobs") };
     let page = async {
-        let Q(query) = query?;
+        let query = JobsQuery { me, ..query?.0 };
         check_filters(&[&query.q, &query.state, &query.tenant, &query.cluster, &query.sort])?;
         let filter = query.filter();
         let all = listing::jobs(&api, JobFilter::default()).await?;
@@ -116,17 +138,20 @@ pub async fn jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>)
         let in_tab = |state: JobState| query.state.is_empty() || state.as_str() == query.state;
         let mut shown: Vec<&JobDocument> = found.iter().copied().filter(|j| in_tab(j.state)).collect();
         sort(&mut shown, &query.sort);
+        let unfiltered = filter == JobFilter { user: query.me.clone(), ..JobFilter::default() };
         let body = html! {
-            div.head { h1 { "Jobs" } span.soft { "updated " (html::ago(list.age_ms())) } }
+            div.head { h1 { (title) } span.soft { "updated " (html::ago(list.age_ms())) } }
             (notices::isolated(&api))
             (notices::missing_jobs(&list.unanswered))
             (tabs(&query, &list, &found))
             section.panel aria-label="Matching jobs" {
                 (search(&query, &all.jobs))
-                @if all.jobs.is_empty() {
+                @if found.is_empty() && unfiltered {
                     p {
-                        "There are no jobs yet. Submit one with " code { "starling run -- COMMAND" } " or "
-                        code { "starling submit FILE" } "."
+                        @if query.me.is_some() { "You have not submitted any jobs." } @else { "There are no jobs yet." }
+                        @if api.allows(Permission::Use) {
+                            " Submit one with " code { "starling run -- COMMAND" } " or " code { "starling submit FILE" } "."
+                        }
                     }
                 } @else if shown.is_empty() {
                     p { "No jobs match these filters." }
@@ -142,9 +167,9 @@ pub async fn jobs(State(api): State<Api>, query: Result<Q<JobsQuery>, ApiError>)
                 }
             }
         };
-        Ok(Page { title: "Jobs".into(), live: "jobs tick", body })
+        Ok(Page { title: title.into(), live: "jobs tick", body })
     };
-    answer(&api, "/jobs", page.await)
+    answer(&api, menu, page.await)
 }
 
 fn tabs(query: &JobsQuery, list: &Listing, found: &[&JobDocument]) -> Markup {
@@ -181,7 +206,7 @@ fn select<'a>(name: &str, values: impl Iterator<Item = &'a str>, current: &'a st
 
 fn search(query: &JobsQuery, jobs: &[JobDocument]) -> Markup {
     html! {
-        form.find action="/jobs" role="search" {
+        form.find action=(query.path()) role="search" {
             input type="search" name="q" value=(query.q) aria-label="Search by id, name, tenant, cluster or reason"
                 placeholder="Search by id, name, cluster or reason" maxlength="100" autocomplete="off";
             (select("tenant", jobs.iter().map(|job| job.tenant.as_str()), &query.tenant))
@@ -218,6 +243,7 @@ fn table(query: &JobsQuery, shown: &[&JobDocument]) -> Markup {
                         td.tight.wide { @if cluster.is_empty() { span.soft { (html::UNKNOWN) } } @else { (cluster) } }
                         td.n { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }
                         td.tight.opt { (cut(&job.tenant, 24)) }
+                        td.tight.opt { (cut(job.submitted_by.as_deref().unwrap_or(html::UNKNOWN), 24)) }
                         td.n.opt { (number(job.gpus)) }
                         td.n.opt { (job.epoch) }
                         td.why { (cut(&job.summary(), 140)) }

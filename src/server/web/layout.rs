@@ -5,8 +5,8 @@ use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use starling_client::documents::wall_now;
 
-use super::html::{clock, sentence};
-use super::{ICON, VIEWS};
+use super::html::{clock, cut, sentence};
+use super::{ICON, MY_JOBS, VIEWS};
 use crate::api::{Api, ApiError};
 
 /// A rendered view.
@@ -25,16 +25,21 @@ pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
     let about = api.handle.about();
     let peer = about.name.as_str();
     let mesh: String = about.mesh.chars().take(8).collect();
+    // Without users, a job's submitter says only which way it came in.
+    let views =
+        VIEWS.into_iter().filter(|(path, _)| *path != MY_JOBS || *path == menu || api.handle.has_users());
     let body = html! {
         a.skip href="#main" { "Skip to content" }
         header.top {
             a.brand href="/" aria-label="Starling overview" { (PreEscaped(ICON)) span { "Starling" } }
             nav aria-label="Views" {
-                @for (path, name) in VIEWS { a href=(path) aria-current=[(path == menu).then_some("page")] { (name) } }
+                @for (path, name) in views { a href=(path) aria-current=[(path == menu).then_some("page")] { (name) } }
             }
             div.who {
                 span { "peer " (peer) span.mesh { " · mesh " (mesh) } }
                 span.live id="live" role="status" { "connecting" }
+                (signed_in(api))
+                button id="signout" type="button" hidden { "Sign out" }
                 button id="theme" type="button" { "auto" }
             }
         }
@@ -49,6 +54,25 @@ pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
         div id="toast" role="status" {}
     };
     (status, document(&format!("{} · Starling {peer}", page.title), false, body)).into_response()
+}
+
+fn signed_in(api: &Api) -> Markup {
+    let who = api.principal();
+    let tenants = who.tenants.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+    let rights = match api.own_cluster() {
+        Some(cluster) => format!("administers the cluster {cluster}"),
+        None if who.sees_all() => format!("{} of all tenants", who.role),
+        None if tenants.is_empty() => format!("{} of no tenant", who.role),
+        None => format!("{} of {}", who.role, cut(&tenants, 200)),
+    };
+    html! {
+        span id="me" title={ (who.name) ": " (rights) } {
+            @if api.handle.has_users() || !who.sees_all() {
+                b { (cut(&who.name, 32)) }
+                @if api.own_cluster().is_none() { " (" (who.role.as_str()) ")" }
+            }
+        }
+    }
 }
 
 fn error_page(error: ApiError) -> (StatusCode, Page) {
@@ -73,16 +97,17 @@ pub fn sign_in() -> Response {
                 noscript {
                     p { "Signing in needs JavaScript. Without it, use the command line, or forward the peer's Unix socket." }
                 }
+                p.late id="why" role="alert" {}
+                div id="sso" hidden { button.main type="button" { "Sign in with single sign-on" } }
                 form id="signin" hidden {
-                    p {
-                        "Enter this peer's API token, which is in the file " code { "api.token" } " in its state folder. "
-                        "Or run " code { "starling page" } " on the peer's machine to get a link that signs you in."
-                    }
-                    p.late id="why" role="alert" {}
                     p { label for="token" { "Token" } }
                     p { input id="token" type="password" autocomplete="off" required size="40"; }
                     p { label { input id="remember" type="checkbox"; " Remember in this browser" } }
-                    p { button.main { "Sign in" } }
+                    p { button { "Sign in with the token" } }
+                    p.soft {
+                        "An administrator creates your token with " code { "starling user token NAME" } ". "
+                        "On the peer's own machine, " code { "starling page" } " prints a link that signs in its administrator."
+                    }
                 }
             }
         }
@@ -120,6 +145,8 @@ fn dialogs() -> Markup {
     let shortcuts = [
         ("g o", "Go to the overview"),
         ("g j", "Go to jobs"),
+        ("g m", "Go to my jobs"),
+        ("g n", "Go to tenants"),
         ("g d", "Go to datasets"),
         ("g c", "Go to clusters"),
         ("g l", "Go to links"),

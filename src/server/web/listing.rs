@@ -24,8 +24,8 @@ pub const STATES: [JobState; 6] = [
 ];
 /// A list is reused for at least this long.
 const FRESH_MIN: Duration = Duration::from_secs(1);
-/// Lists that are cached, each for a different filter.
-const LISTS_MAX: usize = 4;
+/// Lists that are cached, each for a different filter or a different set of tenants.
+const LISTS_MAX: usize = 32;
 /// How long the overview waits for a new list before it uses the previous one.
 const OVERVIEW_WAITS: Duration = Duration::from_secs(1);
 
@@ -54,8 +54,8 @@ impl Listing {
 pub struct Cache {
     /// Locked while the mesh is queried, so that only one query runs at a time.
     lists: tokio::sync::Mutex<VecDeque<Arc<Listing>>>,
-    /// The last result of [`unfinished`], readable while a query runs.
-    unfinished: Mutex<Option<Arc<Listing>>>,
+    /// The last result of [`unfinished`] for each set of tenants, readable while a query runs.
+    unfinished: Mutex<VecDeque<Arc<Listing>>>,
 }
 
 /// The jobs that match `filter`, from the cache if it has a fresh list.
@@ -83,13 +83,20 @@ pub fn unfinished_filter() -> JobFilter {
 /// The unfinished jobs. A peer that has just died holds a query up for seconds, which is when the overview matters
 /// most, so a slow query finishes in the background and the previous list, if there is one, is returned.
 pub async fn unfinished(api: &Api) -> Option<Arc<Listing>> {
-    let owned = api.clone();
+    let filter = api.scoped(JobFilter { limit: LIST_MAX, ..unfinished_filter() });
+    let (owned, wanted) = (api.clone(), filter.clone());
     let refresh = tokio::spawn(async move {
-        let list = jobs(&owned, unfinished_filter()).await.ok();
-        *owned.memory.jobs.unfinished.lock().unwrap_or_else(PoisonError::into_inner) = list;
+        let list = jobs(&owned, wanted.clone()).await.ok();
+        let mut last = owned.memory.jobs.unfinished.lock().unwrap_or_else(PoisonError::into_inner);
+        last.retain(|other| other.filter != wanted);
+        last.extend(list);
+        if last.len() > LISTS_MAX {
+            last.pop_front();
+        }
     });
     let _ = tokio::time::timeout(OVERVIEW_WAITS, refresh).await;
-    api.memory.jobs.unfinished.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    let last = api.memory.jobs.unfinished.lock().unwrap_or_else(PoisonError::into_inner);
+    last.iter().find(|list| list.filter == filter).cloned()
 }
 
 async fn query(api: &Api, filter: JobFilter) -> Result<Listing, ApiError> {

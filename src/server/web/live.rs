@@ -49,14 +49,17 @@ impl Watch {
     /// The topics that changed; none when the peer ends.
     async fn next(&mut self) -> Option<BTreeSet<&'static str>> {
         let mut topics = BTreeSet::new();
-        tokio::select! {
-            _ = self.ticks.tick() => { topics.insert("tick"); }
-            event = self.events.recv() => topics.extend(topics_of(event)?),
+        // Not even the time of another tenant's event is sent.
+        while topics.is_empty() {
+            tokio::select! {
+                _ = self.ticks.tick() => { topics.insert("tick"); }
+                event = self.events.recv() => topics.extend(topics_of(&self.api, event)?),
+            }
         }
         tokio::time::sleep(GATHER).await;
         loop {
             match self.events.try_recv() {
-                Ok(event) => topics.extend(topics_of(Ok(event))?),
+                Ok(event) => topics.extend(topics_of(&self.api, Ok(event))?),
                 Err(tokio::sync::broadcast::error::TryRecvError::Lagged(_)) => {
                     topics.extend(["jobs", "events"]);
                 }
@@ -73,9 +76,11 @@ impl Watch {
 }
 
 fn topics_of(
+    api: &Api,
     event: Result<std::sync::Arc<starling_protocol::api::Event>, RecvError>,
 ) -> Option<Vec<&'static str>> {
     match event {
+        Ok(event) if !api.sees_event(event.job, event.tenant.as_deref(), &event.kind) => Some(Vec::new()),
         Ok(event) if event.job.is_some() => Some(vec!["jobs", "events"]),
         Ok(_) => Some(vec!["events"]),
         Err(RecvError::Lagged(_)) => Some(vec!["jobs", "events"]),

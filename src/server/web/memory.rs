@@ -35,6 +35,7 @@ pub struct Sample {
 pub struct Memory {
     samples: Mutex<VecDeque<Sample>>,
     pub(super) jobs: super::listing::Cache,
+    pub(super) usage: super::usage::Cache,
 }
 
 impl Memory {

@@ -4,8 +4,10 @@
 //! The server renders all HTML with `maud` templates, which escape every value.
 //! One plain script follows links without reloading, fetches the view again when
 //! `/page/live` reports a change, and makes ordinary API calls. There is no build step, and the content security policy
-//! forbids external resources. `guard` decides which requests are allowed.
+//! forbids external resources. `guard` refuses requests from other sites, and every view shows only what the caller's
+//! `Api` sees. `session.js` signs in.
 
+pub mod certificate;
 mod cluster;
 mod datasets;
 mod events;
@@ -23,11 +25,15 @@ mod memory;
 mod notices;
 mod overview;
 mod ring;
+mod tenants;
 mod transfers;
+mod usage;
 mod waterfall;
 
 #[cfg(test)]
 mod escaping_tests;
+#[cfg(test)]
+mod scope_tests;
 #[cfg(test)]
 mod seen_tests;
 #[cfg(test)]
@@ -42,17 +48,21 @@ use super::api::permission::{Permission, Routes};
 use super::api::{Api, ApiError};
 
 const STYLE: &str = include_str!("style.css");
-const SCRIPT: &str = include_str!("script.js");
+const SCRIPT: &str = concat!(include_str!("session.js"), include_str!("script.js"));
 const ICON: &str = include_str!("icon.svg");
 
 /// Nothing from elsewhere, nothing inline, in nobody's frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
+const MY_JOBS: &str = "/my-jobs";
+
 /// Views in the order of the menu: address, name.
-const VIEWS: [(&str, &str); 8] = [
+const VIEWS: [(&str, &str); 10] = [
     ("/", "Overview"),
     ("/jobs", "Jobs"),
+    (MY_JOBS, "My jobs"),
+    ("/tenants", "Tenants"),
     ("/datasets", "Datasets"),
     ("/clusters", "Clusters"),
     ("/links", "Links"),
@@ -67,6 +77,9 @@ pub(crate) fn routes() -> Routes {
         .get("/", Permission::View, overview::overview)
         .get("/jobs", Permission::View, jobs::jobs)
         .get("/jobs/{id}", Permission::View, job::job)
+        .get(MY_JOBS, Permission::View, jobs::my_jobs)
+        .get("/tenants", Permission::View, tenants::tenants)
+        .get("/tenants/{name}", Permission::View, tenants::tenant)
         .get("/datasets", Permission::View, datasets::datasets)
         .get("/datasets/{name}", Permission::View, datasets::dataset)
         .get("/clusters", Permission::View, cluster::clusters)
@@ -125,8 +138,12 @@ pub(crate) fn before_token(request: &Request<hyper::body::Incoming>) -> Option<R
         _ => {
             let wants = request.headers().get(header::ACCEPT).and_then(|v| v.to_str().ok());
             let of_the_page = VIEWS.iter().any(|(view, _)| *view == path)
-                || ["/jobs/", "/datasets/", "/clusters/"].iter().any(|start| path.starts_with(start));
-            if !of_the_page || !wants.is_some_and(|kinds| kinds.contains("text/html")) {
+                || ["/jobs/", "/tenants/", "/datasets/", "/clusters/"]
+                    .iter()
+                    .any(|start| path.starts_with(start));
+            // A token that is refused gets the API's error, which says why.
+            let has_token = request.headers().contains_key(header::AUTHORIZATION);
+            if has_token || !of_the_page || !wants.is_some_and(|kinds| kinds.contains("text/html")) {
                 return None;
             }
             layout::sign_in()

@@ -70,6 +70,11 @@ pub fn reachability(list: &ClusterList) -> Markup {
     }
 }
 
+/// Tells a caller who does not see every tenant that a view's jobs are only a part of the whole.
+pub fn own_tenants_only(api: &Api) -> Markup {
+    html! { @if !api.principal().sees_all() { p.soft { "Only your tenants' jobs are listed and counted below." } } }
+}
+
 /// A warning if some peers did not contribute to a job list.
 pub fn missing_jobs(unanswered: &[PeerName]) -> Markup {
     html! {

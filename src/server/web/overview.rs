@@ -28,7 +28,7 @@ pub async fn overview(State(api): State<Api>) -> Response {
         h1.hidden { "Overview" }
         (reachability(&list))
         (incidents::banner(&api))
-        (tiles(&list, jobs.as_deref()))
+        (tiles(&list, jobs.as_deref(), api.principal().sees_all()))
         div.pair { (models(&list)) (utilization(&api.memory.samples(), reachable)) }
         (tree(&list))
     };
@@ -47,7 +47,7 @@ fn sums<'a>(clusters: impl IntoIterator<Item = &'a ClusterDocument>) -> (Gpus, u
     (gpus, running)
 }
 
-fn tiles(list: &ClusterList, jobs: Option<&Listing>) -> Markup {
+fn tiles(list: &ClusterList, jobs: Option<&Listing>, sees_all: bool) -> Markup {
     let (gpus, _) = sums(&list.clusters);
     let alive = list.clusters.iter().filter(|c| c.liveness == "alive").count();
     let in_use = (100 * gpus.used).checked_div(gpus.total() - gpus.down);
@@ -79,7 +79,7 @@ fn tiles(list: &ClusterList, jobs: Option<&Listing>) -> Markup {
             }
         }
         p.soft.told {
-            "Capacity: " (reported(&list.clusters)) ". Jobs: "
+            "Capacity: " (reported(&list.clusters)) @if sees_all { ". Jobs: " } @else { ". Jobs of your tenants: " }
             @if let Some(jobs) = jobs { "counted " (html::ago(jobs.age_ms())) "." } @else { "not counted yet." }
             @if unknown > 0 {
                 " " a href="/jobs" { "Not counted: " (html::count(unknown as u64, "job")) " without a majority of replicas." }

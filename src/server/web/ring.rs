@@ -18,7 +18,7 @@ use starling_runtime::eventlog::HistoryFilter;
 
 use super::html::{self, cell, panel, remark};
 use super::layout::{Page, answer};
-use super::notices::{fetched_now, missing_jobs, reachability};
+use super::notices::{fetched_now, missing_jobs, own_tenants_only, reachability};
 use super::{clusters, listing};
 use crate::api::input::Q;
 use crate::api::{Api, ApiError, escape, history, local};
@@ -106,6 +106,7 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
             div.head { h1 { "Replica placement" } span.soft { "jobs counted " (html::ago(jobs.age_ms())) } }
             (reachability(&list))
             (missing_jobs(&jobs.unanswered))
+            (own_tenants_only(&api))
             @if !jobs.capped.is_empty() {
                 div.notice.warn { "There are too many unfinished jobs to count them all, so the job counts are lower bounds." }
             }

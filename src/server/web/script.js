@@ -1,35 +1,10 @@
-// The page's script: signs in, follows links without reloading, keeps what is shown up to date, asks before it acts.
-// The token stands in this origin's storage and goes out as a header, never as a cookie: no other site can use it.
-"use strict";
+// Follows links without reloading, keeps what is shown up to date, and asks before it acts. It is served after session.js.
 (() => {
-  const KEY = "starling-token";
   const $ = (s, root = document) => root.querySelector(s);
   const $$ = (s, root = document) => [...root.querySelectorAll(s)];
-  const store = (kind) => { try { return window[kind]; } catch { return null; } };
-  let token = store("sessionStorage")?.getItem(KEY) ?? store("localStorage")?.getItem(KEY) ?? "";
+  const { ask } = session;
   let shownAt = performance.now();
   let generation = 0;
-
-  function keep(value, remember) {
-    token = value;
-    for (const kind of ["sessionStorage", "localStorage"]) {
-      const s = store(kind);
-      if (!value) s?.removeItem(KEY);
-      else if (kind === "sessionStorage" || remember) s?.setItem(KEY, value);
-    }
-  }
-  // The address that `starling page` prints carries the token behind #, which browsers never send.
-  const fragment = new URLSearchParams(location.hash.slice(1));
-  if (fragment.get("token")) {
-    keep(fragment.get("token"), false);
-    history.replaceState(null, "", location.pathname + location.search);
-  }
-
-  function ask(url, options = {}) {
-    const headers = new Headers(options.headers ?? {});
-    if (token) headers.set("Authorization", `Bearer ${token}`);
-    return fetch(url, { ...options, headers, credentials: "same-origin", cache: "no-store" });
-  }
 
   // ---- ages ----
   function brief(ms) {
@@ -90,15 +65,16 @@
     let response;
     try {
       response = await ask(url, { headers: { Accept: "text/html" } });
-    } catch {
+    } catch (error) {
       live("off", "disconnected");
-      if (!quiet) toast("This peer is not responding. You can use the web UI of any other peer instead.", true);
+      if (!quiet && error.name !== "NotAllowedError") complain("This peer is not responding. You can use the web UI of any other peer instead.");
       return;
     }
     if (mine !== generation) return;
+    if (!response.headers.get("Content-Type")?.startsWith("text/html")) { complain(await session.reason(response)); return; }
     const text = await response.text();
     const fresh = new DOMParser().parseFromString(text, "text/html");
-    if (fresh.body.dataset.shell !== undefined) { signIn(token ? "This token is not valid for this peer." : ""); return; }
+    if (fresh.body.dataset.shell !== undefined) { if (!session.onSignInPage()) location.reload(); return; }
     if (mine !== generation) return;
     if (push) history.pushState(null, "", url);
     const here = push || document.body.dataset.shell !== undefined;
@@ -109,9 +85,11 @@
       follow();
     } else {
       morph($(".top nav"), $(".top nav", fresh));
+      morph($("#me"), $("#me", fresh));
       const main = $("main"), next = $("main", fresh);
       if (push || main.dataset.view !== next.dataset.view) main.replaceWith(next); else morph(main, next);
     }
+    $("#signout").hidden = !session.hasToken();
     shownAt = performance.now();
     ages();
     logs();
@@ -125,18 +103,8 @@
     again = setTimeout(async () => { again = 0; await load(location.pathname + location.search, { quiet: true }); }, wait);
   }
 
-  function signIn(why) {
-    if (document.body.dataset.shell === undefined) { location.reload(); return; }
-    const form = $("#signin");
-    form.hidden = false;
-    $("#wait").hidden = true;
-    $("#why").textContent = why;
-    $("#token").focus();
-    form.onsubmit = (e) => {
-      e.preventDefault();
-      keep($("#token").value.trim(), $("#remember").checked);
-      load(location.pathname + location.search);
-    };
+  function complain(text) {
+    if (session.onSignInPage()) session.showForm({ text }); else toast(text, true);
   }
 
   // ---- live ----
@@ -312,8 +280,9 @@
     const button = e.target.closest("button[data-act]");
     if (button) { act(button); return; }
     if (e.target.closest("#theme")) { theme(true); return; }
+    if (e.target.closest("#signout")) { session.signOut(); return; }
     const file = e.target.closest("a[download]");
-    if (file) { if (token) { e.preventDefault(); download(file); } return; }
+    if (file) { if (session.hasToken()) { e.preventDefault(); download(file); } return; }
     const row = e.target.closest("tr[data-href]");
     const link = e.target.closest("a[href]");
     const href = link?.getAttribute("href") ?? (row && !getSelection().toString() ? row.dataset.href : null);
@@ -342,7 +311,7 @@
   addEventListener("popstate", () => load(location.pathname + location.search));
 
   function theme(next) {
-    const s = store("localStorage");
+    const s = session.browser;
     let now = s?.getItem("starling-theme") ?? "system";
     if (next) { now = { system: "dark", dark: "light", light: "system" }[now] ?? "system"; s?.setItem("starling-theme", now); }
     if (now === "system") delete document.documentElement.dataset.theme; else document.documentElement.dataset.theme = now;
@@ -350,7 +319,7 @@
     if (button) { button.textContent = { system: "auto", dark: "dark", light: "light" }[now]; button.setAttribute("aria-label", `Change the colour theme (now: ${now})`); }
   }
 
-  const GO = { o: "/", j: "/jobs", d: "/datasets", l: "/links", t: "/transfers", r: "/ring", e: "/events", c: "/clusters" };
+  const GO = { o: "/", j: "/jobs", m: "/my-jobs", n: "/tenants", d: "/datasets", l: "/links", t: "/transfers", r: "/ring", e: "/events", c: "/clusters" };
   let waiting = "";
   document.addEventListener("keydown", (e) => {
     if (e.ctrlKey || e.metaKey || e.altKey || /^(INPUT|SELECT|TEXTAREA)$/.test(e.target.nodeName)) {
@@ -371,18 +340,13 @@
     }
   });
 
-  // A new tab asks the others of this origin, which are signed in, for the token.
-  const tabs = "BroadcastChannel" in window ? new BroadcastChannel("starling") : null;
-  if (tabs) tabs.onmessage = ({ data }) => {
-    if (data === "who" && token) tabs.postMessage({ token });
-    else if (data?.token && !token) { keep(data.token, false); if (document.body.dataset.shell !== undefined) load(location.pathname + location.search); }
-  };
-
   theme(false);
   setInterval(ages, 1000);
-  if (document.body.dataset.shell !== undefined) {
-    if (token) load(location.pathname + location.search);
-    else { tabs?.postMessage("who"); setTimeout(() => { if (!token) signIn(""); }, tabs ? 150 : 0); }
-  } else { ages(); logs(); follow(); }
+  session.start({
+    signedIn: () => load(location.pathname + location.search),
+    // The peer ends a followed log when its token expires.
+    renewed() { reading?.stop.abort(); reading = null; logs(); },
+  });
+  if (!session.onSignInPage()) { ages(); logs(); follow(); }
   new MutationObserver(() => theme(false)).observe(document.body, { childList: true });
 })();

@@ -56,6 +56,9 @@ pub(super) const ACTIONS: &[(&str, &str, &str)] = &[
 
 /// These are not GET routes, but they change nothing or are steps of a call that is recorded itself.
 pub(super) const UNRECORDED: &[&str] = &["/v1/datasets/{name}/check", "/v1/local/census"];
+/// The actions of calls that are refused before their caller is known.
+pub(super) const NO_CREDENTIALS: &str = "auth.missing";
+pub(super) const BAD_CREDENTIALS: &str = "auth.fail";
 /// The action of a read that is recorded only when it is refused.
 pub(super) const OTHER_READ: &str = "api.read";
 /// The action of any other call that has no name of its own.
@@ -80,7 +83,9 @@ pub(super) fn of_call(
         // A job's own checkpoints are many, and its record lists them.
         Some("checkpoint.publish") if !matches!(caller, Some(Caller::User(_))) => None,
         // The peer that the user called has recorded the read.
-        Some("logs.read") if matches!(caller, Some(Caller::Peer)) => Some("logs.serve"),
+        Some("logs.read") if matches!(caller, Some(Caller::Peer | Caller::Forwarded { .. })) => {
+            Some("logs.serve")
+        }
         Some("dataset.read") if matches!(uri.path().rsplit('/').next(), Some("offer" | "upload")) => {
             Some("dataset.upload")
         }

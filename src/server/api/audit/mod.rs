@@ -23,6 +23,7 @@ pub(crate) use throttle::Throttle;
 
 use super::Api;
 use super::limits::{Address, Caller, came_from};
+use crate::auth::Refusal;
 
 /// The status of a call whose caller hung up or whose time ran out, as web servers log it.
 const UNANSWERED: u16 = 499;
@@ -39,6 +40,8 @@ struct Details {
     object: Option<String>,
     before: String,
     after: String,
+    /// The tenant and name of an object that exists, but that the caller may not see.
+    withheld: Option<(String, String)>,
 }
 
 tokio::task_local! {
@@ -78,6 +81,29 @@ pub(crate) fn concerns_job(record: &JobRecord) {
 /// Records this call under an action that its route alone does not reveal.
 pub(crate) fn action(name: &'static str) {
     describe(|details| details.action = Some(name));
+}
+
+/// Notes that this call asks for another tenant's object. If the call then fails, it is recorded as a refusal.
+pub(crate) fn withheld(tenant: &str, name: &str) {
+    describe(|details| details.withheld = Some((cut(tenant), cut(name))));
+}
+
+/// Names the user that a call without credentials has signed in.
+pub(crate) fn signed_in(user: &str) {
+    describe(|details| details.user = Some(cut(user)));
+}
+
+/// Records a call that is refused for lack of valid credentials, unless there were too many of those.
+pub(super) fn unauthenticated(api: &Api, request: &Request, refusal: &Refusal) {
+    let Some(route) = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str) else { return };
+    if let Some(mut entry) = Pending::new(api, request.method(), route, request.uri(), request.extensions()) {
+        let action =
+            if *refusal == Refusal::Missing { actions::NO_CREDENTIALS } else { actions::BAD_CREDENTIALS };
+        let details =
+            Details { action: Some(action), after: cut(&refusal.to_string()), ..Details::default() };
+        entry.details = Arc::new(Mutex::new(details));
+        entry.answered(StatusCode::UNAUTHORIZED, None);
+    }
 }
 
 /// Runs around every route.
@@ -167,12 +193,15 @@ impl<'r> Pending<'r> {
         self.is_transfer_step() || (self.is_read() && !download)
     }
 
-    fn note(&self, details: Details) -> Option<AuditNote> {
-        let refused = matches!(self.status, 401 | 403);
+    fn note(&self, mut details: Details) -> Option<AuditNote> {
+        let mut refused = matches!(self.status, 401 | 403);
+        if let Some((tenant, object)) = details.withheld.filter(|_| matches!(self.status, 400..500)) {
+            (refused, details.tenant, details.object) = (true, Some(tenant), Some(object));
+        }
         let action = details.action.or(refused.then(|| actions::of_refusal(&self.method, self.route)))?;
         let caller = || self.caller.as_ref().map_or_else(|| "an unnamed caller".into(), ToString::to_string);
         let after = match self.uri.path().rsplit('/').nth(1) {
-            Some(tree) if self.is_transfer_step() => format!("tree {tree:.64}"),
+            Some(tree) if self.is_transfer_step() && self.status != 401 => format!("tree {tree:.64}"),
             _ if self.status == UNANSWERED && !self.is_read() => "not known: the call broke off".into(),
             _ => details.after,
         };
@@ -194,8 +223,13 @@ impl<'r> Pending<'r> {
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let details = std::mem::take(&mut *self.details.lock().unwrap_or_else(PoisonError::into_inner));
-        let Some(note) = self.note(details) else { return };
-        if !self.repeats() || self.throttle.is_new_access(&note) {
+        let is_stranger = self.caller == Some(Caller::Anonymous) && details.user.is_none();
+        let Some(mut note) = self.note(details) else { return };
+        let wanted = match is_stranger {
+            true => self.throttle.admits_stranger(&mut note),
+            false => !self.repeats() || self.throttle.is_new_access(&note),
+        };
+        if wanted {
             self.log.audit(note);
         }
     }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use super::actions;
 use crate::api::history::{disk, log};
 use crate::api::input::{Q, moment};
+use crate::api::permission::Permission;
 use crate::api::{Api, ApiError, ApiResult, escape, resolve};
 
 const LIST_DEFAULT: usize = 200;
@@ -144,7 +145,14 @@ async fn here(api: &Api, search: &Search) -> ApiResult<AuditPage> {
         limit: limit + 1,
         ..search.filter.clone()
     };
+    let member = (!api.allows(Permission::AdministerCluster)).then(|| api.principal().clone());
     let found = log(api)?.audit_search(filter, move |note| {
+        if let Some(member) = &member {
+            if !note.tenant.as_ref().is_some_and(|tenant| member.sees(tenant)) {
+                return false;
+            }
+            note.from.clear();
+        }
         // Older versions wrote no action.
         if let Some((method, route)) = note.what.split_once(' ').filter(|_| note.action.is_empty()) {
             note.action = actions::of_route(method, route).unwrap_or(actions::OTHER_CALL).into();
@@ -175,6 +183,17 @@ pub async fn local(State(api): State<Api>, Q(query): Q<SearchQuery>) -> ApiResul
 pub async fn search(State(api): State<Api>, Q(query): Q<SearchQuery>) -> ApiResult<Json<AuditPage>> {
     let (search, deadline) = (query.checked()?, Instant::now() + ALL_ANSWER_WITHIN);
     let (me, view, limit) = (api.handle.about().name, api.handle.view(), search.filter.limit);
+    // Other peers would answer with a part of their logs, and nothing would show that the export is incomplete.
+    if api.allows(Permission::AdministerCluster)
+        && !api.handle.can_admit(&me)
+        && search.filter.tenant.is_empty()
+    {
+        let message = format!(
+            "{me} joined without the mesh's CA key, so it cannot search all of the other peers' logs"
+        );
+        let hint = "search at a peer that holds the key, or list this peer's own log with `starling audit`";
+        return Err(crate::api::files::error(axum::http::StatusCode::FORBIDDEN, "forbidden", message, hint));
+    }
     let others = api.handle.members().into_iter().filter(|m| !m.removed && m.name != me).map(|m| m.name);
     let (asked, mut unanswered): (Vec<PeerName>, Vec<PeerName>) =
         others.partition(|peer| view.members.get(peer).is_some_and(|m| m.liveness != Liveness::Lost));

@@ -2,9 +2,9 @@
 
 use axum::response::Response;
 use starling_base::JobId;
-use starling_protocol::api::{ClientRequest, ClientResponse};
+use starling_protocol::api::{ClientError, ClientRequest, ClientResponse};
 
-use crate::api::{Api, resolve};
+use crate::api::{Api, ApiError, resolve};
 
 /// Characters in the description of a state.
 const STATE_MAX: usize = 1_000;
@@ -66,6 +66,7 @@ async fn state(api: &Api, route: &str, object: &str, job: Option<JobId>) -> Stri
                 let at = record.placement.as_ref().map(|p| format!(" at {}", p.cluster)).unwrap_or_default();
                 format!("{}{at}, version {}", record.state.as_str(), record.version)
             }
+            Err(ApiError::Core(ClientError::NoSuchJob(_))) => String::new(),
             Err(_) => "unknown, because too few replicas answer".into(),
         };
     }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use axum::Router;
 use serde_json::{Value, json};
+use starling_model::access::{Principal, Role};
 use starling_runtime::eventlog::{AuditNote, EventLog};
 
 use super::actions::{ACTIONS, UNRECORDED, of_route};
-use crate::api::router;
 use crate::api::routes::ROUTES;
 use crate::api::tests::{json_of, send};
+use crate::api::{Caller, router};
 use crate::fake::Fake;
 
 struct Peer {
@@ -129,4 +130,49 @@ async fn pages_hold_every_entry_once_even_if_clocks_go_back() {
         before = page["next"].as_str().map(str::to_owned);
     }
     assert_eq!(BTreeSet::from_iter(seen).len(), 40);
+}
+
+fn user(name: &str, role: Role, tenant: &str) -> Caller {
+    Caller::User(Arc::new(Principal {
+        role,
+        tenants: [tenant.to_owned()].into(),
+        ..Principal::administrator(name)
+    }))
+}
+
+#[tokio::test]
+async fn refusals_are_recorded_and_members_find_only_their_tenants() {
+    let (a, b) = (peer("a"), peer("b"));
+    a.fake.knows("b", Some(b.app.clone()));
+    b.fake.knows("a", None);
+    let id = b.fake.put(Fake::spec("tenant: vision\nrun: x\n"));
+    let as_caller = |peer: &Peer, caller: Caller| peer.app.clone().layer(axum::Extension(caller));
+    let bob = as_caller(&b, user("bob", Role::Member, "speech"));
+    for (method, path, body, status) in [
+        ("GET", format!("/v1/jobs/{id}"), "", 404),
+        ("POST", format!("/v1/jobs/{id}/cancel"), "", 404),
+        ("POST", "/v1/drain".into(), "", 403),
+        ("POST", "/v1/jobs".into(), "tenant: speech\nrun: x\n", 201),
+    ] {
+        assert_eq!(send(&bob, method, &path, body).await.0, status, "{path}");
+    }
+    let stranger = as_caller(&b, Caller::Anonymous);
+    for _ in 0..100 {
+        assert_eq!(send(&stranger, "POST", "/v1/jobs", "run: x").await.0, 401);
+    }
+    let fields = ["action", "tenant", "status"];
+    let wanted = json!([
+        ["api.read", "vision", 404],
+        ["job.cancel", "vision", 404],
+        ["cluster.drain", null, 403],
+        ["job.submit", "speech", 201],
+    ]);
+    assert_eq!(a.found("user=bob", &fields).await, wanted);
+    assert_eq!(a.found("action=auth", &fields).await.as_array().map(Vec::len), Some(22));
+
+    let member = Peer { app: as_caller(&a, user("sam", Role::Member, "speech")), ..a };
+    assert_eq!(member.found("", &["action", "from"]).await, json!([["job.submit", ""]]));
+    assert_eq!(member.found("tenant=vision", &fields).await, json!([]));
+    let viewer = as_caller(&b, user("vic", Role::Viewer, "speech"));
+    assert_eq!(send(&viewer, "GET", "/v1/audit/search", "").await.0, 403);
 }

@@ -1,4 +1,4 @@
-//! Keeps repetitions of one access from filling the audit log.
+//! Keeps repetitions of one access, and floods of calls without credentials, from filling the audit log.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -12,6 +12,9 @@ const HOUR_MS: u64 = 3_600_000;
 /// Accesses that are remembered. Beyond that, every call gets an entry.
 const ACCESSES_MAX: usize = 4_096;
 
+/// Strangers' calls of one action that are all recorded in an hour.
+const STRANGERS_RECORDED: u64 = 20;
+
 /// The caller, action, object, outcome and status of a call.
 type Access = (String, String, String, String, u16);
 
@@ -20,9 +23,24 @@ type Access = (String, String, String, String, u16);
 pub(crate) struct Throttle {
     /// When each access was recorded, and when its last call came.
     accesses: Mutex<BTreeMap<Access, (u64, u64)>>,
+    /// For each action, when its hour began, and how many calls strangers have made since.
+    strangers: Mutex<BTreeMap<String, (u64, u64)>>,
 }
 
 impl Throttle {
+    /// Whether to record a call without valid credentials. After the first few of an hour, only those whose number is a
+    /// power of two are recorded. The entry gives the number, so it shows the size of a flood.
+    pub(super) fn admits_stranger(&self, note: &mut AuditNote) -> bool {
+        let mut strangers = self.strangers.lock().unwrap_or_else(PoisonError::into_inner);
+        let (since, count) = strangers.entry(note.action.clone()).or_insert((note.at_ms, 0));
+        if note.at_ms.abs_diff(*since) >= HOUR_MS {
+            (*since, *count) = (note.at_ms, 0);
+        }
+        *count += 1;
+        note.after = format!("{} (number {count} in this hour)", note.after).trim_start().to_owned();
+        *count <= STRANGERS_RECORDED || count.is_power_of_two()
+    }
+
     /// Whether this call begins an access, rather than continuing one that is recorded.
     pub(super) fn is_new_access(&self, note: &AuditNote) -> bool {
         let now = note.at_ms;
@@ -61,6 +79,17 @@ mod tests {
         assert_eq!(recorded, [0, 3_600]);
         assert!(new("bob", 5_000_000), "another user's call is another access");
         assert!(new("ada", 5_000_000 + IDLE_MS));
+    }
+
+    #[test]
+    fn a_flood_of_strangers_makes_few_entries_in_each_hour() {
+        let throttle = Throttle::default();
+        for hour in 0..2 {
+            let notes = (0..10_000).map(|ms| note("", hour * HOUR_MS + ms));
+            let recorded: Vec<_> =
+                notes.filter_map(|mut n| throttle.admits_stranger(&mut n).then_some(n.after)).collect();
+            assert_eq!((recorded.len(), recorded[28].as_str()), (29, "(number 8192 in this hour)"));
+        }
     }
 
     #[test]

@@ -1,0 +1,245 @@
+//! Renders `GET /tenants` and `GET /tenants/{name}`: each tenant's quota and what it uses of it.
+
+use std::collections::BTreeSet;
+
+use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
+use starling_base::{Bytes, PeerName};
+use starling_client::documents::{AmountDocument, TenantDocument};
+use starling_model::JobState;
+use starling_model::access::ALL_TENANTS;
+use starling_model::input::words;
+
+use super::html::{self, UNKNOWN, ago, cell, cut, number, panel, remark, tenths};
+use super::layout::{Page, answer};
+use super::listing::{self, Listing};
+use super::notices::isolated;
+use super::usage::{self, TenantUsage, Usage};
+use crate::api::input::Segment;
+use crate::api::{self, Api, ApiError, escape};
+
+const ROWS_MAX: usize = 500;
+const NO_LIMIT: &str = "no limit";
+
+/// The list.
+pub async fn tenants(State(api): State<Api>) -> Response {
+    let page = async {
+        let (quotas, usage, jobs) = tokio::join!(
+            api::tenants::list(State(api.clone())),
+            usage::of_caller(&api),
+            listing::unfinished(&api)
+        );
+        let quotas = quotas?.0.tenants;
+        let with_jobs = jobs.iter().flat_map(|list| &list.jobs).map(|job| &job.tenant);
+        let limited = quotas.iter().filter(|quota| quota.limits.is_some() || quota.storage.is_some());
+        let own = api.principal().tenants.iter().filter(|tenant| *tenant != ALL_TENANTS);
+        let names =
+            limited.map(|quota| &quota.tenant).chain(usage.tenants.keys()).chain(with_jobs).chain(own);
+        let names: BTreeSet<&String> = names.collect();
+        let columns = [
+            ("Tenant", ""),
+            ("GPUs", "opt"),
+            ("In use", "n"),
+            ("Quota", "n"),
+            ("Running", "n opt"),
+            ("Pending", "n opt"),
+            ("Storage", "opt"),
+            ("Stored", "n"),
+            ("Quota", "n"),
+        ];
+        let rows = html! {
+            @for name in names.iter().take(ROWS_MAX) {
+                @let quota = quotas.iter().find(|quota| quota.tenant == **name);
+                (row(name, quota, &usage.tenants.get(*name).cloned().unwrap_or_default(), jobs.as_deref()))
+            }
+        };
+        let table = html! {
+            @if names.is_empty() { (remark("No tenant has a quota, an unfinished job or a dataset.")) }
+            @else { (html::table(&columns, rows)) (html::and_more(names.len().saturating_sub(ROWS_MAX) as u64)) }
+        };
+        let body = html! {
+            div.head { h1 { "Tenants" } }
+            (isolated(&api))
+            (gaps(&usage))
+            (panel("Quota and usage", html! { "counted " (ago(usage.age_ms)) }, table))
+        };
+        Ok(Page { title: "Tenants".into(), live: "tick", body })
+    };
+    answer(&api, "/tenants", page.await)
+}
+
+fn row(name: &str, quota: Option<&TenantDocument>, usage: &TenantUsage, jobs: Option<&Listing>) -> Markup {
+    let (gpus, storage) = limits(quota);
+    let running = usage.running();
+    html! {
+        tr data-key={ "t-" (name) } data-href={ "/tenants/" (escape(name)) } {
+            th.tight scope="row" { (html::tenant_link(name)) }
+            td.opt { (gauge(running.gpus as f64, gpus.map(|n| n as f64))) }
+            (cell(running.gpus))
+            td.n.zero[gpus.is_none()] { (gpus.map_or_else(|| NO_LIMIT.into(), number)) }
+            td.n.opt { (number(running.attempts)) }
+            td.n.opt { (pending(name, jobs)) }
+            td.opt { (gauge(usage.storage.0 as f64, storage.map(|n| n as f64))) }
+            td.n { (usage.storage) }
+            td.n.zero[storage.is_none()] { (storage.map_or_else(|| NO_LIMIT.into(), |n| Bytes(n).to_string())) }
+        }
+    }
+}
+
+/// The limits of GPUs and of bytes of storage.
+fn limits(quota: Option<&TenantDocument>) -> (Option<u64>, Option<u64>) {
+    (quota.and_then(|q| q.limits.as_ref()?.gpus), quota.and_then(|q| Some(q.storage.as_ref()?.limit_bytes)))
+}
+
+fn pending(tenant: &str, jobs: Option<&Listing>) -> String {
+    let Some(list) = jobs else { return UNKNOWN.into() };
+    let waiting = list.jobs.iter().filter(|job| job.tenant == tenant && job.state == JobState::Pending);
+    number(waiting.count() as u64) + if list.capped.contains(&JobState::Pending) { "+" } else { "" }
+}
+
+/// A bar that shows how much of a limit is used. It is red once nothing is left.
+fn gauge(used: f64, limit: Option<f64>) -> Markup {
+    let Some(limit) = limit else { return Markup::default() };
+    let share = if limit > 0.0 { (used / limit).min(1.0) } else { 1.0 };
+    html! {
+        svg.bar viewBox="0 0 200 10" preserveAspectRatio="none" role="img"
+            aria-label={ (html::percent(share)) " of the quota is used" } {
+            rect.f-free width="200" height="10" {}
+            rect.f-used[share < 1.0].f-down[share >= 1.0] width=(tenths(200.0 * share)) height="10" {}
+        }
+    }
+}
+
+fn gaps(usage: &Usage) -> Markup {
+    html! {
+        @if !usage.unanswered.is_empty() {
+            div.notice.warn { "GPUs in use are not counted for " (html::names(&usage.unanswered)) ", which did not respond." }
+        }
+        @if !usage.has_all_datasets {
+            div.notice.warn { "Some datasets cannot be read at the moment, so more may be stored than is shown." }
+        }
+    }
+}
+
+/// One tenant.
+pub async fn tenant(State(api): State<Api>, name: Result<Segment, ApiError>) -> Response {
+    let page = async {
+        let name = name?.0;
+        if !words::name(&name) || !api.sees_shared(&name) {
+            return Err(ApiError::NotFound("tenant of this name among yours".into()));
+        }
+        let (quota, all, jobs) =
+            tokio::join!(quota_of(&api, &name), usage::of_caller(&api), listing::unfinished(&api));
+        let (quota, usage) = (quota?, all.tenants.get(&name).cloned().unwrap_or_default());
+        let counted = html! { "counted " (ago(all.age_ms)) };
+        let body = html! {
+            div.head { h1 { "Tenant " (cut(&name, 80)) } }
+            (isolated(&api))
+            (gaps(&all))
+            (tiles(&name, quota.as_ref(), &usage, jobs.as_deref()))
+            div.pair {
+                (panel("Quota", &counted, resources(quota.as_ref(), &usage)))
+                (panel("Clusters", &counted, clusters(quota.as_ref(), &usage)))
+            }
+        };
+        Ok(Page { title: format!("Tenant {name}"), live: "tick", body })
+    };
+    answer(&api, "/tenants", page.await)
+}
+
+/// The quota with each cluster's report. Without a majority of its replicas, it is the quota as this peer last saw it.
+async fn quota_of(api: &Api, name: &str) -> Result<Option<TenantDocument>, ApiError> {
+    let known = api::tenants::list(State(api.clone())).await?.0.tenants;
+    let Some(known) = known.into_iter().find(|quota| quota.tenant == name) else { return Ok(None) };
+    let fresh = api::tenants::show(State(api.clone()), Segment(name.to_owned()));
+    let fresh = tokio::time::timeout(std::time::Duration::from_secs(5), fresh).await;
+    Ok(Some(fresh.ok().and_then(Result::ok).map_or(known, |fresh| fresh.0)))
+}
+
+fn tiles(name: &str, quota: Option<&TenantDocument>, usage: &TenantUsage, jobs: Option<&Listing>) -> Markup {
+    let (gpus, storage) = limits(quota);
+    let jobs_in = |state: &str| format!("/jobs?tenant={}&state={state}", escape(name));
+    let tiles = [
+        (jobs_in("running"), number(usage.running().gpus), gpus.map(number), "GPUs in use".to_owned()),
+        (jobs_in("running"), number(usage.running().attempts), None, "jobs running".into()),
+        (jobs_in("pending"), pending(name, jobs), None, "jobs pending".into()),
+        (
+            "/datasets".into(),
+            usage.storage.to_string(),
+            storage.map(|bytes| Bytes(bytes).to_string()),
+            format!("stored in {}", html::count(usage.datasets, "dataset")),
+        ),
+    ];
+    html! {
+        div.tiles {
+            @for (href, value, limit, label) in tiles {
+                a.tile href=(href) { b { (value) @if let Some(limit) = limit { " " small { "of " (limit) } } } span { (label) } }
+            }
+        }
+    }
+}
+
+fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
+    let (gpus, storage) = limits(quota);
+    let limits = quota.and_then(|quota| quota.limits.as_ref());
+    // Clusters count these only for tenants with a quota.
+    let reported = |part: fn(&AmountDocument) -> f64| {
+        let clusters = quota.map(|quota| &quota.clusters).filter(|clusters| !clusters.is_empty());
+        clusters.map(|clusters| clusters.iter().map(|cluster| part(&cluster.used)).sum::<f64>())
+    };
+    let line = |label: &str, used: Option<f64>, limit: Option<f64>, text: fn(f64) -> String| {
+        html! {
+            tr data-key=(label) {
+                th.tight scope="row" { (label) }
+                td { @if let Some(used) = used { (gauge(used, limit)) } }
+                td.n { (used.map_or_else(|| UNKNOWN.into(), text)) }
+                td.n.zero[limit.is_none()] { (limit.map_or_else(|| NO_LIMIT.into(), text)) }
+            }
+        }
+    };
+    let (whole, bytes) = (|n: f64| number(n as u64), |n: f64| Bytes(n as u64).to_string());
+    let rows = html! {
+        (line("GPUs", Some(usage.running().gpus as f64), gpus.map(|n| n as f64), whole))
+        @if let Some((quota, limits)) = quota.zip(limits) {
+            (line("GPU-hours", Some(quota.spent_gpu_hours), limits.gpu_hours, tenths))
+            (line("CPUs", reported(|used| used.cpus), limits.cpus, tenths))
+            (line("Memory", reported(|used| used.memory_bytes as f64), limits.memory_bytes.map(|n| n as f64), bytes))
+        }
+        (line("Storage", Some(usage.storage.0 as f64), storage.map(|n| n as f64), bytes))
+    };
+    html! {
+        (html::table(&[("Resource", ""), ("Share of the quota", ""), ("Used", "n"), ("Limit", "n")], rows))
+        @if let Some(limits) = limits {
+            p.soft {
+                "The tenant is guaranteed " (html::count(limits.guaranteed, "GPU"))
+                @if let Some(borrow) = limits.borrow { ", may borrow " (number(borrow)) " more," }
+                " and has a fair-share weight of " (limits.weight) ". GPU-hours are as the clusters last reported them."
+            }
+        } @else if storage.is_none() {
+            p.soft { "This tenant has no quota. An administrator sets one with " code { "starling tenant set" } "." }
+        }
+    }
+}
+
+fn clusters(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
+    let reports = quota.map_or(&[][..], |quota| &quota.clusters);
+    let involved = reports.iter().filter(|report| report.share.gpus > 0 || report.waits.is_some());
+    let names: BTreeSet<&PeerName> =
+        involved.map(|report| &report.cluster).chain(usage.clusters.keys()).collect();
+    if names.is_empty() {
+        return remark("This tenant runs nothing at the moment.");
+    }
+    let rows = html! {
+        @for name in names {
+            @let running = usage.clusters.get(name).copied().unwrap_or_default();
+            @let waits = reports.iter().find(|report| report.cluster == *name).and_then(|report| report.waits.as_ref());
+            tr data-key={ "c-" (name.as_str()) } {
+                th.tight scope="row" { (html::cluster_link(name)) }
+                (cell(running.attempts)) (cell(running.gpus))
+                td.soft { @if let Some(why) = waits { (cut(&html::sentence(why), 200)) } }
+            }
+        }
+    };
+    html::table(&[("Cluster", ""), ("Jobs", "n"), ("GPUs", "n"), ("Waiting for quota", "")], rows)
+}

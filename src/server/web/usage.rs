@@ -1,0 +1,117 @@
+//! Counts the GPUs and the storage that each tenant uses, whether or not it has a quota.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use starling_base::{Bytes, PeerName};
+use starling_model::dataset::{self, Dataset};
+use starling_model::report::Liveness;
+use starling_protocol::api::Look;
+use tokio::time::Instant;
+
+use crate::api::{Api, local};
+use crate::objects;
+
+/// A count is reused for at least this long.
+const FRESH_MIN: Duration = Duration::from_secs(1);
+const ASKED_AT_ONCE: usize = 64;
+
+/// What a tenant holds on one cluster.
+#[derive(Clone, Copy, Default)]
+pub struct Running {
+    pub attempts: u64,
+    pub gpus: u64,
+}
+
+/// What one tenant uses.
+#[derive(Clone, Default)]
+pub struct TenantUsage {
+    pub clusters: BTreeMap<PeerName, Running>,
+    pub datasets: u64,
+    pub storage: Bytes,
+}
+
+impl TenantUsage {
+    /// The sum over all clusters.
+    pub fn running(&self) -> Running {
+        let add = |sum: Running, at: &Running| Running {
+            attempts: sum.attempts + at.attempts,
+            gpus: sum.gpus.saturating_add(at.gpus),
+        };
+        self.clusters.values().fold(Running::default(), add)
+    }
+}
+
+/// The usage of the caller's tenants.
+#[derive(Clone, Default)]
+pub struct Usage {
+    pub tenants: BTreeMap<String, TenantUsage>,
+    /// The clusters whose attempts are not counted.
+    pub unanswered: Vec<PeerName>,
+    /// Whether every dataset could be read.
+    pub has_all_datasets: bool,
+    pub age_ms: u64,
+}
+
+/// The last count of all tenants, with when it began and how long it stays fresh. All viewers share it.
+#[derive(Default)]
+pub struct Cache(tokio::sync::Mutex<Option<(Instant, Duration, Arc<Usage>)>>);
+
+/// What the caller's tenants use.
+pub async fn of_caller(api: &Api) -> Usage {
+    let mut cache = api.memory.usage.0.lock().await;
+    let (begun, _, all) = match cache.clone().filter(|(begun, fresh_for, _)| begun.elapsed() < *fresh_for) {
+        Some(fresh) => fresh,
+        None => {
+            let begun = Instant::now();
+            let all = Arc::new(count(&api.as_peer()).await);
+            cache.insert((begun, FRESH_MIN.max(begun.elapsed() * 3), all)).clone()
+        }
+    };
+    let own = all.tenants.iter().filter(|(tenant, _)| api.sees_shared(tenant));
+    Usage {
+        tenants: own.map(|(tenant, usage)| (tenant.clone(), usage.clone())).collect(),
+        unanswered: all.unanswered.clone(),
+        has_all_datasets: all.has_all_datasets,
+        age_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+    }
+}
+
+async fn count(api: &Api) -> Usage {
+    let mut usage = Usage::default();
+    let mut asked = Vec::new();
+    for member in api.handle.view().members.values().filter(|member| !member.witness) {
+        let list = if member.liveness == Liveness::Lost { &mut usage.unanswered } else { &mut asked };
+        list.push(member.peer.clone());
+    }
+    let mut reports = futures::stream::iter(asked)
+        .map(|peer| async move {
+            let report = local::report_of(api, &peer, Look::default(), local::ANSWERS_WITHIN).await;
+            (peer, report)
+        })
+        .buffer_unordered(ASKED_AT_ONCE);
+    while let Some((peer, report)) = reports.next().await {
+        let Ok(report) = report else {
+            usage.unanswered.push(peer);
+            continue;
+        };
+        for attempt in report.attempts {
+            let at =
+                usage.tenants.entry(attempt.tenant).or_default().clusters.entry(peer.clone()).or_default();
+            *at = Running { attempts: at.attempts + 1, gpus: at.gpus.saturating_add(attempt.gpus) };
+        }
+    }
+    usage.unanswered.sort();
+    if let Ok(listing) = objects::list::<Dataset>(&*api.handle).await {
+        usage.has_all_datasets = listing.complete && listing.unreadable.is_empty();
+        for stored in listing.objects.iter().filter(|stored| !stored.body.removed) {
+            usage.tenants.entry(stored.tenant.clone()).or_default().datasets += 1;
+        }
+        for (tenant, used) in usage.tenants.iter_mut().filter(|(_, used)| used.datasets > 0) {
+            used.storage = dataset::usage(tenant, &listing.objects);
+        }
+    }
+    usage
+}
