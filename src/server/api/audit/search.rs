@@ -146,7 +146,8 @@ async fn here(api: &Api, search: &Search) -> ApiResult<AuditPage> {
         ..search.filter.clone()
     };
     let member = (!api.allows(Permission::AdministerCluster)).then(|| api.principal().clone());
-    let found = log(api)?.audit_search(filter, move |note| {
+    let log = log(api)?;
+    let found = log.audit_search(filter, move |note| {
         if let Some(member) = &member {
             if !note.tenant.as_ref().is_some_and(|tenant| member.sees(tenant)) {
                 return false;
