@@ -1,5 +1,7 @@
 //! From submit to the job's first instruction, at 3 peers: on the cluster asked, on another one, and
-//! wherever the placement says. The end is the job's own word: it writes the time into a file.
+//! wherever the placement says. The end is the job's own word: it writes the time to its log.
+//!
+//! Local jobs also run in a mesh without isolation and in one with users, in turns, to show what isolation costs.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod common;
@@ -8,7 +10,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
-use common::fleet::{Fleet, post, text};
+use common::fleet::{BUILT, Fleet, post, text};
 use common::{Args, Sample, bar, cores, load, print, table};
 use serde_json::{Value, json};
 
@@ -28,6 +30,8 @@ fn main() -> ExitCode {
 struct Kind {
     name: &'static str,
     placement: &'static str,
+    /// Which mesh runs it.
+    fleet: usize,
     started_ms: Sample,
     answered_ms: Sample,
 }
@@ -37,23 +41,29 @@ fn wall_ms() -> f64 {
 }
 
 async fn bench(args: Args) -> anyhow::Result<()> {
-    let fleet = Fleet::start(3, CONFIG).await?;
-    let kind = |name, placement| Kind {
+    let unconfined = Fleet::start(3, &format!("{CONFIG}[isolation]\nmode = \"off\"\n")).await?;
+    let fleets = [Fleet::start(3, CONFIG).await?, unconfined, Fleet::start(3, CONFIG).await?];
+    add_user(&fleets[2]).await?;
+    let kind = |name, placement, fleet| Kind {
         name,
         placement,
+        fleet,
         started_ms: Sample::default(),
         answered_ms: Sample::default(),
     };
+    let local = r#","placement":{"clusters":["p00"]}"#;
     let mut kinds = [
-        kind("local", r#","placement":{"clusters":["p00"]}"#),
-        kind("another cluster", r#","placement":{"clusters":["p01"]}"#),
-        kind("wherever", ""),
+        kind("local", local, 0),
+        kind("another cluster", r#","placement":{"clusters":["p01"]}"#, 0),
+        kind("wherever", "", 0),
+        kind("local, isolation off", local, 1),
+        kind("local, with users", local, 2),
     ];
     let jobs = args.number("--jobs", 40);
     let progress = bar(jobs * kinds.len() as u64, "jobs, one after the other");
     for n in 0..jobs {
         for (k, kind) in kinds.iter_mut().enumerate() {
-            one(&fleet, &format!("{k}-{n}"), kind).await?;
+            one(&fleets[kind.fleet], &format!("{k}-{n}"), kind).await?;
             progress.inc(1);
         }
     }
@@ -74,19 +84,52 @@ async fn bench(args: Args) -> anyhow::Result<()> {
         })
         .collect();
     let head = ["job runs at", "jobs", "answered p50 ms", "started p50 ms", "p99 ms", "max ms"];
-    let text = format!("{}\nload average {} on {} cores", table(&head, &rows), load(), cores());
+    let mut text = table(&head, &rows).to_string();
+    let mut costs = Vec::new();
+    for kind in [&kinds[0], &kinds[4]] {
+        let (how, added) =
+            (isolation(&fleets[kind.fleet]).await?, kind.started_ms.median() - kinds[3].started_ms.median());
+        text.push_str(&format!("\nisolation adds {added:.1} ms (target: under 10) where {how}"));
+        costs.push(json!({ "kind": kind.name, "isolation": how, "added_ms_p50": added }));
+    }
+    text.push_str(&format!("\nload average {} on {} cores", load(), cores()));
     let kinds: Vec<Value> = kinds
         .iter()
         .map(|k| json!({ "kind": k.name, "jobs": k.started_ms.len(), "answered_ms_p50": k.answered_ms.median(), "started_ms_p50": k.started_ms.median(), "started_ms_p99": k.started_ms.quantile(0.99) }))
         .collect();
-    print(&args, &json!({ "bench": "start", "kinds": kinds, "load": load(), "cores": cores() }), &text);
+    print(
+        &args,
+        &json!({ "bench": "start", "kinds": kinds, "isolation": costs, "load": load(), "cores": cores() }),
+        &text,
+    );
     Ok(())
+}
+
+/// What `doctor` says about isolation at the first peer.
+async fn isolation(fleet: &Fleet) -> anyhow::Result<String> {
+    let doctor: Value = fleet.peers[0].client.get("/v1/doctor").await?;
+    let mut findings = doctor["findings"].as_array().into_iter().flatten();
+    Ok(text(findings.find(|f| f["about"] == "isolation").context("no finding about isolation")?, "text")?
+        .to_owned())
+}
+
+/// The first user is refused until the peer has heard every member's version.
+async fn add_user(fleet: &Fleet) -> anyhow::Result<()> {
+    let mut command = tokio::process::Command::new(BUILT);
+    command.arg("--peer").arg(&fleet.peers[0].socket).args(["user", "add", "ada", "--role", "admin"]);
+    loop {
+        let added = command.output().await?;
+        match String::from_utf8_lossy(&added.stderr) {
+            _ if added.status.success() => return Ok(()),
+            why if why.contains("do not answer") => tokio::time::sleep(Duration::from_millis(100)).await,
+            why => bail!("no user could be added: {why}"),
+        }
+    }
 }
 
 /// Submits one job at the first peer and waits until it has succeeded.
 async fn one(fleet: &Fleet, name: &str, kind: &mut Kind) -> anyhow::Result<()> {
-    let ledger = fleet.dir.path().join(format!("started-{name}"));
-    let run = json!(format!("date +%s%N > {}", ledger.display()));
+    let run = json!("date +%s%N");
     let resources = r#"{"gpus":1,"gpu":"A100-80G","cpus":1,"memory":"1GiB"}"#;
     let spec = format!(r#"{{"name":"start-{name}","run":{run},"resources":{resources}{}}}"#, kind.placement);
     let client = &fleet.peers[0].client;
@@ -95,7 +138,11 @@ async fn one(fleet: &Fleet, name: &str, kind: &mut Kind) -> anyhow::Result<()> {
     kind.answered_ms.add(wall_ms() - begun);
     let id = text(&job, "id").or_else(|_| text(&job["job"], "id"))?.to_owned();
     let ended: Value = client.get(&format!("/v1/jobs/{id}/wait?timeout=60s")).await?;
-    let said = std::fs::read_to_string(&ledger).with_context(|| format!("the job wrote nothing: {ended}"))?;
+    let mut logs =
+        fleet.peers.iter().map(|peer| peer.socket.with_file_name(format!("attempts/{id}-1/logs/rank-0.out")));
+    let said = logs
+        .find_map(|log| std::fs::read_to_string(log).ok())
+        .with_context(|| format!("the job wrote nothing: {ended}"))?;
     let Ok(nanos) = said.trim().parse::<f64>() else {
         bail!("the job wrote {said:?}, not one time: {ended}")
     };

@@ -23,6 +23,7 @@ mod harness;
 mod honest;
 mod image_files;
 mod images;
+mod isolation;
 mod keys;
 mod logs;
 mod mesh;

@@ -1,6 +1,7 @@
 //! Peers as real processes, each with its own folder and configuration.
 
 use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -33,6 +34,8 @@ pub struct Plan {
     pub binary: PathBuf,
     /// In place of this process's `PATH`.
     pub path: Option<&'static str>,
+    /// In place of this process's user and group.
+    pub user: Option<u32>,
 }
 
 impl Plan {
@@ -59,6 +62,7 @@ impl Plan {
             api: "off",
             binary,
             path: None,
+            user: None,
         }
     }
 
@@ -133,6 +137,9 @@ impl PeerProcess {
         if let Some(path) = self.plan.path {
             up.env("PATH", path);
         }
+        if let Some(user) = self.plan.user {
+            up.uid(user).gid(user).current_dir("/");
+        }
         up.env("RUST_LOG", "info,chitchat=error,quinn=error").stdout(Stdio::null()).stderr(log);
         self.child = Some(up.spawn().expect("the binary starts"));
     }
@@ -168,6 +175,11 @@ impl PeerProcess {
         if ended {
             self.restart();
         }
+    }
+
+    /// Its process id.
+    pub fn id(&self) -> u32 {
+        self.child.as_ref().expect("it runs").id()
     }
 
     /// What it wrote to standard error.
