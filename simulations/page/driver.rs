@@ -67,6 +67,8 @@ impl Browser {
         ];
         let wanted = json!({ "capabilities": { "alwaysMatch": {
             "browserName": "chrome",
+            // A peer's certificate for browsers is self-signed.
+            "acceptInsecureCerts": true,
             "goog:chromeOptions": { "binary": browser, "args": args },
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
         } } });
@@ -133,9 +135,12 @@ impl Browser {
     pub fn until(&self, what: &str, script: &str) -> Value {
         let begun = Instant::now();
         loop {
-            let seen = self.run(&format!("return ({script})"));
-            if !matches!(seen, Value::Null | Value::Bool(false)) {
-                return seen;
+            let body = json!({ "script": format!("return ({script})"), "args": [] });
+            match self.try_send("POST", &self.path("/execute/sync"), Some(&body)) {
+                Ok(Value::Null | Value::Bool(false)) => {}
+                Ok(seen) => return seen,
+                // The page may just be reloading or going elsewhere.
+                Err(why) => assert!(begun.elapsed() <= LONG, "{what}: {why}"),
             }
             if begun.elapsed() > LONG {
                 let page = self.run("return document.body.innerText.slice(0, 3000)");
@@ -183,6 +188,11 @@ impl Browser {
         self.devtools("Emulation.setDeviceMetricsOverride", metrics);
         let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": colours }] });
         self.devtools("Emulation.setEmulatedMedia", media);
+    }
+
+    /// Deletes the cookies of every site.
+    pub fn forget_cookies(&self) {
+        self.devtools("Network.clearBrowserCookies", json!({}));
     }
 
     /// Saves downloads in this folder from now on.

@@ -3,8 +3,14 @@
 #![allow(clippy::disallowed_methods, reason = "starts real processes and bounds real time")]
 
 mod driver;
+#[path = "../system/harness.rs"]
+#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
+mod harness;
 mod logs;
 mod outputs;
+#[path = "../system/provider.rs"]
+mod provider;
+mod sign_in;
 mod transfers;
 
 use std::path::PathBuf;
@@ -35,13 +41,30 @@ fn nodes() -> Vec<NodeCapacity> {
     vec![group("a100", 2, "A100-80G"), group("h100", 1, "H100")]
 }
 
+/// Nothing is wrong with what is shown, on any screen and in any colours; with pictures.
+fn looks_right(browser: &Browser, name: &str) {
+    let pictures = match std::env::var_os("STARLING_PICTURES") {
+        Some(given) => PathBuf::from(given),
+        None => PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("../page"),
+    };
+    std::fs::create_dir_all(&pictures).expect("a folder for pictures");
+    for (width, height) in [(360, 1100), (1280, 900), (3840, 2160)] {
+        for colours in ["light", "dark"] {
+            browser.screen(width, height, colours);
+            let wrong = browser.run(CHECKS);
+            browser.picture(&pictures.join(format!("{name}-{width}-{colours}.png")));
+            assert_eq!(wrong, Value::Array(Vec::new()), "{name} at {width} px, {colours}");
+        }
+    }
+    browser.screen(1280, 900, "light");
+}
+
 struct Scene {
     runtime: tokio::runtime::Runtime,
     fleet: Fleet,
     browser: Browser,
     origin: String,
     token: String,
-    pictures: PathBuf,
 }
 
 impl Scene {
@@ -50,17 +73,8 @@ impl Scene {
         self.runtime.block_on(self.fleet.submit(at, &spec, &format!("page-{}", spec.name))).expect("taken")
     }
 
-    /// Nothing is wrong with what is shown, on any screen and in any colours; with pictures.
     fn looks_right(&self, name: &str) {
-        for (width, height) in [(360, 1100), (1280, 900), (3840, 2160)] {
-            for colours in ["light", "dark"] {
-                self.browser.screen(width, height, colours);
-                let wrong = self.browser.run(CHECKS);
-                self.browser.picture(&self.pictures.join(format!("{name}-{width}-{colours}.png")));
-                assert_eq!(wrong, Value::Array(Vec::new()), "{name} at {width} px, {colours}");
-            }
-        }
-        self.browser.screen(1280, 900, "light");
+        looks_right(&self.browser, name);
     }
 
     /// The document was not loaded anew since `mark`.
@@ -95,12 +109,7 @@ fn scene() -> Option<Scene> {
         runtime.block_on(fleet.peers[0].client.get("/v1/peer")).expect("the first peer");
     let token = std::fs::read_to_string(fleet.peers[0].state().join("api.token")).expect("a token");
     let origin = format!("http://{}", about.api.expect("an address"));
-    let pictures = match std::env::var_os("STARLING_PICTURES") {
-        Some(given) => PathBuf::from(given),
-        None => PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("../page"),
-    };
-    std::fs::create_dir_all(&pictures).expect("a folder for pictures");
-    Some(Scene { runtime, fleet, browser, origin, token: token.trim().to_owned(), pictures })
+    Some(Scene { runtime, fleet, browser, origin, token: token.trim().to_owned() })
 }
 
 #[test]
@@ -154,6 +163,7 @@ fn views(scene: &Scene) {
     for (key, view) in [
         ("o", "Overview"),
         ("j", "Jobs"),
+        ("n", "Tenants"),
         ("d", "Datasets"),
         ("c", "Clusters"),
         ("l", "Links"),

@@ -6,6 +6,7 @@ mod addresses;
 mod alerts;
 #[allow(dead_code, reason = "temporary")]
 mod as_user;
+mod audit;
 mod bad_input;
 mod bandwidth;
 mod batches;

@@ -25,7 +25,9 @@ impl Provider {
     pub fn start() -> Option<Self> {
         let folder = std::env::var_os("STARLING_OIDC_PROVIDER").map(PathBuf::from);
         let Some(folder) = folder.filter(|folder| folder.join("node_modules/oidc-provider").exists()) else {
-            println!("not tried: STARLING_OIDC_PROVIDER names no identity provider; deploy/test installs one");
+            println!(
+                "not tried: STARLING_OIDC_PROVIDER names no identity provider; deploy/test installs one"
+            );
             return None;
         };
         // deploy/test puts Node.js there if the system has none that is new enough.
@@ -62,6 +64,11 @@ impl Provider {
     /// Replaces the signing key with a new one for this algorithm, and withdraws the old one.
     pub fn rotate_key(&mut self, algorithm: &str) {
         self.ask(&format!("key {algorithm}"));
+    }
+
+    /// Registers another address to which browsers may return. This also replaces the signing key.
+    pub fn allow_redirect(&mut self, uri: &str) {
+        self.ask(&format!("redirect {uri}"));
     }
 
     /// Sets how long new ID tokens are valid.

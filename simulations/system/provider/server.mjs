@@ -15,6 +15,7 @@ const accounts = {
   root: { groups: ['admins'], amr: ['pwd', 'otp', 'mfa'] },
   eve: { groups: [], amr: ['pwd'] },
 };
+const redirects = ['http://127.0.0.1/', 'http://localhost/'];
 let lifetime = 3600;
 let down = false;
 let provider, handle;
@@ -77,7 +78,7 @@ function useKey(alg) {
         application_type: 'native',
         token_endpoint_auth_method: 'none',
         grant_types: ['authorization_code', 'refresh_token', 'urn:ietf:params:oauth:grant-type:device_code'],
-        redirect_uris: ['http://127.0.0.1/', 'http://localhost/'],
+        redirect_uris: [...redirects],
       },
       { client_id: 'ci', client_secret: 'test-only', grant_types: ['client_credentials'], response_types: [] },
     ],
@@ -130,6 +131,7 @@ async function visit(url, login) {
 const commands = {
   visit,
   key: useKey,
+  redirect: (uri) => { redirects.push(uri); useKey('RS256'); },
   lifetime: (seconds) => { lifetime = Number(seconds); },
   down: () => { down = true; },
   up: () => { down = false; },

@@ -129,7 +129,7 @@ pub struct AuditArgs {
     pub files: bool,
     /// Any of these flags searches the whole mesh.
     #[command(flatten)]
-    pub search: AuditSearchArgs,
+    pub search: Box<AuditSearchArgs>,
 }
 
 /// The flags of `starling audit search`.
