@@ -15,6 +15,7 @@ pub const MEMBER_PRIORITY_MAX: u8 = 50;
 /// What a user may do. Each role includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[schemars(rename = "UserRole")]
 pub enum Role {
     /// Sees the clusters, and the jobs, logs and data of its tenants.
     Viewer,
