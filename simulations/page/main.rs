@@ -41,13 +41,18 @@ fn nodes() -> Vec<NodeCapacity> {
     vec![group("a100", 2, "A100-80G"), group("h100", 1, "H100")]
 }
 
-/// Nothing is wrong with what is shown, on any screen and in any colours; with pictures.
-fn looks_right(browser: &Browser, name: &str) {
+fn pictures() -> PathBuf {
     let pictures = match std::env::var_os("STARLING_PICTURES") {
         Some(given) => PathBuf::from(given),
         None => PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("../page"),
     };
     std::fs::create_dir_all(&pictures).expect("a folder for pictures");
+    pictures
+}
+
+/// Nothing is wrong with what is shown, on any screen and in any colours; with pictures.
+fn looks_right(browser: &Browser, name: &str) {
+    let pictures = pictures();
     for (width, height) in [(360, 1100), (1280, 900), (3840, 2160)] {
         for colours in ["light", "dark"] {
             browser.screen(width, height, colours);
@@ -279,7 +284,7 @@ fn logs_and_cancel(scene: &Scene, id: &str) {
     scene.looks_right("job");
     browser.click("button[data-act$='/cancel']");
     browser.until("it asks", "document.querySelector('#ask').open");
-    browser.picture(&scene.pictures.join("ask-1280-light.png"));
+    browser.picture(&pictures().join("ask-1280-light.png"));
     browser.click("#ask button[value=no]");
     assert_eq!(browser.run("return document.querySelector('.state.big').textContent"), "running");
     browser.click("button[data-act$='/cancel']");

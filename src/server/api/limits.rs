@@ -57,7 +57,7 @@ pub struct Address(pub std::net::SocketAddr);
 
 /// The way in that a caller took, and from where: what the audit keeps beside who it was.
 pub(super) fn came_from(caller: Option<&Caller>, address: Option<&Address>) -> String {
-    let at = address.map_or_else(|| "TCP".to_owned(), |a| a.0.to_string());
+    let at = address.map_or_else(|| "unix socket".to_owned(), |a| a.0.to_string());
     match caller {
         Some(Caller::Local(_)) => "unix socket".into(),
         Some(Caller::Token) => format!("{at} with the token"),
