@@ -50,8 +50,9 @@ impl Scene {
     }
 
     fn submit(&self, token: &str, name: &str, tenant: &str) -> String {
-        let spec =
-            format!("name: {name}\ntenant: {tenant}\nresources: {{gpus: 2}}\nrun: echo started; sleep 600\n");
+        let spec = format!(
+            "name: {name}\ntenant: {tenant}\nresources: {{gpus: 2}}\nmax_runtime: 10m\nrun: echo started; sleep 600\n"
+        );
         let bearer = format!("Bearer {token}");
         let taken =
             ask(&self.state, Method::POST, "/v1/jobs", Some(spec.as_bytes()), &[("authorization", &bearer)]);
