@@ -39,6 +39,9 @@ mod runner;
 #[allow(dead_code, reason = "shared with the Slurm tests, which use more of it")]
 #[path = "../slurm/sandbox.rs"]
 mod sandbox;
+#[path = "../system/secret_jobs.rs"]
+mod secret_jobs;
+mod secrets;
 mod speed;
 mod tenants;
 mod told;
@@ -79,6 +82,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     backend::an_image_that_never_comes_is_given_back,
     files::a_training_script_runs_and_its_results_outlive_the_cluster,
     files::the_outputs_of_a_failed_gang_are_merged,
+    secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
     files::a_pod_keeps_its_outputs_until_its_peer_is_back,
     files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,
     checkpoints::a_deleted_pod_hands_its_last_snapshot_to_a_restarted_peer,

@@ -29,6 +29,9 @@ mod round_trip;
 #[path = "../runner.rs"]
 mod runner;
 mod sandbox;
+#[path = "../system/secret_jobs.rs"]
+mod secret_jobs;
+mod secrets;
 #[path = "../kubernetes/speed.rs"]
 #[allow(dead_code, reason = "shared with the Kubernetes tests, which use more of it")]
 mod speed;
@@ -74,6 +77,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::a_training_script_runs_and_its_results_come_back,
     files::the_ranks_of_a_failed_gang_leave_their_outputs,
     files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,
+    secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,
     mesh::partitions_and_features_are_told_and_decide_where,

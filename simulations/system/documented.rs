@@ -132,6 +132,10 @@ fn every_answer_is_as_the_document_says() {
     a.get(&mesh, &format!("/v1/jobs/{kept}/outputs"));
     a.get(&mesh, "/v1/uploads");
     datasets(&mut a, &mesh);
+    a.ask(&mesh, "alpha", Method::PUT, "/v1/secrets/TOKEN", json!({"value": "x"})).expect("set");
+    a.get(&mesh, "/v1/secrets?tenant=default");
+    a.post(&mesh, "/v1/secret-key", Value::Null);
+    a.ask(&mesh, "alpha", Method::DELETE, "/v1/secrets/TOKEN", Value::Null).expect("removed");
     let saves = "echo 1 >$CHECKPOINT_PATH/step; $STARLING_BIN checkpoint commit --wait";
     let saves = a.id(&mesh, json!({"run": saves, "checkpoint": "auto"}));
     let name = succeeded(mesh.state("alpha"), &saves)["files"]["checkpoints"]["kept"][0]["name"].clone();

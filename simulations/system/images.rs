@@ -9,7 +9,8 @@ use serde_json::json;
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::podman::{IMAGE, OWN, Podman};
-use super::registry::Registry;
+use super::registry::{AUTH, Registry};
+use super::secret_jobs::{SCRIPT, cli_with_input, files_with, has_no_value, is_masked, set_both};
 
 fn peer(podman: &Podman) -> Plan {
     let mut plan = Plan::new("alpha");
@@ -174,4 +175,35 @@ fn a_job_keeps_the_digest_of_its_submit_and_the_image_comes_through_the_mirror_w
     assert!(cli(beta, &["image", "prefetch", &tag, "nowhere"]).err.contains("nowhere"));
     let warned = cli(beta, &["run", "--hold", "--no-upload", "--image", &absent, "--", "true"]).ok();
     assert!(warned.err.contains("has no such image"), "{}", warned.err);
+}
+
+#[test]
+fn a_container_gets_secrets_and_a_private_image_is_pulled_with_one() {
+    let podman = match Registry::check().and_then(|()| Podman::make()) {
+        Ok(podman) => podman,
+        Err(why) => return eprintln!("not tried: images from a registry: {why}"),
+    };
+    let registry = Registry::private();
+    podman.trust(&registry.address);
+    let mut alpha = peer(&podman);
+    alpha.tables +=
+        &format!("[registries]\nplain_http = ['{}']\nauth_secret = 'ops/LOGIN'\n", registry.address);
+    let mesh = Mesh::start([alpha]);
+    let (state, tag) = (mesh.state("alpha"), format!("{}/team/train:1", registry.address));
+    let (digest, _) = registry.push("team/train:1", "private");
+    let refused = cli(state, &["image", "prefetch", &tag, "alpha"]);
+    assert!(refused.out.contains("starling secret set LOGIN --tenant ops"), "{refused:?}");
+
+    let login = json!({ "auths": { &registry.address: { "auth": AUTH } } }).to_string();
+    cli_with_input(state, &["secret", "set", "LOGIN", "--tenant", "ops"], &login).ok();
+    set_both(state, &[]);
+    let masked =
+        submit(state, &json!({ "image": IMAGE, "run": SCRIPT, "secrets": ["TOKEN", "PEM"] }).to_string());
+    succeeded(state, &masked);
+    is_masked(state, &masked, 1);
+    let id = submit(state, &format!("image: {tag}\nrun: [/bin/cat, /version]\n"));
+    assert_eq!(succeeded(state, &id)["spec"]["image_digest"], digest);
+    assert_eq!(cli(state, &["logs", &id]).ok().out.trim(), "private");
+    has_no_value(mesh.folder.path(), "token ***");
+    assert!(files_with(mesh.folder.path(), AUTH).is_empty());
 }

@@ -43,6 +43,8 @@ mod reserve;
 mod resuming;
 mod round_trip;
 mod scraped;
+mod secret_jobs;
+mod secrets;
 mod seeing;
 mod staging;
 mod strangers;

@@ -11,6 +11,7 @@ use self::minio::{ACCESS_KEY, Minio, SECRET_KEY, section};
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
 use super::round_trip::cli_at;
+use super::secret_jobs::{cli_with_input, files_with};
 
 const MARKER: &str = "_starling.json";
 
@@ -32,8 +33,16 @@ fn id(job: &Value) -> &str {
 #[test]
 fn a_peer_that_has_the_store_exports_outputs_and_imports_datasets() {
     let Some(minio) = Minio::start() else { return };
-    let mesh = Mesh::start([Plan::new("alpha"), with_store("beta", &minio.endpoint)]);
+    let tables = format!(
+        "[[s3]]\nendpoint = '{}'\nbuckets = 'bucket*'\ncredentials_secret = 'ops/S3'\n",
+        minio.endpoint
+    );
+    let mesh = Mesh::start([Plan::new("alpha"), Plan { tables, ..Plan::new("beta") }]);
     let alpha = mesh.state("alpha");
+    let keyless = cli(mesh.state("beta"), &["data", "put", "results", "s3://bucket/runs"]);
+    assert!(keyless.err.contains("starling secret set S3 --tenant ops"), "{keyless:?}");
+    let keys = format!("aws_access_key_id = {ACCESS_KEY}\naws_secret_access_key = {SECRET_KEY}\n");
+    cli_with_input(alpha, &["secret", "set", "S3", "--tenant", "ops"], &keys).ok();
     let done = run(&mesh, "--output-to s3://bucket/runs/ --wait").ok().json()["jobs"][0].take();
     let folder = format!("runs/{}/1", id(&done));
     assert!(minio.has(&format!("{folder}/out/a")) && minio.has(&format!("{folder}/{MARKER}")));
@@ -70,6 +79,7 @@ fn a_peer_that_has_the_store_exports_outputs_and_imports_datasets() {
         said.contains(&minio.endpoint) && !said.contains(SECRET_KEY) && !said.contains(ACCESS_KEY),
         "{said}"
     );
+    assert!(files_with(mesh.folder.path(), SECRET_KEY).is_empty());
 }
 
 #[test]

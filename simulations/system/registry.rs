@@ -7,6 +7,13 @@ use tempfile::TempDir;
 
 use super::harness::until;
 
+/// The login of a private registry.
+const LOGIN: &str = "ada:hush-registry";
+/// The same in base64, as `docker login` stores it.
+pub const AUTH: &str = "YWRhOmh1c2gtcmVnaXN0cnk=";
+/// The same with the password's bcrypt hash.
+const HTPASSWD: &str = "ada:$2b$04$abcdefghijklmnopqrstuuoI2DXyj.y98AsFuUI3PYF9Y/KOXVqQa\n";
+
 pub struct Registry {
     /// Its host and port.
     pub address: String,
@@ -24,14 +31,24 @@ impl Registry {
 
     /// Listens on a free port of `host`. With an origin, it caches that registry.
     pub fn start(host: &str, origin: Option<&Registry>) -> Self {
+        let proxy = origin.map(|origin| format!("proxy: {{remoteurl: 'http://{}'}}\n", origin.address));
+        Self::start_with(host, tempfile::tempdir().expect("a folder"), &proxy.unwrap_or_default())
+    }
+
+    /// Listens on loopback, and answers only to [`AUTH`].
+    pub fn private() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
+        let users = folder.path().join("htpasswd");
+        fs::write(&users, HTPASSWD).expect("written");
+        let auth = format!("auth: {{htpasswd: {{realm: test, path: {}}}}}\n", users.display());
+        Self::start_with("127.0.0.1", folder, &auth)
+    }
+
+    fn start_with(host: &str, folder: TempDir, more: &str) -> Self {
         let (config, log) = (folder.path().join("config.yml"), folder.path().join("log"));
-        let proxy = origin
-            .map(|origin| format!("proxy: {{remoteurl: 'http://{}'}}\n", origin.address))
-            .unwrap_or_default();
         let root = folder.path().join("storage");
         let text = format!(
-            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: '{host}:0'}}\n{proxy}",
+            "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\nhttp: {{addr: '{host}:0'}}\n{more}",
             root.display()
         );
         fs::write(&config, text).expect("written");
@@ -57,11 +74,11 @@ impl Registry {
     pub fn push(&self, name: &str, version: &str) -> (String, String) {
         let script = r#"set -e
             mkdir -p image/bin && cp "$(command -v busybox)" image/bin/cat && echo "$1" >image/version && tar -czf layer.tgz -C image .
-            skopeo --insecure-policy copy --quiet --dest-tls-verify=false --digestfile digest tarball:layer.tgz "docker://$0"
+            skopeo --insecure-policy copy --quiet --dest-tls-verify=false --dest-creds "$2" --digestfile digest tarball:layer.tgz "docker://$0"
             echo "$(cat digest) sha256:$(sha256sum layer.tgz)"
         "#;
         let mut push = Command::new("sh");
-        push.args(["-c", script, &format!("{}/{name}", self.address), version]).env("no_proxy", "*");
+        push.args(["-c", script, &format!("{}/{name}", self.address), version, LOGIN]).env("no_proxy", "*");
         let done = push.current_dir(self.folder.path()).output().expect("sh starts");
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
         let mut digests =

@@ -218,7 +218,7 @@ async fn read(from: impl AsyncRead + Unpin) -> io::Result<(Vec<Key>, Vec<String>
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use starling_model::secret::Secret;
+    use starling_model::secret::{Secret, SecretKeys};
 
     use super::*;
 
@@ -234,6 +234,9 @@ mod tests {
             SecretRef::new("vision", "TOKEN").object_name(),
             "b04757a1dc39d98b6197ffaf54d4013bf8c910d4"
         );
+        let listed: SecretKeys =
+            serde_json::from_str(r#"{"ids":["c6b166823fce99f2f2ca26dd63ba89d7"]}"#).unwrap();
+        assert!(keyring.has(&listed.ids[0]));
         let read = |tenant, name| keyring.decrypt(&SecretRef::new(tenant, name), &secret.value);
         assert_eq!(read("vision", "TOKEN").as_deref(), Some("hush"));
         assert_eq!((read("speech", "TOKEN"), read("vision", "OTHER")), (None, None));

@@ -94,6 +94,21 @@ mod tests {
     use crate::guard::remote::{self, Answer, From};
 
     #[test]
+    fn the_question_and_its_answers_keep_their_format() {
+        let question = serde_json::to_string(&remote::What::Secrets("AAAA".into())).unwrap();
+        assert_eq!(question, r#"{"secrets":"AAAA"}"#);
+        for (text, wanted) in [
+            (r#"{"Ok":{"public":"p","data":"d"}}"#, Ok(Envelope { public: "p".into(), data: "d".into() })),
+            (r#"{"Err":{"not_now":"why"}}"#, Err(NoSecrets::NotNow("why".into()))),
+            (r#"{"Err":{"refused":"why"}}"#, Err(NoSecrets::Refused("why".into()))),
+        ] {
+            let answer: Answer =
+                serde_json::from_str(&format!(r#"{{"nonce":"n","secrets":{text}}}"#)).unwrap();
+            assert_eq!(answer.secrets, Some(wanted));
+        }
+    }
+
+    #[test]
     fn the_largest_secrets_fit_on_a_line_and_open_only_for_the_guard_that_asked() {
         let entry = |n| (format!("{n:A>128}"), "a=\n\u{1}".repeat(JOB_BYTES_MAX / PER_JOB_MAX / 4));
         let values = SecretValues((0..PER_JOB_MAX).map(entry).collect());
