@@ -219,6 +219,9 @@ fn every_answer_is_as_the_document_says() {
     a.get(&mesh, "/v1/reservations");
     a.get(&mesh, "/v1/clusters");
     a.ask(&mesh, "beta", Method::DELETE, &format!("/v1/reservations/{kept}"), Value::Null).expect("ended");
+    let digest = a.get(&mesh, "/v1/trust")["members_digest"].clone();
+    let rotated = a.post(&mesh, "/v1/trust/rotate", json!({"members_digest": digest}));
+    a.post(&mesh, "/v1/trust/accept", json!({"fingerprint": rotated["fingerprint"]}));
     a.post(&mesh, "/v1/tokens", json!({"ttl": "5m"}));
     a.post(&mesh, &format!("/v1/join/{}", mesh.peer("beta").listen), Value::Null);
     a.post(&mesh, "/v1/silences", json!({"what": "link:x", "for": "1h"}));

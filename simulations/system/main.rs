@@ -50,6 +50,7 @@ mod staging;
 mod strangers;
 mod three_peers;
 mod trace;
+mod trust;
 mod tutorials;
 mod upgrade;
 mod user_files;

@@ -93,6 +93,11 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("token", &["starling token create --ttl 30m", "starling token create --no-admit", "starling token rotate"]),
         ("join", &["starling join 10.0.0.1:7420"]),
         ("member", &["starling member list", "starling member remove oslo"]),
+        ("trust", &[
+            "starling trust show",
+            "starling trust rotate --holders berlin,paris",
+            "starling trust accept FINGERPRINT",
+        ]),
         ("recover", &["starling recover", "starling recover --yes"]),
         ("drain", &["starling drain oslo"]),
         ("undrain", &["starling undrain oslo"]),

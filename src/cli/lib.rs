@@ -38,6 +38,7 @@ mod tenants;
 mod top;
 mod trace;
 mod transfers;
+mod trust;
 mod upload;
 mod users;
 mod watch;
@@ -235,6 +236,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::User(command) => users::user(asking, command).await,
         Command::Join(args) => join::join(asking, args).await,
         Command::Member(args) => mesh::member(asking, args).await,
+        Command::Trust(command) => trust::trust(asking, command).await,
         Command::Recover(args) => membership::recover(asking, args).await,
         Command::Checkpoint(checkpoint::CheckpointCommand::Reject { id, name }) => {
             operator::reject_checkpoint(asking, &id, name).await

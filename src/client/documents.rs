@@ -17,6 +17,7 @@ mod secrets;
 mod tenants;
 mod trace;
 mod transfers;
+mod trust;
 mod users;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,7 @@ use starling_scheduler::placement::{Estimate, Reason};
 pub use tenants::*;
 pub use trace::*;
 pub use transfers::*;
+pub use trust::{TrustDocument, TrustedMember};
 pub use users::*;
 
 /// The response to a submission.

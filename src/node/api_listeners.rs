@@ -39,6 +39,9 @@ impl Tcp {
         let token = self.addresses().0.map(|_| serve::load_or_create_token(&path)).transpose();
         let token = token.map_err(|e| UpError::Api(path.display().to_string(), e))?;
         let mut authenticator = Authenticator::new(ApiToken::new(token.as_deref(), Some(path)));
+        if let Some(trust) = node.trust() {
+            authenticator = authenticator.with_members(trust);
+        }
         if let Some(directory) = node.directory() {
             authenticator = authenticator.with_users(directory);
         }

@@ -19,10 +19,10 @@ pub(super) fn address(settings: &Settings) -> Result<Option<Address>, OpenError>
     Ok(Some(address.or_port(LISTEN_PORT)))
 }
 
-/// Refuses a token that another mesh issued.
+/// Refuses a token that another mesh issued. The token with which the peer joined may name a root that was rotated since.
 pub(super) fn check_mesh(settings: &Settings, identity: &Identity) -> Result<(), OpenError> {
     let token = settings.wish.join.as_ref().and_then(|(token, _)| Token::from_text(token));
-    if token.is_some_and(|token| token.ca_fingerprint != identity.ca_fingerprint()) {
+    if token.is_some_and(|token| !identity.has_trusted(&token.ca_fingerprint)) {
         return Err(OpenError::OtherMesh(settings.state.clone()));
     }
     Ok(())

@@ -20,6 +20,7 @@ mod secrets;
 mod seeing;
 mod settings;
 mod tasks;
+mod trust;
 mod users;
 mod whereabouts;
 
@@ -49,7 +50,6 @@ use starling_runtime::handle::PeerHandle;
 use starling_runtime::keyring::Keyring;
 use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts, reconnect_at_start};
 use starling_runtime::reactor::Reactor;
-use starling_runtime::tokens::{IssuerParts, TokenBook, TokenIssuer};
 use starling_server::decisions::DecisionFile;
 use starling_store::StoreError;
 use starling_transport::{Net, NetError};
@@ -161,7 +161,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         bound => bound?,
     };
     let quic = net.local_addr();
-    open::announce(&settings, &opened, quic).await?;
+    let (issuer, trust) = trust::start(&settings, &opened, &net).await?;
 
     let seed = open::seed()?;
     let mut gossip = GossipConfig::new(identity.mesh(), name.clone(), opened.boot, seed);
@@ -176,10 +176,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         now: clocks.clone(),
     };
     let mesh = Mesh::start(mesh_config, parts, &tracker, cancel.clone());
-    let book = TokenBook::load(opened.kv.clone(), now()).map_err(|e| OpenError::Rows(e.to_string()))?;
-    let issuer_parts =
-        IssuerParts { identity: identity.clone(), members: members.clone(), book, now: clocks.clone() };
-    let issuer = Arc::new(TokenIssuer::new(issuer_parts));
+    tracker.spawn(cancel.clone().run_until_cancelled_owned(trust.clone().run()));
     let directory = users::start(&opened, &mesh, &issuer)?;
     net.set_join_handler(Some(issuer.clone()));
 
@@ -330,6 +327,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         members,
         identity,
         issuer,
+        trust,
         directory,
         backend: backend.clone(),
         images: pulls,
@@ -371,8 +369,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     }));
     let router = starling_server::api::router_with(node.clone(), watched);
     let asked = (router.clone(), tokio::runtime::Handle::current());
-    let incoming =
-        tasks::incoming(core.clone(), mesh.clone(), (data.clone(), keyring), asked, incoming, cancel.clone());
+    let services = (data.clone(), keyring, net.clone());
+    let incoming = tasks::incoming(core.clone(), mesh.clone(), services, asked, incoming, cancel.clone());
     tracker.spawn_on(incoming, reactor.handle());
     let health = tasks::Health {
         core,

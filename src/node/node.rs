@@ -30,8 +30,9 @@ use starling_runtime::handle::{
     CallError, MemberInfo, PeerHandle, PeerSettings, ProxyRequest, ProxyResponse, SelfInfo,
 };
 use starling_runtime::members::Members;
-use starling_runtime::mesh::{Mesh, ReconnectError, Roster, reconnect};
+use starling_runtime::mesh::{Mesh, ReconnectError, Roster};
 use starling_runtime::tokens::TokenIssuer;
+use starling_runtime::trust::Trust;
 use starling_server::decisions::DecisionFile;
 use starling_store::Store;
 use starling_transport::{Identity, Net, NetError, REFUSES};
@@ -56,6 +57,7 @@ pub(super) struct NodeParts {
     pub members: Arc<Members>,
     pub identity: Arc<Identity>,
     pub issuer: Arc<TokenIssuer>,
+    pub trust: Arc<Trust>,
     pub directory: Arc<Directory>,
     pub backend: Arc<dyn Backend>,
     pub images: Arc<crate::images::Images>,
@@ -239,6 +241,10 @@ impl PeerHandle for Node {
         Some(self.parts.directory.clone())
     }
 
+    fn trust(&self) -> Option<Arc<Trust>> {
+        Some(self.parts.trust.clone())
+    }
+
     fn has_ca_key(&self) -> bool {
         self.parts.identity.ca_key().is_some()
     }
@@ -334,7 +340,7 @@ impl PeerHandle for Node {
     }
 
     async fn reconnect(&self, address: &Address) -> Result<PeerName, ReconnectError> {
-        reconnect(&self.parts.net, &self.parts.roster, address).await
+        crate::trust::reconnect(&self.parts.trust, &self.parts.net, &self.parts.roster, address).await
     }
 
     fn refusals(&self) -> Vec<(PeerName, String)> {

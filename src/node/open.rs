@@ -238,8 +238,13 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
     Ok(Opened { store, image, kv, identity, members, roster, listen, boot, disk_note })
 }
 
-/// Puts this peer's own line on the list: as the first member of a new mesh, or with new addresses.
-pub async fn announce(settings: &Settings, opened: &Opened, quic: SocketAddr) -> Result<(), OpenError> {
+/// Puts this peer's own line on the list: as the first member of a new mesh, or with new addresses. Returns the addresses,
+/// which a peer without the CA key cannot sign by itself.
+pub async fn announce(
+    settings: &Settings,
+    opened: &Opened,
+    quic: SocketAddr,
+) -> Result<Vec<String>, OpenError> {
     let (identity, members) = (opened.identity.clone(), opened.members.clone());
     let list = members.list();
     let others = list.members().filter(|member| member.name != *identity.name());
@@ -248,10 +253,10 @@ pub async fn announce(settings: &Settings, opened: &Opened, quic: SocketAddr) ->
     let addresses = advertise::addresses(settings, quic, &peers, &before).await;
     let (store, witness) = (opened.store.id(), settings.witness);
     if identity.ca_key().is_none() {
-        return Ok(());
+        return Ok(addresses);
     }
     blocking(move || {
-        let name = identity.name().clone();
+        let (name, announced) = (identity.name().clone(), addresses.clone());
         if members.list().entry(&name).is_none() {
             let me =
                 Candidate { name, store, addresses, public_key: identity.public(), witness, can_admit: true };
@@ -259,7 +264,7 @@ pub async fn announce(settings: &Settings, opened: &Opened, quic: SocketAddr) ->
         } else if members.list().member(&name).is_some() {
             members.readdress(&name, addresses, &*identity)?;
         }
-        Ok(())
+        Ok(announced)
     })
     .await
 }

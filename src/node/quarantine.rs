@@ -14,6 +14,7 @@ use starling_core::outlives_quarantine;
 use starling_protocol::{DiskImage, Table, Write};
 use starling_runtime::directory::IN_USE_ROW;
 use starling_runtime::mesh::GIVEN_ADDRESS_ROWS;
+use starling_runtime::trust::TRUST_ROWS;
 use starling_store::{Store, StoreError, aside_folder};
 use starling_transport::Identity;
 
@@ -74,7 +75,9 @@ fn anew(state: &Path, name: &PeerName, why: &str, at: WallTime) -> Result<(), St
         });
         let member = |w: &Write| {
             w.table == Table::Runtime
-                && [MEMBERS, GIVEN_ADDRESS_ROWS, IN_USE_ROW].iter().any(|rows| w.key.starts_with(rows))
+                && [MEMBERS, TRUST_ROWS, GIVEN_ADDRESS_ROWS, IN_USE_ROW]
+                    .iter()
+                    .any(|rows| w.key.starts_with(rows))
         };
         kept.filter(|w| member(w) || outlives_quarantine(w))
             .chain([Write { table: Table::Runtime, key: ROW.to_vec(), value: Some(note) }])

@@ -252,7 +252,7 @@ pub async fn peers(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cance
 pub async fn incoming(
     core: CoreHandle,
     mesh: Mesh,
-    (data, keyring): (DataService, Arc<Keyring>),
+    (data, keyring, net): (DataService, Arc<Keyring>, Net),
     (router, pool): (Router, tokio::runtime::Handle),
     mut incoming: Arrivals,
     cancel: CancellationToken,
@@ -289,6 +289,10 @@ pub async fn incoming(
                     let serve = keyring.clone().serve(from, send, recv);
                     requests.spawn_on(cancel.clone().run_until_cancelled_owned(serve), &pool);
                 }
+            }
+            Some(Incoming::Request { head, send, recv, .. }) if head == starling_transport::TRUST_HEAD => {
+                let answer = net.clone().answer_trust(send, recv);
+                requests.spawn_on(cancel.clone().run_until_cancelled_owned(answer), &pool);
             }
             Some(Incoming::Request { from, head, send, .. }) => {
                 let (router, cancel) = (router.clone(), cancel.clone());

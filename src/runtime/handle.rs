@@ -190,6 +190,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         None
     }
+    /// The service that renews certificates and rotates the trust root; none where there is no network.
+    fn trust(&self) -> Option<Arc<crate::trust::Trust>> {
+        None
+    }
     /// Whether the mesh has users or single sign-on.
     fn has_users(&self) -> bool {
         self.directory().is_some_and(|directory| directory.in_use())

@@ -13,6 +13,7 @@ pub mod members;
 pub mod mesh;
 pub mod reactor;
 pub mod tokens;
+pub mod trust;
 pub mod users;
 
 pub use handle::{

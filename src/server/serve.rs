@@ -14,7 +14,7 @@ use axum::response::IntoResponse;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use starling_base::PeerName;
-use starling_transport::{Identity, server_certificate};
+use starling_transport::{Identity, client_verifier, server_certificate};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Handle;
@@ -87,16 +87,9 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
 /// where one is given.
 pub fn tls_config(identity: Arc<Identity>) -> Result<ServerConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(identity.ca_certificate().clone())?;
-    let verifier =
-        rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-            .allow_unauthenticated()
-            .build()
-            .map_err(|e| rustls::Error::General(e.to_string()))?;
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(client_verifier(identity.clone()))
         .with_cert_resolver(server_certificate(identity)?);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(config)
@@ -189,7 +182,13 @@ impl Server {
             let is_job =
                 client.is_some_and(|c| starling_host::processes::is_confined(c.uid(), c.pid().unwrap_or(0)));
             let proved = (!is_job).then(|| Caller::Local(client.map(|client| client.uid())));
-            let gate = Gate { authenticator: authenticator.clone(), proved, address: None, ticket: None };
+            let gate = Gate {
+                authenticator: authenticator.clone(),
+                proved,
+                certificate: None,
+                address: None,
+                ticket: None,
+            };
             let server = self.clone();
             self.tasks.spawn(async move {
                 server.connection(stream, gate, true).await;
@@ -208,7 +207,8 @@ impl Server {
             let (server, tls, ticket) = (self.clone(), tls.clone(), self.lobby.enter());
             let evicted = ticket.evicted.clone();
             let (authenticator, address) = (authenticator.clone(), Some(address));
-            let mut gate = Gate { authenticator, proved: None, address, ticket: Some(ticket) };
+            let mut gate =
+                Gate { authenticator, proved: None, certificate: None, address, ticket: Some(ticket) };
             let _ = stream.set_nodelay(true);
             self.tasks.spawn(evicted.run_until_cancelled_owned(async move {
                 match tls {
@@ -221,7 +221,9 @@ impl Server {
                             done = handshake => done,
                         };
                         if let Ok(Ok(stream)) = done {
-                            gate.proved = member_of(stream.get_ref().1);
+                            let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                            gate.proved = leaf.and_then(|leaf| peer_of(leaf)).map(Caller::Member);
+                            gate.certificate = leaf.map(|leaf| leaf.to_vec());
                             server.connection(stream, gate, false).await;
                         }
                     }
@@ -326,10 +328,6 @@ fn is_brief(request: &Request<impl HttpBody>) -> bool {
 }
 
 /// A client certificate was checked against the mesh's root by rustls; its SAN says whose it is.
-fn member_of(connection: &rustls::ServerConnection) -> Option<Caller> {
-    peer_of(connection.peer_certificates()?.first()?).map(Caller::Member)
-}
-
 fn peer_of(certificate: &[u8]) -> Option<PeerName> {
     use x509_parser::prelude::*;
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;

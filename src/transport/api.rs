@@ -203,7 +203,7 @@ pub enum NetError {
     Timeout(Span),
     /// The server is not of the mesh whose fingerprint the token holds.
     #[error(
-        "the peer at {0} belongs to a different mesh than the one that issued this token. Check the address, or run `starling token create` on that peer"
+        "the peer at {0} belongs to a different mesh than the one that issued this token, or its trust root has been rotated since. Check the address, or run `starling token create` on that peer"
     )]
     WrongMesh(SocketAddr),
     /// None of these addresses answered a handshake.

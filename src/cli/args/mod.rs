@@ -138,6 +138,9 @@ pub enum Command {
     /// Manage the members of the mesh
     #[command(subcommand)]
     Member(MemberCommand),
+    /// Show or rotate the mesh's trust root
+    #[command(subcommand)]
+    Trust(crate::trust::TrustCommand),
     /// Rebuild the records whose majority of replicas is lost for good
     Recover(crate::membership::RecoverArgs),
     /// Pull container images to clusters ahead of their jobs

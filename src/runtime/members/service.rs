@@ -1,19 +1,22 @@
 //! The list in a running peer: on disk before anybody sees it, and watched by those who act on it.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use arc_swap::ArcSwap;
 use starling_base::{PeerName, StoreId};
 use starling_transport::PublicKey;
 use tokio::sync::watch;
 
 use super::MembersError;
 use super::entry::{CaSigner, Entry, SignedEntry};
-use super::kv::DurableKv;
+use super::kv::{DurableKv, Row};
 use super::list::{MEMBERS_MAX, MemberList, Merge};
 
 /// Rows of the member list start with this.
 const PREFIX: &[u8] = b"member/";
+/// Holds the whole list of a new trust root while the identity moves to that root.
+const NEXT_ROW: &[u8] = b"member-list-next";
 
 /// Bytes one incarnation of a member takes in a gossip digest beside its name: two bytes of length,
 /// generation, IPv4 address and port with their tag, heartbeat and two versions.
@@ -53,7 +56,7 @@ pub struct Offer {
 /// The member list of this peer. Methods that change it write and fsync: call them where waiting for
 /// the disk is allowed.
 pub struct Members {
-    ca: PublicKey,
+    ca: ArcSwap<PublicKey>,
     kv: Arc<dyn DurableKv>,
     /// Serialises changes, so that the disk and the watched value never disagree.
     change: Mutex<()>,
@@ -63,23 +66,65 @@ pub struct Members {
 impl Members {
     /// Reads the list of an earlier start. A line on disk that no longer verifies is left out.
     pub fn load(kv: Arc<dyn DurableKv>, ca: PublicKey) -> Result<Self, MembersError> {
-        let mut list = MemberList::default();
+        let next = kv.get(NEXT_ROW)?.map(|row| serde_json::from_slice(&row).unwrap_or_default());
+        // These lines verify only if the identity had moved to their root before the crash.
+        let next = next.map(|lines| verified_list(lines, &ca).unwrap_or_default());
+        let mut list = next.clone().unwrap_or_default();
+        let rotated = !list.is_empty();
         for (key, value) in kv.scan(PREFIX)? {
             let line = serde_json::from_slice::<SignedEntry>(&value)
                 .map_err(|e| MembersError::Malformed(e.to_string()));
             match line.and_then(|line| line.verified(&ca)) {
                 Ok(line) => drop(list.merge(line)),
+                Err(_) if rotated => {}
                 Err(e) => {
                     tracing::error!(key = %String::from_utf8_lossy(&key), "skipped an invalid member entry in the store: {e}")
                 }
             }
         }
-        Ok(Self { ca, kv, change: Mutex::new(()), list: watch::Sender::new(Arc::new(list)) })
+        if next.is_some() {
+            replace_rows(&*kv, &list)?;
+        }
+        Ok(Self {
+            ca: ArcSwap::from_pointee(ca),
+            kv,
+            change: Mutex::new(()),
+            list: watch::Sender::new(Arc::new(list)),
+        })
     }
 
     /// The store that holds the list.
     pub(crate) fn kv(&self) -> &dyn DurableKv {
         &*self.kv
+    }
+
+    /// The CA key that signs the list.
+    pub(crate) fn ca(&self) -> PublicKey {
+        **self.ca.load()
+    }
+
+    /// Replaces the list with what `lines` makes of it, signed by a new CA key, provided that `commit` succeeds. After a
+    /// crash, [`Self::load`] gives the list of whichever key it is called with.
+    pub(crate) fn replace_root<E: From<MembersError>>(
+        &self,
+        ca: PublicKey,
+        lines: impl FnOnce(&MemberList) -> Result<Vec<SignedEntry>, E>,
+        commit: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = lines(&self.list())?;
+        let row = serde_json::to_vec(&lines).map_err(|e| MembersError::Malformed(e.to_string()))?;
+        let list = verified_list(lines, &ca)?;
+        self.kv.put(NEXT_ROW, Some(&row)).map_err(MembersError::Store)?;
+        commit()?;
+        if let Err(error) = replace_rows(&*self.kv, &list) {
+            tracing::error!(
+                "cannot store the new trust root's member list; the next start will do it: {error}"
+            );
+        }
+        self.ca.store(Arc::new(ca));
+        self.list.send_replace(Arc::new(list));
+        Ok(())
     }
 
     /// The list, now.
@@ -184,7 +229,7 @@ impl Members {
 
     /// Checks a line without taking it.
     pub fn verify(&self, line: SignedEntry) -> Result<SignedEntry, MembersError> {
-        line.verified(&self.ca)
+        line.verified(&self.ca())
     }
 
     /// Takes what is new and genuine of the lines that another peer sent.
@@ -196,7 +241,7 @@ impl Members {
         let known: HashSet<&str> = before.lines_after(None).map(SignedEntry::body).collect();
         // Known lines are the common case and cost no signature check.
         for line in lines.into_iter().filter(|line| !known.contains(line.body())) {
-            match line.verified(&self.ca) {
+            match line.verified(&self.ca()) {
                 Ok(line) => match list.merge(line.clone()) {
                     Merge::Taken => offer.taken.push(line),
                     Merge::Known => {}
@@ -227,14 +272,31 @@ impl Members {
 
     /// On disk first, seen by others after.
     fn keep(&self, list: MemberList, new: &[SignedEntry]) -> Result<(), MembersError> {
-        let row = |line: &SignedEntry| -> Option<(Vec<u8>, Option<Vec<u8>>)> {
-            let key = [PREFIX, line.entry()?.name.as_str().as_bytes()].concat();
-            Some((key, Some(serde_json::to_vec(line).ok()?)))
-        };
         self.kv.put_all(new.iter().filter_map(row).collect())?;
         self.list.send_replace(Arc::new(list));
         Ok(())
     }
+}
+
+fn row(line: &SignedEntry) -> Option<Row> {
+    let key = [PREFIX, line.entry()?.name.as_str().as_bytes()].concat();
+    Some((key, Some(serde_json::to_vec(line).ok()?)))
+}
+
+fn verified_list(lines: Vec<SignedEntry>, ca: &PublicKey) -> Result<MemberList, MembersError> {
+    let mut list = MemberList::default();
+    for line in lines {
+        list.merge(line.verified(ca)?);
+    }
+    Ok(list)
+}
+
+/// Makes the store hold this list and no other.
+fn replace_rows(kv: &dyn DurableKv, list: &MemberList) -> std::io::Result<()> {
+    let old = kv.scan(PREFIX)?.into_iter().map(|(key, _)| key).chain([NEXT_ROW.to_vec()]);
+    let mut rows: BTreeMap<_, _> = old.map(|key| (key, None)).collect();
+    rows.extend(list.lines_after(None).filter_map(row));
+    kv.put_all(rows.into_iter().collect())
 }
 
 #[cfg(test)]

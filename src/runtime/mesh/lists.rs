@@ -38,6 +38,8 @@ pub(super) struct Offered {
 pub(super) struct Lists {
     /// Of the list as last seen.
     hash: String,
+    /// The CA key that signed it.
+    ca: Option<starling_transport::PublicKey>,
     changed_at: Instant,
     /// As last gossiped, and when.
     said: Option<(String, Instant)>,
@@ -60,7 +62,12 @@ impl Task {
         let now = self.now();
         let before = std::mem::replace(&mut self.list, self.parts.members.list());
         let fresh = |line: &&SignedEntry| line.entry().is_some_and(|e| before.line(&e.name) != Some(*line));
-        let new: Vec<SignedEntry> = self.list.lines_after(None).filter(fresh).cloned().collect();
+        let mut new: Vec<SignedEntry> = self.list.lines_after(None).filter(fresh).cloned().collect();
+        let ca = self.parts.members.ca();
+        if self.lists.ca.replace(ca).is_some_and(|old| old != ca) {
+            // Every line is new after a rotation, and each member gets them all together with the root.
+            new.clear();
+        }
         let heard = std::mem::take(&mut self.lists.heard);
         let theirs = |line: &SignedEntry| line.entry().is_some_and(|e| heard.contains(&e.name));
         let (theirs, own): (Vec<_>, Vec<_>) = new.into_iter().partition(theirs);

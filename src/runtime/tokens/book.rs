@@ -198,6 +198,19 @@ impl TokenBook {
         Ok(open.row.admit)
     }
 
+    /// Whether this is a token whose bearer does not get the CA key.
+    pub(super) fn withholds_key(&self, token: &Token) -> bool {
+        self.books().open.get(&token.id).is_some_and(|open| !open.row.admit)
+    }
+
+    /// Forgets every token, spent or not.
+    pub(super) fn revoke_all(&self) -> std::io::Result<()> {
+        let mut books = self.books();
+        self.kv.put_all(books.open.keys().map(|id| (row_key(id), None)).collect())?;
+        books.open.clear();
+        Ok(())
+    }
+
     fn count_unknown(books: &mut Books, now: Now) -> TokenError {
         if now.mono.since(books.unknown.0) > UNKNOWN_WINDOW {
             books.unknown = (now.mono, 0);

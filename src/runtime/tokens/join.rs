@@ -1,12 +1,12 @@
 //! The join itself: what the newcomer sends, what the issuer answers, both ends.
 //!
 //! It runs on the transport's join channel: TLS in which the newcomer has checked the mesh's CA
-//! fingerprint from its token, and in which it has shown nothing yet. The mesh's CA key travels only
-//! here, and only under a token that says so.
+//! fingerprint from its token, and in which it has shown nothing yet. The mesh's CA key is handed over only
+//! under a token that says so.
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use async_trait::async_trait;
 use data_encoding::BASE64;
@@ -119,13 +119,20 @@ pub struct IssuerParts {
     pub now: Arc<dyn Fn() -> Now + Send + Sync>,
 }
 
-/// Makes tokens and answers those who bring one.
-pub struct TokenIssuer(Arc<IssuerParts>, OnceLock<Arc<Directory>>);
+/// Makes tokens and answers those who bring one. The lock keeps both from overlapping with a change of the trust root.
+pub struct TokenIssuer(Arc<IssuerParts>, OnceLock<Arc<Directory>>, Arc<RwLock<()>>);
 
 impl TokenIssuer {
     /// Over these parts.
     pub fn new(parts: IssuerParts) -> Self {
-        Self(Arc::new(parts), OnceLock::new())
+        Self(Arc::new(parts), OnceLock::new(), Arc::default())
+    }
+
+    /// Revokes every token, and then runs `work` while no token is made or redeemed.
+    pub(crate) fn revoke_all_then<T>(&self, work: impl FnOnce() -> T) -> std::io::Result<T> {
+        let _alone = self.2.write().unwrap_or_else(PoisonError::into_inner);
+        self.0.book.revoke_all()?;
+        Ok(work())
     }
 
     /// Makes it refuse newcomers that check no roles, once this directory is in use.
@@ -135,6 +142,7 @@ impl TokenIssuer {
 
     /// A token's text. Writes to disk: call it where waiting is allowed.
     pub fn create(&self, ttl: Span, admit: bool) -> Result<String, JoinError> {
+        let _root_stays = self.2.read().unwrap_or_else(PoisonError::into_inner);
         if self.0.identity.ca_key().is_none() {
             return Err(MembersError::NoCaKey.into());
         }
@@ -147,7 +155,12 @@ impl TokenIssuer {
 impl JoinHandler for TokenIssuer {
     async fn handle(&self, request: Vec<u8>) -> Vec<u8> {
         let (parts, has_users) = (self.0.clone(), self.1.get().is_some_and(|directory| directory.in_use()));
-        let answer = tokio::task::spawn_blocking(move || match parts.welcome(&request, has_users) {
+        let root = self.2.clone();
+        let welcome = move || {
+            let _root_stays = root.read().unwrap_or_else(PoisonError::into_inner);
+            parts.welcome(&request, has_users)
+        };
+        let answer = tokio::task::spawn_blocking(move || match welcome() {
             Ok(welcome) => Answer::Welcome(Box::new(welcome)),
             Err(e) => {
                 tracing::warn!("refused a request to join: {e}");
@@ -181,7 +194,14 @@ impl IssuerParts {
             ));
         }
         let token = Token::from_text(&request.token).ok_or(JoinError::NotAToken)?;
-        let ca_key = self.identity.ca_key().ok_or(MembersError::NoCaKey)?;
+        if request.wire < WIRE_ACCESS && (self.identity.root().number > 0 || self.book.withholds_key(&token))
+        {
+            return Err(JoinError::Refused(
+                "the new peer's version of Starling supports neither a rotated trust root nor joining without the CA key. Upgrade it, and join again with the same token".into(),
+            ));
+        }
+        // A token is known only to its issuer, so the newcomer should go on to its next address.
+        let ca_key = self.identity.ca_key().ok_or(TokenError::Unknown)?;
         let Request { name, store, addresses, public_key, witness, .. } = request;
         let mut wanted = Candidate { name, store, addresses, public_key, witness, can_admit: false };
         let bearer = [&wanted.public_key.0[..], &wanted.store.0, wanted.name.as_str().as_bytes()].concat();
@@ -396,6 +416,16 @@ mod tests {
             "and this token brings no CA key"
         );
         assert!(again.0.members.list().member(&name("second")).is_some_and(|e| !e.can_admit));
+    }
+
+    #[tokio::test]
+    async fn an_older_version_cannot_join_without_the_key() {
+        let i = issuer();
+        let token = i.issuer.create(Span::secs(60), false).expect("a token");
+        let older = Request { wire: 0, ..serde_json::from_slice(&request(&token, "x", 1)).expect("json") };
+        let answer = i.issuer.handle(serde_json::to_vec(&older).expect("json")).await;
+        assert!(String::from_utf8_lossy(&answer).contains("Upgrade it"));
+        assert!(matches!(ask(&i.issuer, &token, "x", 1).await, Answer::Welcome(_)), "the token is not spent");
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@ mod records;
 #[cfg(test)]
 mod tests;
 mod transfers;
+mod trust;
 mod users;
 
 use std::collections::BTreeMap;
@@ -74,6 +75,8 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(refusal);
     findings.extend(isolation(&api).await);
     let alive = |name: &PeerName| view.members.get(name).is_some_and(|m| m.liveness == Liveness::Alive);
+    findings.push(trust::holders(&api.handle.members(), |name| *name == me.name || alive(name)));
+    findings.extend(api.handle.trust().and_then(|trust| trust.problem()).map(trust::waiting));
     findings.push(compare::ports(&api.handle.members(), &me.name, &me.listen, alive).await);
     findings.sort_by_key(|f| std::cmp::Reverse(f.weight));
     Ok(Json(DoctorDocument { peer: me.name, at_ms: wall_now().0, findings }))

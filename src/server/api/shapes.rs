@@ -252,7 +252,10 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "POST" "/v1/reservations" takes of::<reservations::Body>, gives 201 of::<SubmitDocument>; fails 404 422;
     "GET" "/v1/reservations/{id}" gives 200 of::<ReservationDocument>;
     "DELETE" "/v1/reservations/{id}" gives 200 of::<ReservationDocument>;
-    "POST" "/v1/tokens" takes of::<mesh::TokenBody>, gives 201 of::<TokenDocument>;
+    "GET" "/v1/trust" gives 200 of::<TrustDocument>; fails 409;
+    "POST" "/v1/trust/rotate" takes of::<super::trust::RotateBody>, gives 200 of::<TrustDocument>; fails 409;
+    "POST" "/v1/trust/accept" takes of::<super::trust::AcceptBody>, gives 200 of::<TrustDocument>; fails 409;
+    "POST" "/v1/tokens" takes of::<mesh::TokenBody>, gives 201 of::<TokenDocument>; fails 409;
     "POST" "/v1/join/{address}" gives 200 of::<JoinDocument>; fails 409;
     "GET" "/v1/whoami" gives 200 of::<WhoAmI>;
     "GET" "/v1/users" gives 200 of::<UserList>;

@@ -1,9 +1,118 @@
 //! The routes that show and rotate the mesh's trust root.
 
-use starling_model::access::WIRE_ACCESS;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::census::{names, refused};
-use super::{Api, ApiResult};
+use axum::Json;
+use axum::extract::State;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use starling_base::PeerName;
+use starling_client::documents::{TrustDocument, TrustedMember};
+use starling_model::access::WIRE_ACCESS;
+use starling_runtime::trust::{Trust, members_digest};
+use tokio::time::Instant;
+
+use super::census::{check_authority, names, refused};
+use super::input::Bounded;
+use super::{Api, ApiError, ApiResult};
+
+/// How long the answer to a rotation waits for the members that can be reached.
+const FOLLOWED_WITHIN: Duration = Duration::from_secs(10);
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RotateBody {
+    /// The `members_digest` of the reviewed member list.
+    members_digest: String,
+    /// The members that get the new CA key. The default is those that hold the current one.
+    holders: Option<Vec<PeerName>>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct AcceptBody {
+    /// The fingerprint of the root to trust.
+    fingerprint: String,
+}
+
+fn service(api: &Api) -> ApiResult<Arc<Trust>> {
+    api.handle.trust().ok_or_else(|| ApiError::Conflict("this peer has no trust root".into()))
+}
+
+/// `GET /v1/trust`
+pub async fn show(State(api): State<Api>) -> ApiResult<Json<TrustDocument>> {
+    document(&service(&api)?).await.map(Json)
+}
+
+async fn document(trust: &Arc<Trust>) -> ApiResult<TrustDocument> {
+    let statuses = trust.survey().await.map_err(|error| ApiError::Conflict(error.to_string()))?;
+    let (root, list) = (trust.identity().root(), trust.members());
+    let members = list.members().map(|entry| TrustedMember {
+        name: entry.name.clone(),
+        public_key: HEXLOWER.encode(&entry.public_key.0),
+        addresses: entry.addresses.clone(),
+        can_admit: entry.can_admit,
+        root: statuses.get(&entry.name).map(|status| status.root),
+        certificate_until_ms: statuses.get(&entry.name).map(|status| status.certificate_until.0),
+    });
+    Ok(TrustDocument {
+        peer: trust.identity().name().clone(),
+        mesh: root.mesh.to_string(),
+        root: root.number,
+        fingerprint: root.fingerprint_text(),
+        certificate: trust.identity().ca_pem(),
+        members: members.collect(),
+        members_digest: members_digest(&list),
+        problem: trust.problem(),
+    })
+}
+
+/// `POST /v1/trust/rotate`
+pub async fn rotate(State(api): State<Api>, body: Bounded) -> ApiResult<Json<TrustDocument>> {
+    let RotateBody { members_digest, holders } = body.json()?;
+    check_authority(&api)?;
+    check_versions(&api, "a rotation of the trust root")?;
+    let trust = service(&api)?;
+    let holders: BTreeSet<PeerName> = match holders {
+        Some(chosen) => chosen.into_iter().collect(),
+        None => trust.members().members().filter(|e| e.can_admit).map(|e| e.name.clone()).collect(),
+    };
+    let root = trust.rotate(holders, members_digest).await.map_err(|error| {
+        refused(
+            format!("the trust root was not changed: {error}"),
+            "run `starling trust rotate` to review the members, and try again",
+        )
+    })?;
+    let deadline = Instant::now() + FOLLOWED_WITHIN;
+    loop {
+        let now = document(&trust).await?;
+        let followed =
+            now.members.iter().all(|member| member.root.is_none_or(|number| number >= root.number));
+        if followed || Instant::now() >= deadline {
+            return Ok(Json(now));
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// `POST /v1/trust/accept`
+pub async fn accept(State(api): State<Api>, body: Bounded) -> ApiResult<Json<TrustDocument>> {
+    let bytes = HEXLOWER_PERMISSIVE.decode(body.json::<AcceptBody>()?.fingerprint.as_bytes());
+    let fingerprint = bytes.ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
+    let fingerprint = fingerprint
+        .ok_or_else(|| ApiError::BadRequest("fingerprint: expected 64 hexadecimal digits".into()))?;
+    let trust = service(&api)?;
+    trust.accept(fingerprint).await.map_err(|error| {
+        refused(
+            error.to_string(),
+            "compare the fingerprint with `starling trust show` on another peer. If the members have moved, run `starling join HOST:PORT` next",
+        )
+    })?;
+    document(&trust).await.map(Json)
+}
 
 /// Fails if a member is known to run a version that cannot work with `what`.
 pub(super) fn check_versions(api: &Api, what: &str) -> ApiResult<()> {

@@ -19,6 +19,8 @@ pub(crate) struct Gate {
     pub authenticator: Arc<Authenticator>,
     /// The caller that the socket or a client certificate proves.
     pub proved: Option<Caller>,
+    /// That certificate, in DER.
+    pub certificate: Option<Vec<u8>>,
     pub address: Option<SocketAddr>,
     pub ticket: Option<Arc<Ticket>>,
 }
@@ -31,26 +33,27 @@ impl Gate {
         request: &mut Request<Incoming>,
         brief: bool,
     ) -> Result<Option<BoxFuture<'static, Refusal>>, Box<Response>> {
-        let (proof, ended) =
-            match self.authenticator.authenticate(self.proved.as_ref(), request.headers()).await {
-                Ok((proof, token)) => {
-                    if let Some(ticket) = &self.ticket {
-                        ticket.leave();
-                    }
-                    let watch =
-                        |token: &str| self.authenticator.clone().ended(token.into(), proof.clone()).boxed();
-                    let ended = token.filter(|_| !brief).map(watch);
-                    (proof, ended)
+        let honoured = self.certificate.as_ref().is_none_or(|der| self.authenticator.honours(der));
+        let proved = self.proved.as_ref().filter(|_| honoured);
+        let (proof, ended) = match self.authenticator.authenticate(proved, request.headers()).await {
+            Ok((proof, token)) => {
+                if let Some(ticket) = &self.ticket {
+                    ticket.leave();
                 }
-                Err(refusal) => {
-                    if let Some(page) = web::before_token(request) {
-                        return Err(page.into());
-                    }
-                    // The router lets it call public routes only. Elsewhere it answers with this refusal, and audits it.
-                    request.extensions_mut().insert(refusal);
-                    (Proof::from(Caller::Anonymous), None)
+                let watch =
+                    |token: &str| self.authenticator.clone().ended(token.into(), proof.clone()).boxed();
+                let ended = token.filter(|_| !brief).map(watch);
+                (proof, ended)
+            }
+            Err(refusal) => {
+                if let Some(page) = web::before_token(request) {
+                    return Err(page.into());
                 }
-            };
+                // The router lets it call public routes only. Elsewhere it answers with this refusal, and audits it.
+                request.extensions_mut().insert(refusal);
+                (Proof::from(Caller::Anonymous), None)
+            }
+        };
         let extensions = request.extensions_mut();
         extensions.insert(proof.caller);
         if let Some(at) = proof.expires {

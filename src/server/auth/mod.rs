@@ -16,6 +16,7 @@ use starling_base::WallTime;
 use starling_client::documents::ErrorBody;
 use starling_host::clock;
 use starling_runtime::directory::Directory;
+use starling_runtime::trust::Trust;
 use starling_runtime::users::{self, Verifier};
 pub use starling_runtime::users::{Refusal, Session};
 
@@ -58,18 +59,29 @@ impl From<Session> for Proof {
 pub struct Authenticator {
     pub(crate) api_token: ApiToken,
     users: Option<Verifier>,
+    members: Option<Arc<Trust>>,
     provider: Option<Arc<dyn TokenVerifier>>,
 }
 
 impl Authenticator {
     /// Accepts the administrator's token and nothing else.
     pub fn new(api_token: ApiToken) -> Self {
-        Self { api_token, users: None, provider: None }
+        Self { api_token, users: None, members: None, provider: None }
     }
 
     /// Also accepts the tokens of this directory's users.
     pub fn with_users(self, directory: Arc<Directory>) -> Self {
         Self { users: Some(Verifier::new(directory)), ..self }
+    }
+
+    /// Checks client certificates against the member list and the current trust root.
+    pub fn with_members(self, trust: Arc<Trust>) -> Self {
+        Self { members: Some(trust), ..self }
+    }
+
+    /// Whether a certificate that passed a handshake still counts. A connection can outlive a root and an admission.
+    pub(crate) fn honours(&self, certificate: &[u8]) -> bool {
+        self.members.as_ref().is_none_or(|trust| trust.vouches_for(certificate))
     }
 
     /// Also accepts the JSON Web Tokens that this verifier accepts.

@@ -40,6 +40,8 @@ pub(super) const ACTIONS: &[(&str, &str, &str)] = &[
     ("POST", "/v1/tenants/{name}/reclaim", "quota.reclaim"),
     ("POST", "/v1/drain", "cluster.drain"),
     ("POST", "/v1/undrain", "cluster.undrain"),
+    ("POST", "/v1/trust/rotate", "trust.rotate"),
+    ("POST", "/v1/trust/accept", "trust.accept"),
     ("POST", "/v1/tokens", "member.invite"),
     ("POST", "/v1/join/{address}", "member.connect"),
     ("DELETE", "/v1/members/{name}", "member.remove"),

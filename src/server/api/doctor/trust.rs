@@ -1,0 +1,73 @@
+//! The doctor's checks of who holds the mesh's CA key.
+
+use starling_base::PeerName;
+use starling_client::documents::{Finding, Weight};
+use starling_runtime::MemberInfo;
+
+use super::{few, finding, ok};
+
+/// How many members hold the key, and whether that is enough.
+pub(super) fn holders(members: &[MemberInfo], alive: impl Fn(&PeerName) -> bool) -> Finding {
+    let members: Vec<_> = members.iter().filter(|member| !member.removed).collect();
+    let holders: Vec<_> =
+        members.iter().filter(|member| member.can_admit).map(|member| &member.name).collect();
+    let count =
+        format!("{} of {} member(s) hold the CA key: {}", holders.len(), members.len(), few(&holders));
+    if !holders.iter().copied().any(alive) {
+        return finding(
+            Weight::Bad,
+            "ca key",
+            format!("{count}, and none of them can be reached"),
+            "Start or reconnect one of them. Until then no member can join or be removed, and the other members' \
+             certificates are not renewed. `starling trust show` says when those expire.",
+        );
+    }
+    if holders.len() == 1 && members.len() > 1 {
+        return finding(
+            Weight::Warn,
+            "ca key",
+            format!("{count}. If its disk is lost, no certificate can be renewed"),
+            "Give the key to a second member: run `starling trust rotate` on the holder, and name both with --holders.",
+        );
+    }
+    ok("ca key", count)
+}
+
+/// This peer waits for something that only a key holder can give it.
+pub(super) fn waiting(problem: String) -> Finding {
+    finding(
+        Weight::Warn,
+        "trust",
+        format!("this peer cannot update its certificate, addresses or trust root: {problem}"),
+        "The peer keeps trying. `starling trust show` says when its certificate expires, and which members hold the key.",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_holder_is_a_warning_and_none_within_reach_is_a_fault() {
+        let member = |name: &str, can_admit, removed| MemberInfo {
+            name: PeerName::new(name).expect("a name"),
+            store: starling_base::StoreId::default(),
+            addresses: Vec::new(),
+            removed,
+            witness: false,
+            can_admit,
+        };
+        let [a, b, keyless, gone] = [
+            member("a", true, false),
+            member("b", true, false),
+            member("c", false, false),
+            member("d", true, true),
+        ];
+        assert_eq!(holders(std::slice::from_ref(&a), |_| true).weight, Weight::Ok);
+        assert_eq!(holders(&[a.clone(), keyless.clone(), gone], |_| true).weight, Weight::Warn);
+        let mesh = [a, b, keyless];
+        let well = holders(&mesh, |name| name.as_str() == "b");
+        assert_eq!((well.weight, well.text.as_str()), (Weight::Ok, "2 of 3 member(s) hold the CA key: a; b"));
+        assert_eq!(holders(&mesh, |name| name.as_str() == "c").weight, Weight::Bad);
+    }
+}
