@@ -15,12 +15,14 @@ use starling::backends::Backend;
 use starling::backends::conformance::{
     self, Ear, Subject, key, now, output, run, script, start, stop, wait_for_output, wait_until,
 };
+use starling::backends::local::files::AttemptDir;
 use starling::backends::local::processes;
 use starling::base::{Bytes, ContactId, MilliCpu, Span};
 use starling::core::BackendCommand;
 use starling::core::api::{NodeShare, StopReason};
 use starling::model::spec::CheckpointSpec;
 use starling::model::{NodeCapacity, Outcome};
+use starling_backend::isolation::Confinement;
 
 #[tokio::test]
 async fn it_keeps_the_contract() {
@@ -359,12 +361,13 @@ async fn a_guard_whose_folder_was_taken_away_ends() {
     let mut machine = Machine::new();
     let (mut ear, _) = Ear::adopt(&*machine.backend).await;
     let dir = machine.attempt(key(1));
-    let text = format!("while [ -d '{}' ]; do sleep 0.05; done", dir.path().display());
+    let text = format!("until [ -e '{}' ]; do sleep 0.05; done", machine.path("removed").display());
     machine.go(start(key(1), script(&text))).await;
     ear.started(key(1)).await;
     let guarded = dir.guarded().expect("reads").expect("was written");
     machine.stop_peer().await;
     std::fs::remove_dir_all(dir.path()).expect("the folder is removed");
+    std::fs::write(machine.path("removed"), "").expect("the job is told");
     let lives = || processes::read(guarded.guard.pid).is_some_and(|p| p.id == guarded.guard && !p.zombie);
     wait_until("the guard's end", || !lives()).await;
 }
@@ -471,6 +474,30 @@ async fn the_first_rank_that_fails_decides_and_the_others_are_stopped() {
     let mut all_well = script("exit 0");
     all_well.nodes = 4;
     assert_eq!(run(&*machine.backend, &mut ear, key(2), all_well).await, Outcome::Exited(0));
+}
+
+/// How a guard is confined on a node whose kernel the peer does not know.
+#[tokio::test]
+async fn a_guard_on_an_unknown_node_confines_its_job_or_says_that_it_cannot() {
+    let machine = Machine::new();
+    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    assert_eq!(run(&*machine.backend, &mut ear, key(1), script("true")).await, Outcome::Exited(0));
+    let (model, shared) = (machine.attempt(key(1)), machine.path("shared"));
+    std::fs::create_dir(&shared).expect("a folder");
+    std::fs::write(shared.join("secret"), "seen\n").expect("written");
+    let (dir, mut spec) = (AttemptDir::new(shared.join("attempt")), model.spec().expect("reads"));
+    spec.ranks[0].argv =
+        ["/bin/sh", "-c", "cat ../../secret 2>/dev/null; echo written >own"].map(String::from).into();
+    (spec.workdir, spec.grace) = (dir.run(), None);
+    dir.prepare(&spec, model.binding().expect("reads")).expect("made");
+    Confinement::hiding(vec![shared], Vec::new(), vec![dir.run()])
+        .best_effort()
+        .write(dir.path())
+        .expect("written");
+    assert!(Command::new(STARLING).arg("guard").arg(dir.path()).status().expect("runs").success());
+    let log = |name: &str| std::fs::read_to_string(dir.logs().join(name)).unwrap_or_default();
+    assert!(dir.run().join("own").exists(), "{:?}", dir.ended());
+    assert_eq!(log("rank-0.out").contains("seen"), log("rank-0.err").contains("this job is not isolated"));
 }
 
 #[tokio::test]

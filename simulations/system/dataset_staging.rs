@@ -112,7 +112,10 @@ fn a_follower_gets_new_versions_beside_the_old_one_also_after_a_restart() {
     put(&mesh, "feed", &[("three", KIB)]);
     assert_eq!(of_attempts(&succeeded(mesh.state("alpha"), &id), "cluster"), ["beta"]);
     let data = mesh.state("beta").join("data");
-    let left = || entries(&data.join("feed")) + entries(&data.join("_attempts"));
+    let links = || {
+        fs::read_dir(data.join("feed")).expect("mirrors").flatten().filter(|e| e.path().is_symlink()).count()
+    };
+    let left = || links() + entries(&data.join("_attempts"));
     until("the link is removed", || (left() == 0).then_some(()).ok_or(left().to_string()));
 }
 
@@ -154,7 +157,8 @@ fn the_caches_evict_only_what_is_not_in_use_and_say_what_does_not_fit() {
 
 #[test]
 fn a_durable_copy_that_a_job_has_changed_is_repaired() {
-    let mesh = Mesh::start([Plan::new("alpha"), Plan::new("beta")]);
+    let unconfined = Plan { tables: "[isolation]\nmode = \"off\"\n".into(), ..Plan::new("beta") };
+    let mesh = Mesh::start([Plan::new("alpha"), unconfined]);
     let source = put(&mesh, "labels", &[("file", KIB)]);
     cli(mesh.state("alpha"), &["data", "pin", "labels", "beta"]).ok();
     let script = "cd \"$STARLING_DATA\"; chmod u+w file; echo oops >>file; pwd";

@@ -72,6 +72,8 @@ fn set_mode(path: &Path, mode: u32) {
 
 impl Site {
     fn start(user: Option<u32>, keys: &str) -> Self {
+        // An ordinary user's home is the state folder, as with the Debian package.
+        let home = if user == ordinary() { "peers/alpha" } else { "home" };
         let [top, tools] = [(); 2].map(|()| tempfile::tempdir().expect("a folder"));
         let (at, binary) = (top.path().display(), tools.path().join("starling"));
         // The build's folder may be closed to other users. A link keeps its owner, so the peer may not own the binary.
@@ -80,7 +82,7 @@ impl Site {
             .expect("a binary");
         let launcher = tools.path().join("launch");
         let script = format!(
-            "#!/bin/sh\nexport HOME={at}/home DOCKER_HOST=unix://{at}/docker.sock\nexec {} \"$@\"\n",
+            "#!/bin/sh\nexport HOME={at}/{home} DOCKER_HOST=unix://{at}/docker.sock\nexec {} \"$@\"\n",
             binary.display()
         );
         // A file that this process wrote could be open in another test's child, and so refuse to run.
@@ -98,10 +100,12 @@ impl Site {
         for name in ["", "peers", "home", "tenants", "shared", "auth.json", "docker.sock"] {
             chown(top.path().join(name), user, user).expect("the peer's");
         }
+        chown(tools.path(), user, user).expect("the peer's");
         [tools.path(), top.path(), &launcher].into_iter().for_each(|path| set_mode(path, 0o755));
         set_mode(&top.path().join("shared"), 0o777);
         let tables = format!(
-            "[registries]\nauth_file = \"{at}/auth.json\"\n{keys}\npaths = [\"{at}\", \"{at}/tenants/{{tenant}}\"]\n"
+            "[[nodes]]\nname = \"second\"\ngpu = \"A100-80G\"\ngpus = 4\n[node_cache]\npath = \"{at}/cache\"\n\
+             [registries]\nauth_file = \"{at}/auth.json\"\n{keys}\npaths = [\"{at}\", \"{at}/tenants/{{tenant}}\"]\n"
         );
         let plan = Plan { tables, binary: launcher, user, ..Plan::new("alpha") };
         Self {
@@ -144,13 +148,9 @@ impl Site {
         let said = until("the other job runs", || {
             Some(self.log(&other)).filter(|l| l.contains("ready")).ok_or(String::new())
         });
-        let guarded = fs::read(self.peer.state.join(format!("attempts/{other}-1/guarded"))).expect("a guard");
-        let guard =
-            serde_json::from_slice::<Value>(&guarded).expect("JSON")["guard"]["pid"].as_i64().expect("a pid");
-        let shell = processes::descendants(guard as i32)
-            .into_iter()
-            .find(|p| p.id.pid == p.group)
-            .expect("its shell");
+        let guard = self.guard_of(&other);
+        let shell =
+            processes::descendants(guard).into_iter().find(|p| p.id.pid == p.group).expect("its shell");
         let places: Vec<&str> = said.split(' ').collect();
         let env = json!({
             "PEER": self.peer.id().to_string(), "GUARD": guard.to_string(), "OTHER": shell.id.pid.to_string(),
@@ -168,10 +168,13 @@ impl Site {
         let state = &self.peer.state;
         fs::write(self.path("shared/text"), "stored\n").expect("written");
         cli(state, &["data", "put", "set", &self.path("shared").display().to_string(), "--tenant", "a"]).ok();
-        let script = "set -e; cat $STARLING_DATA/text >out; echo $RANK >$CHECKPOINT_PATH/$RANK
-            $STARLING_BIN checkpoint commit --wait 2>&1 >/dev/null; mktemp >/dev/null; : >$HOME/rank-$RANK
+        let script = "set -e; cat $STARLING_DATA/text >out; echo 1 >$CHECKPOINT_PATH/step
+            if (chmod u+w $STARLING_DATA/text; echo >>$STARLING_DATA/text) 2>/dev/null; then exit 1; fi
+            $STARLING_BIN checkpoint commit --wait >/dev/null; mktemp >/dev/null; : >$HOME/new
+            case $STARLING_DATA in $TOP/cache/*) ;; *) exit 2;; esac
+            for fd in /proc/self/fd/*; do if cat $fd/../../peers/alpha/identity/peer.key 2>/dev/null; then exit 3; fi; done
             echo done >/dev/stdout; ln -sf $STATE/identity/peer.key key";
-        let more = json!({ "data": "set", "checkpoint": "auto", "outputs": ["out", "key"], "nodes": 1 });
+        let more = json!({ "data": "set", "checkpoint": "auto", "outputs": ["out", "key"] });
         let id = self.submit("a", script, more);
         succeeded(state, &id);
         assert_eq!(self.log(&id), "done\n");
@@ -196,6 +199,41 @@ impl Site {
 
         let id = self.submit("a", "kill -TERM $$", json!({}));
         assert_eq!(of_attempts(&ended(state, &id), "outcome")[0], json!({ "kind": "signaled", "value": 15 }));
+    }
+
+    fn a_gang_shares_its_sandbox_and_ends_with_its_guard(&self) {
+        let script =
+            "echo $$ >/dev/shm/$RANK; echo >/tmp/$RANK; (setsid sleep 600 &); echo 1 >$CHECKPOINT_PATH/$RANK
+            until [ -s /dev/shm/$((1 - RANK)) ] && [ -e /tmp/$((1 - RANK)) ]; do sleep 0.02; done
+            kill -0 $(cat /dev/shm/$((1 - RANK))) && echo met; exec sleep 600";
+        let more = json!({ "nodes": 2, "resources": { "gpus": 4 }, "checkpoint": { "path": "auto", "every": "1s" } });
+        let id = self.submit("a", script, more);
+        until("both ranks have met, and the watcher has taken a snapshot", || {
+            let (log, job) = (self.log(&id), self.peer.get(&format!("/v1/jobs/{id}")));
+            let is_saved = job["files"]["checkpoints"]["kept"].as_array().is_some_and(|all| !all.is_empty());
+            if log.matches("met").count() == 2 && is_saved {
+                Ok(())
+            } else {
+                Err(format!("{log} {}", job["files"]))
+            }
+        });
+        let guard = processes::read(self.guard_of(&id)).expect("its guard").id;
+        let tree = processes::descendants(guard.pid);
+        assert!(tree.len() >= 6, "process 1, the watcher, two ranks and their daemons: {tree:?}");
+        processes::signal(guard, rustix::process::Signal::KILL);
+        until("its end is reported", || {
+            let job = self.peer.get(&format!("/v1/jobs/{id}")).to_string();
+            if job.contains("its guard was killed") { Ok(()) } else { Err(job) }
+        });
+        assert!(tree.iter().all(|old| processes::read(old.id.pid).is_none_or(|now| now.id != old.id)));
+        cli(&self.peer.state, &["cancel", &id]).ok();
+        ended(&self.peer.state, &id);
+    }
+
+    fn guard_of(&self, id: &str) -> i32 {
+        let guarded = fs::read(self.peer.state.join(format!("attempts/{id}-1/guarded"))).expect("a guard");
+        serde_json::from_slice::<Value>(&guarded).expect("JSON")["guard"]["pid"].as_i64().expect("a pid")
+            as i32
     }
 
     /// The peer reads outputs for a job, with more rights than the job has.
@@ -225,13 +263,13 @@ fn at_the_kernel() -> String {
     let is_disk = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_block_device());
     let disk = fs::read_dir("/dev").expect("devices").flatten().find(is_disk).map(|entry| entry.path());
     format!(
-        "can see-disk '[ -b {} ]'\ncan make-disk 'mknod disk b 0 0'\ncan tune-kernel '[ -w /proc/sys/kernel/core_pattern ]'\n",
+        "can read-disk '[ -b {0} ] && [ -r {0} ]'\ncan make-disk 'mknod disk b 0 0'\ncan tune-kernel '[ -w /proc/sys/kernel/core_pattern ]'\n",
         disk.unwrap_or_default().display()
     )
 }
 
 fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
-    let site = Site::start(user, "[isolation]\nmethod = \"namespaces\"");
+    let site = Site::start(user, "[isolation]\nmethod = \"namespaces\"\nusers = { c = \"nobody\" }");
     let (finding, peer_is_root) = (site.finding(), is_root() && user.is_none());
     if finding["weight"] == "warn" {
         assert!(site.peer.words().contains("warning: jobs are not isolated"), "{}", site.peer.words());
@@ -240,7 +278,7 @@ fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
     let rename = "can move-state 'mv $TOP/peers $TOP/moved && mv $TOP/moved $TOP/peers'\n";
     let attempts =
         format!("{AT_THE_PEER}{rename}{}", if peer_is_root { at_the_kernel() } else { String::new() });
-    let allowed = "can share 'echo >$TOP/new && mv $TOP/new $TOP/home/new'\n";
+    let allowed = "can share 'echo >$TOP/new && mv $TOP/new $TOP/home/new && echo >$HOME/new'\n";
     assert_eq!(site.successes(&format!("{attempts}{allowed}")), ["share"]);
     site.collects_nothing_of(&["auth.json", "peers/alpha.toml"]);
     let id = site.submit(
@@ -260,10 +298,16 @@ fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
         if finding.contains(tenants) { Ok(()) } else { Err(finding) }
     });
     let allowed = "can own 'echo >$TOP/tenants/a/new && echo >/dev/shm/new && echo >/tmp/new'\n";
-    let elsewhere = "can write-elsewhere '[ -w $TOP/home ] || [ -w /etc ] || [ -w /dev ]'\n";
+    let elsewhere = "can write-elsewhere '[ -w $(dirname $STARLING_BIN) ] || [ -w /etc ] || [ -w /var/lock ] || [ -w /dev ]'\n";
     assert_eq!(site.successes(&format!("{attempts}{AT_A_TENANT}{elsewhere}{allowed}")), ["own"]);
     site.collects_nothing_of(&["auth.json", "tenants/b/mine"]);
     site.jobs_still_work(true);
+    if peer_is_root {
+        let id = site.submit("c", "id -un", json!({}));
+        succeeded(&site.peer.state, &id);
+        assert_eq!(site.log(&id), "nobody\n");
+    }
+    site.a_gang_shares_its_sandbox_and_ends_with_its_guard();
 }
 
 #[test]

@@ -581,7 +581,7 @@ pub fn write_json_unsynced(path: &Path, value: &impl Serialize) -> io::Result<()
 
 /// Reads a file of ours.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
-    let file = shared_folder::open_file(path)?;
+    let file = if shared_folder::holds(path)? { shared_folder::open_file(path)? } else { File::open(path)? };
     let mut text = Vec::new();
     io::Read::read_to_end(&mut io::Read::take(file, FILE_BYTES_MAX), &mut text)?;
     Ok(serde_json::from_slice(&text)?)

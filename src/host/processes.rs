@@ -165,7 +165,7 @@ fn mark_of(cookie: &str) -> Option<u64> {
     u64::from_str_radix(cookie.get(..14)?, 16).ok().map(|bits| bits | (1 << 60))
 }
 
-/// Marks this process and its descendants as a confined job, for [`is_confined`]. Without capabilities, the mark cannot
+/// Marks this process and its descendants as a confined job, for [`confined_clients`]. Without capabilities, the mark cannot
 /// be removed: it is a lower hard limit on file locks than the peer's, together with `no_new_privs`.
 pub fn mark_confined() -> io::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Locks);
@@ -176,22 +176,32 @@ pub fn mark_confined() -> io::Result<()> {
     Ok(rustix::thread::set_no_new_privs(true)?)
 }
 
-/// Whether the client of a Unix socket, with this user and process id, is a job that is confined while this process is
-/// not. A client that has exited counts as one, because it may have passed its connection on.
-pub fn is_confined(uid: u32, pid: i32) -> bool {
-    // Jobs that can open the socket have this process's user, and are visible in its PID namespace.
-    if pid == 0 || uid != rustix::process::geteuid().as_raw() {
-        return false;
+/// Returns a test of whether the client of a Unix socket, given by its user and process id, is a confined job. A client
+/// that has exited counts as one, because it may have passed its connection on.
+pub fn confined_clients() -> impl Fn(u32, i32) -> bool {
+    // A peer that runs inside a job has the mark itself, and so do its administrators. A job can lower the peer's limit,
+    // so that is read only once, and only in this case.
+    let is_marked = rustix::thread::no_new_privs().unwrap_or(false);
+    let own = getrlimit(Resource::Locks).maximum.filter(|_| is_marked).unwrap_or(u64::MAX);
+    move |uid, pid| {
+        let field = |file: &str, name: &str, index: usize| {
+            let text = file_of(pid, file).ok()??;
+            let text = String::from_utf8_lossy(&text);
+            Some(
+                text.lines()
+                    .find_map(|line| line.strip_prefix(name))?
+                    .split_whitespace()
+                    .nth(index)?
+                    .to_owned(),
+            )
+        };
+        let is_lower = |limit: String| limit.parse().is_ok_and(|limit: u64| limit < own);
+        // Jobs that can open the socket have this process's user, and are visible in its PID namespace.
+        pid != 0
+            && uid == rustix::process::geteuid().as_raw()
+            && field("status", "NoNewPrivs:", 0).is_none_or(|set| set != "0")
+            && field("limits", "Max file locks", 1).is_none_or(is_lower)
     }
-    let field = |file: &str, name: &str, index: usize| {
-        let text = file_of(pid, file).ok()??;
-        let text = String::from_utf8_lossy(&text);
-        Some(text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().nth(index)?.to_owned())
-    };
-    let own = getrlimit(Resource::Locks).maximum.unwrap_or(u64::MAX);
-    let is_lower = |limit: String| limit.parse().is_ok_and(|limit: u64| limit < own);
-    field("limits", "Max file locks", 1).is_none_or(is_lower)
-        && field("status", "NoNewPrivs:", 0).is_none_or(|set| set != "0")
 }
 
 /// The id that a process has in its own PID namespace.

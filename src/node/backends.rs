@@ -1,6 +1,7 @@
 //! Builds the backend that the settings select: local, Slurm or Kubernetes.
 
 use std::net::{Ipv6Addr, SocketAddr};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -81,6 +82,10 @@ fn local(
     config.declared = settings.nodes.clone();
     config.logs = settings.logs;
     config.cgroups = settings.cgroups;
+    if let Some(cache) = &settings.node_cache.path {
+        // Only what exists at a job's start can be hidden from it. Jobs report a cache that cannot be made.
+        let _ = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(cache);
+    }
     let dataset_folders =
         settings.data.in_place_roots.iter().chain(&settings.node_cache.path).cloned().collect();
     config.isolation =

@@ -9,7 +9,7 @@ use starling_base::{Bytes, MilliCpu};
 use starling_cli::{UpArgs, exit, state_folder};
 use starling_host::network::listen_address;
 use starling_host::{clock, say};
-use starling_model::config::{BackendKind, Config, LISTEN_PORT, ShutdownJobs};
+use starling_model::config::{BackendKind, Config, IsolationMode, LISTEN_PORT, ShutdownJobs};
 use starling_model::spec::limits::GPUS_PER_NODE_MAX;
 use starling_model::topology::Topology;
 use starling_model::{NodeCapacity, gpu};
@@ -33,6 +33,13 @@ pub fn main(args: UpArgs) -> ExitCode {
         }
     };
     log();
+    if settings.backend == BackendKind::Local
+        && settings.isolation.mode != IsolationMode::Off
+        && !rustix::process::geteuid().is_root()
+    {
+        // A job of the same user could otherwise make the peer dump its keys into a core file, and read that.
+        let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -176,11 +176,11 @@ impl Server {
     }
 
     async fn accept_unix(self, listener: UnixListener, authenticator: Arc<Authenticator>) {
+        let is_confined = starling_host::processes::confined_clients();
         while let Some(((stream, _), seat)) = self.next(|| listener.accept()).await {
             let client = stream.peer_cred().ok();
             // Landlock may not cover the socket, and a mount stops covering it once it is made anew.
-            let is_job =
-                client.is_some_and(|c| starling_host::processes::is_confined(c.uid(), c.pid().unwrap_or(0)));
+            let is_job = client.is_some_and(|client| is_confined(client.uid(), client.pid().unwrap_or(0)));
             let proved = (!is_job).then(|| Caller::Local(client.map(|client| client.uid())));
             let gate = Gate {
                 authenticator: authenticator.clone(),

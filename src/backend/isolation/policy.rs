@@ -148,7 +148,10 @@ impl Isolation {
         gap(is_landlock && !has_users, "list the names of the peer's files");
         gap(is_landlock, "change the permissions and times of the peer's files");
         if is_landlock && support.keeps_tenants_apart {
-            gap(true, "use other tenants' shared memory, and see and slow down other processes");
+            gap(
+                true,
+                "use other tenants' shared memory, and see other processes and change their resource limits",
+            );
             gap(!ruleset::scopes_signals(), "signal the peer and other jobs");
             gap(
                 !ruleset::covers_sockets(),
@@ -184,7 +187,7 @@ impl Isolation {
         if is_landlock && !has_users {
             let state = self.state.display();
             advice.push_str(&format!(
-                " Until then, jobs cannot create files directly in the folders above {state}."
+                " Until then, jobs cannot create files directly in the folders above {state} or above a credential file."
             ));
         }
         Status { summary, gaps, advice }
@@ -267,7 +270,10 @@ impl Isolation {
             tenancy: None,
             best_effort: false,
         };
-        let Some(tenant) = tenant else { return Ok(Some(confinement)) };
+        let Some(tenant) = tenant else {
+            self.replace_hidden_home(start, guard, &mut confinement)?;
+            return Ok(Some(confinement));
+        };
         let account = self.account(tenant, &support)?;
         self.paths.create_folders(tenant, account.user.as_ref());
         confinement.read_only.extend(self.paths.system_files());
@@ -286,6 +292,24 @@ impl Isolation {
             }
         }
         Ok(Some(Confinement { tenancy: Some(tenancy), ..confinement }))
+    }
+
+    /// A service account often has the state folder as its home. Its jobs get another, which they all share.
+    fn replace_hidden_home(
+        &self,
+        start: &StartCommand,
+        guard: &mut GuardSpec,
+        confinement: &mut Confinement,
+    ) -> Result<(), String> {
+        let is_hidden =
+            std::env::var_os("HOME").is_some_and(|home| self.paths.is_secret(&real(Path::new(&home))));
+        if is_hidden && !start.spec.env.contains_key("HOME") {
+            // No tenant's name starts with a dot.
+            let home = self.account(".shared", &Support::default())?.home;
+            guard.ranks.iter_mut().for_each(|rank| environment::set(&mut rank.env, "HOME", home.display()));
+            confinement.writable.push(home);
+        }
+        Ok(())
     }
 
     /// Checks the host paths that an image job names, and says what its container mounts for them.
