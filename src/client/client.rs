@@ -1,4 +1,4 @@
-//! The API's client: it asks one peer over a Unix socket, loopback TCP or TLS.
+//! The API's client: it asks a peer over a Unix socket, loopback TCP or TLS.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -6,23 +6,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use starling_base::address::Address;
 use starling_data::Remote;
 use starling_http::{Method, Proxies, Request, Server, header};
 use starling_model::config::API_PORT;
 
-use super::documents::{ErrorBody, ErrorDocument};
+use super::documents::{CaDocument, ErrorBody, ErrorDocument};
+use super::failover::{Peer, Peers, watched};
+use super::tls;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 /// Above what a peer gives itself for an ordinary request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(40);
 const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// The most peers that one client has.
+pub const PEERS_MAX: usize = 32;
+const NEEDS_ROOT: &str = "TLS needs the mesh's certificate: copy identity/ca.pem from a peer's state folder and give --ca FILE, or run `starling login`";
 
 /// Where a peer's API is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,32 +101,42 @@ pub enum ClientFailure {
 /// A body to send, with its media type.
 pub type Payload = Option<(&'static str, Vec<u8>)>;
 
-/// Asks one peer.
+/// Gives the bearer token for the next request. Its argument is a token that a peer has just refused, if there is one.
+pub type TokenSource =
+    Arc<dyn Fn(Option<String>) -> BoxFuture<'static, Result<String, ClientFailure>> + Send + Sync>;
+
+/// Asks one peer, or the first of several that answers. Its clones share the choice.
+///
+/// With several peers, a request moves to another one only if it was not sent, or if it changes nothing.
 #[derive(Clone)]
 pub struct Client {
-    target: Target,
-    token: Option<String>,
-    http: starling_http::Client,
+    peers: Arc<Peers>,
+    tokens: Option<TokenSource>,
 }
 
 /// A response whose body is still to be read. Dropping it early closes its connection.
 pub struct Answer {
     target: Target,
     response: starling_http::Response,
+    /// The peers that may take over while this one is silent.
+    others: Option<Arc<Peers>>,
 }
 
 impl Answer {
     /// The next bytes; none at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, ClientFailure> {
-        self.response.chunk().await.map_err(|e| failure(&self.target, e))
+        let chunk = async { self.response.chunk().await.map_err(|e| failure(&self.target, e)) };
+        watched(self.others.as_deref(), &self.target, chunk).await
     }
 
     async fn all(self) -> Result<Vec<u8>, ClientFailure> {
-        self.response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).await.map_err(|e| failure(&self.target, e))
+        let Self { target, response, others } = self;
+        let bytes = response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).map_err(|e| failure(&target, e));
+        watched(others.as_deref(), &target, bytes).await
     }
 }
 
-fn failure(target: &Target, error: starling_http::Error) -> ClientFailure {
+pub(crate) fn failure(target: &Target, error: starling_http::Error) -> ClientFailure {
     use starling_http::Error;
     let (target, text) = (target.clone(), error.to_string());
     match error {
@@ -133,6 +145,19 @@ fn failure(target: &Target, error: starling_http::Error) -> ClientFailure {
         Error::Untrusted(_) => ClientFailure::Untrusted(target, text),
         Error::Unknown(_) => ClientFailure::Broken(target, text),
         Error::TooLarge(_) => ClientFailure::Protocol(target, text),
+    }
+}
+
+/// The first of these servers that answers, and the root certificate that it claims for its mesh. Nothing vouches for
+/// the certificate, so the caller must check its fingerprint. No credential is sent.
+pub async fn claimed_root(targets: &[Target]) -> Result<(Target, CaDocument), ClientFailure> {
+    let clients = targets.iter().map(|target| Client::connecting(target.clone(), None, tls::unverified));
+    let client = Client::any_of(clients.collect::<Result<Vec<_>, _>>()?)?;
+    let CaDocument { certificate, .. } = client.get("/v1/ca").await?;
+    let target = client.target().clone();
+    match CaDocument::from_pem(certificate.as_bytes()) {
+        Ok(root) => Ok((target, root)),
+        Err(why) => Err(ClientFailure::Protocol(target, why)),
     }
 }
 
@@ -154,41 +179,105 @@ impl Client {
         ca: Option<&std::path::Path>,
         identity: Option<&std::path::Path>,
     ) -> Result<Self, ClientFailure> {
-        let shown = identity.filter(|_| token.is_none()).and_then(certificate);
+        let shown = identity.filter(|_| token.is_none()).and_then(tls::certificate);
+        Self::connecting(target, token, || {
+            let path = ca.ok_or(NEEDS_ROOT)?;
+            let config = std::fs::read(path).map_err(|e| e.to_string()).and_then(|pem| tls::config(&pem, shown));
+            config.map_err(|why| format!("{}: {why}", path.display()))
+        })
+    }
+
+    /// A client of this target that trusts the mesh's certificate, given as PEM text.
+    pub fn trusting(target: Target, token: Option<String>, ca: Option<&str>) -> Result<Self, ClientFailure> {
+        Self::connecting(target, token, || {
+            tls::config(ca.ok_or(NEEDS_ROOT)?.as_bytes(), None).map_err(|why| format!("the mesh's certificate: {why}"))
+        })
+    }
+
+    fn connecting(
+        target: Target,
+        token: Option<String>,
+        tls: impl FnOnce() -> Result<rustls::ClientConfig, String>,
+    ) -> Result<Self, ClientFailure> {
         // Only TLS may pass a proxy, which could otherwise read the token.
-        let (server, proxies) = match (&target, ca) {
-            (Target::Unix(path), _) => (Server::Unix(path.clone()), Proxies::default()),
-            (Target::Plain(host, port), _) => (Server::Plain(host.clone(), *port), Proxies::default()),
-            (Target::Tls(host, port), Some(path)) => {
-                (Server::Tls(host.clone(), *port, Arc::new(tls_config(path, shown)?)), Proxies::from_env())
-            }
-            (Target::Tls(..), None) => {
-                let text = "TLS needs the mesh's certificate: copy identity/ca.pem from a peer's state folder and give --ca FILE";
-                return Err(ClientFailure::Setup(text.into()));
+        let (server, proxies) = match &target {
+            Target::Unix(path) => (Server::Unix(path.clone()), Proxies::default()),
+            Target::Plain(host, port) => (Server::Plain(host.clone(), *port), Proxies::default()),
+            Target::Tls(host, port) => {
+                let config = Arc::new(tls().map_err(ClientFailure::Setup)?);
+                (Server::Tls(host.clone(), *port, config), Proxies::from_env())
             }
         };
         let http = starling_http::Client::new(server, proxies).open_within(CONNECT_WITHIN);
-        Ok(Self { target, token, http })
+        Ok(Self { peers: Arc::new(Peers::new(vec![Peer { target, token, http }])), tokens: None })
     }
 
-    /// Whom it asks.
+    /// A client of all these clients' peers, which it prefers in this order.
+    pub fn any_of(clients: impl IntoIterator<Item = Self>) -> Result<Self, ClientFailure> {
+        let peers: Vec<Peer> = clients.into_iter().flat_map(|client| client.peers.all().to_vec()).collect();
+        if peers.is_empty() || peers.len() > PEERS_MAX {
+            return Err(ClientFailure::Setup(format!("give 1 to {PEERS_MAX} peers")));
+        }
+        Ok(Self { peers: Arc::new(Peers::new(peers)), tokens: None })
+    }
+
+    /// Takes its token from `source`, which can renew it.
+    pub fn with_tokens(self, source: TokenSource) -> Self {
+        Self { tokens: Some(source), ..self }
+    }
+
+    /// Whom it asks at present.
     pub fn target(&self) -> &Target {
-        &self.target
+        &self.peers.current().target
     }
 
-    /// The trees that the peer serves under the path `prefix`, for uploads and downloads.
+    /// Whether it has several peers.
+    pub fn can_fail_over(&self) -> bool {
+        self.peers.all().len() > 1
+    }
+
+    /// A client of one peer that answers, for requests that depend on each other, such as the steps of an upload.
+    pub async fn pinned(&self) -> Result<Self, ClientFailure> {
+        let peer = self.peers.chosen().await?.clone();
+        Ok(Self { peers: Arc::new(Peers::new(vec![peer])), tokens: self.tokens.clone() })
+    }
+
+    /// Ends once `peer` has fallen silent while another one answers, which then is the one that is asked.
+    pub async fn abandoned(&self, peer: &Target) -> ClientFailure {
+        self.peers.abandoned(peer).await
+    }
+
+    /// After a failure at `peer`: whether that one is gone, and another one has taken its place.
+    pub async fn replaced(&self, peer: &Target) -> bool {
+        self.peers.replaced(peer).await
+    }
+
+    /// The bearer token of the next request.
+    pub async fn token(&self) -> Result<Option<String>, ClientFailure> {
+        self.token_for(self.peers.current(), None).await
+    }
+
+    async fn token_for(&self, peer: &Peer, refused: Option<String>) -> Result<Option<String>, ClientFailure> {
+        match &self.tokens {
+            Some(source) => source(refused).await.map(Some),
+            None => Ok(peer.token.clone()),
+        }
+    }
+
+    /// The trees that the present peer serves under the path `prefix`, for uploads and downloads. They do not fail over.
     pub fn trees(&self, prefix: &str) -> starling_data::Result<Remote> {
-        let client = self.clone();
+        let peer = self.peers.current().clone();
+        let token = peer.token.clone();
         let connect = move || {
-            let client = client.clone();
-            async move {
-                client.http.connect().await.map_err(|e| std::io::Error::other(failure(&client.target, e)))
-            }
+            let peer = peer.clone();
+            async move { peer.http.connect().await.map_err(|e| std::io::Error::other(failure(&peer.target, e))) }
         };
         let remote = Remote::new(connect).prefix(prefix);
-        match &self.token {
-            Some(token) => remote.token(token),
-            None => Ok(remote),
+        let denied = |e: ClientFailure| starling_data::Error::new(starling_data::ErrorKind::Denied, e.to_string());
+        match (self.tokens.clone(), token) {
+            (Some(source), _) => Ok(remote.token_from(move || source(None).map_err(denied))),
+            (None, Some(token)) => remote.token(&token),
+            (None, None) => Ok(remote),
         }
     }
 
@@ -201,31 +290,70 @@ impl Client {
         extra: &[(&'static str, String)],
         within: Duration,
     ) -> Result<Answer, ClientFailure> {
-        let mut builder = Request::builder().method(method).uri(path).header(header::HOST, "starling");
-        if let Some(token) = &self.token {
-            builder = builder.header(header::AUTHORIZATION, format!("Bearer {token}"));
+        let request = request(method, path, payload, extra)?;
+        self.persist(&request, within, |answer| std::future::ready(Ok(answer))).await
+    }
+
+    /// Sends a request and has `read` take its answer, at another peer or with a new token where that is safe.
+    async fn persist<T, F: Future<Output = Result<T, ClientFailure>>>(
+        &self,
+        request: &Request<Bytes>,
+        within: Duration,
+        read: fn(Answer) -> F,
+    ) -> Result<T, ClientFailure> {
+        use ClientFailure::{Api, Broken, Unreachable, Untrusted};
+        let (mut moves, mut refused) = (0, None);
+        loop {
+            let peer = self.peers.chosen().await?;
+            let token = self.token_for(peer, refused.clone()).await?;
+            let sent = self.send_to(peer, request.clone(), token.as_deref(), within).and_then(read);
+            let error = match Box::pin(sent).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            let movable = match error {
+                Api(401, _) if self.tokens.is_some() && refused.is_none() => {
+                    refused = token;
+                    continue;
+                }
+                Unreachable(..) | Untrusted(..) => true,
+                Broken(..) => request.method().is_safe(),
+                Api(503, ref body) => request.method().is_safe() && body.code == "stopping",
+                _ => false,
+            };
+            moves += 1;
+            if !movable || moves > self.peers.all().len() || !self.peers.replaced(&peer.target).await {
+                return Err(error);
+            }
         }
-        for (name, value) in extra {
-            builder = builder.header(*name, value);
+    }
+
+    async fn send_to(
+        &self,
+        peer: &Peer,
+        mut request: Request<Bytes>,
+        token: Option<&str>,
+        within: Duration,
+    ) -> Result<Answer, ClientFailure> {
+        if let Some(token) = token {
+            let value = format!("Bearer {token}").parse();
+            let invalid = "the token has characters that HTTP does not allow";
+            let value = value.map_err(|_| ClientFailure::Setup(invalid.into()))?;
+            request.headers_mut().insert(header::AUTHORIZATION, value);
         }
-        let body = payload.map(|(kind, bytes)| {
-            builder
-                .headers_mut()
-                .map(|h| h.insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind)));
-            Bytes::from(bytes)
-        });
-        let request =
-            builder.body(body.unwrap_or_default()).map_err(|e| ClientFailure::Setup(e.to_string()))?;
-        let response = self.http.send(request, within).await.map_err(|e| failure(&self.target, e))?;
-        let answer = Answer { target: self.target.clone(), response };
-        let status = answer.response.status();
+        // A change is awaited to the end of its time, because giving up early would only leave its outcome unknown.
+        let others = (request.method().is_safe() && self.can_fail_over()).then(|| self.peers.clone());
+        let sent = peer.http.send(request, within).map_err(|e| failure(&peer.target, e));
+        let response = watched(others.as_deref(), &peer.target, sent).await?;
+        let status = response.status();
+        let answer = Answer { target: peer.target.clone(), response, others };
         if status.is_success() {
             return Ok(answer);
         }
         let bytes = answer.all().await?;
         match serde_json::from_slice::<ErrorDocument>(&bytes) {
             Ok(document) => Err(ClientFailure::Api(status.as_u16(), document.error)),
-            Err(_) => Err(ClientFailure::Protocol(self.target.clone(), format!("status {status}"))),
+            Err(_) => Err(ClientFailure::Protocol(peer.target.clone(), format!("status {status}"))),
         }
     }
 
@@ -238,9 +366,9 @@ impl Client {
         extra: &[(&'static str, String)],
         within: Duration,
     ) -> Result<T, ClientFailure> {
-        let bytes = self.open(method, path, payload, extra, within).await?.all().await?;
+        let bytes = self.persist(&request(method, path, payload, extra)?, within, Answer::all).await?;
         serde_json::from_slice(&bytes)
-            .map_err(|e| ClientFailure::Protocol(self.target.clone(), e.to_string()))
+            .map_err(|e| ClientFailure::Protocol(self.target().clone(), e.to_string()))
     }
 
     /// `GET` of a document.
@@ -250,7 +378,7 @@ impl Client {
 
     /// `GET` of a text.
     pub async fn text(&self, path: &str) -> Result<String, ClientFailure> {
-        let bytes = self.open(Method::GET, path, None, &[], ANSWER_WITHIN).await?.all().await?;
+        let bytes = self.persist(&request(Method::GET, path, None, &[])?, ANSWER_WITHIN, Answer::all).await?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
@@ -265,86 +393,21 @@ impl Client {
     }
 }
 
-/// A server counts as a peer when the mesh's root signed its certificate, whatever address it is
-/// reached at: peers move, and the root signs nothing but members.
-#[derive(Debug)]
-struct MeshVerifier {
-    roots: RootCertStore,
-    provider: Arc<CryptoProvider>,
-}
-
-type Shown = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-/// What a member shows as a client: the first certificate of its file names it. None where it cannot be read, as by others
-/// than its own user; and none where its time is over, which the other side would only say after the request was sent.
-fn certificate(identity: &std::path::Path) -> Option<Shown> {
-    let first = CertificateDer::pem_file_iter(identity.join("peer.pem")).ok()?.next()?.ok()?;
-    let (_, read) = x509_parser::parse_x509_certificate(&first).ok()?;
-    if !read.validity().is_valid() {
-        return None;
+fn request(
+    method: Method,
+    path: &str,
+    payload: Payload,
+    extra: &[(&'static str, String)],
+) -> Result<Request<Bytes>, ClientFailure> {
+    let mut builder = Request::builder().method(method).uri(path).header(header::HOST, "starling");
+    for (name, value) in extra {
+        builder = builder.header(*name, value);
     }
-    let key = PrivateKeyDer::try_from(std::fs::read(identity.join("peer.key")).ok()?).ok()?;
-    Some((vec![first], key))
-}
-
-fn tls_config(ca: &std::path::Path, shown: Option<Shown>) -> Result<rustls::ClientConfig, ClientFailure> {
-    let setup = |e: String| ClientFailure::Setup(format!("{}: {e}", ca.display()));
-    let mut roots = RootCertStore::empty();
-    let certificate = CertificateDer::from_pem_file(ca).map_err(|e| setup(e.to_string()))?;
-    roots.add(certificate).map_err(|e| setup(e.to_string()))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = MeshVerifier { roots, provider: provider.clone() };
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|e| setup(e.to_string()))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
-    match shown {
-        None => Ok(config.with_no_client_auth()),
-        Some((chain, key)) => config.with_client_auth_cert(chain, key).map_err(|e| setup(e.to_string())),
-    }
-}
-
-impl ServerCertVerifier for MeshVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let parsed = rustls::server::ParsedCertificate::try_from(end_entity)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        rustls::client::verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            &self.roots,
-            intermediates,
-            now,
-            algorithms,
-        )?;
-        Ok(ServerCertVerified::assertion())
-    }
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("only TLS 1.3 is spoken".into()))
-    }
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
-    }
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
+    let built = match payload {
+        Some((kind, bytes)) => builder.header(header::CONTENT_TYPE, kind).body(bytes.into()),
+        None => builder.body(Bytes::new()),
+    };
+    built.map_err(|e| ClientFailure::Setup(e.to_string()))
 }
 
 /// Escapes a query value.
@@ -379,20 +442,6 @@ mod tests {
         }
         for bad in ["", "host:x", "ftp://h:1", "http://10.0.0.1:80", "https://h/x:1", ":80"] {
             assert!(bad.parse::<Target>().is_err(), "{bad}");
-        }
-    }
-    #[test]
-    fn a_certificate_whose_time_is_over_is_not_shown() {
-        let dir = tempfile::tempdir().expect("dir");
-        let key = rcgen::KeyPair::generate().expect("a key");
-        std::fs::write(dir.path().join("peer.key"), key.serialize_der()).expect("written");
-        for (until, shown) in [(2000, false), (4000, true)] {
-            let mut params = rcgen::CertificateParams::default();
-            (params.not_before, params.not_after) =
-                (rcgen::date_time_ymd(1999, 1, 1), rcgen::date_time_ymd(until, 1, 1));
-            let text = params.self_signed(&key).expect("signed").pem();
-            std::fs::write(dir.path().join("peer.pem"), text).expect("written");
-            assert_eq!(certificate(dir.path()).is_some(), shown, "until {until}");
         }
     }
 }

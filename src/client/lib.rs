@@ -4,6 +4,9 @@
 
 pub mod client;
 pub mod documents;
+mod failover;
 pub mod limits;
 pub mod logs;
+pub mod oidc;
 pub mod spans;
+mod tls;

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use starling_runtime::PeerHandle;
 use starling_server::auth::{ApiToken, Authenticator};
 use starling_server::serve::{self, ApiListeners};
+use starling_server::sso::Sso;
 use starling_server::web::certificate;
 use starling_transport::Identity;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::{Node, Settings, UpError};
 
@@ -34,7 +36,14 @@ impl Tcp {
     }
 
     /// Knows the tokens that all of the peer's sockets accept. A peer without a TCP socket needs no `api.token`.
-    pub fn authenticator(&self, settings: &Settings, node: &Arc<Node>) -> Result<Authenticator, UpError> {
+    /// The router that it returns can sign users in. The identity provider's keys are kept fresh until `cancel`.
+    pub fn authenticator(
+        &self,
+        settings: &Settings,
+        node: &Arc<Node>,
+        mut router: axum::Router,
+        (tracker, cancel): (&TaskTracker, &CancellationToken),
+    ) -> Result<(Arc<Authenticator>, axum::Router), UpError> {
         let path = settings.state.join("api.token");
         let token = self.addresses().0.map(|_| serve::load_or_create_token(&path)).transpose();
         let token = token.map_err(|e| UpError::Api(path.display().to_string(), e))?;
@@ -43,9 +52,12 @@ impl Tcp {
             authenticator = authenticator.with_members(trust);
         }
         if let Some(directory) = node.directory() {
-            authenticator = authenticator.with_users(directory);
+            let sso = Arc::new(Sso::new(directory.clone(), &settings.state));
+            tracker.spawn(cancel.clone().run_until_cancelled_owned(sso.clone().keep_keys_fresh()));
+            authenticator = authenticator.with_users(directory).with_provider(sso.clone());
+            router = router.layer(axum::Extension(sso));
         }
-        Ok(authenticator)
+        Ok((Arc::new(authenticator), router))
     }
 
     /// Adds the Unix socket. A set of listeners has room for one with TLS, so a second one gets its own set.

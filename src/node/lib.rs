@@ -389,7 +389,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let _ = adopted.send(());
     data_work.adopted();
     let (api_tasks, api_cancel) = (TaskTracker::new(), CancellationToken::new());
-    let authenticator = Arc::new(tcp.authenticator(&settings, &node)?);
+    let (authenticator, router) = tcp.authenticator(&settings, &node, router, (&tracker, &cancel))?;
     for mut listeners in tcp.with_socket(&settings, net.identity())? {
         listeners.reactor = Some(reactor.handle().clone());
         api_tasks.spawn(api_listeners::run(

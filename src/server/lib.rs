@@ -12,6 +12,7 @@ pub mod otlp;
 pub mod seams;
 pub mod secrets;
 pub mod serve;
+pub mod sso;
 pub mod web;
 
 #[cfg(any(test, feature = "test-util"))]

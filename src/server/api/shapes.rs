@@ -268,6 +268,16 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "DELETE" "/v1/users/{name}/tokens" gives 200 of::<UserTokenList>;
     "DELETE" "/v1/users/{name}/tokens/{id}" gives 200 of::<UserTokenList>;
     "POST" "/v1/api-token/rotate" gives 200 of::<ApiTokenDocument>;
+    "GET" "/v1/ca" gives 200 of::<CaDocument>;
+    "GET" "/v1/endpoints" gives 200 of::<EndpointList>;
+    "GET" "/v1/sso" gives 200 of::<SsoOffer>;
+    "POST" "/v1/sso/start" takes of::<SsoStartRequest>, gives 200 of::<SsoStart>;
+    "POST" "/v1/sso/token" takes of::<SsoTokenRequest>, gives 200 of::<SsoToken>;
+    "GET" "/v1/sso/settings" gives 200 of::<SsoDocument>;
+    "PUT" "/v1/sso/settings" takes of::<SsoSettings>, gives 200 of::<SsoDocument>;
+    "DELETE" "/v1/sso/settings" gives 200 of::<SsoDocument>;
+    "PUT" "/v1/sso/suspended/{name}" gives 200 of::<SsoDocument>;
+    "DELETE" "/v1/sso/suspended/{name}" gives 200 of::<SsoDocument>;
     "POST" "/v1/drain" gives 200 of::<DrainDocument>; fails 404;
     "POST" "/v1/undrain" gives 200 of::<DrainDocument>; fails 404;
     "GET" "/v1/events" gives 200 events; fails 404 409;

@@ -52,12 +52,17 @@ pub(super) const ACTIONS: &[(&str, &str, &str)] = &[
     ("DELETE", "/v1/users/{name}/tokens", "token.revoke"),
     ("DELETE", "/v1/users/{name}/tokens/{id}", "token.revoke"),
     ("POST", "/v1/api-token/rotate", "token.rotate"),
+    ("POST", "/v1/sso/token", "sso.sign_in"),
+    ("PUT", "/v1/sso/settings", "sso.set"),
+    ("DELETE", "/v1/sso/settings", "sso.remove"),
+    ("PUT", "/v1/sso/suspended/{name}", "sso.suspend"),
+    ("DELETE", "/v1/sso/suspended/{name}", "sso.resume"),
     ("POST", "/v1/recovery", "mesh.recover"),
     ("POST", "/v1/silences", "incident.silence"),
 ];
 
 /// These are not GET routes, but they change nothing or are steps of a call that is recorded itself.
-pub(super) const UNRECORDED: &[&str] = &["/v1/datasets/{name}/check", "/v1/local/census"];
+pub(super) const UNRECORDED: &[&str] = &["/v1/datasets/{name}/check", "/v1/local/census", "/v1/sso/start"];
 /// The actions of calls that are refused before their caller is known.
 pub(super) const NO_CREDENTIALS: &str = "auth.missing";
 pub(super) const BAD_CREDENTIALS: &str = "auth.fail";

@@ -1,0 +1,200 @@
+//! Talks to an OpenID Connect provider, for peers and for the command line. It verifies no token.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use starling_base::address::Address;
+use starling_base::text::words;
+use starling_http::{Client, Proxies, Request, Url, header};
+
+use crate::client::escape;
+
+/// The longest token that a peer reads.
+pub const TOKEN_BYTES_MAX: usize = 16 << 10;
+const URL_BYTES_MAX: usize = 1_024;
+const ANSWER_BYTES_MAX: usize = 256 << 10;
+const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+
+/// Why the provider gave no useful answer. The texts contain no token.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ProviderError {
+    /// It is down, or its answer makes no sense.
+    #[error("the identity provider is not available: {0}")]
+    Unavailable(String),
+    /// An OAuth error code, and the provider's explanation of it.
+    #[error("the identity provider refused: {1} ({0})")]
+    Refused(String, String),
+}
+
+/// The provider's addresses, from its discovery document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// The provider's name, as its tokens have it.
+    pub issuer: String,
+    /// Its public keys.
+    pub jwks_uri: String,
+    /// Where a browser signs in.
+    pub authorization_endpoint: Option<String>,
+    /// Where grants are exchanged for tokens.
+    pub token_endpoint: Option<String>,
+    /// Where the device flow begins.
+    pub device_authorization_endpoint: Option<String>,
+    /// Where a refresh token is given back.
+    pub revocation_endpoint: Option<String>,
+}
+
+/// What Starling uses of the token endpoint's answer.
+#[derive(Deserialize)]
+pub struct Tokens {
+    /// The ID token, which a person presents to peers.
+    pub id_token: String,
+    /// The token with which to get the next one.
+    pub refresh_token: Option<String>,
+}
+
+fn is_loopback(url: &Url) -> bool {
+    url.host.parse::<Address>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Parses a provider's URL, which must use https unless it is on this machine.
+pub fn secure_url(text: &str) -> Result<Url, String> {
+    if text.len() > URL_BYTES_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
+        return Err(format!("the URL must be at most {URL_BYTES_MAX} visible ASCII characters, without a fragment"));
+    }
+    let url: Url = text.parse().map_err(|e: starling_http::Error| e.to_string())?;
+    if url.tls || is_loopback(&url) { Ok(url) } else { Err("the URL must start with https://".into()) }
+}
+
+/// Reads the discovery document of `issuer`.
+pub async fn discover(issuer: &str) -> Result<Endpoints, ProviderError> {
+    let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+    let endpoints: Endpoints = get(&url).await?;
+    endpoints.check(issuer).map_err(ProviderError::Unavailable)?;
+    Ok(endpoints)
+}
+
+impl Endpoints {
+    fn check(&self, issuer: &str) -> Result<(), String> {
+        if self.issuer != issuer {
+            return Err(format!("it calls itself {}, not {issuer}", words(&self.issuer, 200)));
+        }
+        let local = is_loopback(&secure_url(issuer)?);
+        let optional = [
+            &self.authorization_endpoint,
+            &self.token_endpoint,
+            &self.device_authorization_endpoint,
+            &self.revocation_endpoint,
+        ];
+        // A remote provider must not direct requests at this machine's own services.
+        let allowed = |text: &String| secure_url(text).is_ok_and(|url| local || !is_loopback(&url));
+        match optional.into_iter().flatten().chain([&self.jwks_uri]).find(|text| !allowed(text)) {
+            Some(text) => Err(format!("it names {}, which is not a remote https address", words(text, 200))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Encodes a form or a query.
+pub fn form(fields: &[(&str, &str)]) -> String {
+    fields.iter().map(|(name, value)| format!("{name}={}", escape(value))).collect::<Vec<_>>().join("&")
+}
+
+/// Reads a JSON document.
+pub async fn get<T: DeserializeOwned>(url: &str) -> Result<T, ProviderError> {
+    parse(url, &exchange(url, None).await?)
+}
+
+/// Sends a form, and reads the JSON answer.
+pub async fn post<T: DeserializeOwned>(url: &str, fields: &[(&str, &str)]) -> Result<T, ProviderError> {
+    parse(url, &exchange(url, Some(form(fields))).await?)
+}
+
+/// Exchanges a refresh token for new tokens.
+pub async fn refresh(url: &str, client_id: &str, token: &str) -> Result<Tokens, ProviderError> {
+    post(url, &[("grant_type", "refresh_token"), ("client_id", client_id), ("refresh_token", token)]).await
+}
+
+/// Tells the provider that a refresh token is no longer needed.
+pub async fn revoke(url: &str, client_id: &str, token: &str) -> Result<(), ProviderError> {
+    let fields = [("token", token), ("token_type_hint", "refresh_token"), ("client_id", client_id)];
+    exchange(url, Some(form(&fields))).await.map(drop)
+}
+
+fn parse<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ProviderError> {
+    serde_json::from_slice(body).map_err(|error| {
+        // Serde's other messages quote the value, which may be a token.
+        let why = Some(error.to_string()).filter(|why| why.starts_with("missing field"));
+        let why = why.unwrap_or_else(|| "it is not the expected JSON".into());
+        ProviderError::Unavailable(format!("the answer of {url} is not usable: {why}"))
+    })
+}
+
+async fn exchange(text: &str, form: Option<String>) -> Result<Vec<u8>, ProviderError> {
+    #[derive(Deserialize)]
+    struct Refusal {
+        error: String,
+        error_description: Option<String>,
+    }
+    let unavailable = |why: String| ProviderError::Unavailable(format!("{}: {why}", words(text, 200)));
+    let url = secure_url(text).map_err(unavailable)?;
+    let request = Request::builder().uri(&url.path).header(header::ACCEPT, "application/json");
+    let request = match form {
+        Some(form) => {
+            request.method("POST").header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.into())
+        }
+        None => request.body(Bytes::new()),
+    };
+    let request = request.map_err(|e| unavailable(e.to_string()))?;
+    let proxies = if is_loopback(&url) { Proxies::default() } else { Proxies::from_env() };
+    let answer = async {
+        let client = Client::for_url(&url, None, proxies)?.open_within(ANSWER_WITHIN);
+        let response = client.send(request, ANSWER_WITHIN).await?;
+        Ok((response.status(), response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).await?))
+    };
+    let (status, body) = answer.await.map_err(|e: starling_http::Error| unavailable(e.to_string()))?;
+    if status.is_success() {
+        return Ok(body);
+    }
+    match serde_json::from_slice::<Refusal>(&body) {
+        Ok(Refusal { error, error_description }) if matches!(status.as_u16(), 400 | 401 | 403 | 428) => {
+            let why = error_description.unwrap_or_else(|| "it gave no reason".into());
+            Err(ProviderError::Refused(words(&error, 64), words(&why, 200)))
+        }
+        _ => Err(unavailable(format!("status {status}"))),
+    }
+}
+
+/// When a JWT says that it expires, in seconds since 1970. The token is not verified.
+pub fn claimed_expiry(token: &str) -> Option<u64> {
+    let claims = data_encoding::BASE64URL_NOPAD.decode(token.split('.').nth(1)?.as_bytes()).ok()?;
+    Some(serde_json::from_slice::<serde_json::Value>(&claims).ok()?["exp"].as_f64()? as u64)
+}
+
+/// 256 random bits, as text that is safe in a URL.
+pub fn random_text() -> Option<String> {
+    let bytes: [u8; 32] = ring::rand::generate(&ring::rand::SystemRandom::new()).ok()?.expose();
+    Some(data_encoding::BASE64URL_NOPAD.encode(&bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_https_and_loopback_are_trusted() {
+        let check = |issuer: &str, claimed: &str, keys: &str| {
+            let document = serde_json::json!({ "issuer": claimed, "jwks_uri": keys });
+            serde_json::from_value::<Endpoints>(document).expect("a document").check(issuer).is_ok()
+        };
+        let (remote, local) = ("https://id.example", "http://127.0.0.1:1");
+        assert!(check(remote, remote, "https://keys.example/jwks"));
+        assert!(check(local, local, "http://127.0.0.1:1/jwks"));
+        assert!(!check(remote, "https://other.example", "https://id.example/jwks"));
+        assert!(!check("http://id.example", "http://id.example", "https://id.example/jwks"));
+        for keys in ["http://id.example/jwks", "http://127.0.0.1:1/jwks", "javascript:alert(1)"] {
+            assert!(!check(remote, remote, keys), "{keys}");
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Single sign-on: verifies the JSON Web Tokens of the mesh's OpenID Connect provider, without asking anybody.
+//!
+//! The settings and the suspended users are entries of the signed directory. `api/sso.rs` has the routes.
+
+mod jwt;
+mod keys;
+mod policy;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use async_trait::async_trait;
+use jwt::Unverified;
+use keys::KeyCache;
+pub(crate) use keys::Provider;
+pub(crate) use policy::{is_name, validate};
+use ring::digest::{SHA256, digest};
+use serde_json::Value;
+use starling_base::WallTime;
+use starling_client::documents::{SSO_PREFIX, SsoSettings};
+use starling_host::clock;
+use starling_runtime::directory::{Directory, Lines};
+use tokio::sync::Semaphore;
+
+use crate::auth::{Refusal, Session, TokenVerifier};
+
+/// The kind and name of the settings in the directory.
+pub(crate) const SETTINGS: (&str, &str) = ("sso", "provider");
+/// The kind of a suspension, whose name is the user's in lower case.
+pub(crate) const SUSPENDED: &str = "sso-suspended";
+/// Verified tokens that are remembered.
+const SESSIONS_MAX: usize = 4_096;
+/// Requests to the provider that callers without credentials can cause at once.
+const EXCHANGES_MAX: usize = 16;
+
+/// The settings, if single sign-on is set up.
+pub(crate) fn settings(lines: &Lines) -> Option<SsoSettings> {
+    lines.get(SETTINGS.0, SETTINGS.1)
+}
+
+/// The version of the directory, and the time at which the keys were fetched.
+type Basis = (u64, Option<WallTime>);
+
+/// Verifies the provider's tokens at one peer.
+pub struct Sso {
+    directory: Arc<Directory>,
+    keys: KeyCache,
+    /// Sessions by the hash of their token. They hold only as long as their basis does.
+    sessions: RwLock<(Basis, HashMap<Vec<u8>, Session>)>,
+    pub(crate) exchanges: Semaphore,
+}
+
+impl Sso {
+    /// A verifier that keeps the provider's keys in this state folder.
+    pub fn new(directory: Arc<Directory>, state: &Path) -> Self {
+        let keys = KeyCache::load(state.join("sso-keys.json"));
+        Self { directory, keys, sessions: RwLock::default(), exchanges: Semaphore::new(EXCHANGES_MAX) }
+    }
+
+    /// Fetches the provider's keys ahead of need. It runs until it is dropped.
+    pub async fn keep_keys_fresh(self: Arc<Self>) {
+        let issuer = || settings(&self.directory.read()).map(|settings| settings.issuer);
+        self.keys.keep_fresh(issuer, self.directory.watch()).await;
+    }
+
+    /// What this peer has of the provider, and why its last fetch failed.
+    pub(crate) fn status(&self, issuer: &str) -> (Option<Arc<Provider>>, Option<String>) {
+        (self.keys.of(issuer), self.keys.problem())
+    }
+
+    /// The provider's addresses and keys, which are fetched if this peer has none.
+    pub(crate) async fn provider(&self, issuer: &str) -> Option<Arc<Provider>> {
+        if self.keys.of(issuer).is_none() {
+            self.keys.refetch().await;
+        }
+        self.keys.of(issuer)
+    }
+
+    /// Verifies an ID token that this peer has just received for a browser. A new sign-in has a nonce.
+    pub(crate) async fn verify_id_token(
+        &self,
+        token: &str,
+        client_id: &str,
+        nonce: Option<&str>,
+    ) -> Result<Session, Refusal> {
+        let session = self.verify(token).await?;
+        let claims = Unverified::parse(token)?.claims;
+        let ours = policy::strings(claims.get("aud")).any(|audience| audience == client_id)
+            && claims.get("azp").is_none_or(|party| *party == client_id)
+            && (nonce.is_none() || claims.get("nonce").and_then(Value::as_str) == nonce);
+        if ours { Ok(session) } else { Err(Refusal::Other("the token belongs to another sign-in".into())) }
+    }
+
+    fn basis(&self) -> Basis {
+        (self.directory.version(), self.keys.latest().map(|provider| provider.fetched_at))
+    }
+
+    async fn verify_at(&self, token: &str, now: WallTime) -> Result<Session, Refusal> {
+        let hash = digest(&SHA256, token.as_bytes());
+        if let Some(session) = self.remembered(hash.as_ref()) {
+            return if now.0 < session.expires.0 { Ok(session) } else { Err(Refusal::Expired) };
+        }
+        let token = Unverified::parse(token)?;
+        let mut basis = self.basis();
+        let mut session = self.judge(&token, now)?;
+        if session.is_none() {
+            // The provider may have begun to use a new key.
+            self.keys.refetch().await;
+            basis = self.basis();
+            session = self.judge(&token, now)?;
+        }
+        let session = session.ok_or_else(|| {
+            let down = self.keys.problem().map(|_| ", and this peer cannot fetch its newest keys");
+            Refusal::Other(format!("no key of the identity provider has signed the token{}", down.unwrap_or_default()))
+        })?;
+        let mut sessions = self.sessions.write().unwrap_or_else(PoisonError::into_inner);
+        if sessions.0 != basis || sessions.1.len() >= SESSIONS_MAX {
+            *sessions = (basis, HashMap::new());
+        }
+        sessions.1.insert(hash.as_ref().to_vec(), session.clone());
+        Ok(session)
+    }
+
+    fn remembered(&self, hash: &[u8]) -> Option<Session> {
+        let basis = self.basis();
+        let sessions = self.sessions.read().unwrap_or_else(PoisonError::into_inner);
+        sessions.1.get(hash).filter(|_| sessions.0 == basis).cloned()
+    }
+
+    /// None means that no known key has signed the token.
+    fn judge(&self, token: &Unverified<'_>, now: WallTime) -> Result<Option<Session>, Refusal> {
+        let settings = settings(&self.directory.read());
+        let settings = settings.ok_or_else(|| Refusal::Other("this mesh has no single sign-on".into()))?;
+        // These checks come first because they are cheap, and they grant nothing.
+        let expires = policy::validity(&settings, &token.claims, now)?;
+        if !self.keys.of(&settings.issuer).is_some_and(|provider| token.is_signed_by(&provider.keys)) {
+            return Ok(None);
+        }
+        let principal = policy::principal(&settings, &token.claims)?;
+        // A name may change at the provider, so a user can also be suspended by subject.
+        let subject = token.claims.get("sub").and_then(Value::as_str).map(|sub| format!("{SSO_PREFIX}{sub}"));
+        let suspended = |name: &String| self.directory.read().get::<Value>(SUSPENDED, &name.to_ascii_lowercase()).is_some();
+        if suspended(&principal.name) || subject.as_ref().is_some_and(suspended) {
+            return Err(Refusal::Other(format!("an administrator has suspended {}", principal.name)));
+        }
+        Ok(Some(Session { principal: Arc::new(principal), expires }))
+    }
+}
+
+#[async_trait]
+impl TokenVerifier for Sso {
+    async fn verify(&self, token: &str) -> Result<Session, Refusal> {
+        self.verify_at(token, clock::wall()).await
+    }
+}
