@@ -63,6 +63,8 @@ pub fn command_of(binary: &Path) -> Command {
     {
         command.env_remove(name);
     }
+    // No test may see the contexts of the user who runs it.
+    command.env_remove("STARLING_CONTEXT").env("XDG_CONFIG_HOME", "/nonexistent");
     // A peer asks the registry of every image that a job names. This keeps such requests on loopback, where they fail.
     command.env("https_proxy", "http://127.0.0.1:1").env_remove("no_proxy").env_remove("NO_PROXY");
     command.stdin(Stdio::null());

@@ -13,7 +13,7 @@ use starling_model::spec_input::parse_before_upload;
 
 use super::args::{SubmitArgs, WaitArgs};
 use super::submit::{add_env, draft, post, post_fallback, post_job, read};
-use super::upload::{Ready, Reason, Uploaded, Uploader};
+use super::upload::{Draft, Ready, Reason, Uploaded, Uploader};
 use super::{Asking, CommandResult, Failure, Reply, Table, exit, jobs, plain};
 
 /// What became of one file; an error has its exit code.
@@ -36,7 +36,8 @@ impl Job {
 }
 
 /// Reads every file, and then uploads the folders that they name.
-async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<Vec<Job>, Failure> {
+/// The jobs must be sent to the peer that has their folders, which is returned with them.
+async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<(Asking, Vec<Job>), Failure> {
     let mut drafts = Vec::new();
     for file in &args.files {
         let draft = add_env(draft(file, read(file)?, args.no_upload)?, &args.env)?;
@@ -45,8 +46,12 @@ async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<Vec<Job>, Failure
         }
         drafts.push(draft);
     }
+    asking.at_one_peer(async |one| upload_all(one, drafts.clone(), &args.files).await).await
+}
+
+async fn upload_all(asking: &Asking, drafts: Vec<Draft>, files: &[PathBuf]) -> Result<Vec<Job>, Failure> {
     let (mut uploader, mut jobs) = (Uploader::new(asking, false), Vec::new());
-    for (mut draft, file) in drafts.into_iter().zip(&args.files) {
+    for (mut draft, file) in drafts.into_iter().zip(files) {
         // The peer names the mistakes of a script or task, and takes the other jobs.
         draft
             .folder
@@ -65,11 +70,11 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
         let hint = "submit one file at a time; to retry several files safely, give each a `job_id` instead of a `name`";
         return Err(Failure::usage("--key, --follow and --dry-run work with only one file", hint));
     }
-    let mut all = prepare(asking, &args).await?;
+    let (one, mut all) = prepare(asking, &args).await?;
     let (mut answers, progress) = (Vec::new(), ProgressBar::new(all.len() as u64));
     while answers.len() < all.len() {
         let count = next_batch(&all[answers.len()..]).len();
-        let said = send(asking, &mut all[answers.len()..][..count]).await.map_err(failed);
+        let said = send(&one, &mut all[answers.len()..][..count]).await.map_err(failed);
         let go_on = said.as_ref().is_ok_and(|said| code(said) != exit::UNKNOWN);
         answers.extend(said.unwrap_or_else(|error| vec![Err(error); count]));
         if !go_on {

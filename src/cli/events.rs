@@ -4,13 +4,14 @@ use std::io::Write;
 
 use axum::http::Method;
 use serde_json::Value;
-use starling_client::client::escape;
+use starling_client::client::{Answer, escape};
 use starling_client::documents::EventDocument;
+use starling_host::say;
 
 use super::args::EventsArgs;
 use super::logs::HEAD_WITHIN;
 use super::output::plain;
-use super::{Asking, CommandResult, Reply, exit};
+use super::{Asking, CommandResult, Failure, Reply, exit};
 
 /// `starling events`. With `--json` every event is a document on a line of its own.
 pub async fn events(asking: &Asking, args: EventsArgs) -> CommandResult {
@@ -22,23 +23,44 @@ pub async fn events(asking: &Asking, args: EventsArgs) -> CommandResult {
             mark = '&';
         }
     }
-    let mut answer = asking.client.open(Method::GET, &path, None, &[], HEAD_WITHIN).await?;
-    let mut lines = Lines::default();
     let mut seen = 0;
+    loop {
+        let answer = asking.client.open(Method::GET, &path, None, &[], HEAD_WITHIN).await?;
+        let (peer, token) = (asking.client.target().clone(), asking.client.token().await?);
+        let ended = match print(asking, answer, &mut seen, args.count).await {
+            Ok(true) => return Ok(Reply::new(&Value::Null, String::new())),
+            ended => ended,
+        };
+        // A peer also ends the stream when its token expires.
+        if !asking.client.replaced(&peer).await && asking.client.token().await? == token {
+            let end = ended.map(|_| Reply::new(&Value::Null, String::new()))?;
+            return Ok(if args.count.is_some() { end.with_code(exit::UNREACHABLE) } else { end });
+        }
+        say!("-- reconnecting to {}; events in between are not shown", asking.client.target());
+    }
+}
+
+/// Prints one stream. True if no more events are wanted.
+async fn print(
+    asking: &Asking,
+    mut answer: Answer,
+    seen: &mut u64,
+    count: Option<u64>,
+) -> Result<bool, Failure> {
+    let mut lines = Lines::default();
     while let Some(chunk) = answer.chunk().await? {
         for line in lines.push(&chunk) {
             let Some(data) = line.strip_prefix("data:") else { continue };
             let Ok(event) = serde_json::from_str::<EventDocument>(data.trim()) else { continue };
             let mut out = std::io::stdout();
             let text = if asking.json { data.trim().to_owned() } else { event_text(asking, &event) };
-            seen += 1;
-            if writeln!(out, "{text}").and_then(|()| out.flush()).is_err() || args.count == Some(seen) {
-                return Ok(Reply::new(&Value::Null, String::new()));
+            *seen += 1;
+            if writeln!(out, "{text}").and_then(|()| out.flush()).is_err() || count == Some(*seen) {
+                return Ok(true);
             }
         }
     }
-    let end = Reply::new(&Value::Null, String::new());
-    Ok(if args.count.is_some_and(|count| seen < count) { end.with_code(exit::UNREACHABLE) } else { end })
+    Ok(false)
 }
 
 fn event_text(asking: &Asking, event: &EventDocument) -> String {

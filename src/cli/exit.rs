@@ -129,7 +129,7 @@ impl Failure {
             // Of this machine's own socket; of an address, what may be wrong with it.
             Self::Client(ClientFailure::Unreachable(Target::Unix(_), _)) => (
                 "unreachable",
-                "start a peer with `starling up`, or choose another one with --peer or STARLING_PEER".to_owned(),
+                "start a peer with `starling up`, or choose another one with --peer or STARLING_PEER, or run `starling login PEER`".to_owned(),
             ),
             Self::Client(ClientFailure::Unreachable(..)) => (
                 "unreachable",
@@ -182,7 +182,7 @@ impl From<starling_data::Error> for Failure {
 
 fn api_code(status: u16, code: &str) -> u8 {
     match (status, code) {
-        (_, "unreachable" | "stopping") => UNREACHABLE,
+        (_, "unreachable" | "stopping" | "untrusted") => UNREACHABLE,
         (400 | 413 | 422, _) => USAGE,
         (404, _) => NOT_FOUND,
         (504, _) => UNKNOWN,

@@ -119,13 +119,16 @@ pub async fn download_tree(
         let text = format!("{} is not a folder", file.display());
         return Err(Failure::usage(text, "name a folder to download into; it is created if necessary"));
     }
-    let remote = asking.client.trees(prefix)?;
-    let download = || remote.download(tree, folder, progress::meter(format!("downloading {what}")));
-    Ok(match download().await {
-        // The holder now knows that its copy is damaged, so the second try reads another.
-        Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
-        first => first?,
-    })
+    let fetch = async |one: &Asking| {
+        let remote = one.client.trees(prefix)?;
+        let download = || remote.download(tree, folder, progress::meter(format!("downloading {what}")));
+        Ok(match download().await {
+            // The holder now knows that its copy is damaged, so the second try reads another.
+            Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
+            first => first?,
+        })
+    };
+    Ok(asking.at_one_peer(fetch).await?.1)
 }
 
 /// Warns if the folder already has files, which a download would mix with those of a checkpoint or dataset.

@@ -74,6 +74,15 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("reservations", &["starling reservations --all"]),
         ("unreserve", &["starling unreserve p5xw2d7c"]),
     ]),
+    ("Signing in", &[
+        ("login", &[
+            "starling login berlin.example.org paris.example.org",
+            "starling login berlin.example.org --ca ca.pem --token -",
+        ]),
+        ("logout", &["starling logout"]),
+        ("whoami", &["starling whoami"]),
+        ("context", &["starling context list", "starling context use berlin", "starling context rm berlin"]),
+    ]),
     ("Administration", &[
         ("up", &[
             "starling up --virtual-gpus H100:8",
@@ -91,6 +100,13 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling user rm ada",
         ]),
         ("token", &["starling token create --ttl 30m", "starling token create --no-admit", "starling token rotate"]),
+        ("sso", &[
+            "starling sso set --issuer https://id.example.org --client-id starling --group ml=member:vision --group ops=admin",
+            "starling sso show",
+            "starling sso suspend ada@example.org",
+            "starling sso resume ada@example.org",
+            "starling sso rm",
+        ]),
         ("join", &["starling join 10.0.0.1:7420"]),
         ("member", &["starling member list", "starling member remove oslo"]),
         ("trust", &[

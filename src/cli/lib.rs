@@ -10,6 +10,7 @@ mod batch;
 mod bundle;
 mod cancel;
 mod checkpoint;
+mod connect;
 mod data;
 mod events;
 pub mod exit;
@@ -19,6 +20,7 @@ mod image;
 mod incidents;
 mod jobs;
 mod join;
+mod login;
 mod logs;
 mod membership;
 mod mesh;
@@ -32,6 +34,7 @@ mod sbatch;
 mod secret;
 mod slurm;
 mod squeue_format;
+mod sso;
 mod states;
 mod submit;
 mod tenants;
@@ -64,7 +67,7 @@ pub use output::{Style, Table, brief, plain};
 pub use page::page_link;
 use serde::Serialize;
 use serde_json::Value;
-use starling_client::client::{Client, Target};
+use starling_client::client::Client;
 use starling_host::{GuardEntry, say};
 
 /// What the commands need from the binary. Each runs to its end and says how the process ends; none has
@@ -120,6 +123,7 @@ impl Reply {
 }
 
 /// What commands that ask a peer have.
+#[derive(Clone)]
 pub(crate) struct Asking {
     pub client: Client,
     pub style: Style,
@@ -181,11 +185,12 @@ fn ask(global: &Global, command: Command) -> ExitCode {
         Err(error) => return show(global, Err(Failure::Io(error.to_string()))),
     };
     let reply = runtime.block_on(async {
-        let (client, token) = client(global)?;
-        // Also a link opens a page on this machine alone: of a peer elsewhere its token is not known here.
-        let (style, secret) = (Style::new(global.color), self::token(global));
-        let asking = Asking { client, style, json: global.json, token, secret };
-        perform(&asking, command).await
+        match command {
+            Command::Login(args) => login::login(global, args).await,
+            Command::Logout => login::logout(global.context.as_deref()).await,
+            Command::Context(command) => login::context(global, command).await,
+            other => connect::run(global, other).await,
+        }
     });
     // What still reads standard input or resolves a name must not hold up the end.
     runtime.shutdown_background();
@@ -250,7 +255,12 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Drain(args) => mesh::drain(asking, args.cluster, true).await,
         Command::Undrain(args) => mesh::drain(asking, args.cluster, false).await,
         Command::Slurm(command) => slurm::perform(asking, command).await,
+        Command::Whoami => login::whoami(asking).await,
+        Command::Sso(command) => sso::sso(asking, command).await,
         Command::Up(_)
+        | Command::Login(_)
+        | Command::Logout
+        | Command::Context(_)
         | Command::Demo(_)
         | Command::Replay(_)
         | Command::Chaos(_)
@@ -273,43 +283,6 @@ pub fn state_folder(given: Option<&Path>) -> PathBuf {
     let set = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
     let base = set("XDG_STATE_HOME").or_else(|| set("HOME").map(|home| home.join(".local/state")));
     base.unwrap_or_else(|| PathBuf::from("/var/lib")).join("starling")
-}
-
-/// Whom to ask, and the token that a link to its page may carry.
-fn client(global: &Global) -> Result<(Client, Option<String>), Failure> {
-    let state = state_folder(global.state.as_deref());
-    let target = match &global.peer {
-        Some(text) => {
-            text.parse().map_err(|e: String| Failure::usage(e, "see `starling --help` for --peer"))?
-        }
-        None => Target::Unix(state.join("api.sock")),
-    };
-    let token = token_for(global, &target);
-    // A socket asks for none.
-    let sent = if matches!(target, Target::Plain(..)) { token.clone() } else { global.token.clone() };
-    let identity = state.join("identity");
-    let own = Some(identity.join("ca.pem")).filter(|p| p.exists());
-    // The certificate of this machine's own peer is for its own mesh.
-    let shown = own.as_ref().filter(|_| global.ca.is_none()).map(|_| identity.as_path());
-    let ca = global.ca.clone().or(own);
-    Ok((Client::with_identity(target, sent, ca.as_deref(), shown)?, token))
-}
-
-/// The token of this state's own peer is for that one: not for a peer elsewhere, nor for whoever made another socket.
-fn token_for(global: &Global, target: &Target) -> Option<String> {
-    let own = match target {
-        Target::Tls(..) => false,
-        Target::Unix(path) => *path == state_folder(global.state.as_deref()).join("api.sock"),
-        Target::Plain(..) => true,
-    };
-    if own { token(global) } else { global.token.clone() }
-}
-
-/// The token as given, else that of this machine's own peer.
-fn token(global: &Global) -> Option<String> {
-    let file = state_folder(global.state.as_deref()).join("api.token");
-    let own = || std::fs::read_to_string(file).ok().map(|t| t.trim().to_owned());
-    global.token.clone().or_else(own)
 }
 
 fn config_check(file: &Path) -> CommandResult {

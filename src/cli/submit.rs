@@ -11,13 +11,14 @@ use starling_base::JobId;
 use starling_client::client::{ClientFailure, Payload};
 use starling_client::documents::{ErrorBody, JobDocument, SubmitDocument, WhyDocument};
 use starling_client::limits::copy_allowance;
+use starling_client::oidc::random_text;
 use starling_host::say;
 use starling_model::brought;
 use starling_model::files::Tree;
 use starling_model::input::Mistake;
 use starling_model::sbatch::CommandLine;
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
-use starling_model::spec_input::{folder_to_upload, with_code, with_env};
+use starling_model::spec_input::{folder_to_upload, parse_before_upload, with_code, with_env};
 
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
 use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
@@ -414,27 +415,65 @@ fn with_upload(mut reply: Reply, job: &Ready) -> Reply {
     reply
 }
 
+/// Uploads the job's folder and submits the job, both at one peer. If that peer dies, both are repeated at another, under
+/// an idempotency key. A job that has no key is given one for that purpose.
+async fn place(
+    asking: &Asking,
+    draft: Draft,
+    key: Option<String>,
+) -> Result<(Ready, SubmitDocument), Failure> {
+    let keyed = key.is_some();
+    let parsed = asking.client.can_fail_over().then(|| parse_before_upload(&draft.document).ok()).flatten();
+    let has_job_id = parsed.as_ref().is_some_and(|parsed| parsed.key.is_some());
+    let mut own_key = parsed.filter(|_| !keyed && !has_job_id).and_then(|_| random_text());
+    // Whether a request may have reached a peer in this round, and in an earlier one.
+    let (mut sent, mut sent_before) = (false, false);
+    let placed = asking.at_one_peer(async |one| {
+        sent_before |= std::mem::take(&mut sent);
+        if sent_before && !keyed && !has_job_id && own_key.is_none() {
+            return Err(Failure::Io("the job has no idempotency key, so it was not sent again".into()));
+        }
+        let mut job = Uploader::new(one, false).ready(draft.clone()).await?;
+        sent = true;
+        let mut taken = post_job(one, &mut job, key.clone().or(own_key.clone())).await;
+        // A key cannot be checked on the small side of a partition, which must not stop a job that asked for none.
+        let undecided = matches!(&taken, Err(ClientFailure::Api(_, error)) if error.code == "key_undecided");
+        if undecided && !sent_before && own_key.take().is_some() {
+            taken = post_job(one, &mut job, None).await;
+        }
+        sent = !matches!(taken, Err(ClientFailure::Unreachable(..) | ClientFailure::Untrusted(..)));
+        Ok((job, taken.map_err(upload::older_peer)?))
+    });
+    let failure = match placed.await {
+        Ok((_, (job, taken))) => {
+            return Ok((job, SubmitDocument { existed: taken.existed && own_key.is_none(), ..taken }));
+        }
+        Err(failure) => failure,
+    };
+    let mut error = failure.document().error;
+    if sent_before {
+        error.message =
+            format!("the first peer stopped answering, so the outcome is unknown: {}", error.message);
+        (error.code, error.hint) = ("outcome_unknown".into(), "submit it again with the same key".into());
+    } else if keyed || !sent || failure.code() != exit::UNKNOWN {
+        return Err(failure);
+    }
+    if !keyed {
+        error.hint = MAY_BE_THERE.into();
+    }
+    Err(ClientFailure::Api(504, error).into())
+}
+
 async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
-    let mut job = Uploader::new(asking, after.dry_run).ready(draft).await?;
     if after.dry_run {
+        let job = Uploader::new(asking, true).ready(draft).await?;
         let mut why: WhyDocument =
             asking.client.send(Method::POST, "/v1/jobs?dry_run=true", payload(job.document.clone())).await?;
         super::why::mention_ties(&mut why);
         let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
         return Ok(with_upload(Reply::new(&why, super::why::why_text(asking, &why)).with_code(code), &job));
     }
-    let keyed = after.key.is_some();
-    let taken = match post_job(asking, &mut job, after.key)
-        .await
-        .map_err(upload::older_peer)
-        .map_err(Failure::from)
-    {
-        Err(failure) if failure.code() == exit::UNKNOWN && !keyed => {
-            let error = ErrorBody { hint: MAY_BE_THERE.into(), ..failure.document().error };
-            return Err(ClientFailure::Api(504, error).into());
-        }
-        answer => answer?,
-    };
+    let (job, taken) = place(asking, draft, after.key).await?;
     taken.warnings.iter().for_each(|warning| say!("starling: warning: {}", super::plain(warning)));
     let id = taken.id.to_string();
     if !after.wait && !after.follow {

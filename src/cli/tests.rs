@@ -7,6 +7,7 @@ use starling_server::fake::Fake;
 use starling_server::serve::{ApiListeners, bind_unix, serve};
 use tokio_util::sync::CancellationToken;
 
+use super::connect::{client, token_for};
 use super::*;
 
 pub(super) struct Peer {

@@ -34,6 +34,7 @@ pub enum Reason {
 }
 
 /// A job that is ready to be sent, except for its folder.
+#[derive(Clone)]
 pub struct Draft {
     /// Its job file.
     pub document: Vec<u8>,

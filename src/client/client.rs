@@ -182,7 +182,8 @@ impl Client {
         let shown = identity.filter(|_| token.is_none()).and_then(tls::certificate);
         Self::connecting(target, token, || {
             let path = ca.ok_or(NEEDS_ROOT)?;
-            let config = std::fs::read(path).map_err(|e| e.to_string()).and_then(|pem| tls::config(&pem, shown));
+            let config =
+                std::fs::read(path).map_err(|e| e.to_string()).and_then(|pem| tls::config(&pem, shown));
             config.map_err(|why| format!("{}: {why}", path.display()))
         })
     }
@@ -190,7 +191,8 @@ impl Client {
     /// A client of this target that trusts the mesh's certificate, given as PEM text.
     pub fn trusting(target: Target, token: Option<String>, ca: Option<&str>) -> Result<Self, ClientFailure> {
         Self::connecting(target, token, || {
-            tls::config(ca.ok_or(NEEDS_ROOT)?.as_bytes(), None).map_err(|why| format!("the mesh's certificate: {why}"))
+            tls::config(ca.ok_or(NEEDS_ROOT)?.as_bytes(), None)
+                .map_err(|why| format!("the mesh's certificate: {why}"))
         })
     }
 
@@ -273,7 +275,8 @@ impl Client {
             async move { peer.http.connect().await.map_err(|e| std::io::Error::other(failure(&peer.target, e))) }
         };
         let remote = Remote::new(connect).prefix(prefix);
-        let denied = |e: ClientFailure| starling_data::Error::new(starling_data::ErrorKind::Denied, e.to_string());
+        let denied =
+            |e: ClientFailure| starling_data::Error::new(starling_data::ErrorKind::Denied, e.to_string());
         match (self.tokens.clone(), token) {
             (Some(source), _) => Ok(remote.token_from(move || source(None).map_err(denied))),
             (None, Some(token)) => remote.token(&token),

@@ -35,7 +35,8 @@ impl Peer {
     async fn probe(&self) -> Result<(), ClientFailure> {
         let request = Request::get("/healthz").header(header::HOST, "starling").body(Bytes::new());
         let request = request.map_err(|e| ClientFailure::Setup(e.to_string()))?;
-        let answered = async { self.http.send(request, PROBE_WITHIN).await?.bytes(PROBE_BYTES_MAX, PROBE_WITHIN).await };
+        let answered =
+            async { self.http.send(request, PROBE_WITHIN).await?.bytes(PROBE_BYTES_MAX, PROBE_WITHIN).await };
         answered.await.map(drop).map_err(|error| match failure(&self.target, error) {
             // The caller's own request has not been sent.
             ClientFailure::Broken(target, why) => ClientFailure::Unreachable(target, why),
@@ -77,7 +78,8 @@ impl Peers {
 
     async fn replaced_after(&self, peer: &Target, head_start: Duration) -> bool {
         self.all.len() > 1
-            && (self.current().target != *peer || self.elect(head_start).await.is_ok_and(|new| new.target != *peer))
+            && (self.current().target != *peer
+                || self.elect(head_start).await.is_ok_and(|new| new.target != *peer))
     }
 
     /// Ends once `peer` has been replaced. A machine that vanishes closes no connection, so only a test shows it.
@@ -166,7 +168,9 @@ mod tests {
                 let length = stream.read(&mut head).await.unwrap_or(0);
                 count.fetch_add(usize::from(length > 0 && !head.starts_with(b"GET /healthz")), Relaxed);
                 if fate == Fate::Answers || count.load(Relaxed) == 0 {
-                    let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 1\r\n\r\n7").await;
+                    let _ = stream
+                        .write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 1\r\n\r\n7")
+                        .await;
                 } else if fate == Fate::Freezes {
                     frozen.push(stream);
                 }
@@ -202,6 +206,9 @@ mod tests {
     async fn without_any_peer_nothing_was_sent() {
         let client = Client::any_of([absent(), absent()]).expect("a client");
         let sent = client.send::<u32>(Method::POST, "/x", None).await;
-        assert!(matches!(&sent, Err(ClientFailure::Unreachable(_, why)) if why.contains("all 2")), "{sent:?}");
+        assert!(
+            matches!(&sent, Err(ClientFailure::Unreachable(_, why)) if why.contains("all 2")),
+            "{sent:?}"
+        );
     }
 }

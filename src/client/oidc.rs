@@ -61,7 +61,9 @@ fn is_loopback(url: &Url) -> bool {
 /// Parses a provider's URL, which must use https unless it is on this machine.
 pub fn secure_url(text: &str) -> Result<Url, String> {
     if text.len() > URL_BYTES_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
-        return Err(format!("the URL must be at most {URL_BYTES_MAX} visible ASCII characters, without a fragment"));
+        return Err(format!(
+            "the URL must be at most {URL_BYTES_MAX} visible ASCII characters, without a fragment"
+        ));
     }
     let url: Url = text.parse().map_err(|e: starling_http::Error| e.to_string())?;
     if url.tls || is_loopback(&url) { Ok(url) } else { Err("the URL must start with https://".into()) }
@@ -141,9 +143,10 @@ async fn exchange(text: &str, form: Option<String>) -> Result<Vec<u8>, ProviderE
     let url = secure_url(text).map_err(unavailable)?;
     let request = Request::builder().uri(&url.path).header(header::ACCEPT, "application/json");
     let request = match form {
-        Some(form) => {
-            request.method("POST").header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.into())
-        }
+        Some(form) => request
+            .method("POST")
+            .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(form.into()),
         None => request.body(Bytes::new()),
     };
     let request = request.map_err(|e| unavailable(e.to_string()))?;

@@ -31,10 +31,11 @@ pub struct Cli {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// Peer to connect to: unix:/path, https://HOST:PORT or HOST:PORT (default: the peer on this machine)
+    /// Peer to connect to: unix:/path, https://HOST:PORT or HOST:PORT, or several with commas (default: the peer on this
+    /// machine, or else those of the context)
     #[arg(long, global = true, env = "STARLING_PEER", value_name = "ADDR")]
     pub peer: Option<String>,
-    /// API token, needed to connect to a peer over TCP
+    /// API token, needed to connect to a peer over TCP without a context; `login` reads - from standard input
     #[arg(long, global = true, env = "STARLING_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// The mesh's CA certificate, for https (default: identity/ca.pem in the state folder)
@@ -43,6 +44,9 @@ pub struct Global {
     /// State folder of the peer on this machine (default: ~/.local/state/starling)
     #[arg(long, global = true, env = "STARLING_STATE", value_name = "DIR")]
     pub state: Option<PathBuf>,
+    /// Saved login to use, or to create with `login` (default: the current one)
+    #[arg(long, global = true, env = "STARLING_CONTEXT", value_name = "NAME")]
+    pub context: Option<String>,
     /// Print the result as JSON
     #[arg(long, global = true)]
     pub json: bool,
@@ -127,6 +131,18 @@ pub enum Command {
     Events(EventsArgs),
     /// Search the mesh's audit logs, or show or verify this peer's
     Audit(AuditArgs),
+    /// Sign in to a mesh, and save a context for later commands
+    Login(crate::login::LoginArgs),
+    /// Delete the saved token of a context
+    Logout,
+    /// Show your name, role and tenants
+    Whoami,
+    /// List the saved contexts, or switch to another one
+    #[command(subcommand)]
+    Context(crate::login::ContextCommand),
+    /// Set up single sign-on with an OpenID Connect provider
+    #[command(subcommand)]
+    Sso(crate::sso::SsoCommand),
     /// Manage users, their roles and their tokens
     #[command(subcommand)]
     User(crate::users::UserCommand),

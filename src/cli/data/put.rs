@@ -52,6 +52,8 @@ pub(super) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
     let PutArgs { name, source, in_place, tenant, region: regions, compliance, copies } = args;
     let mut request = PutRequest { tenant, regions, compliance, copies, ..PutRequest::default() };
     let mut sent_bytes = None;
+    // Only the peer that has the upload can store it, and only that one knows of the put.
+    let mut one = Asking { client: asking.client.pinned().await?, ..asking.clone() };
     match source.to_str().filter(|text| words::uri(text)) {
         Some(address) if address.starts_with("s3://") && !in_place => request.s3 = Some(address.into()),
         Some(address) => {
@@ -65,10 +67,13 @@ pub(super) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
                 || Failure::usage(format!("cannot register {source:?}"), "give an absolute path in UTF-8");
             request.in_place = Some(absolute.ok_or_else(wrong)?);
         }
-        None => sent_bytes = Some(send_folder(asking, &name, &source, &mut request).await?),
+        None => {
+            let send = async |at: &Asking| send_folder(at, &name, &source, &mut request).await.map(Some);
+            (one, sent_bytes) = asking.at_one_peer(send).await?;
+        }
     }
-    let started = post(asking, &format!("{}/versions", path(&name)), &request).await?;
-    let done = follow(asking, started).await?;
+    let started = post(&one, &format!("{}/versions", path(&name)), &request).await?;
+    let done = follow(&one, started).await?;
     done.notes.iter().for_each(|note| say!("  {}", plain(note)));
     let version = done.version.ok_or_else(|| Failure::Io("the peer did not name the version".into()))?;
     let verb = if done.created { "stored" } else { "nothing has changed since" };

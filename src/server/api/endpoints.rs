@@ -34,8 +34,11 @@ pub async fn list(State(api): State<Api>) -> Json<EndpointList> {
     let administrator = api.principal().role == Role::Admin;
     members.retain(|member| !member.removed && (member.can_admit || !administrator));
     members.sort_by_key(|member| !member.can_admit);
-    let alive = |member: &&MemberInfo| view.members.get(&member.name).is_some_and(|seen| seen.liveness == Liveness::Alive);
-    let asked: Vec<_> = members.iter().filter(alive).take(ASKED_MAX).map(|member| ask(&api, member)).collect();
+    let alive = |member: &&MemberInfo| {
+        view.members.get(&member.name).is_some_and(|seen| seen.liveness == Liveness::Alive)
+    };
+    let asked: Vec<_> =
+        members.iter().filter(alive).take(ASKED_MAX).map(|member| ask(&api, member)).collect();
     let answers = join_all(asked).await;
     let endpoints: Vec<Endpoint> = answers.into_iter().flatten().flatten().collect();
     let names = members.into_iter().map(|member| member.name);

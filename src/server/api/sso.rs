@@ -10,7 +10,8 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::{Extension, Json};
 use serde_json::Value;
 use starling_client::documents::{
-    SSO_PREFIX, SsoDocument, SsoOffer, SsoSettings, SsoStart, SsoStartRequest, SsoToken, SsoTokenRequest, wall_now,
+    SSO_PREFIX, SsoDocument, SsoOffer, SsoSettings, SsoStart, SsoStartRequest, SsoToken, SsoTokenRequest,
+    wall_now,
 };
 use starling_client::oidc::{self, Endpoints, ProviderError, Tokens};
 use starling_runtime::directory::DirectoryError;
@@ -34,7 +35,8 @@ impl From<ProviderError> for ApiError {
         match failure {
             ProviderError::Refused(..) => Refusal::Other(failure.to_string()).into(),
             ProviderError::Unavailable(_) => {
-                let hint = "check the issuer's URL, and that this peer can reach it and trusts its certificate";
+                let hint =
+                    "check the issuer's URL, and that this peer can reach it and trusts its certificate";
                 error(StatusCode::SERVICE_UNAVAILABLE, "unreachable", failure.to_string(), hint)
             }
         }
@@ -53,7 +55,13 @@ fn settings(api: &Api) -> Option<SsoSettings> {
 fn offer_of(settings: SsoSettings) -> SsoOffer {
     let more = settings.scopes.into_iter().filter(|scope| !SCOPES.contains(&scope.as_str()));
     let scopes = SCOPES.into_iter().map(str::to_owned).chain(more).collect();
-    SsoOffer { enabled: true, issuer: settings.issuer, client_id: settings.client_id, scopes, acr: settings.acr }
+    SsoOffer {
+        enabled: true,
+        issuer: settings.issuer,
+        client_id: settings.client_id,
+        scopes,
+        acr: settings.acr,
+    }
 }
 
 /// `GET /v1/sso`
@@ -81,7 +89,9 @@ pub async fn set(State(api): State<Api>, verifier: Verifier, body: Bounded) -> A
     let new: SsoSettings = body.json()?;
     // The stored form tolerates fields of later versions, but a misspelt `require_mfa` must not pass unnoticed.
     let known = serde_json::to_value(&new).unwrap_or_default();
-    if let Some(field) = body.json::<serde_json::Map<String, Value>>()?.keys().find(|field| known.get(*field).is_none()) {
+    if let Some(field) =
+        body.json::<serde_json::Map<String, Value>>()?.keys().find(|field| known.get(*field).is_none())
+    {
         return Err(ApiError::BadRequest(format!("there is no setting {field:.40}")));
     }
     sso::validate(&new).map_err(ApiError::BadRequest)?;
@@ -114,7 +124,8 @@ fn require_settings(api: &Api) -> ApiResult<SsoSettings> {
 /// A user's name as the directory has it. The prefix may be left out.
 fn suspension(name: &str) -> ApiResult<String> {
     let name = Some(name.strip_prefix(SSO_PREFIX).unwrap_or(name)).filter(|name| sso::is_name(name));
-    let name = name.ok_or_else(|| ApiError::BadRequest("name: this cannot be the name of a provider's user".into()))?;
+    let name = name
+        .ok_or_else(|| ApiError::BadRequest("name: this cannot be the name of a provider's user".into()))?;
     Ok(format!("{SSO_PREFIX}{}", name.to_ascii_lowercase()))
 }
 
@@ -157,8 +168,12 @@ async fn endpoint(
     let settings = require_settings(api)?;
     let Extension(sso) = verifier.ok_or_else(|| ApiError::Conflict(NOT_SET_UP.into()))?;
     let unavailable = |why: &str| ProviderError::Unavailable(why.into());
-    let provider = sso.provider(&settings.issuer).await.ok_or_else(|| unavailable("this peer has not reached it yet"))?;
-    let url = pick(&provider.endpoints).clone().ok_or_else(|| unavailable("it offers no sign-in for browsers"))?;
+    let provider = sso
+        .provider(&settings.issuer)
+        .await
+        .ok_or_else(|| unavailable("this peer has not reached it yet"))?;
+    let url =
+        pick(&provider.endpoints).clone().ok_or_else(|| unavailable("it offers no sign-in for browsers"))?;
     Ok((settings, sso, url))
 }
 

@@ -42,7 +42,8 @@ impl<'a> Unverified<'a> {
             let signature = BASE64URL_NOPAD.decode(signature.as_bytes()).ok()?;
             Some(Self { header: decode(header)?, claims: decode(claims)?, signed, signature })
         };
-        let token = parts().ok_or_else(|| Refusal::Other("the token is not a well-formed JSON Web Token".into()))?;
+        let token =
+            parts().ok_or_else(|| Refusal::Other("the token is not a well-formed JSON Web Token".into()))?;
         if !["RS256", "PS256", "ES256", "EdDSA"].contains(&&*token.header.alg) {
             return Err(Refusal::Other("the token must be signed with RS256, PS256, ES256 or EdDSA".into()));
         }
@@ -59,7 +60,9 @@ impl<'a> Unverified<'a> {
     pub fn is_signed_by(&self, keys: &[Key]) -> bool {
         let Header { alg, kid, .. } = &self.header;
         let named = |key: &&Key| kid.is_none() || key.kid == *kid;
-        keys.iter().filter(named).any(|key| key.verify(alg, self.signed.as_bytes(), &self.signature).is_some())
+        keys.iter()
+            .filter(named)
+            .any(|key| key.verify(alg, self.signed.as_bytes(), &self.signature).is_some())
     }
 }
 
@@ -81,14 +84,17 @@ pub(super) struct Key {
 impl Key {
     /// Whether it is a public key for signatures.
     pub fn is_usable(&self) -> bool {
-        matches!(&*self.kty, "RSA" | "EC" | "OKP") && self.purpose.as_deref().is_none_or(|purpose| purpose == "sig")
+        matches!(&*self.kty, "RSA" | "EC" | "OKP")
+            && self.purpose.as_deref().is_none_or(|purpose| purpose == "sig")
     }
 
     fn verify(&self, alg: &str, message: &[u8], signature: &[u8]) -> Option<()> {
         if !self.is_usable() || self.alg.as_deref().is_some_and(|own| own != alg) {
             return None;
         }
-        let bytes = |part: &Option<String>| BASE64URL_NOPAD.decode(part.as_ref()?.trim_end_matches('=').as_bytes()).ok();
+        let bytes = |part: &Option<String>| {
+            BASE64URL_NOPAD.decode(part.as_ref()?.trim_end_matches('=').as_bytes()).ok()
+        };
         let rsa = |parameters: &'static signature::RsaParameters| {
             // Some providers encode the modulus with a leading zero, which ring refuses.
             let n: Vec<u8> = bytes(&self.n)?.into_iter().skip_while(|byte| *byte == 0).collect();
@@ -99,7 +105,9 @@ impl Key {
             ("PS256", "RSA", _) => rsa(&signature::RSA_PSS_2048_8192_SHA256),
             ("ES256", "EC", Some("P-256")) => {
                 let point = [vec![4], bytes(&self.x)?, bytes(&self.y)?].concat();
-                UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point).verify(message, signature).ok()
+                UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point)
+                    .verify(message, signature)
+                    .ok()
             }
             ("EdDSA", "OKP", Some("Ed25519")) => {
                 UnparsedPublicKey::new(&signature::ED25519, bytes(&self.x)?).verify(message, signature).ok()

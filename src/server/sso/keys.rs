@@ -72,7 +72,11 @@ impl KeyCache {
     /// A file that is missing or damaged only means that the keys are fetched again.
     pub fn load(file: PathBuf) -> Self {
         let provider = std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        Self { file, state: watch::Sender::new(State { provider, ..State::default() }), demand: Notify::new() }
+        Self {
+            file,
+            state: watch::Sender::new(State { provider, ..State::default() }),
+            demand: Notify::new(),
+        }
     }
 
     /// What was last fetched, of whichever issuer.
@@ -131,12 +135,18 @@ impl KeyCache {
     async fn fetch(&self, issuer: &str, demanded: bool) -> bool {
         let fetched = Provider::fetch(issuer).await.map(Arc::new);
         let known = self.latest();
-        let is_new = |new: &&Arc<Provider>| known.as_ref().is_none_or(|old| old.keys != new.keys || old.endpoints != new.endpoints);
+        let is_new = |new: &&Arc<Provider>| {
+            known.as_ref().is_none_or(|old| old.keys != new.keys || old.endpoints != new.endpoints)
+        };
         // A key is on disk before a token is accepted with it, so that the token survives a restart.
         if let Some(provider) = fetched.as_ref().ok().filter(is_new) {
             let (file, bytes) = (self.file.clone(), serde_json::to_vec(&**provider).unwrap_or_default());
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || private::replace(&file, &bytes)).await {
-                tracing::warn!("cannot save the identity provider's keys in {}: {error}", self.file.display());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || private::replace(&file, &bytes)).await
+            {
+                tracing::warn!(
+                    "cannot save the identity provider's keys in {}: {error}",
+                    self.file.display()
+                );
             }
         }
         let problem = fetched.as_ref().err().map(ToString::to_string);

@@ -112,7 +112,10 @@ impl Sso {
         }
         let session = session.ok_or_else(|| {
             let down = self.keys.problem().map(|_| ", and this peer cannot fetch its newest keys");
-            Refusal::Other(format!("no key of the identity provider has signed the token{}", down.unwrap_or_default()))
+            Refusal::Other(format!(
+                "no key of the identity provider has signed the token{}",
+                down.unwrap_or_default()
+            ))
         })?;
         let mut sessions = self.sessions.write().unwrap_or_else(PoisonError::into_inner);
         if sessions.0 != basis || sessions.1.len() >= SESSIONS_MAX {
@@ -140,7 +143,9 @@ impl Sso {
         let principal = policy::principal(&settings, &token.claims)?;
         // A name may change at the provider, so a user can also be suspended by subject.
         let subject = token.claims.get("sub").and_then(Value::as_str).map(|sub| format!("{SSO_PREFIX}{sub}"));
-        let suspended = |name: &String| self.directory.read().get::<Value>(SUSPENDED, &name.to_ascii_lowercase()).is_some();
+        let suspended = |name: &String| {
+            self.directory.read().get::<Value>(SUSPENDED, &name.to_ascii_lowercase()).is_some()
+        };
         if suspended(&principal.name) || subject.as_ref().is_some_and(suspended) {
             return Err(Refusal::Other(format!("an administrator has suspended {}", principal.name)));
         }

@@ -41,16 +41,20 @@ pub(super) fn validity(settings: &SsoSettings, claims: &Claims, now: WallTime) -
     if claims.get("iss").and_then(Value::as_str) != Some(&settings.issuer) {
         return refuse("the token is not from this mesh's identity provider");
     }
-    let ours = |audience: &str| audience == settings.client_id || Some(audience) == settings.audience.as_deref();
+    let ours =
+        |audience: &str| audience == settings.client_id || Some(audience) == settings.audience.as_deref();
     if !strings(claims.get("aud")).any(ours) {
         return refuse("the token is meant for another audience");
     }
-    let Some(expiry) = claims.get("exp").and_then(Value::as_f64) else { return refuse("the token has no expiry") };
+    let Some(expiry) = claims.get("exp").and_then(Value::as_f64) else {
+        return refuse("the token has no expiry");
+    };
     let expiry = WallTime((expiry * 1_000.0) as u64);
     if expiry.0 <= now.0 {
         return Err(Refusal::Expired);
     }
-    let begun = |start: &Value| start.as_f64().is_some_and(|at| at <= now.0 as f64 / 1_000.0 + CLOCK_SKEW_SECS);
+    let begun =
+        |start: &Value| start.as_f64().is_some_and(|at| at <= now.0 as f64 / 1_000.0 + CLOCK_SKEW_SECS);
     if !claims.get("nbf").is_none_or(begun) {
         return refuse("the token is not valid yet. Check the clocks of this peer and the identity provider");
     }
@@ -83,12 +87,19 @@ pub(super) fn principal(settings: &SsoSettings, claims: &Claims) -> Result<Princ
     Ok(Principal { name, role, tenants, priority_max: settings.priority_max })
 }
 
-fn person<'a>(settings: &'a SsoSettings, claims: &'a Claims) -> Result<(&'a str, Vec<&'a SsoMapping>), Refusal> {
+fn person<'a>(
+    settings: &'a SsoSettings,
+    claims: &'a Claims,
+) -> Result<(&'a str, Vec<&'a SsoMapping>), Refusal> {
     let from = &settings.name_claim;
     let Some(name) = claim(claims, from).and_then(Value::as_str).filter(|name| is_name(name)) else {
-        return refuse(format!("the token's claim {from} must be 1 to {NAME_BYTES_MAX} visible ASCII characters"));
+        return refuse(format!(
+            "the token's claim {from} must be 1 to {NAME_BYTES_MAX} visible ASCII characters"
+        ));
     };
-    if from == "email" && claims.get("email_verified").is_some_and(|verified| *verified != true && *verified != "true") {
+    if from == "email"
+        && claims.get("email_verified").is_some_and(|verified| *verified != true && *verified != "true")
+    {
         return refuse("the identity provider has not verified the user's email address");
     }
     let second_factor = strings(claims.get("amr")).any(|method| method == "mfa")
@@ -110,7 +121,8 @@ pub(crate) fn validate(settings: &SsoSettings) -> Result<(), String> {
         let allowed = |c: char| !c.is_control() && (spaces || c != ' ');
         let good = (1..=WORD_BYTES_MAX).contains(&text.len()) && text.chars().all(allowed);
         let forbidden = if spaces { "control characters" } else { "spaces or control characters" };
-        good.then_some(()).ok_or_else(|| format!("{field}: it must be 1 to {WORD_BYTES_MAX} bytes, without {forbidden}"))
+        good.then_some(())
+            .ok_or_else(|| format!("{field}: it must be 1 to {WORD_BYTES_MAX} bytes, without {forbidden}"))
     };
     word("client_id", &settings.client_id, false)?;
     word("name_claim", &settings.name_claim, true)?;
@@ -136,7 +148,9 @@ pub(crate) fn validate(settings: &SsoSettings) -> Result<(), String> {
             return Err(format!("{name}: each tenant {}", words::NAME));
         }
         match (role, tenants.is_empty()) {
-            (Role::Admin, false) => return Err(format!("{name}: an administrator has all tenants, so name none")),
+            (Role::Admin, false) => {
+                return Err(format!("{name}: an administrator has all tenants, so name none"));
+            }
             (Role::Member, true) => return Err(format!("{name}: a member needs at least one tenant")),
             _ => {}
         }

@@ -1,0 +1,234 @@
+//! `starling login`, `logout`, `whoami` and `context`: signs in to a mesh, and keeps what later commands need for it.
+
+pub(crate) mod contexts;
+pub(crate) mod provider;
+mod trust;
+
+use std::io::Read;
+
+use clap::{Args, Subcommand};
+use contexts::Context;
+use serde_json::{Value, json};
+use starling_client::documents::{SsoOffer, WhoAmI, wall_now};
+use starling_client::oidc::{self, TOKEN_BYTES_MAX};
+use starling_host::say;
+use starling_model::access::Role;
+use starling_model::input::words;
+
+use crate::output::count;
+use crate::{Asking, CommandResult, Failure, Global, Reply, Style, Table, brief, connect, plain};
+
+/// `starling login`.
+#[derive(Debug, Clone, Args)]
+pub struct LoginArgs {
+    /// API addresses of one or more peers, as HOST or HOST:PORT (default: those of the context)
+    #[arg(value_name = "PEER")]
+    peers: Vec<String>,
+    /// SHA-256 fingerprint of the mesh's root certificate, as `starling trust show` prints it
+    #[arg(long, value_name = "HEX", value_parser = trust::fingerprint)]
+    fingerprint: Option<String>,
+}
+
+/// `starling context`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ContextCommand {
+    /// List the saved contexts
+    List,
+    /// Make a context the current one
+    Use {
+        /// Name of the context
+        name: String,
+    },
+    /// Log out of a context, and delete it
+    Rm {
+        /// Name of the context
+        name: String,
+    },
+}
+
+/// `starling login`
+pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
+    let saved = contexts::load()?;
+    let mut name = global.context.clone();
+    if name.as_deref().is_some_and(|name| !words::name(name)) {
+        return Err(Failure::usage(
+            format!("a context's name {}", words::NAME),
+            "choose another with --context",
+        ));
+    }
+    let given = if args.peers.is_empty() { global.peer.clone() } else { Some(args.peers.join(",")) };
+    let (mut context, targets) = match given {
+        Some(list) => {
+            let targets = connect::targets(&list)?;
+            (
+                Context { peers: targets.iter().map(ToString::to_string).collect(), ..Context::default() },
+                targets,
+            )
+        }
+        None => {
+            let (own, old) = saved.pick(name.as_deref())?;
+            name = Some(own);
+            (Context { peers: old.peers.clone(), ..Context::default() }, old.targets())
+        }
+    };
+    let root = trust::root(&targets, global.ca.as_deref(), args.fingerprint.as_deref(), &saved).await?;
+    context.ca = root.certificate;
+    let token = match global.token.as_deref() {
+        Some("-") => read_token()?,
+        Some(token) => token.to_owned(),
+        None => {
+            let offer: SsoOffer = context.client(targets.clone(), None)?.get("/v1/sso").await?;
+            if !offer.enabled {
+                let hint =
+                    "ask an administrator for a token (`starling user token NAME`), and give it with --token";
+                return Err(Failure::usage("this mesh has no single sign-on", hint));
+            }
+            let (token, renewal) = provider::sign_in(&offer).await?;
+            context.renewal = renewal;
+            token
+        }
+    };
+    let client = context.client(targets, Some(&token))?;
+    let who: WhoAmI = client.get("/v1/whoami").await?;
+    if matches!(&*who.method, "user_token" | "sso") {
+        context.learn(client.get("/v1/endpoints").await?, wall_now().0);
+    }
+    (context.mesh, context.user) = (who.mesh.clone(), who.name.clone());
+    (context.token, context.last) = (Some(token), Some(client.target().to_string()));
+    let peers: Vec<String> = context.targets().iter().map(ToString::to_string).collect();
+    let name = contexts::update(|all| {
+        let same_mesh =
+            || all.contexts.iter().find(|(_, old)| old.mesh == who.mesh).map(|(name, _)| name.clone());
+        let name = name.or_else(same_mesh).unwrap_or_else(|| match who.peer.to_string() {
+            taken if all.contexts.contains_key(&taken) => format!("{taken}-{:.8}", plain(&who.mesh)),
+            free => free,
+        });
+        all.contexts.insert(name.clone(), context);
+        all.current = Some(name.clone());
+        Ok(name)
+    })?;
+    let mut text = format!("logged in as {}\n", rights(&who));
+    text += &format!(
+        "the context {name} knows {}, and trusts the root {}\n",
+        count(peers.len(), "API endpoint"),
+        root.fingerprint
+    );
+    if connect::has_own_peer(global) {
+        text += &format!("commands still go to this machine's own peer unless you give --context {name}\n");
+    }
+    let mut document = json!(who);
+    (document["context"], document["peers"]) = (json!(name), json!(peers));
+    document["fingerprint"] = json!(root.fingerprint);
+    Ok(Reply::new(&document, text))
+}
+
+fn read_token() -> Result<String, Failure> {
+    let mut text = String::new();
+    let read = std::io::stdin().take(TOKEN_BYTES_MAX as u64 + 2).read_to_string(&mut text);
+    let token = text.trim();
+    if read.is_err()
+        || !(1..=TOKEN_BYTES_MAX).contains(&token.len())
+        || !token.bytes().all(|b| b.is_ascii_graphic())
+    {
+        return Err(Failure::usage(
+            "standard input does not hold a token",
+            "run `starling login PEER --token - < FILE`",
+        ));
+    }
+    Ok(token.to_owned())
+}
+
+fn rights(who: &WhoAmI) -> String {
+    let tenants = match (who.role, &who.tenants[..]) {
+        (Role::Admin, _) => "all tenants".to_owned(),
+        (_, []) => "no tenant".to_owned(),
+        (_, tenants) => tenants.join(", "),
+    };
+    plain(&format!("{} ({} of {tenants})", who.name, who.role))
+}
+
+/// `starling whoami`
+pub async fn whoami(asking: &Asking) -> CommandResult {
+    let who: WhoAmI = asking.client.get("/v1/whoami").await?;
+    let method = match &*who.method {
+        "socket" => "the local socket",
+        "api_token" => "the peer's api.token",
+        "user_token" => "a user token",
+        "certificate" => "a member's certificate",
+        "sso" => "single sign-on",
+        other => other,
+    };
+    let left = who
+        .expires_at_ms
+        .map(|at| format!("; the token expires in {}", brief(at.saturating_sub(wall_now().0))));
+    let text = format!(
+        "{}\npriority up to {}\nauthenticated by {}{}\nanswered by {} at {}\n",
+        rights(&who),
+        who.priority_max,
+        plain(method),
+        left.unwrap_or_default(),
+        who.peer,
+        asking.client.target()
+    );
+    Ok(Reply::new(&who, text))
+}
+
+/// `starling logout`. The peers and the root certificate are kept for the next login.
+pub async fn logout(name: Option<&str>) -> CommandResult {
+    let (name, old) = contexts::update(|all| {
+        let (name, old) = all.pick(name)?;
+        all.contexts.insert(name.clone(), Context { token: None, renewal: None, ..old.clone() });
+        Ok((name, old))
+    })?;
+    if let Some(renewal) = &old.renewal
+        && let Some(url) = &renewal.revocation_endpoint
+        && let Err(error) = oidc::revoke(url, &renewal.client_id, &renewal.refresh_token).await
+    {
+        say!(
+            "starling: warning: the refresh token was deleted here, but not revoked: {}",
+            plain(&error.to_string())
+        );
+    }
+    Ok(Reply::new(&json!({ "context": name }), format!("logged out of {name}\n")))
+}
+
+/// `starling context`
+pub async fn context(global: &Global, command: ContextCommand) -> CommandResult {
+    match command {
+        ContextCommand::List => list(Style::new(global.color)),
+        ContextCommand::Use { name } => contexts::update(|all| {
+            all.current = Some(all.pick(Some(&name))?.0);
+            Ok(Reply::new(&json!({ "context": name }), format!("the current context is {name}\n")))
+        }),
+        ContextCommand::Rm { name } => {
+            logout(Some(&name)).await?;
+            contexts::update(|all| {
+                all.contexts.remove(&name);
+                all.current.take_if(|current| *current == name);
+                Ok(Reply::new(&json!({ "context": name }), format!("deleted the context {name}\n")))
+            })
+        }
+    }
+}
+
+fn list(style: Style) -> CommandResult {
+    let all = contexts::load()?;
+    let (mut table, mut entries) =
+        (Table::new(style, &["CURRENT", "NAME", "USER", "PEERS"]), Vec::<Value>::new());
+    for (name, context) in &all.contexts {
+        let (current, user) =
+            (all.current.as_ref() == Some(name), context.token.as_ref().map(|_| &context.user));
+        let peers: Vec<String> = context.targets().iter().map(ToString::to_string).collect();
+        let shown = user.map_or_else(|| "(logged out)".into(), |user| plain(user));
+        table.row([if current { "*" } else { "" }.to_owned(), plain(name), shown, peers.join(", ")]);
+        entries.push(
+            json!({ "name": name, "current": current, "user": user, "mesh": context.mesh, "peers": peers }),
+        );
+    }
+    let text = if entries.is_empty() {
+        "no contexts; `starling login PEER` adds one\n".into()
+    } else {
+        table.render()
+    };
+    Ok(Reply::new(&json!({ "contexts": entries }), text))
+}
