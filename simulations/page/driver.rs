@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -14,12 +15,16 @@ use serde_json::{Value, json};
 pub const LONG: Duration = Duration::from_secs(40);
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
+/// Browsers run one at a time, because each keeps a small machine busy.
+static TURN: Mutex<()> = Mutex::new(());
+
 /// A session in a browser of its own. Dropping it ends both processes.
 pub struct Browser {
     driver: Child,
     port: u16,
     session: String,
     _profile: tempfile::TempDir,
+    _turn: MutexGuard<'static, ()>,
 }
 
 /// Where a program is, by the names that distributions give it.
@@ -34,6 +39,7 @@ impl Browser {
     pub fn start() -> Option<Self> {
         let driver = found(&["chromedriver"])?;
         let browser = found(&["chromium", "chromium-browser", "google-chrome"])?;
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let profile = tempfile::tempdir().expect("a folder");
         let mut child = Command::new(driver)
             .arg("--port=0")
@@ -50,7 +56,7 @@ impl Browser {
                 break rest.trim_end().trim_end_matches('.').parse().expect("a port");
             }
         };
-        let mut this = Self { driver: child, port, session: String::new(), _profile: profile };
+        let mut this = Self { driver: child, port, session: String::new(), _profile: profile, _turn };
         let profile = format!("--user-data-dir={}", this._profile.path().display());
         let args = [
             "--headless=new",

@@ -50,10 +50,10 @@ fn pictures() -> PathBuf {
     pictures
 }
 
-/// Nothing is wrong with what is shown, on any screen and in any colours; with pictures.
-fn looks_right(browser: &Browser, name: &str) {
+/// Nothing is wrong with what is shown, on these screens and in any colours; with pictures.
+fn looks_right_on(browser: &Browser, name: &str, screens: &[(u32, u32)]) {
     let pictures = pictures();
-    for (width, height) in [(360, 1100), (1280, 900), (3840, 2160)] {
+    for &(width, height) in screens {
         for colours in ["light", "dark"] {
             browser.screen(width, height, colours);
             let wrong = browser.run(CHECKS);
@@ -79,7 +79,7 @@ impl Scene {
     }
 
     fn looks_right(&self, name: &str) {
-        looks_right(&self.browser, name);
+        looks_right_on(&self.browser, name, &[(360, 1100), (1280, 900), (3840, 2160)]);
     }
 
     /// The document was not loaded anew since `mark`.

@@ -9,10 +9,15 @@ use serde_json::Value;
 
 use super::driver::Browser;
 use super::harness::{ask, cli, command, get, kill_attempts, until};
-use super::looks_right;
+use super::looks_right_on;
 use super::provider::{CLIENT_ID, Provider};
 
 const FORM: &str = "document.querySelector('#signin')?.hidden === false";
+
+/// Pictures of a 4K screen take seconds, and these pages have no layout of their own for it.
+fn looks_right(browser: &Browser, name: &str) {
+    looks_right_on(browser, name, &[(360, 800), (1280, 720)]);
+}
 
 /// One peer with both kinds of listener, and a browser.
 struct Scene {

@@ -39,13 +39,13 @@ pub async fn tenants(State(api): State<Api>) -> Response {
         let names: BTreeSet<&String> = names.collect();
         let columns = [
             ("Tenant", ""),
-            ("GPUs", "opt"),
-            ("In use", "n"),
+            ("Share of the GPU quota", "opt"),
+            ("GPUs", "n"),
             ("Quota", "n"),
-            ("Running", "n opt"),
-            ("Pending", "n opt"),
-            ("Storage", "opt"),
-            ("Stored", "n"),
+            ("Jobs running", "n opt"),
+            ("Jobs pending", "n opt"),
+            ("Share of the storage quota", "opt"),
+            ("Storage", "n"),
             ("Quota", "n"),
         ];
         let rows = html! {
@@ -237,7 +237,7 @@ fn clusters(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
             tr data-key={ "c-" (name.as_str()) } {
                 th.tight scope="row" { (html::cluster_link(name)) }
                 (cell(running.attempts)) (cell(running.gpus))
-                td.soft { @if let Some(why) = waits { (cut(&html::sentence(why), 200)) } }
+                td.soft { @if let Some(why) = waits { (cut(&html::sentence(why), 200)) } @else { "no" } }
             }
         }
     };
