@@ -94,6 +94,8 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 8] = [
             "links_up",
             "probe_bytes",
             "probes",
+            "relay_refused",
+            "relay_repeated",
             "relayed_frames",
             "relayed_requests",
             "renewals",

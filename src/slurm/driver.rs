@@ -138,7 +138,7 @@ pub struct Submission {
     /// Options by their long names; an empty value is a flag.
     pub options: Vec<(String, String)>,
     /// The user whose job it is; none for the peer's own.
-    pub user: Option<UnixUser>,
+    pub user: Option<Box<UnixUser>>,
 }
 
 /// An answer that says nothing about the jobs: Slurm, or the way to it, did not work. Nothing is concluded from it.

@@ -81,7 +81,7 @@ impl Kept {
             folder: dir.to_owned(),
             output: dir.join("slurm.out"),
             options: self.options.clone(),
-            user: self.user.clone(),
+            user: self.user.clone().map(Box::new),
         }
     }
 }

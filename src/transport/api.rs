@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-pub use quinn::{RecvStream, SendStream};
 use starling_base::{PeerName, Span, StoreId};
 use starling_protocol::api::Flash;
 use starling_protocol::message::Message;
+
+pub use super::stream::{RecvStream, SendStream};
 
 /// Largest head of a request.
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
@@ -102,6 +103,18 @@ pub trait Admission: Send + Sync + 'static {
         None
     }
 
+    /// Whether a member has said, under its own signature, that its version cannot authenticate relayed messages.
+    fn is_older(&self, name: &PeerName) -> bool {
+        let _ = name;
+        false
+    }
+
+    /// Whether a member holds the CA key. Only such a relay is believed about what an older member has said.
+    fn can_admit(&self, name: &PeerName) -> bool {
+        let _ = name;
+        false
+    }
+
     /// The signed line of this name, to be shown; none where there is none.
     fn line(&self, name: &PeerName) -> Option<Vec<u8>> {
         let _ = name;
@@ -122,8 +135,8 @@ pub trait JoinHandler: Send + Sync + 'static {
     async fn handle(&self, request: Vec<u8>) -> Vec<u8>;
 }
 
-/// What arrived. `from` is proven by its certificate; where `via` is set, that member passed the frame on
-/// and vouches for `from`.
+/// What arrived. `from` and `origin` are proven by their own keys, also where `via` names a relay. Only for a member
+/// of an older version, a relay that holds the CA key vouches instead.
 #[derive(Debug)]
 pub enum Incoming {
     /// Messages for the core.

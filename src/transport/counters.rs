@@ -65,6 +65,10 @@ counters! {
     shed_flash,
     /// Relayed frames dropped so.
     shed_relay,
+    /// Relayed frames, requests and flashes that could not be shown to come from their origin.
+    relay_refused,
+    /// Relayed frames that had arrived before.
+    relay_repeated,
     /// Flashes heard again.
     flash_repeated,
     /// Flashes that came too late.

@@ -2,10 +2,10 @@
 //!
 //! The origin sends to everybody that it is linked to. Whom that cannot reach, two others are asked to tell: at once
 //! where there is no link, and after a moment where nothing acknowledged the flash (a pair that was cut has links on
-//! both sides until they have been silent for long enough). A receiver passes a flash on only to somebody whom the
-//! origin does not seem to know of. So a flash costs one message per peer; when every receiver passed each on to
-//! three others, four fifths of the work was copies, and in a mesh of many peers on few cores everybody waited for
-//! it. Peers of an older build still do that, and what they pass on is heard as ever.
+//! both sides until they have been silent for long enough). A detour carries the flash in a signed envelope, so a
+//! flash costs one message per peer, and a signature only for each peer that is not linked.
+//!
+//! Members of an older version cannot sign or verify. Their flashes, and flashes for them, are passed on unsigned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::api::Incoming;
 use super::inbox::Room;
 use super::link::{Item, Lane, Link};
+use super::relay;
 use super::shared::{Shared, lock};
 use super::wire::{Control, FlashFrame, FrameError};
 
@@ -45,7 +46,7 @@ pub(super) struct Flashes {
 
 /// A sliding window over the sequence numbers of one origin's boot.
 #[derive(Debug, Default)]
-struct Heard {
+pub(super) struct Heard {
     incarnation: u64,
     top: u64,
     seen: BTreeSet<u64>,
@@ -53,7 +54,7 @@ struct Heard {
 
 impl Heard {
     /// True the first time.
-    fn first(&mut self, incarnation: u64, sequence: u64) -> bool {
+    pub fn first(&mut self, incarnation: u64, sequence: u64) -> bool {
         if incarnation < self.incarnation {
             return false;
         }
@@ -133,24 +134,33 @@ fn detour(shared: &Arc<Shared>, frame: &FlashFrame, mut to: Vec<PeerName>) {
     // So many at once are this peer's own trouble, or all of them are gone: some of them, then.
     lock(&shared.rng).shuffle(&mut to);
     to.truncate(DETOURS_MAX);
-    let mut asked: BTreeMap<PeerName, (Arc<Link>, Vec<PeerName>)> = BTreeMap::new();
-    for peer in &to {
-        let mut relays = shared.pool.relays_to(peer);
-        relays.retain(|link| link.passes && !to.contains(&link.peer));
-        lock(&shared.rng).shuffle(&mut relays);
-        for link in relays.into_iter().take(RELAYS_ASKED) {
-            asked.entry(link.peer.clone()).or_insert_with(|| (link, Vec::new())).1.push(peer.clone());
-        }
-    }
     let now = shared.clock_ms();
     let age = now.saturating_sub(frame.stamp_ms);
-    if age >= frame.left_ms {
+    if to.is_empty() || age >= frame.left_ms {
         return;
     }
+    let frame = FlashFrame { hops: 1, stamp_ms: now, left_ms: frame.left_ms - age, ..frame.clone() };
+    let mut asked: BTreeMap<PeerName, (Arc<Link>, Vec<PeerName>)> = BTreeMap::new();
+    for peer in &to {
+        let (mut relays, is_older) = (shared.pool.relays_to(peer), shared.admission.is_older(peer));
+        let may_pass = |link: &Link| !is_older || link.passes && relay::may_vouch(shared, link, peer);
+        relays.retain(|link| !to.contains(&link.peer) && may_pass(link));
+        lock(&shared.rng).shuffle(&mut relays);
+        relays.truncate(RELAYS_ASKED);
+        shared.counters.flash_detours.add(relays.len() as u64);
+        if is_older {
+            for link in relays {
+                asked.entry(link.peer.clone()).or_insert_with(|| (link, Vec::new())).1.push(peer.clone());
+            }
+        } else if !relays.is_empty()
+            && !codec::encode(&frame)
+                .is_ok_and(|bytes| relay::send_sealed(shared, &relays, peer, Kind::Flash, &bytes))
+        {
+            shared.counters.shed_flash.add(1);
+        }
+    }
     for (link, to) in asked.into_values() {
-        shared.counters.flash_detours.add(to.len() as u64);
-        let frame = FlashFrame { hops: 1, stamp_ms: now, left_ms: frame.left_ms - age, ..frame.clone() };
-        shared.control(&link, &Control::Pass { frame: Box::new(frame), to });
+        shared.control(&link, &Control::Pass { frame: Box::new(frame.clone()), to });
     }
 }
 
@@ -204,28 +214,61 @@ pub(super) async fn receive(
     if frame.origin == *shared.me() || !known {
         return Ok(());
     }
+    if !direct && !relay::may_vouch(shared, link, &frame.origin) {
+        relay::refuse(shared, link, &frame.origin, &"a flash is not signed");
+        return Ok(());
+    }
     // Its age by the clock of the peer that handed it over: a stream may lie for as long as a partition lasts.
     let now = shared.clock_ms();
     let age = link.their_clock_ms(now).saturating_sub(frame.stamp_ms);
-    let left = frame.left_ms.min(shared.config.flash_ttl.as_millis());
-    if age >= left {
-        shared.counters.flash_expired.add(1);
-        return Ok(());
-    }
-    if !lock(&shared.flashes).first(&frame) {
-        shared.counters.flash_repeated.add(1);
-        return Ok(());
-    }
-    shared.flash_delay.observe(age as f64 / 1e3);
+    let Some(left) = time_left(shared, &frame, age) else { return Ok(()) };
     if direct {
-        (frame.hops, frame.stamp_ms, frame.left_ms) = (1, now, left - age);
-        let onward = onward(shared, link);
+        (frame.hops, frame.stamp_ms, frame.left_ms) = (1, now, left);
+        let mut onward = onward(shared, link);
+        onward.retain(|to| shared.admission.is_older(&link.peer) || shared.admission.is_older(&to.peer));
         shared.counters.flash_forwarded.add(onward.len() as u64);
-        push(shared, &frame, &onward);
+        if !onward.is_empty() {
+            push(shared, &frame, &onward);
+        }
     }
     let item = Incoming::Flash { from: link.peer.clone(), origin: frame.origin, flash: frame.flash };
     shared.inbox.put(item, room).await;
     Ok(())
+}
+
+/// One came in an envelope that `origin` has signed.
+pub(super) async fn receive_sealed(
+    shared: &Shared,
+    relay: &Link,
+    origin: &PeerName,
+    payload: &[u8],
+    age_ms: u64,
+    room: Room,
+) -> Result<(), FrameError> {
+    let frame: FlashFrame = codec::decode(payload, FLASH_BYTES_MAX)?;
+    if frame.origin != *origin {
+        return Err(CodecError::Malformed("a flash with a false origin".into()).into());
+    }
+    if time_left(shared, &frame, age_ms).is_some() {
+        let item = Incoming::Flash { from: relay.peer.clone(), origin: frame.origin, flash: frame.flash };
+        shared.inbox.put(item, room).await;
+    }
+    Ok(())
+}
+
+/// How many more milliseconds a flash is of use; none if it is too old, or was heard before.
+fn time_left(shared: &Shared, frame: &FlashFrame, age: u64) -> Option<u64> {
+    let left = frame.left_ms.min(shared.config.flash_ttl.as_millis());
+    if age >= left {
+        shared.counters.flash_expired.add(1);
+        return None;
+    }
+    if !lock(&shared.flashes).first(frame) {
+        shared.counters.flash_repeated.add(1);
+        return None;
+    }
+    shared.flash_delay.observe(age as f64 / 1e3);
+    Some(left - age)
 }
 
 /// A few linked peers that the origin does not say it reaches. All who are linked to such a one see that: each goes

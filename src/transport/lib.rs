@@ -9,6 +9,7 @@
 //!   `receive`, `inbox` (bounded way to the runtime)
 //! - services on links: `flash`, `relay`, `meter` (RTT, loss, bandwidth), `join` (strangers with a token),
 //!   `trust_channel` (renewals and rotations), `upkeep` (what happens by the clock), `counters`
+//! - end to end through a relay: `envelope` (frames), `relay_tls` and `stream` (requests)
 //! - bulk data: `tcp` (TLS over TCP between members), `tunnel` (the fallback inside a link)
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
@@ -17,6 +18,7 @@ pub mod api;
 mod certs;
 mod counters;
 mod dial;
+mod envelope;
 mod flash;
 mod greet;
 mod handshake;
@@ -30,9 +32,11 @@ mod net;
 mod pool;
 mod receive;
 mod relay;
+mod relay_tls;
 mod root;
 mod shared;
 mod state;
+mod stream;
 mod tcp;
 #[cfg(test)]
 mod tests;

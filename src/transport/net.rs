@@ -27,7 +27,7 @@ use super::link::{BATCH_BYTES_MAX, Item, Lane, close};
 use super::shared::{EXTRA_LINE, Parts, Shared, lock};
 use super::{certs, dial, flash, greet, relay, tls, upkeep};
 
-/// Room in a frame for a relay's head.
+/// Room in a frame for a relay's head and an envelope.
 const RELAY_ROOM: usize = 1_024;
 
 /// A peer's endpoint: one socket, one link per peer. Cheap to clone.
@@ -182,7 +182,7 @@ impl Net {
         if let Some(link) = self.shared.pool.link(to) {
             let limit = self.shared.config.hello_timeout;
             match timeout(limit.to_std(), relay::open_direct(&link, &head)).await {
-                Ok(Ok((send, recv))) => return Ok((send, recv, None)),
+                Ok(Ok((send, recv))) => return Ok((send.into(), recv.into(), None)),
                 // The link stands and its peer takes no more: a detour would only hide that.
                 Err(_late) if link.alive() => return Err(NetError::Timeout(limit)),
                 Ok(Err(_)) | Err(_) => {}
@@ -240,6 +240,7 @@ impl Net {
         pool.set_members(members, self.shared.config.dial_stagger.to_std());
         let members = pool.members();
         lock(&self.shared.flashes).retain(|origin| members.contains(origin));
+        lock(&self.shared.envelopes).retain(|origin| members.contains(origin));
         for link in pool.all_links() {
             let admitted = self.shared.admission.admitted(&link.peer, &link.store);
             if let Err(why) = admitted.and_then(|()| self.shared.check_key(&link.peer, &link.key)) {

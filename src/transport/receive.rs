@@ -146,7 +146,8 @@ async fn on_bi(
     if kind == Kind::RelayRequest {
         return relay::receive_request(&shared, &link, head.into(), room, send, recv).await;
     }
-    let item = Incoming::Request { from: link.peer.clone(), via: None, head, send, recv };
+    let item =
+        Incoming::Request { from: link.peer.clone(), via: None, head, send: send.into(), recv: recv.into() };
     shared.inbox.put(item, room).await;
     Ok(())
 }

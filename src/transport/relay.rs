@@ -1,6 +1,8 @@
 //! One hop through a peer that reaches both: frames, and requests with their streams.
 //!
-//! The relay's own link proves the relay; for the peer behind it the relay vouches, and `via` says so.
+//! A relay is not trusted. Frames travel in signed envelopes (`envelope`), and requests in TLS (`relay_tls`). Both fit
+//! into the frames that older relays pass on. Members of an older version know neither, so their messages travel plain,
+//! and only through relays that hold the CA key and could pose as any member anyway.
 //! What was passed on once is never passed on again.
 
 use std::sync::Arc;
@@ -13,33 +15,60 @@ use starling_protocol::codec::{self, Kind};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::api::{HEAD_BYTES_MAX, Incoming, NetError};
+use super::api::{self, HEAD_BYTES_MAX, Incoming, NetError};
+use super::envelope::{self, Opened, Rejected};
 use super::inbox::Room;
 use super::link::{Item, Lane, Link, close};
 use super::shared::{Shared, lock};
 use super::wire::{self, FrameError, RelayHead};
-use super::{receive, tunnel};
+use super::{flash, receive, relay_tls, tunnel};
 
 /// Relays tried for one request.
 const RELAYS_TRIED_MAX: usize = 3;
 /// The relay's word that the far side has the request.
 const ACCEPTED: u8 = b'+';
+/// In the place of a request's kind: a TLS session follows. Every version passes this byte on unread.
+const IN_TLS: u8 = 0x81;
 /// Bytes of a stream that are passed on at once.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// A relayed stream that moves nothing for this long is cut.
 const QUIET_MAX: Duration = Duration::from_secs(600);
 
+/// Whether a relay may carry what is not authenticated, to or from this peer.
+pub(super) fn may_vouch(shared: &Shared, relay: &Link, peer: &PeerName) -> bool {
+    shared.admission.is_older(peer) && shared.admission.can_admit(&relay.peer)
+}
+
 /// Peers that say that they reach this one, in random order, so that a bad one does not stay chosen.
-fn relays(shared: &Shared, to: &PeerName) -> Vec<Arc<Link>> {
+fn relays(shared: &Shared, to: &PeerName, plain: bool) -> Vec<Arc<Link>> {
     let mut links = shared.pool.relays_to(to);
+    links.retain(|link| !plain || may_vouch(shared, link, to));
     lock(&shared.rng).shuffle(&mut links);
     links
 }
 
 /// Queues a frame for a peer that is not linked; false when nobody reaches it.
 pub(super) fn send(shared: &Arc<Shared>, to: &PeerName, kind: Kind, payload: &[u8]) -> bool {
-    let Some(relay) = relays(shared, to).into_iter().next() else { return false };
-    push(shared, &relay, &RelayHead::To(to.clone(), kind as u8), payload)
+    let plain = shared.admission.is_older(to);
+    let relays = relays(shared, to, plain);
+    match relays.first() {
+        None => false,
+        Some(relay) if plain => push(shared, relay, &RelayHead::To(to.clone(), kind as u8), payload),
+        Some(_) => send_sealed(shared, &relays[..1], to, kind, payload),
+    }
+}
+
+/// Queues one envelope at each of these relays.
+pub(super) fn send_sealed(
+    shared: &Arc<Shared>,
+    relays: &[Arc<Link>],
+    to: &PeerName,
+    kind: Kind,
+    payload: &[u8],
+) -> bool {
+    let (head, sealed) =
+        (RelayHead::To(to.clone(), Kind::Gossip as u8), envelope::seal(shared, to, kind, payload));
+    relays.iter().filter(|relay| push(shared, relay, &head, &sealed)).count() > 0
 }
 
 fn push(shared: &Arc<Shared>, link: &Arc<Link>, head: &RelayHead, payload: &[u8]) -> bool {
@@ -63,7 +92,14 @@ pub(super) async fn receive(
             if origin == *shared.me() || !shared.pool.members().contains(&origin) {
                 return Ok(());
             }
-            receive::deliver(shared, kind, inner, room, origin, Some(link.peer.clone())).await
+            if envelope::is_one(kind, &inner) {
+                receive_sealed(shared, link, origin, &inner, room).await;
+            } else if may_vouch(shared, link, &origin) {
+                receive::deliver(shared, kind, inner, room, origin, Some(link.peer.clone())).await?;
+            } else {
+                refuse(shared, link, &origin, &"it is not signed");
+            }
+            Ok(())
         }
         (RelayHead::To(to, kind), inner) => {
             let head = RelayHead::From(link.peer.clone(), Kind::try_from(kind)? as u8);
@@ -76,6 +112,29 @@ pub(super) async fn receive(
             Ok(())
         }
     }
+}
+
+async fn receive_sealed(shared: &Shared, relay: &Link, origin: PeerName, bytes: &Bytes, room: Room) {
+    let delivered = match envelope::open(shared, &origin, bytes) {
+        Ok(Opened { kind: Kind::Flash, payload, delay_ms }) => {
+            flash::receive_sealed(shared, relay, &origin, &payload, delay_ms, room).await
+        }
+        Ok(Opened { kind, payload, .. }) => {
+            receive::deliver(shared, kind, payload, room, origin.clone(), Some(relay.peer.clone())).await
+        }
+        Err(Rejected::Repeated) => return shared.counters.relay_repeated.add(1),
+        Err(Rejected::Forged) => return refuse(shared, relay, &origin, &"its signature is wrong"),
+    };
+    // The origin has signed this, so the relay is not to blame and keeps its link.
+    if let Err(error) = delivered {
+        refuse(shared, relay, &origin, &error);
+    }
+}
+
+/// The link stays: an honest relay passes on whatever it is given, and gossip about an upgrade takes a moment.
+pub(super) fn refuse(shared: &Shared, relay: &Link, origin: &PeerName, why: &dyn std::fmt::Display) {
+    shared.counters.relay_refused.add(1);
+    debug!(%origin, relay = %relay.peer, %why, "dropped a relayed message");
 }
 
 /// Opens a request straight.
@@ -91,9 +150,10 @@ pub(super) async fn open(
     to: &PeerName,
     head: &[u8],
     allowed: &(dyn Fn(&PeerName) -> bool + Sync),
-) -> Result<(SendStream, RecvStream, Option<PeerName>), NetError> {
+) -> Result<(api::SendStream, api::RecvStream, Option<PeerName>), NetError> {
+    let plain = shared.admission.is_older(to);
     let (inside, outside): (Vec<_>, Vec<_>) =
-        relays(shared, to).into_iter().partition(|link| allowed(&link.peer));
+        relays(shared, to, plain).into_iter().partition(|link| allowed(&link.peer));
     if inside.is_empty() && !outside.is_empty() {
         let mut names: Vec<&str> = outside.iter().map(|link| link.peer.as_str()).collect();
         names.sort_unstable();
@@ -102,14 +162,26 @@ pub(super) async fn open(
     }
     for relay in inside.into_iter().take(RELAYS_TRIED_MAX) {
         let attempt = async {
-            let hop = RelayHead::To(to.clone(), Kind::Request as u8);
-            let (send, mut recv) = open_with(&relay, &hop, head).await?;
+            // Of a request in TLS, the relay learns only whether it is bulk data, which must not delay anything else.
+            let is_bulk = head == tunnel::TUNNEL_HEAD;
+            let shown = if plain || is_bulk { head } else { &[] };
+            let hop = RelayHead::To(to.clone(), if plain { Kind::Request as u8 } else { IN_TLS });
+            let (send, mut recv) = open_with(&relay, &hop, shown).await?;
             let mut word = [0];
             recv.read_exact(&mut word).await?;
-            Ok::<_, FrameError>((send, recv, word[0]))
+            if word != [ACCEPTED] {
+                return Err(FrameError::Broken("the relay did not accept it".into()));
+            } else if plain {
+                return Ok((send.into(), recv.into()));
+            } else if is_bulk {
+                send.set_priority(tunnel::PRIORITY)?;
+            }
+            relay_tls::open(shared, to, (send, recv), head)
+                .await
+                .map_err(|e| FrameError::Broken(e.to_string()))
         };
         match timeout(shared.config.hello_timeout.to_std(), attempt).await {
-            Ok(Ok((send, recv, ACCEPTED))) => return Ok((send, recv, Some(relay.peer.clone()))),
+            Ok(Ok((send, recv))) => return Ok((send, recv, Some(relay.peer.clone()))),
             other => debug!(peer = %to, relay = %relay.peer, ?other, "a relay did not get through"),
         }
     }
@@ -141,13 +213,28 @@ pub(super) async fn receive_request(
         return Err(codec::CodecError::TooLarge { got: head.len(), max: HEAD_BYTES_MAX }.into());
     }
     match relay {
-        RelayHead::From(origin, _) => {
+        RelayHead::From(origin, kind) => {
             if origin == *shared.me() || !shared.pool.members().contains(&origin) {
                 return Ok(());
             }
-            let via = Some(link.peer.clone());
-            let item = Incoming::Request { from: origin, via, head: head.to_vec(), send, recv };
-            shared.inbox.put(item, room).await;
+            let accepted = if kind == IN_TLS {
+                drop(room);
+                if head == tunnel::TUNNEL_HEAD {
+                    send.set_priority(tunnel::PRIORITY)?;
+                }
+                relay_tls::accept(shared, link, &origin, (send, recv)).await
+            } else if may_vouch(shared, link, &origin) {
+                Ok((head.to_vec(), room, send.into(), recv.into()))
+            } else {
+                Err(std::io::Error::other("it is not authenticated"))
+            };
+            match accepted {
+                Ok((head, room, send, recv)) => {
+                    let via = Some(link.peer.clone());
+                    shared.inbox.put(Incoming::Request { from: origin, via, head, send, recv }, room).await;
+                }
+                Err(error) => refuse(shared, link, &origin, &error),
+            }
             Ok(())
         }
         RelayHead::To(to, kind) => {

@@ -17,6 +17,7 @@ use tracing::{debug, info, warn};
 
 use super::api::{Admission, Directory, NetConfig, NetError};
 use super::counters::Counters;
+use super::envelope::Envelopes;
 use super::flash::Flashes;
 use super::identity::{Identity, Issued};
 use super::inbox::{Arrivals, Inbox};
@@ -64,6 +65,7 @@ pub(super) struct Shared {
     pub tracker: TaskTracker,
     pub stop: CancellationToken,
     pub flashes: Mutex<Flashes>,
+    pub envelopes: Mutex<Envelopes>,
     pub join: Gate,
     pub trust: TrustChannel,
     pub rng: Mutex<Rng>,
@@ -105,6 +107,7 @@ impl Shared {
             tracker,
             stop,
             flashes: Mutex::default(),
+            envelopes: Mutex::default(),
             join: Gate::default(),
             trust: TrustChannel::default(),
             rng: Mutex::new(Rng::new(parts.seed)),

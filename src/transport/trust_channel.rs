@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use quinn::{Connection, RecvStream, SendStream, VarInt};
+use quinn::{Connection, VarInt};
 use starling_base::{PeerName, Span};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
@@ -18,7 +18,7 @@ use super::join::{self, Gate};
 use super::keys::PublicKey;
 use super::link::close;
 use super::shared::{Shared, lock};
-use super::{Net, handshake, tls};
+use super::{Net, RecvStream, SendStream, handshake, tls};
 
 /// The head of a request on a link.
 pub const TRUST_HEAD: &[u8] = b"\xffstarling-trust/1";
@@ -85,7 +85,7 @@ impl Net {
         }
     }
 
-    /// Asks a member on the trust channel. A relay may read and change both the question and the answer.
+    /// Asks a member on the trust channel. The handler must authenticate both the question and the answer.
     pub async fn ask_trust(&self, peer: &PeerName, question: &[u8]) -> Result<Vec<u8>, NetError> {
         let Ok((mut send, mut recv)) = self.open(peer, TRUST_HEAD.to_vec()).await else {
             let key = self.shared.admission.key_of(peer).filter(|_| !self.shared.pool.blocked(peer));

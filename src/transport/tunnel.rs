@@ -13,13 +13,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{RecvStream, SendStream};
 use starling_base::PeerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::Net;
+use super::{Net, RecvStream, SendStream};
 
 /// The head of a request that opens a tunnel. No encoded API request begins with this byte.
 pub const TUNNEL_HEAD: &[u8] = b"\xffstarling-data/1";

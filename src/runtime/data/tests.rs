@@ -20,7 +20,7 @@ use super::*;
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-struct Book(Mutex<BTreeMap<PeerName, SocketAddr>>);
+struct Book(Mutex<BTreeMap<PeerName, SocketAddr>>, Mutex<BTreeMap<PeerName, starling_transport::PublicKey>>);
 
 impl Directory for Book {
     fn addresses(&self, name: &PeerName) -> Vec<SocketAddr> {
@@ -29,6 +29,10 @@ impl Directory for Book {
 }
 
 impl Admission for Book {
+    fn key_of(&self, name: &PeerName) -> Option<starling_transport::PublicKey> {
+        lock(&self.1).get(name).copied()
+    }
+
     fn admitted(&self, _: &PeerName, _: &StoreId) -> std::result::Result<(), String> {
         Ok(())
     }
@@ -59,6 +63,7 @@ impl Peer {
         let joined =
             Identity::join(folder.path(), root.ca_certificate(), None, issued.expect("signs"), LIFETIME);
         let identity = Arc::new(joined.expect("joins"));
+        lock(&book.1).insert(name.clone(), identity.public());
         let bind = || {
             let reserved = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("binds");
             let config = NetConfig::new(reserved.local_addr().expect("is bound"), StoreId([1; 16]), 1);

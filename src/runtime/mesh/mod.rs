@@ -191,6 +191,7 @@ impl Mesh {
         picture.set_members(&list, (parts.now)().mono);
         let first = picture.refresh(&list, (parts.now)().mono).unwrap_or_default();
         let (view_tx, view) = watch::channel(Arc::new(first));
+        parts.roster.view.get_or_init(|| view.clone());
         let (directory, mut given) = watch::channel(None);
         let (directory_messages, messages) = mpsc::channel(DIRECTORY_MESSAGES_MAX);
         let (own, members, link, seed) =

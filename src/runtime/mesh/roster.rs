@@ -2,11 +2,14 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use starling_base::address::Address;
 use starling_base::{PeerName, StoreId};
+use starling_model::access::WIRE_ACCESS;
+use starling_model::report::View;
 use starling_transport::{Admission, Directory};
+use tokio::sync::watch;
 
 use super::addresses::AddressBook;
 use crate::members::{Members, Merge, SignedEntry};
@@ -15,12 +18,14 @@ use crate::members::{Members, Merge, SignedEntry};
 pub struct Roster {
     members: Arc<Members>,
     pub(super) book: AddressBook,
+    /// Has the version that each member has signed. It is set when the mesh starts.
+    pub(super) view: OnceLock<watch::Receiver<Arc<View>>>,
 }
 
 impl Roster {
     /// Over a member list; numeric addresses are known at once.
     pub fn new(members: Arc<Members>) -> Arc<Self> {
-        Arc::new(Self { book: AddressBook::load(members.clone()), members })
+        Arc::new(Self { book: AddressBook::load(members.clone()), members, view: OnceLock::new() })
     }
 
     pub(super) fn members(&self) -> &Members {
@@ -76,6 +81,15 @@ impl Admission for Roster {
 
     fn key_of(&self, name: &PeerName) -> Option<starling_transport::PublicKey> {
         self.members.list().member(name).map(|entry| entry.public_key)
+    }
+
+    fn is_older(&self, name: &PeerName) -> bool {
+        let wire = |view: &View| Some(view.members.get(name)?.report.as_ref()?.build.as_ref()?.wire);
+        self.view.get().and_then(|view| wire(&view.borrow())).is_some_and(|wire| wire < WIRE_ACCESS)
+    }
+
+    fn can_admit(&self, name: &PeerName) -> bool {
+        self.members.list().member(name).is_some_and(|entry| entry.can_admit)
     }
 
     fn line(&self, name: &PeerName) -> Option<Vec<u8>> {

@@ -152,6 +152,7 @@ async fn a_flash_that_comes_late_is_dropped() {
     let mut a = mesh.peer("a", 1);
     let (identity, _folder) = mesh.identity("hand", true);
     lock(&mesh.book.stores).insert(name("hand"), store(2));
+    lock(&mesh.book.older).insert(name("far"));
     a.net.set_members(vec![name("a"), name("hand"), name("far")]);
     let hand = ByHand::linked(&identity, 2, &a).await;
     // Its clock said 1,000,000 ms at the hello; the time to live is cut to ours of 5 s.

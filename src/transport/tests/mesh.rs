@@ -156,7 +156,7 @@ async fn a_flash_gets_round_a_pair_that_was_cut_without_a_word() {
     assert!(
         matches!(heard, Incoming::Flash { from, origin, .. } if from == *c.name() && origin == *a.name())
     );
-    assert_eq!((a.count("flash_detours"), c.count("flash_forwarded")), (1, 1));
+    assert_eq!(a.count("flash_detours"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

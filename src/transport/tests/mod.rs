@@ -2,6 +2,7 @@
 
 mod links;
 mod mesh;
+mod relays;
 mod strangers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,9 @@ fn message(n: u8) -> Message {
 struct Book {
     addresses: Mutex<BTreeMap<PeerName, SocketAddr>>,
     stores: Mutex<BTreeMap<PeerName, StoreId>>,
+    keys: Mutex<BTreeMap<PeerName, PublicKey>>,
+    older: Mutex<BTreeSet<PeerName>>,
+    keyless: Mutex<BTreeSet<PeerName>>,
     /// It is removed as soon as it was let in.
     once: Mutex<Option<PeerName>>,
 }
@@ -49,6 +53,15 @@ impl Directory for Book {
     }
 }
 impl Admission for Book {
+    fn key_of(&self, name: &PeerName) -> Option<PublicKey> {
+        lock(&self.keys).get(name).copied()
+    }
+    fn is_older(&self, name: &PeerName) -> bool {
+        lock(&self.older).contains(name)
+    }
+    fn can_admit(&self, name: &PeerName) -> bool {
+        !lock(&self.keyless).contains(name)
+    }
     fn admitted(&self, name: &PeerName, store: &StoreId) -> Result<(), String> {
         let mut stores = lock(&self.stores);
         let last = lock(&self.once).as_ref() == Some(name);
@@ -124,15 +137,22 @@ impl Mesh {
     }
 
     fn start(&self, identity: Identity, folder: tempfile::TempDir, disk: u8, boot: u64) -> Peer {
+        let key = identity.public();
+        lock(&self.book.keys).entry(identity.name().clone()).or_insert(key);
+        let peer = self.bind(identity, folder, disk, boot);
+        lock(&self.book.addresses).insert(peer.name().clone(), peer.net.local_addr());
+        peer
+    }
+
+    /// A peer that is not in the book.
+    fn bind(&self, identity: Identity, folder: tempfile::TempDir, disk: u8, boot: u64) -> Peer {
         let mut config = NetConfig::new(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), store(disk), boot);
         config.probe_every = Span::ZERO;
         config.linger = Span::millis(500);
         config.backoff_min = Span::millis(50);
         (self.tune)(&mut config);
         let book = self.book.clone();
-        let (net, incoming) =
-            Net::bind(config, Arc::new(identity), book.clone(), book.clone()).expect("binds");
-        lock(&book.addresses).insert(net.identity().name().clone(), net.local_addr());
+        let (net, incoming) = Net::bind(config, Arc::new(identity), book.clone(), book).expect("binds");
         Peer { net, incoming, folder }
     }
 
