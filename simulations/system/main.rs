@@ -4,7 +4,6 @@
 
 mod addresses;
 mod alerts;
-#[allow(dead_code, reason = "temporary")]
 mod as_user;
 mod audit;
 mod bad_input;
@@ -54,3 +53,4 @@ mod trust;
 mod tutorials;
 mod upgrade;
 mod user_files;
+mod users;

@@ -15,14 +15,14 @@ use tokio::task::JoinHandle;
 use super::harness::*;
 
 /// A peer inside this process, so that its pairs can be cut.
-struct Inside {
-    node: Arc<Node>,
+pub struct Inside {
+    pub node: Arc<Node>,
     listen: String,
     stop: oneshot::Sender<()>,
     ended: JoinHandle<()>,
 }
 
-fn name(text: &str) -> PeerName {
+pub fn name(text: &str) -> PeerName {
     PeerName::new(text).expect("a name")
 }
 
@@ -52,7 +52,7 @@ async fn start(folder: &Path, who: &str, join: Option<(String, std::net::SocketA
     Inside { node, listen, stop, ended }
 }
 
-async fn three(folder: &Path) -> Vec<Inside> {
+pub async fn three(folder: &Path) -> Vec<Inside> {
     let mut peers = vec![start(folder, "alpha", None).await];
     for who in ["beta", "gamma"] {
         let token = peers[0].node.token_create(Span::secs(60)).await.expect("a token");
@@ -62,7 +62,7 @@ async fn three(folder: &Path) -> Vec<Inside> {
     peers
 }
 
-async fn stop(peers: Vec<Inside>) {
+pub async fn stop(peers: Vec<Inside>) {
     for peer in peers {
         // It ends by itself if it has failed; the join says so.
         let _ = peer.stop.send(());

@@ -32,8 +32,8 @@ use super::web;
 
 /// Connections at once over all listeners.
 const CONNECTIONS_MAX: usize = 1_024;
-/// Of these, TCP connections that have not yet shown valid credentials.
-const UNAUTHENTICATED_MAX: usize = 512;
+/// Of these, TCP connections that have not yet shown valid credentials. Tests have few file descriptors.
+pub(crate) const UNAUTHENTICATED_MAX: usize = if cfg!(test) { 32 } else { 512 };
 /// A TLS handshake or a request's head that takes longer is cut off.
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 /// After the shutdown signal, open answers may go on for this long.

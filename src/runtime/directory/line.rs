@@ -42,7 +42,12 @@ pub trait Authority: CaSigner + 'static {
 
 impl Authority for Identity {
     fn root(&self) -> CurrentRoot {
-        CurrentRoot { number: 0, public: self.ca_public(), made_here: false }
+        let root = Identity::root(self);
+        CurrentRoot {
+            number: root.number,
+            public: root.public,
+            made_here: root.made_by.as_ref() == Some(self.name()),
+        }
     }
 }
 

@@ -243,7 +243,7 @@ impl Replicator {
         }
     }
 
-    async fn receive(&mut self, from: PeerName, message: Message) {
+    pub(super) async fn receive(&mut self, from: PeerName, message: Message) {
         match message {
             Message::Hash { hash, reply } => {
                 if hash == self.directory.read().hash() {

@@ -29,7 +29,7 @@ fn write_new(path: &Path) -> io::Result<String> {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("no randomness"))?;
     let token = data_encoding::BASE32_NOPAD.encode(&bytes).to_ascii_lowercase();
-    crate::decisions::replace(path, format!("{token}\n").as_bytes())?;
+    private::replace(path, format!("{token}\n").as_bytes())?;
     Ok(token)
 }
 
