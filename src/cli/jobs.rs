@@ -34,7 +34,12 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
     let mut path = format!("/v1/jobs?limit={}", args.limit);
     let (since, until) = (moment(&args.since), moment(&args.until));
     let cluster = args.cluster.as_ref().map(ToString::to_string);
+    let user = match args.mine {
+        true => Some(asking.client.get::<starling_client::documents::WhoAmI>("/v1/whoami").await?.name),
+        false => args.user.clone(),
+    };
     let asked = [
+        ("user", &user),
         ("name", &args.name),
         ("cluster", &cluster),
         ("tenant", &args.tenant),
@@ -158,6 +163,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         ("id", job.id.to_string()),
         ("name", plain(&job.name)),
         ("tenant", plain(&job.tenant)),
+        ("user", job.submitted_by.as_deref().map_or_else(|| "-".into(), plain)),
         ("state", format!("{}: {}", style.state(job.state.as_str()), plain(&job.summary()))),
         (
             "needs",

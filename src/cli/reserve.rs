@@ -17,9 +17,9 @@ use super::{Asking, CommandResult, Reply, exit};
 /// `starling reserve`.
 #[derive(Debug, Clone, Args)]
 pub struct ReserveArgs {
-    /// Tenant whose jobs may use the GPUs
-    #[arg(long, default_value = "default")]
-    pub tenant: String,
+    /// Tenant whose jobs may use the GPUs (default: your only tenant, or else `default`)
+    #[arg(long)]
+    pub tenant: Option<String>,
     /// Number of GPUs to reserve in each cluster
     #[arg(long, value_name = "N")]
     pub gpus: u32,
@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn what_is_asked_is_what_is_named() {
         let args = ReserveArgs {
-            tenant: "t".into(),
+            tenant: Some("t".into()),
             gpus: 8,
             gpu: vec!["H100".into()],
             cluster: vec![PeerName::new("a").expect("a name")],

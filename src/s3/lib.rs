@@ -22,7 +22,7 @@ use std::time::Duration;
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Result, Store};
 use starling_http::Proxies;
 use starling_model::config::S3Config;
-use starling_model::files::{CheckpointId, S3Address};
+use starling_model::files::{CheckpointId, S3Address, StoreScope};
 use starling_model::flow::Flow;
 use tokio::sync::Semaphore;
 
@@ -97,7 +97,9 @@ impl S3 {
         flow: &Flow,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<()> {
-        if let Some(why) = self.store_for(to)?.scope.refusal(&flow.regions, &flow.compliance) {
+        let scope = &self.store_for(to)?.scope;
+        let unlisted = (!scope.allows(&flow.tenant)).then_some("is not for this tenant (s3.tenants)");
+        if let Some(why) = unlisted.or(scope.refusal(&flow.regions, &flow.compliance)) {
             return Err(Error::new(
                 ErrorKind::Refused,
                 format!("the store for the bucket {} {why}", to.bucket),
@@ -117,6 +119,11 @@ impl S3 {
     /// Deletes the downloads of imports that nobody has resumed for a day. Blocks.
     pub fn sweep(&self) {
         import::sweep(&self.folder);
+    }
+
+    /// What this peer's store for an address may be used for, if it has one.
+    pub fn scope(&self, address: &S3Address) -> Option<&StoreScope> {
+        self.store_for(address).ok().map(|store| &store.scope)
     }
 
     fn store_for(&self, address: &S3Address) -> Result<&S3Config> {

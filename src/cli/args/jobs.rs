@@ -159,6 +159,12 @@ pub struct JobsArgs {
     /// Only jobs of this tenant
     #[arg(long)]
     pub tenant: Option<String>,
+    /// Only jobs that this user submitted
+    #[arg(long, value_name = "NAME")]
+    pub user: Option<String>,
+    /// Only jobs that you submitted
+    #[arg(long, conflicts_with = "user")]
+    pub mine: bool,
     /// Only jobs in these states, such as pending,running; `--state running` works too
     #[arg(long, value_parser = states::parse)]
     pub states: Option<String>,
@@ -181,7 +187,7 @@ pub struct JobsArgs {
     #[arg(long, default_value_t = 100, value_name = "N")]
     pub limit: usize,
     /// Show this cluster's queue instead, in order, with the reason why each job waits
-    #[arg(long, value_name = "CLUSTER", conflicts_with_all = ["tenant", "states", "name", "cluster", "since", "until", "before", "array", "complete"])]
+    #[arg(long, value_name = "CLUSTER", conflicts_with_all = ["tenant", "user", "mine", "states", "name", "cluster", "since", "until", "before", "array", "complete"])]
     pub at: Option<PeerName>,
     /// List the jobs of this array (otherwise an array is shown as one row)
     #[arg(long, value_name = "ID")]

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::json;
 use starling_base::Bytes;
 use starling_client::documents::{PutDocument, PutRequest, PutState, UploadLimitsDocument, size_words};
-use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER};
+use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
 use starling_data::{Limits, Progress};
 use starling_host::say;
 use starling_model::files::Tree;
@@ -108,8 +108,9 @@ async fn send_folder(
     request.tree = Some(Tree { id: scan.id(), files, bytes: Bytes(bytes) });
     post::<UploadLimitsDocument>(asking, &check, request).await?;
     upload::announce("uploading", folder, &scan);
-    let headers =
-        [(REGIONS_HEADER, request.regions.join(",")), (COMPLIANCE_HEADER, request.compliance.join(","))];
+    let mut headers =
+        vec![(REGIONS_HEADER, request.regions.join(",")), (COMPLIANCE_HEADER, request.compliance.join(","))];
+    headers.extend(request.tenant.clone().map(|tenant| (TENANT_HEADER, tenant)));
     upload::send(asking, &format!("{}/trees", path(name)), &headers, &scan).await
 }
 

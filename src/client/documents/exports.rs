@@ -77,8 +77,10 @@ impl ExportDocument {
 /// Why the export of a job's outputs cannot go on now, if so.
 pub(super) fn export_delay(record: &JobRecord, view: &View) -> Option<String> {
     let (_, to) = record.next_export().filter(|(stored, _)| matches!(stored.role, Role::Outputs(_)))?;
-    let mut able =
-        view.members.values().filter(|m| m.may_export(&to.bucket, &record.spec.placement) == Some(true));
+    let mut able = view
+        .members
+        .values()
+        .filter(|m| m.may_export(&to.bucket, &record.spec.tenant, &record.spec.placement) == Some(true));
     let reachable = able.any(|m| m.liveness == Liveness::Alive);
     (!reachable).then(|| format!("no cluster that may write to the bucket {} can be reached now", to.bucket))
 }

@@ -144,7 +144,7 @@ impl Exporter {
         if followed.due.replace(role) != Some(role) {
             followed.pause = PAUSE.0;
         }
-        let able = |m: &MemberView| m.may_export(&to.bucket, &record.spec.placement);
+        let able = |m: &MemberView| m.may_export(&to.bucket, &record.spec.tenant, &record.spec.placement);
         let me = view.members.get(&cx.cfg.name);
         let asked = me.filter(|me| followed.asked && able(me) == Some(true));
         followed.asked = false;
@@ -176,7 +176,8 @@ impl Exporter {
 /// on the job, so that one peer writes and prunes all of its checkpoints, one at a time.
 fn choose<'v>(view: &'v View, record: &JobRecord, role: Role, to: &S3Address) -> Option<&'v MemberView> {
     let able = |m: &&MemberView| {
-        m.liveness == Liveness::Alive && m.may_export(&to.bucket, &record.spec.placement) == Some(true)
+        m.liveness == Liveness::Alive
+            && m.may_export(&to.bucket, &record.spec.tenant, &record.spec.placement) == Some(true)
     };
     let members: Vec<&MemberView> = view.members.values().filter(able).collect();
     let origin = match role {
@@ -220,11 +221,13 @@ pub(super) fn check_targets(view: &View, spec: &JobSpec) -> Result<(), ClientErr
     let targets = spec.files.iter().flat_map(|files| [files.outputs_target(), files.checkpoints_target()]);
     for to in targets.flatten() {
         let (bucket, placement) = (&to.bucket, &spec.placement);
-        if view.members.values().any(|m| m.may_export(bucket, placement) == Some(true)) {
+        if view.members.values().any(|m| m.may_export(bucket, &spec.tenant, placement) == Some(true)) {
             continue;
         }
         let refusal = |m: &MemberView| {
-            Some(match m.store_for(bucket)?.refusal(&placement.regions, &placement.compliance) {
+            let store = m.store_for(bucket)?;
+            let unlisted = (!store.allows(&spec.tenant)).then_some("is not for this tenant (s3.tenants)");
+            Some(match unlisted.or(store.refusal(&placement.regions, &placement.compliance)) {
                 Some(why) => format!("the store for it at {} {why}", m.peer),
                 None => format!("{} has a store for it, but may not hold this job's files", m.peer),
             })

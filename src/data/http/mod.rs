@@ -14,12 +14,14 @@
 mod connection;
 mod fetch;
 mod idle;
+mod proof;
 mod remote;
 mod route;
 mod server;
 pub(crate) mod wire;
 
 pub use self::fetch::{FetchError, fetch};
+pub use self::proof::{Proofs, Prover};
 pub use self::remote::Remote;
 pub use self::route::Route;
 pub use self::server::{handle, handle_arriving, serve};

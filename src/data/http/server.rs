@@ -70,17 +70,20 @@ where
         }
         _ => Err(unexpected()),
     });
-    respond(frames.map(|frames: Frames| {
-        wire::body(stream::unfold(frames, |mut frames| async move {
-            match tokio::time::timeout(HEARTBEAT, frames.next()).await {
-                Ok(frame) => Some((frame?.unwrap_or_else(Frame::Failed), frames)),
-                Err(_) => Some((Frame::Heartbeat, frames)),
-            }
-        }))
+    respond(frames.map(with_heartbeats))
+}
+
+/// A body of these frames, with heartbeats while the next one takes long.
+pub(super) fn with_heartbeats(frames: Frames) -> Body {
+    wire::body(stream::unfold(frames, |mut frames| async move {
+        match tokio::time::timeout(HEARTBEAT, frames.next()).await {
+            Ok(frame) => Some((frame?.unwrap_or_else(Frame::Failed), frames)),
+            Err(_) => Some((Frame::Heartbeat, frames)),
+        }
     }))
 }
 
-fn respond(answer: Result<Body>) -> Response<Body> {
+pub(super) fn respond(answer: Result<Body>) -> Response<Body> {
     match answer {
         Ok(body) => {
             let mut response = Response::new(body);
@@ -105,7 +108,7 @@ where
     builder.serve_connection(stream, service).await.map_err(|error| wire::broken(&error))
 }
 
-async fn answer(store: &Store, route: Route, limits: Limits, mut request: Frames) -> Result<Body> {
+async fn answer(store: &Store, route: Route, limits: Limits, request: Frames) -> Result<Body> {
     match route.action {
         Action::Pages => {
             let Frame::WantPages(hashes) = only_frame(request).await? else { return Err(unexpected()) };
@@ -124,16 +127,7 @@ async fn answer(store: &Store, route: Route, limits: Limits, mut request: Frames
             ))
         }
         Action::Offer => {
-            let (mut pages, mut bytes) = (Vec::new(), 0);
-            while let Some(frame) = request.try_next().await? {
-                let page = frame.into_page()?;
-                bytes += page.len() + size_of::<Bytes>();
-                if bytes <= OFFER_BYTES_MAX {
-                    pages.push(page);
-                } else if bytes as u64 > UPLOAD_BYTES {
-                    return Err(too_long());
-                }
-            }
+            let pages = offered_pages(request).await?;
             Ok(offer(store.receiver(route.tree, limits).await?, pages))
         }
         Action::Upload => {
@@ -155,6 +149,21 @@ async fn answer(store: &Store, route: Route, limits: Limits, mut request: Frames
             written.map(|()| wire::whole([]))
         }
     }
+}
+
+/// The pages in the body of an offer.
+pub(super) async fn offered_pages(mut request: Frames) -> Result<Vec<Bytes>> {
+    let (mut pages, mut bytes) = (Vec::new(), 0);
+    while let Some(frame) = request.try_next().await? {
+        let page = frame.into_page()?;
+        bytes += page.len() + size_of::<Bytes>();
+        if bytes <= OFFER_BYTES_MAX {
+            pages.push(page);
+        } else if bytes as u64 > UPLOAD_BYTES {
+            return Err(too_long());
+        }
+    }
+    Ok(pages)
 }
 
 /// The first of these pages, as many as fit in one answer.

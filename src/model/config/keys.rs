@@ -211,6 +211,7 @@ pub(super) const S3: &[Key] = &[
     key("endpoint"),
     key("region"),
     key("buckets"),
+    key("tenants"),
     key("read_only"),
     key("mesh_regions"),
     key("compliance"),

@@ -16,6 +16,7 @@ use crate::secret::SecretRef;
 /// These keep what a peer gossips about its stores small.
 const STORES_MAX: usize = 8;
 const BUCKETS_MAX: usize = 16;
+const TENANTS_MAX: usize = 32;
 const PLACES_MAX: usize = 8;
 const METADATA_ENDPOINT: &str = "http://169.254.169.254";
 
@@ -126,8 +127,9 @@ fn store(item: Field, m: &mut Mistakes) -> Option<S3Config> {
     };
     let (regions, compliance) = (places("mesh_regions"), places("compliance"));
     let buckets = t.take("buckets", m).map(|f| buckets(f, m)).unwrap_or_default();
+    let tenants = t.take("tenants", m).map(|f| tenants(f, m)).unwrap_or_default();
     let mut flag = |key: &str, default: bool| t.take(key, m).and_then(|f| f.flag(m)).unwrap_or(default);
-    let scope = StoreScope { buckets, read_only: flag("read_only", anonymous), regions, compliance };
+    let scope = StoreScope { buckets, read_only: flag("read_only", anonymous), regions, compliance, tenants };
     let (path_style, checksums) = (flag("path_style", true), flag("checksums", true));
     let ca = t.take("ca", m).and_then(|f| path(f, m));
     t.finish(m, S3, FAMILIAR);
@@ -154,6 +156,15 @@ fn buckets(field: Field, m: &mut Mistakes) -> Vec<String> {
     let want = "must be a bucket's name without s3://, the start of names followed by *, or \"*\"";
     let name = |t: &str| (t == "*" || words::place(t.strip_suffix('*').unwrap_or(t))).then(|| t.to_owned());
     field.one_or_many(m, BUCKETS_MAX).into_iter().filter_map(|f| f.read(m, want, name)).collect()
+}
+
+fn tenants(field: Field, m: &mut Mistakes) -> Vec<String> {
+    if matches!(&field.node.value, input::Value::List(items) if items.is_empty()) {
+        field.wrong(m, "must name at least one tenant");
+    }
+    let name = |t: &str| (t == "*" || words::name(t)).then(|| t.to_owned());
+    let want = "must be a tenant's name, or \"*\" for all";
+    field.one_or_many(m, TENANTS_MAX).into_iter().filter_map(|f| f.read(m, want, name)).collect()
 }
 
 /// Like [`Field::read`], but a mistake does not quote the value.

@@ -9,6 +9,7 @@ use starling_base::PeerName;
 
 use super::{FilesSpec, Role, StoredTree, holders};
 use crate::JobRecord;
+use crate::access::ALL_TENANTS;
 use crate::input::words;
 use crate::report::MemberView;
 use crate::spec::PlacementSpec;
@@ -81,9 +82,17 @@ pub struct StoreScope {
     pub regions: Vec<String>,
     /// The compliance domains that it is in.
     pub compliance: Vec<String>,
+    /// The tenants that may use it, or `*` for all. If empty, all may, but in a mesh with users only through administrators.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tenants: Vec<String>,
 }
 
 impl StoreScope {
+    /// Whether its list of tenants, if it has one, includes this tenant.
+    pub fn allows(&self, tenant: &str) -> bool {
+        self.tenants.is_empty() || self.tenants.iter().any(|name| name == tenant || name == ALL_TENANTS)
+    }
+
     /// Whether the bucket is in this store. A peer uses the first of its stores for which this holds.
     pub fn has(&self, bucket: &str) -> bool {
         let matches =
@@ -129,8 +138,10 @@ impl MemberView {
     }
 
     /// Whether it may write a job's files to a bucket. None means that it has not been heard from yet.
-    pub fn may_export(&self, bucket: &str, placement: &PlacementSpec) -> Option<bool> {
-        let takes = |store: &StoreScope| store.refusal(&placement.regions, &placement.compliance).is_none();
+    pub fn may_export(&self, bucket: &str, tenant: &str, placement: &PlacementSpec) -> Option<bool> {
+        let takes = |store: &StoreScope| {
+            store.allows(tenant) && store.refusal(&placement.regions, &placement.compliance).is_none()
+        };
         Some(holders::may_store(self, placement)? && self.store_for(bucket).is_some_and(takes))
     }
 }

@@ -200,6 +200,15 @@ impl EventLog {
 
     /// The newest events that the filter wants, newest first.
     pub async fn history(&self, filter: HistoryFilter) -> std::io::Result<Vec<Entry>> {
+        self.history_where(filter, |_| true).await
+    }
+
+    /// The same among the events that `keep` accepts.
+    pub async fn history_where(
+        &self,
+        filter: HistoryFilter,
+        keep: impl Fn(&Entry) -> bool + Send + 'static,
+    ) -> std::io::Result<Vec<Entry>> {
         self.flushed().await;
         let dir = self.dir.clone();
         let read = move || -> std::io::Result<Vec<Entry>> {
@@ -216,7 +225,7 @@ impl EventLog {
                 if entry.at_ms.saturating_add(OUT_OF_ORDER_MS) < filter.since_ms {
                     return false;
                 }
-                if filter.wants(&entry) {
+                if filter.wants(&entry) && keep(&entry) {
                     found.push(entry);
                 }
                 found.len() < limit

@@ -225,7 +225,8 @@ fn check_capacity(c: &CapacityReport) -> Result<(), String> {
     terms.tenants.0.iter().flatten().try_for_each(|tenant| plain("tenant", tenant))?;
     at_most("object stores", terms.stores.len() as u64, 64)?;
     for store in &terms.stores {
-        let mut names = store.buckets.iter().chain(&store.regions).chain(&store.compliance);
+        let mut names =
+            store.buckets.iter().chain(&store.regions).chain(&store.compliance).chain(&store.tenants);
         names.try_for_each(|name| plain("object store", name))?;
     }
     at_most("tariff_milli", terms.tariff_milli, 1_000_000_000)?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::http::Extensions;
 use starling_base::{JobId, PeerName};
-use starling_model::access::{ALL_TENANTS, MEMBER_PRIORITY_MAX, Principal, Role};
+use starling_model::access::{ALL_TENANTS, Principal, Role};
 
 use super::limits::Caller;
 use super::permission::Permission;
@@ -23,9 +23,9 @@ pub(crate) struct Access {
     cluster: Option<PeerName>,
 }
 
-/// Marks a forwarded call as made for the forwarding peer's local administrator.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct OwnClusterOnly;
+/// Marks a forwarded call as made for the administrator of this cluster only.
+#[derive(Debug, Clone)]
+pub(super) struct OwnClusterOnly(pub PeerName);
 
 impl Access {
     /// The rights of the peer itself, and of a program that uses the router as a library.
@@ -44,7 +44,7 @@ impl Access {
 
     fn of_cluster(cluster: &PeerName) -> Self {
         let named = Principal::administrator(format!("the administrator of {cluster}"));
-        let principal = Principal { role: Role::Member, priority_max: MEMBER_PRIORITY_MAX, ..named };
+        let principal = Principal { role: Role::Member, ..named };
         Self { principal: Arc::new(principal), cluster: Some(cluster.clone()) }
     }
 
@@ -55,13 +55,18 @@ impl Access {
             true => Self::of(Principal::administrator(caller.to_string())),
             false => Self::of_cluster(peer),
         };
+        if let (Caller::Forwarded { by, .. }, Some(OwnClusterOnly(cluster))) =
+            (caller, request.get::<OwnClusterOnly>())
+        {
+            let vouched = by == cluster || api.handle.can_admit(by);
+            return if vouched { Self::of_cluster(cluster) } else { Self::nobody() };
+        }
         match caller {
             Caller::Anonymous => Self::nobody(),
             Caller::Local(_) | Caller::Token => administrator_of(&api.name),
             Caller::Member(peer) => administrator_of(peer),
             Caller::Peer => Self::of(Principal::administrator(caller.to_string())),
             Caller::User(user) => Self { principal: user.clone(), cluster: None },
-            Caller::Forwarded { by, .. } if request.get::<OwnClusterOnly>().is_some() => Self::of_cluster(by),
             // A peer without the CA key cannot make administrators, so it cannot vouch for one either.
             Caller::Forwarded { by, user } if user.role == Role::Admin && !api.handle.can_admit(by) => {
                 let tenants = [ALL_TENANTS.to_owned()].into();
@@ -114,11 +119,32 @@ impl Api {
         self.principal().sees(tenant)
     }
 
+    /// Whether the caller sees every tenant's attempts, transfers and events at this peer.
+    pub fn sees_all_here(&self) -> bool {
+        self.principal().sees_all() || self.governs(&self.name)
+    }
+
+    /// Fails if the caller is the administrator of another cluster, and of that one only.
+    pub fn require_use_of(&self, cluster: &PeerName) -> ApiResult<()> {
+        match self.own_cluster() {
+            Some(own) if own != cluster => Err(self.denied("cannot use other clusters")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the caller administers this cluster.
+    pub fn require_government(&self, cluster: &PeerName) -> ApiResult<()> {
+        match self.governs(cluster) {
+            true => Ok(()),
+            false => Err(self.denied(format!("does not administer {cluster}"))),
+        }
+    }
+
     /// Whether the caller sees an event. One that names no tenant may still be about a tenant's job or data.
     pub fn sees_event(&self, job: Option<JobId>, tenant: Option<&str>, kind: &str) -> bool {
         match tenant {
+            _ if self.sees_all_here() => true,
             Some(tenant) => self.sees(tenant),
-            None if self.principal().sees_all() => true,
             None => job.is_none() && MESH_EVENTS.iter().any(|start| kind.starts_with(start)),
         }
     }
@@ -128,7 +154,7 @@ impl Api {
         match permission {
             _ if self.allows(permission) => Ok(()),
             Permission::Use => Err(self.denied("cannot change anything")),
-            Permission::AdministerCluster => Err(self.denied(format!("does not administer {}", self.name))),
+            Permission::AdministerCluster => self.require_government(&self.name),
             _ => Err(self.denied("does not administer the mesh")),
         }
     }

@@ -27,6 +27,8 @@ struct Watch {
     events: Receiver<std::sync::Arc<starling_protocol::api::Event>>,
     job: Option<JobId>,
     kind: Option<String>,
+    /// The caller, unless it sees every event that it asks for.
+    limited: Option<Api>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -39,7 +41,8 @@ pub async fn events(State(api): State<Api>, Q(query): Q<EventQuery>) -> ApiResul
         Some(text) => Some(resolve::resolve(&api, text).await?),
         None => None,
     };
-    let watch = Watch { events, job, kind: query.kind, _permit: permit };
+    let limited = (!api.sees_events_of(job).await).then_some(api);
+    let watch = Watch { events, job, kind: query.kind, limited, _permit: permit };
     let stream = futures::stream::unfold(watch, |mut watch| async move {
         let event = watch.next().await?;
         Some((Ok::<_, Infallible>(event), watch))
@@ -50,6 +53,10 @@ pub async fn events(State(api): State<Api>, Q(query): Q<EventQuery>) -> ApiResul
 impl Watch {
     fn wants(&self, event: &starling_protocol::api::Event) -> bool {
         self.job.is_none_or(|job| event.job == Some(job))
+            && self
+                .limited
+                .as_ref()
+                .is_none_or(|api| api.sees_event(event.job, event.tenant.as_deref(), &event.kind))
             && self.kind.as_ref().is_none_or(|kind| event.kind.starts_with(kind.as_str()))
     }
 

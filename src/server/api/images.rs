@@ -45,6 +45,7 @@ pub async fn prefetch(State(api): State<Api>, body: Bounded) -> ApiResult<Json<I
     if let Some(unknown) = clusters.iter().find(|cluster| !view.members.contains_key(*cluster)) {
         return Err(ApiError::NotFound(format!("cluster {unknown}")));
     }
+    clusters.iter().try_for_each(|cluster| api.require_use_of(cluster))?;
     if let Ok(Some(digest)) = api.handle.resolve_image(&image).await {
         image = format!("{image}@{digest}");
     }
@@ -75,6 +76,7 @@ async fn pull_at(api: &Api, cluster: PeerName, image: &str) -> ImagePullDocument
 
 /// `POST /v1/local/images/prefetch`
 pub async fn prefetch_here(State(api): State<Api>, body: Bounded) -> ApiResult<Json<ImagePullDocument>> {
+    api.require_use_of(&api.name)?;
     Ok(Json(pull_here(&api, &read(&body)?.image)))
 }
 

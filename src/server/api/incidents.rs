@@ -56,7 +56,13 @@ pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<Incident
 
 /// `GET /v1/silences`
 pub async fn silences(State(api): State<Api>) -> Json<SilenceList> {
-    Json(SilenceList { silences: api.desk.silences(wall_now()) })
+    let mut silences = api.desk.silences(wall_now());
+    silences.retain(|silence| {
+        let named =
+            silence.what.split_once(':').and_then(|(kind, subject)| Some((AlertKind::named(kind)?, subject)));
+        named.is_none_or(|(kind, subject)| incidents::sees_alert(&api, kind, subject))
+    });
+    Json(SilenceList { silences })
 }
 
 #[derive(Deserialize, JsonSchema)]

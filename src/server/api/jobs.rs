@@ -114,6 +114,7 @@ pub(super) async fn read(
     }
     // Before anything is looked up for it.
     api.accept(&mut spec)?;
+    super::files::entitled::require_exports(api, &spec)?;
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
         let (birth, has_files) = named.birth(api, &text).await?;

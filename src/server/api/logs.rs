@@ -214,6 +214,10 @@ pub async fn local_logs(State(api): State<Api>, id: Segment, Q(query): Q<LogQuer
         .map(Epoch)
         .ok_or_else(|| ApiError::BadRequest("the parameter epoch is required".into()))?;
     let permit = api.limits.stream()?;
+    if !api.sees_all_here() {
+        // Another tenant's job is not found.
+        super::audit::concerns_job(&resolve::get(&api, job).await?);
+    }
     stream_here(&api, AttemptKey { job, epoch }, &query, permit).await
 }
 

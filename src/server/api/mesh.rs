@@ -24,10 +24,22 @@ fn age_ms(member: &MemberView) -> Option<u64> {
     member.report.as_ref().map(|r| boottime_now().since(r.heard_at).as_millis())
 }
 
+/// A cluster's document, without the names and reservations of tenants that the caller does not see.
+fn describe(api: &Api, member: &MemberView) -> ClusterDocument {
+    let mut document = ClusterDocument::new(member, age_ms(member));
+    if !api.governs(&member.peer) {
+        document.reservations.retain(|reservation| api.sees(&reservation.tenant));
+        if let Some(tenants) = &mut document.allowed_tenants {
+            tenants.retain(|tenant| api.sees_shared(tenant));
+        }
+    }
+    document
+}
+
 /// `GET /v1/clusters`
 pub async fn clusters(State(api): State<Api>) -> Json<ClusterList> {
     let view = api.handle.view();
-    let clusters = view.members.values().map(|m| ClusterDocument::new(m, age_ms(m))).collect();
+    let clusters = view.members.values().map(|m| describe(&api, m)).collect();
     Json(ClusterList { clusters, isolated: view.isolated })
 }
 
@@ -52,7 +64,7 @@ pub async fn cluster(
         let nothing = || ApiError::NotFound(format!("report from {name} yet"));
         Json(seams::status_report(member).ok_or_else(nothing)?).into_response()
     } else {
-        Json(ClusterDocument::new(member, age_ms(member))).into_response()
+        Json(describe(&api, member)).into_response()
     })
 }
 
@@ -271,7 +283,9 @@ pub async fn undrain(
 
 async fn set_draining(api: &Api, query: DrainQuery, draining: bool) -> ApiResult<Json<DrainDocument>> {
     let me = api.handle.about().name;
-    match query.cluster.as_deref().map(input::peer).transpose()? {
+    let named = query.cluster.as_deref().map(input::peer).transpose()?;
+    api.require_government(named.as_ref().unwrap_or(&me))?;
+    match named {
         Some(other) if other != me => {
             let uri = if draining { "/v1/drain" } else { "/v1/undrain" };
             let bytes = resolve::ask(api, &other, "POST", uri.into()).await?;

@@ -60,12 +60,25 @@ pub async fn metrics(State(api): State<Api>) -> ApiResult<Response> {
     // The lower layers encode their own registry.
     let mut out = api.handle.metrics();
     out.truncate(out.trim_end_matches("# EOF\n").len());
-    let core = local::core_report(&api, Look::default()).await.ok();
+    if !api.sees_all_here() {
+        out = out
+            .split_inclusive('\n')
+            .filter(|line| tenant_label(line).is_none_or(|tenant| api.sees(tenant)))
+            .collect();
+    }
+    // The gauges count every tenant's attempts, and name none.
+    let core = local::core_report(&api.as_peer(), Look::default()).await.ok();
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape { api, core }));
     text::encode(&mut out, &registry).map_err(|_| ApiError::Internal("metrics"))?;
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     Ok(([(header::CONTENT_TYPE, kind)], out).into_response())
+}
+
+/// The value of a sample's label `tenant`. Tenant names need no escapes.
+fn tenant_label(line: &str) -> Option<&str> {
+    let (_, rest) = line.split_once("{tenant=\"").or_else(|| line.split_once(",tenant=\""))?;
+    rest.split('"').next()
 }
 
 /// Reads the peer's current values for one request.

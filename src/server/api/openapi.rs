@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use starling_client::documents::ErrorDocument;
 
 use super::parameters;
+use super::permission::Permission;
 use super::routes::{ROUTES, Route};
 use super::shapes::{ERRORS, SHAPES, Shape};
 
@@ -138,7 +139,11 @@ fn operation(route: &Route, shape: Option<&Shape>, schemas: &mut Schemas) -> Val
         "summary": route.summary,
         "parameters": parameters::of(route),
         "responses": responses,
+        "x-permission": route.permission.as_str(),
     });
+    if route.permission == Permission::Public {
+        operation["security"] = json!([]);
+    }
     if let Some(make) = shape.and_then(|s| s.body) {
         let schema = make(&mut schemas.read);
         let media_type = schema.get("contentMediaType").and_then(Value::as_str).unwrap_or("application/json");

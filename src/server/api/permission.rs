@@ -9,7 +9,8 @@ use axum::handler::Handler;
 use axum::http::Method;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, get};
+use starling_base::PeerName;
 
 use super::access::Access;
 use super::limits::{self, Caller};
@@ -78,17 +79,6 @@ impl Routes {
         self.add("GET", path, needs, get(ForCaller(handler)))
     }
 
-    /// Adds a route for POST.
-    #[allow(dead_code, reason = "the web UI has no such route yet")]
-    pub fn post<T: 'static>(
-        self,
-        path: &'static str,
-        needs: Permission,
-        handler: impl Handler<T, Api>,
-    ) -> Self {
-        self.add("POST", path, needs, post(ForCaller(handler)))
-    }
-
     pub(super) fn add(
         mut self,
         method: &'static str,
@@ -114,7 +104,6 @@ impl Routes {
 
     /// Every method and path.
     #[cfg(test)]
-    #[allow(dead_code)]
     pub(super) fn list(&self) -> Vec<(&'static str, &'static str)> {
         let each =
             self.declared.iter().flat_map(|(path, methods)| methods.keys().map(|method| (*method, *path)));
@@ -167,8 +156,18 @@ async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) ->
 
 async fn enforce(State(gate): State<Gate>, request: Request, next: Next) -> Response {
     let api = request.extensions().get::<Api>().ok_or(ApiError::Unauthorized);
-    match api.and_then(|api| api.require(gate.needs(&request)?)) {
+    let allowed = api.and_then(|api| match (gate.needs(&request)?, drained_cluster(&request)) {
+        (Permission::AdministerCluster, Some(cluster)) => api.require_government(&cluster),
+        (permission, _) => api.require(permission),
+    });
+    match allowed {
         Ok(()) => next.run(request).await,
         Err(refusal) => refusal.into_response(),
     }
+}
+
+/// The cluster that a drain or undrain names. Every other call is about the peer that answers it.
+fn drained_cluster(request: &Request) -> Option<PeerName> {
+    let query = request.uri().query().filter(|_| matches!(request.uri().path(), "/v1/drain" | "/v1/undrain"));
+    PeerName::new(query?.strip_prefix("cluster=")?).ok()
 }

@@ -31,9 +31,9 @@ const BEHALF_PREFIX: &str = "/as/";
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Behalf {
     user: Principal,
-    /// The caller is the forwarding peer's local administrator, and governs that cluster only.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    own_cluster: bool,
+    /// The only cluster that the caller governs, if it is the administrator of a peer without the CA key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    own_cluster: Option<PeerName>,
 }
 
 impl Behalf {
@@ -57,12 +57,12 @@ impl Behalf {
 impl Api {
     /// A request to another peer on behalf of this request's caller.
     pub fn request_to(&self, peer: &PeerName, method: &str, uri: String, body: Vec<u8>) -> ProxyRequest {
-        let (user, own_cluster) = (self.principal().clone(), self.own_cluster().is_some());
+        let (user, own_cluster) = (self.principal().clone(), self.own_cluster().cloned());
         let view = self.handle.view();
         let build = view.members.get(peer).and_then(|member| member.report.as_ref()?.build.as_ref());
         // Only a mesh without users can have older peers.
         let checks_roles = self.handle.has_users() || build.is_some_and(|build| build.wire >= WIRE_ACCESS);
-        let plain = !checks_roles && (own_cluster || self.governs(peer));
+        let plain = !checks_roles && (own_cluster.is_some() || self.governs(peer));
         let uri = if plain { uri } else { Behalf { user, own_cluster }.before(&uri) };
         ProxyRequest { method: method.into(), uri, body }
     }
@@ -155,8 +155,8 @@ fn build(from: Option<PeerName>, request: ProxyRequest) -> ApiResult<Request<Bod
         )));
     }
     let mut built = Request::builder().method(request.method.as_str()).uri(uri);
-    if behalf.as_ref().is_some_and(|behalf| behalf.own_cluster) {
-        built = built.extension(OwnClusterOnly);
+    if let Some(cluster) = behalf.as_ref().and_then(|behalf| behalf.own_cluster.clone()) {
+        built = built.extension(OwnClusterOnly(cluster));
     }
     let caller = match (from, behalf.map(|behalf| Arc::new(behalf.user))) {
         (Some(by), Some(user)) => Caller::Forwarded { by, user },

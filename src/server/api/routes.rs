@@ -74,7 +74,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/datasets/{name}" View "Get a dataset, with its versions and their copies" &[], JSON, get(datasets::show)),
     route!("DELETE" "/v1/datasets/{name}" Use "Remove a dataset, or one version of it" REMOVE_DATASET, JSON, delete(datasets::remove::remove)),
     route!("POST" "/v1/datasets/{name}/check" Use "Check that a put would be accepted, and get its limits" &[], JSON, post(datasets::put::check)),
-    route!("POST" "/v1/datasets/{name}/trees/{tree}/{action}" Use "Upload or download a dataset's files with the tree protocol" &[], BYTES, post(datasets::transfer)),
+    route!("POST" "/v1/datasets/{name}/trees/{tree}/{action}" View "Upload or download a dataset's files with the tree protocol" &[], BYTES, post(datasets::transfer)),
     route!("POST" "/v1/datasets/{name}/versions" Use "Start a put, which adds a version; poll it until it is durable" &[], JSON, post(datasets::put::start)),
     route!("GET" "/v1/puts/{id}" View "Get the progress of a put at this peer" &[], JSON, get(datasets::put::progress)),
     route!("POST" "/v1/datasets/{name}/prefetch" Use "Start copying a version into the caches of clusters" &[], JSON, post(copies::prefetch)),

@@ -88,6 +88,15 @@ impl Api {
         }
     }
 
+    /// Whether the caller sees all events at this peer, or all that are about this job. A cluster that holds no replica of
+    /// a job's record may not name the tenant in its events.
+    pub(super) async fn sees_events_of(&self, job: Option<JobId>) -> bool {
+        match job {
+            Some(job) if !self.sees_all_here() => self.visible_record(job).await.is_ok(),
+            _ => self.sees_all_here(),
+        }
+    }
+
     /// The jobs that the caller sees, or none if it sees all.
     fn job_scope(&self) -> Option<JobScope> {
         let who = self.principal();

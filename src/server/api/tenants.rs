@@ -71,6 +71,7 @@ pub async fn local(State(api): State<Api>) -> ApiResult<Json<LocalTenants>> {
 /// `GET /v1/tenants/{name}`: the ledger as a quorum holds it, and what every cluster says.
 pub async fn show(State(api): State<Api>, tenant: Segment) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
+    api.require_sight(&tenant)?;
     let document = with_clusters(&api, tenant.clone()).await;
     match storage::is_known(&api, &tenant).await {
         true => storage::added(&api, &tenant, document).await.map(Json),

@@ -20,7 +20,8 @@ const ASKED_AT_ONCE: usize = 64;
 
 /// `GET /v1/local/transfers`
 pub async fn local(State(api): State<Api>) -> Json<TransferList> {
-    let transfers = api.handle.data().map(|data| data.transfers()).unwrap_or_default();
+    let mut transfers = api.handle.data().map(|data| data.transfers()).unwrap_or_default();
+    transfers.retain(|transfer| api.sees_all_here() || api.sees(&transfer.tenant));
     Json(ordered(TransferList { transfers, ..TransferList::default() }))
 }
 

@@ -66,6 +66,10 @@ pub async fn touched(
     since: WallTime,
     patience: &mut Patience,
 ) -> Arc<TouchedList> {
+    // The cache holds every tenant's jobs.
+    if !api.principal().sees_all() {
+        return Arc::new(ask(api, cluster, since, patience).await);
+    }
     // Held while the mesh is asked, so that many who look ask once.
     let Ok(mut kept) = timeout_at(patience.until, api.desk.touched.lock()).await else {
         let view = api.handle.view();

@@ -149,6 +149,22 @@ impl Desk {
     }
 }
 
+/// Whether the caller sees alerts of this kind and subject. Some name a tenant, or quote the error of any tenant's job.
+pub(crate) fn sees_alert(api: &Api, kind: AlertKind, subject: &str) -> bool {
+    match kind {
+        AlertKind::Quota => api.sees_shared(subject),
+        AlertKind::StartFailing | AlertKind::Invariant | AlertKind::Other => {
+            api.principal().sees_all() || api.own_cluster().is_some_and(|own| own.as_str() == subject)
+        }
+        _ => true,
+    }
+}
+
+fn visible(api: &Api, mut document: IncidentDocument) -> Option<IncidentDocument> {
+    document.also.retain(|alert| sees_alert(api, alert.kind, &alert.subject));
+    sees_alert(api, document.kind, &document.subject).then_some(document)
+}
+
 /// One incident with the jobs that it touches.
 pub(crate) async fn one(api: &Api, id: IncidentId, now: WallTime) -> Option<IncidentDocument> {
     with_jobs(api, id, now, &mut jobs::Patience::new()).await
@@ -160,7 +176,7 @@ async fn with_jobs(
     now: WallTime,
     patience: &mut jobs::Patience,
 ) -> Option<IncidentDocument> {
-    let mut document = api.desk.document(id, now)?;
+    let mut document = visible(api, api.desk.document(id, now)?)?;
     if document.kind == AlertKind::Cluster {
         let since = WallTime(document.opened_at_ms.saturating_sub(jobs::BEFORE_MS));
         if let Ok(cluster) = PeerName::new(&document.subject) {
@@ -184,6 +200,6 @@ pub(crate) async fn list(api: &Api, now: WallTime) -> IncidentList {
         let document = with_jobs(api, id, now, &mut patience).await;
         out.open.extend(document.filter(|d| d.recovered_at_ms.is_none()));
     }
-    out.past = past.iter().map(IncidentDocument::new).collect();
+    out.past = past.iter().filter_map(|incident| visible(api, IncidentDocument::new(incident))).collect();
     out
 }

@@ -17,7 +17,7 @@ use starling_model::object::{Edit, Object, TreeEdit};
 use starling_model::spec::limits::LIST_MAX;
 use starling_runtime::CallError;
 
-use super::{existing, failed, no_dataset, refused, usable};
+use super::{existing, failed, no_dataset, refused, require_control, usable};
 use crate::api::files::inside::{outside, require_storage};
 use crate::api::input::{self, Bounded, Segment};
 use crate::api::{Api, ApiError, ApiResult, resolve};
@@ -38,6 +38,7 @@ fn request(body: &Bounded) -> ApiResult<(Option<u64>, BTreeSet<PeerName>)> {
 fn check_clusters(api: &Api, dataset: &Object<Dataset>, clusters: &BTreeSet<PeerName>) -> ApiResult<()> {
     let view = api.handle.view();
     for cluster in clusters {
+        api.require_use_of(cluster)?;
         let member = view.members.get(cluster).ok_or_else(|| CallError::NoSuchPeer(cluster.clone()))?;
         let why = match dataset.restriction.allows(member) {
             Some(false) => {
@@ -114,6 +115,7 @@ async fn prefetch_here(
     api: &Api,
     LocalPrefetch { name, version }: &LocalPrefetch,
 ) -> ApiResult<ArrivalDocument> {
+    api.require_use_of(&api.name)?;
     let dataset = existing(api, name).await?;
     require_storage(api, &dataset.restriction, &format!("dataset {name}")).await?;
     let (used, flow) = (usable(&dataset, Some(*version))?, dataset.transfer(Class::Prefetch, *version));
@@ -222,6 +224,7 @@ async fn change_pins(
 ) -> ApiResult<Json<DatasetDocument>> {
     let edit = |current: Option<&Object<Dataset>>| {
         let dataset = current.filter(|dataset| !dataset.body.removed).ok_or_else(|| no_dataset(name))?;
+        require_control(api, dataset)?;
         let mut draft = dataset.edit();
         draft.trees = edits(dataset)?;
         Ok(Edit::Put(draft))

@@ -14,7 +14,6 @@ pub(super) mod submit;
 mod tasks;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{self, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -29,6 +28,7 @@ use starling_model::object::Object;
 use starling_runtime::data::DataService;
 
 use self::tasks::Tasks;
+use super::files::entitled::Destination;
 use super::files::inside::require_inside;
 use super::files::{Bulk, Location, error, upload};
 use super::input::Segment;
@@ -43,6 +43,8 @@ pub(crate) struct Work {
     puts: Tasks<(String, PutRequest), PutDocument>,
     prefetches: Tasks<TreeId, ()>,
     pub(super) restrictions: as_code::Restrictions,
+    /// What members have proved to have by uploading it, as code or as data.
+    pub(super) proofs: starling_data::Proofs,
 }
 
 fn check_name(name: &str) -> ApiResult<()> {
@@ -51,12 +53,31 @@ fn check_name(name: &str) -> ApiResult<()> {
         .ok_or_else(|| ApiError::BadRequest(format!("a dataset's name {}", words::NAME)))
 }
 
+/// Reads a dataset. Another tenant's is as good as absent.
+async fn visible(api: &Api, name: &str) -> ApiResult<Option<Object<Dataset>>> {
+    let found = objects::get::<Dataset>(&*api.handle, name).await?.filter(|dataset| !dataset.body.removed);
+    if let Some(dataset) = found.as_ref().filter(|dataset| !api.sees_shared(&dataset.tenant)) {
+        super::audit::withheld(&dataset.tenant, name);
+        return Ok(None);
+    }
+    Ok(found)
+}
+
 /// Reads a dataset that must exist.
 async fn existing(api: &Api, name: &str) -> ApiResult<Object<Dataset>> {
     check_name(name)?;
-    let found = objects::get::<Dataset>(&*api.handle, name).await?;
-    found.iter().for_each(|dataset| super::audit::concerns(&dataset.tenant));
-    found.filter(|dataset| !dataset.body.removed).ok_or_else(|| no_dataset(name))
+    let dataset = visible(api, name).await?.ok_or_else(|| no_dataset(name))?;
+    super::audit::concerns(&dataset.tenant);
+    Ok(dataset)
+}
+
+/// Fails unless the caller may change this dataset.
+fn require_control(api: &Api, dataset: &Object<Dataset>) -> ApiResult<()> {
+    if !api.sees_shared(&dataset.tenant) {
+        super::audit::withheld(&dataset.tenant, &dataset.name);
+        return Err(no_dataset(&dataset.name));
+    }
+    api.require_control(&dataset.tenant)
 }
 
 fn no_dataset(name: &str) -> ApiError {
@@ -101,10 +122,16 @@ fn failed(cause: starling_data::Error) -> ApiError {
 /// `GET /v1/datasets`
 pub async fn list(State(api): State<Api>) -> ApiResult<Json<DatasetList>> {
     let (listing, view) = (objects::list::<Dataset>(&*api.handle).await?, api.handle.view());
-    let present = listing.objects.iter().filter(|dataset| !dataset.body.removed);
+    let present =
+        listing.objects.iter().filter(|dataset| !dataset.body.removed && api.sees_shared(&dataset.tenant));
     let mut datasets: Vec<_> = present.map(|dataset| DatasetDocument::new(dataset, &view)).collect();
     datasets.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(Json(DatasetList { datasets, unreadable: listing.unreadable, complete: listing.complete }))
+    let mut list = DatasetList { datasets, unreadable: listing.unreadable, complete: listing.complete };
+    if !api.principal().sees_all() {
+        // Nobody knows whose they are.
+        list.complete &= std::mem::take(&mut list.unreadable).is_empty();
+    }
+    Ok(Json(list))
 }
 
 /// `GET /v1/datasets/{name}`
@@ -128,9 +155,15 @@ pub async fn transfer(
     let permit = api.limits.stream()?;
     if route.writes() {
         let Restriction { regions, compliance } = Restriction::of(&upload::placement(request.headers())?);
-        put::admit(&api, &name, &PutRequest { regions, compliance, ..PutRequest::default() }).await?;
+        let tenant = upload::named_tenant(request.headers())?.map(str::to_owned);
+        let put = PutRequest { tenant, regions, compliance, ..PutRequest::default() };
+        let (current, _) = put::admit(&api, &name, &put).await?;
+        let newest = current.and_then(|dataset| Some(dataset.versions().next_back()?.1.tree.id));
+        let own = api.clone();
         let work = move |data: DataService| async move {
-            Ok(starling_data::handle(data.store(), route, LIMITS, request.into_body()).await.map(Body::new))
+            let (to, known) =
+                (Destination::Here(data.store().clone()), newest.and_then(|tree| data.store().hold(tree)));
+            Ok(own.receive(to, route, LIMITS, known, request.into_body()).await)
         };
         return bulk.answer(&api, permit, work).await;
     }

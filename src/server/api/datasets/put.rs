@@ -24,9 +24,11 @@ use tokio::time::Instant;
 
 use super::tasks::{Reporter, Task};
 use super::{LIMITS, check_name, copies, existing, failed, in_place, no_version, quota, refused};
+use crate::api::files::entitled::require_import;
 use crate::api::files::error;
 use crate::api::files::inside::require_storage;
 use crate::api::input::{Bounded, Segment};
+use crate::api::permission::Permission;
 use crate::api::{Api, ApiError, ApiResult};
 use crate::objects;
 
@@ -57,13 +59,18 @@ pub async fn check(
 
 /// `POST /v1/datasets/{name}/versions`
 pub async fn start(State(api): State<Api>, name: Segment, body: Bounded) -> ApiResult<Json<PutDocument>> {
-    let (name, request): (String, PutRequest) = (name.0, body.json()?);
+    let (name, mut request): (String, PutRequest) = (name.0, body.json()?);
     let sources = [request.tree.is_some(), request.s3.is_some(), request.in_place.is_some()];
     if sources.into_iter().filter(|given| *given).count() != 1 {
         return Err(ApiError::BadRequest("body: give exactly one of tree, s3 and in_place".into()));
     }
-    let (_, draft) = admit(&api, &name, &request).await?;
-    crate::api::audit::concerns(&draft.tenant);
+    let (current, draft) = admit(&api, &name, &request).await?;
+    request.tenant = Some(draft.tenant);
+    let is_version =
+        |tree: &Tree| current.iter().flat_map(|d| d.versions()).any(|(_, stored)| stored.tree == *tree);
+    if let Some(tree) = request.tree.filter(|tree| !is_version(tree)) {
+        api.require_uploaded(tree.id)?;
+    }
     let (key, own) = ((name.clone(), request.clone()), api.clone());
     let task = api.datasets.puts.start(api.data()?.runtime(), key, |reporter| {
         reporter.update(|put| put.name.clone_from(&name));
@@ -75,7 +82,9 @@ pub async fn start(State(api): State<Api>, name: Segment, body: Bounded) -> ApiR
 /// `GET /v1/puts/{id}`
 pub async fn progress(State(api): State<Api>, id: Segment) -> ApiResult<Json<PutDocument>> {
     let number = id.0.strip_prefix(&format!("{}-", api.handle.about().boot)).and_then(|n| n.parse().ok());
-    let task = number.and_then(|number| api.datasets.puts.numbered(number)).ok_or_else(|| {
+    let visible =
+        |(_, put): &(String, PutRequest)| put.tenant.as_ref().is_some_and(|tenant| api.sees(tenant));
+    let task = number.and_then(|number| api.datasets.puts.numbered(number, visible)).ok_or_else(|| {
         let message = "this peer does not know the put; it may have restarted".into();
         error(StatusCode::NOT_FOUND, "not_found", message, "run the same put again; it resumes")
     })?;
@@ -98,7 +107,20 @@ pub(super) async fn admit(
     check_name(name)?;
     check_request(request)?;
     let current = objects::get::<Dataset>(&*api.handle, name).await?;
-    let draft = settings(current.as_ref(), request)?;
+    api.require(Permission::Use)?;
+    // A removed dataset keeps its name from other tenants, because jobs that follow the name would read their versions.
+    if current.as_ref().is_some_and(|dataset| !api.sees_shared(&dataset.tenant)) {
+        return Err(refused(format!("the name {name} is taken by another tenant"), "choose another name"));
+    }
+    let draft = settings(current.as_ref(), request, api.only_tenant().unwrap_or("default"))?;
+    crate::api::audit::concerns(&draft.tenant);
+    api.require_control(&draft.tenant)?;
+    if let Some(address) = &request.s3 {
+        require_import(api, address, &draft.tenant)?;
+    }
+    if request.in_place.is_some() && !api.allows(Permission::AdministerCluster) {
+        return Err(api.denied("cannot register a folder of the peer's machine in place"));
+    }
     require_storage(api, &draft.restriction, &format!("dataset {name}")).await?;
     Ok((current, draft))
 }
@@ -126,13 +148,17 @@ fn sorted(names: &[String]) -> Vec<String> {
 }
 
 /// The first put fixes the tenant and the restriction, because copies and jobs already rely on them afterwards.
-fn settings(current: Option<&Object<Dataset>>, request: &PutRequest) -> ApiResult<Draft<Dataset>> {
+fn settings(
+    current: Option<&Object<Dataset>>,
+    request: &PutRequest,
+    default_tenant: &str,
+) -> ApiResult<Draft<Dataset>> {
     let asked = Restriction { regions: sorted(&request.regions), compliance: sorted(&request.compliance) };
     let Some(dataset) = current.filter(|dataset| !dataset.body.removed) else {
         let last = current.map_or(0, |removed| removed.body.last);
         let body =
             Dataset { copies: request.copies.unwrap_or(COPIES), last, versions: Vec::new(), removed: false };
-        let draft = Draft::new(request.tenant.as_deref().unwrap_or("default"), body);
+        let draft = Draft::new(request.tenant.as_deref().unwrap_or(default_tenant), body);
         return Ok(Draft { restriction: asked, ..draft });
     };
     let (name, has) = (&dataset.name, &dataset.restriction);

@@ -93,7 +93,8 @@ pub async fn added(api: &Api, tenant: &str, others: ApiResult<TenantDocument>) -
 
 /// Adds every storage quota that can be read to a list of tenants.
 pub async fn add_all(api: &Api, tenants: &mut Vec<TenantDocument>) -> ApiResult<()> {
-    let quotas = objects::list::<StorageQuota>(&*api.handle).await?.objects;
+    let mut quotas = objects::list::<StorageQuota>(&*api.handle).await?.objects;
+    quotas.retain(|quota| api.sees_shared(&quota.name));
     if quotas.is_empty() {
         return Ok(());
     }

@@ -10,7 +10,7 @@ use starling_model::files::StageMode;
 use starling_model::object::{Edit, Object, TreeEdit};
 use starling_protocol::api::JobFilter;
 
-use super::{existing, no_dataset, no_version, refused};
+use super::{existing, no_dataset, no_version, refused, require_control};
 use crate::api::input::{NoBody, Q, Segment};
 use crate::api::{Api, ApiResult, resolve};
 use crate::objects;
@@ -36,6 +36,7 @@ pub async fn remove(
     _: NoBody,
 ) -> ApiResult<Json<DatasetRemoval>> {
     let (name, dataset) = (&name.0, existing(&api, &name.0).await?);
+    require_control(&api, &dataset)?;
     let mut removed = DatasetDocument::new(&dataset, &api.handle.view()).versions;
     removed.retain(|version| query.version.is_none_or(|number| number == version.version));
     if removed.is_empty() && query.version.is_some() {
@@ -47,6 +48,7 @@ pub async fn remove(
     }
     let edit = |current: Option<&Object<Dataset>>| {
         let current = current.ok_or_else(|| no_dataset(name))?;
+        require_control(&api, current)?;
         let mut draft = current.edit();
         draft.body.versions.retain(|version| !numbers.contains(&version.number));
         let listed = numbers.iter().filter(|number| current.tree(**number).is_some());
@@ -74,9 +76,15 @@ async fn require_unused(api: &Api, dataset: &Object<Dataset>, numbers: &[u64]) -
     let states = [JobState::Pending, JobState::Placed, JobState::Running].into();
     let mut filter = JobFilter { states, limit: PAGE, ..JobFilter::default() };
     loop {
-        let list = resolve::list(api, &filter).await?;
+        // Jobs of other tenants may use it too, if an administrator submitted them.
+        let list = resolve::list(&api.as_peer(), &filter).await?;
         let users = list.jobs.iter().filter(uses).take(JOBS_NAMED);
-        let users: Vec<String> = users.map(|job| format!("{} ({})", job.id.short(), job.name)).collect();
+        let users: Vec<String> = users
+            .map(|job| match api.sees(&job.tenant) {
+                true => format!("{} ({})", job.id.short(), job.name),
+                false => "a job of another tenant".into(),
+            })
+            .collect();
         if !users.is_empty() {
             let message =
                 format!("unfinished jobs use dataset {}, among them {}", dataset.name, users.join(", "));

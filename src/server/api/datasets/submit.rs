@@ -10,7 +10,7 @@ use starling_model::files::{DatasetUse, Restriction, split_entry};
 use starling_model::object::Object;
 use tokio::sync::{Mutex, OnceCell};
 
-use super::{no_dataset, usable};
+use super::{no_dataset, usable, visible};
 use crate::api::{Api, ApiError, ApiResult};
 use crate::objects;
 
@@ -46,10 +46,7 @@ impl Lookups {
 
     async fn read(&self, api: &Api, name: &str) -> Lookup {
         let known = self.0.lock().await.entry(name.to_owned()).or_default().clone();
-        let read = || async {
-            let found = objects::get::<Dataset>(&*api.handle, name).await?;
-            Ok(found.filter(|dataset| !dataset.body.removed).map(Arc::new))
-        };
+        let read = || async { Ok(visible(api, name).await?.map(Arc::new)) };
         known.get_or_init(read).await.clone()
     }
 

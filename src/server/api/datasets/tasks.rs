@@ -103,8 +103,9 @@ impl<K: PartialEq, T: Clone + Default + Send + Sync + 'static> Tasks<K, T> {
         Ok(task)
     }
 
-    pub fn numbered(&self, number: u64) -> Option<Task<T>> {
-        self.lock().get(&number).map(|(_, task)| task.clone())
+    /// The task with this number, if its key is a wanted one.
+    pub fn numbered(&self, number: u64, wanted: impl Fn(&K) -> bool) -> Option<Task<T>> {
+        self.lock().get(&number).filter(|(key, _)| wanted(key)).map(|(_, task)| task.clone())
     }
 
     /// The last task that was started with this key.

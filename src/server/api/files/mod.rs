@@ -4,6 +4,7 @@
 //! Transfers run on the data service's threads, together with their connection.
 
 pub(crate) mod download;
+pub(super) mod entitled;
 pub(super) mod inside;
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
@@ -23,6 +22,7 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::entitled::{Destination, require_code};
 use super::{Bulk, Location, error, no_storage};
 use crate::api::limits::MoreTime;
 use crate::api::{Api, ApiError, ApiResult, resolve};
@@ -55,13 +55,23 @@ pub fn placement(headers: &HeaderMap) -> ApiResult<PlacementSpec> {
     })
 }
 
-/// The tenant whose bandwidth an upload uses if this peer passes it on.
-fn tenant(headers: &HeaderMap) -> ApiResult<&str> {
-    let tenant = headers.get(TENANT_HEADER).map_or("default", |value| value.to_str().unwrap_or_default());
-    match words::name(tenant) {
-        true => Ok(tenant),
-        false => Err(ApiError::BadRequest(format!("{TENANT_HEADER}: {}", words::NAME))),
+/// The tenant that a request's headers name.
+pub fn named_tenant(headers: &HeaderMap) -> ApiResult<Option<&str>> {
+    match headers.get(TENANT_HEADER).map(|value| value.to_str().unwrap_or_default()) {
+        Some(tenant) if !words::name(tenant) => {
+            Err(ApiError::BadRequest(format!("{TENANT_HEADER}: {}", words::NAME)))
+        }
+        named => Ok(named),
     }
+}
+
+/// The tenant whose bandwidth an upload uses if this peer passes it on.
+fn tenant<'a>(api: &'a Api, headers: &'a HeaderMap) -> ApiResult<&'a str> {
+    let named = named_tenant(headers)?.unwrap_or("default");
+    // Clients send `default` for a job that names no tenant.
+    let tenant = api.only_tenant().filter(|_| named == "default").unwrap_or(named);
+    crate::api::audit::concerns(tenant);
+    api.require_submitter(tenant).map(|()| tenant)
 }
 
 /// The first peers that may store a tree, in the order in which the core chooses holders. It is never empty.
@@ -100,18 +110,16 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
     let route = route.ok_or_else(|| ApiError::BadRequest(wanted.into()))?;
     let placement = placement(request.headers())?;
     let holder = candidates(&api, &placement, &route.tree).await?.swap_remove(0);
-    let flow = Flow::new(Class::Start, tenant(request.headers())?, "upload");
+    let flow = Flow::new(Class::Start, tenant(&api, request.headers())?, "upload");
     crate::api::audit::concerns(&flow.tenant);
     let flow = Flow { regions: placement.regions, compliance: placement.compliance, ..flow };
-    let here = holder == api.handle.about().name;
+    let own = api.clone();
     let work = move |data: starling_runtime::data::DataService| async move {
-        let response = match here {
-            true => {
-                starling_data::handle(data.store(), route, data.upload_limits(), request.into_body()).await
-            }
-            false => data.remote_for(&holder, &flow).forward(route, request.into_body()).await,
+        let to = match holder == own.name {
+            true => Destination::Here(data.store().clone()),
+            false => Destination::There(data.remote_for(&holder, &flow)),
         };
-        Ok(response.map(Body::new))
+        Ok(own.receive(to, route, data.upload_limits(), None, request.into_body()).await)
     };
     bulk.answer(&api, api.limits.stream()?, work).await
 }
@@ -119,6 +127,7 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
 /// Refuses a job whose code was never uploaded or is restricted, before it gets a record or uses up its idempotency key.
 pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     let Some(&code) = spec.code() else { return Ok(()) };
+    Box::pin(require_code(api, spec, code.id)).await?;
     let (data, mut peers) = (api.data()?, candidates(api, &spec.placement, &code.id).await?);
     if spec.restriction().is_some() {
         peers.extend(candidates(api, &spec.upload_placement(), &code.id).await?);
