@@ -178,6 +178,25 @@ pub fn by_sudo_users_are_kept_apart_and_all_files_still_travel(ground: &mut Grou
     }
 }
 
+pub fn without_them_a_job_does_not_see_the_peers_files_or_other_attempts(ground: &mut Ground) {
+    let (mesh, ..) = ground.mesh();
+    let (loc, state) = (&mesh.loc.state, mesh.alpha.state.display());
+    let on_alpha = |nodes: u32, run: &str| {
+        submit(loc, &format!("nodes: {nodes}\nplacement: {{clusters: [alpha]}}\nrun: {}\n", Value::from(run)))
+    };
+    let other = on_alpha(1, "echo private");
+    succeeded(loc, &other);
+    let files = [format!("{state}/api.token"), format!("{state}/slurm/attempts/{other}-1/logs/rank-0.out")];
+    assert!(files.iter().all(|file| Path::new(file).is_file()));
+    let pry =
+        format!("for file in {} ../spec.json; do cat $file && exit 1; done; touch own", files.join(" "));
+    for nodes in [1, 2] {
+        succeeded(loc, &on_alpha(nodes, &pry));
+    }
+    let doctor = cli(&mesh.alpha.state, &["doctor"]).out;
+    assert!(doctor.contains("use srun or sbatch to read the mesh's keys"), "{doctor}");
+}
+
 pub fn by_a_token_the_submitter_owns_the_batch_job(ground: &mut Ground) {
     if let Err(why) = jwt_installed() {
         return ground.not_tried(&why);

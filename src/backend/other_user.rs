@@ -17,15 +17,15 @@ pub(crate) const TOKEN_FOLDER: &str = "token";
 /// Lists the folders whose content the guard opens to the peer when the job has ended.
 const HAND_BACK: &str = "hand-back.json";
 
-/// Opens a guard's folder to `user`. Call it last in [`AttemptDir::prepare_with`]. Only the files named in `readable`
-/// and the guard's own become readable.
-pub fn share(folder: &Path, user: u32, readable: &[&str], hand_back: &[PathBuf]) -> io::Result<()> {
+/// Opens a guard's folder to `user`. Call it last in [`AttemptDir::prepare_with`]. Only the files that the guard needs
+/// become readable. `hand_back` names the folders in which the job may leave private files.
+pub fn share(folder: &Path, user: u32, hand_back: &[PathBuf]) -> io::Result<()> {
     let token = folder.join(TOKEN_FOLDER);
     fs::create_dir(&token)?;
     fs::rename(folder.join("run-token"), token.join("run-token"))?;
     fs::remove_file(folder.join("ended.tmp"))?;
     write_json(&folder.join(HAND_BACK), &hand_back)?;
-    for name in ["spec.json", "binding", HAND_BACK].iter().chain(readable) {
+    for name in ["spec.json", "binding", HAND_BACK] {
         shared_folder::allow(&folder.join(name), user, READ)?;
     }
     for name in ["lock", "wake"] {

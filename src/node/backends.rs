@@ -109,6 +109,8 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
         (wish.partition.clone(), wish.account.clone(), wish.qos.clone());
     config.options = wish.options.clone().into_iter().collect();
     config.access = wish.access.clone();
+    (config.isolation, config.state) = (settings.isolation.clone(), Some(settings.state.clone()));
+    config.credentials = credentials(settings).into_iter().chain(wish.token.clone()).collect();
     config.gpu_names.clone_from(&wish.gpu_names);
     (config.interval, config.pending_max) = (wish.interval, wish.pending_max);
     (config.listen, config.host) =

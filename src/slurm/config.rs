@@ -1,7 +1,7 @@
 //! Defines the Slurm backend's configuration and the locations of its files.
 
 use starling_base::Leeway;
-use starling_model::config::{SlurmAccess, SubmitAs};
+use starling_model::config::{IsolationConfig, SlurmAccess, SubmitAs};
 
 use super::*;
 
@@ -30,6 +30,12 @@ pub struct SlurmConfig {
     pub qos: Option<String>,
     /// How tenants and users map to Slurm's accounts and users.
     pub access: SlurmAccess,
+    /// Whether and how jobs that run as the peer's user are confined.
+    pub isolation: IsolationConfig,
+    /// The peer's state folder, which jobs must not read.
+    pub state: Option<PathBuf>,
+    /// The peer's other files that hold secrets.
+    pub credentials: Vec<PathBuf>,
     /// More options of sbatch for jobs that do not name them.
     pub options: Vec<(String, String)>,
     /// Canonical models of GRES types that do not say enough.
@@ -71,6 +77,9 @@ impl SlurmConfig {
             account: None,
             qos: None,
             access: SlurmAccess::default(),
+            isolation: IsolationConfig::default(),
+            state: None,
+            credentials: Vec::new(),
             options: Vec::new(),
             gpu_names: BTreeMap::new(),
             interval: Span::secs(2),

@@ -17,6 +17,7 @@ mod answers;
 pub mod commands;
 mod config;
 pub mod driver;
+mod isolation;
 mod keeper;
 pub mod nodes;
 pub mod parse;
@@ -94,6 +95,7 @@ impl SlurmBackend {
 
     /// The same with another way to Slurm.
     pub fn with_driver(config: SlurmConfig, driver: Arc<dyn Driver>) -> anyhow::Result<Self> {
+        isolation::check(&config)?;
         let shared = config.shared.clone();
         let keeper = Keeper::new(config)
             .map_err(|e| anyhow::anyhow!("the shared folder {}: {e}", shared.display()))?;
@@ -241,6 +243,10 @@ impl Backend for SlurmBackend {
         Some(self.keeper.admit(spec).ok()??.uid)
     }
 
+    fn isolation(&self) -> Option<starling_model::isolation::Status> {
+        Some(isolation::status(&self.keeper.config))
+    }
+
     fn set_multi_user(&self, has_users: bool) {
         self.keeper.multi_user.store(has_users, Ordering::Relaxed);
     }
@@ -254,7 +260,8 @@ impl Backend for SlurmBackend {
     }
 
     fn workspace(&self) -> Option<Workspace> {
-        Some(Workspace::shared(self.keeper.config.attempts(), None))
+        let config = &self.keeper.config;
+        Some(Workspace::shared(config.attempts(), None).confined(isolation::confines(config)))
     }
 }
 

@@ -23,7 +23,7 @@ use starling_protocol::api::{AttemptKey, StartCommand};
 use super::driver::Submission;
 use super::nodes::NodeMap;
 use super::users::{self, UnixUser};
-use super::{SlurmConfig, access};
+use super::{SlurmConfig, access, isolation};
 
 /// How long a guard waits for its peer's first answer.
 const FIRST_ANSWER: Span = Span::secs(60);
@@ -160,8 +160,16 @@ pub fn prepare(
         datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
     };
     let spool = config.spools_folder().join(command.key.to_string()).join("job");
-    let share = |folder: &Path, readable: &[&str], hand_back: &[PathBuf]| {
-        user.map_or(Ok(()), |user| other_user::share(folder, user.uid, readable, hand_back))
+    // `aside` will be the guard's folder `home`.
+    let separate = |aside: &Path, home: &Path| {
+        let own = vec![home.join("run"), files.clone(), spool.clone()];
+        // A gang's first guard only runs srun, and it ends last.
+        let (is_first, is_launcher) = (home == path, home == path && parts > 0);
+        if let Some(user) = user {
+            return other_user::share(aside, user.uid, if is_first { &own[..] } else { &own[..1] });
+        }
+        let confinement = isolation::confinement(command, config, own).filter(|_| !is_launcher);
+        confinement.map_or(Ok(()), |confinement| confinement.write(aside))
     };
     let more = |aside: &Path| -> io::Result<()> {
         write_json(&aside.join("slurm.json"), &kept)?;
@@ -174,15 +182,14 @@ pub fn prepare(
                     set(&mut rank.env, variable, n);
                 }
             }
-            let run = [path.join(&name).join("run")];
             AttemptDir::new(aside.join(&name))
-                .prepare_with(&guard, binding, &|node| share(node, &[], &run))?;
+                .prepare_with(&guard, binding, &|node| separate(node, &path.join(&name)))?;
         }
         if let Some(note) = access::override_note(&spec.tenant, &directives, config) {
             AttemptDir::new(aside.to_owned()).write_note(&note)?;
         }
         user.map_or(Ok(()), |user| write_json(&aside.join(USER_FILE), &user.name))?;
-        share(aside, &[], &[path.join("run"), files.clone(), spool.clone()])
+        separate(aside, path)
     };
     match dir.prepare_with(&first, binding, &more) {
         Ok(true) => Ok(Some(kept)),

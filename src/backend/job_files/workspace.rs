@@ -47,6 +47,8 @@ pub struct Workspace {
     container_runtime: Option<PathBuf>,
     /// The other Unix user to whom new folders are opened.
     pub(super) user: Option<u32>,
+    /// Whether jobs see only the folders that were there, and named to them, at their start.
+    pub(super) confined: bool,
     /// Present if jobs have fewer rights than the peer.
     pub(super) isolation: Option<Arc<Isolation>>,
 }
@@ -60,8 +62,14 @@ impl Workspace {
             shared: true,
             container_runtime,
             user: None,
+            confined: false,
             isolation: None,
         }
+    }
+
+    /// Says whether the backend hides the peer's folders from jobs by itself.
+    pub fn confined(self, confined: bool) -> Self {
+        Self { confined, ..self }
     }
 
     pub(crate) fn with_isolation(self, isolation: Arc<Isolation>) -> Self {

@@ -67,8 +67,8 @@ impl Datasets {
             let access = self.access(dataset.tree.id, false);
             let streams = mode == StageMode::Stream && (absent || access == super::Access::Mirror);
             // The mounts of a container or a confined job are fixed, so new versions must appear below one folder.
-            let has_mounts =
-                spec.image.is_some() || self.workspace.as_ref().is_some_and(|w| w.isolation.is_some());
+            let has_mounts = spec.image.is_some()
+                || self.workspace.as_ref().is_some_and(|w| w.confined || w.isolation.is_some());
             let mirrored = shared && (streams || (mode == StageMode::Follow && has_mounts));
             let flow = Flow { what: format!("dataset {label}"), ..Flow::of_job(Class::Start, spec, "") };
             let reading = Reading { dataset: dataset.clone(), previous: None, mode, mirrored, flow };

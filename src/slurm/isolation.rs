@@ -1,0 +1,126 @@
+//! Keeps jobs that run as the peer's own user away from its files, as far as a supervisor can, and says what remains open.
+//!
+//! Slurm starts steps and jobs for anybody who asks, outside any confinement. So this stops accidents and casual
+//! snooping, and only real users (`slurm.submit_as`) are a boundary.
+
+use std::path::{Path, PathBuf};
+
+use starling_backend::isolation::{Confinement, Method};
+use starling_model::config::{IsolationMethod, IsolationMode, SubmitAs};
+use starling_model::isolation::Status;
+use starling_protocol::api::StartCommand;
+
+use super::SlurmConfig;
+
+const USE_REAL_USERS: &str =
+    "Set slurm.submit_as to run jobs as their real users; docs/how-to/slurm.md explains how.";
+
+/// Whether supervisors confine their jobs.
+pub(super) fn confines(config: &SlurmConfig) -> bool {
+    !config.has_real_users() && config.isolation.mode != IsolationMode::Off
+}
+
+/// Whether one of the state folder and the shared folder holds the other, so that nodes can reach the peer's keys.
+fn shares_state(config: &SlurmConfig) -> bool {
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let shared = real(&config.shared);
+    config
+        .state
+        .as_deref()
+        .map(real)
+        .is_some_and(|state| state.starts_with(&shared) || shared.starts_with(&state))
+}
+
+/// Refuses settings that promise more than they would keep. Call it before the shared folder is opened to anybody.
+pub(super) fn check(config: &SlurmConfig) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !(config.has_real_users() && shares_state(config)),
+        "with slurm.submit_as, other users enter the shared folder {}, so it must be separate from the state folder, \
+         which holds the mesh's keys. Move the state folder to a local disk, or name another slurm.shared",
+        config.shared.display()
+    );
+    anyhow::ensure!(
+        config.has_real_users() || config.isolation.mode != IsolationMode::Required,
+        "isolation.mode is \"required\", but Slurm jobs that run as the peer's user cannot be fully isolated. \
+         {USE_REAL_USERS}"
+    );
+    Ok(())
+}
+
+/// What one guard's program may reach of the hidden folders. `own` are the folders that it writes to.
+pub(super) fn confinement(
+    start: &StartCommand,
+    config: &SlurmConfig,
+    own: Vec<PathBuf>,
+) -> Option<Confinement> {
+    if !confines(config) {
+        return None;
+    }
+    let named = config.state.iter().chain(&config.credentials).chain(&config.isolation.hide);
+    let hidden: Vec<PathBuf> = named.chain([&config.shared]).cloned().collect();
+    let declared = start.spec.data.iter().filter_map(|name| config.datasets.get(name));
+    let declared = declared.filter(|path| hidden.iter().any(|hidden| path.starts_with(hidden)));
+    let read_only = start.data.mounts.iter().chain(declared).cloned().chain([config.guard_path()]).collect();
+    let confinement = Confinement::hiding(hidden, read_only, own);
+    Some(match config.isolation.method {
+        IsolationMethod::Auto => confinement.best_effort(),
+        IsolationMethod::Namespaces => confinement,
+        IsolationMethod::Landlock => Confinement { method: Method::Landlock, ..confinement },
+    })
+}
+
+/// What `up` and `doctor` say.
+pub(super) fn status(config: &SlurmConfig) -> Status {
+    let summary = match config.access.submit_as {
+        SubmitAs::Sudo => "jobs run as their real users, through sudo",
+        SubmitAs::Jwt => "jobs run as their real users, through slurmrestd",
+        SubmitAs::Peer if confines(config) => {
+            "jobs run as the peer's user, with the peer's files and other attempts hidden where the node allows it"
+        }
+        SubmitAs::Peer => "jobs run as the peer's user, and are not isolated",
+    };
+    let mut status = Status { summary: summary.into(), ..Status::default() };
+    if config.has_real_users() {
+        return status;
+    }
+    let way = if confines(config) { "use srun or sbatch to " } else { "" };
+    status.gaps.push(format!("{way}read and change other attempts' files and secrets"));
+    status.gaps.push("cancel other jobs, and submit under any account of that user".into());
+    status.advice = USE_REAL_USERS.into();
+    if shares_state(config) {
+        status.gaps.push(format!(
+            "{way}read the mesh's keys, because the state folder is on the shared file system"
+        ));
+        status.advice.push_str(" Keep the state folder on a local disk, and name a separate slurm.shared.");
+    }
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::PeerName;
+
+    use super::*;
+
+    #[test]
+    fn a_state_folder_on_the_shared_file_system_is_a_warning_or_a_refusal() {
+        let config = |state: &str, submit_as| {
+            let mut config =
+                SlurmConfig::new("/nfs/shared".into(), "/b".into(), PeerName::new("a").expect("a name"));
+            (config.state, config.access.submit_as) = (Some(state.into()), submit_as);
+            config
+        };
+        for (state, is_shared) in [("/nfs/shared/state", true), ("/nfs", true), ("/var/lib/starling", false)]
+        {
+            let same_user = config(state, SubmitAs::Peer);
+            assert!(check(&same_user).is_ok());
+            assert_eq!(status(&same_user).to_string().contains("the mesh's keys"), is_shared, "{state}");
+            assert_eq!(check(&config(state, SubmitAs::Sudo)).is_err(), is_shared, "{state}");
+        }
+        let mut required = config("/state", SubmitAs::Peer);
+        required.isolation.mode = IsolationMode::Required;
+        assert!(check(&required).is_err());
+        required.access.submit_as = SubmitAs::Jwt;
+        assert!(check(&required).is_ok() && status(&required).gaps.is_empty());
+    }
+}
