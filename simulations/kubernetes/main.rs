@@ -28,6 +28,7 @@ mod mesh;
 mod project;
 mod proxy;
 mod pytorch;
+#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
 #[path = "../system/registry.rs"]
 mod registry;
 mod request;

@@ -302,6 +302,11 @@ fn rank_spec(
     let runtime = host
         .runtime
         .ok_or_else(|| format!("image {image} needs podman or docker, and this cluster has neither"))?;
+    if let Some(name) = spec.secrets.iter().find(|name| container::steers_the_client(name)) {
+        return Err(format!(
+            "the container runtime itself would obey the variable {name}, so rename that secret"
+        ));
+    }
     let name = format!("starling-{}-{rank}", command.key);
     let checkpoint = checkpoints_to_share(command, isolation)?;
     let declared = spec.data.iter().filter(|name| !command.data.paths.contains_key(*name));
