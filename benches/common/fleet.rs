@@ -172,7 +172,8 @@ async fn start_peer(
     let name = format!("p{n:02}");
     let state = root.join(&name);
     let file = root.join(format!("{name}.toml"));
-    std::fs::write(&file, format!("name = \"{name}\"\n{config}\n[api]\nlisten = \"off\"\n"))?;
+    let api = if config.contains("[api]") { "" } else { "[api]\nlisten = \"off\"\n" };
+    std::fs::write(&file, format!("name = \"{name}\"\n{config}\n{api}"))?;
     let mut command = Command::new(binary);
     command.arg("up").arg("--config").arg(&file).arg("--state").arg(&state);
     command.args(["--listen", "127.0.0.1:0"]);

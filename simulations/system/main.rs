@@ -40,6 +40,7 @@ mod remote;
 mod removal;
 mod reserve;
 mod resuming;
+mod roles;
 mod round_trip;
 mod scraped;
 mod secret_jobs;

@@ -5,6 +5,7 @@ mod holders;
 mod in_place;
 mod manifest;
 mod outputs;
+mod proof;
 mod sharing;
 mod store;
 mod transfer;

@@ -184,10 +184,17 @@ impl Api {
     pub fn denied(&self, what: impl std::fmt::Display) -> ApiError {
         let Principal { name, role, tenants, .. } = self.principal();
         let (message, hint) = match self.own_cluster() {
-            Some(cluster) => (
-                format!("{name} {what}, because {cluster} joined without the mesh's CA key"),
-                "sign in as a user with `starling login`, or ask at a peer that holds the key",
-            ),
+            Some(cluster) => {
+                let members = self.handle.members();
+                let holders = members.iter().filter(|m| m.can_admit && !m.removed).map(|m| m.name.as_str());
+                let holders = holders.take(8).collect::<Vec<_>>().join(", ");
+                (
+                    format!(
+                        "{name} {what}, because {cluster} joined without the mesh's CA key. These peers have it: {holders}"
+                    ),
+                    "sign in as a user with `starling login`, or ask at one of those peers",
+                )
+            }
             None => {
                 let tenants = tenants.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
                 let of = if tenants.is_empty() { "no tenant" } else { &tenants };

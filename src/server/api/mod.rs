@@ -47,6 +47,8 @@ mod trust;
 pub(crate) mod users;
 
 #[cfg(test)]
+mod access_tests;
+#[cfg(test)]
 #[path = "../../../simulations/system/conforms.rs"]
 mod conforms;
 #[cfg(test)]

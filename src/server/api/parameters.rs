@@ -182,7 +182,11 @@ const KEY: &[Parameter] = &[(
 const PLACEMENT: &[Parameter] = &[
     (REGIONS_HEADER, PLACES, "The regions that an upload must stay in, separated by commas."),
     (COMPLIANCE_HEADER, PLACES, "The compliance domains that an upload must stay in, separated by commas."),
-    (TENANT_HEADER, TENANT, "The tenant whose bandwidth quota applies if this peer passes the upload on."),
+    (
+        TENANT_HEADER,
+        TENANT,
+        "The tenant that the upload is for. Its bandwidth quota applies if this peer passes the upload on.",
+    ),
 ];
 
 /// The variable `name` of a route's path.

@@ -422,8 +422,8 @@ async fn every_route_is_in_the_document_and_the_reverse() {
     let page = include_str!("../../../docs/reference/api.md");
     for route in ROUTES {
         assert!(
-            page.contains(&format!("`{} {}`", route.method, route.path)),
-            "api.md lacks {} {}",
+            page.contains(&format!("`{} {}` | {} |", route.method, route.path, route.permission.as_str())),
+            "api.md lacks {} {}, or its permission",
             route.method,
             route.path
         );
