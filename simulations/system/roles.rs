@@ -42,15 +42,22 @@ fn a_member_reaches_only_its_own_tenant() {
     let file = folder.path().join("job.yaml");
     let spec = "name: train\nworkdir: .\nrun: cat plan.txt; sleep 120\nplacement: {clusters: [alpha]}\n";
     std::fs::write(&file, spec).expect("written");
-    let submit = ["--json", "submit", "--key", "first", file.to_str().expect("UTF-8")];
-    let id = ada.run(beta, &submit).ok().json()["id"].as_str().expect("an id").to_owned();
+    let submit = |user: &User, peer: &PeerProcess| -> Value {
+        let mut command = command();
+        command.current_dir(folder.path()).arg("--state").arg(&peer.state).args(["--token", &user.token]);
+        let done =
+            command.args(["--json", "submit", "--key", "first", "job.yaml"]).output().expect("it runs");
+        assert!(done.status.success(), "{done:?}");
+        serde_json::from_slice(&done.stdout).expect("JSON")
+    };
+    let id = submit(&ada, beta)["id"].as_str().expect("an id").to_owned();
     let job = in_state(&alpha.state, &id, &["running"]);
     assert_eq!((&job["tenant"], &job["submitted_by"]), (&json!("vision"), &json!("ada")));
     until("a viewer reads the logs through gamma", || match vic.run(gamma, &["logs", &id]) {
         out if out.out.contains("the private plan") => Ok(()),
         out => Err(format!("{out:?}")),
     });
-    assert_eq!(ada.run(gamma, &submit).ok().json()["id"], json!(id), "the same key at another peer");
+    assert_eq!(submit(&ada, gamma)["id"], json!(id), "the same key at another peer");
     assert_says(refusal(&vic, gamma, Method::POST, &format!("/v1/jobs/{id}/cancel"), ""), "403", "viewer");
 
     // Bob finds nothing of hers.
@@ -89,6 +96,7 @@ fn a_member_reaches_only_its_own_tenant() {
     assert_says(post("/v1/datasets/scans/pin", r#"{"clusters": ["gamma"]}"#), "404", "no dataset");
     assert_says(post("/v1/datasets/scans/check", "{}"), "409", "taken by another tenant");
     let code = &job["spec"]["files"]["code"];
+    let code = json!({ "tree": code["id"], "files": code["files"], "bytes": code["bytes"] });
     let as_code = json!({ "run": "x", "code": code }).to_string();
     assert_says(refusal(&bob, beta, Method::POST, "/v1/jobs", &as_code), "404", "has not uploaded");
     let as_data =
@@ -110,7 +118,7 @@ fn a_member_reaches_only_its_own_tenant() {
         .expect("her bucket");
 
     // Her key, and a folder that he really has, give him a job of his own.
-    let his = bob.run(beta, &submit).ok().json();
+    let his = submit(&bob, beta);
     assert!(his["id"] != json!(id) && his["existed"] == false, "{his}");
     let ids = |out: Out| -> Vec<Value> {
         out.ok().json()["jobs"].as_array().expect("a list").iter().map(|job| job["id"].clone()).collect()
