@@ -88,8 +88,9 @@ pub async fn local_history(
 async fn here(api: &Api, filter: HistoryFilter) -> ApiResult<Vec<HistoryEntry>> {
     let peer = api.handle.about().name;
     let (own, all) = (api.clone(), api.sees_events_of(filter.job).await);
+    let log = log(api)?;
     let entries =
-        log(api)?.history_where(filter, move |e| all || own.sees_event(e.job, e.tenant.as_deref(), &e.kind));
+        log.history_where(filter, move |e| all || own.sees_event(e.job, e.tenant.as_deref(), &e.kind));
     let entries = entries.await.map_err(disk)?;
     Ok(entries.into_iter().map(|entry| HistoryEntry { peer: peer.clone(), entry }).collect())
 }
