@@ -134,7 +134,7 @@ where
 }
 
 /// Reads the frames of a body. It fails if nothing arrives for `idle`.
-pub(super) fn frames(body: Body, idle: Duration) -> BoxStream<'static, Result<Frame>> {
+pub(crate) fn frames(body: Body, idle: Duration) -> BoxStream<'static, Result<Frame>> {
     let source = Source { body, idle, buffered: Bytes::new() };
     let all = stream::try_unfold(source, |mut source| async move {
         if !source.fill().await? {

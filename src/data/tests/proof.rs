@@ -56,7 +56,10 @@ async fn knowing_the_hashes_of_a_stored_tree_proves_nothing() {
     let mut sent = vec![Frame::Page(pages.get(scan.id().as_bytes()).expect("has a root"))];
     sent.extend(pages.hashes().filter_map(|(hash, _)| pages.get(hash)).map(Frame::Page));
     assert_eq!(send("offer", sent).await.1, Some(Frame::WantChunks(vec![0])));
-    assert!(!send("upload", vec![Frame::Batch(b"\0\0\0\0b"[..].into())]).await.0, "a guess is refused");
+    assert!(
+        !send("upload", vec![Frame::Batch(bytes::Bytes::from_static(b"\0\0\0\0b"))]).await.0,
+        "a guess is refused"
+    );
     assert_eq!(send("offer", vec![]).await.1, Some(Frame::WantChunks(vec![0])));
     assert!(!prover.has(scan.id()));
 }
