@@ -104,6 +104,10 @@ fn secrets_outlive_a_rotation_and_the_peer_that_stored_them() {
     let rotated = cli(mesh.state("alpha"), &["--json", "secret", "rotate-key"]).ok().json();
     assert_eq!((&rotated["reencrypted"], &rotated["key"]), (&json!(2), &key_of(mesh.peer("alpha"))));
     assert_ne!(rotated["key"], first);
+    let plan = cli(mesh.state("alpha"), &["--json", "trust", "rotate"]).ok().json();
+    let confirm = ["trust", "rotate", "--confirm", plan["members_digest"].as_str().expect("a digest")];
+    assert!(cli(mesh.state("alpha"), &confirm).ok().out.contains("encrypted 2 secrets under a new key"));
+    assert_ne!(rotated["key"], key_of(mesh.peer("alpha")));
 
     let token = mesh.peer("alpha").token();
     mesh.peers.push(PeerProcess::start(mesh.folder.path(), Plan::new("beta"), Some(&token)));

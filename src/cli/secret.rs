@@ -78,7 +78,10 @@ pub fn rotated(done: &SecretKeyDocument) -> String {
     if done.key.is_none() && done.problems.is_empty() {
         return "this mesh has no secrets to re-encrypt\n".into();
     }
-    let mut text = format!("encrypted {} under a new key\n", count(done.reencrypted, "secret"));
+    let mut text = match done.key {
+        Some(_) => format!("encrypted {} under a new key\n", count(done.reencrypted, "secret")),
+        None => "the new key may not be in use\n".to_owned(),
+    };
     text.extend(done.problems.iter().map(|problem| format!("not re-encrypted: {}\n", plain(problem))));
     if !done.problems.is_empty() {
         text += "run `starling secret rotate-key` again, or set those secrets again\n";

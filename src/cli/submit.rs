@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use starling_base::JobId;
 use starling_client::client::{ClientFailure, Payload};
-use starling_client::documents::{ErrorBody, JobDocument, SubmitDocument, WhyDocument};
+use starling_client::documents::{JobDocument, SubmitDocument, WhyDocument};
 use starling_client::limits::copy_allowance;
 use starling_client::oidc::random_text;
 use starling_host::say;

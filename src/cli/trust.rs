@@ -55,7 +55,10 @@ pub async fn trust(asking: &Asking, command: TrustCommand) -> CommandResult {
             }
             let now =
                 post(asking, "rotate", body, "Waiting for the members to endorse and adopt the root").await?;
+            let secrets =
+                now.secrets.as_ref().map(|done| format!("\nSecrets: {}", super::secret::rotated(done)));
             let text = status(asking.style, &now)
+                + &secrets.unwrap_or_default()
                 + "\nThe old key and all unused join tokens no longer work. Give clients the new root, which \
                    `starling trust show --pem` prints, and back up a key holder's identity folder again.\n";
             (now, text)

@@ -4,11 +4,10 @@
 //! pass only over the members' authenticated links, and never through the API.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::{fs, io};
 
 use arc_swap::ArcSwap;
 use data_encoding::{BASE64, HEXLOWER};
@@ -196,13 +195,7 @@ impl Keyring {
         if keys.len() > HELD_MAX {
             return Err(io::Error::other(format!("{FILE} may hold at most {HELD_MAX} keys")));
         }
-        let next = self.path.with_extension("json.new");
-        let mut file =
-            starling_host::private::options().write(true).create(true).truncate(true).open(&next)?;
-        file.write_all(&Keys::line(keys.values(), &[])?)?;
-        file.sync_all()?;
-        fs::rename(&next, &self.path)?;
-        self.path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())?;
+        starling_host::private::replace(&self.path, &Keys::line(keys.values(), &[])?)?;
         self.keys.store(Arc::new(keys));
         Ok(())
     }

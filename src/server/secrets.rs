@@ -28,6 +28,9 @@ const ASKED_AT_ONCE: usize = 3;
 const WRITES_AT_ONCE: usize = 32;
 /// The most problems that a rotation lists.
 const PROBLEMS_MAX: usize = 100;
+/// How often and how long a rotation of the trust root tries to rotate this key too.
+const ROTATION_TRIES: u32 = 5;
+const ROTATION_WITHIN: Duration = Duration::from_secs(12);
 
 fn unavailable(why: String) -> ApiError {
     ClientError::Object(ObjectError::Unavailable(why)).into()
@@ -127,6 +130,31 @@ pub async fn rotate_key(peer: &dyn PeerHandle) -> ApiResult<SecretKeyDocument> {
     let reencrypted = results.iter().filter(|result| result.is_ok()).count() as u64;
     problems.extend(results.into_iter().filter_map(Result::err).take(PROBLEMS_MAX));
     Ok(SecretKeyDocument { key: Some(key), reencrypted, problems })
+}
+
+/// Rotates the key after the trust root has changed, because whoever had the old root's key may have this one too. The
+/// root has changed whatever happens here, so a failure is only reported. None means that the mesh has no secrets.
+pub(crate) async fn follow_trust_rotation(peer: &dyn PeerHandle) -> Option<SecretKeyDocument> {
+    if objects::known::<SecretKeys>(peer).await.is_ok_and(|known| known.is_empty()) {
+        return None;
+    }
+    let rotation = async {
+        // The members' links may still be changing over to the new root.
+        for _ in 1..ROTATION_TRIES {
+            if let Ok(done) = rotate_key(peer).await {
+                return Ok(done);
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        rotate_key(peer).await
+    };
+    let done = tokio::time::timeout(ROTATION_WITHIN, rotation).await;
+    let done = done.unwrap_or(Err(ApiError::TooSlow(ROTATION_WITHIN.as_secs())));
+    Some(done.unwrap_or_else(|error| SecretKeyDocument {
+        key: None,
+        reencrypted: 0,
+        problems: vec![error.to_string()],
+    }))
 }
 
 async fn reencrypt(peer: &dyn PeerHandle, stored: Object<Secret>, key: &str) -> Result<(), String> {

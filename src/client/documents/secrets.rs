@@ -38,7 +38,7 @@ pub struct SecretList {
 /// The result of encrypting all secrets under a new key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SecretKeyDocument {
-    /// The new key's id. There is none if the mesh has never had a secret.
+    /// The new key's id. There is none if the mesh has never had a secret, or if the rotation did not finish.
     pub key: Option<String>,
     /// How many secrets are now encrypted under it.
     pub reencrypted: u64,

@@ -23,6 +23,9 @@ pub struct TrustDocument {
     pub members_digest: String,
     /// Why the responding peer cannot renew its certificate, change its addresses or follow a rotation.
     pub problem: Option<String>,
+    /// In the answer to a rotation: how the mesh's secrets were encrypted under a new key, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secrets: Option<super::SecretKeyDocument>,
 }
 
 /// A member, and what it says about its trust root.

@@ -62,6 +62,7 @@ async fn document(trust: &Arc<Trust>) -> ApiResult<TrustDocument> {
         peer: trust.identity().name().clone(),
         mesh: root.mesh.to_string(),
         root: root.number,
+        secrets: None,
         fingerprint: root.fingerprint_text(),
         certificate: trust.identity().ca_pem(),
         members: members.collect(),
@@ -92,7 +93,8 @@ pub async fn rotate(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Tru
         let followed =
             now.members.iter().all(|member| member.root.is_none_or(|number| number >= root.number));
         if followed || Instant::now() >= deadline {
-            return Ok(Json(now));
+            let secrets = crate::secrets::follow_trust_rotation(&*api.handle).await;
+            return Ok(Json(TrustDocument { secrets, ..now }));
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
