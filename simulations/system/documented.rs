@@ -276,6 +276,9 @@ fn every_answer_is_as_the_document_says() {
         "/v1/local/jobs",
         "/v1/local/inspect",
         "/v1/openapi.json",
+        "/v1/ca",
+        "/v1/endpoints",
+        "/v1/sso",
         "/v1/doctor",
         "/healthz",
     ] {
@@ -292,6 +295,8 @@ fn every_answer_is_as_the_document_says() {
             }
         }
     }
+    // These need an identity provider, so sso.rs compares them with the document.
+    left.retain(|operation| !operation.contains(" /v1/sso/"));
     left.remove("post /v1/tenants/{name}/reclaim");
     assert_eq!(left, BTreeSet::from(["post /v1/jobs/{id}/release".to_owned()]));
 }

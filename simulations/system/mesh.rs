@@ -30,6 +30,8 @@ pub struct Plan {
     pub probe_every: &'static str,
     /// Where the HTTP API listens on TCP.
     pub api: &'static str,
+    /// More flags of `starling up`.
+    pub flags: &'static [&'static str],
     /// Which build.
     pub binary: PathBuf,
     /// In place of this process's `PATH`.
@@ -60,6 +62,7 @@ impl Plan {
             replicas: 3,
             probe_every: "never",
             api: "off",
+            flags: &[],
             binary,
             path: None,
             user: None,
@@ -130,7 +133,7 @@ impl PeerProcess {
         fs::write(self.config(), self.plan.text()).expect("a configuration");
         let log = File::options().create(true).append(true).open(self.log()).expect("a log");
         let mut up = command_of(&self.plan.binary);
-        up.arg("up").arg("--config").arg(self.config()).arg("--state").arg(&self.state);
+        up.arg("up").arg("--config").arg(self.config()).arg("--state").arg(&self.state).args(self.plan.flags);
         if let Some(join) = join {
             up.args(["--join", join]);
         }

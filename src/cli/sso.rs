@@ -16,7 +16,7 @@ const SETTINGS: &str = "/v1/sso/settings";
 #[derive(Debug, Clone, Subcommand)]
 pub enum SsoCommand {
     /// Set up single sign-on, or replace all of its settings
-    Set(SetArgs),
+    Set(Box<SetArgs>),
     /// Show the settings, the suspended users, and whether this peer has the provider's keys
     Show,
     /// Turn single sign-on off, which ends all of its tokens
@@ -84,6 +84,7 @@ pub async fn sso(asking: &Asking, command: SsoCommand) -> CommandResult {
     let suspension = |name: &str| format!("/v1/sso/suspended/{}", escape(name));
     let (method, path, body) = match command {
         SsoCommand::Set(args) => {
+            let args = *args;
             let settings = SsoSettings {
                 issuer: args.issuer,
                 client_id: args.client_id,

@@ -5,6 +5,8 @@
 mod jwt;
 mod keys;
 mod policy;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::path::Path;
