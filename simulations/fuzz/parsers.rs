@@ -3,6 +3,10 @@
 //! Each returns whether it accepted the input. It panics if the parser does, or if an accepted value is not the same
 //! after it has been written and read again. `target.rs` runs them under libFuzzer, and `seeded.rs` in every test run.
 
+// The server keeps this parser private, so its source is compiled here too.
+#[path = "../../src/server/sso/jwt.rs"]
+mod jwt;
+
 use starling_data::Manifest;
 use starling_model::config::Config;
 use starling_model::{brought, sbatch, spec_input};
@@ -12,14 +16,16 @@ use starling_protocol::message::Message;
 use starling_runtime::gossip::envelope::Envelope;
 use starling_runtime::gossip::facet::Facet;
 use starling_runtime::tokens::Token;
+use starling_runtime::users::TokenHash;
 
 pub type Parser = fn(&[u8]) -> bool;
 
-pub const ALL: [(&str, Parser); 7] = [
+pub const ALL: [(&str, Parser); 8] = [
     ("frame", frame),
     ("envelope", envelope),
     ("facet", facet),
     ("token", token),
+    ("bearer", bearer),
     ("manifest", manifest),
     ("job", job),
     ("config", config),
@@ -53,6 +59,14 @@ fn facet(bytes: &[u8]) -> bool {
 fn token(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
     Token::from_text(&text).map(|token| assert_eq!(Token::from_text(&token.to_text()), Some(token))).is_some()
+}
+
+/// A user's token, or an identity provider's key and a token that it signed, on two lines.
+fn bearer(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    let Some((key, token)) = text.split_once('\n') else { return TokenHash::parse(&text).is_some() };
+    let Ok(token) = jwt::Unverified::parse(token) else { return false };
+    serde_json::from_str(key).is_ok_and(|key| token.is_signed_by(&[key]))
 }
 
 fn manifest(bytes: &[u8]) -> bool {

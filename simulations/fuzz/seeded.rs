@@ -4,7 +4,8 @@ mod parsers;
 
 use std::path::Path;
 
-use data_encoding::HEXLOWER;
+use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use ring::signature::{Ed25519KeyPair, KeyPair};
 use starling_base::{Epoch, JobId, PeerName, Rng};
 use starling_model::QueueReport;
 use starling_protocol::api::Flash;
@@ -51,6 +52,16 @@ fn facets() -> Vec<Vec<u8>> {
     pairs.map(|(key, value)| format!("{key}\n{value}").into_bytes()).collect()
 }
 
+fn bearer_tokens() -> Vec<Vec<u8>> {
+    let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).expect("a key");
+    let text = |bytes: &[u8]| BASE64URL_NOPAD.encode(bytes);
+    let key = serde_json::json!({"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": text(pair.public_key().as_ref())});
+    let signed =
+        [text(br#"{"alg":"EdDSA","kid":"k"}"#), text(br#"{"sub":"ada","groups":["vision"]}"#)].join(".");
+    let signature = text(pair.sign(signed.as_bytes()).as_ref());
+    vec![format!("{key}\n{signed}.{signature}").into_bytes(), format!("stu_{}", "a2".repeat(26)).into_bytes()]
+}
+
 /// Inputs that a parser must accept.
 fn valid(parser: &str) -> Vec<Vec<u8>> {
     match parser {
@@ -60,6 +71,7 @@ fn valid(parser: &str) -> Vec<Vec<u8>> {
         "token" => {
             vec![Token { id: [1; 8], secret: [2; 16], ca_fingerprint: [3; 32] }.to_text().into_bytes()]
         }
+        "bearer" => bearer_tokens(),
         "manifest" => {
             let mut hex = file("src/data/tests/manifest-1.hex");
             hex.retain(u8::is_ascii_hexdigit);

@@ -8,8 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use starling_client::oidc::TOKEN_BYTES_MAX;
-
-use crate::auth::Refusal;
+use starling_runtime::users::Refusal;
 
 /// The payload of a token.
 pub(super) type Claims = Map<String, Value>;
