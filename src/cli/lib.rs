@@ -30,6 +30,7 @@ mod output;
 mod page;
 mod progress;
 mod reserve;
+mod run_document;
 mod sbatch;
 mod secret;
 mod slurm;

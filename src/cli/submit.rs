@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::http::Method;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use starling_base::JobId;
 use starling_client::client::{ClientFailure, Payload};
 use starling_client::documents::{JobDocument, SubmitDocument, WhyDocument};
@@ -21,6 +21,7 @@ use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
 use starling_model::spec_input::{folder_to_upload, parse_before_upload, with_code, with_env};
 
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
+pub use super::run_document::document;
 use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
 use super::{Asking, CommandResult, Failure, Reply, batch, exit, jobs, logs, plain, progress, sbatch};
 
@@ -259,78 +260,6 @@ pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
         return Err(Failure::usage(text, "keep files out of the job file: `workdir: .` uploads them"));
     }
     Ok(bytes)
-}
-
-/// The job document of an ad hoc command.
-pub fn document(args: &RunArgs) -> Value {
-    let mut resources = Map::new();
-    let mut job = Map::new();
-    fn put(map: &mut Map<String, Value>, key: &str, value: Option<Value>) {
-        if let Some(value) = value {
-            map.insert(key.to_owned(), value);
-        }
-    }
-    fn list(items: &[String]) -> Option<Value> {
-        (!items.is_empty()).then(|| json!(items))
-    }
-    put(&mut resources, "gpus", args.gpus.map(Value::from));
-    put(&mut resources, "gpu", list(&args.gpu));
-    put(&mut resources, "cpus", args.cpus.clone().map(Value::from));
-    put(&mut resources, "memory", args.memory.clone().map(Value::from));
-    put(&mut job, "name", Some(args.name.clone().unwrap_or_else(|| name_of(&args.command)).into()));
-    put(&mut job, "tenant", args.tenant.clone().map(Value::from));
-    put(&mut job, "nodes", args.nodes.map(Value::from));
-    let priority = args.priority.as_ref().map(|p| p.parse::<u8>().map_or_else(|_| json!(p), |n| json!(n)));
-    put(&mut job, "priority", priority);
-    put(&mut job, "hold", args.hold.then_some(Value::Bool(true)));
-    put(&mut job, "image", args.image.clone().map(Value::from));
-    put(&mut job, "max_runtime", args.max_runtime.clone().map(Value::from));
-    put(&mut job, "retries", args.retries.map(Value::from));
-    let mut checkpoint = Map::new();
-    put(&mut checkpoint, "path", args.checkpoint.clone().map(Value::from));
-    put(&mut checkpoint, "to", args.checkpoint_to.as_ref().map(|to| to.to_string().into()));
-    put(&mut job, "checkpoint", (!checkpoint.is_empty()).then_some(Value::Object(checkpoint)));
-    let mut placement = Map::new();
-    put(&mut placement, "regions", list(&args.region));
-    put(&mut placement, "clusters", (!args.cluster.is_empty()).then(|| json!(args.cluster)));
-    put(&mut job, "placement", (!placement.is_empty()).then_some(Value::Object(placement)));
-    put(&mut job, "array", args.array.clone().map(Value::from));
-    put(&mut job, "resources", (!resources.is_empty()).then_some(Value::Object(resources)));
-    put(&mut job, "secrets", list(&args.secret));
-    let env: Map<String, Value> = args.env.iter().map(|(k, v)| (k.clone(), json!(v))).collect();
-    put(&mut job, "env", (!env.is_empty()).then_some(Value::Object(env)));
-    put(
-        &mut job,
-        "data",
-        (!args.data.is_empty()).then(|| args.data.iter().map(|text| data_entry(text)).collect()),
-    );
-    let outputs = match (list(&args.output), args.output_to.as_ref().map(ToString::to_string)) {
-        (Some(paths), Some(to)) => Some(json!({ "paths": paths, "to": to })),
-        (None, Some(to)) => Some(json!({ "to": to })),
-        (paths, None) => paths,
-    };
-    put(&mut job, "outputs", outputs);
-    put(&mut job, "run", Some(json!(args.command)));
-    Value::Object(job)
-}
-
-/// One value of `--data`. A name has no colon, so `NAME:STAGE` cannot be mistaken for a URI or a path.
-fn data_entry(text: &str) -> Value {
-    match text.split_once(':') {
-        Some((uri, stage)) if !uri.contains('/') && !stage.contains('/') => {
-            json!({ "uri": uri, "stage": stage })
-        }
-        _ => json!(text),
-    }
-}
-
-/// A name from the program's, in the alphabet of names.
-fn name_of(command: &[String]) -> String {
-    let program = command.first().map(String::as_str).unwrap_or_default();
-    let base = program.rsplit('/').next().unwrap_or_default();
-    let name: String =
-        base.chars().filter(|c| c.is_ascii_alphanumeric() || "._-".contains(*c)).take(64).collect();
-    if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { "run".into() }
 }
 
 fn payload(document: Vec<u8>) -> Payload {

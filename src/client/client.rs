@@ -15,7 +15,7 @@ use starling_http::{Method, Proxies, Request, Server, header};
 use starling_model::config::API_PORT;
 
 use super::documents::{CaDocument, ErrorBody, ErrorDocument};
-use super::failover::{Peer, Peers, watched};
+use super::failover::{Endpoint, Peers, watched};
 use super::tls;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -211,12 +211,13 @@ impl Client {
             }
         };
         let http = starling_http::Client::new(server, proxies).open_within(CONNECT_WITHIN);
-        Ok(Self { peers: Arc::new(Peers::new(vec![Peer { target, token, http }])), tokens: None })
+        Ok(Self { peers: Arc::new(Peers::new(vec![Endpoint { target, token, http }])), tokens: None })
     }
 
     /// A client of all these clients' peers, which it prefers in this order.
     pub fn any_of(clients: impl IntoIterator<Item = Self>) -> Result<Self, ClientFailure> {
-        let peers: Vec<Peer> = clients.into_iter().flat_map(|client| client.peers.all().to_vec()).collect();
+        let peers: Vec<Endpoint> =
+            clients.into_iter().flat_map(|client| client.peers.all().to_vec()).collect();
         if peers.is_empty() || peers.len() > PEERS_MAX {
             return Err(ClientFailure::Setup(format!("give 1 to {PEERS_MAX} peers")));
         }
@@ -259,7 +260,11 @@ impl Client {
         self.token_for(self.peers.current(), None).await
     }
 
-    async fn token_for(&self, peer: &Peer, refused: Option<String>) -> Result<Option<String>, ClientFailure> {
+    async fn token_for(
+        &self,
+        peer: &Endpoint,
+        refused: Option<String>,
+    ) -> Result<Option<String>, ClientFailure> {
         match &self.tokens {
             Some(source) => source(refused).await.map(Some),
             None => Ok(peer.token.clone()),
@@ -333,7 +338,7 @@ impl Client {
 
     async fn send_to(
         &self,
-        peer: &Peer,
+        peer: &Endpoint,
         mut request: Request<Bytes>,
         token: Option<&str>,
         within: Duration,

@@ -24,13 +24,13 @@ const PROBE_WITHIN: Duration = Duration::from_secs(5);
 const PROBE_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone)]
-pub struct Peer {
+pub struct Endpoint {
     pub target: Target,
     pub token: Option<String>,
     pub http: starling_http::Client,
 }
 
-impl Peer {
+impl Endpoint {
     /// Any answer counts, because a busy peer is still there.
     async fn probe(&self) -> Result<(), ClientFailure> {
         let request = Request::get("/healthz").header(header::HOST, "starling").body(Bytes::new());
@@ -47,27 +47,27 @@ impl Peer {
 
 /// At least one peer, in the order of preference.
 pub struct Peers {
-    all: Vec<Peer>,
+    all: Vec<Endpoint>,
     current: AtomicUsize,
     tested: AtomicBool,
 }
 
 impl Peers {
-    pub fn new(all: Vec<Peer>) -> Self {
+    pub fn new(all: Vec<Endpoint>) -> Self {
         // A single peer has no alternative, so testing it would only cost a round trip.
         Self { tested: AtomicBool::new(all.len() == 1), current: AtomicUsize::new(0), all }
     }
 
-    pub fn all(&self) -> &[Peer] {
+    pub fn all(&self) -> &[Endpoint] {
         &self.all
     }
 
-    pub fn current(&self) -> &Peer {
+    pub fn current(&self) -> &Endpoint {
         &self.all[self.current.load(Relaxed)]
     }
 
     /// The peer to ask. The first call finds one that answers.
-    pub async fn chosen(&self) -> Result<&Peer, ClientFailure> {
+    pub async fn chosen(&self) -> Result<&Endpoint, ClientFailure> {
         if self.tested.load(Relaxed) { Ok(self.current()) } else { self.elect(HEAD_START).await }
     }
 
@@ -93,7 +93,7 @@ impl Peers {
     }
 
     /// Makes the first peer that answers the current one.
-    async fn elect(&self, head_start: Duration) -> Result<&Peer, ClientFailure> {
+    async fn elect(&self, head_start: Duration) -> Result<&Endpoint, ClientFailure> {
         let (first, count) = (self.current.load(Relaxed), self.all.len());
         let mut waiting = std::iter::once(first).chain((0..count).filter(move |index| *index != first));
         let (mut probes, mut failures, mut pause) = (FuturesUnordered::new(), Vec::new(), head_start);

@@ -9,6 +9,7 @@ pub mod command;
 mod data_work;
 mod dataset_lookup;
 mod datasets;
+mod error;
 mod export;
 mod images;
 mod inventory;
@@ -24,12 +25,13 @@ mod trust;
 mod users;
 mod whereabouts;
 
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use data_work::DataWork;
 use datasets::measure;
+pub use error::UpError;
 pub use node::Node;
 pub use open::{OpenError, Opened, Wish};
 use seeing::Seeing;
@@ -56,51 +58,6 @@ use starling_transport::{Net, NetError};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-/// Why a peer did not start or did not go on. What is on disk is as it was last synced.
-#[derive(Debug, thiserror::Error)]
-pub enum UpError {
-    /// State, identity or join.
-    #[error(transparent)]
-    Open(#[from] OpenError),
-    /// The network.
-    #[error("{0}")]
-    Net(#[from] NetError),
-    /// The backend.
-    #[error("cannot start the {0} backend: {1}")]
-    Backend(&'static str, anyhow::Error),
-    /// The records on disk cannot be read.
-    #[error("cannot read the stored records, so this peer cannot start: {0}")]
-    Records(#[from] starling_core::register::acceptor::ValueError),
-    /// A listening socket of the API.
-    #[error(
-        "cannot serve the API at {0}: {1}. Set [api] listen to another address, or to \"off\" to use only the Unix socket"
-    )]
-    Api(String, std::io::Error),
-    /// The file that holds an operator's decision cannot be read.
-    #[error("cannot read {0}; repair the file, or delete it to discard the decision that it holds")]
-    Decision(io::Error),
-    /// The keys of the secrets cannot be read.
-    #[error("cannot read {0}; restore the file, or delete it to fetch the keys from another member")]
-    Keyring(io::Error),
-    /// The thread of commits.
-    #[error("cannot start threads: {0}")]
-    Threads(io::Error),
-    /// The event log.
-    #[error("cannot write the event log in {0}: {1}")]
-    Log(String, std::io::Error),
-    /// The store is an older copy of itself: begin a new one with [`begin_new_disk`].
-    #[error("{0}")]
-    RolledBack(String),
-    /// The disk failed while it ran.
-    #[error("the store failed: {0}. Free some space or replace the disk, then start the peer again")]
-    Store(StoreError),
-    /// The core's task ended without a word: it panicked.
-    #[error(
-        "the peer stopped because of a bug in Starling. Start it again, and please report the bug with the log lines above"
-    )]
-    Core,
-}
 
 /// Reads both clocks.
 pub fn now() -> Now {

@@ -68,6 +68,10 @@ pub enum When {
 
 /// Every command.
 #[derive(Debug, Subcommand)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "one is parsed per process, and boxing would change a public type"
+)]
 pub enum Command {
     /// Start the peer of this cluster
     Up(UpArgs),

@@ -12,6 +12,8 @@ mod job;
 mod keys;
 mod later;
 mod parts;
+#[cfg(test)]
+mod property_tests;
 mod render;
 mod schema;
 mod secrets;
