@@ -13,11 +13,12 @@ use starling::backends::kubernetes::{KubernetesBackend, KubernetesConfig};
 use starling::base::{MilliCpu, PeerName, Span};
 use starling::core::BackendCommand;
 use starling::core::api::{AttemptKey, StopReason};
+use starling::model::staging::{PartKind, PartState};
 use starling::model::{JobSpec, Outcome};
 
 use super::ground::{ABSENT_IMAGE, GUARD_IMAGE, Ground, JOBS, PODS, SHELL_IMAGE, block_on, job_path};
 
-/// A limit for pulls that leaves a busy kubelet the time to try one and report the failure.
+/// A limit for pulls that leaves a busy kubelet the time to start an image that it has.
 pub const PULL_MAX: Span = Span::secs(15);
 
 /// A peer's backend on a cluster.
@@ -75,9 +76,9 @@ impl Subject for Desk {
     }
 }
 
-/// Checks the end of an attempt without a guard that was given back because its image never came.
+/// Checks the end of an attempt that was given back because its image never came. A busy kubelet may not have said why yet.
 pub fn assert_given_back(outcome: &Outcome) {
-    let refused = matches!(outcome, Outcome::Refused(why) if why.contains("ImagePullBackOff"));
+    let refused = matches!(outcome, Outcome::Refused(why) if why.contains("its image was not there within"));
     assert!(refused, "{outcome:?}");
 }
 
@@ -259,12 +260,19 @@ pub fn somebody_elses_job_of_the_same_name_is_not_touched() {
 pub fn an_image_that_never_comes_is_given_back() {
     block_on(async {
         let ground = Ground::make().await;
-        let desk = Desk::new(&ground, &ground.url, "image", |c| c.pull_max = PULL_MAX).await;
+        let desk = Desk::new(&ground, &ground.url, "image", |c| c.pull_max = Span::secs(1)).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
         let mut spec = script("true");
         spec.image = Some(ABSENT_IMAGE.into());
-        let outcome = conformance::run(&*desk.backend, &mut ear, key(1), spec).await;
-        assert!(matches!(&outcome, Outcome::Refused(why) if why.contains("ImagePullBackOff")), "{outcome:?}");
+        assert_given_back(&conformance::run(&*desk.backend, &mut ear, key(1), spec.clone()).await);
         none_left(&ground).await;
+
+        // With time to wait, the kubelet's reason is passed on.
+        let desk = Desk::new(&ground, &ground.url, "reason", |_| {}).await;
+        let (mut ear, _) = Ear::adopt(&*desk.backend).await;
+        desk.go(key(2), spec).await;
+        let fails =
+            super::told::part(&mut ear, key(2), PartKind::Image, |p| p.state == PartState::Fails).await;
+        assert!(fails.note.starts_with("ImagePullBackOff"), "{fails:?}");
     });
 }

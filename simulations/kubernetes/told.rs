@@ -19,7 +19,7 @@ const RARE_IMAGE: &str = "localhost/rare:1";
 pub const HUNGRY: &str = "dd if=/dev/zero of=/dev/null bs=500M count=1; sleep 3; kill -9 $$";
 
 /// The next that is told of such a part of an attempt, and of which this is true.
-async fn part(ear: &mut Ear, of: AttemptKey, kind: PartKind, wanted: impl Fn(&Part) -> bool) -> Part {
+pub async fn part(ear: &mut Ear, of: AttemptKey, kind: PartKind, wanted: impl Fn(&Part) -> bool) -> Part {
     ear.first(|event| match event {
         BackendEvent::Staging { key, staging } if *key == of => {
             staging.parts.iter().find(|p| p.kind == kind && wanted(p)).cloned()
