@@ -66,8 +66,7 @@ impl Scene {
 
     fn enter(&self, token: &str) {
         self.browser.until("the form", FORM);
-        self.browser
-            .run("document.querySelector('#token').value = ''; document.querySelector('#token').focus()");
+        self.browser.click("#token");
         self.browser.keys(token);
         self.browser.click("#signin button");
     }

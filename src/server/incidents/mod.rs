@@ -84,9 +84,14 @@ impl Desk {
 
     /// Open incidents by severity, for metrics.
     pub fn counts(&self) -> BTreeMap<Severity, u64> {
+        self.counts_where(|_, _| true)
+    }
+
+    /// The same for the incidents whose kind and subject are wanted.
+    pub(crate) fn counts_where(&self, wanted: impl Fn(AlertKind, &str) -> bool) -> BTreeMap<Severity, u64> {
         let mut counts: BTreeMap<Severity, u64> =
             [Severity::Info, Severity::Warning, Severity::Critical].map(|s| (s, 0)).into();
-        for incident in self.held().book.open() {
+        for incident in self.held().book.open().filter(|incident| wanted(incident.kind, &incident.subject)) {
             *counts.entry(incident.severity).or_default() += 1;
         }
         counts

@@ -43,7 +43,7 @@ pub(super) fn render(list: &IncidentList) -> Markup {
 
 /// A line for the overview, if there are critical incidents or warnings.
 pub(super) fn banner(api: &Api) -> Markup {
-    let counts = api.desk.counts();
+    let counts = api.desk.counts_where(|kind, subject| incidents::sees_alert(api, kind, subject));
     let n = |s: Severity| counts.get(&s).copied().unwrap_or(0);
     let (critical, warning) = (n(Severity::Critical), n(Severity::Warning));
     let class = if critical > 0 { "bad" } else { "warn" };

@@ -21,7 +21,7 @@ pub struct Page {
 
 /// Responds with the page, or with a page that explains the error. `menu` is the path of the menu entry to highlight.
 pub fn answer(api: &Api, menu: &str, page: Result<Page, ApiError>) -> Response {
-    let (status, page) = page.map_or_else(error_page, |page| (StatusCode::OK, page));
+    let (status, page) = page.map_or_else(|error| error_page(api, error), |page| (StatusCode::OK, page));
     let about = api.handle.about();
     let peer = about.name.as_str();
     let mesh: String = about.mesh.chars().take(8).collect();
@@ -75,16 +75,20 @@ fn signed_in(api: &Api) -> Markup {
     }
 }
 
-fn error_page(error: ApiError) -> (StatusCode, Page) {
-    let title = "This page cannot be shown";
+fn error_page(api: &Api, error: ApiError) -> (StatusCode, Page) {
+    let (title, message) = ("This page cannot be shown", sentence(&error.to_string()));
+    let status = error.into_response().status();
     let body = html! {
         section.panel {
             h1 { (title) }
-            p.says { (sentence(&error.to_string())) }
+            p.says { (message) }
+            @if status == StatusCode::NOT_FOUND && !api.principal().sees_all() && api.own_cluster().is_none() {
+                p { "You can see only your own tenants' jobs and data. If this is another tenant's, ask an administrator for access." }
+            }
             p.soft { "The page retries automatically." }
         }
     };
-    (error.into_response().status(), Page { title: title.into(), live: "tick", body })
+    (status, Page { title: title.into(), live: "tick", body })
 }
 
 /// The page for a browser that has not sent a token. It reveals nothing about the mesh.

@@ -136,7 +136,9 @@ async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_cac
     }
     for path in [&format!("/jobs/{other}"), "/jobs/speech-runs", "/tenants/speech", "/datasets/speech-data"] {
         scene.page(Role::Admin, path).await;
-        assert_eq!(scene.ask(Role::Member, path).await.status(), StatusCode::NOT_FOUND, "{path}");
+        let refusal = scene.ask(Role::Member, path).await;
+        assert_eq!(refusal.status(), StatusCode::NOT_FOUND, "{path}");
+        assert!(text(refusal).await.contains("only your own tenants"), "{path}");
     }
 }
 

@@ -92,6 +92,8 @@ const session = (() => {
     $("#signin").hidden = false;
     $("h1").textContent = notice?.title ?? "Sign in to Starling";
     $("#why").textContent = notice?.text ?? "";
+    // The field is masked, so nobody would notice that the next token is pasted behind a refused one.
+    $("#token").value = "";
     $("#token").focus();
     $("#signin").onsubmit = (event) => {
       event.preventDefault();

@@ -55,7 +55,8 @@ pub async fn tenants(State(api): State<Api>) -> Response {
             }
         };
         let table = html! {
-            @if names.is_empty() { (remark("No tenant has a quota, an unfinished job or a dataset.")) }
+            @if names.is_empty() && !api.sees_shared(ALL_TENANTS) { (remark("You do not belong to any tenant.")) }
+            @else if names.is_empty() { (remark("No tenant has a quota, an unfinished job or a dataset.")) }
             @else { (html::table(&columns, rows)) (html::and_more(names.len().saturating_sub(ROWS_MAX) as u64)) }
         };
         let body = html! {
