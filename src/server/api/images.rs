@@ -31,7 +31,10 @@ pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> Option<String> {
 fn read(body: &Bounded) -> ApiResult<ImagePrefetchBody> {
     let body: ImagePrefetchBody = body.json()?;
     match words::image(&body.image) && ImageName::parse(&body.image).is_some() {
-        true => Ok(body),
+        true => {
+            super::audit::object(&body.image);
+            Ok(body)
+        }
         false => Err(ApiError::BadRequest(
             "image: must be a name such as registry.example.com/team/train:1.2".into(),
         )),

@@ -81,6 +81,8 @@ pub async fn silence(
     let body: SilenceBody = body.json()?;
     let what = what(&api, body.what.trim())?;
     let span = input::span("for", &body.r#for, SILENCE_MAX)?;
+    super::audit::object(&what);
+    super::audit::outcome(&format!("silenced for {span}"));
     let now = wall_now();
     let by = caller.map_or_else(|| "an unnamed caller".to_owned(), |c| c.0.to_string());
     let until = WallTime(now.0 + span.as_millis());

@@ -8,6 +8,7 @@ mod tail;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -26,7 +27,7 @@ use starling_runtime::data::DataService;
 
 use super::files::{Bulk, OpenTree};
 use super::input::{Q, Segment};
-use super::{Api, ApiError, ApiResult, local, resolve};
+use super::{Api, ApiError, ApiResult, Caller, local, resolve};
 
 const TAIL_LINES_MAX: u64 = 100_000;
 /// A followed log is looked at this often.
@@ -37,6 +38,8 @@ const LOOKS_PER_ASK: u32 = 5;
 const READS_PER_LISTING: u32 = 64;
 /// If the attempt's cluster has not answered by then, the stored copy is used.
 const CLUSTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+/// How long a read waits for the job's record if only the audit log needs it.
+const TENANT_KNOWN_WITHIN: Duration = Duration::from_secs(1);
 const TEXT: [(header::HeaderName, &str); 2] =
     [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-store")];
 
@@ -206,7 +209,12 @@ async fn passed_on(
 }
 
 /// `GET /v1/local/jobs/{id}/logs`: of an attempt at this cluster.
-pub async fn local_logs(State(api): State<Api>, id: Segment, Q(query): Q<LogQuery>) -> ApiResult<Response> {
+pub async fn local_logs(
+    State(api): State<Api>,
+    caller: Option<Extension<Caller>>,
+    id: Segment,
+    Q(query): Q<LogQuery>,
+) -> ApiResult<Response> {
     query.check()?;
     let job = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
     let epoch = query
@@ -217,6 +225,11 @@ pub async fn local_logs(State(api): State<Api>, id: Segment, Q(query): Q<LogQuer
     if !api.sees_all_here() {
         // Another tenant's job is not found.
         super::audit::concerns_job(&resolve::get(&api, job).await?);
+    } else if !matches!(caller.as_deref(), Some(Caller::Peer | Caller::Forwarded { .. }))
+        // No other peer records this read with its tenant. An administrator gets the logs without a majority too.
+        && let Ok(Ok(record)) = tokio::time::timeout(TENANT_KNOWN_WITHIN, resolve::get(&api, job)).await
+    {
+        super::audit::concerns_job(&record);
     }
     stream_here(&api, AttemptKey { job, epoch }, &query, permit).await
 }

@@ -253,6 +253,8 @@ pub async fn token(State(api): State<Api>, body: Bounded) -> ApiResult<Response>
         super::trust::check_versions(&api, "a peer without the CA key")?;
     }
     let token = api.handle.token_create_with(ttl, admit).await?;
+    let key = if admit { "with" } else { "without" };
+    super::audit::outcome(&format!("a join token {key} the CA key, valid for {ttl}"));
     let document = super::join::token_document(&*api.handle, token, ttl.as_millis());
     Ok((axum::http::StatusCode::CREATED, [("cache-control", "no-store")], Json(document)).into_response())
 }

@@ -51,7 +51,7 @@ fn document(tenant: &str, secret: &Secret) -> SecretDocument {
 
 /// `GET /v1/secrets`
 pub async fn list(State(api): State<Api>, Q(query): Q<TenantQuery>) -> ApiResult<Json<SecretList>> {
-    if let Some(tenant) = &query.tenant {
+    if let Some(tenant) = query.tenant.as_deref().or(api.only_tenant()) {
         api.require_control(tenant)?;
         audit::concerns(tenant);
     }

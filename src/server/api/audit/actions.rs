@@ -83,12 +83,13 @@ pub(super) fn of_call(
     route: &str,
     uri: &Uri,
     caller: Option<&Caller>,
+    has_users: impl FnOnce() -> bool,
 ) -> Option<&'static str> {
     let is_dry = || uri.query().is_some_and(|query| query.split('&').any(|part| part == "dry_run=true"));
     match of_route(method.as_str(), route) {
         Some("job.submit") if is_dry() => None,
-        // A job's own checkpoints are many, and its record lists them.
-        Some("checkpoint.publish") if !matches!(caller, Some(Caller::User(_))) => None,
+        // Without users, these are the jobs' own calls. They are many, and each job's record has the newest.
+        Some("checkpoint.publish") => has_users().then_some("checkpoint.publish"),
         // The peer that the user called has recorded the read.
         Some("logs.read") if matches!(caller, Some(Caller::Peer | Caller::Forwarded { .. })) => {
             Some("logs.serve")

@@ -146,7 +146,7 @@ impl<'r> Pending<'r> {
     ) -> Option<Self> {
         proved.get::<MatchedPath>()?;
         let caller = proved.get::<Caller>().cloned();
-        let action = actions::of_call(method, route, uri, caller.as_ref());
+        let action = actions::of_call(method, route, uri, caller.as_ref(), || api.handle.has_users());
         Some(Self {
             log: api.handle.log()?,
             throttle: &api.audit,

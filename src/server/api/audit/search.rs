@@ -185,17 +185,15 @@ pub async fn search(State(api): State<Api>, Q(query): Q<SearchQuery>) -> ApiResu
     let (search, deadline) = (query.checked()?, Instant::now() + ALL_ANSWER_WITHIN);
     let (me, view, limit) = (api.handle.about().name, api.handle.view(), search.filter.limit);
     // Other peers would answer with a part of their logs, and nothing would show that the export is incomplete.
-    if api.allows(Permission::AdministerCluster)
-        && !api.handle.can_admit(&me)
-        && search.filter.tenant.is_empty()
-    {
+    if api.allows(Permission::Administer) && !api.handle.can_admit(&me) && search.filter.tenant.is_empty() {
         let message = format!(
             "{me} joined without the mesh's CA key, so it cannot search all of the other peers' logs"
         );
-        let hint = "search at a peer that holds the key, or list this peer's own log with `starling audit`";
+        let hint = "search at a peer that holds the key, or add --tenant";
         return Err(crate::api::files::error(axum::http::StatusCode::FORBIDDEN, "forbidden", message, hint));
     }
     let others = api.handle.members().into_iter().filter(|m| !m.removed && m.name != me).map(|m| m.name);
+    let others = others.filter(|peer| api.require_use_of(peer).is_ok());
     let (asked, mut unanswered): (Vec<PeerName>, Vec<PeerName>) =
         others.partition(|peer| view.members.get(peer).is_some_and(|m| m.liveness != Liveness::Lost));
     let own = here(&api, &search).await?;

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use axum::Router;
 use serde_json::{Value, json};
 use starling_model::access::{Principal, Role};
+use starling_model::dataset::Dataset;
+use starling_model::object::Draft;
 use starling_runtime::eventlog::{AuditNote, EventLog};
 
 use super::actions::{ACTIONS, UNRECORDED, of_route};
 use crate::api::routes::ROUTES;
 use crate::api::tests::{json_of, send};
 use crate::api::{Caller, router};
-use crate::fake::Fake;
+use crate::fake::{Fake, name};
 
 struct Peer {
     fake: Arc<Fake>,
@@ -73,6 +75,51 @@ async fn changes_and_reads_name_their_action_tenant_and_job() {
         ["job.cancel", "vision", id, 200],
     ]);
     assert_eq!(a.found("", &["action", "tenant", "object", "status"]).await, wanted);
+}
+
+#[tokio::test]
+async fn an_administrators_calls_are_found_by_tenant_once_there_are_users() {
+    let a = peer("a");
+    let job = a.fake.put(Fake::spec("tenant: vision\nrun: x\n"));
+    a.fake.place(job, "a");
+    let dataset = Dataset { copies: 1, last: 0, versions: Vec::new(), removed: false };
+    crate::objects::create(&*a.fake, "scans", Draft::new("vision", dataset)).await.expect("created");
+    let (publish, checkpoint) = (format!("/v1/jobs/{job}/checkpoint"), r#"{"epoch": 1, "uri": "x"}"#);
+    for (method, path, body) in [
+        ("POST", publish.as_str(), checkpoint),
+        ("POST", "/v1/users", r#"{"name": "ada"}"#),
+        ("POST", publish.as_str(), checkpoint),
+        ("GET", format!("/v1/local/jobs/{job}/logs?epoch=1").as_str(), ""),
+        ("POST", "/v1/datasets/scans/pin", r#"{"clusters": ["a"]}"#),
+        ("POST", "/v1/local/prefetch", r#"{"name": "scans", "version": 1}"#),
+    ] {
+        send(&a.app, method, path, body).await;
+    }
+    let wanted = json!([
+        ["checkpoint.publish", job],
+        ["logs.read", job],
+        ["dataset.pin", "scans"],
+        ["dataset.prefetch", "scans"],
+    ]);
+    assert_eq!(a.found("tenant=vision", &["action", "object"]).await, wanted);
+}
+
+#[tokio::test]
+async fn a_search_at_a_keyless_peer_covers_what_its_caller_governs() {
+    let (hub, edge) = (peer("hub"), peer("edge"));
+    edge.fake.knows("hub", Some(hub.app.clone()));
+    hub.fake.knows("edge", None);
+    for peer in [&hub, &edge] {
+        peer.fake.state.lock().expect("state").keyless = [name("edge")].into();
+        peer.log.audit(AuditNote { tenant: Some("vision".into()), ..AuditNote::default() });
+    }
+    let [local, root] = [Caller::Local(Some(0)), user("root", Role::Admin, "x")]
+        .map(|caller| edge.app.clone().layer(axum::Extension(caller)));
+    let edge = Peer { app: local, ..edge };
+    assert_eq!(edge.found("", &["peer"]).await, json!([["edge"]]), "its administrator has one log");
+    let edge = Peer { app: root, ..edge };
+    assert_eq!(edge.found("tenant=vision", &["peer"]).await, json!([["edge"], ["hub"]]));
+    assert_eq!(send(&edge.app, "GET", "/v1/audit/search", "").await.0, 403);
 }
 
 #[tokio::test]

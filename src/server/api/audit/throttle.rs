@@ -15,8 +15,8 @@ const ACCESSES_MAX: usize = 4_096;
 /// Strangers' calls of one action that are all recorded in an hour.
 const STRANGERS_RECORDED: u64 = 20;
 
-/// The caller, action, object, outcome and status of a call.
-type Access = (String, String, String, String, u16);
+/// The caller, action, tenant, object, outcome and status of a call.
+type Access = (String, String, Option<String>, String, String, u16);
 
 /// What was recorded recently.
 #[derive(Default)]
@@ -46,8 +46,8 @@ impl Throttle {
         let now = note.at_ms;
         let goes_on =
             |(first, last): &(u64, u64)| now.abs_diff(*last) < IDLE_MS && now.abs_diff(*first) < HOUR_MS;
-        let access =
-            (note.who.clone(), note.action.clone(), note.object.clone(), note.after.clone(), note.status);
+        let AuditNote { who, action, tenant, object, after, status, .. } = note.clone();
+        let access = (who, action, tenant, object, after, status);
         let mut accesses = self.accesses.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(times) = accesses.get_mut(&access).filter(|times| goes_on(times)) {
             times.1 = now;
@@ -79,6 +79,8 @@ mod tests {
         assert_eq!(recorded, [0, 3_600]);
         assert!(new("bob", 5_000_000), "another user's call is another access");
         assert!(new("ada", 5_000_000 + IDLE_MS));
+        let elsewhere = AuditNote { tenant: Some("speech".into()), ..note("ada", 5_000_000 + IDLE_MS) };
+        assert!(throttle.is_new_access(&elsewhere), "two tenants may have objects of the same name");
     }
 
     #[test]

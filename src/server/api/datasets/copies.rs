@@ -115,6 +115,7 @@ async fn prefetch_here(
     api: &Api,
     LocalPrefetch { name, version }: &LocalPrefetch,
 ) -> ApiResult<ArrivalDocument> {
+    crate::api::audit::object(name);
     api.require_use_of(&api.name)?;
     let dataset = existing(api, name).await?;
     require_storage(api, &dataset.restriction, &format!("dataset {name}")).await?;

@@ -77,6 +77,7 @@ fn require_control(api: &Api, dataset: &Object<Dataset>) -> ApiResult<()> {
         super::audit::withheld(&dataset.tenant, &dataset.name);
         return Err(no_dataset(&dataset.name));
     }
+    super::audit::concerns(&dataset.tenant);
     api.require_control(&dataset.tenant)
 }
 
