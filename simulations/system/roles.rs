@@ -85,6 +85,7 @@ fn a_member_reaches_only_its_own_tenant() {
     assert_says(post("/v1/jobs", "run: x\npriority: 51"), "403", "up to 50");
     assert_says(post("/v1/jobs", "run: x\nsubmitted_by: ada"), "422", "mistake");
     assert_says(post("/v1/reservations", r#"{"tenant": "vision", "gpus": 1, "for": "1h"}"#), "403", "vision");
+    assert_says(post("/v1/reservations", r#"{"gpus": 1, "for": "1h"}"#), "403", "outranks every job");
     let raise = refusal(&bob, gamma, Method::PUT, "/v1/tenants/speech", r#"{"gpus": 999}"#);
     assert_says(raise, "403", "does not administer the mesh");
     assert_says(post("/v1/drain?cluster=alpha", ""), "403", "does not administer alpha");

@@ -7,9 +7,12 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
 use serde_json::{Value, json};
-use starling_base::{JobId, Span};
+use starling_base::{Epoch, JobId, Span, WallTime};
 use starling_model::access::{Principal, Role};
+use starling_model::trace::{self, SpanNote};
 use starling_protocol::api::{ClaimView, Event};
+use starling_runtime::eventlog::EventLog;
+use starling_scheduler::placement::{Candidate, Reason, reserved_words};
 use tower::ServiceExt;
 
 use super::permission::{Permission, Routes};
@@ -198,17 +201,8 @@ fn put(fake: &Fake, tenant: &str) -> JobId {
     fake.put(Fake::spec(&format!("name: train\ntenant: {tenant}\nrun: x")))
 }
 
-fn each<'a>(list: &'a Value, field: &str) -> Vec<&'a Value> {
-    list.as_array().expect("a list").iter().map(|item| &item[field]).collect()
-}
-
-#[tokio::test]
-async fn lists_pages_and_queues_of_another_peer_hold_only_the_callers_tenant() {
-    let (a, b) = (Fake::new("a"), Fake::new("b"));
-    a.knows("b", Some(router(b.clone())));
-    let jobs: Vec<JobId> =
-        ["vision", "speech", "vision", "speech", "speech"].map(|tenant| put(&b, tenant)).into();
-    let claim = |(job, tenant): (JobId, &str)| ClaimView {
+fn claim((job, tenant): (JobId, &str)) -> ClaimView {
+    ClaimView {
         job,
         owner: name("b"),
         priority: 50,
@@ -219,7 +213,19 @@ async fn lists_pages_and_queues_of_another_peer_hold_only_the_callers_tenant() {
         starts_in: None,
         tenant: Some(tenant.into()),
         place: None,
-    };
+    }
+}
+
+fn each<'a>(list: &'a Value, field: &str) -> Vec<&'a Value> {
+    list.as_array().expect("a list").iter().map(|item| &item[field]).collect()
+}
+
+#[tokio::test]
+async fn lists_pages_and_queues_of_another_peer_hold_only_the_callers_tenant() {
+    let (a, b) = (Fake::new("a"), Fake::new("b"));
+    a.knows("b", Some(router(b.clone())));
+    let jobs: Vec<JobId> =
+        ["vision", "speech", "vision", "speech", "speech"].map(|tenant| put(&b, tenant)).into();
     b.state.lock().expect("state").queue = [(jobs[1], "speech"), (jobs[0], "vision")].map(claim).into();
     let (app, ada) = (router(a), user("ada", Role::Viewer, "vision"));
 
@@ -294,6 +300,80 @@ async fn the_event_stream_leaves_out_what_may_be_another_tenants() {
         let sent = body.next().await.expect("an event").expect("its bytes");
         assert!(String::from_utf8_lossy(&sent).contains(kind), "{sent:?}");
     }
+}
+
+#[tokio::test]
+async fn only_the_highest_ceiling_allows_a_reservation() {
+    let app = router(Fake::new("a"));
+    for (priority_max, wanted) in [(99, 403), (100, 201)] {
+        let ada = Principal { priority_max, ..Principal::clone(&principal("ada", Role::Member, "vision")) };
+        let (ada, body) = (Caller::User(ada.into()), r#"{"gpus": 1, "for": "1h"}"#);
+        let (status, answer) = call(&app, &ada, "POST", "/v1/reservations", body).await;
+        assert_eq!(status, wanted, "{answer}");
+    }
+}
+
+/// Gives a peer an event log, which lasts as long as the returned folder.
+fn keep_log(fake: &Fake) -> (EventLog, tempfile::TempDir) {
+    let folder = tempfile::tempdir().expect("a folder");
+    let log = EventLog::open(folder.path()).expect("a log");
+    fake.state.lock().expect("state").log = Some(log.clone());
+    (log, folder)
+}
+
+#[tokio::test]
+async fn a_job_that_waits_for_a_reservation_does_not_reveal_its_tenant() {
+    use futures::StreamExt;
+    let fake = Fake::new("a");
+    let (job, app, (log, _folder)) = (put(&fake, "vision"), router(fake.clone()), keep_log(&fake));
+    let text = reserved_words(8, "speech", WallTime(0), WallTime(9_000));
+    {
+        let mut state = fake.state.lock().expect("state");
+        state.records.get_mut(&job).expect("its record").reason = text.clone();
+        state.queue.push(ClaimView { why: text.clone(), ..claim((job, "vision")) });
+        state.candidates.push(Candidate {
+            cluster: name("b"),
+            fits_ever: true,
+            fits_now: false,
+            reasons: vec![Reason::Reserved { text: text.clone() }],
+            score: None,
+            terms: Default::default(),
+            estimate: None,
+            claim: None,
+            report_age: None,
+        });
+    }
+    let spans = vec![SpanNote::new(trace::QUEUE, Epoch(1), WallTime(0), WallTime(1)).note(&text)];
+    let event = Event { tenant: Some("vision".into()), spans, ..Event::new("job.placed", Some(job), &text) };
+    let event = Arc::new(event);
+    log.event(event.clone(), WallTime(2_000));
+
+    let parts = ["", "/record", "/why", "/trace"].map(|part| format!("/v1/jobs/{job}{part}"));
+    let lists = ["/v1/jobs", "/v1/clusters/a/queue", "/v1/history", "/v1/events"];
+    for path in parts.iter().map(String::as_str).chain(lists) {
+        for (role, wanted) in [(Role::Viewer, "another tenant from"), (Role::Admin, "tenant speech from")] {
+            let response = respond(&app, &user("ada", role, "vision"), "GET", path, "").await;
+            // Only the stream listens.
+            let _ = fake.events.send(event.clone());
+            let bytes = response.into_body().into_data_stream().next().await.expect("a body").expect("bytes");
+            let answer = String::from_utf8_lossy(&bytes);
+            assert!(answer.contains(wanted), "{path}: {answer}");
+            assert_eq!(answer.contains("speech"), role == Role::Admin, "{path}: {answer}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_keyless_peers_administrator_keeps_its_limits_at_a_peer_of_unknown_version() {
+    let (hub, edge) = (peer("hub"), peer("edge"));
+    edge.knows("hub", Some(router(hub.clone())));
+    edge.state.lock().expect("state").unheard = [name("hub")].into();
+    let [(log, _hub), (_, _edge)] = [&hub, &edge].map(|fake| keep_log(fake));
+    let placed = Event::new("job.placed", Some(put(&hub, "vision")), "");
+    log.event(Event { tenant: Some("vision".into()), ..placed }, WallTime(1));
+    log.event(Event::new("peer.joined", None, ""), WallTime(2));
+    let history = call(&router(edge), &Caller::Local(Some(0)), "GET", "/v1/history", "").await.1;
+    assert_eq!(each(&history["events"], "kind"), ["peer.joined"]);
 }
 
 #[tokio::test]

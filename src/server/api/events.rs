@@ -27,8 +27,9 @@ struct Watch {
     events: Receiver<std::sync::Arc<starling_protocol::api::Event>>,
     job: Option<JobId>,
     kind: Option<String>,
-    /// The caller, unless it sees every event that it asks for.
-    limited: Option<Api>,
+    api: Api,
+    /// Whether the caller sees every event that it asks for.
+    sees_all: bool,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -41,8 +42,8 @@ pub async fn events(State(api): State<Api>, Q(query): Q<EventQuery>) -> ApiResul
         Some(text) => Some(resolve::resolve(&api, text).await?),
         None => None,
     };
-    let limited = (!api.sees_events_of(job).await).then_some(api);
-    let watch = Watch { events, job, kind: query.kind, limited, _permit: permit };
+    let sees_all = api.sees_events_of(job).await;
+    let watch = Watch { events, job, kind: query.kind, api, sees_all, _permit: permit };
     let stream = futures::stream::unfold(watch, |mut watch| async move {
         let event = watch.next().await?;
         Some((Ok::<_, Infallible>(event), watch))
@@ -53,10 +54,7 @@ pub async fn events(State(api): State<Api>, Q(query): Q<EventQuery>) -> ApiResul
 impl Watch {
     fn wants(&self, event: &starling_protocol::api::Event) -> bool {
         self.job.is_none_or(|job| event.job == Some(job))
-            && self
-                .limited
-                .as_ref()
-                .is_none_or(|api| api.sees_event(event.job, event.tenant.as_deref(), &event.kind))
+            && (self.sees_all || self.api.sees_event(event.job, event.tenant.as_deref(), &event.kind))
             && self.kind.as_ref().is_none_or(|kind| event.kind.starts_with(kind.as_str()))
     }
 
@@ -66,11 +64,13 @@ impl Watch {
                 Ok(event) if !self.wants(&event) => continue,
                 Ok(event) => {
                     let trace = event.trace.map(|t| t.to_string());
+                    let mut text = event.text.clone();
+                    self.api.redact(&mut text);
                     EventDocument {
                         kind: event.kind.clone(),
                         job: event.job,
                         trace,
-                        text: event.text.clone(),
+                        text,
                         at_ms: wall_now().0,
                     }
                 }

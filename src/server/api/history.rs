@@ -91,7 +91,11 @@ async fn here(api: &Api, filter: HistoryFilter) -> ApiResult<Vec<HistoryEntry>> 
     let log = log(api)?;
     let entries =
         log.history_where(filter, move |e| all || own.sees_event(e.job, e.tenant.as_deref(), &e.kind));
-    let entries = entries.await.map_err(disk)?;
+    let mut entries = entries.await.map_err(disk)?;
+    for entry in &mut entries {
+        api.redact(&mut entry.text);
+        entry.spans.iter_mut().for_each(|span| api.redact(&mut span.note));
+    }
     Ok(entries.into_iter().map(|entry| HistoryEntry { peer: peer.clone(), entry }).collect())
 }
 

@@ -20,6 +20,7 @@ use tower::ServiceExt;
 
 use super::access::OwnClusterOnly;
 use super::limits::{BODY_BYTES_MAX, Caller};
+use super::permission::Permission;
 use super::{Api, ApiError, ApiResult};
 
 const URI_BYTES_MAX: usize = 4_096;
@@ -62,7 +63,8 @@ impl Api {
         let build = view.members.get(peer).and_then(|member| member.report.as_ref()?.build.as_ref());
         // Only a mesh without users can have older peers.
         let checks_roles = self.handle.has_users() || build.is_some_and(|build| build.wire >= WIRE_ACCESS);
-        let plain = !checks_roles && (own_cluster.is_some() || self.governs(peer));
+        // A plain request has no limits, and a peer that has not reported yet only seems to be an older one.
+        let plain = !checks_roles && self.allows(Permission::Administer);
         let uri = if plain { uri } else { Behalf { user, own_cluster }.before(&uri) };
         ProxyRequest { method: method.into(), uri, body }
     }

@@ -8,9 +8,12 @@ use starling_model::reserve::At;
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{ClientError, InspectReport, JobFilter, JobScope, ListedJob};
 use starling_protocol::{ClientRequest, ClientResponse};
+use starling_scheduler::placement::Reason;
 
 use super::permission::Permission;
 use super::{Api, ApiError, ApiResult};
+
+const PRIORITY_MAX: u8 = 100;
 
 impl Api {
     /// Asks the core on the caller's behalf; its errors become the API's.
@@ -72,6 +75,16 @@ impl Api {
                 super::audit::withheld(&record.spec.tenant, &record.id().to_string());
                 return Err(ClientError::NoSuchJob(record.id()).into());
             }
+            ClientResponse::Job(record) => self.redact(&mut record.reason),
+            ClientResponse::Jobs(records) => records.iter_mut().for_each(|job| self.redact(&mut job.reason)),
+            ClientResponse::Why(why) => {
+                self.redact(&mut why.summary);
+                for reason in why.clusters.iter_mut().flat_map(|cluster| &mut cluster.reasons) {
+                    if let Reason::Reserved { text } = reason {
+                        self.redact(text);
+                    }
+                }
+            }
             ClientResponse::Inspect(report) => self.confine_report(&self.name, report),
             ClientResponse::Tenants(reports) => {
                 reports.retain(|report| self.sees_shared(&report.card.tenant))
@@ -79,6 +92,25 @@ impl Api {
             _ => {}
         }
         Ok(response)
+    }
+
+    /// Removes other tenants' names from the reason why a job waits. The core names the tenant of a reservation that is
+    /// in the way, and stores that text in the job's record and events, whoever reads them later.
+    pub(super) fn redact(&self, text: &mut String) {
+        const BEFORE_NAME: &str = "reserved for tenant ";
+        if self.sees_all_here() || !text.contains(BEFORE_NAME) {
+            return;
+        }
+        let mut parts = text.split(BEFORE_NAME);
+        let mut redacted = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let (tenant, rest) = part.split_at(part.find(' ').unwrap_or(part.len()));
+            match self.sees_shared(tenant) {
+                true => redacted.extend([BEFORE_NAME, part]),
+                false => redacted.extend(["reserved for another tenant", rest]),
+            }
+        }
+        *text = redacted;
     }
 
     async fn visible_record(&self, job: JobId) -> ApiResult<JobRecord> {
@@ -160,9 +192,14 @@ impl Api {
         super::audit::concerns(&spec.tenant);
         self.require_submitter(&spec.tenant)?;
         let (name, ceiling) = (&self.principal().name, self.principal().priority_max);
-        // A reservation has no priority of its own choosing.
-        if spec.priority > ceiling && spec.reserve.is_none() && !self.allows(Permission::Administer) {
-            return Err(self.denied(format!("may use priorities up to {ceiling}, not {}", spec.priority)));
+        // A reservation keeps jobs of every priority off its GPUs.
+        let needed = if spec.reserve.is_some() { PRIORITY_MAX } else { spec.priority };
+        if needed > ceiling && !self.allows(Permission::Administer) {
+            let but = match spec.reserve {
+                Some(_) => format!("but a reservation outranks every job, so it needs {needed}"),
+                None => format!("not {needed}"),
+            };
+            return Err(self.denied(format!("may use priorities up to {ceiling}, {but}")));
         }
         if let Some(cluster) = self.own_cluster() {
             self.keep_at(cluster, spec)?;
@@ -196,5 +233,6 @@ impl Api {
             claim.place.get_or_insert(place);
         }
         report.queue.retain(|claim| claim.tenant.as_ref().is_some_and(|tenant| self.sees(tenant)));
+        report.queue.iter_mut().for_each(|claim| self.redact(&mut claim.why));
     }
 }

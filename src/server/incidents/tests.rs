@@ -276,7 +276,8 @@ async fn the_web_ui_counts_and_lists_only_the_incidents_that_the_caller_sees() {
 
     let seen = ["vision", "speech"].map(|tenant| {
         let (kind, severity) = (AlertKind::Quota, Severity::Warning);
-        let alert = starling_model::alert::Alert { kind, subject: tenant.into(), severity, text: String::new() };
+        let alert =
+            starling_model::alert::Alert { kind, subject: tenant.into(), severity, text: String::new() };
         starling_alerts::Seen { alert, under: None }
     });
     let (watched, rules, begun) = (crate::api::Watched::default(), AlertsConfig::default(), boottime_now());
@@ -286,7 +287,8 @@ async fn the_web_ui_counts_and_lists_only_the_incidents_that_the_caller_sees() {
     }
     let app = crate::api::router_with(crate::fake::Fake::new("a"), watched);
     let page = async |role, path: &str| {
-        let ada = Principal { role, tenants: ["vision".to_owned()].into(), ..Principal::administrator("ada") };
+        let ada =
+            Principal { role, tenants: ["vision".to_owned()].into(), ..Principal::administrator("ada") };
         let request = axum::http::Request::get(path).extension(crate::api::Caller::User(Arc::new(ada)));
         let response = app.clone().oneshot(request.body(axum::body::Body::empty()).expect("a request")).await;
         let bytes = axum::body::to_bytes(response.expect("an answer").into_body(), 1 << 22).await;

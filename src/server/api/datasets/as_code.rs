@@ -8,12 +8,11 @@ use starling_base::TreeId;
 use starling_model::dataset::Dataset;
 use starling_model::files::Restriction;
 use starling_model::spec::PlacementSpec;
-use starling_runtime::PeerHandle;
 use tokio::sync::Mutex;
 
 use super::submit::LOOKUP_WITHIN;
 use crate::api::files::error;
-use crate::api::{ApiError, ApiResult};
+use crate::api::{Api, ApiError, ApiResult};
 use crate::objects;
 
 /// The most datasets that one submit reads at once.
@@ -26,12 +25,8 @@ pub struct Restrictions(Mutex<BTreeMap<String, (u64, Restriction)>>);
 impl Restrictions {
     /// Fails if `code` is a version of a dataset whose restriction `placement` could leave, or if a dataset that is known to
     /// have such a restriction cannot be read.
-    pub async fn check(
-        &self,
-        peer: &dyn PeerHandle,
-        code: TreeId,
-        placement: &PlacementSpec,
-    ) -> ApiResult<()> {
+    pub async fn check(&self, api: &Api, code: TreeId, placement: &PlacementSpec) -> ApiResult<()> {
+        let peer = &*api.handle;
         let mut catalog = objects::known::<Dataset>(peer).await?;
         {
             let mut seen = self.0.lock().await;
@@ -55,15 +50,24 @@ impl Restrictions {
                     if !is_inside(placement, to)
                         && dataset.versions().any(|(_, stored)| stored.tree.id == code)
                     {
-                        return Err(ApiError::InvalidSpec(vec![format!(
-                            "code: this is dataset {name}, which is restricted to {to}: name it under data instead"
-                        )]));
+                        let mistake = match api.sees_shared(&dataset.tenant) {
+                            true => format!(
+                                "code: this is dataset {name}, which is restricted to {to}: name it under data instead"
+                            ),
+                            false => {
+                                format!("code: this is another tenant's dataset, which is restricted to {to}")
+                            }
+                        };
+                        return Err(ApiError::InvalidSpec(vec![mistake]));
                     }
                 }
                 None if seen.get(&name).is_some_and(|(_, to)| !is_inside(placement, to)) => {
-                    let message = format!(
-                        "restricted dataset {name} cannot be read, so the job's code cannot be checked against it"
-                    );
+                    let which = match api.principal().sees_all() {
+                        true => format!("restricted dataset {name}"),
+                        false => "a restricted dataset".into(),
+                    };
+                    let message =
+                        format!("{which} cannot be read, so the job's code cannot be checked against it");
                     let hint = "see `starling doctor` and submit again, or keep the job's placement inside that restriction";
                     return Err(error(StatusCode::SERVICE_UNAVAILABLE, "code_not_stored", message, hint));
                 }
@@ -96,6 +100,8 @@ mod tests {
     #[tokio::test]
     async fn a_restricted_dataset_is_code_only_inside_and_an_unreadable_one_stops_the_job() {
         let (fake, restrictions) = (Fake::new("a"), Restrictions::default());
+        let api = Api::new(fake.clone(), Default::default());
+        let stranger = api.with_access(crate::api::access::Access::nobody());
         let region = |name: &str| Restriction { regions: vec![name.to_owned()], compliance: Vec::new() };
         let tree = Tree { id: TreeId::from_bytes([1; 32]), files: 1, bytes: Bytes(1) };
         let versions = vec![Version { number: 1, created_at: WallTime(9), source: None }];
@@ -106,18 +112,22 @@ mod tests {
 
         let (other, anywhere) = (TreeId::from_bytes([2; 32]), PlacementSpec::default());
         let (eu, us) = (region("eu").placement(), region("us").placement());
-        restrictions.check(&*fake, tree.id, &eu).await.expect("it stays inside");
-        restrictions.check(&*fake, other, &anywhere).await.expect("it is other code");
+        restrictions.check(&api, tree.id, &eu).await.expect("it stays inside");
+        restrictions.check(&api, other, &anywhere).await.expect("it is other code");
         for outside in [&anywhere, &us] {
-            let refusal = restrictions.check(&*fake, tree.id, outside).await.expect_err("it could leave");
+            let refusal = restrictions.check(&api, tree.id, outside).await.expect_err("it could leave");
             assert_eq!(refusal.code(), "invalid_spec");
+            let hidden = restrictions.check(&stranger, tree.id, outside).await.expect_err("it could leave");
+            assert_eq!([refusal, hidden].map(|error| format!("{error:?}").contains("scans")), [true, false]);
         }
 
         for record in fake.state.lock().expect("state").objects.values_mut() {
             record.content.as_mut().expect("it exists").body = "unreadable".into();
         }
-        let refusal = restrictions.check(&*fake, tree.id, &anywhere).await.expect_err("it is unchecked");
+        let refusal = restrictions.check(&api, tree.id, &anywhere).await.expect_err("it is unchecked");
         assert_eq!(refusal.code(), "code_not_stored");
-        restrictions.check(&*fake, tree.id, &eu).await.expect("it stays inside");
+        let hidden = restrictions.check(&stranger, tree.id, &anywhere).await.expect_err("it is unchecked");
+        assert_eq!([refusal, hidden].map(|error| format!("{error:?}").contains("scans")), [true, false]);
+        restrictions.check(&api, tree.id, &eu).await.expect("it stays inside");
     }
 }

@@ -278,6 +278,10 @@ async fn refuse_if_in_place_elsewhere(api: &Api, tree: Tree) -> ApiResult<()> {
                 && let Some(copy) = stored.copies.first().filter(|copy| copy.holder.peer != here)
             {
                 let (label, peer) = (format!("{}@{}", dataset.name, version.number), &copy.holder.peer);
+                if !api.sees_shared(&dataset.tenant) {
+                    let message = format!("the same content is registered in place at {peer}");
+                    return Err(refused(message, &format!("run the put at {peer}")));
+                }
                 let hint =
                     format!("run the put at {peer}, or add copies with `starling data pin {label} CLUSTER`");
                 return Err(refused(

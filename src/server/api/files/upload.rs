@@ -111,7 +111,6 @@ pub async fn write(State(api): State<Api>, bulk: Bulk, request: Request) -> ApiR
     let placement = placement(request.headers())?;
     let holder = candidates(&api, &placement, &route.tree).await?.swap_remove(0);
     let flow = Flow::new(Class::Start, tenant(&api, request.headers())?, "upload");
-    crate::api::audit::concerns(&flow.tenant);
     let flow = Flow { regions: placement.regions, compliance: placement.compliance, ..flow };
     let own = api.clone();
     let work = move |data: starling_runtime::data::DataService| async move {
@@ -151,7 +150,7 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     };
     found?;
     // The sender has not shown that it has these bytes, so they may be ones that it must not get.
-    api.datasets.restrictions.check(&*api.handle, code.id, &spec.upload_placement()).await
+    api.datasets.restrictions.check(api, code.id, &spec.upload_placement()).await
 }
 
 /// Waits until a submitted job's code is durable. If that fails, the job is failed, so that `code_not_stored` means
