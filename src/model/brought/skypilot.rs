@@ -40,7 +40,7 @@ const ITS_RESOURCES: &[&str] = &[
     "network_tier",
 ];
 /// Keys of both, at the top.
-const SHARED: &[&str] = &["name", "workdir", "resources", "setup", "run", "outputs", "service"];
+const SHARED: &[&str] = &["name", "workdir", "resources", "setup", "run", "outputs", "secrets", "service"];
 /// The variables that a task gets here.
 const KNOWN: &[&str] = &[
     "SKYPILOT_NODE_RANK",
@@ -79,7 +79,10 @@ pub(super) fn is_task(node: &Node) -> bool {
     };
     let resources = child(node, "resources").map(pairs).unwrap_or_default();
     let of_ours = |key: &str| matches!(key, "gpus" | "gpu");
-    if top.iter().any(|(k, _)| ours(k)) || resources.iter().any(|(k, _)| of_ours(k)) {
+    // A task gives its secrets as a mapping, and a job file lists their names.
+    let our_secrets =
+        child(node, "secrets").is_some_and(|n| matches!(n.value, Value::List(_) | Value::Text(_)));
+    if our_secrets || top.iter().any(|(k, _)| ours(k)) || resources.iter().any(|(k, _)| of_ours(k)) {
         return false;
     }
     let at_least = |n: &Node| matches!(&n.value, Value::Text(t) if t.trim_end().ends_with('+'));

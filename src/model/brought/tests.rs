@@ -617,6 +617,7 @@ fn what_a_task_cannot_have_is_refused() {
     }
     assert!(wrong.len() == 7 && !wrong.iter().any(|w| w.contains("hush")), "{wrong:#?}");
     assert_eq!(made("num_nodes: 1\nsecrets: {KEY: null}\nrun: x\n").0.secrets, ["KEY"]);
+    assert_eq!(bring(b"setup: a\nsecrets: [KEY]\nrun: x\n", "/w"), None, "it is a job file");
     let (spec, notes) = made("workdir: .\nresources: {cpus: 2+}\nrun: x\n");
     assert_eq!(spec.workdir.as_deref(), Some("/home/u"));
     assert!(notes.is_empty(), "{notes:?}");

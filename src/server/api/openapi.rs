@@ -52,10 +52,13 @@ pub fn build() -> Value {
     let error = schemas.written.subschema_for::<ErrorDocument>();
     let Schemas { mut read, mut written } = schemas;
     let mut named = read.take_definitions(true);
-    // Identifiers and the like are the same in both; a name that is not would hide one of two types.
-    for (name, schema) in written.take_definitions(true) {
-        let read = named.insert(name.clone(), schema.clone());
-        debug_assert!(read.is_none_or(|read| read == schema), "two types have the name {name}");
+    // A type that is both read and written keeps its schema for reading, which differs only in requiring fewer fields.
+    for (name, mut schema) in written.take_definitions(true) {
+        let kept = named.entry(name.clone()).or_insert_with(|| schema.clone());
+        if let Some(required) = kept.get("required") {
+            schema["required"] = required.clone();
+        }
+        debug_assert!(*kept == schema, "two types have the name {name}");
     }
     named.values_mut().for_each(simplify);
     json!({
