@@ -281,3 +281,14 @@ fn the_pinned_chitchat_still_panics_on_a_key_that_is_not_ascii() {
     assert!(std::panic::catch_unwind(set).is_err());
     assert!(!facet::key_is_sane("é"));
 }
+
+#[test]
+fn a_clusters_allowed_tenants_keep_their_format() {
+    use starling_model::report::Terms;
+    let read = |text: &str| serde_json::from_str::<Terms>(text).expect("readable");
+    let (listed, empty, absent) = (read(r#"{"tenants":["vision"]}"#), read(r#"{"tenants":[]}"#), read("{}"));
+    assert!(listed.tenants.allows("vision") && !listed.tenants.allows("speech"));
+    assert!(!empty.tenants.allows("vision") && absent.tenants.allows("vision"));
+    let written = |terms: Terms| serde_json::to_value(terms).expect("json").get("tenants").cloned();
+    assert_eq!((written(listed), written(absent)), (Some(serde_json::json!(["vision"])), None));
+}

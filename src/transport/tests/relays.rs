@@ -29,6 +29,8 @@ impl Line {
             peer.net.set_members(["a", "b", "relay"].map(name).to_vec());
         }
         let (mut to_a, to_b) = (ByHand::linked(&relay, 3, &a).await, ByHand::linked(&relay, 3, &b).await);
+        // Until then, `a` may not send it any frames.
+        tls::widen(&to_a.connection);
         let reach = Control::Reach { full: true, add: vec![name("b")], drop: Vec::new() };
         wire::write_value(&mut to_a.send, Kind::Control, &reach).await.expect("writes");
         eventually("a knows the way", || !a.net.reached_through(b.name()).is_empty()).await;
