@@ -20,6 +20,8 @@ pub struct Plan {
     pub gpu: &'static str,
     pub gpus: u32,
     pub listen: String,
+    /// More top-level keys of the configuration.
+    pub keys: String,
     /// More tables of the configuration.
     pub tables: String,
     /// It stores records and runs nothing.
@@ -57,6 +59,7 @@ impl Plan {
             gpu,
             gpus,
             listen,
+            keys: String::new(),
             tables,
             witness: false,
             replicas: 3,
@@ -76,7 +79,7 @@ impl Plan {
         );
         format!(
             "name = \"{}\"\nregion = \"{}\"\nlisten = \"{}\"\nprice_per_gpu_hour = 2.5\nwitness = {}\n\
-             replicas = {}\ncompliance = {:?}\n\
+             replicas = {}\ncompliance = {:?}\n{}\
              [api]\nlisten = \"{}\"\n{}\
              [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"{}\"\n{}",
             self.name,
@@ -85,6 +88,7 @@ impl Plan {
             self.witness,
             self.replicas,
             self.compliance,
+            self.keys,
             self.api,
             if self.witness { String::new() } else { nodes },
             self.probe_every,

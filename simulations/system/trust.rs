@@ -56,21 +56,30 @@ fn shorten_certificate(issuer: &PeerProcess, peer: &PeerProcess, lifetime: Span)
 fn a_peer_without_the_key_works_renews_and_moves_but_admits_nobody() {
     let mut mesh = Mesh::start([Plan::new("alpha")]);
     let alpha = mesh.state("alpha").to_owned();
-    for name in ["beta", "gamma"] {
+    for (name, keys) in [("beta", ""), ("gamma", "allowed_tenants = [\"vision\"]\n")] {
+        let plan = Plan { keys: keys.into(), ..Plan::new(name) };
         let made = cli(&alpha, &["--json", "token", "create", "--no-admit"]).ok().json();
-        mesh.peers.push(PeerProcess::start(mesh.folder.path(), Plan::new(name), made["join"].as_str()));
+        mesh.peers.push(PeerProcess::start(mesh.folder.path(), plan, made["join"].as_str()));
     }
     mesh.agree();
     let beta = mesh.state("beta").to_owned();
     assert!(!has_key(mesh.peer("beta")));
     assert_eq!([member(&beta, "alpha", "can_admit"), member(&alpha, "beta", "can_admit")], [true, false]);
     for command in
-        [&["token", "create"][..], &["member", "remove", "gamma", "--force"], &["recover", "--yes"]]
+        [&["token", "create"][..], &["member", "remove", "gamma", "--force"], &["recover", "--yes"], &["user", "add", "eve"], &["trust", "rotate", "--confirm", "0"]]
     {
         refused(&cli(&beta, command), "alpha");
     }
     refused(&cli(&alpha, &["member", "remove", "alpha"]), "last member that holds");
     finding(&alpha, "ca key", "1 of 3 member(s) hold the CA key: alpha. If its disk is lost");
+
+    // gamma's operator allows one tenant.
+    let at_gamma = |tenant| format!("{{run: 'true', tenant: {tenant}, placement: {{clusters: [gamma]}}}}");
+    let unwanted = submit(&alpha, &at_gamma("speech"));
+    succeeded(&alpha, &submit(&alpha, &at_gamma("vision")));
+    let why = cli(&alpha, &["why", &unwanted]).ok().out;
+    assert!(why.contains("does not allow tenant speech"), "{why}");
+    assert_eq!(job_state(&alpha, &unwanted), "pending");
 
     // A certificate that is about to expire is renewed in time.
     mesh.peer_mut("gamma").kill();
@@ -100,6 +109,16 @@ fn a_peer_without_the_key_works_renews_and_moves_but_admits_nobody() {
     mesh.agree();
     assert!(certificate_until(mesh.peer("beta")) > expired && !has_key(mesh.peer("beta")));
     succeeded(&alpha, &submit(&alpha, "{run: 'true', placement: {clusters: [beta]}}"));
+
+    // The only holder is lost, and a backup of its key is restored at beta.
+    mesh.peer_mut("alpha").kill();
+    mesh.peer_mut("beta").kill();
+    fs::copy(alpha.join("identity/ca.key"), beta.join("identity/ca.key")).expect("a copy");
+    mesh.peer_mut("beta").restart();
+    cli(&beta, &["token", "create", "--no-admit"]).ok();
+    until("gamma knows the new holder", || {
+        (member(mesh.state("gamma"), "beta", "can_admit") == true).then_some(()).ok_or_else(String::new)
+    });
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! followed by a rollback of one peer.
 
 use std::fs;
+use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -177,4 +178,93 @@ fn a_running_mesh_is_upgraded_peer_by_peer() {
     }
     work.runs.sort();
     assert_eq!(work.ran(), work.runs, "every program runs exactly once");
+}
+
+/// Runs a job at `to` for `from`, and reads its live log there. That takes frames and a request between the two.
+fn reaches(mesh: &Mesh, from: &str, to: &str) {
+    let state = mesh.state(from);
+    let spec = format!("{{run: 'echo arrived; exec sleep 600', placement: {{clusters: [{to}]}}}}");
+    // If alpha stored the record, it would do all the talking.
+    let id = until("one of the two stores the record", || {
+        let id = try_submit(state, &spec, None).map_err(|(_, error)| error.message)?;
+        if job(state, &id)?["homes"] != json!(["alpha"]) {
+            return Ok(id);
+        }
+        cli(state, &["cancel", &id]).ok();
+        Err("alpha stores it".into())
+    });
+    until(&format!("{from} reads a log at {to}"), || match cli(state, &["logs", &id]) {
+        out if out.out.contains("arrived") => Ok(()),
+        out => Err(format!("{out:?}")),
+    });
+    cli(state, &["cancel", &id]).ok();
+    ended(state, &id);
+}
+
+#[test]
+fn peers_that_talk_through_a_relay_are_upgraded_and_follow_a_rotation() {
+    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
+        println!("not tried: relays beside the release: set STARLING_PREVIOUS to the output of deploy/build-baseline");
+        return;
+    };
+    let today = Path::new(STARLING);
+    // beta and gamma advertise a port that never answers, so they reach each other only through alpha.
+    let (silent, _tcp) = until("a port is free for UDP and TCP", || {
+        let tcp = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let udp = UdpSocket::bind(tcp.local_addr().expect("an address"));
+        udp.map(|udp| (udp, tcp)).map_err(|error| error.to_string())
+    });
+    let hidden = format!("advertise = \"{}\"\n", silent.local_addr().expect("an address"));
+    let mut mesh = Mesh::start(PEERS.map(|name| {
+        let keys = if name == "alpha" { String::new() } else { hidden.clone() };
+        Plan { binary: release.clone(), replicas: 1, keys, ..Plan::new(name) }
+    }));
+    let [alpha, beta, gamma] = PEERS.map(|name| mesh.state(name).to_owned());
+    let refuses = |args: &[&str], words: &str| {
+        let out = cli(&alpha, args);
+        assert!(out.code != 0 && out.err.contains(words), "{out:?}");
+    };
+    let both_ways = |mesh: &Mesh| {
+        reaches(mesh, "beta", "gamma");
+        reaches(mesh, "gamma", "beta");
+    };
+
+    switch(&mut mesh, "beta", Stop::Clean, today);
+    both_ways(&mesh);
+    switch(&mut mesh, "alpha", Stop::Clean, today);
+    both_ways(&mesh);
+    refuses(&["token", "create", "--no-admit"], "older version");
+    refuses(&["trust", "rotate", "--confirm", "0"], "older version");
+
+    // A member whose version nobody remembers may be an older one.
+    mesh.peers.iter_mut().for_each(|peer| peer.kill());
+    mesh.peer_mut("alpha").restart();
+    refuses(&["token", "create", "--no-admit"], "not known: beta, gamma");
+
+    // The release relays what two upgraded peers sign and encrypt.
+    mesh.peer_mut("gamma").replan(|plan| plan.binary = today.into());
+    mesh.peer_mut("gamma").restart();
+    mesh.peer_mut("beta").restart();
+    switch(&mut mesh, "alpha", Stop::Clean, &release);
+    both_ways(&mesh);
+
+    // gamma gets its new certificate from beta, although the relay has lost the CA key.
+    switch(&mut mesh, "alpha", Stop::Clean, today);
+    let digest = run(&beta, "trust rotate")["members_digest"].as_str().expect("a digest").to_owned();
+    let rotated = until("beta knows that all are upgraded", || {
+        match cli(&beta, &["--json", "trust", "rotate", "--holders", "beta", "--confirm", &digest]) {
+            out if out.err.contains("older version") || out.out.contains("older version") => Err(out.err),
+            out => Ok(out.ok().json()),
+        }
+    });
+    for state in [&alpha, &gamma] {
+        until("the peer has the new root", || match get(state, "/v1/trust")? {
+            now if now["fingerprint"] == rotated["fingerprint"] => Ok(()),
+            now => Err(now.to_string()),
+        });
+    }
+    both_ways(&mesh);
+    let links = get(&beta, "/v1/links").expect("the links");
+    let is_direct = |link: &Value| link["from"] == "beta" && link["to"] == "gamma" && link["direct"] == true;
+    assert!(!links["links"].as_array().expect("a list").iter().any(is_direct), "{links:#}");
 }

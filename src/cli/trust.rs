@@ -147,6 +147,7 @@ fn plan(style: Style, now: &TrustDocument, chosen: &[PeerName]) -> Result<String
     Ok(format!(
         "A rotation carries these members over to the new trust root:\n\n{}\n\
          Whoever has the old key can add members, so check the list, and remove any that you do not know.\n\
+         Peer keys do not change. First remove every member whose state folder or backup has leaked, or the thief follows too.\n\
          {} of the {} members must answer. Nothing was changed. To go ahead, run this{place}:\n\n    \
          starling trust rotate{holders} --confirm {}\n",
         table.render(),

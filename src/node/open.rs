@@ -263,6 +263,8 @@ pub async fn announce(
             members.admit(me, &*identity)?;
         } else if members.list().member(&name).is_some() {
             members.readdress(&name, addresses, &*identity)?;
+            // The operator may have restored `ca.key` here after the last holder was lost.
+            members.mark_holder(&name, &*identity)?;
         }
         Ok(announced)
     })

@@ -44,7 +44,7 @@ pub(super) async fn reconnect(
     };
     match tokio::time::timeout(RENEWED_WITHIN, trust.renew_through(address)).await {
         Ok(Ok(())) => connect().await,
-        Ok(Err(error @ starling_runtime::trust::TrustError::NotEndorsed { .. })) => {
+        Ok(Err(error @ starling_runtime::trust::TrustError::NotEndorsed(_))) => {
             Err(ReconnectError::Unreachable(address.clone(), error.to_string()))
         }
         _ => Err(failure),

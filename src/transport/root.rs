@@ -156,6 +156,7 @@ mod tests {
         assert!(identity.adopt(&earlier).is_err(), "a lower number");
         assert!(identity.adopt(&mesh().1.propose_root(4).expect("made")).is_err(), "another mesh");
         assert_eq!(*watch.borrow(), identity.root());
+        assert_eq!(std::fs::read(folder.path().join("ca.former")).expect("written"), old.fingerprint);
         for identity in [identity, Identity::open(folder.path(), LIFETIME).expect("opens")] {
             let root = identity.root();
             assert_eq!((root.mesh, root.number, root.made_by.as_ref()), (old.mesh, 3, Some(identity.name())));

@@ -72,6 +72,8 @@ impl Entry {
     pub const ADDRESS_LEN_MAX: usize = 260;
     /// Longest signed text in bytes.
     pub const BODY_LEN_MAX: usize = 4096;
+    /// The highest generation and revision, which is far below overflow.
+    pub(super) const COUNT_MAX: u64 = 1 << 40;
 
     /// Says what is wrong with it, if anything.
     pub fn check(&self) -> Result<(), MembersError> {
@@ -85,8 +87,7 @@ impl Entry {
         if !self.addresses.iter().all(plain) {
             return wrong("an address is empty, too long or not plain ASCII");
         }
-        // Far below overflow: a hostile member must not be able to write the last generation.
-        if self.generation == 0 || self.generation > 1 << 40 || self.revision > 1 << 40 {
+        if self.generation == 0 || self.generation > Self::COUNT_MAX || self.revision > Self::COUNT_MAX {
             return wrong("generation or revision out of range");
         }
         Ok(())

@@ -186,7 +186,8 @@ impl Members {
         let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entry =
             self.list().member(name).cloned().ok_or_else(|| MembersError::NoSuchMember(name.clone()))?;
-        entry.generation += 1;
+        // A leaked key may have written the last generation. A removal wins within a generation too.
+        entry.generation = (entry.generation + 1).min(Entry::COUNT_MAX);
         entry.removed = true;
         self.sign_and_keep(entry, ca)
     }
@@ -207,6 +208,15 @@ impl Members {
         entry.revision += 1;
         entry.addresses = addresses;
         self.sign_and_keep(entry, ca).map(Some)
+    }
+
+    /// Lists a member as a holder of the CA key, if it is not listed as one yet.
+    pub fn mark_holder(&self, name: &PeerName, ca: &dyn CaSigner) -> Result<(), MembersError> {
+        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(entry) = self.list().member(name).filter(|entry| !entry.can_admit).cloned() else {
+            return Ok(());
+        };
+        self.sign_and_keep(Entry { revision: entry.revision + 1, can_admit: true, ..entry }, ca).map(drop)
     }
 
     /// Names another disk of a member: the old one is out. None if nothing differs. One generation on and no more, so that a
@@ -367,6 +377,18 @@ pub(crate) mod tests {
         members.offer(vec![rehoused]).expect("keeps");
         away.offer(vec![removed]).expect("keeps");
         assert!(members.list().member(&name).is_none() && away.list().member(&name).is_none());
+    }
+
+    #[test]
+    fn a_member_of_the_last_generation_can_be_removed() {
+        let (_, ca, members) = fresh();
+        let entry = members.admit(candidate("a", 1), &ca).expect("a free name").entry().cloned();
+        let last = Entry { generation: Entry::COUNT_MAX, revision: Entry::COUNT_MAX, ..entry.expect("signed") };
+        let line = SignedEntry::sign(last.clone(), &ca).expect("in range");
+        assert_eq!(members.offer(vec![line.clone()]).expect("keeps").taken.len(), 1);
+        members.remove(&last.name, &ca).expect("removed");
+        members.offer(vec![line]).expect("keeps");
+        assert!(members.list().member(&last.name).is_none());
     }
 
     #[test]

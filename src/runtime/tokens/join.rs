@@ -194,10 +194,11 @@ impl IssuerParts {
             ));
         }
         let token = Token::from_text(&request.token).ok_or(JoinError::NotAToken)?;
-        if request.wire < WIRE_ACCESS && (self.identity.root().number > 0 || self.book.withholds_key(&token))
-        {
+        // An older peer takes every member's certificate for an administrator's, and would hand the CA key to any of them.
+        let has_keyless = self.book.withholds_key(&token) || self.members.list().members().any(|e| !e.can_admit);
+        if request.wire < WIRE_ACCESS && (self.identity.root().number > 0 || has_keyless) {
             return Err(JoinError::Refused(
-                "the new peer's version of Starling supports neither a rotated trust root nor joining without the CA key. Upgrade it, and join again with the same token".into(),
+                "the new peer's version of Starling supports neither a rotated trust root nor members without the CA key. Upgrade it, and join again with the same token".into(),
             ));
         }
         // A token is known only to its issuer, so the newcomer should go on to its next address.
@@ -419,13 +420,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_older_version_cannot_join_without_the_key() {
+    async fn an_older_version_cannot_join_without_the_key_or_beside_a_member_that_lacks_it() {
         let i = issuer();
-        let token = i.issuer.create(Span::secs(60), false).expect("a token");
-        let older = Request { wire: 0, ..serde_json::from_slice(&request(&token, "x", 1)).expect("json") };
-        let answer = i.issuer.handle(serde_json::to_vec(&older).expect("json")).await;
-        assert!(String::from_utf8_lossy(&answer).contains("Upgrade it"));
-        assert!(matches!(ask(&i.issuer, &token, "x", 1).await, Answer::Welcome(_)), "the token is not spent");
+        let token = |admit| i.issuer.create(Span::secs(60), admit).expect("a token");
+        let join_older = async |token: &str, wanted: &str, salt: u8| {
+            let mut older: serde_json::Value =
+                serde_json::from_slice(&request(token, wanted, salt)).expect("json");
+            older.as_object_mut().and_then(|fields| fields.remove("wire")).expect("the release omits this field");
+            String::from_utf8(i.issuer.handle(older.to_string().into_bytes()).await).expect("text")
+        };
+        assert!(join_older(&token(true), "w", 3).await.starts_with(r#"{"welcome":"#));
+        let keyless = token(false);
+        assert!(join_older(&keyless, "x", 1).await.contains("Upgrade it"));
+        assert!(matches!(ask(&i.issuer, &keyless, "x", 1).await, Answer::Welcome(_)), "the token is not spent");
+        assert!(join_older(&token(true), "y", 2).await.contains("Upgrade it"));
     }
 
     #[tokio::test]

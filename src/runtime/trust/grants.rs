@@ -1,5 +1,6 @@
 //! Makes and takes grants, and moves this peer to a new root. Everything here may wait for the disk.
 
+use starling_base::PeerName;
 use starling_transport::keys::SecretKey;
 use starling_transport::{IdentityError, NewRoot, Root};
 
@@ -112,8 +113,13 @@ impl Trust {
         if lock(&self.state).accepted != Some(root.fingerprint) {
             let vote =
                 Vote::load(self.parts.members.kv())?.filter(|vote| vote.fingerprint == root.fingerprint);
-            let voters = vote.map_or_else(|| votes::voters(&self.members()), |vote| vote.voters);
-            votes::check_majority(root, &grant.endorsements, &voters)?;
+            let list = self.members();
+            let is_holder = |name: &PeerName| list.member(name).is_some_and(|entry| entry.can_admit);
+            match vote {
+                // This peer saw the CA key's signature of the root when it voted.
+                Some(vote) => votes::check_majority(root, &grant.endorsements, &vote.voters, |_| true)?,
+                None => votes::check_majority(root, &grant.endorsements, &votes::voters(&list), is_holder)?,
+            }
         }
         let Grant { certificate, endorsements, issued, lines, key } = grant;
         // A grant that was made for a peer on this root already has only that peer's entry.

@@ -47,16 +47,9 @@ pub enum TrustError {
     Removed(PeerName),
     /// This peer cannot tell a genuine rotation from a forged one.
     #[error(
-        "only {endorsed} of the {members} members that this peer knows have endorsed trust root {number}. Get the fingerprint from `starling trust show` on a peer that you trust, and run `starling trust accept FINGERPRINT` here"
+        "{0}. Get the fingerprint from `starling trust show` on a peer that you trust, and run `starling trust accept FINGERPRINT` here"
     )]
-    NotEndorsed {
-        /// The root's number.
-        number: u64,
-        /// Valid endorsements.
-        endorsed: usize,
-        /// Members on this peer's list.
-        members: usize,
-    },
+    NotEndorsed(String),
     /// Bytes that cannot be read or written.
     #[error("malformed message about the trust root: {0}")]
     Malformed(String),
@@ -146,10 +139,12 @@ impl Trust {
         state.behind.clone().or_else(|| state.unmet.clone())
     }
 
-    /// Whether the current root signed this certificate for the key in the entry of the peer that it names.
+    /// Whether the current root signed this certificate for the key in the entry of the peer that it names. Of removed
+    /// members, only this peer itself counts, so that its operator can still ask it.
     pub fn vouches_for(&self, certificate: &[u8]) -> bool {
         let Some((name, key)) = self.identity().subject_of(certificate) else { return false };
-        self.members().entry(&name).is_some_and(|entry| entry.public_key == key)
+        let is_own = name == *self.identity().name();
+        self.members().entry(&name).is_some_and(|entry| entry.public_key == key && (is_own || !entry.removed))
     }
 
     fn status(&self) -> Result<Status, TrustError> {
@@ -228,7 +223,7 @@ impl Trust {
             Question::Deliver(grant) => {
                 let taken = self.blocking(move |trust| trust.take(&grant)).await;
                 // This peer may be unable to ask anybody, and so learn in no other way that it needs its operator.
-                if let Err(error @ TrustError::NotEndorsed { .. }) = &taken {
+                if let Err(error @ TrustError::NotEndorsed(_)) = &taken {
                     note(&mut lock(&self.state).behind, error);
                 }
                 taken.map(|()| Answer::Done)

@@ -91,7 +91,7 @@ impl Trust {
         Ok(root)
     }
 
-    /// Asks these members to endorse the root, and fails unless a majority of the list does.
+    /// Asks these members to endorse the root, and fails unless a majority of the list does that includes this peer.
     async fn collect(
         self: &Arc<Self>,
         root: &Root,
@@ -109,7 +109,7 @@ impl Trust {
             let question = Question::Endorse(proposal.clone());
             let own = self.blocking(move |trust| trust.endorse(trust.identity().name(), &proposal)).await;
             let mut answers = self.ask_all(asked, &question, ENDORSED_WITHIN).await;
-            answers.push((me, own.map(Answer::Endorsed)));
+            answers.insert(0, (me.clone(), own.map(Answer::Endorsed)));
             for (peer, answer) in answers {
                 match answer {
                     Ok(Answer::Endorsed(signature)) if signature.len() <= 64 => {
@@ -121,13 +121,16 @@ impl Trust {
                 }
             }
         }
-        if votes::check_majority(root, &endorsements, &voters).is_ok() {
+        if votes::check_majority(root, &endorsements, &voters, |name| *name == me).is_ok() {
             return Ok(endorsements);
+        }
+        if list.member(&me).is_none_or(|entry| entry.public_key != self.identity().public()) {
+            reasons.insert(0, format!("the member list does not have {me}'s own key"));
         }
         reasons.truncate(8);
         let (needed, all) = (voters.len() / 2 + 1, voters.len());
         invalid(format!(
-            "a rotation needs the endorsement of {needed} of the {all} members, but {}",
+            "a rotation needs the endorsement of {needed} of the {all} members, including {me}, but {}",
             reasons.join("; ")
         ))
     }

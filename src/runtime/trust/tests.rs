@@ -130,6 +130,9 @@ async fn the_new_key_reaches_only_the_chosen_holders_and_the_old_one_signs_nothi
 
     let root = rotate(&a, 1, &[&a, &c], &["a", "c"]);
     assert!(a.kv.scan(b"token/").expect("readable").is_empty());
+    let row = format!("trust/endorsements/{}", root.fingerprint_text());
+    let stored = a.kv.get(row.as_bytes()).expect("readable").expect("a row");
+    assert_eq!((&stored[..4], &stored[68..71], stored.len()), (&[2, 1, b'a', 64][..], &[1, b'c', 64][..], 135));
     let grant = a.grant(&c.need().expect("a need")).expect("granted");
     let key = a.identity().ca_key().expect("held");
     assert!(!grant.body.windows(key.len()).any(|part| part == key), "the key is not in clear");
@@ -178,6 +181,25 @@ async fn the_old_key_and_a_minority_cannot_rotate() {
     let signature = b.identity().ca_sign_bytes(messages::GRANT, &body).expect("signed");
     says(c.take(&SignedGrant { body, signature }), "only 1 of the 3 members");
     assert_eq!((a.identity().root().number, c.identity().root().number), (0, 0));
+}
+
+#[tokio::test]
+async fn a_majority_without_a_key_holder_cannot_rotate() {
+    let [a, b, c] = mesh();
+    let (d, e) = (admit(&a, "d", false), admit(&a, "e", false));
+    share_list(&a, &c);
+    // No honest member endorses this root, so the three sign for themselves.
+    let (new, proposal) = propose(&c, 1);
+    let root = Root::of(&new.certificate).expect("a root");
+    let sign = |peer: &Peer| {
+        let (own, voter) = (peer.identity(), peer.identity().name());
+        (voter.clone(), own.sign_bytes(&format!("root endorsement 1 by {voter}"), &root.fingerprint))
+    };
+    let endorsements = [&c, &d, &e].map(sign).into();
+    c.commit(&c.identity().root(), &new, &endorsements, &[name("c")].into(), &proposal.members)
+        .expect("committed");
+    says(catch_up(&a, &c), "as a holder of the CA key");
+    assert_eq!((a.identity().root().number, b.identity().root().number), (0, 0));
 }
 
 #[tokio::test]
@@ -258,7 +280,11 @@ async fn a_keyless_member_changes_only_its_own_addresses_and_only_while_it_is_a_
     as_b.by = name("b");
     says(a.grant(&as_b), "another key");
     says(c.grant(&b.need().expect("a need")), "does not have the mesh's CA key");
+    let certificate = c.identity().issued().named;
+    assert!(a.vouches_for(&certificate));
     a.parts.members.remove(&name("c"), a.identity()).expect("removed");
+    share_list(&a, &c);
+    assert!(!a.vouches_for(&certificate) && c.vouches_for(&certificate), "only its own API accepts it");
     says(a.grant(&first), "c was removed");
     for garbage in [&b""[..], b"\xff\xff\xff\xff", &encode(&first).expect("encodes")] {
         assert_eq!(a.trust.serve(garbage).await, None);

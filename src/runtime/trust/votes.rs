@@ -49,20 +49,27 @@ fn context(voter: &PeerName) -> String {
     format!("root endorsement 1 by {voter}")
 }
 
-/// Fails unless more than half of the voters endorsed the root.
+/// Fails unless more than half of the voters endorsed the root, and a key holder is among them. Otherwise a majority of
+/// members without the CA key could make a root of their own.
 pub(super) fn check_majority(
     root: &Root,
     endorsements: &Endorsements,
     voters: &Voters,
+    is_holder: impl Fn(&PeerName) -> bool,
 ) -> Result<(), TrustError> {
     let valid = |(name, key): &(&PeerName, &PublicKey)| {
         endorsements.get(*name).is_some_and(|it| key.verify_bytes(&context(name), &root.fingerprint, it))
     };
-    let endorsed = voters.iter().filter(valid).count();
-    if 2 * endorsed > voters.len() {
+    let endorsers: Vec<&PeerName> = voters.iter().filter(valid).map(|(name, _)| name).collect();
+    let (endorsed, members, number) = (endorsers.len(), voters.len(), root.number);
+    let why = if 2 * endorsed <= members {
+        format!("only {endorsed} of the {members} members that this peer knows have endorsed trust root {number}")
+    } else if !endorsers.into_iter().any(is_holder) {
+        format!("no member that this peer knows as a holder of the CA key has endorsed trust root {number}")
+    } else {
         return Ok(());
-    }
-    Err(TrustError::NotEndorsed { number: root.number, endorsed, members: voters.len() })
+    };
+    Err(TrustError::NotEndorsed(why))
 }
 
 /// The last root that this peer endorsed.

@@ -250,7 +250,7 @@ pub async fn token(State(api): State<Api>, body: Bounded) -> ApiResult<Response>
     super::census::check_authority(&api)?;
     let admit = admit.unwrap_or(true);
     if !admit {
-        super::trust::check_versions(&api, "a peer without the CA key")?;
+        super::trust::check_keyless_join(&api).await?;
     }
     let token = api.handle.token_create_with(ttl, admit).await?;
     let key = if admit { "with" } else { "without" };

@@ -11,16 +11,18 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::PeerName;
 use starling_client::documents::{TrustDocument, TrustedMember};
-use starling_model::access::WIRE_ACCESS;
 use starling_runtime::trust::{Trust, members_digest};
 use tokio::time::Instant;
 
 use super::census::{check_authority, names, refused};
 use super::input::Bounded;
+use super::users::checks_roles;
 use super::{Api, ApiError, ApiResult};
 
 /// How long the answer to a rotation waits for the members that can be reached.
 const FOLLOWED_WITHIN: Duration = Duration::from_secs(10);
+/// How long gossip may take to bring the version of a member that has just joined or started.
+const VERSIONS_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -116,14 +118,22 @@ pub async fn accept(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Tru
     document(&trust).await.map(Json)
 }
 
+/// The other members that have announced an older version, and those that have announced none.
+pub(super) fn older_and_unknown(api: &Api) -> (Vec<PeerName>, Vec<PeerName>) {
+    let (view, mut older, mut unknown) = (api.handle.view(), Vec::new(), Vec::new());
+    for member in api.handle.members().into_iter().filter(|member| !member.removed && member.name != api.name) {
+        match view.members.get(&member.name).and_then(checks_roles) {
+            Some(true) => {}
+            Some(false) => older.push(member.name),
+            None => unknown.push(member.name),
+        }
+    }
+    (older, unknown)
+}
+
 /// Fails if a member is known to run a version that cannot work with `what`.
-pub(super) fn check_versions(api: &Api, what: &str) -> ApiResult<()> {
-    let view = api.handle.view();
-    let older = view.members.values().filter(|member| {
-        let build = member.report.as_ref().and_then(|report| report.build.as_ref());
-        build.is_some_and(|build| build.wire < WIRE_ACCESS)
-    });
-    let older = names(older.map(|member| &member.peer));
+fn check_versions(api: &Api, what: &str) -> ApiResult<()> {
+    let older = names(older_and_unknown(api).0.iter());
     if older.is_empty() {
         return Ok(());
     }
@@ -131,4 +141,27 @@ pub(super) fn check_versions(api: &Api, what: &str) -> ApiResult<()> {
         format!("these members run an older version, which does not support {what}: {older}"),
         "upgrade or remove them first",
     ))
+}
+
+/// An older member would treat a peer without the CA key as an administrator, so the first such peer needs every member's
+/// version. Once a mesh has one, or has users, no older version can join.
+pub(super) async fn check_keyless_join(api: &Api) -> ApiResult<()> {
+    let is_upgraded =
+        api.handle.has_users() || api.handle.members().iter().any(|member| !member.removed && !member.can_admit);
+    let deadline = Instant::now() + VERSIONS_WITHIN;
+    loop {
+        let unknown = older_and_unknown(api).1;
+        check_versions(api, "a peer without the CA key")?;
+        if is_upgraded || unknown.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let unknown = names(unknown.iter());
+            return Err(refused(
+                format!("a peer without the CA key needs every member upgraded, and the versions of these are not known: {unknown}"),
+                "start them, or remove them with `starling member remove`",
+            ));
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }

@@ -33,6 +33,19 @@ pub(super) fn holders(members: &[MemberInfo], alive: impl Fn(&PeerName) -> bool)
     ok("ca key", count)
 }
 
+/// A downgrade can bring about what a join refuses.
+pub(super) fn older_beside_keyless(members: &[MemberInfo], older: &[PeerName]) -> Option<Finding> {
+    let has_keyless = members.iter().any(|member| !member.removed && !member.can_admit);
+    (has_keyless && !older.is_empty()).then(|| {
+        finding(
+            Weight::Bad,
+            "ca key",
+            format!("these members run an older version, which treats members without the CA key as administrators: {}", few(older)),
+            "Upgrade or remove them.",
+        )
+    })
+}
+
 /// This peer waits for something that only a key holder can give it.
 pub(super) fn waiting(problem: String) -> Finding {
     finding(
@@ -65,7 +78,9 @@ mod tests {
         ];
         assert_eq!(holders(std::slice::from_ref(&a), |_| true).weight, Weight::Ok);
         assert_eq!(holders(&[a.clone(), keyless.clone(), gone], |_| true).weight, Weight::Warn);
-        let mesh = [a, b, keyless];
+        let (older, mesh) = ([a.name.clone()], [a, b, keyless]);
+        assert!(older_beside_keyless(&mesh, &older).is_some_and(|found| found.weight == Weight::Bad));
+        assert!(older_beside_keyless(&mesh, &[]).is_none() && older_beside_keyless(&mesh[..2], &older).is_none());
         let well = holders(&mesh, |name| name.as_str() == "b");
         assert_eq!((well.weight, well.text.as_str()), (Weight::Ok, "2 of 3 member(s) hold the CA key: a; b"));
         assert_eq!(holders(&mesh, |name| name.as_str() == "c").weight, Weight::Bad);
