@@ -60,7 +60,7 @@ pub async fn trust(asking: &Asking, command: TrustCommand) -> CommandResult {
             let text = status(asking.style, &now)
                 + &secrets.unwrap_or_default()
                 + "\nThe old key and all unused join tokens no longer work. Give clients the new root, which \
-                   `starling trust show --pem` prints, and back up a key holder's identity folder again.\n";
+                   `starling trust show --pem` prints, and back up the new identity/ca.key.\n";
             (now, text)
         }
         TrustCommand::Accept { fingerprint } => {
