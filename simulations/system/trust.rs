@@ -3,13 +3,14 @@
 use std::fs;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use starling::base::Span;
 use starling::transport::Identity;
 
 use super::as_user::add_user;
 use super::harness::*;
 use super::mesh::{Mesh, PeerProcess, Plan};
+use super::secret_jobs::{SCRIPT, is_masked, set_both};
 
 fn refused(out: &Out, words: &str) {
     assert!(out.code != 0 && out.err.contains(words), "{words}: {out:?}");
@@ -65,9 +66,13 @@ fn a_peer_without_the_key_works_renews_and_moves_but_admits_nobody() {
     let beta = mesh.state("beta").to_owned();
     assert!(!has_key(mesh.peer("beta")));
     assert_eq!([member(&beta, "alpha", "can_admit"), member(&alpha, "beta", "can_admit")], [true, false]);
-    for command in
-        [&["token", "create"][..], &["member", "remove", "gamma", "--force"], &["recover", "--yes"], &["user", "add", "eve"], &["trust", "rotate", "--confirm", "0"]]
-    {
+    for command in [
+        &["token", "create"][..],
+        &["member", "remove", "gamma", "--force"],
+        &["recover", "--yes"],
+        &["user", "add", "eve"],
+        &["trust", "rotate", "--confirm", "0"],
+    ] {
         refused(&cli(&beta, command), "alpha");
     }
     refused(&cli(&alpha, &["member", "remove", "alpha"]), "last member that holds");
@@ -127,6 +132,7 @@ fn a_rotation_keeps_jobs_running_reaches_a_peer_that_was_down_and_ends_the_old_k
     let mut mesh = Mesh::start(["alpha", "beta", "gamma", "delta"].map(plan));
     let [alpha, beta, gamma] = ["alpha", "beta", "gamma"].map(|name| mesh.state(name).to_owned());
     let ada = add_user(mesh.peer("alpha"), "ada", "member", &["vision"]);
+    set_both(&alpha, &[]);
     // delta leaves the mesh, and takes a copy of the key with it.
     let mut delta = mesh.peers.pop().expect("a peer");
     cli(&alpha, &["member", "remove", "delta"]).ok();
@@ -153,6 +159,7 @@ fn a_rotation_keeps_jobs_running_reaches_a_peer_that_was_down_and_ends_the_old_k
     let rotate = ["--json", "trust", "rotate", "--holders", "alpha,gamma", "--confirm", digest];
     let after = cli(&alpha, &rotate).ok().json();
     assert!(after["mesh"] == before["mesh"] && after["fingerprint"] != before["fingerprint"], "{after:#}");
+    assert!(after["secrets"]["reencrypted"] == 2 && after["secrets"]["problems"] == json!([]), "{after:#}");
     let follows = |state: &Path| {
         until("the peer has the new root", || {
             let pem = fs::read_to_string(state.join("identity/ca.pem")).map_err(|e| e.to_string())?;
@@ -172,6 +179,10 @@ fn a_rotation_keeps_jobs_running_reaches_a_peer_that_was_down_and_ends_the_old_k
     for user in [&ada, &bob] {
         user.wait_known(mesh.peer("gamma"));
     }
+    let spec = json!({ "run": SCRIPT, "secrets": ["TOKEN", "PEM"], "placement": { "clusters": ["gamma"] } });
+    let with_secrets = submit(&alpha, &spec.to_string());
+    succeeded(&alpha, &with_secrets);
+    is_masked(&alpha, &with_secrets, 1);
 
     let late = mesh.folder.path().join("late");
     refused(&cli(&late, &["up", "--name", "late", "--listen", "127.0.0.1:0", "--join", &unspent]), "rotated");

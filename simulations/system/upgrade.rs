@@ -204,7 +204,9 @@ fn reaches(mesh: &Mesh, from: &str, to: &str) {
 #[test]
 fn peers_that_talk_through_a_relay_are_upgraded_and_follow_a_rotation() {
     let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
-        println!("not tried: relays beside the release: set STARLING_PREVIOUS to the output of deploy/build-baseline");
+        println!(
+            "not tried: relays beside the release: set STARLING_PREVIOUS to the output of deploy/build-baseline"
+        );
         return;
     };
     let today = Path::new(STARLING);

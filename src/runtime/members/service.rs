@@ -383,7 +383,8 @@ pub(crate) mod tests {
     fn a_member_of_the_last_generation_can_be_removed() {
         let (_, ca, members) = fresh();
         let entry = members.admit(candidate("a", 1), &ca).expect("a free name").entry().cloned();
-        let last = Entry { generation: Entry::COUNT_MAX, revision: Entry::COUNT_MAX, ..entry.expect("signed") };
+        let last =
+            Entry { generation: Entry::COUNT_MAX, revision: Entry::COUNT_MAX, ..entry.expect("signed") };
         let line = SignedEntry::sign(last.clone(), &ca).expect("in range");
         assert_eq!(members.offer(vec![line.clone()]).expect("keeps").taken.len(), 1);
         members.remove(&last.name, &ca).expect("removed");

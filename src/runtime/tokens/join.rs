@@ -195,7 +195,8 @@ impl IssuerParts {
         }
         let token = Token::from_text(&request.token).ok_or(JoinError::NotAToken)?;
         // An older peer takes every member's certificate for an administrator's, and would hand the CA key to any of them.
-        let has_keyless = self.book.withholds_key(&token) || self.members.list().members().any(|e| !e.can_admit);
+        let has_keyless =
+            self.book.withholds_key(&token) || self.members.list().members().any(|e| !e.can_admit);
         if request.wire < WIRE_ACCESS && (self.identity.root().number > 0 || has_keyless) {
             return Err(JoinError::Refused(
                 "the new peer's version of Starling supports neither a rotated trust root nor members without the CA key. Upgrade it, and join again with the same token".into(),
@@ -426,13 +427,19 @@ mod tests {
         let join_older = async |token: &str, wanted: &str, salt: u8| {
             let mut older: serde_json::Value =
                 serde_json::from_slice(&request(token, wanted, salt)).expect("json");
-            older.as_object_mut().and_then(|fields| fields.remove("wire")).expect("the release omits this field");
+            older
+                .as_object_mut()
+                .and_then(|fields| fields.remove("wire"))
+                .expect("the release omits this field");
             String::from_utf8(i.issuer.handle(older.to_string().into_bytes()).await).expect("text")
         };
         assert!(join_older(&token(true), "w", 3).await.starts_with(r#"{"welcome":"#));
         let keyless = token(false);
         assert!(join_older(&keyless, "x", 1).await.contains("Upgrade it"));
-        assert!(matches!(ask(&i.issuer, &keyless, "x", 1).await, Answer::Welcome(_)), "the token is not spent");
+        assert!(
+            matches!(ask(&i.issuer, &keyless, "x", 1).await, Answer::Welcome(_)),
+            "the token is not spent"
+        );
         assert!(join_older(&token(true), "y", 2).await.contains("Upgrade it"));
     }
 

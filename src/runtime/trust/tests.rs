@@ -132,7 +132,10 @@ async fn the_new_key_reaches_only_the_chosen_holders_and_the_old_one_signs_nothi
     assert!(a.kv.scan(b"token/").expect("readable").is_empty());
     let row = format!("trust/endorsements/{}", root.fingerprint_text());
     let stored = a.kv.get(row.as_bytes()).expect("readable").expect("a row");
-    assert_eq!((&stored[..4], &stored[68..71], stored.len()), (&[2, 1, b'a', 64][..], &[1, b'c', 64][..], 135));
+    assert_eq!(
+        (&stored[..4], &stored[68..71], stored.len()),
+        (&[2, 1, b'a', 64][..], &[1, b'c', 64][..], 135)
+    );
     let grant = a.grant(&c.need().expect("a need")).expect("granted");
     let key = a.identity().ca_key().expect("held");
     assert!(!grant.body.windows(key.len()).any(|part| part == key), "the key is not in clear");

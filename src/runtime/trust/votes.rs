@@ -63,7 +63,9 @@ pub(super) fn check_majority(
     let endorsers: Vec<&PeerName> = voters.iter().filter(valid).map(|(name, _)| name).collect();
     let (endorsed, members, number) = (endorsers.len(), voters.len(), root.number);
     let why = if 2 * endorsed <= members {
-        format!("only {endorsed} of the {members} members that this peer knows have endorsed trust root {number}")
+        format!(
+            "only {endorsed} of the {members} members that this peer knows have endorsed trust root {number}"
+        )
     } else if !endorsers.into_iter().any(is_holder) {
         format!("no member that this peer knows as a holder of the CA key has endorsed trust root {number}")
     } else {

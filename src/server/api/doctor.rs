@@ -76,7 +76,8 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(isolation(&api).await);
     let alive = |name: &PeerName| view.members.get(name).is_some_and(|m| m.liveness == Liveness::Alive);
     findings.push(trust::holders(&api.handle.members(), |name| *name == me.name || alive(name)));
-    findings.extend(trust::older_beside_keyless(&api.handle.members(), &super::trust::older_and_unknown(&api).0));
+    findings
+        .extend(trust::older_beside_keyless(&api.handle.members(), &super::trust::older_and_unknown(&api).0));
     findings.extend(api.handle.trust().and_then(|trust| trust.problem()).map(trust::waiting));
     findings.push(compare::ports(&api.handle.members(), &me.name, &me.listen, alive).await);
     findings.sort_by_key(|f| std::cmp::Reverse(f.weight));

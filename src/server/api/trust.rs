@@ -121,7 +121,8 @@ pub async fn accept(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Tru
 /// The other members that have announced an older version, and those that have announced none.
 pub(super) fn older_and_unknown(api: &Api) -> (Vec<PeerName>, Vec<PeerName>) {
     let (view, mut older, mut unknown) = (api.handle.view(), Vec::new(), Vec::new());
-    for member in api.handle.members().into_iter().filter(|member| !member.removed && member.name != api.name) {
+    for member in api.handle.members().into_iter().filter(|member| !member.removed && member.name != api.name)
+    {
         match view.members.get(&member.name).and_then(checks_roles) {
             Some(true) => {}
             Some(false) => older.push(member.name),
@@ -146,8 +147,8 @@ fn check_versions(api: &Api, what: &str) -> ApiResult<()> {
 /// An older member would treat a peer without the CA key as an administrator, so the first such peer needs every member's
 /// version. Once a mesh has one, or has users, no older version can join.
 pub(super) async fn check_keyless_join(api: &Api) -> ApiResult<()> {
-    let is_upgraded =
-        api.handle.has_users() || api.handle.members().iter().any(|member| !member.removed && !member.can_admit);
+    let is_upgraded = api.handle.has_users()
+        || api.handle.members().iter().any(|member| !member.removed && !member.can_admit);
     let deadline = Instant::now() + VERSIONS_WITHIN;
     loop {
         let unknown = older_and_unknown(api).1;
@@ -158,7 +159,9 @@ pub(super) async fn check_keyless_join(api: &Api) -> ApiResult<()> {
         if Instant::now() >= deadline {
             let unknown = names(unknown.iter());
             return Err(refused(
-                format!("a peer without the CA key needs every member upgraded, and the versions of these are not known: {unknown}"),
+                format!(
+                    "a peer without the CA key needs every member upgraded, and the versions of these are not known: {unknown}"
+                ),
                 "start them, or remove them with `starling member remove`",
             ));
         }

@@ -80,7 +80,9 @@ mod tests {
         assert_eq!(holders(&[a.clone(), keyless.clone(), gone], |_| true).weight, Weight::Warn);
         let (older, mesh) = ([a.name.clone()], [a, b, keyless]);
         assert!(older_beside_keyless(&mesh, &older).is_some_and(|found| found.weight == Weight::Bad));
-        assert!(older_beside_keyless(&mesh, &[]).is_none() && older_beside_keyless(&mesh[..2], &older).is_none());
+        assert!(
+            older_beside_keyless(&mesh, &[]).is_none() && older_beside_keyless(&mesh[..2], &older).is_none()
+        );
         let well = holders(&mesh, |name| name.as_str() == "b");
         assert_eq!((well.weight, well.text.as_str()), (Weight::Ok, "2 of 3 member(s) hold the CA key: a; b"));
         assert_eq!(holders(&mesh, |name| name.as_str() == "c").weight, Weight::Bad);
