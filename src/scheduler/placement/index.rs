@@ -319,7 +319,12 @@ impl Index {
     /// Some cluster could ever run it, or nothing is known of any.
     pub fn fits_somewhere(&mut self, spec: &JobSpec) -> bool {
         let id = self.class(spec);
-        self.sites.is_empty() || self.classes.get(&id).is_some_and(|c| c.rows.iter().any(|r| !r.never))
+        if self.sites.is_empty() || self.classes.get(&id).is_some_and(|c| c.rows.iter().any(|r| !r.never)) {
+            return true;
+        }
+        // Placing a job renews its rows. A refused one is never placed, so its rows may predate an upgrade or new nodes.
+        let clusters: Vec<PeerName> = self.places.keys().cloned().collect();
+        clusters.iter().any(|cluster| !self.never(spec, cluster))
     }
 
     /// Every cluster, with all reasons and figures, best first: those that could ever run it by score, then the rest, the
