@@ -70,6 +70,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     rest::through_slurmrestd_with_a_token_over_tcp,
     real_users::by_sudo_users_are_kept_apart_and_all_files_still_travel,
     real_users::without_them_a_job_does_not_see_the_peers_files_or_other_attempts,
+    real_users::without_users_a_node_that_sees_none_of_the_peers_files_confines_nothing,
     real_users::by_a_token_the_submitter_owns_the_batch_job,
     mesh::jobs_with_gpus_failures_and_cancels,
     mesh::other_peoples_jobs_and_drained_nodes_are_not_offered,

@@ -193,8 +193,31 @@ pub fn without_them_a_job_does_not_see_the_peers_files_or_other_attempts(ground:
     for nodes in [1, 2] {
         succeeded(loc, &on_alpha(nodes, &pry));
     }
+    // The peer reads a workdir itself, outside the job's confinement.
+    let above = mesh.alpha.state.parent().expect("a folder").display();
+    let spec =
+        format!("workdir: {above}\noutputs: [alpha.toml]\nplacement: {{clusters: [alpha]}}\nrun: 'true'\n");
+    let files = settled(loc, &submit(loc, &spec))["files"].take();
+    assert!(files["outputs"].is_null() && files.to_string().contains("(it cannot be read)"), "{files}");
     let doctor = cli(&mesh.alpha.state, &["doctor"]).out;
     assert!(doctor.contains("use srun or sbatch to read the mesh's keys"), "{doctor}");
+}
+
+pub fn without_users_a_node_that_sees_none_of_the_peers_files_confines_nothing(ground: &mut Ground) {
+    let folder = ground.folder("unconfined");
+    block_on(async {
+        let elsewhere = |c: &mut SlurmConfig| c.state = Some(folder.join("on-the-login-node"));
+        let desk = Desk::new(folder.join("shared"), &ground.a.conf(), elsewhere).await;
+        let (mut ear, _) = Ear::adopt(&*desk.backend).await;
+        // A confined job has lost its own spec, and the use of setuid programs.
+        let is_free = "test -e ../spec.json";
+        desk.go(key(1), script(is_free)).await;
+        assert_eq!(ear.ended(key(1)).await, Outcome::Exited(0));
+        desk.backend.set_multi_user(true);
+        desk.go(key(2), script(is_free)).await;
+        assert_eq!(ear.ended(key(2)).await, Outcome::Exited(1));
+        desk.backend.shutdown().await;
+    });
 }
 
 pub fn by_a_token_the_submitter_owns_the_batch_job(ground: &mut Ground) {

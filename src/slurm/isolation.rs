@@ -47,17 +47,32 @@ pub(super) fn check(config: &SlurmConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The state folder, the credentials and what else the operator hides.
+fn peers_files(config: &SlurmConfig) -> impl Iterator<Item = PathBuf> {
+    config.state.iter().chain(&config.credentials).chain(&config.isolation.hide).cloned()
+}
+
+/// What the peer must not collect from a job's `workdir`. It does that on the login node, whose disk the job may not see.
+pub(super) fn hidden_from_outputs(config: &SlurmConfig) -> Vec<PathBuf> {
+    let attempts =
+        [config.attempts(), config.work_folder(), config.spools_folder(), config.datasets_folder()];
+    peers_files(config).chain(attempts).filter(|_| config.isolation.mode != IsolationMode::Off).collect()
+}
+
 /// What one guard's program may reach of the hidden folders. `own` are the folders that it writes to.
+///
+/// Confinement costs a job its setuid programs, such as some container runtimes. So other attempts are hidden only once
+/// the mesh has users, and until then a node that sees none of the peer's files confines nothing.
 pub(super) fn confinement(
     start: &StartCommand,
     config: &SlurmConfig,
+    has_users: bool,
     own: Vec<PathBuf>,
 ) -> Option<Confinement> {
     if !confines(config) {
         return None;
     }
-    let named = config.state.iter().chain(&config.credentials).chain(&config.isolation.hide);
-    let hidden: Vec<PathBuf> = named.chain([&config.shared]).cloned().collect();
+    let hidden: Vec<PathBuf> = peers_files(config).chain(has_users.then(|| config.shared.clone())).collect();
     let declared = start.spec.data.iter().filter_map(|name| config.datasets.get(name));
     let declared = declared.filter(|path| hidden.iter().any(|hidden| path.starts_with(hidden)));
     let read_only = start.data.mounts.iter().chain(declared).cloned().chain([config.guard_path()]).collect();
@@ -75,7 +90,7 @@ pub(super) fn status(config: &SlurmConfig) -> Status {
         SubmitAs::Sudo => "jobs run as their real users, through sudo",
         SubmitAs::Jwt => "jobs run as their real users, through slurmrestd",
         SubmitAs::Peer if confines(config) => {
-            "jobs run as the peer's user, with the peer's files and other attempts hidden where the node allows it"
+            "jobs run as the peer's user, with the peer's files hidden where the node allows it"
         }
         SubmitAs::Peer => "jobs run as the peer's user, and are not isolated",
     };
@@ -92,15 +107,35 @@ pub(super) fn status(config: &SlurmConfig) -> Status {
             "{way}read the mesh's keys, because the state folder is on the shared file system"
         ));
         status.advice.push_str(" Keep the state folder on a local disk, and name a separate slurm.shared.");
+    } else {
+        status.gaps.push("take over that user, who owns the state folder".into());
     }
     status
 }
 
 #[cfg(test)]
 mod tests {
+    use starling_backend::conformance;
     use starling_base::PeerName;
 
     use super::*;
+
+    #[test]
+    fn other_attempts_are_hidden_only_with_users_but_are_never_outputs() {
+        let mut config =
+            SlurmConfig::new("/nfs/shared".into(), "/b".into(), PeerName::new("a").expect("a name"));
+        config.state = Some("/state".into());
+        let start = conformance::start(conformance::key(1), conformance::script("true"));
+        let hidden =
+            |has_users| confinement(&start, &config, has_users, Vec::new()).expect("confined").hidden;
+        assert_eq!(hidden(false), [Path::new("/state")]);
+        assert_eq!(hidden(true), [Path::new("/state"), Path::new("/nfs/shared")]);
+        assert!(
+            ["/state", "/nfs/shared/attempts"]
+                .iter()
+                .all(|path| hidden_from_outputs(&config).contains(&path.into()))
+        );
+    }
 
     #[test]
     fn a_state_folder_on_the_shared_file_system_is_a_warning_or_a_refusal() {

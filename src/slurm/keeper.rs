@@ -14,7 +14,7 @@ mod real_users;
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::Mutex;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
 use data_encoding::HEXLOWER;
@@ -325,8 +325,9 @@ impl Keeper {
         self.renewals.first(start.binding, start.renewed_at);
         let kill_wait = self.seldom.kill_wait().unwrap_or(KILL_WAIT);
         let prepared = self.admit(&start.spec).and_then(|user| {
-            let kept = prepare::prepare(start, &self.config, &self.map(), kill_wait, &dir, user.as_ref())?;
-            self.grant_datasets(&start.spec, user.as_ref()).map(|()| kept)
+            let (user, has_users) = (user.as_ref(), self.multi_user.load(Ordering::Relaxed));
+            let kept = prepare::prepare(start, &self.config, &self.map(), kill_wait, &dir, user, has_users)?;
+            self.grant_datasets(&start.spec, user).map(|()| kept)
         });
         match prepared {
             Ok(Some(kept)) => {

@@ -261,7 +261,8 @@ impl Backend for SlurmBackend {
 
     fn workspace(&self) -> Option<Workspace> {
         let config = &self.keeper.config;
-        Some(Workspace::shared(config.attempts(), None).confined(isolation::confines(config)))
+        let workspace = Workspace::shared(config.attempts(), None).confined(isolation::confines(config));
+        Some(workspace.hiding(&isolation::hidden_from_outputs(config)))
     }
 }
 

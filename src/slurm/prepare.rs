@@ -94,6 +94,7 @@ pub fn prepare(
     kill_wait: Span,
     dir: &AttemptDir,
     user: Option<&UnixUser>,
+    has_users: bool,
 ) -> Result<Option<Kept>, String> {
     let spec = &command.spec;
     let files = config.work_folder().join(command.key.to_string()).join("files");
@@ -168,7 +169,7 @@ pub fn prepare(
         if let Some(user) = user {
             return other_user::share(aside, user.uid, if is_first { &own[..] } else { &own[..1] });
         }
-        let confinement = isolation::confinement(command, config, own).filter(|_| !is_launcher);
+        let confinement = isolation::confinement(command, config, has_users, own).filter(|_| !is_launcher);
         confinement.map_or(Ok(()), |confinement| confinement.write(aside))
     };
     let more = |aside: &Path| -> io::Result<()> {

@@ -21,7 +21,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode, Stdio};
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -62,7 +62,8 @@ pub struct Confinement {
     /// Present if the job is also kept away from other tenants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenancy: Option<Tenancy>,
-    /// The machine is not known in advance. It uses whichever method it has, or else warns in the job's log.
+    /// The machine is not known in advance. If it has any of the hidden paths, it uses whichever method it has, or else
+    /// warns in the job's log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub best_effort: bool,
 }
@@ -126,6 +127,10 @@ impl Confinement {
     /// Like [`Self::enter`], for a process that holds shared locks on folders that the job reads. It takes them again
     /// from inside, because `..` leads from a folder that was opened outside to everything that is hidden.
     pub(crate) fn enter_holding(mut self, locks: &mut [File]) -> Result<(), String> {
+        if self.best_effort && !self.hidden.iter().any(|path| path.exists()) {
+            return Ok(());
+        }
+        load_cuda_module();
         let failed = |error: io::Error| format!("a dataset in the node's cache cannot be held: {error}");
         let open = |lock: &File| {
             lock.set_permissions(Permissions::from_mode(0o755))?;
@@ -173,6 +178,21 @@ impl Confinement {
             Method::Landlock => ruleset::enter(self, &layers).map(|()| true)?,
         };
         privileges::give_up(self, in_domain)
+    }
+}
+
+/// The first CUDA program after a boot has a setuid helper load this module, which a confined job cannot do.
+fn load_cuda_module() {
+    if Path::new("/dev/nvidiactl").exists() && !Path::new("/dev/nvidia-uvm").exists() {
+        let mut helper = Command::new("/usr/bin/nvidia-modprobe");
+        helper
+            .args(["-u", "-c=0"])
+            .env_clear()
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        // If this fails, so would the job's own call, and CUDA reports it.
+        let _ = helper.status();
     }
 }
 

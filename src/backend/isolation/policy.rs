@@ -330,6 +330,9 @@ impl Isolation {
             // A device node would outlive the container, and raw sockets would show the tokens on the host's loopback.
             let options = ["--cap-drop=MKNOD", "--cap-drop=NET_RAW", "--security-opt=no-new-privileges"];
             mounts.options.extend(options.map(String::from));
+            // The guard has pulled the image. A second try would start credential helpers as the peer, with the job's
+            // variables, such as PYTHONPATH.
+            mounts.options.push("--pull=never".into());
         }
         for path in wanted.writable {
             match owned.contains(&path) {

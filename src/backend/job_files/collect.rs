@@ -14,7 +14,7 @@ use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 
 use super::{JobFiles, Workspace, blocking};
-use crate::isolation::OutputPermit;
+use crate::isolation::{OutputPermit, real};
 
 /// How many lost paths a note names, and in how many bytes each.
 const LOSSES_NAMED: usize = 3;
@@ -68,9 +68,9 @@ impl JobFiles {
             return Collected { tree: None, notes: vec![note] };
         }
         // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
-        let (isolation, spec) = (workspace.isolation.clone().filter(|_| !own), spec.clone());
+        let (here, spec) = (workspace.clone(), spec.clone());
         let permit = move || {
-            let permit = isolation.map_or(Ok(None), |isolation| isolation.output_permit(&spec));
+            let permit = if own { Ok(None) } else { here.output_permit(&spec) };
             permit.map_err(|why| Error::new(ErrorKind::Denied, why))
         };
         let readable = match blocking(permit).await {
@@ -140,26 +140,21 @@ impl JobFiles {
         let stored = async {
             let scan = blocking(move || {
                 if let Some(readable) = &readable {
-                    return scan_permitted_outputs(
-                        &scanned,
-                        Outputs::Paths(&paths),
-                        limits,
-                        Some(&**readable),
-                        |_| {},
-                    );
+                    return scan_permitted(&scanned, &paths, limits, readable);
                 }
                 let code = if paths.is_empty() { here.code(key)? } else { None };
-                scan_working_folder(&scanned, &paths, code.as_ref(), limits)
+                let scan = scan_working_folder(&scanned, &paths, code.as_ref(), limits)?;
+                Ok((losses(&scan, limits, true), scan))
             });
-            let scan = scan.await?;
-            Ok::<_, Error>((self.import(&scan).await?, scan))
+            let (note, scan) = scan.await?;
+            Ok::<_, Error>((self.import(&scan).await?, note, scan))
         };
         let (tree, note, left_behind) = match stored.await {
-            Ok((tree, scan)) => {
+            Ok((tree, note, scan)) => {
                 let exists =
                     |reason: SkipReason| !matches!(reason, SkipReason::Missing | SkipReason::Outside);
                 let left = scan.skipped().iter().any(|path| path.reason.is_loss() && exists(path.reason));
-                (tree, losses(&scan, limits, true), left)
+                (tree, note, left)
             }
             // The store's own message says to try again, which the user cannot do here.
             Err(error) if error.kind == ErrorKind::DiskFull => {
@@ -222,19 +217,52 @@ pub(crate) fn scan_working_folder(
     scan_outputs(folder, outputs, limits, |_| {})
 }
 
+/// Scans the declared paths of a folder that may hold more than the job could read, and says what was left out. Not even
+/// the names of such files are the job's to see, so the declared path stands for them. Blocks.
+fn scan_permitted(
+    folder: &Path,
+    paths: &[PathBuf],
+    limits: Limits,
+    readable: &OutputPermit,
+) -> Result<(Option<String>, Scan), Error> {
+    let scan = scan_permitted_outputs(folder, Outputs::Paths(paths), limits, Some(&**readable), |_| {})?;
+    let (root, mut lost) = (real(folder), Vec::new());
+    for skipped in scan.skipped().iter().filter(|skipped| skipped.reason.is_loss()) {
+        let file = root.join(&skipped.path);
+        let shown = match file.symlink_metadata().is_ok_and(|meta| readable(&real(&file), &meta)) {
+            true => skipped.path.as_path(),
+            false => {
+                let declared = paths
+                    .iter()
+                    .filter(|path| file.starts_with(root.join(path)))
+                    .max_by_key(|path| path.iter().count());
+                declared.map_or(Path::new("."), PathBuf::as_path)
+            }
+        };
+        if !lost.contains(&(shown, skipped.reason)) {
+            lost.push((shown, skipped.reason));
+        }
+    }
+    Ok((note_of(&lost, limits), scan))
+}
+
 /// Names the outputs that a scan left out. One rank of a gang passes `missing: false`, because another rank may have
 /// written them.
 pub(crate) fn losses(scan: &Scan, limits: Limits, missing: bool) -> Option<String> {
     let counts = |reason: SkipReason| reason.is_loss() && (missing || reason != SkipReason::Missing);
-    let lost: Vec<_> = scan.skipped().iter().filter(|path| counts(path.reason)).collect();
+    let lost = scan.skipped().iter().filter(|skipped| counts(skipped.reason));
+    note_of(&lost.map(|skipped| (skipped.path.as_path(), skipped.reason)).collect::<Vec<_>>(), limits)
+}
+
+fn note_of(lost: &[(&Path, SkipReason)], limits: Limits) -> Option<String> {
     let named = lost.iter().take(LOSSES_NAMED);
-    let named =
-        named.map(|l| format!("\"{}\" ({})", words(&l.path.to_string_lossy(), PATH_BYTES_MAX), l.reason));
+    let named = named
+        .map(|(path, reason)| format!("\"{}\" ({reason})", words(&path.to_string_lossy(), PATH_BYTES_MAX)));
     let mut note = format!("not kept: {}", named.collect::<Vec<_>>().join(", "));
     if lost.len() > LOSSES_NAMED {
         note.push_str(" and more");
     }
-    if lost.iter().any(|path| path.reason == SkipReason::OverLimit) {
+    if lost.iter().any(|(_, reason)| *reason == SkipReason::OverLimit) {
         let (bytes, files) = (Bytes(limits.bytes), limits.files);
         note.push_str(&format!(
             "; the limit is {bytes} and {files} files (data.output_bytes, data.output_files)"

@@ -334,10 +334,8 @@ impl JobFiles {
     async fn shares_workdir(&self, workspace: &Workspace, start: &StartCommand) -> Result<bool, Error> {
         let (Some(workdir), Some(code)) = (&start.spec.workdir, start.spec.code()) else { return Ok(false) };
         let (workdir, probe) = (PathBuf::from(workdir), PathBuf::from(workdir));
-        let (isolation, spec) = (workspace.isolation.clone(), start.spec.clone());
-        let is_usable = move || {
-            probe.is_absolute() && probe.is_dir() && isolation.is_none_or(|i| i.allows(&spec, &probe))
-        };
+        let (here, spec) = (workspace.clone(), start.spec.clone());
+        let is_usable = move || probe.is_absolute() && probe.is_dir() && here.allows(&spec, &probe);
         if !blocking(move || Ok(is_usable())).await? {
             return Ok(false);
         }

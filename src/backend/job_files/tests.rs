@@ -125,7 +125,8 @@ impl Desk {
         let store = Store::open(&folder.path().join("trees"), config).expect("a store");
         let runtime = tokio::runtime::Handle::current();
         let service = Arc::new(Service { store, runtime, gate: Semaphore::new(1) });
-        let workspace = Workspace::shared(folder.path().join("attempts"), None);
+        let hidden = [folder.path().join("peer/identity")];
+        let workspace = Workspace::shared(folder.path().join("attempts"), None).hiding(&hidden);
         let workspace = if shared { workspace } else { Workspace::remote(folder.path().join("attempts")) };
         let backend = Arc::new(Stub { fake: FakeBackend::default(), workspace, sent: Mutex::default() });
         let (files, heard) = Self::files(&backend, &service);
@@ -361,6 +362,24 @@ async fn a_job_runs_in_place_only_where_its_folder_is_shared() {
     let copy = desk.backend.workspace.files(key(2)).display().to_string();
     assert_eq!((started.workdir.as_ref(), &started.env["SLURM_SUBMIT_DIR"]), (Some(&copy), &copy));
     assert_eq!(started.env["PWD"], copy);
+}
+
+#[tokio::test]
+async fn a_workdir_gives_away_neither_hidden_files_nor_their_names() {
+    let mut desk = Desk::new(true);
+    let peer = desk.folder.path().join("peer");
+    write(&peer.join("identity/ca.key"), "key");
+    write(&peer.join("result"), "r");
+    let at = |folder: &Path, outputs: &[&str]| JobSpec {
+        workdir: Some(folder.display().to_string()),
+        ..job(None, outputs)
+    };
+    desk.run(1, &at(&peer, &["result"])).await;
+    let (kept, note) = desk.outputs(1, &at(&peer, &["result", "identity"])).await;
+    assert_eq!(kept, ["result=r"]);
+    assert!(note.contains("\"identity\"") && !note.contains("ca.key"), "{note}");
+    let (kept, note) = desk.outputs(1, &at(&peer.join("identity"), &["ca.key"])).await;
+    assert!(kept.is_empty() && note.contains("not kept"), "{kept:?} {note}");
 }
 
 #[tokio::test]

@@ -20,13 +20,14 @@ use std::time::Duration;
 
 use starling_data::{Error, ErrorKind, Hold, Kind, Limits, Manifest};
 use starling_host::shared_folder::{self, ENTER};
+use starling_model::JobSpec;
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Settings, Spool};
 
 use super::blocking;
 use crate::container;
 use crate::files::{AttemptDir, optional};
-use crate::isolation::Isolation;
+use crate::isolation::{Isolation, OutputPermit, real};
 use crate::local::parse_key_of;
 
 const FILES: &str = "files";
@@ -51,6 +52,8 @@ pub struct Workspace {
     pub(super) confined: bool,
     /// Present if jobs have fewer rights than the peer.
     pub(super) isolation: Option<Arc<Isolation>>,
+    /// Real paths that the peer never reads for a job, where the backend has no `isolation`.
+    hidden: Arc<[PathBuf]>,
 }
 
 impl Workspace {
@@ -64,12 +67,36 @@ impl Workspace {
             user: None,
             confined: false,
             isolation: None,
+            hidden: Arc::default(),
         }
     }
 
     /// Says whether the backend hides the peer's folders from jobs by itself.
     pub fn confined(self, confined: bool) -> Self {
         Self { confined, ..self }
+    }
+
+    /// Keeps a job from naming these paths as its `workdir` or its outputs, which the peer reads with its own rights. Blocks.
+    pub fn hiding(self, paths: &[PathBuf]) -> Self {
+        Self { hidden: paths.iter().map(|path| real(path)).collect(), ..self }
+    }
+
+    /// Whether a job may run in a folder that it names. Blocks.
+    pub(super) fn allows(&self, spec: &JobSpec, folder: &Path) -> bool {
+        match &self.isolation {
+            Some(isolation) => isolation.allows(spec, folder),
+            None => !lies_in(&self.hidden, &real(folder)),
+        }
+    }
+
+    /// What the peer may collect from a job's own `workdir`. None means everything. Blocks.
+    pub(super) fn output_permit(&self, spec: &JobSpec) -> Result<Option<OutputPermit>, String> {
+        let hidden = self.hidden.clone();
+        match &self.isolation {
+            Some(isolation) => isolation.output_permit(spec),
+            None if hidden.is_empty() => Ok(None),
+            None => Ok(Some(Box::new(move |real, _| !lies_in(&hidden, real)))),
+        }
     }
 
     pub(crate) fn with_isolation(self, isolation: Arc<Isolation>) -> Self {
@@ -303,6 +330,10 @@ impl Workspace {
         });
         stale.await.unwrap_or_default()
     }
+}
+
+fn lies_in(folders: &[PathBuf], real: &Path) -> bool {
+    folders.iter().any(|folder| real.starts_with(folder))
 }
 
 /// The attempts that have a folder in `root`. Blocks.
