@@ -136,7 +136,6 @@ pub fn by_sudo_users_are_kept_apart_and_all_files_still_travel(ground: &mut Grou
     let first = submit_file(&project, state, "job.yaml", &spec);
     said(state, &first, &format!("runs as games with [] in {}/work/", shared.display()));
     is_recorded(&ground.a, &first, "games cv RUNNING");
-    assert!(cli(state, &["job", &first]).ok().out.contains("--account was ignored"));
 
     let pry = format!(
         "for path in attempts/{first}-1/{{spec.json,logs/rank-0.out}} work/{first}-1/files/input.txt data/corpus attempts; \
@@ -153,6 +152,7 @@ pub fn by_sudo_users_are_kept_apart_and_all_files_still_travel(ground: &mut Grou
     assert!(log.contains("runs as") && !log.contains("could") && !log.contains("only for the peer"), "{log}");
     cli(state, &["cancel", &first]).ok();
     assert_eq!(settled(state, &first)["state"], "cancelled");
+    assert!(cli(state, &["job", &first]).ok().out.contains("--account was ignored"));
     assert_eq!(text(&fetch(&folder, state, &first).join("private/result")), "input\nmore");
     assert_eq!(text(&peers_file), "only for the peer");
 
@@ -186,7 +186,8 @@ pub fn without_them_a_job_does_not_see_the_peers_files_or_other_attempts(ground:
     };
     let other = on_alpha(1, "echo private");
     succeeded(loc, &other);
-    let files = [format!("{state}/api.token"), format!("{state}/slurm/attempts/{other}-1/logs/rank-0.out")];
+    let files =
+        [format!("{state}/identity/peer.key"), format!("{state}/slurm/attempts/{other}-1/logs/rank-0.out")];
     assert!(files.iter().all(|file| Path::new(file).is_file()));
     let pry =
         format!("for file in {} ../spec.json; do cat $file && exit 1; done; touch own", files.join(" "));

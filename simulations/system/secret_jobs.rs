@@ -56,7 +56,10 @@ pub fn files_with(folder: &Path, text: &str) -> Vec<PathBuf> {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let (path, kind) = (entry.path(), entry.file_type());
         if kind.as_ref().is_ok_and(|kind| kind.is_dir()) {
-            found.extend(files_with(&path, text));
+            // Slurm's shared folder has a copy of the binary, which takes long to search.
+            if !path.ends_with("slurm/bin") {
+                found.extend(files_with(&path, text));
+            }
         } else if kind.is_ok_and(|kind| kind.is_file())
             && String::from_utf8_lossy(&fs::read(&path).unwrap_or_default()).contains(text)
         {

@@ -34,7 +34,8 @@ fn a_secret_reaches_only_its_tenants_job_and_is_written_nowhere() {
     ended(&alpha.state, id);
 
     let refused = |out: Out, part: &str| {
-        assert!(out.code != 0 && out.err.contains(part) && !out.err.contains(NEEDLE), "{part}: {out:?}");
+        let said = format!("{}{}", out.out, out.err);
+        assert!(out.code != 0 && said.contains(part) && !said.contains(NEEDLE), "{part}: {out:?}");
     };
     let set = |args: &[&str], input: &str| {
         cli_with_input(&beta.state, &[&["--token", &bob.token, "secret", "set"][..], args].concat(), input)
