@@ -70,7 +70,7 @@ fn a_peer_without_the_key_works_renews_and_moves_but_admits_nobody() {
         &["token", "create"][..],
         &["member", "remove", "gamma", "--force"],
         &["recover", "--yes"],
-        &["user", "add", "eve"],
+        &["user", "add", "eve", "--role", "admin"],
         &["trust", "rotate", "--confirm", "0"],
     ] {
         refused(&cli(&beta, command), "alpha");

@@ -265,7 +265,8 @@ fn peers_that_talk_through_a_relay_are_upgraded_and_follow_a_rotation() {
             now => Err(now.to_string()),
         });
     }
-    both_ways(&mesh);
+    // Without the key, gamma's administrator may no longer use beta.
+    reaches(&mesh, "beta", "gamma");
     let links = get(&beta, "/v1/links").expect("the links");
     let is_direct = |link: &Value| link["from"] == "beta" && link["to"] == "gamma" && link["direct"] == true;
     assert!(!links["links"].as_array().expect("a list").iter().any(is_direct), "{links:#}");
