@@ -56,7 +56,7 @@ fn changes_reads_and_refusals_of_all_peers_are_searched_and_exported() {
     assert_eq!(bob.run(beta, &["drain"]).code, 5);
     assert_eq!(bob.ask(beta, Method::POST, "/v1/jobs/=1+1/cancel", None).expect_err("no such job").0, 400);
     let forged = User { token: format!("{}x", ada.token) };
-    assert_eq!(forged.ask(gamma, Method::GET, "/v1/jobs", None).expect_err("refused").0, 401);
+    assert_eq!(forged.ask(alpha, Method::GET, "/v1/jobs", None).expect_err("refused").0, 401);
 
     let search =
         |flags: &[&str]| cli(&alpha.state, &[&["--json", "audit", "search"], flags].concat()).ok().json();
@@ -78,7 +78,10 @@ fn changes_reads_and_refusals_of_all_peers_are_searched_and_exported() {
     assert_eq!(seen, wanted, "{:#}", search(&["--user", "ada"]));
     let wanted = json!([["beta", null, 400], ["beta", null, 403], ["gamma", "vision", 404]]);
     assert_eq!(rows(&search(&["--user", "bob"]), &["peer", "tenant", "status"]), wanted);
-    assert_eq!(rows(&search(&["--action", "auth"]), &["action", "peer"]), json!([["auth.fail", "gamma"]]));
+    // The other peers may have refused the users' tokens before they learned of them.
+    let mut refused = rows(&search(&["--action", "auth"]), &["action", "peer"]);
+    refused.as_array_mut().expect("a list").retain(|row| row[1] == "alpha");
+    assert_eq!(refused, json!([["auth.fail", "alpha"]]));
     assert_eq!(search(&["--until", "1h"])["entries"], json!([]));
 
     // A member finds its own tenant's entries at every peer, and no others.
