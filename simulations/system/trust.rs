@@ -79,12 +79,18 @@ fn a_peer_without_the_key_works_renews_and_moves_but_admits_nobody() {
     finding(&alpha, "ca key", "1 of 3 member(s) hold the CA key: alpha. If its disk is lost");
 
     // gamma's operator allows one tenant.
-    let at_gamma = |tenant| format!("{{run: 'true', tenant: {tenant}, placement: {{clusters: [gamma]}}}}");
-    let unwanted = submit(&alpha, &at_gamma("speech"));
-    succeeded(&alpha, &submit(&alpha, &at_gamma("vision")));
-    let why = cli(&alpha, &["why", &unwanted]).ok().out;
+    let spec = |tenant, clusters| {
+        format!("{{run: 'true', tenant: {tenant}, placement: {{clusters: [{clusters}]}}}}")
+    };
+    succeeded(&alpha, &submit(&alpha, &spec("vision", "gamma")));
+    let (_, error) = try_submit(&alpha, &spec("speech", "gamma"), None).expect_err("it fits nowhere");
+    assert!(error.message.contains("does not allow tenant speech"), "{error:?}");
+    cli(&alpha, &["drain"]).ok();
+    let waiting = submit(&alpha, &spec("speech", "alpha, gamma"));
+    let why = cli(&alpha, &["why", &waiting]).ok().out;
     assert!(why.contains("does not allow tenant speech"), "{why}");
-    assert_eq!(job_state(&alpha, &unwanted), "pending");
+    cli(&alpha, &["undrain"]).ok();
+    assert_eq!(succeeded(&alpha, &waiting)["attempts"][0]["cluster"], "alpha");
 
     // A certificate that is about to expire is renewed in time.
     mesh.peer_mut("gamma").kill();

@@ -207,15 +207,22 @@ async fn a_majority_without_a_key_holder_cannot_rotate() {
 
 #[tokio::test]
 async fn concurrent_rotations_end_on_one_root() {
-    let [a, b, c] = mesh();
-    rotate(&a, 1, &[&a, &c], &["a"]);
-    says(c.endorse(&name("b"), &propose(&b, 1).1), "endorsed another rotation");
-    let later = rotate(&b, 2, &[&b, &c], &["b"]);
-    catch_up(&c, &a).expect("the first root");
-    says(catch_up(&b, &a), "earlier trust root");
-    for peer in [&a, &c] {
-        catch_up(peer, &b).expect("the second root");
-        assert_eq!((peer.identity().root(), peer.identity().ca_key()), (later.clone(), None));
+    for holders in [&["a", "b"][..], &["a"]] {
+        let [a, b, c] = mesh();
+        rotate(&a, 1, &[&a, &c], holders);
+        says(c.endorse(&name("b"), &propose(&b, 1).1), "endorsed another rotation");
+        let later = rotate(&b, 2, &[&b, &c], &["b"]);
+        catch_up(&c, &a).expect("the first root");
+        says(catch_up(&b, &a), "earlier trust root");
+        if !holders.contains(&"b") {
+            // To a, this is a root of two members without the key, so its operator decides.
+            says(catch_up(&a, &b), "starling trust accept");
+            lock(&a.state).accepted = Some(later.fingerprint);
+        }
+        for peer in [&a, &c] {
+            catch_up(peer, &b).expect("the second root");
+            assert_eq!((peer.identity().root(), peer.identity().ca_key()), (later.clone(), None));
+        }
     }
 }
 
