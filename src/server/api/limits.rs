@@ -169,7 +169,10 @@ async fn admitted(api: &Api, route: &str, mut request: Request, next: Next) -> A
         return Ok(audited(api, route, request, next).await);
     }
     let lane = if route.starts_with("/v1/local/") { &api.limits.local } else { &api.limits.requests };
-    let _permit = lane.clone().try_acquire_owned().map_err(|_| ApiError::Overloaded)?;
+    // Strangers who send a body slowly must not hold the users' permits. The listeners bound their number.
+    let stranger = request.extensions().get::<Caller>() == Some(&Caller::Anonymous);
+    let permit = (!stranger || request.method() != Method::POST).then(|| lane.clone().try_acquire_owned());
+    let _permit = permit.transpose().map_err(|_| ApiError::Overloaded)?;
     let more_time = MoreTime::default();
     if request.method() == Method::POST {
         request.extensions_mut().insert(more_time.clone());

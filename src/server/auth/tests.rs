@@ -184,3 +184,24 @@ async fn a_flood_of_failed_logins_loses_its_connections_and_locks_nobody_out() {
     }
     assert_eq!(server.fake.events.receiver_count(), 1, "the user's stream was not");
 }
+
+#[tokio::test]
+async fn sign_ins_that_never_finish_leave_room_for_users() {
+    use axum::body::Body;
+    use axum::http::Request;
+    use futures::FutureExt;
+    use tower::ServiceExt;
+
+    let router = crate::router(Fake::new("a"));
+    let mut stalled = Vec::new();
+    for _ in 0..1_024 {
+        let endless = Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>());
+        let request = Request::post("/v1/sso/token").extension(Caller::Anonymous).body(endless);
+        let mut answer = Box::pin(router.clone().oneshot(request.expect("a request")));
+        assert!(answer.as_mut().now_or_never().is_none(), "it waits for its body");
+        stalled.push(answer);
+    }
+    let request = Request::get("/v1/whoami").extension(Caller::Token).body(Body::empty());
+    let answer = router.oneshot(request.expect("a request")).await.expect("an answer");
+    assert_eq!(answer.status(), StatusCode::OK);
+}
