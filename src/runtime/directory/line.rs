@@ -168,7 +168,14 @@ impl Line {
     }
 
     pub fn sign_again(&self, authority: &dyn Authority) -> Result<Self, DirectoryError> {
-        Self::sign_text(self.signed.text.clone(), authority)
+        // The retired key may have raised the counters to their limit, so that the entry could never be written again.
+        let [generation, revision] =
+            [self.entry.generation, self.entry.revision].map(|n| n.min(COUNTER_MAX / 2));
+        if (generation, revision) == (self.entry.generation, self.entry.revision) {
+            Self::sign_text(self.signed.text.clone(), authority)
+        } else {
+            Self::sign(&Entry { generation, revision, ..self.entry.clone() }, authority)
+        }
     }
 
     /// Its row in the store.

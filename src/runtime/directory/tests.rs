@@ -238,6 +238,19 @@ async fn a_rotation_keeps_entries_and_removals_and_ends_what_the_old_key_forged(
 }
 
 #[test]
+fn a_rotation_frees_an_entry_whose_counters_the_old_key_exhausted() {
+    let root = Arc::new(Rotating(Mutex::new((0, new_key(), false))));
+    let directory = empty(root.clone());
+    let entry = r#"{"kind":"note","name":"x","generation":9007199254740992,"revision":9007199254740992}"#;
+    let forged = Line::sign(&serde_json::from_str(entry).expect("an entry"), &*root).expect("signed");
+    directory.offer(vec![forged.signed], NOW).expect("stored");
+    assert!(directory.change(NOW, |edit| edit.put("note", "x", &1)).is_err());
+    *root.0.lock().expect("root") = (1, new_key(), true);
+    put(&directory, "x", 1);
+    assert_eq!(notes(&directory), "x=1");
+}
+
+#[test]
 fn rows_and_messages_keep_their_format() {
     // An Ed25519 key in PKCS#8 whose seed is 32 times the byte 7.
     let prefix = data_encoding::HEXLOWER.decode(b"302e020100300506032b657004220420").expect("hex");
