@@ -201,7 +201,7 @@ fn a_user_signs_in_with_single_sign_on() {
         browser.click("#signout");
         scene.shows("h1", "You have signed out");
     }
-    assert!(scene.run("audit --action user.login").contains("sso:ada"));
+    assert!(scene.run("audit --action sso.sign_in").contains("sso:ada"));
 
     browser.open(&scene.plain);
     browser.until("the offer", "document.querySelector('#sso')?.hidden === false");

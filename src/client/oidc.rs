@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_base::address::Address;
+use starling_base::secrets::REDACTED;
 use starling_base::text::words;
 use starling_http::{Client, Proxies, Request, Url, header};
 
@@ -16,6 +17,8 @@ pub const TOKEN_BYTES_MAX: usize = 16 << 10;
 const URL_BYTES_MAX: usize = 1_024;
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+/// The fields of a form that hold a credential.
+const SECRET_FIELDS: [&str; 5] = ["code", "code_verifier", "device_code", "refresh_token", "token"];
 
 /// Why the provider gave no useful answer. The texts contain no token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -110,7 +113,7 @@ pub async fn get<T: DeserializeOwned>(url: &str) -> Result<T, ProviderError> {
 
 /// Sends a form, and reads the JSON answer.
 pub async fn post<T: DeserializeOwned>(url: &str, fields: &[(&str, &str)]) -> Result<T, ProviderError> {
-    parse(url, &exchange(url, Some(form(fields))).await?)
+    parse(url, &exchange(url, Some(fields)).await?)
 }
 
 /// Exchanges a refresh token for new tokens.
@@ -121,7 +124,7 @@ pub async fn refresh(url: &str, client_id: &str, token: &str) -> Result<Tokens, 
 /// Tells the provider that a refresh token is no longer needed.
 pub async fn revoke(url: &str, client_id: &str, token: &str) -> Result<(), ProviderError> {
     let fields = [("token", token), ("token_type_hint", "refresh_token"), ("client_id", client_id)];
-    exchange(url, Some(form(&fields))).await.map(drop)
+    exchange(url, Some(&fields)).await.map(drop)
 }
 
 fn parse<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ProviderError> {
@@ -133,20 +136,30 @@ fn parse<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ProviderError
     })
 }
 
-async fn exchange(text: &str, form: Option<String>) -> Result<Vec<u8>, ProviderError> {
+/// An OAuth error document. A provider may quote the credential that it refuses, so that is removed.
+fn refusal(body: &[u8], sent: &[(&str, &str)]) -> Option<ProviderError> {
     #[derive(Deserialize)]
     struct Refusal {
         error: String,
         error_description: Option<String>,
     }
+    let Refusal { error, error_description } = serde_json::from_slice(body).ok()?;
+    let mut why = error_description.unwrap_or_else(|| "it gave no reason".into());
+    for (_, secret) in sent.iter().filter(|(name, value)| SECRET_FIELDS.contains(name) && value.len() >= 8) {
+        why = why.replace(*secret, REDACTED);
+    }
+    Some(ProviderError::Refused(words(&error, 64), words(&why, 200)))
+}
+
+async fn exchange(text: &str, fields: Option<&[(&str, &str)]>) -> Result<Vec<u8>, ProviderError> {
     let unavailable = |why: String| ProviderError::Unavailable(format!("{}: {why}", words(text, 200)));
     let url = secure_url(text).map_err(unavailable)?;
     let request = Request::builder().uri(&url.path).header(header::ACCEPT, "application/json");
-    let request = match form {
-        Some(form) => request
+    let request = match fields {
+        Some(fields) => request
             .method("POST")
             .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
-            .body(form.into()),
+            .body(form(fields).into()),
         None => request.body(Bytes::new()),
     };
     let request = request.map_err(|e| unavailable(e.to_string()))?;
@@ -160,13 +173,15 @@ async fn exchange(text: &str, form: Option<String>) -> Result<Vec<u8>, ProviderE
     if status.is_success() {
         return Ok(body);
     }
-    match serde_json::from_slice::<Refusal>(&body) {
-        Ok(Refusal { error, error_description }) if matches!(status.as_u16(), 400 | 401 | 403 | 428) => {
-            let why = error_description.unwrap_or_else(|| "it gave no reason".into());
-            Err(ProviderError::Refused(words(&error, 64), words(&why, 200)))
-        }
-        _ => Err(unavailable(format!("status {status}"))),
-    }
+    let refusal = refusal(&body, fields.unwrap_or_default());
+    let refusal = refusal.filter(|_| matches!(status.as_u16(), 400 | 401 | 403 | 428));
+    Err(refusal.unwrap_or_else(|| unavailable(format!("status {status}"))))
+}
+
+/// The PKCE challenge of a verifier, by the method S256 (RFC 7636).
+pub fn challenge(verifier: &str) -> String {
+    let hash = ring::digest::digest(&ring::digest::SHA256, verifier.as_bytes());
+    data_encoding::BASE64URL_NOPAD.encode(hash.as_ref())
 }
 
 /// When a JWT says that it expires, in seconds since 1970. The token is not verified.
@@ -184,6 +199,14 @@ pub fn random_text() -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_does_not_repeat_the_credential() {
+        let body = br#"{"error":"invalid_grant","error_description":"starling cannot use s3cr3t-value"}"#;
+        let refused = refusal(body, &[("client_id", "starling"), ("refresh_token", "s3cr3t-value")]);
+        let expected = ProviderError::Refused("invalid_grant".into(), "starling cannot use REDACTED".into());
+        assert_eq!(refused, Some(expected));
+    }
 
     #[test]
     fn only_https_and_loopback_are_trusted() {

@@ -1,6 +1,6 @@
 // A real OpenID Connect provider on loopback, for the tests. It prints its issuer, answers each command on its standard
 // input with one line, and ends when that input closes. The first argument is the folder that holds node_modules.
-import { generateKeyPairSync, randomUUID } from 'node:crypto';
+import { createHash, generateKeyPairSync, randomUUID } from 'node:crypto';
 import { once } from 'node:events';
 import { createServer } from 'node:http';
 import { createRequire } from 'node:module';
@@ -61,6 +61,22 @@ const adapter = (model) => {
   };
 };
 
+// Like Keycloak, this provider demands PKCE in the device flow too.
+const challenges = new Map();
+async function devicePkce(context, next) {
+  await next();
+  const sent = context.oidc?.body;
+  if (context.status !== 200 || !sent) return;
+  if (context.body?.device_code) {
+    challenges.set(context.body.device_code, `${sent.code_challenge_method} ${sent.code_challenge}`);
+  } else if (sent.device_code) {
+    const proof = `S256 ${createHash('sha256').update(sent.code_verifier ?? '').digest('base64url')}`;
+    if (challenges.get(sent.device_code) === proof) return;
+    context.status = 400;
+    context.body = { error: 'invalid_grant', error_description: 'PKCE verification failed' };
+  }
+}
+
 // Replaces the signing key.
 function useKey(alg) {
   const [type, options] = { ES256: ['ec', { namedCurve: 'P-256' }], EdDSA: ['ed25519'] }[alg] ?? ['rsa', { modulusLength: 2048 }];
@@ -107,6 +123,7 @@ function useKey(alg) {
       },
     },
   });
+  provider.use(devicePkce);
   handle = provider.callback();
 }
 

@@ -67,7 +67,16 @@ async fn device_flow(offer: &SsoOffer) -> Result<(String, Option<Renewal>), Prov
         return Err(ProviderError::Unavailable("it does not offer the device flow".into()));
     };
     let (client_id, scope, acr) = (offer.client_id.as_str(), offer.scopes.join(" "), offer.acr.join(" "));
-    let mut fields = vec![("client_id", client_id), ("scope", scope.as_str())];
+    // Keycloak demands PKCE here too once the client requires it for browsers. Other providers ignore the fields.
+    let verifier = oidc::random_text();
+    let verifier = verifier.ok_or_else(|| ProviderError::Unavailable("no random numbers".into()))?;
+    let challenge = oidc::challenge(&verifier);
+    let mut fields = vec![
+        ("client_id", client_id),
+        ("scope", scope.as_str()),
+        ("code_challenge", challenge.as_str()),
+        ("code_challenge_method", "S256"),
+    ];
     fields.extend((!acr.is_empty()).then_some(("acr_values", acr.as_str())));
     let device: DeviceCode = oidc::post(&start, &fields).await?;
     let link = device.verification_uri_complete.as_ref().unwrap_or(&device.verification_uri);
@@ -79,8 +88,12 @@ async fn device_flow(offer: &SsoOffer) -> Result<(String, Option<Renewal>), Prov
     let deadline = Instant::now() + Duration::from_secs(device.expires_in.min(WAIT_SECS_MAX));
     let mut interval = device.interval.unwrap_or(5).clamp(1, 60);
     let grant = "urn:ietf:params:oauth:grant-type:device_code";
-    let fields =
-        [("grant_type", grant), ("client_id", client_id), ("device_code", device.device_code.as_str())];
+    let fields = [
+        ("grant_type", grant),
+        ("client_id", client_id),
+        ("device_code", device.device_code.as_str()),
+        ("code_verifier", verifier.as_str()),
+    ];
     let tokens: Tokens = loop {
         tokio::time::sleep(Duration::from_secs(interval)).await;
         match oidc::post(&token_endpoint, &fields).await {

@@ -198,8 +198,7 @@ pub async fn start(
     let (settings, _, page) = endpoint(&api, verifier, |all| &all.authorization_endpoint).await?;
     let random = || oidc::random_text().ok_or(ApiError::Internal("a request for random bytes"));
     let (state, nonce, verifier) = (random()?, random()?, random()?);
-    let challenge = ring::digest::digest(&ring::digest::SHA256, verifier.as_bytes());
-    let challenge = data_encoding::BASE64URL_NOPAD.encode(challenge.as_ref());
+    let challenge = oidc::challenge(&verifier);
     let offer = offer_of(settings);
     let (scope, acr) = (offer.scopes.join(" "), offer.acr.join(" "));
     let mut query = vec![

@@ -170,6 +170,14 @@ async fn rights_follow_the_settings() {
 }
 
 #[test]
+fn the_stored_settings_keep_their_format() {
+    let stored = r#"{"issuer":"https://id.example","client_id":"starling","audience":"api","scopes":["groups"],"name_claim":"email","groups_claim":"roles","groups":[{"name":"ml","role":"member","tenants":["vision"]}],"machines":[{"name":"ci","role":"admin","tenants":[]}],"require_mfa":true,"acr":["gold"],"priority_max":40}"#;
+    let settings: SsoSettings = serde_json::from_str(stored).expect("it reads");
+    assert_eq!(serde_json::to_string(&settings).expect("JSON"), stored);
+    assert_eq!((SETTINGS, SUSPENDED), (("sso", "provider"), "sso-suspended"));
+}
+
+#[test]
 fn settings_with_mistakes_are_refused() {
     assert_eq!(validate(&some_settings(json!({}))), Ok(()));
     for (changes, field) in [
