@@ -63,6 +63,7 @@ fn a_context_fails_over_without_running_a_job_twice() {
         }
     });
     fails(&laptop.run(&["drain"]), 2, "name the cluster");
+    fails(&laptop.run(&["data", "put", "set", "/data", "--in-place"]), 2, "the peer that has the folder");
 
     // The peer dies during the upload, or after it has taken the job.
     fs::create_dir(laptop.0.join("code")).expect("a folder");
@@ -117,6 +118,7 @@ fn a_root_is_trusted_only_on_the_users_word() {
     let whoami =
         |more: &[&str]| laptop.run(&[&["--json", "whoami"][..], more].concat()).ok().json()["name"].take();
     assert_eq!(whoami(&[]), "ada");
+    assert_eq!(laptop.run(&["page"]).ok().out.trim(), format!("{address}/#token={}", ada.token));
 
     let bob = add_user(alpha, "bob", "viewer", &[]);
     laptop.run(&["login", &address, "--context", "other", "--token", &bob.token]).ok();

@@ -8,6 +8,7 @@ use starling_client::client::{Client, ClientFailure, Target};
 use starling_client::documents::{EndpointList, wall_now};
 
 use crate::args::TokenCommand;
+use crate::data::DataCommand;
 use crate::login::contexts::{self, Context};
 use crate::login::provider;
 use crate::trust::TrustCommand;
@@ -85,6 +86,9 @@ async fn keep_track(name: &str, context: &Context, client: &Client) {
 fn check_one_peer(client: &Client, command: &Command) -> Result<(), Failure> {
     let hint = match command {
         Command::Drain(args) | Command::Undrain(args) if args.cluster.is_none() => "name the cluster",
+        Command::Data(DataCommand::Put(args)) if args.in_place => {
+            "name the peer that has the folder with --peer"
+        }
         Command::Join(_)
         | Command::Token(TokenCommand::Rotate)
         | Command::Trust(TrustCommand::Accept { .. }) => "name that one peer with --peer",

@@ -37,7 +37,11 @@ pub async fn page(asking: &Asking) -> CommandResult {
         Target::Unix(_) => "localhost",
     };
     let mut link = page_link(address, host, asking.token.as_deref());
-    if peer.api_tls.as_ref() == Some(address) {
+    if let reached @ Target::Tls(..) = asking.client.target() {
+        // The peer's first address may be on its own loopback, which a browser on this machine must not be sent to.
+        let token = asking.token.as_ref().map(|token| format!("#token={token}"));
+        link = format!("{reached}/{}", token.unwrap_or_default());
+    } else if peer.api_tls.as_ref() == Some(address) {
         link = link.replacen("http://", "https://", 1);
     }
     let mut text = format!("{link}\n");

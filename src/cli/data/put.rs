@@ -26,7 +26,7 @@ pub struct PutArgs {
     source: PathBuf,
     /// Register a folder on the peer's machine without copying it; it must be under data.in_place_roots
     #[arg(long)]
-    in_place: bool,
+    pub(crate) in_place: bool,
     /// Tenant whose storage quota a new dataset uses
     #[arg(long)]
     tenant: Option<String>,
