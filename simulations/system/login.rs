@@ -120,7 +120,7 @@ fn a_root_is_trusted_only_on_the_users_word() {
     assert_eq!(whoami(&[]), "ada");
     assert_eq!(laptop.run(&["page"]).ok().out.trim(), format!("{address}/#token={}", ada.token));
 
-    let bob = add_user(alpha, "bob", "viewer", &[]);
+    let bob = add_user(alpha, "bob", "viewer", &["speech"]);
     laptop.run(&["login", &address, "--context", "other", "--token", &bob.token]).ok();
     assert_eq!((whoami(&[]), whoami(&["--context", "alpha"])), (json!("bob"), json!("ada")));
     laptop.run(&["context", "use", "alpha"]).ok();
