@@ -129,7 +129,8 @@ fn a_root_is_trusted_only_on_the_users_word() {
     assert_ne!(whoami(&["--state", alpha.state.to_str().expect("a path")]), "ada", "the socket comes first");
 
     let plan = cli(&alpha.state, &["--json", "trust", "rotate"]).ok().json();
-    cli(&alpha.state, &["trust", "rotate", "--confirm", plan["digest"].as_str().expect("a digest")]).ok();
+    cli(&alpha.state, &["trust", "rotate", "--confirm", plan["members_digest"].as_str().expect("a digest")])
+        .ok();
     fails(&laptop.run(&["whoami"]), 4, "may have been rotated");
     fails(&login(&[]), 4, "not trusted yet");
     ada.wait_known(alpha);
