@@ -30,7 +30,7 @@ pub fn lists_come_in_pages() {
         // Every list is taken again, and what it began with is gone before its second page: again, from the start.
         let before = proxy.pages.load(Ordering::SeqCst);
         proxy.expire_pages(3);
-        proxy.set(Fault::Compacted);
+        proxy.set(Fault::WatchesExpired);
         proxy.cut();
         wait_until("lists went on", || proxy.pages.load(Ordering::SeqCst) >= before + 6).await;
         proxy.set(Fault::None);

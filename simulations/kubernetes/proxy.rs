@@ -43,6 +43,8 @@ pub enum Fault {
     Compacted,
     /// Both of these.
     CompactedAndEmpty,
+    /// Watches are refused as too old. Unlike `Compacted`, this also works on a young server that has every version.
+    WatchesExpired,
     /// Every event of a watch twice.
     Twice,
     /// A server's clock that is ten minutes off.
@@ -187,6 +189,9 @@ impl Proxy {
         };
         let resource = format!("{}/{}", target.resource, target.sub).trim_end_matches('/').to_owned();
         self.asked.lock().expect("a lock").insert((verb.into(), target.group, resource));
+        if verb == "watch" && *self.fault.lock().expect("a lock") == Fault::WatchesExpired {
+            return Some(status(410, "Expired", "", "too old resource version"));
+        }
         query.get("continue").filter(|token| !token.is_empty())?;
         self.pages.fetch_add(1, Ordering::SeqCst);
         take_one(&self.expire)
