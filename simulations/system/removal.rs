@@ -64,9 +64,13 @@ fn a_mesh_shrinks_to_one_peer_with_all_its_records() {
 fn records_with_one_replica_move_before_their_peer_is_removed() {
     let mut mesh = Mesh::start(["alpha", "beta"].map(|name| Plan { replicas: 1, ..Plan::new(name) }));
     let alpha = mesh.state("alpha").to_owned();
-    let ids: Vec<String> = (0..8).map(|_| submit(mesh.state("beta"), "{run: 'true', hold: true}")).collect();
-    let cost = get(&alpha, "/v1/members/beta/removal").expect("a dry run");
-    assert!(cost["stranded"].as_u64() > Some(0), "{cost}");
+    let mut ids = Vec::new();
+    // A job's random id decides which peer holds its record.
+    until("some records are only at beta", || {
+        ids.push(submit(mesh.state("beta"), "{run: 'true', hold: true}"));
+        let cost = get(&alpha, "/v1/members/beta/removal")?;
+        if ids.len() >= 8 && cost["stranded"].as_u64() > Some(0) { Ok(()) } else { Err(cost.to_string()) }
+    });
     cli(&alpha, &["member", "remove", "beta"]).ok();
     mesh.peer_mut("beta").kill();
     for id in &ids {
