@@ -39,11 +39,9 @@ pub enum Fault {
     Error,
     /// Lists of nothing.
     EmptyLists,
-    /// Watches start from a version that the server no longer has.
-    Compacted,
-    /// Both of these.
+    /// The same, and watches start from a version that the server no longer has.
     CompactedAndEmpty,
-    /// Watches are refused as too old. Unlike `Compacted`, this also works on a young server that has every version.
+    /// Watches are refused as too old. This also works on a young server that still has every version.
     WatchesExpired,
     /// Every event of a watch twice.
     Twice,
@@ -205,7 +203,7 @@ impl Proxy {
         let fault = *self.fault.lock().expect("a lock");
         let other = |e: hyper::Error| std::io::Error::other(e);
         let path = request.uri().to_string();
-        if matches!(fault, Fault::Compacted | Fault::CompactedAndEmpty)
+        if fault == Fault::CompactedAndEmpty
             && let Some(version) = query(request.uri().query()).get("resourceVersion")
         {
             let older = path.replace(&format!("resourceVersion={version}"), "resourceVersion=1");
