@@ -109,6 +109,7 @@ fn record() -> JobRecord {
         image_digest: None,
         secrets: Vec::new(),
         submitted_by: None,
+        requirements: Default::default(),
         reserve: None,
     };
     JobRecord::new(birth, spec, TraceId::default(), WallTime(1))

@@ -71,6 +71,7 @@ pub fn spec(name: &str, gpus: u32, grace: Option<Span>) -> JobSpec {
         image_digest: None,
         secrets: Vec::new(),
         submitted_by: None,
+        requirements: Default::default(),
         reserve: None,
     }
 }

@@ -64,6 +64,7 @@ pub fn spec(run: Run) -> JobSpec {
         image_digest: None,
         secrets: Vec::new(),
         submitted_by: None,
+        requirements: Default::default(),
         reserve: None,
     }
 }

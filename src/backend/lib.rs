@@ -66,6 +66,16 @@ pub trait Backend: Send + Sync + 'static {
         BTreeMap::new()
     }
 
+    /// The driver and CUDA versions that all its GPUs have, where discovery found them. Asked after `discover`.
+    fn versions(&self) -> starling_model::drivers::Versions {
+        Default::default()
+    }
+
+    /// The names of the volumes that jobs may ask for.
+    fn volumes(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Takes over what an earlier run of this peer started, and sends `Adopted` first, then later
     /// events, into `events`. Called once, after `discover`.
     async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()>;

@@ -139,6 +139,12 @@ pub struct Terms {
     /// The tenants whose jobs may run there.
     #[serde(skip_serializing_if = "crate::access::AllowedTenants::is_all")]
     pub tenants: crate::access::AllowedTenants,
+    /// The names of the volumes that jobs may ask for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+    /// The oldest driver and CUDA versions among the nodes of each GPU model.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub drivers: crate::drivers::Drivers,
 }
 
 /// Facet `queue`: what is free and what waits. Changes often.

@@ -230,6 +230,7 @@ pub fn reservation(
         image_digest: None,
         secrets: Vec::new(),
         submitted_by: None,
+        requirements: Default::default(),
         reserve: Some(ReserveSpec { at, from: asked.from, until: asked.until }),
     })
 }

@@ -159,6 +159,7 @@ impl MemberView {
     pub fn cannot_read(&self, spec: &JobSpec) -> bool {
         (spec.files.is_some() && self.predates_files())
             || (!spec.secrets.is_empty() && self.predates_secrets())
+            || (!spec.requirements.is_empty() && self.predates_requirements())
     }
 }
 

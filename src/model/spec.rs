@@ -108,6 +108,9 @@ pub struct JobSpec {
     /// Who submitted it. The accepting peer fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub submitted_by: Option<String>,
+    /// Volumes, shared memory and driver versions.
+    #[serde(default, skip_serializing_if = "super::requirements::Requirements::is_empty")]
+    pub requirements: super::requirements::Requirements,
 }
 
 /// How a job is told that its end comes, so that it can save its progress.

@@ -245,6 +245,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         container_runtime: found.container_runtime,
         terms: Terms {
             stores: settings.s3.iter().map(|store| store.scope.clone()).collect(),
+            volumes: backend.volumes(),
             ..settings.terms.clone()
         },
         nodes_out: NodesOut::default(),

@@ -18,9 +18,9 @@ use crate::reservations::ReserveWord;
 /// on `TenantsWord`, from 0x5305 on records of jobs with groups, from 0x5306 on reservations, from
 /// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds, from 0x5309 on ranks of keys,
 /// from 0x530a on records of jobs with files and hints about them, from 0x530b on arrays whose later jobs have other replicas,
-/// from 0x530c on objects and jobs with checkpoints or datasets, from 0x530d on users and secrets;
-/// others are sent the plain forms. See docs/decisions/01-encodings.md.
-pub const SPEAKS: u16 = starling_model::access::WIRE_ACCESS;
+/// from 0x530c on objects and jobs with checkpoints or datasets, from 0x530d on users and secrets, from 0x530e on jobs with
+/// volumes or minimum drivers; others are sent the plain forms. See docs/decisions/01-encodings.md.
+pub const SPEAKS: u16 = starling_model::requirements::WIRE_REQUIREMENTS;
 /// From here on terms and tenants are read,
 pub const SPEAKS_TERMS: u16 = 0x5303;
 /// and from here on the question which tenants there are.

@@ -123,6 +123,8 @@ const VALUE_VERSION_BORN_AT: u8 = 8;
 const VALUE_VERSION_DATA: u8 = 9;
 /// Leads the record of a job with secrets, which an older binary would run without them.
 const VALUE_VERSION_SECRETS: u8 = 10;
+/// Leads the record of a job with volumes, a size of shared memory or a minimum driver, which an older binary would ignore.
+const VALUE_VERSION_REQUIREMENTS: u8 = 11;
 /// Leads a record that moves or has moved: an older binary would miss the seal, so it must not read it.
 const VALUE_VERSION_MOVED: u8 = 2;
 /// Few values are longer.
@@ -138,6 +140,7 @@ impl Value {
         let mut bytes = Vec::with_capacity(USUAL_BYTES);
         let rehomed = |r: &JobRecord| r.array.as_ref().is_some_and(|array| !array.born_at.is_empty());
         bytes.push(match self {
+            Value::Job(record) if !record.spec.requirements.is_empty() => VALUE_VERSION_REQUIREMENTS,
             Value::Job(record) if !record.spec.secrets.is_empty() => VALUE_VERSION_SECRETS,
             Value::Job(record) if record.spec.files.as_ref().is_some_and(FilesSpec::needs_wire_data) => {
                 VALUE_VERSION_DATA
@@ -183,7 +186,8 @@ impl Value {
                     | VALUE_VERSION_FILES
                     | VALUE_VERSION_BORN_AT
                     | VALUE_VERSION_DATA
-                    | VALUE_VERSION_SECRETS),
+                    | VALUE_VERSION_SECRETS
+                    | VALUE_VERSION_REQUIREMENTS),
                     rest,
                 )),
                 RecordKey::Job(id),

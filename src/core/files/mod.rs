@@ -312,8 +312,8 @@ pub(crate) fn older_majority(view: &View, homes: &[Home], spec: &starling_model:
 
 /// Whether a member is known to run a version that cannot read this job's record.
 pub(crate) fn cannot_read(view: &View, peer: &PeerName, spec: &starling_model::JobSpec) -> bool {
-    // Most jobs have neither, and are spared the look-up.
-    (spec.files.is_some() || !spec.secrets.is_empty())
+    // Most jobs have none of these, and are spared the look-up.
+    (spec.files.is_some() || !spec.secrets.is_empty() || !spec.requirements.is_empty())
         && view.members.get(peer).is_some_and(|member| member.cannot_read(spec))
 }
 

@@ -63,6 +63,8 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let preemptible = fields.take("preemptible", m).and_then(|f| f.flag(m));
     let warn = fields.take("warn", m).and_then(|f| parts::warn(f, m));
     let hold = fields.take("hold", m).and_then(|f| f.flag(m));
+    let gpus = resources.gpus > 0 || groups.list.iter().any(|group| group.resources.gpus > 0);
+    let requirements = super::requirements::read(&mut fields, gpus, m);
     fields.finish(m, JOB, FAMILIAR_JOB);
 
     let name = name.unwrap_or_else(|| "job".into());
@@ -84,6 +86,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         image_digest: None,
         secrets,
         submitted_by: None,
+        requirements,
         data: data.entries,
         checkpoint,
         communication: communication.unwrap_or_default(),

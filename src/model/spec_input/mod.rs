@@ -15,6 +15,7 @@ mod parts;
 #[cfg(test)]
 mod property_tests;
 mod render;
+mod requirements;
 mod schema;
 mod secrets;
 mod setup;

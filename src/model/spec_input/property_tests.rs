@@ -119,6 +119,7 @@ fn spec() -> impl Strategy<Value = JobSpec> {
             image_digest: None,
             secrets: Vec::new(),
             submitted_by: None,
+            requirements: Default::default(),
             max_runtime: limit,
             workdir: at,
             name,

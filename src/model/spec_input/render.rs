@@ -121,6 +121,7 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     if spec.hold {
         put("hold", json!(true));
     }
+    doc.extend(super::requirements::render(&spec.requirements));
     doc
 }
 

@@ -92,6 +92,10 @@ pub fn schema() -> Value {
         ("env", texts("variables")),
         ("secrets", json!({ "type": ["string", "array"], "items": { "type": "string" }, "maxItems": crate::secret::PER_JOB_MAX, "description": "names of the tenant's secrets, which the job gets as variables" })),
         ("workdir", text("an absolute path at the cluster, or the relative path of the folder that was uploaded as code")),
+        ("volumes", list("names of volumes that the cluster must offer")),
+        ("shm_size", text("the size of /dev/shm in a container: 16G")),
+        ("min_driver", json!({ "type": ["string", "number"], "description": "the oldest GPU driver that the job accepts" })),
+        ("min_cuda", json!({ "type": ["string", "number"], "description": "the CUDA version that the driver must support" })),
         ("setup", text("a script that runs before run")),
         ("outputs", outputs()),
         ("code", mapping(json!({

@@ -60,7 +60,7 @@ pub(super) fn hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String
 pub(super) fn needs_capacity(spec: &JobSpec) -> bool {
     let wish = &spec.placement;
     let any = !(wish.regions.is_empty() && wish.zones.is_empty() && wish.labels.is_empty());
-    let needs_version = spec.files.is_some() || !spec.secrets.is_empty();
+    let needs_version = spec.files.is_some() || !spec.secrets.is_empty() || !spec.requirements.is_empty();
     any || !wish.compliance.is_empty() || wish.price_max_milli.is_some() || needs_version
 }
 

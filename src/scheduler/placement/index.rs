@@ -605,6 +605,7 @@ fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
         && key.files.as_ref().map(FilesSpec::needs_wire_data)
             == spec.files.as_ref().map(FilesSpec::needs_wire_data)
         && key.secrets.is_empty() == spec.secrets.is_empty()
+        && key.requirements == spec.requirements
         && key.datasets() == spec.datasets()
         && key.datasets().iter().all(|dataset| key.stage_of(dataset) == spec.stage_of(dataset))
 }

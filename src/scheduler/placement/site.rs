@@ -98,8 +98,8 @@ impl Site {
         let queue = old.and_then(|r| r.queue.as_ref()) != new.and_then(|r| r.queue.as_ref());
         let goods =
             old.map(|r| (&r.data, &r.images, &r.links)) != new.map(|r| (&r.data, &r.images, &r.links));
-        let upgraded = (was.predates_files(), was.predates_data(), was.predates_secrets())
-            != (self.member.predates_files(), self.member.predates_data(), self.member.predates_secrets());
+        let wire = |report: Option<&Report>| report.and_then(|r| r.build.as_ref()).map(|build| build.wire);
+        let upgraded = wire(old) != wire(new);
         if capacity || upgraded || was.witness != self.member.witness {
             self.fixed += 1;
             self.read_capacity(models);

@@ -1,0 +1,57 @@
+//! What a job requires of a cluster besides capacity: volumes, shared memory and driver versions.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_base::Bytes;
+
+use crate::drivers::Version;
+use crate::report::MemberView;
+
+/// From this wire version on, a peer reads the records of jobs with [`Requirements`].
+pub const WIRE_REQUIREMENTS: u16 = 0x530e;
+/// The most volumes that a job asks for, or that a cluster offers.
+pub const VOLUMES_MAX: usize = 32;
+/// What a volume's name looks like, for messages.
+pub const VOLUME_NAME: &str =
+    "must be a volume's name: up to 63 lower-case letters, digits and inner hyphens";
+
+/// Whether this can be the name of a volume. The rule is that of Kubernetes.
+pub fn is_volume_name(name: &str) -> bool {
+    (1..=63).contains(&name.len())
+        && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
+        && !name.starts_with('-')
+        && !name.ends_with('-')
+}
+
+/// Requirements that hold for every node of a job.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Requirements {
+    /// Names of volumes that the cluster must offer and mount.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
+    /// The size of `/dev/shm` in a container. Without it, the backend chooses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shm_size: Option<Bytes>,
+    /// The oldest GPU driver that the job accepts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_driver: Option<Version>,
+    /// The CUDA version that the driver must support.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_cuda: Option<Version>,
+}
+
+impl Requirements {
+    /// Whether the job has none.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl MemberView {
+    /// Whether it is known to run a version that would ignore a job's [`Requirements`].
+    pub fn predates_requirements(&self) -> bool {
+        let build = self.report.as_ref().and_then(|report| report.build.as_ref());
+        build.is_some_and(|build| build.wire < WIRE_REQUIREMENTS)
+    }
+}
