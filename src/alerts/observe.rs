@@ -6,7 +6,7 @@ use starling_base::text::words;
 use starling_base::{Bytes, IncidentId, PeerName, Span};
 use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity, incident_id};
 use starling_model::config::AlertsConfig;
-use starling_model::report::{Liveness, MemberView, View};
+use starling_model::report::{Liveness, MemberView, NodesOut, View};
 use starling_protocol::diagnosis::Diagnosis;
 
 /// Pairs of peers that are named at most; a mesh whose every link is bad has one reason, not thousands.
@@ -115,6 +115,8 @@ pub struct Facts {
     pub disk_full: bool,
     /// Used and all GPUs of its cluster.
     pub gpus: (u64, u64),
+    /// The GPUs of its own machine that jobs do not get.
+    pub unavailable_gpus: NodesOut,
     /// Claims that wait there.
     pub queued: u64,
     /// What happened lately.
@@ -191,6 +193,11 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
         let more = if more > 0 { format!(" (and {more} more)") } else { String::new() };
         let text = format!("job {}{more} keeps failing to start; last error at {error}", job.short());
         add(AlertKind::StartFailing, Warning, text);
+    }
+    if let Some(first) = facts.unavailable_gpus.nodes.first() {
+        let count = facts.unavailable_gpus.counted().more;
+        let text = format!("{count} GPU(s) at {me} cannot take jobs. {}: {}", first.name, first.why);
+        add(AlertKind::GpuUnavailable, Warning, text);
     }
     if w.invariants > 0 {
         add(AlertKind::Invariant, Critical, format!("{me} detected a violation of an internal invariant"));

@@ -22,6 +22,7 @@ fn rules() -> AlertsConfig {
         severity: Severity::Warning,
         kinds: BTreeSet::new(),
         timeout: Span::secs(1),
+        format: Default::default(),
     };
     AlertsConfig { notifiers: vec![notifier], ..AlertsConfig::default() }
 }

@@ -175,6 +175,7 @@ impl Ear {
             | BackendEvent::Where { .. }
             | BackendEvent::Adopted { .. }
             | BackendEvent::Nodes(_)
+            | BackendEvent::GpusWithheld(_)
             | BackendEvent::Cluster(_) => None,
         };
         if let Some(at) = self.held.iter().position(|e| about(e) == Some(key)) {

@@ -747,6 +747,11 @@ impl Peer {
     pub(super) fn on_backend(&mut self, event: BackendEvent) {
         match event {
             BackendEvent::Cluster(state) => self.cluster_changed(*state),
+            BackendEvent::GpusWithheld(gpus) => {
+                self.exec.sched.withhold(&gpus);
+                self.exec.report_dirty = true;
+                self.queue_changed();
+            }
             // It is in the report, which is not made here.
             BackendEvent::Nodes(_) => {}
             BackendEvent::Adopted { running } => {

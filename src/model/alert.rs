@@ -50,6 +50,8 @@ pub enum AlertKind {
     BackendClosed,
     /// A job has failed to start several times in a row.
     StartFailing,
+    /// A GPU of the peer's own machine has failed, or another program has filled it.
+    GpuUnavailable,
     /// Of a newer version.
     #[serde(other)]
     Other,
@@ -57,7 +59,7 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All that this version knows, the gravest first.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Isolated,
         Self::Cluster,
         Self::RecordsStranded,
@@ -67,6 +69,7 @@ impl AlertKind {
         Self::AttemptsLost,
         Self::BackendClosed,
         Self::StartFailing,
+        Self::GpuUnavailable,
         Self::Link,
         Self::LinkBusy,
         Self::DiskSlow,
@@ -101,6 +104,7 @@ impl AlertKind {
             Self::RecordsStranded => "records-stranded",
             Self::BackendClosed => "backend-closed",
             Self::StartFailing => "start-failing",
+            Self::GpuUnavailable => "gpu-unavailable",
             Self::Other => "other",
         }
     }
@@ -115,7 +119,7 @@ impl AlertKind {
         match self {
             Self::Contact | Self::Invariant | Self::Disk | Self::EventLog | Self::StartFailing => Span::ZERO,
             Self::RecordsStranded => Span::secs(5),
-            Self::BackendClosed => Span::secs(30),
+            Self::BackendClosed | Self::GpuUnavailable => Span::secs(30),
             Self::Isolated | Self::Cluster => Span::secs(2),
             Self::Certificate => Span::secs(60),
             Self::Link | Self::Quota => Span::secs(120),
@@ -155,6 +159,9 @@ impl AlertKind {
             }
             Self::StartFailing => {
                 "`starling job ID` shows the error of each attempt. Fix the cause, or end the job with `starling cancel ID`."
+            }
+            Self::GpuUnavailable => {
+                "`starling clusters NAME` lists the GPUs and the reasons. Reset or replace a failed GPU, or end the program that uses it. Jobs get it again once it is healthy and free."
             }
             Self::Link => {
                 "Check that UDP passes in both directions and that the path is not overloaded. `starling links` shows the measurements."

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-pub use alerts::{AlertsConfig, NotifierConfig, Through};
+pub use alerts::{AlertsConfig, NoticeFormat, NotifierConfig, Through};
 pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
 pub use isolation::{IsolationConfig, IsolationMethod, IsolationMode};

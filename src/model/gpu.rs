@@ -172,7 +172,7 @@ fn parse(text: &str) -> Result<Parsed, GpuNameError> {
     let head = ALIASES.iter().find(|(alias, _)| *alias == head).map_or(head.as_str(), |(_, name)| *name);
     let known = CATALOGUE.iter().find(|m| m.head.eq_ignore_ascii_case(head));
     // The figure in this product's name is the CPU's memory.
-    if gb == Some(480) && known.is_some_and(|m| m.head == "GH200") {
+    if matches!(gb, Some(120 | 240 | 480)) && known.is_some_and(|m| m.head == "GH200") {
         gb = None;
     }
     Ok(Parsed { known, gb, kept: kept.to_owned() })
@@ -314,6 +314,7 @@ mod tests {
             ("rtx4090", "RTX-4090"),
             ("NVIDIA RTX 6000 Ada Generation", "RTX-6000-Ada"),
             ("NVIDIA GH200 480GB", "GH200"),
+            ("NVIDIA GH200 120GB", "GH200"),
             ("NVIDIA GH200 144G HBM3e", "GH200-144G"),
             ("AMD Instinct MI250X", "MI250X"),
             ("AMD Instinct MI250X/MI250", "MI250X"),

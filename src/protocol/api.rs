@@ -473,6 +473,8 @@ pub enum BackendEvent {
     Cluster(Box<ClusterState>),
     /// What the nodes of such a cluster have beside their capacity, where that changed. For the report alone.
     Nodes(Box<NodesNews>),
+    /// All GPUs that no new attempt may get, for example because they have failed. Only the local backend sends this.
+    GpusWithheld(Vec<NodeShare>),
     /// After a restart: the attempts that the backend still has, running or with a kept result. What
     /// is not in it and was started before is `Unknown` until the backend says.
     Adopted {

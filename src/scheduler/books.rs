@@ -114,6 +114,8 @@ pub struct Books {
     free_milli: u64,
     /// Nodes of a pool by whole free GPUs: what a job fits into best is found without looking at all.
     index: Vec<BTreeMap<u32, BTreeSet<u32>>>,
+    /// The node and index of each GPU that stays taken even when it is given back.
+    withheld: BTreeSet<(u32, u32)>,
 }
 
 /// Different counts of free GPUs on nodes in use that are told.
@@ -280,6 +282,20 @@ impl Books {
         self.mark(&[NodeShare { node: held.node, gpus }], &need, true);
     }
 
+    /// Keeps exactly these GPUs out of use. One that was withheld before becomes free, unless it is `in_use`.
+    pub fn withhold<'a>(&mut self, gpus: &[NodeShare], in_use: impl Iterator<Item = &'a NodeShare>) {
+        fn each(share: &NodeShare) -> impl Iterator<Item = (u32, u32)> + '_ {
+            share.gpus.iter().map(|gpu| (share.node, *gpu))
+        }
+        let whole = Need { milli: WHOLE, ..Need::default() };
+        let before = std::mem::replace(&mut self.withheld, gpus.iter().flat_map(each).collect());
+        let in_use: BTreeSet<(u32, u32)> = in_use.flat_map(each).collect();
+        for (node, gpu) in before.difference(&in_use) {
+            self.give(&[NodeShare { node: *node, gpus: vec![*gpu] }], &whole);
+        }
+        self.take(gpus, &whole);
+    }
+
     /// Takes shares that were held before these books were made. GPUs that are others' now are exchanged for free
     /// ones of the node, and left out where there are none: what is not there is not held.
     pub fn retake(&mut self, shares: &mut [NodeShare], need: &Need) {
@@ -298,6 +314,11 @@ impl Books {
             let Some(node) = self.nodes.get_mut(share.node as usize) else { continue };
             let (before, milli) = (node.whole(), node.milli());
             node.set(&share.gpus, need, taken);
+            for (_, gpu) in self.withheld.range((share.node, 0)..=(share.node, u32::MAX)) {
+                if let Some(free) = node.gpus.get_mut(*gpu as usize) {
+                    *free = 0;
+                }
+            }
             self.free_milli = (self.free_milli + node.milli()).saturating_sub(milli);
             let (pool, after) = (node.pool as usize, node.whole());
             if let Some(by_free) = self.index.get_mut(pool).filter(|_| before != after) {

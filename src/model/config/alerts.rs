@@ -71,7 +71,27 @@ pub struct NotifierConfig {
     pub kinds: BTreeSet<AlertKind>,
     /// Longest time of one try, 100 ms to 5 min. Default 10 s.
     pub timeout: Span,
+    /// The body that a webhook receives. A command always reads Starling's own.
+    pub format: NoticeFormat,
 }
+
+/// The body of a notification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum NoticeFormat {
+    /// Starling's own JSON document.
+    #[default]
+    Starling,
+    /// A message for a Slack incoming webhook.
+    Slack,
+    /// A list of alerts for Alertmanager's `/api/v2/alerts`.
+    Alertmanager,
+}
+
+const FORMATS: [(&str, NoticeFormat); 3] = [
+    ("starling", NoticeFormat::Starling),
+    ("slack", NoticeFormat::Slack),
+    ("alertmanager", NoticeFormat::Alertmanager),
+];
 
 /// How people are told.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,6 +241,7 @@ fn notifier(item: Field, webhook: bool, m: &mut Mistakes) -> Option<NotifierConf
         }
     }
     let timeout = t.take("timeout", m).and_then(|f| span(f, m, Span::millis(100), Span::secs(300)));
+    let format = if webhook { t.take("format", m).and_then(|f| f.word(m, &FORMATS)) } else { None };
     let through = if webhook { read_webhook(&mut t, m) } else { read_command(&mut t, m) };
     t.finish(
         m,
@@ -233,6 +254,7 @@ fn notifier(item: Field, webhook: bool, m: &mut Mistakes) -> Option<NotifierConf
         severity,
         kinds,
         timeout: timeout.unwrap_or(Span::secs(10)),
+        format: format.unwrap_or_default(),
     })
 }
 
@@ -348,6 +370,10 @@ pub(super) fn write(c: &AlertsConfig) -> Table {
         match &n.through {
             Through::Webhook { url, headers, ca } => {
                 one.insert("url".into(), text(url));
+                // The default is left out, so that older builds read the result.
+                if let Some((name, _)) = FORMATS.iter().skip(1).find(|(_, format)| *format == n.format) {
+                    one.insert("format".into(), text(name));
+                }
                 if let Some(ca) = ca {
                     one.insert("ca".into(), text(&ca.to_string_lossy()));
                 }
@@ -379,7 +405,7 @@ mod tests {
 
     const GOOD: &str = "[alerts]\nnotify_after = \"5s\"\nlink_loss = 0.1\n[alerts.for]\ncluster = \"1s\"\nlink = \"30s\"\n\
         [[alerts.webhooks]]\nname = \"ops\"\nurl = \"https://hooks.example.com:8443/T0/secret-path?key=k3y\"\nseverity = \"critical\"\n\
-        kinds = [\"cluster\", \"isolated\"]\nheaders = {Authorization = \"Bearer s3cr3t\"}\n\
+        format = \"slack\"\nkinds = [\"cluster\", \"isolated\"]\nheaders = {Authorization = \"Bearer s3cr3t\"}\n\
         [[alerts.commands]]\nname = \"page\"\nrun = [\"/usr/local/bin/page\", \"--key\", \"pa55\"]\n\
         [[alerts.commands]]\nname = \"sh\"\nshell = \"cat > /tmp/x\"\n";
 
@@ -391,6 +417,7 @@ mod tests {
         assert_eq!((c.alerts.link_loss_milli, c.alerts.notifiers.len()), (100, 3));
         let sh = Through::Command { run: vec!["/bin/sh".into(), "-c".into(), "cat > /tmp/x".into()] };
         assert_eq!(c.alerts.notifiers[2].through, sh);
+        assert_eq!(c.alerts.notifiers[0].format, NoticeFormat::Slack);
         assert_eq!(Config::check(&c.to_toml()), Ok(c));
     }
 
@@ -417,6 +444,7 @@ mod tests {
             ("[[alerts.webhooks]]\nname = \"a\"\nurl = \"http://a/\"\nheaders = {Host = \"b\"}", "header"),
             ("[[alerts.webhooks]]\nname = \"a\"\nurl = \"http://a/\"\nkinds = \"moon\"", "not a kind"),
             ("[[alerts.commands]]\nname = \"a\"\nrun = [\"page\"]", "absolute path"),
+            ("[[alerts.webhooks]]\nname = \"a\"\nurl = \"http://a/\"\nformat = \"irc\"", "alertmanager"),
             ("[[alerts.commands]]\nname = \"a\"", "either run"),
             ("[[alerts.commands]]\nname = \"a\"\nrun = [\"/a\"]\nshell = \"b\"", "either run"),
             (

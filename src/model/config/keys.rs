@@ -152,8 +152,16 @@ pub(super) const ALERTS: &[Key] = &[
     key("webhooks"),
     key("commands"),
 ];
-pub(super) const WEBHOOKS: &[Key] =
-    &[key("name"), key("url"), key("headers"), key("ca"), key("severity"), key("kinds"), key("timeout")];
+pub(super) const WEBHOOKS: &[Key] = &[
+    key("name"),
+    key("url"),
+    key("format"),
+    key("headers"),
+    key("ca"),
+    key("severity"),
+    key("kinds"),
+    key("timeout"),
+];
 pub(super) const COMMANDS: &[Key] =
     &[key("name"), key("run"), key("shell"), key("severity"), key("kinds"), key("timeout")];
 pub(super) const SHUTDOWN: &[Key] = &[key("deadline"), key("jobs"), key("notice")];

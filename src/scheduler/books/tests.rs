@@ -125,3 +125,21 @@ fn what_is_free_in_all_is_told_up_to_what_a_report_may_say() {
     books.report(&mut report);
     assert_eq!((report.cpus_free, report.memory_free), (MilliCpu(1_000_000_000), Bytes(1 << 60)));
 }
+
+#[test]
+fn a_withheld_gpu_is_given_to_nobody_until_it_is_both_released_and_unused() {
+    let mut books = Books::new(&[group(1, 4, "H100")]);
+    let share = |gpus: &[u32]| vec![NodeShare { node: 0, gpus: gpus.to_vec() }];
+    let one = books.need(&need(1));
+    let (first, second) = (share(&[1]), share(&[2]));
+    books.take(&first, &one);
+    books.take(&second, &one);
+    books.withhold(&share(&[0, 1, 2]), first.iter().chain(&second));
+    books.give(&first, &one);
+    assert_eq!((fits(&books, 1, &need(1)), books.free_milli()), (Some(share(&[3])), 1_000));
+    books.withhold(&share(&[0]), second.iter());
+    assert_eq!((fits(&books, 1, &need(2)), books.free_milli()), (Some(share(&[1, 3])), 2_000));
+    books.give(&second, &one);
+    books.withhold(&[], std::iter::empty());
+    assert_eq!(fits(&books, 1, &need(4)), Some(share(&[0, 1, 2, 3])));
+}

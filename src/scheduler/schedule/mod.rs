@@ -317,6 +317,14 @@ impl<K: Copy + Ord> Scheduler<K> {
         self.promises_on(nodes);
     }
 
+    /// Keeps exactly these GPUs from new requests. Those that hold one of them keep it.
+    pub fn withhold(&mut self, gpus: &[NodeShare]) {
+        self.books.withhold(gpus, self.running.values().flat_map(|r| &r.shares));
+        self.misses.clear();
+        self.reservations.clear();
+        self.changes += 1;
+    }
+
     /// What one rank needs, in the books' terms.
     pub fn need(&self, resources: &Resources) -> Need {
         self.books.need(resources)

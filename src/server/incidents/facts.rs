@@ -7,6 +7,7 @@ use std::sync::PoisonError;
 use starling_alerts::{Facts, TenantUse, Window};
 use starling_base::{Instant, Span};
 use starling_client::documents::{boottime_now, wall_now};
+use starling_model::report::{NodesOut, Report};
 use starling_model::tenant::Limits;
 use starling_protocol::api::Look;
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -62,6 +63,7 @@ impl Measured {
             disk_free: health.as_ref().map(|h| h.disk_free),
             disk_full: health.as_ref().is_some_and(|h| h.disk_full),
             gpus: (all.saturating_sub(sum(&queue.gpus_free)), all),
+            unavailable_gpus: own.as_deref().map(unavailable_gpus).unwrap_or_default(),
             queued: queue.queued.into(),
             window: self.window(&now, best),
             tenants: tenants(api).await,
@@ -125,6 +127,12 @@ impl Measured {
             link_use_milli: best_bps.filter(|_| seconds >= 60.0).map(use_of),
         }
     }
+}
+
+/// The local backend lists single GPUs where the others list nodes.
+pub fn unavailable_gpus(report: &Report) -> NodesOut {
+    let local = report.capacity.as_ref().filter(|capacity| capacity.backend == "local");
+    local.map(|capacity| capacity.nodes_out.clone()).unwrap_or_default()
 }
 
 /// Tenants with limits, by what this cluster uses of them.

@@ -21,6 +21,7 @@ fn notifier(through: Through) -> NotifierConfig {
         severity: Severity::Warning,
         kinds: BTreeSet::new(),
         timeout: Span::secs(5),
+        format: Default::default(),
     }
 }
 
