@@ -139,6 +139,11 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
+    /// Checks for `starling doctor` whether the cluster would accept a job. It changes nothing and ends within seconds.
+    async fn checks(&self) -> Vec<starling_model::check::Check> {
+        Vec::new()
+    }
+
     /// Gives the backend the trees that its guards fetch and send. Called once, before `adopt`.
     fn serve_trees(&self, _trees: Arc<dyn Trees>) {}
 

@@ -7,6 +7,7 @@ pub mod alert;
 pub mod array;
 pub mod array_homes;
 pub mod brought;
+pub mod check;
 pub mod config;
 pub mod dataset;
 pub mod drivers;

@@ -286,6 +286,11 @@ impl PeerHandle for Node {
         if is_witness { None } else { self.parts.backend.isolation() }
     }
 
+    async fn backend_checks(&self) -> Vec<starling_model::check::Check> {
+        let is_witness = self.members().iter().any(|m| m.witness && m.name == *self.parts.identity.name());
+        if is_witness { Vec::new() } else { self.parts.backend.checks().await }
+    }
+
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.parts.backend.logs(key)
     }

@@ -190,6 +190,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         None
     }
+    /// What the backend finds when it checks its cluster.
+    async fn backend_checks(&self) -> Vec<starling_model::check::Check> {
+        Vec::new()
+    }
     /// The service that renews certificates and rotates the trust root; none where there is no network.
     fn trust(&self) -> Option<Arc<crate::trust::Trust>> {
         None

@@ -38,7 +38,7 @@ use starling_protocol::api::StopReason;
 pub use self::courier::{STEP_VARIABLE as TRANSFER_STEP_VARIABLE, Step as TransferStep};
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
-pub use self::pod::spec_text as pod_spec_text;
+pub use self::pod::{WARNINGS_VARIABLE, spec_text as pod_spec_text};
 use self::remote::{Asker, What};
 use self::signals::Signals;
 use self::watchdog::{Tree, Watchdog, set_timer};
@@ -311,6 +311,7 @@ impl Guard {
             rank.wait(latest.min(clock::now() + EXEC_TIME_MAX))
                 .map_err(|reason| format!("rank {index}: {reason}"))?;
             if index == 0 {
+                pod::warnings().for_each(|text| checkpoints::warn(&rank.warnings, &text));
                 missing_checkpoint.iter().for_each(|text| checkpoints::warn(&rank.warnings, text));
                 self.start_watcher(rank.warnings);
             }

@@ -50,6 +50,16 @@ pub fn install(dir: &Path) -> io::Result<()> {
     fs::rename(aside, to)
 }
 
+/// A variable of the pod with the peer's warnings for the job's log, one on each line.
+pub const WARNINGS_VARIABLE: &str = "STARLING_POD_WARNINGS";
+
+/// The lines that the job's log begins with.
+pub(super) fn warnings() -> impl Iterator<Item = String> {
+    let all = std::env::var(WARNINGS_VARIABLE).unwrap_or_default();
+    let lines: Vec<String> = all.lines().map(|line| format!("starling: warning: {line}\n")).collect();
+    lines.into_iter()
+}
+
 /// The attempt's folder in `work`, of `spec.json` and `binding` in `secret`; which rank it is says the environment.
 pub fn folder(secret: &Path, work: &Path) -> io::Result<AttemptDir> {
     let (mut spec, transfers) = parse_spec(read_json(&secret.join("spec.json"))?)?;

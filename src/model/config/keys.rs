@@ -201,6 +201,10 @@ pub(super) const KUBERNETES: &[Key] = &[
     key("runtime_class"),
     key("service_account"),
     key("tenants"),
+    key("pod_template"),
+    key("gpu_pod_template"),
+    key("volumes"),
+    key("default_memory"),
     key("pull_secrets"),
     key("node_selector"),
     key("tolerations"),
@@ -215,6 +219,15 @@ pub(super) const KUBERNETES: &[Key] = &[
     key("guard_host"),
 ];
 pub(super) const KUBERNETES_TENANTS: &[Key] = &[key("namespace"), key("service_account")];
+pub(super) const KUBERNETES_VOLUMES: &[Key] = &[
+    key("claim"),
+    key("host_path"),
+    key("secret"),
+    key("config_map"),
+    key("path"),
+    key("read_only"),
+    key("tenants"),
+];
 pub(super) const S3: &[Key] = &[
     key("endpoint"),
     key("region"),
@@ -264,6 +277,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("slurm.tenants", SLURM_TENANTS),
     ("kubernetes", KUBERNETES),
     ("kubernetes.tenants.NAME", KUBERNETES_TENANTS),
+    ("kubernetes.volumes.NAME", KUBERNETES_VOLUMES),
     ("trace", TRACE),
     ("s3", S3),
 ];

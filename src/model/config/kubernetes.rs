@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use starling_base::Span;
+use starling_base::{Bytes, Span};
 use toml::{Table, Value as Toml};
 
 use super::keys::{KUBERNETES, KUBERNETES_TENANTS};
+use super::kubernetes_volumes::{self, KubernetesVolume};
 use super::read::{host_port, listen, path, set};
-use crate::input::fill::{labels, span};
-use crate::input::words::{self, span_text};
+use crate::input::fill::{labels, memory, span};
+use crate::input::words::{self, size_text, span_text};
 use crate::input::{Field, Fields, Mistakes};
 use crate::spec::limits::LIST_MAX;
 
@@ -53,6 +54,14 @@ pub struct KubernetesBackendConfig {
     pub service_account: Option<String>,
     /// Tenants that have a namespace or a service account of their own. Default none.
     pub tenants: BTreeMap<String, KubernetesTenant>,
+    /// A YAML or JSON file with a pod template that is merged into every job's pods. Default none.
+    pub pod_template: Option<PathBuf>,
+    /// Another one, which is merged in as well if the job has GPUs. Default none.
+    pub gpu_pod_template: Option<PathBuf>,
+    /// The volumes that jobs may ask for, by name. Default none.
+    pub volumes: BTreeMap<String, KubernetesVolume>,
+    /// The memory limit of a job that states none, in a namespace that demands one. Default 4 GiB.
+    pub default_memory: Bytes,
     /// Secrets for their images, at most 64. Default none.
     pub pull_secrets: Vec<String>,
     /// Only nodes with these labels. Default none: all.
@@ -92,6 +101,10 @@ impl Default for KubernetesBackendConfig {
             runtime_class: None,
             service_account: None,
             tenants: BTreeMap::new(),
+            pod_template: None,
+            gpu_pod_template: None,
+            volumes: BTreeMap::new(),
+            default_memory: Bytes::gib(4),
             pull_secrets: Vec::new(),
             node_selector: BTreeMap::new(),
             tolerations: Vec::new(),
@@ -108,14 +121,14 @@ impl Default for KubernetesBackendConfig {
 }
 
 const WORD: &str = "must be 1 to 255 characters without blanks";
-const NAME: &str = "must be a name of Kubernetes: 1 to 253 characters of a-z, 0-9, '-' and '.'";
+pub(super) const NAME: &str = "must be a name of Kubernetes: 1 to 253 characters of a-z, 0-9, '-' and '.'";
 
 fn word(text: &str) -> Option<String> {
     let good = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
     good.then(|| text.to_owned())
 }
 
-fn name(text: &str) -> Option<String> {
+pub(super) fn name(text: &str) -> Option<String> {
     let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'.';
     let good = text.len() <= 253 && edge(text.chars().next()) && edge(text.chars().last());
@@ -161,6 +174,13 @@ pub(super) fn read(
         *place = t.take(key, m).and_then(|f| f.read(m, NAME, name));
     }
     set(&mut k.tenants, t.take("tenants", m).map(|f| tenants(f, m)));
+    k.pod_template = t.take("pod_template", m).and_then(|f| path(f, m));
+    k.gpu_pod_template = t.take("gpu_pod_template", m).and_then(|f| path(f, m));
+    set(&mut k.volumes, t.take("volumes", m).map(|f| kubernetes_volumes::read(f, m)));
+    match t.take("default_memory", m).and_then(|f| memory(f, m)) {
+        Some(Bytes(0)) => t.missing(m, "default_memory", "must be more than 0"),
+        given => set(&mut k.default_memory, given),
+    }
     set(&mut k.pod_groups, t.take("pod_groups", m).and_then(|f| f.flag(m)));
     if let Some(field) = t.take("pull_secrets", m) {
         let items = field.one_or_many(m, LIST_MAX).into_iter();
@@ -225,6 +245,10 @@ pub(super) fn write(k: &KubernetesBackendConfig) -> Table {
         ("runtime_class", k.runtime_class.as_ref().map(text)),
         ("service_account", k.service_account.as_ref().map(text)),
         ("tenants", (!k.tenants.is_empty()).then(|| Toml::Table(k.tenants.iter().map(tenant).collect()))),
+        ("pod_template", k.pod_template.as_ref().map(|p| text(&p.display().to_string()))),
+        ("gpu_pod_template", k.gpu_pod_template.as_ref().map(|p| text(&p.display().to_string()))),
+        ("volumes", kubernetes_volumes::write(&k.volumes)),
+        ("default_memory", Some(Toml::String(size_text(k.default_memory)))),
         ("pull_secrets", list(&k.pull_secrets)),
         ("node_selector", pairs(&k.node_selector)),
         ("tolerations", list(&k.tolerations)),

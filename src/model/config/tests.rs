@@ -105,6 +105,12 @@ pull_max = "2h"
 handover_max = "20m"
 shared_claim = "starling-data"
 shared_path = "/var/lib/starling"
+pod_template = "/etc/starling/pod.yaml"
+gpu_pod_template = "/etc/starling/gpu-pod.yaml"
+default_memory = "8GiB"
+[kubernetes.volumes]
+scratch = { claim = "scratch", path = "/scratch", tenants = "vision" }
+models = { host_path = "/mnt/models", path = "/models", read_only = true }
 [kubernetes.node_selector]
 pool = "gpu"
 "#;
@@ -175,6 +181,10 @@ fn wrong_values_are_refused_by_name() {
     wrong("backend = \"kubernetes\"\n[[nodes]]\nname = \"a\"", &["read from Kubernetes"]);
     wrong("[kubernetes]\nnamespace = \"A b\"", &["kubernetes.namespace", "a-z"]);
     wrong("[kubernetes]\ntolerations = \"a:Maybe\"", &["kubernetes.tolerations", "NoSchedule"]);
+    wrong("[kubernetes.volumes.a]\npath = \"/a\"", &["kubernetes.volumes.a", "exactly one of"]);
+    wrong("[kubernetes.volumes.a]\nclaim = \"a\"", &["kubernetes.volumes.a.path", "required"]);
+    wrong("[kubernetes.volumes.a]\nclaim = \"a\"\npath = \"/starling/a\"", &["start with /starling"]);
+    wrong("[kubernetes.volumes.a]\nclaim = \"a\"\npath = \"/a\"\ntenants = []", &["at least one tenant"]);
     wrong("[kubernetes]\nkueue = \"q\"", &["write queue"]);
     wrong("backend = \"slurm\"\n[[nodes]]\nname = \"a\"", &["read from Slurm"]);
     wrong("[slurm]\nrest = \"tcp:1\"", &["slurm.rest", "unix:/path"]);

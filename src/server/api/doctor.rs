@@ -20,6 +20,7 @@ use axum::extract::State;
 use starling_base::PeerName;
 use starling_client::documents::{ClusterDocument, DoctorDocument, Finding, Weight, wall_now};
 use starling_model::alert::{Alert, AlertKind};
+use starling_model::check::{Check, Verdict};
 use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::diagnosis::Diagnosis;
 use starling_transport::{OTHER_DISK, STARTED_SINCE};
@@ -56,7 +57,11 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     let view = api.handle.view();
     let clusters = mesh::clusters(State(api.clone())).await.0.clusters;
     let me = mesh::peer(State(api.clone())).await.0;
-    let (answers, tcp) = tokio::join!(peers::ask(&api, &me.name), transfers::probe(&api, &me.name));
+    let (answers, tcp, checks) = tokio::join!(
+        peers::ask(&api, &me.name),
+        transfers::probe(&api, &me.name),
+        api.handle.backend_checks()
+    );
     let network = links::Network::of(&me, &answers, view.members.len());
     let diagnosis = local::diagnosis(&api).await.ok();
     let refusal = refused(&me.name, &api.handle.refusals());
@@ -74,6 +79,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(records::check(&view, &me.name, diagnosis.as_ref()));
     findings.extend(refusal);
     findings.extend(isolation(&api).await);
+    findings.extend(checks.into_iter().map(of_backend));
     let alive = |name: &PeerName| view.members.get(name).is_some_and(|m| m.liveness == Liveness::Alive);
     findings.push(trust::holders(&api.handle.members(), |name| *name == me.name || alive(name)));
     findings
@@ -82,6 +88,15 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.push(compare::ports(&api.handle.members(), &me.name, &me.listen, alive).await);
     findings.sort_by_key(|f| std::cmp::Reverse(f.weight));
     Ok(Json(DoctorDocument { peer: me.name, at_ms: wall_now().0, findings }))
+}
+
+fn of_backend(check: Check) -> Finding {
+    let weight = match check.verdict {
+        Verdict::Passed => Weight::Ok,
+        Verdict::Warning => Weight::Warn,
+        Verdict::Failed => Weight::Bad,
+    };
+    finding(weight, check.about, check.text, check.advice)
 }
 
 async fn isolation(api: &Api) -> Option<Finding> {
