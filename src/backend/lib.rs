@@ -10,6 +10,7 @@ mod container;
 pub mod environment;
 pub mod fake;
 pub mod files;
+pub mod group_addresses;
 pub mod guard;
 pub mod hold;
 pub mod isolation;
@@ -128,6 +129,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Gives the backend the peer's secrets. Called once, before `adopt`.
     fn serve_secrets(&self, _source: Arc<dyn secrets::SecretSource>) {}
+
+    /// Gives the backend what answers guards that wait for other groups' addresses. Called once, before `adopt`.
+    fn serve_addresses(&self, _source: Arc<dyn group_addresses::AddressSource>) {}
 
     /// Whether its guards ask for a job's secrets on their line. Otherwise the values come with the start command.
     fn guards_fetch_secrets(&self) -> bool {

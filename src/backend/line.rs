@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::files::{read_json, write_json};
+use crate::group_addresses::AddressSource;
 use crate::guard::remote::{Answer, From, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal};
 use crate::job_files::channel::TLS_FIRST_BYTE;
 use crate::secrets::{SecretSource, exchange};
@@ -37,6 +38,10 @@ pub trait Hears: Send + Sync + 'static {
     fn heard(&self, question: Question) -> Answer;
     /// The peer's secrets, if it has any to deliver.
     fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
+        None
+    }
+    /// What knows the addresses of a job's groups.
+    fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
         None
     }
     /// Takes a connection on which a guard wants to move files. By default it is closed.
@@ -138,18 +143,20 @@ async fn converse(
                 }
                 let Some(question) = claimed(&line) else { return Ok(()) };
                 let text = std::mem::take(&mut line);
-                let (keeper, source) = (keeper.clone(), keeper.secret_source());
+                let (keeper, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
                 let heard = tokio::task::spawn_blocking(move || {
                     let secret = keeper.secret(question.key)?;
                     let question: Question = open(&secret, From::Guard, &text)?;
-                    let public = if let What::Secrets(public) = &question.what { Some(public.clone()) } else { None };
-                    Some((question.key, secret, public, keeper.heard(question)))
+                    Some((question.key, secret, question.what.clone(), keeper.heard(question)))
                 });
-                let Some((key, secret, public, mut answer)) = heard.await.map_err(io::Error::other)? else {
+                let Some((key, secret, what, mut answer)) = heard.await.map_err(io::Error::other)? else {
                     return Ok(());
                 };
-                if let Some(public) = public.filter(|_| answer.stop.is_none()) {
-                    answer.secrets = Some(exchange::answer(source, key, &public).await);
+                match (what, groups) {
+                    _ if answer.stop.is_some() => {}
+                    (What::Secrets(public), _) => answer.secrets = Some(exchange::answer(source, key, &public).await),
+                    (What::Addresses(node), Some(groups)) => answer.addresses = groups.addresses(key, node).await,
+                    _ => {}
                 }
                 let Some(answer) = seal(&secret, From::Peer, &answer) else { return Ok(()) };
                 about = Some(key);

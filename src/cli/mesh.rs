@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use starling_base::{Bytes, PeerName};
 use starling_client::documents::*;
 use starling_host::say;
+use starling_model::drivers;
 
 use super::args::{ClustersArgs, MemberCommand, TokenCommand};
 use super::output::{Style, Table, brief, plain, round_trip};
@@ -52,6 +53,9 @@ pub async fn clusters(asking: &Asking, args: ClustersArgs) -> CommandResult {
         ]);
     }
     let mut text = table.render();
+    for c in list.clusters.iter().filter(|c| !c.drivers.is_empty()) {
+        text.push_str(&format!("{} has {}\n", c.name, plain(&drivers::describe(&c.drivers))));
+    }
     for c in &list.clusters {
         text.push_str(
             &c.disk_note.as_ref().map_or_else(String::new, |n| format!("{}: {}\n", c.name, plain(n))),
@@ -98,6 +102,9 @@ fn cluster_text(style: Style, c: &ClusterDocument) -> String {
         ("containers", c.container_runtime.as_deref().map_or_else(|| "no runtime".into(), plain)),
         ("last seen", c.age_ms.map_or_else(|| "never".into(), |ms| format!("{} ago", brief(ms)))),
     ];
+    rows.extend((!c.drivers.is_empty()).then(|| ("drivers", plain(&drivers::describe(&c.drivers)))));
+    rows.extend((!c.volumes.is_empty()).then(|| ("volumes", plain(&c.volumes.join(", ")))));
+    rows.extend(c.node_address.as_ref().map(|address| ("nodes at", plain(address))));
     rows.extend(c.disk_note.as_ref().map(|note| ("disk", plain(note))));
     rows.extend(c.closed.as_ref().map(|why| ("closed", plain(why))));
     let mut text: String =

@@ -684,6 +684,9 @@ impl Peer {
             let names = spec.env.get("STARLING_GROUPS").cloned().unwrap_or_default();
             let at = names.split(',').zip(&of.clusters).map(|(name, cluster)| format!("{name}={cluster}"));
             spec.env.insert("STARLING_GROUP_CLUSTERS".into(), at.collect::<Vec<_>>().join(","));
+            if of.expects_addresses(&self.view) {
+                spec.env.insert(starling_model::group_address::VARIABLE.into(), String::new());
+            }
             spec.keep_shards_of(of.index as usize, &of.clusters);
         }
         let start = StartCommand {

@@ -18,6 +18,7 @@ use std::{fs, io};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use starling_backend::files::{AttemptDir, Binding, Ended, Stop, optional, read_json, write_json};
+use starling_backend::group_addresses::AddressSource;
 use starling_backend::guard;
 use starling_backend::guard::remote::{Answer, LineFile, Question, What};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
@@ -145,6 +146,7 @@ pub struct Keeper {
     pub(super) live: Mutex<BTreeMap<AttemptKey, Live>>,
     forgotten: Mutex<VecDeque<AttemptKey>>,
     renewals: Renewals,
+    pub(super) addresses: std::sync::OnceLock<Arc<dyn AddressSource>>,
     pub(super) secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
     /// Ended, and the rest of the output is still being read: since when.
     closing: Mutex<BTreeMap<AttemptKey, (Ended, Instant)>>,
@@ -184,6 +186,7 @@ impl Keeper {
             live: Mutex::default(),
             forgotten: Mutex::default(),
             renewals: Renewals::default(),
+            addresses: Default::default(),
             secrets: Default::default(),
             closing: Mutex::default(),
             reading: Mutex::default(),
@@ -254,7 +257,7 @@ impl Keeper {
             (answer.may, answer.master) = (may, master);
         }
         match what {
-            What::Ask | What::Begin | What::Secrets(_) => {}
+            What::Ask | What::Begin | What::Secrets(_) | What::Addresses(_) => {}
             What::Outputs(report) => answer.may = Some(self.outputs_reported(key, index, &guard, report)),
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Started(started) => {
@@ -717,6 +720,9 @@ impl Hears for Keeper {
     }
     fn secret_source(&self) -> Option<Arc<dyn SecretSource>> {
         self.secrets.get().cloned()
+    }
+    fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
+        self.addresses.get().cloned()
     }
     fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {
         self.serve_files(stream);

@@ -344,6 +344,10 @@ impl Backend for KubernetesBackend {
         self.keeper.secrets.get_or_init(|| source);
     }
 
+    fn serve_addresses(&self, source: Arc<dyn starling_backend::group_addresses::AddressSource>) {
+        self.keeper.addresses.get_or_init(|| source);
+    }
+
     fn guards_fetch_secrets(&self) -> bool {
         true
     }

@@ -373,8 +373,12 @@ impl Watch {
         let (map, news) = {
             let nodes = self.nodes.read();
             let map = NodeMap::new(nodes.values(), &self.keeper.config.rules);
-            let news =
-                NodesNews { images: super::nodes::images(nodes.values(), &map), out: map.out(), slurm: None };
+            let news = NodesNews {
+                images: super::nodes::images(nodes.values(), &map),
+                out: map.out(),
+                slurm: None,
+                drivers: Default::default(),
+            };
             (map, news)
         };
         if map != self.keeper.map() {

@@ -84,6 +84,8 @@ pub struct Config {
     pub pue_milli: u32,
     /// Compliance domains, power and egress prices.
     pub terms: Terms,
+    /// The driver and CUDA versions of GPU nodes for which the backend finds none. Default none.
+    pub versions: crate::drivers::Versions,
     /// Datasets that this cluster holds, at most 4,096. Default none.
     pub datasets: Vec<DatasetConfig>,
     /// Images that are declared to be here, at most 4,096. Default none.
@@ -300,6 +302,8 @@ pub struct SlurmBackendConfig {
     pub interval: Span,
     /// An attempt that Slurm leaves waiting for longer is given back, 1 s to 30 days. Default 1 h.
     pub pending_max: Span,
+    /// How long a gang waits for nodes under one switch, 1 s to 1 day. Default 1 min; none (`"off"`) does not ask.
+    pub switch_wait: Option<Span>,
     /// TCP address at which guards are heard. Default `0.0.0.0:0`, a free port, the same again where it can be had.
     pub guard_listen: SocketAddr,
     /// Name or address at which nodes reach this machine. Default none: its host name.
@@ -324,6 +328,7 @@ impl Default for SlurmBackendConfig {
             gpu_names: BTreeMap::new(),
             interval: Span::secs(2),
             pending_max: Span::secs(3_600),
+            switch_wait: Some(Span::secs(60)),
             guard_listen: any(0),
             guard_host: None,
             notice_signal: "TERM".into(),
@@ -350,6 +355,7 @@ impl Default for Config {
             price_milli: 0,
             pue_milli: 1_000,
             terms: Terms::default(),
+            versions: Default::default(),
             datasets: Vec::new(),
             images: Vec::new(),
             registries: RegistriesConfig::default(),

@@ -6,6 +6,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::NodeCapacity;
+
 /// A version such as `12.4` or `535.104.05`. It keeps its spelling, and is compared number by number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
@@ -102,6 +104,22 @@ pub fn by_model<'a>(nodes: impl IntoIterator<Item = (&'a str, Versions)>) -> Dri
     }
     let known = oldest.into_iter().filter(|(_, versions)| !versions.is_unknown());
     known.take(MODELS_MAX).map(|(model, versions)| (model.to_owned(), versions)).collect()
+}
+
+/// What a cluster reports: what its backend `found`, and the operator's `configured` versions where that is nothing.
+pub fn reported(nodes: &[NodeCapacity], found: &Drivers, configured: &Versions) -> Drivers {
+    let models = nodes.iter().filter_map(|node| node.gpu_model.as_deref());
+    by_model(models.map(|model| (model, found.get(model).unwrap_or(configured).or(configured))))
+}
+
+/// The versions in words, such as `H100: driver 550.54.15, CUDA 12.4`.
+pub fn describe(drivers: &Drivers) -> String {
+    let one = |(model, versions): (&String, &Versions)| {
+        let driver = versions.driver.iter().map(|version| format!("driver {version}"));
+        let cuda = versions.cuda.iter().map(|version| format!("CUDA {version}"));
+        format!("{model}: {}", driver.chain(cuda).collect::<Vec<_>>().join(", "))
+    };
+    drivers.iter().map(one).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, Epoch, Home, JobId, PeerName, Span, WallTime};
 
 use super::array::ArraySpec;
+use super::group_address::GroupAddress;
 use super::record::{AttemptSummary, JobRecord, JobState, Outcome, Placement, Refused};
 use super::recovery::{JUMP, RECOVERED};
 use super::spec::JobSpec;
@@ -74,6 +75,9 @@ pub struct GroupOf {
     /// This epoch must stop, or not begin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halt: Option<Epoch>,
+    /// Where the other groups reach this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<GroupAddress>,
 }
 
 /// A change to the record of a job with groups, or to a group's.
@@ -131,6 +135,8 @@ pub enum GroupsChange {
         /// When.
         at: WallTime,
     },
+    /// Group: its attempt is reached at this address. The first announcement of an epoch stays.
+    Announce(GroupAddress),
 }
 
 /// Which end of several that were seen at once counts.
@@ -199,7 +205,8 @@ impl JobRecord {
             ..JobSpec::clone(&self.spec)
         };
         let mut child = JobRecord::new(birth, spec, self.child_trace(index), self.submitted_at);
-        child.group_of = Some(GroupOf { parent: self.id(), index, clusters: Vec::new(), halt: None });
+        child.group_of =
+            Some(GroupOf { parent: self.id(), index, clusters: Vec::new(), halt: None, address: None });
         child.reason = "waits for all groups of its job".into();
         Some(child)
     }
@@ -335,6 +342,15 @@ impl JobRecord {
                 }
                 self.reason.clone_from(why);
             }
+            GroupsChange::Announce(address) => {
+                let of = self.group_of.as_mut().ok_or_else(no_group)?;
+                if address.epoch != self.epoch || self.placement.is_none() {
+                    return Err(Refused::Stale(address.epoch));
+                }
+                if of.address.as_ref().is_none_or(|known| known.epoch != address.epoch) {
+                    of.address = Some(address.clone());
+                }
+            }
             GroupsChange::Finish { state, reason, at } => {
                 self.group_of.as_ref().ok_or_else(no_group)?;
                 if let Some(held) = &self.placement {
@@ -459,6 +475,7 @@ impl JobRecord {
                     && ended.iter().all(|(g, _)| of(g).is_some_and(|p| p.outcome.is_some()));
                 self.epoch == *epoch && known
             }
+            GroupsChange::Announce(address) => self.announced(address.epoch).is_some(),
             GroupsChange::Over { .. } | GroupsChange::Finish { .. } => self.state.is_final(),
             GroupsChange::Begin { epoch, placement, .. } => {
                 let at = self.placement.as_ref().is_some_and(|p| p.cluster == placement.cluster);

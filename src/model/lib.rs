@@ -15,6 +15,7 @@ pub mod files;
 pub mod flow;
 pub mod gpu;
 pub mod gres;
+pub mod group_address;
 pub mod groups;
 pub mod image;
 pub mod input;

@@ -142,6 +142,12 @@ pub struct Terms {
     /// The names of the volumes that jobs may ask for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// The tenants who may use each volume that is not for everybody.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub volume_tenants: BTreeMap<String, crate::access::AllowedTenants>,
+    /// The address at which other clusters reach its nodes, with `{node}` for a node's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_address: Option<String>,
     /// The oldest driver and CUDA versions among the nodes of each GPU model.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub drivers: crate::drivers::Drivers,

@@ -303,6 +303,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     (settings.price_milli, settings.pue_milli) = (config.price_milli, config.pue_milli);
     settings.nodes.clone_from(&config.nodes);
     settings.terms.clone_from(&config.terms);
+    settings.versions.clone_from(&config.versions);
     settings.s3.clone_from(&config.s3);
     settings.bandwidth.clone_from(&config.bandwidth);
     settings.datasets.clone_from(&config.datasets);

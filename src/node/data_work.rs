@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::dataset_lookup::DatasetLookup;
+use crate::group_addresses::GroupAddresses;
 use crate::images::Images;
 use crate::secrets::Secrets;
 
@@ -119,14 +120,22 @@ impl DataWork {
         images: Arc<Images>,
         core: CoreHandle,
         pinned: BTreeSet<TreeId>,
-        (options, lookup, secrets): (DatasetOptions, Arc<DatasetLookup>, Arc<Secrets>),
+        (options, lookup, secrets, addresses): (
+            DatasetOptions,
+            Arc<DatasetLookup>,
+            Arc<Secrets>,
+            Arc<GroupAddresses>,
+        ),
         cancel: CancellationToken,
     ) -> Self {
         data.store().set_pinned(pinned);
         let (trees, to_core) =
             (Arc::new(Service(data.clone(), options, lookup)), Arc::new(ToCore(core.clone())));
-        let files =
-            Arc::new(JobFiles::new(backend.clone(), trees, to_core, cancel.clone()).with_secrets(secrets));
+        let files = Arc::new(
+            JobFiles::new(backend.clone(), trees, to_core, cancel.clone())
+                .with_secrets(secrets)
+                .with_addresses(addresses),
+        );
         let fetches = Arc::new(Class::ALL.map(|_| Semaphore::new(FETCHES_AT_ONCE)));
         let this = Self {
             backend,

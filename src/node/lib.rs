@@ -11,6 +11,7 @@ mod dataset_lookup;
 mod datasets;
 mod error;
 mod export;
+mod group_addresses;
 mod images;
 mod inventory;
 mod joining;
@@ -41,6 +42,7 @@ use starling_base::{Span, WallTime};
 use starling_core::Peer;
 use starling_driver::DriverParts;
 use starling_host::clock;
+use starling_model::drivers;
 use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, MemberView, NodesOut, Terms};
 use starling_protocol::api::Pace;
 use starling_protocol::message::SPEAKS;
@@ -216,7 +218,13 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let s3 = starling_s3::S3::new(&settings.s3, settings.state.join(starling_s3::FOLDER))
         .with_secrets(secrets.clone());
     let lookup = Arc::new(dataset_lookup::DatasetLookup::new(name.clone(), mesh.view()));
-    let staging = (backends::dataset_options(&settings, data.cache_bytes()), lookup.clone(), secrets.clone());
+    let addresses = group_addresses::GroupAddresses::new(settings.terms.node_address.clone());
+    let staging = (
+        backends::dataset_options(&settings, data.cache_bytes()),
+        lookup.clone(),
+        secrets.clone(),
+        addresses.clone(),
+    );
     let data_work = DataWork::start(
         backend.clone(),
         data.clone(),
@@ -234,6 +242,11 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let mut labels = settings.labels.clone();
     // What a job may ask for without anybody's having said it here.
     labels.entry("scheduler".into()).or_insert_with(|| backend.kind().into());
+    // The machine's own driver says nothing of declared nodes.
+    let own = nodes.iter().filter(|node| !node.declared).filter_map(|node| node.gpu_model.as_deref());
+    let versions =
+        (drivers::by_model(own.map(|model| (model, backend.versions()))), settings.versions.clone());
+    let drivers = drivers::reported(&nodes, &versions.0, &versions.1);
     let capacity = CapacityReport {
         backend: backend.kind().into(),
         region: settings.region.clone(),
@@ -246,6 +259,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         terms: Terms {
             stores: settings.s3.iter().map(|store| store.scope.clone()).collect(),
             volumes: backend.volumes(),
+            drivers,
             ..settings.terms.clone()
         },
         nodes_out: NodesOut::default(),
@@ -271,7 +285,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         data.clone(),
         mesh.clone(),
     )));
-    let events_on = tasks::BackendEvents { core: core.clone(), mesh: mesh.clone(), capacity, images: held };
+    let events_on =
+        tasks::BackendEvents { core: core.clone(), mesh: mesh.clone(), capacity, images: held, versions };
     tracker.spawn(events_on.run(backend_events, cancel.clone()));
 
     let log = EventLog::open(&settings.state)
@@ -305,6 +320,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     }));
     lookup.read_through(&node);
     secrets.read_through(&node);
+    addresses.read_through(&node);
     let mut alerts = settings.alerts.clone();
     // A lease that is renewed seldom is not overdue between two renewals.
     alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));

@@ -59,6 +59,8 @@ pub struct Settings {
     pub pue_milli: u32,
     /// Compliance domains, power and egress prices.
     pub terms: Terms,
+    /// The driver and CUDA versions of GPU nodes for which the backend finds none.
+    pub versions: starling_model::drivers::Versions,
     /// Its object stores.
     pub s3: Vec<starling_model::config::S3Config>,
     /// Datasets held here.
@@ -168,6 +170,7 @@ impl Settings {
             price_milli: 0,
             pue_milli: 1_000,
             terms: Terms::default(),
+            versions: Default::default(),
             s3: Vec::new(),
             datasets: Vec::new(),
             images: Vec::new(),

@@ -7,6 +7,7 @@ use futures::StreamExt;
 use starling_backend::Backend;
 use starling_base::{Bytes, Instant, PeerName, Span};
 use starling_driver::{BackendWork, CoreHandle, Outlet};
+use starling_model::drivers::{self, Drivers, Versions};
 use starling_model::report::{
     CapacityReport, ContactReport, HealthReport, Inventory, Item, QueueReport, View,
 };
@@ -102,6 +103,8 @@ pub struct BackendEvents {
     pub capacity: CapacityReport,
     /// Images that the configuration names, and all as they were reported last.
     pub images: (Vec<Item>, Inventory),
+    /// The driver versions that the backend has found, and those that the configuration names.
+    pub versions: (Drivers, Versions),
 }
 
 impl BackendEvents {
@@ -121,7 +124,7 @@ impl BackendEvents {
                 && state.nodes != self.capacity.nodes
             {
                 self.capacity.nodes.clone_from(&state.nodes);
-                self.report(Facet::Capacity(self.capacity.clone()));
+                self.report_capacity();
             }
             if !self.core.input(Input::Backend(event)).await {
                 return;
@@ -130,9 +133,12 @@ impl BackendEvents {
     }
 
     fn nodes(&mut self, news: NodesNews) {
-        if (&news.out, &news.slurm) != (&self.capacity.nodes_out, &self.capacity.slurm) {
+        if (&news.out, &news.slurm, &news.drivers)
+            != (&self.capacity.nodes_out, &self.capacity.slurm, &self.versions.0)
+        {
             (self.capacity.nodes_out, self.capacity.slurm) = (news.out, news.slurm);
-            self.report(Facet::Capacity(self.capacity.clone()));
+            self.versions.0 = news.drivers;
+            self.report_capacity();
         }
         let (declared, told) = &mut self.images;
         let images = Inventory::of(declared.iter().cloned().chain(news.images));
@@ -140,6 +146,12 @@ impl BackendEvents {
             told.clone_from(&images);
             self.report(Facet::Images(images));
         }
+    }
+
+    fn report_capacity(&mut self) {
+        let (found, configured) = &self.versions;
+        self.capacity.terms.drivers = drivers::reported(&self.capacity.nodes, found, configured);
+        self.report(Facet::Capacity(self.capacity.clone()));
     }
 
     fn report(&self, facet: Facet) {

@@ -492,6 +492,8 @@ pub struct NodesNews {
     pub out: NodesOut,
     /// Partitions and features of a Slurm.
     pub slurm: Option<SlurmReport>,
+    /// Driver and CUDA versions by GPU model.
+    pub drivers: starling_model::drivers::Drivers,
 }
 
 /// What a scheduler below says of its cluster. It is the truth; the core's books follow it.

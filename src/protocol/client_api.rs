@@ -148,6 +148,13 @@ pub enum ClientRequest {
         /// Who asks.
         by: String,
     },
+    /// Record the address of a group that is about to start here.
+    Announce {
+        /// The group.
+        job: JobId,
+        /// Its attempt and address.
+        address: starling_model::group_address::GroupAddress,
+    },
 }
 
 /// How far into its queue a peer looks for an `Inspect`; by default not at all: that is asked many times a second.

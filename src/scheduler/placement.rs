@@ -10,6 +10,7 @@ mod filter;
 pub mod groups;
 mod index;
 mod reason;
+mod requirements;
 pub mod score;
 mod site;
 #[cfg(test)]
@@ -22,6 +23,7 @@ pub use estimate::Estimate;
 pub use filter::REPORT_AGE_MAX;
 pub use index::{Ask, Explained, Index, Pick};
 pub use reason::{Reason, reserved_words};
+pub use requirements::Unmet;
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, PeerName, Span};
 use starling_model::policy::Term;

@@ -386,6 +386,7 @@ impl PeerHandle for Fake {
                 let change = Change::Files(starling_model::files::FilesChange::Abandon { at: WallTime(9) });
                 self.try_change(job, change, |r| ClientResponse::Job(Box::new(r.clone())))
             }
+            ClientRequest::Announce { job, .. } => ClientResponse::Error(ClientError::NoSuchJob(job)),
             ClientRequest::RejectCheckpoint { job, checkpoint, by } => {
                 let change = starling_model::files::CheckpointChange::rejection(checkpoint, &by);
                 self.try_change(job, change.into(), |r| ClientResponse::Job(Box::new(r.clone())))

@@ -19,6 +19,7 @@ use std::{fs, io};
 
 use data_encoding::HEXLOWER;
 use starling_backend::files::{Binding, Ended, Started, Stop, optional, read_json, write_json_unsynced};
+use starling_backend::group_addresses::AddressSource;
 use starling_backend::guard::remote::{Answer, Question, What};
 use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
@@ -117,6 +118,7 @@ pub struct Keeper {
     forgotten: Mutex<VecDeque<AttemptKey>>,
     cancels: Mutex<Cancels>,
     renewals: Renewals,
+    pub(super) addresses: std::sync::OnceLock<std::sync::Arc<dyn AddressSource>>,
     pub(super) secrets: std::sync::OnceLock<std::sync::Arc<dyn SecretSource>>,
     map: Mutex<NodeMap>,
     /// What is asked of Slurm seldom.
@@ -145,6 +147,7 @@ impl Keeper {
             forgotten: Mutex::default(),
             cancels: Mutex::default(),
             renewals: Renewals::default(),
+            addresses: Default::default(),
             secrets: Default::default(),
             map: Mutex::default(),
             seldom: Seldom::default(),
@@ -193,7 +196,12 @@ impl Keeper {
             live.on_line = Some(clock::now());
         }
         match what {
-            What::Ask | What::Begin | What::Outputs(_) | What::Files(_) | What::Secrets(_) => {}
+            What::Ask
+            | What::Begin
+            | What::Outputs(_)
+            | What::Files(_)
+            | What::Secrets(_)
+            | What::Addresses(_) => {}
             What::Started(started) if part.is_empty() || part == "node-0" => {
                 self.started(key, &part, started);
             }
@@ -850,6 +858,9 @@ impl Hears for Keeper {
     }
     fn secret_source(&self) -> Option<std::sync::Arc<dyn SecretSource>> {
         self.secrets.get().cloned()
+    }
+    fn address_source(&self) -> Option<std::sync::Arc<dyn AddressSource>> {
+        self.addresses.get().cloned()
     }
 }
 

@@ -256,7 +256,7 @@ impl NodeMap {
     /// What is told of the nodes beside their capacity.
     pub(super) fn news(&self) -> NodesNews {
         let out = NodesOut::of(self.left_out.iter().map(|(name, why)| (name.as_str(), why.as_str())));
-        NodesNews { images: Vec::new(), out, slurm: self.report.clone() }
+        NodesNews { images: Vec::new(), out, slurm: self.report.clone(), drivers: Default::default() }
     }
 
     fn none_up(&self) -> String {

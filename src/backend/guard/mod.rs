@@ -9,6 +9,7 @@ pub(crate) mod bring;
 mod checkpoints;
 mod courier;
 mod deadline;
+mod group_addresses;
 pub mod logs;
 mod mask;
 mod pod;
@@ -273,6 +274,7 @@ impl Guard {
         } else if clock::boot_id().ok().as_deref() != Some(self.spec.boot.as_str()) {
             return Err("the machine restarted before the job started".into());
         }
+        self.obtain_group_addresses()?;
         self.obtain_secrets()?;
         self.look();
         if self.stopping.is_some() {

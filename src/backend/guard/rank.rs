@@ -166,6 +166,7 @@ fn try_become(
     tie_to(guard)?;
     let mut spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
     super::secrets::fill(&mut spec)?;
+    super::group_addresses::fill(dir, &mut spec)?;
     let index: usize = match index.strip_prefix(WARNING) {
         Some(pid) => replace_with_warning(&mut spec, pid).map(|()| 0)?,
         None => index.parse().map_err(|_| "the rank is no number")?,

@@ -52,6 +52,8 @@ pub enum What {
     Files(TransferReport),
     /// It wants the job's secrets, encrypted for this public key. The answer has `secrets`.
     Secrets(String),
+    /// It wants the addresses of the job's groups, and names its own group's first node. The answer has `addresses`.
+    Addresses(Option<String>),
 }
 
 /// One line of a guard.
@@ -93,6 +95,9 @@ pub struct Answer {
     /// The answer to [`What::Secrets`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Result<Envelope, NoSecrets>>,
+    /// The answer to [`What::Addresses`], once every group is there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<Result<String, String>>,
 }
 
 /// Where a peer listens, in a shared file.
@@ -167,6 +172,8 @@ pub struct Told {
     pub files: Option<TransferNews>,
     /// The answer to [`What::Secrets`].
     pub secrets: Option<Result<Envelope, NoSecrets>>,
+    /// The answer to [`What::Addresses`].
+    pub addresses: Option<Result<String, String>>,
 }
 
 struct Line {
@@ -395,6 +402,7 @@ fn told(answer: Answer, asked_at: Instant) -> Told {
         master: answer.master,
         files: answer.files,
         secrets: answer.secrets,
+        addresses: answer.addresses,
     }
 }
 

@@ -7,6 +7,7 @@
 pub mod channel;
 mod collect;
 pub mod datasets;
+mod group_addresses;
 mod parts;
 mod prefetch;
 mod restore;
@@ -116,6 +117,7 @@ pub struct JobFiles {
     prefetches: Mutex<BTreeMap<u64, DropGuard>>,
     datasets: Arc<Datasets>,
     secrets: Option<Arc<dyn crate::secrets::SecretSource>>,
+    addresses: Option<Arc<dyn crate::group_addresses::AddressSource>>,
     checkouts: Semaphore,
     /// Separate from the checkouts, so that storing results never delays a start.
     outputs: Semaphore,
@@ -143,6 +145,7 @@ impl JobFiles {
             stages: Mutex::default(),
             prefetches: Mutex::default(),
             secrets: None,
+            addresses: None,
             checkouts: Semaphore::new(COPIES_AT_ONCE),
             outputs: Semaphore::new(COPIES_AT_ONCE),
             logs: Semaphore::new(COPIES_AT_ONCE),
@@ -153,7 +156,11 @@ impl JobFiles {
     /// Carries out one command. Commands must come one at a time; none of them waits for bulk work.
     pub async fn command(self: &Arc<Self>, command: BackendCommand) {
         match command {
-            BackendCommand::Start(start) if start.spec.files.is_some() || self.needs_secrets(&start.spec) => {
+            BackendCommand::Start(start)
+                if start.spec.files.is_some()
+                    || self.needs_secrets(&start.spec)
+                    || self.needs_addresses(&start.spec) =>
+            {
                 self.start(start).await
             }
             // The backend does not know the attempt yet, and the next `Start` will carry the new binding.

@@ -60,6 +60,8 @@ struct Staged {
     data: StagedData,
     /// Kept only until the backend has them.
     secrets: SecretValues,
+    /// The addresses of the job's groups.
+    addresses: Option<String>,
 }
 
 /// Why an attempt cannot start as it was asked to.
@@ -132,6 +134,7 @@ impl JobFiles {
                 let code = start.spec.code().map(|code| code.id);
                 let needed = code.is_some() || has_checkpoints || needs_folder(&workspace, &start.spec);
                 let needed = needed || !start.spec.datasets().is_empty() || self.needs_secrets(&start.spec);
+                let needed = needed || self.needs_addresses(&start.spec);
                 let dir = workspace.attempt(key);
                 if needed && blocking(move || Ok(dir.is_absent())).await.unwrap_or(true) {
                     return self.begin(workspace, *start);
@@ -149,6 +152,7 @@ impl JobFiles {
                     _checkpoint: checkpoint,
                     data: StagedData::default(),
                     secrets: SecretValues::default(),
+                    addresses: None,
                 }
             }
         };
@@ -156,6 +160,9 @@ impl JobFiles {
             Place::Workdir => name_submit_dir(&mut start.spec),
             Place::Folder(folder) => run_in(&mut start.spec, folder),
             Place::Backend { .. } => {}
+        }
+        if let Some(list) = &staged.addresses {
+            start.spec.env.insert(starling_model::group_address::VARIABLE.into(), list.clone());
         }
         start.data = staged.data.clone();
         start.secrets = std::mem::take(&mut staged.secrets);
@@ -277,8 +284,16 @@ impl JobFiles {
         }
         let checkpoint = self.restore(workspace, start, parts).await?;
         let data = self.datasets.stage(start, parts).await.map_err(NotStaged::Failed)?;
+        let addresses = self.stage_addresses(start).await?;
         let secrets = self.stage_secrets(start).await?;
-        Ok(Staged { place, restored: checkpoint_of(start), _checkpoint: checkpoint, data, secrets })
+        Ok(Staged {
+            place,
+            restored: checkpoint_of(start),
+            _checkpoint: checkpoint,
+            data,
+            secrets,
+            addresses,
+        })
     }
 
     /// Tries again while the trouble may pass: a holder that restarts, or a damaged copy that a fetch repairs.

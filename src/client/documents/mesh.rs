@@ -51,6 +51,15 @@ pub struct ClusterDocument {
     pub pue: f64,
     /// The container runtime, such as `podman` or `docker`; null if there is none.
     pub container_runtime: Option<String>,
+    /// The oldest driver and CUDA versions among the nodes of each GPU model, as far as they are known.
+    #[serde(default)]
+    pub drivers: starling_model::drivers::Drivers,
+    /// The names of the volumes that jobs may ask for.
+    #[serde(default)]
+    pub volumes: Vec<String>,
+    /// The address at which other clusters reach its nodes; null if its operator has named none.
+    #[serde(default)]
+    pub node_address: Option<String>,
     /// The GPUs by model.
     pub gpus: BTreeMap<String, GpuCount>,
     /// True if a node was declared in the configuration rather than detected, so its GPUs are virtual.
@@ -118,6 +127,9 @@ impl ClusterDocument {
             price_usd: capacity.map_or(0.0, |c| c.price_milli as f64 / 1e3),
             pue: capacity.map_or(0.0, |c| f64::from(c.pue_milli) / 1e3),
             container_runtime: capacity.and_then(|c| c.container_runtime.clone()),
+            drivers: capacity.map(|c| c.terms.drivers.clone()).unwrap_or_default(),
+            volumes: capacity.map(|c| c.terms.volumes.clone()).unwrap_or_default(),
+            node_address: capacity.and_then(|c| c.terms.node_address.clone()),
             gpus: queue.map(gpu_counts).unwrap_or_default(),
             declared: capacity.is_some_and(|c| c.nodes.iter().any(|n| n.declared)),
             cpus_free_milli: queue.map_or(0, |q| q.cpus_free.0),

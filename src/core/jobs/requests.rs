@@ -119,6 +119,7 @@ impl Peer {
             | ClientRequest::Move { job, .. }
             | ClientRequest::Release { job, .. }
             | ClientRequest::AbandonUpload { job }
+            | ClientRequest::Announce { job, .. }
             | ClientRequest::RejectCheckpoint { job, .. }
             | ClientRequest::Why { job } => self.with_birth(token, job, request),
         }
@@ -432,6 +433,9 @@ impl Peer {
             }
             ClientRequest::AbandonUpload { .. } => {
                 Task::Job(Change::Files(FilesChange::Abandon { at: self.now.wall }))
+            }
+            ClientRequest::Announce { address, .. } => {
+                Task::Job(Change::Groups(starling_model::groups::GroupsChange::Announce(address.clone())))
             }
             _ => Task::Read,
         };

@@ -6,7 +6,8 @@ use super::keys::{DATASETS, IMAGES, PLACEMENT, WEIGHTS};
 use super::read::{path, set, table};
 use super::{Config, DatasetConfig};
 use crate::access::AllowedTenants;
-use crate::input::{Field, Fields, Mistakes, words};
+use crate::group_address;
+use crate::input::{Field, Fields, Mistakes, fill, words};
 use crate::policy::{POLICIES, Term, Weights};
 use crate::report::Item;
 use crate::spec::limits::LIST_MAX;
@@ -45,6 +46,13 @@ pub(super) fn read(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
         let names = items.filter_map(|f| f.read(m, words::NAME, |t| words::name(t).then(|| t.to_owned())));
         terms.tenants = AllowedTenants(Some(names.collect()));
     }
+    terms.node_address = fields.take("node_address", m).and_then(|f| {
+        let want = "must be a host name or IP address without a port, in which {node} stands for a node, \
+                    such as {node}.hpc.example.org";
+        f.read(m, want, |text| group_address::host(text, "node").map(|_| text.trim().to_owned()))
+    });
+    config.versions.driver = fields.take("gpu_driver", m).and_then(|f| fill::version(f, m));
+    config.versions.cuda = fields.take("cuda", m).and_then(|f| fill::version(f, m));
     if let Some(field) = fields.take("datasets", m) {
         let items = field.items(m, HELD_MAX).unwrap_or_default();
         config.datasets = items.into_iter().filter_map(|f| dataset(f, m)).collect();

@@ -70,6 +70,8 @@ pub struct KubernetesBackendConfig {
     pub tolerations: Vec<String>,
     /// Models of product labels or resources that do not say enough.
     pub gpu_names: BTreeMap<String, String>,
+    /// The node label that names a rack or switch, within which gangs are kept if possible. Default none.
+    pub topology_label: Option<String>,
     /// Between two looks, 200 ms to 10 min. Default 2 s.
     pub interval: Span,
     /// An attempt that Kubernetes leaves waiting for longer is given back, 1 s to 30 days. Default 1 h.
@@ -109,6 +111,7 @@ impl Default for KubernetesBackendConfig {
             node_selector: BTreeMap::new(),
             tolerations: Vec::new(),
             gpu_names: BTreeMap::new(),
+            topology_label: None,
             interval: Span::secs(2),
             pending_max: Span::secs(3_600),
             pull_max: Span::secs(1_800),
@@ -197,6 +200,9 @@ pub(super) fn read(
         k.tolerations = items.filter_map(|f| f.read(m, want, toleration)).collect();
     }
     set(&mut k.node_selector, t.take("node_selector", m).map(|f| labels(f, m)));
+    k.topology_label = t
+        .take("topology_label", m)
+        .and_then(|f| f.read(m, words::LABEL_KEY, |key| words::label_key(key).then(|| key.to_owned())));
     set(&mut k.gpu_names, t.take("gpu_names", m).map(|f| labels(f, m)));
     let month = Span::secs(30 * 86_400);
     for (key, place, low, high) in [
@@ -254,6 +260,7 @@ pub(super) fn write(k: &KubernetesBackendConfig) -> Table {
         ("tolerations", list(&k.tolerations)),
         ("gpu_names", pairs(&k.gpu_names)),
         ("interval", span(k.interval)),
+        ("topology_label", k.topology_label.clone().map(Toml::String)),
         ("pending_max", span(k.pending_max)),
         ("pull_max", span(k.pull_max)),
         ("handover_max", span(k.handover_max)),

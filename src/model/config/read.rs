@@ -341,6 +341,7 @@ fn slurm(s: &mut SlurmBackendConfig, hosts: &mut ListenHosts, mut t: Fields, m: 
     set(&mut s.interval, t.take("interval", m).and_then(|f| span(f, m, Span::millis(200), Span::secs(600))));
     let month = DAY.scale(30, 1);
     set(&mut s.pending_max, t.take("pending_max", m).and_then(|f| span(f, m, Span::secs(1), month)));
+    set(&mut s.switch_wait, t.take("switch_wait", m).and_then(|f| span_or(f, "off", m, Span::secs(1), DAY)));
     set(&mut s.guard_listen, t.take("guard_listen", m).and_then(|f| listen(f, 0, hosts, m)));
     s.guard_host = t.take("guard_host", m).and_then(|f| host_port(f, m));
     let signals = ["TERM", "USR1", "USR2", "HUP", "INT", "CONT"].map(|name| (name, name));

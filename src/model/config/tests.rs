@@ -34,6 +34,9 @@ advertise = ["gpu1.example.com:7420", "10.0.0.7:7420", "[2001:db8::1]:7420"]
 price_per_gpu_hour = 2.5
 pue = 1.2
 replicas = 5
+node_address = "{node}.fra.example.com"
+gpu_driver = "535.104.05"
+cuda = 12.10
 [labels]
 net = "ib"
 [api]
@@ -91,6 +94,7 @@ partition = "gpu,big"
 interval = "5s"
 guard_listen = "0.0.0.0:7422"
 notice_signal = "USR1"
+switch_wait = "off"
 [slurm.options]
 nice = "10"
 [slurm.gpu_names]
@@ -102,6 +106,7 @@ pod_groups = false
 pull_secrets = ["one", "two"]
 tolerations = "team=ml:NoSchedule"
 pull_max = "2h"
+topology_label = "example.com/rack"
 handover_max = "20m"
 shared_claim = "starling-data"
 shared_path = "/var/lib/starling"

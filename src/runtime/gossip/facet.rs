@@ -199,6 +199,8 @@ fn capacity(all: &CapacityReport) -> String {
         text = json(&less);
         if text.len() > VALUE_BYTES_MAX {
             less.nodes_out = all.nodes_out.counted();
+            // The cluster itself still refuses a tenant that may not use a volume.
+            less.terms.volume_tenants.clear();
             text = json(&less);
         }
     }
@@ -223,6 +225,10 @@ fn check_capacity(c: &CapacityReport) -> Result<(), String> {
     terms.compliance.iter().try_for_each(|domain| plain("compliance", domain))?;
     at_most("allowed tenants", terms.tenants.0.iter().flatten().count() as u64, 1_024)?;
     terms.tenants.0.iter().flatten().try_for_each(|tenant| plain("tenant", tenant))?;
+    at_most("volumes", terms.volumes.len().max(terms.volume_tenants.len()) as u64, 256)?;
+    at_most("drivers", terms.drivers.len() as u64, 256)?;
+    let mut names = terms.volumes.iter().chain(terms.drivers.keys()).chain(&terms.node_address);
+    names.try_for_each(|name| plain("volume, GPU model or node address", name))?;
     at_most("object stores", terms.stores.len() as u64, 64)?;
     for store in &terms.stores {
         let mut names =

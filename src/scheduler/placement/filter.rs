@@ -115,6 +115,10 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     if (spec.image.is_some() || spec.run == Run::Image) && capacity.container_runtime.is_none() {
         no(Reason::NoImages)?;
     }
+    let accepts = |model: &str| names.iter().zip(does.0).any(|(name, does)| *does && name == model);
+    for unmet in super::requirements::unmet(spec, capacity, accepts) {
+        no(Reason::Requirement(unmet))?;
+    }
     if let Some(most) = wish.price_max_milli.filter(|most| capacity.price_milli > *most) {
         no(Reason::Price { most, have: capacity.price_milli })?;
     }

@@ -229,7 +229,7 @@ pub enum Reason {
         /// Place in its queue from 0, once it has answered.
         ahead: Option<u32>,
     },
-    /// The job has files or secrets, and the cluster runs a version that cannot provide them.
+    /// The job has files, secrets or requirements, and the cluster runs a version that cannot provide them.
     NeedsUpgrade,
     /// The stored datasets that the cluster lacks are larger than its cache.
     CacheTooSmall {
@@ -248,6 +248,8 @@ pub enum Reason {
         /// The job's tenant.
         tenant: String,
     },
+    /// It lacks a volume or a driver version that the job requires.
+    Requirement(super::Unmet),
 }
 
 impl Reason {
@@ -263,6 +265,7 @@ impl Reason {
             Self::Partition { .. } => "partition",
             Self::Feature { .. } => "feature",
             Self::Compliance { .. } => "compliance",
+            Self::Requirement(unmet) => unmet.code(),
             Self::NoImages => "no-images",
             Self::NeedsUpgrade => "needs-upgrade",
             Self::GpuModel { .. } => "gpu-model",
@@ -314,6 +317,7 @@ impl Reason {
             Self::Zone { .. }
             | Self::NoImages
             | Self::NeedsUpgrade
+            | Self::Requirement(_)
             | Self::Partition { .. }
             | Self::Feature { .. } => 3,
             Self::Label { .. } | Self::DataAbsent { cut: false, .. } | Self::CacheTooSmall { .. } => 2,
@@ -339,7 +343,7 @@ fn or_none(list: &[String]) -> String {
 }
 
 /// The first few of a list in words.
-fn some(list: &[String]) -> String {
+pub(super) fn some(list: &[String]) -> String {
     let first: Vec<&str> = list.iter().take(8).map(String::as_str).collect();
     let more = list.len() - first.len();
     let tail = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -383,9 +387,10 @@ impl fmt::Display for Reason {
             Self::Compliance { wanted, have } => {
                 write!(f, "must stay in compliance domain {wanted}; is in: {}", or_none(have))
             }
-            Self::NeedsUpgrade => {
-                f.write_str("runs a version that cannot provide the job's files or secrets: upgrade it")
-            }
+            Self::NeedsUpgrade => f.write_str(
+                "runs a version that cannot provide the job's files, secrets, volumes, shm_size or minimum driver: upgrade it",
+            ),
+            Self::Requirement(unmet) => write!(f, "{unmet}"),
             Self::NoImages => f.write_str("runs no images: neither podman nor docker is installed"),
             Self::GpuModel { wanted, have } => {
                 let have = if have.is_empty() { "no GPU".to_owned() } else { have.join(", ") };

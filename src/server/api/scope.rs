@@ -63,9 +63,12 @@ impl Api {
             | RejectCheckpoint { job, .. } => self.require_control_of(&self.visible_record(*job).await?),
             TenantGet { tenant } => self.require_sight(tenant),
             Diagnose => self.require(Permission::AdministerCluster),
-            ConfirmLost { .. } | TenantSet { .. } | TenantReclaim { .. } | Census(_) | Object(_) => {
-                self.require(Permission::Administer)
-            }
+            ConfirmLost { .. }
+            | TenantSet { .. }
+            | TenantReclaim { .. }
+            | Census(_)
+            | Object(_)
+            | Announce { .. } => self.require(Permission::Administer),
         }
     }
 

@@ -178,6 +178,8 @@ fn details(c: &ClusterDocument) -> Markup {
                 @if c.declared { ", with virtual nodes" }
             }
             dt { "Container runtime" } dd { (c.container_runtime.as_deref().unwrap_or("none")) }
+            @if !c.drivers.is_empty() { dt { "Drivers" } dd { (starling_model::drivers::describe(&c.drivers)) } }
+            @if !c.volumes.is_empty() { dt { "Volumes" } dd { (c.volumes.join(", ")) } }
             dt { "Price" } dd { (format!("{:.2} USD per GPU hour, PUE {:.2}", c.price_usd, c.pue)) }
             dt { "Version" } dd { (c.version.as_deref().unwrap_or("unknown")) }
             @for (label, load) in [("CPU load", c.cpu_use), ("GPU load", c.gpu_use)] {

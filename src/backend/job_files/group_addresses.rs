@@ -1,0 +1,38 @@
+//! The last step of staging for a group on the local backend: it waits for the addresses of the job's other groups.
+
+use std::sync::Arc;
+
+use starling_model::JobSpec;
+use starling_model::group_address::VARIABLE;
+use starling_protocol::api::StartCommand;
+
+use super::JobFiles;
+use super::staging::NotStaged;
+use crate::group_addresses::{ASK_EVERY, AddressSource};
+
+impl JobFiles {
+    /// Lets groups learn each other's addresses. Call this before the backend's `adopt`.
+    pub fn with_addresses(self, source: Arc<dyn AddressSource>) -> Self {
+        self.backend.serve_addresses(source.clone());
+        Self { addresses: Some(source), ..self }
+    }
+
+    /// Whether an attempt of this job needs this step. Guards that have a line wait by themselves.
+    pub(super) fn needs_addresses(&self, spec: &JobSpec) -> bool {
+        spec.env.contains_key(VARIABLE) && !self.backend.guards_fetch_secrets()
+    }
+
+    /// Staging is cancelled if the attempt is stopped meanwhile.
+    pub(super) async fn stage_addresses(&self, start: &StartCommand) -> Result<Option<String>, NotStaged> {
+        let Some(source) = self.addresses.as_ref().filter(|_| self.needs_addresses(&start.spec)) else {
+            return Ok(None);
+        };
+        let this_machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        loop {
+            if let Some(list) = source.addresses(start.key, Some(this_machine.clone())).await {
+                return list.map(Some).map_err(NotStaged::Impossible);
+            }
+            tokio::time::sleep(ASK_EVERY).await;
+        }
+    }
+}
