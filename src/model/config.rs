@@ -310,6 +310,8 @@ pub struct SlurmBackendConfig {
     pub guard_host: Option<String>,
     /// Signal that gives notice. Default `TERM`.
     pub notice_signal: String,
+    /// The program that runs images, or `off`. Default none: apptainer or singularity from PATH.
+    pub apptainer: Option<String>,
 }
 
 impl Default for SlurmBackendConfig {
@@ -332,6 +334,7 @@ impl Default for SlurmBackendConfig {
             guard_listen: any(0),
             guard_host: None,
             notice_signal: "TERM".into(),
+            apptainer: None,
         }
     }
 }

@@ -1,7 +1,12 @@
 //! `#SBATCH` lines: what they say, by line and long name. Pure; what is made of them is decided elsewhere.
 
+mod names;
+mod script;
+
 use starling_base::Span;
 
+use self::names::{FLAGS, SHORT, full_name, takes_value};
+pub use self::script::Script;
 use super::spec::{Run, WarnSignal};
 
 /// One option of one `#SBATCH` line.
@@ -9,131 +14,11 @@ use super::spec::{Run, WarnSignal};
 pub struct Directive {
     /// Line, from 1.
     pub line: usize,
-    /// Long name without dashes.
+    /// Long name without dashes, in full where it was abbreviated.
     pub name: String,
     /// Its value; empty for a flag.
     pub value: String,
 }
-
-/// Short options, their long names, and whether they take a value.
-const SHORT: &[(char, &str, bool)] = &[
-    ('A', "account", true),
-    ('a', "array", true),
-    ('B', "extra-node-info", true),
-    ('b', "begin", true),
-    ('C', "constraint", true),
-    ('c', "cpus-per-task", true),
-    ('D', "chdir", true),
-    ('d', "dependency", true),
-    ('e', "error", true),
-    ('F', "nodefile", true),
-    ('G', "gpus", true),
-    ('H', "hold", false),
-    ('i', "input", true),
-    ('J', "job-name", true),
-    ('k', "no-kill", false),
-    ('L', "licenses", true),
-    ('M', "clusters", true),
-    ('m', "distribution", true),
-    ('N', "nodes", true),
-    ('n', "ntasks", true),
-    ('O', "overcommit", false),
-    ('o', "output", true),
-    ('p', "partition", true),
-    ('q', "qos", true),
-    ('Q', "quiet", false),
-    ('S', "core-spec", true),
-    ('s', "oversubscribe", false),
-    ('t', "time", true),
-    ('v', "verbose", false),
-    ('W', "wait", false),
-    ('w', "nodelist", true),
-    ('x', "exclude", true),
-];
-
-/// Long options that are flags, or whose value is given with `=` only.
-const FLAGS: &[&str] = &[
-    "contiguous",
-    "exclusive",
-    "hold",
-    "ignore-pbs",
-    "no-kill",
-    "no-requeue",
-    "no-upload",
-    "overcommit",
-    "oversubscribe",
-    "parsable",
-    "propagate",
-    "quiet",
-    "reboot",
-    "requeue",
-    "spread-job",
-    "test-only",
-    "use-min-nodes",
-    "verbose",
-    "wait",
-    "get-user-env",
-    "nice",
-    "share",
-];
-
-/// Long options with a value that no short one stands for. A line of a script may have others, for Slurm to judge.
-const VALUES: &[&str] = &[
-    "acctg-freq",
-    "batch",
-    "bb",
-    "bbf",
-    "cluster-constraint",
-    "comment",
-    "container",
-    "core-spec",
-    "cores-per-socket",
-    "cpu-freq",
-    "cpus-per-gpu",
-    "deadline",
-    "delay-boot",
-    "export",
-    "export-file",
-    "gid",
-    "gpu-bind",
-    "gpu-freq",
-    "gpus-per-node",
-    "gpus-per-socket",
-    "gpus-per-task",
-    "gres",
-    "gres-flags",
-    "hint",
-    "kill-on-invalid-dep",
-    "mail-type",
-    "mail-user",
-    "mem",
-    "mem-bind",
-    "mem-per-cpu",
-    "mem-per-gpu",
-    "mincpus",
-    "network",
-    "ntasks-per-core",
-    "ntasks-per-gpu",
-    "ntasks-per-node",
-    "ntasks-per-socket",
-    "open-mode",
-    "power",
-    "prefer",
-    "priority",
-    "profile",
-    "reservation",
-    "signal",
-    "sockets-per-node",
-    "switches",
-    "thread-spec",
-    "threads-per-core",
-    "time-min",
-    "tmp",
-    "uid",
-    "wait-all-nodes",
-    "wckey",
-    "wrap",
-];
 
 /// What follows `sbatch` on a command line.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -156,8 +41,8 @@ impl CommandLine {
             }
             let mut one = vec![word.clone()];
             if let Some(long) = word.strip_prefix("--") {
-                let name = long.split('=').next().unwrap_or_default();
-                let takes = VALUES.contains(&name) || SHORT.iter().any(|(_, n, takes)| *takes && *n == name);
+                let name = full_name(long.split('=').next().unwrap_or_default())?;
+                let takes = takes_value(name);
                 if !takes && !FLAGS.contains(&name) {
                     return Err(format!("--{name}: not an option of sbatch that is known here"));
                 }
@@ -166,10 +51,7 @@ impl CommandLine {
                     at += 1;
                     one = vec![format!("--{name}={value}")];
                 }
-            } else if SHORT
-                .iter()
-                .any(|(s, _, takes)| *takes && word.get(1..) == Some(s.encode_utf8(&mut [0; 4])))
-            {
+            } else if word.find(|c| SHORT.iter().any(|(s, _, takes)| *takes && *s == c)) == Some(word.len() - 1) {
                 one.push(all.get(at).ok_or(format!("{word}: its value is missing"))?.clone());
                 at += 1;
             }
@@ -224,16 +106,19 @@ pub fn directives(script: &str) -> (Vec<Directive>, Vec<(usize, String)>) {
         if !trimmed.starts_with('#') {
             break;
         }
-        let Some(rest) = trimmed.strip_prefix("#SBATCH") else { continue };
-        if !rest.starts_with([' ', '\t']) {
-            continue;
-        }
+        let Some(rest) = directive_text(text) else { continue };
         match words(rest) {
             Some(all) => options(line, &all, &mut found, &mut unread),
             None => unread.push((line, format!("a quote is not closed: {}", rest.trim()))),
         }
     }
     (found, unread)
+}
+
+/// What follows the keyword on a directive's line. sbatch looks only at the first column, and still reads `#SLURM`.
+fn directive_text(line: &str) -> Option<&str> {
+    let former = || line.strip_prefix("#SLURM").filter(|rest| rest.trim_start().starts_with('-'));
+    line.strip_prefix("#SBATCH").filter(|rest| rest.starts_with([' ', '\t', '-'])).or_else(former)
 }
 
 /// The script of a job that brings `#SBATCH` lines.
@@ -289,14 +174,14 @@ fn words(text: &str) -> Option<Vec<String>> {
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
         match (quote, c) {
-            (Some(q), c) if c == q => quote = None,
-            (Some(_), c) => word.push(c),
-            (None, '"' | '\'') => (quote, begun) = (Some(c), true),
-            (None, '\\') => {
+            (_, '\\') => {
                 begun = true;
                 word.extend(chars.next());
             }
-            (None, '#') if !begun => break,
+            (Some(q), c) if c == q => quote = None,
+            (Some(_), c) => word.push(c),
+            (None, '"' | '\'') => (quote, begun) = (Some(c), true),
+            (None, '#') => break,
             (None, c) if c.is_whitespace() => {
                 if begun {
                     all.push(std::mem::take(&mut word));
@@ -322,30 +207,40 @@ fn options(line: usize, words: &[String], found: &mut Vec<Directive>, unread: &m
             found.push(Directive { line, name: name.to_owned(), value });
         };
         if let Some(long) = word.strip_prefix("--") {
-            match long.split_once('=') {
-                Some((name, value)) => push(name, value.to_owned()),
-                None if FLAGS.contains(&long) => push(long, String::new()),
-                None => match words.next_if(|w| !w.starts_with("--")) {
-                    Some(value) => push(long, value.clone()),
-                    None => push(long, String::new()),
-                },
-            }
+            let (typed, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
+            let name = full_name(typed).unwrap_or_else(|why| {
+                unread.push((line, why));
+                typed
+            });
+            let value = match value {
+                None if !FLAGS.contains(&name) => words.next_if(|w| !w.starts_with("--")).map(String::as_str),
+                given => given,
+            };
+            push(name, value.unwrap_or_default().to_owned());
             continue;
         }
-        let mut short = word.strip_prefix('-').unwrap_or_default().chars();
-        let known = short.next().and_then(|c| SHORT.iter().find(|(s, ..)| *s == c));
-        let Some((_, name, takes)) = known else {
-            unread.push((line, word.clone()));
-            continue;
+        // Flags may be joined, as in `-HN2`.
+        let mut letters = word.strip_prefix('-').unwrap_or_default().chars();
+        let is_read = loop {
+            let Some((_, name, takes)) = letters.next().and_then(|c| SHORT.iter().find(|(s, ..)| *s == c)) else {
+                break false;
+            };
+            match (takes, letters.as_str()) {
+                (false, "") => push(name, String::new()),
+                (false, _) => {
+                    push(name, String::new());
+                    continue;
+                }
+                (true, "") => match words.next() {
+                    Some(value) => push(name, value.clone()),
+                    None => break false,
+                },
+                (true, value) => push(name, value.trim_start_matches('=').to_owned()),
+            }
+            break true;
         };
-        let rest: String = short.collect();
-        match (takes, rest.is_empty()) {
-            (false, _) => push(name, String::new()),
-            (true, false) => push(name, rest.trim_start_matches('=').to_owned()),
-            (true, true) => match words.next() {
-                Some(value) => push(name, value.clone()),
-                None => unread.push((line, word.clone())),
-            },
+        if !is_read {
+            unread.push((line, word.clone()));
         }
     }
 }
@@ -400,6 +295,32 @@ mod tests {
                 (9, "requeue", ""),
             ])
         );
+    }
+
+    /// Each expectation is what `sbatch --verbose --test-only` of Slurm 22.05 and 24.11 reports.
+    #[test]
+    fn every_spelling_that_sbatch_accepts_is_read() {
+        for (line, wanted) in [
+            ("#SBATCH --arr=1-3 --job short", vec!["array=1-3", "job-name=short"]),
+            ("#SBATCH --tasks=2 --exclus --mem 5", vec!["ntasks-per-node=2", "exclusive=", "mem=5"]),
+            ("#SBATCH --container-image=x", vec!["container-image=x"]),
+            ("#SBATCH --time=5#minutes --mem=1", vec!["time=5"]),
+            (r#"#SBATCH -J "a#\"b" --wckey=c\#d"#, vec!["job-name=a#\"b", "wckey=c#d"]),
+            ("#SBATCH -HN2", vec!["hold=", "nodes=2"]),
+            ("#SBATCH--mem=5", vec!["mem=5"]),
+            ("#SLURM --mem=5", vec!["mem=5"]),
+            ("  #SBATCH --mem=5", vec![]),
+        ] {
+            let (found, unread) = directives(line);
+            let found: Vec<String> = found.iter().map(|d| format!("{}={}", d.name, d.value)).collect();
+            assert_eq!(found, wanted, "{line}");
+            assert!(unread.is_empty(), "{line}: {unread:?}");
+        }
+        let unread = directives("#SBATCH --exclu=x").1;
+        assert_eq!(unread, [(1, "--exclu is ambiguous: it may mean --exclude, --exclusive".to_owned())]);
+        let line = CommandLine::read(&["--part", "big", "-HN", "2", "f"].map(str::to_owned)).expect("read");
+        let options: Vec<_> = line.options.iter().map(|d| (d.name.as_str(), d.value.as_str())).collect();
+        assert_eq!(options, [("partition", "big"), ("hold", ""), ("nodes", "2")]);
     }
 
     #[test]

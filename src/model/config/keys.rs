@@ -190,6 +190,7 @@ pub(super) const SLURM: &[Key] = &[
     key("guard_listen"),
     key("guard_host"),
     key("notice_signal"),
+    key("apptainer"),
 ];
 pub(super) const SLURM_TENANTS: &[Key] = &[key("account"), key("qos"), key("user")];
 pub(super) const KUBERNETES: &[Key] = &[

@@ -347,6 +347,8 @@ fn slurm(s: &mut SlurmBackendConfig, hosts: &mut ListenHosts, mut t: Fields, m: 
     let signals = ["TERM", "USR1", "USR2", "HUP", "INT", "CONT"].map(|name| (name, name));
     let signal = t.take("notice_signal", m).and_then(|f| f.word(m, &signals));
     set(&mut s.notice_signal, signal.map(str::to_owned));
+    let program = |t: &str| (words::absolute(t) || t == "off").then(|| t.to_owned());
+    s.apptainer = t.take("apptainer", m).and_then(|f| f.read(m, "must be an absolute path or off", program));
     super::slurm_access::read(s, &mut t, m);
     t.finish(m, SLURM, &[("partitions", "write partition, with commas between")]);
 }

@@ -95,6 +95,7 @@ interval = "5s"
 guard_listen = "0.0.0.0:7422"
 notice_signal = "USR1"
 switch_wait = "off"
+apptainer = "/opt/apptainer/bin/apptainer"
 [slurm.options]
 nice = "10"
 [slurm.gpu_names]

@@ -187,6 +187,7 @@ fn slurm(c: &Config) -> Table {
         ("guard_listen", Some(text(s.guard_listen.to_string()))),
         ("guard_host", s.guard_host.as_ref().map(text)),
         ("notice_signal", Some(text(&s.notice_signal))),
+        ("apptainer", s.apptainer.as_ref().map(text)),
     ])
 }
 
