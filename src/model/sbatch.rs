@@ -51,7 +51,9 @@ impl CommandLine {
                     at += 1;
                     one = vec![format!("--{name}={value}")];
                 }
-            } else if word.find(|c| SHORT.iter().any(|(s, _, takes)| *takes && *s == c)) == Some(word.len() - 1) {
+            } else if word.find(|c| SHORT.iter().any(|(s, _, takes)| *takes && *s == c))
+                == Some(word.len() - 1)
+            {
                 one.push(all.get(at).ok_or(format!("{word}: its value is missing"))?.clone());
                 at += 1;
             }
@@ -207,7 +209,8 @@ fn options(line: usize, words: &[String], found: &mut Vec<Directive>, unread: &m
             found.push(Directive { line, name: name.to_owned(), value });
         };
         if let Some(long) = word.strip_prefix("--") {
-            let (typed, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
+            let (typed, value) =
+                long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
             let name = full_name(typed).unwrap_or_else(|why| {
                 unread.push((line, why));
                 typed
@@ -222,7 +225,8 @@ fn options(line: usize, words: &[String], found: &mut Vec<Directive>, unread: &m
         // Flags may be joined, as in `-HN2`.
         let mut letters = word.strip_prefix('-').unwrap_or_default().chars();
         let is_read = loop {
-            let Some((_, name, takes)) = letters.next().and_then(|c| SHORT.iter().find(|(s, ..)| *s == c)) else {
+            let Some((_, name, takes)) = letters.next().and_then(|c| SHORT.iter().find(|(s, ..)| *s == c))
+            else {
                 break false;
             };
             match (takes, letters.as_str()) {

@@ -84,7 +84,10 @@ mod tests {
             assert_eq!((ran.status.code(), ran.stdout.as_slice()), (Some(code), &b"name|a b|1\n"[..]));
             let run = Run::Argv(argv);
             assert_eq!(directives(batch_script(&run).expect(first)), directives(&text));
-            assert_eq!(Script::of(&run), Some(Script { text: &text, interpreter, arguments: &["a b".into()] }));
+            assert_eq!(
+                Script::of(&run),
+                Some(Script { text: &text, interpreter, arguments: &["a b".into()] })
+            );
         }
     }
 
