@@ -46,6 +46,7 @@ mod secrets;
 mod speed;
 mod tenants;
 mod told;
+mod topology;
 
 use std::process::{Command, ExitCode};
 use std::sync::Mutex;
@@ -84,6 +85,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::a_training_script_runs_and_its_results_outlive_the_cluster,
     files::the_outputs_of_a_failed_gang_are_merged,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
+    topology::gangs_keep_to_one_rack_and_groups_find_each_other,
     files::a_pod_keeps_its_outputs_until_its_peer_is_back,
     files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,
     checkpoints::a_deleted_pod_hands_its_last_snapshot_to_a_restarted_peer,

@@ -35,6 +35,7 @@ mod secrets;
 #[path = "../kubernetes/speed.rs"]
 #[allow(dead_code, reason = "shared with the Kubernetes tests, which use more of it")]
 mod speed;
+mod topology;
 
 use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
@@ -80,6 +81,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::the_ranks_of_a_failed_gang_leave_their_outputs,
     files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,
     secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
+    topology::gangs_keep_to_one_switch_and_groups_find_each_other,
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,
     mesh::partitions_and_features_are_told_and_decide_where,

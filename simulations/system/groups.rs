@@ -60,3 +60,31 @@ fn groups_run_in_two_clusters_and_begin_again_together() {
     assert_eq!(ended(state, &id)["state"], json!("cancelled"));
     assert_eq!(ended(state, &format!("{id}.left"))["state"], json!("cancelled"));
 }
+
+/// The operators name driver versions and an address. A group at a cluster without an address still learns the other's.
+#[test]
+fn groups_learn_addresses_and_jobs_get_the_driver_that_they_ask_for() {
+    let alpha = "node_address = \"alpha.test\"\ngpu_driver = \"550.54.15\"\ncuda = \"12.4\"\n";
+    let mesh = Mesh::start([
+        Plan { keys: alpha.into(), ..Plan::new("alpha") },
+        Plan { keys: "cuda = 12.2\n".into(), gpu: "L4", ..Plan::new("beta") },
+    ]);
+    let state = mesh.state("beta");
+    let groups = "communication: async\ngroups:\n- {name: learner, resources: {gpu: A100-80G}}\n\
+                  - {name: actor, resources: {gpu: L4}}\nrun: echo $STARLING_GROUP_ADDRESSES\n";
+    let id = submit(state, groups);
+    succeeded(state, &id);
+    for group in ["learner", "actor"] {
+        assert_eq!(cli(state, &["logs", &format!("{id}.{group}")]).ok().out.trim(), "learner=alpha.test");
+    }
+
+    let listed = cli(state, &["clusters"]).ok().out;
+    assert!(listed.contains("alpha has A100-80G: driver 550.54.15, CUDA 12.4"), "{listed}");
+    let id = submit(state, "run: 'true'\nresources: {gpus: 1}\nmin_cuda: 12.3\n");
+    assert_eq!(of_attempts(&succeeded(state, &id), "cluster"), ["alpha"]);
+    let id = submit(state, "run: 'true'\nresources: {gpus: 1}\nmin_cuda: 12.3\nhold: true\n");
+    let why = cli(state, &["why", &id]).ok().out;
+    assert!(why.contains("has CUDA 12.2 on L4 nodes, but the job needs 12.3 or newer"), "{why}");
+    let (_, error) = try_submit(state, "run: x\nvolumes: scratch\n", None).expect_err("nobody offers it");
+    assert!(format!("{error:?}").contains("does not offer the volume scratch"), "{error:?}");
+}

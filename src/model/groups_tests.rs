@@ -309,3 +309,30 @@ fn two_epochs_never_run_at_once_whoever_acts_on_what_it_knows() {
     let found = (1..=2_000).find(|seed| Walk::walk(true, *seed).0.is_some());
     assert!(found.is_some(), "an owner that guesses is not noticed");
 }
+
+#[test]
+fn addresses_are_listed_once_every_group_has_announced_or_started() {
+    use crate::group_address::list;
+    let begin = |index| {
+        let begin = GroupsChange::Begin { epoch: Epoch(2), placement: at("c"), clusters: Vec::new() };
+        after(parent().group(index).expect("a group"), &[Change::Groups(begin)])
+    };
+    let announce = |epoch, host: Option<&str>| {
+        Change::Groups(GroupsChange::Announce(GroupAddress {
+            epoch: Epoch(epoch),
+            host: host.map(Into::into),
+        }))
+    };
+    assert_eq!(begin(0).apply(&announce(1, Some("stale"))), Err(Refused::Stale(Epoch(1))));
+    let left = after(begin(0), &[announce(2, Some("n1.eu")), announce(2, Some("n2.eu"))]);
+    let stored = serde_json::to_string(&left.group_of).expect("JSON");
+    assert!(stored.ends_with(r#""address":{"epoch":2,"host":"n1.eu"}}"#), "{stored}");
+    let right = after(begin(1), &[announce(2, None)]);
+    let listed = |epoch, third| list(Epoch(epoch), [("left", &left), ("right", &right), ("third", third)]);
+    let (waiting, announced) = (begin(2), after(begin(2), &[announce(2, Some("fd00::3"))]));
+    let older = after(begin(2), &[Change::Started { epoch: Epoch(2), at: WallTime(3), nodes: None }]);
+    assert_eq!(listed(2, &waiting), None);
+    assert_eq!(listed(2, &announced).as_deref(), Some("left=n1.eu,third=fd00::3"));
+    assert_eq!(listed(2, &older).as_deref(), Some("left=n1.eu"));
+    assert_eq!(listed(3, &announced), None, "the next attempt has other nodes");
+}

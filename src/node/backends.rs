@@ -112,6 +112,7 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     (config.isolation, config.state) = (settings.isolation.clone(), Some(settings.state.clone()));
     config.credentials = credentials(settings).into_iter().chain(wish.token.clone()).collect();
     config.gpu_names.clone_from(&wish.gpu_names);
+    config.switch_wait = wish.switch_wait;
     (config.interval, config.pending_max) = (wish.interval, wish.pending_max);
     (config.listen, config.host) =
         (guard_listen(wish.guard_listen, wish.guard_host.as_deref()), wish.guard_host.clone());

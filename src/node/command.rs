@@ -304,6 +304,10 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.nodes.clone_from(&config.nodes);
     settings.terms.clone_from(&config.terms);
     settings.versions.clone_from(&config.versions);
+    for (name, volume) in config.kubernetes.volumes.iter().filter(|(_, volume)| !volume.tenants.is_empty()) {
+        let tenants = starling_model::access::AllowedTenants(Some(volume.tenants.iter().cloned().collect()));
+        settings.terms.volume_tenants.insert(name.clone(), tenants);
+    }
     settings.s3.clone_from(&config.s3);
     settings.bandwidth.clone_from(&config.bandwidth);
     settings.datasets.clone_from(&config.datasets);

@@ -11,6 +11,8 @@ pub mod groups;
 mod index;
 mod reason;
 mod requirements;
+#[cfg(test)]
+mod requirements_tests;
 pub mod score;
 mod site;
 #[cfg(test)]

@@ -44,6 +44,8 @@ pub struct SlurmConfig {
     pub interval: Span,
     /// An attempt that Slurm leaves waiting for longer is given back.
     pub pending_max: Span,
+    /// How long a gang waits for nodes under one switch; none means that it does not ask.
+    pub switch_wait: Option<Span>,
     /// Where guards are listened to.
     pub listen: SocketAddr,
     /// Name or address at which nodes reach this machine; none means its host name.
@@ -84,6 +86,7 @@ impl SlurmConfig {
             gpu_names: BTreeMap::new(),
             interval: Span::secs(2),
             pending_max: Span::secs(3_600),
+            switch_wait: None,
             listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             host: None,
             notice_signal: None,

@@ -25,6 +25,7 @@ mod prepare;
 pub mod rest;
 mod rest_submission;
 mod seldom;
+mod switches;
 mod users;
 
 use std::collections::BTreeMap;

@@ -369,6 +369,7 @@ fn options(
             put(&mut all, name, value.clone());
         }
     }
+    super::switches::ask(&mut all, spec, config.switch_wait);
     all
 }
 

@@ -26,6 +26,11 @@ pub(super) fn body(version: u32, job: &Submission) -> Option<Value> {
         let whole = value.parse::<u64>().ok();
         let (key, value) = match name.as_str() {
             "partition" | "account" | "qos" | "reservation" => (name.as_str(), json!(value)),
+            "switches" => {
+                let (count, wait) = super::switches::read(value)?;
+                fields.extend(wait.map(|seconds| ("wait_for_switch".to_owned(), json!(seconds))));
+                ("required_switches", json!(count))
+            }
             "constraint" => ("constraints", json!(value)),
             "nodes" if objects => ("nodes", json!(whole.map(|n| format!("{n}-{n}"))?)),
             "nodes" => ("nodes", json!([whole?, whole?])),

@@ -440,6 +440,14 @@ mod tests {
     }
 
     #[test]
+    fn the_question_for_addresses_and_its_answer_keep_their_format() {
+        let what = serde_json::from_str::<What>(r#"{"addresses":"n1"}"#).expect("a question");
+        assert_eq!(what, What::Addresses(Some("n1".into())));
+        let answer = serde_json::from_str(r#"{"nonce":"n","addresses":{"Ok":"a=n1"}}"#).expect("an answer");
+        assert_eq!(told(answer, Instant(0)).addresses, Some(Ok("a=n1".into())));
+    }
+
+    #[test]
     fn a_renewal_is_never_taken_for_younger_than_it_is() {
         let answer = Answer { age_us: Some(3_000_000), ..Answer::default() };
         assert_eq!(told(answer, Instant(10_000_000)).renewed_at, Some(Instant(7_000_000)));

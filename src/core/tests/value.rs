@@ -87,6 +87,21 @@ fn a_job_with_secrets_has_version_10() {
 }
 
 #[test]
+fn a_job_with_requirements_has_version_11() {
+    use starling_model::drivers::Version;
+    let golden = [&[11], include_str!("value_requirements.golden").trim_end().as_bytes()].concat();
+    let mut record = after(&record(), &[place(1), publish("one")]);
+    Arc::make_mut(&mut record.spec).requirements = starling_model::requirements::Requirements {
+        volumes: vec!["scratch".into()],
+        shm_size: Some(starling_base::Bytes::gib(1)),
+        min_driver: Version::parse("535.104.05"),
+        min_cuda: Version::parse("12.4"),
+    };
+    assert_eq!(String::from_utf8_lossy(&written(&record)), String::from_utf8_lossy(&golden));
+    assert_eq!(read(&golden), Ok(record));
+}
+
+#[test]
 fn a_value_of_version_9_is_read_and_written_as_it_was() {
     let golden = [&[9], include_str!("value_checkpoints.golden").trim_end().as_bytes()].concat();
     let mut record = record();

@@ -46,3 +46,31 @@ pub(super) fn render(needs: &Requirements) -> impl Iterator<Item = (String, Valu
     ];
     keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::spec_input::{parse_spec, render_spec};
+
+    #[test]
+    fn requirements_are_read_and_written_back() {
+        let text = "run: x\nresources: {gpus: 1}\nvolumes: [a, b-2, a]\nshm_size: 2G\nmin_driver: 535.104.05\nmin_cuda: 12.10";
+        let spec = parse_spec(text.as_bytes()).expect("a job").spec;
+        let expected =
+            r#"{"volumes":["a","b-2"],"shm_size":2147483648,"min_driver":"535.104.05","min_cuda":"12.10"}"#;
+        assert_eq!(serde_json::to_string(&spec.requirements).expect("JSON"), expected);
+        assert_eq!(parse_spec(render_spec(&spec).as_bytes()).expect("the same job").spec, spec);
+    }
+
+    #[test]
+    fn each_mistake_says_what_would_be_right() {
+        for (text, expected) in [
+            ("volumes: ['/data:/data']", "a volume's name"),
+            ("shm_size: 0M", "from 1M"),
+            ("min_cuda: 12.4", "only to a job with GPUs"),
+            ("resources: {gpus: 1}\nmin_driver: '>=535'", "must be a version"),
+        ] {
+            let error = parse_spec(format!("run: x\n{text}").as_bytes()).expect_err(text);
+            assert!(format!("{error:?}").contains(expected), "{error:?}");
+        }
+    }
+}

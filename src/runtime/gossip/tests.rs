@@ -283,6 +283,17 @@ fn the_pinned_chitchat_still_panics_on_a_key_that_is_not_ascii() {
 }
 
 #[test]
+fn a_clusters_volumes_drivers_and_address_keep_their_format() {
+    let stored = serde_json::json!({
+        "compliance": [], "tariff_milli": 0, "egress_milli": 0, "egress_to_milli": {},
+        "volumes": ["scans"], "volume_tenants": { "scans": ["clinic"] }, "node_address": "{node}.eu",
+        "drivers": { "H100": { "driver": "550.54.15", "cuda": "12.4" } },
+    });
+    let terms: starling_model::report::Terms = serde_json::from_value(stored.clone()).expect("readable");
+    assert_eq!(serde_json::to_value(terms).expect("json"), stored);
+}
+
+#[test]
 fn a_clusters_allowed_tenants_keep_their_format() {
     use starling_model::report::Terms;
     let read = |text: &str| serde_json::from_str::<Terms>(text).expect("readable");

@@ -22,7 +22,7 @@ fn name(text: &str) -> starling_base::PeerName {
 
 const NOW: Instant = Instant(1_000_000_000);
 
-fn node(model: &str, gpus: u32, count: u32) -> NodeCapacity {
+pub(super) fn node(model: &str, gpus: u32, count: u32) -> NodeCapacity {
     NodeCapacity {
         name: format!("n-{model}").to_lowercase(),
         count,
@@ -36,7 +36,7 @@ fn node(model: &str, gpus: u32, count: u32) -> NodeCapacity {
 }
 
 /// A cluster of these nodes with so many of its GPUs free.
-fn cluster(peer: &str, nodes: Vec<NodeCapacity>, free: u32) -> MemberView {
+pub(super) fn cluster(peer: &str, nodes: Vec<NodeCapacity>, free: u32) -> MemberView {
     let mut total: BTreeMap<String, u32> = BTreeMap::new();
     for n in &nodes {
         *total.entry(n.gpu_model.clone().expect("a model")).or_default() += n.gpus * n.count;
@@ -92,10 +92,10 @@ fn cluster(peer: &str, nodes: Vec<NodeCapacity>, free: u32) -> MemberView {
     }
 }
 
-fn edit(member: &mut MemberView, change: impl FnOnce(&mut Report)) {
+pub(super) fn edit(member: &mut MemberView, change: impl FnOnce(&mut Report)) {
     change(Arc::make_mut(member.report.as_mut().expect("it has reported")));
 }
-fn capacity(member: &mut MemberView, change: impl FnOnce(&mut CapacityReport)) {
+pub(super) fn capacity(member: &mut MemberView, change: impl FnOnce(&mut CapacityReport)) {
     edit(member, |r| change(r.capacity.as_mut().expect("capacity")));
 }
 fn queue(member: &mut MemberView, change: impl FnOnce(&mut QueueReport)) {
@@ -121,17 +121,17 @@ fn view(members: Vec<MemberView>) -> View {
     View { members: members.into_iter().map(|m| (m.peer.clone(), m)).collect(), isolated: false }
 }
 
-fn job(text: &str) -> JobSpec {
+pub(super) fn job(text: &str) -> JobSpec {
     parse_spec(format!("run: x\n{text}").as_bytes()).expect("a job").spec
 }
 
-fn rows(spec: &JobSpec, members: Vec<MemberView>) -> Vec<Candidate> {
+pub(super) fn rows(spec: &JobSpec, members: Vec<MemberView>) -> Vec<Candidate> {
     candidates(spec, &view(members), &BTreeMap::new(), NOW)
 }
 fn order(rows: &[Candidate]) -> Vec<&str> {
     rows.iter().map(|c| c.cluster.as_str()).collect()
 }
-fn codes(row: &Candidate) -> Vec<&str> {
+pub(super) fn codes(row: &Candidate) -> Vec<&str> {
     row.reasons.iter().map(Reason::code).collect()
 }
 fn best(spec: &JobSpec, members: Vec<MemberView>) -> Vec<Pick> {
