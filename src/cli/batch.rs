@@ -40,7 +40,8 @@ impl Job {
 async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<(Asking, Vec<Job>), Failure> {
     let mut drafts = Vec::new();
     for file in &args.files {
-        let draft = add_env(draft(file, read(file)?, args.no_upload)?, &args.env)?;
+        let draft = super::sbatch::spread(asking, draft(file, read(file)?, args.no_upload)?).await;
+        let draft = add_env(draft, &args.env)?;
         if let Err(error) = std::str::from_utf8(&draft.document) {
             return Err(Failure::usage(format!("{}: {error}", file.display()), "save the job file as UTF-8"));
         }

@@ -2,13 +2,17 @@
 //! the options that every cluster needs, and again at a Slurm cluster for those that only Slurm understands. Options that
 //! cannot be converted are reported line by line.
 
+mod spread;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
 use starling_model::array::ArraySpec;
-use starling_model::sbatch::{self, Directive};
+use starling_model::sbatch::{self, Directive, Script};
 use starling_model::spec::WarnSignal;
+
+pub use self::spread::spread;
 
 /// A job document, and what is to be said about it.
 #[derive(Debug, Clone, PartialEq)]
@@ -63,7 +67,8 @@ const OWN_WAY: &[(&str, &str)] = &[
     ("no-upload", "give it on the command line"),
     ("quiet", "it has no effect in Starling"),
     ("verbose", "it has no effect in Starling"),
-    ("get-user-env", "jobs do not run in a user's login environment"),
+    ("get-user-env", "for the user's login environment, begin the script with #!/bin/bash -l"),
+    ("propagate", "jobs start with the limits of their node; change them with ulimit in the script"),
     ("export-file", "give variables with --export=NAME=VALUE"),
     ("kill-on-invalid-dep", "it has no effect in Starling"),
     ("nice", "it only orders jobs within one Slurm cluster; set priority in a job file instead"),
@@ -99,6 +104,9 @@ struct Asked<'a> {
 }
 
 impl<'a> Asked<'a> {
+    fn of(directives: &'a [Directive]) -> Self {
+        Self { by_name: directives.iter().map(|d| (d.name.as_str(), d)).collect() }
+    }
     fn text(&self, name: &str) -> Option<&'a str> {
         self.by_name.get(name).map(|d| d.value.as_str())
     }
@@ -122,11 +130,7 @@ pub fn convert(text: &str, folder: &Path) -> Result<Converted, Vec<String>> {
     let (directives, unread) = sbatch::directives(text);
     let mut wrong: Vec<String> =
         unread.into_iter().map(|(line, what)| format!("line {line}: cannot be read: {what}")).collect();
-    let mut notes = Vec::new();
-    let interpreter = interpreter(text).unwrap_or_else(|why| {
-        wrong.push(why);
-        Vec::new()
-    });
+    let mut notes = ignored_lines(text);
     for d in &directives {
         let shown = if d.value.is_empty() { d.name.clone() } else { format!("{}={}", d.name, d.value) };
         let of = |list: &[(&str, &'static str)]| list.iter().find(|(n, _)| *n == d.name).map(|(_, why)| *why);
@@ -134,6 +138,12 @@ pub fn convert(text: &str, folder: &Path) -> Result<Converted, Vec<String>> {
             wrong.push(format!("line {}: --{shown} is not supported: {why}", d.line));
         } else if let Some(why) = of(OWN_WAY) {
             notes.push(format!("line {}: --{shown} is ignored: {why}", d.line));
+        } else if ["container", "container-image"].contains(&d.name.as_str()) {
+            notes.push(format!(
+                "line {}: --{shown} applies on Slurm clusters only, where the job cannot start unless the container \
+                 mounts the cluster's shared Starling folder; give the option to srun instead",
+                d.line
+            ));
         } else if NEEDS_SLURM.contains(&d.name.as_str()) {
             notes.push(format!(
                 "line {}: --{shown} needs Slurm, so the job runs on Slurm clusters only",
@@ -146,65 +156,54 @@ pub fn convert(text: &str, folder: &Path) -> Result<Converted, Vec<String>> {
             ));
         }
     }
-    let asked = Asked { by_name: directives.iter().map(|d| (d.name.as_str(), d)).collect() };
-    let document = document(text, folder, interpreter, &asked, &mut notes, &mut wrong);
+    let document = document(text, folder, &Asked::of(&directives), &mut notes, &mut wrong);
     if wrong.is_empty() { Ok(Converted { document, notes }) } else { Err(wrong) }
 }
 
-/// The program of the first line, as one that takes the script after `-c`.
-fn interpreter(text: &str) -> Result<Vec<String>, String> {
-    let first = text.lines().next().unwrap_or_default().trim_start_matches("#!").trim();
-    let words: Vec<&str> = first.split_whitespace().collect();
-    let program = match words.as_slice() {
-        [env, rest @ ..] if env.ends_with("/env") => rest.iter().find(|w| !w.starts_with('-')).copied(),
-        [program, ..] => Some(*program),
-        [] => None,
+/// Names the lines that look like directives and have no effect.
+fn ignored_lines(text: &str) -> Vec<String> {
+    let note = |(at, line): (usize, &str)| {
+        let why = if line.starts_with("#PBS ") || line.starts_with("#BSUB ") {
+            "Starling reads only #SBATCH lines"
+        } else if line.starts_with([' ', '\t']) && line.trim_start().starts_with("#SBATCH ") {
+            "as with sbatch, #SBATCH must not be indented"
+        } else {
+            return None;
+        };
+        Some(format!("line {}: the line is ignored: {why}", at + 1))
     };
-    let name = program.and_then(|p| p.rsplit('/').next()).unwrap_or_default();
-    let taken = ["sh", "bash", "dash", "zsh", "ksh", "python", "python3"];
-    if !taken.contains(&name) {
-        return Err(format!("line 1: {first}: the interpreter must be one of {}", taken.join(", ")));
-    }
-    let flags: Vec<&str> = words.iter().copied().filter(|w| w.starts_with('-') && *w != "-S").collect();
-    if !flags.is_empty() {
-        let flags = flags.join(" ");
-        return Err(format!(
-            "line 1: {flags}: interpreter options are not supported; set them in the script"
-        ));
-    }
-    Ok(vec![program.unwrap_or_default().to_owned()])
+    text.lines().enumerate().filter_map(note).collect()
 }
 
-fn document(
-    text: &str,
-    folder: &Path,
-    mut run: Vec<String>,
-    asked: &Asked<'_>,
-    notes: &mut Vec<String>,
-    wrong: &mut Vec<String>,
-) -> Value {
-    let mut job = Map::new();
-    let name: String = asked
-        .text("job-name")
-        .unwrap_or("sbatch")
-        .chars()
-        .map(|c| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' })
-        .take(64)
-        .collect();
-    let name = if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { format!("j{name}") };
-    job.insert("name".into(), json!(name));
+/// [`convert`], with the rest of what sbatch takes from its caller: the file's name and the umask.
+pub fn convert_file(text: &str, folder: &Path, file: &Path) -> Result<Converted, Vec<String>> {
+    let mut made = convert(text, folder)?;
+    let name = file.file_name().and_then(|name| name.to_str()).filter(|name| *name != "-");
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let umask = status.lines().find_map(|line| line.strip_prefix("Umask:")).map(str::trim);
+    if let Some(env) = made.document.get_mut("env").and_then(Value::as_object_mut) {
+        for (variable, value) in [("SLURM_JOB_NAME", name), ("SLURM_UMASK", umask)] {
+            if let Some(value) = value {
+                env.entry(variable).or_insert_with(|| json!(value));
+            }
+        }
+    }
+    Ok(made)
+}
 
-    let per_node = asked.number("ntasks-per-node", wrong);
-    let tasks = asked.number("ntasks", wrong);
-    let nodes = asked.number("nodes", wrong);
-    let nodes = nodes.unwrap_or_else(|| match (tasks, per_node) {
-        (Some(tasks), Some(each)) => tasks.div_ceil(each),
-        _ => 1,
-    });
-    let tasks_per_node = per_node.unwrap_or_else(|| tasks.unwrap_or(nodes).div_ceil(nodes)).max(1);
+/// The fewest nodes that a script allows.
+fn least_nodes(asked: &Asked<'_>, wrong: &mut Vec<String>) -> u64 {
+    let (tasks, per_node) = (asked.number("ntasks", wrong), asked.number("ntasks-per-node", wrong));
+    let needed = tasks.zip(per_node).map_or(1, |(tasks, each)| tasks.div_ceil(each));
+    asked.number("nodes", wrong).unwrap_or(needed)
+}
+
+/// What each of so many nodes needs.
+fn resources(asked: &Asked<'_>, nodes: u64, wrong: &mut Vec<String>) -> Value {
+    // `least_nodes` has reported mistakes in these.
+    let count = |name: &str| asked.number(name, &mut Vec::new());
+    let tasks_per_node = count("ntasks-per-node").unwrap_or(count("ntasks").unwrap_or(nodes).div_ceil(nodes));
     let cpus = tasks_per_node.saturating_mul(asked.number("cpus-per-task", wrong).unwrap_or(1));
-    job.insert("nodes".into(), json!(nodes));
-
     let mut resources = Map::new();
     resources.insert("cpus".into(), json!(cpus));
     let gpus = gpus(asked, nodes, tasks_per_node, wrong);
@@ -231,7 +230,40 @@ fn document(
     if let Some(mb) = mb.filter(|mb| *mb > 0) {
         resources.insert("memory".into(), json!(format!("{mb}MiB")));
     }
-    job.insert("resources".into(), Value::Object(resources));
+    Value::Object(resources)
+}
+
+fn on_several_nodes(job: &mut Map<String, Value>, notes: &mut Vec<String>) {
+    job.insert("placement".into(), json!({ "labels": { "scheduler": "slurm" } }));
+    job.insert("on_lost_contact".into(), json!({ "grace": "never" }));
+    notes.push(
+            "the job's steps on other nodes have no supervisor, so it keeps running if its cluster is cut off, and \
+             restarts elsewhere only after you confirm that it has stopped (on_lost_contact: {grace: never}; starling job ID confirm-lost)"
+                .into(),
+        );
+}
+
+fn document(
+    text: &str,
+    folder: &Path,
+    asked: &Asked<'_>,
+    notes: &mut Vec<String>,
+    wrong: &mut Vec<String>,
+) -> Value {
+    let mut job = Map::new();
+    let name: String = asked
+        .text("job-name")
+        .unwrap_or("sbatch")
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' })
+        .take(64)
+        .collect();
+    let name = if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { format!("j{name}") };
+    job.insert("name".into(), json!(name));
+
+    let nodes = least_nodes(asked, wrong);
+    job.insert("nodes".into(), json!(nodes));
+    job.insert("resources".into(), resources(asked, nodes, wrong));
 
     if let Some(d) = asked.by_name.get("time") {
         match sbatch::seconds(&d.value) {
@@ -250,10 +282,12 @@ fn document(
         ));
     }
     job.insert("workdir".into(), json!(workdir.display().to_string()));
-    let env = exported(asked, notes);
-    if !env.is_empty() {
-        job.insert("env".into(), Value::Object(env));
+    let mut env = exported(asked, notes);
+    env.insert("SLURM_SUBMIT_DIR".into(), json!(folder.display().to_string()));
+    if let Some(name) = asked.text("job-name") {
+        env.insert("SLURM_JOB_NAME".into(), json!(name));
     }
+    job.insert("env".into(), Value::Object(env));
     if let Some(d) = asked.by_name.get("signal") {
         if sbatch::signal(&d.value).is_none() {
             let names: Vec<&str> = WarnSignal::ALL.iter().map(|(name, _)| *name).collect();
@@ -305,15 +339,12 @@ fn document(
         }
     }
     if nodes > 1 {
-        job.insert("on_lost_contact".into(), json!({ "grace": "never" }));
-        notes.push(
-            "the job's steps on other nodes have no supervisor, so it keeps running if its cluster is cut off, and \
-             restarts elsewhere only after you confirm that it has stopped (on_lost_contact: {grace: never}; starling job ID confirm-lost)"
-                .into(),
-        );
+        on_several_nodes(&mut job, notes);
     }
-    run.extend(["-c".to_owned(), text.to_owned(), name]);
-    job.insert("run".into(), json!(run));
+    match Script::read(text) {
+        Ok(script) => drop(job.insert("run".into(), json!(script.command(&name)))),
+        Err(why) => wrong.insert(0, format!("line 1: {why}")),
+    }
     Value::Object(job)
 }
 

@@ -51,7 +51,7 @@ struct After {
 /// `starling submit FILE`
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     let [file] = &args.files[..] else { return batch::submit(asking, args).await };
-    let draft = add_env(draft(file, read(file)?, args.no_upload)?, &args.env)?;
+    let draft = add_env(sbatch::spread(asking, draft(file, read(file)?, args.no_upload)?).await, &args.env)?;
     let after =
         After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow, label: "job " };
     send(asking, draft, after).await
@@ -108,13 +108,14 @@ pub async fn sbatch(
             all
         };
         let folder = std::env::current_dir().map_err(|e| Failure::Io(e.to_string()))?;
-        let made = sbatch::convert(&text, &folder);
+        let made = sbatch::convert_file(&text, &folder, &file);
         let mut made = finished(&file, made.map_err(&said).map(|m| (m.document, said(m.notes))))?;
         if let Some(run) = made.get_mut("run").and_then(Value::as_array_mut) {
             run.extend(line.rest.iter().map(|a| json!(a)));
         }
         in_place(made.to_string().into_bytes(), (!no_upload).then_some(Reason::Implicit))
     };
+    let draft = sbatch::spread(asking, draft).await;
     send(asking, draft, After { key: None, dry_run: false, wait, follow: false, label }).await
 }
 
@@ -195,7 +196,7 @@ fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
     let (document, notes, wrong) = if sbatch::is_script(&text) {
         let text = std::str::from_utf8(&text)
             .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "save the script as UTF-8"))?;
-        match sbatch::convert(text, &folder) {
+        match sbatch::convert_file(text, &folder, file) {
             Ok(made) => (made.document, made.notes, Vec::new()),
             Err(wrong) => (Value::Null, Vec::new(), wrong),
         }

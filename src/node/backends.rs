@@ -117,6 +117,8 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     (config.listen, config.host) =
         (guard_listen(wish.guard_listen, wish.guard_host.as_deref()), wish.guard_host.clone());
     config.datasets = places(settings);
+    config.apptainer = slurm::find_apptainer(wish.apptainer.as_deref());
+    config.plain_http.clone_from(&settings.registries.plain_http);
     config.notice_signal = slurm::signal_number(&wish.notice_signal);
     (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
     config.logs = settings.logs;

@@ -28,6 +28,7 @@ const OURS: &[&str] = &[
     "export",
     "export-file",
     "get-user-env",
+    "propagate",
     "wrap",
     "clusters",
     "cluster",

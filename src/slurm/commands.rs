@@ -22,8 +22,18 @@ const ANSWER_BYTES_MAX: usize = 512 << 20;
 /// Bytes of what it says beside it.
 const WORDS_BYTES_MAX: usize = 16 << 20;
 /// What of the peer's environment the commands, and so the jobs, see.
-const INHERITED: [&str; 9] =
-    ["PATH", "HOME", "LANG", "USER", "LOGNAME", "TZ", "LD_LIBRARY_PATH", "SLURM_CONF", "SHELL"];
+const INHERITED: [&str; 10] = [
+    "PATH",
+    "HOME",
+    "LANG",
+    "USER",
+    "LOGNAME",
+    "TZ",
+    "LD_LIBRARY_PATH",
+    "SLURM_CONF",
+    "SLURM_CONF_SERVER",
+    "SHELL",
+];
 
 /// The commands of one cluster.
 #[derive(Debug, Clone)]
@@ -241,6 +251,8 @@ impl Driver for Commands {
             format!("--chdir={}", job.folder.display()),
             format!("--output={}", job.output.display()),
             "--open-mode=append".into(),
+            // The job gets the node's limits. The peer's would, for one, leave too little locked memory for RDMA.
+            "--propagate=NONE".into(),
         ];
         for (name, value) in &job.options {
             args.push(if value.is_empty() { format!("--{name}") } else { format!("--{name}={value}") });

@@ -62,6 +62,10 @@ pub struct SlurmConfig {
     pub logs: LogLimits,
     /// Ended and forgotten attempts whose logs and working folders are kept.
     pub attempts_kept: usize,
+    /// The program that runs images; none means that the cluster runs no images.
+    pub apptainer: Option<PathBuf>,
+    /// The registries that speak HTTP without TLS.
+    pub plain_http: Vec<String>,
 }
 
 impl SlurmConfig {
@@ -95,6 +99,8 @@ impl SlurmConfig {
             datasets: BTreeMap::new(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,
+            apptainer: None,
+            plain_http: Vec::new(),
         }
     }
     pub(super) fn attempts(&self) -> PathBuf {

@@ -14,6 +14,8 @@
 
 mod access;
 mod answers;
+mod apptainer;
+mod batch_script;
 pub mod commands;
 mod config;
 pub mod driver;
@@ -39,6 +41,7 @@ use rustix::process::Signal;
 use starling_backend::files::{optional, read_json};
 use starling_backend::job_files::Workspace;
 use starling_backend::local::LogLimits;
+use starling_backend::pull::PullProgress;
 use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_host::clock;
@@ -49,6 +52,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::apptainer::find_apptainer;
 pub use self::config::SlurmConfig;
 use self::driver::{Driver, DriverError, pause};
 use self::keeper::{Act, Keeper};
@@ -186,7 +190,12 @@ impl Backend for SlurmBackend {
                     .unwrap_or_default()
             }
         };
-        Ok(Discovery { nodes, notes, ..Discovery::default() })
+        let container_runtime = config.apptainer.as_deref().map(|program| apptainer::name(program).into());
+        Ok(Discovery { nodes, notes, container_runtime, ..Discovery::default() })
+    }
+
+    async fn prefetch_image(&self, _: &str, _: bool, _: PullProgress<'_>) -> Result<(), String> {
+        Err("on a Slurm cluster, an image is pulled only when its job starts".into())
     }
 
     async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {

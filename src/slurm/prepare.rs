@@ -20,6 +20,8 @@ use starling_model::spec::{Run, WarnSignal};
 use starling_model::staging::Staging;
 use starling_protocol::api::{AttemptKey, StartCommand};
 
+use super::apptainer::Container;
+use super::batch_script;
 use super::driver::Submission;
 use super::nodes::NodeMap;
 use super::users::{self, UnixUser};
@@ -107,11 +109,7 @@ pub fn prepare(
                     Remove `outputs`, or remove `workdir`, or upload the folder"
             .into());
     }
-    if spec.image.is_some() {
-        return Err(
-            "images are not run on Slurm clusters yet: give a command that starts the container".into()
-        );
-    }
+    let container = Container::of(command, config)?;
     let batch = sbatch::batch_script(&spec.run);
     if batch.is_some() && spec.nodes > 1 && spec.on_lost_contact.grace.is_some() {
         return Err(format!(
@@ -161,6 +159,12 @@ pub fn prepare(
         datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
     };
     let spool = config.spools_folder().join(command.key.to_string()).join("job");
+    let enclose =
+        |guard: &mut GuardSpec| container.iter().for_each(|c| c.enclose(guard, &spool, user.is_some()));
+    if parts == 0 {
+        first.ranks.iter_mut().for_each(|rank| batch_script::adapt(rank, spec, path, user));
+        enclose(&mut first);
+    }
     // `aside` will be the guard's folder `home`.
     let separate = |aside: &Path, home: &Path| {
         let own = vec![home.join("run"), files.clone(), spool.clone()];
@@ -174,10 +178,12 @@ pub fn prepare(
     };
     let more = |aside: &Path| -> io::Result<()> {
         write_json(&aside.join("slurm.json"), &kept)?;
+        batch_script::write(spec, aside, user)?;
         for n in 0..parts {
             let name = format!("node-{n}");
             let mut guard = whole.guard(program.clone(), path, &name);
             guard.first_rank = n;
+            enclose(&mut guard);
             if let Some(rank) = guard.ranks.first_mut() {
                 for variable in ["STARLING_RANK", "RANK", "NODE_RANK"] {
                     set(&mut rank.env, variable, n);
@@ -218,6 +224,11 @@ impl Whole<'_> {
             set(&mut env, variable, 0);
         }
         let own = if part.is_empty() { attempt.to_owned() } else { attempt.join(part) };
+        let workdir = spec.workdir.as_ref().map_or_else(|| own.join("run"), PathBuf::from);
+        if !spec.env.contains_key("SLURM_SUBMIT_DIR") {
+            // Slurm's own value is the folder in which the peer ran sbatch.
+            set(&mut env, "SLURM_SUBMIT_DIR", workdir.display());
+        }
         let mut rank = RankSpec { argv, env, container: None };
         if self.as_user {
             // A node's cache belongs to one user, who could change what the others read.
@@ -227,7 +238,7 @@ impl Whole<'_> {
             version: Default::default(),
             key: command.key,
             ranks: vec![rank],
-            workdir: spec.workdir.as_ref().map_or_else(|| own.join("run"), PathBuf::from),
+            workdir,
             grace: spec.on_lost_contact.grace,
             renewed_at: Instant(0),
             max_runtime: spec.max_runtime,
@@ -268,6 +279,7 @@ fn program(spec: &JobSpec) -> Result<Vec<String>, String> {
     match &spec.run {
         Run::Script(script) => Ok(vec!["/bin/sh".into(), "-c".into(), script.clone()]),
         Run::Argv(argv) if !argv.is_empty() => Ok(argv.clone()),
+        Run::Image if spec.image.is_some() => Ok(Vec::new()),
         Run::Argv(_) | Run::Image => Err("it has no command".into()),
     }
 }
@@ -301,6 +313,8 @@ fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixU
          {check}MASTER_ADDR=${{SLURMD_NODENAME:-$(hostname)}}\n\
          MASTER_PORT=$((20000 + SLURM_JOB_ID % 20000))\n\
          export MASTER_ADDR MASTER_PORT\n\
+         # The job does not inherit the peer's umask, or the locale in which the peer runs sbatch.\n\
+         umask 022; unset LC_ALL\n\
          exec {guard} guard {dir}\n",
         peer = config.peer,
         guard = quoted(&config.guard_path()),

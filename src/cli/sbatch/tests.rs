@@ -80,6 +80,24 @@ fn what_would_change_it_is_refused_line_by_line() {
         assert!(wrong.iter().any(|w| w.contains(part)), "{part}: {wrong:?}");
     }
     assert!(convert("#!/usr/bin/perl\nprint 1\n", Path::new("/w")).is_err());
-    assert!(convert("#!/bin/bash -l\ntrue\n", Path::new("/w")).expect_err("refused")[0].contains("-l"));
+    assert!(
+        convert("#!/bin/sh\n#SBATCH --ex=1\n", Path::new("/w")).expect_err("refused")[0]
+            .contains("ambiguous")
+    );
+    assert!(convert("#!/bin/bash -l\ntrue\n", Path::new("/w")).is_ok());
     assert!(convert("#!/usr/bin/env python3\nprint(1)\n", Path::new("/w")).is_ok());
+}
+
+#[test]
+fn a_script_learns_where_and_under_which_name_it_was_submitted() {
+    for (lines, name) in
+        [("#SBATCH -D sub --job 'my run'", "my run"), ("#SBATCH -D sub\n #SBATCH -J no", "train.sh")]
+    {
+        let text = format!("#!/bin/sh\n{lines}\ntrue\n");
+        let made = convert_file(&text, Path::new("/w"), Path::new("jobs/train.sh")).expect("converted");
+        let spec = parse_spec(made.document.to_string().as_bytes()).expect("a job").spec;
+        assert_eq!((&*spec.env["SLURM_JOB_NAME"], &*spec.env["SLURM_SUBMIT_DIR"]), (name, "/w"));
+        assert_eq!(spec.workdir.as_deref(), Some("/w/sub"));
+        assert_eq!(made.notes.iter().any(|note| note.contains("indented")), name == "train.sh");
+    }
 }

@@ -1,0 +1,195 @@
+//! Runs a job's image through Apptainer, or its predecessor Singularity.
+//!
+//! Its containers are ordinary child processes. The guard therefore supervises them like any program, and Slurm's
+//! limits and GPU binding apply to them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use starling_backend::environment::set;
+use starling_backend::files::GuardSpec;
+use starling_backend::job_files::datasets::node_cache;
+use starling_model::image::ImageName;
+use starling_protocol::api::StartCommand;
+
+use super::SlurmConfig;
+use super::batch_script::peer_variables;
+
+/// The peer's variables by which an operator adapts Apptainer to the site. Registry credentials are not among them.
+const SETTINGS: &str = "APPTAINER_BIND APPTAINER_UNSQUASH SINGULARITY_BIND";
+/// These name folders of the peer's own user.
+const FOLDERS: &str = "APPTAINER_CACHEDIR APPTAINER_TMPDIR SINGULARITY_CACHEDIR SINGULARITY_TMPDIR";
+
+/// Does what needs the node, or the job's own rights. Its arguments are the program, the subcommand, the number of
+/// GPUs, a folder to create, and the rest of the command line.
+const START: &str = r#"verb=$1 vendor=
+if [ "$2" != 0 ]; then
+    if [ -e /dev/nvidiactl ]; then vendor=--nv; elif [ -e /dev/kfd ]; then vendor=--rocm; fi
+fi
+[ -z "$3" ] || [ -e "$3" ] || mkdir -p "$3"
+shift 3
+exec "$0" "$verb" $vendor "$@""#;
+
+/// The program that the setting `slurm.apptainer` stands for.
+pub fn find_apptainer(setting: Option<&str>) -> Option<PathBuf> {
+    if let Some(setting) = setting {
+        return (setting != "off").then(|| setting.into());
+    }
+    let folders: Vec<PathBuf> = std::env::split_paths(&std::env::var_os("PATH")?).collect();
+    let mut candidates = ["apptainer", "singularity"]
+        .into_iter()
+        .flat_map(|name| folders.iter().map(move |folder| folder.join(name)));
+    candidates.find(|path| path.is_absolute() && path.is_file())
+}
+
+/// `apptainer` or `singularity`.
+pub(super) fn name(program: &Path) -> &'static str {
+    if program.ends_with("singularity") { "singularity" } else { "apptainer" }
+}
+
+/// The container of one attempt.
+pub(super) struct Container<'a> {
+    command: &'a StartCommand,
+    config: &'a SlurmConfig,
+    program: &'a Path,
+    image: ImageName,
+}
+
+impl<'a> Container<'a> {
+    /// None if the job has no image. The error says why this cluster cannot run it.
+    pub(super) fn of(command: &'a StartCommand, config: &'a SlurmConfig) -> Result<Option<Self>, String> {
+        let Some(text) = &command.spec.image else { return Ok(None) };
+        let program = config.apptainer.as_deref().ok_or(
+            "its image needs Apptainer, which this cluster's peer has not found. Ask its operator to set slurm.apptainer",
+        )?;
+        let image = ImageName::parse(text).filter(|image| !image.is_local()).ok_or_else(|| {
+            format!("Apptainer pulls images from registries, and {text} is in none. Push it to a registry")
+        })?;
+        Ok(Some(Self { command, config, program, image }))
+    }
+
+    /// Makes a guard's program run inside. `spool` is the folder of the checkpoints that the mesh keeps.
+    pub(super) fn enclose(&self, guard: &mut GuardSpec, spool: &Path, as_user: bool) {
+        let spec = &self.command.spec;
+        let checkpoints = match spec.checkpointing() {
+            Some(_) => Some(spool),
+            None => {
+                spec.checkpoint.as_ref().map(|own| Path::new(&own.path)).filter(|path| path.is_absolute())
+            }
+        };
+        let mut options = vec!["--no-eval".to_owned(), format!("--pwd={}", guard.workdir.display())];
+        options.extend(self.mounts(&guard.workdir, checkpoints));
+        if self.config.plain_http.contains(&self.image.registry) {
+            options.push("--no-https".into());
+        }
+        options.push(format!("docker://{}", self.image));
+        let prefix = name(self.program).to_uppercase();
+        for rank in &mut guard.ranks {
+            // The copy's path is known only on the node, after the mounts were chosen.
+            node_cache::take_plan(rank);
+            let command = std::mem::take(&mut rank.argv);
+            let verb = if command.is_empty() { "run" } else { "exec" };
+            rank.argv = vec!["/bin/sh".into(), "-c".into(), START.into(), self.program.display().to_string()];
+            rank.argv.extend([verb.to_owned(), spec.resources.gpus.to_string()]);
+            rank.argv.push(checkpoints.map(|path| path.display().to_string()).unwrap_or_default());
+            rank.argv.extend(options.iter().cloned().chain(command));
+
+            // A container inherits the environment, but only variables with this prefix override the image's own.
+            let own: Vec<(String, String)> = rank
+                .env
+                .iter()
+                .filter(|(name, _)| spec.env.contains_key(name) && !spec.secrets.contains(name))
+                .map(|(name, value)| (format!("{prefix}ENV_{name}"), value.clone()))
+                .collect();
+            // These describe the image, and would mislead Apptainer itself.
+            rank.env.retain(|(name, _)| name != "PATH" && !name.starts_with("LD_"));
+            rank.env.extend(own);
+            let folders = if as_user { Vec::new() } else { peer_variables(FOLDERS) };
+            for (name, value) in peer_variables(SETTINGS).into_iter().chain(folders) {
+                if !spec.env.contains_key(&name) {
+                    set(&mut rank.env, &name, value);
+                }
+            }
+        }
+    }
+
+    /// In order of their paths, so that no mount hides one below it.
+    fn mounts(&self, workdir: &Path, checkpoints: Option<&Path>) -> Vec<String> {
+        let (spec, data) = (&self.command.spec, &self.command.data);
+        let binary = self.config.guard_path();
+        let declared = spec.data.iter().filter(|name| !data.paths.contains_key(*name));
+        let declared = declared.filter_map(|name| self.config.datasets.get(name));
+        let read_only = declared.chain(&data.mounts).chain([&binary]).map(|path| (path.as_path(), ",ro"));
+        let published = self.command.checkpoint.as_deref().map(Path::new);
+        let published =
+            published.filter(|path| checkpoints.is_none_or(|own| !path.starts_with(own)) && path.exists());
+        let writable = [workdir].into_iter().chain(checkpoints).chain(published).map(|path| (path, ""));
+        let all: BTreeMap<&Path, &str> = read_only.chain(writable).collect();
+        all.into_iter()
+            .filter(|(path, _)| path.is_absolute() && path.parent().is_some())
+            .map(|(path, mode)| {
+                // The value is a line of CSV.
+                let path = path.display().to_string().replace('"', "\"\"");
+                format!("--mount=type=bind,\"source={path}\",\"destination={path}\"{mode}")
+            })
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_backend::conformance;
+    use starling_backend::files::AttemptDir;
+    use starling_base::{PeerName, Span};
+    use starling_model::JobSpec;
+    use starling_model::spec::Run;
+
+    use super::*;
+    use crate::nodes::NodeMap;
+    use crate::prepare::prepare;
+
+    /// The guard of a job's first rank.
+    fn guard(spec: &JobSpec, program: Option<&str>) -> Result<GuardSpec, String> {
+        let mut config = SlurmConfig::new("/shared".into(), "/b".into(), PeerName::new("a").expect("a name"));
+        config.apptainer = program.map(PathBuf::from);
+        config.plain_http = vec!["near:5000".into()];
+        config.datasets.insert("corpus".into(), "/data/a,b".into());
+        let folder = tempfile::tempdir().expect("a folder");
+        let dir = AttemptDir::new(folder.path().join("a"));
+        let command = conformance::start(conformance::key(1), spec.clone());
+        prepare(&command, &config, &NodeMap::default(), Span::secs(30), &dir, None, false)?;
+        let own = if spec.nodes > 1 { AttemptDir::new(dir.path().join("node-0")) } else { dir };
+        Ok(own.spec().expect("its spec"))
+    }
+
+    #[test]
+    fn every_rank_runs_in_the_image_with_its_folders_and_variables() {
+        let mut spec = conformance::spec(Run::Argv(vec!["train".into(), "a b".into()]));
+        (spec.image, spec.workdir) = (Some("near:5000/team/train".into()), Some("/work".into()));
+        spec.data = vec!["corpus".into()];
+        spec.env.insert("PATH".into(), "/opt/bin".into());
+        for nodes in [1, 2] {
+            spec.nodes = nodes;
+            let rank = guard(&spec, Some("/bin/echo")).expect("it can run").ranks.remove(0);
+            let ran = std::process::Command::new(&rank.argv[0]).args(&rank.argv[1..]).output().expect("sh");
+            let line = String::from_utf8_lossy(&ran.stdout);
+            let first = r#"exec --no-eval --pwd=/work --mount=type=bind,"source=/data/a,b","destination=/data/a,b",ro "#;
+            let last = "\"destination=/work\" --no-https docker://near:5000/team/train:latest train a b\n";
+            assert!(line.starts_with(first) && line.ends_with(last), "{line}");
+            assert!(rank.env.contains(&("APPTAINERENV_PATH".into(), "/opt/bin".into())), "{:?}", rank.env);
+            assert!(rank.env.iter().all(|(name, _)| name != "PATH"), "{:?}", rank.env);
+        }
+    }
+
+    #[test]
+    fn an_image_needs_apptainer_and_a_registry() {
+        let mut spec = JobSpec { image: Some("python".into()), ..conformance::spec(Run::Image) };
+        let argv = guard(&spec, Some("/bin/apptainer")).expect("it can run").ranks.remove(0).argv;
+        assert_eq!(argv[4], "run");
+        assert_eq!(argv.last().map(String::as_str), Some("docker://docker.io/library/python:latest"));
+        assert!(guard(&spec, None).is_err_and(|why| why.contains("slurm.apptainer")));
+        spec.image = Some("localhost/built-here".into());
+        assert!(guard(&spec, Some("/bin/apptainer")).is_err_and(|why| why.contains("Push it")));
+        assert_eq!(find_apptainer(Some("off")), None);
+    }
+}
