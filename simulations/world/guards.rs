@@ -75,7 +75,8 @@ impl World {
                 let outcome = match reason {
                     StopReason::Cancel => Outcome::Cancelled,
                     StopReason::Timeout => Outcome::TimedOut,
-                    StopReason::Drain | StopReason::Superseded => Outcome::Stopped(format!("{reason:?}")),
+                    StopReason::Drain => Outcome::Stopped("drain".into()),
+                    StopReason::Superseded => Outcome::Stopped("superseded".into()),
                 };
                 // Some programs use all of the notice.
                 let most = if self.rng.chance(0.3) { notice.0 } else { 500_000 };

@@ -35,6 +35,7 @@ pub mod report;
 pub mod report_json;
 pub mod requirements;
 pub mod reserve;
+pub mod restarts;
 pub mod sbatch;
 pub mod secret;
 pub mod spec;

@@ -965,10 +965,12 @@ impl JobRecord {
             Outcome::Stopped(why) => {
                 self.reason =
                     format!("stopped at {cluster} ({why}); runs again from {}", self.goes_on_from());
+                self.limit_stops(cluster, &why);
             }
             Outcome::Refused(why) => {
-                self.hold = Span::secs(1);
+                // It has no limit, because a quota or a submit limit lifts without anybody touching the job.
                 self.reason = format!("{cluster} withdrew its offer: {why}");
+                self.delay_restart(Span::secs(1), 0);
             }
             Outcome::NotStarted(why) => {
                 let of_late = self.attempts.iter().rev();
@@ -978,8 +980,8 @@ impl JobRecord {
                     let text = format!("could not be started {misses} times, last at {cluster}: {why}");
                     return self.finish(JobState::Failed, text, at);
                 }
-                self.hold = Span::secs(1 << (misses / 2));
                 self.reason = format!("{cluster} could not start it: {why}");
+                self.delay_restart(Span::secs(1 << (misses / 2)), misses);
             }
         }
     }

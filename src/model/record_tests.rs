@@ -340,6 +340,51 @@ fn a_job_that_takes_its_machines_down_is_held_until_it_is_released() {
     assert!(job.held.is_none());
 }
 
+/// Ends one more attempt after a run of `secs`.
+fn ended_after(job: JobRecord, secs: u64, outcome: Outcome) -> JobRecord {
+    let epoch = job.epoch.next();
+    let (started_at, at) = (Some(WallTime(3)), WallTime(3 + secs * 1_000));
+    after(job, &[place(epoch.0), Change::Close { epoch, outcome, started_at, at, note: None, nodes: None }])
+}
+
+#[test]
+fn refusals_back_off_up_to_five_minutes_and_never_end_or_hold_the_job() {
+    let mut job = record("run: x");
+    for secs in [1, 1, 2, 4, 8, 16, 32, 64, 128, 256].into_iter().chain([300; 20]) {
+        job = ended_after(job, 0, Outcome::Refused("exceeded quota".into()));
+        assert_eq!((job.hold, job.state, &job.held), (Span::secs(secs), JobState::Pending, &None));
+    }
+    assert!(job.reason.contains("exceeded quota; the next attempt waits 5"), "{}", job.reason);
+    // Causes that take turns do not reset each other.
+    job = ended_after(job, 0, Outcome::NotStarted("no such program".into()));
+    assert_eq!(job.hold, Span::secs(300));
+}
+
+#[test]
+fn early_stops_back_off_and_hold_the_job_unless_it_makes_progress_or_gives_way() {
+    let stop = |job, secs, why: &str| ended_after(job, secs, Outcome::Stopped(why.into()));
+    let mut job = record("run: x");
+    for secs in [0, 0, 2, 4, 8, 16, 32, 64, 128] {
+        job = stop(job, 599, "Evicted");
+        assert_eq!((job.hold, &job.held), (Span::secs(secs), &None));
+    }
+    let held = stop(job.clone(), 1, "Evicted");
+    assert!(held.reason.starts_with("held: 10 attempts in a row") && held.reason.contains("Evicted"));
+    assert!(matches!(held.apply(&place(11)), Err(Refused::Held(_))));
+    assert_eq!(after(held, &[Change::Release { by: "ann".into() }, place(11)]).state, JobState::Placed);
+
+    let checkpoint = Checkpoint { epoch: Epoch(10), uri: "u".into() };
+    let saves = [place(10), Change::Publish { checkpoint }, close(10, Outcome::Stopped("Evicted".into()))];
+    for reset in [stop(job.clone(), 600, "Evicted"), stop(job.clone(), 1, "drain"), after(job.clone(), &saves)] {
+        assert_eq!((reset.hold, &reset.held), (Span::ZERO, &None));
+        assert_eq!(stop(reset, 1, "Evicted").hold, Span::ZERO);
+    }
+    for _ in 0..20 {
+        job = stop(job, 1, "preempted by Slurm");
+        assert!(job.held.is_none() && job.hold >= Span::secs(256), "{}", job.reason);
+    }
+}
+
 /// Nobody honest gets there; a member that lies may send such a record, and must not stop the peer.
 #[test]
 fn numbers_at_their_end_neither_wrap_nor_repeat() {

@@ -114,10 +114,11 @@ impl Peer {
 
     /// The job's last attempts there failed to start or were lost, just now.
     fn failed_lately(&self, record: &JobRecord, cluster: &PeerName) -> bool {
-        let now = self.now.wall.0;
+        // The back-off must not use up the time in which other clusters are preferred.
+        let (now, lately) = (self.now.wall.0, FAILED_FOR_MS.saturating_add(record.hold.as_millis()));
         record.attempts.iter().rev().take(3).any(|a| {
             let bad = matches!(a.outcome, Some(Outcome::NotStarted(_) | Outcome::Refused(_) | Outcome::Lost));
-            bad && a.cluster == *cluster && a.ended_at.is_some_and(|at| now.abs_diff(at.0) < FAILED_FOR_MS)
+            bad && a.cluster == *cluster && a.ended_at.is_some_and(|at| now.abs_diff(at.0) < lately)
         })
     }
 

@@ -299,11 +299,16 @@ async fn settle(fleet: &mut Fleet, sent: &[Sent], diary: &Shared) -> Result<Vec<
     Ok(jobs)
 }
 
-/// For how long a job was held back after the loss of this epoch: not after one, longer with each further one in a row.
+/// For how long a job was held back after the loss or stop of this epoch: not after one, longer with each further one in a row.
 fn held_after(job: &JobDocument, epoch: u64) -> Span {
     let until = job.attempts.iter().filter(|a| a.epoch <= epoch).rev();
+    let setback = starling_model::restarts::is_setback;
+    let setbacks = until.clone().take_while(|a| a.outcome.as_ref().is_some_and(setback)).count();
     let losses = until.take_while(|a| a.outcome == Some(starling_model::Outcome::Lost)).count();
-    starling_model::record::hold_after(u32::try_from(losses).unwrap_or(u32::MAX))
+    match losses {
+        0 => starling_model::restarts::back_off(setbacks),
+        _ => starling_model::record::hold_after(u32::try_from(losses).unwrap_or(u32::MAX)),
+    }
 }
 
 /// The ledger's verdict: every job that was not ended on somebody's word was done once; none of the others ran twice,

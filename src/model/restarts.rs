@@ -1,0 +1,71 @@
+//! Limits how fast and how often a job restarts when its attempts end through no fault of its program.
+//!
+//! The rules read the attempts that the record already lists, so they need no field of their own.
+
+use starling_base::Span;
+
+use super::record::{AttemptSummary, JobRecord, Outcome};
+
+/// The longest wait between two attempts.
+pub const BACK_OFF_MAX: Span = Span::secs(300);
+/// An attempt that ran this long has shown that the job can run, and resets the back-off.
+pub const STABLE_AFTER: Span = Span::secs(600);
+/// A job is held after this many early stops in a row.
+pub const STOPS_MAX: usize = 10;
+/// Why an attempt was stopped when an operator drained its cluster or moved it.
+const DRAIN: &str = "drain";
+/// How the reasons begin for which an attempt gave way to other work. That backs off, but never holds the job.
+const GAVE_WAY: [&str; 2] = ["preempted", "stopped for reservation"];
+
+/// The wait after so many setbacks in a row: none after the first two, and then 2 s, 4 s and so on.
+pub fn back_off(setbacks: usize) -> Span {
+    match setbacks {
+        0..=2 => Span::ZERO,
+        n => Span::secs(1 << (n - 2).min(16)).min(BACK_OFF_MAX),
+    }
+}
+
+/// Whether an attempt with this outcome was refused, lost or stopped, other than by an operator.
+pub fn is_setback(outcome: &Outcome) -> bool {
+    match outcome {
+        Outcome::Stopped(why) => why != DRAIN,
+        Outcome::Lost | Outcome::NotStarted(_) | Outcome::Refused(_) => true,
+        _ => false,
+    }
+}
+
+impl JobRecord {
+    /// The newest attempts that all ended in a setback without making progress, newest first.
+    fn setbacks(&self) -> impl Iterator<Item = &AttemptSummary> {
+        let published = self.checkpoint.as_ref().map(|checkpoint| checkpoint.epoch);
+        let saved = published.max(self.files.checkpointing.newest.map(|id| id.epoch));
+        self.attempts.iter().rev().take_while(move |attempt| {
+            let ran = attempt.started_at.zip(attempt.ended_at).map(|(from, to)| to.0.saturating_sub(from.0));
+            let stable = ran.is_some_and(|ms| ms >= STABLE_AFTER.as_millis());
+            attempt.outcome.as_ref().is_some_and(is_setback) && !stable && Some(attempt.epoch) > saved
+        })
+    }
+
+    /// Delays the next attempt by at least `least`, and longer after repeated setbacks. The newest `apart` of those have
+    /// a limit of their own and do not count.
+    pub(super) fn delay_restart(&mut self, least: Span, apart: usize) {
+        let wait = back_off(self.setbacks().count().saturating_sub(apart));
+        self.hold = wait.max(least);
+        if wait > least {
+            self.reason = format!("{}; the next attempt waits {wait}", self.reason);
+        }
+    }
+
+    /// Backs off after a stop, or holds a job that is stopped again and again.
+    pub(super) fn limit_stops(&mut self, cluster: &str, why: &str) {
+        let counts = |why: &str| !GAVE_WAY.iter().any(|start| why.starts_with(start));
+        let stopped = |a: &&AttemptSummary| matches!(&a.outcome, Some(Outcome::Stopped(why)) if counts(why));
+        let stops = self.setbacks().filter(stopped).count();
+        if stops < STOPS_MAX || !counts(why) {
+            return self.delay_restart(Span::ZERO, 0);
+        }
+        let why = format!("{stops} attempts in a row were stopped early, the last at {cluster} ({why})");
+        self.reason = format!("held: {why}; starling job ID release lets it run again");
+        self.held = Some(why);
+    }
+}
