@@ -208,6 +208,7 @@ impl Feed {
             phase: "running".into(),
             age: Span::secs(n),
             staging: None,
+            unreachable: None,
         };
         let claim = |n: u64| ClaimView {
             job,

@@ -199,6 +199,10 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
         let text = format!("{count} GPU(s) at {me} cannot take jobs. {}: {}", first.name, first.why);
         add(AlertKind::GpuUnavailable, Warning, text);
     }
+    if let Some((count, job, why)) = &found.unreachable {
+        let more = if *count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+        add(AlertKind::AttemptUnreachable, Warning, format!("{me} cannot reach job {}{more}: {why}", job.short()));
+    }
     if w.invariants > 0 {
         add(AlertKind::Invariant, Critical, format!("{me} detected a violation of an internal invariant"));
     }

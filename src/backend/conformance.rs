@@ -173,6 +173,7 @@ impl Ear {
             BackendEvent::Staging { .. }
             | BackendEvent::Note { .. }
             | BackendEvent::Where { .. }
+            | BackendEvent::Unreachable { .. }
             | BackendEvent::Adopted { .. }
             | BackendEvent::Nodes(_)
             | BackendEvent::GpusWithheld(_)

@@ -28,7 +28,7 @@ use starling_model::trace::{self, SpanNote};
 use starling_model::{AttemptSummary, JobRecord, Outcome, Placement};
 use starling_protocol::api::{
     AttemptKey, AttemptView, BackendCommand, BackendEvent, ClaimView, CoreConfig, Flash, NodeShare, Now,
-    Output, StartCommand, StopReason, Table, Write,
+    Output, StartCommand, StopReason, Table, Unreachable, Write,
 };
 use starling_protocol::message::{Claim, Message, Origin, Prospects, Terms};
 use starling_scheduler::schedule::{Request, Scheduler};
@@ -124,6 +124,8 @@ struct Attempt {
     note: Option<String>,
     /// The nodes that it runs on, in its scheduler's own names.
     nodes: Option<String>,
+    /// Its backend cannot tell whether it still runs.
+    unreachable: Option<Unreachable>,
 }
 
 #[derive(Debug, Clone)]
@@ -314,6 +316,7 @@ impl Executor {
                 staging: None,
                 note: None,
                 nodes: None,
+                unreachable: None,
             };
             exec.attempts.insert(key, attempt);
         }
@@ -440,8 +443,16 @@ impl Executor {
             .into(),
             age: now.since(a.admitted),
             staging: a.staging.clone().filter(|_| a.phase == Phase::Starting),
+            unreachable: a.unreachable.clone(),
         };
         self.attempts.iter().map(view).collect()
+    }
+
+    /// The number of unreachable attempts, with the job and the reason of the first.
+    pub fn unreachable(&self) -> Option<(u64, JobId, String)> {
+        let mut all = self.attempts.iter().filter_map(|(key, a)| Some((key.job, a.unreachable.as_ref()?)));
+        let (job, first) = all.next()?;
+        Some((1 + all.count() as u64, job, first.why.clone()))
     }
 
     fn drop_claim(&mut self, job: &JobId) -> Option<Waiting> {
@@ -654,6 +665,7 @@ impl Peer {
             staging: None,
             note: None,
             nodes: None,
+            unreachable: None,
         };
         self.exec.attempts.insert(key, attempt);
         self.exec.report_dirty = true;
@@ -802,6 +814,12 @@ impl Peer {
                     attempt.nodes = Some(node_list(&nodes));
                 }
             }
+            BackendEvent::Unreachable { key, state } => {
+                if let Some(attempt) = self.exec.attempts.get_mut(&key).filter(|a| a.phase != Phase::Closed) {
+                    attempt.unreachable = state.map(|s| Unreachable { why: words(&s.why, NOTE_MAX), ..s });
+                    self.look_again(key.job);
+                }
+            }
             BackendEvent::Note { key, text } => {
                 if let Some(attempt) = self.exec.attempts.get_mut(&key) {
                     attempt.note = Some(words(&text, NOTE_MAX));
@@ -825,6 +843,7 @@ impl Peer {
     fn ended(&mut self, key: AttemptKey, outcome: Outcome, started_at: Option<WallTime>, at: WallTime) {
         let Some(attempt) = self.exec.attempts.get_mut(&key) else { return };
         attempt.phase = Phase::Closed;
+        attempt.unreachable = None;
         attempt.busy = false;
         let outcome = match (&attempt.row.preempted, outcome) {
             (Some(why), Outcome::Stopped(_)) => Outcome::Stopped(why.clone()),

@@ -52,6 +52,8 @@ pub enum AlertKind {
     StartFailing,
     /// A GPU of the peer's own machine has failed, or another program has filled it.
     GpuUnavailable,
+    /// An attempt is on a node that does not answer.
+    AttemptUnreachable,
     /// Of a newer version.
     #[serde(other)]
     Other,
@@ -59,7 +61,7 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All that this version knows, the gravest first.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Isolated,
         Self::Cluster,
         Self::RecordsStranded,
@@ -70,6 +72,7 @@ impl AlertKind {
         Self::BackendClosed,
         Self::StartFailing,
         Self::GpuUnavailable,
+        Self::AttemptUnreachable,
         Self::Link,
         Self::LinkBusy,
         Self::DiskSlow,
@@ -105,6 +108,7 @@ impl AlertKind {
             Self::BackendClosed => "backend-closed",
             Self::StartFailing => "start-failing",
             Self::GpuUnavailable => "gpu-unavailable",
+            Self::AttemptUnreachable => "attempt-unreachable",
             Self::Other => "other",
         }
     }
@@ -118,7 +122,7 @@ impl AlertKind {
     pub fn holds(self) -> Span {
         match self {
             Self::Contact | Self::Invariant | Self::Disk | Self::EventLog | Self::StartFailing => Span::ZERO,
-            Self::RecordsStranded => Span::secs(5),
+            Self::RecordsStranded | Self::AttemptUnreachable => Span::secs(5),
             Self::BackendClosed | Self::GpuUnavailable => Span::secs(30),
             Self::Isolated | Self::Cluster => Span::secs(2),
             Self::Certificate => Span::secs(60),
@@ -162,6 +166,9 @@ impl AlertKind {
             }
             Self::GpuUnavailable => {
                 "`starling clusters NAME` lists the GPUs and the reasons. Reset or replace a failed GPU, or end the program that uses it. Jobs get it again once it is healthy and free."
+            }
+            Self::AttemptUnreachable => {
+                "Check that node. A job with a grace period restarts by itself. For one with `grace: never`, make sure that the node is off, and run `starling job ID confirm-lost`."
             }
             Self::Link => {
                 "Check that UDP passes in both directions and that the path is not overloaded. `starling links` shows the measurements."

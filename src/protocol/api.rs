@@ -16,7 +16,7 @@ use starling_model::staging::Staging;
 use starling_model::trace::SpanNote;
 pub use starling_scheduler::books::{Held, NodeShare};
 
-pub use super::client_api::{
+pub use super::client_api::{ Unreachable,
     AttemptView, Candidate, ClaimView, ClientError, ClientRequest, ClientResponse, InspectReport, Look,
     WhyReport,
 };
@@ -457,6 +457,14 @@ pub enum BackendEvent {
         key: AttemptKey,
         /// `killed for memory`.
         text: String,
+    },
+    /// Nobody can tell whether it still runs. This is repeated every few seconds, and each time the core reads the job's
+    /// record, so that a cancel or an operator's confirmation reaches the backend as a `Stop`.
+    Unreachable {
+        /// Which.
+        key: AttemptKey,
+        /// None once it can be reached again.
+        state: Option<Unreachable>,
     },
     /// It has ended: no process of it is left.
     Ended {

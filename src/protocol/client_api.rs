@@ -373,6 +373,18 @@ pub struct AttemptView {
     /// How far what it needs has come, before it starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub staging: Option<Staging>,
+    /// Set while the cluster cannot tell whether it still runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable: Option<Unreachable>,
+}
+
+/// Why a cluster cannot tell whether an attempt still runs, although its peer is alive.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Unreachable {
+    /// For example, `its node n3 is not ready`.
+    pub why: String,
+    /// Other ranks of the attempt are known to be alive, so nobody can confirm its loss yet.
+    pub partly: bool,
 }
 
 /// A claim in this cluster's queue.

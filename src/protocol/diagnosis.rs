@@ -41,6 +41,9 @@ pub struct Diagnosis {
     pub failing_example: Option<(JobId, String)>,
     /// Why the cluster's own scheduler takes no work, if that is so.
     pub backend_closed: Option<String>,
+    /// The number of attempts of which this cluster cannot tell whether they still run, with one job and its reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreachable: Option<(u64, JobId, String)>,
 }
 
 impl Diagnosis {

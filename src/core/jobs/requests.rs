@@ -99,6 +99,7 @@ impl Peer {
                 let mut found = Diagnosis::of(&self.cfg.name, &self.view, self.acceptor.jobs(), quotas);
                 found.add_objects(&self.view, self.parts.objects.cards());
                 found.backend_closed = self.exec.closed_below.clone().filter(|_| !self.draining);
+                found.unreachable = self.exec.unreachable();
                 self.reply(token, ClientResponse::Diagnosis(Box::new(found)));
             }
             ClientRequest::Census(request) => {

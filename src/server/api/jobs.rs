@@ -247,7 +247,11 @@ pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobDocum
     let record = read_record(&api, job).await?;
     let staging = staging(&api, &record).await;
     // A majority has just answered, whatever the view says.
-    Ok(Json(JobDocument { staging, no_majority: false, ..api.job_document(&record, true) }))
+    let mut document = JobDocument { staging, no_majority: false, ..api.job_document(&record, true) };
+    if let Some(text) = super::unreachable::explain(&api, &record).await {
+        document.reason = format!("{}, but {text}", document.reason);
+    }
+    Ok(Json(document))
 }
 
 async fn read_record(api: &Api, job: JobId) -> ApiResult<JobRecord> {

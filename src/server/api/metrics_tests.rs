@@ -48,6 +48,7 @@ async fn crowded(peers: u32, others: u32) -> String {
                 phase: "running".into(),
                 age: Span::secs(1),
                 staging: None,
+                unreachable: None,
             })
             .collect();
         state.queue = (0..others)

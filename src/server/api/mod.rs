@@ -44,6 +44,7 @@ pub(crate) mod tenants;
 pub(crate) mod trace;
 pub(crate) mod transfers;
 mod trust;
+mod unreachable;
 pub(crate) mod users;
 
 #[cfg(test)]

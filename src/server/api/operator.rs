@@ -88,10 +88,7 @@ pub async fn confirm_lost(
     if let Some(placement) = &record.placement {
         let alive = api.handle.view().members.get(&placement.cluster).map(|m| m.liveness);
         if alive == Some(Liveness::Alive) {
-            return Err(ApiError::Conflict(format!(
-                "{} is alive, so the attempt is not lost; use `starling cancel` or `starling move` instead",
-                placement.cluster
-            )));
+            super::unreachable::allow_confirmation(&api, &record, &placement.cluster).await?;
         }
     }
     // The word is about this very attempt: what a majority holds, not what a single home may have heard.

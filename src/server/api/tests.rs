@@ -349,6 +349,25 @@ fn attempt(job: JobId, phase: &str) -> AttemptView {
         phase: phase.into(),
         age: starling_base::Span::ZERO,
         staging: None,
+        unreachable: None,
+    }
+}
+
+#[tokio::test]
+async fn a_loss_at_a_live_cluster_is_confirmed_only_when_no_rank_can_be_reached() {
+    let (b, a) = (Fake::new("b"), Fake::new("a"));
+    a.knows("b", Some(router(b.clone())));
+    let id = a.put(Fake::spec(JOB));
+    a.place(id, "b");
+    let (app, path) = (router(a), format!("/v1/jobs/{id}/confirm-lost"));
+    for (partly, wanted, text) in
+        [(None, 409, "is not lost"), (Some(true), 409, "other ranks"), (Some(false), 200, "confirmed by")]
+    {
+        let why = "its node n1 is not ready".to_owned();
+        let unreachable = partly.map(|partly| starling_protocol::api::Unreachable { why, partly });
+        b.state.lock().expect("state").attempts = vec![AttemptView { unreachable, ..attempt(id, "running") }];
+        let (status, answer) = json_of(&app, "POST", &path, r#"{"epoch": 1}"#).await;
+        assert!(status == wanted && answer.to_string().contains(text), "{status}: {answer}");
     }
 }
 

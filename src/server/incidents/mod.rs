@@ -158,7 +158,7 @@ impl Desk {
 pub(crate) fn sees_alert(api: &Api, kind: AlertKind, subject: &str) -> bool {
     match kind {
         AlertKind::Quota => api.sees_shared(subject),
-        AlertKind::StartFailing | AlertKind::Invariant | AlertKind::Other => {
+        AlertKind::StartFailing | AlertKind::AttemptUnreachable | AlertKind::Invariant | AlertKind::Other => {
             api.principal().sees_all() || api.own_cluster().is_some_and(|own| own.as_str() == subject)
         }
         _ => true,

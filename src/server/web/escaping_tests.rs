@@ -97,6 +97,7 @@ async fn in_jobs_queues_and_events() {
             phase: hostile("phase"),
             age: Span::secs(1),
             staging: None,
+            unreachable: None,
         });
         state.queue.push(ClaimView {
             job: open,

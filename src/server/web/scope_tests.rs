@@ -59,6 +59,7 @@ async fn fill(fake: &Fake, log: &EventLog, tenant: &str, user: &str) -> JobId {
         phase: "running".into(),
         age: Span::secs(1),
         staging: None,
+        unreachable: None,
     });
     state.queue.push(ClaimView {
         job: waiting,

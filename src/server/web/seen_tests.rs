@@ -329,6 +329,7 @@ async fn the_queue_of_a_cluster_says_why_each_waits() {
             phase: "running".into(),
             age: Span::secs(95),
             staging: None,
+            unreachable: None,
         });
     });
     let text = page(&a, "/clusters/a").await;
