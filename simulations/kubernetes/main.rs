@@ -23,6 +23,7 @@ mod images;
 mod incluster;
 mod kueue;
 mod load;
+mod lost;
 mod mesh;
 #[path = "../system/project.rs"]
 mod project;
@@ -73,6 +74,8 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     incluster::the_account_of_its_pod_is_used_and_follows_what_is_rotated,
     absence::ten_minutes_without_a_server_end_nothing_and_start_nothing_twice: Long,
     pytorch::a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one: Long,
+    lost::jobs_on_a_node_that_is_cut_off_restart_end_or_wait_for_an_operator: Long,
+    lost::a_partial_gang_frees_its_gpus_and_a_killed_guard_is_a_failure,
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,
     backend::it_keeps_the_contract,
     backend::it_runs_programs,

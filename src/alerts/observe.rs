@@ -201,7 +201,11 @@ pub fn of_self(me: &PeerName, facts: &Facts, rules: &AlertsConfig) -> Vec<Alert>
     }
     if let Some((count, job, why)) = &found.unreachable {
         let more = if *count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
-        add(AlertKind::AttemptUnreachable, Warning, format!("{me} cannot reach job {}{more}: {why}", job.short()));
+        add(
+            AlertKind::AttemptUnreachable,
+            Warning,
+            format!("{me} cannot reach job {}{more}: {why}", job.short()),
+        );
     }
     if w.invariants > 0 {
         add(AlertKind::Invariant, Critical, format!("{me} detected a violation of an internal invariant"));

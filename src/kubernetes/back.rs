@@ -14,7 +14,7 @@ use starling_backend::files::{optional, read_json, write_json};
 use starling_backend::guard::stopped_by;
 use starling_backend::hold::open;
 use starling_model::Outcome;
-use starling_protocol::api::AttemptKey;
+use starling_protocol::api::{AttemptKey, Unreachable};
 
 use super::api::ApiError;
 use super::ends::ABSENT_ANSWERS;
@@ -29,6 +29,8 @@ use super::waits::failed_with;
 const PLACED: &str = "placed.json";
 /// Exists once this peer has set out to delete the Job, so that the deletion is never taken for a user's cancel.
 const WITHDRAWN: &str = "withdrawn.json";
+/// Begins what stands for the identity of a pod that ran without being seen.
+pub(super) const UNSEEN: &str = "unseen-";
 
 /// An attempt that is to be given back, and how that stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,7 +118,7 @@ impl Keeper {
     pub(super) fn ran_unseen(&self, key: AttemptKey) {
         let mut all = open(&self.live);
         let Some(live) = all.get_mut(&key) else { return };
-        let begun = Begun { pods: (0..live.kept.parts).map(|n| (n, format!("unseen-{n}"))).collect() };
+        let begun = Begun { pods: (0..live.kept.parts).map(|n| (n, format!("{UNSEEN}{n}"))).collect() };
         if let Err(error) = write_json(&self.dir(key).file("begun.json"), &begun) {
             return tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt began");
         }
@@ -136,15 +138,19 @@ impl Keeper {
         }
         let listed: BTreeSet<String> = pods.iter().map(|p| p.uid.clone()).collect();
         let could_run = pods.iter().find(|p| !p.never_runs()).map(|p| p.name.clone());
+        let down = |pod: &PodView| pod.node.clone().filter(|node| !up.contains(node));
+        // Set if every pod that could run is on a node that does not report.
+        let stranded: Option<Vec<String>> = pods.iter().filter(|p| !p.never_runs()).map(down).collect();
         let runs = pods.iter().any(|p| p.running);
         // What has ended is over for good. Of what runs the watch tells, and also when it is gone again.
-        pods.into_iter().filter(|p| p.ended.is_some()).for_each(|pod| self.pod_seen(pod, true));
+        pods.iter().filter(|p| p.ended.is_some()).for_each(|pod| self.pod_seen(pod.clone(), true));
         let mut all = open(&self.live);
         let Some(live) = all.get_mut(&key) else { return Step::Wait };
         live.busy = false;
         if live.begun.is_some() {
             live.back = None;
-            return Step::Wait;
+            drop(all);
+            return self.weigh_partial(key, job.as_ref(), &pods, up);
         }
         let (stop, nobody) = (live.hold.stop, listed.is_empty() && live.placed.is_empty());
         let Some(back) = &mut live.back else { return Step::Wait };
@@ -165,25 +171,19 @@ impl Keeper {
             let stopped = !live.kept.queued && job.spec.suspend && job.is("Suspended").is_some();
             if !(over || stopped || going) {
                 back.proofs = 0;
-                let uid = job.metadata.uid.clone();
-                return match (live.kept.queued, job.spec.suspend) {
-                    // Late, and it came: only who was told to stop is stopped.
-                    _ if runs && stop.is_none() => Step::Wait,
-                    (true, _) => match write_json(&self.dir(key).file(WITHDRAWN), &true) {
-                        Ok(()) => Step::Delete(uid),
-                        Err(error) => {
-                            tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt is withdrawn");
-                            Step::Wait
-                        }
-                    },
-                    (false, false) => Step::Suspend(uid),
-                    // Its controller has not seen it yet, and may still make pods.
-                    (false, true) => Step::Wait,
+                // Late, and it came: only who was told to stop is stopped.
+                return if runs && stop.is_none() {
+                    Step::Wait
+                } else {
+                    self.stop_job(key, live.kept.queued, job)
                 };
             }
         }
         // A kubelet that lives ends what is not in its list; one that does not may go on with it.
         let lost = live.placed.iter().find(|(uid, node)| !listed.contains(*uid) && !up.contains(*node));
+        let node = stranded.and_then(|nodes| nodes.first().or(lost.map(|(_, node)| node)).cloned());
+        let state =
+            node.map(|node| Unreachable { why: format!("its node {node} is not ready"), partly: false });
         let waits = if let Some(name) = could_run {
             format!("waiting for its pod {name} to be gone")
         } else if let Some((_, node)) = lost {
@@ -194,6 +194,8 @@ impl Keeper {
                 let outcome = stop.map_or(back.outcome.clone(), |(stop, _)| stopped_by(stop.reason));
                 drop(all);
                 self.close_unstarted(key, outcome);
+            } else {
+                self.set_unreachable(key, live, None);
             }
             return Step::Wait;
         };
@@ -202,8 +204,26 @@ impl Keeper {
             live.doing = waits;
         }
         back.proofs = 0;
+        self.set_unreachable(key, live, state);
         // Deleted by somebody, while our finalizer keeps it, it ends no pods.
         if going && !live.kept.queued { Step::LetGo } else { Step::Wait }
+    }
+
+    /// The next step towards a Job that creates no more pods.
+    pub(super) fn stop_job(&self, key: AttemptKey, queued: bool, job: &Job) -> Step {
+        let uid = job.metadata.uid.clone();
+        match (queued, job.spec.suspend) {
+            (true, _) => match write_json(&self.dir(key).file(WITHDRAWN), &true) {
+                Ok(()) => Step::Delete(uid),
+                Err(error) => {
+                    tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt is withdrawn");
+                    Step::Wait
+                }
+            },
+            (false, false) => Step::Suspend(uid),
+            // Its controller has not seen it yet, and may still make pods.
+            (false, true) => Step::Wait,
+        }
     }
 
     /// What was to be known is not.
@@ -211,6 +231,7 @@ impl Keeper {
         tracing::info!(%key, trace = self.dir(key).trace(), %error, "whether an attempt runs is not known: not given back");
         if let Some(live) = open(&self.live).get_mut(&key) {
             live.busy = false;
+            live.partial = live.partial.map(|_| 0);
             if let Some(back) = &mut live.back {
                 back.proofs = 0;
             }
@@ -261,7 +282,7 @@ impl Watch {
     }
 
     /// Nodes whose kubelets report.
-    fn nodes_up(&self) -> BTreeSet<String> {
+    pub(super) fn nodes_up(&self) -> BTreeSet<String> {
         let nodes = self.nodes.read();
         let up = |n: &&super::objects::Node| {
             n.status.conditions.iter().any(|c| c.kind == "Ready" && c.status == "True")

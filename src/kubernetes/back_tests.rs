@@ -64,7 +64,7 @@ impl Desk {
     }
     fn look(&self, fresh: bool) {
         let (jobs, pods) = (Mirror::<Job>::default(), Mirror::<(Load, Option<PodView>)>::default());
-        self.keeper.look(&Sight { jobs: &jobs, pods: &pods, fresh });
+        self.keeper.look(&Sight { jobs: &jobs, pods: &pods, up: &[NODE.to_owned()].into(), fresh });
     }
     fn job(&self, suspend: bool, conditions: &[(&str, &str)]) -> Option<Job> {
         let labels = self.keeper.labels(key(1), &self.mark);
@@ -188,7 +188,7 @@ fn a_job_that_is_over_ran_though_nobody_saw_it() {
             live.over_since = Some(long_ago);
         }
         let (jobs, pods) = (Mirror::default(), Mirror::listed());
-        desk.keeper.look(&Sight { jobs: &jobs, pods: &pods, fresh: true });
+        desk.keeper.look(&Sight { jobs: &jobs, pods: &pods, up: &[NODE.to_owned()].into(), fresh: true });
         assert_eq!(desk.ended(), wanted);
     }
 }

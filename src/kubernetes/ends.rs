@@ -1,10 +1,12 @@
 //! Derives an attempt's outcome from Job and Pod status, and leaves it open where that status proves nothing.
 // tidy: long because all that is concluded of an attempt is to be read in one place
 
+use std::collections::BTreeSet;
+
 use starling_backend::files::{Ended, write_json};
 use starling_backend::guard::{BY_SCHEDULER, stopped_by};
 use starling_backend::hold::open;
-use starling_base::{Bytes, Instant, Span};
+use starling_base::{Bytes, Span};
 use starling_host::clock;
 use starling_model::Outcome;
 use starling_protocol::BackendEvent;
@@ -17,7 +19,7 @@ use super::names;
 use super::nodes::Load;
 use super::objects::Job;
 use super::pods::{PodView, Trouble};
-use super::waits::{overdue, part_failed_with, told, waits};
+use super::waits::{lacks_pods, overdue, told, waits};
 
 /// Answers, one after another, that must say that there is no Job of a name.
 pub const ABSENT_ANSWERS: u32 = 2;
@@ -31,14 +33,12 @@ const MAKE_AGAIN: Span = Span::secs(1);
 const END_AFTER: Span = Span::secs(5);
 /// A Job is over, and its pods are waited for so long to say how.
 pub(super) const OVER_PATIENCE: Span = Span::secs(5);
-/// A guard that says nothing for so long may be gone; one that speaks lives, whatever became of its pod's object.
-const SILENT: Span = Span::secs(30);
 /// Kubernetes ended it, and is waited for so long to say why.
 const WHY_PATIENCE: Span = Span::secs(30);
 /// Why it was stopped where its queue needed the room.
 const TAKEN_BACK: &str = "preempted: its queue suspended its Job again";
 /// A gang that has found room for a part of its pods only gives it back after so long.
-const GANG_PATIENCE: Span = Span::secs(30);
+pub(super) const GANG_PATIENCE: Span = Span::secs(30);
 
 /// What became of making a Job.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +61,9 @@ pub(super) struct Sight<'a> {
     pub jobs: &'a Mirror<Job>,
     /// All pods.
     pub pods: &'a Mirror<(Load, Option<PodView>)>,
-    /// Both are known as they are now.
+    /// The nodes that are ready.
+    pub up: &'a BTreeSet<String>,
+    /// All of these are known as they are now.
     pub fresh: bool,
 }
 
@@ -75,7 +77,7 @@ impl Keeper {
                 Seen::Pod(pod, there) => self.pod_seen(*pod, there),
                 Seen::Event(key, why) => {
                     if let Some(live) = open(&self.live).get_mut(&key)
-                        && live.begun.is_none()
+                        && lacks_pods(live)
                         && live.event.is_none()
                     {
                         live.event = Some((why, clock::now()));
@@ -169,9 +171,6 @@ impl Keeper {
         }
         let mine = begun.pods.get(&pod.index) == Some(&pod.uid);
         let (guarded, at) = (live.kept.guarded, clock::wall());
-        if live.hold.fenced.is_some() && mine && there && pod.running {
-            live.hold.fenced = None;
-        }
         if !there {
             live.pods.remove(&pod.uid);
         }
@@ -181,6 +180,10 @@ impl Keeper {
                 memory => format!("; it may take {memory}"),
             };
             live.note = Some(format!("killed for memory: OOMKilled{limit}"));
+        }
+        let killed = mine && guarded && pod.was_killed() && pod.last_word().is_none();
+        if killed && pod.over {
+            live.note = Some("its supervisor was killed, most likely for memory".into());
         }
         let said = live.said.get(&pod.index).map(|(ended, _)| ended.clone());
         let suspended = live.kept.queued && live.job.as_ref().is_some_and(|j| j.spec.suspend);
@@ -201,6 +204,10 @@ impl Keeper {
         if let Some(outcome) = given_back {
             // Its pod ended because it was given back, so the reason for that is the attempt's outcome.
             return self.part_ended(key, pod.index, Ended { outcome, ..none });
+        }
+        if killed && there && !pod.over {
+            // A kubelet names an eviction only together with the pod's final phase.
+            return self.guard_ended(key, pod.index, Ended { outcome: Outcome::Signaled(9), ..none });
         }
         let taken_back = suspended && matches!(pod.trouble, Some(Trouble::Deleted(_)));
         let by_pod = pod.outcome(guarded).map(|outcome| match outcome {
@@ -351,6 +358,7 @@ impl Keeper {
         if done {
             (live.released, live.short_since) = (false, None);
             live.asked.clear();
+            live.event = None;
             if live.kept.guarded {
                 live.pods.clear();
             }
@@ -407,30 +415,6 @@ impl Keeper {
         self.give_up(key, Outcome::Refused(format!("its Job was gone {makes} times before it began")));
     }
 
-    /// Nobody can say that it has ended: its guard gets no more time, and when what it has is over, it has.
-    fn fence(&self, key: AttemptKey, why: &str) {
-        let mut all = open(&self.live);
-        let Some(live) = all.get_mut(&key) else { return };
-        let now = clock::now();
-        if live.hold.fence(why, now) {
-            tracing::warn!(%key, trace = self.dir(key).trace(), "{why}: waiting until its lease has expired");
-        }
-        if !live.hold.is_over(live.kept.grace, self.config.leeway, now) {
-            return;
-        }
-        let why = live.hold.fenced.as_ref().map_or(why.to_owned(), |(_, why)| why.clone());
-        let missing: Vec<u32> = (0..live.kept.parts).filter(|n| !live.parts.contains_key(n)).collect();
-        drop(all);
-        for index in missing {
-            let outcome = Outcome::Stopped(why.clone());
-            self.part_ended(
-                key,
-                index,
-                Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 },
-            );
-        }
-    }
-
     /// One look at every attempt; what time alone brings is done here.
     pub(super) fn look(&self, sight: &Sight<'_>) {
         let keys: Vec<AttemptKey> = open(&self.live).keys().copied().collect();
@@ -466,6 +450,9 @@ impl Keeper {
             drop(all);
             return late.into_iter().for_each(|(index, ended)| self.part_ended(key, index, ended));
         }
+        if sight.fresh {
+            live.note_suspects(sight.up, now);
+        }
         if live.begun.is_some() {
             drop(all);
             return self.look_at_begun(key, sight, now);
@@ -480,7 +467,8 @@ impl Keeper {
         let unseen = self.may_run_unseen(key, live);
         if unseen && live.back.is_some() {
             live.busy = sight.fresh;
-            if sight.fresh {
+            drop(all);
+            if !self.abandon_cancelled(key) && sight.fresh {
                 self.out.act(Act::GiveBack(key));
             }
             return;
@@ -489,7 +477,7 @@ impl Keeper {
         let stopped = live.hold.stop.map(|(stop, _)| stopped_by(stop.reason));
         let late = || {
             let late = overdue(live, &self.config.limits(), now).or_else(|| self.orphaned(live));
-            late.filter(|_| sight.fresh || !unseen)
+            late.filter(|_| sight.fresh || !unseen).or_else(|| live.stranded(now).filter(|_| sight.fresh))
         };
         if let Some(outcome) = stopped.or_else(late) {
             drop(all);
@@ -555,53 +543,5 @@ impl Keeper {
                 self.out.act(Act::Hold(key));
             }
         }
-    }
-
-    /// Of an attempt that began: is there anybody left who could say how it ends?
-    fn look_at_begun(&self, key: AttemptKey, sight: &Sight<'_>, now: Instant) {
-        if !sight.fresh || sight.pods.lists() == 0 {
-            return;
-        }
-        let mut all = open(&self.live);
-        let Some(live) = all.get_mut(&key) else { return };
-        let Some(begun) = live.begun.clone() else { return };
-        let over = live.over_since.is_some_and(|at| now.since(at) > OVER_PATIENCE);
-        let complete = live.job.as_ref().is_some_and(|j| j.is("Complete").is_some());
-        if over && complete {
-            // Kubernetes' own record that every pod of it ended well.
-            let missing: Vec<u32> = (0..live.kept.parts).filter(|n| !live.parts.contains_key(n)).collect();
-            drop(all);
-            let ended =
-                Ended { outcome: Outcome::Exited(0), started_at: None, at: clock::wall(), output_lost: 0 };
-            return missing.into_iter().for_each(|n| self.part_ended(key, n, ended.clone()));
-        }
-        let quiet = |n: &u32| live.heard.get(n).is_none_or(|at| now.since(*at) > SILENT);
-        let known = |uid: &String| live.pods.get(uid).is_some_and(|p| !p.over);
-        let job = live.job.as_ref().filter(|_| over);
-        let code_of = |index: u32| job.and_then(|job| part_failed_with(job, index, live.kept.parts));
-        let lost =
-            begun.pods.iter().filter(|(n, uid)| !live.parts.contains_key(n) && !known(uid) && quiet(n));
-        // First the one that failed: a fence ends all the others alike.
-        let lost = lost.min_by_key(|(n, _)| code_of(**n).is_none());
-        let Some((index, uid)) = lost.map(|(n, uid)| (*n, uid.clone())) else {
-            // A guard that speaks lives.
-            if live.hold.fenced.is_some() && live.kept.guarded {
-                live.hold.fenced = None;
-            }
-            return;
-        };
-        if let Some(code) = code_of(index) {
-            // The pod is gone, and its Job still says how it ended.
-            drop(all);
-            let outcome = Outcome::Exited(code);
-            let ended = Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 };
-            return self.part_ended(key, index, ended);
-        }
-        let why = match live.pods.get(&uid).and_then(|p| p.trouble.clone()) {
-            Some(trouble) => trouble.to_string(),
-            None => "its pod is gone, and nobody saw how it ended".into(),
-        };
-        drop(all);
-        self.fence(key, &why);
     }
 }

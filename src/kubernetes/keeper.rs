@@ -6,7 +6,7 @@
 //! disappearance of an object ends nothing: the guard may still be alive, so the peer waits until its last lease has
 //! expired.
 //!
-//! `ends` draws these conclusions. This file handles the commands and the right to run, which is a write-once file that
+//! `ends` and `lost` draw these conclusions. This file handles the commands and the right to run, which is a write-once file that
 //! names the pods allowed to run. Every call may block briefly on the disk.
 // tidy: long because every command and every voice changes the same entry of one book
 
@@ -34,6 +34,7 @@ use starling_protocol::{BackendCommand, BackendEvent};
 
 use super::back::Back;
 use super::features::Features;
+use super::lost::Suspicion;
 use super::make::{self, Kept};
 use super::nodes::{Load, NodeMap};
 use super::objects::Job;
@@ -115,6 +116,10 @@ pub(super) struct Live {
     pub back: Option<Back>,
     /// Nodes of its pods, by identity, where no guard stands.
     pub placed: BTreeMap<String, String>,
+    /// Signs that its kubelets no longer report.
+    pub suspicion: Suspicion,
+    /// Set while a gang that started in part is stopped: the looks in a row at which no missing rank could run.
+    pub partial: Option<u32>,
 }
 
 /// What the loop must do with Kubernetes.
@@ -476,9 +481,7 @@ impl Keeper {
         };
         if for_ever {
             // Nobody could ever prove that it has ended. Its record moved on: that was an operator's word.
-            let outcome = guard::stopped_by(stop.reason);
-            return self
-                .write_end(key, Ended { outcome, started_at: None, at: clock::wall(), output_lost: 0 });
+            return self.abandon(key, guard::stopped_by(stop.reason));
         }
         if let Err(error) = dir.write_stop(stop) {
             tracing::error!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt must stop");
@@ -765,6 +768,8 @@ impl Live {
             deleted: false,
             back: None,
             placed: BTreeMap::new(),
+            suspicion: Suspicion::default(),
+            partial: None,
         }
     }
 
@@ -789,6 +794,7 @@ mod tests {
             include_str!("features.rs"),
             include_str!("follow.rs"),
             include_str!("keeper.rs"),
+            include_str!("lost.rs"),
             include_str!("remove.rs"),
             include_str!("run.rs"),
             include_str!("snapshots.rs"),

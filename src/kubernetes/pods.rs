@@ -81,6 +81,8 @@ pub struct PodView {
     pub ended: Option<Terminated>,
     /// Its phase says that it is over, proven or not.
     pub over: bool,
+    /// It was deleted, and is terminating.
+    pub deleting: bool,
     /// What stands in its way, or ended it.
     pub trouble: Option<Trouble>,
 }
@@ -108,6 +110,7 @@ impl PodView {
             running: main.is_some_and(|m| m.state.running.is_some()),
             ended: main.and_then(|m| m.state.terminated.clone()),
             over: pod.is_over(),
+            deleting: pod.metadata.deletion_timestamp.is_some(),
             trouble: trouble(pod, main),
         })
     }
@@ -121,6 +124,12 @@ impl PodView {
     /// It has ended, and its kubelet found no container. That is how a pod ends that is deleted while it waits.
     pub fn ended_without_container(&self) -> bool {
         self.ended.as_ref().is_some_and(|ended| ended.reason == "ContainerStatusUnknown")
+    }
+
+    /// Its container got SIGKILL, and Kubernetes names no cause. Container runtimes sometimes lose `OOMKilled`.
+    pub(super) fn was_killed(&self) -> bool {
+        let killed = self.ended.as_ref().is_some_and(|ended| ended.exit_code == 137);
+        killed && self.trouble.is_none() && !self.ended_without_container()
     }
 
     /// What the guard left as its last word.
@@ -142,6 +151,7 @@ impl PodView {
                 _,
             ) => Outcome::Stopped(why.to_string()),
             (_, code) if !guarded => Outcome::Exited(code),
+            _ if self.was_killed() => Outcome::Signaled(9),
             (_, code) => Outcome::Stopped(format!("its guard was ended (exit code {code} {})", ended.reason)),
         })
     }
@@ -159,7 +169,7 @@ fn trouble(pod: &Pod, main: Option<&ContainerStatus>) -> Option<Trouble> {
         "DeadlineExceeded" => return Some(Trouble::Deadline),
         "NodeLost" | "NodeShutdown" | "Terminated" => return Some(Trouble::NodeLost),
         "Preempting" | "Preempted" => return Some(Trouble::Preempted),
-        "UnexpectedAdmissionError" | "OutOfcpu" | "OutOfmemory" | "OutOfpods" | "NodeAffinity" => {
+        why if why.starts_with("OutOf") || matches!(why, "UnexpectedAdmissionError" | "NodeAffinity") => {
             // The kubelet found that it does not fit after all: nothing of it ran.
             return Some(Trouble::Unschedulable(short(&status.message)));
         }
@@ -256,6 +266,7 @@ mod tests {
             (waits("InvalidImageName"), Trouble::Impossible("InvalidImageName: why".into())),
             (waits("ContainerCreating"), Trouble::Creating),
             (failed("Evicted"), Trouble::Evicted("why".into())),
+            (failed("OutOfnvidia.com/gpu"), Trouble::Unschedulable("why".into())),
             (failed("DeadlineExceeded"), Trouble::Deadline),
             (disrupted("PreemptionByScheduler"), Trouble::Preempted),
             (disrupted("DeletionByTaintManager"), Trouble::NodeLost),

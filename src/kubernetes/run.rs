@@ -331,10 +331,11 @@ impl Watch {
             };
             let (keeper, jobs, pods) = (self.keeper.clone(), self.jobs.clone(), self.pods.clone());
             let fresh = failures == 0 && self.fresh();
+            let up = self.nodes_up();
             let looked = tokio::task::spawn_blocking(move || {
                 keeper.digest();
                 keeper.start_parked();
-                keeper.look(&Sight { jobs: &jobs, pods: &pods, fresh });
+                keeper.look(&Sight { jobs: &jobs, pods: &pods, up: &up, fresh });
             });
             let _ = looked.await;
             if let Some(state) = state

@@ -1,5 +1,7 @@
 //! Decides what an attempt that has not started may wait for, and when it is given back to the mesh instead.
 
+use std::collections::BTreeSet;
+
 use starling_base::{Bytes, Instant, Span, WallTime};
 use starling_host::clock;
 use starling_model::Outcome;
@@ -32,11 +34,10 @@ pub(super) fn overdue(live: &Live, limits: &Limits, now: Instant) -> Option<Outc
     if !live.wanted && now.since(live.since) > WANTED_WITHIN {
         return Some(Outcome::Refused("it was not requested again after the peer restarted".into()));
     }
-    if let Some((why, at)) = &live.event
-        && live.pods.is_empty()
-        && now.since(*at) > EVENT_PATIENCE
+    if live.event.as_ref().is_some_and(|(_, at)| now.since(*at) > EVENT_PATIENCE)
+        && let Some(why) = not_created(live)
     {
-        return Some(Outcome::Refused(format!("its pods cannot be made: {why}")));
+        return Some(Outcome::Refused(why));
     }
     if live.over_since.is_some_and(|at| now.since(at) > OVER_PATIENCE) {
         let failed = live.job.as_ref().and_then(|j| j.is("Failed"));
@@ -58,9 +59,37 @@ pub(super) fn overdue(live: &Live, limits: &Limits, now: Instant) -> Option<Outc
     })
 }
 
+/// The number of ranks that have a pod.
+fn created(live: &Live) -> usize {
+    live.pods.values().filter(|pod| !pod.deleting).map(|pod| pod.index).collect::<BTreeSet<u32>>().len()
+}
+
+/// Whether some rank has no pod.
+pub(super) fn lacks_pods(live: &Live) -> bool {
+    created(live) < live.kept.parts as usize
+}
+
+/// Why the Job controller could not create the missing pods.
+fn not_created(live: &Live) -> Option<String> {
+    let (why, _) = live.event.as_ref().filter(|_| lacks_pods(live))?;
+    Some(match created(live) {
+        0 => format!("its pods cannot be made: {why}"),
+        n => format!("only {n} of its {} pods could be created: {why}", live.kept.parts),
+    })
+}
+
+/// Why some rank has no pod, or its pod has no node.
+pub(super) fn lacks_room(live: &Live) -> Option<String> {
+    let mut troubles = live.pods.values().filter_map(|pod| pod.trouble.as_ref());
+    not_created(live)
+        .or_else(|| troubles.find(|t| matches!(t, Trouble::Unschedulable(_))).map(ToString::to_string))
+}
+
 /// What a pod that has not begun says; an outcome where it never will.
 pub(super) fn waits(live: &mut Live, pod: &PodView, there: bool) -> Option<Outcome> {
-    live.event = None;
+    if !lacks_pods(live) {
+        live.event = None;
+    }
     if let Some(trouble) = &pod.trouble {
         live.doing = trouble.to_string();
     }
@@ -136,8 +165,8 @@ fn no_room(live: &Live) -> Option<String> {
     if live.back.is_some() {
         return Some(live.doing.clone()).filter(|d| !d.is_empty());
     }
-    if let Some((why, _)) = live.event.as_ref().filter(|_| live.pods.is_empty()) {
-        return Some(format!("its pods cannot be made: {why}"));
+    if let Some(why) = not_created(live) {
+        return Some(why);
     }
     let suspended = live.job.as_ref().is_some_and(|j| j.spec.suspend);
     if live.kept.queued && suspended {
@@ -146,8 +175,7 @@ fn no_room(live: &Live) -> Option<String> {
     if !live.kept.queued && !live.released && live.kept.parts > 1 && live.uid.is_some() {
         return Some("suspended until the gang fits".into());
     }
-    let of = |p: &PodView| p.trouble.as_ref().filter(|t| matches!(t, Trouble::Unschedulable(_))).cloned();
-    live.pods.values().find_map(of).map(|t| t.to_string())
+    lacks_room(live)
 }
 
 fn room(live: &mut Live, now: WallTime) -> bool {

@@ -375,7 +375,9 @@ fn early_stops_back_off_and_hold_the_job_unless_it_makes_progress_or_gives_way()
 
     let checkpoint = Checkpoint { epoch: Epoch(10), uri: "u".into() };
     let saves = [place(10), Change::Publish { checkpoint }, close(10, Outcome::Stopped("Evicted".into()))];
-    for reset in [stop(job.clone(), 600, "Evicted"), stop(job.clone(), 1, "drain"), after(job.clone(), &saves)] {
+    for reset in
+        [stop(job.clone(), 600, "Evicted"), stop(job.clone(), 1, "drain"), after(job.clone(), &saves)]
+    {
         assert_eq!((reset.hold, &reset.held), (Span::ZERO, &None));
         assert_eq!(stop(reset, 1, "Evicted").hold, Span::ZERO);
     }

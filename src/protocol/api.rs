@@ -16,9 +16,9 @@ use starling_model::staging::Staging;
 use starling_model::trace::SpanNote;
 pub use starling_scheduler::books::{Held, NodeShare};
 
-pub use super::client_api::{ Unreachable,
+pub use super::client_api::{
     AttemptView, Candidate, ClaimView, ClientError, ClientRequest, ClientResponse, InspectReport, Look,
-    WhyReport,
+    Unreachable, WhyReport,
 };
 use super::data::{DataCommand, DataEvent};
 pub use super::durations::{BOUNDS_MS, Durations};

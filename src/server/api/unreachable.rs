@@ -16,10 +16,17 @@ const EXPLAINED_WITHIN: Span = Span::secs(1);
 const CHECKED_WITHIN: Span = Span::secs(5);
 const STOP_THE_OTHERS: &str = "its other ranks still run, so delete their pods first";
 
-async fn ask(api: &Api, record: &JobRecord, cluster: &PeerName, within: Span) -> ApiResult<Option<Unreachable>> {
+async fn ask(
+    api: &Api,
+    record: &JobRecord,
+    cluster: &PeerName,
+    within: Span,
+) -> ApiResult<Option<Unreachable>> {
     let (id, report) = (record.id(), report_of(api, cluster, Look::default(), within).await?);
     let attempt = report.attempts.into_iter().find(|a| a.job == id && a.epoch == record.epoch);
-    Ok(attempt.and_then(|a| a.unreachable).map(|state| Unreachable { why: words(&state.why, NOTE_MAX), ..state }))
+    Ok(attempt
+        .and_then(|a| a.unreachable)
+        .map(|state| Unreachable { why: words(&state.why, NOTE_MAX), ..state }))
 }
 
 /// Says why the job's attempt is unreachable and what happens next. Only a cluster that has raised the alert is asked.
@@ -30,7 +37,10 @@ pub(super) async fn explain(api: &Api, record: &JobRecord) -> Option<String> {
         return None;
     }
     let Unreachable { why, partly } = ask(api, record, cluster, EXPLAINED_WITHIN).await.ok()??;
-    let confirm = format!("if you are sure that it has stopped, run `starling job {} confirm-lost`", record.id().short());
+    let confirm = format!(
+        "if you are sure that it has stopped, run `starling job {} confirm-lost`",
+        record.id().short()
+    );
     Some(match record.spec.on_lost_contact.grace {
         Some(grace) => format!("{why}; the attempt ends when its grace period of {grace} is over"),
         None if partly => format!("{why}; {STOP_THE_OTHERS}, and then, {confirm}"),
@@ -42,7 +52,9 @@ pub(super) async fn explain(api: &Api, record: &JobRecord) -> Option<String> {
 pub(super) async fn allow_confirmation(api: &Api, record: &JobRecord, cluster: &PeerName) -> ApiResult<()> {
     Err(ApiError::Conflict(match ask(api, record, cluster, CHECKED_WITHIN).await? {
         Some(Unreachable { partly: false, .. }) => return Ok(()),
-        Some(Unreachable { why, .. }) => format!("the attempt is lost only in part ({why}): {STOP_THE_OTHERS}"),
+        Some(Unreachable { why, .. }) => {
+            format!("the attempt is lost only in part ({why}): {STOP_THE_OTHERS}")
+        }
         None => format!(
             "{cluster} is alive and has not lost touch with the attempt, so it is not lost; use `starling cancel` or \
              `starling move` instead"
