@@ -14,7 +14,7 @@ stage_packages() {
         /usr/bin/python3:python3 shellcheck:shellcheck systemd-analyze:systemd promtool:prometheus chromium:chromium \
         chromedriver:chromium-driver podman:podman runc:runc busybox:busybox-static slurmctld:slurmctld slurmd:slurmd \
         sbatch:slurm-client slurmrestd:slurmrestd munged:munge curl:curl docker-registry:docker-registry skopeo:skopeo \
-        sudo:sudo dpkg-shlibdeps:dpkg-dev; do
+        sudo:sudo prometheus-alertmanager:prometheus-alertmanager dpkg-shlibdeps:dpkg-dev; do
         PATH=$PATH:/usr/sbin command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
     done
     command -v cc >/dev/null || missing+=(libc6-dev)

@@ -13,7 +13,7 @@ use super::harness::*;
 use super::mesh::{Mesh, Plan};
 
 /// Takes every POST and gives its body.
-fn receiver() -> (SocketAddr, Receiver<Value>) {
+pub fn receiver() -> (SocketAddr, Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let at = listener.local_addr().expect("an address");
     let (sender, taken) = channel();

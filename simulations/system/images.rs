@@ -57,6 +57,11 @@ fn images_run_under_podman() {
     succeeded(&state, &id);
     assert_eq!(cli(&state, &["logs", &id]).ok().out.trim(), "its own");
 
+    let id = submit(&state, &image("shm_size: 300Mi\nrun: busybox grep /dev/shm /proc/mounts\n"));
+    succeeded(&state, &id);
+    let mount = cli(&state, &["logs", &id]).ok().out;
+    assert!(mount.contains("size=307200k"), "{mount}");
+
     // The notice is a signal to what runs in the container; then the container is gone.
     let said = kept.join("said");
     let spec = image(&format!(

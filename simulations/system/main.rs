@@ -18,6 +18,7 @@ mod disk;
 mod documented;
 mod faults;
 mod first_job;
+mod gpus;
 mod groups;
 mod harness;
 mod honest;

@@ -17,6 +17,7 @@ pub struct Plan {
     pub name: &'static str,
     pub region: &'static str,
     pub compliance: &'static [&'static str],
+    /// The declared model. If it is empty, the peer declares nothing and detects its machine.
     pub gpu: &'static str,
     pub gpus: u32,
     pub listen: String,
@@ -90,7 +91,7 @@ impl Plan {
             self.compliance,
             self.keys,
             self.api,
-            if self.witness { String::new() } else { nodes },
+            if self.witness || self.gpu.is_empty() { String::new() } else { nodes },
             self.probe_every,
             self.tables
         )

@@ -4,9 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Resource, getrlimit};
+use starling_base::Bytes;
 use starling_host::say;
 
 use crate::isolation::ContainerMounts;
+use crate::local::discovery::machine_memory;
 
 /// Looks for podman, then docker, in these folders.
 pub fn find(path: &std::ffi::OsStr) -> Option<PathBuf> {
@@ -63,8 +66,27 @@ pub struct ContainerRun<'a> {
     pub mounts: &'a ContainerMounts,
     /// Files that it may read under another path.
     pub read_only: &'a [(PathBuf, PathBuf)],
-    /// Real GPUs by index; none where they are declared only.
-    pub gpus: &'a [u32],
+    /// Its options for memory and devices.
+    pub options: &'a [String],
+}
+
+/// The options for shared and locked memory. NCCL, RDMA and PyTorch's data loaders fail with the runtimes' defaults.
+pub fn memory_options(runtime: &Path, shm_size: Option<Bytes>) -> Vec<String> {
+    // Half of the memory is what a program outside a container has. It is a limit, and reserves nothing.
+    let shm = shm_size.or_else(|| machine_memory().map(|all| Bytes(all.0 / 2))).unwrap_or(Bytes::gib(1));
+    // A runtime that runs as the peer refuses to start with a limit above the peer's own.
+    let own = getrlimit(Resource::Memlock).maximum.filter(|_| !uses_system_daemon(runtime));
+    let locked = own.map_or_else(|| "-1".to_owned(), |bytes| bytes.to_string());
+    vec!["--shm-size".into(), shm.0.to_string(), "--ulimit".into(), format!("memlock={locked}:{locked}")]
+}
+
+fn uses_system_daemon(runtime: &Path) -> bool {
+    let rootless = std::env::var_os("XDG_RUNTIME_DIR").map(|folder| Path::new(&folder).join("docker.sock"));
+    !is_podman(runtime)
+        && std::env::var_os("DOCKER_HOST").is_none()
+        && !rootless.is_some_and(|socket| socket.exists())
+        // Podman's imitation of docker makes this a symbolic link.
+        && Path::new("/var/run/docker.sock").symlink_metadata().is_ok_and(|file| !file.is_symlink())
 }
 
 /// The command line of `run`. Values of the environment are not in it, since everybody may read it: the
@@ -87,14 +109,7 @@ pub fn command(runtime: &Path, run: &ContainerRun<'_>) -> Vec<String> {
         argv.extend(["-v".into(), format!("{}:{}:ro", from.display(), to.display())]);
     }
     argv.extend(["-w".into(), run.workdir.display().to_string()]);
-    if !run.gpus.is_empty() {
-        let list = run.gpus.iter().map(u32::to_string).collect::<Vec<_>>();
-        if is_podman(runtime) {
-            argv.extend(list.iter().flat_map(|g| ["--device".into(), format!("nvidia.com/gpu={g}")]));
-        } else {
-            argv.extend(["--gpus".into(), format!("\"device={}\"", list.join(","))]);
-        }
-    }
+    argv.extend(run.options.iter().cloned());
     // Behind the image they would be arguments of its own entry point, where it has one.
     if let Some(program) = run.argv.first() {
         argv.extend(["--entrypoint".into(), program.clone()]);
@@ -151,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_line_keeps_values_out_and_gpus_exact() {
+    fn a_command_line_keeps_values_out() {
         let env = [("TOKEN".to_owned(), "secret".to_owned()), ("PATH".to_owned(), "/x".to_owned())];
         let argv = ["train".to_owned(), "--fast".to_owned()];
         let (writable, read_only) = (vec!["/w".into(), "/c".into()], vec!["/sets/a".into()]);
@@ -164,16 +179,14 @@ mod tests {
             workdir: Path::new("/w"),
             mounts: &mounts,
             read_only: &[],
-            gpus: &[0, 3],
+            options: &["--shm-size".to_owned(), "9".to_owned()],
         };
         let docker = command(Path::new("/usr/bin/docker"), &run).join(" ");
         assert_eq!(
             docker,
             "/usr/bin/docker run --rm --name starling-a-1-0 --network host -e TOKEN -e PATH=/x -v /w:/w -v /c:/c -v /sets/a:/sets/a:ro -w /w \
-             --gpus \"device=0,3\" --entrypoint train img:1 --fast"
+             --shm-size 9 --entrypoint train img:1 --fast"
         );
-        let podman = command(Path::new("/usr/bin/podman"), &run).join(" ");
-        assert!(podman.contains("--device nvidia.com/gpu=0 --device nvidia.com/gpu=3"), "{podman}");
         let own = command(Path::new("/usr/bin/podman"), &ContainerRun { argv: &[], ..run }).join(" ");
         assert!(own.ends_with(" img:1") && !own.contains("--entrypoint"), "the image's own: {own}");
     }

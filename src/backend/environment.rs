@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use starling_base::{PeerName, Span};
 use starling_host::clock;
 use starling_host::processes::COOKIE_VARIABLE;
+use starling_model::gpu::Vendor;
 use starling_model::spec::{Run, WarnSignal};
 use starling_model::staging::{Part, PartKind, Staging};
 use starling_model::trace::traceparent;
@@ -19,6 +20,8 @@ use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
 use super::container::{self, ContainerRun};
 use super::files::{GuardSpec, NoticeTo, RankSpec};
 use crate::checkpoints::binary;
+use crate::gpus::Device;
+use crate::gpus::access::Assignment;
 use crate::isolation::{ContainerMounts, Isolation};
 use crate::job_files::datasets::node_cache::PLAN_VARIABLE;
 use crate::local::LocalConfig;
@@ -51,13 +54,16 @@ pub struct Host<'a> {
 
 /// What the guard is told; the error says why this cluster cannot run it.
 pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, String> {
-    isolated_guard_spec(command, host, None)
+    let numbered = |index: &u32| Device::numbered(Vendor::Nvidia, *index);
+    let devices: Option<Vec<Device>> = host.gpus.map(|gpus| gpus.iter().map(numbered).collect());
+    isolated_guard_spec(command, host, devices.as_deref(), None)
 }
 
-/// The same, with only those mounts for containers that `isolation` allows.
+/// The same, with `devices` in place of `host.gpus`, and only those mounts for containers that `isolation` allows.
 pub(crate) fn isolated_guard_spec(
     command: &StartCommand,
     host: &Host<'_>,
+    devices: Option<&[Device]>,
     isolation: Option<&Isolation>,
 ) -> Result<GuardSpec, String> {
     let spec = &command.spec;
@@ -79,7 +85,7 @@ pub(crate) fn isolated_guard_spec(
     ];
     let common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
     let ranks = (0..command.shares.len())
-        .map(|rank| rank_spec(command, host, isolation, &common, rank, &workdir))
+        .map(|rank| rank_spec(command, host, devices, isolation, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
     Ok(GuardSpec {
         version: Default::default(),
@@ -265,6 +271,7 @@ pub fn set(env: &mut Env, name: &str, value: impl ToString) {
 fn rank_spec(
     command: &StartCommand,
     host: &Host<'_>,
+    devices: Option<&[Device]>,
     isolation: Option<&Isolation>,
     common: &Env,
     rank: usize,
@@ -276,18 +283,11 @@ fn rank_spec(
     for name in ["STARLING_RANK", "RANK", "NODE_RANK"] {
         set(&mut env, name, rank);
     }
-    let gpus: Vec<u32> = match host.gpus {
-        Some(real) => share
-            .gpus
-            .iter()
-            .map(|i| real.get(*i as usize).copied().ok_or(format!("there is no GPU {i} on this machine")))
-            .collect::<Result<_, _>>()?,
-        None => share.gpus.clone(),
-    };
-    let list = gpus.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    set(&mut env, "CUDA_DEVICE_ORDER", "PCI_BUS_ID");
-    set(&mut env, "CUDA_VISIBLE_DEVICES", list);
-    if host.gpus.is_none() {
+    let gpus = Assignment::of(share, devices, &host.config.declared)?;
+    for (name, value) in gpus.variables(spec.image.is_some()) {
+        set(&mut env, name, value);
+    }
+    if devices.is_none() {
         set(&mut env, "STARLING_GPUS_VIRTUAL", 1);
     }
     let argv = match &spec.run {
@@ -329,6 +329,8 @@ fn rank_spec(
         // Such a job is unlikely to call it.
         Err(_) => Vec::new(),
     };
+    let mut options = container::memory_options(runtime, spec.requirements.shm_size);
+    options.extend(gpus.container_options(container::is_podman(runtime)));
     let run = ContainerRun {
         name: &name,
         image,
@@ -337,7 +339,7 @@ fn rank_spec(
         workdir,
         mounts: &mounts,
         read_only: &binary,
-        gpus: if host.gpus.is_some() { &gpus } else { &[] },
+        options: &options,
     };
     let mut argv = container::command(runtime, &run);
     if !spec.secrets.is_empty() {

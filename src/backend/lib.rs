@@ -11,6 +11,7 @@ pub mod environment;
 pub mod fake;
 pub mod files;
 pub mod group_addresses;
+mod gpus;
 pub mod guard;
 pub mod hold;
 pub mod isolation;

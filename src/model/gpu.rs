@@ -227,9 +227,17 @@ pub fn matches(wanted: &str, have: &str) -> bool {
         (Some(w), Some(h)) if w.head == h.head => {
             wanted.exact_gb().is_none_or(|gb| have.exact_gb() == Some(gb))
         }
-        (None, None) => wanted.kept.eq_ignore_ascii_case(&have.kept),
+        (None, None) => {
+            let names = [Some(have.kept.as_str()), mig_profile(&have.kept)];
+            names.into_iter().flatten().any(|name| name.eq_ignore_ascii_case(&wanted.kept))
+        }
         _ => false,
     }
+}
+
+/// The `1g.10gb` in `NVIDIA A100-SXM4-80GB MIG 1g.10gb`. A job may ask for a MIG instance by that alone.
+fn mig_profile(name: &str) -> Option<&str> {
+    name.rsplit_once("MIG")?.1.strip_prefix([' ', '-'])
 }
 
 /// Memory of one device, where the name says it.
@@ -362,6 +370,7 @@ mod tests {
             ("V100", "V100-32G"),
             ("H100", "NVIDIA H100 80GB HBM3"),
             ("tpu-v5e", "TPU-v5e"),
+            ("1g.10gb", "NVIDIA A100-SXM4-80GB MIG 1g.10gb"),
         ] {
             assert!(matches(wanted, have), "{wanted} by {have}");
         }

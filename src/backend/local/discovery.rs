@@ -1,15 +1,15 @@
-//! Detects this machine's CPUs, memory, GPUs (through NVML, which is loaded at run time) and container runtime.
+//! Detects this machine's CPUs, memory and GPUs, and decides which of the GPUs it offers.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 
-use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus, TopologyLevel};
-use nvml_wrapper::{Device, Nvml};
 use starling_base::{Bytes, MilliCpu};
 use starling_model::NodeCapacity;
-use starling_model::topology::{FAR, NUMA, NVLINK, PCIE, Topology};
+use starling_model::gpu::{self, Vendor};
+use starling_model::topology::Topology;
 
-/// Gives the canonical name of a GPU from NVML's name and its memory.
+use crate::gpus::{self, Device, nvidia};
+
+/// Gives the canonical name of a GPU from the driver's name and its memory.
 pub type CanonicalGpu = fn(&str, Bytes) -> Option<String>;
 
 /// What was found.
@@ -27,29 +27,35 @@ pub struct Found {
     pub warnings: Vec<String>,
 }
 
-/// A driver that is loaded says which it is.
-const DRIVER: &str = "/proc/driver/nvidia/version";
-/// This binary has no loader in it (deploy/Containerfile).
-const STATIC: bool = cfg!(target_feature = "crt-static");
+/// The GPUs of one model.
+#[derive(Debug)]
+struct Offer {
+    model: String,
+    memory: Bytes,
+    devices: Vec<Device>,
+}
 
 /// Looks at this machine.
 pub fn look(name: &str, canonical: CanonicalGpu) -> Found {
+    look_with_devices(name, canonical).0
+}
+
+/// Also returns the devices that are offered.
+pub(super) fn look_with_devices(name: &str, canonical: CanonicalGpu) -> (Found, Vec<Device>) {
     let mut found = Found::default();
-    let gpus = match devices() {
-        Ok(gpus) => gpus,
-        Err(why) => {
-            if std::path::Path::new(DRIVER).exists() {
-                found.warnings.push(unused(&why, STATIC));
-            } else {
-                found.notes.push(format!("no NVIDIA GPUs: {why}"));
-            }
-            Vec::new()
+    let offered = gpus::VENDORS.into_iter().find_map(|vendor| offer_of(vendor, canonical, &mut found));
+    let (gpu_model, gpu_memory, devices) = match offered {
+        Some(offer) => (Some(offer.model), offer.memory, offer.devices),
+        None => {
+            found.notes.push("found no NVIDIA, AMD or Ascend accelerators to offer".into());
+            (None, Bytes(0), Vec::new())
         }
     };
-    let offered = offer(&gpus, canonical, &mut found.notes);
-    found.gpus = offered.as_ref().map(|o| o.2.clone()).unwrap_or_default();
-    found.topology = topology(&found.gpus);
-    let memory = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| memory_total(&text));
+    found.gpus = devices.iter().map(|device| device.index).collect();
+    if devices.first().is_some_and(|device| device.vendor == Vendor::Nvidia && !device.is_mig) {
+        found.topology = nvidia::topology(&found.gpus);
+    }
+    let memory = machine_memory();
     if memory.is_none() {
         found.notes.push("memory is unknown: /proc/meminfo cannot be read".into());
     }
@@ -58,30 +64,26 @@ pub fn look(name: &str, canonical: CanonicalGpu) -> Found {
         name: name.to_owned(),
         count: 1,
         gpus: u32::try_from(found.gpus.len()).unwrap_or(u32::MAX),
-        gpu_memory: offered.as_ref().map_or(Bytes(0), |o| o.1),
-        gpu_model: offered.map(|o| o.0),
+        gpu_memory,
+        gpu_model,
         cpus: MilliCpu(cpus as u64 * 1_000),
         memory: memory.unwrap_or_default(),
         declared: false,
     });
-    found
+    (found, devices)
+}
+
+/// The real devices behind a declaration of one node, if this machine has enough of the declared model.
+pub(super) fn behind_declared(declared: &[NodeCapacity], canonical: CanonicalGpu) -> Option<Vec<Device>> {
+    let [node @ NodeCapacity { count: 1, gpus: 1.., gpu_model: Some(model), .. }] = declared else { return None };
+    let offers = |vendor| offer_of(vendor, canonical, &mut Found::default());
+    let offer = gpus::VENDORS.into_iter().find_map(offers).filter(|offer| gpu::matches(model, &offer.model))?;
+    offer.devices.get(..node.gpus as usize).map(<[Device]>::to_vec)
 }
 
 /// Mean use of all GPUs in thousandths; none where it cannot be measured.
 pub fn gpu_use_milli() -> Option<u32> {
-    let nvml = nvml().as_ref().ok()?;
-    let count = nvml.device_count().ok().filter(|n| *n > 0)?;
-    let percent = (0..count)
-        .map(|i| nvml.device_by_index(i).and_then(|d| d.utilization_rates()).map(|u| u.gpu))
-        .collect::<Result<Vec<u32>, _>>()
-        .ok()?;
-    Some(percent.iter().sum::<u32>() * 10 / count)
-}
-
-/// Loaded once: it takes a while, and stays valid.
-fn nvml() -> &'static Result<Nvml, String> {
-    static NVML: OnceLock<Result<Nvml, String>> = OnceLock::new();
-    NVML.get_or_init(|| Nvml::init().map_err(|e| e.to_string()))
+    nvidia::use_milli()
 }
 
 /// Why a machine is not offered, where it could run no job: it would take them, and fail every one. Such is the image of
@@ -92,79 +94,57 @@ pub fn runs_nothing(shell: bool, runtime: bool) -> Option<String> {
     (!shell && !runtime).then(|| words.to_owned())
 }
 
-/// There is a driver, and its library cannot be asked.
-fn unused(why: &str, is_static: bool) -> String {
-    if is_static {
-        return "this machine's GPUs go unused: this is the static binary, which cannot load NVIDIA's library; \
-         run the one that `cargo build --release` makes, or declare the GPUs as [[nodes]]".into();
+fn offer_of(vendor: Vendor, canonical: CanonicalGpu, found: &mut Found) -> Option<Offer> {
+    let unused = |why| found.warnings.push(format!("this machine's GPUs go unused: {why}"));
+    let all = gpus::list(vendor).map_err(unused).ok()?;
+    let count = all.len();
+    let visible = gpus::visible(vendor, all, |name| std::env::var(name).ok());
+    if visible.len() < count {
+        let hidden = count - visible.len();
+        found.notes.push(format!("the peer's own visibility variables hide {hidden} of {count} GPUs"));
     }
-    format!(
-        "this machine's GPUs go unused: NVIDIA's driver is loaded, and its library does not answer: {why}"
-    )
+    offer(visible, canonical, &mut found.warnings)
 }
 
-fn devices() -> Result<Vec<(String, Bytes)>, String> {
-    let nvml = nvml().as_ref().map_err(Clone::clone)?;
-    let count = nvml.device_count().map_err(|e| e.to_string())?;
-    let device = |i| {
-        let device = nvml.device_by_index(i)?;
-        Ok((device.name()?, Bytes(device.memory_info()?.total)))
-    };
-    (0..count)
-        .map(|i| device(i).map_err(|e: nvml_wrapper::error::NvmlError| format!("GPU {i}: {e}")))
-        .collect()
-}
-
-/// Distances between these GPUs, by their place in the list: what is offered is numbered anew. What NVML does not say is far.
-fn topology(gpus: &[u32]) -> Topology {
-    let Ok(nvml) = nvml() else { return Topology::default() };
-    let mut sets = Vec::new();
-    for (a, first) in (0..).zip(gpus) {
-        for (b, second) in (0..).zip(gpus).take_while(|(b, _)| *b < a) {
-            let devices = (nvml.device_by_index(*first), nvml.device_by_index(*second));
-            if let (Ok(first), Ok(second)) = devices {
-                sets.push((distance(&first, second), vec![a, b]));
+/// One node has one GPU model. The most common one is offered, and whole GPUs come before MIG instances.
+fn offer(devices: Vec<Device>, canonical: CanonicalGpu, warnings: &mut Vec<String>) -> Option<Offer> {
+    let mut models: BTreeMap<String, Vec<Device>> = BTreeMap::new();
+    let mut failed = Vec::new();
+    for device in devices {
+        match device.name.as_deref().map(|name| canonical(name, device.memory).ok_or(name.to_owned())) {
+            Some(Ok(model)) => models.entry(model).or_default().push(device),
+            Some(Err(name)) => {
+                warnings.push(format!("{} is not offered: {name:?} is not a valid model name", device.label()));
             }
+            None => failed.push(device),
         }
     }
-    Topology::of_sets(gpus.len(), &sets)
+    let rank = |devices: &[Device]| {
+        (devices.iter().any(|d| d.fault.is_none()), devices.iter().all(|d| !d.is_mig), devices.len())
+    };
+    let best = models.iter().max_by_key(|(_, devices)| rank(devices)).map(|(model, _)| model.clone());
+    let mut offer = best.and_then(|model| {
+        let devices = models.remove(&model)?;
+        let measured = devices.iter().map(|device| device.memory).filter(|memory| memory.0 > 0).min();
+        Some(Offer { memory: measured.or_else(|| gpu::memory(&model)).unwrap_or_default(), model, devices })
+    });
+    for (model, devices) in &models {
+        warnings.push(format!("{} x {model} are not offered, because a peer offers only one model", devices.len()));
+    }
+    // A failed GPU keeps its slot, so that the others have the same slots after a restart as before the failure.
+    if let Some(offer) = offer.as_mut().filter(|offer| offer.devices.iter().all(|device| !device.is_mig)) {
+        offer.devices.append(&mut failed);
+        offer.devices.sort_by_key(|device| device.index);
+    }
+    for device in failed {
+        warnings.push(format!("{} is not offered: {}", device.label(), device.fault.as_deref().unwrap_or("it has no name")));
+    }
+    offer
 }
 
-fn distance(first: &Device, second: Device) -> u8 {
-    if let Ok(P2pStatus::Ok) = first.p2p_status(&second, P2pCapabilitiesIndex::NvLink) {
-        return NVLINK;
-    }
-    match first.topology_common_ancestor(second) {
-        Ok(TopologyLevel::Internal | TopologyLevel::Single | TopologyLevel::Multiple) => PCIE,
-        Ok(TopologyLevel::HostBridge | TopologyLevel::Node) => NUMA,
-        Ok(TopologyLevel::System) | Err(_) => FAR,
-    }
-}
-
-/// One node has one GPU model: the one with most GPUs is offered, the rest is named.
-fn offer(
-    devices: &[(String, Bytes)],
-    canonical: CanonicalGpu,
-    notes: &mut Vec<String>,
-) -> Option<(String, Bytes, Vec<u32>)> {
-    let mut models: BTreeMap<String, (Bytes, Vec<u32>)> = BTreeMap::new();
-    for (index, (name, memory)) in (0..).zip(devices) {
-        let Some(model) = canonical(name, *memory) else {
-            notes.push(format!("GPU {index} ({name}, {memory}) is not offered: its model is not known"));
-            continue;
-        };
-        let entry = models.entry(model).or_insert((*memory, Vec::new()));
-        entry.0 = entry.0.min(*memory);
-        entry.1.push(index);
-    }
-    let best = models.iter().max_by_key(|(_, (_, gpus))| gpus.len())?.0.clone();
-    for (model, (_, gpus)) in models.iter().filter(|(model, _)| **model != best) {
-        notes.push(format!(
-            "{} x {model} not offered: one node offers one model, and this one is {best}",
-            gpus.len()
-        ));
-    }
-    models.remove(&best).map(|(memory, gpus)| (best, memory, gpus))
+/// All of this machine's memory.
+pub(crate) fn machine_memory() -> Option<Bytes> {
+    memory_total(&std::fs::read_to_string("/proc/meminfo").ok()?)
 }
 
 fn memory_total(meminfo: &str) -> Option<Bytes> {
@@ -177,23 +157,33 @@ fn memory_total(meminfo: &str) -> Option<Bytes> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_largest_group_of_gpus_is_offered() {
+    fn offered(devices: Vec<Device>) -> (Option<(String, Bytes, Vec<u32>)>, usize) {
         let canonical: CanonicalGpu = |name, _| (name != "odd").then(|| name.to_uppercase());
-        let gib = Bytes::gib;
-        let gpu = |name: &str, memory| (name.to_owned(), gib(memory));
-        let devices = [gpu("h100", 80), gpu("a100", 40), gpu("odd", 1), gpu("h100", 79)];
-        let mut notes = Vec::new();
-        let offered = offer(&devices, canonical, &mut notes).expect("some");
-        assert_eq!(offered, ("H100".into(), gib(79), vec![0, 3]));
-        assert_eq!(notes.len(), 2, "{notes:?}");
-        assert_eq!(offer(&[], canonical, &mut notes), None);
+        let mut warnings = Vec::new();
+        let offer = offer(devices, canonical, &mut warnings);
+        (offer.map(|o| (o.model, o.memory, o.devices.iter().map(|d| d.index).collect())), warnings.len())
+    }
+
+    fn device(index: u32, name: &str, gib: u64) -> Device {
+        Device { name: Some(name.into()), memory: Bytes::gib(gib), ..Device::numbered(Vendor::Nvidia, index) }
     }
 
     #[test]
-    fn a_static_binary_says_what_to_run_instead() {
-        assert!(unused("Dynamic loading not supported", true).contains("`cargo build --release`"));
-        assert!(unused("no permission", false).ends_with("no permission"));
+    fn the_largest_group_of_gpus_is_offered() {
+        let devices = vec![device(0, "h100", 80), device(1, "a100", 40), device(2, "odd", 1), device(3, "h100", 79)];
+        assert_eq!(offered(devices), (Some(("H100".into(), Bytes::gib(79), vec![0, 3])), 2));
+        assert_eq!(offered(Vec::new()), (None, 0));
+        let instance = || Device { is_mig: true, ..device(1, "mig", 10) };
+        let mixed = vec![device(0, "h100", 80), instance(), instance()];
+        assert_eq!(offered(mixed), (Some(("H100".into(), Bytes::gib(80), vec![0])), 1));
+    }
+
+    #[test]
+    fn a_failed_gpu_keeps_its_slot_and_unknown_memory_comes_from_the_catalogue() {
+        let lost = || Device { fault: Some("lost".into()), ..Device::numbered(Vendor::Nvidia, 1) };
+        let devices = vec![device(0, "h100", 0), lost(), device(2, "h100", 0)];
+        assert_eq!(offered(devices), (Some(("H100".into(), Bytes::gib(80), vec![0, 1, 2])), 0));
+        assert_eq!(offered(vec![lost()]), (None, 1));
     }
 
     #[test]

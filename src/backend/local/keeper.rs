@@ -16,6 +16,7 @@ use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Notify;
 
+use super::health::Slots;
 use super::{LocalConfig, discovery, orphan, parse_key_of};
 use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
@@ -51,7 +52,8 @@ pub struct Keeper {
     /// Renewals that this run has written, until those of earlier runs were dropped.
     leases: Mutex<Option<BTreeSet<PathBuf>>>,
     runtime: OnceLock<Option<PathBuf>>,
-    gpus: OnceLock<Option<Vec<u32>>>,
+    /// Unset if the GPUs are only declared.
+    pub(super) slots: OnceLock<Slots>,
     topologies: OnceLock<BTreeMap<String, Topology>>,
 }
 
@@ -85,7 +87,7 @@ impl Keeper {
             ended: Mutex::default(),
             leases: Mutex::new(Some(BTreeSet::new())),
             runtime: OnceLock::new(),
-            gpus: OnceLock::new(),
+            slots: OnceLock::new(),
             topologies: OnceLock::new(),
         })
     }
@@ -100,7 +102,7 @@ impl Keeper {
         open(&self.locks[usize::try_from(spread % LOCKS as u64).unwrap_or(0)])
     }
 
-    fn say(&self, event: BackendEvent) {
+    pub(super) fn say(&self, event: BackendEvent) {
         open(&self.events).push_back(event);
         self.changed.notify_one();
     }
@@ -122,8 +124,10 @@ impl Keeper {
 
     pub(super) fn discover(&self) -> Discovery {
         let mut found = discovery::Found::default();
+        let mut devices = discovery::behind_declared(&self.config.declared, self.config.canonical_gpu);
         let mut nodes: Vec<_> = if self.config.declared.is_empty() {
-            found = discovery::look(self.config.peer.as_str(), self.config.canonical_gpu);
+            let here = discovery::look_with_devices(self.config.peer.as_str(), self.config.canonical_gpu);
+            (found, devices) = (here.0, Some(here.1));
             found.node.clone().into_iter().collect()
         } else {
             let declare = |mut node: starling_model::NodeCapacity| {
@@ -132,8 +136,10 @@ impl Keeper {
             };
             self.config.declared.iter().cloned().map(declare).collect()
         };
-        let gpus = self.config.declared.is_empty().then(|| found.gpus.clone());
-        self.gpus.get_or_init(|| gpus);
+        if let Some(devices) = devices {
+            let model = found.node.as_ref().and_then(|node| node.gpu_model.clone());
+            self.slots.get_or_init(|| Slots::new(model, devices));
+        }
         if let Some(node) = &found.node {
             self.topologies.get_or_init(|| [(node.name.clone(), found.topology.clone())].into());
         }
@@ -291,9 +297,12 @@ impl Keeper {
             return Ok(false);
         }
         let runtime = start.spec.image.as_ref().and_then(|_| self.runtime());
-        let gpus = self.gpus.get().and_then(Option::as_deref);
-        let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref(), gpus };
-        let mut spec = environment::isolated_guard_spec(start, &host, Some(&self.isolation))?;
+        let devices = self.slots.get().map(Slots::devices);
+        let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref(), gpus: None };
+        let mut spec = environment::isolated_guard_spec(start, &host, devices.as_deref(), Some(&self.isolation))?;
+        if let Some(slots) = self.slots.get() {
+            slots.assign(start);
+        }
         let confinement = self.isolation.confine(start, &self.config.datasets, &mut spec, dir.path())?;
         let (contact, incarnation) = start.binding;
         let confine = |folder: &std::path::Path| confinement.iter().try_for_each(|c| c.write(folder));

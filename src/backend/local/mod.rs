@@ -5,6 +5,7 @@
 //! folder, starts the guard, passes on lease renewals and requests, and reports what it reads in the folder.
 
 pub mod discovery;
+mod health;
 mod keeper;
 mod orphan;
 mod watch;
@@ -176,6 +177,11 @@ impl Backend for LocalBackend {
         self.secrets.get_or_init(|| source);
     }
 
+    fn versions(&self) -> starling_model::drivers::Versions {
+        let devices = self.keeper.slots.get().map(health::Slots::devices).unwrap_or_default();
+        devices.first().map(|device| crate::gpus::versions(device.vendor)).unwrap_or_default()
+    }
+
     fn topologies(&self) -> std::collections::BTreeMap<String, starling_model::topology::Topology> {
         self.keeper.topologies()
     }
@@ -186,6 +192,7 @@ impl Backend for LocalBackend {
         tokio::task::spawn_blocking(move || keeper.adopt()).await??;
         let task = watch::watch(self.keeper.clone(), news, events, self.stop.clone());
         self.tasks.spawn(task);
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(health::monitor(self.keeper.clone())));
         Ok(())
     }
 

@@ -1,0 +1,169 @@
+//! A peer on a machine with GPUs, which are played by a stand-in for NVIDIA's library, and the alert about a failed one
+//! at a real Alertmanager.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use serde_json::Value;
+
+use super::alerts::receiver;
+use super::harness::*;
+use super::mesh::{Mesh, Plan};
+
+/// Prints the GPUs that a container would get, and what it would be told.
+const DOCKER: &str = r#"#!/bin/sh
+[ "$1" = run ] || exit 0
+for word; do case $last in --gpus | --shm-size) printf '%s ' "$word";; esac; last=$word; done
+echo "inside=$CUDA_VISIBLE_DEVICES"
+"#;
+
+fn program(path: PathBuf, text: &str) -> PathBuf {
+    fs::write(&path, text).expect("written");
+    fs::set_permissions(&path, Permissions::from_mode(0o755)).expect("executable");
+    path
+}
+
+/// See nvml.c for the letters.
+fn set_gpus(folder: &Path, letters: &str) {
+    fs::write(folder.join("state.new"), letters).expect("written");
+    fs::rename(folder.join("state.new"), folder.join("state")).expect("renamed");
+}
+
+/// A peer whose own `CUDA_VISIBLE_DEVICES` is `visible`.
+fn peer(folder: &Path, letters: &str, visible: &str, tables: &str) -> Mesh {
+    fs::write(folder.join("nvml.c"), include_str!("nvml.c")).expect("written");
+    let mut cc = Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-o", "libnvidia-ml.so.1", "nvml.c"]).current_dir(folder);
+    assert!(cc.status().expect("Rust links with cc").success());
+    set_gpus(folder, letters);
+    let here = folder.display();
+    let script = format!(
+        "#!/bin/sh\nLD_LIBRARY_PATH={here} NVML_STATE={here}/state CUDA_VISIBLE_DEVICES={visible} exec {STARLING} \"$@\"\n"
+    );
+    let docker = program(folder.join("docker"), DOCKER);
+    let tables = format!("[local]\ncontainer_runtime = \"{}\"\n{tables}", docker.display());
+    Mesh::start([Plan { gpu: "", binary: program(folder.join("starling"), &script), tables, ..Plan::new("alpha") }])
+}
+
+fn start(state: &Path, more: &str) -> String {
+    submit(state, &format!("{more}\nrun: echo $CUDA_VISIBLE_DEVICES\n"))
+}
+
+fn output(state: &Path, id: &str) -> String {
+    succeeded(state, id);
+    cli(state, &["logs", id]).ok().out.trim().to_owned()
+}
+
+/// Waits until exactly these GPUs are unavailable, for reasons that contain these words.
+fn unavailable(state: &Path, expected: &[(&str, &str)]) {
+    until("the GPUs' health is known", || {
+        let cluster = get(state, "/v1/clusters/alpha")?;
+        let out = cluster["nodes_out"]["nodes"].as_array().cloned().unwrap_or_default();
+        let fits = |(gpu, (name, why)): (&Value, &(&str, &str))| {
+            gpu["name"] == *name && gpu["why"].as_str().is_some_and(|text| text.contains(*why))
+        };
+        let agrees = out.len() == expected.len() && out.iter().zip(expected).all(fits);
+        if agrees { Ok(()) } else { Err(cluster.to_string()) }
+    });
+}
+
+#[test]
+fn jobs_get_only_the_healthy_gpus_that_the_peer_may_use() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mesh = peer(folder.path(), "..LU", "1,2,3", "");
+    let state = mesh.state("alpha");
+    unavailable(state, &[("GPU 2", "fell off the bus")]);
+    let two = "resources: {gpus: 2, gpu: A100-80G}\nmin_cuda: \"12.4\"\nmin_driver: \"550\"";
+    assert_eq!(output(state, &start(state, two)), "GPU-10,GPU-30");
+
+    set_gpus(folder.path(), ".E.B");
+    unavailable(state, &[("GPU 1", "memory errors"), ("GPU 3", "another program")]);
+    let three = start(state, "resources: {gpus: 3}\nimage: localhost/none:1\nshm_size: 1024Mi");
+    assert_eq!(output(state, &start(state, "resources: {gpus: 1}")), "GPU-20");
+    assert_eq!(job_state(state, &three), "pending");
+
+    set_gpus(folder.path(), "....");
+    assert_eq!(output(state, &three), "1073741824 \"device=1,2,3\" inside=0,1,2");
+}
+
+#[test]
+fn a_gpu_in_mig_mode_offers_its_instances() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mesh = peer(folder.path(), ".M..", "1", "");
+    let state = mesh.state("alpha");
+    assert_eq!(output(state, &start(state, "resources: {gpus: 2, gpu: 3g.40gb}")), "MIG-11,MIG-13");
+}
+
+struct Alertmanager {
+    process: Child,
+    address: String,
+}
+
+impl Alertmanager {
+    fn start(folder: &Path) -> std::io::Result<Self> {
+        fs::write(folder.join("alertmanager.yml"), "route: {receiver: none}\nreceivers: [{name: none}]\n")?;
+        let log = folder.join("alertmanager.log");
+        let process = Command::new("prometheus-alertmanager")
+            .args(["--config.file=alertmanager.yml", "--storage.path=data"])
+            .args(["--web.listen-address=127.0.0.1:0", "--cluster.listen-address="])
+            .current_dir(folder)
+            .stderr(File::create(&log)?)
+            .spawn()?;
+        let mut this = Self { process, address: String::new() };
+        this.address = until("Alertmanager listens", || {
+            let text = fs::read_to_string(&log).map_err(|e| e.to_string())?;
+            let line = text.split_inclusive('\n').find(|line| line.contains("Listening on") && line.ends_with('\n'));
+            line.and_then(|line| Some(line.split_once("address=")?.1.trim().to_owned())).ok_or(text.clone())
+        });
+        Ok(this)
+    }
+
+    /// Waits until so many alerts are firing.
+    fn firing(&self, count: usize) -> Vec<Value> {
+        until(&format!("{count} alerts are firing"), || {
+            let url = format!("http://{}/api/v2/alerts", self.address);
+            let answer = Command::new("curl").args(["-s", "--noproxy", "*", &url]).output().expect("curl starts");
+            let alerts: Vec<Value> = serde_json::from_slice(&answer.stdout).map_err(|e| e.to_string())?;
+            if alerts.len() == count { Ok(alerts) } else { Err(format!("{alerts:?}")) }
+        })
+    }
+}
+
+impl Drop for Alertmanager {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn a_failed_gpu_fires_and_resolves_at_alertmanager_and_in_slack() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let alertmanager = match Alertmanager::start(folder.path()) {
+        Ok(alertmanager) => alertmanager,
+        Err(why) => return println!("not tried: prometheus-alertmanager cannot be started: {why}"),
+    };
+    let (slack, messages) = receiver();
+    let webhook = |format: &str, url: String| {
+        format!("[[alerts.webhooks]]\nname = \"{format}\"\nformat = \"{format}\"\nurl = \"{url}\"\nkinds = \"gpu-unavailable\"\n")
+    };
+    let tables = format!(
+        "[alerts]\nnotify_after = \"0s\"\nrecover_after = \"1s\"\nfor = {{gpu-unavailable = \"0s\"}}\n{}{}",
+        webhook("alertmanager", format!("http://{}/api/v2/alerts", alertmanager.address)),
+        webhook("slack", format!("http://{slack}/hook")),
+    );
+    let _mesh = peer(folder.path(), "..L.", "0,1,2,3", &tables);
+    let message = || messages.recv_timeout(LONG).expect("a message")["text"].as_str().expect("a text").to_owned();
+
+    let alert = alertmanager.firing(1).remove(0);
+    let labels = ["kind", "subject", "severity"].map(|name| alert["labels"][name].clone());
+    assert_eq!(labels, ["gpu-unavailable", "alpha", "warning"], "{alert:#}");
+    assert!(alert["annotations"]["summary"].as_str().is_some_and(|text| text.contains("GPU 2")), "{alert:#}");
+    assert!(message().starts_with("*WARNING* gpu-unavailable: 1 GPU(s) at alpha"));
+
+    set_gpus(folder.path(), "....");
+    assert!(message().starts_with("*RECOVERED* gpu-unavailable"));
+    alertmanager.firing(0);
+}

@@ -1,0 +1,69 @@
+/* A stand-in for NVIDIA's management library, with four GPUs. Every call reads the file that NVML_STATE names, which has
+   one letter for each GPU:
+     . healthy    L fallen off the bus    E uncorrected memory errors    B filled by another program
+     U no memory query    M in MIG mode, with two instances */
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+enum { OK = 0, NOT_SUPPORTED = 3, NOT_FOUND = 6, LOST = 15 };
+
+/* A handle is 1 + the GPU's index + 16 * (1 + the instance's index). */
+static int gpu(void *handle) { return (uintptr_t)handle % 16 - 1; }
+static int instance(void *handle) { return (uintptr_t)handle / 16; }
+
+static char state(void *handle) {
+    char letters[8] = "....";
+    FILE *file = fopen(getenv("NVML_STATE"), "r");
+    if (file) {
+        if (!fgets(letters, sizeof letters, file)) letters[0] = '.';
+        fclose(file);
+    }
+    return letters[gpu(handle)];
+}
+
+int nvmlInit_v2(void) { return OK; }
+int nvmlShutdown(void) { return OK; }
+int nvmlSystemGetDriverVersion(char *text, unsigned size) { snprintf(text, size, "550.54.15"); return OK; }
+int nvmlSystemGetCudaDriverVersion_v2(int *version) { *version = 12040; return OK; }
+int nvmlDeviceGetCount_v2(unsigned *count) { *count = 4; return OK; }
+
+int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **handle) {
+    *handle = (void *)(uintptr_t)(index + 1);
+    return state(*handle) == 'L' ? LOST : OK;
+}
+
+int nvmlDeviceGetName(void *handle, char *text, unsigned size) {
+    snprintf(text, size, "NVIDIA A100-SXM4-80GB%s", instance(handle) ? " MIG 3g.40gb" : "");
+    return OK;
+}
+
+int nvmlDeviceGetUUID(void *handle, char *text, unsigned size) {
+    snprintf(text, size, "%s-%d%d", instance(handle) ? "MIG" : "GPU", gpu(handle), instance(handle));
+    return OK;
+}
+
+struct memory { unsigned version; unsigned long long total, reserved, free, used; };
+
+int nvmlDeviceGetMemoryInfo_v2(void *handle, struct memory *memory) {
+    memory->total = (instance(handle) ? 40ULL : 80ULL) << 30;
+    memory->used = state(handle) == 'B' ? memory->total : 0;
+    return state(handle) == 'U' ? NOT_SUPPORTED : OK;
+}
+
+int nvmlDeviceGetTotalEccErrors(void *handle, int type, int counter, unsigned long long *count) {
+    *count = type == 1 && counter == 0 && state(handle) == 'E';
+    return OK;
+}
+
+int nvmlDeviceGetMigMode(void *handle, unsigned *current, unsigned *pending) {
+    *current = *pending = state(handle) == 'M';
+    return OK;
+}
+
+int nvmlDeviceGetMaxMigDeviceCount(void *handle, unsigned *count) { (void)handle; *count = 7; return OK; }
+
+int nvmlDeviceGetMigDeviceHandleByIndex(void *handle, unsigned index, void **found) {
+    *found = (void *)((uintptr_t)handle + 16 * (index + 1));
+    return index == 0 || index == 2 ? OK : NOT_FOUND;
+}

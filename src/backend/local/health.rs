@@ -1,0 +1,162 @@
+//! Keeps checking this machine's GPUs, and withholds those that have failed or that another program has filled.
+//!
+//! The core knows a GPU by its position in the list that discovery made (its "slot"). Slots never change while the peer
+//! runs, so a failed GPU stays in the list and gets jobs again once it has recovered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use starling_model::drivers;
+use starling_model::gpu::Vendor;
+use starling_model::report::NodesOut;
+use starling_protocol::BackendEvent;
+use starling_protocol::api::{AttemptKey, NodeShare, NodesNews, StartCommand};
+
+use super::keeper::Keeper;
+use crate::gpus::{self, Device};
+use crate::hold::open;
+
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+/// `npu-smi` is a slow program, while the other vendors' checks are a few calls.
+const CHECK_ASCEND_EVERY: Duration = Duration::from_secs(20);
+
+/// The real GPUs that this cluster offers.
+pub struct Slots {
+    /// Their model, unless it is declared.
+    model: Option<String>,
+    devices: Mutex<Vec<Device>>,
+    /// The slots of each attempt that this process has started. An entry outlives its attempt by one check.
+    assigned: Mutex<BTreeMap<AttemptKey, Vec<u32>>>,
+}
+
+impl Slots {
+    pub fn new(model: Option<String>, devices: Vec<Device>) -> Self {
+        Self { model, devices: Mutex::new(devices), assigned: Mutex::default() }
+    }
+
+    /// The devices as of the last check.
+    pub fn devices(&self) -> Vec<Device> {
+        open(&self.devices).clone()
+    }
+
+    /// Notes that an attempt is about to use its GPUs.
+    pub fn assign(&self, start: &StartCommand) {
+        if !open(&self.devices).is_empty() {
+            let slots = start.shares.iter().flat_map(|share| share.gpus.iter().copied());
+            open(&self.assigned).insert(start.key, slots.collect());
+        }
+    }
+
+    /// Takes a new list from the driver. `live` has the attempts that ran while the driver was asked.
+    fn update(&self, listed: &Result<Vec<Device>, String>, live: &[AttemptKey]) {
+        let mut assigned = open(&self.assigned);
+        // An attempt from before the peer's restart could be using any of them.
+        let all_known = live.iter().all(|key| assigned.contains_key(key));
+        let ours: BTreeSet<u32> = assigned.values().flatten().copied().collect();
+        assigned.retain(|key, _| live.contains(key));
+        drop(assigned);
+        let mut devices = open(&self.devices);
+        let before = devices.clone();
+        for (slot, device) in (0..).zip(devices.iter_mut()) {
+            match listed.as_deref().map_err(String::clone).and_then(|listed| find(device, &before, listed)) {
+                Ok(found) => *device = found,
+                Err(why) => device.fault = Some(why),
+            }
+            let is_filled = device.memory.0 > 0 && device.memory_used.0 > device.memory.0 / 2;
+            if is_filled && all_known && !ours.contains(&slot) && device.fault.is_none() {
+                device.fault = Some("another program uses more than half of its memory".into());
+            }
+        }
+    }
+}
+
+/// A slot's device in a new list, or why it is not there.
+fn find(device: &Device, slots: &[Device], listed: &[Device]) -> Result<Device, String> {
+    let at_its_index = listed.iter().find(|new| new.index == device.index);
+    let same = match device.identity() {
+        Some(identity) => listed.iter().find(|new| new.identity() == Some(identity)),
+        // It had failed before it could be identified, so it must turn out to be another GPU of the offered model.
+        None => at_its_index.filter(|new| {
+            let is_taken = new.identity().is_some() && slots.iter().any(|s| s.identity() == new.identity());
+            !is_taken && new.name.is_some() && slots.iter().any(|slot| slot.name == new.name)
+        }),
+    };
+    same.cloned().ok_or_else(|| {
+        let fault = at_its_index.filter(|new| new.name.is_none()).and_then(|new| new.fault.clone());
+        fault.unwrap_or_else(|| "the driver no longer lists it. If it was replaced or partitioned, restart the peer".into())
+    })
+}
+
+/// Tells the core and the cluster's report about every change. Returns at once if there are no real GPUs.
+pub async fn monitor(keeper: Arc<Keeper>) {
+    let Some(slots) = keeper.slots.get() else { return };
+    let Some(vendor) = slots.devices().first().map(|device| device.vendor) else { return };
+    let versions = gpus::versions(vendor);
+    let mut reported: Vec<(u32, String, String)> = Vec::new();
+    loop {
+        let mut live = keeper.live();
+        let Ok(listed) = tokio::task::spawn_blocking(move || gpus::list(vendor)).await else { return };
+        live.extend(keeper.live());
+        slots.update(&listed, &live);
+        let fault = |(slot, device): (u32, Device)| Some((slot, device.label(), device.fault?));
+        let faults: Vec<(u32, String, String)> = (0..).zip(slots.devices()).filter_map(fault).collect();
+        if faults != reported {
+            for (_, label, why) in faults.iter().filter(|fault| !reported.contains(*fault)) {
+                tracing::warn!("{label} gets no new jobs: {why}");
+            }
+            let gpus = faults.iter().map(|(slot, ..)| *slot).collect();
+            keeper.say(BackendEvent::GpusWithheld(vec![NodeShare { node: 0, gpus }]));
+            let out = NodesOut::of(faults.iter().map(|(_, label, why)| (label.as_str(), why.as_str())));
+            let drivers = drivers::by_model(slots.model.as_deref().map(|model| (model, versions.clone())));
+            keeper.say(BackendEvent::Nodes(Box::new(NodesNews { out, drivers, ..NodesNews::default() })));
+            reported = faults;
+        }
+        tokio::time::sleep(if vendor == Vendor::Huawei { CHECK_ASCEND_EVERY } else { CHECK_EVERY }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::Bytes;
+
+    use super::*;
+    use crate::conformance::{key, script, start};
+
+    fn gpu(index: u32, uuid: &str) -> Device {
+        let (uuid, name) = (Some(uuid.to_owned()), Some("H100".to_owned()));
+        Device { uuid, name, memory: Bytes::gib(80), ..Device::numbered(Vendor::Nvidia, index) }
+    }
+
+    fn lost(index: u32) -> Device {
+        Device { fault: Some("lost".into()), ..Device::numbered(Vendor::Nvidia, index) }
+    }
+
+    fn check(slots: &Slots, listed: &[Device], live: &[AttemptKey]) -> Vec<String> {
+        slots.update(&Ok(listed.to_vec()), live);
+        slots.devices().into_iter().map(|d| if d.fault.is_some() { "-".into() } else { d.selector }).collect()
+    }
+
+    #[test]
+    fn a_slot_follows_its_gpu_when_others_fail_and_recover() {
+        let slots = Slots::new(None, vec![gpu(0, "a"), lost(1), gpu(2, "c")]);
+        assert_eq!(check(&slots, &[lost(0), lost(1), gpu(2, "c")], &[]), ["-", "-", "2"]);
+        assert_eq!(slots.devices()[0].fault.as_deref(), Some("lost"));
+        assert_eq!(check(&slots, &[gpu(0, "a"), gpu(1, "c")], &[]), ["0", "-", "1"], "renumbered");
+        assert_eq!(check(&slots, &[gpu(0, "a"), gpu(1, "b"), gpu(2, "c")], &[]), ["0", "1", "2"]);
+        slots.update(&Err("no answer".into()), &[]);
+        assert!(slots.devices().iter().all(|device| device.fault.as_deref() == Some("no answer")));
+    }
+
+    #[test]
+    fn a_full_gpu_is_withheld_only_if_no_attempt_can_have_filled_it() {
+        let full = [0, 1].map(|i| Device { memory_used: Bytes::gib(70), ..gpu(i, &i.to_string()) });
+        let slots = Slots::new(None, full.to_vec());
+        let shares = vec![NodeShare { node: 0, gpus: vec![1] }];
+        slots.assign(&StartCommand { shares, ..start(key(1), script("true")) });
+        assert_eq!(check(&slots, &full, &[key(1)]), ["-", "1"]);
+        assert_eq!(check(&slots, &full, &[key(1), key(2)]), ["0", "1"], "an adopted attempt");
+        assert_eq!(check(&slots, &full, &[]), ["-", "1"], "the attempt has only just ended");
+        assert_eq!(check(&slots, &full, &[]), ["-", "-"]);
+    }
+}
