@@ -1,6 +1,7 @@
 //! `starling logs`: prints the output of a job, or of the jobs of an array.
 
 mod reader;
+mod terminal;
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Reads the logs of one job, and follows them across broken connections, peer restarts and new attempts.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -61,7 +61,8 @@ impl Output {
             return Ok(());
         }
         let mut out = std::io::stdout();
-        out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+        let disarmed = out.is_terminal().then(|| super::terminal::disarm(bytes));
+        out.write_all(disarmed.as_deref().unwrap_or(bytes)).and_then(|()| out.flush()).map_err(|error| match error.kind() {
             std::io::ErrorKind::BrokenPipe => Stop::OutputClosed,
             _ => Stop::Failed(Failure::Io(format!("cannot write the logs: {error}"))),
         })
