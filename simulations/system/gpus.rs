@@ -44,7 +44,12 @@ fn peer(folder: &Path, letters: &str, visible: &str, tables: &str) -> Mesh {
     );
     let docker = program(folder.join("docker"), DOCKER);
     let tables = format!("[local]\ncontainer_runtime = \"{}\"\n{tables}", docker.display());
-    Mesh::start([Plan { gpu: "", binary: program(folder.join("starling"), &script), tables, ..Plan::new("alpha") }])
+    Mesh::start([Plan {
+        gpu: "",
+        binary: program(folder.join("starling"), &script),
+        tables,
+        ..Plan::new("alpha")
+    }])
 }
 
 fn start(state: &Path, more: &str) -> String {
@@ -114,7 +119,8 @@ impl Alertmanager {
         let mut this = Self { process, address: String::new() };
         this.address = until("Alertmanager listens", || {
             let text = fs::read_to_string(&log).map_err(|e| e.to_string())?;
-            let line = text.split_inclusive('\n').find(|line| line.contains("Listening on") && line.ends_with('\n'));
+            let line =
+                text.split_inclusive('\n').find(|line| line.contains("Listening on") && line.ends_with('\n'));
             line.and_then(|line| Some(line.split_once("address=")?.1.trim().to_owned())).ok_or(text.clone())
         });
         Ok(this)
@@ -124,7 +130,8 @@ impl Alertmanager {
     fn firing(&self, count: usize) -> Vec<Value> {
         until(&format!("{count} alerts are firing"), || {
             let url = format!("http://{}/api/v2/alerts", self.address);
-            let answer = Command::new("curl").args(["-s", "--noproxy", "*", &url]).output().expect("curl starts");
+            let answer =
+                Command::new("curl").args(["-s", "--noproxy", "*", &url]).output().expect("curl starts");
             let alerts: Vec<Value> = serde_json::from_slice(&answer.stdout).map_err(|e| e.to_string())?;
             if alerts.len() == count { Ok(alerts) } else { Err(format!("{alerts:?}")) }
         })
@@ -147,7 +154,9 @@ fn a_failed_gpu_fires_and_resolves_at_alertmanager_and_in_slack() {
     };
     let (slack, messages) = receiver();
     let webhook = |format: &str, url: String| {
-        format!("[[alerts.webhooks]]\nname = \"{format}\"\nformat = \"{format}\"\nurl = \"{url}\"\nkinds = \"gpu-unavailable\"\n")
+        format!(
+            "[[alerts.webhooks]]\nname = \"{format}\"\nformat = \"{format}\"\nurl = \"{url}\"\nkinds = \"gpu-unavailable\"\n"
+        )
     };
     let tables = format!(
         "[alerts]\nnotify_after = \"0s\"\nrecover_after = \"1s\"\nfor = {{gpu-unavailable = \"0s\"}}\n{}{}",
@@ -155,7 +164,8 @@ fn a_failed_gpu_fires_and_resolves_at_alertmanager_and_in_slack() {
         webhook("slack", format!("http://{slack}/hook")),
     );
     let _mesh = peer(folder.path(), "..L.", "0,1,2,3", &tables);
-    let message = || messages.recv_timeout(LONG).expect("a message")["text"].as_str().expect("a text").to_owned();
+    let message =
+        || messages.recv_timeout(LONG).expect("a message")["text"].as_str().expect("a text").to_owned();
 
     let alert = alertmanager.firing(1).remove(0);
     let labels = ["kind", "subject", "severity"].map(|name| alert["labels"][name].clone());

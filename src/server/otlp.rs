@@ -9,11 +9,13 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use hyper::header::{HeaderName, HeaderValue};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use hyper::header::{HeaderName, HeaderValue, RETRY_AFTER};
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
 use opentelemetry_proto::tonic::resource::v1::Resource;
@@ -21,6 +23,7 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 use prost::Message;
+use starling_base::text::words;
 use starling_http::{Client, Proxies, Url};
 use starling_model::trace;
 use starling_protocol::api::Event;
@@ -39,8 +42,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// a batch is tried so often, with a pause that doubles from the first to the last.
 const TRIES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(500);
+/// A collector's `Retry-After` is obeyed up to this time.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 /// The most bytes of a collector's response that are read.
-const ANSWER_BYTES_MAX: usize = 4_096;
+const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 /// A collector's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,7 +128,7 @@ pub struct Counters {
     pub on: std::sync::atomic::AtomicBool,
     /// A collector took them.
     pub sent: AtomicU64,
-    /// Lost here: the queue was full, or the collector did not take them in time.
+    /// Lost here: the queue was full, or the collector rejected them or did not take them in time.
     pub dropped: AtomicU64,
     /// Requests that failed, repeated ones counted each.
     pub failures: AtomicU64,
@@ -258,10 +263,19 @@ struct Way {
 
 /// Why a batch was not taken.
 enum Failed {
-    /// It may be taken later.
-    Again(String),
+    /// It may be taken later, and the collector may have said when.
+    Again(String, Option<Duration>),
     /// The collector does not want it.
     Refused(String),
+}
+
+/// The wait that a `Retry-After` header asks for, either in seconds or as a date.
+fn retry_after(value: &str, now: SystemTime) -> Option<Duration> {
+    let wait = match value.trim().parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => httpdate::parse_http_date(value.trim()).ok()?.duration_since(now).unwrap_or_default(),
+    };
+    Some(wait.min(RETRY_AFTER_MAX))
 }
 
 impl Way {
@@ -269,25 +283,39 @@ impl Way {
         let (body, count) = (body(&self.resource, &batch), batch.len() as u64);
         let mut pause = self.pause;
         for _ in 0..TRIES {
-            match self.once(&body).await {
-                Ok(()) => {
-                    self.counters.sent.fetch_add(count, Ordering::Relaxed);
-                    return;
-                }
+            let asked = match self.once(&body).await {
+                Ok(response) => return self.count(count, response),
                 Err(Failed::Refused(why)) => {
                     tracing::warn!("{} refused {count} spans: {why}", self.to);
                     break;
                 }
-                Err(Failed::Again(why)) => tracing::info!("{} did not accept {count} spans: {why}", self.to),
-            }
-            tokio::time::sleep(pause).await;
+                Err(Failed::Again(why, asked)) => {
+                    tracing::info!("{} did not accept {count} spans: {why}", self.to);
+                    asked
+                }
+            };
+            // The jitter keeps peers from returning all at once. The wait after the last try delays the next batch.
+            let jitter = pause.mul_f64(rand::random::<f64>() / 2.0);
+            tokio::time::sleep(asked.unwrap_or_default().max(pause / 2) + jitter).await;
             pause *= 2;
         }
         self.counters.dropped.fetch_add(count, Ordering::Relaxed);
     }
 
-    async fn once(&self, body: &[u8]) -> Result<(), Failed> {
-        let slow = |_| Failed::Again(format!("no answer within {} s", ANSWER_WITHIN.as_secs()));
+    /// Counts an accepted batch. OTLP forbids sending the spans again that a partial success rejects.
+    fn count(&self, count: u64, response: ExportTraceServiceResponse) {
+        let partial = response.partial_success.unwrap_or_default();
+        let rejected = u64::try_from(partial.rejected_spans).unwrap_or(0).min(count);
+        if rejected > 0 || !partial.error_message.is_empty() {
+            let message = words(&partial.error_message, 200);
+            tracing::warn!("{} accepted {} of {count} spans: {message}", self.to, count - rejected);
+        }
+        self.counters.sent.fetch_add(count - rejected, Ordering::Relaxed);
+        self.counters.dropped.fetch_add(rejected, Ordering::Relaxed);
+    }
+
+    async fn once(&self, body: &[u8]) -> Result<ExportTraceServiceResponse, Failed> {
+        let slow = |_| Failed::Again(format!("no answer within {} s", ANSWER_WITHIN.as_secs()), None);
         let done = tokio::time::timeout(ANSWER_WITHIN, self.post(body)).await.map_err(slow);
         let done = done.and_then(|done| done);
         if done.is_err() {
@@ -296,7 +324,7 @@ impl Way {
         done
     }
 
-    async fn post(&self, body: &[u8]) -> Result<(), Failed> {
+    async fn post(&self, body: &[u8]) -> Result<ExportTraceServiceResponse, Failed> {
         let mut request =
             hyper::Request::post(&self.to.url.path).header("content-type", "application/x-protobuf");
         for (name, value) in &self.to.headers {
@@ -305,14 +333,15 @@ impl Way {
         let request =
             request.body(Bytes::copy_from_slice(body)).map_err(|e| Failed::Refused(e.to_string()))?;
         let response =
-            self.http.send(request, ANSWER_WITHIN).await.map_err(|e| Failed::Again(e.to_string()))?;
+            self.http.send(request, ANSWER_WITHIN).await.map_err(|e| Failed::Again(e.to_string(), None))?;
         let status = response.status();
-        let said = response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).await;
-        let said = said.map(|b| String::from_utf8_lossy(&b).chars().take(200).collect::<String>());
+        let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let asked = header.and_then(|value| retry_after(value, SystemTime::now()));
+        let said = response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).await.unwrap_or_default();
         match status.as_u16() {
-            200..=299 => Ok(()),
-            429 | 502..=504 => Err(Failed::Again(status.to_string())),
-            _ => Err(Failed::Refused(format!("{status} {}", said.unwrap_or_default()))),
+            200..=299 => Ok(ExportTraceServiceResponse::decode(said.as_slice()).unwrap_or_default()),
+            429 | 502..=504 => Err(Failed::Again(status.to_string(), asked)),
+            _ => Err(Failed::Refused(format!("{status} {}", words(&String::from_utf8_lossy(&said), 200)))),
         }
     }
 }

@@ -186,6 +186,55 @@ async fn a_batch_that_nobody_takes_is_given_up_and_counted() {
 }
 
 #[test]
+fn retry_after_is_seconds_or_a_date_and_is_bounded() {
+    let now = SystemTime::UNIX_EPOCH + Duration::from_secs(30);
+    for (value, seconds) in [
+        ("60", Some(60)),
+        ("Thu, 01 Jan 1970 00:02:00 GMT", Some(90)),
+        ("Thu, 01 Jan 1970 00:00:01 GMT", Some(0)),
+        ("18446744073709551615", Some(3_600)),
+        ("soon", None),
+    ] {
+        assert_eq!(retry_after(value, now), seconds.map(Duration::from_secs), "{value}");
+    }
+}
+
+#[tokio::test]
+async fn a_collector_is_left_alone_as_long_as_it_asks_and_rejected_spans_count_as_dropped() {
+    use axum::response::IntoResponse;
+    use opentelemetry_proto::tonic::collector::trace::v1::ExportTracePartialSuccess;
+
+    let arrivals = Arc::new(Mutex::new(Vec::new()));
+    let noted = arrivals.clone();
+    let answer = move || async move {
+        let mut arrivals = noted.lock().expect("arrivals");
+        arrivals.push(std::time::Instant::now());
+        if arrivals.len() == 1 {
+            return (Http::TOO_MANY_REQUESTS, [("retry-after", "1")]).into_response();
+        }
+        let partial = ExportTracePartialSuccess { rejected_spans: 3, error_message: "too old".into() };
+        ExportTraceServiceResponse { partial_success: Some(partial) }.encode_to_vec().into_response()
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = format!("http://{}", listener.local_addr().expect("an address"));
+    tokio::spawn(async move { axum::serve(listener, Router::new().route("/v1/traces", post(answer))).await });
+    let counters = Arc::new(Counters::default());
+    let way = Way {
+        to: to(&address, &[]),
+        http: Client::for_url(&address.parse().expect("a URL"), None, Proxies::default()).expect("a client"),
+        pause: Duration::from_millis(1),
+        resource: Resource::default(),
+        counters: counters.clone(),
+    };
+    Arc::new(way).send(spans(&event(JobId([4; 20]), vec![run(false); 5]))).await;
+    assert_eq!([&counters.sent, &counters.dropped].map(|n| n.load(Ordering::Relaxed)), [2, 3]);
+    let arrivals = arrivals.lock().expect("arrivals");
+    assert_eq!(arrivals.len(), 2, "a partial success is not repeated");
+    // A slow machine can only lengthen this.
+    assert!(arrivals[1] - arrivals[0] >= Duration::from_secs(1));
+}
+
+#[test]
 fn where_it_goes_is_configured_or_said_by_the_usual_variables() {
     let none = |_: &str| None;
     assert_eq!(Endpoint::find(None, None, none), Ok(None));

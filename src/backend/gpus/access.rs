@@ -35,7 +35,8 @@ impl Assignment {
     /// Looks up a share in the machine's `real` devices, or, without those, in the `declared` nodes.
     pub fn of(share: &NodeShare, real: Option<&[Device]>, declared: &[NodeCapacity]) -> Result<Self, String> {
         let Some(real) = real else {
-            let mut nodes = declared.iter().flat_map(|group| std::iter::repeat_n(group, group.count as usize));
+            let mut nodes =
+                declared.iter().flat_map(|group| std::iter::repeat_n(group, group.count as usize));
             let model = nodes.nth(share.node as usize).and_then(|group| group.gpu_model.as_deref());
             let vendor = model.and_then(gpu::vendor).unwrap_or(Vendor::Nvidia);
             let devices = share.gpus.iter().map(|index| Device::numbered(vendor, *index)).collect();
@@ -72,7 +73,8 @@ impl Assignment {
                 ("CUDA_VISIBLE_DEVICES", from_zero),
             ]),
             Vendor::Huawei => {
-                variables.extend([("ASCEND_RT_VISIBLE_DEVICES", list.clone()), ("CUDA_VISIBLE_DEVICES", list)]);
+                variables
+                    .extend([("ASCEND_RT_VISIBLE_DEVICES", list.clone()), ("CUDA_VISIBLE_DEVICES", list)]);
             }
             Vendor::Nvidia | Vendor::Intel => variables.push(("CUDA_VISIBLE_DEVICES", list)),
         }
@@ -88,7 +90,8 @@ impl Assignment {
             Vendor::Amd => (AMD_CONTROL, &[]),
             Vendor::Huawei => (ASCEND_CONTROL, ASCEND_DRIVER),
             Vendor::Nvidia | Vendor::Intel if is_podman => {
-                let option = |device: &Device| ["--device".into(), format!("nvidia.com/gpu={}", device.selector)];
+                let option =
+                    |device: &Device| ["--device".into(), format!("nvidia.com/gpu={}", device.selector)];
                 return self.devices.iter().flat_map(option).collect();
             }
             Vendor::Nvidia | Vendor::Intel => {
@@ -103,7 +106,8 @@ impl Assignment {
             options.extend(["-v".into(), format!("{path}:{path}:ro")]);
         }
         // These files usually belong to a group, which the image's user must be in.
-        let restricted = files.iter().filter_map(|file| file.metadata().ok()).filter(|m| m.mode() & 0o006 != 0o006);
+        let restricted =
+            files.iter().filter_map(|file| file.metadata().ok()).filter(|m| m.mode() & 0o006 != 0o006);
         let groups: BTreeSet<u32> = restricted.map(|m| m.gid()).filter(|gid| *gid != 0).collect();
         if is_podman && !groups.is_empty() && !rustix::process::geteuid().is_root() {
             // The host's group ids do not exist in a rootless container.
@@ -128,7 +132,9 @@ mod tests {
 
     fn variables(assignment: &Assignment, in_container: bool) -> String {
         let all = assignment.variables(in_container).into_iter().skip(1);
-        all.map(|(name, value)| format!("{}={value}", name.trim_end_matches("_VISIBLE_DEVICES"))).collect::<Vec<_>>().join(" ")
+        all.map(|(name, value)| format!("{}={value}", name.trim_end_matches("_VISIBLE_DEVICES")))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -136,7 +142,10 @@ mod tests {
         let nvidia = assigned(Vendor::Nvidia, "", &[1, 3]);
         assert_eq!([variables(&nvidia, false), variables(&nvidia, true)], ["CUDA=3,5", "CUDA=0,1"]);
         assert_eq!(nvidia.container_options(false), ["--gpus", "\"device=3,5\""]);
-        assert_eq!(nvidia.container_options(true).join(" "), "--device nvidia.com/gpu=3 --device nvidia.com/gpu=5");
+        assert_eq!(
+            nvidia.container_options(true).join(" "),
+            "--device nvidia.com/gpu=3 --device nvidia.com/gpu=5"
+        );
 
         let amd = assigned(Vendor::Amd, "/dev/dri/renderD90", &[1, 3]);
         assert_eq!(variables(&amd, false), "ROCR=3,5 HIP=0,1 CUDA=0,1");
@@ -149,10 +158,16 @@ mod tests {
         assert_eq!(variables(&ascend, false), "ASCEND_RT=3,5 CUDA=3,5");
         assert_eq!(variables(&ascend, true), "ASCEND_RT=0,1 CUDA=0,1");
         let options = ascend.container_options(true).join(" ");
-        assert!(options.contains("--device /dev/hisi_hdc --device /dev/davinci5 --device /dev/davinci3"), "{options}");
+        assert!(
+            options.contains("--device /dev/hisi_hdc --device /dev/davinci5 --device /dev/davinci3"),
+            "{options}"
+        );
 
         let none = assigned(Vendor::Amd, "/dev/dri/renderD90", &[]);
-        assert_eq!((variables(&none, false).as_str(), none.container_options(true).len()), ("ROCR= HIP= CUDA=", 0));
+        assert_eq!(
+            (variables(&none, false).as_str(), none.container_options(true).len()),
+            ("ROCR= HIP= CUDA=", 0)
+        );
     }
 
     #[test]
@@ -168,7 +183,8 @@ mod tests {
             declared: true,
         };
         let share = NodeShare { node: 2, gpus: vec![1] };
-        let declared = Assignment::of(&share, None, &[group("H100"), group("Ascend-910B")]).expect("assigned");
+        let declared =
+            Assignment::of(&share, None, &[group("H100"), group("Ascend-910B")]).expect("assigned");
         assert_eq!(variables(&declared, true), "ASCEND_RT=1 CUDA=1");
         assert!(declared.container_options(true).is_empty());
         let failed = Device { fault: Some("it is lost".into()), ..Device::numbered(Vendor::Nvidia, 7) };

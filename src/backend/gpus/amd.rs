@@ -133,11 +133,18 @@ mod tests {
         write(root.join("dev/kfd"), "");
         write(root.join(NODES).join("0/properties"), "cpu_cores_count 96\nsimd_count 0\n");
         // Integrated graphics, two whole GPUs around one without a device file, a partition, and a Radeon.
-        let nodes: [(u64, u64, u64); 6] =
-            [(1, 0x164e, 1), (2, 0x74a1, 192), (3, 0x74a1, 192), (10, 0x74a1, 192), (11, 0x74a1, 24), (12, 0x744c, 24)];
+        let nodes: [(u64, u64, u64); 6] = [
+            (1, 0x164e, 1),
+            (2, 0x74a1, 192),
+            (3, 0x74a1, 192),
+            (10, 0x74a1, 192),
+            (11, 0x74a1, 24),
+            (12, 0x744c, 24),
+        ];
         for (node, id, gib) in nodes {
             let (at, minor) = (root.join(NODES).join(node.to_string()), 127 + node);
-            let properties = format!("simd_count 1216\ndevice_id {id}\ndrm_render_minor {minor}\nunique_id {node}\n");
+            let properties =
+                format!("simd_count 1216\ndevice_id {id}\ndrm_render_minor {minor}\nunique_id {node}\n");
             write(at.join("properties"), &properties);
             write(at.join("mem_banks/0/properties"), &format!("heap_type 1\nsize_in_bytes {}\n", gib << 30));
             if node != 3 {
@@ -148,13 +155,23 @@ mod tests {
         write(root.join("sys/class/drm/renderD129/device/ras/umc_err_count"), "ue: 0\nce: 9\n");
         write(root.join("sys/class/drm/renderD137/device/ras/umc_err_count"), "ue: 2\nce: 0\n");
         write(root.join("sys/class/drm/renderD139/device/revision"), "0xcc\n");
-        write(root.join(PRODUCT_LISTS[1]), "744C,\tC8,\tAMD Radeon RX 7900 XTX\n744C,\tCC,\tAMD Radeon RX 7900 XT\n");
+        write(
+            root.join(PRODUCT_LISTS[1]),
+            "744C,\tC8,\tAMD Radeon RX 7900 XTX\n744C,\tCC,\tAMD Radeon RX 7900 XT\n",
+        );
         let found = list(root).expect("a list");
-        let seen: Vec<_> =
-            found.iter().map(|d| (d.selector.as_str(), d.name.as_deref().expect("a name"), d.fault.is_some())).collect();
+        let seen: Vec<_> = found
+            .iter()
+            .map(|d| (d.selector.as_str(), d.name.as_deref().expect("a name"), d.fault.is_some()))
+            .collect();
         assert_eq!(
             seen,
-            [("1", "MI300X", false), ("2", "MI300X", true), ("3", "MI300X-24G", false), ("4", "AMD Radeon RX 7900 XT", false)]
+            [
+                ("1", "MI300X", false),
+                ("2", "MI300X", true),
+                ("3", "MI300X-24G", false),
+                ("4", "AMD Radeon RX 7900 XT", false)
+            ]
         );
         assert_eq!((found[0].memory, found[0].memory_used), (Bytes::gib(192), Bytes(4_096)));
         assert_eq!(found[1].uuid.as_deref(), Some("GPU-000000000000000a"));

@@ -34,7 +34,9 @@ fn npu_smi(arguments: &[&str]) -> Result<Option<String>, String> {
     let mut child = match command.spawn() {
         Ok(child) => child,
         // A folder in PATH that the peer may not enter gives the second error.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => return Ok(None),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+            return Ok(None);
+        }
         Err(error) => return Err(format!("npu-smi cannot be started: {error}")),
     };
     let (sender, answer) = mpsc::channel();
@@ -93,14 +95,16 @@ fn chip(rows: &[Vec<&str>], mapping: &str) -> Option<Device> {
         memory,
         memory_used: mib(before.split_whitespace().last()),
         file: Some(format!("/dev/davinci{physical}").into()),
-        fault: (!matches!(health, "OK" | "Warning")).then(|| format!("npu-smi reports its health as {health}")),
+        fault: (!matches!(health, "OK" | "Warning"))
+            .then(|| format!("npu-smi reports its health as {health}")),
         ..Device::numbered(Vendor::Huawei, index)
     })
 }
 
 fn name(product: &str, memory: Bytes) -> Option<String> {
     let product = product.trim_start_matches("Ascend").trim();
-    let is_910b = product.strip_prefix("910B").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    let is_910b =
+        product.strip_prefix("910B").is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
     // The first generation has 32 GB, and the third is listed as a plain 910 too.
     let model = match product.get(..3)? {
         "910" if is_910b => return Some(name_with_memory("Ascend-910B", memory)),
@@ -120,7 +124,13 @@ mod tests {
         let line = |d: Device| {
             let (name, file) = (d.name.expect("a name"), d.file.expect("a file"));
             let health = if d.fault.is_some() { "out" } else { "ok" };
-            format!("{} {name} {} {}/{} {health}", d.selector, file.display(), d.memory_used.0 >> 20, d.memory.0 >> 20)
+            format!(
+                "{} {name} {} {}/{} {health}",
+                d.selector,
+                file.display(),
+                d.memory_used.0 >> 20,
+                d.memory.0 >> 20
+            )
         };
         parse(table, mapping).expect("devices").into_iter().map(line).collect()
     }

@@ -176,7 +176,9 @@ mod tests {
     #[test]
     fn a_static_binary_reads_the_drivers_files() {
         let driver = tempfile::tempdir().expect("a folder");
-        for (bus, model, uuid) in [("0000:c1:00.0", "Unknown", "GPU-????"), ("0000:07:00.0", "NVIDIA L4", "GPU-12")] {
+        for (bus, model, uuid) in
+            [("0000:c1:00.0", "Unknown", "GPU-????"), ("0000:07:00.0", "NVIDIA L4", "GPU-12")]
+        {
             let folder = driver.path().join("gpus").join(bus);
             fs::create_dir_all(&folder).expect("a folder");
             let text = format!("Model: \t\t {model}\nIRQ:   \t\t 11\nGPU UUID: \t {uuid}\n");

@@ -75,9 +75,12 @@ pub(super) fn look_with_devices(name: &str, canonical: CanonicalGpu) -> (Found, 
 
 /// The real devices behind a declaration of one node, if this machine has enough of the declared model.
 pub(super) fn behind_declared(declared: &[NodeCapacity], canonical: CanonicalGpu) -> Option<Vec<Device>> {
-    let [node @ NodeCapacity { count: 1, gpus: 1.., gpu_model: Some(model), .. }] = declared else { return None };
+    let [node @ NodeCapacity { count: 1, gpus: 1.., gpu_model: Some(model), .. }] = declared else {
+        return None;
+    };
     let offers = |vendor| offer_of(vendor, canonical, &mut Found::default());
-    let offer = gpus::VENDORS.into_iter().find_map(offers).filter(|offer| gpu::matches(model, &offer.model))?;
+    let offer =
+        gpus::VENDORS.into_iter().find_map(offers).filter(|offer| gpu::matches(model, &offer.model))?;
     offer.devices.get(..node.gpus as usize).map(<[Device]>::to_vec)
 }
 
@@ -114,7 +117,8 @@ fn offer(devices: Vec<Device>, canonical: CanonicalGpu, warnings: &mut Vec<Strin
         match device.name.as_deref().map(|name| canonical(name, device.memory).ok_or(name.to_owned())) {
             Some(Ok(model)) => models.entry(model).or_default().push(device),
             Some(Err(name)) => {
-                warnings.push(format!("{} is not offered: {name:?} is not a valid model name", device.label()));
+                warnings
+                    .push(format!("{} is not offered: {name:?} is not a valid model name", device.label()));
             }
             None => failed.push(device),
         }
@@ -129,7 +133,10 @@ fn offer(devices: Vec<Device>, canonical: CanonicalGpu, warnings: &mut Vec<Strin
         Some(Offer { memory: measured.or_else(|| gpu::memory(&model)).unwrap_or_default(), model, devices })
     });
     for (model, devices) in &models {
-        warnings.push(format!("{} x {model} are not offered, because a peer offers only one model", devices.len()));
+        warnings.push(format!(
+            "{} x {model} are not offered, because a peer offers only one model",
+            devices.len()
+        ));
     }
     // A failed GPU keeps its slot, so that the others have the same slots after a restart as before the failure.
     if let Some(offer) = offer.as_mut().filter(|offer| offer.devices.iter().all(|device| !device.is_mig)) {
@@ -137,7 +144,11 @@ fn offer(devices: Vec<Device>, canonical: CanonicalGpu, warnings: &mut Vec<Strin
         offer.devices.sort_by_key(|device| device.index);
     }
     for device in failed {
-        warnings.push(format!("{} is not offered: {}", device.label(), device.fault.as_deref().unwrap_or("it has no name")));
+        warnings.push(format!(
+            "{} is not offered: {}",
+            device.label(),
+            device.fault.as_deref().unwrap_or("it has no name")
+        ));
     }
     offer
 }
@@ -170,7 +181,8 @@ mod tests {
 
     #[test]
     fn the_largest_group_of_gpus_is_offered() {
-        let devices = vec![device(0, "h100", 80), device(1, "a100", 40), device(2, "odd", 1), device(3, "h100", 79)];
+        let devices =
+            vec![device(0, "h100", 80), device(1, "a100", 40), device(2, "odd", 1), device(3, "h100", 79)];
         assert_eq!(offered(devices), (Some(("H100".into(), Bytes::gib(79), vec![0, 3])), 2));
         assert_eq!(offered(Vec::new()), (None, 0));
         let instance = || Device { is_mig: true, ..device(1, "mig", 10) };

@@ -84,7 +84,9 @@ fn find(device: &Device, slots: &[Device], listed: &[Device]) -> Result<Device, 
     };
     same.cloned().ok_or_else(|| {
         let fault = at_its_index.filter(|new| new.name.is_none()).and_then(|new| new.fault.clone());
-        fault.unwrap_or_else(|| "the driver no longer lists it. If it was replaced or partitioned, restart the peer".into())
+        fault.unwrap_or_else(|| {
+            "the driver no longer lists it. If it was replaced or partitioned, restart the peer".into()
+        })
     })
 }
 

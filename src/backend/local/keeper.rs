@@ -299,7 +299,8 @@ impl Keeper {
         let runtime = start.spec.image.as_ref().and_then(|_| self.runtime());
         let devices = self.slots.get().map(Slots::devices);
         let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref(), gpus: None };
-        let mut spec = environment::isolated_guard_spec(start, &host, devices.as_deref(), Some(&self.isolation))?;
+        let mut spec =
+            environment::isolated_guard_spec(start, &host, devices.as_deref(), Some(&self.isolation))?;
         if let Some(slots) = self.slots.get() {
             slots.assign(start);
         }

@@ -62,9 +62,11 @@ impl Output {
         }
         let mut out = std::io::stdout();
         let disarmed = out.is_terminal().then(|| super::terminal::disarm(bytes));
-        out.write_all(disarmed.as_deref().unwrap_or(bytes)).and_then(|()| out.flush()).map_err(|error| match error.kind() {
-            std::io::ErrorKind::BrokenPipe => Stop::OutputClosed,
-            _ => Stop::Failed(Failure::Io(format!("cannot write the logs: {error}"))),
+        out.write_all(disarmed.as_deref().unwrap_or(bytes)).and_then(|()| out.flush()).map_err(|error| {
+            match error.kind() {
+                std::io::ErrorKind::BrokenPipe => Stop::OutputClosed,
+                _ => Stop::Failed(Failure::Io(format!("cannot write the logs: {error}"))),
+            }
         })
     }
 }

@@ -4,8 +4,10 @@
 
 mod durable;
 mod facts;
+mod formats;
 pub(crate) mod jobs;
 mod notify;
+mod repeat;
 #[cfg(test)]
 mod tests;
 mod watch;

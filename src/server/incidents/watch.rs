@@ -9,16 +9,16 @@ use starling_base::text::words;
 use starling_base::{IncidentId, Instant, PeerName, Span, StoreId, WallTime};
 use starling_client::documents::{IncidentDocument, Notice, boottime_now, wall_now};
 use starling_model::alert::{Alert, AlertsReport, Mark};
-use starling_model::config::{AlertsConfig, NotifierConfig};
-use starling_model::report::{Liveness, Report, View};
+use starling_model::config::{AlertsConfig, NoticeFormat, NotifierConfig};
+use starling_model::report::{Liveness, NodesOut, Report, View};
 use starling_protocol::Now;
 use starling_protocol::api::Event;
 use starling_runtime::PeerHandle;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::facts::Measured;
-use super::{Desk, Setup, notify, one};
+use super::facts::{Measured, unavailable_gpus};
+use super::{Desk, Setup, formats, notify, one, repeat};
 use crate::api::{Api, Watched};
 
 /// Between two looks.
@@ -83,6 +83,10 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
     };
     if let Some(folder) = &setup.folder {
         watch.desk().keep_in(folder);
+    }
+    for notifier in watch.rules.notifiers.iter().filter(|n| n.format == NoticeFormat::Alertmanager) {
+        let repeating = repeat::repeat(watch.api.clone(), notifier.clone());
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(repeating));
     }
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -269,13 +273,15 @@ impl Watch {
     }
 }
 
-/// The live members with their disks, and why this cluster takes no work. A change makes the facts out of date.
-type Circumstances = (Vec<(PeerName, StoreId)>, Option<String>);
+/// The live members with their disks, why this cluster takes no work, and its unavailable GPUs. A change makes the facts
+/// out of date.
+type Circumstances = (Vec<(PeerName, StoreId)>, Option<String>, Option<NodesOut>);
 
 fn circumstances(view: &View, me: &PeerName) -> Circumstances {
     let alive = view.members.values().filter(|m| m.liveness == Liveness::Alive);
     let closed = view.members.get(me).and_then(|m| m.report.as_ref()?.queue.as_ref()?.closed.clone());
-    (alive.map(|m| (m.peer.clone(), m.store)).collect(), closed)
+    let gpus = view.members.get(me).and_then(|m| m.report.as_deref()).map(unavailable_gpus);
+    (alive.map(|m| (m.peer.clone(), m.store)).collect(), closed, gpus)
 }
 
 /// Figures in the texts of a peer's own alerts change all the time: that alone is not said again.
@@ -332,7 +338,7 @@ async fn deliver(
         at_ms: at.0,
         incident,
     };
-    let done = match serde_json::to_vec(&notice) {
+    let done = match formats::body(notifier.format, &notice) {
         Ok(bytes) => notify::tell(&notifier, bytes.into(), &notice.key).await,
         Err(e) => Err(e.to_string()),
     };

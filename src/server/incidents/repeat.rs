@@ -1,0 +1,33 @@
+//! Repeats the open incidents to each Alertmanager, which forgets an alert that it does not hear again.
+//!
+//! Every peer with the notifier does this, because Alertmanager merges alerts with equal labels.
+
+use serde_json::Value;
+use starling_client::documents::{IncidentDocument, wall_now};
+use starling_model::config::NotifierConfig;
+
+use super::{formats, notify};
+use crate::api::Api;
+
+/// Runs until it is dropped.
+pub async fn repeat(api: Api, notifier: NotifierConfig) {
+    loop {
+        tokio::time::sleep(formats::REPEAT_EVERY).await;
+        let alerts = announced(&api, &notifier.name);
+        if alerts.is_empty() {
+            continue;
+        }
+        let body = Value::Array(alerts).to_string();
+        if let Err(why) = notify::tell(&notifier, body.into(), "repeat").await {
+            tracing::warn!("cannot repeat the open incidents to {}: {why}", notifier.name);
+        }
+    }
+}
+
+/// The alerts of the open incidents whose beginning some peer has sent through this notifier.
+fn announced(api: &Api, via: &str) -> Vec<Value> {
+    let (mesh, now) = (api.handle.about().mesh, wall_now());
+    let held = api.desk.held();
+    let open = held.book.open().filter(|i| held.marks.of(i.id).any(|mark| mark.via == via && mark.is_open()));
+    open.map(|incident| formats::alert(&mesh, &IncidentDocument::new(incident), true, now)).collect()
+}
