@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Resource, getrlimit};
 use starling_base::Bytes;
 use starling_host::say;
 
@@ -74,10 +73,13 @@ pub struct ContainerRun<'a> {
 pub fn memory_options(runtime: &Path, shm_size: Option<Bytes>) -> Vec<String> {
     // Half of the memory is what a program outside a container has. It is a limit, and reserves nothing.
     let shm = shm_size.or_else(|| machine_memory().map(|all| Bytes(all.0 / 2))).unwrap_or(Bytes::gib(1));
-    // A runtime that runs as the peer refuses to start with a limit above the peer's own.
-    let own = getrlimit(Resource::Memlock).maximum.filter(|_| !uses_system_daemon(runtime));
-    let locked = own.map_or_else(|| "-1".to_owned(), |bytes| bytes.to_string());
-    vec!["--shm-size".into(), shm.0.to_string(), "--ulimit".into(), format!("memlock={locked}:{locked}")]
+    let mut options = vec!["--shm-size".to_owned(), shm.0.to_string()];
+    // A rootless runtime cannot raise the limit. Podman passes on the peer's, and would drop the operator's
+    // `default_ulimits` if it got this option.
+    if uses_system_daemon(runtime) {
+        options.extend(["--ulimit".into(), "memlock=-1:-1".into()]);
+    }
+    options
 }
 
 fn uses_system_daemon(runtime: &Path) -> bool {
