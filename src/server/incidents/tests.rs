@@ -304,3 +304,17 @@ async fn the_web_ui_counts_and_lists_only_the_incidents_that_the_caller_sees() {
         assert_eq!(page(role, "/events").await.contains("speech"), role == Role::Admin, "{role}");
     }
 }
+
+#[test]
+fn unreachable_attempts_keep_their_format_and_are_an_alert() {
+    let state: starling_protocol::api::Unreachable =
+        serde_json::from_str(r#"{"why": "its node n1 is not ready", "partly": false}"#).expect("is read");
+    let mut facts =
+        starling_alerts::Facts { certificate_left: starling_base::Span::secs(1 << 30), ..Default::default() };
+    facts.diagnosis.unreachable = Some((2, starling_base::JobId([1; 20]), state.why));
+    let me = starling_base::PeerName::new("a").expect("a name");
+    let alerts = starling_alerts::of_self(&me, &facts, &AlertsConfig::default());
+    let [alert] = alerts.as_slice() else { panic!("{alerts:?}") };
+    assert_eq!(serde_json::to_value(alert.kind).expect("plain"), "attempt-unreachable");
+    assert!(alert.text.ends_with("(and 1 more): its node n1 is not ready"), "{}", alert.text);
+}
