@@ -40,10 +40,17 @@ pub(super) fn no_job(answer: &Value) -> bool {
     failures(answer).contains(&NO_SUCH_JOB)
 }
 
+/// What the site's job filter wrote for the user.
+pub(super) fn site_message(answer: &Value) -> &str {
+    answer.get("job_submit_user_msg").and_then(Value::as_str).unwrap_or_default()
+}
+
 /// All that it says of failures is slurmctld's own answer; the rest is trouble on the way.
 pub(super) fn slurms_own(answer: &Value) -> bool {
     let failed = failures(answer);
-    !failed.is_empty() && failed.iter().all(|number| OWN_NUMBERS.contains(number))
+    // A site's filter may return any number.
+    !failed.is_empty()
+        && (!site_message(answer).is_empty() || failed.iter().all(|number| OWN_NUMBERS.contains(number)))
 }
 
 /// An answer with a status that is none of success, in words.

@@ -6,18 +6,22 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use async_trait::async_trait;
-use serde_json::Value;
 use starling_base::Span;
 use starling_host::processes::OwnGroup;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
+use super::document::Document;
 use super::driver::{Driver, DriverError, NativeJob, NativeNode, Submission, SubmitError};
-use super::parse;
+use super::refusals;
+use super::site::{Reservation, Site};
+use super::squeue::Format;
 
 /// A command that takes longer is given up; what it did is not known.
 const PATIENCE: Span = Span::secs(30);
-/// Bytes of one answer; a cluster of 100,000 jobs stays below.
+/// The controller filters by one user only, so this many users are asked for one by one, and more all at once.
+const SINGLE_USERS_MAX: usize = 8;
+/// Bytes of one answer.
 const ANSWER_BYTES_MAX: usize = 512 << 20;
 /// Bytes of what it says beside it.
 const WORDS_BYTES_MAX: usize = 16 << 20;
@@ -114,13 +118,31 @@ impl Commands {
         }
     }
 
-    async fn json(&self, name: &str, args: &[&str]) -> Result<Value, DriverError> {
+    /// The output of a command that must succeed.
+    async fn stdout(&self, name: &str, args: &[&str]) -> Result<Vec<u8>, DriverError> {
         let output = self.run(name, args, None).await?;
         if !output.status.success() {
             return Err(DriverError(format!("{name}: {}", first_words(&output))));
         }
-        serde_json::from_slice(&output.stdout)
+        Ok(output.stdout)
+    }
+
+    async fn text(&self, name: &str, args: &[&str]) -> Result<String, DriverError> {
+        Ok(String::from_utf8_lossy(&self.stdout(name, args).await?).into_owned())
+    }
+
+    async fn json(&self, name: &str, args: &[&str]) -> Result<Document, DriverError> {
+        Document::read(&mut self.stdout(name, args).await?)
             .map_err(|e| DriverError(format!("{name}: its answer is not whole JSON: {e}")))
+    }
+
+    async fn squeue(&self, format: Format, filters: &[&str]) -> Result<Vec<NativeJob>, DriverError> {
+        let option = format.option();
+        let args = [&["--noheader", "--local", "--all", option.as_str()][..], filters].concat();
+        let jobs = format.read(&self.text("squeue", &args).await?);
+        jobs.ok_or_else(|| {
+            DriverError("squeue: its answer is truncated or not in the requested format".into())
+        })
     }
 
     async fn scancel(&self, id: u64, name: &str, user: Option<&str>) -> Result<(), DriverError> {
@@ -161,30 +183,6 @@ fn first_words(output: &Output) -> String {
     if joined.is_empty() { format!("failed ({})", output.status) } else { joined }
 }
 
-/// Slurm's own no, as opposed to trouble on the way to it.
-fn is_refusal(text: &str) -> bool {
-    let trouble = [
-        "contact slurm controller",
-        "timed out",
-        "Zero Bytes",
-        "Communication",
-        "Transport",
-        "connection",
-        "Connection",
-        "temporarily",
-        "slurm_receive",
-        "slurm_send",
-        "Unspecified error",
-        "Protocol",
-        "munge",
-        "Munge",
-        "standby",
-    ];
-    text.contains("job submission failed") && !trouble.iter().any(|t| text.contains(t))
-        || text.contains("Invalid") && text.contains("specification")
-        || text.contains("unrecognized option")
-}
-
 #[async_trait]
 impl Driver for Commands {
     fn describe(&self) -> String {
@@ -195,9 +193,39 @@ impl Driver for Commands {
     }
 
     async fn jobs(&self) -> Result<Vec<NativeJob>, DriverError> {
-        let document = self.json("squeue", &["--json", "--states=all", "--local", "--all"]).await?;
-        let all = parse::list(&document, "jobs").map_err(|e| DriverError(format!("squeue: {e}")))?;
-        Ok(all.iter().filter_map(parse::job).collect())
+        self.squeue(Format::full(), &["--states=all"]).await
+    }
+
+    async fn jobs_of(&self, users: &[String]) -> Result<Vec<NativeJob>, DriverError> {
+        let mut jobs = self.squeue(Format::full(), &["--states=all", "--me"]).await?;
+        for some in users.chunks(if users.len() > SINGLE_USERS_MAX { users.len() } else { 1 }) {
+            match self.squeue(Format::full(), &["--states=all", &format!("--user={}", some.join(","))]).await
+            {
+                // The jobs of a user who was deleted are then asked for by number.
+                Err(error) if error.0.contains("Invalid user") => {}
+                more => jobs.extend(more?),
+            }
+        }
+        // After an invalid user, some versions list everybody's jobs.
+        jobs.sort_by_key(|job| job.id);
+        jobs.dedup_by_key(|job| job.id);
+        Ok(jobs)
+    }
+
+    async fn pending(&self) -> Result<Vec<NativeJob>, DriverError> {
+        self.squeue(Format::demand(), &["--states=pending", "--sort=i"]).await
+    }
+
+    async fn site(&self, reservation: Option<&str>) -> Result<Site, DriverError> {
+        let partitions = self.text("scontrol", &["--oneliner", "--all", "show", "partition"]).await?;
+        let config = self.text("scontrol", &["show", "config"]).await?;
+        let federation = self.text("scontrol", &["show", "federation"]).await?;
+        let mut site = Site::of_scontrol(&partitions, &config, &federation);
+        if let Some(names) = reservation {
+            let all = self.text("scontrol", &["--oneliner", "show", "reservation"]).await?;
+            site.reservation = Some(Reservation::of_scontrol(&all, names));
+        }
+        Ok(site)
     }
 
     async fn job(&self, id: u64) -> Result<Option<NativeJob>, DriverError> {
@@ -217,24 +245,17 @@ impl Driver for Commands {
 
     async fn nodes(&self) -> Result<Vec<NativeNode>, DriverError> {
         // Since 23.02 scontrol gives the nodes themselves and sinfo gives groups of them; before, sinfo gave nodes.
-        let whole = |d: &Value| {
-            parse::list(d, "nodes").map(|all| all.iter().filter_map(parse::node).collect::<Vec<_>>())
-        };
         // Without --all, a partition that is hidden is in no node's list; what may be offered is asked for by itself.
         let first = self.json("scontrol", &["show", "nodes", "--json", "--all"]).await;
-        if let Ok(nodes) = first.as_ref().map_err(|e| e.0.clone()).and_then(whole) {
+        if let Ok(nodes) = first.map_err(|e| e.0).and_then(Document::nodes) {
             return Ok(nodes);
         }
         let document = self.json("sinfo", &["--json", "--all"]).await?;
-        whole(&document).map_err(|e| DriverError(format!("sinfo: {e}")))
+        document.nodes().map_err(|e| DriverError(format!("sinfo: {e}")))
     }
 
     async fn shown(&self) -> Result<Option<Vec<String>>, DriverError> {
-        let output = self.run("sinfo", &["--noheader", "--format=%R"], None).await?;
-        if !output.status.success() {
-            return Err(DriverError(format!("sinfo: {}", first_words(&output))));
-        }
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        let text = self.text("sinfo", &["--noheader", "--format=%R"]).await?;
         let mut names: Vec<String> =
             text.lines().map(str::trim).filter(|l| !l.is_empty()).map(str::to_owned).collect();
         names.sort_unstable();
@@ -277,8 +298,10 @@ impl Driver for Commands {
                         "the peer may not run sbatch as {user}. Ask the cluster's operator to check sudoers: {words}"
                     )));
                 }
-                let text = format!("sbatch: {words}");
-                Err(if is_refusal(&words) { SubmitError::Refused(text) } else { SubmitError::Unknown(text) })
+                Err(match output.status.code() {
+                    Some(_) => refusals::of_sbatch(&String::from_utf8_lossy(&output.stderr)),
+                    None => SubmitError::Unknown(format!("sbatch was killed: {words}")),
+                })
             }
         }
     }
@@ -333,6 +356,7 @@ fn one_line(text: &str) -> Option<NativeJob> {
         parts: Vec::new(),
         partition: value("Partition").unwrap_or_default(),
         gpus_wanted: 0,
+        gpu_type: String::new(),
     })
 }
 
@@ -400,19 +424,17 @@ echo "{\"nodes\": [{\"name\": \"n1\", \"partitions\": [\"main\"$more]}]}""#;
         assert_eq!((output.stdout.len(), output.stderr.as_slice()), (300_000, &b"7\n"[..]));
     }
 
-    #[test]
-    fn trouble_on_the_way_is_no_refusal() {
-        let no = "sbatch: error: Batch job submission failed: Requested node configuration is not available";
-        assert!(is_refusal(no));
-        assert!(is_refusal("sbatch: error: Invalid --gres specification"));
-        for trouble in [
-            "sbatch: error: Batch job submission failed: Unable to contact slurm controller (connect failure)",
-            "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation",
-            "sbatch: error: Batch job submission failed: Zero Bytes were transmitted or received",
-            "Killed",
-            "",
-        ] {
-            assert!(!is_refusal(trouble), "{trouble}");
-        }
+    /// Only a request for a single user spares the controller from sending every job.
+    #[tokio::test]
+    async fn only_the_jobs_of_the_peers_users_are_asked_for() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let log = folder.path().join("log");
+        let says = format!(
+            "echo \"$6\" >> {}; [ \"$6\" != --user=gone ] || {{ echo 'Invalid user: gone' >&2; exit 1; }}",
+            log.display()
+        );
+        let users = ["ada".to_owned(), "gone".to_owned()];
+        assert_eq!(with(folder.path(), "squeue", &says).jobs_of(&users).await, Ok(Vec::new()));
+        assert_eq!(std::fs::read_to_string(log).expect("it ran"), "--me\n--user=ada\n--user=gone\n");
     }
 }

@@ -137,6 +137,11 @@ impl SlurmConfig {
         self.shared.join("gpu-types.json")
     }
     pub(super) fn partitions(&self) -> Vec<String> {
-        self.partition.iter().flat_map(|p| p.split(',')).map(str::to_owned).collect()
+        let named = self.partition.as_deref().or(self.option("partition"));
+        named.into_iter().flat_map(|p| p.split(',')).map(str::to_owned).collect()
+    }
+    /// The value of one of the operator's options for sbatch.
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        self.options.iter().find(|(option, _)| option == name).map(|(_, value)| value.as_str())
     }
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use starling_base::{Bytes, Span};
 
+pub use super::site::Site;
 pub use super::users::UnixUser;
 
 /// Where a native job stands, as far as that matters here.
@@ -99,6 +100,8 @@ pub struct NativeJob {
     pub partition: String,
     /// GPUs that it asked for, on all nodes together.
     pub gpus_wanted: u32,
+    /// The GRES type of its GPUs; empty if that is not known.
+    pub gpu_type: String,
 }
 
 /// A node as Slurm shows it.
@@ -120,6 +123,30 @@ pub struct NativeNode {
     pub partitions: Vec<String>,
     /// Its features.
     pub features: Vec<String>,
+    /// Its GPUs by type, and what is in use.
+    pub detail: NodeDetail,
+}
+
+/// What a node's description says beyond its totals.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NodeDetail {
+    /// Its GPUs by GRES type. If this is empty, [`NativeNode::gpus`] counts.
+    pub gpus: Vec<Gpus>,
+    /// The CPUs and memory that all jobs hold together, if Slurm reports them.
+    pub allocated: Option<(u32, Bytes)>,
+    /// Only a reservation keeps it from being usable.
+    pub reserved: bool,
+}
+
+/// A node's GPUs of one GRES type.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gpus {
+    /// The type; empty if it has no name.
+    pub kind: String,
+    /// How many there are.
+    pub count: u32,
+    /// How many are allocated, as a whole or in part.
+    pub used: u32,
 }
 
 /// A batch job to be made.
@@ -151,6 +178,8 @@ pub struct DriverError(pub String);
 pub enum SubmitError {
     /// Slurm said no: it was not made.
     Refused(String),
+    /// Slurm did not make it, but may accept it later, as with a submit limit.
+    Later(String),
     /// It may have been made: look for it by its name.
     Unknown(String),
 }
@@ -158,7 +187,7 @@ pub enum SubmitError {
 impl fmt::Display for SubmitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(why) | Self::Unknown(why) => f.write_str(why),
+            Self::Refused(why) | Self::Later(why) | Self::Unknown(why) => f.write_str(why),
         }
     }
 }
@@ -178,6 +207,18 @@ pub trait Driver: Send + Sync + 'static {
     fn describe(&self) -> String;
     /// All jobs that Slurm still shows, of everybody.
     async fn jobs(&self) -> Result<Vec<NativeJob>, DriverError>;
+    /// At least the jobs of the peer's own user and of these users.
+    async fn jobs_of(&self, _users: &[String]) -> Result<Vec<NativeJob>, DriverError> {
+        self.jobs().await
+    }
+    /// At least those pending jobs that [`Driver::jobs_of`] leaves out, possibly without their names.
+    async fn pending(&self) -> Result<Vec<NativeJob>, DriverError> {
+        Ok(Vec::new())
+    }
+    /// The site's configuration, with the nodes of this reservation.
+    async fn site(&self, _reservation: Option<&str>) -> Result<Site, DriverError> {
+        Ok(Site::default())
+    }
     /// One job. `Ok(None)` is Slurm's own word that it has none of this number.
     async fn job(&self, id: u64) -> Result<Option<NativeJob>, DriverError>;
     /// All nodes.

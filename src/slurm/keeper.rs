@@ -10,6 +10,7 @@
 mod cancels;
 mod folders;
 mod real_users;
+mod waits;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::DirBuilderExt;
@@ -29,6 +30,7 @@ use starling_base::text::{WORDS_MAX, words};
 use starling_base::{ContactId, Instant, Span};
 use starling_host::clock;
 use starling_model::Outcome;
+use starling_model::staging::Part;
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::{BackendCommand, BackendEvent};
 
@@ -38,6 +40,7 @@ use super::SlurmConfig;
 use super::driver::{NativeJob, NativeState, Submission, SubmitError};
 use super::nodes::NodeMap;
 use super::prepare::{self, Kept, native_name, read_tag, tag};
+use super::refusals;
 use super::seldom::Seldom;
 use super::users::{self, Users};
 
@@ -65,6 +68,8 @@ enum Phase {
     Wanted,
     /// sbatch runs.
     Submitting,
+    /// Slurm has put it off, so it will be submitted again.
+    Deferred,
     /// It was submitted, or may have been.
     Submitted,
 }
@@ -96,6 +101,12 @@ struct Live {
     asking_why: Option<(Instant, Ended)>,
     /// What it has not told over the line is looked for in files.
     on_line: Option<Instant>,
+    /// When Slurm first put it off.
+    deferred_since: Option<Instant>,
+    /// Why its last submission failed.
+    submit_error: Option<String>,
+    /// What its user was last told about its wait.
+    wait: Option<Part>,
 }
 
 /// What the loop must do with Slurm.
@@ -367,7 +378,7 @@ impl Keeper {
             // Only a hint for people and for the next run; the name is what counts.
             let _ = write_json_unsynced(&dir.file("native.json"), id);
         }
-        {
+        let was_deferred = {
             let mut all = open(&self.live);
             let Some(live) = all.get_mut(&key) else {
                 // Stopped meanwhile: the token is gone, and what was made is taken back.
@@ -381,11 +392,19 @@ impl Keeper {
             if let Ok(id) = &result {
                 live.native = Some(*id);
             }
-        }
+            live.submit_error = result.as_ref().err().map(|error| words(&error.to_string(), WORDS_MAX));
+            result.is_ok() && live.deferred_since.take().is_some()
+        };
         match result {
+            Ok(id) if was_deferred => {
+                self.show_wait(key, format!("submitted as job {id}"));
+                self.retry_deferred();
+            }
             Ok(_) => {}
+            Err(SubmitError::Later(why)) => self.defer(key, &why),
             Err(SubmitError::Unknown(why)) => {
                 tracing::warn!(%key, trace = self.dir(key).trace(), "cannot tell whether Slurm accepted an attempt; searching for it: {why}");
+                self.show_wait(key, format!("it is not known whether Slurm accepted it: {why}"));
             }
             Err(SubmitError::Refused(why)) => match dir.revoke_token() {
                 Ok(true) => self.close_unstarted(key, Outcome::NotStarted(why)),
@@ -606,6 +625,7 @@ impl Keeper {
             self.overdue(key);
         }
         self.cancel_left(jobs, asked_at);
+        self.retry_deferred();
     }
 
     fn seen_one(&self, key: AttemptKey, job: NativeJob, asked_at: Instant) {
@@ -614,7 +634,7 @@ impl Keeper {
             let Some(live) = all.get_mut(&key) else { return };
             live.missing = 0;
             live.native = Some(job.id);
-            if live.phase == Phase::Wanted {
+            if matches!(live.phase, Phase::Wanted | Phase::Deferred) {
                 live.phase = Phase::Submitted;
             }
             if job.state == NativeState::Pending {
@@ -629,6 +649,9 @@ impl Keeper {
         }
         match job.state {
             NativeState::Pending => self.pending(key, &job),
+            NativeState::Active if job.word.contains("CONFIGURING") => {
+                self.show_wait(key, format!("job {} waits for its nodes to boot", job.id));
+            }
             NativeState::Active | NativeState::Other => {}
             _ => self.over(key, &job),
         }
@@ -653,20 +676,26 @@ impl Keeper {
             (live.pending_since, live.wanted, now.since(live.since))
         };
         let too_long = since.is_some_and(|at| now.since(at) > self.config.pending_max);
-        let why = if too_long {
-            format!(
-                "Slurm did not start it within {} s: {}",
-                self.config.pending_max.as_secs_f64(),
-                job.reason
-            )
+        // With several partitions, the reason may apply to only one of them.
+        let outcome = if refusals::is_permanent(&job.reason) && !job.partition.contains(',') {
+            Outcome::NotStarted(format!(
+                "Slurm would never start it, because it breaks a limit ({}) in the partition {}",
+                job.reason, job.partition
+            ))
+        } else if too_long {
+            let seconds = self.config.pending_max.as_secs_f64();
+            Outcome::Refused(format!("Slurm did not start it within {seconds} s: {}", job.reason))
         } else if !wanted && age > self.wanted_within {
-            UNWANTED.to_owned()
+            Outcome::Refused(UNWANTED.to_owned())
         } else {
+            if !matches!(job.reason.as_str(), "" | "None") {
+                self.show_wait(key, format!("job {} is pending ({})", job.id, job.reason));
+            }
             return;
         };
         if dir.revoke_token().unwrap_or(false) {
             self.cancel(key, job.id);
-            self.close_unstarted(key, Outcome::Refused(why));
+            self.close_unstarted(key, outcome);
         }
     }
 
@@ -803,7 +832,11 @@ impl Keeper {
             return self.submit(key);
         }
         if dir.revoke_token().unwrap_or(false) {
-            let why = format!("Slurm lost it {submits} times before it began");
+            let error = open(&self.live).get(&key).and_then(|live| live.submit_error.clone());
+            let why = match error {
+                Some(error) => format!("it was submitted {submits} times without success: {error}"),
+                None => format!("Slurm lost it {submits} times before it began"),
+            };
             self.close_unstarted(key, Outcome::Refused(why));
         }
     }
@@ -884,6 +917,9 @@ impl Live {
             tidied: false,
             asking_why: None,
             on_line: None,
+            deferred_since: None,
+            submit_error: None,
+            wait: None,
         }
     }
     fn cancel(&mut self) {

@@ -12,6 +12,8 @@ mod cancel;
 mod gang;
 #[path = "restart_tests.rs"]
 mod restart;
+#[path = "wait_tests.rs"]
+mod wait;
 
 struct Desk {
     _folder: tempfile::TempDir,
@@ -100,6 +102,7 @@ fn job(n: u8, state: NativeState) -> NativeJob {
         parts: Vec::new(),
         partition: "main".into(),
         gpus_wanted: 0,
+        gpu_type: String::new(),
     }
 }
 

@@ -7,7 +7,7 @@
 //! system that the nodes share with the peer.
 //!
 //! Guards ask the peer over a TCP connection how long they may run (`starling_backend::line`). One `squeue` per
-//! interval, for all jobs, supplies what Slurm knows (`keeper`). A state that cannot be determined stays *unknown*, and
+//! interval, for all attempts, supplies what Slurm knows (`keeper`). A state that cannot be determined stays *unknown*, and
 //! nothing is concluded from it.
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
@@ -18,15 +18,22 @@ mod apptainer;
 mod batch_script;
 pub mod commands;
 mod config;
+mod document;
 pub mod driver;
+mod gres;
 mod isolation;
 mod keeper;
 pub mod nodes;
 pub mod parse;
+mod poll;
 mod prepare;
+mod refusals;
+mod request;
 pub mod rest;
 mod rest_submission;
 mod seldom;
+mod site;
+mod squeue;
 mod switches;
 mod users;
 
@@ -167,7 +174,7 @@ impl Backend for SlurmBackend {
             .map_err(|e| anyhow::anyhow!("the guard's copy {}: {e}", config.guard_path().display()))?;
         self.open_to_users(&config.guard_path(), 0o755)?;
         let mut notes = vec![format!("Slurm is reached by {}", self.driver.describe())];
-        self.keeper.seldom.ask_kill_wait(&*self.driver).await;
+        self.keeper.seldom.refresh(config, &*self.driver).await;
         let nodes = match self.driver.nodes().await {
             Ok(nodes) if !nodes.is_empty() => {
                 let map = self.keeper.seldom.map(&self.keeper.config, &*self.driver, &nodes).await;
@@ -346,101 +353,6 @@ impl Watch {
                 let _ = tokio::task::spawn_blocking(done).await;
             }
         }
-    }
-
-    /// One list per interval, whatever the number of jobs; ever more seldom while there is no answer.
-    async fn look(self) {
-        let interval = self.keeper.config.interval;
-        let (mut failures, mut round) = (0_u32, 0_u32);
-        let mut answered = clock::now();
-        let mut said: Option<ClusterState> = None;
-        let mut news: Option<NodesNews> = None;
-        let (mut no_jobs, mut no_nodes) = (Doubt::default(), Doubt::default());
-        loop {
-            let asked_at = clock::now();
-            let list = tokio::select! { biased;
-                () = self.stop.cancelled() => return,
-                list = self.driver.jobs() => list,
-            };
-            let state = match list {
-                Ok(jobs) => {
-                    if failures > 0 || round.is_multiple_of(NODES_EVERY) {
-                        self.look_at_nodes(&mut no_nodes).await;
-                    }
-                    (failures, answered, round) = (0, clock::now(), round.wrapping_add(1));
-                    let now = self.keeper.map().news();
-                    if news.as_ref() != Some(&now) {
-                        news = Some(now.clone());
-                        self.keeper.out.say(BackendEvent::Nodes(Box::new(now)));
-                    }
-                    let keeper = self.keeper.clone();
-                    let believed = no_jobs.believes(jobs.is_empty());
-                    let read = tokio::task::spawn_blocking(move || {
-                        let state = keeper.map().state(&jobs, |job| keeper.ours(job));
-                        keeper.seen(&jobs, asked_at);
-                        keeper.answer_files();
-                        state
-                    });
-                    read.await.ok().filter(|_| believed)
-                }
-                Err(error) => {
-                    failures = failures.saturating_add(1);
-                    let keeper = self.keeper.clone();
-                    let _ = tokio::task::spawn_blocking(move || keeper.look_into_folders()).await;
-                    self.unknown(&said, answered, &error)
-                }
-            };
-            if let Some(state) = state
-                && said.as_ref() != Some(&state)
-            {
-                said = Some(state.clone());
-                self.keeper.out.say(BackendEvent::Cluster(Box::new(state)));
-            }
-            let pause = pause(interval, failures);
-            tokio::select! { biased;
-                () = self.stop.cancelled() => return,
-                () = tokio::time::sleep(pause.to_std()) => {}
-            }
-        }
-    }
-
-    async fn look_at_nodes(&self, no_nodes: &mut Doubt) {
-        self.keeper.seldom.ask_kill_wait(&*self.driver).await;
-        match self.driver.nodes().await {
-            Ok(nodes) if !no_nodes.believes(nodes.is_empty()) => {
-                tracing::info!(
-                    "Slurm lists no nodes, so its last known nodes are used until it confirms that"
-                );
-            }
-            Ok(nodes) => {
-                let map = self.keeper.seldom.map(&self.keeper.config, &*self.driver, &nodes).await;
-                if map != self.keeper.map() {
-                    if !nodes.is_empty() {
-                        self.keeper.keep_nodes(&map);
-                    }
-                    self.keeper.set_map(map);
-                }
-            }
-            Err(error) => {
-                tracing::info!(%error, "Slurm's nodes cannot be read, so the last known ones are used")
-            }
-        }
-    }
-
-    /// What is said while Slurm does not answer: everything as before, and nothing new is taken.
-    fn unknown(
-        &self,
-        said: &Option<ClusterState>,
-        answered: Instant,
-        error: &DriverError,
-    ) -> Option<ClusterState> {
-        let silent = clock::now().since(answered) > UNKNOWN_AFTER;
-        tracing::info!(%error, "Slurm does not answer");
-        let why = format!("unknown: Slurm does not answer ({error})");
-        let old = said.clone().unwrap_or_default();
-        // The first reason stays: a report must not change with every try.
-        let already = old.closed.as_ref().is_some_and(|c| c.starts_with("unknown:"));
-        (silent && !already).then(|| ClusterState { nodes: Vec::new(), closed: Some(why), ..old })
     }
 }
 

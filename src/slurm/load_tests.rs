@@ -47,6 +47,7 @@ impl Driver for Slurm {
             parts: Vec::new(),
             partition: "main".into(),
             gpus_wanted: 0,
+            gpu_type: String::new(),
         };
         Ok(open(&self.jobs).iter().map(waits).collect())
     }

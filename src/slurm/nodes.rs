@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use starling_base::{Bytes, MilliCpu};
 use starling_model::partitions::{NodeOf, SlurmReport};
@@ -10,7 +11,8 @@ use starling_model::report::{CapacityReport, NodesOut};
 use starling_model::{NodeCapacity, gpu};
 use starling_protocol::api::{AttemptKey, ClusterState, Held, NodesNews, Waiting};
 
-use super::driver::{NativeJob, NativeNode, NativeState};
+use super::driver::{Gpus, NativeJob, NativeNode, NativeState, Part};
+use super::site::Site;
 
 /// The nodes that may be used, in the order in which the core counts them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,7 +21,15 @@ pub struct NodeMap {
     pub groups: Vec<NodeCapacity>,
     /// Slurm's GPU type of each canonical model, for `--gres`.
     pub types: BTreeMap<String, String>,
-    index: BTreeMap<String, u32>,
+    /// The positions of each offered node's slots.
+    index: BTreeMap<String, Vec<u32>>,
+    /// The offered slots in the core's order, followed by all others.
+    pub(super) slots: Arc<Vec<Slot>>,
+    pub(super) site: Arc<Site>,
+    /// The partitions that are shown to this user, if that is known.
+    shown: Option<Vec<String>>,
+    /// What the listed jobs held when the nodes were read.
+    listed: BTreeMap<u32, Usage>,
     /// Nodes that may not be used, with the reason.
     pub left_out: Vec<(String, String)>,
     /// Of all nodes, also of partitions that are not offered: a script may name them.
@@ -28,6 +38,67 @@ pub struct NodeMap {
     partitions: Vec<String>,
     /// Slurm named nodes at all.
     known: bool,
+}
+
+/// A node with its GPUs of one GRES type. The core knows one model per node, so a node with several types counts as
+/// several nodes. Each has all of the CPUs and memory, and what is used of these on one is used on all.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Slot {
+    /// Its `gpus` are those of this type.
+    pub node: NativeNode,
+    pub model: Option<String>,
+    /// The node's GPUs of all types.
+    pub node_gpus: u32,
+    /// What all jobs held when the node was read, if Slurm reports it.
+    pub used: Option<Usage>,
+}
+
+impl Slot {
+    /// The GRES type; empty if it has no name.
+    pub fn kind(&self) -> &str {
+        self.node.gpus.as_ref().map_or("", |(kind, _)| kind.as_str())
+    }
+
+    pub fn gpus(&self) -> u32 {
+        self.node.gpus.as_ref().map_or(0, |(_, count)| *count)
+    }
+
+    fn all_of(node: &NativeNode, names: &BTreeMap<String, String>) -> Vec<Self> {
+        let node_gpus = node.gpus.as_ref().map_or(0, |(_, count)| *count);
+        let slot = |gpus: Option<(String, u32)>, used: u32| {
+            let used =
+                node.detail.allocated.map(|(cpus, memory)| Usage { gpus: used, cpus, memory: memory.0 });
+            let node = NativeNode { gpus, ..node.clone() };
+            Self { model: model_of(&node, names), node, node_gpus, used }
+        };
+        let of_type = |gpus: &Gpus| slot(Some((gpus.kind.clone(), gpus.count)), gpus.used);
+        match node.detail.gpus.is_empty() {
+            true => vec![slot(node.gpus.clone(), 0)],
+            false => node.detail.gpus.iter().map(of_type).collect(),
+        }
+    }
+}
+
+/// What jobs hold of a slot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub gpus: u32,
+    pub cpus: u32,
+    pub memory: u64,
+}
+
+impl Usage {
+    fn add(&mut self, other: Self) {
+        self.gpus = self.gpus.saturating_add(other.gpus);
+        self.cpus = self.cpus.saturating_add(other.cpus);
+        self.memory = self.memory.saturating_add(other.memory);
+    }
+
+    fn subtract(&mut self, other: Self) {
+        self.gpus = self.gpus.saturating_sub(other.gpus);
+        self.cpus = self.cpus.saturating_sub(other.cpus);
+        self.memory = self.memory.saturating_sub(other.memory);
+    }
 }
 
 /// Groups of nodes that are told apart: where nearly every node is a little different, a report would have no room for all.
@@ -70,42 +141,38 @@ fn model_of(node: &NativeNode, names: &BTreeMap<String, String>) -> Option<Strin
     })
 }
 
-/// A node and its GPUs' model.
-type Of<'n> = (Option<String>, &'n NativeNode);
 /// Nodes by model and number of GPUs, CPUs and memory.
-type Alike<'n> = BTreeMap<(Option<String>, u32, u64, u64), Vec<&'n NativeNode>>;
+type Alike<'n> = BTreeMap<(Option<String>, u32, u64, u64), Vec<&'n Slot>>;
 
 /// Nodes whose CPUs and memory are the same in so many leading bits.
-fn alike<'n>(nodes: &[Of<'n>], bits: u32) -> Alike<'n> {
+fn alike<'n>(slots: &[&'n Slot], bits: u32) -> Alike<'n> {
     let coarse = |n: u64| {
         let less = (u64::BITS - n.leading_zeros()).saturating_sub(bits);
         n >> less << less
     };
     let mut alike = Alike::new();
-    for (model, node) in nodes {
-        let gpus = node.gpus.as_ref().map_or(0, |(_, n)| *n);
-        let key = (model.clone(), gpus, coarse(node.cpus.into()), coarse(node.memory.0));
-        alike.entry(key).or_default().push(node);
+    for &slot in slots {
+        let key =
+            (slot.model.clone(), slot.gpus(), coarse(slot.node.cpus.into()), coarse(slot.node.memory.0));
+        alike.entry(key).or_default().push(slot);
     }
     alike
 }
 
 /// A group as it is told, and its nodes in the order in which they are counted.
-type Group<'n> = (NodeCapacity, Vec<&'n NativeNode>);
+type Group<'n> = (NodeCapacity, Vec<&'n Slot>);
 
-fn group<'n>(
-    ((model, gpus, ..), mut same): ((Option<String>, u32, u64, u64), Vec<&'n NativeNode>),
-) -> Group<'n> {
-    same.sort_by(|a, b| a.name.cmp(&b.name));
+fn group<'n>(((model, gpus, ..), mut same): ((Option<String>, u32, u64, u64), Vec<&'n Slot>)) -> Group<'n> {
+    same.sort_by(|a, b| a.node.name.cmp(&b.node.name));
     let told = NodeCapacity {
-        name: same.first().map(|n| n.name.clone()).unwrap_or_default(),
+        name: same.first().map(|n| n.node.name.clone()).unwrap_or_default(),
         count: u32::try_from(same.len()).unwrap_or(u32::MAX),
         gpus,
         gpu_memory: model.as_deref().and_then(gpu::memory).unwrap_or_default(),
         gpu_model: model,
         // What each of them has.
-        cpus: MilliCpu(same.iter().map(|n| u64::from(n.cpus) * 1_000).min().unwrap_or_default()),
-        memory: same.iter().map(|n| n.memory).min().unwrap_or_default(),
+        cpus: MilliCpu(same.iter().map(|n| u64::from(n.node.cpus) * 1_000).min().unwrap_or_default()),
+        memory: same.iter().map(|n| n.node.memory).min().unwrap_or_default(),
         declared: false,
     };
     (told, same)
@@ -138,16 +205,17 @@ fn keep_largest<'n>(groups: &mut Vec<Group<'n>>) -> Vec<Group<'n>> {
 impl NodeMap {
     /// Of the partitions that are used (all where none is named).
     pub fn new(nodes: &[NativeNode], partitions: &[String], names: &BTreeMap<String, String>) -> Self {
-        Self::of_shown(nodes, partitions, names, None)
+        Self::of_site(nodes, partitions, names, None, Site::default())
     }
 
-    /// The same where it is told which partitions are shown to this user: what lies in others only is offered where an
-    /// operator has named them.
-    pub(super) fn of_shown(
+    /// The same with the site's configuration and the partitions that are shown to this user. Nodes that lie only in
+    /// other partitions are offered only if the operator has named those.
+    pub(super) fn of_site(
         nodes: &[NativeNode],
         partitions: &[String],
         names: &BTreeMap<String, String>,
         shown: Option<&[String]>,
+        site: Site,
     ) -> Self {
         let report = SlurmReport::of(nodes.iter().map(|n| NodeOf {
             partitions: &n.partitions,
@@ -156,34 +224,35 @@ impl NodeMap {
             gpus: n.gpus.as_ref().map_or(0, |(_, gpus)| *gpus),
         }));
         let known = !nodes.is_empty();
-        let mut map = Self { partitions: partitions.to_vec(), known, report, ..Self::default() };
-        let mut usable: Vec<Of> = Vec::new();
+        let (site, shown) = (Arc::new(site), shown.map(<[String]>::to_vec));
+        let mut map = Self { partitions: partitions.to_vec(), known, report, site, shown, ..Self::default() };
+        let (mut offered, mut others) = (Vec::new(), Vec::new());
         let mut gpus_in_all: u64 = 0;
         for node in nodes {
+            let unusable = map.unusable(node);
+            let mut slots = Slot::all_of(node, names);
+            slots.iter_mut().for_each(|slot| slot.node.usable = unusable.is_none());
             if !partitions.is_empty() && !node.partitions.iter().any(|p| partitions.contains(p)) {
-                continue;
-            }
-            let shown = shown.filter(|_| partitions.is_empty() && !node.partitions.is_empty());
-            if shown.is_some_and(|shown| !node.partitions.iter().any(|p| shown.contains(p))) {
-                map.left_out.push((node.name.clone(), NOT_SHOWN.into()));
-                continue;
-            }
-            if !node.usable {
-                map.left_out.push((node.name.clone(), node.state.clone()));
+                others.extend(slots);
                 continue;
             }
             let gpus = node.gpus.as_ref().map_or(0, |(_, gpus)| u64::from(*gpus));
-            if gpus > 0 && gpus_in_all.saturating_add(gpus) > CapacityReport::COUNT_MAX {
-                map.left_out.push((node.name.clone(), TOO_MANY_GPUS.into()));
+            let too_many = gpus > 0 && gpus_in_all.saturating_add(gpus) > CapacityReport::COUNT_MAX;
+            let why = map.closed(node).or(unusable).or_else(|| too_many.then(|| TOO_MANY_GPUS.to_owned()));
+            if let Some(why) = why {
+                map.left_out.push((node.name.clone(), why));
+                others.extend(slots);
                 continue;
             }
             gpus_in_all = gpus_in_all.saturating_add(gpus);
-            let model = model_of(node, names);
-            if let (Some(model), Some((kind, _))) = (&model, &node.gpus) {
-                map.types.entry(model.clone()).or_insert_with(|| kind.clone());
+            for slot in &slots {
+                if let Some(model) = &slot.model {
+                    map.types.entry(model.clone()).or_insert_with(|| slot.kind().to_owned());
+                }
             }
-            usable.push((model, node));
+            offered.extend(slots);
         }
+        let usable: Vec<&Slot> = offered.iter().collect();
         let mut groups = alike(&usable, u64::BITS);
         for bits in (1..=6).rev() {
             if groups.len() <= GROUPS_MAX {
@@ -192,19 +261,61 @@ impl NodeMap {
             groups = alike(&usable, bits);
         }
         let mut all: Vec<Group> = groups.into_iter().map(group).collect();
-        for (_, nodes) in keep_largest(&mut all) {
-            let out = nodes.iter().map(|node| (node.name.clone(), TOO_MANY_KINDS.to_owned()));
-            map.left_out.extend(out);
+        for slot in keep_largest(&mut all).into_iter().flat_map(|(_, slots)| slots) {
+            map.left_out.push((slot.node.name.clone(), TOO_MANY_KINDS.to_owned()));
+            others.push(slot.clone());
         }
-        let mut next = 0_u32;
-        for (group, nodes) in all {
-            for node in nodes {
-                map.index.insert(node.name.clone(), next);
-                next = next.saturating_add(1);
+        let mut slots = Vec::new();
+        for (group, members) in all {
+            for slot in members {
+                let position = u32::try_from(slots.len()).unwrap_or(u32::MAX);
+                map.index.entry(slot.node.name.clone()).or_default().push(position);
+                slots.push(slot.clone());
             }
             map.groups.push(group);
         }
+        slots.extend(others);
+        map.slots = Arc::new(slots);
         map
+    }
+
+    /// Why a node runs no job of this peer in any partition.
+    fn unusable(&self, node: &NativeNode) -> Option<String> {
+        let reservation = self.site.reservation.as_ref();
+        let is_ours = reservation.is_some_and(|reservation| reservation.nodes.contains(&node.name));
+        if !(node.usable || node.detail.reserved && is_ours) {
+            return Some(node.state.clone());
+        }
+        reservation
+            .filter(|r| !r.flexible && !is_ours)
+            .map(|_| "it is not in the configured reservation".into())
+    }
+
+    /// Why none of a node's partitions takes jobs that name no partition.
+    fn closed(&self, node: &NativeNode) -> Option<String> {
+        if node.partitions.is_empty() || node.partitions.iter().any(|name| self.is_open(name)) {
+            return None;
+        }
+        let down = node.partitions.iter().filter(|name| self.is_allowed(name)).find_map(|name| {
+            Some(format!("its partition {name} is {}", self.site.partitions.get(name)?.closed.as_ref()?))
+        });
+        down.or_else(|| Some(NOT_SHOWN.into()))
+    }
+
+    fn is_allowed(&self, partition: &str) -> bool {
+        let allowed = if self.partitions.is_empty() { self.shown.as_ref() } else { Some(&self.partitions) };
+        allowed.is_none_or(|names| names.iter().any(|name| name == partition))
+    }
+
+    /// Whether a job that names no partition may be sent to this one.
+    pub(super) fn is_open(&self, partition: &str) -> bool {
+        self.is_allowed(partition) && self.site.is_up(partition)
+    }
+
+    /// The slot that the core knows under this number.
+    pub(super) fn offered(&self, position: u32) -> Option<&Slot> {
+        let count: u32 = self.groups.iter().map(|group| group.count).sum();
+        self.slots.get(position as usize).filter(|_| position < count)
     }
 
     /// For a start at which Slurm does not answer: what GPUs are asked for by.
@@ -212,41 +323,80 @@ impl NodeMap {
         Self { types, ..Self::default() }
     }
 
-    /// The state of the cluster, from one list of jobs. `ours` names the attempt of a job that is this peer's.
-    pub fn state(&self, jobs: &[NativeJob], ours: impl Fn(&NativeJob) -> Option<AttemptKey>) -> ClusterState {
-        let mut held: BTreeMap<u32, Held> = BTreeMap::new();
-        let mut placed = Vec::new();
+    /// The position of the slot in which a job has this part.
+    fn position(&self, job: &NativeJob, part: &Part) -> Option<u32> {
+        let all = self.index.get(&part.node)?;
+        let has_type = |at: &&u32| self.slots.get(**at as usize).is_some_and(|s| s.kind() == job.gpu_type);
+        all.iter().find(has_type).or(all.first()).copied()
+    }
+
+    /// Adds what a job holds of each slot. The core itself accounts for the slots in which its attempts run.
+    fn charge(&self, job: &NativeJob, is_ours: bool, held: &mut BTreeMap<u32, Usage>) {
+        for part in &job.parts {
+            let own = self.position(job, part);
+            for &at in self.index.get(&part.node).into_iter().flatten() {
+                let gpus = match own == Some(at) {
+                    true if is_ours => continue,
+                    true => part.gpus,
+                    false => 0,
+                };
+                held.entry(at).or_default().add(Usage { gpus, cpus: part.cpus, memory: part.memory.0 });
+            }
+        }
+    }
+
+    /// Notes the jobs that were listed when the nodes were read. The rest of the nodes' usage is that of other users.
+    pub(super) fn set_listed(&mut self, jobs: &[NativeJob]) {
+        let mut listed = BTreeMap::new();
+        for job in jobs.iter().filter(|job| job.state == NativeState::Active) {
+            self.charge(job, false, &mut listed);
+        }
+        self.listed = listed;
+    }
+
+    /// Which of these jobs wait for room in the partitions that are used.
+    pub(super) fn waiting<'j>(&self, jobs: impl Iterator<Item = &'j NativeJob>) -> Waiting {
         let mut waiting = Waiting::default();
-        let here = |j: &NativeJob| {
-            self.partitions.is_empty()
-                || j.partition.split(',').any(|p| self.partitions.iter().any(|o| o == p))
-        };
-        for job in jobs.iter().filter(|j| j.state == NativeState::Pending && here(j) && ours(j).is_none()) {
-            if WAITS_FOR_ROOM.contains(&job.reason.as_str()) {
+        for job in
+            jobs.filter(|j| j.state == NativeState::Pending && WAITS_FOR_ROOM.contains(&j.reason.as_str()))
+        {
+            if self.partitions.is_empty() || job.partition.split(',').any(|name| self.is_allowed(name)) {
                 waiting.jobs = waiting.jobs.saturating_add(1);
                 waiting.gpus = waiting.gpus.saturating_add(u64::from(job.gpus_wanted));
             }
         }
+        waiting
+    }
+
+    /// The state of the cluster, from one list of jobs. `ours` names the attempt of a job that is this peer's. Jobs
+    /// that are not listed count as they did when the nodes were read.
+    pub fn state(&self, jobs: &[NativeJob], ours: impl Fn(&NativeJob) -> Option<AttemptKey>) -> ClusterState {
+        let mut held: BTreeMap<u32, Usage> = BTreeMap::new();
+        let mut placed = Vec::new();
+        let waiting = self.waiting(jobs.iter().filter(|job| ours(job).is_none()));
         for job in jobs.iter().filter(|j| j.state == NativeState::Active) {
-            if let Some(key) = ours(job) {
-                let at: Option<Vec<u32>> =
-                    job.parts.iter().map(|p| self.index.get(&p.node).copied()).collect();
-                placed.extend(at.filter(|at| !at.is_empty()).map(|at| (key, at)));
-                continue;
-            }
-            for part in &job.parts {
-                let Some(&node) = self.index.get(&part.node) else { continue };
-                let none = Held { node, gpus: 0, cpus: MilliCpu(0), memory: Bytes(0) };
-                let sum = held.entry(node).or_insert(none);
-                sum.gpus = sum.gpus.saturating_add(part.gpus);
-                sum.cpus = MilliCpu(sum.cpus.0.saturating_add(u64::from(part.cpus) * 1_000));
-                sum.memory = Bytes(sum.memory.0.saturating_add(part.memory.0));
-            }
+            let key = ours(job);
+            self.charge(job, key.is_some(), &mut held);
+            let at: Option<Vec<u32>> = job.parts.iter().map(|part| self.position(job, part)).collect();
+            placed.extend(key.zip(at.filter(|at| !at.is_empty())));
         }
+        for &at in self.index.values().flatten() {
+            let Some(used) = self.slots.get(at as usize).and_then(|slot| slot.used) else { continue };
+            let sum = held.entry(at).or_default();
+            sum.add(used);
+            sum.subtract(self.listed.get(&at).copied().unwrap_or_default());
+        }
+        held.retain(|_, usage| *usage != Usage::default());
+        let others = held.into_iter().map(|(node, Usage { gpus, cpus, memory })| Held {
+            node,
+            gpus,
+            cpus: MilliCpu(u64::from(cpus) * 1_000),
+            memory: Bytes(memory),
+        });
         placed.sort();
         ClusterState {
             nodes: self.groups.clone(),
-            others: held.into_values().collect(),
+            others: others.collect(),
             placed,
             closed: self.groups.is_empty().then(|| self.none_up()),
             waiting,
@@ -287,184 +437,5 @@ impl Doubt {
 }
 
 #[cfg(test)]
-mod tests {
-    use starling_base::{Epoch, JobId};
-
-    use super::super::driver::Part;
-    use super::*;
-
-    fn node(name: &str, usable: bool, gpus: Option<(&str, u32)>) -> NativeNode {
-        NativeNode {
-            name: name.into(),
-            usable,
-            state: if usable { "IDLE" } else { "DOWN (fan)" }.into(),
-            cpus: 8,
-            memory: Bytes::gib(8),
-            gpus: gpus.map(|(k, n)| (k.to_owned(), n)),
-            partitions: vec!["main".into()],
-            features: vec!["a100-80g".into()],
-        }
-    }
-
-    #[test]
-    fn alike_nodes_are_one_group_and_those_that_are_down_are_left_out() {
-        let nodes = [
-            node("n2", true, Some(("h100", 4))),
-            node("n1", true, Some(("h100", 4))),
-            node("n3", false, Some(("h100", 4))),
-            node("c1", true, None),
-            node("a1", true, Some(("a100", 8))),
-        ];
-        let map = NodeMap::new(&nodes, &[], &BTreeMap::new());
-        let groups: Vec<_> =
-            map.groups.iter().map(|g| (g.name.as_str(), g.count, g.gpu_model.as_deref(), g.gpus)).collect();
-        assert_eq!(groups, [("c1", 1, None, 0), ("a1", 1, Some("A100-80G"), 8), ("n1", 2, Some("H100"), 4)]);
-        assert_eq!(map.types.get("H100").map(String::as_str), Some("h100"));
-        assert_eq!(map.left_out, [("n3".to_owned(), "DOWN (fan)".to_owned())]);
-        assert!(NodeMap::new(&nodes, &["other".into()], &BTreeMap::new()).groups.is_empty());
-        let named = BTreeMap::from([("h100".to_owned(), "H100-NVL".to_owned())]);
-        assert!(NodeMap::new(&nodes, &[], &named).types.contains_key("H100-NVL"));
-    }
-
-    /// Memory as each node measured it: all in one report, and none offers more than each of its nodes has.
-    #[test]
-    fn nodes_that_differ_a_little_are_put_together_where_they_would_be_too_many() {
-        let of = |n: u64| NativeNode {
-            cpus: 64 + (n % 3) as u32,
-            memory: Bytes::mib(512_000 + 17 * n),
-            ..node(&format!("n{n:04}"), true, Some(("h100", 8)))
-        };
-        let few: Vec<NativeNode> = (0..48).map(of).collect();
-        assert_eq!(NodeMap::new(&few, &[], &BTreeMap::new()).groups.len(), 48, "as they are");
-        let many: Vec<NativeNode> = (0..1_000).map(of).chain([node("small", true, None)]).collect();
-        let map = NodeMap::new(&many, &[], &BTreeMap::new());
-        assert!(map.groups.len() <= GROUPS_MAX, "{}", map.groups.len());
-        assert_eq!(map.groups.iter().map(|g| g.count).sum::<u32>(), 1_001);
-        let of_node: Vec<&NodeCapacity> =
-            map.groups.iter().flat_map(|g| std::iter::repeat_n(g, g.count as usize)).collect();
-        for node in &many {
-            let group = of_node[map.index[&node.name] as usize];
-            assert!(group.memory <= node.memory && group.cpus.0 <= u64::from(node.cpus) * 1_000);
-            assert!(group.memory.0 * 2 > node.memory.0, "not much less either: {group:?}");
-        }
-    }
-
-    /// What is granted there, sbatch would refuse; a script may name a hidden partition, and an operator may.
-    #[test]
-    fn nodes_of_hidden_partitions_are_told_and_offered_only_where_they_are_named() {
-        let of = |name: &str, partitions: &[&str]| NativeNode {
-            partitions: partitions.iter().map(|p| (*p).to_owned()).collect(),
-            ..node(name, true, None)
-        };
-        let nodes = [of("n1", &["main", "hidden"]), of("n2", &["hidden"]), of("n3", &[])];
-        let map = |used: &[String], shown: Option<&[String]>| {
-            NodeMap::of_shown(&nodes, used, &BTreeMap::new(), shown)
-        };
-        let main: Option<&[String]> = Some(&["main".into()]);
-        let offered = |map: &NodeMap| map.index.keys().cloned().collect::<Vec<_>>();
-        let shown = map(&[], main);
-        assert_eq!(offered(&shown), ["n1", "n3"]);
-        assert_eq!(shown.left_out, [("n2".to_owned(), NOT_SHOWN.to_owned())]);
-        let told = shown.news().slurm.expect("is told");
-        assert!(told.partitions.iter().any(|p| p.name == "hidden" && p.nodes == 2), "{told:?}");
-        assert_eq!(offered(&map(&["hidden".into()], main)), ["n1", "n2"], "an operator's word");
-        assert_eq!(offered(&map(&[], None)).len(), 3, "where it is not told");
-        assert_eq!(offered(&map(&[], Some(&[]))), ["n3"], "where all are hidden");
-        assert_eq!(offered(&map(&["hidden".into()], Some(&[]))), ["n1", "n2"], "an operator's word");
-    }
-
-    /// However much they differ, and however long their names are: the report of them has room for the largest.
-    #[test]
-    fn kinds_of_nodes_beyond_what_a_report_holds_are_left_out() {
-        let kinds = |kinds: u32, long: usize| -> Vec<NativeNode> {
-            let of = |n: u32| {
-                let kind = format!("k{n:03}{}", "x".repeat(long.min(50)));
-                let some = |i| NativeNode {
-                    gpus: Some((kind.clone(), 1 + n % 8)),
-                    cpus: 1 << (n % 16),
-                    features: Vec::new(),
-                    ..node(&format!("n{n:03}-{i}{}", "y".repeat(long)), true, None)
-                };
-                (0..if n.is_multiple_of(10) { 3 } else { 1 }).map(some).collect::<Vec<_>>()
-            };
-            (0..kinds).flat_map(of).collect()
-        };
-        for (n, long) in [(200, 0), (40, 200), (48, 0)] {
-            let nodes = kinds(n, long);
-            let map = NodeMap::new(&nodes, &[], &BTreeMap::new());
-            assert!(map.groups.len() <= GROUPS_MAX, "{n} {long}: {}", map.groups.len());
-            let bytes = serde_json::to_string(&map.groups).expect("writes").len();
-            assert!(bytes < 14_000, "{n} {long}: {bytes} bytes beside what else a report says");
-            let kept: usize = map.groups.iter().map(|g| g.count as usize).sum();
-            assert_eq!(kept + map.left_out.len(), nodes.len(), "{n} {long}: none is lost");
-            assert_eq!(map.left_out.is_empty(), n == 48, "{n} {long}");
-            assert!(map.left_out.iter().all(|(_, why)| why == "too many kinds of nodes"));
-            let largest = map.groups.iter().filter(|g| g.count == 3).count();
-            assert_eq!(largest, n.div_ceil(10) as usize, "{n} {long}: the largest stay");
-            assert!(map.left_out.iter().all(|(name, _)| !map.index.contains_key(name)));
-            assert_eq!(map.index.values().max().map(|last| *last as usize + 1), Some(kept));
-        }
-    }
-
-    /// No cluster has more, says a report, and one that has is not published.
-    #[test]
-    fn gpus_beyond_what_a_report_may_say_are_left_out() {
-        let nodes: Vec<NativeNode> =
-            (0..102).map(|n| node(&format!("n{n:03}"), true, Some(("h100", 10_000)))).collect();
-        let map = NodeMap::new(&nodes, &[], &BTreeMap::new());
-        assert_eq!(map.groups.iter().map(|g| (g.count, g.gpus)).collect::<Vec<_>>(), [(100, 10_000)]);
-        let out: Vec<&str> = map.left_out.iter().map(|(name, _)| name.as_str()).collect();
-        assert_eq!(out, ["n100", "n101"]);
-    }
-
-    #[test]
-    fn other_peoples_jobs_count_as_used_and_ours_are_where_they_are() {
-        let map = NodeMap::new(&[node("n1", true, None), node("n2", true, None)], &[], &BTreeMap::new());
-        let part = |n: &str| Part { node: n.into(), cpus: 3, memory: Bytes::gib(1), gpus: 0 };
-        let job = |id, state, parts| NativeJob {
-            id,
-            name: String::new(),
-            comment: String::new(),
-            state,
-            word: String::new(),
-            reason: String::new(),
-            status: 0,
-            restarts: 0,
-            user: String::new(),
-            parts,
-            partition: "main".into(),
-            gpus_wanted: 2,
-        };
-        let key = AttemptKey { job: JobId([1; 20]), epoch: Epoch(1) };
-        let jobs = [
-            job(1, NativeState::Active, vec![part("n2")]),
-            job(2, NativeState::Active, vec![part("n2")]),
-            job(3, NativeState::Completed, vec![part("n1")]),
-            job(4, NativeState::Active, vec![part("n1"), part("n2")]),
-        ];
-        let state = map.state(&jobs, |j| (j.id == 4).then_some(key));
-        let cpus = MilliCpu(6_000);
-        assert_eq!(state.others, [Held { node: 1, gpus: 0, cpus, memory: Bytes::gib(2) }]);
-        assert_eq!(state.placed, [(key, vec![0, 1])]);
-        assert_eq!(state.closed, None);
-        assert_eq!(state.waiting, Waiting::default());
-        let waits = |id, reason: &str, partition: &str| NativeJob {
-            reason: reason.into(),
-            partition: partition.into(),
-            ..job(id, NativeState::Pending, Vec::new())
-        };
-        let jobs = [
-            waits(5, "Resources", "main"),
-            waits(6, "Priority", "low,main"),
-            waits(7, "Dependency", "main"),
-            waits(8, "JobHeldUser", "main"),
-            waits(9, "Resources", "low"),
-            waits(4, "Resources", "main"),
-        ];
-        let main = NodeMap::new(&[node("n1", true, None)], &["main".into()], &BTreeMap::new());
-        let state = main.state(&jobs, |j| (j.id == 4).then_some(key));
-        assert_eq!(state.waiting, Waiting { jobs: 2, gpus: 4 }, "others that wait for room in our partition");
-        let none = NodeMap::new(&[node("n1", false, None)], &[], &BTreeMap::new()).state(&[], |_| None);
-        assert!(none.closed.is_some_and(|why| why.contains("n1 DOWN")));
-    }
-}
+#[path = "nodes_tests.rs"]
+mod tests;

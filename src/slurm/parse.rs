@@ -11,7 +11,7 @@ use starling_base::Bytes;
 use starling_base::text::{self, WORDS_MAX};
 pub use starling_model::gres::{gpus_of, megabytes};
 
-use super::driver::{NativeJob, NativeNode, NativeState, Part};
+use super::driver::{NativeJob, NativeNode, NativeState, NodeDetail, Part};
 
 /// Nodes of one list that are expanded.
 const HOSTS_MAX: usize = 100_000;
@@ -29,10 +29,14 @@ const GPUS_MAX: u32 = 10_000;
 
 /// A list under a key. None where the document is not whole or says that it failed.
 pub fn list<'a>(document: &'a Value, key: &str) -> Result<&'a Vec<Value>, String> {
-    if let Some(errors) = document.get("errors").and_then(Value::as_array).filter(|e| !e.is_empty()) {
-        return Err(error_texts(errors));
-    }
+    succeeded(document)?;
     document.get(key).and_then(Value::as_array).ok_or_else(|| format!("the answer has no {key}"))
+}
+
+/// Fails with the errors that a document reports.
+pub(super) fn succeeded(document: &Value) -> Result<(), String> {
+    let errors = document.get("errors").and_then(Value::as_array).filter(|e| !e.is_empty());
+    errors.map_or(Ok(()), |errors| Err(error_texts(errors)))
 }
 
 /// What the first entries of `errors` say, shortened.
@@ -52,7 +56,7 @@ fn text(value: &Value, key: &str) -> String {
 }
 
 /// A number in any of its shapes.
-fn number(value: &Value) -> Option<u64> {
+pub(super) fn number(value: &Value) -> Option<u64> {
     match value {
         Value::Number(n) => n.as_u64().or_else(|| n.as_f64().filter(|f| *f >= 0.0).map(|f| f as u64)),
         Value::String(t) => t.trim().parse().ok(),
@@ -70,7 +74,7 @@ fn count(value: &Value, key: &str) -> Option<u32> {
 }
 
 /// Words of a state, upper case: text with `+` between flags, or a list.
-fn words(value: Option<&Value>) -> Vec<String> {
+pub(super) fn words(value: Option<&Value>) -> Vec<String> {
     let split = |t: &str| {
         t.split(['+', ',', ' ']).filter(|w| !w.is_empty()).map(str::to_ascii_uppercase).collect::<Vec<_>>()
     };
@@ -82,7 +86,7 @@ fn words(value: Option<&Value>) -> Vec<String> {
 }
 
 /// A list that is one text with commas or an array.
-fn texts(value: Option<&Value>) -> Vec<String> {
+pub(super) fn texts(value: Option<&Value>) -> Vec<String> {
     match value {
         Some(Value::String(t)) => t.split(',').filter(|w| !w.is_empty()).map(str::to_owned).collect(),
         Some(Value::Array(all)) => all.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
@@ -115,7 +119,18 @@ pub fn job(value: &Value) -> Option<NativeJob> {
         parts: if state == NativeState::Active { parts(value) } else { Vec::new() },
         partition: text(value, "partition"),
         gpus_wanted: gpus_wanted(value),
+        gpu_type: gpu_type(value),
     })
+}
+
+fn gpu_type(value: &Value) -> String {
+    let asked = ["tres_per_node", "tres_per_job", "tres_per_task"].map(|key| text(value, key));
+    let mut all = texts_whole(value.get("gres_detail")).into_iter().take(1).chain(asked);
+    let allocated = text(value, "tres_alloc_str");
+    let counted = || allocated.split(',').find_map(|item| item.strip_prefix("gres/gpu:")?.split('=').next());
+    all.find_map(|text| gpus_of(&text).map(|(kind, _)| kind).filter(|kind| !kind.is_empty()))
+        .or_else(|| counted().map(str::to_owned))
+        .unwrap_or_default()
 }
 
 /// GPUs that a job asks for: in the sum of its TRES where the site counts GPUs there, else as it asked.
@@ -124,6 +139,7 @@ fn gpus_wanted(value: &Value) -> u32 {
     let times = |n: u32, of: &str| n.saturating_mul(count(value, of).unwrap_or(1).max(1));
     tres(&text(value, "tres_req_str"))
         .gpus
+        .or_else(|| tres(&text(value, "tres_alloc_str")).gpus)
         .or_else(|| asked("tres_per_job"))
         .or_else(|| asked("tres_per_node").map(|n| times(n, "node_count")))
         .or_else(|| asked("tres_per_task").map(|n| times(n, "tasks")))
@@ -147,6 +163,9 @@ fn status(value: Option<&Value>) -> i32 {
             let signal = o.get("signal").and_then(|s| s.get("id").or_else(|| s.get("signal_id")));
             (code << 8) | signal.and_then(number).map_or(0, small)
         }
+        Some(Value::String(t)) if t.contains(':') => {
+            t.split(':').take(2).fold(0, |status, n| (status << 8) | n.parse().map_or(0, small))
+        }
         Some(other) => number(other).map_or(0, small),
         None => 0,
     }
@@ -165,6 +184,7 @@ fn parts(value: &Value) -> Vec<Part> {
     let n = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
     let cpus = count(value, "cpus").unwrap_or(n);
     let tres = tres(&text(value, "tres_alloc_str"));
+    let gpus_in_all = tres.gpus.unwrap_or_else(|| gpus_wanted(value));
     let gres = texts_whole(value.get("gres_detail"));
     let each =
         items(resources.and_then(|r| {
@@ -193,7 +213,7 @@ fn parts(value: &Value) -> Vec<Part> {
         let gpus = if gres.len() == nodes.len() {
             gres.get(i).map(|g| gpus_of(g).map_or(0, |(_, n)| n)).unwrap_or(0)
         } else {
-            tres.gpus.map_or(0, |g| g.div_ceil(n))
+            gpus_in_all.div_ceil(n)
         };
         Part {
             node: name.clone(),
@@ -278,11 +298,7 @@ pub fn node(value: &Value) -> Option<NativeNode> {
         "MAINTENANCE",
         "NO_RESPOND",
         "NOT_RESPONDING",
-        "POWERING_DOWN",
-        "POWERED_DOWN",
-        "POWER_DOWN",
         "FUTURE",
-        "RESERVED",
         "PERFCTRS",
         "BLOCKED",
         "REBOOT_ISSUED",
@@ -291,14 +307,27 @@ pub fn node(value: &Value) -> Option<NativeNode> {
         "INVALID_REG",
     ];
     let good = ["IDLE", "MIXED", "ALLOCATED", "COMPLETING", "PLANNED", "CLOUD"];
-    let cpus = count(value, "cpus").unwrap_or(0);
-    let memory = Bytes(value.get("real_memory").and_then(number).unwrap_or(0).saturating_mul(1 << 20));
+    let megabytes = |key: &str| Some(Bytes(value.get(key).and_then(number)?.saturating_mul(1 << 20)));
+    // Jobs get none of the cores and memory that are set aside for the system.
+    let cpus = count(value, "effective_cpus").filter(|n| *n > 0).or(count(value, "cpus")).unwrap_or(0);
+    let [real, set_aside] =
+        ["real_memory", "specialized_memory"].map(|key| megabytes(key).unwrap_or_default());
+    let memory = Bytes(real.0.saturating_sub(set_aside.0));
     let gpus = gpus_of(&text(value, "gres")).filter(|(_, n)| *n > 0);
     let sane = cpus <= CPUS_MAX && memory <= MEMORY_MAX && gpus.as_ref().is_none_or(|(_, n)| *n <= GPUS_MAX);
-    let usable = sane
-        && !states.is_empty()
-        && states.iter().any(|w| good.contains(&w.as_str()))
-        && !states.iter().any(|w| bad.contains(&w.trim_end_matches('*')));
+    // Slurm powers a node up for a job, and the node does not respond until it has booted.
+    let is_off =
+        states.iter().any(|w| matches!(w.as_str(), "POWERED_DOWN" | "POWERING_UP" | "POWERING_DOWN"));
+    let is_bad = |w: &String| bad.contains(&w.trim_end_matches('*')) && !(is_off && w.contains("RESPOND"));
+    let works = sane && states.iter().any(|w| good.contains(&w.as_str())) && !states.iter().any(is_bad);
+    let reserved = works && states.iter().any(|w| w == "RESERVED");
+    let usable = works && !reserved;
+    let detail = NodeDetail {
+        gpus: super::gres::gpus(&text(value, "gres"), &text(value, "gres_used")),
+        allocated: count(value, "alloc_cpus")
+            .map(|cpus| (cpus, megabytes("alloc_memory").unwrap_or_default())),
+        reserved,
+    };
     let reason = if sane { text(value, "reason") } else { "no node has that much".into() };
     let state = states.join("+") + &if reason.is_empty() { String::new() } else { format!(" ({reason})") };
     Some(NativeNode {
@@ -309,6 +338,7 @@ pub fn node(value: &Value) -> Option<NativeNode> {
         gpus,
         partitions: texts(value.get("partitions")),
         features: features(value),
+        detail,
         name,
     })
 }

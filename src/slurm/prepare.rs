@@ -25,7 +25,7 @@ use super::batch_script;
 use super::driver::Submission;
 use super::nodes::NodeMap;
 use super::users::{self, UnixUser};
-use super::{SlurmConfig, access, isolation};
+use super::{SlurmConfig, access, isolation, request};
 
 /// How long a guard waits for its peer's first answer.
 const FIRST_ANSWER: Span = Span::secs(60);
@@ -153,7 +153,7 @@ pub fn prepare(
         grace: spec.on_lost_contact.grace,
         secret: secret.clone(),
         mark: HEXLOWER.encode(&rand::random::<[u8; 4]>()),
-        options: options(spec, config, map, &directives),
+        options: request::for_grant(options(spec, config, map, &directives), command, &directives, map)?,
         script: script(command.key, config, path, user),
         user: user.cloned(),
         datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
@@ -387,7 +387,7 @@ fn options(
     all
 }
 
-/// `gpu:TYPE:N` where the job names models; the first that is here.
+/// `gpu:TYPE:N` for the first of the job's models that is here. The granted type replaces it if the nodes are known.
 fn gres(spec: &JobSpec, map: &NodeMap) -> String {
     let n = spec.resources.gpus;
     let here = spec.resources.gpu.iter().find_map(|wanted| {

@@ -1,5 +1,6 @@
 //! Drives Slurm through slurmrestd, over its Unix socket or over TCP with a JWT. It falls back to Slurm's commands when
-//! slurmrestd gives no answer or a job needs something that the API cannot express.
+//! slurmrestd gives no answer or a job needs something that the API cannot express. For lists of jobs it prefers
+//! `squeue`, because slurmrestd cannot filter them.
 //!
 //! The newest API version that both sides know is used. Failures are read from the `errors` field, because the HTTP
 //! status says little. Requests back off while slurmrestd fails.
@@ -16,12 +17,14 @@ use starling_http::{Client, Method, Proxies, Request, Server, StatusCode, Url, h
 use starling_model::config::SubmitAs;
 
 use super::answers::{
-    NO_SUCH_JOB, error_words, failures, few_words, no_job, refused, says_failed, slurms_own,
+    NO_SUCH_JOB, error_words, failures, few_words, no_job, refused, says_failed, site_message, slurms_own,
 };
 use super::commands::Commands;
+use super::document::Document;
 use super::driver::{Driver, DriverError, NativeJob, NativeNode, Submission, SubmitError, pause};
 use super::rest_submission::{body, unsupported};
-use super::{SlurmConfig, parse};
+use super::site::{Reservation, Site};
+use super::{SlurmConfig, parse, refusals};
 
 /// slurmrestd waits 9 s for a slurmctld that is gone.
 const PATIENCE: Span = Span::secs(20);
@@ -50,6 +53,8 @@ pub struct Rest {
     /// The first pause after a failure.
     interval: Span,
     commands: Commands,
+    /// Failures of the commands that are tried before slurmrestd.
+    command_rests: Mutex<Rests>,
 }
 
 /// How often it has failed in a row, and until when it is left alone.
@@ -121,6 +126,7 @@ pub fn driver(config: &SlurmConfig) -> anyhow::Result<Arc<dyn Driver>> {
         rests: Mutex::default(),
         interval: config.interval,
         commands,
+        command_rests: Mutex::default(),
     }))
 }
 
@@ -131,7 +137,7 @@ impl Rest {
         path: &str,
         body: Option<&Value>,
         user: Option<&str>,
-    ) -> Result<(StatusCode, Value), Fault> {
+    ) -> Result<(StatusCode, Document), Fault> {
         let said = |e: &dyn std::fmt::Display| DriverError(format!("slurmrestd: {path}: {e}"));
         let fault = |e: &dyn std::fmt::Display| Fault::Other(said(e));
         let mut request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
@@ -150,8 +156,8 @@ impl Rest {
         }
         let request = request.body(bytes::Bytes::from(bytes)).map_err(|e| fault(&e))?;
         let answer = tokio::time::timeout(PATIENCE.to_std(), self.exchange(request)).await;
-        let (status, bytes) = answer.map_err(|_| fault(&"no answer in time"))?.map_err(|e| fault(&e))?;
-        match serde_json::from_slice::<Value>(&bytes) {
+        let (status, mut bytes) = answer.map_err(|_| fault(&"no answer in time"))?.map_err(|e| fault(&e))?;
+        match Document::read(&mut bytes) {
             Ok(answer) if status == StatusCode::NOT_FOUND && !no_job(&answer) => {
                 Err(Fault::NoPath(said(&status)))
             }
@@ -225,7 +231,7 @@ impl Rest {
         what: &str,
         body: Option<&Value>,
         user: Option<&str>,
-    ) -> Result<Value, DriverError> {
+    ) -> Result<Document, DriverError> {
         let path = format!("/slurm/v0.0.{version}/{what}");
         let gets = method == Method::GET;
         let error = match self.send(method, &path, body, user).await {
@@ -251,9 +257,32 @@ impl Rest {
         Err(error)
     }
 
-    async fn get(&self, what: &str) -> Result<Value, DriverError> {
+    async fn get(&self, what: &str) -> Result<Document, DriverError> {
         let version = self.version().await?;
         self.ask(Method::GET, version, what, None, None).await
+    }
+
+    /// Gets what older versions may not have. A failure does not count against slurmrestd.
+    async fn get_optional(&self, what: &str) -> Result<Document, DriverError> {
+        let path = format!("/slurm/v0.0.{}/{what}", self.version().await?);
+        match self.send(Method::GET, &path, None, None).await? {
+            (status, answer) if status.is_success() && !says_failed(&answer) => Ok(answer),
+            (status, answer) => Err(refused(&path, status, &answer)),
+        }
+    }
+
+    /// Runs a command, unless commands have failed lately: this machine may have none that work.
+    async fn try_command<T>(
+        &self,
+        command: impl Future<Output = Result<T, DriverError>>,
+    ) -> Result<T, DriverError> {
+        open(&self.command_rests).may_ask(clock::now())?;
+        let result = command.await;
+        match &result {
+            Ok(_) => *open(&self.command_rests) = Rests::default(),
+            Err(error) => open(&self.command_rests).failed(clock::now(), self.interval, error),
+        }
+        result
     }
 
     /// Its DELETE knows no name: whose number it is now is looked at first.
@@ -282,7 +311,7 @@ impl Driver for Rest {
     }
 
     async fn jobs(&self) -> Result<Vec<NativeJob>, DriverError> {
-        match self.get("jobs").await.and_then(|d| whole(&d, "jobs", parse::job)) {
+        match self.get("jobs").await.and_then(|d| d.jobs().map_err(failed)) {
             Ok(jobs) => Ok(jobs),
             Err(error) => self.commands.jobs().await.map_err(|e| DriverError(format!("{error}; {e}"))),
         }
@@ -291,7 +320,7 @@ impl Driver for Rest {
     async fn job(&self, id: u64) -> Result<Option<NativeJob>, DriverError> {
         let asked = match self.get(&format!("job/{id}")).await {
             Ok(answer) if no_job(&answer) => return Ok(None),
-            Ok(answer) => whole(&answer, "jobs", parse::job),
+            Ok(answer) => answer.jobs().map_err(failed),
             Err(error) => Err(error),
         };
         // A list without it says nothing: only Slurm's own word that it has none does.
@@ -306,21 +335,42 @@ impl Driver for Rest {
     }
 
     async fn nodes(&self) -> Result<Vec<NativeNode>, DriverError> {
-        match self.get("nodes").await.and_then(|d| whole(&d, "nodes", parse::node)) {
+        match self.get("nodes").await.and_then(|d| d.nodes().map_err(failed)) {
             Ok(nodes) => Ok(nodes),
             Err(error) => self.commands.nodes().await.map_err(|e| DriverError(format!("{error}; {e}"))),
         }
     }
 
     async fn shown(&self) -> Result<Option<Vec<String>>, DriverError> {
-        let version = self.version().await?;
-        let path = format!("/slurm/v0.0.{version}/partitions");
-        // One that cannot say this does not fail: its lists count.
-        match self.send(Method::GET, &path, None, None).await {
-            Ok((status, answer)) if status.is_success() && !says_failed(&answer) => Ok(parse::shown(&answer)),
-            Ok((status, answer)) => Err(refused(&path, status, &answer)),
-            Err(fault) => Err(fault.into()),
+        let answer = self.get_optional("partitions").await?;
+        Ok(parse::shown(&answer))
+    }
+
+    async fn jobs_of(&self, users: &[String]) -> Result<Vec<NativeJob>, DriverError> {
+        let error = match self.try_command(self.commands.jobs_of(users)).await {
+            Ok(jobs) => return Ok(jobs),
+            Err(error) => error,
+        };
+        let all = self.get("jobs").await.and_then(|d| d.jobs().map_err(failed));
+        all.map_err(|e| DriverError(format!("{e}; {error}")))
+    }
+
+    async fn pending(&self) -> Result<Vec<NativeJob>, DriverError> {
+        // Without the commands, every list has all jobs.
+        Ok(self.try_command(self.commands.pending()).await.unwrap_or_default())
+    }
+
+    async fn site(&self, reservation: Option<&str>) -> Result<Site, DriverError> {
+        if let Ok(site) = self.try_command(self.commands.site(reservation)).await {
+            return Ok(site);
         }
+        let partitions = self.get_optional("partitions").await?;
+        let mut site = Site::of_rest(&partitions);
+        if let Some(names) = reservation {
+            let all = self.get_optional("reservations").await?;
+            site.reservation = Some(Reservation::of_rest(&all, names));
+        }
+        Ok(site)
     }
 
     async fn submit(&self, job: &Submission) -> Result<u64, SubmitError> {
@@ -342,10 +392,10 @@ impl Driver for Rest {
         match (failed.is_empty(), id.filter(|id| *id > 0)) {
             (true, Some(id)) => Ok(id),
             (true, None) => Err(SubmitError::Unknown("slurmrestd: it gave no job id".into())),
-            (false, _) => {
-                let text = format!("slurmrestd: {}", error_words(&answer));
-                Err(if slurms_own(&answer) { SubmitError::Refused(text) } else { SubmitError::Unknown(text) })
+            (false, _) if slurms_own(&answer) => {
+                Err(refusals::of_rest(&error_words(&answer), site_message(&answer)))
             }
+            (false, _) => Err(SubmitError::Unknown(format!("slurmrestd: {}", error_words(&answer)))),
         }
     }
 
@@ -371,9 +421,8 @@ impl Driver for Rest {
     }
 }
 
-fn whole<T>(document: &Value, key: &str, read: fn(&Value) -> Option<T>) -> Result<Vec<T>, DriverError> {
-    let all = parse::list(document, key).map_err(|e| DriverError(format!("slurmrestd: {e}")))?;
-    Ok(all.iter().filter_map(read).collect())
+fn failed(why: String) -> DriverError {
+    DriverError(format!("slurmrestd: {why}"))
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@ use super::parse;
 
 /// From here on numbers are objects and the environment is a list.
 const OBJECTS_FROM: u32 = 40;
+/// From here on fields have the names of Slurm's structures instead of sbatch's options, and unknown ones are ignored.
+const FIELDS_FROM: u32 = 39;
 
 /// The body of a submission. None where an option has no place in the API.
 pub(super) fn body(version: u32, job: &Submission) -> Option<Value> {
@@ -38,7 +40,11 @@ pub(super) fn body(version: u32, job: &Submission) -> Option<Value> {
             "ntasks-per-node" => ("tasks_per_node", json!(whole?)),
             "cpus-per-task" => ("cpus_per_task", json!(whole?)),
             "mem" => ("memory_per_node", number(parse::megabytes(value)?)),
-            "gres" if objects => ("tres_per_node", json!(gres_list(value))),
+            "gres" if objects => ("tres_per_node", json!(gres_list(value, '/'))),
+            "gres" if version >= FIELDS_FROM => ("tres_per_node", json!(gres_list(value, ':'))),
+            "nodelist" if version >= FIELDS_FROM => ("required_nodes", json!(parse::hosts(value))),
+            "nodelist" => ("nodelist", json!(value)),
+            "clusters" if version >= FIELDS_FROM => ("clusters", json!(value)),
             "gres" => ("gres", json!(value)),
             "time" => ("time_limit", number(sbatch::seconds(value)?.div_ceil(60))),
             _ => return None,
@@ -75,8 +81,9 @@ pub(super) fn unsupported(version: u32, job: &Submission) -> String {
     )
 }
 
-fn gres_list(text: &str) -> String {
-    let item = |i: &str| if i.starts_with("gres") { i.to_owned() } else { format!("gres/{i}") };
+/// Slurm writes `gres:gpu` up to 23.02, and `gres/gpu` since then.
+fn gres_list(text: &str, separator: char) -> String {
+    let item = |i: &str| if i.starts_with("gres") { i.to_owned() } else { format!("gres{separator}{i}") };
     text.split(',').map(item).collect::<Vec<_>>().join(",")
 }
 
@@ -106,6 +113,8 @@ mod tests {
             (&json!(1024), &json!("gpu:h100:2"))
         );
         assert!(old["job"]["environment"].is_object() && old["job"]["time_limit"] == 2);
+        let of_23_02 = body(39, &job).expect("can be said");
+        assert!(of_23_02["job"]["tres_per_node"] == "gres:gpu:h100:2" && of_23_02["job"]["gres"].is_null());
         let new = body(42, &job).expect("can be said");
         assert_eq!(
             (&new["job"]["nodes"], &new["job"]["tres_per_node"]),

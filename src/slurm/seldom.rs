@@ -10,6 +10,7 @@ use starling_host::clock;
 use super::SlurmConfig;
 use super::driver::{Driver, NativeNode};
 use super::nodes::NodeMap;
+use super::site::Site;
 
 /// Between two times that the same is asked, whether it was answered or not.
 const EVERY: Span = Span::secs(60);
@@ -20,6 +21,7 @@ pub(super) struct Seldom {
     kill_wait: Mutex<Slow<Span>>,
     /// The partitions that are shown to this user; an empty list where all are hidden.
     shown: Mutex<Slow<Vec<String>>>,
+    site: Mutex<Slow<Site>>,
 }
 
 /// When it was asked, and what was said last.
@@ -52,8 +54,14 @@ impl Seldom {
         open(&self.kill_wait).said
     }
 
-    /// Asked until Slurm has said it: guards reckon with it.
-    pub async fn ask_kill_wait(&self, driver: &dyn Driver) {
+    /// Reads the site's configuration if that is due, and `KillWait` until Slurm has said it.
+    pub async fn refresh(&self, config: &SlurmConfig, driver: &dyn Driver) {
+        if open(&self.site).due(clock::now()) {
+            match driver.site(config.option("reservation")).await {
+                Ok(site) => open(&self.site).said = Some(site),
+                Err(error) => tracing::info!(%error, "Slurm's partitions cannot be read"),
+            }
+        }
         if self.kill_wait().is_none()
             && open(&self.kill_wait).due(clock::now())
             && let Some(wait) = driver.kill_wait().await
@@ -73,7 +81,8 @@ impl Seldom {
             }
         }
         let shown = open(&self.shown).said.clone();
-        NodeMap::of_shown(nodes, &partitions, &config.gpu_names, shown.as_deref())
+        let site = open(&self.site).said.clone().unwrap_or_default();
+        NodeMap::of_site(nodes, &partitions, &config.gpu_names, shown.as_deref(), site)
     }
 
     /// It was asked long ago.

@@ -93,6 +93,7 @@ fn theirs() -> NativeJob {
         parts: vec![Part { node: "n1".into(), cpus: 2, memory: Bytes::gib(1), gpus: 1 }],
         partition: "main".into(),
         gpus_wanted: 1,
+        gpu_type: String::new(),
     }
 }
 
@@ -106,6 +107,7 @@ fn node() -> NativeNode {
         gpus: Some(("h100".into(), 4)),
         partitions: vec!["main".into()],
         features: Vec::new(),
+        detail: Default::default(),
     }
 }
 

@@ -54,6 +54,21 @@ impl Keeper {
         }
     }
 
+    /// The users who have batch jobs that this peer follows or still has to cancel.
+    pub(crate) fn real_users(&self) -> Vec<String> {
+        let mut names: Vec<String> = open(&self.live)
+            .values()
+            .filter_map(|live| Some(live.kept.user.as_ref()?.name.clone()))
+            .collect();
+        let cancels = open(&self.cancels).keys();
+        if self.config.has_real_users() {
+            names.extend(cancels.into_iter().filter_map(|key| self.user_name(key)));
+        }
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+
     /// The user whose batch job an attempt is, also after the attempt was forgotten.
     pub(crate) fn user_name(&self, key: AttemptKey) -> Option<String> {
         read_json(&self.dir(key).file(USER_FILE)).ok()

@@ -1,0 +1,341 @@
+//! Narrows a submission to what the core has granted: the partition, the GPU model, a share of the memory, and the
+//! cluster within a federation.
+//!
+//! Slurm still chooses among equivalent nodes, because it knows better which are free. The core knows nothing of
+//! partitions, so if the granted nodes cannot serve the job, other nodes with an acceptable model are asked for.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_base::Span;
+use starling_model::sbatch::{self, Directive};
+use starling_model::{JobSpec, gpu};
+use starling_protocol::api::StartCommand;
+
+use super::nodes::{NodeMap, Slot};
+use super::parse::{gpus_of, hosts};
+use super::site::Partition;
+
+/// The options that can name a GPU type.
+const GPU_OPTIONS: [&str; 5] = ["gres", "gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"];
+
+/// sbatch's options by their long names.
+struct Options(Vec<(String, String)>);
+
+impl Options {
+    fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(option, _)| option == name).map(|(_, value)| value.as_str())
+    }
+
+    fn set(&mut self, name: &str, value: String) {
+        match self.0.iter_mut().find(|(option, _)| option == name) {
+            Some((_, old)) => *old = value,
+            // In front, because a script's last option may lack its value and would swallow the next one.
+            None => self.0.insert(0, (name.to_owned(), value)),
+        }
+    }
+
+    /// The GPU type of each request for GPUs. It is empty where none is named.
+    fn gpu_types(&self) -> Vec<String> {
+        let options = self.0.iter().filter(|(name, _)| GPU_OPTIONS.contains(&name.as_str()));
+        let items = options.flat_map(|(name, value)| value.split(',').map(move |item| gpu_item(name, item)));
+        items.flatten().map(|(kind, _)| kind).collect()
+    }
+
+    fn set_gpu_type(&mut self, kind: &str) {
+        for (name, value) in self.0.iter_mut().filter(|(name, _)| GPU_OPTIONS.contains(&name.as_str())) {
+            let prefix = if name == "gres" { "gpu:" } else { "" };
+            let retyped = |item: &str| match gpu_item(name, item) {
+                Some((_, count)) if kind.is_empty() => format!("{prefix}{count}"),
+                Some((_, count)) => format!("{prefix}{kind}:{count}"),
+                None => item.to_owned(),
+            };
+            *value = value.split(',').map(retyped).collect::<Vec<_>>().join(",");
+        }
+    }
+}
+
+fn gpu_item(option: &str, item: &str) -> Option<(String, u32)> {
+    if option == "gres" { gpus_of(item) } else { gpus_of(&format!("gpu:{item}")) }
+}
+
+/// Which GPUs to ask for. Without a model, any that the job accepts will do; without a type, any GRES type will.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Class<'a> {
+    model: Option<&'a str>,
+    kind: &'a str,
+}
+
+/// Nodes of one partition and class, enough of which can run the job.
+struct Pool<'a> {
+    name: &'a str,
+    partition: Partition,
+    class: Class<'a>,
+    /// The granted ones come first, then those with room.
+    slots: Vec<&'a Slot>,
+}
+
+struct Grant<'a> {
+    spec: &'a JobSpec,
+    map: &'a NodeMap,
+    /// The granted nodes, with the granted GRES type if the job has GPUs.
+    nodes: BTreeSet<(&'a str, &'a str)>,
+    /// The seconds that the job needs.
+    time: Option<u64>,
+}
+
+/// Completes the options of a submission. The error says why the job can never run on this cluster.
+pub(super) fn for_grant(
+    options: Vec<(String, String)>,
+    command: &StartCommand,
+    directives: &[Directive],
+    map: &NodeMap,
+) -> Result<Vec<(String, String)>, String> {
+    let (mut options, spec) = (Options(options), &command.spec);
+    if let Some(name) = &map.site.federated_as {
+        // Otherwise Slurm offers the job to every cluster of the federation.
+        options.set("clusters", name.clone());
+    }
+    let in_script = |names: &[&str]| directives.iter().any(|d| names.contains(&d.name.as_str()));
+    let types: BTreeSet<String> = options.gpu_types().into_iter().collect();
+    if in_script(&["nodelist", "nodefile", "reservation"]) || types.len() > 1 {
+        return Ok(options.0);
+    }
+    let own_limit =
+        spec.max_runtime.filter(|_| !in_script(&["time"])).map(|limit| limit.0.div_ceil(1_000_000));
+    let time = own_limit.or_else(|| sbatch::seconds(options.get("time")?));
+    let mut grant = Grant { spec, map, nodes: BTreeSet::new(), time };
+    grant.nodes =
+        command.shares.iter().filter_map(|share| Some(grant.key(map.offered(share.node)?))).collect();
+
+    // A script keeps its own GPU type if the cluster has it, and may ask for any GPU as it could with sbatch.
+    let script_type = types.first().filter(|_| in_script(&GPU_OPTIONS)).map(String::as_str);
+    let fixed_type =
+        script_type.filter(|kind| !kind.is_empty() && map.slots.iter().any(|s| s.kind() == *kind));
+    let any_gpu = spec.resources.gpus == 0 || script_type == Some("") && spec.resources.gpu.is_empty();
+    let pools = grant.pools(&options, fixed_type, any_gpu);
+    let Some(best) = pools.iter().max_by_key(|pool| grant.rank(pool, &options)) else { return Ok(options.0) };
+    // A QOS can lift a partition's limit.
+    if let Some((time, limit)) = time.zip(best.partition.max_time)
+        && time > limit
+        && options.get("qos").is_none()
+    {
+        return Err(format!(
+            "its time limit is {}, but the Slurm partition {} allows at most {}. Lower max_runtime or --time",
+            Span::secs(time),
+            best.name,
+            Span::secs(limit)
+        ));
+    }
+    let used = grant.choose_partitions(&mut options, &pools, best);
+    if !any_gpu {
+        options.set_gpu_type(best.class.kind);
+        grant.exclude_other_models(&mut options, best);
+    }
+    if let Some(megabytes) = grant.memory_share(&options, &used) {
+        options.set("mem", format!("{megabytes}M"));
+    }
+    // The margin that is added to max_runtime must not push the job over a partition's limit.
+    let asked = options.get("time").and_then(sbatch::seconds);
+    let limit =
+        used.iter().filter(|pool| grant.has_time(pool)).filter_map(|pool| pool.partition.max_time).min();
+    if let Some(limit) = limit.filter(|limit| own_limit.is_some() && asked > Some(*limit)) {
+        options.set("time", sbatch::time_text(limit));
+    }
+    Ok(options.0)
+}
+
+impl<'a> Grant<'a> {
+    fn key(&self, slot: &'a Slot) -> (&'a str, &'a str) {
+        (&slot.node.name, if self.spec.resources.gpus > 0 { slot.kind() } else { "" })
+    }
+
+    fn is_granted(&self, slot: &'a Slot) -> bool {
+        self.nodes.contains(&self.key(slot))
+    }
+
+    fn has_room(&self, slot: &Slot) -> bool {
+        let (used, wanted) = (slot.used.unwrap_or_default(), &self.spec.resources);
+        slot.gpus().saturating_sub(used.gpus) >= wanted.gpus
+            && u64::from(slot.node.cpus.saturating_sub(used.cpus)) * 1_000 >= wanted.cpus.0
+    }
+
+    fn has_time(&self, pool: &Pool) -> bool {
+        self.time.zip(pool.partition.max_time).is_none_or(|(time, limit)| time <= limit)
+    }
+
+    /// The cluster's models that the job accepts.
+    fn accepted_models(&self) -> BTreeSet<&'a str> {
+        let wanted = &self.spec.resources.gpu;
+        let mut models: BTreeSet<&str> = self.map.slots.iter().filter_map(|s| s.model.as_deref()).collect();
+        models.retain(|model| wanted.is_empty() || wanted.iter().any(|name| gpu::matches(name, model)));
+        models
+    }
+
+    fn pools(&self, options: &Options, fixed_type: Option<&str>, any_gpu: bool) -> Vec<Pool<'a>> {
+        let (wanted, models) = (&self.spec.resources, self.accepted_models());
+        let excluded: BTreeSet<String> =
+            hosts(options.get("exclude").unwrap_or_default()).into_iter().collect();
+        let fits = |slot: &&Slot| {
+            let has_gpus = slot.gpus() >= wanted.gpus
+                && slot.model.as_deref().is_some_and(|model| models.contains(model))
+                && fixed_type.is_none_or(|kind| kind == slot.kind());
+            slot.node.usable
+                && (wanted.gpus == 0 || has_gpus)
+                && u64::from(slot.node.cpus) * 1_000 >= wanted.cpus.0
+                && slot.node.memory >= wanted.memory
+                && !excluded.contains(&slot.node.name)
+                && options.get("constraint").is_none_or(|text| may_satisfy(text, &slot.node.features))
+        };
+        let may_use = |name: &&String| match options.get("partition") {
+            Some(named) => named.split(',').any(|partition| partition == name.as_str()),
+            None => self.map.is_open(name),
+        };
+        let mut all: BTreeMap<(&str, Class), Vec<&Slot>> = BTreeMap::new();
+        for slot in self.map.slots.iter().filter(fits) {
+            let exact = Class { model: slot.model.as_deref(), kind: slot.kind() };
+            let classes = match (any_gpu, fixed_type) {
+                (true, _) => vec![Class::default()],
+                (false, Some(_)) => vec![exact],
+                (false, None) => vec![exact, Class { kind: "", ..exact }, Class::default()],
+            };
+            for name in slot.node.partitions.iter().filter(may_use) {
+                for class in &classes {
+                    all.entry((name.as_str(), *class)).or_default().push(slot);
+                }
+            }
+        }
+        let pool = |((name, class), mut slots): ((&'a str, Class<'a>), Vec<&'a Slot>)| {
+            slots.sort_by_key(|slot| Reverse((self.is_granted(slot), self.has_room(slot))));
+            let mut seen = BTreeSet::new();
+            slots.retain(|slot| seen.insert(slot.node.name.as_str()));
+            let partition = self.map.site.partitions.get(name).cloned().unwrap_or_default();
+            (slots.len() >= self.spec.nodes as usize).then_some(Pool { name, partition, class, slots })
+        };
+        all.into_iter().filter_map(pool).collect()
+    }
+
+    /// How well a pool serves the grant, whatever its partition is like.
+    fn fit(&self, pool: &Pool<'a>, options: &Options) -> (bool, bool, usize, bool) {
+        let admits = pool.partition.accounts.admits(options.get("account"))
+            && pool.partition.qos.admits(options.get("qos"));
+        let granted = pool.slots.iter().filter(|slot| self.is_granted(slot)).count();
+        let with_room = pool.slots.iter().filter(|slot| self.is_granted(slot) || self.has_room(slot)).count();
+        (self.has_time(pool), admits, granted, with_room >= self.spec.nodes as usize)
+    }
+
+    /// The greatest is the best.
+    fn rank(&self, pool: &Pool<'a>, options: &Options) -> impl Ord + use<'a> {
+        let Pool { name, partition, class, .. } = pool;
+        let max_time = partition.max_time.unwrap_or(u64::MAX);
+        (
+            self.fit(pool, options),
+            // If no partition allows enough time, the user is told of the one that allows most.
+            if self.has_time(pool) { 0 } else { max_time },
+            (class.model.is_some(), !class.kind.is_empty()),
+            (partition.is_default, !partition.preemptible, max_time),
+            Reverse(*name),
+        )
+    }
+
+    /// Names the partition unless the script or the operator has, and returns the pools in which the job may start.
+    fn choose_partitions<'p>(
+        &self,
+        options: &mut Options,
+        pools: &'p [Pool<'a>],
+        best: &Pool<'a>,
+    ) -> Vec<&'p Pool<'a>> {
+        let mut used: Vec<&Pool> = pools.iter().filter(|pool| pool.class == best.class).collect();
+        if options.get("partition").is_some() {
+            return used;
+        }
+        let knows_default = self.map.site.partitions.values().any(|partition| partition.is_default);
+        let best_fit = self.fit(best, options);
+        used.retain(|pool| match knows_default {
+            // Many sites keep jobs without GPUs out of GPU partitions, so those may also wait in the default one.
+            true => {
+                pool.name == best.name
+                    || pool.partition.is_default && self.spec.resources.gpus == 0 && self.has_time(pool)
+            }
+            false => self.fit(pool, options) == best_fit,
+        });
+        if !best.partition.is_default {
+            options.set("partition", used.iter().map(|pool| pool.name).collect::<Vec<_>>().join(","));
+        }
+        used
+    }
+
+    /// If the GRES type does not imply the model, adds a feature that does, or else names the nodes.
+    fn exclude_other_models(&self, options: &mut Options, pool: &Pool<'a>) {
+        let models = pool.class.model.map_or_else(|| self.accepted_models(), |model| BTreeSet::from([model]));
+        let partitions: Vec<&str> = options.get("partition").unwrap_or(pool.name).split(',').collect();
+        // Nodes that are down count too, because they may come back while the job is pending.
+        let is_other = |slot: &&Slot| {
+            slot.model.as_deref().is_some_and(|model| !models.contains(model))
+                && (pool.class.kind.is_empty() || pool.class.kind == slot.kind())
+                && slot.node.partitions.iter().any(|name| partitions.contains(&name.as_str()))
+        };
+        let others: Vec<&Slot> = self.map.slots.iter().filter(is_other).collect();
+        if others.is_empty() {
+            return;
+        }
+        let chosen = &pool.slots[..self.spec.nodes as usize];
+        let has = |slot: &&Slot, feature: &String| slot.node.features.contains(feature);
+        let feature = (chosen.iter().take(1).flat_map(|slot| &slot.node.features))
+            .filter(|f| chosen.iter().all(|slot| has(slot, f)) && !others.iter().any(|slot| has(slot, f)))
+            .max_by_key(|f| pool.slots.iter().filter(|slot| has(slot, f)).count());
+        let constraint = feature.and_then(|feature| match options.get("constraint") {
+            None => Some(feature.clone()),
+            // Slurm does not nest brackets or parentheses.
+            Some(text) if text.contains(['[', '(', '*']) => None,
+            Some(text) if text.contains('|') => Some(format!("({text})&{feature}")),
+            Some(text) => Some(format!("{text}&{feature}")),
+        });
+        let names: Vec<&str> = chosen.iter().map(|slot| slot.node.name.as_str()).collect();
+        match constraint {
+            Some(constraint) => options.set("constraint", constraint),
+            None => options.set("nodelist", names.join(",")),
+        }
+    }
+
+    /// The megabytes to ask for, where Slurm would give a job that names none all of a node's memory. The job gets the
+    /// same fraction of the memory as it has of the node's GPUs or CPUs, whichever is larger.
+    fn memory_share(&self, options: &Options, used: &[&Pool]) -> Option<u64> {
+        let (site, gpus) = (&self.map.site, u64::from(self.spec.resources.gpus));
+        let cpus = self.spec.resources.cpus.0.div_ceil(1_000).max(1);
+        let rules = || used.iter().map(|pool| &pool.partition.memory).chain([&site.memory]);
+        if !site.counts_memory
+            || ["mem", "mem-per-cpu", "mem-per-gpu", "exclusive"]
+                .iter()
+                .any(|name| options.get(name).is_some())
+            || rules().any(|rules| rules.has_default || rules.has_default_per_gpu && gpus > 0)
+        {
+            return None;
+        }
+        let share = |slot: &&Slot| {
+            let part = |wanted: u64, of: u32| {
+                (slot.node.memory.0 >> 20).saturating_mul(wanted).checked_div(of.into()).unwrap_or(0)
+            };
+            part(gpus, slot.node_gpus).max(part(cpus, slot.node.cpus))
+        };
+        let limits = rules().flat_map(|r| [r.max_per_node, r.max_per_cpu.map(|mb| mb.saturating_mul(cpus))]);
+        let shares = used.iter().flat_map(|pool| &pool.slots).map(share);
+        // Zero would mean all of the memory.
+        shares.chain(limits.flatten()).min().map(|megabytes| megabytes.max(1))
+    }
+}
+
+/// Whether a node may satisfy a constraint. Only plain conjunctions and plain disjunctions are evaluated.
+fn may_satisfy(constraint: &str, features: &[String]) -> bool {
+    let has = |name: &str| features.iter().any(|feature| feature == name);
+    match (constraint.contains('|'), constraint.contains(['&', ','])) {
+        _ if constraint.contains(['[', '(', '*']) => true,
+        (true, true) => true,
+        (true, false) => constraint.split('|').any(has),
+        (false, _) => constraint.split(['&', ',']).all(has),
+    }
+}
+
+#[cfg(test)]
+#[path = "request_tests.rs"]
+mod tests;

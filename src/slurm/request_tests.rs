@@ -1,0 +1,149 @@
+//! Tests what Slurm is asked for, on a site with several partitions and kinds of GPUs.
+
+use serde_json::json;
+use starling_backend::conformance;
+
+use super::*;
+use crate::site::Site;
+
+const PARTITIONS: &str = "PartitionName=cpu Default=YES State=UP\n\
+    PartitionName=gpu MaxTime=01:00:00 State=UP\n\
+    PartitionName=long MaxTime=2-00:00:00 PreemptMode=CANCEL State=UP\n\
+    PartitionName=owners AllowAccounts=rich State=UP\n\
+    PartitionName=untyped State=UP\n";
+const WHOLE_NODES: &str =
+    "ClusterName = fa\nSelectTypeParameters = CR_CORE_MEMORY\nDefMemPerNode = UNLIMITED";
+
+fn map_of(site: Site) -> NodeMap {
+    let node = |(name, gres, features, partitions): (&str, &str, &str, &str)| {
+        let node = json!({"name": name, "state": "idle", "cpus": 8, "real_memory": 8000, "gres": gres,
+            "features": features, "partitions": partitions});
+        crate::parse::node(&node).expect("a node")
+    };
+    let nodes = [
+        ("c1", "", "", "cpu"),
+        ("pcie", "gpu:h100_pcie:4", "", "gpu,owners"),
+        ("sxm", "gpu:h100_sxm:4", "", "gpu,long"),
+        ("mig", "gpu:a100:1,gpu:1g.10gb:3", "", "gpu"),
+        ("u1", "gpu:4", "ib,a100-80g", "untyped"),
+        ("u2", "gpu:4", "ib,v100-16g", "untyped"),
+        ("u3", "gpu:4", "ib", "untyped"),
+    ];
+    NodeMap::of_site(&nodes.map(node), &[], &BTreeMap::new(), None, site)
+}
+
+fn map() -> NodeMap {
+    map_of(Site::of_scontrol(PARTITIONS, "", ""))
+}
+
+fn job(gpus: u32, models: &[&str], lines: &str) -> JobSpec {
+    let mut spec = conformance::script(&format!("#!/bin/sh\n{lines}\ntrue\n"));
+    spec.resources.gpus = gpus;
+    spec.resources.gpu = models.iter().map(|model| (*model).to_owned()).collect();
+    spec
+}
+
+/// The options other than those for nodes, tasks and CPUs. A grant is `NODE` or `NODE:TYPE`.
+fn asked(map: &NodeMap, spec: JobSpec, granted: &[&str]) -> Result<String, String> {
+    let spec = JobSpec { nodes: granted.len() as u32, ..spec };
+    let mut command = conformance::start(conformance::key(1), spec);
+    for (share, name) in command.shares.iter_mut().zip(granted) {
+        let is_it = |s: &Slot| s.node.name == *name || format!("{}:{}", s.node.name, s.kind()) == *name;
+        share.node = map.slots.iter().position(is_it).expect("a node") as u32;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let peer = starling_base::PeerName::new("here").expect("a name");
+    let config = crate::SlurmConfig::new(folder.path().into(), "/bin/starling".into(), peer);
+    let dir = starling_backend::files::AttemptDir::new(folder.path().join("a"));
+    let kept = crate::prepare::prepare(&command, &config, map, Span::secs(30), &dir, None, false)?;
+    let chosen = ["clusters", "constraint", "gpus", "gres", "mem", "nodelist", "partition", "time"];
+    let mut options = kept.expect("new").options;
+    options.retain(|(name, _)| chosen.contains(&name.as_str()));
+    options.sort();
+    Ok(options.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" "))
+}
+
+#[test]
+fn slurm_is_asked_for_the_granted_partition_and_model() {
+    let cases: [(JobSpec, &[&str], &str); 10] = [
+        (job(0, &[], ""), &["c1"], ""),
+        (job(0, &[], ""), &["u1"], "partition=cpu,untyped"),
+        (job(1, &[], ""), &["pcie"], "gres=gpu:h100_pcie:1 partition=gpu"),
+        (job(2, &["H100"], ""), &["sxm"], "gres=gpu:h100_sxm:2 partition=gpu"),
+        (job(1, &["H100", "A100"], ""), &["mig:a100"], "gres=gpu:a100:1 partition=gpu"),
+        (job(2, &["1g.10gb"], ""), &["mig:1g.10gb"], "gres=gpu:1g.10gb:2 partition=gpu"),
+        (job(1, &["A100-80G"], ""), &["u1"], "constraint=a100-80g gres=gpu:1 partition=untyped"),
+        (job(1, &[], ""), &["u3"], "gres=gpu:1 nodelist=u3 partition=untyped"),
+        (job(4, &["H100"], ""), &["pcie", "sxm"], "gres=gpu:4 nodelist=pcie,sxm partition=gpu"),
+        // A job cannot span partitions.
+        (job(4, &[], ""), &["u1", "u2", "sxm"], "gres=gpu:4 partition=untyped"),
+    ];
+    for (spec, granted, expected) in cases {
+        assert_eq!(asked(&map(), spec, granted).as_deref(), Ok(expected), "{granted:?}");
+    }
+}
+
+#[test]
+fn a_scripts_own_choices_are_kept_and_completed() {
+    for (models, lines, granted, expected) in [
+        (&[][..], "--gres=gpu:1", "u1", "gres=gpu:1 partition=untyped"),
+        (&[][..], "--gres=gpu:1 -p untyped", "sxm", "gres=gpu:1 partition=untyped"),
+        (&[][..], "--gres=gpu:1 -C ib", "sxm", "constraint=ib gres=gpu:1 partition=untyped"),
+        (&[][..], "--gres=gpu:1 --nodelist=u2", "sxm", "gres=gpu:1 nodelist=u2"),
+        (&["H100"][..], "--gres=gpu:h100_pcie:1", "sxm", "gres=gpu:h100_pcie:1 partition=gpu"),
+        (&["H100"][..], "--gres=gpu:h100_pcie:1 -A rich", "pcie", "gres=gpu:h100_pcie:1 partition=owners"),
+        (&["H100"][..], "--gres=gpu:h100:1,nic:1", "sxm", "gres=gpu:h100_sxm:1,nic:1 partition=gpu"),
+        (
+            &["V100"][..],
+            "--gpus=v100:1 -C ib|eth",
+            "u2",
+            "constraint=(ib|eth)&v100-16g gpus=1 partition=untyped",
+        ),
+    ] {
+        let spec = job(1, models, &format!("#SBATCH {lines}"));
+        assert_eq!(asked(&map(), spec, &[granted]).as_deref(), Ok(expected), "{lines}");
+    }
+}
+
+#[test]
+fn a_time_limit_fits_the_partition() {
+    let within = |hours: u64, granted: &str| {
+        let spec = JobSpec { max_runtime: Some(Span::secs(hours * 3_600)), ..job(1, &["H100"], "") };
+        asked(&map(), spec, &[granted])
+    };
+    assert_eq!(within(1, "sxm").as_deref(), Ok("gres=gpu:h100_sxm:1 partition=gpu time=60:00"));
+    assert_eq!(within(2, "pcie").as_deref(), Ok("gres=gpu:h100_sxm:1 partition=long time=121:30"));
+    let spec = JobSpec { max_runtime: Some(Span::secs(7_200)), ..job(1, &["1g.10gb"], "") };
+    let why = asked(&map(), spec, &["mig:1g.10gb"]).expect_err("no partition allows it");
+    assert!(why.contains("partition gpu allows at most 1h"), "{why}");
+}
+
+#[test]
+fn a_job_without_memory_gets_its_share_where_it_would_get_the_whole_node() {
+    for (config, lines, expected) in [
+        ("", "", Some("mem=2000M")),
+        ("MaxMemPerCPU = 1500", "", Some("mem=1500M")),
+        ("DefMemPerCPU = 100", "", None),
+        ("DefMemPerGPU = 100", "", None),
+        ("SelectTypeParameters = CR_CORE", "", None),
+        ("", "#SBATCH --exclusive", None),
+        ("", "#SBATCH --mem=5G", Some("mem=5G")),
+    ] {
+        let map = map_of(Site::of_scontrol(PARTITIONS, &format!("{config}\n{WHOLE_NODES}"), ""));
+        let asked = asked(&map, job(1, &[], lines), &["sxm"]).expect("it fits");
+        assert_eq!(asked.split(' ').find(|option| option.starts_with("mem=")), expected, "{config} {lines}");
+    }
+}
+
+#[test]
+fn a_job_stays_on_this_member_of_a_federation() {
+    let map =
+        map_of(Site::of_scontrol(PARTITIONS, WHOLE_NODES, "Federation: f\nSelf: fa:127.0.0.1:1 ID:1\n"));
+    assert_eq!(asked(&map, job(0, &[], ""), &["c1"]).as_deref(), Ok("clusters=fa mem=1000M"));
+}
+
+#[test]
+fn all_partitions_of_the_granted_nodes_are_named_if_the_default_is_unknown() {
+    let asked = asked(&map_of(Site::default()), job(1, &[], ""), &["sxm"]);
+    assert_eq!(asked.as_deref(), Ok("gres=gpu:h100_sxm:1 partition=gpu,long"));
+}

@@ -1,0 +1,224 @@
+//! Describes the parts of a site's configuration that decide what a job may ask for: partitions, memory defaults, the
+//! federation, and the operator's reservation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+use starling_model::sbatch;
+
+use super::parse::{self, number, texts, words};
+
+/// A site's configuration. What could not be read is left at its default, which restricts nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Site {
+    pub(crate) partitions: BTreeMap<String, Partition>,
+    /// Slurm allocates memory, as with `CR_Core_Memory`.
+    pub(crate) counts_memory: bool,
+    pub(crate) memory: MemoryRules,
+    /// The cluster's name, if it is a member of a federation.
+    pub(crate) federated_as: Option<String>,
+    /// The reservation that the operator has named for all jobs.
+    pub(crate) reservation: Option<Reservation>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Partition {
+    pub is_default: bool,
+    /// Its state, unless that is `UP`.
+    pub closed: Option<String>,
+    /// `MaxTime`, in seconds.
+    pub max_time: Option<u64>,
+    pub preemptible: bool,
+    pub accounts: Access,
+    pub qos: Access,
+    pub memory: MemoryRules,
+}
+
+/// Which accounts, or which QOS, may use a partition.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Access {
+    /// Empty if all are allowed.
+    pub allowed: Vec<String>,
+    pub denied: Vec<String>,
+}
+
+impl Access {
+    /// Whether the name is certainly admitted. One that is not listed may still be, as the child of a listed account.
+    pub fn admits(&self, name: Option<&str>) -> bool {
+        let has = |names: &[String]| names.iter().any(|listed| Some(listed.as_str()) == name);
+        (self.allowed.is_empty() || has(&self.allowed)) && !has(&self.denied)
+    }
+}
+
+/// Sizes are in megabytes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct MemoryRules {
+    /// `DefMemPerCPU` or `DefMemPerNode` is set.
+    pub has_default: bool,
+    pub has_default_per_gpu: bool,
+    pub max_per_node: Option<u64>,
+    pub max_per_cpu: Option<u64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Reservation {
+    pub nodes: BTreeSet<String>,
+    /// With the flag `FLEX`, its jobs may also use other nodes.
+    pub flexible: bool,
+}
+
+/// The `Key=Value` pairs of one object, as scontrol prints them.
+struct Fields<'a>(BTreeMap<&'a str, &'a str>);
+
+impl<'a> Fields<'a> {
+    fn of(pairs: impl DoubleEndedIterator<Item = &'a str>) -> Self {
+        // The first of two equal keys wins, because free text such as a comment comes last.
+        Self(pairs.rev().filter_map(|pair| pair.split_once('=')).map(|(k, v)| (k.trim(), v.trim())).collect())
+    }
+
+    fn get(&self, key: &str) -> &'a str {
+        self.0.get(key).copied().unwrap_or_default()
+    }
+
+    fn access(&self, allowed: &str, denied: &str) -> Access {
+        let names = |key: &str| -> Vec<String> {
+            let all = self.get(key).split(',');
+            all.filter(|name| !matches!(*name, "" | "ALL" | "(null)")).map(str::to_owned).collect()
+        };
+        Access { allowed: names(allowed), denied: names(denied) }
+    }
+
+    fn memory(&self) -> MemoryRules {
+        let size = |key: &str| self.get(key).parse::<u64>().ok().filter(|mb| *mb > 0);
+        MemoryRules {
+            has_default: size("DefMemPerCPU").or(size("DefMemPerNode")).is_some(),
+            has_default_per_gpu: size("DefMemPerGPU").is_some()
+                || self.get("JobDefaults").contains("DefMemPerGPU"),
+            max_per_node: size("MaxMemPerNode"),
+            max_per_cpu: size("MaxMemPerCPU"),
+        }
+    }
+}
+
+fn closed(state: &str) -> Option<String> {
+    (!matches!(state, "" | "UP")).then(|| state.to_owned())
+}
+
+impl Site {
+    /// From `scontrol --oneliner show partition`, `scontrol show config` and `scontrol show federation`.
+    pub(crate) fn of_scontrol(partitions: &str, config: &str, federation: &str) -> Self {
+        let partition = |line: &str| {
+            let fields = Fields::of(line.split(' '));
+            let partition = Partition {
+                is_default: fields.get("Default") == "YES",
+                closed: closed(fields.get("State")),
+                max_time: sbatch::seconds(fields.get("MaxTime")),
+                preemptible: !matches!(fields.get("PreemptMode"), "" | "OFF"),
+                accounts: fields.access("AllowAccounts", "DenyAccounts"),
+                qos: fields.access("AllowQos", "DenyQos"),
+                memory: fields.memory(),
+            };
+            Some((fields.0.get("PartitionName")?.to_string(), partition))
+        };
+        let config = Fields::of(config.lines());
+        let is_federated = federation.lines().any(|line| line.starts_with("Federation:"));
+        Self {
+            partitions: partitions.lines().filter_map(partition).collect(),
+            counts_memory: config.get("SelectTypeParameters").to_ascii_uppercase().contains("MEMORY"),
+            memory: config.memory(),
+            federated_as: config.0.get("ClusterName").filter(|_| is_federated).map(|name| name.to_string()),
+            reservation: None,
+        }
+    }
+
+    /// From slurmrestd's list of partitions. It says nothing of the cluster's memory defaults or its federation.
+    pub(crate) fn of_rest(answer: &Value) -> Self {
+        let partition = |value: &Value| {
+            // Version 0.0.38 has the flat names.
+            let field = |flat: &str, nested: &str| value.get(flat).or_else(|| value.pointer(nested));
+            let access = |what: &str, allowed: &str| Access {
+                allowed: texts(field(&format!("allowed_{what}"), allowed)),
+                denied: texts(field(&format!("denied_{what}"), &format!("/{what}/deny"))),
+            };
+            let minutes = field("max_time_limit", "/maximums/time").and_then(number);
+            let partition = Partition {
+                is_default: words(value.get("flags")).iter().any(|flag| flag == "DEFAULT"),
+                closed: closed(&words(field("state", "/partition/state")).join("+")),
+                max_time: minutes.filter(|m| (1..u64::from(u32::MAX) - 1).contains(m)).map(|m| m * 60),
+                accounts: access("accounts", "/accounts/allowed"),
+                qos: access("qos", "/qos/allowed"),
+                ..Partition::default()
+            };
+            Some((value.get("name")?.as_str()?.to_owned(), partition))
+        };
+        let all = answer.get("partitions").and_then(Value::as_array).into_iter().flatten();
+        Self { partitions: all.filter_map(partition).collect(), ..Self::default() }
+    }
+
+    /// Whether Slurm starts jobs in this partition, as far as is known.
+    pub(crate) fn is_up(&self, name: &str) -> bool {
+        self.partitions.get(name).is_none_or(|partition| partition.closed.is_none())
+    }
+}
+
+impl Reservation {
+    /// The reservations with these comma-separated names, from `scontrol --oneliner show reservation`.
+    pub fn of_scontrol(text: &str, names: &str) -> Self {
+        let mut found = Self::default();
+        for fields in text.lines().map(|line| Fields::of(line.split(' '))) {
+            if names.split(',').any(|name| name == fields.get("ReservationName")) {
+                found.nodes.extend(parse::hosts(fields.get("Nodes")));
+                found.flexible |= fields.get("Flags").contains("FLEX");
+            }
+        }
+        found
+    }
+
+    /// The same from slurmrestd's list.
+    pub fn of_rest(answer: &Value, names: &str) -> Self {
+        let mut found = Self::default();
+        for value in answer.get("reservations").and_then(Value::as_array).into_iter().flatten() {
+            if names.split(',').any(|name| value["name"] == name) {
+                found.nodes.extend(parse::hosts(value["node_list"].as_str().unwrap_or_default()));
+                found.flexible |= words(value.get("flags")).iter().any(|flag| flag == "FLEX");
+            }
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn scontrol_and_both_shapes_of_slurmrestd_describe_a_partition_alike() {
+        let line = "PartitionName=gpu AllowAccounts=cv,nlp DenyQos=low Default=YES MaxTime=01:00:00 PreemptMode=OFF \
+                    State=DOWN JobDefaults=(null) DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED TRES=cpu=8";
+        let old = json!({"name": "gpu", "flags": ["default"], "allowed_accounts": "cv,nlp", "allowed_qos": "",
+            "denied_qos": "low", "max_time_limit": 60, "state": "DOWN", "qos": ""});
+        let new = json!({"name": "gpu", "flags": ["DEFAULT"], "accounts": {"allowed": "cv,nlp", "deny": ""},
+            "qos": {"allowed": "", "deny": "low"}, "partition": {"state": ["DOWN"]},
+            "maximums": {"time": {"set": true, "infinite": false, "number": 60}}});
+        let site = Site::of_scontrol(line, "", "");
+        let gpu = &site.partitions["gpu"];
+        assert!(gpu.is_default && gpu.max_time == Some(3_600) && !site.is_up("gpu"));
+        assert!(gpu.accounts.admits(Some("cv")) && !gpu.accounts.admits(None));
+        assert!(gpu.qos.admits(None) && !gpu.qos.admits(Some("low")));
+        for shape in [old, new] {
+            assert_eq!(Site::of_rest(&json!({"partitions": [shape]})), site);
+        }
+    }
+
+    #[test]
+    fn only_the_named_reservation_counts() {
+        let text = "ReservationName=ours Nodes=n[1-2] Flags=SPEC_NODES\nReservationName=theirs Nodes=n3 Flags=FLEX\n";
+        let ours = Reservation { nodes: ["n1".to_owned(), "n2".to_owned()].into(), flexible: false };
+        assert_eq!(Reservation::of_scontrol(text, "ours"), ours);
+        let answer = json!({"reservations": [{"name": "ours", "node_list": "n[1-2]"}, {"name": "theirs", "node_list": "n3"}]});
+        assert_eq!(Reservation::of_rest(&answer, "ours"), ours);
+        assert!(Reservation::of_scontrol(text, "theirs").flexible);
+    }
+}

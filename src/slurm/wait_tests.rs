@@ -1,0 +1,80 @@
+//! Tests attempts that Slurm puts off or leaves pending, and what their users are told.
+
+use super::*;
+
+fn notes(desk: &Desk) -> Vec<String> {
+    let note = |event: BackendEvent| match event {
+        BackendEvent::Staging { staging, .. } => Some(staging.parts[0].note.clone()),
+        _ => None,
+    };
+    desk.events().into_iter().filter_map(note).collect()
+}
+
+fn put_off(desk: &Desk, n: u8) {
+    desk.keeper.submitted(key(n), Err(SubmitError::Later("AssocMaxSubmitJobLimit".into())));
+}
+
+#[test]
+fn under_a_submit_limit_one_attempt_is_tried_per_list_and_none_fails() {
+    let desk = Desk::new();
+    for n in [1, 2] {
+        desk.begin(n, None);
+        put_off(&desk, n);
+    }
+    assert_eq!(notes(&desk), ["it will be submitted again: AssocMaxSubmitJobLimit"; 2]);
+    for _ in 0..2 * SUBMITS_MAX {
+        [1, 2].into_iter().for_each(|n| desk.age(n));
+        desk.list(&[]);
+        assert!(matches!(desk.keeper.out.take_acts().as_slice(), [Act::Submit(k, _)] if *k == key(1)));
+        put_off(&desk, 1);
+    }
+    assert_eq!(desk.events(), []);
+    desk.age(1);
+    desk.list(&[]);
+    assert_eq!(desk.keeper.out.take_acts().len(), 1);
+    desk.keeper.submitted(key(1), Ok(101));
+    let next = desk.keeper.out.take_acts();
+    assert!(matches!(next.as_slice(), [Act::Submit(k, _)] if *k == key(2)), "the next follows at once");
+}
+
+#[test]
+fn an_attempt_that_is_put_off_for_too_long_is_given_back() {
+    let mut desk = Desk::new();
+    desk.keeper.config.pending_max = Span::ZERO;
+    desk.begin(1, None);
+    put_off(&desk, 1);
+    desk.list(&[]);
+    assert_eq!(desk.ended(), Some(Outcome::Refused("AssocMaxSubmitJobLimit".into())));
+}
+
+#[test]
+fn the_pending_reason_is_shown_and_a_permanent_one_ends_the_attempt() {
+    let desk = Desk::new();
+    desk.submitted(1);
+    let pending = |reason: &str, partition: &str| {
+        let job = job(1, NativeState::Pending);
+        desk.list(&[NativeJob { reason: reason.into(), partition: partition.into(), ..job }]);
+    };
+    for reason in ["None", "Priority", "Priority", "Resources"] {
+        pending(reason, "main");
+    }
+    assert_eq!(notes(&desk), ["job 101 is pending (Priority)", "job 101 is pending (Resources)"]);
+    pending("PartitionTimeLimit", "main,low");
+    assert_eq!(desk.ended(), None, "the other partition may take it");
+    pending("PartitionTimeLimit", "main");
+    assert!(matches!(desk.ended(), Some(Outcome::NotStarted(why)) if why.contains("PartitionTimeLimit")));
+    assert_eq!(desk.keeper.out.take_acts(), [Act::Cancel(key(1), 101)]);
+}
+
+#[test]
+fn the_error_of_a_submission_that_never_appears_reaches_the_user() {
+    let desk = Desk::new();
+    desk.begin(1, None);
+    for _ in 0..SUBMITS_MAX {
+        desk.keeper.submitted(key(1), Err(SubmitError::Unknown("sbatch: the wrapper broke".into())));
+        desk.age(1);
+        desk.list(&[]);
+        desk.list(&[]);
+    }
+    assert!(matches!(desk.ended(), Some(Outcome::Refused(why)) if why.contains("the wrapper broke")));
+}
