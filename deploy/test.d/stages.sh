@@ -154,9 +154,35 @@ stage_faults() { suite chaos; }
 stage_faults_long() { suite chaos --ignored; }
 stage_slurm_untimed() { suite slurm --run --untimed; }
 stage_slurm_timed() { suite slurm --run --timed; }
-stage_slurm_long() { suite slurm --run --ignored; }
 stage_kubernetes() { suite kubernetes --run; }
 stage_kubernetes_long() { suite kubernetes --run --ignored --skip pytorch::; }
+
+# Slurm's scenarios also run as other users than root, who may not be able to enter the checkout or root's home.
+slurm_tools=/var/cache/starling-tests
+
+# Debian 12 has no Apptainer. Without micromamba, its scenario reports that it was skipped.
+stage_slurm_long() {
+    local version=1.4.5
+    local program=${STARLING_APPTAINER:-$slurm_tools/apptainer-$version/bin/apptainer}
+    if [[ ! -x $program && $(id -u) == 0 ]] && command -v micromamba >/dev/null; then
+        (umask 022 && micromamba create -q -y -p "${program%/bin/apptainer}" -c conda-forge "apptainer=$version")
+    fi
+    if [[ -x $program ]]; then export STARLING_APPTAINER=$program; fi
+    suite slurm --run --ignored
+}
+
+# The gate's Slurm scenarios on a current Slurm. STARLING_SCENARIOS may name some of them.
+stage_slurm_current() {
+    [[ $(id -u) == 0 ]] || { skip "Slurm's scenarios need root"; return; }
+    local scenarios
+    read -ra scenarios <<<"${STARLING_SCENARIOS:-}"
+    command -v patchelf >/dev/null || install_packages patchelf
+    export STARLING_SLURM=$slurm_tools/slurm
+    (umask 022 && deploy/install-current-slurm "$STARLING_SLURM")
+    local -x PATH=$STARLING_SLURM/bin:$PATH
+    show "$(slurmctld -V)"
+    suite slurm --run "${scenarios[@]}"
+}
 
 # Moves a real training run over all three backends. PyTorch comes from conda-forge, as Kubernetes does, because
 # PyPI's build for Linux brings gigabytes of CUDA libraries.

@@ -24,15 +24,16 @@ pub struct Proxy {
 impl Proxy {
     pub fn new(folder: PathBuf) -> Self {
         fs::create_dir_all(&folder).expect("a folder");
+        let bin = super::sandbox::bin();
         for name in ["sbatch", "squeue", "sinfo", "scontrol", "scancel"] {
             let text = format!(
                 "#!/bin/bash\nhere={}\necho {name} >> $here/calls\nmode=$(cat $here/{name}.mode 2>/dev/null)\n\
                  case $mode in\n\
                  fail) echo \"slurm_load: Unable to contact slurm controller (connect failure)\" >&2; exit 1;;\n\
-                 cut) /usr/bin/{name} \"$@\" | head -c 200; exit 0;;\n\
+                 cut) {bin}/{name} \"$@\" | head -c 200; exit 0;;\n\
                  empty) [ {name} = scontrol ] && {{ echo 'broken' >&2; exit 1; }}; echo '{{\"meta\":{{}},\"errors\":[],\"jobs\":[],\"nodes\":[]}}'; exit 0;;\n\
-                 lose) /usr/bin/{name} \"$@\" >/dev/null; echo 'Socket timed out on send/recv operation' >&2; exit 1;;\n\
-                 slow*) sleep ${{mode#slow }};;\nesac\nexec /usr/bin/{name} \"$@\"\n",
+                 lose) {bin}/{name} \"$@\" >/dev/null; echo 'Socket timed out on send/recv operation' >&2; exit 1;;\n\
+                 slow*) sleep ${{mode#slow }};;\nesac\nexec {bin}/{name} \"$@\"\n",
                 folder.display()
             );
             let file = folder.join(name);

@@ -15,11 +15,15 @@ mod ground;
 #[allow(dead_code, reason = "shared with the system tests, which use more of it")]
 #[path = "../system/harness.rs"]
 mod harness;
+mod images;
 mod mesh;
 mod peers;
 #[path = "../system/project.rs"]
 mod project;
 mod real_users;
+#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
+#[path = "../system/registry.rs"]
+mod registry;
 mod rest;
 mod rest_proxy;
 #[path = "../system/resuming.rs"]
@@ -29,6 +33,7 @@ mod round_trip;
 #[path = "../runner.rs"]
 mod runner;
 mod sandbox;
+mod scripts;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
@@ -76,6 +81,8 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     mesh::jobs_with_gpus_failures_and_cancels,
     mesh::other_peoples_jobs_and_drained_nodes_are_not_offered,
     mesh::an_sbatch_file_runs_as_it_is,
+    scripts::scripts_see_the_same_as_under_plain_sbatch,
+    images::images_run_through_apptainer: Long,
     datasets::a_gang_reads_awaited_and_streamed_datasets,
     files::a_training_script_runs_and_its_results_come_back,
     files::the_ranks_of_a_failed_gang_leave_their_outputs,

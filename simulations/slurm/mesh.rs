@@ -252,7 +252,8 @@ pub fn nodes_of_a_hidden_partition_are_not_offered(ground: &mut Ground) {
         ("sacct", ""),
     ] {
         let file = bin.join(program);
-        fs::write(&file, format!("#!/bin/sh\nexec {by}/usr/bin/{program} \"$@\"\n")).expect("written");
+        let real = super::sandbox::bin();
+        fs::write(&file, format!("#!/bin/sh\nexec {by}{real}/{program} \"$@\"\n")).expect("written");
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("mode");
     }
     let b = &ground.b;

@@ -37,8 +37,11 @@ itself = { user = "daemon" }
 fn unprivileged_peer(folder: &Path, backend: &str) -> Peer {
     let (rules, binary) = (folder.join("sudoers.d"), folder.join("starling"));
     fs::create_dir(&rules).expect("a folder");
-    let rule = "Defaults:daemon env_keep += SLURM_CONF\n\
-                daemon ALL=(games, man) NOPASSWD: /usr/bin/sbatch, /usr/bin/scancel\n";
+    let bin = super::sandbox::bin();
+    let rule = format!(
+        "Defaults:daemon env_keep += SLURM_CONF, secure_path=\"{bin}:/usr/bin:/bin\"\n\
+         daemon ALL=(games, man) NOPASSWD: {bin}/sbatch, {bin}/scancel\n"
+    );
     fs::write(rules.join("starling"), rule).expect("written");
     fs::set_permissions(rules.join("starling"), fs::Permissions::from_mode(0o440)).expect("rights");
     fs::write(&binary, "").expect("a mount point");
@@ -47,7 +50,7 @@ fn unprivileged_peer(folder: &Path, backend: &str) -> Peer {
     let launch = format!(
         "mount --bind {rules} /etc/sudoers.d && mount --bind {STARLING} {binary} && umask 077 && \
          exec setpriv --reuid daemon --regid daemon --init-groups \
-         env -i PATH=/usr/bin:/bin PEERS_OWN=secret {binary} \"$@\""
+         env -i PATH={bin}:/usr/bin:/bin PEERS_OWN=secret {binary} \"$@\""
     );
     Peer::start_by(&["unshare", "--mount", "sh", "-c", &launch, "-"], folder, "gamma", backend, None)
 }

@@ -27,6 +27,17 @@ pub fn installed() -> Result<(), String> {
     Ok(())
 }
 
+/// Another Slurm than the system's, as `deploy/install-current-slurm` unpacks it. Its `bin` must be first in PATH.
+fn unpacked() -> Option<PathBuf> {
+    std::env::var_os("STARLING_SLURM").map(PathBuf::from)
+}
+
+/// The folder of Slurm's commands.
+#[allow(dead_code, reason = "only some of the programs that share this file wrap the commands")]
+pub fn bin() -> String {
+    unpacked().map_or_else(|| "/usr/bin".into(), |folder| folder.join("bin").display().to_string())
+}
+
 fn quiet(command: &mut Command, log: &Path) -> Child {
     let log = fs::File::options().create(true).append(true).open(log).expect("a log");
     let other = log.try_clone().expect("a log");
@@ -132,6 +143,9 @@ impl Cluster {
     fn node_daemon(&self, n: u16) -> Child {
         let mut command = Command::new("slurmd");
         command.arg("-D").arg("-N").arg(format!("{}-n{n}", self.name)).arg("-f").arg(self.conf());
+        if let Some(folder) = unpacked() {
+            command.arg("-d").arg(folder.join("bin/slurmstepd"));
+        }
         quiet(&mut command, &self.dir.join(format!("log/slurmd-{n}.out")))
     }
 
@@ -328,6 +342,7 @@ fn write_conf(dir: &Path, munge: &Munge, name: &str, nodes: u16, port: u16, more
         "PartitionName=main Nodes=ALL Default=YES MaxTime=INFINITE State=UP PriorityTier=10\n\
          PartitionName=low Nodes=ALL MaxTime=INFINITE State=UP PriorityTier=1\n",
     );
+    conf.extend(unpacked().map(|folder| format!("PluginDir={}/plugins\n", folder.display())));
     fs::write(dir.join("slurm.conf"), conf).expect("slurm.conf");
     fs::write(dir.join("gres.conf"), format!("Name=gpu Type=h100 File={d}/dev/nvidia[0-3]\n"))
         .expect("gres.conf");
