@@ -22,6 +22,13 @@ rules:
 - apiGroups: [""]
   resources: [events]
   verbs: [list, watch]
+# Only for dry runs, which show what the namespace's policies demand of a Job's pods.
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [create]
+- apiGroups: [resource.k8s.io]
+  resources: [resourceclaimtemplates]
+  verbs: [create]
 - apiGroups: [scheduling.volcano.sh, scheduling.x-k8s.io]
   resources: [podgroups]
   verbs: [create]
@@ -46,6 +53,9 @@ metadata:
 rules:
 - apiGroups: [""]
   resources: [nodes, pods]
+  verbs: [list, watch]
+- apiGroups: [resource.k8s.io]
+  resources: [resourceclaims, resourceslices]
   verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -15,6 +15,13 @@ rules:
 - apiGroups: [""]
   resources: [pods/log]
   verbs: [get]
+# Only for dry runs, which show what the namespace's policies demand of a Job's pods.
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [create]
+- apiGroups: [resource.k8s.io]
+  resources: [resourceclaimtemplates]
+  verbs: [create]
 - apiGroups: [scheduling.volcano.sh, scheduling.x-k8s.io]
   resources: [podgroups]
   verbs: [create]

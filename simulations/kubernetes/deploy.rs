@@ -63,6 +63,8 @@ async fn used() -> BTreeSet<Right> {
         .map(|(verb, _, kind)| (verb.clone(), "scheduling.x-k8s.io".to_owned(), kind.clone()))
         .collect();
     all.extend(plugin);
+    // It takes a DRA driver's devices, so the scenario in sites.rs is the one that needs this right.
+    all.insert(("create".into(), "resource.k8s.io".into(), "resourceclaimtemplates".into()));
     all
 }
 

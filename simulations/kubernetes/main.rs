@@ -44,6 +44,7 @@ mod sandbox;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
+mod sites;
 mod speed;
 mod tenants;
 mod told;
@@ -115,6 +116,8 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     kueue::a_queue_says_when_and_takes_back,
     kueue::without_a_guard_a_queue_starts_it_once,
     tenants::a_tenant_runs_in_its_own_namespace_under_its_own_account,
+    sites::jobs_run_under_a_quota_a_limit_range_and_restricted_pod_security,
+    sites::gpus_of_a_dra_driver_are_counted_and_claimed,
     containers::a_guard_enters_any_image,
     incluster::without_a_way_to_a_cluster_it_says_what_to_do,
     deploy::the_account_may_what_the_backend_does_and_no_more,

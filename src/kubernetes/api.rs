@@ -339,6 +339,17 @@ impl Api {
     /// A whole list, page by page, and its version. A list cut short is an error.
     pub async fn list<T: Object>(&self, folder: &str, query: &str) -> Result<(Vec<T>, String), ApiError> {
         let mut found = Vec::new();
+        let version = self.list_pages(folder, query, |page: Vec<T>| found.extend(page)).await?;
+        Ok((found, version))
+    }
+
+    /// The same, but each page is passed on as it comes, so that a long list is never in memory whole.
+    pub(super) async fn list_pages<T: Object>(
+        &self,
+        folder: &str,
+        query: &str,
+        mut take: impl FnMut(Vec<T>) + Send,
+    ) -> Result<String, ApiError> {
         let mut next: Option<String> = None;
         for _ in 0..PAGES_MAX {
             let mut path = format!("{folder}?limit={}", self.page);
@@ -355,10 +366,10 @@ impl Api {
                 return Err(unknown("an answer that is no list"));
             }
             // Of a list of none some servers say null.
-            found.extend(page.items.unwrap_or_default());
+            take(page.items.unwrap_or_default());
             next = page.metadata.next.filter(|n| !n.is_empty());
             if next.is_none() {
-                return Ok((found, page.metadata.resource_version));
+                return Ok(page.metadata.resource_version);
             }
         }
         Err(unknown("a list without an end"))

@@ -520,11 +520,7 @@ impl Keeper {
             let single = live.kept.parts == 1;
             let left = unseen && !live.pods.is_empty();
             let fits = (single
-                || sight.fresh && {
-                    let loads =
-                        sight.pods.read().iter().map(|(k, (load, _))| (k.clone(), load.clone())).collect();
-                    self.fits(&live.kept, &loads)
-                })
+                || sight.fresh && self.fits(&live.kept, sight.pods.read().values().map(|(load, _)| load)))
                 && !left;
             live.doing =
                 if fits { "waiting for its pods".into() } else { "suspended until the gang fits".into() };

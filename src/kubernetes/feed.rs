@@ -207,17 +207,21 @@ impl<T: Object, V: Clone + Send + 'static> Feed<T, V> {
         }
     }
 
-    async fn list(&self, api: &Api) -> Result<String, ApiError> {
-        let (mut objects, mut version) = api.list::<T>(&self.folder, &self.query).await?;
-        if objects.is_empty() && !self.mirror.read().is_empty() {
-            tokio::time::sleep(CONFIRM).await;
-            (objects, version) = api.list::<T>(&self.folder, &self.query).await?;
-        }
+    /// What is kept of a whole list, and the list's version.
+    async fn kept(&self, api: &Api) -> Result<(BTreeMap<String, V>, String), ApiError> {
         let mut found = BTreeMap::new();
-        for object in &objects {
-            if let Some(kept) = (self.keep)(object) {
-                found.insert(name_of(object), kept);
-            }
+        let take = |page: Vec<T>| {
+            found.extend(page.iter().filter_map(|object| Some((name_of(object), (self.keep)(object)?))));
+        };
+        let version = api.list_pages(&self.folder, &self.query, take).await?;
+        Ok((found, version))
+    }
+
+    async fn list(&self, api: &Api) -> Result<String, ApiError> {
+        let (mut found, mut version) = self.kept(api).await?;
+        if found.is_empty() && !self.mirror.read().is_empty() {
+            tokio::time::sleep(CONFIRM).await;
+            (found, version) = self.kept(api).await?;
         }
         // Whatever is missing now went while nobody watched: that it did says nothing of how, but it is told.
         let missing = self.mirror.replace(found.clone());

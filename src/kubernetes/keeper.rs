@@ -707,8 +707,8 @@ impl Keeper {
     }
 
     /// Whether a gang would find room now.
-    pub(super) fn fits(&self, kept: &Kept, loads: &BTreeMap<String, Load>) -> bool {
-        open(&self.map).fits(loads.values(), kept.parts, kept.gpus, kept.cpus, kept.memory)
+    pub(super) fn fits<'a>(&self, kept: &Kept, loads: impl Iterator<Item = &'a Load>) -> bool {
+        open(&self.map).fits_on(&kept.models, loads, kept.parts, (kept.gpus, kept.cpus, kept.memory))
     }
 }
 

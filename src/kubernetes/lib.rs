@@ -12,17 +12,22 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod account;
+mod admission;
 pub mod api;
 mod back;
 mod datasets;
+mod dra;
 mod ends;
 mod features;
 pub mod feed;
 mod follow;
+mod gpus;
 mod inbox;
 mod keeper;
+mod load;
 mod lost;
 mod make;
+mod manifest;
 pub mod names;
 pub mod nodes;
 pub mod objects;
@@ -33,8 +38,10 @@ mod pull;
 mod remove;
 mod rewrites;
 mod run;
+mod secret_name;
 mod snapshots;
 pub mod stream;
+mod template;
 mod tenants;
 mod transfers;
 mod waits;
@@ -53,7 +60,8 @@ use starling_backend::{Backend, Discovery, line};
 use starling_base::{Bytes, ContactId, Instant, Leeway, PeerName, Span};
 use starling_data::Hold;
 use starling_model::NodeCapacity;
-use starling_model::config::KubernetesTenant;
+use starling_model::check::{Check, Verdict};
+use starling_model::config::{KubernetesTenant, KubernetesVolume};
 use starling_model::files::DatasetUse;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
@@ -65,6 +73,7 @@ use self::api::{Access, Api, ApiError};
 use self::keeper::Keeper;
 use self::nodes::{NodeMap, Rules};
 use self::objects::Node;
+pub use self::template::PodTemplate;
 
 /// What the Kubernetes backend is told.
 #[derive(Debug, Clone)]
@@ -95,6 +104,14 @@ pub struct KubernetesConfig {
     pub service_account: Option<String>,
     /// Tenants that have a namespace or an account of their own.
     pub tenants: BTreeMap<String, KubernetesTenant>,
+    /// What is merged into every job's pods.
+    pub pod_template: PodTemplate,
+    /// What is merged in as well if the job has GPUs.
+    pub gpu_pod_template: PodTemplate,
+    /// The volumes that jobs may ask for.
+    pub volumes: BTreeMap<String, KubernetesVolume>,
+    /// The memory limit of a job that states none, in a namespace that demands one.
+    pub default_memory: Bytes,
     /// Secrets for their images.
     pub pull_secrets: Vec<String>,
     /// Which nodes.
@@ -144,6 +161,10 @@ impl KubernetesConfig {
             runtime_class: None,
             service_account: None,
             tenants: BTreeMap::new(),
+            pod_template: PodTemplate::default(),
+            gpu_pod_template: PodTemplate::default(),
+            volumes: BTreeMap::new(),
+            default_memory: Bytes::gib(4),
             pull_secrets: Vec::new(),
             rules: Rules::default(),
             interval: Span::secs(2),
@@ -264,7 +285,8 @@ impl Backend for KubernetesBackend {
         let mut images = Vec::new();
         let nodes = match api.list::<Node>("/api/v1/nodes", "").await {
             Ok((nodes, _)) if !nodes.is_empty() => {
-                let map = NodeMap::new(&nodes, &config.rules);
+                let devices = dra::discover(&api, &config.rules).await;
+                let map = NodeMap::with_devices(&nodes, &config.rules, devices);
                 for (name, state) in map.left_out.iter().take(20) {
                     notes.push(format!("node {name} is left out: {state}"));
                 }
@@ -285,6 +307,22 @@ impl Backend for KubernetesBackend {
         // Kubelets run images, and nothing else.
         let container_runtime = Some("kubernetes".into());
         Ok(Discovery { nodes, container_runtime, images, notes, ..Discovery::default() })
+    }
+
+    fn volumes(&self) -> Vec<String> {
+        self.keeper.config.volumes.keys().cloned().collect()
+    }
+
+    async fn checks(&self) -> Vec<Check> {
+        let Some(watch) = self.watch.get() else { return Vec::new() };
+        let mut found = admission::checks(&watch.api, &self.keeper.config, &self.keeper.map()).await;
+        found.extend(watch.devices.forbidden().map(|why| Check {
+            verdict: Verdict::Warning,
+            about: "devices",
+            text: format!("GPUs that DRA drivers publish cannot be seen: {why}"),
+            advice: "Apply deploy/kubernetes/rights.yaml again.".into(),
+        }));
+        found
     }
 
     async fn adopt(&self, events: mpsc::Sender<BackendEvent>) -> anyhow::Result<()> {

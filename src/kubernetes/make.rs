@@ -17,13 +17,13 @@ use starling_backend::guard::remote::LineFile;
 use starling_backend::job_files::channel::Transfers;
 use starling_backend::job_files::run_in;
 use starling_base::{Bytes, Instant, MilliCpu, Span};
-use starling_host::clock::TEST_CLOCK;
+use starling_model::JobSpec;
 use starling_model::spec::Run;
 use starling_model::staging::Staging;
-use starling_model::{JobSpec, gpu};
 use starling_protocol::api::{AttemptKey, StartCommand};
 
-use super::nodes::{NodeMap, Wanted, toleration};
+use super::manifest::{Manifest, Needs};
+use super::nodes::NodeMap;
 use super::pods::MAIN;
 use super::{Gangs, KubernetesConfig, names, pod_files};
 
@@ -39,12 +39,10 @@ pub(super) const FOLDER: &str = "/starling";
 const RUN: &str = "/starling/attempt/run";
 /// Folder of the Secret.
 pub(super) const SECRET: &str = "/starling-secret";
-/// Where a container leaves its last word.
-const LAST_WORD: &str = "/dev/termination-log";
 /// How long a guard waits for its peer's first answer.
 const FIRST_ANSWER: Span = Span::secs(60);
 /// Time between the kubelet's SIGTERM and its SIGKILL beyond the notice, so that the guard can say how it ended.
-const KILL_WAIT: Span = Span::secs(10);
+pub(super) const KILL_WAIT: Span = Span::secs(10);
 
 /// What is kept beside an attempt's folder, so that another run of the peer can go on with it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -79,6 +77,12 @@ pub struct Kept {
     /// Its tenant's own namespace. None means the peer's default one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
+    /// The GPU models that its pods may get. Empty means any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub models: Vec<String>,
+    /// The request of each pod's ResourceClaim, if its GPUs come through DRA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<Value>,
 }
 
 /// Makes the attempt's folder. `Ok(None)`: its name was taken before. The error says why this cluster cannot run it.
@@ -132,7 +136,11 @@ pub fn prepare(
     if spec.files.is_some() && transfers.is_none() {
         return Err("this peer serves no files to its pods".into());
     }
-    let needs = requests(spec, map)?;
+    for name in &spec.requirements.volumes {
+        config.volume_for(name, &spec.tenant)?;
+    }
+    let granted: Vec<u32> = command.shares.iter().map(|share| share.node).collect();
+    let needs = Needs::of(spec, &granted, map)?;
     let whole = Whole {
         command,
         config,
@@ -170,6 +178,8 @@ pub fn prepare(
         group: whole.group(),
         transfers: transfers.clone(),
         namespace: config.namespace_of(&spec.tenant).cloned(),
+        models: whole.needs.models.clone(),
+        claim: whole.needs.claim.clone(),
     };
     let more = |aside: &Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);
     match dir.prepare_with(&guard, binding, &more) {
@@ -206,45 +216,6 @@ fn program(spec: &JobSpec) -> Option<Vec<String>> {
         Run::Argv(argv) if !argv.is_empty() => Some(argv.clone()),
         Run::Argv(_) | Run::Image => None,
     }
-}
-
-/// What each pod asks for, and by which label its GPUs are the wanted ones.
-struct Needs {
-    resources: BTreeMap<String, String>,
-    affinity: Vec<(String, Vec<String>)>,
-}
-
-fn requests(spec: &JobSpec, map: &NodeMap) -> Result<Needs, String> {
-    let wish = &spec.resources;
-    let mut resources = BTreeMap::from([("cpu".to_owned(), format!("{}m", wish.cpus.0))]);
-    if wish.memory.0 > 0 {
-        resources.insert("memory".to_owned(), wish.memory.0.to_string());
-    }
-    let mut affinity = Vec::new();
-    if wish.gpus > 0 {
-        let models: Vec<&Vec<Wanted>> = if wish.gpu.is_empty() {
-            map.models.values().collect()
-        } else {
-            let pairs = wish.gpu.iter().flat_map(|w| map.models.iter().map(move |(m, v)| (w, m, v)));
-            pairs.filter(|(w, m, _)| gpu::matches(w, m)).map(|(_, _, v)| v).collect()
-        };
-        let mut all: Vec<&Wanted> = models.into_iter().flatten().collect();
-        // A pod asks for one resource; labels choose among its products.
-        let resource = all.first().map(|w| w.resource.clone()).ok_or("no node here has such GPUs now")?;
-        all.retain(|w| w.resource == resource);
-        resources.insert(resource, wish.gpus.to_string());
-        if !wish.gpu.is_empty() && all.iter().all(|w| w.label.is_some()) {
-            let mut by_key: BTreeMap<String, Vec<String>> = BTreeMap::new();
-            for (key, value) in all.iter().filter_map(|w| w.label.clone()) {
-                let values = by_key.entry(key).or_default();
-                if !values.contains(&value) {
-                    values.push(value);
-                }
-            }
-            affinity.extend(by_key);
-        }
-    }
-    Ok(Needs { resources, affinity })
 }
 
 struct Whole<'a> {
@@ -333,7 +304,20 @@ impl Whole<'_> {
     fn job(&self, argv: Option<&[String]>) -> Value {
         let (spec, name) = (self.spec(), names::native_name(self.command.key));
         let mut labels = self.labels();
-        let template = json!({ "metadata": self.pod_meta(&labels), "spec": self.pod(argv) });
+        let manifest = Manifest {
+            key: self.command.key,
+            spec,
+            config: self.config,
+            image: self.image,
+            guarded: self.guarded,
+            needs: &self.needs,
+            scheduler: self.gang().filter(|by| *by == "volcano"),
+        };
+        let mut pod = manifest.pod(argv);
+        if let Some(transfers) = self.transfers {
+            pod_files::extend(&mut pod, self.command, self.config, transfers);
+        }
+        let template = manifest.complete(self.pod_meta(&labels), pod);
         if let Some(queue) = self.queue() {
             labels.insert(format!("{KUEUE}/queue-name"), queue.clone());
         }
@@ -383,113 +367,6 @@ impl Whole<'_> {
             "spec": { "minMember": self.spec().nodes },
         });
         Some((format!("apis/{version}"), made))
-    }
-
-    fn pod(&self, argv: Option<&[String]>) -> Value {
-        let (spec, config) = (self.spec(), self.config);
-        let resources = &self.needs.resources;
-        // Time is shared where there is some; memory and GPUs are not.
-        let limits: BTreeMap<&String, &String> = resources.iter().filter(|(k, _)| *k != "cpu").collect();
-        let mut main = json!({
-            "name": MAIN, "image": self.image,
-            "resources": { "requests": resources, "limits": limits },
-        });
-        let mut pod = json!({
-            "restartPolicy": "Never",
-            "enableServiceLinks": false,
-            // A job is somebody's program: it gets no account of the cluster unless the operator names one.
-            "automountServiceAccountToken": config.service_account_of(&spec.tenant).is_some(),
-            "terminationGracePeriodSeconds": (config.notice + KILL_WAIT).0.div_ceil(1_000_000),
-        });
-        if self.guarded {
-            let own = ["guard", FOLDER, "--pod", SECRET];
-            main["command"] = json!([format!("{FOLDER}/starling")]);
-            main["args"] = json!(own);
-            main["env"] = json!([
-                // What the image says of a clock is not for a guard.
-                { "name": TEST_CLOCK, "value": "" },
-                { "name": "STARLING_LAST_WORD", "value": LAST_WORD },
-                { "name": "STARLING_POD_UID", "valueFrom": { "fieldRef": { "fieldPath": "metadata.uid" } } },
-            ]);
-            main["terminationMessagePath"] = LAST_WORD.into();
-            main["volumeMounts"] = json!([
-                { "name": "starling", "mountPath": FOLDER },
-                { "name": "starling-secret", "mountPath": SECRET, "readOnly": true },
-            ]);
-            pod["initContainers"] = json!([{
-                "name": "guard", "image": config.guard_image,
-                // The image's entry point is the binary.
-                "args": ["guard", FOLDER, "--install"],
-                "env": [{ "name": TEST_CLOCK, "value": "" }],
-                "volumeMounts": [{ "name": "starling", "mountPath": FOLDER }],
-                "securityContext": { "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } },
-            }]);
-            pod["volumes"] = json!([
-                { "name": "starling", "emptyDir": {} },
-                { "name": "starling-secret", "secret": { "secretName": names::native_name(self.command.key) } },
-            ]);
-        } else {
-            if let Some(argv) = argv {
-                main["command"] = json!(argv);
-            }
-            // Whoever may read Jobs and pods does not see its values.
-            main["envFrom"] = json!([{ "secretRef": { "name": names::native_name(self.command.key) } }]);
-            if let Some(limit) = spec.max_runtime {
-                // From when the pod has a node: its pull counts too.
-                pod["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).max(1).into();
-            }
-        }
-        if let Some(workdir) = spec.workdir.as_ref().filter(|_| !self.guarded) {
-            main["workingDir"] = workdir.as_str().into();
-        }
-        pod["containers"] = json!([main]);
-        if let Some(transfers) = self.transfers {
-            pod_files::extend(&mut pod, self.command, config, transfers);
-        }
-        self.placing(&mut pod);
-        pod
-    }
-
-    fn placing(&self, pod: &mut Value) {
-        let config = self.config;
-        if !config.rules.selector.is_empty() {
-            pod["nodeSelector"] = json!(config.rules.selector);
-        }
-        let mut tolerations: Vec<Value> = config.rules.tolerations.iter().map(|t| toleration(t)).collect();
-        let gpu = self.needs.resources.keys().find(|k| k.contains('/'));
-        tolerations.extend(gpu.map(|r| json!({ "key": r, "operator": "Exists" })));
-        if !tolerations.is_empty() {
-            pod["tolerations"] = tolerations.into();
-        }
-        // Any of the labels will do, each with any of its values.
-        let terms: Vec<Value> = self
-            .needs
-            .affinity
-            .iter()
-            .map(|(key, values)| {
-                json!({ "matchExpressions": [{ "key": key, "operator": "In", "values": values }] })
-            })
-            .collect();
-        if !terms.is_empty() {
-            pod["affinity"] = json!({ "nodeAffinity": {
-                "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": terms },
-            } });
-        }
-        let volcano = (self.gang() == Some("volcano")).then_some("volcano");
-        for (key, value) in [
-            ("schedulerName", config.scheduler.as_deref().or(volcano)),
-            ("priorityClassName", config.priority_class.as_deref()),
-            ("serviceAccountName", config.service_account_of(&self.spec().tenant)),
-            ("runtimeClassName", config.runtime_class.as_deref()),
-        ] {
-            if let Some(value) = value {
-                pod[key] = value.into();
-            }
-        }
-        if !config.pull_secrets.is_empty() {
-            let all: Vec<Value> = config.pull_secrets.iter().map(|n| json!({ "name": n })).collect();
-            pod["imagePullSecrets"] = all.into();
-        }
     }
 }
 

@@ -98,7 +98,7 @@ fn without_a_guard_only_what_nobody_runs_again_by_itself() {
     let name = names::native_name(key(1));
     let main = &pod(&kept)["containers"][0];
     assert_eq!(main["envFrom"], json!([{ "secretRef": { "name": name } }]));
-    assert!(main["env"].is_null(), "{main}");
+    assert_eq!(main["env"], json!([{ "name": "NVIDIA_VISIBLE_DEVICES", "value": "void" }]));
     assert_eq!(pod(&kept)["containers"][0]["command"], json!(["/bin/sh", "-c", "true"]));
     let image =
         made(|spec, _, _| (spec.run, spec.image) = (Run::Image, Some("x".into()))).expect_err("refused");
@@ -141,4 +141,17 @@ fn a_gang_is_indexed_and_uses_what_the_cluster_has_for_gangs() {
         !gang(|config, _| config.queue = Some("team".into())).queued,
         "and where it is not, nobody waits for it"
     );
+}
+
+#[test]
+fn what_is_kept_of_a_dra_attempt_keeps_its_format() {
+    let old = json!({ "parts": 1, "grace": null, "secret": "", "mark": "m", "guarded": false, "queued": false,
+        "gpus": 1, "cpus": MilliCpu(1), "memory": Bytes(0), "job": {}, "files": {}, "group": null });
+    let mut new = old.clone();
+    new["models"] = json!(["H100"]);
+    new["claim"] = json!({ "name": "gpus", "exactly": { "deviceClassName": "gpu.nvidia.com", "count": 1 } });
+    for stored in [old, new] {
+        let kept: Kept = serde_json::from_value(stored.clone()).expect("it reads");
+        assert_eq!(json!(kept), stored);
+    }
 }

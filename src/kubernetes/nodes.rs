@@ -1,41 +1,25 @@
 //! Converts nodes and pods into what the core's node allocation table ("books") needs: groups of similar nodes, the
 //! resources that other workloads hold, and the nodes on which this peer's attempts actually run.
+//!
+//! A node of the core has one GPU model. So a Kubernetes node has one slot for each kind of GPU. Each slot has all of the
+//! node's CPU and memory, and what a pod takes of those is missing in all of its node's slots.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, MilliCpu};
 use starling_model::report::{Item, NodesOut};
-use starling_model::{NodeCapacity, gpu};
+use starling_model::{JobSpec, NodeCapacity, gpu};
 use starling_protocol::api::{AttemptKey, ClusterState, Held};
 
-use super::objects::{Container, Node, Pod, milli, units};
+use super::dra::{Holder, Offer, Offers};
+use super::gpus::{self, Kind, is_gpu};
+pub use super::load::Load;
+use super::objects::{Node, milli, units};
 
-/// Resources that are GPUs, by the end of their names; and the model, where the name itself is one.
-const GPU_RESOURCES: [(&str, Option<&str>); 9] = [
-    ("nvidia.com/gpu", None),
-    ("amd.com/gpu", None),
-    ("gpu.intel.com/i915", None),
-    ("gpu.intel.com/xe", None),
-    ("habana.ai/gaudi", Some("Gaudi2")),
-    ("huawei.com/Ascend910", None),
-    ("huawei.com/Ascend310P", None),
-    ("metax-tech.com/gpu", None),
-    ("aliyun.com/ppu", None),
-];
-/// Labels of nodes that name the GPUs' product.
-const PRODUCT_LABELS: [&str; 7] = [
-    "nvidia.com/gpu.product",
-    "amd.com/gpu.product-name",
-    "cloud.google.com/gke-accelerator",
-    "gpu.nvidia.com/model",
-    "k8s.amazonaws.com/accelerator",
-    "accelerator",
-    "node.kubernetes.io/accelerator-type",
-];
-/// Its memory in MiB.
-const MEMORY_LABEL: &str = "nvidia.com/gpu.memory";
 /// Memory is counted in whole steps, so that nodes that are alike are seen to be.
 const MEMORY_STEP: u64 = 256 << 20;
+/// At most this many pods without a node are fitted, because each may be compared with every node.
+const IMMINENT_MAX: usize = 1_000;
 /// Images passed on.
 const IMAGES_MAX: usize = 200;
 
@@ -68,8 +52,59 @@ pub struct NodeMap {
     pub models: BTreeMap<String, Vec<Wanted>>,
     /// Nodes that may not be used, with the reason.
     pub left_out: Vec<(String, String)>,
-    index: BTreeMap<String, u32>,
-    total: Vec<Free>,
+    /// The keys of the GPU taints that its nodes have. Every pod tolerates them, because all nodes are offered to it.
+    pub(super) gpu_taints: BTreeSet<String>,
+    /// The slots of each node.
+    index: BTreeMap<String, Vec<usize>>,
+    slots: Vec<Slot>,
+}
+
+/// A node as the core sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Slot {
+    node: String,
+    kind: Option<Kind>,
+    total: Free,
+    /// How many pods its node takes.
+    pods: u64,
+    /// Its devices that DRA has allocated.
+    claimed: Vec<Holder>,
+}
+
+impl Slot {
+    /// How many of a pod's GPUs are of this slot's resource.
+    fn gpus_of(&self, pod: &Load) -> u64 {
+        let resource = self.kind.as_ref().map(|kind| &kind.wanted.resource);
+        pod.gpus.iter().find(|(name, _)| Some(name) == resource).map_or(0, |(_, count)| *count)
+    }
+    fn needs_of(&self, pod: &Load) -> Free {
+        Free { gpus: self.gpus_of(pod), cpus: pod.cpus, memory: pod.memory }
+    }
+}
+
+/// How one slot is used.
+#[derive(Debug, Clone, Copy)]
+struct Usage {
+    free: Free,
+    /// What the core does not know as one of its own attempts on this slot.
+    held: Free,
+    pods_left: u64,
+}
+
+impl Usage {
+    fn has_room(&self, needs: Free) -> bool {
+        self.pods_left > 0
+            && self.free.gpus >= needs.gpus
+            && self.free.cpus >= needs.cpus
+            && self.free.memory >= needs.memory
+    }
+    fn take(&mut self, needs: Free, pods: u64, ours: bool) {
+        self.free = self.free.minus(needs);
+        self.pods_left = self.pods_left.saturating_sub(pods);
+        if !ours {
+            self.held = self.held.plus(needs);
+        }
+    }
 }
 
 /// What a node has, or has left.
@@ -81,12 +116,12 @@ struct Free {
 }
 
 impl Free {
-    fn minus(self, n: Free) -> Option<Free> {
-        Some(Free {
-            gpus: self.gpus.checked_sub(n.gpus)?,
-            cpus: self.cpus.checked_sub(n.cpus)?,
-            memory: self.memory.checked_sub(n.memory)?,
-        })
+    fn minus(self, n: Free) -> Free {
+        Free {
+            gpus: self.gpus.saturating_sub(n.gpus),
+            cpus: self.cpus.saturating_sub(n.cpus),
+            memory: self.memory.saturating_sub(n.memory),
+        }
     }
     fn plus(self, n: Free) -> Free {
         Free {
@@ -95,52 +130,6 @@ impl Free {
             memory: self.memory.saturating_add(n.memory),
         }
     }
-    fn max(self, n: Free) -> Free {
-        Free { gpus: self.gpus.max(n.gpus), cpus: self.cpus.max(n.cpus), memory: self.memory.max(n.memory) }
-    }
-}
-
-fn is_gpu(resource: &str) -> bool {
-    GPU_RESOURCES.iter().any(|(name, _)| *name == resource)
-        || resource.ends_with("/gpu")
-        || resource.starts_with("huawei.com/Ascend")
-        // Slices of an NVIDIA GPU under the mixed strategy.
-        || resource.starts_with("nvidia.com/mig-")
-}
-
-/// The GPUs of a node: the resource of which it has most, and how many.
-fn gpus(node: &Node) -> Option<(String, u32)> {
-    let all = node.status.allocatable.iter().filter(|(name, _)| is_gpu(name));
-    let counted = all.map(|(name, n)| (u32::try_from(units(n)).unwrap_or(u32::MAX), name));
-    counted.filter(|(n, _)| *n > 0).max().map(|(n, name)| (name.clone(), n))
-}
-
-/// Canonical model, and the label that says so.
-fn model_of(node: &Node, resource: &str, rules: &Rules) -> (String, Option<(String, String)>) {
-    let labels = &node.metadata.labels;
-    let memory = labels.get(MEMORY_LABEL).and_then(|m| m.parse::<u64>().ok()).unwrap_or(0);
-    let exact = |text: &str| gpu::canonical_measured(text, Bytes(memory << 20)).ok();
-    for key in PRODUCT_LABELS {
-        let Some(value) = labels.get(key) else { continue };
-        let at = Some((key.to_owned(), value.clone()));
-        if let Some(name) = rules.gpu_names.get(value) {
-            return (name.clone(), at);
-        }
-        // `NVIDIA-H100-80GB-HBM3-SHARED` is shared in time; `nvidia-tesla-a100` is Google's way to say it.
-        let plain = value.trim_end_matches("-SHARED").replace("nvidia-tesla-", "").replace("nvidia-", "");
-        if let Some(name) = exact(value).or_else(|| exact(&plain)).filter(|n| gpu::vendor(n).is_some()) {
-            return (name, at);
-        }
-        if let Some(name) = exact(value) {
-            return (name, at);
-        }
-    }
-    if let Some(name) = rules.gpu_names.get(resource) {
-        return (name.clone(), None);
-    }
-    let own = GPU_RESOURCES.iter().find(|(name, _)| *name == resource).and_then(|(_, model)| *model);
-    let tail = resource.rsplit('/').next().unwrap_or(resource);
-    (own.and_then(exact).or_else(|| exact(tail)).unwrap_or_else(|| "gpu".into()), None)
 }
 
 /// A toleration of ours, as it is written in a pod.
@@ -157,7 +146,7 @@ pub fn toleration(text: &str) -> serde_json::Value {
 }
 
 /// Why no pod of ours may go to a node; none where it may.
-fn closed(node: &Node, resource: Option<&str>, rules: &Rules) -> Option<String> {
+fn closed(node: &Node, rules: &Rules) -> Option<String> {
     if node.spec.unschedulable {
         return Some("cordoned".into());
     }
@@ -168,7 +157,7 @@ fn closed(node: &Node, resource: Option<&str>, rules: &Rules) -> Option<String> 
         None => return Some("not ready: it has never reported being ready".into()),
     }
     let tolerated = |key: &str, value: &str, effect: &str| {
-        resource.is_some_and(|r| r == key)
+        is_gpu(key)
             || rules.tolerations.iter().any(|t| {
                 let (pair, e) = t.rsplit_once(':').unwrap_or((t, ""));
                 (e.is_empty() || e == effect)
@@ -180,67 +169,6 @@ fn closed(node: &Node, resource: Option<&str>, rules: &Rules) -> Option<String> 
     taint.map(|key| format!("taint {key}"))
 }
 
-fn asked(container: &Container, resource: &str) -> u128 {
-    let needs = &container.resources;
-    needs.requests.get(resource).or(needs.limits.get(resource)).and_then(|q| milli(q)).unwrap_or(0)
-}
-
-/// What a pod asks for: all containers together, or the largest init container beside the sidecars before it.
-fn needs(pod: &Pod) -> Free {
-    let of = |c: &Container| {
-        let names = c.resources.requests.keys().chain(c.resources.limits.keys());
-        let gpu: std::collections::BTreeSet<&String> = names.filter(|n| is_gpu(n)).collect();
-        let whole = |m: u128| u64::try_from(m.div_ceil(1_000)).unwrap_or(u64::MAX);
-        Free {
-            gpus: gpu.iter().map(|n| whole(asked(c, n))).sum(),
-            cpus: u64::try_from(asked(c, "cpu")).unwrap_or(u64::MAX),
-            memory: whole(asked(c, "memory")),
-        }
-    };
-    let sum = pod.spec.containers.iter().map(of).fold(Free::default(), Free::plus);
-    let (mut sidecars, mut most) = (Free::default(), Free::default());
-    for init in &pod.spec.init_containers {
-        if init.restart_policy == "Always" {
-            sidecars = sidecars.plus(of(init));
-            most = most.max(sidecars);
-        } else {
-            most = most.max(sidecars.plus(of(init)));
-        }
-    }
-    let own = |name: &str| pod.spec.overhead.get(name).and_then(|q| milli(q)).unwrap_or(0);
-    let overhead = Free {
-        gpus: 0,
-        cpus: u64::try_from(own("cpu")).unwrap_or(0),
-        memory: u64::try_from(own("memory") / 1_000).unwrap_or(0),
-    };
-    sum.plus(sidecars).max(most).plus(overhead)
-}
-
-/// What is kept of a pod, whoever's it is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Load {
-    node: Option<String>,
-    needs: Free,
-    over: bool,
-    /// Not to be scheduled yet.
-    gated: bool,
-    /// Attempt, mark and rank, where its labels name one.
-    ours: Option<(AttemptKey, String, u32)>,
-}
-
-impl Load {
-    /// Of a pod.
-    pub fn of(pod: &Pod, view: Option<&super::pods::PodView>) -> Self {
-        Self {
-            node: Some(pod.spec.node_name.clone()).filter(|n| !n.is_empty()),
-            needs: needs(pod),
-            over: pod.is_over(),
-            gated: !pod.spec.scheduling_gates.is_empty() || pod.metadata.deletion_timestamp.is_some(),
-            ours: view.map(|v| (v.key, v.mark.clone(), v.index)),
-        }
-    }
-}
-
 impl NodeMap {
     /// Whether jobs may run on this node.
     pub fn uses(&self, node: &str) -> bool {
@@ -249,98 +177,167 @@ impl NodeMap {
 
     /// Of the nodes that our pods may go to.
     pub fn new<'a>(nodes: impl IntoIterator<Item = &'a Node>, rules: &Rules) -> Self {
+        Self::with_devices(nodes, rules, Offers::new())
+    }
+
+    /// The same, with the GPUs that DRA drivers offer. A node's device plugins come first, because a driver beside them
+    /// publishes the same GPUs.
+    pub(super) fn with_devices<'a>(
+        nodes: impl IntoIterator<Item = &'a Node>,
+        rules: &Rules,
+        mut devices: Offers,
+    ) -> Self {
         let mut map = Self::default();
-        let mut alike: BTreeMap<(Option<String>, u32, u64, u64), Vec<&Node>> = BTreeMap::new();
+        let mut alike: BTreeMap<(Option<String>, u64, u64, u64), Vec<Slot>> = BTreeMap::new();
         for node in nodes {
-            let labels = &node.metadata.labels;
+            let (name, labels) = (&node.metadata.name, &node.metadata.labels);
             if rules.selector.iter().any(|(k, v)| labels.get(k) != Some(v)) {
                 continue;
             }
-            let gpus = gpus(node);
-            if let Some(why) = closed(node, gpus.as_ref().map(|(r, _)| r.as_str()), rules) {
-                map.left_out.push((node.metadata.name.clone(), why));
+            if let Some(why) = closed(node, rules) {
+                map.left_out.push((name.clone(), why));
                 continue;
             }
-            let model = gpus.as_ref().map(|(resource, _)| {
-                let (model, label) = model_of(node, resource, rules);
-                let wanted = Wanted { resource: resource.clone(), label };
-                let all = map.models.entry(model.clone()).or_default();
-                if !all.contains(&wanted) {
-                    all.push(wanted);
-                    all.sort();
-                }
-                model
-            });
-            let has = |name: &str| node.status.allocatable.get(name).and_then(|q| milli(q)).unwrap_or(0);
-            let cpus = u64::try_from(has("cpu")).unwrap_or(0);
-            let memory = u64::try_from(has("memory") / 1_000).unwrap_or(0) / MEMORY_STEP * MEMORY_STEP;
-            let count = gpus.map_or(0, |(_, n)| n);
-            alike.entry((model, count, cpus, memory)).or_default().push(node);
+            map.gpu_taints.extend(node.spec.taints.iter().map(|t| &t.key).filter(|key| is_gpu(key)).cloned());
+            for slot in slots_of(node, rules, devices.remove(name).unwrap_or_default()) {
+                let Free { gpus, cpus, memory } = slot.total;
+                let model = slot.kind.as_ref().map(|kind| kind.model.clone());
+                alike.entry((model, gpus, cpus, memory)).or_default().push(slot);
+            }
         }
         for ((model, gpus, cpus, memory), mut same) in alike {
-            same.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
-            for node in &same {
-                let next = u32::try_from(map.total.len()).unwrap_or(u32::MAX);
-                map.index.insert(node.metadata.name.clone(), next);
-                map.total.push(Free { gpus: u64::from(gpus), cpus, memory });
-            }
+            same.sort_by(|a, b| a.node.cmp(&b.node));
+            let first = same.first().map(|slot| slot.node.clone()).unwrap_or_default();
+            // A node with several kinds of GPUs can be the first of several groups.
+            let earlier = map.index.get(&first).map_or(0, Vec::len);
             map.groups.push(NodeCapacity {
-                name: same.first().map(|n| n.metadata.name.clone()).unwrap_or_default(),
-                count: u32::try_from(same.len()).unwrap_or(u32::MAX),
-                gpus,
+                name: if earlier == 0 { first } else { format!("{first}.{earlier}") },
+                count: narrow(same.len()),
+                gpus: narrow(gpus),
                 gpu_memory: model.as_deref().and_then(gpu::memory).unwrap_or_default(),
                 gpu_model: model,
                 cpus: MilliCpu(cpus),
                 memory: Bytes(memory),
                 declared: false,
             });
+            for slot in same {
+                map.index.entry(slot.node.clone()).or_default().push(map.slots.len());
+                map.slots.push(slot);
+            }
+        }
+        let kinds: BTreeSet<&Kind> = map.slots.iter().filter_map(|slot| slot.kind.as_ref()).collect();
+        for kind in kinds {
+            map.models.entry(kind.model.clone()).or_default().push(kind.wanted.clone());
         }
         map
     }
 
+    /// The kinds of GPUs that a job's pods may get, and whether others of the same resource must be kept out. All have one
+    /// resource, because a pod cannot ask for alternatives. `granted` has the slots that the core chose.
+    pub(super) fn choose(&self, spec: &JobSpec, granted: &[u32]) -> Option<(Vec<&Kind>, bool)> {
+        let wish = &spec.resources;
+        let suits =
+            |kind: &Kind| wish.gpu.is_empty() || wish.gpu.iter().any(|w| gpu::matches(w, &kind.model));
+        let all: BTreeSet<&Kind> = self.slots.iter().filter_map(|slot| slot.kind.as_ref()).collect();
+        let mut others: Vec<&Kind> = all.iter().copied().collect();
+        others.sort_by_key(|kind| (wish.gpu.iter().position(|w| gpu::matches(w, &kind.model)), kind.partial));
+        let granted = granted.iter().filter_map(|slot| self.slots.get(*slot as usize)?.kind.as_ref());
+        let family = |first: &Kind| -> Vec<&Kind> {
+            // A job that was granted whole GPUs must not get a part of one under the same resource.
+            let like = |kind: &Kind| {
+                kind.wanted.resource == first.wanted.resource && (first.partial || !kind.partial)
+            };
+            all.iter().copied().filter(|kind| like(kind) && suits(kind)).collect()
+        };
+        let holds_all_ranks = |kinds: &Vec<&Kind>| {
+            let slots =
+                self.slots.iter().filter(|slot| slot.kind.as_ref().is_some_and(|k| kinds.contains(&k)));
+            let ranks: u64 = slots.map(|slot| slot.total.gpus / u64::from(wish.gpus.max(1))).sum();
+            ranks >= u64::from(spec.nodes)
+        };
+        let mut firsts: Vec<&Kind> = granted.chain(others).filter(|kind| suits(kind)).collect();
+        firsts.dedup();
+        let fallback = family(firsts.first()?);
+        let kinds = firsts.into_iter().map(family).find(holds_all_ranks).unwrap_or(fallback);
+        let resource = &kinds.first()?.wanted.resource;
+        let pinned =
+            !wish.gpu.is_empty() || all.iter().any(|k| k.wanted.resource == *resource && !kinds.contains(k));
+        Some((kinds, pinned))
+    }
+
+    /// The usage of every slot before any pod is counted.
+    fn unused(&self, ours: impl Fn(AttemptKey, &str) -> bool) -> Vec<Usage> {
+        let of = |slot: &Slot| {
+            let mut usage = Usage { free: slot.total, held: Free::default(), pods_left: slot.pods };
+            for holder in &slot.claimed {
+                let mine = holder.as_ref().is_some_and(|(key, mark)| ours(*key, mark));
+                usage.take(Free { gpus: 1, ..Free::default() }, 0, mine);
+            }
+            usage
+        };
+        self.slots.iter().map(of).collect()
+    }
+
+    /// The slots of a node, with their positions.
+    fn slots_on(&self, node: &str) -> impl Iterator<Item = (usize, &Slot)> {
+        self.index.get(node).into_iter().flatten().filter_map(|at| Some((*at, self.slots.get(*at)?)))
+    }
+
+    /// Counts a pod on a node. `own` is the slot on which the core has it, if it is one of ours.
+    fn count(&self, usage: &mut [Usage], node: &str, pod: &Load, own: Option<usize>) {
+        for (at, slot) in self.slots_on(node) {
+            if let Some(usage) = usage.get_mut(at) {
+                usage.take(slot.needs_of(pod), 1, own == Some(at));
+            }
+        }
+    }
+
     /// The state of the cluster. `ours` says whether an attempt with this mark is this peer's and alive.
     ///
-    /// A pod of somebody else that waits counts as used where it would fit now, since the scheduler is about to put
-    /// it there; what fits nowhere is a queue that nobody here can stand behind.
+    /// Somebody else's pod that the scheduler has not looked at yet counts as used where it would fit. One that the
+    /// scheduler could not place takes nothing.
     pub fn state<'a>(
         &self,
         pods: impl IntoIterator<Item = &'a Load>,
         ours: impl Fn(AttemptKey, &str) -> bool,
     ) -> ClusterState {
-        let mut held = vec![Free::default(); self.total.len()];
-        let mut free = self.total.clone();
+        let mut usage = self.unused(&ours);
         let mut placed: BTreeMap<AttemptKey, BTreeMap<u32, u32>> = BTreeMap::new();
-        let mut waiting = Vec::new();
+        let mut imminent = Vec::new();
         for pod in pods.into_iter().filter(|p| !p.over) {
-            let mine = pod.ours.as_ref().filter(|(key, mark, _)| ours(*key, mark));
-            let at = pod.node.as_ref().and_then(|n| self.index.get(n)).copied();
-            match (mine, at, &pod.node) {
-                (Some((key, _, rank)), Some(node), _) => {
-                    placed.entry(*key).or_default().insert(*rank, node);
-                    take(&mut free, node, pod.needs);
-                }
-                (None, Some(node), _) => {
-                    take(&mut free, node, pod.needs);
-                    if let Some(h) = held.get_mut(node as usize) {
-                        *h = h.plus(pod.needs);
+            match (pod.ours.as_ref().filter(|(key, mark, _)| ours(*key, mark)), &pod.node) {
+                (Some((key, _, rank)), Some(node)) => {
+                    let has_its_gpus = |slot: &Slot| {
+                        slot.gpus_of(pod) > 0
+                            || slot.claimed.iter().flatten().any(|(holder, _)| holder == key)
+                    };
+                    let own =
+                        self.slots_on(node).min_by_key(|(_, slot)| !has_its_gpus(slot)).map(|(at, _)| at);
+                    if let Some(at) = own {
+                        placed.entry(*key).or_default().insert(*rank, narrow(at));
                     }
+                    self.count(&mut usage, node, pod, own);
                 }
-                (None, None, None) if !pod.gated => waiting.push(pod.needs),
+                (None, Some(node)) => self.count(&mut usage, node, pod, None),
+                (None, None) if pod.imminent => imminent.push(pod),
                 _ => {}
             }
         }
-        for needs in waiting {
-            let fits = free.iter().position(|f| f.minus(needs).is_some());
-            if let Some(node) = fits.and_then(|n| u32::try_from(n).ok()) {
-                take(&mut free, node, needs);
-                if let Some(h) = held.get_mut(node as usize) {
-                    *h = h.plus(needs);
-                }
+        for pod in imminent.into_iter().take(IMMINENT_MAX) {
+            let fits = |slot: &Slot, usage: &Usage| {
+                (pod.gpus.is_empty() || slot.gpus_of(pod) > 0) && usage.has_room(slot.needs_of(pod))
+            };
+            let found =
+                self.slots.iter().zip(&usage).find(|(slot, usage)| fits(slot, usage)).map(|(slot, _)| slot);
+            if let Some(slot) = found {
+                self.count(&mut usage, &slot.node, pod, None);
             }
         }
-        let others = held.iter().enumerate().filter(|(_, h)| **h != Free::default()).map(|(node, h)| Held {
-            node: u32::try_from(node).unwrap_or(u32::MAX),
-            gpus: u32::try_from(h.gpus).unwrap_or(u32::MAX),
+        // A node that takes no more pods has nothing free.
+        let held = usage.iter().map(|u| if u.pods_left == 0 { u.held.plus(u.free) } else { u.held });
+        let others = held.enumerate().filter(|(_, h)| *h != Free::default()).map(|(node, h)| Held {
+            node: narrow(node),
+            gpus: narrow(h.gpus),
             cpus: MilliCpu(h.cpus),
             memory: Bytes(h.memory),
         });
@@ -362,26 +359,36 @@ impl NodeMap {
         cpus: MilliCpu,
         memory: Bytes,
     ) -> bool {
-        let mut free = self.total.clone();
+        self.fits_on(&[], pods, count, (gpus, cpus, memory))
+    }
+
+    /// The same, on GPUs of these models only. An empty list allows all.
+    pub(super) fn fits_on<'a>(
+        &self,
+        models: &[String],
+        pods: impl IntoIterator<Item = &'a Load>,
+        count: u32,
+        (gpus, cpus, memory): (u32, MilliCpu, Bytes),
+    ) -> bool {
+        let mut usage = self.unused(|_, _| false);
         for pod in pods.into_iter().filter(|p| !p.over) {
-            if let Some(node) = pod.node.as_ref().and_then(|n| self.index.get(n)) {
-                take(&mut free, *node, pod.needs);
-            }
+            self.count(&mut usage, pod.node.as_deref().unwrap_or_default(), pod, None);
         }
         let one = Free { gpus: u64::from(gpus), cpus: cpus.0, memory: memory.0 };
         let mut left = count;
-        for node in &mut free {
-            while left > 0
-                && let Some(rest) = node.minus(one)
-            {
-                *node = rest;
+        for (at, slot) in self.slots.iter().enumerate() {
+            let suits =
+                models.is_empty() || slot.kind.as_ref().is_some_and(|kind| models.contains(&kind.model));
+            while suits && left > 0 && usage.get(at).is_some_and(|usage| usage.has_room(one)) {
                 left -= 1;
-                if one == Free::default() {
-                    break;
+                for (sibling, _) in self.slots_on(&slot.node) {
+                    if let Some(usage) = usage.get_mut(sibling) {
+                        usage.take(if sibling == at { one } else { Free { gpus: 0, ..one } }, 1, true);
+                    }
                 }
             }
         }
-        left == 0 || (one == Free::default() && !free.is_empty())
+        left == 0
     }
 
     /// What is told of nodes that may not be used.
@@ -398,13 +405,26 @@ impl NodeMap {
     }
 }
 
-fn take(free: &mut [Free], node: u32, needs: Free) {
-    if let Some(f) = free.get_mut(node as usize) {
-        *f = Free {
-            gpus: f.gpus.saturating_sub(needs.gpus),
-            cpus: f.cpus.saturating_sub(needs.cpus),
-            memory: f.memory.saturating_sub(needs.memory),
-        };
+fn narrow(number: impl TryInto<u32>) -> u32 {
+    number.try_into().unwrap_or(u32::MAX)
+}
+
+fn slots_of(node: &Node, rules: &Rules, devices: Vec<Offer>) -> Vec<Slot> {
+    let has = |name: &str| node.status.allocatable.get(name).and_then(|q| milli(q)).unwrap_or(0);
+    let cpus = u64::try_from(has("cpu")).unwrap_or(0);
+    let memory = u64::try_from(has("memory") / 1_000).unwrap_or(0) / MEMORY_STEP * MEMORY_STEP;
+    let slot = |kind, gpus: u32, claimed| Slot {
+        node: node.metadata.name.clone(),
+        kind,
+        total: Free { gpus: u64::from(gpus), cpus, memory },
+        pods: node.status.allocatable.get("pods").map_or(u64::MAX, |pods| units(pods)),
+        claimed,
+    };
+    let plugins = gpus::offered(node, rules);
+    match (plugins.is_empty(), devices.is_empty()) {
+        (false, _) => plugins.into_iter().map(|(kind, count)| slot(Some(kind), count, Vec::new())).collect(),
+        (true, false) => devices.into_iter().map(|o| slot(Some(o.kind), o.count, o.claimed)).collect(),
+        (true, true) => vec![slot(None, 0, Vec::new())],
     }
 }
 
@@ -428,3 +448,7 @@ pub fn images<'a>(nodes: impl IntoIterator<Item = &'a Node>, map: &NodeMap) -> V
 #[cfg(test)]
 #[path = "nodes_tests.rs"]
 mod tests;
+
+#[cfg(test)]
+#[path = "capacity_tests.rs"]
+mod capacity_tests;

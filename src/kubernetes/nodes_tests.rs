@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use starling_base::{Epoch, JobId};
 
+use super::super::objects::Pod;
 use super::*;
 
 fn node(name: &str, gpus: Option<(&str, &str, &str)>, more: Value) -> Node {

@@ -103,6 +103,10 @@ object!(
         overhead: BTreeMap<String, String>,
         /// It is not to be scheduled yet.
         scheduling_gates: Vec<serde_json::Value>,
+        /// Who places it.
+        scheduler_name: String,
+        /// Pod-level requests and limits, which replace the sum of its containers'.
+        resources: Needs,
     }
 );
 object!(
@@ -137,6 +141,8 @@ object!(
         /// Its address.
         #[serde(rename = "podIP")]
         pod_ip: String,
+        /// The node on which other pods are being preempted for it.
+        nominated_node_name: String,
         /// Conditions.
         conditions: Vec<Condition>,
         /// Containers.
@@ -265,6 +271,98 @@ object!(
         name: String,
     }
 );
+object!(
+    /// Devices that a DRA driver publishes.
+    ResourceSlice {
+        /// Who it is.
+        metadata: Meta,
+        /// The devices.
+        spec: SliceSpec,
+    }
+);
+object!(
+    /// Of a ResourceSlice's spec.
+    SliceSpec {
+        /// The driver's name.
+        driver: String,
+        /// The node, if the devices are local to one.
+        node_name: String,
+        /// The pool that it is part of.
+        pool: Pool,
+        /// Devices.
+        devices: Vec<Device>,
+    }
+);
+object!(
+    /// A set of ResourceSlices.
+    Pool {
+        /// Name.
+        name: String,
+        /// Slices of an older generation are obsolete.
+        generation: i64,
+    }
+);
+object!(
+    /// One device of a ResourceSlice.
+    Device {
+        /// Its name in the pool.
+        name: String,
+        /// Attributes.
+        attributes: BTreeMap<String, Attribute>,
+        /// Who may not use it.
+        taints: Vec<Taint>,
+    }
+);
+object!(
+    /// An attribute of a device.
+    Attribute {
+        /// Its value, if that is a string.
+        string: String,
+    }
+);
+object!(
+    /// A request for devices.
+    ResourceClaim {
+        /// Who it is.
+        metadata: Meta,
+        /// How it stands.
+        status: ClaimStatus,
+    }
+);
+object!(
+    /// Of a ResourceClaim's status.
+    ClaimStatus {
+        /// What it was given.
+        allocation: Allocation,
+    }
+);
+object!(
+    /// What a ResourceClaim was given.
+    Allocation {
+        /// Devices.
+        devices: AllocatedDevices,
+    }
+);
+object!(
+    /// The devices of an allocation.
+    AllocatedDevices {
+        /// One for each device.
+        results: Vec<AllocatedDevice>,
+    }
+);
+object!(
+    /// One allocated device.
+    AllocatedDevice {
+        /// Its driver.
+        driver: String,
+        /// Its pool.
+        pool: String,
+        /// Its name.
+        device: String,
+        /// It is only monitored, and others can still have it.
+        admin_access: bool,
+    }
+);
 
 impl Job {
     /// A condition that holds.
@@ -289,7 +387,7 @@ pub trait Object: serde::de::DeserializeOwned + Clone + Send + Sync + 'static {
 macro_rules! has_meta {
     ($($name:ident),*) => { $(impl Object for $name { fn meta(&self) -> &Meta { &self.metadata } })* };
 }
-has_meta!(Job, Pod, Node, Event);
+has_meta!(Job, Pod, Node, Event, ResourceSlice, ResourceClaim);
 
 /// A quantity in thousandths: `250m`, `4`, `1.5`, `16Gi`, `2e3`. None where it is none.
 pub fn milli(text: &str) -> Option<u128> {

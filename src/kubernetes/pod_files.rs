@@ -20,6 +20,7 @@ use starling_spool::{RANKS_VARIABLE, Settings, Spool};
 
 use super::KubernetesConfig;
 use super::make::{FOLDER, SECRET};
+use super::manifest::push;
 
 /// Where the job's container mounts datasets.
 const MOUNTS: &str = "/starling-data";
@@ -146,10 +147,6 @@ pub(super) fn extend(pod: &mut Value, start: &StartCommand, config: &KubernetesC
         });
         push(&mut pod["initContainers"], filler);
     }
-}
-
-fn push(list: &mut Value, item: Value) {
-    list.as_array_mut().into_iter().for_each(|list| list.push(item.clone()));
 }
 
 /// What is known to go into the pod's `emptyDir`.

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::api::{Api, ApiError};
+use super::dra::{self, Devices};
 use super::ends::{Made, Sight};
 use super::feed::{Feed, Mirror, jittered};
 use super::follow::{Follower, Source};
@@ -20,7 +21,8 @@ use super::keeper::{Act, Keeper, Seen};
 use super::nodes::{Load, NodeMap};
 use super::objects::{Event, Job, Meta, Node, Pod};
 use super::pods::{PodView, Trouble};
-use super::{make, names};
+use super::secret_name::{secret_of, set_secret};
+use super::{admission, make, manifest, names};
 
 /// Without an answer for so long, nothing new is taken.
 const UNKNOWN_AFTER: Span = Span::secs(10);
@@ -39,8 +41,9 @@ pub(super) struct Watch {
     pub(super) keeper: Arc<Keeper>,
     pub(super) api: Arc<Api>,
     tasks: TaskTracker,
-    stop: CancellationToken,
+    pub(super) stop: CancellationToken,
     wake: broadcast::Sender<AttemptKey>,
+    pub(super) devices: Arc<Devices>,
     pub(super) nodes: Arc<Mirror<Node>>,
     pods: Arc<Mirror<PodRow>>,
     jobs: Arc<Mirror<Job>>,
@@ -63,6 +66,7 @@ impl Watch {
             tasks,
             stop,
             wake,
+            devices: Arc::default(),
             nodes: Arc::default(),
             pods: Arc::default(),
             jobs: Arc::default(),
@@ -135,6 +139,7 @@ impl Watch {
             }),
         };
         self.tasks.spawn(events.run(api, stop));
+        self.tasks.spawn(self.clone().watch_devices());
     }
 
     /// Reads what was seen, passes events on and carries out what the book wants.
@@ -221,14 +226,20 @@ impl Watch {
             let keeper = self.keeper.clone();
             async move { tokio::task::spawn_blocking(move || keeper.may_release(key)).await.unwrap_or(false) }
         };
+        let mut wanted = kept.job.clone();
+        let template = &mut wanted["spec"]["template"];
+        admission::adapt(&self.api, &self.namespace(key)?, template, self.keeper.config.default_memory).await;
+        if let Some(text) = manifest::warnings(&template["spec"]).filter(|_| !kept.guarded) {
+            // No guard writes them to the job's log.
+            self.keeper.out.say(BackendEvent::Note { key, text: text.replace('\n', "; ") });
+        }
         // Somebody else lets pods come, as soon as it is there.
         if kept.queued && !may_release().await {
             return Ok(Made::Unknown("it was stopped meanwhile".into()));
         }
-        let mut wanted = kept.job.clone();
         // One name per Job, so that a Secret that goes with an earlier Job is not taken for this one's.
         let own = format!("{name}-{:08x}", rand::random::<u32>());
-        set_secret(&mut wanted, &own);
+        set_secret(&mut wanted, &name, &own);
         let (meta, secret) = match self.api.create(&jobs, &wanted).await {
             Ok(meta) => (meta, own),
             Err(ApiError::Conflict(_)) => {
@@ -240,15 +251,22 @@ impl Watch {
                 if there.metadata.deletion_timestamp.is_some() {
                     return Ok(Made::There(there.metadata.uid, false));
                 }
-                let secret = secret_of(&there.rest).unwrap_or(own);
+                let secret = secret_of(there.rest, &name).unwrap_or(own);
                 (there.metadata, secret)
             }
             Err(other) => return Err(other),
         };
+        let mut object = make::secret(key, &kept, &self.keeper.labels(key, &kept.mark), &meta.uid);
+        object["metadata"]["name"] = secret.into();
         if !kept.files.is_empty() {
-            let mut object = make::secret(key, &kept, &self.keeper.labels(key, &kept.mark), &meta.uid);
-            object["metadata"]["name"] = secret.into();
             already(self.api.create(&self.folder(key, "api/v1", "secrets")?, &object).await)?;
+        }
+        if let Some(request) = &kept.claim {
+            let (folder, claim) = (
+                self.folder(key, dra::GROUP, "resourceclaimtemplates")?,
+                dra::claim_template(&object["metadata"], request),
+            );
+            already(self.api.create(&folder, &claim).await)?;
         }
         if let Some((group, made)) = &kept.group {
             let object = make::group(key, made, &meta.uid);
@@ -353,7 +371,7 @@ impl Watch {
     }
 
     fn fresh(&self) -> bool {
-        self.nodes.fresh(FRESH) && self.pods.fresh(FRESH) && self.jobs.fresh(FRESH)
+        self.nodes.fresh(FRESH) && self.pods.fresh(FRESH) && self.jobs.fresh(FRESH) && self.devices.settled()
     }
 
     /// Whether a pod is known to have ended, to be gone, or to have lost its node.
@@ -372,8 +390,9 @@ impl Watch {
 
     fn state(&self) -> (ClusterState, NodesNews) {
         let (map, news) = {
-            let nodes = self.nodes.read();
-            let map = NodeMap::new(nodes.values(), &self.keeper.config.rules);
+            let rules = &self.keeper.config.rules;
+            let (devices, nodes) = (self.devices.offers(rules), self.nodes.read());
+            let map = NodeMap::with_devices(nodes.values(), rules, devices);
             let news = NodesNews {
                 images: super::nodes::images(nodes.values(), &map),
                 out: map.out(),
@@ -424,48 +443,5 @@ struct Written {
 impl super::objects::Object for Written {
     fn meta(&self) -> &Meta {
         &self.metadata
-    }
-}
-
-/// Where a Job names its Secret: among its volumes, or for the environment of its containers.
-fn secret_of(job: &serde_json::Map<String, Value>) -> Option<String> {
-    let pod = &job.get("spec")?["template"]["spec"];
-    let all = |list: &Value| list.as_array().cloned().unwrap_or_default();
-    let volume =
-        all(&pod["volumes"]).iter().find_map(|v| v["secret"]["secretName"].as_str().map(str::to_owned));
-    let froms = all(&pod["containers"]).into_iter().flat_map(|c| all(&c["envFrom"]));
-    volume.or_else(|| froms.into_iter().find_map(|f| f["secretRef"]["name"].as_str().map(str::to_owned)))
-}
-
-fn set_secret(job: &mut Value, name: &str) {
-    fn all<'a>(of: &'a mut Value, list: &str) -> impl Iterator<Item = &'a mut Value> {
-        of.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
-    }
-    let pod = &mut job["spec"]["template"]["spec"];
-    for volume in all(pod, "volumes").filter(|v| v["secret"].is_object()) {
-        volume["secret"]["secretName"] = name.into();
-    }
-    for from in all(pod, "containers").flat_map(|c| all(c, "envFrom")) {
-        from["secretRef"]["name"] = name.into();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_jobs_secret_is_found_where_it_is_set() {
-        let guarded = json!({ "volumes": [{ "emptyDir": {} }, { "secret": { "secretName": "x" } }] });
-        let plain =
-            json!({ "containers": [{ "name": "main", "envFrom": [{ "secretRef": { "name": "x" } }] }] });
-        for pod in [guarded, plain] {
-            let mut job = json!({ "spec": { "template": { "spec": pod } } });
-            set_secret(&mut job, "own");
-            let fields = job.as_object().cloned().unwrap_or_default();
-            assert_eq!(secret_of(&fields).as_deref(), Some("own"), "{job}");
-        }
     }
 }

@@ -116,7 +116,8 @@ impl Lines {
         struct Line {
             #[serde(rename = "type")]
             kind: String,
-            object: Value,
+            /// Most of an object is not needed, so no tree is built of it.
+            object: Box<serde_json::value::RawValue>,
         }
         loop {
             // A line of which only a part ever comes is silence, too, however often parts come.
@@ -126,9 +127,9 @@ impl Lines {
                 continue;
             }
             let line: Line = Api::parse(&text)?;
-            let object = line.object;
-            let read = |object: Value| -> Result<Box<T>, ApiError> {
-                let object: T = serde_json::from_value(object).map_err(unknown)?;
+            let object = line.object.get().as_bytes();
+            let read = |object: &[u8]| -> Result<Box<T>, ApiError> {
+                let object: T = Api::parse(object)?;
                 if object.meta().name.is_empty() {
                     Err(unknown("an object without a name"))
                 } else {
@@ -139,11 +140,14 @@ impl Lines {
                 "ADDED" | "MODIFIED" => Ok(Some(Change::Put(read(object)?))),
                 "DELETED" => Ok(Some(Change::Gone(read(object)?))),
                 "BOOKMARK" => {
+                    let object: Value = Api::parse(object)?;
                     let version = object["metadata"]["resourceVersion"].as_str().unwrap_or_default();
                     Ok(Some(Change::Version(version.to_owned())))
                 }
-                _ if object["code"] == 410 => Err(ApiError::Gone),
-                _ => Err(unknown(format!("a watch ended: {}", object["message"]))),
+                _ => match Api::parse::<Value>(object)? {
+                    status if status["code"] == 410 => Err(ApiError::Gone),
+                    status => Err(unknown(format!("a watch ended: {}", status["message"]))),
+                },
             };
         }
     }

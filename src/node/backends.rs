@@ -13,7 +13,7 @@ use starling_base::address::Address;
 use starling_base::{Bytes, PeerName};
 use starling_kubernetes::api::Access;
 use starling_kubernetes::nodes::Rules;
-use starling_kubernetes::{KubernetesBackend, KubernetesConfig};
+use starling_kubernetes::{KubernetesBackend, KubernetesConfig, PodTemplate};
 use starling_model::config::{BackendKind, S3Credentials};
 use starling_model::gpu;
 use starling_model::report::Item;
@@ -142,6 +142,15 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     (config.runtime_class, config.service_account) =
         (wish.runtime_class.clone(), wish.service_account.clone());
     config.tenants.clone_from(&wish.tenants);
+    for (key, file, template) in [
+        ("pod_template", &wish.pod_template, &mut config.pod_template),
+        ("gpu_pod_template", &wish.gpu_pod_template, &mut config.gpu_pod_template),
+    ] {
+        let Some(file) = file else { continue };
+        let unusable = |why: String| anyhow::anyhow!("kubernetes.{key}, {}: {why}", file.display());
+        *template = PodTemplate::read(file).map_err(unusable)?;
+    }
+    (config.volumes, config.default_memory) = (wish.volumes.clone(), wish.default_memory);
     config.pull_secrets.clone_from(&wish.pull_secrets);
     config.rules = Rules {
         selector: wish.node_selector.clone(),

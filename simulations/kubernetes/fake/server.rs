@@ -178,6 +178,7 @@ impl Server {
             (Method::GET, true) => self.list(&target, &query),
             (Method::GET, false) if target.sub == "log" => self.log(&target, &query).await,
             (Method::GET, false) => self.get(&target),
+            (Method::POST, true) if query.contains_key("dryRun") => answer(201, &json!({})),
             (Method::POST, true) => self.create(target, &body),
             (Method::PATCH, false) => self.patch(&target, &body),
             (Method::DELETE, false) => self.delete(&target, &body, &query),

@@ -1,0 +1,232 @@
+//! What Starling costs on Kubernetes: the time from submission to start against a plain Job, and the peer's memory and
+//! CPU beside many pods of others.
+//!
+//! `cargo bench --bench kubernetes -- [--starts N] [--pods N] [--changes PER_SECOND] [--seconds S] [--json]`. It starts
+//! a real cluster as simulations/kubernetes does, which needs root; otherwise it says so in one line.
+#![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
+
+#[allow(dead_code, reason = "shared with the tests, which use more of it")]
+#[path = "../simulations/kubernetes/cluster.rs"]
+mod cluster;
+#[allow(dead_code, reason = "shared with the tests, which use more of it")]
+#[path = "../simulations/system/harness.rs"]
+mod harness;
+mod ground {
+    pub const NAMESPACE: &str = "starling";
+}
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, ExitCode, Stdio};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use harness::{get, submit, succeeded, until};
+use serde_json::{Value, json};
+
+const IMAGE: &str = "localhost/busybox:1";
+const GUARD: &str = "guard_image = \"localhost/starling:1\"";
+const FOREIGN: &str = "/api/v1/namespaces/default/pods";
+const PODS_PER_NODE: u64 = 50;
+
+fn has(flag: &str) -> bool {
+    std::env::args().any(|arg| arg == flag)
+}
+
+fn option(name: &str, default: u64) -> u64 {
+    std::env::args().skip_while(|arg| arg != name).nth(1).and_then(|v| v.parse().ok()).unwrap_or(default)
+}
+
+struct Admin {
+    runtime: tokio::runtime::Runtime,
+    client: kube::Client,
+}
+
+impl Admin {
+    fn new() -> Self {
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        let client = runtime.block_on(kube::Client::try_default()).expect("a client");
+        Self { runtime, client }
+    }
+
+    /// Sends requests, sixteen at a time.
+    fn send(&self, method: &str, requests: impl IntoIterator<Item = (String, Value)>) {
+        let kind = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+        let one = |(path, body): (String, Value)| async move {
+            let request = hyper::Request::builder().method(method).uri(path).header("content-type", kind);
+            let request = request.body(body.to_string().into_bytes()).expect("a request");
+            self.client.request_text(request).await.expect("accepted");
+        };
+        self.runtime.block_on(futures::stream::iter(requests).for_each_concurrent(16, one));
+    }
+}
+
+/// A peer, which is killed when it is dropped.
+struct Peer {
+    child: Child,
+    state: PathBuf,
+}
+
+impl Peer {
+    fn start(name: &str, settings: &str) -> Self {
+        let state = cluster::folder().join(name);
+        let config = state.with_extension("toml");
+        let text = format!(
+            "name = \"{name}\"\nlisten = \"127.0.0.1:0\"\nbackend = \"kubernetes\"\n[api]\nlisten = \"off\"\n[kubernetes]\n\
+             namespace = \"starling\"\nimage = \"{IMAGE}\"\nguard_host = \"10.77.0.1\"\n{settings}\n"
+        );
+        fs::write(&config, text).expect("a configuration");
+        let mut up = harness::command();
+        up.arg("up").arg("--config").arg(config).arg("--state").arg(&state).env("no_proxy", "10.77.0.1");
+        let child = up.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the binary starts");
+        let peer = Self { child, state };
+        until("the peer answers", || get(&peer.state, "/v1/peer"));
+        peer
+    }
+
+    fn cpu_seconds(&self) -> f64 {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id())).expect("it runs");
+        let fields = stat.rsplit(") ").next().expect("fields").split(' ');
+        fields.skip(11).take(2).map(|ticks| ticks.parse::<f64>().expect("ticks") / 100.0).sum()
+    }
+
+    fn peak_megabytes(&self) -> f64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("it runs");
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a peak");
+        line.trim_end_matches("kB").trim().parse::<f64>().expect("a number") * 1_024.0 / 1e6
+    }
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Milliseconds from before `submit` until the script that it is given has run.
+fn start_ms<T>(file: &Path, submit: impl FnOnce(&str) -> T) -> (f64, T) {
+    let begun = Instant::now();
+    let submitted = submit(&format!("touch {}", file.display()));
+    while !file.exists() {
+        assert!(begun.elapsed() < Duration::from_secs(120), "{} did not start", file.display());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    (begun.elapsed().as_secs_f64() * 1e3, submitted)
+}
+
+/// Median times of a plain Job, a job without a supervisor, and one with it. They take turns.
+fn starts(admin: &Admin) -> Vec<f64> {
+    let peers = [(Peer::start("bare", ""), "never"), (Peer::start("guarded", GUARD), "1h")];
+    let mut times = [Vec::new(), Vec::new(), Vec::new()];
+    let file = |kind: usize, n: u64| cluster::folder().join(format!("shared/{kind}-{n}"));
+    for n in 0..option("--starts", 15).max(1) {
+        let plain = |script: &str| {
+            let container = json!({ "name": "main", "image": IMAGE, "command": ["sh", "-c", script],
+                "resources": { "requests": { "cpu": "500m" } } });
+            let job = json!({ "metadata": { "name": format!("plain-{n}") },
+                "spec": { "template": { "spec": { "restartPolicy": "Never", "containers": [container] } } } });
+            admin.send("POST", [("/apis/batch/v1/namespaces/starling/jobs".to_owned(), job)]);
+        };
+        times[0].push(start_ms(&file(0, n), plain).0);
+        cluster::kubectl(&["wait", "--for=condition=Complete", "--timeout=60s", &format!("job/plain-{n}")])
+            .expect("it ends");
+        for (kind, (peer, grace)) in (1..).zip(&peers) {
+            let spec = |script: &str| {
+                format!("resources: {{cpus: 0.5}}\non_lost_contact: {{grace: {grace}}}\nrun: {script}\n")
+            };
+            let (ms, id) = start_ms(&file(kind, n), |script| submit(&peer.state, &spec(script)));
+            times[kind].push(ms);
+            succeeded(&peer.state, &id);
+        }
+    }
+    times.iter_mut().for_each(|all| all.sort_by(f64::total_cmp));
+    times.iter().map(|all| all[all.len() / 2]).collect()
+}
+
+/// A pod of about 6 kB, as a Deployment's pod is, on a node without a kubelet.
+fn foreign_pod(n: u64) -> Value {
+    let env: Vec<Value> =
+        (0..25).map(|i| json!({ "name": format!("SETTING_{i}"), "value": "x".repeat(40) })).collect();
+    let labels =
+        json!({ "app": format!("service-{}", n / 20), "team": "others", "pod-template-hash": "7d9c6b5f8" });
+    json!({
+        "metadata": { "name": format!("p{n}"), "labels": labels, "annotations": { "description": "y".repeat(1_000) } },
+        "spec": { "nodeName": format!("far{}", n / PODS_PER_NODE), "containers": [{ "name": "main", "image": IMAGE, "env": env,
+            "resources": { "requests": { "cpu": "100m", "memory": "256Mi" },
+                "limits": { "nvidia.com/gpu": u64::from(n.is_multiple_of(PODS_PER_NODE)) } } }] },
+    })
+}
+
+/// The peer's peak memory in MB, from its start on, and its share of a core in percent while pods change.
+fn beside_foreign_pods(admin: &Admin, pods: u64) -> (f64, f64) {
+    // They would evict the pods of nodes that never report.
+    cluster::control("stop", &["controllers"]);
+    let nodes = pods.div_ceil(PODS_PER_NODE);
+    let node = |n: u64| {
+        let has = json!({ "cpu": "64", "memory": "512Gi", "pods": "110", "nvidia.com/gpu": "8" });
+        let image = |i: u32| json!({ "names": [format!("registry.example.com/team/image-{i}:1")], "sizeBytes": 1 << 30 });
+        let images: Vec<Value> = (0..50).map(image).collect();
+        let status = json!({ "capacity": has, "allocatable": has, "images": images, "conditions": [{ "type": "Ready", "status": "True" }] });
+        let metadata =
+            json!({ "name": format!("far{n}"), "labels": { "nvidia.com/gpu.product": "NVIDIA-H200" } });
+        ("/api/v1/nodes".to_owned(), json!({ "metadata": metadata, "status": status }))
+    };
+    admin.send("POST", (0..nodes).map(node));
+    admin.send(
+        "PATCH",
+        (0..nodes).map(|n| (format!("/api/v1/nodes/far{n}"), json!({ "spec": { "taints": null } }))),
+    );
+    admin.send("POST", (0..pods).map(|n| (FOREIGN.to_owned(), foreign_pod(n))));
+
+    let peer = Peer::start("beside", GUARD);
+    until("the peer has counted every node's GPU pod", || {
+        let free = get(&peer.state, "/v1/clusters")?["clusters"][0]["gpus"]["H200"]["free"].clone();
+        if free == 7 * nodes { Ok(()) } else { Err(format!("{free} are free")) }
+    });
+    let (begun, before, changes) = (Instant::now(), peer.cpu_seconds(), option("--changes", 10));
+    for second in 0..option("--seconds", 60).max(1) {
+        let patch = json!({ "metadata": { "labels": { "changed": second.to_string() } } });
+        admin.send(
+            "PATCH",
+            (0..changes).map(|n| (format!("{FOREIGN}/p{}", (second * changes + n) % pods), patch.clone())),
+        );
+        std::thread::sleep(Duration::from_secs(second + 1).saturating_sub(begun.elapsed()));
+    }
+    (peer.peak_megabytes(), 100.0 * (peer.cpu_seconds() - before) / begun.elapsed().as_secs_f64())
+}
+
+fn measure() {
+    let admin = Admin::new();
+    let (times, pods) = (starts(&admin), option("--pods", 10_000).max(1));
+    let (megabytes, percent) = beside_foreign_pods(&admin, pods);
+    if has("--json") {
+        let starts =
+            json!({ "plain_job": times[0], "without_supervisor": times[1], "with_supervisor": times[2] });
+        return println!(
+            "{}",
+            json!({ "start_ms": starts, "pods": pods, "peak_mb": megabytes, "cpu_percent": percent })
+        );
+    }
+    for (what, ms) in
+        ["a plain Job", "a job without a supervisor", "a job with a supervisor"].iter().zip(&times)
+    {
+        println!("median start of {what}: {ms:.0} ms ({:+.0} %)", 100.0 * (ms / times[0] - 1.0));
+    }
+    println!("beside {pods} pods: at most {megabytes:.0} MB, and {percent:.1} % of a core");
+}
+
+fn main() -> ExitCode {
+    if has("--inside") {
+        measure();
+        return ExitCode::SUCCESS;
+    }
+    if let Err(why) = cluster::check() {
+        println!("not measured: {}", why.trim());
+        return ExitCode::SUCCESS;
+    }
+    let cluster = cluster::Cluster::start().expect("a cluster");
+    let mut inside = cluster.command(&std::env::current_exe().expect("this program"));
+    let ended = inside.args(std::env::args().skip(1)).arg("--inside").status().expect("this program starts");
+    if ended.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
