@@ -44,10 +44,10 @@ pub fn images_run_through_apptainer(ground: &mut Ground) {
     chown(&folder, Some(1), None).expect("it belongs to daemon");
     let launch = format!(
         "mount --bind {STARLING} {0}/starling && exec setpriv --reuid daemon --regid daemon --init-groups \
-         env -i PATH=\"$PATH\" APPTAINER_UNSQUASH=1 APPTAINER_CACHEDIR={0}/cache {0}/starling \"$@\"",
+         env -i PATH=\"$PATH:$(dirname {apptainer})\" APPTAINER_UNSQUASH=1 APPTAINER_CACHEDIR={0}/cache {0}/starling \"$@\"",
         folder.display()
     );
-    let more = format!("apptainer = '{apptainer}'\n[registries]\nplain_http = ['{}']\n", registry.address);
+    let more = format!("[registries]\nplain_http = ['{}']\n", registry.address);
     let program = ["unshare", "--mount", "sh", "-c", &launch, "-"];
     let peer = Peer::start_by(&program, &folder, "gamma", &slurm(&ground.a.conf(), &more), None);
     let state = &peer.state;
