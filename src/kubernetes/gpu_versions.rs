@@ -27,7 +27,8 @@ mod tests {
     #[test]
     fn both_generations_of_labels_are_read() {
         let read = |labels: &[(&str, &str)]| {
-            let labels = labels.iter().map(|(key, value)| (format!("nvidia.com/cuda.{key}"), (*value).to_owned()));
+            let labels =
+                labels.iter().map(|(key, value)| (format!("nvidia.com/cuda.{key}"), (*value).to_owned()));
             of_labels(&labels.collect())
         };
         let expected = Versions { driver: Version::parse("550.120"), cuda: Version::parse("12.4") };

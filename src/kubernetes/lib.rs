@@ -21,6 +21,7 @@ mod ends;
 mod features;
 pub mod feed;
 mod follow;
+mod gpu_versions;
 mod gpus;
 mod inbox;
 mod keeper;
@@ -35,6 +36,7 @@ mod partial;
 mod pod_files;
 pub mod pods;
 mod pull;
+mod racks;
 mod remove;
 mod rewrites;
 mod run;
@@ -114,6 +116,8 @@ pub struct KubernetesConfig {
     pub default_memory: Bytes,
     /// Secrets for their images.
     pub pull_secrets: Vec<String>,
+    /// The node label that names a rack, within which gangs are kept if possible.
+    pub topology_label: Option<String>,
     /// Which nodes.
     pub rules: Rules,
     /// Between two looks.
@@ -166,6 +170,7 @@ impl KubernetesConfig {
             volumes: BTreeMap::new(),
             default_memory: Bytes::gib(4),
             pull_secrets: Vec::new(),
+            topology_label: None,
             rules: Rules::default(),
             interval: Span::secs(2),
             pending_max: Span::secs(3_600),

@@ -80,6 +80,9 @@ pub struct Kept {
     /// The GPU models that its pods may get. Empty means any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<String>,
+    /// Whether its pods work in step, and so should share a rack.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub together: bool,
     /// The request of each pod's ResourceClaim, if its GPUs come through DRA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<Value>,
@@ -179,6 +182,7 @@ pub fn prepare(
         transfers: transfers.clone(),
         namespace: config.namespace_of(&spec.tenant).cloned(),
         models: whole.needs.models.clone(),
+        together: spec.nodes > 1 && spec.communication == starling_model::spec::Communication::Sync,
         claim: whole.needs.claim.clone(),
     };
     let more = |aside: &Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, MilliCpu};
+use starling_model::drivers::{self, Drivers};
 use starling_model::report::{Item, NodesOut};
 use starling_model::{JobSpec, NodeCapacity, gpu};
 use starling_protocol::api::{AttemptKey, ClusterState, Held};
@@ -368,19 +369,32 @@ impl NodeMap {
         models: &[String],
         pods: impl IntoIterator<Item = &'a Load>,
         count: u32,
-        (gpus, cpus, memory): (u32, MilliCpu, Bytes),
+        needs: (u32, MilliCpu, Bytes),
     ) -> bool {
+        self.room(models, pods, count, needs).into_values().map(u64::from).sum::<u64>() >= u64::from(count)
+    }
+
+    /// How many such pods each node could take now, up to `count` for each of its slots.
+    pub(super) fn room<'a>(
+        &self,
+        models: &[String],
+        pods: impl IntoIterator<Item = &'a Load>,
+        count: u32,
+        (gpus, cpus, memory): (u32, MilliCpu, Bytes),
+    ) -> BTreeMap<&str, u32> {
         let mut usage = self.unused(|_, _| false);
         for pod in pods.into_iter().filter(|p| !p.over) {
             self.count(&mut usage, pod.node.as_deref().unwrap_or_default(), pod, None);
         }
         let one = Free { gpus: u64::from(gpus), cpus: cpus.0, memory: memory.0 };
-        let mut left = count;
+        let mut room: BTreeMap<&str, u32> = BTreeMap::new();
         for (at, slot) in self.slots.iter().enumerate() {
+            let mut left = count;
             let suits =
                 models.is_empty() || slot.kind.as_ref().is_some_and(|kind| models.contains(&kind.model));
             while suits && left > 0 && usage.get(at).is_some_and(|usage| usage.has_room(one)) {
                 left -= 1;
+                *room.entry(&slot.node).or_default() += 1;
                 for (sibling, _) in self.slots_on(&slot.node) {
                     if let Some(usage) = usage.get_mut(sibling) {
                         usage.take(if sibling == at { one } else { Free { gpus: 0, ..one } }, 1, true);
@@ -388,7 +402,16 @@ impl NodeMap {
                 }
             }
         }
-        left == 0
+        room
+    }
+
+    /// The oldest driver versions of each GPU model.
+    pub(super) fn drivers<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> Drivers {
+        drivers::by_model(nodes.into_iter().flat_map(|node| {
+            let kinds = self.slots_on(&node.metadata.name).filter_map(|(_, slot)| slot.kind.as_ref());
+            kinds
+                .map(move |kind| (kind.model.as_str(), super::gpu_versions::of_labels(&node.metadata.labels)))
+        }))
     }
 
     /// What is told of nodes that may not be used.

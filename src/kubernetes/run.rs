@@ -22,7 +22,7 @@ use super::nodes::{Load, NodeMap};
 use super::objects::{Event, Job, Meta, Node, Pod};
 use super::pods::{PodView, Trouble};
 use super::secret_name::{secret_of, set_secret};
-use super::{admission, make, manifest, names};
+use super::{admission, make, manifest, names, racks};
 
 /// Without an answer for so long, nothing new is taken.
 const UNKNOWN_AFTER: Span = Span::secs(10);
@@ -228,6 +228,16 @@ impl Watch {
         };
         let mut wanted = kept.job.clone();
         let template = &mut wanted["spec"]["template"];
+        if let Some(label) = self.keeper.config.topology_label.as_ref().filter(|_| kept.together) {
+            let (map, needs) = (self.keeper.map(), (kept.gpus, kept.cpus, kept.memory));
+            let room =
+                map.room(&kept.models, self.pods.read().values().map(|(load, _)| load), kept.parts, needs);
+            racks::prefer(
+                template,
+                label,
+                racks::tightest(self.nodes.read().values(), label, &room, kept.parts),
+            );
+        }
         admission::adapt(&self.api, &self.namespace(key)?, template, self.keeper.config.default_memory).await;
         if let Some(text) = manifest::warnings(&template["spec"]).filter(|_| !kept.guarded) {
             // No guard writes them to the job's log.
@@ -397,7 +407,7 @@ impl Watch {
                 images: super::nodes::images(nodes.values(), &map),
                 out: map.out(),
                 slurm: None,
-                drivers: Default::default(),
+                drivers: map.drivers(nodes.values()),
             };
             (map, news)
         };

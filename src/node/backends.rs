@@ -152,6 +152,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     }
     (config.volumes, config.default_memory) = (wish.volumes.clone(), wish.default_memory);
     config.pull_secrets.clone_from(&wish.pull_secrets);
+    config.topology_label.clone_from(&wish.topology_label);
     config.rules = Rules {
         selector: wish.node_selector.clone(),
         tolerations: wish.tolerations.clone(),
