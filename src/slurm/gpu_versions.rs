@@ -31,7 +31,11 @@ mod tests {
             ("cuda80,cuda,driverless,a100", "", ""),
         ] {
             let found = of_features(&features.split(',').map(str::to_owned).collect::<Vec<_>>());
-            assert_eq!(found, Versions { driver: Version::parse(driver), cuda: Version::parse(cuda) }, "{features}");
+            assert_eq!(
+                found,
+                Versions { driver: Version::parse(driver), cuda: Version::parse(cuda) },
+                "{features}"
+            );
         }
     }
 }

@@ -20,6 +20,7 @@ pub mod commands;
 mod config;
 mod document;
 pub mod driver;
+mod gpu_versions;
 mod gres;
 mod isolation;
 mod keeper;

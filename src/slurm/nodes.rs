@@ -406,7 +406,11 @@ impl NodeMap {
     /// What is told of the nodes beside their capacity.
     pub(super) fn news(&self) -> NodesNews {
         let out = NodesOut::of(self.left_out.iter().map(|(name, why)| (name.as_str(), why.as_str())));
-        NodesNews { images: Vec::new(), out, slurm: self.report.clone(), drivers: Default::default() }
+        let offered = self.index.values().flatten().filter_map(|at| self.slots.get(*at as usize));
+        let drivers = starling_model::drivers::by_model(offered.filter_map(|slot| {
+            Some((slot.model.as_deref()?, super::gpu_versions::of_features(&slot.node.features)))
+        }));
+        NodesNews { images: Vec::new(), out, slurm: self.report.clone(), drivers }
     }
 
     fn none_up(&self) -> String {
