@@ -3,6 +3,9 @@
 //!
 //! `cargo bench --bench slurm -- [--starts N] [--jobs N] [--seconds S] [--json]`. Makes its clusters itself, as
 //! simulations/slurm does; needs root and Slurm's packages, else it says so in one line.
+//!
+//! With `--foreign N` it measures instead a peer's memory and CPU time beside N pending jobs of another user, over
+//! `--seconds` (120).
 #![allow(clippy::disallowed_methods, reason = "measures real time, outside the product")]
 
 #[allow(dead_code, reason = "shared with the tests, which use more of it")]
@@ -22,7 +25,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use harness::{submit, until};
 use peers::{Peer, slurm};
-use sandbox::{Cluster, Munge};
+use sandbox::{Cluster, Munge, Restd};
 
 const NODES: u16 = 4;
 
@@ -97,6 +100,60 @@ fn reads(folder: &Path, seconds: u64) -> f64 {
     (count() - before) as f64 / seconds as f64
 }
 
+/// Seconds of CPU time that a process and the commands that it ran have used.
+fn cpu_seconds(pid: u32) -> f64 {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
+    let fields = stat.rsplit(')').next().expect("its fields").split_whitespace();
+    // utime, stime, cutime and cstime, in hundredths of a second.
+    fields.skip(11).take(4).map(|ticks| ticks.parse::<f64>().expect("a number")).sum::<f64>() / 100.0
+}
+
+fn peak_megabytes(pid: u32) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let kibibytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
+    kibibytes.expect("its peak").parse::<f64>().expect("a number") * 1_024.0 / 1e6
+}
+
+/// What another user's jobs cost a peer with the default interval, through the commands and through slurmrestd alone.
+fn foreign_jobs(root: &Path, munge: &Munge, jobs: u64, seconds: u64) {
+    let cluster = Cluster::start(root, munge, "busy", 1, &format!("MaxJobCount={}", jobs + 100));
+    // The first job takes the node's GPUs, so all others stay pending.
+    let job = ["--uid=nobody", "--gres=gpu:4", "-D", "/", "-o", "/dev/null", "--wrap", "sleep 3600"];
+    for _ in 0..=jobs {
+        assert!(cluster.run("sbatch", &job).status.success(), "Slurm takes the job");
+    }
+    let config = |more: &str| slurm(&cluster.conf(), more).replace("interval = \"500ms\"\n", "");
+    let mut peers = vec![Peer::start(root, "commands", &config(""), None)];
+    let restd = Restd::start(&cluster, root.join("rest.sock"));
+    if let Some(restd) = &restd {
+        let more = format!("rest = \"{}\"\nbin = \"/nonexistent\"\n", restd.address());
+        peers.push(Peer::start(root, "slurmrestd", &config(&more), None));
+    }
+    for peer in &peers {
+        until("the peer has counted the jobs", || {
+            let report = harness::cli(&peer.state, &["clusters", peer.name, "--report"]);
+            if report.code == 0 && report.json()["queued_jobs"] == jobs { Ok(()) } else { Err(report.out) }
+        });
+    }
+    let before: Vec<f64> = peers.iter().map(|peer| cpu_seconds(peer.pid())).collect();
+    std::thread::sleep(Duration::from_secs(seconds));
+    for (peer, before) in peers.iter().zip(before) {
+        let percent = (cpu_seconds(peer.pid()) - before) / seconds as f64 * 100.0;
+        let (way, peak, load) = (peer.name, peak_megabytes(peer.pid()), load());
+        if std::env::args().any(|a| a == "--json") {
+            let out = serde_json::json!({ "way": way, "jobs": jobs, "peak_mb": peak, "cpu_percent": percent, "load": load });
+            println!("{out}");
+        } else {
+            println!(
+                "{jobs} foreign jobs through {way}: peak memory {peak:.0} MB (goal under 200), {percent:.1} % of a core with its commands (goal under 3); load {load}"
+            );
+        }
+    }
+    // Otherwise the next job would start in the place of the one that runs.
+    cluster.run("scontrol", &["update", "PartitionName=main", "State=DOWN"]);
+    cluster.run("scancel", &["--user=nobody", "--state=running"]);
+}
+
 fn main() {
     if let Err(why) = sandbox::installed() {
         println!("not tried: {why}");
@@ -106,6 +163,9 @@ fn main() {
     let folder = tempfile::Builder::new().prefix("starling-slurm-bench.").tempdir().expect("a folder");
     let root = folder.path();
     let munge = Munge::start(root);
+    if let foreign @ 1.. = option("--foreign", 0) {
+        return foreign_jobs(root, &munge, foreign, option("--seconds", 120));
+    }
     let a = Cluster::start(root, &munge, "alpha", NODES, "");
     let b = Cluster::start(root, &munge, "beta", NODES, "");
     let bin = root.join("bin");

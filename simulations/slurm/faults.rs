@@ -31,7 +31,7 @@ impl Proxy {
                  case $mode in\n\
                  fail) echo \"slurm_load: Unable to contact slurm controller (connect failure)\" >&2; exit 1;;\n\
                  cut) {bin}/{name} \"$@\" | head -c 200; exit 0;;\n\
-                 empty) [ {name} = scontrol ] && {{ echo 'broken' >&2; exit 1; }}; echo '{{\"meta\":{{}},\"errors\":[],\"jobs\":[],\"nodes\":[]}}'; exit 0;;\n\
+                 empty) [ {name} = squeue ] && exit 0; [ {name} = scontrol ] && {{ echo 'broken' >&2; exit 1; }}; echo '{{\"meta\":{{}},\"errors\":[],\"jobs\":[],\"nodes\":[]}}'; exit 0;;\n\
                  lose) {bin}/{name} \"$@\" >/dev/null; echo 'Socket timed out on send/recv operation' >&2; exit 1;;\n\
                  slow*) sleep ${{mode#slow }};;\nesac\nexec {bin}/{name} \"$@\"\n",
                 folder.display()
@@ -172,8 +172,8 @@ pub fn reads_do_not_grow_with_the_number_of_jobs(ground: &mut Ground) {
             let before = READS.map(|name| proxy.calls(name));
             let begun = std::time::Instant::now();
             tokio::task::block_in_place(|| proxy.wait_calls("squeue", 15));
-            // 300 ms each, and no more of them than fit into the time.
-            let fit = begun.elapsed().as_millis() / 300 + 2;
+            // 300 ms each, and no more of them than fit into the time, besides one list of all pending jobs.
+            let fit = begun.elapsed().as_millis() / 300 + 3;
             let [lists, nodes, groups] = [0, 1, 2].map(|n| proxy.calls(READS[n]) - before[n]);
             assert!(lists as u128 <= fit, "{lists} lists in {:?}", begun.elapsed());
             (nodes, groups)
@@ -188,9 +188,10 @@ pub fn reads_do_not_grow_with_the_number_of_jobs(ground: &mut Ground) {
             ear.started(key(n)).await;
         }
         let twelve = reads();
-        // A look at the nodes every fifth time: three, and one more on the edge.
+        // A look at the nodes every fifth time: three, and one more on the edge. Once a minute, three calls of scontrol
+        // and one of sinfo read the site's configuration.
         for (nodes, groups) in [one, twelve] {
-            assert!(nodes <= 4 && groups <= 4, "one job: {one:?}, twelve: {twelve:?}");
+            assert!(nodes <= 7 && groups <= 5, "one job: {one:?}, twelve: {twelve:?}");
         }
         for n in 1..=12 {
             fs::write(desk.backend.attempt_dir(key(n)).join("run/code"), "").expect("writes");

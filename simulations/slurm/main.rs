@@ -37,6 +37,7 @@ mod scripts;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
+mod site;
 #[path = "../kubernetes/speed.rs"]
 #[allow(dead_code, reason = "shared with the Kubernetes tests, which use more of it")]
 mod speed;
@@ -92,6 +93,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,
     mesh::partitions_and_features_are_told_and_decide_where,
+    site::capacity_is_read_rightly_and_jobs_get_what_was_granted,
     mesh::nodes_of_a_hidden_partition_are_not_offered,
     mesh::slurms_own_ends_are_told_apart: Timed,
     mesh::a_script_is_warned_before_its_time_limit: Timed,

@@ -89,6 +89,11 @@ impl Peer {
         });
     }
 
+    #[allow(dead_code, reason = "the benchmark measures the process")]
+    pub fn pid(&self) -> u32 {
+        self.child.as_ref().expect("it runs").id()
+    }
+
     /// `kill -9`.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {

@@ -104,13 +104,27 @@ pub struct Cluster {
 impl Cluster {
     /// Starts it and waits until its nodes are idle. `more` is appended to slurm.conf.
     pub fn start(root: &Path, munge: &Munge, name: &'static str, nodes: u16, more: &str) -> Self {
+        let cluster = Self::start_edited(root, munge, name, nodes, more, |_| {});
+        cluster.wait_nodes(usize::from(nodes));
+        cluster
+    }
+
+    /// Lets `edit` change the configuration in the cluster's folder, then starts it without waiting for its nodes.
+    pub fn start_edited(
+        root: &Path,
+        munge: &Munge,
+        name: &'static str,
+        nodes: u16,
+        more: &str,
+        edit: impl FnOnce(&Path),
+    ) -> Self {
         let dir = root.join(name);
         let ports = free_ports(nodes + 1);
         write_conf(&dir, munge, name, nodes, ports, more);
+        edit(&dir);
         let mut cluster = Self { name, dir, controller: None, daemons: Vec::new() };
         cluster.start_controller();
         cluster.daemons = (1..=nodes).map(|n| Some(cluster.node_daemon(n))).collect();
-        cluster.wait_nodes(usize::from(nodes));
         cluster
     }
 
