@@ -54,8 +54,11 @@ fn configure(dir: &Path) {
         Some((head, _)) => format!("{head}{}\n", nodes.next().expect("a node")),
         None => format!("{line}\n"),
     };
-    let conf: String = usual.lines().filter(|l| !replaced.iter().any(|r| l.starts_with(r))).map(line).collect();
-    for (name, text) in [("slurm.conf", conf + SITE), ("gres.conf", GRES.into()), ("job_submit.lua", FILTER.into())] {
+    let conf: String =
+        usual.lines().filter(|l| !replaced.iter().any(|r| l.starts_with(r))).map(line).collect();
+    for (name, text) in
+        [("slurm.conf", conf + SITE), ("gres.conf", GRES.into()), ("job_submit.lua", FILTER.into())]
+    {
         fs::write(dir.join(name), text.replace("DIR", &dir.display().to_string())).expect("written");
     }
 }
@@ -69,7 +72,8 @@ pub fn capacity_is_read_rightly_and_jobs_get_what_was_granted(ground: &mut Groun
 
     // Another user's jobs, which the peer does not list, and one of its own user's with a name in Latin-1.
     let native = |options: &str| {
-        let command = format!("sbatch --parsable -p main --mem=10 -D / -o /dev/null {options} --wrap 'sleep 120'");
+        let command =
+            format!("sbatch --parsable -p main --mem=10 -D / -o /dev/null {options} --wrap 'sleep 120'");
         let id = cluster.text("sh", &["-c", &command]);
         assert!(id.parse::<u64>().is_ok(), "{command}");
         id
@@ -83,7 +87,8 @@ pub fn capacity_is_read_rightly_and_jobs_get_what_was_granted(ground: &mut Groun
     until("the free GPUs are right", || {
         let seen = peer.cluster("peer")?;
         let gpus = seen["gpus"].as_object().into_iter().flatten();
-        let gpus: serde_json::Value = gpus.map(|(model, n)| (model.clone(), json!([n["free"], n["total"]]))).collect();
+        let gpus: serde_json::Value =
+            gpus.map(|(model, n)| (model.clone(), json!([n["free"], n["total"]]))).collect();
         let is_right = gpus == expected && seen["nodes_out"].to_string().contains("partition closed is DOWN");
         if is_right { Ok(()) } else { Err(seen.to_string()) }
     });
@@ -93,7 +98,8 @@ pub fn capacity_is_read_rightly_and_jobs_get_what_was_granted(ground: &mut Groun
         let says = "echo $SLURMD_NODENAME $SLURM_JOB_PARTITION $SLURM_MEM_PER_NODE";
         submit(state, &format!("resources: {{gpus: 1, gpu: {gpu}}}\n{more}run: {says}\n"))
     };
-    let with_account = |account: &str| submit(state, &format!("run: \"#!/bin/sh\\n#SBATCH -A {account}\\ntrue\"\n"));
+    let with_account =
+        |account: &str| submit(state, &format!("run: \"#!/bin/sh\\n#SBATCH -A {account}\\ntrue\"\n"));
     let (limited, filtered) = (with_account("full"), with_account("nobody"));
     let jobs = [
         (run("A100-80G", "max_runtime: 1h\n"), "site-n3 main 2000"),
