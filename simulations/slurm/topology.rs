@@ -22,7 +22,8 @@ pub fn gangs_keep_to_one_switch_and_groups_find_each_other(ground: &mut Ground) 
         let done = cluster.run("scontrol", &["update", &format!("NodeName={nodes}"), &available, &active]);
         assert!(done.status.success(), "{done:?}");
     }
-    let restd = Restd::start(&cluster, folder.join("rest.sock"));
+    // The slurmrestd of 22.05 cannot ask for switches, so the commands do that there.
+    let restd = Restd::start(&cluster, folder.join("rest.sock")).filter(|restd| restd.api != "v0.0.38");
     let rest = restd.as_ref().map_or_else(|| "off".to_owned(), Restd::address);
     let settings = slurm(&cluster.conf(), &format!("switch_wait = \"4m\"\nrest = \"{rest}\"\n"));
     let tree =

@@ -28,7 +28,9 @@ pub(super) fn body(version: u32, job: &Submission) -> Option<Value> {
         let whole = value.parse::<u64>().ok();
         let (key, value) = match name.as_str() {
             "partition" | "account" | "qos" | "reservation" => (name.as_str(), json!(value)),
-            "switches" => {
+            // Older versions refuse the field, and Starling's own preference must not keep a job from them.
+            "switches" if version < FIELDS_FROM && value.starts_with(super::switches::OWN) => continue,
+            "switches" if version >= FIELDS_FROM => {
                 let (count, wait) = super::switches::read(value)?;
                 fields.extend(wait.map(|seconds| ("wait_for_switch".to_owned(), json!(seconds))));
                 ("required_switches", json!(count))
@@ -101,6 +103,18 @@ mod tests {
             options: options.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect(),
             user: None,
         }
+    }
+
+    #[test]
+    fn only_a_scripts_own_switches_keep_a_job_from_an_old_slurmrestd() {
+        let own = submission(&[("switches", "1@0-0:1:00")]);
+        let new = body(40, &own).expect("can be said");
+        assert_eq!(
+            (&new["job"]["required_switches"], &new["job"]["wait_for_switch"]),
+            (&json!(1), &json!(60))
+        );
+        assert_eq!(body(38, &own), body(38, &submission(&[])));
+        assert_eq!(body(38, &submission(&[("switches", "1@10")])), None);
     }
 
     #[test]

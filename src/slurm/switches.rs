@@ -5,12 +5,18 @@ use starling_model::spec::Communication;
 use starling_model::{JobSpec, sbatch};
 
 const OPTION: &str = "switches";
+/// How Starling's own request begins: one switch, and a wait of no whole days.
+pub(super) const OWN: &str = "1@0-";
 
 /// Adds `--switches` for a gang whose nodes work in step, unless its script or the operator has set it.
 pub(super) fn ask(options: &mut Vec<(String, String)>, spec: &JobSpec, wait: Option<Span>) {
     let gang = spec.nodes > 1 && spec.communication == Communication::Sync;
     if let Some(wait) = wait.filter(|_| gang && options.iter().all(|(name, _)| name != OPTION)) {
-        options.push((OPTION.into(), format!("1@{}", sbatch::time_text(wait.0.div_ceil(1_000_000)))));
+        let seconds = wait.0.div_ceil(1_000_000);
+        options.push((
+            OPTION.into(),
+            format!("{OWN}{}:{}", seconds / 3_600, sbatch::time_text(seconds % 3_600)),
+        ));
     }
 }
 
