@@ -11,6 +11,8 @@ use super::parse;
 pub(super) const NO_SUCH_JOB: i64 = 2017;
 /// Numbers of slurmctld's own answers.
 const OWN_NUMBERS: std::ops::Range<i64> = 2_000..2_200;
+/// "Unspecified error", with which a site's job filter usually refuses.
+const FILTERED: i64 = -1;
 
 /// The beginning of an answer.
 pub(super) fn few_words(bytes: &[u8]) -> String {
@@ -48,9 +50,8 @@ pub(super) fn site_message(answer: &Value) -> &str {
 /// All that it says of failures is slurmctld's own answer; the rest is trouble on the way.
 pub(super) fn slurms_own(answer: &Value) -> bool {
     let failed = failures(answer);
-    // A site's filter may return any number.
-    !failed.is_empty()
-        && (!site_message(answer).is_empty() || failed.iter().all(|number| OWN_NUMBERS.contains(number)))
+    let is_own = |number: &i64| OWN_NUMBERS.contains(number) || *number == FILTERED;
+    !failed.is_empty() && failed.iter().all(is_own)
 }
 
 /// An answer with a status that is none of success, in words.

@@ -265,6 +265,13 @@ async fn an_answer_that_failed_counts_as_failed_unless_slurm_itself_says_no() {
     }
 }
 
+/// Slurm 24.11 passes on nothing but this number when job_submit.lua refuses a job.
+#[test]
+fn a_refusal_by_the_sites_filter_is_slurms_own_answer() {
+    let says = |number: i64| slurms_own(&json!({"errors": [{"error_number": number}]}));
+    assert!(says(-1) && says(2_050) && !says(1_800));
+}
+
 /// Those that waited while one learned that it fails do not ask it again.
 #[tokio::test]
 async fn questions_that_come_together_learn_once_that_it_fails() {
