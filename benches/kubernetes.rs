@@ -15,6 +15,7 @@ mod ground {
     pub const NAMESPACE: &str = "starling";
 }
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitCode, Stdio};
@@ -27,6 +28,7 @@ use serde_json::{Value, json};
 const IMAGE: &str = "localhost/busybox:1";
 const GUARD: &str = "guard_image = \"localhost/starling:1\"";
 const FOREIGN: &str = "/api/v1/namespaces/default/pods";
+const STARTS: [&str; 4] = ["plain_job", "no_supervisor", "copied_supervisor", "mounted_supervisor"];
 const PODS_PER_NODE: u64 = 50;
 
 fn has(flag: &str) -> bool {
@@ -115,10 +117,17 @@ fn start_ms<T>(file: &Path, submit: impl FnOnce(&str) -> T) -> (f64, T) {
     (begun.elapsed().as_secs_f64() * 1e3, submitted)
 }
 
-/// Median times of a plain Job, a job without a supervisor, and one with it. They take turns.
+/// The median time of each of [`STARTS`]. They take turns.
 fn starts(admin: &Admin) -> Vec<f64> {
-    let peers = [(Peer::start("bare", ""), "never"), (Peer::start("guarded", GUARD), "1h")];
-    let mut times = [Vec::new(), Vec::new(), Vec::new()];
+    let template = cluster::folder().join("pod.json");
+    let mount = json!({ "name": "binary", "mountPath": "/starling/starling", "readOnly": true });
+    let pod = json!({ "spec": { "containers": [{ "name": "main", "volumeMounts": [mount] }],
+        "volumes": [{ "name": "binary", "hostPath": { "path": harness::STARLING, "type": "File" } }] } });
+    fs::write(&template, pod.to_string()).expect("a template");
+    let mounted = format!("{GUARD}\npod_template = \"{}\"", template.display());
+    let peers = [("bare", "", "never"), ("copied", GUARD, "1h"), ("mounted", mounted.as_str(), "1h")]
+        .map(|(name, settings, grace)| (Peer::start(name, settings), grace));
+    let mut times = STARTS.map(|_| Vec::new());
     let file = |kind: usize, n: u64| cluster::folder().join(format!("shared/{kind}-{n}"));
     for n in 0..option("--starts", 15).max(1) {
         let plain = |script: &str| {
@@ -201,17 +210,14 @@ fn measure() {
     let (times, pods) = (starts(&admin), option("--pods", 10_000).max(1));
     let (megabytes, percent) = beside_foreign_pods(&admin, pods);
     if has("--json") {
-        let starts =
-            json!({ "plain_job": times[0], "without_supervisor": times[1], "with_supervisor": times[2] });
+        let starts: BTreeMap<_, _> = STARTS.iter().zip(&times).collect();
         return println!(
             "{}",
             json!({ "start_ms": starts, "pods": pods, "peak_mb": megabytes, "cpu_percent": percent })
         );
     }
-    for (what, ms) in
-        ["a plain Job", "a job without a supervisor", "a job with a supervisor"].iter().zip(&times)
-    {
-        println!("median start of {what}: {ms:.0} ms ({:+.0} %)", 100.0 * (ms / times[0] - 1.0));
+    for (what, ms) in STARTS.iter().zip(&times) {
+        println!("median start, {what}: {ms:.0} ms ({:+.0} %)", 100.0 * (ms / times[0] - 1.0));
     }
     println!("beside {pods} pods: at most {megabytes:.0} MB, and {percent:.1} % of a core");
 }

@@ -15,7 +15,7 @@ use super::gpus::Kind;
 use super::make::{FOLDER, KILL_WAIT, SECRET};
 use super::nodes::{NodeMap, toleration};
 use super::pods::MAIN;
-use super::template::{OWN_INIT, items};
+use super::template::{GUARD_BINARY, OWN_INIT, items};
 use super::{KubernetesConfig, dra, names};
 
 /// Where a container leaves its last word.
@@ -124,7 +124,7 @@ impl Manifest<'_> {
         });
         if self.guarded {
             let own = ["guard", FOLDER, "--pod", SECRET];
-            main["command"] = json!([format!("{FOLDER}/starling")]);
+            main["command"] = json!([GUARD_BINARY]);
             main["args"] = json!(own);
             main["env"] = json!([
                 // What the image says of a clock is not for a guard.
@@ -250,6 +250,11 @@ impl Manifest<'_> {
             && !self.guarded
         {
             sources.rotate_left(1);
+        }
+        if items(&pod["containers"][0]["volumeMounts"]).any(|mount| mount["mountPath"] == GUARD_BINARY)
+            && let Some(list) = pod.get_mut("initContainers").and_then(Value::as_array_mut)
+        {
+            list.retain(|container| container["name"] != "guard");
         }
         self.shared_memory(pod);
         if let Some(path) = self.unmounted_checkpoint(pod) {

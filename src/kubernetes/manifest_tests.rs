@@ -119,6 +119,15 @@ fn a_template_adds_and_never_overrides() {
 }
 
 #[test]
+fn a_mounted_guard_needs_no_init_container() {
+    let mounted =
+        "spec: {containers: [{name: main, volumeMounts: [{name: b, mountPath: /starling/starling}]}]}";
+    let pod = &made(|_, config| config.pod_template = template(mounted))["spec"];
+    assert_eq!(pod["initContainers"], json!([]));
+    assert_eq!(pod["containers"][0]["command"], json!(["/starling/starling"]));
+}
+
+#[test]
 fn a_template_is_refused_with_the_reason() {
     for (text, words) in [
         ("{", "not YAML"),

@@ -15,6 +15,8 @@ use super::pods::MAIN;
 const BYTES_MAX: u64 = 64 << 10;
 /// The init containers that Starling adds if a pod needs them.
 pub(super) const OWN_INIT: [&str; 2] = ["guard", "cache"];
+/// A template that mounts the `starling` binary here saves the init container that would copy it.
+pub(super) const GUARD_BINARY: &str = "/starling/starling";
 const STARLING_SETS_IT: &str = "Starling sets it";
 /// Fields that a template must not have, and why.
 const RESERVED: [(&str, &str); 10] = [
@@ -154,7 +156,7 @@ fn check_container(container: &Value) -> Result<(), String> {
         return Err(format!("remove {resource} from the container {name}: each job states its own"));
     }
     let mut paths = items(&container["volumeMounts"]).filter_map(|mount| mount["mountPath"].as_str());
-    match paths.find(|path| path.starts_with("/starling")) {
+    match paths.find(|path| path.starts_with("/starling") && *path != GUARD_BINARY) {
         Some(path) => Err(format!("mount nothing at {path}: paths that start with /starling are reserved")),
         None => Ok(()),
     }
