@@ -126,6 +126,7 @@ pub fn capacity_is_read_rightly_and_jobs_get_what_was_granted(ground: &mut Groun
     for command in ["job", "why"] {
         shows(&pending, command, "is pending (PartitionDown)");
     }
+    assert!(!cli(state, &["job", &pending]).ok().out.contains("running"), "its attempt has not started");
     cli(state, &["cancel", &pending]).ok();
     succeeded(state, &limited);
     cluster.run("scancel", &theirs.each_ref().map(String::as_str));

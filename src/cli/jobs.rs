@@ -337,7 +337,8 @@ fn attempt_row(a: &AttemptDocument, now: u64) -> [String; 5] {
     let ran = a.started_at_ms.map(|from| brief(a.ended_at_ms.unwrap_or(now).saturating_sub(from)));
     let started = a.started_at_ms.map(|at| format!("{} ago", brief(now.saturating_sub(at))));
     let dash = || "-".to_owned();
-    let outcome = a.outcome.as_ref().map_or_else(|| "running".into(), outcome_text);
+    let so_far = if a.started_at_ms.is_some() { "running" } else { "starting" };
+    let outcome = a.outcome.as_ref().map_or_else(|| so_far.into(), outcome_text);
     [
         a.epoch.to_string(),
         a.cluster.to_string(),
