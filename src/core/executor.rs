@@ -763,7 +763,7 @@ impl Peer {
         match event {
             BackendEvent::Cluster(state) => self.cluster_changed(*state),
             BackendEvent::GpusWithheld(gpus) => {
-                self.exec.sched.withhold(&gpus);
+                self.exec.sched.withhold_gpus(&gpus);
                 self.exec.report_dirty = true;
                 self.queue_changed();
             }

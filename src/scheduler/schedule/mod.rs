@@ -318,7 +318,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     }
 
     /// Keeps exactly these GPUs from new requests. Those that hold one of them keep it.
-    pub fn withhold(&mut self, gpus: &[NodeShare]) {
+    pub fn withhold_gpus(&mut self, gpus: &[NodeShare]) {
         self.books.withhold(gpus, self.running.values().flat_map(|r| &r.shares));
         self.misses.clear();
         self.reservations.clear();
