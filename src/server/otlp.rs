@@ -335,8 +335,9 @@ impl Way {
         let response =
             self.http.send(request, ANSWER_WITHIN).await.map_err(|e| Failed::Again(e.to_string(), None))?;
         let status = response.status();
+        let now = SystemTime::UNIX_EPOCH + Duration::from_millis(starling_host::clock::wall().0);
         let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-        let asked = header.and_then(|value| retry_after(value, SystemTime::now()));
+        let asked = header.and_then(|value| retry_after(value, now));
         let said = response.bytes(ANSWER_BYTES_MAX, ANSWER_WITHIN).await.unwrap_or_default();
         match status.as_u16() {
             200..=299 => Ok(ExportTraceServiceResponse::decode(said.as_slice()).unwrap_or_default()),

@@ -208,7 +208,7 @@ async fn a_collector_is_left_alone_as_long_as_it_asks_and_rejected_spans_count_a
     let noted = arrivals.clone();
     let answer = move || async move {
         let mut arrivals = noted.lock().expect("arrivals");
-        arrivals.push(std::time::Instant::now());
+        arrivals.push(tokio::time::Instant::now());
         if arrivals.len() == 1 {
             return (Http::TOO_MANY_REQUESTS, [("retry-after", "1")]).into_response();
         }

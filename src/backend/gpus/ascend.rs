@@ -39,7 +39,7 @@ fn npu_smi(arguments: &[&str]) -> Result<Option<String>, String> {
         }
         Err(error) => return Err(format!("npu-smi cannot be started: {error}")),
     };
-    let (sender, answer) = mpsc::channel();
+    let (sender, answer) = mpsc::sync_channel(1);
     let stdout = child.stdout.take().ok_or("npu-smi has no output")?;
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
