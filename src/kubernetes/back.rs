@@ -143,7 +143,10 @@ impl Keeper {
         let stranded: Option<Vec<String>> = pods.iter().filter(|p| !p.never_runs()).map(down).collect();
         let runs = pods.iter().any(|p| p.running);
         // What has ended is over for good. Of what runs the watch tells, and also when it is gone again.
+        // The watch may tell of the same end right now, and must not conclude while this does.
+        let alone = open(&self.digesting);
         pods.iter().filter(|p| p.ended.is_some()).for_each(|pod| self.pod_seen(pod.clone(), true));
+        drop(alone);
         let mut all = open(&self.live);
         let Some(live) = all.get_mut(&key) else { return Step::Wait };
         live.busy = false;
