@@ -268,13 +268,13 @@ pub fn an_image_that_never_comes_is_given_back() {
         none_left(&ground).await;
 
         // With time to wait, the kubelet's reason is passed on.
-        let desk = Desk::new(&ground, &ground.url, "reason", |c| c.pull_max = Span::secs(600)).await;
+        let desk = Desk::new(&ground, &ground.url, "reason", |c| c.pull_max = Span::secs(60)).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
         desk.go(key(2), spec).await;
         let fails =
             super::told::part(&mut ear, key(2), PartKind::Image, |p| p.state == PartState::Fails).await;
         assert!(fails.note.starts_with("ImagePullBackOff"), "{fails:?}");
-        let _fast = super::speed::Other::rate(600);
+        let _fast = super::speed::Other::rate(11);
         let outcome = ear.ended(key(2)).await;
         assert_given_back(&outcome);
         assert!(outcome.to_string().contains("ImagePullBackOff: "), "{outcome:?}");

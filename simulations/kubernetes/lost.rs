@@ -45,7 +45,7 @@ pub fn a_partial_gang_frees_its_gpus_and_a_killed_guard_is_a_failure() {
             } else {
                 ear.started(key(n)).await;
             }
-            let fast = Other::rate(15);
+            let fast = Other::rate(11);
             let outcome = ear.ended(key(n)).await;
             drop(fast);
             let ((Outcome::Refused(why), true) | (Outcome::Stopped(why), false)) = (&outcome, guarded) else {
@@ -55,7 +55,10 @@ pub fn a_partial_gang_frees_its_gpus_and_a_killed_guard_is_a_failure() {
             desk.backend.command(BackendCommand::Forget { key: key(n) }).await;
             wait_until_async("its GPUs are free", &unused).await;
         }
-        ground.call("DELETE", QUOTAS, None).await.expect("deleted");
+        // Later scenarios use the same names for their Jobs, and must not hear of this quota.
+        for path in [QUOTAS, "/api/v1/namespaces/starling/events?fieldSelector=reason%3DFailedCreate"] {
+            ground.call("DELETE", path, None).await.expect("deleted");
+        }
 
         let desk = Desk::new(&ground, &ground.url, "killed", |_| {}).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;

@@ -35,6 +35,7 @@ pub struct Other;
 impl Other {
     /// It runs so many times as fast.
     pub fn rate(times: i64) -> Self {
+        assert!(times <= 11, "a test clock ignores a faster rate");
         change(|c| c.with_rate(machine(), (times - 1) * 1_000_000));
         Self
     }
