@@ -40,7 +40,7 @@ pub async fn closed(ear: &mut Ear) -> String {
                     return why;
                 }
             }
-            BackendEvent::Nodes(_) | BackendEvent::Where { .. } => {}
+            BackendEvent::Nodes(_) | BackendEvent::Where { .. } | BackendEvent::Staging { .. } => {}
             other => panic!("nothing is concluded, and here is {other:?}"),
         }
     }
