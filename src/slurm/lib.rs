@@ -175,8 +175,10 @@ impl Backend for SlurmBackend {
             .map_err(|e| anyhow::anyhow!("the guard's copy {}: {e}", config.guard_path().display()))?;
         self.open_to_users(&config.guard_path(), 0o755)?;
         let mut notes = vec![format!("Slurm is reached by {}", self.driver.describe())];
-        self.keeper.seldom.refresh(config, &*self.driver).await;
-        let nodes = match self.driver.nodes().await {
+        // Running attempts wait for their lease meanwhile, so a slow controller's delays must not add up.
+        let ((), nodes) =
+            tokio::join!(self.keeper.seldom.refresh(config, &*self.driver), self.driver.nodes());
+        let nodes = match nodes {
             Ok(nodes) if !nodes.is_empty() => {
                 let map = self.keeper.seldom.map(&self.keeper.config, &*self.driver, &nodes).await;
                 for (name, state) in map.left_out.iter().take(20) {
