@@ -146,7 +146,7 @@ fn every_command_that_a_hint_names_runs() {
         let words: Vec<&str> = command.split(' ').collect();
         let filled = words.iter().map(|word| match (*word, words[0]) {
             ("ID", "incidents") => incident["id"].as_str().expect("an id"),
-            ("{short}", _) if command.ends_with("confirm-lost") => &on_gamma,
+            ("ID" | "{short}", _) if command.ends_with("confirm-lost") => &on_gamma,
             ("ID" | "{short}", _) => &held,
             ("NAME", "tenant") => "blue",
             ("NAME", "member") => "gamma",
