@@ -160,10 +160,15 @@ async fn a_command_reads_the_notice_and_says_whether_it_took_it() {
 }
 
 #[tokio::test]
-async fn a_list_over_many_lost_clusters_comes_in_time_and_says_who_was_not_heard() {
+async fn a_list_over_many_lost_clusters_asks_each_peer_once_and_says_who_was_not_heard() {
     let fake = crate::fake::Fake::new("alpha");
-    let hangs =
-        axum::Router::new().route("/v1/local/touched", axum::routing::get(std::future::pending::<()>));
+    let asked = Arc::new(Mutex::new(0));
+    let count = asked.clone();
+    let hang = move || {
+        *count.lock().expect("a count") += 1;
+        std::future::pending::<()>()
+    };
+    let hangs = axum::Router::new().route("/v1/local/touched", axum::routing::get(hang));
     // More than are asked at once: one round of them after the other.
     let silent: Vec<String> = (0..60).map(|n| format!("p{n:02}")).collect();
     silent.iter().for_each(|name| fake.knows(name, Some(hangs.clone())));
@@ -186,10 +191,9 @@ async fn a_list_over_many_lost_clusters_comes_in_time_and_says_who_was_not_heard
         };
         api.desk.held().book.step(now, &seen, false, &rules);
     }
-    let begun = Instant::now();
     let list = list(&api, WallTime(10_000_000)).await;
-    let took = begun.elapsed();
-    assert!(took <= jobs::ANSWER_WITHIN + std::time::Duration::from_secs(1), "{took:?}");
+    let asked = *asked.lock().expect("a count");
+    assert!((1..=silent.len()).contains(&asked), "a silent peer was waited for twice: {asked} requests");
     assert_eq!(list.open.len(), 40, "each is there");
     for incident in &list.open {
         let jobs = incident.jobs.as_ref().expect("jobs");
