@@ -143,3 +143,30 @@ fn a_root_is_trusted_only_on_the_users_word() {
     let listed = laptop.run(&["--json", "context", "list"]).ok().json();
     assert_eq!((&listed["contexts"][0]["name"], &listed["contexts"][1]), (&json!("alpha"), &json!(null)));
 }
+
+/// A member without the CA key could use either token to obtain the key, so it must never see them.
+#[test]
+fn join_tokens_and_an_administrators_token_go_only_to_key_holders() {
+    let mesh = Mesh::start([plan("alpha")]);
+    let (alpha, laptop) = (mesh.peer("alpha"), Laptop::new(mesh.folder.path(), "laptop"));
+    let made = cli(&alpha.state, &["--json", "token", "create", "--no-admit"]).ok().json();
+    let beta = PeerProcess::start(mesh.folder.path(), plan("beta"), made["join"].as_str());
+
+    let made = cli(&alpha.state, &["--json", "token", "create"]).ok().json();
+    let misdirected = format!("{}@{}", made["token"].as_str().expect("a token"), beta.listen);
+    let out = cli(&mesh.folder.path().join("gamma"), &["up", "--name", "gamma", "--join", &misdirected]);
+    assert!(out.code != 0 && out.err.contains("the token was not sent"), "{out:?}");
+
+    let ada = add_user(alpha, "ada", "admin", &[]);
+    ada.wait_known(&beta);
+    let (holder, keyless, root) = (tls_address(alpha), tls_address(&beta), fingerprint(alpha));
+    let login = |peer: &str, more: &[&str]| {
+        laptop.run(&[&["login", peer, "--token", &ada.token, "--fingerprint", &root][..], more].concat())
+    };
+    fails(&login(&keyless, &["--admin"]), 4, "does not hold the CA key");
+    login(&holder, &["--admin"]).ok();
+    // Without the flag, the context is protected once the role is known.
+    login(&format!("{keyless},{holder}"), &[]).ok();
+    assert_eq!(laptop.run(&["--json", "whoami"]).ok().json()["peer"], "alpha");
+    fails(&laptop.run(&["whoami", "--peer", &keyless]), 4, "does not hold the CA key");
+}

@@ -58,6 +58,9 @@ pub async fn run(global: &Global, command: Command) -> CommandResult {
                 "the mesh's trust root may have been rotated: run `starling login` with the new --ca or \
                           --fingerprint, which `starling trust show` prints on any peer"
                     .into();
+            if context.admin {
+                error.hint.insert_str(0, "ask a peer that holds the CA key. If this one does, ");
+            }
             ClientFailure::Api(502, error).into()
         }
         other => other,

@@ -196,6 +196,18 @@ impl Client {
         })
     }
 
+    /// Like [`Self::trusting`], but over TLS it talks only to a peer that proves to hold the CA key. Any other peer could
+    /// use an administrator's token to obtain that key.
+    pub fn trusting_key_holders(
+        target: Target,
+        token: Option<String>,
+        ca: &str,
+    ) -> Result<Self, ClientFailure> {
+        Self::connecting(target, token, || {
+            tls::key_holders(ca.as_bytes()).map_err(|why| format!("the mesh's certificate: {why}"))
+        })
+    }
+
     fn connecting(
         target: Target,
         token: Option<String>,

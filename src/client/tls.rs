@@ -7,6 +7,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use starling_model::access::KEY_HOLDER_NAME;
 
 /// A server counts as a peer when the mesh's root signed its certificate, whatever address it is
 /// reached at: peers move, and the root signs nothing but members.
@@ -14,6 +15,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 struct MeshVerifier {
     /// None accepts any server.
     roots: Option<RootCertStore>,
+    /// Whether the server must also prove that it holds the CA key.
+    key_holder: bool,
     provider: Arc<CryptoProvider>,
 }
 
@@ -33,6 +36,15 @@ pub fn certificate(identity: &std::path::Path) -> Option<Shown> {
 
 /// Trusts the roots in `pem`.
 pub fn config(pem: &[u8], shown: Option<Shown>) -> Result<rustls::ClientConfig, String> {
+    build(Some(roots(pem)?), false, shown)
+}
+
+/// Trusts only the peers that hold the key of a root in `pem`.
+pub fn key_holders(pem: &[u8]) -> Result<rustls::ClientConfig, String> {
+    build(Some(roots(pem)?), true, None)
+}
+
+fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
         roots.add(certificate.map_err(|e| e.to_string())?).map_err(|e| e.to_string())?;
@@ -40,17 +52,21 @@ pub fn config(pem: &[u8], shown: Option<Shown>) -> Result<rustls::ClientConfig, 
     if roots.is_empty() {
         return Err("it contains no certificate".into());
     }
-    build(Some(roots), shown)
+    Ok(roots)
 }
 
 /// Accepts any server. It is only for asking a server which root it claims.
 pub fn unverified() -> Result<rustls::ClientConfig, String> {
-    build(None, None)
+    build(None, false, None)
 }
 
-fn build(roots: Option<RootCertStore>, shown: Option<Shown>) -> Result<rustls::ClientConfig, String> {
+fn build(
+    roots: Option<RootCertStore>,
+    key_holder: bool,
+    shown: Option<Shown>,
+) -> Result<rustls::ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = MeshVerifier { roots, provider: provider.clone() };
+    let verifier = MeshVerifier { roots, key_holder, provider: provider.clone() };
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| e.to_string())?
@@ -81,6 +97,14 @@ impl ServerCertVerifier for MeshVerifier {
             now,
             algorithms,
         )?;
+        if self.key_holder {
+            let name = ServerName::try_from(KEY_HOLDER_NAME).expect("a constant DNS name");
+            rustls::client::verify_server_name(&parsed, &name).map_err(|_| {
+                rustls::Error::General(
+                    "this peer does not hold the CA key, so it is not sent an administrator's token".into(),
+                )
+            })?;
+        }
         Ok(ServerCertVerified::assertion())
     }
     fn verify_tls12_signature(

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The first wire version whose peers check roles, deliver secrets and follow a rotation of the trust root.
 pub const WIRE_ACCESS: u16 = 0x530d;
+/// A DNS name in the server certificate of every peer that holds the CA key. No peer signs it for another.
+pub const KEY_HOLDER_NAME: &str = "key-holder.mesh.internal";
 /// In a list of tenants, this stands for all of them.
 pub const ALL_TENANTS: &str = "*";
 /// A member's priority ceiling unless an administrator sets another: the default priority of a job.

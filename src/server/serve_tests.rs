@@ -205,11 +205,12 @@ async fn a_renewed_certificate_is_shown_from_then_on() {
         stream.get_ref().1.peer_certificates().expect("shown")[0].to_vec()
     };
     let before = shown().await;
-    assert_eq!(before, tls.identity.issued().nameless);
+    assert_eq!(before, tls.identity.certificate_for_clients().to_vec());
     let renewed = tls.identity.sign(&tls.identity.public(), tls.identity.name()).expect("signed");
-    assert_ne!(renewed.nameless, before);
-    tls.identity.install(renewed.clone()).expect("installed");
-    assert_eq!(shown().await, renewed.nameless);
+    tls.identity.install(renewed).expect("installed");
+    let after = shown().await;
+    assert_ne!(after, before);
+    assert_eq!(after, tls.identity.certificate_for_clients().to_vec());
     tls.running.stop().await;
 }
 

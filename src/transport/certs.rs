@@ -3,6 +3,7 @@
 //! Each peer has two for its one key. The *named* one carries the SAN URI `spiffe://<mesh>/peer/<name>` and
 //! serves as client certificate, which TLS 1.3 shows only to a server that proved itself. The *nameless*
 //! one is what a server shows to whoever calls: it says nothing but that the mesh's key signed it.
+//! A peer that holds the CA key signs itself a third, which proves that to clients and joining peers.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -21,6 +22,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use starling_base::{MeshId, PeerName, Span, WallTime};
+use starling_model::access::KEY_HOLDER_NAME;
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::oid_registry::OID_SIG_ED25519;
@@ -190,23 +192,41 @@ impl Authority {
         from: WallTime,
         life: Span,
     ) -> Result<Issued, IdentityError> {
-        let made = |e: rcgen::Error| IdentityError::Make("certificate", e.to_string());
-        let ca_key = self.key.as_ref().ok_or(IdentityError::NoCaKey)?;
-        let issuer = Issuer::from_ca_cert_der(&self.certificate, rcgen_key(ca_key)?).map_err(made)?;
-        let dns = SanType::DnsName(DNS_NAME.try_into().map_err(made)?);
         let uri = format!("spiffe://{}/peer/{name}", self.mesh());
-        let one = |names: Vec<SanType>, usage: ExtendedKeyUsagePurpose| {
-            let mut params = params(from, life)?;
-            params.subject_alt_names = names;
-            params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            params.extended_key_usages = vec![usage];
-            params.signed_by(&Subject(key), &issuer).map(|c| c.der().to_vec()).map_err(made)
-        };
-        let uri = SanType::URI(uri.as_str().try_into().map_err(made)?);
+        let (dns, uri) = (dns(DNS_NAME)?, SanType::URI(uri.as_str().try_into().map_err(not_made)?));
         Ok(Issued {
-            named: one(vec![dns.clone(), uri], ExtendedKeyUsagePurpose::ClientAuth)?,
-            nameless: one(vec![dns], ExtendedKeyUsagePurpose::ServerAuth)?,
+            named: self.sign(key, vec![dns.clone(), uri], ExtendedKeyUsagePurpose::ClientAuth, from, life)?,
+            nameless: self.sign(key, vec![dns], ExtendedKeyUsagePurpose::ServerAuth, from, life)?,
         })
+    }
+
+    /// Makes the server certificate with which the owner of `key` proves that it holds the CA key.
+    pub fn issue_as_holder(
+        &self,
+        key: &PublicKey,
+        (from, to): (WallTime, WallTime),
+    ) -> Result<Vec<u8>, IdentityError> {
+        let from = WallTime(from.0.saturating_add(SKEW.as_millis()));
+        let (names, life) =
+            (vec![dns(DNS_NAME)?, dns(KEY_HOLDER_NAME)?], Span::millis(to.0.saturating_sub(from.0)));
+        self.sign(key, names, ExtendedKeyUsagePurpose::ServerAuth, from, life)
+    }
+
+    fn sign(
+        &self,
+        key: &PublicKey,
+        names: Vec<SanType>,
+        usage: ExtendedKeyUsagePurpose,
+        from: WallTime,
+        life: Span,
+    ) -> Result<Vec<u8>, IdentityError> {
+        let ca_key = self.key.as_ref().ok_or(IdentityError::NoCaKey)?;
+        let issuer = Issuer::from_ca_cert_der(&self.certificate, rcgen_key(ca_key)?).map_err(not_made)?;
+        let mut params = params(from, life)?;
+        params.subject_alt_names = names;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![usage];
+        params.signed_by(&Subject(key), &issuer).map(|c| c.der().to_vec()).map_err(not_made)
     }
 
     /// Who a certificate names, if this mesh's key signed it and it is good now.
@@ -246,6 +266,14 @@ impl Authority {
         }
         Ok(proven)
     }
+}
+
+fn not_made(error: rcgen::Error) -> IdentityError {
+    IdentityError::Make("certificate", error.to_string())
+}
+
+fn dns(name: &str) -> Result<SanType, IdentityError> {
+    Ok(SanType::DnsName(name.try_into().map_err(not_made)?))
 }
 
 fn is_stale(error: &rustls::Error) -> bool {

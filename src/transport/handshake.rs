@@ -13,6 +13,8 @@ use super::certs;
 const TLS_ALERTS: std::ops::Range<u64> = 0x100..0x200;
 /// The alert for a certificate that has expired or is not valid yet.
 const CERTIFICATE_EXPIRED: u64 = 0x100 + 45;
+/// The alert with which a joining peer refuses a server that lacks the CA key.
+const ACCESS_DENIED: u64 = 0x100 + 49;
 
 /// Why a handshake failed.
 #[derive(Debug, thiserror::Error)]
@@ -21,6 +23,10 @@ pub(super) enum HandshakeError {
     Timeout(Span),
     #[error("the peer there belongs to another mesh")]
     OtherMesh,
+    #[error(
+        "it does not hold the CA key, so the token was not sent. A token works only at the peer that created it, so join that one"
+    )]
+    NoCaKey,
     #[error("its certificate is not valid at this machine's time, so check both clocks")]
     Clock,
     #[error("this peer listens on IPv4 only; start it with --listen '[::]' to reach IPv6 addresses")]
@@ -65,6 +71,7 @@ async fn with(
         ConnectionError::TransportError(e) if u64::from(e.code) == CERTIFICATE_EXPIRED => {
             HandshakeError::Clock
         }
+        ConnectionError::TransportError(e) if u64::from(e.code) == ACCESS_DENIED => HandshakeError::NoCaKey,
         ConnectionError::TransportError(e) if TLS_ALERTS.contains(&u64::from(e.code)) => {
             HandshakeError::OtherMesh
         }

@@ -92,6 +92,18 @@ impl Authorities {
 struct Current {
     issued: Issued,
     validity: (WallTime, WallTime),
+    /// What clients and joining peers are shown: a key holder's certificate, or else the nameless one.
+    for_clients: Vec<u8>,
+}
+
+impl Current {
+    fn new(authority: &Authority, issued: Issued, proven: &Proven) -> Result<Self, IdentityError> {
+        let for_clients = match authority.key_pkcs8() {
+            Some(_) => authority.issue_as_holder(&proven.key, proven.validity)?,
+            None => issued.nameless.clone(),
+        };
+        Ok(Self { issued, validity: proven.validity, for_clients })
+    }
 }
 
 impl Identity {
@@ -169,7 +181,7 @@ impl Identity {
         stale_ok: bool,
     ) -> Result<Self, IdentityError> {
         let proven = authority.check(&issued, &key.public(), stale_ok)?;
-        let current = Current { issued, validity: proven.validity };
+        let current = Current::new(&authority, issued, &proven)?;
         let folder = folder.to_owned();
         Ok(Self {
             folder,
@@ -231,6 +243,10 @@ impl Identity {
     pub fn issued(&self) -> Issued {
         self.current.load().issued.clone()
     }
+    /// The server certificate for clients and joining peers. It says whether this peer holds the CA key.
+    pub fn certificate_for_clients(&self) -> CertificateDer<'static> {
+        self.current.load().for_clients.clone().into()
+    }
     /// From when to when the present certificates are good.
     pub fn validity(&self) -> (WallTime, WallTime) {
         self.current.load().validity
@@ -253,8 +269,9 @@ impl Identity {
         let _alone = lock(&self.writing);
         let proven = self.check_own(self.authority(), &issued)?;
         let text = certs::pem(&[&issued.named, &issued.nameless]);
+        let current = Current::new(self.authority(), issued, &proven)?;
         write_atomic(&self.folder.join("peer.pem"), text.as_bytes())?;
-        self.current.store(Arc::new(Current { issued, validity: proven.validity }));
+        self.current.store(Arc::new(current));
         info!(name = %self.name, good_until_ms = proven.validity.1.0, "certificates renewed");
         Ok(())
     }
@@ -289,13 +306,14 @@ impl Identity {
                 "it does not follow the current one".into(),
             ));
         }
-        let validity = self.check_own(&authority, &new.issued)?.validity;
+        let current =
+            Current::new(&authority, new.issued.clone(), &self.check_own(&authority, &new.issued)?)?;
         root::commit(&self.folder, &old, new)?;
         if let Err(error) = root::finish(&self.folder) {
             error!(%error, "cannot write the new trust root's files; the next start will do it");
         }
         self.authorities.last().next.get_or_init(|| Box::new(Authorities::new(authority)));
-        self.current.store(Arc::new(Current { issued: new.issued.clone(), validity }));
+        self.current.store(Arc::new(current));
         info!(number = next.number, fingerprint = next.fingerprint_text(), "the trust root was rotated");
         self.root.send_replace(next);
         Ok(())

@@ -15,7 +15,7 @@ use super::api::{JOIN_ANSWER_BYTES_MAX, JOIN_BYTES_MAX, JoinHandler, NetError};
 use super::handshake::{self, HandshakeError};
 use super::link::close;
 use super::shared::{Shared, lock};
-use super::tls;
+use super::tls::{self, Expected};
 use super::wire::{self, FrameError};
 
 /// Questions answered at once.
@@ -134,9 +134,18 @@ pub async fn join_call(
     ca_fingerprint: [u8; 32],
     request: Vec<u8>,
 ) -> Result<Vec<u8>, NetError> {
+    join_call_expecting(address, ca_fingerprint.into(), request).await
+}
+
+/// Like [`join_call`], but can also require that the server holds the CA key.
+pub async fn join_call_expecting(
+    address: SocketAddr,
+    expected: Expected,
+    request: Vec<u8>,
+) -> Result<Vec<u8>, NetError> {
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    match join_call_from(SocketAddr::new(any, 0), &[address], ca_fingerprint, request).await {
+    match join_call_from(SocketAddr::new(any, 0), &[address], expected, request).await {
         Ok((_, answer)) => Ok(answer),
         // The errors that the release gave.
         Err(NetError::NoAnswer(_, after)) => Err(NetError::Timeout(after)),
@@ -150,7 +159,7 @@ pub async fn join_call(
 pub async fn join_call_from(
     listen: SocketAddr,
     addresses: &[SocketAddr],
-    ca_fingerprint: [u8; 32],
+    expected: Expected,
     request: Vec<u8>,
 ) -> Result<(SocketAddr, Vec<u8>), NetError> {
     if request.len() > JOIN_BYTES_MAX {
@@ -159,7 +168,7 @@ pub async fn join_call_from(
     let addresses = addresses.to_vec();
     let call = async move {
         let endpoint = Endpoint::client(listen).map_err(|e| NetError::Bind(listen, e))?;
-        let (address, connection) = connect(&endpoint, &addresses, ca_fingerprint).await?;
+        let (address, connection) = connect(&endpoint, &addresses, expected).await?;
         let asked = timeout(CALL_DEADLINE.to_std(), ask(&connection, &request)).await;
         endpoint.close(VarInt::from_u32(close::DONE), b"");
         let _late = timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
@@ -176,9 +185,9 @@ pub async fn join_call_from(
 async fn connect(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
-    ca_fingerprint: [u8; 32],
+    expected: Expected,
 ) -> Result<(SocketAddr, Connection), NetError> {
-    let config = tls::join_config(ca_fingerprint)?;
+    let config = tls::join_config(expected)?;
     let mut handshakes = handshake::with_each(endpoint, &config, addresses, CALL_DEADLINE);
     let mut failure = NetError::NoAnswer(addresses.to_vec(), CALL_DEADLINE);
     while let Some(Ok((address, connection))) = handshakes.join_next().await {

@@ -50,12 +50,12 @@ pub use api::{Admission, Directory, Incoming, JoinHandler, NetConfig, NetError, 
 pub use greet::REFUSES;
 pub use identity::{Identity, IdentityError, Issued};
 pub use inbox::Arrivals;
-pub use join::{join_call, join_call_from};
+pub use join::{join_call, join_call_expecting, join_call_from};
 pub use keys::PublicKey;
 pub use net::Net;
 pub use pool::{OTHER_DISK, STARTED_SINCE};
 pub use root::{NewRoot, Root};
 pub use tcp::MemberStream;
-pub use tls::{client_verifier, server_certificate};
+pub use tls::{Expected, client_verifier, server_certificate};
 pub use trust_channel::{TRUST_BYTES_MAX, TRUST_HEAD};
 pub use tunnel::{TUNNEL_HEAD, Tunnels};

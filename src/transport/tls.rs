@@ -13,6 +13,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use starling_model::access::KEY_HOLDER_NAME;
 
 use super::api::{NetConfig, NetError};
 use super::certs::{self, fingerprint, provider};
@@ -34,7 +35,7 @@ fn failed(error: impl std::fmt::Display) -> NetError {
     NetError::Config(error.to_string())
 }
 
-/// Shows the nameless certificate; to joiners with the trust root, whose fingerprint they know.
+/// Shows members the nameless certificate. Joining peers also get the trust root, whose fingerprint they know.
 #[derive(Debug)]
 struct Nameless {
     mesh: Arc<CertifiedKey>,
@@ -54,7 +55,7 @@ impl ResolvesServerCert for Nameless {
     }
 }
 
-/// Shows the nameless certificate of the moment: it is renewed while connections are accepted.
+/// Shows the certificate of the moment: it is renewed while connections are accepted.
 #[derive(Debug)]
 struct OfTheMoment {
     identity: Arc<Identity>,
@@ -63,8 +64,7 @@ struct OfTheMoment {
 
 impl ResolvesServerCert for OfTheMoment {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let leaf = CertificateDer::from(self.identity.issued().nameless);
-        Some(Arc::new(CertifiedKey::new(vec![leaf], self.key.clone())))
+        Some(Arc::new(CertifiedKey::new(vec![self.identity.certificate_for_clients()], self.key.clone())))
     }
 }
 
@@ -144,7 +144,7 @@ pub(super) fn server_config(
     let pkcs8 = PrivatePkcs8KeyDer::from(identity.key().pkcs8());
     let key = rustls::crypto::ring::sign::any_eddsa_type(&pkcs8).map_err(failed)?;
     let leaf = CertificateDer::from(identity.issued().nameless);
-    let chain = vec![leaf.clone(), identity.ca_certificate().clone()];
+    let chain = vec![identity.certificate_for_clients(), identity.ca_certificate().clone()];
     let shown = Nameless {
         mesh: Arc::new(CertifiedKey::new(vec![leaf], key.clone())),
         join: Arc::new(CertifiedKey::new(chain, key)),
@@ -183,8 +183,8 @@ pub(super) fn client_for_members(identity: &Identity) -> Result<rustls::ClientCo
 }
 
 /// The calling side of a stranger that knows the mesh by its fingerprint only.
-pub(super) fn join_config(ca_fingerprint: [u8; 32]) -> Result<quinn::ClientConfig, NetError> {
-    without_certificate(Pinned::Root(ca_fingerprint), ALPN_JOIN)
+pub(super) fn join_config(expected: Expected) -> Result<quinn::ClientConfig, NetError> {
+    without_certificate(Pinned::Root(expected), ALPN_JOIN)
 }
 
 /// The calling side of a member that knows the other side by its key only.
@@ -240,11 +240,26 @@ pub(super) fn widen(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(256));
 }
 
+/// What a joining peer requires of the server before it sends its token.
+#[derive(Debug, Clone, Copy)]
+pub struct Expected {
+    /// SHA-256 of the trust root that signed the server's certificate.
+    pub ca_fingerprint: [u8; 32],
+    /// Whether the server must prove that it holds the CA key. The first release cannot.
+    pub key_holder: bool,
+}
+
+impl From<[u8; 32]> for Expected {
+    fn from(ca_fingerprint: [u8; 32]) -> Self {
+        Self { ca_fingerprint, key_holder: false }
+    }
+}
+
 /// Which server to believe.
 #[derive(Debug)]
 enum Pinned {
     /// One whose chain holds the trust root with this fingerprint, and is signed by it.
-    Root([u8; 32]),
+    Root(Expected),
     /// One that has one of these keys, whatever else its certificate says.
     Keys(Vec<PublicKey>),
 }
@@ -259,20 +274,27 @@ impl ServerCertVerifier for Pinned {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let unknown = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        let root = match self {
-            Self::Root(pinned) => intermediates.iter().take(4).find(|der| fingerprint(der) == *pinned),
+        let expected = match self {
+            Self::Root(expected) => expected,
             Self::Keys(keys) => {
                 let known = certs::key_in(end_entity).is_some_and(|key| keys.contains(&key));
                 return known.then(ServerCertVerified::assertion).ok_or(unknown);
             }
         };
+        let root = intermediates.iter().take(4).find(|der| fingerprint(der) == expected.ca_fingerprint);
         let root = root.ok_or(unknown)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.clone().into_owned())?;
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+        let verified = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(|e| rustls::Error::General(e.to_string()))?
-            .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
+            .verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
+        if expected.key_holder {
+            let name = ServerName::try_from(KEY_HOLDER_NAME).expect("a constant DNS name");
+            rustls::client::verify_server_name(&end_entity.try_into()?, &name)
+                .map_err(|_| CertificateError::ApplicationVerificationFailure)?;
+        }
+        Ok(verified)
     }
     fn verify_tls12_signature(
         &self,

@@ -39,6 +39,9 @@ pub struct Context {
     /// None after a logout.
     pub token: Option<String>,
     pub renewal: Option<Renewal>,
+    /// Whether the token is an administrator's, which goes only to peers that hold the CA key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub admin: bool,
 }
 
 /// How to get the next token from the identity provider.
@@ -70,7 +73,10 @@ impl Context {
 
     /// A client of these peers that trusts this context's mesh.
     pub fn client(&self, targets: Vec<Target>, token: Option<&str>) -> Result<Client, Failure> {
-        let one = |target| Client::trusting(target, token.map(str::to_owned), Some(&self.ca));
+        let one = |target| match self.admin {
+            true => Client::trusting_key_holders(target, token.map(str::to_owned), &self.ca),
+            false => Client::trusting(target, token.map(str::to_owned), Some(&self.ca)),
+        };
         Ok(Client::any_of(targets.into_iter().map(one).collect::<Result<Vec<_>, _>>()?)?)
     }
 

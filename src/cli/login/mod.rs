@@ -27,6 +27,9 @@ pub struct LoginArgs {
     /// SHA-256 fingerprint of the mesh's root certificate, as `starling trust show` prints it
     #[arg(long, value_name = "HEX", value_parser = trust::fingerprint)]
     fingerprint: Option<String>,
+    /// Log in as an administrator: send the token only to peers that prove to hold the CA key
+    #[arg(long)]
+    admin: bool,
 }
 
 /// `starling context`.
@@ -68,11 +71,12 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
         None => {
             let (own, old) = saved.pick(name.as_deref())?;
             name = Some(own);
-            (Context { peers: old.peers.clone(), ..Context::default() }, old.targets())
+            (Context { peers: old.peers.clone(), admin: old.admin, ..Context::default() }, old.targets())
         }
     };
     let root = trust::root(&targets, global.ca.as_deref(), args.fingerprint.as_deref(), &saved).await?;
     context.ca = root.certificate;
+    context.admin |= args.admin;
     let token = match global.token.as_deref() {
         Some("-") => read_token()?,
         Some(token) => token.to_owned(),
@@ -91,6 +95,7 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
     let client = context.client(targets, Some(&token))?;
     let who: WhoAmI = client.get("/v1/whoami").await?;
     if matches!(&*who.method, "user_token" | "sso") {
+        context.admin = who.role == Role::Admin;
         context.learn(client.get("/v1/endpoints").await?, wall_now().0);
     }
     (context.mesh, context.user) = (who.mesh.clone(), who.name.clone());

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Instant, Span, WallTime};
 use starling_protocol::api::Now;
 
-use super::{TTL_MAX, Token};
+use super::{TTL_MAX, Token, id_of};
 use crate::members::DurableKv;
 
 /// Tokens of this peer that may be open at once.
@@ -140,14 +140,9 @@ impl TokenBook {
         if books.open.len() >= OPEN_MAX {
             return Err(TokenError::TooMany);
         }
-        let mut random = [0u8; 24];
-        SystemRandom::new().fill(&mut random).map_err(|_| TokenError::Random)?;
-        let (id, secret) = random.split_at(8);
-        let token = Token {
-            id: id.try_into().expect("8 of 24 bytes"),
-            secret: secret.try_into().expect("16 of 24 bytes"),
-            ca_fingerprint,
-        };
+        let mut secret = [0u8; 16];
+        SystemRandom::new().fill(&mut secret).map_err(|_| TokenError::Random)?;
+        let token = Token { id: id_of(&secret), secret, ca_fingerprint };
         let expires = WallTime(now.wall.0 + ttl.as_millis());
         let row = Row { secret_hash: hash(&token.secret), expires, admit, spent: None };
         self.write(&token.id, &row)?;

@@ -1,7 +1,7 @@
 //! The join itself: what the newcomer sends, what the issuer answers, both ends.
 //!
 //! It runs on the transport's join channel: TLS in which the newcomer has checked the mesh's CA
-//! fingerprint from its token, and in which it has shown nothing yet. The mesh's CA key is handed over only
+//! fingerprint from its token and that the server holds the CA key, and in which it has shown nothing yet. The mesh's CA key is handed over only
 //! under a token that says so.
 
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use starling_model::access::WIRE_ACCESS;
 use starling_protocol::api::Now;
 use starling_protocol::message::SPEAKS;
 use starling_transport::{
-    Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call, join_call_from,
+    Identity, IdentityError, Issued, JoinHandler, NetError, PublicKey, join_call_expecting, join_call_from,
 };
 
 use super::book::NOT_VALID_HERE;
@@ -275,7 +275,7 @@ impl Joined {
 /// Joins a mesh. Safe to repeat with the same folder, disk and name while the token's time lasts.
 pub async fn join(joiner: Joiner<'_>) -> Result<Joined, JoinError> {
     let (token, body) = request(&joiner)?;
-    let answer = join_call(joiner.addr, token.ca_fingerprint, body).await?;
+    let answer = join_call_expecting(joiner.addr, token.expected(), body).await?;
     accept(&joiner, &token, &answer)
 }
 
@@ -289,7 +289,7 @@ pub async fn join_from(
     let (token, body) = request(&joiner)?;
     let (mut records, mut refusal) = (records.to_vec(), None);
     loop {
-        let called = join_call_from(listen, &records, token.ca_fingerprint, body.clone()).await;
+        let called = join_call_from(listen, &records, token.expected(), body.clone()).await;
         let (address, answer) = match (called, refusal) {
             (Err(NetError::NoAnswer(..)), Some(refusal)) => return Err(refusal),
             (called, _) => called?,

@@ -14,6 +14,7 @@ use data_encoding::BASE32_NOPAD;
 pub use join::{IssuerParts, JoinError, Joined, Joiner, TokenIssuer, join, join_from};
 use ring::digest::{SHA256, digest};
 use starling_base::Span;
+use starling_transport::Expected;
 
 /// No token lives longer.
 pub const TTL_MAX: Span = Span::secs(3600);
@@ -35,7 +36,19 @@ pub struct Token {
     pub ca_fingerprint: [u8; 32],
 }
 
+/// The id of a new token. The first release's ids are random, so a derived id tells a newcomer, in a token that the
+/// release can still read, that the issuer is able to prove that it holds the CA key.
+fn id_of(secret: &[u8; SECRET_BYTES]) -> [u8; ID_BYTES] {
+    let hash = digest(&SHA256, &[b"starling join token id".as_slice(), secret].concat());
+    std::array::from_fn(|index| hash.as_ref()[index])
+}
+
 impl Token {
+    /// What a server must prove before it is sent this token. A member without the CA key could redeem it to get the key.
+    fn expected(&self) -> Expected {
+        Expected { ca_fingerprint: self.ca_fingerprint, key_holder: self.id == id_of(&self.secret) }
+    }
+
     /// The text for a person.
     pub fn to_text(&self) -> String {
         let mut raw = [&self.id[..], &self.secret, &self.ca_fingerprint].concat();
@@ -78,6 +91,13 @@ impl std::fmt::Debug for Token {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_token_with_a_derived_id_requires_a_key_holder() {
+        let released = Token { id: [1; 8], secret: [2; 16], ca_fingerprint: [3; 32] };
+        assert!(!released.expected().key_holder);
+        assert!(Token { id: [52, 49, 242, 159, 196, 142, 253, 63], ..released }.expected().key_holder);
+    }
 
     #[test]
     fn a_token_reads_back_and_a_slip_of_the_pen_shows() {
