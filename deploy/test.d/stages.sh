@@ -189,7 +189,8 @@ stage_static() {
 
 # Runs each parser under libFuzzer for a bounded time. The corpus grows from run to run.
 stage_fuzz() {
-    local work corpus
+    local work corpus profile=()
+    [[ ${STARLING_PROFILE:-} != dev ]] || profile=(--dev)
     work=$(realpath -m "$target/fuzz")
     command -v g++ >/dev/null || install_packages g++
     PATH=$PATH:$work/bin
@@ -201,7 +202,7 @@ stage_fuzz() {
         show "fuzzing ${corpus##*/}"
         # The project has no unsafe code, so no sanitizer is needed, and stable Rust will do.
         STARLING_PARSER=${corpus##*/} cargo fuzz run --fuzz-dir simulations/fuzz --target-dir "$work" --sanitizer none \
-            parsers "$corpus" -- -max_total_time="${STARLING_FUZZ_SECONDS:-60}" -timeout=10 -rss_limit_mb=1024
+            "${profile[@]}" parsers "$corpus" -- -max_total_time="${STARLING_FUZZ_SECONDS:-60}" -timeout=10 -rss_limit_mb=1024
     done
 }
 
