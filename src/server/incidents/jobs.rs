@@ -136,7 +136,8 @@ async fn ask(api: &Api, cluster: &PeerName, since: WallTime, patience: &mut Pati
         }
     }
     drop(answers);
-    // Time ran out before they were heard.
+    // Time ran out before they were heard, so there is no use in asking them about the next incident.
+    patience.silent.extend(waited.iter().cloned());
     unanswered.extend(waited);
     unanswered.sort();
     ordered(newest.into_values().collect(), unanswered)
