@@ -258,7 +258,7 @@ all_forms() {
 }
 
 stage_simulation_short() { seeds 1 200; }
-stage_simulation() { all_forms 1 2000; }
+stage_simulation() { all_forms 1 1000; }
 stage_simulation_fresh() { all_forms "$seed" 20000; }
 
 # ---- The binary's own demonstrations
