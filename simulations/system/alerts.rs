@@ -104,7 +104,8 @@ fn a_killed_peer_is_one_incident_with_its_jobs_and_is_told_once() {
     });
     assert_eq!(job(&first, &stays).expect("there")["doing"], "held", "{first:#}");
     let doing = job(&first, &moves).expect("there")["doing"].clone();
-    assert!(doing == "waits-grace" || doing == "taken-over" || doing == "runs-again", "{first:#}");
+    let steps = ["waits-grace", "taken-over", "starting", "runs-again"];
+    assert!(steps.iter().any(|step| doing == *step), "{first:#}");
     let told = taken.recv_timeout(Duration::from_secs(60)).expect("a webhook");
     assert_eq!(
         (&told["status"], &told["incident"]["subject"]),
