@@ -34,6 +34,8 @@ const QUEUE_MAX: usize = 8_192;
 const BATCH_MAX: usize = 512;
 /// Spans are sent this often, or as soon as a batch is full.
 const SEND_EVERY: Duration = Duration::from_secs(1);
+/// How long a peer that stops waits for the collector to take its last spans.
+const STOP_WITHIN: Duration = Duration::from_secs(3);
 /// A request may take this long;
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// a batch is tried so often, with a pause that doubles from the first to the last.
@@ -129,7 +131,7 @@ pub struct Counters {
     pub failures: AtomicU64,
 }
 
-/// Sends spans until `cancel`. A last batch that waits then is sent once.
+/// Sends spans until `cancel`, and then tries briefly to send those that are left.
 pub async fn export(
     handle: Arc<dyn PeerHandle>,
     to: Endpoint,
@@ -170,13 +172,22 @@ pub async fn export(
             sending = Some(tokio::spawn(way.clone().send(batch)));
         }
     }
+    // The batch that is on its way has left the queue, so aborting it at once would lose its spans.
+    let on_its_way = async {
+        if let Some(sending) = &mut sending {
+            let _ended = sending.await;
+        }
+    };
+    let waiting = async {
+        for batch in queue.make_contiguous().chunks(BATCH_MAX) {
+            if way.once(&body(&way.resource, batch)).await.is_err() {
+                break;
+            }
+        }
+    };
+    let _late = tokio::time::timeout(STOP_WITHIN, async { tokio::join!(on_its_way, waiting) }).await;
     if let Some(sending) = sending {
         sending.abort();
-    }
-    let last: Vec<Span> = queue.drain(..).take(BATCH_MAX).collect();
-    if !last.is_empty() {
-        // The peer stops: one short try.
-        let _late = tokio::time::timeout(Duration::from_secs(1), way.once(&body(&way.resource, &last))).await;
     }
 }
 

@@ -143,13 +143,17 @@ async fn a_peer_that_stops_sends_what_it_still_has() {
     while fake.events.receiver_count() == 0 {
         tokio::task::yield_now().await;
     }
-    fake.events.send(event(JobId([4; 20]), vec![run(false)]).into()).expect("somebody listens");
+    // One full batch leaves at once, and two more are still in the queue when the peer stops.
+    let count = 2 * BATCH_MAX + 1;
+    fake.events.send(event(JobId([4; 20]), vec![run(false); count]).into()).expect("somebody listens");
     while !fake.events.is_empty() {
         tokio::task::yield_now().await;
     }
     cancel.cancel();
     task.await.expect("ends");
-    tokio::time::timeout(LONG, collector.arrived.notified()).await.expect("it arrived");
+    let got = collector.got.lock().expect("got");
+    let arrived = got.iter().map(|(_, request)| request.resource_spans[0].scope_spans[0].spans.len());
+    assert_eq!(arrived.sum::<usize>(), count);
 }
 
 #[test]
