@@ -9,6 +9,8 @@ use super::ground::*;
 
 const USERS: u64 = 3;
 const LASTS: Duration = Duration::from_secs(14);
+/// Each user sends at least this many requests, so that a slow machine also gives a history that is worth checking.
+const REQUESTS_MIN: u32 = 50;
 
 pub async fn records_are_linearizable_under_kills_and_cuts(ground: &mut Ground) {
     let histories = Histories::default();
@@ -28,7 +30,9 @@ pub async fn records_are_linearizable_under_kills_and_cuts(ground: &mut Ground) 
                 let mut rng = Rng::new(n as u64 * USERS + user);
                 let (clients, histories) = (&clients, &histories);
                 all.push(async move {
-                    while begun.elapsed() < LASTS {
+                    let mut sent = 0;
+                    while begun.elapsed() < LASTS || sent < REQUESTS_MIN {
+                        sent += 1;
                         let client = &clients[rng.below(PEERS as u64) as usize];
                         // Two of three users of the last three jobs ask for their end, at about the same time.
                         let ends = n >= 2 && user < 2 && begun.elapsed() > LASTS / 2 && rng.chance(0.2);
