@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
-use rustix::process::{Signal, test_kill_process_group};
+use rustix::process::{Pid, Signal, WaitStatus, kill_process, test_kill_process_group};
 use starling_base::{Instant, Span};
 use starling_host::{clock, say};
 use starling_model::Outcome;
@@ -65,16 +65,28 @@ impl Guard {
     }
 
     /// `stderr` is the first rank's. The watcher ends with the job's other processes.
-    pub(super) fn start_watcher(&self, stderr: OwnedFd) {
+    pub(super) fn start_watcher(&mut self, stderr: OwnedFd) {
         if share(&self.spec).is_none() || every(&self.spec).is_none() {
             return;
         }
         let mut command = Command::new("/proc/self/exe");
         command.arg("guard").arg(self.dir.path()).env(WATCHER_VARIABLE, std::process::id().to_string());
-        if let Err(error) =
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).process_group(0).spawn()
-        {
-            logs::note(&format!("{} gets no periodic snapshots: {error}", self.spec.key));
+        match command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).process_group(0).spawn() {
+            Ok(child) => self.watcher = Some(Pid::from_child(&child)),
+            Err(error) => logs::note(&format!("{} gets no periodic snapshots: {error}", self.spec.key)),
+        }
+    }
+
+    /// Ends periodic snapshots as soon as one of the `reaped` children is a rank that failed. A file that the rank was
+    /// writing is now closed and quiet, so the watcher would take it for a finished one.
+    pub(super) fn stop_watcher_after_failure(&mut self, reaped: &[(Pid, WaitStatus)]) {
+        self.watcher.take_if(|watcher| reaped.iter().any(|(pid, _)| pid == watcher));
+        let failed = reaped.iter().any(|(pid, status)| {
+            self.ranks.iter().any(|rank| rank.pid == *pid) && outcome_of(*status) != Outcome::Exited(0)
+        });
+        if let Some(watcher) = self.watcher.take_if(|_| failed) {
+            // An error means that it has ended already.
+            let _ = kill_process(watcher, Signal::KILL);
         }
     }
 

@@ -162,6 +162,8 @@ struct Guard {
     cgroup: Option<Cgroup>,
     sandbox: Sandbox,
     ranks: Vec<Rank>,
+    /// The process that takes periodic snapshots, until it is reaped.
+    watcher: Option<Pid>,
     running_since: Option<(Instant, WallTime)>,
     stopping: Option<Stopping>,
     warned: bool,
@@ -205,6 +207,7 @@ impl Guard {
             cgroup,
             sandbox: Sandbox::default(),
             ranks: Vec::new(),
+            watcher: None,
             running_since: None,
             stopping: None,
             warned: false,
@@ -643,7 +646,9 @@ impl Guard {
 
     /// Takes the status of whoever ended; the first rank that fails decides for all.
     fn reap(&mut self) {
-        for (pid, status) in reaped().0 {
+        let ended = reaped().0;
+        self.stop_watcher_after_failure(&ended);
+        for (pid, status) in ended {
             if !self.ranks.iter().any(|r| r.pid == pid) {
                 continue;
             }
