@@ -9,6 +9,8 @@ mod kubernetes;
 mod place;
 mod quantity;
 mod skypilot;
+#[cfg(test)]
+mod skypilot_tests;
 mod wish;
 
 #[cfg(test)]
