@@ -245,7 +245,27 @@ byte_id!(
     SpanId, 8, "span id", HEXLOWER
 );
 
+/// How many characters of an id its number holds.
+const NUMBER_CHARACTERS: usize = 9;
+/// Added to every number, so that it has 15 digits and begins with 1. No id contains that digit.
+const NUMBER_MIN: u64 = 100_000_000_000_000;
+
 impl JobId {
+    /// The job's number, for programs that expect Slurm's numeric ids. It is another spelling of the id's first nine
+    /// characters, so every peer knows it without a counter. It is below 2^53, and so exact in JSON and awk.
+    pub fn number(&self) -> u64 {
+        NUMBER_MIN + (self.ring_key() >> (64 - 5 * NUMBER_CHARACTERS))
+    }
+
+    /// The start of the id that a [number](Self::number) stands for, or `None` if the text is not a job number.
+    pub fn prefix_of_number(text: &str) -> Option<String> {
+        let number: u64 = text.parse().ok().filter(|_| text.starts_with('1'))?;
+        let bits = number.checked_sub(NUMBER_MIN).filter(|bits| bits >> (5 * NUMBER_CHARACTERS) == 0)?;
+        let mut prefix = BASE32.encode(&(bits << (64 - 5 * NUMBER_CHARACTERS)).to_be_bytes());
+        prefix.truncate(NUMBER_CHARACTERS);
+        Some(prefix)
+    }
+
     /// The first characters, enough to tell jobs apart on a screen.
     pub fn short(&self) -> String {
         BASE32.encode(&self.0[..5])
@@ -335,6 +355,19 @@ mod tests {
         assert!("".parse::<JobId>().is_err());
         assert!("x".repeat(10_000).parse::<JobId>().is_err());
         assert_eq!(StoreId([0xab; 16]).to_string(), "ab".repeat(16));
+    }
+
+    #[test]
+    fn a_number_stands_for_the_start_of_its_id() {
+        assert_eq!(JobId([0; 20]).number(), 100_000_000_000_000);
+        assert_eq!(JobId([0xff; 20]).number(), 135_184_372_088_831);
+        for id in [JobId([0; 20]), JobId([0xff; 20]), JobId::first_of("starling234")] {
+            let prefix = JobId::prefix_of_number(&id.number().to_string());
+            assert_eq!(prefix.as_deref(), Some(&id.to_string()[..9]));
+        }
+        for other in ["", "12345", "135184372088832", "0100000000000000", "+100000000000000", "1e14"] {
+            assert_eq!(JobId::prefix_of_number(other), None, "{other}");
+        }
     }
 
     #[test]
