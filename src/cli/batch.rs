@@ -12,7 +12,7 @@ use starling_host::say;
 use starling_model::spec_input::parse_before_upload;
 
 use super::args::{SubmitArgs, WaitArgs};
-use super::submit::{add_env, draft, post, post_fallback, post_job, read};
+use super::submit::{post, post_fallback, post_job};
 use super::upload::{Draft, Ready, Reason, Uploaded, Uploader};
 use super::{Asking, CommandResult, Failure, Reply, Table, exit, jobs, plain};
 
@@ -40,8 +40,7 @@ impl Job {
 async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<(Asking, Vec<Job>), Failure> {
     let mut drafts = Vec::new();
     for file in &args.files {
-        let draft = super::sbatch::spread(asking, draft(file, read(file)?, args.no_upload)?).await;
-        let draft = add_env(draft, &args.env)?;
+        let draft = super::job_file::load(asking, file, args).await?;
         if let Err(error) = std::str::from_utf8(&draft.document) {
             return Err(Failure::usage(format!("{}: {error}", file.display()), "save the job file as UTF-8"));
         }

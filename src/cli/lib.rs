@@ -18,6 +18,7 @@ mod get;
 mod help;
 mod image;
 mod incidents;
+mod job_file;
 mod jobs;
 mod join;
 mod login;

@@ -1,29 +1,26 @@
 //! `starling submit` and `starling run`: submit a job from a file or from a command.
 
-use std::io::{IsTerminal, Read, Write};
-use std::path::{Path, PathBuf};
+use std::io::{IsTerminal, Write};
+use std::path::Path;
 use std::time::Duration;
 
 use axum::http::Method;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 use starling_base::JobId;
 use starling_client::client::{ClientFailure, Payload};
 use starling_client::documents::{JobDocument, SubmitDocument, WhyDocument};
 use starling_client::limits::copy_allowance;
 use starling_client::oidc::random_text;
 use starling_host::say;
-use starling_model::brought;
 use starling_model::files::Tree;
-use starling_model::input::Mistake;
 use starling_model::sbatch::CommandLine;
-use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
-use starling_model::spec_input::{folder_to_upload, parse_before_upload, with_code, with_env};
+use starling_model::spec_input::{parse_before_upload, with_code};
 
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
 pub use super::run_document::document;
 use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
-use super::{Asking, CommandResult, Failure, Reply, batch, exit, jobs, logs, plain, progress, sbatch};
+use super::{Asking, CommandResult, Failure, Reply, batch, exit, job_file, jobs, logs, progress};
 
 /// A submission may wait for a majority of homes.
 const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
@@ -51,71 +48,15 @@ struct After {
 /// `starling submit FILE`
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     let [file] = &args.files[..] else { return batch::submit(asking, args).await };
-    let draft = add_env(sbatch::spread(asking, draft(file, read(file)?, args.no_upload)?).await, &args.env)?;
+    let draft = job_file::load(asking, file, &args).await?;
     let after =
         After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow, label: "job " };
     send(asking, draft, after).await
 }
 
 /// `starling slurm sbatch`: a script, or a job file, with what the command line adds to it.
-pub async fn sbatch(
-    asking: &Asking,
-    mut line: CommandLine,
-    wait: bool,
-    label: &'static str,
-) -> CommandResult {
-    let (wrap, no_upload) = (line.take("wrap"), line.take("no-upload").is_some());
-    let file = match (&wrap, line.rest.is_empty()) {
-        (Some(_), false) => {
-            return Err(Failure::usage(
-                "sbatch: --wrap cannot be combined with a script file",
-                "leave one of them out",
-            ));
-        }
-        (Some(_), true) => PathBuf::from("--wrap"),
-        (None, true) => PathBuf::from("-"),
-        (None, false) => PathBuf::from(line.rest.remove(0)),
-    };
-    let text = match wrap {
-        Some(command) => {
-            let own = line.options.iter().any(|d| d.name == "job-name");
-            let name = if own { "" } else { "#SBATCH --job-name=wrap\n" };
-            format!("#!/bin/sh\n{name}# Made by sbatch --wrap.\n\n{command}\n").into_bytes()
-        }
-        None => read(&file)?,
-    };
-    let draft = if line.options.is_empty() && line.rest.is_empty() {
-        draft(&file, text, no_upload)?
-    } else {
-        let shown = file.display();
-        let text = Some(text).filter(|t| sbatch::is_script(t)).and_then(|t| String::from_utf8(t).ok());
-        let text = text.ok_or_else(|| {
-            let hint = "put these settings in the job file; see docs/reference/spec.md";
-            Failure::usage(
-                format!("{shown}: sbatch options and arguments apply only to scripts that begin with #!"),
-                hint,
-            )
-        })?;
-        let (text, first) =
-            line.into_script(&text).map_err(|e| Failure::usage(e, "write the option's value on one line"))?;
-        let said = |mut all: Vec<String>| {
-            for n in 0..line.options.len() {
-                let at = format!("line {}: ", first + n);
-                all.iter_mut()
-                    .filter(|t| t.starts_with(&at))
-                    .for_each(|t| *t = t.replacen(&at, "command line: ", 1));
-            }
-            all
-        };
-        let folder = std::env::current_dir().map_err(|e| Failure::Io(e.to_string()))?;
-        let made = sbatch::convert_file(&text, &folder, &file);
-        let mut made = finished(&file, made.map_err(&said).map(|m| (m.document, said(m.notes))))?;
-        if let Some(run) = made.get_mut("run").and_then(Value::as_array_mut) {
-            run.extend(line.rest.iter().map(|a| json!(a)));
-        }
-        in_place(made.to_string().into_bytes(), (!no_upload).then_some(Reason::Implicit))
-    };
-    let draft = sbatch::spread(asking, draft).await;
+pub async fn sbatch(asking: &Asking, line: CommandLine, wait: bool, label: &'static str) -> CommandResult {
+    let draft = job_file::from_sbatch(asking, line).await?;
     send(asking, draft, After { key: None, dry_run: false, wait, follow: false, label }).await
 }
 
@@ -140,127 +81,11 @@ pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
     if may_miss_folder && at_once {
         say!("{NO_FOLDER}");
     }
-    let reply = send(asking, Draft { document, folder }, after).await?;
+    let reply = send(asking, Draft { folder, ..Draft::new(document) }, after).await?;
     if may_miss_folder && !at_once && reply.code == exit::JOB_FAILED {
         say!("{NO_FOLDER}");
     }
     Ok(reply)
-}
-
-/// The job in a file of any kind, with the folder that it takes along.
-pub fn draft(file: &Path, text: Vec<u8>, no_upload: bool) -> Result<Draft, Failure> {
-    let reason = match sbatch::is_script(&text) {
-        true => Some(Reason::Implicit),
-        false => brought::uploads_workdir(&text).then_some(Reason::Task),
-    };
-    let document = converted(file, text)?;
-    match folder_to_upload(&document) {
-        Some(_) if no_upload => Err(Failure::usage(
-            format!("{}: its relative workdir needs an upload", file.display()),
-            "leave out --no-upload, or give workdir as an absolute path at the cluster",
-        )),
-        Some(folder) => Ok(Draft { document, folder: Some((folder.into(), Reason::Named)) }),
-        None => Ok(in_place(document, reason.filter(|_| !no_upload))),
-    }
-}
-
-/// The job with the variables of `--env`.
-pub fn add_env(draft: Draft, env: &[(String, String)]) -> Result<Draft, Failure> {
-    if env.is_empty() {
-        return Ok(draft);
-    }
-    let document = with_env(&draft.document, &env.iter().cloned().collect()).map_err(upload::invalid)?;
-    Ok(Draft { document: document.into_bytes(), ..draft })
-}
-
-/// A converted script or task. It keeps its absolute `workdir`, and so runs in place at clusters that share the folder.
-fn in_place(document: Vec<u8>, reason: Option<Reason>) -> Draft {
-    let folder = reason.and_then(|reason| {
-        let job: Value = serde_json::from_slice(&document).ok()?;
-        let folder = PathBuf::from(job["workdir"].as_str()?);
-        let mut command: Vec<String> = serde_json::from_value(job["run"].clone()).ok()?;
-        // After the interpreter, `-c` and the script comes the job's name, which is not a file.
-        if command.len() > 3 {
-            command.remove(3);
-        }
-        (reason == Reason::Task || upload::names_a_file(&command, &folder)).then_some((folder, reason))
-    });
-    Draft { document, folder }
-}
-
-/// An sbatch file, a Kubernetes Job or a SkyPilot task as a job document; a job document as it is. What is carried over
-/// in another way, or not at all, is said on standard error.
-fn converted(file: &Path, text: Vec<u8>) -> Result<Vec<u8>, Failure> {
-    let folder = std::env::current_dir().map_err(|e| Failure::Io(e.to_string()))?;
-    let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let (document, notes, wrong) = if sbatch::is_script(&text) {
-        let text = std::str::from_utf8(&text)
-            .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "save the script as UTF-8"))?;
-        match sbatch::convert_file(text, &folder, file) {
-            Ok(made) => (made.document, made.notes, Vec::new()),
-            Err(wrong) => (Value::Null, Vec::new(), wrong),
-        }
-    } else {
-        match brought::bring(&text, &folder.display().to_string()) {
-            None => return Ok(text),
-            Some(Ok(made)) => (made.document, lines(&made.notes), Vec::new()),
-            Some(Err(refused)) => (Value::Null, lines(&refused.notes), lines(&refused.lines)),
-        }
-    };
-    let made = if wrong.is_empty() {
-        Ok((document, notes))
-    } else {
-        say(file, &notes);
-        Err(wrong)
-    };
-    Ok(finished(file, made)?.to_string().into_bytes())
-}
-
-fn say(file: &Path, notes: &[String]) {
-    for note in notes {
-        say!("starling: {}: {}", file.display(), plain(note));
-    }
-}
-
-/// The document that was made, with what is to be said of it; or why there is none.
-fn finished(file: &Path, made: Result<(Value, Vec<String>), Vec<String>>) -> Result<Value, Failure> {
-    let wrong = match made {
-        Ok((document, notes)) => {
-            say(file, &notes);
-            return Ok(document);
-        }
-        Err(wrong) => wrong,
-    };
-    let text = format!(
-        "{}: {} cannot be converted; nothing was submitted",
-        file.display(),
-        super::output::count(wrong.len(), "line")
-    );
-    let hint =
-        "remove those lines or write a job file; see docs/reference/spec.md and docs/how-to/import-jobs.md";
-    Err(Failure::Lines(text, hint.into(), wrong))
-}
-
-/// A job file, bounded.
-pub fn read(file: &Path) -> Result<Vec<u8>, Failure> {
-    let fault = |e: std::io::Error| {
-        Failure::usage(
-            format!("{}: {e}", file.display()),
-            "check the path of the job file, or use - to read standard input",
-        )
-    };
-    let mut bytes = Vec::new();
-    let limit = DOCUMENT_BYTES_MAX as u64 + 1;
-    if file == Path::new("-") {
-        std::io::stdin().lock().take(limit).read_to_end(&mut bytes).map_err(fault)?;
-    } else {
-        std::fs::File::open(file).and_then(|f| f.take(limit).read_to_end(&mut bytes)).map_err(fault)?;
-    }
-    if bytes.len() > DOCUMENT_BYTES_MAX {
-        let text = format!("{} has more than {DOCUMENT_BYTES_MAX} bytes", file.display());
-        return Err(Failure::usage(text, "keep files out of the job file: `workdir: .` uploads them"));
-    }
-    Ok(bytes)
 }
 
 fn payload(document: Vec<u8>) -> Payload {

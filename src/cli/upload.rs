@@ -34,12 +34,21 @@ pub enum Reason {
 }
 
 /// A job that is ready to be sent, except for its folder.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Draft {
     /// Its job file.
     pub document: Vec<u8>,
     /// The folder to upload, if there is one.
     pub folder: Option<(PathBuf, Reason)>,
+    /// What the user has been told about the way their file was read.
+    pub notes: Vec<String>,
+}
+
+impl Draft {
+    /// A job without a folder.
+    pub fn new(document: Vec<u8>) -> Self {
+        Self { document, ..Self::default() }
+    }
 }
 
 /// A job whose folder, if any, has been uploaded.

@@ -16,6 +16,7 @@ mod wish;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde_json::Value as Json;
@@ -77,6 +78,11 @@ pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
     }
     let text = std::str::from_utf8(bytes).ok().filter(|t| !t.contains('\0'))?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    import(text, folder, &BTreeMap::new())
+}
+
+/// As [`bring`], for decoded text and with the variables that the command line sets.
+pub fn import(text: &str, folder: &str, _env: &BTreeMap<String, String>) -> Option<Result<Brought, Refused>> {
     let mut all = trees(text)?;
     let at = all.iter().position(|(kind, node)| *kind == Some(Kind::Kubernetes) && is_job(node));
     let at = at.or_else(|| all.iter().position(|(kind, _)| kind.is_some()))?;

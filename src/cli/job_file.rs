@@ -1,0 +1,180 @@
+//! Reads the file that a user submits, and converts it if it is an sbatch script, a Kubernetes manifest or a SkyPilot task.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use starling_host::say;
+use starling_model::brought;
+use starling_model::input::Mistake;
+use starling_model::sbatch::CommandLine;
+use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
+use starling_model::spec_input::{folder_to_upload, with_env};
+
+use super::args::SubmitArgs;
+use super::upload::{self, Draft, Reason};
+use super::{Asking, Failure, plain, sbatch};
+
+/// The job in a file of any kind, with the folder that it takes along and the variables of `--env`.
+pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
+    let env: BTreeMap<String, String> = args.env.iter().cloned().collect();
+    let mut draft = sbatch::spread(asking, draft(file, &read(file)?, args.no_upload, &env)?).await;
+    if !env.is_empty() {
+        draft.document = with_env(&draft.document, &env).map_err(upload::invalid)?.into_bytes();
+    }
+    Ok(draft)
+}
+
+/// The job that an sbatch command line names: a script with the line's options and arguments, or a job file.
+pub async fn from_sbatch(asking: &Asking, mut line: CommandLine) -> Result<Draft, Failure> {
+    let (wrap, no_upload) = (line.take("wrap"), line.take("no-upload").is_some());
+    let file = match (&wrap, line.rest.is_empty()) {
+        (Some(_), false) => {
+            return Err(Failure::usage(
+                "sbatch: --wrap cannot be combined with a script file",
+                "leave one of them out",
+            ));
+        }
+        (Some(_), true) => PathBuf::from("--wrap"),
+        (None, true) => PathBuf::from("-"),
+        (None, false) => PathBuf::from(line.rest.remove(0)),
+    };
+    let text = match wrap {
+        Some(command) => {
+            let own = line.options.iter().any(|d| d.name == "job-name");
+            let name = if own { "" } else { "#SBATCH --job-name=wrap\n" };
+            format!("#!/bin/sh\n{name}# Made by sbatch --wrap.\n\n{command}\n")
+        }
+        None => read(&file)?,
+    };
+    let draft = match line.options.is_empty() && line.rest.is_empty() {
+        true => draft(&file, &text, no_upload, &BTreeMap::new())?,
+        false => with_command_line(&file, &text, &line, no_upload)?,
+    };
+    Ok(sbatch::spread(asking, draft).await)
+}
+
+/// A script with the options and arguments of sbatch's command line.
+fn with_command_line(file: &Path, text: &str, line: &CommandLine, no_upload: bool) -> Result<Draft, Failure> {
+    if !sbatch::is_script(text.as_bytes()) {
+        let shown = file.display();
+        return Err(Failure::usage(
+            format!("{shown}: sbatch options and arguments apply only to scripts that begin with #!"),
+            "put these settings in the job file; see docs/reference/spec.md",
+        ));
+    }
+    let (text, first) =
+        line.into_script(text).map_err(|e| Failure::usage(e, "write the option's value on one line"))?;
+    let said = |mut all: Vec<String>| {
+        for n in 0..line.options.len() {
+            let at = format!("line {}: ", first + n);
+            all.iter_mut()
+                .filter(|t| t.starts_with(&at))
+                .for_each(|t| *t = t.replacen(&at, "command line: ", 1));
+        }
+        all
+    };
+    let mut made =
+        sbatch::convert_file(&text, &current_folder()?, file).map_err(|wrong| refused(file, said(wrong)))?;
+    if let Some(run) = made.document.get_mut("run").and_then(Value::as_array_mut) {
+        run.extend(line.rest.iter().map(|a| json!(a)));
+    }
+    Ok(converted(file, &made.document, said(made.notes), (!no_upload).then_some(Reason::Implicit)))
+}
+
+/// The job in a text of any kind, with the folder that it takes along.
+fn draft(file: &Path, text: &str, no_upload: bool, env: &BTreeMap<String, String>) -> Result<Draft, Failure> {
+    let folder = current_folder()?;
+    if sbatch::is_script(text.as_bytes()) {
+        let made = sbatch::convert_file(text, &folder, file).map_err(|wrong| refused(file, wrong))?;
+        return Ok(converted(file, &made.document, made.notes, (!no_upload).then_some(Reason::Implicit)));
+    }
+    let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
+    match brought::import(text, &folder.display().to_string(), env) {
+        Some(Ok(made)) => {
+            let reason = (!no_upload && brought::uploads_workdir(text.as_bytes())).then_some(Reason::Task);
+            Ok(converted(file, &made.document, lines(&made.notes), reason))
+        }
+        Some(Err(why)) => {
+            say_notes(file, &lines(&why.notes));
+            Err(refused(file, lines(&why.lines)))
+        }
+        None => native(file, text, no_upload),
+    }
+}
+
+/// A job file in Starling's own format.
+fn native(file: &Path, text: &str, no_upload: bool) -> Result<Draft, Failure> {
+    let folder = folder_to_upload(text.as_bytes());
+    if folder.is_some() && no_upload {
+        return Err(Failure::usage(
+            format!("{}: its relative workdir needs an upload", file.display()),
+            "leave out --no-upload, or give workdir as an absolute path at the cluster",
+        ));
+    }
+    let folder = folder.map(|folder| (PathBuf::from(folder), Reason::Named));
+    Ok(Draft { folder, ..Draft::new(text.as_bytes().to_vec()) })
+}
+
+/// A converted script or task, whose notes are printed on standard error. It keeps its absolute `workdir`, and so runs in
+/// place at clusters that share the folder.
+fn converted(file: &Path, job: &Value, notes: Vec<String>, reason: Option<Reason>) -> Draft {
+    say_notes(file, &notes);
+    let folder = reason.and_then(|reason| {
+        let folder = PathBuf::from(job["workdir"].as_str()?);
+        let mut command: Vec<String> = serde_json::from_value(job["run"].clone()).ok()?;
+        // After the interpreter, `-c` and the script comes the job's name, which is not a file.
+        if command.len() > 3 {
+            command.remove(3);
+        }
+        (reason == Reason::Task || upload::names_a_file(&command, &folder)).then_some((folder, reason))
+    });
+    Draft { folder, notes, ..Draft::new(job.to_string().into_bytes()) }
+}
+
+fn say_notes(file: &Path, notes: &[String]) {
+    for note in notes {
+        say!("starling: {}: {}", file.display(), plain(note));
+    }
+}
+
+/// The failure for a file with lines that cannot be converted.
+fn refused(file: &Path, wrong: Vec<String>) -> Failure {
+    let text = format!(
+        "{}: {} cannot be converted; nothing was submitted",
+        file.display(),
+        super::output::count(wrong.len(), "line")
+    );
+    let hint =
+        "remove those lines or write a job file; see docs/reference/spec.md and docs/how-to/import-jobs.md";
+    Failure::Lines(text, hint.into(), wrong)
+}
+
+fn current_folder() -> Result<PathBuf, Failure> {
+    std::env::current_dir().map_err(|e| Failure::Io(e.to_string()))
+}
+
+/// The text of a file, or of standard input for `-`.
+fn read(file: &Path) -> Result<String, Failure> {
+    let fault = |e: std::io::Error| {
+        Failure::usage(
+            format!("{}: {e}", file.display()),
+            "check the path of the job file, or use - to read standard input",
+        )
+    };
+    let mut bytes = Vec::new();
+    let limit = DOCUMENT_BYTES_MAX as u64 + 1;
+    if file == Path::new("-") {
+        std::io::stdin().lock().take(limit).read_to_end(&mut bytes).map_err(fault)?;
+    } else {
+        std::fs::File::open(file).and_then(|f| f.take(limit).read_to_end(&mut bytes)).map_err(fault)?;
+    }
+    if bytes.len() > DOCUMENT_BYTES_MAX {
+        let text = format!("{} has more than {DOCUMENT_BYTES_MAX} bytes", file.display());
+        return Err(Failure::usage(text, "keep files out of the job file: `workdir: .` uploads them"));
+    }
+    let text = String::from_utf8(bytes)
+        .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "save the file as UTF-8"))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
