@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use starling_base::Rng;
+use starling_base::decode::decode_lossy;
 use starling_base::units::{Bytes, MilliCpu};
 use starling_model::NodeCapacity;
+use starling_model::input::table::{self, Row};
 use starling_scheduler::books::{Books, Need, WHOLE};
 
 /// Rows of one table that are read.
@@ -74,17 +76,18 @@ pub fn books(nodes: &[Node]) -> Books {
 
 struct Table {
     columns: BTreeMap<String, usize>,
-    rows: Vec<csv::StringRecord>,
+    rows: Vec<Row>,
 }
 
 impl Table {
     fn read(path: &Path) -> Result<Self, String> {
-        let told = |e: csv::Error| format!("{}: {e}", path.display());
-        let mut reader = csv::Reader::from_path(path).map_err(told)?;
-        let names = reader.headers().map_err(told)?.clone();
-        let columns = names.iter().enumerate().map(|(i, n)| (n.trim().to_lowercase(), i)).collect();
-        let rows: Result<Vec<_>, _> = reader.records().take(ROWS_MAX).collect();
-        Ok(Self { columns, rows: rows.map_err(told)? })
+        let told = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+        let bytes = std::fs::read(path).map_err(|e| told(&e))?;
+        let text = decode_lossy(&bytes).map_err(|e| told(&e))?;
+        let table = table::Table::find(&text, &["cpu_milli", "cpu", "cpus", "gpu", "gpus", "num_gpu"]);
+        let columns = table.names.iter().cloned().zip(0..).collect();
+        let rows: Result<Vec<_>, _> = table.rows().take(ROWS_MAX).collect();
+        Ok(Self { columns, rows: rows.map_err(|e| told(&e))? })
     }
 
     /// The first of these columns that is there.
@@ -97,7 +100,7 @@ impl Table {
     }
 }
 
-fn number(row: &csv::StringRecord, at: usize) -> Option<u64> {
+fn number(row: &Row, at: usize) -> Option<u64> {
     let text = row.get(at)?.trim();
     if text.is_empty() { Some(0) } else { text.parse::<f64>().ok().map(|n| n.clamp(0.0, 1e15) as u64) }
 }
@@ -109,7 +112,7 @@ pub fn nodes(path: &Path) -> Result<(Vec<Node>, usize), String> {
     let memory = table.column(path, &["memory_mib", "memory", "mem_mib"])?;
     let gpus = table.column(path, &["gpu", "gpus", "num_gpu"])?;
     let model = table.column(path, &["model", "gpu_model", "gpu_type"])?;
-    let read = |row: &csv::StringRecord| {
+    let read = |row: &Row| {
         Some(Node {
             model: row.get(model)?.trim().to_owned(),
             gpus: u32::try_from(number(row, gpus)?).ok().filter(|n| *n <= 1_024)?,
@@ -130,7 +133,7 @@ pub fn pods(path: &Path) -> Result<(Vec<Pod>, usize), String> {
     let gpus = table.column(path, &["num_gpu", "gpus", "gpu"])?;
     let milli = table.column(path, &["gpu_milli"]).ok();
     let spec = table.column(path, &["gpu_spec", "gpu_model", "gpu_type"]).ok();
-    let read = |row: &csv::StringRecord| {
+    let read = |row: &Row| {
         let gpus = u32::try_from(number(row, gpus)?).ok().filter(|n| *n <= 1_024)?;
         let milli = match milli {
             Some(at) => number(row, at)?.min(u64::from(WHOLE)),

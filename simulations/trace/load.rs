@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use starling_base::decode::decode_lossy;
 use starling_base::{Instant, Rng, Span};
+use starling_model::input::table::Table;
 use starling_model::timestamp;
 
 /// GPUs of a node, where the table does not say.
@@ -67,7 +69,7 @@ const COLUMNS: [&[&str]; 6] = [
     &["duration", "runtime", "run_time", "duration_s"],
     &["gpus", "num_gpus", "gpu_num", "gpu_count", "num_gpu"],
     &["cluster", "vc", "virtual_cluster", "queue"],
-    &["nodes", "node num", "node_num", "num_nodes", "node_count"],
+    &["nodes", "node_num", "num_nodes", "node_count"],
     &["gpus_per_node", "gpu_per_node"],
 ];
 
@@ -75,13 +77,11 @@ const COLUMNS: [&[&str]; 6] = [
 pub type Months = Vec<u32>;
 
 fn rows(path: &Path, wanted: &[usize], may: &[usize]) -> Result<Vec<Vec<String>>, String> {
-    let wrong = |e: csv::Error| format!("{}: {e}", path.display());
-    let mut reader = csv::ReaderBuilder::new().flexible(true).from_path(path).map_err(wrong)?;
-    let headers = reader.headers().map_err(wrong)?.clone();
-    let find = |column: usize| {
-        let known = COLUMNS[column];
-        headers.iter().position(|h| known.contains(&h.trim().to_ascii_lowercase().as_str()))
-    };
+    let wrong = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+    let bytes = std::fs::read(path).map_err(|e| wrong(&e))?;
+    let text = decode_lossy(&bytes).map_err(|e| wrong(&e))?;
+    let table = Table::find(&text, &COLUMNS.concat());
+    let find = |column: usize| table.names.iter().position(|name| COLUMNS[column].contains(&name.as_str()));
     let mut places = Vec::new();
     for &column in wanted {
         let at = find(column)
@@ -90,9 +90,9 @@ fn rows(path: &Path, wanted: &[usize], may: &[usize]) -> Result<Vec<Vec<String>>
     }
     places.extend(may.iter().map(|&column| find(column)));
     let mut out = Vec::new();
-    for row in reader.records() {
-        let row = row.map_err(wrong)?;
-        let cell = |at: &Option<usize>| at.and_then(|at| row.get(at)).unwrap_or("").trim().to_owned();
+    for row in table.rows() {
+        let row = row.map_err(|e| wrong(&e))?;
+        let cell = |at: &Option<usize>| at.and_then(|at| row.get(at)).unwrap_or("").to_owned();
         out.push(places.iter().map(cell).collect());
     }
     Ok(out)

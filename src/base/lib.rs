@@ -4,6 +4,7 @@
 
 pub mod address;
 pub mod bounded;
+pub mod decode;
 pub mod ids;
 pub mod rng;
 pub mod secrets;

@@ -5,6 +5,7 @@ use std::io::{IsTerminal, Read};
 use axum::http::Method;
 use clap::Subcommand;
 use serde_json::json;
+use starling_base::decode::{encoded_bytes_max, transcode};
 use starling_client::client::escape;
 use starling_client::documents::{SecretDocument, SecretKeyDocument, SecretList, wall_now};
 use starling_model::secret::{VALUE_BYTES_MAX, check_name, check_value};
@@ -114,7 +115,10 @@ fn read_value(name: &str) -> Result<String, Failure> {
         terminal.write_str(&format!("Value of {name} (one line, not shown): ")).map_err(unreadable)?;
         bytes = terminal.read_secure_line().map_err(unreadable)?.into_bytes();
     } else {
-        std::io::stdin().take(VALUE_BYTES_MAX as u64 + 3).read_to_end(&mut bytes).map_err(unreadable)?;
+        let limit = encoded_bytes_max(VALUE_BYTES_MAX + 3) as u64;
+        std::io::stdin().take(limit).read_to_end(&mut bytes).map_err(unreadable)?;
+        // A byte order mark or UTF-16 comes from the editor or the shell. Inner line ends may be part of the value.
+        bytes = transcode(&bytes).map(|text| text.into_owned()).unwrap_or(bytes);
     }
     let bytes = bytes.strip_suffix(b"\r\n").or(bytes.strip_suffix(b"\n")).unwrap_or(&bytes);
     let value = String::from_utf8_lossy(bytes);

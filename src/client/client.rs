@@ -182,8 +182,8 @@ impl Client {
         let shown = identity.filter(|_| token.is_none()).and_then(tls::certificate);
         Self::connecting(target, token, || {
             let path = ca.ok_or(NEEDS_ROOT)?;
-            let config =
-                std::fs::read(path).map_err(|e| e.to_string()).and_then(|pem| tls::config(&pem, shown));
+            let pem = std::fs::read(path).map(starling_base::decode::normalize);
+            let config = pem.map_err(|e| e.to_string()).and_then(|pem| tls::config(&pem, shown));
             config.map_err(|why| format!("{}: {why}", path.display()))
         })
     }

@@ -18,6 +18,12 @@ macro_rules! say {
     }};
 }
 
+/// Reads a small text file that a person may have written, such as a configuration or a token. Blocks.
+pub fn read_text(path: &std::path::Path) -> std::io::Result<String> {
+    const BYTES_MAX: usize = 1 << 20;
+    starling_base::decode::read(std::fs::File::open(path)?, BYTES_MAX)
+}
+
 /// Whether the reader of standard output has gone away, as `head` does. Nothing has to be written to find out.
 pub fn stdout_is_closed() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};

@@ -15,8 +15,10 @@ pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<ClientConfig>, Error> {
     // A certificate that cannot be parsed is no reason to ignore the others.
     let (certificates, if_none) = match ca {
         Some(file) => {
-            let read = CertificateDer::pem_file_iter(file)
+            let pem = std::fs::read(file)
+                .map(starling_base::decode::normalize)
                 .map_err(|e| Error::Setup(format!("cannot read {}: {e}", file.display())))?;
+            let read = CertificateDer::pem_slice_iter(&pem);
             (read.filter_map(Result::ok).collect(), format!("{} contains no certificate", file.display()))
         }
         None => {

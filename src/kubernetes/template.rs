@@ -3,7 +3,6 @@
 //! A template only adds: where both set a field, Starling's value stays. Fields that Starling must control, or must
 //! know to count capacity, are refused when the template is read.
 
-use std::io::Read;
 use std::path::Path;
 
 use serde_json::{Map, Value};
@@ -12,7 +11,7 @@ use starling_model::input::{self, Node};
 use super::gpus::is_gpu;
 use super::pods::MAIN;
 
-const BYTES_MAX: u64 = 64 << 10;
+const BYTES_MAX: usize = 64 << 10;
 /// The init containers that Starling adds if a pod needs them.
 pub(super) const OWN_INIT: [&str; 2] = ["guard", "cache"];
 /// A template that mounts the `starling` binary here saves the init container that would copy it.
@@ -40,13 +39,8 @@ pub struct PodTemplate(Value);
 impl PodTemplate {
     /// Reads a YAML or JSON file.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let mut text = String::new();
-        let read =
-            std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_string(&mut text));
-        match read.map_err(|error| format!("it cannot be read: {error}"))? as u64 {
-            ..=BYTES_MAX => Self::parse(&text),
-            _ => Err(format!("it has more than {BYTES_MAX} bytes")),
-        }
+        let read = std::fs::File::open(path).and_then(|file| starling_base::decode::read(file, BYTES_MAX));
+        Self::parse(&read.map_err(|error| format!("it cannot be read: {error}"))?)
     }
 
     /// Reads YAML or JSON. The error names the first field that must not be there.

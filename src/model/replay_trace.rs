@@ -2,9 +2,11 @@
 
 use std::io::{self, Read};
 
+use starling_base::decode::decode_lossy;
 use starling_base::{Rng, Span};
 
-use super::input::{show, words};
+use super::input::show;
+use super::input::table::{HEADER_LINES_MAX, Numbers, Row, Table};
 use super::timestamp;
 
 /// Bytes of a trace file.
@@ -17,6 +19,11 @@ pub const BAD_ROWS_MAX: usize = 100;
 pub const GPUS_MAX: u32 = 65_536;
 /// Longest job: ten years.
 const DURATION_SECS_MAX: f64 = 315_360_000.0;
+
+/// Characters of a group's name that are kept.
+const GROUP_CHARS_MAX: usize = 256;
+/// The years 2000 to 2050 as a spreadsheet's day numbers.
+const SPREADSHEET_DAYS: std::ops::Range<f64> = 36_526.0..54_789.0;
 
 /// Columns that are read, and the names each may have, best first.
 const COLUMNS: [(&str, &[&str]); 4] = [
@@ -40,6 +47,23 @@ pub struct TraceJob {
     pub gpus: u32,
     /// Who it belonged to: a virtual cluster.
     pub group: String,
+}
+
+impl TraceJob {
+    /// Its group as a tenant's name. A group with other characters gets a checksum, so that groups stay apart.
+    pub fn tenant(&self) -> String {
+        let allowed = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
+        let start = self.group.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
+        let name: String = start.chars().filter(allowed).take(48).collect();
+        let checksum =
+            self.group.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(257).wrapping_add(byte.into()));
+        match name.as_str() {
+            "" if self.group.is_empty() => "default".into(),
+            "" => format!("group-{checksum:08x}"),
+            _ if name == self.group => name,
+            _ => format!("{name}-{checksum:08x}"),
+        }
+    }
 }
 
 /// A row that was left out.
@@ -66,7 +90,9 @@ pub struct Trace {
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     /// A column is not there.
-    #[error("the trace has no column {want} (or {others}); it has {have}: give it a header line")]
+    #[error(
+        "the trace has no column {want} (or {others}); its header seems to be {have}: name the columns in one of the first {HEADER_LINES_MAX} lines, separated by commas, semicolons, tabs or |"
+    )]
     NoColumn {
         /// The column.
         want: &'static str,
@@ -97,31 +123,31 @@ pub fn read_trace(input: impl Read) -> Result<Trace, TraceError> {
 }
 
 fn read_up_to(input: impl Read, bytes_max: u64) -> Result<Trace, TraceError> {
-    let mut limited = input.take(bytes_max.saturating_add(1));
-    let mut reader = csv::ReaderBuilder::new().flexible(true).trim(csv::Trim::All).from_reader(&mut limited);
-    let columns = columns(reader.byte_headers().map_err(read_error)?)?;
+    let mut bytes = Vec::new();
+    if input.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)? as u64 > bytes_max {
+        return Err(TraceError::TooLarge);
+    }
+    let text = decode_lossy(&bytes).map_err(|error| unreadable(error.to_string()))?;
+    let table = Table::find(&text, &COLUMNS.map(|(_, names)| names).concat());
+    let columns = columns(&table)?;
+    refuse_day_numbers(&table, columns[0])?;
+    let numbers = table.numbers(&columns[..3]);
     let mut trace = Trace::default();
     let mut rows: Vec<(i64, TraceJob)> = Vec::new();
-    let mut row = csv::ByteRecord::new();
-    while reader.read_byte_record(&mut row).map_err(read_error)? {
-        if row.len() == 1 && row[0].is_empty() {
-            continue;
-        }
-        match job(&row, &columns) {
+    for row in table.rows() {
+        let row = row.map_err(unreadable)?;
+        // Leaving out all rows with such numbers would distort the trace.
+        let values = values(&row, &columns, numbers).map_err(unreadable)?;
+        match job(&row, &columns, values) {
             Ok(job) if rows.len() < JOBS_MAX => rows.push(job),
             Ok(_) => return Err(TraceError::TooLarge),
             Err(reason) => {
                 trace.bad_count += 1;
                 if trace.bad.len() < BAD_ROWS_MAX {
-                    let line = row.position().map_or(0, csv::Position::line);
-                    trace.bad.push(BadRow { line, reason });
+                    trace.bad.push(BadRow { line: row.line, reason });
                 }
             }
         }
-    }
-    drop(reader);
-    if limited.limit() == 0 {
-        return Err(TraceError::TooLarge);
     }
     // A stable sort: rows of one second stay in the file's order.
     rows.sort_by_key(|(at, _)| *at);
@@ -135,65 +161,82 @@ fn read_up_to(input: impl Read, bytes_max: u64) -> Result<Trace, TraceError> {
     Ok(trace)
 }
 
-fn read_error(e: csv::Error) -> TraceError {
-    TraceError::Read(match e.into_kind() {
-        csv::ErrorKind::Io(e) => e,
-        other => io::Error::other(format!("{other:?}")),
-    })
+fn unreadable(why: String) -> TraceError {
+    TraceError::Read(io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
-fn columns(header: &csv::ByteRecord) -> Result<[usize; 4], TraceError> {
-    let clean = |cell: &[u8]| {
-        String::from_utf8_lossy(cell)
-            .trim_start_matches('\u{feff}')
-            .trim()
-            .to_ascii_lowercase()
-            .replace([' ', '-'], "_")
-    };
-    let names: Vec<String> = header.iter().take(256).map(clean).collect();
+fn columns(table: &Table<'_>) -> Result<[usize; 4], TraceError> {
     let mut out = [0; 4];
     for (place, (want, aliases)) in out.iter_mut().zip(COLUMNS) {
-        let found = aliases.iter().find_map(|alias| names.iter().position(|name| name == alias));
-        *place = found.ok_or_else(|| TraceError::NoColumn {
+        *place = table.column(aliases).ok_or_else(|| TraceError::NoColumn {
             want,
             others: aliases[1..].join(", "),
-            have: show(&names.join(",")),
+            have: show(&table.names.join(",")),
         })?;
     }
     Ok(out)
 }
 
+/// A spreadsheet may export dates as days since 1900. Read as seconds, they would run 86,400 times too fast. They show
+/// in their narrow range and their long fractions.
+fn refuse_day_numbers(table: &Table<'_>, column: usize) -> Result<(), TraceError> {
+    let mut example = None;
+    for row in table.rows().flatten() {
+        let text = row.get(column).unwrap_or_default().replace(',', ".");
+        match text.parse::<f64>() {
+            Ok(n) if !SPREADSHEET_DAYS.contains(&n) => return Ok(()),
+            Ok(n) if text.split_once('.').is_some_and(|(_, fraction)| fraction.len() > 3) => {
+                example.get_or_insert((row.line, n));
+            }
+            _ => {}
+        }
+    }
+    let Some((line, n)) = example else { return Ok(()) };
+    Err(unreadable(format!(
+        "line {line}: timestamps such as {n} look like a spreadsheet's day numbers; export them as dates such as \
+         2017-10-09 07:01:55, or as seconds that start at 0"
+    )))
+}
+
+/// The numbers in a row's first three columns. The error names one that has two meanings.
+fn values(row: &Row, columns: &[usize; 4], numbers: Numbers) -> Result<[Option<f64>; 3], String> {
+    let mut out = [None; 3];
+    for (i, place) in out.iter_mut().enumerate() {
+        let read = numbers.read(row.get(columns[i]).unwrap_or_default());
+        *place = read.map_err(|why| format!("line {}: {} {why}", row.line, COLUMNS[i].0))?;
+    }
+    Ok(out)
+}
+
 /// One row: its time in milliseconds, and the job without it.
-fn job(row: &csv::ByteRecord, columns: &[usize; 4]) -> Result<(i64, TraceJob), String> {
+fn job(row: &Row, columns: &[usize; 4], values: [Option<f64>; 3]) -> Result<(i64, TraceJob), String> {
+    if row.overflows {
+        return Err(
+            "has more cells than the header; put a value that contains the separator in quotes".into()
+        );
+    }
     let cell = |i: usize| {
-        let bytes = row
-            .get(columns[i])
-            .ok_or_else(|| format!("has {} cells: {} is missing", row.len(), COLUMNS[i].0))?;
-        std::str::from_utf8(bytes).map_err(|_| format!("{} is not UTF-8 text", COLUMNS[i].0))
+        row.get(columns[i]).ok_or_else(|| format!("has too few cells: {} is missing", COLUMNS[i].0))
     };
     let wrong = |i: usize, text: &str, want: &str| format!("{} {}: {want}", COLUMNS[i].0, show(text));
+    let [at, duration, gpus] = values;
 
     let text = cell(0)?;
     let seconds = |n: f64| (0.0..=1e11).contains(&n).then_some((n * 1e3) as i64);
     let dated = timestamp::parse(text).and_then(|at| i64::try_from(at.0).ok());
-    let at = dated.or_else(|| text.parse::<f64>().ok().and_then(seconds));
+    let at = dated.or_else(|| at.and_then(seconds));
     let at = at.ok_or_else(|| wrong(0, text, "must be a date such as 2017-10-09 07:01:55, or seconds"))?;
 
     let text = cell(1)?;
-    let duration = text.parse::<f64>().ok().filter(|d| (0.0..=DURATION_SECS_MAX).contains(d));
+    let duration = duration.filter(|d| (0.0..=DURATION_SECS_MAX).contains(d));
     let duration = duration.ok_or_else(|| wrong(1, text, "must be seconds, at most ten years"))?;
 
     let text = cell(2)?;
-    // Some exports write counts as 8.0.
-    let gpus = text.strip_suffix(".0").unwrap_or(text).parse::<u32>().ok().filter(|n| *n <= GPUS_MAX);
-    let gpus = gpus.ok_or_else(|| wrong(2, text, "must be a whole number from 0 to 65536"))?;
+    let gpus = gpus.filter(|n| n.fract() == 0.0 && (0.0..=f64::from(GPUS_MAX)).contains(n));
+    let gpus = gpus.ok_or_else(|| wrong(2, text, "must be a whole number from 0 to 65536"))? as u32;
 
-    let text = cell(3)?;
-    if !words::place(text) {
-        return Err(wrong(3, text, words::PLACE));
-    }
-    let duration = Span((duration * 1e6) as u64);
-    Ok((at, TraceJob { at: Span::ZERO, duration, gpus, group: text.to_owned() }))
+    let group = cell(3)?.chars().take(GROUP_CHARS_MAX).collect();
+    Ok((at, TraceJob { at: Span::ZERO, duration: Span((duration * 1e6) as u64), gpus, group }))
 }
 
 /// How often each number of GPUs is asked for in a large training cluster, in 82,247.
@@ -314,7 +357,7 @@ mod tests {
 
     #[test]
     fn bad_rows_are_named_and_left_out() {
-        let csv = b"timestamp,duration,num_gpus,cluster\n1,2,3,a\nyesterday,2,3,a\n1,-5,3,a\n1,1e308,3,a\n1,2,99999999,a\n1,2,3,a b\n1,2\n1,2,3,\xff\n9,nan,3,a\n5,2,3,a\n";
+        let csv = b"timestamp,duration,num_gpus,cluster\n1,2,3,a\nyesterday,2,3,a\n1,-5,3,a\n1,1e308,3,a\n1,2,99999999,a\n1,2,5,3,a\n1,2\n1,2,0.5,a\n9,nan,3,a\n5,2,3,a\n";
         let trace = read_trace(&csv[..]).expect("good");
         assert_eq!((trace.jobs.len(), trace.bad_count), (2, 8));
         let lines: Vec<u64> = trace.bad.iter().map(|b| b.line).collect();
@@ -326,6 +369,50 @@ mod tests {
             Err(TraceError::NoJobs { bad: 500, first: Some(row) }) => assert_eq!(row.line, 2),
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn a_spreadsheet_export_gives_the_same_jobs() {
+        let clean = "timestamp,duration,num_gpus,cluster\n0,1200,1,Team Blue\n5,10.5,2,Zoë\n";
+        let wanted = read_trace(clean.as_bytes()).expect("good");
+        assert_eq!(wanted.jobs.iter().map(|job| &*job.group).collect::<Vec<_>>(), ["Team Blue", "Zoë"]);
+        let tabs = format!("\u{feff}{}", clean.replace(',', "\t").replace('\n', "\r\n"));
+        for bytes in [
+            format!("sep=;\n{}", clean.replace(',', ";")).into_bytes(),
+            tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            format!("Jobs of \"May\ntime,today\n,,,\n\n{clean},,,\n  \n").into_bytes(),
+            b"Timestamp;Duration;Num GPUs;Cluster;\r0;1.200;1,0;Team Blue;\r5;10,5;2;Zo\xeb;\r".to_vec(),
+            "time, duration, gpus, vc\n0,\"1,200\", 1e0, \"Team Blue\"\n5, 10.5, 2.00, Zoë".into(),
+            "time|duration|gpus|vc\n0|1\u{a0}200|1|Team Blue\n5|10,5|2|Zoë".into(),
+        ] {
+            assert_eq!(read_trace(&bytes[..]).expect("good"), wanted, "{}", String::from_utf8_lossy(&bytes));
+        }
+        let titled =
+            read_trace(&b"Jobs\n\ntime,duration,gpus,vc\n1,1,1,\n\n\nTotal,1,1,\n"[..]).expect("good");
+        assert_eq!((titled.jobs[0].tenant().as_str(), titled.bad[0].line), ("default", 7));
+    }
+
+    #[test]
+    fn what_has_two_meanings_stops_the_reading() {
+        for (text, cause) in [
+            ("time;duration;gpus;vc\n0;5;1;a\n1;1.200;1;a\n", "line 3: duration 1.200 may mean 1.2 or 1200"),
+            ("time,duration,gpus,vc\n0,\"1,200\",1,a\n", "line 2: duration 1,200 may mean 1200 or 1.2"),
+            ("time,duration,gpus,vc\n43017.29299,5,1,a\n43018,5,1,a\n", "day numbers"),
+            ("time,duration,gpus,vc\n0,5,1,\"a\n1,5,1,b\n", "line 2: a quote is not closed"),
+        ] {
+            let said = read_trace(text.as_bytes()).expect_err(text).to_string();
+            assert!(said.contains(cause), "{said}");
+        }
+    }
+
+    #[test]
+    fn different_groups_are_different_tenants() {
+        let tenant = |group: &str| {
+            TraceJob { at: Span::ZERO, duration: Span::ZERO, gpus: 1, group: group.into() }.tenant()
+        };
+        let tenants =
+            std::collections::BTreeSet::from(["vc-1", "vc -1", "-vc-1", "视觉", "语音"].map(tenant));
+        assert!(tenants.len() == 5 && tenants.contains("vc-1"), "{tenants:?}");
     }
 
     #[test]

@@ -100,8 +100,8 @@ impl StatusReport {
             let want = format!("has {} bytes; at most {DOCUMENT_BYTES_MAX} are read", bytes.len());
             return Err(whole(None, want));
         }
-        let text = std::str::from_utf8(bytes).map_err(|_| whole(None, "is not UTF-8 text".into()))?;
-        let node = from_json(text).map_err(|e| whole(e.line, e.message))?;
+        let text = starling_base::decode::decode(bytes).map_err(|e| whole(None, e.to_string()))?;
+        let node = from_json(&text).map_err(|e| whole(e.line, e.message))?;
         let mut m = Mistakes::default();
         let parsed = read(Field { path: String::new(), node }, &mut m);
         parsed.filter(|_| m.is_empty()).ok_or_else(|| m.into_vec())

@@ -181,7 +181,7 @@ async fn reload(file: Option<&std::path::Path>, core: &starling_driver::CoreHand
     let Some(file) = file else {
         return tracing::warn!("SIGHUP: nothing to reload, because the peer was started without --config");
     };
-    let text = match tokio::fs::read_to_string(file).await {
+    let text = match starling_host::read_text(file) {
         Ok(text) => text,
         Err(error) => return tracing::error!("SIGHUP: {}: {error}; nothing was changed", file.display()),
     };
@@ -217,7 +217,7 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
         None => Config { listen: SocketAddr::from(([127, 0, 0, 1], 0)), ..Config::default() },
         Some(file) => {
             let text =
-                std::fs::read_to_string(file).map_err(|e| format!("starling: {}: {e}\n", file.display()))?;
+                starling_host::read_text(file).map_err(|e| format!("starling: {}: {e}\n", file.display()))?;
             Config::check(&text).map_err(|list| {
                 list.iter().map(|m| format!("{}: {m}\n", file.display())).collect::<String>()
             })?

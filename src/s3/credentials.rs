@@ -1,7 +1,5 @@
 //! Reads keys from a file or a secret in the format of `~/.aws/credentials`.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -12,8 +10,6 @@ use starling_data::{Error, ErrorKind, Result};
 use starling_model::secret::SecretRef;
 
 use crate::transfer::blocking;
-
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The file is read for every request, so keys can be rotated during a long transfer.
 #[derive(Debug, Clone)]
@@ -29,10 +25,8 @@ impl CredentialsFile {
         let unusable = |why: String| {
             Error::new(ErrorKind::Denied, format!("the peer's s3.credentials_file {path:?} {why}"))
         };
-        let mut text = String::new();
-        File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text))
-            .map_err(|error| unusable(format!("cannot be read: {error}")))?;
+        let text =
+            starling_host::read_text(path).map_err(|error| unusable(format!("cannot be read: {error}")))?;
         parse(&text, profile).map_err(unusable)
     }
 }

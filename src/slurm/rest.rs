@@ -143,7 +143,7 @@ impl Rest {
         let mut request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
         if let Some(file) = &self.token {
             // Read each time: it is replaced before it is over.
-            let token = std::fs::read_to_string(file).map_err(|e| fault(&e))?;
+            let token = starling_host::read_text(file).map_err(|e| fault(&e))?;
             let token = token.trim();
             let token = token.strip_prefix("SLURM_JWT=").unwrap_or(token);
             let own = || std::env::var("USER").unwrap_or_else(|_| "root".into());

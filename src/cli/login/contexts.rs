@@ -118,7 +118,7 @@ pub fn load() -> Result<Contexts, Failure> {
         return Ok(Contexts::default());
     };
     let read = private::tighten(&path).and_then(|_| std::fs::read(&path)).map_err(|e| e.to_string());
-    read.and_then(|bytes| parse(&bytes)).map_err(|why| {
+    read.and_then(|bytes| parse(&starling_base::decode::normalize(bytes))).map_err(|why| {
         Failure::usage(
             format!("cannot read {}: {why}", path.display()),
             "repair or delete the file, and log in again",

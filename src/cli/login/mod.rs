@@ -4,8 +4,6 @@ pub(crate) mod contexts;
 pub(crate) mod provider;
 mod trust;
 
-use std::io::Read;
-
 use clap::{Args, Subcommand};
 use contexts::Context;
 use serde_json::{Value, json};
@@ -128,13 +126,9 @@ pub async fn login(global: &Global, args: LoginArgs) -> CommandResult {
 }
 
 fn read_token() -> Result<String, Failure> {
-    let mut text = String::new();
-    let read = std::io::stdin().take(TOKEN_BYTES_MAX as u64 + 2).read_to_string(&mut text);
+    let text = starling_base::decode::read(std::io::stdin(), TOKEN_BYTES_MAX + 2).unwrap_or_default();
     let token = text.trim();
-    if read.is_err()
-        || !(1..=TOKEN_BYTES_MAX).contains(&token.len())
-        || !token.bytes().all(|b| b.is_ascii_graphic())
-    {
+    if !(1..=TOKEN_BYTES_MAX).contains(&token.len()) || !token.bytes().all(|b| b.is_ascii_graphic()) {
         return Err(Failure::usage(
             "standard input does not hold a token",
             "run `starling login PEER --token - < FILE`",

@@ -32,8 +32,8 @@ pub async fn root(
 ) -> Result<CaDocument, Failure> {
     let (source, root, mut confirmed) = match file {
         Some(file) => {
-            let read =
-                std::fs::read(file).map_err(|e| e.to_string()).and_then(|pem| CaDocument::from_pem(&pem));
+            let pem = std::fs::read(file).map(starling_base::decode::normalize);
+            let read = pem.map_err(|e| e.to_string()).and_then(|pem| CaDocument::from_pem(&pem));
             let hint = "give a copy of identity/ca.pem from a peer's state folder";
             let root = read.map_err(|why| Failure::usage(format!("{}: {why}", file.display()), hint))?;
             (file.display().to_string(), root, true)

@@ -101,7 +101,8 @@ fn parse(path: &Path, strict: bool) -> Result<Gitignore> {
         return Err(Error::invalid(format!("{path:?} is larger than 1 MiB. Shorten it")));
     }
     let mut builder = GitignoreBuilder::new(".");
-    for (index, line) in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines().enumerate() {
+    let bytes = starling_base::decode::normalize(bytes);
+    for (index, line) in String::from_utf8_lossy(&bytes).lines().enumerate() {
         if let Err(error) = builder.add_line(None, line)
             && strict
         {

@@ -216,11 +216,9 @@ fn spec(n: usize, job: &TraceJob, speed: f64, exe: &Path, ledger: &Path) -> Resu
         "--ledger",
         &ledger.display().to_string(),
     ];
-    let group: String =
-        job.group.chars().filter(|c| c.is_ascii_alphanumeric() || "._-".contains(*c)).take(64).collect();
     Ok(JobSpec {
         name: format!("trace-{n}"),
-        tenant: if group.is_empty() { "default".into() } else { group },
+        tenant: job.tenant(),
         resources: Resources {
             gpus: job.gpus.div_ceil(nodes),
             gpu: vec![],

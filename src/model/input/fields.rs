@@ -99,6 +99,16 @@ impl Field {
         None
     }
 
+    /// What to add to a mistake if the value is a number that was read as text.
+    fn number_hint(&self) -> &'static str {
+        match &self.node.value {
+            Value::Text(text) if text.trim().parse().is_ok_and(f64::is_finite) => {
+                ", written without quotes or leading zeros"
+            }
+            _ => "",
+        }
+    }
+
     /// A whole number inside a range.
     pub fn whole(self, m: &mut Mistakes, range: RangeInclusive<u64>) -> Option<u64> {
         if let Value::Int(n) = self.node.value
@@ -107,7 +117,8 @@ impl Field {
         {
             return Some(n);
         }
-        self.wrong(m, format!("must be a whole number from {} to {}", range.start(), range.end()));
+        let hint = self.number_hint();
+        self.wrong(m, format!("must be a whole number from {} to {}{hint}", range.start(), range.end()));
         None
     }
 
@@ -128,14 +139,18 @@ impl Field {
         if number >= low && number <= high {
             return Some((number * 1e3).round() as u64);
         }
-        self.wrong(m, format!("must be a number from {low} to {high}"));
+        self.wrong(m, format!("must be a number from {low} to {high}{}", self.number_hint()));
         None
     }
 
     /// True or false.
     pub fn flag(self, m: &mut Mistakes) -> Option<bool> {
-        if let Value::Bool(b) = self.node.value {
-            return Some(b);
+        match &self.node.value {
+            Value::Bool(b) => return Some(*b),
+            // YAML has these spellings too, and Python prints the first.
+            Value::Text(text) if ["True", "TRUE"].contains(&text.as_str()) => return Some(true),
+            Value::Text(text) if ["False", "FALSE"].contains(&text.as_str()) => return Some(false),
+            _ => {}
         }
         self.wrong(m, "must be true or false");
         None

@@ -5,8 +5,11 @@
 
 mod fields;
 pub mod fill;
+mod json;
 mod mistake;
 mod node;
+pub mod pasted;
+pub mod table;
 pub mod words;
 
 pub use fields::{Field, Fields, Key};

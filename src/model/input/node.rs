@@ -8,6 +8,8 @@ use serde_saphyr::options::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 use serde_saphyr::{Location, Spanned};
 use toml::de::{DeTable, DeValue};
 
+use super::{json, pasted};
+
 /// One value of a document.
 #[derive(Debug, Clone)]
 pub struct Node {
@@ -28,9 +30,9 @@ pub enum Value {
     Null,
     /// True or false.
     Bool(bool),
-    /// A whole number; beyond 127 bits it is cut to the largest.
+    /// A whole number, also if it is spelled `3.0` or `1e3`; beyond 127 bits it is cut to the largest.
     Int(i128),
-    /// A number with a fraction or exponent.
+    /// Any other number.
     Float(f64),
     /// Text.
     Text(String),
@@ -49,6 +51,20 @@ pub struct SyntaxError {
     pub line: Option<u32>,
     /// The parser's words, clipped and escaped.
     pub message: String,
+}
+
+impl Value {
+    /// Programs and spreadsheets write whole numbers as `86400.0`. Beyond 2^53 a float is no longer exact.
+    fn number(x: f64) -> Self {
+        if x.fract() == 0.0 && x.abs() < (1_u64 << 53) as f64 { Self::Int(x as i128) } else { Self::Float(x) }
+    }
+}
+
+impl SyntaxError {
+    fn new(text: &str, line: Option<u32>, message: &str) -> Self {
+        let cause = pasted::cause(text, line).map(|cause| format!("; {cause}")).unwrap_or_default();
+        Self { line, message: clipped(message) + &cause }
+    }
 }
 
 impl Node {
@@ -134,7 +150,7 @@ impl<'de, const YAML: bool> Visitor<'de> for TreeVisitor<YAML> {
         Ok(Node::new(Value::Int(i128::try_from(n).unwrap_or(i128::MAX))))
     }
     fn visit_f64<E>(self, x: f64) -> Result<Node, E> {
-        Ok(Node::new(Value::Float(x)))
+        Ok(Node::new(Value::number(x)))
     }
     fn visit_str<E>(self, text: &str) -> Result<Node, E> {
         Ok(Node::new(Value::Text(text.to_owned())))
@@ -187,6 +203,10 @@ fn clipped(message: &str) -> String {
 
 /// Reads YAML. Depth, nodes, aliases and what they may grow to are bounded; one document only.
 pub fn from_yaml(text: &str) -> Result<Node, SyntaxError> {
+    let text = &*pasted::yaml(text);
+    if let Some(error) = json::comment_error(text) {
+        return Err(error);
+    }
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_depth: 24,
@@ -218,7 +238,7 @@ pub fn from_yaml(text: &str) -> Result<Node, SyntaxError> {
     };
     let tree: Spanned<Tree<true>> = serde_saphyr::from_str_with_options(text, options).map_err(|e| {
         let line = e.location().and_then(|l| u32::try_from(l.line()).ok()).filter(|n| *n > 0);
-        SyntaxError { line, message: clipped(&e.to_string()) }
+        SyntaxError::new(text, line, &e.to_string())
     })?;
     let mut node = placed(tree);
     node.spell(text);
@@ -227,19 +247,23 @@ pub fn from_yaml(text: &str) -> Result<Node, SyntaxError> {
 
 /// Reads JSON.
 pub fn from_json(text: &str) -> Result<Node, SyntaxError> {
-    serde_json::from_str::<Tree<false>>(text).map(|tree| tree.0).map_err(|e| SyntaxError {
-        line: u32::try_from(e.line()).ok().filter(|n| *n > 0),
-        message: clipped(&e.to_string()),
-    })
+    let text = &*pasted::quoted_format(text);
+    let Tree::<false>(mut node) = serde_json::from_str(text).map_err(|e| {
+        let line = u32::try_from(e.line()).ok().filter(|n| *n > 0);
+        json::comment_error(text).unwrap_or_else(|| SyntaxError::new(text, line, &e.to_string()))
+    })?;
+    json::annotate(&mut node, text);
+    Ok(node)
 }
 
 /// Reads TOML as far as it goes: what could be read, and every place where it is not well-formed.
 pub fn from_toml(text: &str) -> (Node, Vec<SyntaxError>) {
+    let text = &*pasted::quoted_format(text);
     let (table, errors) = DeTable::parse_recoverable(text);
     let lines = Lines::of(text);
     let errors = errors
         .into_iter()
-        .map(|e| SyntaxError { line: e.span().map(|s| lines.at(s.start)), message: clipped(e.message()) })
+        .map(|e| SyntaxError::new(text, e.span().map(|s| lines.at(s.start)), e.message()))
         .collect();
     let mut node = Node::new(Value::Null);
     node.line = Some(1);
@@ -266,7 +290,7 @@ fn toml_node(value: &DeValue<'_>, line: u32, lines: &Lines) -> Node {
             let read = i128::from_str_radix(n.as_str(), n.radix());
             (Value::Int(read.unwrap_or(i128::MAX)), n.to_string())
         }
-        DeValue::Float(x) => (x.as_str().parse().map_or(Value::Other, Value::Float), x.to_string()),
+        DeValue::Float(x) => (x.as_str().parse().map_or(Value::Other, Value::number), x.to_string()),
         DeValue::Boolean(b) => (Value::Bool(*b), b.to_string()),
         DeValue::Datetime(date) => (Value::Other, date.to_string()),
         DeValue::Array(items) => {
@@ -312,6 +336,39 @@ mod tests {
                 && items[1].line == Some(4)
         );
         assert_eq!(child(child(&node, "e"), "d").spelling, "1e3");
+    }
+
+    #[test]
+    fn json_keeps_lines_and_spelling() {
+        let text = "{\"a\" : \"\\\":[1\",\n\"b\": [{}, null,\n 1.10],\n\"c\":1.0}";
+        let node = from_json(text).expect("good");
+        let Value::List(items) = &child(&node, "b").value else { panic!("a list") };
+        assert_eq!((items[2].spelling.as_str(), items[2].line), ("1.10", Some(3)));
+        assert_eq!((child(&node, "c").spelling.as_str(), child(&node, "c").line), ("1.0", Some(4)));
+    }
+
+    #[test]
+    fn a_whole_number_may_have_a_point() {
+        let (yaml, json) = (from_yaml("a: 86400.0"), from_json(r#"{"a": 8.64e4}"#));
+        for node in [yaml.expect("YAML"), json.expect("JSON"), from_toml("a = 86400.0").0] {
+            assert!(matches!(child(&node, "a").value, Value::Int(86_400)), "{node:?}");
+        }
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_hidden_cause() {
+        for (text, line, cause) in [
+            ("{\n  \"a\": 1,\n  // why\n  \"b\": 2\n}", 3, "JSON has no comments"),
+            ("{\"a\": 1 /* why */}", 1, "JSON has no comments"),
+            ("{\"a\": [ /* why */ 1]}", 1, "JSON has no comments"),
+            ("// why\n{\"a\":1}", 1, "JSON has no comments"),
+            ("```yaml\na: 1\n```", 1, "code fence"),
+            ("a:\n\tb: 1\n", 2, "tab"),
+        ] {
+            let error = from_yaml(text).expect_err(text);
+            assert!(error.line == Some(line) && error.message.contains(cause), "{text}: {error:?}");
+        }
+        assert!(from_toml("a = “b”").1[0].message.contains("typographic quotes"));
     }
 
     #[test]

@@ -11,7 +11,7 @@ pub(super) const WORDS: [(&str, On); 3] = [("ok", On::Ok), ("fail", On::Fail), (
 pub fn array(field: Field, m: &mut Mistakes) -> Option<ArraySpec> {
     let text = match &field.node.value {
         Value::Text(text) => text.clone(),
-        Value::Int(_) => field.node.spelling.clone(),
+        Value::Int(n) => n.to_string(),
         _ => String::new(),
     };
     let read = ArraySpec::parse(&text);

@@ -145,7 +145,7 @@ async fn login(
         (None, None) => return Ok(None),
     };
     let unusable = |why: String| Unresolved::Refused(format!("registries.{key} cannot be used ({why})"));
-    let text = text.map_err(unusable)?;
+    let text = starling_base::decode::normalize(text.map_err(unusable)?);
     // The parser's message could quote a password.
     let file: AuthFile = serde_json::from_slice(&text)
         .map_err(|e| unusable(format!("line {} is not as `docker login` writes it", e.line())))?;

@@ -45,8 +45,9 @@ pub async fn submit(
         let text = r#"Idempotency-Key: a key is of one job: give each as {"spec": …, "key": …}"#;
         return Err(ApiError::BadRequest(text.into()));
     }
+    let text = input::text(&body.0)?;
     let Batch { jobs } =
-        serde_json::from_slice(&body.0).map_err(|e| ApiError::BadRequest(format!("body: {e}")))?;
+        serde_json::from_str(&text).map_err(|e| ApiError::BadRequest(format!("body: {e}")))?;
     if !(1..=BATCH_JOBS_MAX).contains(&jobs.len()) {
         return Err(ApiError::BadRequest(format!("jobs: not 1 to {BATCH_JOBS_MAX}")));
     }

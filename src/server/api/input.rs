@@ -140,7 +140,7 @@ impl Bounded {
 /// Reads JSON in which no name is written twice, at any depth: of two values one would be silently dropped.
 fn once<T: DeserializeOwned>(bytes: &[u8]) -> ApiResult<T> {
     let wrong = |e: serde_json::Error| ApiError::BadRequest(format!("body: {e}"));
-    let Once(value) = serde_json::from_slice(bytes).map_err(wrong)?;
+    let Once(value) = serde_json::from_str(&text(bytes)?).map_err(wrong)?;
     serde_json::from_value(value).map_err(wrong)
 }
 
@@ -240,9 +240,14 @@ fn checked_key(key: Option<String>) -> ApiResult<Option<String>> {
     Ok(key)
 }
 
+/// Decodes a body that may be a file as its author saved it.
+pub fn text(body: &[u8]) -> ApiResult<std::borrow::Cow<'_, str>> {
+    starling_base::decode::decode(body).map_err(|error| ApiError::BadRequest(format!("body: {error}")))
+}
+
 /// Reads a spec document, or `{spec, key}` around one, and the `Idempotency-Key` header.
 pub fn submission(headers: &HeaderMap, body: &[u8], defaults: &SpecDefaults) -> ApiResult<Submission> {
-    let text = std::str::from_utf8(body).map_err(|_| ApiError::BadRequest("body: not UTF-8".into()))?;
+    let text = &*text(body)?;
     let header = key(headers)?;
     let (document, inner) = match envelope(text)? {
         Some(Envelope { spec: Value::String(text), key }) => (text, key),

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 /// Reads the token file, or makes it (mode 0600, 256 random bits).
 pub fn load_or_create_token(path: &Path) -> io::Result<String> {
-    match std::fs::read_to_string(path) {
+    match starling_host::read_text(path) {
         Ok(text) if text.trim().len() >= 32 => {
             private::tighten_secret(path)?;
             Ok(text.trim().to_owned())

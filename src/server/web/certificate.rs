@@ -36,7 +36,7 @@ impl ResolvesServerCert for ByAlgorithm {
 pub fn also_for_browsers(config: &mut ServerConfig, file: &Path) -> io::Result<()> {
     let pem = match std::fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => create(file)?,
-        pem => pem?,
+        pem => starling_base::decode::normalize(pem?),
     };
     private::tighten_secret(file)?;
     let browsers = read(&pem, config).map_err(|why| {
