@@ -57,9 +57,11 @@ fn files_of_several_kinds_are_waited_for_and_a_mistake_on_the_line_sends_none() 
     let mesh = Mesh::start([Plan::new("alpha")]);
     let script = "#!/bin/sh\n#SBATCH --output=/dev/null\ntrue\n";
     let texts = ["{run: 'true'}", r#"{"run": "exit 3", "retries": 0}"#, script].map(String::from);
-    for wrong in ["--key=k", "--dry-run", "--follow", "no-such-file"] {
+    for wrong in ["--key=k", "--follow", "no-such-file"] {
         assert_eq!(submit_all(&mesh, "alpha", &texts, &[wrong]).0, 2, "{wrong}");
     }
+    let (code, jobs) = submit_all(&mesh, "alpha", &texts, &["--dry-run"]);
+    assert_eq!((code, &jobs[1]["reading"]["job"]["run"]), (0, &"exit 3".into()), "{jobs:#?}");
     assert_eq!(mesh.peers[0].get("/v1/jobs")["jobs"], serde_json::json!([]));
     let (code, jobs) = submit_all(&mesh, "alpha", &texts, &["--wait"]);
     let states: Vec<_> = jobs.iter().filter_map(|job| job["state"].as_str()).collect();

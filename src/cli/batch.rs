@@ -40,11 +40,7 @@ impl Job {
 async fn prepare(asking: &Asking, args: &SubmitArgs) -> Result<(Asking, Vec<Job>), Failure> {
     let mut drafts = Vec::new();
     for file in &args.files {
-        let draft = super::job_file::load(asking, file, args).await?;
-        if let Err(error) = std::str::from_utf8(&draft.document) {
-            return Err(Failure::usage(format!("{}: {error}", file.display()), "save the job file as UTF-8"));
-        }
-        drafts.push(draft);
+        drafts.push(super::job_file::load(asking, file, args).await?);
     }
     asking.at_one_peer(async |one| upload_all(one, drafts.clone(), &args.files).await).await
 }
@@ -66,9 +62,12 @@ async fn upload_all(asking: &Asking, drafts: Vec<Draft>, files: &[PathBuf]) -> R
 
 /// Reads all files before it sends any; sends no more after a request that failed as a whole, or left an outcome unknown.
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
-    if args.key.is_some() || args.follow || args.dry_run {
+    if args.key.is_some() || args.follow {
         let hint = "submit one file at a time; to retry several files safely, give each a `job_id` instead of a `name`";
-        return Err(Failure::usage("--key, --follow and --dry-run work with only one file", hint));
+        return Err(Failure::usage("--key and --follow work with only one file", hint));
+    }
+    if args.dry_run {
+        return super::dry_run::several(asking, &args).await;
     }
     let (one, mut all) = prepare(asking, &args).await?;
     let (mut answers, progress) = (Vec::new(), ProgressBar::new(all.len() as u64));

@@ -44,6 +44,10 @@ pub async fn run(global: &Global, command: Command) -> CommandResult {
     check_one_peer(&client, &command)?;
     let keeps_track = global.peer.is_none() && global.token.is_none();
     let result = async {
+        // A dry run prints its job even if no peer answers.
+        if command.is_dry_run() {
+            return perform(&asking(client.clone(), None), command).await;
+        }
         client.pinned().await?;
         let token = client.token().await?;
         if keeps_track {
@@ -181,7 +185,7 @@ pub fn token_for(global: &Global, target: &Target) -> Option<String> {
 /// The token as given, else that of this machine's own peer.
 fn own_token(global: &Global) -> Option<String> {
     let file = state_folder(global.state.as_deref()).join("api.token");
-    let own = || std::fs::read_to_string(file).ok().map(|t| t.trim().to_owned());
+    let own = || starling_host::read_text(&file).ok().map(|t| t.trim().to_owned());
     global.token.clone().or_else(own)
 }
 

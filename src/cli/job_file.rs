@@ -1,13 +1,14 @@
 //! Reads the file that a user submits, and converts it if it is an sbatch script, a Kubernetes manifest or a SkyPilot task.
 
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use starling_base::decode;
 use starling_host::say;
 use starling_model::brought;
-use starling_model::input::Mistake;
+use starling_model::input::{Mistake, pasted, show};
 use starling_model::sbatch::CommandLine;
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
 use starling_model::spec_input::{folder_to_upload, with_env};
@@ -19,7 +20,16 @@ use super::{Asking, Failure, plain, sbatch};
 /// The job in a file of any kind, with the folder that it takes along and the variables of `--env`.
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
     let env: BTreeMap<String, String> = args.env.iter().cloned().collect();
-    let mut draft = sbatch::spread(asking, draft(file, &read(file)?, args.no_upload, &env)?).await;
+    let (text, warnings) = read(file)?;
+    let mut draft = sbatch::spread(asking, draft(file, &text, args.no_upload, &env)?).await;
+    draft.notes.extend(warnings);
+    if let Some(folder) = &args.upload {
+        if matches!(draft.folder, Some((_, Reason::Named))) {
+            let text = format!("{}: its relative workdir already names a folder to upload", file.display());
+            return Err(Failure::usage(text, "leave out --upload"));
+        }
+        draft.folder = Some((folder.clone(), Reason::Implicit));
+    }
     if !env.is_empty() {
         draft.document = with_env(&draft.document, &env).map_err(upload::invalid)?.into_bytes();
     }
@@ -40,18 +50,19 @@ pub async fn from_sbatch(asking: &Asking, mut line: CommandLine) -> Result<Draft
         (None, true) => PathBuf::from("-"),
         (None, false) => PathBuf::from(line.rest.remove(0)),
     };
-    let text = match wrap {
+    let (text, warnings) = match wrap {
         Some(command) => {
             let own = line.options.iter().any(|d| d.name == "job-name");
             let name = if own { "" } else { "#SBATCH --job-name=wrap\n" };
-            format!("#!/bin/sh\n{name}# Made by sbatch --wrap.\n\n{command}\n")
+            (format!("#!/bin/sh\n{name}# Made by sbatch --wrap.\n\n{command}\n"), Vec::new())
         }
         None => read(&file)?,
     };
-    let draft = match line.options.is_empty() && line.rest.is_empty() {
+    let mut draft = match line.options.is_empty() && line.rest.is_empty() {
         true => draft(&file, &text, no_upload, &BTreeMap::new())?,
         false => with_command_line(&file, &text, &line, no_upload)?,
     };
+    draft.notes.extend(warnings);
     Ok(sbatch::spread(asking, draft).await)
 }
 
@@ -155,26 +166,32 @@ fn current_folder() -> Result<PathBuf, Failure> {
     std::env::current_dir().map_err(|e| Failure::Io(e.to_string()))
 }
 
-/// The text of a file, or of standard input for `-`.
-fn read(file: &Path) -> Result<String, Failure> {
-    let fault = |e: std::io::Error| {
-        Failure::usage(
-            format!("{}: {e}", file.display()),
-            "check the path of the job file, or use - to read standard input",
-        )
+/// The text of a file, or of standard input for `-`, and the warnings that were printed about its characters.
+fn read(file: &Path) -> Result<(String, Vec<String>), Failure> {
+    let text = match file == Path::new("-") {
+        true => decode::read(std::io::stdin().lock(), DOCUMENT_BYTES_MAX),
+        false => std::fs::File::open(file).and_then(|file| decode::read(file, DOCUMENT_BYTES_MAX)),
     };
-    let mut bytes = Vec::new();
-    let limit = DOCUMENT_BYTES_MAX as u64 + 1;
-    if file == Path::new("-") {
-        std::io::stdin().lock().take(limit).read_to_end(&mut bytes).map_err(fault)?;
-    } else {
-        std::fs::File::open(file).and_then(|f| f.take(limit).read_to_end(&mut bytes)).map_err(fault)?;
-    }
-    if bytes.len() > DOCUMENT_BYTES_MAX {
-        let text = format!("{} has more than {DOCUMENT_BYTES_MAX} bytes", file.display());
-        return Err(Failure::usage(text, "keep files out of the job file: `workdir: .` uploads them"));
-    }
-    let text = String::from_utf8(bytes)
-        .map_err(|e| Failure::usage(format!("{}: {e}", file.display()), "save the file as UTF-8"))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    let text = text.map_err(|error| {
+        let hint = match error.kind() {
+            ErrorKind::InvalidData => "",
+            ErrorKind::FileTooLarge => "keep files out of the job file: `workdir: .` uploads them",
+            _ => "check the path of the job file, or use - to read standard input",
+        };
+        Failure::usage(format!("{}: {error}", file.display()), hint)
+    })?;
+    let text = match pasted::script(&text) {
+        Some(script) => script,
+        None if text.lines().any(|line| line.starts_with("#SBATCH")) => {
+            let first = show(text.trim_start().lines().next().unwrap_or_default());
+            return Err(Failure::usage(
+                format!("{}: it has #SBATCH lines, but begins with {first} instead of #!", file.display()),
+                "as sbatch requires, make a line such as #!/bin/bash the first",
+            ));
+        }
+        None => text,
+    };
+    let warnings = pasted::warnings(&text);
+    say_notes(file, &warnings);
+    Ok((text, warnings))
 }

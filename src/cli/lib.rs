@@ -12,6 +12,7 @@ mod cancel;
 mod checkpoint;
 mod connect;
 mod data;
+mod dry_run;
 mod events;
 pub mod exit;
 mod get;
@@ -49,6 +50,8 @@ mod users;
 mod watch;
 mod why;
 
+#[cfg(test)]
+mod dry_run_tests;
 #[cfg(test)]
 mod habits_tests;
 #[cfg(test)]
@@ -288,8 +291,10 @@ pub fn state_folder(given: Option<&Path>) -> PathBuf {
 }
 
 fn config_check(file: &Path) -> CommandResult {
-    let text = std::fs::read_to_string(file).map_err(|e| {
-        Failure::usage(format!("{}: {e}", file.display()), "check the path of the configuration file")
+    let text = starling_host::read_text(file).map_err(|e| {
+        let is_there = matches!(e.kind(), std::io::ErrorKind::InvalidData | std::io::ErrorKind::FileTooLarge);
+        let hint = if is_there { "" } else { "check the path of the configuration file" };
+        Failure::usage(format!("{}: {e}", file.display()), hint)
     })?;
     match starling_model::config::Config::check(&text) {
         Ok(_) => Ok(Reply::new(&serde_json::json!({ "ok": true, "mistakes": [] }), "ok\n".into())),

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use starling_base::JobId;
 use starling_client::client::{ClientFailure, Payload};
-use starling_client::documents::{JobDocument, SubmitDocument, WhyDocument};
+use starling_client::documents::{JobDocument, SubmitDocument};
 use starling_client::limits::copy_allowance;
 use starling_client::oidc::random_text;
 use starling_host::say;
@@ -20,7 +20,7 @@ use starling_model::spec_input::{parse_before_upload, with_code};
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
 pub use super::run_document::document;
 use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
-use super::{Asking, CommandResult, Failure, Reply, batch, exit, job_file, jobs, logs, progress};
+use super::{Asking, CommandResult, Failure, Reply, batch, dry_run, exit, job_file, jobs, logs, progress};
 
 /// A submission may wait for a majority of homes.
 const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
@@ -55,9 +55,15 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
 }
 
 /// `starling slurm sbatch`: a script, or a job file, with what the command line adds to it.
-pub async fn sbatch(asking: &Asking, line: CommandLine, wait: bool, label: &'static str) -> CommandResult {
+pub async fn sbatch(
+    asking: &Asking,
+    mut line: CommandLine,
+    wait: bool,
+    label: &'static str,
+) -> CommandResult {
+    let dry_run = line.take("test-only").is_some();
     let draft = job_file::from_sbatch(asking, line).await?;
-    send(asking, draft, After { key: None, dry_run: false, wait, follow: false, label }).await
+    send(asking, draft, After { key: None, dry_run, wait, follow: false, label }).await
 }
 
 /// `starling run -- CMD…`
@@ -88,7 +94,8 @@ pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
     Ok(reply)
 }
 
-fn payload(document: Vec<u8>) -> Payload {
+/// A job document as the body of a request.
+pub fn payload(document: Vec<u8>) -> Payload {
     let kind = if document.first() == Some(&b'{') { "application/json" } else { "application/yaml" };
     Some((kind, document))
 }
@@ -221,12 +228,7 @@ async fn place(
 
 async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
     if after.dry_run {
-        let job = Uploader::new(asking, true).ready(draft).await?;
-        let mut why: WhyDocument =
-            asking.client.send(Method::POST, "/v1/jobs?dry_run=true", payload(job.document.clone())).await?;
-        super::why::mention_ties(&mut why);
-        let code = if why.refused.is_some() { exit::USAGE } else { exit::OK };
-        return Ok(with_upload(Reply::new(&why, super::why::why_text(asking, &why)).with_code(code), &job));
+        return dry_run::one(asking, draft).await;
     }
     let (job, taken) = place(asking, draft, after.key).await?;
     taken.warnings.iter().for_each(|warning| say!("starling: warning: {}", super::plain(warning)));

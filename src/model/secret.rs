@@ -183,7 +183,7 @@ impl JobSpec {
     }
 }
 
-fn looks_like_credential(name: &str, value: &str) -> bool {
+pub(crate) fn looks_like_credential(name: &str, value: &str) -> bool {
     /// The prefixes that Hugging Face, GitHub, GitLab, OpenAI, Slack, AWS and Starling give their tokens.
     const TOKENS: [&str; 10] =
         ["hf_", "ghp_", "gho_", "github_pat_", "glpat-", "sk-", "xoxb-", "AKIA", "stl1-", "stu_"];

@@ -20,7 +20,7 @@ pub struct SubmitArgs {
     /// Idempotency key: submitting again with the same key returns the same job
     #[arg(long)]
     pub key: Option<String>,
-    /// Show where the job could run, without submitting it
+    /// Print the job as a job file and show where it could run, without submitting it
     #[arg(long)]
     pub dry_run: bool,
     /// Print the job's id, then wait until the job has ended
@@ -32,6 +32,9 @@ pub struct SubmitArgs {
     /// Do not upload the folder of an sbatch script or SkyPilot task
     #[arg(long)]
     pub no_upload: bool,
+    /// Upload this folder as an sbatch script's is: without credential files, and only if the mesh takes it
+    #[arg(long, value_name = "DIR", conflicts_with = "no_upload")]
+    pub upload: Option<PathBuf>,
 }
 
 /// Reads `NAME=VALUE`, or `NAME` with the value that it has in this process.
@@ -139,7 +142,7 @@ pub struct RunArgs {
     /// Idempotency key: submitting again with the same key returns the same job
     #[arg(long)]
     pub key: Option<String>,
-    /// Show where the job could run, without submitting it
+    /// Print the job as a job file and show where it could run, without submitting it
     #[arg(long)]
     pub dry_run: bool,
     /// Print the job's id, then wait until the job has ended

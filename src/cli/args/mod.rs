@@ -232,4 +232,15 @@ impl Command {
                 | Tenant(super::tenants::TenantCommand::Show { .. })
         )
     }
+
+    /// Whether it only shows the job that it would submit.
+    pub(crate) fn is_dry_run(&self) -> bool {
+        match self {
+            Self::Submit(args) => args.dry_run,
+            Self::Run(args) => args.dry_run,
+            Self::Slurm(SlurmCommand::Sbatch(args)) => starling_model::sbatch::CommandLine::read(&args.words)
+                .is_ok_and(|mut line| line.take("test-only").is_some()),
+            _ => false,
+        }
+    }
 }

@@ -183,7 +183,7 @@ pub fn with_env(document: &[u8], env: &BTreeMap<String, String>) -> Result<Strin
     Ok(written(&root))
 }
 
-fn written(root: &Node) -> String {
+pub(super) fn written(root: &Node) -> String {
     let Value::Map(pairs) = &root.value else { return flow(root) };
     pairs.iter().map(|pair| entry(pair) + "\n").collect()
 }
@@ -201,7 +201,7 @@ fn entry((key, node): &(String, Node)) -> String {
 }
 
 /// A value in YAML's one-line style. JSON would not do, because it reads the number `1.10` back as `1.1`.
-fn flow(node: &Node) -> String {
+pub(super) fn flow(node: &Node) -> String {
     match &node.value {
         Value::Null | Value::Other => "null".into(),
         Value::Bool(_) | Value::Int(_) | Value::Float(_) => node.spelling.clone(),

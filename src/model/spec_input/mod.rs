@@ -12,6 +12,7 @@ mod job;
 mod keys;
 mod later;
 mod parts;
+mod preview;
 #[cfg(test)]
 mod property_tests;
 mod render;
@@ -31,11 +32,13 @@ pub use keys::{
     TRAFFIC,
 };
 pub(crate) use parts::is_set_by_peer;
+pub use preview::Preview;
 pub use render::render_spec;
 pub use schema::schema;
 use serde::{Deserialize, Serialize};
 pub use setup::split_setup;
 use starling_base::Span;
+use starling_base::decode::{DecodeError, decode, encoded_bytes_max};
 
 use super::array::On;
 use super::input::{Field, Mistake, Mistakes, Node, SyntaxError, from_json, from_yaml};
@@ -83,14 +86,14 @@ pub enum SpecErrors {
     #[error("the job file is empty: it needs at least run (what to run)")]
     Empty,
     /// It is not text.
-    #[error("the job file is not UTF-8 text (byte {at})")]
+    #[error("the job file is not UTF-8 text (byte {at}); save it as UTF-8")]
     NotText {
         /// Offset of the first byte that is not.
         at: usize,
     },
     /// It is a batch script, not a job file.
     #[error(
-        "this is a {kind}, which is not supported by this peer yet: write a YAML job file and put the script under run"
+        "this is a {kind}, not a job file: begin it with a line such as #!/bin/bash, and send it with `starling submit`, which converts it"
     )]
     Foreign {
         /// What it looks like.
@@ -147,14 +150,17 @@ fn read_job(node: Node, defaults: &SpecDefaults) -> Result<ParsedSpec, SpecError
 }
 
 fn read_tree(bytes: &[u8]) -> Result<Node, SpecErrors> {
-    if bytes.len() > limits::DOCUMENT_BYTES_MAX {
-        return Err(SpecErrors::TooLarge { bytes: bytes.len() });
+    let too_large = SpecErrors::TooLarge { bytes: bytes.len() };
+    if bytes.len() > encoded_bytes_max(limits::DOCUMENT_BYTES_MAX) {
+        return Err(too_large);
     }
-    let text = std::str::from_utf8(bytes).map_err(|e| SpecErrors::NotText { at: e.valid_up_to() })?;
-    if let Some(at) = text.find('\0') {
-        return Err(SpecErrors::NotText { at });
+    let text = &*decode(bytes).map_err(|error| match error {
+        DecodeError::Nul { at, .. } | DecodeError::Legacy { at, .. } => SpecErrors::NotText { at },
+        DecodeError::Container(_) | DecodeError::Damaged => SpecErrors::NotText { at: 0 },
+    })?;
+    if text.len() > limits::DOCUMENT_BYTES_MAX {
+        return Err(too_large);
     }
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if text.trim().is_empty() {
         return Err(SpecErrors::Empty);
     }
