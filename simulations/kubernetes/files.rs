@@ -47,6 +47,26 @@ pub fn a_training_script_runs_and_its_results_outlive_the_cluster() {
     assert!(cli(state, &["logs", &id]).ok().out.contains(LAST_LINE));
 }
 
+pub fn an_sbatch_script_gets_its_variables_and_returns_its_output_file() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (kube, laptop) = peer_and_laptop(&ground);
+    let folder = laptop.join("project");
+    // The second script names a file, so its folder is uploaded.
+    let ids = ["", "; test -e job.sbatch"].map(|more| {
+        let script = format!(
+            "#!/bin/sh\n#SBATCH -J fit -c 1 -o {}/logs/%x.out\necho $SLURM_CPUS_PER_TASK ${{0##*/}}{more}\n",
+            folder.display()
+        );
+        submit_file(&folder, &kube.state, "job.sbatch", &script)
+    });
+    for id in ids {
+        let job = settled(&kube.state, &id);
+        assert_eq!(job["state"], "succeeded", "{job:#}");
+        assert_eq!(text(&fetch(&laptop, &kube.state, &id).join("logs/fit.out")), "1 slurm_script");
+    }
+}
+
 pub fn the_outputs_of_a_failed_gang_are_merged() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());

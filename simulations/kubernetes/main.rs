@@ -87,6 +87,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     backend::somebody_elses_job_of_the_same_name_is_not_touched,
     backend::an_image_that_never_comes_is_given_back,
     files::a_training_script_runs_and_its_results_outlive_the_cluster,
+    files::an_sbatch_script_gets_its_variables_and_returns_its_output_file,
     files::the_outputs_of_a_failed_gang_are_merged,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
     topology::gangs_keep_to_one_rack_and_groups_find_each_other,

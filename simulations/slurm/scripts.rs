@@ -13,7 +13,7 @@ const LOGIN: &str = r#"module() { export TOOLKIT="$MODULEPATH/$2"; }; export -f 
     export MODULEPATH=/site; unset LC_ALL"#;
 
 /// A script's name, its head, its commands, and what they must print.
-const SCRIPTS: [(&str, &str, &str, &str); 9] = [
+const SCRIPTS: [(&str, &str, &str, &str); 11] = [
     (
         "surroundings",
         "#!/bin/bash\n#SBATCH --job 'my run' --chdir=/tmp --time=5#minutes",
@@ -47,6 +47,13 @@ const SCRIPTS: [(&str, &str, &str, &str); 9] = [
         "[ $SLURM_JOB_NUM_NODES -gt 1 ] && echo $SLURM_GPUS spread",
         "6 spread",
     ),
+    (
+        "counts",
+        "#!/bin/sh\n#SBATCH --gpus=2 --gpus-per-task=1",
+        "echo $SLURM_NTASKS $SLURM_CPUS_ON_NODE $SLURM_GPUS_ON_NODE [$SLURM_CPUS_PER_TASK]",
+        "2 2 2 []",
+    ),
+    ("whole", "#!/bin/sh\n#SBATCH --exclusive", "echo $SLURM_CPUS_ON_NODE [$SLURM_CPUS_PER_TASK]", "8 []"),
     ("array", "#!/bin/sh\n#SBATCH --arr=1-3", "echo index $SLURM_ARRAY_TASK_ID", "index 1\nindex 2\nindex 3"),
     (
         "indented",

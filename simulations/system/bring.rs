@@ -38,7 +38,7 @@ fn wanted() -> BTreeMap<&'static str, Vec<&'static str>> {
                 "line 31: spec.template.spec.volumes[0].emptyDir: ",
             ],
         ),
-        ("train.sbatch", vec!["line 5: --partition", "line 5: --output"]),
+        ("train.sbatch", vec!["line 5: --partition"]),
     ])
 }
 

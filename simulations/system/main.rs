@@ -46,6 +46,7 @@ mod reserve;
 mod resuming;
 mod roles;
 mod round_trip;
+mod sbatch_scripts;
 mod scraped;
 mod secret_jobs;
 mod secrets;

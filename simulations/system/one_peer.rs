@@ -238,8 +238,10 @@ fn a_job_of_an_array_is_waited_for_before_its_turn() {
     let mesh = Mesh::start([Plan::new("alpha")]);
     let state = mesh.state("alpha");
     let (script, gate) = (mesh.folder.path().join("sweep.sbatch"), mesh.folder.path().join("gate"));
-    let text =
-        format!("#!/bin/sh\n#SBATCH --array=0-2%1\nuntil [ -e {} ]; do sleep 0.1; done\n", gate.display());
+    let text = format!(
+        "#!/bin/sh\n#SBATCH --array=0-2%1 -o /dev/null\nuntil [ -e {} ]; do sleep 0.1; done\n",
+        gate.display()
+    );
     fs::write(&script, text).expect("written");
     let array = cli(state, &["slurm", "sbatch", "--parsable", &script.display().to_string()]).ok().out;
     let last = format!("{}.2", array.trim());
@@ -264,10 +266,13 @@ fn slurms_verbs_take_slurms_options() {
     let options = ["sbatch", "-J", "won", "-o", "x.out", "-D", &chdir, "-W", &file, "--wait", "two words"];
     let taken = slurm(&options).ok();
     assert_eq!(fs::read_to_string(folder.join("seen")).expect("it ran"), "--wait|two words|2\n");
-    assert!(taken.err.contains("command line: --output=x.out"), "{taken:?}");
-    let wrapped = slurm(&["sbatch", "--wrap", "sleep 600", "-J", "long", "--parsable", "-t", "2:00:00"]).ok();
+    assert!(folder.join("x.out").exists(), "{taken:?}");
+    let wrapped =
+        slurm(&["sbatch", "-o/dev/null", "--wrap", "sleep 600", "-J", "long", "--parsable", "-t", "2:00:00"])
+            .ok();
     let long = wrapped.out.trim().to_owned();
-    let other = slurm(&["sbatch", "--parsable", "--wrap=sleep 600"]).ok().out.trim().to_owned();
+    let other =
+        slurm(&["sbatch", "--parsable", "-o/dev/null", "--wrap=sleep 600"]).ok().out.trim().to_owned();
     for id in [&long, &other] {
         in_state(state, id, &["running"]);
     }
@@ -312,7 +317,7 @@ fn slurms_verbs_take_slurms_options() {
     let bin = Path::new(STARLING).parent().expect("a folder").display().to_string();
     let text = format!(
         "shopt -s expand_aliases\n. {aliases}\nset -e\nsqueue -h -o %j\nsinfo -h >/dev/null\nscancel {other}\n\
-         sacct -n -j {other}\nsbatch --parsable --wrap true >/dev/null\n"
+         sacct -n -j {other}\nsbatch --parsable -o /dev/null --wrap true >/dev/null\n"
     );
     let mut bash = std::process::Command::new("bash");
     bash.args(["--norc", "-c", &text]).env("STARLING_STATE", state).env_remove("STARLING_PEER");

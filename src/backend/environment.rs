@@ -19,6 +19,7 @@ use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
 
 use super::container::{self, ContainerRun};
 use super::files::{GuardSpec, NoticeTo, RankSpec};
+use crate::batch_script;
 use crate::checkpoints::binary;
 use crate::gpus::Device;
 use crate::gpus::access::Assignment;
@@ -83,7 +84,8 @@ pub(crate) fn isolated_guard_spec(
         ("MASTER_PORT", master_port.to_string()),
         ("STARLING_BIN", own.display().to_string()),
     ];
-    let common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
+    let mut common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
+    batch_script::add_slurm_variables(&mut common, command, &host.config.peer, &host.dir.join("run"));
     let ranks = (0..command.shares.len())
         .map(|rank| rank_spec(command, host, devices, isolation, &common, rank, &workdir))
         .collect::<Result<Vec<_>, String>>()?;
@@ -240,9 +242,11 @@ pub fn common_env(
         ("SLURM_ARRAY_JOB_ID", "STARLING_ARRAY_JOB_ID"),
     ] {
         if let (Some(value), false) = (spec.env.get(ours), spec.env.contains_key(theirs)) {
-            set(&mut env, theirs, value);
+            let is_id = theirs == "SLURM_ARRAY_JOB_ID";
+            set(&mut env, theirs, if is_id { batch_script::array_number(value) } else { value.clone() });
         }
     }
+    batch_script::add_common_variables(&mut env, command);
     env
 }
 
@@ -292,7 +296,7 @@ fn rank_spec(
     }
     let argv = match &spec.run {
         Run::Script(script) => vec![SHELL.into(), "-c".into(), script.clone()],
-        Run::Argv(argv) => argv.clone(),
+        Run::Argv(argv) => batch_script::command(spec).unwrap_or_else(|| argv.clone()),
         Run::Image if spec.image.is_none() => return Err("it has neither a command nor an image".into()),
         Run::Image => Vec::new(),
     };

@@ -3,6 +3,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod batch_script;
 pub mod cgroup;
 pub mod checkpoints;
 pub mod conformance;

@@ -21,7 +21,7 @@ use super::{Asking, Failure, plain, sbatch};
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
     let env: BTreeMap<String, String> = args.env.iter().cloned().collect();
     let (text, warnings) = read(file)?;
-    let mut draft = sbatch::spread(asking, draft(file, &text, args.no_upload, &env)?).await;
+    let mut draft = sbatch::spread(asking, draft(file, &text, args.no_upload, &env)?).await?;
     draft.notes.extend(warnings);
     if let Some(folder) = &args.upload {
         if matches!(draft.folder, Some((_, Reason::Named))) {
@@ -63,7 +63,7 @@ pub async fn from_sbatch(asking: &Asking, mut line: CommandLine) -> Result<Draft
         false => with_command_line(&file, &text, &line, no_upload)?,
     };
     draft.notes.extend(warnings);
-    Ok(sbatch::spread(asking, draft).await)
+    sbatch::spread(asking, draft).await
 }
 
 /// A script with the options and arguments of sbatch's command line.

@@ -158,11 +158,20 @@ pub async fn post_fallback(
         }
         // A copy that failed or went missing is not among these, because the network may be the cause.
         "no_storage" | "fits_nowhere" | "too_large" => {}
+        // An older peer does not know the key `outputs`.
+        "invalid_spec" if job.upload.is_none() => {}
         _ => return Err(refusal),
     }
     let taken: SubmitDocument = post(asking, "/v1/jobs", document, key, code).await?;
-    job.upload = None;
+    let had_upload = job.upload.take().is_some();
     match taken.existed {
+        true if !had_upload => {}
+        false if !had_upload => {
+            say!(
+                "starling: warning: the script's output files stay at its cluster: {}",
+                super::plain(&error.message)
+            );
+        }
         true => say!("starling: warning: the job with this key does not have the folder as it is now"),
         false => upload::warn_not_uploaded(&error.message),
     }

@@ -57,7 +57,7 @@ pub struct Ready {
     pub document: Vec<u8>,
     /// What was uploaded.
     pub upload: Option<Uploaded>,
-    /// The job file without the upload, if the job may be submitted that way.
+    /// The job file without the upload or a script's output files, if the job may be submitted that way.
     pub fallback: Option<Vec<u8>>,
 }
 
@@ -100,7 +100,10 @@ impl<'a> Uploader<'a> {
 
     /// Uploads the draft's folder and returns the job to submit.
     pub async fn ready(&mut self, draft: Draft) -> Result<Ready, Failure> {
-        let as_is = |document| Ready { document, upload: None, fallback: None };
+        let as_is = |document: Vec<u8>| match super::sbatch::with_output_files(&document) {
+            Some(with_outputs) => Ready { document: with_outputs, upload: None, fallback: Some(document) },
+            None => Ready { document, upload: None, fallback: None },
+        };
         let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
         let spec = parse_before_upload(&draft.document).map_err(invalid)?.spec;
         let destination = (folder, reason, limits_of(&spec.placement));

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use starling_backend::batch_script;
 use starling_backend::environment::Warning;
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
 use starling_backend::guard::pod_spec_text;
@@ -217,7 +218,7 @@ fn owner(key: AttemptKey, uid: &str) -> Value {
 fn program(spec: &JobSpec) -> Option<Vec<String>> {
     match &spec.run {
         Run::Script(script) => Some(vec!["/bin/sh".into(), "-c".into(), script.clone()]),
-        Run::Argv(argv) if !argv.is_empty() => Some(argv.clone()),
+        Run::Argv(argv) if !argv.is_empty() => batch_script::command(spec).or_else(|| Some(argv.clone())),
         Run::Argv(_) | Run::Image => None,
     }
 }
@@ -257,7 +258,9 @@ impl Whole<'_> {
     }
 
     fn env(&self, cookie: &str) -> Vec<(String, String)> {
-        pod_files::env(self.command, self.config, self.transfers, cookie)
+        let mut env = pod_files::env(self.command, self.config, self.transfers, cookie);
+        batch_script::add_slurm_variables(&mut env, self.command, &self.config.peer, Path::new(FOLDER));
+        env
     }
 
     fn guard(&self, argv: Vec<String>) -> GuardSpec {

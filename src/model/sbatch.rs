@@ -1,12 +1,26 @@
-//! `#SBATCH` lines: what they say, by line and long name. Pure; what is made of them is decided elsewhere.
+//! Reads the options of sbatch from `#SBATCH` lines and command lines. The submodules turn a script into a job, and
+//! define what that job finds when it runs.
 
-mod names;
+mod convert;
+#[cfg(test)]
+mod convert_tests;
+mod fit;
+mod options;
+mod output_files;
+mod resources;
 mod script;
+mod slurm_commands;
+mod variables;
 
 use starling_base::Span;
 
-use self::names::{FLAGS, SHORT, full_name, takes_value};
-pub use self::script::Script;
+pub use self::convert::{Caller, Converted, convert, is_singleton, job_name};
+pub use self::fit::{Flexible, Site};
+pub use self::options::Treatment;
+use self::options::{Argument, Definition, EXCLUSIVE};
+pub use self::output_files::{OutputFiles, UPLOADED_FOLDER_VARIABLE, file_name};
+pub use self::script::{SCRIPT_FOLDER_VARIABLE, Script};
+pub use self::variables::{SHIMS_MARKER, SHIMS_VARIABLE, variables};
 use super::spec::{Run, WarnSignal};
 
 /// One option of one `#SBATCH` line.
@@ -18,6 +32,47 @@ pub struct Directive {
     pub name: String,
     /// Its value; empty for a flag.
     pub value: String,
+}
+
+impl Directive {
+    /// What Starling does with it. None if it is not in the table, which happens only in a job file's script.
+    pub fn treatment(&self) -> Option<Treatment> {
+        options::named(&self.name).map(|option| option.treatment)
+    }
+
+    /// Whether a Slurm cluster gives it to sbatch. An unknown option may belong to one of the site's plugins, so it is
+    /// passed unless sbatch could take it for an abbreviation of one that is not.
+    pub fn reaches_sbatch(&self) -> bool {
+        options::candidates(&self.name).iter().all(|option| {
+            // Without its value, it would swallow the next option.
+            !(option.argument == Argument::Required && self.value.is_empty())
+                && matches!(option.treatment, Treatment::Resource | Treatment::Passed | Treatment::NeedsSlurm)
+        })
+    }
+
+    /// The option as one word of a command line.
+    pub fn word(&self) -> String {
+        let needs_value =
+            options::named(&self.name).is_some_and(|option| option.argument == Argument::Required);
+        let equals = if needs_value || !self.value.is_empty() { "=" } else { "" };
+        format!("--{}{equals}{}", self.name, self.value)
+    }
+
+    /// A message about it, with its line.
+    fn says(&self, text: &str) -> String {
+        format!("line {}: {}{text}", self.line, self.word())
+    }
+
+    /// The option as it is written after `#SBATCH`.
+    fn escaped(&self) -> String {
+        let plain = |c: char| c.is_alphanumeric() || "._-/:,=%@+".contains(c);
+        self.word().chars().flat_map(|c| (!plain(c)).then_some('\\').into_iter().chain([c])).collect()
+    }
+}
+
+/// The last directive with this name, which is the one that counts.
+fn last<'a>(all: &'a [Directive], name: &str) -> Option<&'a Directive> {
+    all.iter().rfind(|d| d.name == name)
 }
 
 /// What follows `sbatch` on a command line.
@@ -32,39 +87,15 @@ pub struct CommandLine {
 impl CommandLine {
     /// Reads it as sbatch does: what follows the first word that is no option is the script's own.
     pub fn read(all: &[String]) -> Result<Self, String> {
-        let mut at = 0;
-        let mut line = Self::default();
-        while let Some(word) = all.get(at).filter(|w| w.len() > 1 && w.starts_with('-')) {
-            at += 1;
+        let (mut words, mut options) = (all.iter(), Vec::new());
+        while let Some(word) = words.as_slice().first().filter(|w| w.len() > 1 && w.starts_with('-')) {
+            words.next();
             if word == "--" {
                 break;
             }
-            let mut one = vec![word.clone()];
-            if let Some(long) = word.strip_prefix("--") {
-                let name = full_name(long.split('=').next().unwrap_or_default())?;
-                let takes = takes_value(name);
-                if !takes && !FLAGS.contains(&name) {
-                    return Err(format!("--{name}: not an option of sbatch that is known here"));
-                }
-                if takes && !long.contains('=') {
-                    let value = all.get(at).ok_or(format!("--{name}: its value is missing"))?;
-                    at += 1;
-                    one = vec![format!("--{name}={value}")];
-                }
-            } else if word.find(|c| SHORT.iter().any(|(s, _, takes)| *takes && *s == c))
-                == Some(word.len() - 1)
-            {
-                one.push(all.get(at).ok_or(format!("{word}: its value is missing"))?.clone());
-                at += 1;
-            }
-            let mut unread = Vec::new();
-            options(0, &one, &mut line.options, &mut unread);
-            if let Some((_, what)) = unread.first() {
-                return Err(format!("{what}: not an option of sbatch"));
-            }
+            read_option(0, word, &mut words, &mut options)?;
         }
-        line.rest = all.get(at..).unwrap_or_default().to_vec();
-        Ok(line)
+        Ok(Self { options, rest: words.cloned().collect() })
     }
 
     /// Takes an option out; its value, where it was given.
@@ -77,18 +108,23 @@ impl CommandLine {
     /// The script with the options as lines of their own behind its own, so that they win, as sbatch has it. Also the
     /// first of those lines.
     pub fn into_script(&self, script: &str) -> Result<(String, usize), String> {
-        let header = |l: &str| l.trim_start().is_empty() || l.trim_start().starts_with('#');
-        let head = script.lines().take_while(|l| header(l)).count();
-        let mut lines: Vec<String> = script.lines().take(head).map(str::to_owned).collect();
+        let head = header(script).count();
+        let mut lines: Vec<String> = header(script).map(str::to_owned).collect();
+        let (own, unread) = directives(script);
+        let is_replaced = |d: &Directive| {
+            let rivals = EXCLUSIVE.iter().filter(|set| set.contains(&d.name.as_str())).flat_map(|set| *set);
+            rivals.filter(|name| **name != d.name).any(|name| last(&self.options, name).is_some())
+        };
+        // A line with a mistake stays as it is, so that the mistake is reported.
+        for d in own.iter().filter(|d| is_replaced(d) && unread.iter().all(|(line, _)| *line != d.line)) {
+            let kept = own.iter().filter(|other| other.line == d.line && !is_replaced(other));
+            lines[d.line - 1] = kept.fold("#SBATCH".to_owned(), |line, d| line + " " + &d.escaped());
+        }
         for d in &self.options {
             if d.value.contains(['\n', '\r', '\0']) {
                 return Err(format!("--{}: its value has more than one line", d.name));
             }
-            let plain = |c: char| c.is_alphanumeric() || "._-/:,=%@+".contains(c);
-            let value: String =
-                d.value.chars().flat_map(|c| (!plain(c)).then_some('\\').into_iter().chain([c])).collect();
-            let equals = if FLAGS.contains(&d.name.as_str()) && d.value.is_empty() { "" } else { "=" };
-            lines.push(format!("#SBATCH --{}{equals}{value}", d.name));
+            lines.push(format!("#SBATCH {}", d.escaped()));
         }
         lines.extend(script.lines().skip(head).map(str::to_owned));
         Ok((lines.join("\n") + "\n", head + 1))
@@ -99,22 +135,32 @@ impl CommandLine {
 /// The second list holds what could not be read, with its line.
 pub fn directives(script: &str) -> (Vec<Directive>, Vec<(usize, String)>) {
     let (mut found, mut unread) = (Vec::new(), Vec::new());
-    for (at, text) in script.lines().enumerate() {
-        let line = at + 1;
-        let trimmed = text.trim_start();
-        if trimmed.is_empty() {
+    for (line, text) in (1..).zip(header(script)) {
+        let Some(rest) = directive_text(text) else {
+            if text.strip_prefix("#SBATCH").is_some_and(|rest| !rest.is_empty() && !rest.starts_with('#')) {
+                unread.push((line, "#SBATCH must be followed by a blank and then options".to_owned()));
+            }
             continue;
-        }
-        if !trimmed.starts_with('#') {
-            break;
-        }
-        let Some(rest) = directive_text(text) else { continue };
-        match words(rest) {
-            Some(all) => options(line, &all, &mut found, &mut unread),
-            None => unread.push((line, format!("a quote is not closed: {}", rest.trim()))),
+        };
+        let Some(all) = words(rest) else {
+            unread.push((line, format!("a quote is not closed: {}", rest.trim())));
+            continue;
+        };
+        let mut words = all.iter();
+        while let Some(word) = words.next() {
+            if let Err(why) = read_option(line, word, &mut words, &mut found) {
+                unread.push((line, why));
+            }
         }
     }
+    // The words after a mistake are often its value, so one message for each line is enough.
+    unread.dedup_by_key(|(line, _)| *line);
     (found, unread)
+}
+
+/// The lines before the first command.
+fn header(script: &str) -> impl Iterator<Item = &str> {
+    script.lines().take_while(|line| line.trim_start().is_empty() || line.trim_start().starts_with('#'))
 }
 
 /// What follows the keyword on a directive's line. sbatch looks only at the first column, and still reads `#SLURM`.
@@ -166,8 +212,7 @@ pub fn signal(text: &str) -> Option<SignalWish> {
 
 /// The last `--signal` of a script.
 pub fn wanted_signal(script: &str) -> Option<SignalWish> {
-    let all = directives(script).0;
-    all.iter().rev().find(|d| d.name == "signal").and_then(|d| signal(&d.value))
+    last(&directives(script).0, "signal").and_then(|d| signal(&d.value))
 }
 
 /// Splits at blanks, with quotes, up to a comment.
@@ -202,51 +247,71 @@ fn words(text: &str) -> Option<Vec<String>> {
     quote.is_none().then_some(all)
 }
 
-fn options(line: usize, words: &[String], found: &mut Vec<Directive>, unread: &mut Vec<(usize, String)>) {
-    let mut words = words.iter().peekable();
-    while let Some(word) = words.next() {
-        let mut push = |name: &str, value: String| {
-            found.push(Directive { line, name: name.to_owned(), value });
-        };
-        if let Some(long) = word.strip_prefix("--") {
-            let (typed, value) =
-                long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
-            let name = full_name(typed).unwrap_or_else(|why| {
-                unread.push((line, why));
-                typed
-            });
-            let value = match value {
-                None if !FLAGS.contains(&name) => words.next_if(|w| !w.starts_with("--")).map(String::as_str),
-                given => given,
-            };
-            push(name, value.unwrap_or_default().to_owned());
-            continue;
-        }
-        // Flags may be joined, as in `-HN2`.
-        let mut letters = word.strip_prefix('-').unwrap_or_default().chars();
-        let is_read = loop {
-            let Some((_, name, takes)) = letters.next().and_then(|c| SHORT.iter().find(|(s, ..)| *s == c))
-            else {
-                break false;
-            };
-            match (takes, letters.as_str()) {
-                (false, "") => push(name, String::new()),
-                (false, _) => {
-                    push(name, String::new());
-                    continue;
-                }
-                (true, "") => match words.next() {
-                    Some(value) => push(name, value.clone()),
-                    None => break false,
-                },
-                (true, value) => push(name, value.trim_start_matches('=').to_owned()),
-            }
-            break true;
-        };
-        if !is_read {
-            unread.push((line, word.clone()));
-        }
+/// Reads the option in `word`, and takes its value from `rest` if necessary. An unknown long option is an error, but
+/// is added to `found` too: a job file may pass it to a site's plugin.
+fn read_option(
+    line: usize,
+    word: &str,
+    rest: &mut std::slice::Iter<'_, String>,
+    found: &mut Vec<Directive>,
+) -> Result<(), String> {
+    let mut push =
+        |name: &str, value: &str| found.push(Directive { line, name: name.into(), value: value.into() });
+    let mut next_word = || {
+        // On a directive's line, a forgotten value is likelier than one that looks like an option.
+        let is_value = rest.as_slice().first().is_some_and(|next| line == 0 || !next.starts_with("--"));
+        if is_value { rest.next().map(String::as_str) } else { None }
+    };
+    let missing = |option: &Definition| format!("--{} needs a value", option.name);
+    if word == "--" {
+        return Ok(());
     }
+    if let Some(long) = word.strip_prefix("--") {
+        let (typed, joined) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
+        let option = match options::resolve(typed) {
+            Ok(option) => option,
+            Err(why) => {
+                push(typed, joined.or_else(next_word).unwrap_or_default());
+                return Err(why);
+            }
+        };
+        let value = match (option.argument, joined) {
+            (Argument::Flag, Some(_)) => return Err(format!("--{} takes no value", option.name)),
+            (Argument::Required, None) => next_word().ok_or_else(|| missing(option))?,
+            (_, joined) => joined.unwrap_or_default(),
+        };
+        push(option.name, value);
+        return Ok(());
+    }
+    if ["hetjob", "packjob"].contains(&word.to_ascii_lowercase().as_str()) {
+        return Err(format!("{word}: heterogeneous jobs are not supported; write a job file with groups"));
+    }
+    let Some(letters) = word.strip_prefix('-').filter(|letters| !letters.is_empty()) else {
+        return Err(match word.starts_with(['\u{2013}', '\u{2014}', '\u{2212}']) {
+            true => format!("{word} begins with a typographic dash; type - or -- instead"),
+            false => {
+                format!("{word:?} is not an option; quote a value with blanks, and begin a comment with #")
+            }
+        });
+    };
+    // Flags may be joined, as in `-HN2`.
+    let mut letters = letters.chars();
+    while let Some(letter) = letters.next() {
+        let option = options::short(letter).ok_or_else(|| format!("-{letter} is not an option of sbatch"))?;
+        let value = match (option.argument, letters.as_str()) {
+            (Argument::Flag, _) => {
+                push(option.name, "");
+                continue;
+            }
+            (Argument::Required, "") => next_word().ok_or_else(|| missing(option))?,
+            // sbatch keeps the sign of `-N=2`, which makes a valid value only for names.
+            (_, value) if "Joe".contains(letter) => value,
+            (_, value) => value.trim_start_matches('='),
+        };
+        push(option.name, value);
+        break;
+    }
+    Ok(())
 }
 
 /// Seconds of Slurm's time: `minutes`, `m:s`, `h:m:s`, `d-h`, `d-h:m`, `d-h:m:s`. None is no limit or not a time.
@@ -301,7 +366,7 @@ mod tests {
         );
     }
 
-    /// Each expectation is what `sbatch --verbose --test-only` of Slurm 22.05 and 24.11 reports.
+    /// sbatch reads these alike, except that it refuses `-c=2` and has dropped `--workdir` and `--share`.
     #[test]
     fn every_spelling_that_sbatch_accepts_is_read() {
         for (line, wanted) in [
@@ -310,6 +375,8 @@ mod tests {
             ("#SBATCH --container-image=x", vec!["container-image=x"]),
             ("#SBATCH --time=5#minutes --mem=1", vec!["time=5"]),
             (r#"#SBATCH -J "a#\"b" --wckey=c\#d"#, vec!["job-name=a#\"b", "wckey=c#d"]),
+            ("#SBATCH --res=r --workdir /w --share", vec!["reservation=r", "chdir=/w", "oversubscribe="]),
+            ("#SBATCH --mail-user= -J=x -c=2 --", vec!["mail-user=", "job-name==x", "cpus-per-task=2"]),
             ("#SBATCH -HN2", vec!["hold=", "nodes=2"]),
             ("#SBATCH--mem=5", vec!["mem=5"]),
             ("#SLURM --mem=5", vec!["mem=5"]),
@@ -332,7 +399,7 @@ mod tests {
         let (found, unread) = directives("#!/bin/sh\n#SBATCH -Z 3\n#SBATCH --name=\"x\n#SBATCH -N\n");
         assert!(found.is_empty(), "{found:?}");
         let lines: Vec<usize> = unread.iter().map(|(line, _)| *line).collect();
-        assert_eq!(lines, [2, 2, 3, 4]);
+        assert_eq!(lines, [2, 3, 4]);
     }
 
     #[test]
@@ -346,7 +413,9 @@ mod tests {
         let wanted = [("nodes", "2"), ("gres", "gpu:4"), ("time", "10"), ("exclusive", ""), ("mem", "4G")];
         assert_eq!(options, wanted);
         assert_eq!(line.rest, ["f.sh", "--wait", "7"], "what follows the file is the script's");
-        for (bad, named) in [("--nodez 2 f", "--nodez"), ("-Z f", "-Z"), ("-N", "-N"), ("--mem", "--mem")] {
+        for (bad, named) in
+            [("--nodez 2 f", "--nodez"), ("-Z f", "-Z"), ("-N", "--nodes"), ("--mem", "--mem")]
+        {
             let why = read(bad).expect_err(bad);
             assert!(why.contains(named), "{why}");
         }
@@ -360,6 +429,13 @@ mod tests {
         assert!(unread.is_empty(), "{unread:?}");
         assert_eq!(found.iter().rfind(|d| d.name == "nodes").map(|d| d.value.as_str()), Some("2"));
         assert_eq!(found.last().map(|d| d.value.as_str()), Some("it's \"a # b\" c\\d"));
+    }
+
+    #[test]
+    fn the_command_line_replaces_a_rival_option_of_the_script() {
+        let line = CommandLine::read(&["--mem-per-cpu=1G".to_owned()]).expect("read");
+        let (made, _) = line.into_script("#!/bin/sh\n#SBATCH -J 'a b' --mem=64G -H\ntrue\n").expect("made");
+        assert_eq!(names(&made), own(&[(2, "job-name", "a b"), (2, "hold", ""), (3, "mem-per-cpu", "1G")]));
     }
 
     #[test]

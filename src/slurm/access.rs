@@ -4,38 +4,6 @@ use starling_model::sbatch::Directive;
 
 use super::SlurmConfig;
 
-/// Options that are Starling's own, or concern only the submission, and so are not passed on.
-const OURS: &[&str] = &[
-    "job-name",
-    "comment",
-    "output",
-    "error",
-    "input",
-    "open-mode",
-    "chdir",
-    "requeue",
-    "no-requeue",
-    "array",
-    "dependency",
-    "begin",
-    "hold",
-    "wait",
-    "test-only",
-    "parsable",
-    "quiet",
-    "verbose",
-    "signal",
-    "export",
-    "export-file",
-    "get-user-env",
-    "propagate",
-    "wrap",
-    "clusters",
-    "cluster",
-    "kill-on-invalid-dep",
-    "uid",
-    "gid",
-];
 /// What the operator fixes, once any tenant is mapped.
 const FIXED: [&str; 2] = ["account", "qos"];
 
@@ -50,7 +18,7 @@ fn is_fixed(directive: &Directive, config: &SlurmConfig) -> bool {
 
 /// Whether a script's option reaches sbatch.
 pub(super) fn passes(directive: &Directive, config: &SlurmConfig) -> bool {
-    !means(&directive.name, OURS) && !is_fixed(directive, config)
+    directive.reaches_sbatch() && !is_fixed(directive, config)
 }
 
 /// The account and QOS that a tenant's jobs must have. They must come before the script's options, because an option

@@ -8,16 +8,20 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use starling_backend::environment::set;
 use starling_backend::files::{RankSpec, sync};
 use starling_host::shared_folder::{self, ENTER, READ};
 use starling_model::JobSpec;
 use starling_model::input::words;
-use starling_model::sbatch::{self, Script};
+use starling_model::sbatch::{self, Directive, SHIMS_MARKER, Script, Treatment};
+use starling_protocol::api::StartCommand;
 
 use super::users::UnixUser;
 
 /// The script's file in the attempt's folder, named as Slurm names its own copy.
 const FILE: &str = "run/slurm_script";
+/// Runs the script once, with everything that the job has on its first node.
+const CONTAINER_STEP: [&str; 6] = ["srun", "--nodes=1", "--ntasks=1", "--relative=0", "--overlap", "--whole"];
 const PROFILE: &str = "/etc/profile";
 /// Every task of `srun` would inherit these, and training code trusts them more than `SLURM_PROCID`.
 const RANK_VARIABLES: [&str; 4] = ["RANK", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE"];
@@ -42,7 +46,8 @@ unset SLURM_UMASK
 cd "$starling_folder" && exec "${starling_command[@]}""#;
 
 /// Changes the only rank of a job, if the job is a batch script. `attempt` is the attempt's folder.
-pub(super) fn adapt(rank: &mut RankSpec, spec: &JobSpec, attempt: &Path, user: Option<&UnixUser>) {
+pub(super) fn adapt(rank: &mut RankSpec, command: &StartCommand, attempt: &Path, user: Option<&UnixUser>) {
+    let spec = &command.spec;
     let (script, batch) = (Script::of(&spec.run), sbatch::batch_script(&spec.run));
     if script.is_none() && batch.is_none() {
         return;
@@ -57,10 +62,22 @@ pub(super) fn adapt(rank: &mut RankSpec, spec: &JobSpec, attempt: &Path, user: O
     if spec.image.is_some() {
         return;
     }
-    if let Some(script) = script {
+    let mut container = sbatch::directives(batch.unwrap_or_default()).0;
+    container.retain(|d| d.treatment() == Some(Treatment::Container));
+    if !container.is_empty() {
+        // The container does not see the attempt's folder, so the command keeps the script's text.
+        let step = CONTAINER_STEP.map(str::to_owned).into_iter().chain(container.iter().map(Directive::word));
+        rank.argv.splice(..0, step);
+    } else if let Some(script) = script {
         rank.argv = script.interpreter.iter().map(|word| (*word).to_owned()).collect();
         rank.argv.push(attempt.join(FILE).display().to_string());
         rank.argv.extend_from_slice(script.arguments);
+    }
+    if spec.env.contains_key(SHIMS_MARKER) && container.is_empty() {
+        // Programs that submit through the shims look for their files under the number that those printed.
+        for name in ["SLURM_JOB_ID", "SLURM_JOBID"] {
+            set(&mut rank.env, name, command.key.job.number());
+        }
     }
     log_in(rank, PROFILE);
 }
@@ -109,6 +126,23 @@ mod tests {
         }
     }
 
+    fn start(spec: JobSpec) -> StartCommand {
+        conformance::start(conformance::key(1), spec)
+    }
+
+    #[test]
+    fn a_container_holds_the_script_but_not_the_supervisor() {
+        let text = "#!/bin/sh\n#SBATCH --container-image='a#b' -c 2 --container-writable\ntrue\n";
+        let argv = Script::read(text).expect("a script").command("name");
+        let mut adapted = RankSpec { argv: argv.clone(), ..rank(&[], &[]) };
+        adapt(&mut adapted, &start(conformance::spec(Run::Argv(argv))), Path::new("/a"), None);
+        assert_eq!(adapted.argv[6], "srun");
+        assert_eq!(
+            adapted.argv[12..],
+            ["--container-image=a#b", "--container-writable", "/bin/sh", "-c", text, "name"]
+        );
+    }
+
     #[test]
     fn the_profile_supplies_modules_and_the_jobs_own_settings_win() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -133,12 +167,12 @@ mod tests {
     fn only_a_script_runs_from_a_file_and_without_a_rank() {
         let plain = rank(&["true"], &[("RANK", "0"), ("STARLING_RANK", "0")]);
         let mut adapted = plain.clone();
-        adapt(&mut adapted, &conformance::script("true"), Path::new("/a"), None);
+        adapt(&mut adapted, &start(conformance::script("true")), Path::new("/a"), None);
         assert_eq!(adapted, plain);
 
         let mut argv = Script::read("#!/bin/bash -l\ntrue\n").expect("a script").command("name");
         argv.push("first".into());
-        adapt(&mut adapted, &conformance::spec(Run::Argv(argv)), Path::new("/a"), None);
+        adapt(&mut adapted, &start(conformance::spec(Run::Argv(argv))), Path::new("/a"), None);
         assert_eq!(adapted.argv[6..], ["/bin/bash", "-l", "/a/run/slurm_script", "first"]);
         let has = |name: &str| adapted.env.iter().any(|(own, _)| own == name);
         assert!(!has("RANK") && has("STARLING_RANK") && has("SLURM_JOB_NAME"), "{:?}", adapted.env);

@@ -100,7 +100,10 @@ pub fn prepare(
 ) -> Result<Option<Kept>, String> {
     let spec = &command.spec;
     let files = config.work_folder().join(command.key.to_string()).join("files");
-    let has_outputs = spec.files.as_ref().is_some_and(|files| !files.outputs.is_empty());
+    // A script's output files are written all the same, and then stay where they are.
+    let output_files = sbatch::OutputFiles::kept(spec);
+    let has_outputs =
+        spec.files.iter().flat_map(|files| &files.outputs).any(|path| !output_files.contains(path));
     if user.is_some()
         && has_outputs
         && spec.workdir.as_ref().is_some_and(|workdir| Path::new(workdir) != files)
@@ -162,7 +165,7 @@ pub fn prepare(
     let enclose =
         |guard: &mut GuardSpec| container.iter().for_each(|c| c.enclose(guard, &spool, user.is_some()));
     if parts == 0 {
-        first.ranks.iter_mut().for_each(|rank| batch_script::adapt(rank, spec, path, user));
+        first.ranks.iter_mut().for_each(|rank| batch_script::adapt(rank, command, path, user));
         enclose(&mut first);
     }
     // `aside` will be the guard's folder `home`.
@@ -312,7 +315,7 @@ fn script(key: AttemptKey, config: &SlurmConfig, dir: &Path, user: Option<&UnixU
         "#!/bin/sh\n# Attempt {key} of Starling's peer {peer}. Its guard starts the job itself, and only once.\n\
          {check}MASTER_ADDR=${{SLURMD_NODENAME:-$(hostname)}}\n\
          MASTER_PORT=$((20000 + SLURM_JOB_ID % 20000))\n\
-         export MASTER_ADDR MASTER_PORT\n\
+         export MASTER_ADDR MASTER_PORT STARLING_NATIVE_JOB_ID=\"$SLURM_JOB_ID\"\n\
          # The job does not inherit the peer's umask, or the locale in which the peer runs sbatch.\n\
          umask 022; unset LC_ALL\n\
          exec {guard} guard {dir}\n",
@@ -330,9 +333,18 @@ fn options(
     directives: &[Directive],
 ) -> Vec<(String, String)> {
     let mut all = access::fixed_options(&spec.tenant, config);
+    // The resources of a converted script were counted from its own options, which need no additions.
+    let is_converted = !directives.is_empty() && sbatch::Script::of(&spec.run).is_some();
     for d in directives.iter().filter(|d| access::passes(d, config)) {
+        let value = match all.iter().find(|(name, _)| *name == d.name) {
+            // This is the one option whose values add up.
+            Some((_, earlier)) if d.name == "mail-type" => format!("{earlier},{}", d.value),
+            // Of a range, Slurm would take more nodes than were granted.
+            _ if d.name == "nodes" && is_converted => spec.nodes.to_string(),
+            _ => d.value.clone(),
+        };
         all.retain(|(name, _)| *name != d.name);
-        all.push((d.name.clone(), d.value.clone()));
+        all.push((d.name.clone(), value));
     }
     let given =
         |all: &[(String, String)], names: &[&str]| all.iter().any(|(n, _)| names.contains(&n.as_str()));
@@ -355,14 +367,15 @@ fn options(
         put(&mut all, "ntasks-per-node", "1".into());
     }
     let tasks = ["cpus-per-task", "ntasks", "ntasks-per-node", "ntasks-per-gpu", "cpus-per-gpu", "mincpus"];
-    if !(given(&all, &["cpus-per-task", "cpus-per-gpu"]) || batch && given(&all, &tasks)) {
+    if !(is_converted || given(&all, &["cpus-per-task", "cpus-per-gpu"]) || batch && given(&all, &tasks)) {
         put(&mut all, "cpus-per-task", spec.resources.cpus.0.div_ceil(1_000).max(1).to_string());
     }
     if spec.resources.memory.0 > 0 && !given(&all, &["mem", "mem-per-cpu", "mem-per-gpu"]) {
         put(&mut all, "mem", format!("{}M", spec.resources.memory.0.div_ceil(1 << 20)));
     }
     let gpu_options = ["gres", "gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"];
-    if spec.resources.gpus > 0 && !given(&all, &gpu_options) {
+    let has_implied_gpus = is_converted && given(&all, &["ntasks-per-gpu", "tres-per-task"]);
+    if spec.resources.gpus > 0 && !given(&all, &gpu_options) && !has_implied_gpus {
         put(&mut all, "gres", gres(spec, map));
     }
     if let Some(limit) = spec.max_runtime.filter(|_| !given(&all, &["time"])) {

@@ -74,6 +74,15 @@ fn the_users_lines_stay_as_they_are() {
     );
 }
 
+#[test]
+fn a_converted_script_gets_its_granted_nodes_and_no_added_cpus() {
+    let text = "#!/bin/sh\n#SBATCH -N 1-4 --exclusive --container-image=x\n#SBATCH --mail-type=END --mail-type=FAIL\n";
+    let mut spec =
+        conformance::spec(Run::Argv(sbatch::Script::read(text).expect("a script").command("name")));
+    spec.nodes = 2;
+    assert_eq!(told(&spec), ["nodes=2", "exclusive", "mail-type=END,FAIL"]);
+}
+
 /// It comes before the limit: Slurm is told, and so is the guard; the notice after a limit stays what it was.
 #[test]
 fn a_signal_before_the_limit_is_slurms_and_the_guards() {
@@ -159,8 +168,8 @@ fn no_script_chooses_the_account_or_qos_once_tenants_are_mapped() {
         let all = options(&spec, &config, &map(), &directives);
         all.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
     };
-    assert_eq!(told("vision"), ["account=cv", "qos=normal", "wckey=", "nodes=1", "cpus-per-task=1"]);
-    assert_eq!(told("unlisted"), ["qos=normal", "wckey=", "nodes=1", "cpus-per-task=1"]);
+    assert_eq!(told("vision"), ["account=cv", "qos=normal", "nodes=1", "cpus-per-task=1"]);
+    assert_eq!(told("unlisted"), ["qos=normal", "nodes=1", "cpus-per-task=1"]);
     let note = access::override_note("vision", &directives, &config).expect("the user is told");
     assert!(note.starts_with("--account was ignored"), "{note}");
 }

@@ -191,13 +191,27 @@ pub struct Stream {
     ready: Vec<u8>,
     /// Its file.
     pub file: RotatingFile,
+    /// A file of the job's own that gets the same output.
+    copy: Option<File>,
 }
 
 impl Stream {
     /// Takes the reading end of a pipe.
     pub fn new(pipe: OwnedFd, file: RotatingFile) -> io::Result<Self> {
         fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
-        Ok(Self { pipe: Some(pipe.into()), soft_breaks: false, masker: None, ready: Vec::new(), file })
+        Ok(Self {
+            pipe: Some(pipe.into()),
+            soft_breaks: false,
+            masker: None,
+            ready: Vec::new(),
+            file,
+            copy: None,
+        })
+    }
+
+    /// Writes everything to this file too.
+    pub(super) fn copying(self, copy: Option<File>) -> Self {
+        Self { copy, ..self }
     }
 
     /// Masks these patterns in everything that it copies.
@@ -284,6 +298,11 @@ impl Stream {
     }
 
     fn write(&mut self, bytes: &[u8]) {
+        if let Some(Err(error)) = self.copy.as_mut().map(|copy| copy.write_all(bytes)) {
+            // A file that ends early is better than one with a gap.
+            self.copy = None;
+            self.file.write(format!("\nstarling: warning: the output file ends here: {error}\n").as_bytes());
+        }
         let mut unfinished = bytes.iter().rev().take_while(|b| **b != b'\n');
         if self.soft_breaks && unfinished.any(|b| *b == b'\r') {
             self.file.write(&[bytes, SOFT_BREAK, b"\n"].concat());

@@ -12,6 +12,7 @@ mod deadline;
 mod group_addresses;
 pub mod logs;
 mod mask;
+pub(crate) mod output_files;
 mod pod;
 mod rank;
 pub(crate) mod reaper;
@@ -305,9 +306,11 @@ impl Guard {
                 Some(watchdog.map_err(|e| format!("the supervisor cannot start its watchdog thread: {e}"))?);
         }
         self.sandbox.start()?;
+        let latest = self.deadline.map_or(clock::now() + EXEC_TIME_MAX, |d| d.kill_at());
+        let mut output = self.open_output_files(latest.min(clock::now() + EXEC_TIME_MAX));
         let mut starting = Vec::new();
         for index in 0..self.spec.ranks.len() {
-            let rank = rank::start(&self.dir, index, self.spec.inherit, &self.secrets)
+            let rank = rank::start(&self.dir, &index.to_string(), self.spec.inherit, &self.secrets)
                 .map_err(|e| format!("rank {index} could not be forked: {e}"))?;
             starting.push(rank);
         }
@@ -317,7 +320,10 @@ impl Guard {
                 .map_err(|reason| format!("rank {index}: {reason}"))?;
             if index == 0 {
                 pod::warnings().for_each(|text| checkpoints::warn(&rank.warnings, &text));
-                missing_checkpoint.iter().for_each(|text| checkpoints::warn(&rank.warnings, text));
+                missing_checkpoint
+                    .iter()
+                    .chain(&output.warnings)
+                    .for_each(|text| checkpoints::warn(&rank.warnings, text));
                 self.start_watcher(rank.warnings);
             }
             let stream = |pipe, name, to| {
@@ -330,7 +336,9 @@ impl Guard {
             let out = out.map_err(|e| format!("the job's standard output cannot be read: {e}"))?;
             let err = stream(rank.stderr, "err", rustix::stdio::stderr());
             let err = err.map_err(|e| format!("the job's standard error cannot be read: {e}"))?;
-            let streams = [out, err].map(|stream| stream.masking(self.masked.clone()));
+            let [out_file, err_file] = std::mem::take(&mut output.files);
+            let streams = [out.copying(out_file), err.copying(err_file)]
+                .map(|stream| stream.masking(self.masked.clone()));
             self.ranks.push(Rank { pid: rank.pid, status: None, streams });
         }
         let at = clock::wall();

@@ -22,6 +22,7 @@ use starling_model::secret::SecretValues;
 
 use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
+use super::output_files;
 use crate::environment;
 use crate::isolation::Confinement;
 use crate::job_files::datasets::node_cache;
@@ -48,10 +49,10 @@ pub struct Starting {
     ready: OwnedFd,
 }
 
-/// Starts the step for rank `index`.
+/// Starts the step for the rank with this index, or for another role.
 pub fn start(
     dir: &AttemptDir,
-    index: usize,
+    role: &str,
     inherit: bool,
     secrets: &SecretValues,
 ) -> std::io::Result<Starting> {
@@ -59,7 +60,7 @@ pub fn start(
     let (stdout, out) = pipe_with(PipeFlags::CLOEXEC)?;
     let (stderr, err) = pipe_with(PipeFlags::CLOEXEC)?;
     let warnings = err.try_clone()?;
-    let mut step = step(dir, &index.to_string(), inherit, secrets);
+    let mut step = step(dir, role, inherit, secrets);
     let child = step.stdin(tell).stdout(out).stderr(err).spawn()?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
     let pid = pid.ok_or_else(|| std::io::Error::other("the child has no pid"))?;
@@ -167,7 +168,9 @@ fn try_become(
     let mut spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
     super::secrets::fill(&mut spec)?;
     super::group_addresses::fill(dir, &mut spec)?;
+    let creates_files = index == output_files::ROLE;
     let index: usize = match index.strip_prefix(WARNING) {
+        None if creates_files => 0,
         Some(pid) => replace_with_warning(&mut spec, pid).map(|()| 0)?,
         None => index.parse().map_err(|_| "the rank is no number")?,
     };
@@ -179,7 +182,7 @@ fn try_become(
     }
     // Short of memory, the kernel shall take the job and not the guard that must report it.
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
-    let mut datasets = spec.ranks.get_mut(index).and_then(|rank| {
+    let mut datasets = spec.ranks.get_mut(index).filter(|_| !creates_files).and_then(|rank| {
         let plan = node_cache::take_plan(rank)?;
         // The copy may take longer than the guard waits for a start, so the rank counts as started from here on.
         File::open("/dev/null").and_then(|null| Ok(rustix::stdio::dup2_stdin(null)?)).ok()?;
@@ -190,6 +193,10 @@ fn try_become(
         confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default())?;
         // A change of user undoes the tie.
         tie_to(guard)?;
+    }
+    if creates_files {
+        output_files::create(&spec).map_err(|e| e.to_string())?;
+        std::process::exit(0);
     }
     exec(&spec, index)
 }
@@ -207,11 +214,8 @@ fn exec(spec: &GuardSpec, index: usize) -> Result<std::convert::Infallible, Stri
     } else {
         command.env_clear();
     }
-    let error = command
-        .args(arguments)
-        .envs(rank.env.iter().map(|(k, v)| (k, v)))
-        .current_dir(&spec.workdir)
-        .stdin(Stdio::null())
-        .exec();
+    output_files::redirect(command.stdin(Stdio::null()), spec)?;
+    let error =
+        command.args(arguments).envs(rank.env.iter().map(|(k, v)| (k, v))).current_dir(&spec.workdir).exec();
     Err(format!("{program}: {error}"))
 }

@@ -10,10 +10,12 @@ use starling_data::{
 };
 use starling_model::JobSpec;
 use starling_model::files::{NOTE_BYTES_MAX, Tree};
+use starling_model::sbatch::OutputFiles;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::data::DataEvent;
 
 use super::{JobFiles, Workspace, blocking};
+use crate::guard::output_files;
 use crate::isolation::{OutputPermit, real};
 
 /// How many lost paths a note names, and in how many bytes each.
@@ -58,7 +60,18 @@ impl JobFiles {
             })
         });
         let Ok(Some((folder, own))) = found.await else { return Collected::default() };
-        let paths = declared(spec);
+        let (backend, dir, job) = (self.backend.clone(), workspace.attempt(key), spec.clone());
+        let paths = blocking(move || {
+            let mut paths = declared(&job);
+            if !own && backend.job_user(&job).is_some() {
+                // The peer would read another user's files with its own rights.
+                paths.clear();
+            } else if !own && paths.is_empty() {
+                paths.extend(OutputFiles::kept(&job).into_iter().map(PathBuf::from));
+            }
+            Ok(output_files::fill_in(&dir, &paths))
+        });
+        let paths = paths.await.unwrap_or_default();
         if paths.is_empty() && !own {
             // The folder is the user's own, so nothing tells this job's files from those of others.
             let note = format!(

@@ -14,7 +14,7 @@ use starling_host::clock;
 use starling_model::files::CheckpointId;
 use starling_model::flow::{Class, Flow};
 use starling_model::secret::SecretValues;
-use starling_model::{JobSpec, Outcome};
+use starling_model::{JobSpec, Outcome, sbatch};
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::data::{DataEvent, Restore};
 use starling_protocol::prefetch::StagedData;
@@ -391,5 +391,8 @@ pub fn run_in(spec: &mut JobSpec, folder: &Path) {
         if name == SUBMIT_DIR || Path::new(value) == Path::new(&original) {
             *value = folder.display().to_string();
         }
+    }
+    if sbatch::batch_script(&spec.run).is_some() {
+        spec.env.insert(sbatch::UPLOADED_FOLDER_VARIABLE.into(), original);
     }
 }

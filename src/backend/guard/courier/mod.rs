@@ -206,7 +206,8 @@ impl Courier {
             Some(_) => Some(Manifest::decode(&fs::read(self.dir.file(MANIFEST))?)?),
             None => None,
         };
-        let scan = scan_working_folder(&self.spec.workdir, outputs, code.as_ref(), *limits)?;
+        let outputs = super::output_files::fill_in(&self.dir, outputs);
+        let scan = scan_working_folder(&self.spec.workdir, &outputs, code.as_ref(), *limits)?;
         let tree = (scan.manifest().files() > 0).then(|| scan.id());
         let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());
         let report = OutputsReport { tree, note: losses(&scan, *limits, alone), done: false };

@@ -1,0 +1,376 @@
+//! Converts an sbatch script into a job document. The script is passed on unchanged, so that a Slurm cluster can read
+//! its `#SBATCH` lines again for the options that only Slurm understands.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+use starling_base::{JobId, PeerName};
+
+use super::resources::Request;
+use super::slurm_commands::first_use;
+use super::{Directive, SHIMS_MARKER, SHIMS_VARIABLE, Script, Treatment, directives, header, last};
+use crate::array::{AT_ONCE_MAX, ArraySpec};
+use crate::input::words;
+use crate::spec::WarnSignal;
+
+const ON_SLURM: &str = "so the job runs on Slurm clusters only";
+const MAIL_TYPES: &str = "NONE BEGIN END FAIL REQUEUE ALL INVALID_DEPEND STAGE_OUT TIME_LIMIT TIME_LIMIT_90 \
+                          TIME_LIMIT_80 TIME_LIMIT_50 ARRAY_TASKS";
+
+/// What sbatch takes from its surroundings.
+pub struct Caller<'a> {
+    /// The folder from which the script is submitted.
+    pub folder: &'a Path,
+    /// The name of the script's file, which is the job's default name.
+    pub file_name: Option<&'a str>,
+    /// Looks up one of the caller's variables.
+    pub variable: &'a dyn Fn(&str) -> Option<String>,
+    /// Reads a small text file that the script names.
+    pub read: &'a dyn Fn(&Path) -> Option<String>,
+}
+
+/// A job document, and what the user should know about it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Converted {
+    /// The job.
+    pub document: Value,
+    /// One sentence each, with the line of the file where it has one.
+    pub notes: Vec<String>,
+}
+
+struct Conversion<'a> {
+    caller: &'a Caller<'a>,
+    all: &'a [Directive],
+    job: Value,
+    notes: Vec<String>,
+}
+
+/// Converts a script. The error names every line that sbatch would refuse, or that Starling cannot honour.
+/// [`super::Flexible`] completes the job.
+pub fn convert(text: &str, caller: &Caller<'_>) -> Result<Converted, Vec<String>> {
+    let (all, unread) = directives(text);
+    let mut wrong: Vec<String> =
+        unread.into_iter().map(|(line, why)| format!("line {line}: {why}")).collect();
+    let request = Request::read(&all, &mut wrong);
+    let given_name = last(&all, "job-name").map(|d| d.value.as_str()).filter(|name| !name.is_empty());
+    let slurm_name = given_name.or(caller.file_name).unwrap_or("sbatch");
+    let (name, nodes) = (job_name(slurm_name), request.least_nodes);
+    let job = json!({
+        "name": name,
+        "nodes": nodes,
+        "resources": request.resources(request.share(nodes)),
+        "workdir": caller.folder.display().to_string(),
+        "env": { "SLURM_SUBMIT_DIR": caller.folder.display().to_string(), "SLURM_JOB_NAME": slurm_name },
+    });
+    let mut made = Conversion { caller, all: &all, job, notes: Vec::new() };
+    match Script::read(text) {
+        Ok(script) => made.job["run"] = json!(script.command(&name)),
+        Err(why) => wrong.push(format!("line 1: {why}")),
+    }
+    wrong.extend(made.note_ignored_lines(text).err());
+    for d in all.iter().filter(|d| last(&all, &d.name).is_some_and(|counts| std::ptr::eq(counts, *d))) {
+        wrong.extend(made.apply(d).err().map(|why| d.says(&format!(": {why}"))));
+    }
+    if !wrong.is_empty() {
+        wrong.sort_by_key(|text| text.split([' ', ':']).nth(1).and_then(|line| line.parse::<usize>().ok()));
+        return Err(wrong);
+    }
+    made.place(text, &request);
+    made.note_defaults();
+    Ok(Converted { document: made.job, notes: made.notes })
+}
+
+/// The Starling name of a job with this Slurm name.
+pub fn job_name(slurm_name: &str) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' };
+    let name: String = slurm_name.chars().map(plain).take(64).collect();
+    if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { format!("j{name}") }
+}
+
+/// Whether a script waits for the earlier jobs of its name, which only a peer can list.
+pub fn is_singleton(script: &Script<'_>) -> bool {
+    let has_it = |d: &Directive| d.value.split(',').any(|part| part.eq_ignore_ascii_case("singleton"));
+    last(&directives(script.text).0, "dependency").is_some_and(has_it)
+}
+
+pub(super) fn keep_on_slurm(job: &mut Value) {
+    job["placement"]["labels"] = json!({ "scheduler": "slurm" });
+}
+
+pub(super) fn on_several_nodes(job: &mut Value, notes: &mut Vec<String>) {
+    keep_on_slurm(job);
+    job["on_lost_contact"] = json!({ "grace": "never" });
+    notes.push(format!(
+        "the script has several nodes, {ON_SLURM}. Its steps on other nodes have no supervisor, so it keeps running \
+         if its cluster is cut off, and restarts elsewhere only after you confirm that it has stopped \
+         (on_lost_contact: {{grace: never}}; starling job ID confirm-lost)"
+    ));
+}
+
+impl Conversion<'_> {
+    /// Carries out one option. The error says why that is not possible.
+    fn apply(&mut self, d: &Directive) -> Result<(), String> {
+        let value = d.value.as_str();
+        match d.treatment() {
+            Some(Treatment::Refused(advice)) => return Err(format!("it is not supported here; {advice}")),
+            Some(Treatment::Ignored(why)) => self.notes.push(d.says(&format!(" is ignored: {why}"))),
+            Some(Treatment::NeedsSlurm | Treatment::Container) => self.needs_slurm(d.says("")),
+            Some(Treatment::Passed) => {
+                self.notes.push(d.says(" applies on Slurm clusters and is ignored elsewhere"))
+            }
+            Some(Treatment::Resource | Treatment::Converted) | None => {}
+        }
+        let is_path = ["chdir", "output", "error", "input"].contains(&d.name.as_str());
+        if (is_path || ["job-name", "export"].contains(&d.name.as_str())) && value.contains('$')
+            || is_path && value.starts_with('~')
+        {
+            self.notes.push(d.says(" is taken literally: as with sbatch, neither $NAME nor ~ is expanded"));
+        }
+        match d.name.as_str() {
+            "array" => self.array(value)?,
+            "begin" if !["now", "now+0"].contains(&value.to_ascii_lowercase().as_str()) => {
+                return Err(
+                    "a later start is not supported; submit the job at that time, or use --hold".into()
+                );
+            }
+            "chdir" => {
+                let folder: PathBuf = self.caller.folder.join(value).components().collect();
+                self.job["workdir"] = json!(folder.display().to_string());
+            }
+            "clusters" if value != "all" => {
+                let names: Vec<&str> = value.split(',').collect();
+                if names.iter().any(|name| PeerName::new(name).is_err()) {
+                    return Err("name clusters of this mesh, as `starling clusters` lists them".into());
+                }
+                self.job["placement"]["clusters"] = json!(names);
+                self.notes.push(d.says(" is taken to name clusters of this mesh"));
+            }
+            "dependency" => self.dependency(value)?,
+            "export" => self.export(d)?,
+            "hold" => {
+                self.job["hold"] = json!(true);
+                self.notes.push(d.says(": the job waits for `starling job ID release`"));
+            }
+            "mail-type" => {
+                let is_known =
+                    |kind: &str| MAIL_TYPES.split(' ').any(|known| known.eq_ignore_ascii_case(kind));
+                if !value.split(',').any(is_known) {
+                    return Err(format!("give one or more of {}", MAIL_TYPES.replace(' ', ", ")));
+                }
+            }
+            "no-requeue" if last(self.all, "requeue").is_none_or(|other| other.line < d.line) => {
+                self.job["on_lost_contact"] = json!({ "then": "fail" });
+                self.notes.push(
+                    d.says(": the job fails if its cluster is lost, but runs again if it is preempted"),
+                );
+            }
+            "open-mode" if !value.starts_with(['a', 'A', 't', 'T']) => {
+                return Err("give append or truncate".into());
+            }
+            "output" | "error" if !value.starts_with("/dev/") => {
+                let folder = self.caller.folder.join(last(self.all, "chdir").map_or("", |d| &d.value));
+                if value.contains("../") || !folder.join(value).starts_with(&folder) {
+                    let why = " lies outside the working folder, so it stays at the cluster; `starling logs ID` \
+                               shows the same text";
+                    self.notes.push(d.says(why));
+                }
+            }
+            "signal" => self.signal(d)?,
+            "time" => match super::seconds(value) {
+                // Slurm counts whole minutes.
+                Some(seconds) => self.job["max_runtime"] = json!(format!("{}m", seconds.div_ceil(60))),
+                None if is_unlimited(value) => {}
+                None => return Err("give MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS".into()),
+            },
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn needs_slurm(&mut self, subject: String) {
+        keep_on_slurm(&mut self.job);
+        self.notes.push(format!("{subject} needs Slurm, {ON_SLURM}"));
+    }
+
+    /// Keeps the job on Slurm clusters if it would not work elsewhere.
+    fn place(&mut self, text: &str, request: &Request) {
+        let shims = (self.caller.variable)(SHIMS_VARIABLE).filter(|value| !value.is_empty());
+        if let Some(value) = &shims {
+            self.job["env"][SHIMS_MARKER] = json!(value);
+        }
+        let folder = PathBuf::from(self.job["workdir"].as_str().unwrap_or_default());
+        let read = |name: &str| (self.caller.read)(&folder.join(name));
+        if let Some(what) = first_use(text, shims.is_some(), &read) {
+            self.needs_slurm(what);
+        }
+        for d in &request.uncounted {
+            self.needs_slurm(d.says(""));
+        }
+        if request.gpu_types.len() > 1 {
+            self.needs_slurm(format!("the mix of the GPU types {}", request.gpu_types.join(" and ")));
+        }
+        let has_gpus = request.share(request.least_nodes).gpus > 0;
+        // Some sites give GPUs to every job of such a partition.
+        let for_gpus =
+            |d: &&Directive| d.value.to_ascii_lowercase().contains("gpu") && !has_gpus && shims.is_none();
+        if let Some(d) = last(self.all, "partition").filter(for_gpus) {
+            self.needs_slurm(d.says(" without a number of GPUs"));
+        }
+        let nodes = request.least_nodes;
+        if let Some(d) =
+            last(self.all, "nodes").filter(|d| d.value.split('-').any(|n| n.parse() != Ok(nodes)))
+        {
+            self.notes.push(d.says(": the job gets the fewest nodes that its tasks and GPUs need"));
+        }
+        if nodes > 1 {
+            on_several_nodes(&mut self.job, &mut self.notes);
+        }
+    }
+
+    /// Says where Starling differs from sbatch although the script names no option.
+    fn note_defaults(&mut self) {
+        if last(self.all, "chdir").is_none() {
+            self.notes.push(format!(
+                "the job starts in {} at a cluster that has this folder (--chdir), and elsewhere only if the folder is uploaded",
+                self.caller.folder.display()
+            ));
+        }
+        if last(self.all, "export").is_none() {
+            let note =
+                "the job does not inherit this shell's environment; pass a variable with --export=NAME";
+            self.notes.push(note.into());
+        }
+    }
+
+    /// Names the lines that look like directives and have no effect. The error is for another scheduler's script.
+    fn note_ignored_lines(&mut self, text: &str) -> Result<(), String> {
+        let head = header(text).count();
+        let reads_others = last(self.all, "ignore-pbs").is_none();
+        let mut said = Vec::new();
+        for (number, line) in (1..).zip(text.lines()) {
+            let is_directive = line.trim_start().starts_with("#SBATCH ");
+            let why = if (line.starts_with("#PBS ") || line.starts_with("#BSUB ")) && reads_others {
+                if self.all.is_empty() && number <= head {
+                    return Err(format!(
+                        "line {number}: Starling reads only #SBATCH lines; translate this one"
+                    ));
+                }
+                "unlike sbatch, Starling does not read #PBS and #BSUB lines"
+            } else if is_directive && number > head {
+                "as with sbatch, #SBATCH lines after the first command do not count"
+            } else if is_directive && !line.starts_with('#') {
+                "as with sbatch, an indented #SBATCH line does not count"
+            } else {
+                continue;
+            };
+            if !said.contains(&why) {
+                said.push(why);
+                self.notes.push(format!("line {number}: the line is ignored: {why}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn array(&mut self, text: &str) -> Result<(), String> {
+        let (list, most) = text.split_once('%').unwrap_or((text, "0"));
+        let list = list.trim_matches(['[', ']', ',']);
+        // To Slurm a single number is an index, and to a job file it is a count.
+        let mut ours = if list.parse::<u32>().is_ok() { format!("{list}-{list}") } else { list.to_owned() };
+        if !most.parse::<u32>().is_ok_and(|most| most == 0 || most > AT_ONCE_MAX) {
+            ours = format!("{ours}%{most}");
+        }
+        let step = match ArraySpec::parse(&ours)?.ranges[..] {
+            [only] => only.step,
+            _ => 1,
+        };
+        self.job["array"] = json!(ours);
+        self.job["env"]["SLURM_ARRAY_TASK_STEP"] = json!(step.to_string());
+        Ok(())
+    }
+
+    fn dependency(&mut self, text: &str) -> Result<(), String> {
+        if text.contains('?') {
+            return Err(
+                "? (any one of several) is not supported; use commas to wait for all of the jobs".into()
+            );
+        }
+        let mut list = Vec::new();
+        for part in text.split(',').filter(|part| !part.is_empty() && !part.eq_ignore_ascii_case("singleton"))
+        {
+            let is_id = part.starts_with(|c: char| c.is_ascii_digit());
+            let (kind, ids) =
+                if is_id { ("afterany", part) } else { part.split_once(':').unwrap_or((part, "")) };
+            let on = match kind.to_ascii_lowercase().as_str() {
+                "afterok" => "ok",
+                "afternotok" => "fail",
+                "afterany" => "any",
+                _ => {
+                    return Err(format!(
+                        "{kind}: only afterok, afternotok, afterany and singleton are supported"
+                    ));
+                }
+            };
+            for id in ids.split(':') {
+                if id.is_empty() || !id.chars().all(|c| c.is_ascii_alphanumeric() || "._".contains(c)) {
+                    return Err(format!("{part:?}: use the job ids that `starling slurm sbatch` printed"));
+                }
+                let job = id.split(['_', '.']).next().unwrap_or(id);
+                if job.bytes().all(|b| b.is_ascii_digit()) && JobId::prefix_of_number(job).is_none() {
+                    return Err(format!(
+                        "{id} is a Slurm job number; a job can depend only on Starling jobs"
+                    ));
+                }
+                list.push(json!({ "job": id.replace('_', "."), "on": on }));
+            }
+        }
+        if !list.is_empty() {
+            self.job["after"] = json!(list);
+        }
+        Ok(())
+    }
+
+    /// `--export=NAME=VALUE,NAME`. The rest of the caller's environment may hold credentials, so it is not stored.
+    fn export(&mut self, d: &Directive) -> Result<(), String> {
+        for item in d.value.split(',').filter(|item| !item.is_empty()) {
+            let (name, value) = match (item.split_once('='), item.to_ascii_uppercase().as_str()) {
+                (Some((name, value)), _) => (name, Some(value.to_owned())),
+                (None, "NONE" | "NIL") => continue,
+                (None, "ALL") => {
+                    let note = "--export=ALL: only variables that you name are passed on";
+                    self.notes.push(format!("line {}: {note}", d.line));
+                    continue;
+                }
+                (None, _) => (item, (self.caller.variable)(item)),
+            };
+            match value {
+                Some(_) if !words::env_name(name) => {
+                    return Err(format!("{name:?} is not the name of a variable"));
+                }
+                Some(value) => self.job["env"][name] = json!(value),
+                None => {
+                    self.notes.push(format!("line {}: --export={name}: it is not set in this shell", d.line))
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn signal(&mut self, d: &Directive) -> Result<(), String> {
+        if super::signal(&d.value).is_none() {
+            let names = WarnSignal::ALL.map(|(name, _)| name).join(", ");
+            return Err(format!("expected [B:]NAME[@SECONDS], where NAME is one of {names}"));
+        }
+        if last(self.all, "time").is_none_or(|time| is_unlimited(&time.value)) {
+            self.notes.push(d.says(
+                " without --time: only Slurm clusters send it before their own time limit; every cluster sends it \
+                 before it stops the job gracefully",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn is_unlimited(time: &str) -> bool {
+    ["UNLIMITED", "INFINITE", "-1"].contains(&time.to_ascii_uppercase().as_str())
+        || time.starts_with('0') && time.chars().all(|c| "0:-".contains(c))
+}

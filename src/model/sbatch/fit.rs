@@ -1,0 +1,170 @@
+//! Settles what a script leaves to the cluster: how many nodes `--ntasks=12` takes, and how large a whole node is.
+//!
+//! A job has a fixed number of equal nodes. So the script gets the fewest on which some cluster can run it.
+
+use serde_json::{Value, json};
+use starling_base::PeerName;
+
+use super::convert::{keep_on_slurm, on_several_nodes};
+use super::resources::{Request, Share};
+use super::{Directive, Script, directives, last};
+use crate::partitions::{Needs, SlurmReport};
+use crate::spec::Run;
+use crate::{NodeCapacity, gpu};
+
+/// What is known of one cluster.
+#[derive(Debug, Clone)]
+pub struct Site {
+    /// Its name.
+    pub name: PeerName,
+    /// `local`, `slurm` or `kubernetes`.
+    pub backend: String,
+    /// Its groups of equal nodes.
+    pub nodes: Vec<NodeCapacity>,
+    /// Its partitions and features, if it is a Slurm cluster.
+    pub slurm: Option<SlurmReport>,
+}
+
+impl Site {
+    fn is_slurm(&self) -> bool {
+        self.backend == "slurm"
+    }
+
+    /// The groups whose nodes are large enough, if they have so many nodes together.
+    fn groups(&self, request: &Request, nodes: u64) -> Vec<&NodeCapacity> {
+        let share = request.share(nodes);
+        let has_model = |group: &NodeCapacity| {
+            let has = |wanted| group.gpu_model.as_ref().is_some_and(|have| gpu::matches(wanted, have));
+            request.model().is_none_or(has)
+        };
+        let groups: Vec<_> =
+            self.nodes.iter().filter(|group| holds(group, share) && has_model(group)).collect();
+        let count: u64 = groups.iter().map(|group| u64::from(group.count)).sum();
+        if count >= nodes { groups } else { Vec::new() }
+    }
+}
+
+fn size(group: &NodeCapacity) -> (u64, u64, u64) {
+    (group.gpus.into(), group.cpus.0 / 1_000, group.memory.0 >> 20)
+}
+
+fn holds(group: &NodeCapacity, share: Share) -> bool {
+    let (gpus, cpus, megabytes) = size(group);
+    gpus >= share.gpus && cpus >= share.cpus && megabytes >= share.megabytes
+}
+
+/// A converted script whose job depends on the mesh's clusters.
+pub struct Flexible {
+    all: Vec<Directive>,
+    request: Request,
+    needs: Needs,
+}
+
+impl Flexible {
+    /// None for any other job document.
+    pub fn of(job: &Value) -> Option<Self> {
+        let run = Run::Argv(serde_json::from_value(job.get("run")?.clone()).ok()?);
+        let all = directives(Script::of(&run)?.text).0;
+        let request = Request::read(&all, &mut Vec::new());
+        let least = request.least_nodes;
+        // A job file that gives such a script resources of its own keeps them.
+        let is_as_converted =
+            job["resources"] == request.resources(request.share(least)) && job["nodes"] == least;
+        let is_open = least < request.most_nodes || request.exclusive || request.all_memory;
+        (is_as_converted && is_open).then(|| Self {
+            all,
+            request,
+            needs: Needs::of(&run).unwrap_or_default(),
+        })
+    }
+
+    /// Adapts the job to these clusters. Every change is explained in the notes that it returns.
+    pub fn fit(self, job: &mut Value, sites: &[Site]) -> Vec<String> {
+        let Self { all, request, needs } = self;
+        let (least, wants_whole) = (request.least_nodes, request.exclusive || request.all_memory);
+        let allowed = |site: &&Site| {
+            let named = job["placement"]["clusters"].as_array();
+            let lacks = |at: &SlurmReport| {
+                !needs.partitions_missing(at).is_empty() || !needs.features_missing(at).is_empty()
+            };
+            named.is_none_or(|names| names.contains(&json!(site.name)))
+                && (site.is_slurm() || job["placement"]["labels"].is_null())
+                && !site.slurm.as_ref().is_some_and(lacks)
+        };
+        let eligible: Vec<&Site> = sites.iter().filter(allowed).collect();
+
+        let mut notes = Vec::new();
+        let range = || least..=request.most_nodes.min(crate::spec::limits::NODES_MAX.into());
+        let runs_on = |nodes: &u64| {
+            eligible
+                .iter()
+                .any(|site| (*nodes == 1 || site.is_slurm()) && !site.groups(&request, *nodes).is_empty())
+        };
+        // If no cluster will do, the mesh's refusal should still name a sensible number of nodes.
+        let needs_slurm = !job["placement"]["labels"].is_null();
+        let has_size = |nodes: &u64| {
+            let mut groups =
+                sites.iter().filter(|site| needs_slurm || site.is_slurm()).flat_map(|site| &site.nodes);
+            groups.any(|group| holds(group, request.share(*nodes)))
+        };
+        let found = range().find(runs_on).or_else(|| range().find(has_size));
+        let nodes = found.unwrap_or(least);
+        if found.is_none() && least < request.most_nodes {
+            notes.push(format!(
+            "the script may run on {least} to {} nodes, but only a Slurm cluster can spread it, and none has nodes \
+             for it; it is counted as {least}, unless you give --nodes",
+            request.most_nodes
+        ));
+        } else if nodes > least {
+            notes.push(format!("the script fits on no fewer than {nodes} nodes, so it gets {nodes}"));
+            if least == 1 {
+                on_several_nodes(job, &mut notes);
+            }
+        }
+        let mut share = request.share(nodes);
+        if wants_whole {
+            let outcome = whole_nodes(job, &request, nodes, &eligible, &mut share);
+            let names: &[&str] =
+                if request.exclusive { &["exclusive"] } else { &["mem", "mem-per-cpu", "mem-per-gpu"] };
+            notes.extend(names.iter().find_map(|name| last(&all, name)).map(|d| d.says(&outcome)));
+        }
+        job["nodes"] = json!(nodes);
+        job["resources"] = request.resources(share);
+        notes
+    }
+}
+
+/// Enlarges the share to a whole node, and keeps the job where it gets one. Returns the end of a note.
+fn whole_nodes(job: &mut Value, request: &Request, nodes: u64, sites: &[&Site], share: &mut Share) -> String {
+    let sizes = |site: &&Site| site.groups(request, nodes).into_iter().map(size).collect::<Vec<_>>();
+    // Slurm chooses the nodes and gives them whole, so the mesh counts what the job gets at least.
+    let on_slurm = sites.iter().filter(|site| site.is_slurm()).flat_map(sizes);
+    let on_slurm = on_slurm.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1), a.2.min(b.2)));
+    // Elsewhere, a job has a node to itself only if it fills the largest one. Pods never get all of a node.
+    let local = sites.iter().filter(|site| site.backend == "local" && nodes == 1);
+    let local: Vec<_> = local.filter_map(|site| Some((sizes(site).into_iter().max()?, &site.name))).collect();
+    let (whole, place) = match (on_slurm, local.iter().map(|(size, _)| *size).max()) {
+        (None, Some(largest)) => {
+            let names = local.iter().filter(|(size, _)| *size == largest).map(|(_, name)| name.as_str());
+            let names: Vec<&str> = names.collect();
+            job["placement"]["clusters"] = json!(names);
+            (Some(largest), names.join(" or "))
+        }
+        _ => {
+            keep_on_slurm(job);
+            (on_slurm, "Slurm clusters".to_owned())
+        }
+    };
+    if let Some((gpus, cpus, megabytes)) = whole {
+        if request.exclusive {
+            (share.gpus, share.cpus) = (gpus, cpus);
+        }
+        let asked = if request.all_memory { megabytes } else { request.megabytes(share.cpus, share.gpus) };
+        share.megabytes = asked.min(megabytes);
+    }
+    let memory = if share.megabytes > 0 { format!(", {} MiB", share.megabytes) } else { String::new() };
+    let counted = format!("{} CPUs, {} GPUs{memory}", share.cpus, share.gpus);
+    format!(
+        " depends on the node's size, so the job runs on {place} only; the mesh counts {counted} for each node"
+    )
+}

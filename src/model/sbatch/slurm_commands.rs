@@ -1,0 +1,137 @@
+//! Finds what a script uses that only a Slurm cluster has: commands, environment modules and variables.
+//!
+//! The script is not parsed. A command counts wherever its name stands outside a comment, because it may be run through
+//! a variable, a quoted string or another language's `system()`. A false alarm only narrows where the job runs.
+
+use super::variables::is_provided;
+
+/// Slurm's commands that Starling's shims provide on any cluster.
+const SHIMMED: [&str; 7] = ["srun", "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
+/// Slurm's other commands, and launchers that learn the job's size from Slurm.
+const OTHERS: [&str; 14] = [
+    "salloc",
+    "sattach",
+    "sbcast",
+    "sgather",
+    "sstat",
+    "seff",
+    "sacctmgr",
+    "mpirun",
+    "mpiexec",
+    "mpiexec.hydra",
+    "mpirun_rsh",
+    "orterun",
+    "ibrun",
+    "aprun",
+];
+/// What follows `module` in a command. Python's `import module` and prose have other words there.
+const MODULE_VERBS: [&str; 16] = [
+    "load", "add", "try-load", "purge", "reset", "restore", "use", "unuse", "unload", "rm", "del", "swap",
+    "switch", "list", "avail", "spider",
+];
+/// The most files that are searched beside the script.
+const FILES_MAX: usize = 16;
+
+/// The first use in the script, or in a shell script that it names, as a note. `read` returns the text of such a file.
+pub(super) fn first_use(
+    text: &str,
+    has_shims: bool,
+    read: &dyn Fn(&str) -> Option<String>,
+) -> Option<String> {
+    if let Some((line, what)) = search(text, has_shims) {
+        return Some(format!("line {line}: {what}"));
+    }
+    let named = commands(text).flat_map(|(line, text)| {
+        let words = words(text);
+        let is_script = |at: &usize| {
+            [".sh", ".bash", ".env"].iter().any(|end| words[*at].ends_with(end))
+                || words[*at].starts_with("./")
+                || *at > 0 && ["source", ".", "bash", "sh"].contains(&words[at - 1])
+        };
+        (0..words.len()).filter(is_script).map(|at| (line, words[at])).collect::<Vec<_>>()
+    });
+    named.filter_map(|(line, file)| Some((line, file, read(file)?))).take(FILES_MAX).find_map(
+        |(line, file, text)| {
+            let (inner, what) = search(&text, has_shims)?;
+            Some(format!("line {line}: {what} in line {inner} of {file}"))
+        },
+    )
+}
+
+fn search(text: &str, has_shims: bool) -> Option<(usize, String)> {
+    commands(text).find_map(|(line, command)| {
+        let words = words(command);
+        let found = words.iter().enumerate().find_map(|(at, word)| {
+            // The name may follow a folder, or be a default as in `${LAUNCHER:-srun}`.
+            let name = word.rsplit('/').next().unwrap_or(word);
+            let name = name.strip_prefix('-').filter(|_| command.contains(":-")).unwrap_or(name);
+            let mut arguments = words[at + 1..].iter().filter(|word| !word.starts_with('-'));
+            let is_command = OTHERS.contains(&name)
+                || !has_shims && SHIMMED.contains(&name)
+                || name == "module" && arguments.next().is_some_and(|verb| MODULE_VERBS.contains(verb));
+            is_command.then(|| name.to_owned())
+        });
+        let is_ml =
+            |part: &str| part.trim_start().strip_prefix("ml ").is_some_and(|rest| !rest.starts_with('='));
+        let found = found.or_else(|| command.split([';', '&', '|']).any(is_ml).then(|| "ml".to_owned()));
+        let is_missing = |name: &&str| {
+            name.starts_with("SLURM_")
+                && !name.ends_with('_')
+                && !is_provided(name)
+                && !text.contains(&format!("{name}="))
+        };
+        let mut names = command.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let variable = || names.find(is_missing).filter(|_| !has_shims).map(|name| format!("${name}"));
+        found.or_else(variable).map(|what| (line, what))
+    })
+}
+
+/// The numbered lines, without comments.
+fn commands(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines()).map(|(number, line)| {
+        let (mut quote, mut after_blank) = (None, true);
+        let end = line.find(|c: char| {
+            let is_comment = c == '#' && quote.is_none() && after_blank;
+            after_blank = c.is_whitespace();
+            quote = match quote {
+                None => ['"', '\''].contains(&c).then_some(c),
+                open => open.filter(|open| *open != c),
+            };
+            is_comment
+        });
+        (number, &line[..end.unwrap_or(line.len())])
+    })
+}
+
+fn words(command: &str) -> Vec<&str> {
+    let separates = |c: char| !c.is_alphanumeric() && !"_-./".contains(c);
+    command.split(separates).filter(|word| !word.is_empty()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_use_is_found_wherever_it_stands() {
+        let read = |name: &str| (name == "env/setup.sh").then(|| "# tools\nmodule load gcc\n".to_owned());
+        for (command, wanted) in [
+            ("GO=\"srun --label\"", Some("srun")),
+            ("time /usr/bin/srun x", Some("srun")),
+            ("${LAUNCHER:-srun} x", Some("srun")),
+            ("echo ${#a} '#'; h=$(scontrol show hostnames)", Some("scontrol")),
+            ("subprocess.run(['mpirun', 'x'])", Some("mpirun")),
+            ("true && module --force purge", Some("module")),
+            ("cd x; ml gcc", Some("ml")),
+            ("cd ${SLURM_TMPDIR}", Some("$SLURM_TMPDIR")),
+            ("source env/setup.sh", Some("module in line 2 of env/setup.sh")),
+            ("x # then srun y", None),
+            ("conda activate ml; python -m module --use-srun cpu_srun.py", None),
+            ("export SLURM_CPU_BIND=none; echo $SLURM_JOB_ID $SLURM_CPU_BIND; env | grep SLURM_", None),
+        ] {
+            let found = first_use(&format!("#!/bin/sh\n{command}\n"), false, &read);
+            assert_eq!(found, wanted.map(|what| format!("line 2: {what}")), "{command}");
+        }
+        assert_eq!(first_use("srun x\nmpirun y", true, &read).as_deref(), Some("line 2: mpirun"));
+    }
+}
