@@ -174,7 +174,7 @@ mod tests {
         for (text, wanted) in [
             ("a:~b~\nc:\n~~d~:~[1,~'x~y']\n", "a: b\nc:\n  d : [1, 'x~y']\n"),
             ("\u{200b}a: 10~€\n-~-~b", "a: 10~€\n- - b"),
-            ("run:~|~\n~~note:~it's~so\n\n~~~~x\nb:~1", "run: |\n  note:~it's~so\n\n    x\nb: 1"),
+            ("run:~|~\n~~note:~it's~so\n\n~~~~x\nb:~1", "run: | \n  note:~it's~so\n\n    x\nb: 1"),
             ("- a: |\n    x:~y\n  b:~1", "- a: |\n    x:~y\n  b: 1"),
             ("{\"a\":~\"\\\"~\",~b:~1}", "{\"a\": \"\\\"~\", b: 1}"),
         ] {
