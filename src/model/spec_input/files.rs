@@ -188,7 +188,7 @@ pub(super) fn written(root: &Node) -> String {
     pairs.iter().map(|pair| entry(pair) + "\n").collect()
 }
 
-fn tree_with_code(document: &[u8], code: &Tree) -> Result<Node, SpecErrors> {
+pub(super) fn tree_with_code(document: &[u8], code: &Tree) -> Result<Node, SpecErrors> {
     let mut root = read_tree(document)?;
     if let (Value::Map(pairs), Ok(code)) = (&mut root.value, from_json(&code_value(code).to_string())) {
         pairs.push(("code".into(), code));

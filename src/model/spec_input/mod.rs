@@ -6,6 +6,7 @@
 mod array;
 mod checkpoint;
 mod data;
+mod document;
 mod files;
 mod groups;
 mod job;
@@ -25,6 +26,7 @@ mod tests;
 
 use std::fmt;
 
+pub use document::Document;
 pub(crate) use files::is_relative;
 pub use files::{folder_to_upload, output_path, parse_before_upload, with_code, with_env};
 pub use keys::{

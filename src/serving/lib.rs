@@ -1,0 +1,25 @@
+//! The decisions behind inference services, without I/O. The caller supplies the time and carries out the results.
+//!
+//! docs/explanation/services.md explains the design, and `simulations/serving/` runs all of it together.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+pub mod file;
+pub mod meter;
+pub mod probe;
+pub mod report;
+pub mod router;
+pub mod service;
+#[cfg(test)]
+mod service_tests;
+pub mod settings;
+pub mod slots;
+
+pub use file::ServiceFile;
+pub use meter::Meter;
+pub use probe::{Check, Probe};
+pub use report::{Load, ReplicaReport, ReplicaState, ServiceReport};
+pub use router::Router;
+pub use service::{Applied, Class, Key, Place, Replica, Revision, Service};
+pub use settings::{Scaling, Settings};
+pub use slots::{Slots, Ticket};

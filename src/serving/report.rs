@@ -1,0 +1,119 @@
+//! What a cluster gossips about one service.
+
+use serde::{Deserialize, Serialize};
+use starling_base::{JobId, Span};
+
+/// The most replicas that a report lists.
+pub const REPLICAS_LISTED_MAX: usize = 512;
+/// No count or rate is larger than this. Figures in thousandths may be a thousand times larger.
+const FIGURE_MAX: u64 = 100_000_000;
+
+/// What a cluster knows of one of its replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReplicaState {
+    /// It has not been ready yet.
+    Starting,
+    /// It takes requests.
+    Ready,
+    /// It was ready, and takes no requests until it recovers.
+    Unready,
+    /// It did not become ready in time, or is dead. It never takes requests again, and the planner replaces it.
+    Failed,
+    /// Its job is cancelled or preempted, and it only finishes its requests.
+    Draining,
+}
+
+/// One replica in a report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    /// Its number.
+    pub number: u64,
+    /// The number of its revision.
+    pub revision: u32,
+    /// Its job.
+    pub job: JobId,
+    /// Its state.
+    pub state: ReplicaState,
+}
+
+/// The requests that entered the mesh at one peer, wherever they were served. Rates cover the last ten seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Load {
+    /// The slots that these requests would have used since the last report if none had to wait, in thousandths.
+    pub demand_milli: u64,
+    /// The requests that are being served.
+    pub in_flight: u32,
+    /// The requests that wait for a slot.
+    pub queued: u32,
+    /// Requests per second, in thousandths.
+    pub requests_milli: u64,
+    /// Requests per second that failed at a replica, in thousandths.
+    pub errors_milli: u64,
+    /// Requests per second that were turned away for overload, in thousandths.
+    pub rejected_milli: u64,
+    /// The median time from a request's arrival to the first byte of its answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_byte_p50: Option<Span>,
+    /// The 99th percentile of that time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_byte_p99: Option<Span>,
+}
+
+/// One cluster's replicas of a service, and the requests that entered there.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceReport {
+    /// The replicas that run here.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<ReplicaReport>,
+    /// The slots of the ready replicas.
+    pub slots: u32,
+    /// How many of them are free.
+    pub free: u32,
+    /// The requests that entered here.
+    pub load: Load,
+}
+
+impl ServiceReport {
+    /// How many replicas are ready.
+    pub fn ready(&self) -> usize {
+        self.replicas.iter().filter(|replica| replica.state == ReplicaState::Ready).count()
+    }
+
+    /// Says why a report from another peer cannot be believed.
+    pub fn check(&self) -> Result<(), String> {
+        let Load { demand_milli, requests_milli, errors_milli, rejected_milli, in_flight, queued, .. } =
+            self.load;
+        let thousandths =
+            [demand_milli, requests_milli, errors_milli, rejected_milli].map(|milli| milli / 1_000);
+        let counts = [self.slots, in_flight, queued].map(u64::from);
+        if self.replicas.len() > REPLICAS_LISTED_MAX {
+            Err(format!("it lists more than {REPLICAS_LISTED_MAX} replicas"))
+        } else if self.free > self.slots {
+            Err("it has more free slots than slots".into())
+        } else if thousandths.iter().chain(&counts).any(|figure| *figure > FIGURE_MAX) {
+            Err(format!("one of its figures is above {FIGURE_MAX}"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gossiped_format_does_not_change() {
+        let text = r#"{"replicas":[{"number":3,"revision":1,"job":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa","state":"ready"}],"slots":8,"free":2,"load":{"demand_milli":6500,"in_flight":6,"queued":1,"requests_milli":1200,"errors_milli":100,"rejected_milli":0,"first_byte_p50":1000,"first_byte_p99":9000}}"#;
+        let report: ServiceReport = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&report).unwrap(), text);
+        assert_eq!((report.ready(), report.check()), (1, Ok(())));
+        assert!(ServiceReport { free: 9, ..report.clone() }.check().is_err());
+        assert!(
+            ServiceReport { load: Load { demand_milli: u64::MAX, ..report.load }, ..report }.check().is_err()
+        );
+    }
+}

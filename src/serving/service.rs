@@ -1,0 +1,371 @@
+//! The stored object of a service: its revisions, its keys and its numbered replicas.
+
+use ring::digest;
+use serde::{Deserialize, Serialize};
+use starling_base::{JobId, PeerName, WallTime};
+use starling_model::object::{Kind, check_name};
+use starling_model::spec::Then;
+use starling_model::{CapacityReport, JobSpec};
+
+use crate::settings::Settings;
+
+/// The newest format that this build may write. It only reads a later one, whose new fields it would drop.
+pub const FORMAT: u32 = 1;
+/// The size up to which the planner adds replicas. The rest of an object's 48 KiB is for the replicas' job ids, which are
+/// noted later, and for the list of uploaded folders.
+pub const BYTES_MAX: usize = 40 * 1024;
+/// The size of one revision.
+pub const REVISION_BYTES_MAX: usize = 8 * 1024;
+/// The size of the revisions together, beyond which unused ones are dropped.
+const HISTORY_BYTES_MAX: usize = 16 * 1024;
+/// How many revisions are kept for rollbacks, if they fit.
+pub const HISTORY_MAX: usize = 5;
+/// The most keys of one service.
+pub const KEYS_MAX: usize = 32;
+const KEY_NAME_BYTES_MAX: usize = 32;
+/// The size of `,"job":"ID"` in a record.
+const JOB_ID_BYTES: usize = 45;
+
+/// One version of a service's file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revision {
+    /// Counts from 1.
+    pub number: u32,
+    /// When it was first applied.
+    pub created: WallTime,
+    /// The job as the accepting peer resolved it, so that all replicas get the same image and the same weights.
+    pub job: JobSpec,
+    /// The `service:` mapping.
+    pub settings: Settings,
+    /// It has served by itself, so a failed update can fall back on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub complete: bool,
+}
+
+/// A key for callers. Only its hash is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Key {
+    /// The name by which it is listed and revoked.
+    pub name: String,
+    /// The SHA-256 of the key, in hexadecimal.
+    pub sha256: String,
+    /// When it was made.
+    pub created: WallTime,
+}
+
+/// Where a replica's job may run, within the placement of its revision.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Place {
+    /// This cluster, which had room.
+    Cluster(PeerName),
+    /// This region, where other jobs must be preempted.
+    Region(String),
+    /// Wherever room comes free first.
+    Anywhere,
+}
+
+/// How a replica competes with other jobs for GPUs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Class {
+    /// Beyond the tenant's guarantee. It has priority 0 and is preemptible, so it takes only idle GPUs.
+    Borrowed,
+    /// Beyond `min`, for a tenant without a guarantee. It has the file's `priority` and `preemptible`.
+    Plain,
+    /// Within `min` or the tenant's guarantee. It has the file's priority, and is never preempted.
+    Protected,
+}
+
+/// One replica. Its number is stored before its job is made, and is never used again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    /// Counts from 1.
+    pub number: u64,
+    /// The number of its revision.
+    pub revision: u32,
+    /// Where it may run.
+    pub place: Place,
+    /// How it competes for GPUs.
+    pub class: Class,
+    /// Its job, once that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobId>,
+    /// Its job is to be cancelled. This is never taken back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopping: bool,
+}
+
+/// A service, as it is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    /// See [`FORMAT`].
+    pub format: u32,
+    /// When it was created. This tells its jobs from those of an earlier service with the same name.
+    pub created: WallTime,
+    /// In the order in which they were applied or rolled back to. The last is the current one.
+    pub revisions: Vec<Revision>,
+    /// The keys that callers may use.
+    pub keys: Vec<Key>,
+    /// In the order of their numbers.
+    pub replicas: Vec<Replica>,
+    /// The number that the next replica gets.
+    pub next_replica: u64,
+    /// The current revision is on trial, and failed starts halt it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub updating: bool,
+    /// How many replicas of the revision on trial have failed in a row.
+    #[serde(default)]
+    pub failed_starts: u32,
+    /// Why the update was halted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub halted: Option<String>,
+    /// Its replicas are being stopped, and then the object is deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deleting: bool,
+}
+
+/// What applying a file did.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Applied {
+    /// The file is the current revision.
+    Unchanged,
+    /// Only settings changed that need no new replicas.
+    Reconfigured,
+    /// A rolling update begins, or a halted one is tried again.
+    Updating,
+}
+
+impl Kind for Service {
+    const KIND: &'static str = "service";
+
+    fn validate(&self) -> Result<(), String> {
+        if self.format > FORMAT {
+            return Err("a newer version of Starling wrote this service: use an upgraded peer".into());
+        }
+        let listed = |replica: &Replica| self.revision(replica.revision).is_some();
+        if self.revisions.is_empty() || !self.replicas.iter().all(listed) {
+            return Err("the service lacks one of its revisions".into());
+        }
+        Ok(())
+    }
+}
+
+impl Service {
+    /// A new service with its first revision, and no replicas or keys yet.
+    pub fn new(job: JobSpec, settings: Settings, now: WallTime) -> Result<Self, String> {
+        Ok(Self {
+            format: FORMAT,
+            created: now,
+            revisions: vec![Revision::new(1, job, settings, now)?],
+            keys: Vec::new(),
+            replicas: Vec::new(),
+            next_replica: 1,
+            updating: false,
+            failed_starts: 0,
+            halted: None,
+            deleting: false,
+        })
+    }
+
+    /// The revision that was last applied or rolled back to.
+    pub fn current(&self) -> &Revision {
+        self.revisions.last().expect("a service is validated to have a revision")
+    }
+
+    /// The revision with this number.
+    pub fn revision(&self, number: u32) -> Option<&Revision> {
+        self.revisions.iter().find(|revision| revision.number == number)
+    }
+
+    /// The latest revision before the current one that has served by itself.
+    pub fn fallback(&self) -> Option<&Revision> {
+        self.revisions.iter().rev().skip(1).find(|revision| revision.complete)
+    }
+
+    /// The revision that should serve: the current one, or the fallback while an update is halted. Its settings are those
+    /// of the service as a whole, such as the queue and the number of replicas.
+    pub fn target(&self) -> &Revision {
+        self.halted.as_ref().and_then(|_| self.fallback()).unwrap_or_else(|| self.current())
+    }
+
+    /// The replica with this number.
+    pub fn replica(&self, number: u64) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.number == number)
+    }
+
+    /// Whether requests may be sent to this cluster. During an update, the regions and compliance domains of a revision
+    /// hold until its last replica is gone.
+    pub fn allows(&self, cluster: &CapacityReport) -> bool {
+        let target = self.target().number;
+        self.revisions.iter().filter(|r| r.number == target || self.has_replicas(r.number)).any(|revision| {
+            let placement = &revision.job.placement;
+            (placement.regions.is_empty() || placement.regions.contains(&cluster.region))
+                && placement.compliance.iter().all(|domain| cluster.terms.compliance.contains(domain))
+        })
+    }
+
+    /// Applies a file to the service. Nothing changes if it returns an error.
+    pub fn apply(&mut self, job: JobSpec, settings: Settings, now: WallTime) -> Result<Applied, String> {
+        self.check_not_deleting()?;
+        let tenant = &self.current().job.tenant;
+        if job.tenant != *tenant {
+            return Err(format!(
+                "the service belongs to tenant {tenant}: delete it first, or use another name"
+            ));
+        }
+        let mut next = self.clone();
+        let same = |r: &Revision| {
+            JobSpec { submitted_by: job.submitted_by.clone(), ..r.job.clone() } == job
+                && r.settings.same_for_replicas(&settings)
+        };
+        let revision = match next.revisions.iter().rposition(same) {
+            Some(at) => Revision { settings, ..next.revisions.remove(at) },
+            None => {
+                let number = self.revisions.iter().map(|r| r.number).max().unwrap_or(0) + 1;
+                Revision::new(number, job, settings, now)?
+            }
+        };
+        let applied = match (revision.number == self.current().number, &self.halted) {
+            (true, None) if revision == *self.current() => Applied::Unchanged,
+            (true, None) => Applied::Reconfigured,
+            _ => Applied::Updating,
+        };
+        next.revisions.push(revision);
+        if applied == Applied::Updating {
+            (next.updating, next.failed_starts, next.halted) = (true, 0, None);
+            next.drop_history();
+            if next.bytes() > BYTES_MAX {
+                return Err("the service has no room for another revision: wait until the updates that are \
+                            under way have ended, or shorten the file"
+                    .into());
+            }
+        }
+        *self = next;
+        Ok(applied)
+    }
+
+    /// Makes an earlier revision the current one, and returns its number. The default is the last one that served by
+    /// itself. Replicas of it that still run are kept.
+    pub fn rollback(&mut self, to: Option<u32>) -> Result<u32, String> {
+        self.check_not_deleting()?;
+        let previous = self.fallback().or_else(|| self.revisions.iter().rev().nth(1));
+        let number = to.or(previous.map(|r| r.number)).ok_or("the service has no earlier revision")?;
+        let Some(at) = self.revisions.iter().position(|r| r.number == number) else {
+            let kept: Vec<String> = self.revisions.iter().map(|r| r.number.to_string()).collect();
+            return Err(format!("the service has no revision {number}; it keeps {}", kept.join(", ")));
+        };
+        let revision = self.revisions.remove(at);
+        // A revision that has never served is on trial like a new one.
+        (self.updating, self.failed_starts, self.halted) = (!revision.complete, 0, None);
+        self.revisions.push(revision);
+        Ok(number)
+    }
+
+    /// Adds a key that is made from 32 secret random bytes, and returns its text, which is not stored.
+    pub fn add_key(&mut self, name: &str, random: &[u8; 32], now: WallTime) -> Result<String, String> {
+        self.check_not_deleting()?;
+        if name.len() > KEY_NAME_BYTES_MAX || check_name(name).is_err() {
+            return Err(format!(
+                "a key's name has 1 to {KEY_NAME_BYTES_MAX} letters, digits, dots, underscores and hyphens"
+            ));
+        }
+        if self.keys.iter().any(|key| key.name == name) {
+            return Err(format!(
+                "the service already has a key named {name}: revoke it, or use another name"
+            ));
+        }
+        if self.keys.len() >= KEYS_MAX {
+            return Err(format!("a service has at most {KEYS_MAX} keys: revoke one first"));
+        }
+        let text = format!("stsk-{}", hex(random));
+        self.keys.push(Key { name: name.into(), sha256: key_hash(text.as_bytes()), created: now });
+        Ok(text)
+    }
+
+    /// Removes a key, and says whether it existed.
+    pub fn revoke_key(&mut self, name: &str) -> bool {
+        let before = self.keys.len();
+        self.keys.retain(|key| key.name != name);
+        self.keys.len() < before
+    }
+
+    /// Whether a caller's key is one of the service's. Only hashes are compared, so timing reveals nothing of a key.
+    pub fn accepts(&self, key: &[u8]) -> bool {
+        let hash = key_hash(key);
+        self.keys.iter().any(|key| key.sha256 == hash)
+    }
+
+    /// The job of a replica, and its idempotency key. Every peer derives the same ones, so two controllers make one job.
+    pub fn job_of(&self, replica: &Replica) -> Option<(JobSpec, String)> {
+        let mut job = self.revision(replica.revision)?.job.clone();
+        let key = format!("service/{}/{}/{}", job.name, self.created.0, replica.number);
+        job.name = format!("{}-{}", job.name, replica.number);
+        // A replica that fails or is lost is replaced under a new number, long before its job could run again.
+        (job.retries, job.on_lost_contact.then) = (0, Then::Fail);
+        match &replica.place {
+            Place::Cluster(cluster) => job.placement.clusters = vec![cluster.clone()],
+            Place::Region(region) => job.placement.regions = vec![region.clone()],
+            Place::Anywhere => {}
+        }
+        match replica.class {
+            Class::Protected => job.preemptible = Some(false),
+            Class::Plain => {}
+            Class::Borrowed => (job.priority, job.preemptible) = (0, Some(true)),
+        }
+        Some((job, key))
+    }
+
+    /// Its size in a record, once every replica's job is noted.
+    pub fn bytes(&self) -> usize {
+        stored_bytes(self) + JOB_ID_BYTES * self.replicas.iter().filter(|r| r.job.is_none()).count()
+    }
+
+    fn has_replicas(&self, revision: u32) -> bool {
+        self.replicas.iter().any(|replica| replica.revision == revision)
+    }
+
+    fn check_not_deleting(&self) -> Result<(), String> {
+        match self.deleting {
+            true => Err("the service is being deleted: try again once its replicas have stopped".into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Drops the oldest revisions that nothing needs, while there are too many.
+    fn drop_history(&mut self) {
+        let needed = [Some(self.current().number), self.fallback().map(|r| r.number)];
+        while self.revisions.len() > HISTORY_MAX || stored_bytes(&self.revisions) > HISTORY_BYTES_MAX {
+            let unused = |r: &Revision| !needed.contains(&Some(r.number)) && !self.has_replicas(r.number);
+            let Some(at) = self.revisions.iter().position(unused) else { return };
+            self.revisions.remove(at);
+        }
+    }
+}
+
+impl Revision {
+    fn new(number: u32, job: JobSpec, settings: Settings, created: WallTime) -> Result<Self, String> {
+        let revision = Self { number, created, job, settings, complete: false };
+        match stored_bytes(&revision) {
+            bytes if bytes > REVISION_BYTES_MAX => Err(format!(
+                "the service's file takes {bytes} bytes when stored, and the limit is {REVISION_BYTES_MAX}: move \
+                 long scripts into the uploaded folder"
+            )),
+            _ => Ok(revision),
+        }
+    }
+}
+
+/// A record holds the object's JSON as a string, so it is escaped a second time.
+pub(crate) fn stored_bytes(value: &impl Serialize) -> usize {
+    serde_json::to_string(value).and_then(|json| serde_json::to_string(&json)).map_or(0, |text| text.len())
+}
+
+fn key_hash(key: &[u8]) -> String {
+    hex(digest::digest(&digest::SHA256, key).as_ref())
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+}

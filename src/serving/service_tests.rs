@@ -1,0 +1,124 @@
+//! Tests of the stored object.
+
+use starling_base::{JobId, WallTime};
+use starling_model::object::Kind;
+use starling_model::spec::Then;
+
+use crate::file::GRACE_DEFAULT;
+use crate::service::{HISTORY_MAX, KEYS_MAX};
+use crate::{Applied, Class, Place, Replica, Service, ServiceFile};
+
+fn file(run: &str, service: &str) -> ServiceFile {
+    let text =
+        format!("name: chat\nresources: {{gpus: 1}}\nrun: {run}\nservice: {{ready: /health, {service}}}");
+    ServiceFile::parse(text.as_bytes(), GRACE_DEFAULT).unwrap()
+}
+
+pub fn service(settings: &str) -> Service {
+    let file = file("v1", settings);
+    Service::new(file.job, file.settings, WallTime(7)).unwrap()
+}
+
+pub fn apply(service: &mut Service, run: &str, settings: &str) -> Result<Applied, String> {
+    let file = file(run, settings);
+    service.apply(file.job, file.settings, WallTime(8))
+}
+
+fn replica(number: u64, place: Place, class: Class) -> Replica {
+    Replica { number, revision: 1, place, class, job: None, stopping: false }
+}
+
+fn numbers(service: &Service) -> Vec<u32> {
+    service.revisions.iter().map(|revision| revision.number).collect()
+}
+
+#[test]
+fn the_stored_format_does_not_change() {
+    let mut service = service("live: /live");
+    service.revisions[0].complete = true;
+    service.add_key("app", &[1; 32], WallTime(9)).unwrap();
+    let first = replica(1, Place::Cluster("berlin".parse().unwrap()), Class::Protected);
+    service.replicas = vec![
+        Replica { job: Some(JobId([0; 20])), stopping: true, ..first },
+        replica(2, Place::Region("eu".into()), Class::Plain),
+        replica(3, Place::Anywhere, Class::Borrowed),
+    ];
+    (service.next_replica, service.failed_starts) = (4, 3);
+    (service.updating, service.deleting, service.halted) = (true, true, Some("why".into()));
+    let golden = include_str!("service.golden").trim_end();
+    assert_eq!(serde_json::to_string(&service).unwrap(), golden);
+    assert_eq!(serde_json::from_str::<Service>(golden).unwrap(), service);
+    assert_eq!((Service::KIND, service.validate()), ("service", Ok(())));
+    assert!(Service { format: 2, ..service }.validate().is_err());
+}
+
+#[test]
+fn only_a_change_to_the_replicas_makes_a_revision() {
+    let mut service = service("slots: 4");
+    assert_eq!(apply(&mut service, "v1", "slots: 4"), Ok(Applied::Unchanged));
+    assert_eq!(apply(&mut service, "v1", "slots: 4, replicas: 3"), Ok(Applied::Reconfigured));
+    assert_eq!((numbers(&service), service.target().settings.replicas.min), (vec![1], 3));
+    assert_eq!(apply(&mut service, "v1", "slots: 5"), Ok(Applied::Updating));
+    assert_eq!(apply(&mut service, "v2", "slots: 5"), Ok(Applied::Updating));
+    assert_eq!(apply(&mut service, "v1", "slots: 4"), Ok(Applied::Updating));
+    assert_eq!(numbers(&service), [2, 3, 1]);
+}
+
+#[test]
+fn a_halted_update_serves_the_fallback_until_it_is_applied_again_or_rolled_back() {
+    let mut service = service("");
+    assert!(service.rollback(None).is_err());
+    service.revisions[0].complete = true;
+    apply(&mut service, "v2", "").unwrap();
+    apply(&mut service, "v3", "").unwrap();
+    service.halted = Some("why".into());
+    assert_eq!((service.current().number, service.target().number), (3, 1));
+    assert_eq!(apply(&mut service, "v3", ""), Ok(Applied::Updating));
+    assert_eq!(service.target().number, 3);
+    assert!(service.rollback(Some(9)).unwrap_err().contains("it keeps 1, 2, 3"));
+    assert_eq!((service.rollback(None), service.target().number, service.updating), (Ok(1), 1, false));
+}
+
+#[test]
+fn history_is_bounded_and_keeps_what_is_needed() {
+    let mut service = service("");
+    service.revisions[0].complete = true;
+    apply(&mut service, "v2", "").unwrap();
+    service.replicas.push(Replica { revision: 2, ..replica(1, Place::Anywhere, Class::Plain) });
+    for version in 3..20 {
+        apply(&mut service, &format!("v{version}"), "").unwrap();
+    }
+    assert_eq!((numbers(&service), HISTORY_MAX), (vec![1, 2, 17, 18, 19], 5));
+    let before = service.clone();
+    assert!(apply(&mut service, &"x".repeat(8_000), "").unwrap_err().contains("move long scripts"));
+    assert!(apply(&mut service, "x\ntenant: other", "").unwrap_err().contains("belongs to tenant default"));
+    assert_eq!(service, before);
+}
+
+#[test]
+fn keys_are_checked_by_their_hash_and_can_be_revoked() {
+    let mut service = service("");
+    let key = service.add_key("app", &[1; 32], WallTime(0)).unwrap();
+    assert!(service.accepts(key.as_bytes()) && !service.accepts(b""));
+    assert!(!service.accepts(service.keys[0].sha256.as_bytes()));
+    assert!(!serde_json::to_string(&service).unwrap().contains(&key[5..]));
+    for name in ["app", "", "a b"] {
+        assert!(service.add_key(name, &[2; 32], WallTime(0)).is_err(), "{name}");
+    }
+    assert!(service.revoke_key("app") && !service.revoke_key("app") && !service.accepts(key.as_bytes()));
+    let added = (0..40).filter(|n| service.add_key(&format!("k{n}"), &[3; 32], WallTime(0)).is_ok()).count();
+    assert_eq!(added, KEYS_MAX);
+}
+
+#[test]
+fn a_replicas_job_follows_from_its_entry() {
+    let service = service("");
+    let (job, key) = service.job_of(&replica(4, Place::Region("eu".into()), Class::Borrowed)).unwrap();
+    assert_eq!((job.name.as_str(), key.as_str()), ("chat-4", "service/chat/7/4"));
+    assert_eq!((job.priority, job.preemptible, job.on_lost_contact.then), (0, Some(true), Then::Fail));
+    assert_eq!(job.placement.regions, ["eu"]);
+    for (class, preemptible) in [(Class::Protected, Some(false)), (Class::Plain, None)] {
+        let (job, _) = service.job_of(&replica(5, Place::Anywhere, class)).unwrap();
+        assert_eq!((job.priority, job.preemptible), (50, preemptible));
+    }
+}
