@@ -31,6 +31,7 @@ pub mod policy;
 pub mod record;
 pub mod recovery;
 pub mod replay_trace;
+pub mod replica;
 pub mod report;
 pub mod report_json;
 pub mod requirements;

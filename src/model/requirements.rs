@@ -39,6 +39,9 @@ pub struct Requirements {
     /// The CUDA version that the driver must support.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_cuda: Option<Version>,
+    /// Present if the job is a replica of a service, which the cluster must make reachable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replica: Option<crate::replica::ReplicaOf>,
 }
 
 impl Requirements {

@@ -96,6 +96,7 @@ fn a_job_with_requirements_has_version_11() {
         shm_size: Some(starling_base::Bytes::gib(1)),
         min_driver: Version::parse("535.104.05"),
         min_cuda: Version::parse("12.4"),
+        ..Default::default()
     };
     assert_eq!(String::from_utf8_lossy(&written(&record)), String::from_utf8_lossy(&golden));
     assert_eq!(read(&golden), Ok(record));

@@ -19,6 +19,7 @@ pub(super) fn read(fields: &mut Fields, gpus: bool, m: &mut Mistakes) -> Require
         shm_size: fields.take("shm_size", m).and_then(|f| shm_size(f, m)),
         min_driver: fields.take("min_driver", m).and_then(|f| minimum(f, gpus, m)),
         min_cuda: fields.take("min_cuda", m).and_then(|f| minimum(f, gpus, m)),
+        replica: None,
     }
 }
 
