@@ -346,6 +346,7 @@ fn rank_spec(
         options: &options,
     };
     let mut argv = container::command(runtime, &run);
+    argv.extend_from_slice(spec.entry_point_args());
     if !spec.secrets.is_empty() {
         // The runtime's own copy of the output would not be masked.
         argv.insert(2, "--log-driver=none".into());

@@ -250,7 +250,7 @@ impl Keeper {
 
     /// One part is over for good.
     pub(super) fn part_ended(&self, key: AttemptKey, index: u32, ended: Ended) {
-        let (all_over, failed) = {
+        let (all_over, settled) = {
             let mut all = open(&self.live);
             let Some(live) = all.get_mut(&key) else { return };
             if live.parts.contains_key(&index) {
@@ -262,11 +262,11 @@ impl Keeper {
                 live.first_failure = Some(ended.clone());
             }
             live.parts.insert(index, ended);
-            (live.parts.len() >= live.kept.parts as usize, failed)
+            (live.parts.len() >= live.kept.parts as usize, failed || live.has_succeeded())
         };
         if all_over {
             self.finish(key);
-        } else if failed {
+        } else if settled {
             self.out.wake(key);
         }
     }
@@ -279,6 +279,7 @@ impl Keeper {
             let Some(any) = live.first_failure.as_ref().or(live.parts.values().next()) else { return };
             let told = matches!(any.outcome, Outcome::Stopped(_) | Outcome::Signaled(_));
             let outcome = match live.hold.stop {
+                _ if live.has_succeeded() => Outcome::Exited(0),
                 // Whoever ended it where no guard stands, or the guard could not say it: it was told to.
                 Some((stop, _)) if told => stopped_by(stop.reason),
                 _ => any.outcome.clone(),

@@ -260,6 +260,13 @@ impl Keeper {
         }
         if let Some((may, master)) = begin {
             (answer.may, answer.master) = (may, master);
+            if may == Some(true) {
+                match open(&self.live).get(&key).and_then(Live::addresses) {
+                    Some(nodes) => answer.nodes = nodes,
+                    // The guard asks again.
+                    None => answer.may = None,
+                }
+            }
         }
         match what {
             What::Ask | What::Begin | What::Secrets(_) | What::Addresses(_) => {}
@@ -305,7 +312,7 @@ impl Keeper {
         live.asked.retain(|_, (_, at)| now.since(*at) < ASKED_WITHIN);
         // The address of the first is told to all, and Kubernetes may know it a moment later.
         let gang = live.kept.parts > 1;
-        if live.asked.len() < live.kept.parts as usize || (gang && live.master().is_none()) {
+        if live.asked.len() < live.kept.parts as usize || (gang && live.master().is_none()) || live.addresses().is_none() {
             return (None, None);
         }
         let pods = live.asked.iter().map(|(index, (uid, _))| (*index, uid.clone())).collect();
@@ -341,8 +348,8 @@ impl Keeper {
             return Hold::unknown(nonce);
         };
         let mut stop = live.hold.stop.map(|(stop, _)| stop);
-        if stop.is_none() && live.first_failure.is_some() {
-            // The gang has failed: whoever is left is told.
+        if stop.is_none() && (live.first_failure.is_some() || live.has_succeeded()) {
+            // The gang's result is settled: whoever is left is told.
             stop = Some(Stop { reason: StopReason::Superseded, notice: self.config.notice });
         }
         live.hold.answer(nonce, stop, &self.renewals, clock::now())
@@ -775,9 +782,24 @@ impl Live {
 
     /// Address of the gang's first pod.
     fn master(&self) -> Option<String> {
+        self.address(0)
+    }
+
+    /// The addresses that its guards need for the job's host names, once all of them are known.
+    fn addresses(&self) -> Option<Vec<String>> {
+        (0..if self.kept.named { self.kept.parts } else { 0 }).map(|rank| self.address(rank)).collect()
+    }
+
+    /// Whether the ranks that decide its success have succeeded, whatever the others do.
+    pub fn has_succeeded(&self) -> bool {
+        let succeeded = |rank: &u32| self.parts.get(rank).is_some_and(|end| end.outcome == Outcome::Exited(0));
+        self.kept.success.iter().any(|set| set.iter().all(succeeded))
+    }
+
+    fn address(&self, rank: u32) -> Option<String> {
         let uid = match &self.begun {
-            Some(begun) => begun.pods.get(&0)?,
-            None => &self.asked.get(&0)?.0,
+            Some(begun) => begun.pods.get(&rank)?,
+            None => &self.asked.get(&rank)?.0,
         };
         self.pods.get(uid).map(|p| p.ip.clone()).filter(|ip| !ip.is_empty())
     }

@@ -24,6 +24,7 @@ mod follow;
 mod gpu_versions;
 mod gpus;
 mod inbox;
+mod job_pod;
 mod keeper;
 mod load;
 mod lost;
@@ -42,6 +43,7 @@ mod rewrites;
 mod run;
 mod secret_name;
 mod snapshots;
+mod ssh;
 pub mod stream;
 mod template;
 mod tenants;
@@ -112,6 +114,8 @@ pub struct KubernetesConfig {
     pub gpu_pod_template: PodTemplate,
     /// The volumes that jobs may ask for.
     pub volumes: BTreeMap<String, KubernetesVolume>,
+    /// What jobs may add to their pods.
+    pub allow: Vec<starling_model::pod::AllowRule>,
     /// The memory limit of a job that states none, in a namespace that demands one.
     pub default_memory: Bytes,
     /// Secrets for their images.
@@ -168,6 +172,7 @@ impl KubernetesConfig {
             pod_template: PodTemplate::default(),
             gpu_pod_template: PodTemplate::default(),
             volumes: BTreeMap::new(),
+            allow: Vec::new(),
             default_memory: Bytes::gib(4),
             pull_secrets: Vec::new(),
             topology_label: None,

@@ -87,6 +87,12 @@ pub struct Kept {
     /// The request of each pod's ResourceClaim, if its GPUs come through DRA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<Value>,
+    /// Whether its guards need the address of every pod, for the job's host names.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub named: bool,
+    /// Sets of ranks whose success is that of the attempt.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub success: Vec<Vec<u32>>,
 }
 
 /// Makes the attempt's folder. `Ok(None)`: its name was taken before. The error says why this cluster cannot run it.
@@ -143,6 +149,11 @@ pub fn prepare(
     for name in &spec.requirements.volumes {
         config.volume_for(name, &spec.tenant)?;
     }
+    config.permitted(spec)?;
+    let request = spec.requirements.kubernetes.clone().unwrap_or_default();
+    if !guarded && (request.ssh || !request.success.is_empty()) {
+        return Err("its pod would have no supervisor, which kubernetes.ssh and kubernetes.success need".into());
+    }
     let granted: Vec<u32> = command.shares.iter().map(|share| share.node).collect();
     let needs = Needs::of(spec, &granted, map)?;
     let whole = Whole {
@@ -167,6 +178,9 @@ pub fn prepare(
     } else {
         files.extend(whole.env(""));
     }
+    if request.ssh {
+        files.extend(super::ssh::files()?);
+    }
     let kept = Kept {
         parts: spec.nodes,
         grace: spec.on_lost_contact.grace,
@@ -185,6 +199,8 @@ pub fn prepare(
         models: whole.needs.models.clone(),
         together: spec.nodes > 1 && spec.communication == starling_model::spec::Communication::Sync,
         claim: whole.needs.claim.clone(),
+        named: !request.hosts.is_empty(),
+        success: request.success,
     };
     let more = |aside: &Path| starling_backend::files::write_json(&aside.join("kubernetes.json"), &kept);
     match dir.prepare_with(&guard, binding, &more) {

@@ -153,6 +153,10 @@ impl Manifest<'_> {
             if let Some(argv) = argv {
                 main["command"] = json!(argv);
             }
+            if !spec.entry_point_args().is_empty() {
+                // The kubelet would expand `$(NAME)`.
+                main["args"] = spec.entry_point_args().iter().map(|arg| arg.replace('$', "$$")).collect();
+            }
             // Whoever may read Jobs and pods does not see its values.
             main["envFrom"] = json!([{ "secretRef": { "name": names::native_name(self.key) } }]);
             if let Some(limit) = spec.max_runtime {
@@ -244,6 +248,7 @@ impl Manifest<'_> {
             self.config.gpu_pod_template.merge_into(&mut whole);
         }
         self.config.pod_template.merge_into(&mut whole);
+        self.add_job_pod(&mut whole);
         let pod = &mut whole["spec"];
         // Later sources win, so the job's own variables must come after the template's.
         if let Some(sources) = pod.pointer_mut("/containers/0/envFrom").and_then(Value::as_array_mut)
@@ -251,7 +256,9 @@ impl Manifest<'_> {
         {
             sources.rotate_left(1);
         }
+        // That container also makes the file for a job's host names.
         if items(&pod["containers"][0]["volumeMounts"]).any(|mount| mount["mountPath"] == GUARD_BINARY)
+            && self.spec.requirements.kubernetes.as_ref().is_none_or(|request| request.hosts.is_empty())
             && let Some(list) = pod.get_mut("initContainers").and_then(Value::as_array_mut)
         {
             list.retain(|container| container["name"] != "guard");
@@ -267,15 +274,20 @@ impl Manifest<'_> {
         whole
     }
 
-    /// Gives Starling's init containers the job's CPU and memory. That costs nothing, because they end before the job
-    /// starts, and a quota or LimitRange that accepts the job then accepts them too.
-    fn init_resources(&self, pod: &mut Value) {
+    /// An init container gets the job's CPU and memory. That costs nothing, because it ends before the job starts, and a
+    /// quota or LimitRange that accepts the job then accepts it too.
+    pub fn init_share(&self) -> Value {
         let wish = &self.spec.resources;
         let mut resources = json!({ "requests": { "cpu": format!("{}m", wish.cpus.0) } });
         if wish.memory.0 > 0 {
             resources["requests"]["memory"] = wish.memory.0.to_string().into();
             resources["limits"]["memory"] = wish.memory.max(INIT_MEMORY_MIN).0.to_string().into();
         }
+        resources
+    }
+
+    fn init_resources(&self, pod: &mut Value) {
+        let resources = self.init_share();
         let all = pod.get_mut("initContainers").and_then(Value::as_array_mut).into_iter().flatten();
         for container in all.filter(|container| OWN_INIT.iter().any(|name| container["name"] == *name)) {
             container["resources"] = resources.clone();

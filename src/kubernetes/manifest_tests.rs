@@ -227,3 +227,60 @@ fn demands_leave_alone_what_the_job_or_the_template_says() {
     assert_eq!(stated["securityContext"]["runAsUser"], 7);
     assert_eq!(stated["containers"][0]["resources"]["limits"]["memory"], "1000");
 }
+
+fn with_pod(spec: &mut JobSpec, pod: Value) {
+    spec.requirements.kubernetes = Some(Box::new(starling_model::pod::PodRequest { pod, ..Default::default() }));
+}
+
+#[test]
+fn a_jobs_own_pod_settings_stay_apart_from_the_operators() {
+    let whole = made(|spec, config| {
+        config.pod_template = template(TEMPLATE);
+        let rule = json!({ "key": "disk", "operator": "Exists" });
+        with_pod(
+            spec,
+            json!({
+                "hostNetwork": true,
+                "volumes": [{ "name": "keys", "files": [{ "path": "a", "text": "hello" }] }],
+                "containers": [{ "volumeMounts": [{ "name": "keys", "mountPath": "/keys" }] }],
+                "initContainers": [{ "name": "guard", "image": "own" }],
+                "affinity": { "nodeAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": {
+                    "nodeSelectorTerms": [{ "matchExpressions": [rule] }] } } },
+            }),
+        );
+    });
+    let pod = &whole["spec"];
+    assert_eq!(named(&pod["containers"][0]["volumeMounts"], "starling-job-0")["mountPath"], "/keys");
+    assert_eq!(named(&pod["volumes"], "starling-job-0")["downwardAPI"]["items"][0]["path"], "a");
+    assert_eq!(whole["metadata"]["annotations"]["starling/starling-job-0-0"], "hello");
+    assert_eq!(field(&pod["initContainers"], "name"), ["guard", "proxy", "starling-job-guard"]);
+    assert_eq!(named(&pod["initContainers"][2]["env"], "NVIDIA_VISIBLE_DEVICES")["value"], "void");
+    assert_eq!(pod.pointer(starling_model::pod::NODE_TERMS).expect("terms")[0]["matchExpressions"][0]["key"], "disk");
+    assert!(pod["hostNetwork"].is_null() && warnings(pod).expect("a warning").contains("host_network"));
+}
+
+#[test]
+fn the_cluster_refuses_what_no_rule_allows() {
+    let mut config = config();
+    config.service_account = Some("runner".into());
+    config.shared_volume = Some(("state".into(), "/state".into()));
+    let names = ["claims", "resources"].map(|key| (key.to_owned(), vec!["*".to_owned()])).into();
+    config.allow = vec![starling_model::pod::AllowRule { names, ..Default::default() }];
+    let claim = |name: &str| json!({ "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": name } }] });
+    let resource = |name: &str| json!({ "containers": [{ "resources": { "limits": { name: "1" } } }] });
+    for (pod, allowed) in [
+        (claim("data"), true),
+        (claim("state"), false),
+        (resource("rdma/hca"), true),
+        (resource("nvidia.com/gpu"), false),
+        (resource("cpu"), false),
+        (json!({ "serviceAccountName": "runner" }), true),
+        (json!({ "serviceAccountName": "starling" }), false),
+        (json!({ "initContainers": [{ "securityContext": { "privileged": true } }] }), false),
+        (json!({ "priorityClassName": "system-node-critical" }), false),
+    ] {
+        let mut spec = script("true");
+        with_pod(&mut spec, pod.clone());
+        assert_eq!(config.permitted(&spec).is_ok(), allowed, "{pod}");
+    }
+}

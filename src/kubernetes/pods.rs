@@ -4,6 +4,7 @@ use starling_backend::files::Ended;
 use starling_model::Outcome;
 use starling_protocol::api::AttemptKey;
 
+use super::job_pod::{PREFIX, SIDECAR_PREFIX};
 use super::names;
 use super::objects::{ContainerStatus, Pod, Terminated};
 
@@ -199,14 +200,23 @@ fn trouble(pod: &Pod, main: Option<&ContainerStatus>) -> Option<Trouble> {
         return None;
     }
     let init = status.init_container_statuses.iter();
-    if let Some(failed) = init.clone().find_map(|c| c.state.terminated.as_ref().filter(|t| t.exit_code != 0))
-    {
+    // A sidecar that has ended is started again.
+    let is_sidecar = |c: &ContainerStatus| c.name.starts_with(SIDECAR_PREFIX);
+    let mut ended = init.clone().filter(|c| !is_sidecar(c)).filter_map(|c| c.state.terminated.as_ref().map(|t| (c, t)));
+    if let Some((container, failed)) = ended.find(|(_, t)| t.exit_code != 0) {
+        let what = match container.name.strip_prefix(PREFIX) {
+            Some(name) => format!("its init container {name} failed"),
+            None => "its guard could not be put into the pod".into(),
+        };
         return Some(Trouble::Impossible(format!(
-            "its guard could not be put into the pod: {} (exit code {}) {}",
+            "{what}: {} (exit code {}) {}",
             failed.reason,
             failed.exit_code,
             short(&failed.message)
         )));
+    }
+    if init.clone().any(|c| c.name.starts_with(PREFIX) && c.state.running.is_some()) {
+        return Some(Trouble::Creating);
     }
     let waiting =
         init.chain(main).find_map(|c| c.state.waiting.as_ref().filter(|w| w.reason != "PodInitializing"));

@@ -160,7 +160,8 @@ fn is_own(container: &Value) -> bool {
     container["name"] == MAIN || OWN_INIT.iter().any(|name| container["name"] == *name)
 }
 
-fn merge(ours: &mut Value, theirs: &Value, field: &str) {
+/// Adds `theirs` to `ours`, whose values stay where both have one.
+pub(super) fn merge(ours: &mut Value, theirs: &Value, field: &str) {
     match theirs {
         Value::Object(fields) if ours.is_object() || ours.is_null() => {
             if ours.is_null() {

@@ -10,6 +10,7 @@ mod economy;
 mod isolation;
 mod keys;
 mod kubernetes;
+mod kubernetes_allow;
 mod kubernetes_volumes;
 mod node_cache;
 mod read;

@@ -2,7 +2,11 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use crate::JobSpec;
+use crate::spec::Run;
 
 /// The registry of a name that has none.
 pub const DOCKER_HUB: &str = "docker.io";
@@ -75,7 +79,71 @@ impl fmt::Display for ImageName {
     }
 }
 
+/// How a job runs its image's entry point.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct EntryPoint {
+    /// Arguments in place of the image's default ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub args: Option<Vec<String>>,
+    /// A shell script that runs instead, and gets the entry point and its arguments as `"$@"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub launcher: Option<String>,
+}
+
+/// What an image runs by itself, as its configuration states it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct ImageCommand {
+    /// The program and its fixed arguments.
+    pub entrypoint: Option<Vec<String>>,
+    /// The default arguments.
+    pub cmd: Option<Vec<String>>,
+}
+
 impl JobSpec {
+    /// The arguments that a container runtime passes to the image's entry point. Empty means the image's own.
+    pub fn entry_point_args(&self) -> &[String] {
+        let entry = self.requirements.entry_point.as_ref().filter(|_| self.run == Run::Image);
+        entry.and_then(|entry| entry.args.as_deref()).unwrap_or_default()
+    }
+
+    /// Turns `entry_point` into a plain command if the image's is known. Otherwise it leaves the entry point to the
+    /// container runtime and returns a warning, or fails if a launcher needs it.
+    pub fn settle_entry_point(&mut self, image: Result<ImageCommand, String>) -> Result<Option<String>, String> {
+        let Some(entry) = self.requirements.entry_point.clone() else { return Ok(None) };
+        let name = self.image.clone().unwrap_or_default();
+        let image = match (image, &entry.launcher) {
+            (Ok(image), _) => image,
+            (Err(why), Some(_)) => {
+                return Err(format!(
+                    "the entry point of {name} is unknown ({why}), and the job's variables must be set before it \
+                     starts. Write the container's command into the file"
+                ));
+            }
+            // On Kubernetes, no supervisor can start an unknown program and stop it when its lease runs out.
+            (Err(why), None) => {
+                return Ok(self.on_lost_contact.grace.take().map(|_| {
+                    format!(
+                        "the entry point of {name} is unknown ({why}), so the job runs with on_lost_contact: \
+                         {{grace: never}}. State its command to have it restarted when its cluster is lost"
+                    )
+                }));
+            }
+        };
+        let mut argv = image.entrypoint.unwrap_or_default();
+        argv.extend(entry.args.or(image.cmd).unwrap_or_default());
+        if let Some(script) = entry.launcher {
+            argv.splice(0..0, ["/bin/sh".to_owned(), "-c".to_owned(), script, "sh".to_owned()]);
+        }
+        let bytes: usize = argv.iter().map(|word| word.len() + 1).sum();
+        if argv.is_empty() || bytes > crate::spec::limits::RUN_BYTES_MAX || argv.iter().any(|w| w.contains('\0')) {
+            return Err(format!("{name} has no usable entry point. Write the container's command into the file"));
+        }
+        (self.run, self.requirements.entry_point) = (Run::Argv(argv), None);
+        Ok(None)
+    }
+
     /// The job's image, with the digest that its tag had when the job was submitted.
     pub fn pinned_image(&self) -> Option<String> {
         let image = self.image.as_ref()?;
@@ -86,6 +154,29 @@ impl JobSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_entry_point_becomes_a_command_or_is_left_to_the_runtime() {
+        let job = |entry: &str| {
+            crate::spec_input::parse_spec(format!("image: a\nentry_point: {entry}").as_bytes()).unwrap().spec
+        };
+        let image = || serde_json::from_str(r#"{"Entrypoint": ["train"], "Cmd": ["--help"]}"#).map_err(|e| e.to_string());
+        for (entry, expected) in [
+            ("{}", "train --help"),
+            ("{args: [-n, 3]}", "train -n 3"),
+            ("{args: [], launcher: x}", "/bin/sh -c x sh train"),
+        ] {
+            let mut spec = job(entry);
+            assert_eq!(spec.settle_entry_point(image()), Ok(None));
+            assert_eq!(spec.run, Run::Argv(expected.split(' ').map(Into::into).collect()));
+            assert!(spec.requirements.is_empty() && spec.on_lost_contact.grace.is_some());
+        }
+        let mut spec = job("{args: [-n]}");
+        assert!(spec.settle_entry_point(Err("down".into())).unwrap().unwrap().contains("grace: never"));
+        assert_eq!((spec.entry_point_args(), spec.on_lost_contact.grace), (&["-n".to_owned()][..], None));
+        assert!(job("{launcher: x}").settle_entry_point(Err("down".into())).unwrap_err().contains("(down)"));
+        assert!(job("{}").settle_entry_point(Ok(ImageCommand::default())).is_err());
+    }
 
     #[test]
     fn names_get_the_defaults_of_container_runtimes() {

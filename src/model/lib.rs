@@ -27,6 +27,7 @@ pub mod object;
 #[cfg(test)]
 mod pages_tests;
 pub mod partitions;
+pub mod pod;
 pub mod policy;
 pub mod record;
 pub mod recovery;

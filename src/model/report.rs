@@ -145,6 +145,9 @@ pub struct Terms {
     /// The tenants who may use each volume that is not for everybody.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volume_tenants: BTreeMap<String, crate::access::AllowedTenants>,
+    /// What jobs may add to their pods.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pod_access: Vec<crate::pod::AllowRule>,
     /// The address at which other clusters reach its nodes, with `{node}` for a node's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_address: Option<String>,

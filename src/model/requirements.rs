@@ -42,6 +42,12 @@ pub struct Requirements {
     /// Present if the job is a replica of a service, which the cluster must make reachable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replica: Option<crate::replica::ReplicaOf>,
+    /// How the image's entry point is run. The accepting peer turns it into `run` if the registry names the entry point.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entry_point: Option<crate::image::EntryPoint>,
+    /// What the job adds to its pods on Kubernetes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<Box<crate::pod::PodRequest>>,
 }
 
 impl Requirements {

@@ -151,6 +151,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
         *template = PodTemplate::read(file).map_err(unusable)?;
     }
     (config.volumes, config.default_memory) = (wish.volumes.clone(), wish.default_memory);
+    config.allow = wish.allow_rules();
     config.pull_secrets.clone_from(&wish.pull_secrets);
     config.topology_label.clone_from(&wish.topology_label);
     config.rules = Rules {

@@ -308,6 +308,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
         let tenants = starling_model::access::AllowedTenants(Some(volume.tenants.iter().cloned().collect()));
         settings.terms.volume_tenants.insert(name.clone(), tenants);
     }
+    settings.terms.pod_access = config.kubernetes.reported_rules();
     settings.s3.clone_from(&config.s3);
     settings.bandwidth.clone_from(&config.bandwidth);
     settings.datasets.clone_from(&config.datasets);

@@ -179,6 +179,12 @@ impl PeerHandle for Node {
         resolved.await.map_err(|_| CallError::Stopping.to_string())?
     }
 
+    async fn image_command(&self, image: &str) -> Result<starling_model::image::ImageCommand, String> {
+        let (images, image) = (self.parts.images.clone(), image.to_owned());
+        let found = self.parts.data.runtime().spawn(async move { images.command(&image).await });
+        found.await.map_err(|_| CallError::Stopping.to_string())?
+    }
+
     fn pull_image(&self, image: &str) -> starling_runtime::ImagePull {
         let _there = self.parts.data.runtime().enter();
         self.parts.images.pull(image)

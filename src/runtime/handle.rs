@@ -217,6 +217,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     async fn resolve_image(&self, _image: &str) -> Result<Option<String>, String> {
         Ok(None)
     }
+    /// What an image runs by itself, or why its registry does not say.
+    async fn image_command(&self, _image: &str) -> Result<starling_model::image::ImageCommand, String> {
+        Err("this peer asks no registries".into())
+    }
     /// Begins to pull an image to this cluster's nodes, or says how far that has come.
     fn pull_image(&self, _image: &str) -> ImagePull {
         ImagePull::Failed("this cluster runs no images".into())

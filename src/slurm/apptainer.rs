@@ -93,6 +93,7 @@ impl<'a> Container<'a> {
             rank.argv.extend([verb.to_owned(), spec.resources.gpus.to_string()]);
             rank.argv.push(checkpoints.map(|path| path.display().to_string()).unwrap_or_default());
             rank.argv.extend(options.iter().cloned().chain(command));
+            rank.argv.extend_from_slice(spec.entry_point_args());
 
             // A container inherits the environment, but only variables with this prefix override the image's own.
             let own: Vec<(String, String)> = rank

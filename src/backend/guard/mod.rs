@@ -40,7 +40,7 @@ use starling_protocol::api::StopReason;
 pub use self::courier::{STEP_VARIABLE as TRANSFER_STEP_VARIABLE, Step as TransferStep};
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
-pub use self::pod::{WARNINGS_VARIABLE, spec_text as pod_spec_text};
+pub use self::pod::{HOSTS_FILE, HOSTS_VARIABLE, WARNINGS_VARIABLE, spec_text as pod_spec_text};
 use self::remote::{Asker, What};
 use self::signals::Signals;
 use self::watchdog::{Tree, Watchdog, set_timer};
@@ -371,7 +371,8 @@ impl Guard {
             match told.as_ref().map(|t| t.may) {
                 Some(Some(false)) => return Err("another supervisor already runs this attempt".into()),
                 Some(Some(true)) => {
-                    let master = told.and_then(|t| t.master);
+                    let (master, nodes) = told.map(|t| (t.master, t.nodes)).unwrap_or_default();
+                    pod::name_hosts(self.spec.key, &nodes)?;
                     return pod::address(&self.dir, &mut self.spec, master.as_deref())
                         .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"));
                 }

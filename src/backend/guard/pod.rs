@@ -1,11 +1,14 @@
 //! Sets up a guard inside a Kubernetes pod. Such a guard shares no folder with its peer, so it builds its own attempt
 //! folder from what the peer put into a Secret.
 
+use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
 
 use serde_json::Value;
+use starling_model::pod::HostNames;
+use starling_protocol::api::AttemptKey;
 
 use super::super::environment::set;
 use super::super::files::{AttemptDir, Binding, GuardSpec, VERSION_WITH_SECRETS, read_json, write_json};
@@ -42,8 +45,17 @@ pub(super) fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Opti
     Ok((serde_json::from_value(spec)?, transfers))
 }
 
-/// Puts a copy of this binary into a folder that the other containers of the pod see.
+/// A variable of the pod with the job's host names, as JSON.
+pub const HOSTS_VARIABLE: &str = "STARLING_POD_HOSTS";
+/// A copy of `/etc/hosts` beside the binary, which a job with host names mounts in its place.
+pub const HOSTS_FILE: &str = "hosts";
+const HOSTS: &str = "/etc/hosts";
+
+/// Puts copies of this binary and of `/etc/hosts` into a folder that the other containers of the pod see.
 pub fn install(dir: &Path) -> io::Result<()> {
+    fs::write(dir.join(HOSTS_FILE), fs::read(HOSTS).unwrap_or_default())?;
+    // The job's container may run as any user.
+    fs::set_permissions(dir.join(HOSTS_FILE), fs::Permissions::from_mode(0o666))?;
     let (aside, to) = (dir.join("starling.new"), dir.join("starling"));
     fs::copy("/proc/self/exe", &aside)?;
     fs::set_permissions(&aside, fs::Permissions::from_mode(0o755))?;
@@ -86,6 +98,22 @@ pub fn folder(secret: &Path, work: &Path) -> io::Result<AttemptDir> {
     let more = |aside: &Path| transfers.iter().try_for_each(|all| write_json(&aside.join(TRANSFERS), all));
     dir.prepare_with(&spec, binding, &more)?;
     Ok(dir)
+}
+
+/// Adds the job's host names to `/etc/hosts`, if it has any. `nodes` has the address of each rank.
+pub(super) fn name_hosts(key: AttemptKey, nodes: &[String]) -> Result<(), String> {
+    let Ok(rules) = std::env::var(HOSTS_VARIABLE) else { return Ok(()) };
+    let rules: Vec<HostNames> = serde_json::from_str(&rules).map_err(|e| format!("{HOSTS_VARIABLE}: {e}"))?;
+    let lines = |(rank, address): (u32, &String)| {
+        // Launchers such as torchrun pass a pod's own host name on to the other ranks.
+        let names = [format!("starling-{key}-{rank}")].into_iter().chain(rules.iter().flat_map(|rule| rule.of(rank)));
+        // One name on each line, because musl reads only short lines.
+        names.map(|name| format!("{address} {name}\n")).collect::<Vec<_>>().concat()
+    };
+    let text: String = (0..).zip(nodes).map(lines).collect();
+    let file = fs::File::options().append(true).open(HOSTS);
+    file.and_then(|mut file| file.write_all(text.as_bytes()))
+        .map_err(|e| format!("the supervisor cannot add the pods' names to {HOSTS}: {e}"))
 }
 
 /// Writes down where the gang's first node is.
@@ -142,6 +170,6 @@ mod tests {
         let own = fs::metadata("/proc/self/exe").expect("this binary").len();
         let copy = fs::metadata(folder.path().join("starling")).expect("a copy");
         assert_eq!((copy.len(), copy.permissions().mode() & 0o111), (own, 0o111));
-        assert_eq!(fs::read_dir(folder.path()).expect("lists").count(), 1, "nothing is left beside");
+        assert_eq!(fs::read_dir(folder.path()).expect("lists").count(), 2, "only the hosts file is beside it");
     }
 }

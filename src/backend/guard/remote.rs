@@ -89,6 +89,9 @@ pub struct Answer {
     /// Address of the first node of a gang.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master: Option<String>,
+    /// The address of each rank, if the job has host names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
     /// The answer to [`What::Files`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<TransferNews>,
@@ -168,6 +171,8 @@ pub struct Told {
     pub may: Option<bool>,
     /// Address of the first node of a gang.
     pub master: Option<String>,
+    /// The address of each rank, if the job has host names.
+    pub nodes: Vec<String>,
     /// The answer to [`What::Files`].
     pub files: Option<TransferNews>,
     /// The answer to [`What::Secrets`].
@@ -400,6 +405,7 @@ fn told(answer: Answer, asked_at: Instant) -> Told {
         stop: answer.stop,
         may: answer.may,
         master: answer.master,
+        nodes: answer.nodes,
         files: answer.files,
         secrets: answer.secrets,
         addresses: answer.addresses,

@@ -209,6 +209,7 @@ pub(super) const KUBERNETES: &[Key] = &[
     key("pod_template"),
     key("gpu_pod_template"),
     key("volumes"),
+    key("allow"),
     key("default_memory"),
     key("pull_secrets"),
     key("node_selector"),
@@ -234,6 +235,7 @@ pub(super) const KUBERNETES_VOLUMES: &[Key] = &[
     key("read_only"),
     key("tenants"),
 ];
+pub(super) const KUBERNETES_ALLOW: &[Key] = &[key("tenants"),key("read_only"),key("claims"),key("secrets"),key("config_maps"),key("host_paths"),key("nfs"),key("csi_drivers"),key("storage_classes"),key("service_accounts"),key("pull_secrets"),key("resources"),key("capabilities"),key("privileges"),];
 pub(super) const S3: &[Key] = &[
     key("endpoint"),
     key("region"),
@@ -284,6 +286,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("kubernetes", KUBERNETES),
     ("kubernetes.tenants.NAME", KUBERNETES_TENANTS),
     ("kubernetes.volumes.NAME", KUBERNETES_VOLUMES),
+    ("kubernetes.allow.NAME", KUBERNETES_ALLOW),
     ("trace", TRACE),
     ("s3", S3),
 ];

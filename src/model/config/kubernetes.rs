@@ -60,6 +60,8 @@ pub struct KubernetesBackendConfig {
     pub gpu_pod_template: Option<PathBuf>,
     /// The volumes that jobs may ask for, by name. Default none.
     pub volumes: BTreeMap<String, KubernetesVolume>,
+    /// What jobs may add to their pods, by the name of the rule. Default none.
+    pub allow: BTreeMap<String, crate::pod::AllowRule>,
     /// The memory limit of a job that states none, in a namespace that demands one. Default 4 GiB.
     pub default_memory: Bytes,
     /// Secrets for their images, at most 64. Default none.
@@ -106,6 +108,7 @@ impl Default for KubernetesBackendConfig {
             pod_template: None,
             gpu_pod_template: None,
             volumes: BTreeMap::new(),
+            allow: BTreeMap::new(),
             default_memory: Bytes::gib(4),
             pull_secrets: Vec::new(),
             node_selector: BTreeMap::new(),
@@ -180,6 +183,7 @@ pub(super) fn read(
     k.pod_template = t.take("pod_template", m).and_then(|f| path(f, m));
     k.gpu_pod_template = t.take("gpu_pod_template", m).and_then(|f| path(f, m));
     set(&mut k.volumes, t.take("volumes", m).map(|f| kubernetes_volumes::read(f, m)));
+    set(&mut k.allow, t.take("allow", m).map(|f| super::kubernetes_allow::read(f, m)));
     match t.take("default_memory", m).and_then(|f| memory(f, m)) {
         Some(Bytes(0)) => t.missing(m, "default_memory", "must be more than 0"),
         given => set(&mut k.default_memory, given),
@@ -254,6 +258,7 @@ pub(super) fn write(k: &KubernetesBackendConfig) -> Table {
         ("pod_template", k.pod_template.as_ref().map(|p| text(&p.display().to_string()))),
         ("gpu_pod_template", k.gpu_pod_template.as_ref().map(|p| text(&p.display().to_string()))),
         ("volumes", kubernetes_volumes::write(&k.volumes)),
+        ("allow", super::kubernetes_allow::write(&k.allow)),
         ("default_memory", Some(Toml::String(size_text(k.default_memory)))),
         ("pull_secrets", list(&k.pull_secrets)),
         ("node_selector", pairs(&k.node_selector)),

@@ -64,7 +64,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let warn = fields.take("warn", m).and_then(|f| parts::warn(f, m));
     let hold = fields.take("hold", m).and_then(|f| f.flag(m));
     let gpus = resources.gpus > 0 || groups.list.iter().any(|group| group.resources.gpus > 0);
-    let requirements = super::requirements::read(&mut fields, gpus, m);
+    let requirements = super::requirements::read(&mut fields, gpus, nodes.unwrap_or(1), m);
     fields.finish(m, JOB, FAMILIAR_JOB);
 
     let name = name.unwrap_or_else(|| "job".into());

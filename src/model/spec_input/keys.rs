@@ -42,6 +42,8 @@ pub const JOB: &[Key] = &[
     ready("shm_size"),
     ready("min_driver"),
     ready("min_cuda"),
+    ready("entry_point"),
+    ready("kubernetes"),
     // The plain job request's names.
     ready("job_id"),
     ready("task_type"),

@@ -4,11 +4,15 @@ use serde_json::{Value, json};
 use starling_base::Bytes;
 
 use crate::drivers::Version;
+use crate::image::EntryPoint;
+use crate::pod::PodRequest;
+use crate::pod::shape::{self, Shape};
 use crate::input::{Field, Fields, Mistakes, fill, words};
 use crate::requirements::{Requirements, VOLUME_NAME, VOLUMES_MAX, is_volume_name};
 
 /// `gpus` says whether any node of the job has a GPU.
-pub(super) fn read(fields: &mut Fields, gpus: bool, m: &mut Mistakes) -> Requirements {
+pub(super) fn read(fields: &mut Fields, gpus: bool, nodes: u32, m: &mut Mistakes) -> Requirements {
+    let has_run = fields.had("run");
     let mut volumes: Vec<String> = Vec::new();
     for item in fields.take("volumes", m).map(|f| f.one_or_many(m, VOLUMES_MAX)).unwrap_or_default() {
         let name = item.read(m, VOLUME_NAME, |name| is_volume_name(name).then(|| name.to_owned()));
@@ -20,7 +24,18 @@ pub(super) fn read(fields: &mut Fields, gpus: bool, m: &mut Mistakes) -> Require
         min_driver: fields.take("min_driver", m).and_then(|f| minimum(f, gpus, m)),
         min_cuda: fields.take("min_cuda", m).and_then(|f| minimum(f, gpus, m)),
         replica: None,
+        entry_point: fields.take("entry_point", m).and_then(|f| entry_point(f, has_run, m)),
+        kubernetes: fields.take("kubernetes", m).and_then(|f| PodRequest::read(f, nodes, m)).map(Box::new),
     }
+}
+
+fn entry_point(field: Field, has_run: bool, m: &mut Mistakes) -> Option<EntryPoint> {
+    const TEXT: Shape = Shape::Text;
+    const ENTRY_POINT: Shape = Shape::Object(&[("args", Shape::List(&TEXT)), ("launcher", TEXT)]);
+    if has_run {
+        field.wrong(m, "applies only to an image's own entry point: remove run, or remove this");
+    }
+    serde_json::from_value(shape::read(field, &ENTRY_POINT, m)).ok()
 }
 
 fn shm_size(field: Field, m: &mut Mistakes) -> Option<Bytes> {
@@ -44,6 +59,8 @@ pub(super) fn render(needs: &Requirements) -> impl Iterator<Item = (String, Valu
         ("shm_size", needs.shm_size.map(|size| json!(words::size_text(size)))),
         ("min_driver", needs.min_driver.as_ref().map(|version| json!(version))),
         ("min_cuda", needs.min_cuda.as_ref().map(|version| json!(version))),
+        ("entry_point", needs.entry_point.as_ref().map(|entry| json!(entry))),
+        ("kubernetes", needs.kubernetes.as_ref().map(|request| json!(request))),
     ];
     keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
 }

@@ -96,6 +96,8 @@ pub fn schema() -> Value {
         ("shm_size", text("the size of /dev/shm in a container: 16G")),
         ("min_driver", json!({ "type": ["string", "number"], "description": "the oldest GPU driver that the job accepts" })),
         ("min_cuda", json!({ "type": ["string", "number"], "description": "the CUDA version that the driver must support" })),
+        ("entry_point", json!({ "type": "object", "description": "args and launcher for the image's own entry point" })),
+        ("kubernetes", json!({ "type": "object", "description": "what the job adds to its pods: pod, hosts, ssh and success" })),
         ("setup", text("a script that runs before run")),
         ("outputs", outputs()),
         ("code", mapping(json!({

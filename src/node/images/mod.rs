@@ -1,5 +1,6 @@
 //! Resolves images' tags to digests, and has the cluster's container runtime pull images ahead of their jobs.
 
+mod command;
 mod registry;
 
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use starling_backend::hold::open;
 use starling_backend::{Backend, pull};
 use starling_model::config::RegistriesConfig;
 use starling_model::flow::Class;
-use starling_model::image::ImageName;
+use starling_model::image::{ImageCommand, ImageName};
 use starling_model::report::Item;
 use starling_runtime::ImagePull;
 use starling_runtime::data::DataService;
@@ -85,6 +86,17 @@ impl Images {
             answer = self.ask(&mirrored).await;
         }
         answer.map(Some).map_err(|(Unresolved::Unreachable(why) | Unresolved::Refused(why))| why)
+    }
+
+    /// What an image runs by itself. Only a name with a digest is looked up, so that the answer holds for every attempt.
+    pub async fn command(&self, image: &str) -> Result<ImageCommand, String> {
+        let name = self.config.name_of(image).filter(|name| self.config.resolve && name.digest.is_some() && !name.is_local());
+        let name = name.ok_or("no registry gave the image's digest")?;
+        let mut answer = command::fetch(&self.config, &*self.secrets, &name).await;
+        if let (Err(Unresolved::Unreachable(_)), Some(mirrored)) = (&answer, self.config.mirrored(&name)) {
+            answer = command::fetch(&self.config, &*self.secrets, &mirrored).await;
+        }
+        answer.map_err(|(Unresolved::Unreachable(why) | Unresolved::Refused(why))| why)
     }
 
     /// Asks a registry once, however many jobs of a batch name the image.

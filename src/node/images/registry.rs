@@ -63,16 +63,9 @@ async fn ask(
     name: &ImageName,
 ) -> Result<String, Unresolved> {
     let registry = &name.registry;
-    let scheme = if config.plain_http.contains(registry) { "http" } else { "https" };
-    let host = if registry == DOCKER_HUB { "registry-1.docker.io" } else { registry };
-    let url = parse(&format!("{scheme}://{host}/v2/{}/manifests/{}", name.repository, name.tag))?;
     // Docker Hub does not count HEAD against its limit on pulls.
-    let mut response = send(config, Method::HEAD, &url, None).await?;
-    if response.status() == StatusCode::UNAUTHORIZED {
-        let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
-        let authorization = authorize(config, secrets, name, url.tls, challenge.unwrap_or_default()).await?;
-        response = send(config, Method::HEAD, &url, authorization).await?;
-    }
+    let path = format!("manifests/{}", name.tag);
+    let response = request(config, secrets, name, Method::HEAD, &path, &mut None).await?;
     let digest = response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok());
     let why = match (response.status(), digest.filter(|digest| is_digest(digest))) {
         (StatusCode::OK, Some(digest)) => return Ok(digest.to_owned()),
@@ -84,6 +77,28 @@ async fn ask(
         (status, _) => format!("answered {status}"),
     };
     Err(Unresolved::Refused(format!("{registry} {why}")))
+}
+
+/// Asks for a path below the image's repository. `authorization` keeps the answer to a challenge for later requests.
+pub(super) async fn request(
+    config: &RegistriesConfig,
+    secrets: &dyn ConfigSecrets,
+    name: &ImageName,
+    method: Method,
+    path: &str,
+    authorization: &mut Option<String>,
+) -> Result<Response, Unresolved> {
+    let registry = &name.registry;
+    let scheme = if config.plain_http.contains(registry) { "http" } else { "https" };
+    let host = if registry == DOCKER_HUB { "registry-1.docker.io" } else { registry };
+    let url = parse(&format!("{scheme}://{host}/v2/{}/{path}", name.repository))?;
+    let response = send(config, method.clone(), &url, authorization.clone()).await?;
+    if response.status() != StatusCode::UNAUTHORIZED {
+        return Ok(response);
+    }
+    let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
+    *authorization = authorize(config, secrets, name, url.tls, challenge.unwrap_or_default()).await?;
+    send(config, method, &url, authorization.clone()).await
 }
 
 /// The `Authorization` header that answers a registry's challenge.
@@ -165,11 +180,11 @@ fn is_link_local(host: &str) -> bool {
     }
 }
 
-fn parse(url: &str) -> Result<Url, Unresolved> {
+pub(super) fn parse(url: &str) -> Result<Url, Unresolved> {
     url.parse().map_err(|e: starling_http::Error| Unresolved::Refused(words(&e.to_string(), 200)))
 }
 
-async fn send(
+pub(super) async fn send(
     config: &RegistriesConfig,
     method: Method,
     url: &Url,

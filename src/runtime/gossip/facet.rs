@@ -201,6 +201,9 @@ fn capacity(all: &CapacityReport) -> String {
             less.nodes_out = all.nodes_out.counted();
             // The cluster itself still refuses a tenant that may not use a volume.
             less.terms.volume_tenants.clear();
+            if !less.terms.pod_access.is_empty() {
+                less.terms.pod_access = vec![starling_model::pod::AllowRule::unreported()];
+            }
             text = json(&less);
         }
     }

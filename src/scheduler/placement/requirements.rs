@@ -1,10 +1,11 @@
-//! Checks a job's volumes and minimum driver versions against a cluster's report.
+//! Checks a job's volumes, pod settings and minimum driver versions against a cluster's report.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use starling_model::drivers::Version;
+use starling_model::pod::Access;
 use starling_model::report::CapacityReport;
 use starling_model::spec::JobSpec;
 
@@ -31,6 +32,13 @@ pub enum Unmet {
         /// A model there that meets all of the job's minimums.
         instead: Option<String>,
     },
+    /// The job's pod has settings that only Kubernetes can honour.
+    Kubernetes,
+    /// No rule allows the job's tenant this in its pod.
+    PodAccess {
+        /// The line of the configuration that would allow it.
+        wanted: String,
+    },
 }
 
 impl Unmet {
@@ -39,6 +47,8 @@ impl Unmet {
             Self::Volume { .. } => "volume",
             Self::Driver { cuda: false, .. } => "driver",
             Self::Driver { cuda: true, .. } => "cuda",
+            Self::Kubernetes => "kubernetes",
+            Self::PodAccess { .. } => "pod-access",
         }
     }
 }
@@ -49,6 +59,10 @@ impl fmt::Display for Unmet {
             Self::Volume { wanted, have } => {
                 let have = super::reason::some(have);
                 write!(f, "does not offer the volume {wanted} to this tenant; it offers {have}")
+            }
+            Self::Kubernetes => f.write_str("is no Kubernetes cluster, which the job's pod needs"),
+            Self::PodAccess { wanted } => {
+                write!(f, "has no [kubernetes.allow] rule that gives this tenant {wanted}")
             }
             Self::Driver { cuda, wanted, model, have, instead } => {
                 let what = if *cuda { "CUDA" } else { "driver" };
@@ -74,6 +88,15 @@ pub(super) fn unmet(spec: &JobSpec, capacity: &CapacityReport, accepts: impl Fn(
     let missing = needs.volumes.iter().filter(|name| !offered.contains(name));
     let mut found: Vec<Unmet> =
         missing.map(|name| Unmet::Volume { wanted: name.clone(), have: offered.clone() }).collect();
+    match &needs.kubernetes {
+        Some(request) if capacity.backend == "kubernetes" => {
+            let allowed = |access: &Access| terms.pod_access.iter().any(|rule| rule.may_allow(&spec.tenant, access));
+            let denied = request.accesses().into_iter().filter(|access| !access.is_optional() && !allowed(access));
+            found.extend(denied.map(|access| Unmet::PodAccess { wanted: access.to_string() }));
+        }
+        Some(request) if request.needs_kubernetes() => found.push(Unmet::Kubernetes),
+        _ => {}
+    }
 
     let models = capacity.nodes.iter().filter(|n| spec.resources.gpus > 0 && n.gpus >= spec.resources.gpus);
     let models: BTreeSet<&str> =

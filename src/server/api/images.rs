@@ -28,6 +28,15 @@ pub(super) async fn pin(api: &Api, spec: &mut JobSpec) -> Option<String> {
     }
 }
 
+/// Asks the registry for the entry point of a job that has `entry_point`. If it stays unknown, this returns a warning.
+pub(super) async fn settle_entry_point(api: &Api, spec: &mut JobSpec) -> ApiResult<Option<String>> {
+    let Some(image) = spec.requirements.entry_point.as_ref().and_then(|_| spec.pinned_image()) else {
+        return Ok(None);
+    };
+    let command = api.handle.image_command(&image).await;
+    spec.settle_entry_point(command).map_err(ApiError::BadRequest)
+}
+
 fn read(body: &Bounded) -> ApiResult<ImagePrefetchBody> {
     let body: ImagePrefetchBody = body.json()?;
     match words::image(&body.image) && ImageName::parse(&body.image).is_some() {

@@ -149,6 +149,7 @@ pub(super) async fn take(
         Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
     warnings.extend(spec.credential_warning());
     warnings.extend(super::images::pin(api, &mut spec).await);
+    warnings.extend(super::images::settle_entry_point(api, &mut spec).await?);
     match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
         ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
             id: job,
