@@ -1,12 +1,10 @@
-//! Files of other tools as job documents: a Kubernetes `batch/v1` Job, a SkyPilot task. What such a file says is carried
+//! Files of other tools as job documents: a Kubernetes manifest, a SkyPilot task. What such a file says is carried
 //! over, named as done in another way, or refused where leaving it out would change what is run; nothing is dropped
 //! in silence. Which is which: docs/how-to/import-jobs.md.
 //!
 //! Pure and bounded: the readers of job files are used, and what comes out is a job that they take.
 
-mod container;
 mod kubernetes;
-mod place;
 mod quantity;
 mod skypilot;
 #[cfg(test)]
@@ -84,29 +82,20 @@ pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
 /// As [`bring`], for decoded text and with the variables that the command line sets.
 pub fn import(text: &str, folder: &str, _env: &BTreeMap<String, String>) -> Option<Result<Brought, Refused>> {
     let mut all = trees(text)?;
-    let at = all.iter().position(|(kind, node)| *kind == Some(Kind::Kubernetes) && is_job(node));
-    let at = at.or_else(|| all.iter().position(|(kind, _)| kind.is_some()))?;
-    let (kind, node) = all.remove(at);
-    let kind = kind?;
     let mut said = Said::default();
-    for (_, other) in all {
-        let what = scalar(&other, "kind").map_or_else(|| "another document".to_owned(), |k| format!("{k:?}"));
-        let want = match kind {
-            Kind::Kubernetes => {
-                "cannot be imported, because a file may hold only one Job; remove it, and create that object in the cluster"
-            }
-            Kind::SkyPilot => {
-                "cannot be carried over: a pipeline is one job a task; submit each alone, with after: ID"
-            }
-        };
-        said.add(Mistake { key: String::new(), line: other.line, value: Some(what), want: want.into() });
-    }
-    let root = Keys::open(Field { path: String::new(), node }, &mut said);
-    let document = root.map(|root| match kind {
-        Kind::Kubernetes => kubernetes::job(root, &mut said),
-        Kind::SkyPilot => skypilot::task(root, folder, &mut said),
-    });
-    let document = Json::Object(document.unwrap_or_default());
+    let (kind, document) = if all.iter().any(|(kind, _)| *kind == Some(Kind::Kubernetes)) {
+        (Kind::Kubernetes, kubernetes::job(all.into_iter().map(|(_, node)| node).collect(), &mut said))
+    } else {
+        let (_, node) = all.remove(all.iter().position(|(kind, _)| kind.is_some())?);
+        for (_, other) in all {
+            let want = "cannot be carried over: a pipeline is one job a task; submit each alone, with after: ID";
+            let value = Some("another document".to_owned());
+            said.add(Mistake { key: String::new(), line: other.line, value, want: want.into() });
+        }
+        let root = Keys::open(Field { path: String::new(), node }, &mut said);
+        (Kind::SkyPilot, root.map(|root| skypilot::task(root, folder, &mut said)).unwrap_or_default())
+    };
+    let document = Json::Object(document);
     if said.wrong.is_empty()
         && let Err(why) = parse_spec(document.to_string().as_bytes())
     {
@@ -173,9 +162,6 @@ fn scalar<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
         Value::Text(text) => Some(text),
         _ => None,
     }
-}
-fn is_job(node: &Node) -> bool {
-    scalar(node, "kind") == Some("Job") && scalar(node, "apiVersion") == Some("batch/v1")
 }
 
 fn kind(node: &Node) -> Option<Kind> {

@@ -1,11 +1,15 @@
 //! Where a pod may run: node selectors and required node affinity. What names a GPU product becomes the models that
-//! will do, regions and zones become those of `placement`, and other labels are asked of the cluster.
+//! will do, regions and zones become those of `placement`, labels of nodes are left to Kubernetes, and others are asked
+//! of the cluster.
 
 use std::collections::BTreeMap;
 
-use super::{Keys, Said, items, text};
+use serde_json::{Value as Json, json};
+
+use super::{Keys, Note, Said, child, items, list_at, passed, push, text, text_at};
 use crate::gpu;
-use crate::input::{Field, Value};
+use crate::input::{Field, Node, Value};
+use crate::pod::{list, shape};
 
 /// What selectors say.
 #[derive(Debug, Default)]
@@ -17,6 +21,10 @@ pub(super) struct Place {
     pub labels: BTreeMap<String, String>,
     /// The line of the first model.
     pub model_line: Option<u32>,
+    /// A term with the rules about labels that only nodes have.
+    node: Json,
+    /// The terms of an affinity that is more than one list of values for each label.
+    terms: Vec<Json>,
 }
 
 /// Labels whose value names a GPU product.
@@ -32,14 +40,24 @@ const PRODUCT: &[&str] = &[
     "k8s.amazonaws.com/accelerator",
     "accelerator",
 ];
+/// Parts of the labels that Kubernetes, clouds and device plugins put on nodes.
+const NODE_LABELS: &[&str] =
+    &["kubernetes.io/", "google.com/", "amazonaws.com/", "azure.com/", "karpenter.", "nvidia.com/", "amd.com/"];
 const REGION: &[&str] = &["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"];
 const ZONE: &[&str] = &["topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone"];
 
 /// `nodeSelector`.
 pub(super) fn selector(field: Option<Field>, place: &mut Place, said: &mut Said) {
     let Some(field) = field else { return };
-    for (key, field) in field.pairs(&mut said.wrong, super::KEYS_MAX).unwrap_or_default() {
+    for (key, field) in field.pairs(&mut said.wrong, crate::brought::KEYS_MAX).unwrap_or_default() {
         one(&key, vec![field], place, said);
+    }
+}
+
+/// `nodeName`.
+pub(super) fn node_name(field: Option<Field>, place: &mut Place, said: &mut Said) {
+    if let Some(name) = field.and_then(|field| text(field, said)) {
+        push(&mut place.node["matchFields"], json!({ "key": "metadata.name", "operator": "In", "values": [name] }));
     }
 }
 
@@ -47,43 +65,48 @@ pub(super) fn selector(field: Option<Field>, place: &mut Place, said: &mut Said)
 pub(super) fn affinity(field: Option<Field>, place: &mut Place, said: &mut Said) {
     let mut kinds = Keys::open_some(field, said);
     let node = kinds.take("nodeAffinity");
-    for between in ["podAffinity", "podAntiAffinity"] {
-        let mut keys = Keys::open_some(kinds.take(between), said);
-        if let Some(f) = keys.take("requiredDuringSchedulingIgnoredDuringExecution") {
-            said.refuse(&f, "pod affinity is not supported; remove it (a job with `nodes: N` starts all its ranks in one cluster)");
-        }
-        keys.leave(said, PREFERRED);
-    }
-    kinds.leave(said, &[]);
+    let why = "all ranks start in one cluster, which decides whether they share a node";
+    kinds.leave(said, &[("podAffinity", Note, why), ("podAntiAffinity", Note, why)]);
     let mut keys = Keys::open_some(node, said);
     let required = keys.take("requiredDuringSchedulingIgnoredDuringExecution");
     keys.leave(said, PREFERRED);
     let mut required = Keys::open_some(required, said);
-    let terms = required.take("nodeSelectorTerms");
+    let terms = items(required.take("nodeSelectorTerms"), said);
     required.leave(said, &[]);
-    let Some(terms) = terms else { return };
-    if matches!(&terms.node.value, Value::List(list) if list.len() > 1) {
-        said.refuse(&terms, "only one term is supported; write one that lists all values of each key");
+    let is_listed = |rule: &Node| text_at(rule, &["operator"]).as_deref() == Some("In");
+    let is_simple = |term: &Field| {
+        child(&term.node, "matchFields").is_none() && list_at(&term.node, &["matchExpressions"]).iter().all(is_listed)
+    };
+    if terms.len() > 1 || !terms.iter().all(is_simple) {
+        place.terms = terms.into_iter().map(|term| passed(term, &shape::NODE_TERM, said)).collect();
         return;
     }
-    for term in items(Some(terms), said) {
+    for term in terms {
         let mut term = Keys::open_some(Some(term), said);
         for rule in items(term.take("matchExpressions"), said) {
             let mut rule = Keys::open_some(Some(rule), said);
-            let (key, operator) = (rule.text("key", said).unwrap_or_default(), rule.take("operator"));
-            let values = rule.take("values");
+            let (key, values) = (rule.text("key", said).unwrap_or_default(), items(rule.take("values"), said));
+            rule.pull("operator");
             rule.leave(said, &[]);
-            match operator {
-                Some(op) if !matches!(&op.node.value, Value::Text(t) if t == "In") => {
-                    said.refuse(&op, "only the operator In is supported; list the acceptable values");
-                }
-                _ => {
-                    let values = items(values, said);
-                    one(&key, values, place, said);
-                }
+            one(&key, values, place, said);
+        }
+        term.leave(said, &[]);
+    }
+}
+
+impl Place {
+    /// The terms of a node affinity, for whatever only Kubernetes can select.
+    pub fn node_terms(&self) -> Vec<Json> {
+        let mut terms = self.terms.clone();
+        if terms.is_empty() && !self.node.is_null() {
+            terms.push(json!({}));
+        }
+        for term in &mut terms {
+            for key in ["matchExpressions", "matchFields"] {
+                list(&self.node[key]).for_each(|rule| push(&mut term[key], rule.clone()));
             }
         }
-        term.leave(said, &[("matchFields", super::Refuse, "it names a node, which only that cluster has")]);
+        terms
     }
 }
 
@@ -150,17 +173,10 @@ fn one(key: &str, values: Vec<Field>, place: &mut Place, said: &mut Said) {
         | "cloud.google.com/gke-gpu-driver-version" => {
             said.note(first, "the GPU request already implies it");
         }
-        "kubernetes.io/hostname" => said.refuse(first, "it names a node, which only that cluster has"),
-        "node.kubernetes.io/instance-type" | "beta.kubernetes.io/instance-type" => {
-            said.refuse(first, "there are no instance types: ask for a GPU model, cpu and memory");
+        _ if values.len() > 1 || NODE_LABELS.iter().any(|part| key.contains(part)) => {
+            let values: Vec<String> = values.into_iter().filter_map(|field| text(field, said)).collect();
+            push(&mut place.node["matchExpressions"], json!({ "key": key, "operator": "In", "values": values }));
         }
-        _ if key.starts_with("nvidia.com/")
-            || key.starts_with("amd.com/")
-            || key.starts_with("feature.node.") =>
-        {
-            said.refuse(first, "it is a label of a node: name the GPU model by its product label");
-        }
-        _ if values.len() > 1 => said.refuse(first, "a label of a cluster has one value: name one"),
         _ => {
             said.tell(
                 first,
@@ -208,7 +224,7 @@ fn product(key: &str, field: Field, found: &mut Vec<String>, said: &mut Said) {
         ("cloud.google.com/gke-accelerator", "nvidia-tesla-a100") => vec!["A100-40G".into()],
         // Huawei's label is the same for all of this series.
         ("accelerator", "huawei-Ascend910") => {
-            super::container::ASCEND_910.iter().map(|m| (*m).into()).collect()
+            super::resources::ASCEND_910.iter().map(|m| (*m).into()).collect()
         }
         (_, value) => match gpu::canonical(value) {
             Ok(model) => {

@@ -1,0 +1,55 @@
+//! Writes the shell script that gives each rank its variables and starts its role's program.
+
+use std::ops::Range;
+
+use super::container::Program;
+use super::role::RANK;
+use super::word::{MASTER, Word};
+
+/// What some ranks run. None means that they have no such container.
+pub(super) type Branch<'a> = (Range<u32>, Option<&'a Program>);
+
+/// The command that runs a script.
+pub(super) fn command(script: String) -> Vec<String> {
+    vec!["/bin/sh".into(), "-c".into(), script]
+}
+
+/// A program without a command runs `"$@"`, the image's entry point. Ranks without a program run `idle`.
+pub(super) fn script(branches: &[Branch<'_>], idle: &str) -> String {
+    let mut lines = Vec::new();
+    if branches.iter().filter_map(|(_, program)| *program).flat_map(Program::words).any(Word::uses_master) {
+        // A job of one pod may have none.
+        lines.push(format!("{MASTER}=${{MASTER_ADDR:-127.0.0.1}}"));
+    }
+    for (at, (ranks, program)) in branches.iter().enumerate() {
+        let body = program.map_or_else(|| vec![idle.to_owned()], body);
+        match branches.get(at + 1) {
+            None => lines.extend(body),
+            Some((_, next)) if next == program => {}
+            Some(_) => {
+                lines.push(format!("if [ \"${RANK}\" -lt {} ]; then", ranks.end));
+                lines.extend(body.iter().map(|line| format!("  {line}")));
+                lines.push("fi".into());
+            }
+        }
+    }
+    lines.join("\n")
+}
+
+fn body(program: &Program) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(folder) = program.folder.as_ref().map(|folder| Word::plain(folder).shell()) {
+        // A container runtime creates it too.
+        lines.push(format!("mkdir -p -- {folder} 2>/dev/null; cd -- {folder} || exit 126"));
+    }
+    let words: Vec<String> = program.command.iter().chain(&program.args).map(Word::shell).collect();
+    let entry_point = if program.command.is_empty() { " \"$@\"" } else { "" };
+    // Every value is expanded before any variable changes, because Kubernetes has resolved their order already.
+    lines.push(format!("set --{entry_point} {}", words.join(" ")).trim_end().to_owned());
+    if !program.env.is_empty() {
+        let pairs: Vec<String> = program.env.iter().map(|(name, value)| format!("{name}={}", value.shell())).collect();
+        lines.push(format!("export {}", pairs.join(" ")));
+    }
+    lines.push("exec \"$@\"".into());
+    lines
+}
