@@ -24,6 +24,7 @@ mod incluster;
 mod kueue;
 mod load;
 mod lost;
+mod manifests;
 mod mesh;
 #[path = "../system/project.rs"]
 mod project;
@@ -90,6 +91,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::an_sbatch_script_gets_its_variables_and_returns_its_output_file,
     files::the_outputs_of_a_failed_gang_are_merged,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
+    manifests::pods_get_what_the_operator_allows_and_nothing_else,
     topology::gangs_keep_to_one_rack_and_groups_find_each_other,
     files::a_pod_keeps_its_outputs_until_its_peer_is_back,
     files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,

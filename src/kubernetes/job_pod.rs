@@ -27,7 +27,9 @@ impl KubernetesConfig {
             Kind::ServiceAccount if self.service_account_of(tenant) == Some(name) => true,
             Kind::PullSecret if self.pull_secrets.contains(&access.name) => true,
             // The peer counts these, so they must be among the job's own resources.
-            Kind::Resource if is_gpu(name) || !(name.contains('/') || name.starts_with("hugepages-")) => false,
+            Kind::Resource if is_gpu(name) || !(name.contains('/') || name.starts_with("hugepages-")) => {
+                false
+            }
             // It holds the peer's state, with every tenant's datasets.
             Kind::Claim if self.shared_volume.as_ref().is_some_and(|(claim, _)| claim == name) => false,
             _ => self.allow.iter().any(|rule| rule.allows(tenant, access)),
@@ -40,7 +42,8 @@ impl KubernetesConfig {
         request.check(spec.nodes)?;
         let (mut pod, mut warnings) = (request.pod.clone(), Vec::new());
         for access in request.accesses().iter().filter(|access| !self.allows(&spec.tenant, access)) {
-            let why = format!("no [kubernetes.allow] rule of this cluster gives tenant {} {access}", spec.tenant);
+            let why =
+                format!("no [kubernetes.allow] rule of this cluster gives tenant {} {access}", spec.tenant);
             if !access.is_optional() {
                 return Err(why);
             }
@@ -107,7 +110,8 @@ impl Manifest<'_> {
         container["name"] = name.trim_end_matches('-').into();
         // The end of its log then explains a failure.
         container["terminationMessagePolicy"] = "FallbackToLogsOnError".into();
-        container["resources"] = if is_sidecar { json!({ "requests": { "cpu": SIDECAR_CPU } }) } else { self.init_share() };
+        container["resources"] =
+            if is_sidecar { json!({ "requests": { "cpu": SIDECAR_CPU } }) } else { self.init_share() };
         let rank = match self.spec.nodes {
             1 => json!({ "name": "STARLING_RANK", "value": "0" }),
             _ => from_field("STARLING_RANK", &format!("metadata.annotations['{}']", names::INDEX)),
@@ -124,7 +128,8 @@ impl Manifest<'_> {
     fn connect_pods(&self, request: &PodRequest, pod: &mut Value) {
         if !request.hosts.is_empty() {
             let main = &mut pod["containers"][0];
-            let hosts = json!(request.hosts).to_string().replace("{namespace}", &format!("$({NAMESPACE_VARIABLE})"));
+            let hosts =
+                json!(request.hosts).to_string().replace("{namespace}", &format!("$({NAMESPACE_VARIABLE})"));
             push(&mut main["env"], from_field(NAMESPACE_VARIABLE, "metadata.namespace"));
             push(&mut main["env"], json!({ "name": HOSTS_VARIABLE, "value": hosts }));
             // Only root could write to the kubelet's own file.
@@ -173,7 +178,8 @@ fn require_nodes(pod: &mut Value, terms: &Value) {
         }
         term
     };
-    let all: Vec<Value> = items(&before).flat_map(|ours| items(terms).map(move |theirs| both(ours, theirs))).collect();
+    let all: Vec<Value> =
+        items(&before).flat_map(|ours| items(terms).map(move |theirs| both(ours, theirs))).collect();
     pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
         json!({ "nodeSelectorTerms": all });
 }

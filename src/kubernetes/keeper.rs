@@ -312,7 +312,10 @@ impl Keeper {
         live.asked.retain(|_, (_, at)| now.since(*at) < ASKED_WITHIN);
         // The address of the first is told to all, and Kubernetes may know it a moment later.
         let gang = live.kept.parts > 1;
-        if live.asked.len() < live.kept.parts as usize || (gang && live.master().is_none()) || live.addresses().is_none() {
+        if live.asked.len() < live.kept.parts as usize
+            || (gang && live.master().is_none())
+            || live.addresses().is_none()
+        {
             return (None, None);
         }
         let pods = live.asked.iter().map(|(index, (uid, _))| (*index, uid.clone())).collect();
@@ -792,7 +795,8 @@ impl Live {
 
     /// Whether the ranks that decide its success have succeeded, whatever the others do.
     pub fn has_succeeded(&self) -> bool {
-        let succeeded = |rank: &u32| self.parts.get(rank).is_some_and(|end| end.outcome == Outcome::Exited(0));
+        let succeeded =
+            |rank: &u32| self.parts.get(rank).is_some_and(|end| end.outcome == Outcome::Exited(0));
         self.kept.success.iter().any(|set| set.iter().all(succeeded))
     }
 

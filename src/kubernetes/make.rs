@@ -152,7 +152,9 @@ pub fn prepare(
     config.permitted(spec)?;
     let request = spec.requirements.kubernetes.clone().unwrap_or_default();
     if !guarded && (request.ssh || !request.success.is_empty()) {
-        return Err("its pod would have no supervisor, which kubernetes.ssh and kubernetes.success need".into());
+        return Err(
+            "its pod would have no supervisor, which kubernetes.ssh and kubernetes.success need".into()
+        );
     }
     let granted: Vec<u32> = command.shares.iter().map(|share| share.node).collect();
     let needs = Needs::of(spec, &granted, map)?;

@@ -202,7 +202,8 @@ fn trouble(pod: &Pod, main: Option<&ContainerStatus>) -> Option<Trouble> {
     let init = status.init_container_statuses.iter();
     // A sidecar that has ended is started again.
     let is_sidecar = |c: &ContainerStatus| c.name.starts_with(SIDECAR_PREFIX);
-    let mut ended = init.clone().filter(|c| !is_sidecar(c)).filter_map(|c| c.state.terminated.as_ref().map(|t| (c, t)));
+    let mut ended =
+        init.clone().filter(|c| !is_sidecar(c)).filter_map(|c| c.state.terminated.as_ref().map(|t| (c, t)));
     if let Some((container, failed)) = ended.find(|(_, t)| t.exit_code != 0) {
         let what = match container.name.strip_prefix(PREFIX) {
             Some(name) => format!("its init container {name} failed"),

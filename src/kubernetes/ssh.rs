@@ -21,11 +21,13 @@ fn strings(parts: &[&[u8]]) -> Vec<u8> {
 /// The files of a new key, by name.
 pub(super) fn files() -> Result<Vec<(String, String)>, String> {
     let seed: [u8; 32] = rand::random();
-    let pair = Ed25519KeyPair::from_seed_unchecked(&seed).map_err(|e| format!("no SSH key can be made: {e}"))?;
+    let pair =
+        Ed25519KeyPair::from_seed_unchecked(&seed).map_err(|e| format!("no SSH key can be made: {e}"))?;
     let public = pair.public_key().as_ref();
     let blob = strings(&[ALGORITHM, public]);
     // OpenSSH's PROTOCOL.key: two equal check numbers, the key and its comment, padded with 1, 2, 3 to whole blocks.
-    let mut private = [vec![0; 8], strings(&[ALGORITHM, public, &[&seed[..], public].concat(), b""])].concat();
+    let mut private =
+        [vec![0; 8], strings(&[ALGORITHM, public, &[&seed[..], public].concat(), b""])].concat();
     let padding = private.len().next_multiple_of(8) - private.len();
     private.extend((1..=7u8).take(padding));
     let whole = [
@@ -38,7 +40,11 @@ pub(super) fn files() -> Result<Vec<(String, String)>, String> {
     let label = "OPENSSH PRIVATE KEY";
     let key = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
     let line = format!("ssh-ed25519 {}\n", BASE64.encode(&blob));
-    Ok(FILES.map(str::to_owned).into_iter().zip([key, line.clone(), line, CLIENT_CONFIG.to_owned()]).collect())
+    Ok(FILES
+        .map(str::to_owned)
+        .into_iter()
+        .zip([key, line.clone(), line, CLIENT_CONFIG.to_owned()])
+        .collect())
 }
 
 /// Mounts those files from the attempt's Secret. Each is a mount of its own, because sshd distrusts a volume's folder.

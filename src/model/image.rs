@@ -110,7 +110,10 @@ impl JobSpec {
 
     /// Turns `entry_point` into a plain command if the image's is known. Otherwise it leaves the entry point to the
     /// container runtime and returns a warning, or fails if a launcher needs it.
-    pub fn settle_entry_point(&mut self, image: Result<ImageCommand, String>) -> Result<Option<String>, String> {
+    pub fn settle_entry_point(
+        &mut self,
+        image: Result<ImageCommand, String>,
+    ) -> Result<Option<String>, String> {
         let Some(entry) = self.requirements.entry_point.clone() else { return Ok(None) };
         let name = self.image.clone().unwrap_or_default();
         let image = match (image, &entry.launcher) {
@@ -137,8 +140,13 @@ impl JobSpec {
             argv.splice(0..0, ["/bin/sh".to_owned(), "-c".to_owned(), script, "sh".to_owned()]);
         }
         let bytes: usize = argv.iter().map(|word| word.len() + 1).sum();
-        if argv.is_empty() || bytes > crate::spec::limits::RUN_BYTES_MAX || argv.iter().any(|w| w.contains('\0')) {
-            return Err(format!("{name} has no usable entry point. Write the container's command into the file"));
+        if argv.is_empty()
+            || bytes > crate::spec::limits::RUN_BYTES_MAX
+            || argv.iter().any(|w| w.contains('\0'))
+        {
+            return Err(format!(
+                "{name} has no usable entry point. Write the container's command into the file"
+            ));
         }
         (self.run, self.requirements.entry_point) = (Run::Argv(argv), None);
         Ok(None)
@@ -160,7 +168,9 @@ mod tests {
         let job = |entry: &str| {
             crate::spec_input::parse_spec(format!("image: a\nentry_point: {entry}").as_bytes()).unwrap().spec
         };
-        let image = || serde_json::from_str(r#"{"Entrypoint": ["train"], "Cmd": ["--help"]}"#).map_err(|e| e.to_string());
+        let image = || {
+            serde_json::from_str(r#"{"Entrypoint": ["train"], "Cmd": ["--help"]}"#).map_err(|e| e.to_string())
+        };
         for (entry, expected) in [
             ("{}", "train --help"),
             ("{args: [-n, 3]}", "train -n 3"),

@@ -106,7 +106,8 @@ pub(super) fn name_hosts(key: AttemptKey, nodes: &[String]) -> Result<(), String
     let rules: Vec<HostNames> = serde_json::from_str(&rules).map_err(|e| format!("{HOSTS_VARIABLE}: {e}"))?;
     let lines = |(rank, address): (u32, &String)| {
         // Launchers such as torchrun pass a pod's own host name on to the other ranks.
-        let names = [format!("starling-{key}-{rank}")].into_iter().chain(rules.iter().flat_map(|rule| rule.of(rank)));
+        let names =
+            [format!("starling-{key}-{rank}")].into_iter().chain(rules.iter().flat_map(|rule| rule.of(rank)));
         // One name on each line, because musl reads only short lines.
         names.map(|name| format!("{address} {name}\n")).collect::<Vec<_>>().concat()
     };
@@ -170,6 +171,10 @@ mod tests {
         let own = fs::metadata("/proc/self/exe").expect("this binary").len();
         let copy = fs::metadata(folder.path().join("starling")).expect("a copy");
         assert_eq!((copy.len(), copy.permissions().mode() & 0o111), (own, 0o111));
-        assert_eq!(fs::read_dir(folder.path()).expect("lists").count(), 2, "only the hosts file is beside it");
+        assert_eq!(
+            fs::read_dir(folder.path()).expect("lists").count(),
+            2,
+            "only the hosts file is beside it"
+        );
     }
 }

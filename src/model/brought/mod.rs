@@ -88,7 +88,8 @@ pub fn import(text: &str, folder: &str, _env: &BTreeMap<String, String>) -> Opti
     } else {
         let (_, node) = all.remove(all.iter().position(|(kind, _)| kind.is_some())?);
         for (_, other) in all {
-            let want = "cannot be carried over: a pipeline is one job a task; submit each alone, with after: ID";
+            let want =
+                "cannot be carried over: a pipeline is one job a task; submit each alone, with after: ID";
             let value = Some("another document".to_owned());
             said.add(Mistake { key: String::new(), line: other.line, value, want: want.into() });
         }

@@ -1,5 +1,4 @@
 //! What other tools' files become, and that nothing in them is dropped in silence.
-// tidy: long because each case is a file of another tool and what becomes of it, read side by side
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -7,7 +6,7 @@ use serde_json::json;
 use super::*;
 use crate::spec::{JobSpec, Run};
 
-fn made(text: &str) -> (JobSpec, Vec<String>) {
+pub(super) fn made(text: &str) -> (JobSpec, Vec<String>) {
     match bring(text.as_bytes(), "/home/u") {
         Some(Ok(brought)) => {
             let spec = parse_spec(brought.document.to_string().as_bytes()).expect("a job").spec;
@@ -17,19 +16,15 @@ fn made(text: &str) -> (JobSpec, Vec<String>) {
     }
 }
 
-fn refused(text: &str) -> Vec<String> {
+pub(super) fn refused(text: &str) -> Vec<String> {
     match bring(text.as_bytes(), "/home/u") {
         Some(Err(refused)) => refused.lines.iter().map(ToString::to_string).collect(),
         other => panic!("{text}\n{other:#?}"),
     }
 }
 
-fn owned(words: &[&str]) -> Vec<String> {
-    words.iter().map(|w| (*w).to_owned()).collect()
-}
-
 /// A Job with these lines in its spec, pod spec and container.
-fn manifest(job: &str, pod: &str, container: &str) -> String {
+pub(super) fn manifest(job: &str, pod: &str, container: &str) -> String {
     format!(
         "apiVersion: batch/v1\nkind: Job\nmetadata: {{name: x}}\nspec:\n  backoffLimit: 0\n{job}  template:\n    spec:\n      \
          restartPolicy: Never\n{pod}      containers:\n      - name: c\n        image: img:1\n{container}"
@@ -46,23 +41,22 @@ fn a_job_of_one_pod() {
     assert_eq!(spec.image.as_deref(), Some("registry.example.com/nlp/finetune:1.4"));
     assert_eq!(spec.env["EPOCHS"], "3");
     let Run::Argv(run) = &spec.run else { panic!("{:?}", spec.run) };
-    assert_eq!(run[2], "cd -- '/workspace' || exit 126\nexec \"$0\" \"$@\"");
-    assert_eq!(run[3..], ["python", "train.py", "--epochs=3", "--resume"]);
+    let script = "mkdir -p -- /workspace 2>/dev/null; cd -- /workspace || exit 126\n\
+                  set -- python train.py --epochs=3 --resume\nexec \"$@\"";
+    assert_eq!(run[..], ["/bin/sh", "-c", script]);
+    assert!(spec.requirements.is_empty() && spec.placement.labels.is_empty());
     for (line, key) in [
         (6, "metadata.labels"),
         (9, "spec.activeDeadlineSeconds"),
         (10, "spec.ttlSecondsAfterFinished"),
         (16, "spec.template.spec.tolerations"),
-        (22, "spec.template.spec.containers[0].workingDir"),
-        (28, "spec.template.spec.containers[0].volumeMounts[0]"),
-        (31, "spec.template.spec.volumes[0].emptyDir"),
     ] {
         assert!(
             notes.iter().any(|n| n.starts_with(&format!("line {line}: {key}"))),
             "{line} {key}: {notes:#?}"
         );
     }
-    assert_eq!(notes.len(), 7, "{notes:#?}");
+    assert_eq!(notes.len(), 4, "{notes:#?}");
 }
 
 #[test]
@@ -74,7 +68,7 @@ fn completions_become_nodes_or_an_array() {
         spec.resources.gpu.contains(&"H100".to_owned()) && !spec.resources.gpu.contains(&"MI300X".to_owned())
     );
     let Run::Argv(run) = &spec.run else { panic!("{:?}", spec.run) };
-    assert!(run[2].starts_with("JOB_COMPLETION_INDEX=\"$STARLING_ARRAY_INDEX\"; export"), "{run:?}");
+    assert!(run[2].contains("export JOB_COMPLETION_INDEX=\"${STARLING_ARRAY_INDEX}\""), "{run:?}");
     assert!(notes.iter().any(|n| n.contains("array of 100 jobs")), "{notes:?}");
 
     let command = "        command: [train]\n";
@@ -82,18 +76,18 @@ fn completions_become_nodes_or_an_array() {
     let gang = of("  completions: 4\n  parallelism: 4\n  completionMode: Indexed\n");
     assert_eq!((gang.nodes, gang.array), (4, None));
     let Run::Argv(run) = gang.run else { panic!("argv") };
-    assert!(run[2].contains("JOB_COMPLETION_INDEX=\"$RANK\""), "{run:?}");
+    assert!(run[2].contains("JOB_COMPLETION_INDEX=\"${STARLING_RANK}\""), "{run:?}");
     let plain = of("  completions: 4\n  parallelism: 4\n");
     assert_eq!((plain.nodes, plain.array.map(|a| (a.len(), a.at_once))), (1, Some((4, 4))));
     assert_eq!(plain.run, Run::Argv(vec!["train".into()]), "its pods have no index");
     let one = of("  completions: 1\n  completionMode: Indexed\n");
     assert_eq!((one.array, one.env["JOB_COMPLETION_INDEX"].as_str()), (None, "0"));
     assert_eq!(of("  parallelism: 1\n").nodes, 1);
+    assert_eq!(of("  parallelism: 3\n").array.map(|a| (a.len(), a.at_once)), Some((3, 3)), "a work queue");
     assert!(of("  suspend: true\n").hold && !of("  suspend: false\n").hold);
     for (job, named) in [
-        ("  parallelism: 3\n", "line 6: spec.parallelism: 3"),
         ("  parallelism: 0\n  completions: 3\n", "line 6: spec.parallelism: 0"),
-        ("  completionMode: Indexed\n", "Indexed needs completions"),
+        ("  completionMode: Indexed\n  parallelism: 2\n", "Indexed needs completions"),
         ("  completionMode: Sorted\n", "line 6: spec.completionMode"),
         ("  completions: 9999\n  parallelism: 9999\n  completionMode: Indexed\n", "at most 4096 nodes"),
         ("  completions: 20000\n", "an array has 10000 at most"),
@@ -102,36 +96,6 @@ fn completions_become_nodes_or_an_array() {
         let wrong = refused(&manifest(job, "", command));
         assert!(wrong.iter().any(|w| w.contains(named)), "{job}: {wrong:?}");
     }
-    let entry = refused(&manifest("  completions: 2\n  completionMode: Indexed\n", "", ""));
-    assert!(entry[0].contains("containers[0].command: is missing"), "{entry:?}");
-}
-
-#[test]
-fn what_only_its_cluster_has_is_refused_line_by_line() {
-    let pod = "      serviceAccountName: robot\n      volumes:\n      - name: data\n        persistentVolumeClaim: {claimName: a}\n      \
-               - name: cfg\n        configMap: {name: b}\n      initContainers:\n      - {name: i, image: j}\n";
-    let container = "        env:\n        - name: TOKEN\n          valueFrom: {secretKeyRef: {name: s, key: k}}\n        \
-                     - {name: RANK, value: \"0\"}\n        envFrom: [{configMapRef: {name: m}}]\n        command: [x]\n        \
-                     volumeMounts:\n        - {name: data, mountPath: /data}\n        resources: {limits: {rdma/hca: 1}}\n      \
-                     - {name: side, image: log:1}\n";
-    let text = manifest("", pod, container);
-    let wrong = refused(&text);
-    let at = |what: &str| text.lines().position(|l| l.contains(what)).expect("there") + 1;
-    for (what, key) in [
-        ("persistentVolumeClaim", "volumes[0].persistentVolumeClaim"),
-        ("configMap: {", "volumes[1].configMap"),
-        ("{name: i,", "initContainers"),
-        ("valueFrom", "env[0].valueFrom"),
-        ("envFrom", "envFrom"),
-        ("mountPath", "volumeMounts[0]"),
-        ("rdma/hca", "rdma/hca"),
-        ("side", "containers[1]"),
-    ] {
-        let line = at(what);
-        let named = |w: &String| w.starts_with(&format!("line {line}: ")) && w.contains(key);
-        assert!(wrong.iter().any(named), "{line} {key}: {wrong:#?}");
-    }
-    assert_eq!(wrong.len(), 8, "{wrong:#?}");
 }
 
 #[test]
@@ -148,14 +112,8 @@ fn selectors_name_models_regions_and_labels() {
     );
     assert_eq!(notes.len(), 1, "{notes:?}");
     for (pod, named) in [
-        ("      nodeSelector: {kubernetes.io/hostname: n1}\n", "names a node"),
         ("      nodeSelector: {nvidia.com/gpu.product: MI300X}\n", "another maker"),
         ("      nodeSelector: {nvidia.com/gpu.product: A100-MIG-1g.5gb}\n", "parts of a GPU"),
-        ("      nodeName: n1\n", "names a node"),
-        (
-            "      affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: z}]}}\n",
-            "pod affinity",
-        ),
     ] {
         let wrong = refused(&manifest("", pod, gpus));
         assert!(wrong.len() == 1 && wrong[0].contains(named), "{pod}: {wrong:?}");
@@ -205,88 +163,6 @@ fn rules_about_one_label_hold_together() {
     }
 }
 
-/// What a program sees that is started as this with the peer's own variables: these names, in order.
-fn seen(run: &Run, peers: &[(&str, &str)], names: &[&str]) -> Vec<String> {
-    let Run::Argv(argv) = run else { panic!("{run:?}") };
-    let out = std::process::Command::new(&argv[0])
-        .args(&argv[1..])
-        .env_clear()
-        .env("PATH", "/usr/bin:/bin")
-        .envs(peers.iter().copied())
-        .output()
-        .expect("there is a shell");
-    assert!(out.status.success(), "{out:?}");
-    let text = String::from_utf8_lossy(&out.stdout).into_owned();
-    let value = |name: &&str| {
-        let found = text.lines().find_map(|l| l.strip_prefix(&format!("{name}=")));
-        found.unwrap_or("(none)").to_owned()
-    };
-    names.iter().map(value).collect()
-}
-
-#[test]
-fn a_rank_that_is_the_index_is_what_it_was() {
-    let from = "valueFrom: {fieldRef: {fieldPath: \"metadata.annotations['batch.kubernetes.io/job-completion-index']\"}}";
-    let env: String = ["RANK", "NODE_RANK", "LOCAL_RANK"]
-        .iter()
-        .map(|name| format!("        - name: {name}\n          {from}\n"))
-        .collect();
-    let container = format!("        command: [env]\n        env:\n{env}");
-    let names = ["JOB_COMPLETION_INDEX", "RANK", "NODE_RANK", "LOCAL_RANK"];
-    // An array: the peer would say 0 to each of its jobs.
-    let (spec, notes) =
-        made(&manifest("  completions: 9\n  parallelism: 3\n  completionMode: Indexed\n", "", &container));
-    let peers = [("STARLING_ARRAY_INDEX", "7"), ("RANK", "0"), ("NODE_RANK", "0"), ("LOCAL_RANK", "0")];
-    assert_eq!(seen(&spec.run, &peers, &names), ["7", "7", "7", "7"]);
-    assert!(!notes.iter().any(|n| n.contains("to the same")), "{notes:?}");
-    let told = notes
-        .iter()
-        .filter(|n| n.contains("is the index, as under Kubernetes") && n.contains("WORLD_SIZE is 1"));
-    assert_eq!(told.count(), 3, "{notes:?}");
-    // One job of several nodes: the index is the rank, but never the place on a node.
-    let (spec, notes) =
-        made(&manifest("  completions: 9\n  parallelism: 9\n  completionMode: Indexed\n", "", &container));
-    let peers = [("RANK", "7"), ("NODE_RANK", "7"), ("LOCAL_RANK", "0")];
-    assert_eq!(seen(&spec.run, &peers, &names), ["7", "7", "7", "7"]);
-    assert_eq!(notes.iter().filter(|n| n.contains("to the same")).count(), 2, "{notes:?}");
-    // One index: it is 0 in every way.
-    let (spec, notes) = made(&manifest("  completions: 1\n  completionMode: Indexed\n", "", &container));
-    assert_eq!(spec.env["JOB_COMPLETION_INDEX"], "0");
-    assert_eq!(notes.iter().filter(|n| n.contains("to the same")).count(), 3, "{notes:?}");
-    // What cannot be the same is refused, or its value said.
-    let array = "  completions: 9\n  parallelism: 3\n  completionMode: Indexed\n";
-    let refuse = |container: &str| refused(&manifest(array, "", container));
-    for (container, named) in [
-        (
-            format!("        command: [x]\n        env:\n        - name: WORLD_SIZE\n          {from}\n"),
-            "set by the peer, to 1",
-        ),
-        (
-            format!("        command: [x, $(RANK)]\n        env:\n        - name: RANK\n          {from}\n"),
-            "only the attempt knows RANK: let a shell read it, as $RANK",
-        ),
-        (
-            format!(
-                "        command: [x]\n        env:\n        - name: I\n          {from}\n        - {{name: OUT, value: out/$(I)}}\n"
-            ),
-            "only the attempt knows I: make OUT in command",
-        ),
-        (
-            "        command: [x]\n        args: [$(JOB_COMPLETION_INDEX)]\n".into(),
-            "as $JOB_COMPLETION_INDEX",
-        ),
-    ] {
-        let wrong = refuse(&container);
-        assert!(wrong.len() == 1 && wrong[0].contains(named), "{container}: {wrong:?}");
-    }
-    let (_, notes) = made(&manifest(
-        "",
-        "",
-        "        command: [x, $$(RANK)]\n        env: [{name: RANK, value: \"5\"}]\n",
-    ));
-    assert!(notes[0].contains("RANK is set by the peer, to 0"), "{notes:?}");
-}
-
 #[test]
 fn environment_and_resources_are_read_as_kubernetes_does() {
     let container = "        command: [sh, -c, 'echo $(A) $$(A) $(B) $HOME']\n        env:\n        - {name: A, value: a}\n        \
@@ -300,14 +176,6 @@ fn environment_and_resources_are_read_as_kubernetes_does() {
     );
     assert_eq!((spec.resources.cpus.0, spec.resources.memory.0), (500, 3 << 29));
     assert_eq!(notes.len(), 2, "{notes:?}");
-    let index = "        command: [x]\n        env: [{name: SHARD, valueFrom: {fieldRef: {fieldPath: \"metadata.annotations['batch.kubernetes.io/job-completion-index']\"}}}]\n";
-    let (spec, _) =
-        made(&manifest("  completions: 2\n  parallelism: 1\n  completionMode: Indexed\n", "", index));
-    let Run::Argv(run) = spec.run else { panic!("argv") };
-    assert!(run[2].contains("SHARD=\"$STARLING_ARRAY_INDEX\"; export SHARD"), "{run:?}");
-    let args = refused(&manifest("", "", "        args: [--fast]\n"));
-    assert!(args[0].contains("line 12: spec.template.spec.containers[0].args"), "{args:?}");
-    assert_eq!(made(&manifest("", "", "")).0.run, Run::Image);
 }
 
 /// Fields of these objects in Kubernetes 1.34; whatever is not read must be named.
@@ -419,15 +287,18 @@ fn no_field_is_dropped_in_silence() {
         "completionMode" => "Indexed",
         "containers" | "env" | "volumes" | "volumeMounts" | "args" => "[{zzz: 1}]",
         "workingDir" => "/x",
+        "initContainers" => "[{name: i, image: j}]",
         _ => "{zzz: 1}",
     };
     let told = |text: String, field: &str| {
         let (said, job) = all_said(&text);
         assert!(said.contains(field) || job != plain && job != Json::Null, "{field}: {said}\n{job}");
+        assert!(
+            !said.contains(&format!("{field}: a mapping of 1 keys: cannot be carried over: this key")),
+            "{said}"
+        );
     };
     for field in POD_FIELDS {
-        let known = POD.iter().any(|(name, ..)| name == field) || READ.contains(field);
-        assert!(known, "{field} is in no table");
         if !["restartPolicy", "containers"].contains(field) {
             told(
                 manifest("", &format!("      {field}: {}\n", value(field)), "        command: [x]\n"),
@@ -453,21 +324,20 @@ fn no_field_is_dropped_in_silence() {
     }
 }
 
-use super::kubernetes::{POD_LEFT as POD, READ};
-
 #[test]
 fn other_objects_and_other_documents_are_named() {
     let job = manifest("", "", "        command: [x]\n");
-    let two = format!("---\n# with its settings\n---\napiVersion: v1\nkind: ConfigMap\n---\n{job}---\n");
+    let two =
+        format!("---\n# with its settings\n---\napiVersion: apps/v1\nkind: Deployment\n---\n{job}---\n");
     let wrong = refused(&two);
     assert_eq!(wrong.len(), 1);
-    assert!(wrong[0].starts_with("line 4: \"ConfigMap\": cannot be imported"), "{wrong:?}");
+    assert!(wrong[0].starts_with("line 4: \"Deployment\": cannot be imported"), "{wrong:?}");
     assert!(made(&format!("---\n{job}")).0.name == "x");
     for (kind, version) in
-        [("CronJob", "batch/v1"), ("Pod", "v1"), ("Job", "batch/v1beta1"), ("PyTorchJob", "kubeflow.org/v1")]
+        [("CronJob", "batch/v1"), ("Pod", "v1"), ("Job", "batch/v1beta1"), ("MPIJob", "kubeflow.org/v1")]
     {
         let text = format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: x}}\nspec: {{}}\n");
-        assert!(refused(&text)[0].contains("only a Job of batch/v1"), "{kind}");
+        assert!(refused(&text)[0].contains("is not a job"), "{kind}");
     }
     let json = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": {"backoffLimit": 0, "template": {"spec": {
         "containers": [{"name": "c", "image": "i", "command": ["x"]}]}}}});

@@ -235,7 +235,22 @@ pub(super) const KUBERNETES_VOLUMES: &[Key] = &[
     key("read_only"),
     key("tenants"),
 ];
-pub(super) const KUBERNETES_ALLOW: &[Key] = &[key("tenants"),key("read_only"),key("claims"),key("secrets"),key("config_maps"),key("host_paths"),key("nfs"),key("csi_drivers"),key("storage_classes"),key("service_accounts"),key("pull_secrets"),key("resources"),key("capabilities"),key("privileges"),];
+pub(super) const KUBERNETES_ALLOW: &[Key] = &[
+    key("tenants"),
+    key("read_only"),
+    key("claims"),
+    key("secrets"),
+    key("config_maps"),
+    key("host_paths"),
+    key("nfs"),
+    key("csi_drivers"),
+    key("storage_classes"),
+    key("service_accounts"),
+    key("pull_secrets"),
+    key("resources"),
+    key("capabilities"),
+    key("privileges"),
+];
 pub(super) const S3: &[Key] = &[
     key("endpoint"),
     key("region"),

@@ -23,7 +23,8 @@ pub(super) fn read(field: Field, m: &mut Mistakes) -> BTreeMap<String, AllowRule
             t.missing(m, "tenants", "is required: the tenants to whom this rule applies, or \"*\" for all");
         }
         let tenant = |text: &str| (text == ALL_TENANTS || words::name(text)).then(|| text.to_owned());
-        let tenants: BTreeSet<String> = listed.into_iter().filter_map(|f| f.read(m, words::NAME, tenant)).collect();
+        let tenants: BTreeSet<String> =
+            listed.into_iter().filter_map(|f| f.read(m, words::NAME, tenant)).collect();
         let mut rule = AllowRule {
             tenants: AllowedTenants((!tenants.contains(ALL_TENANTS)).then_some(tenants)),
             read_only: t.take("read_only", m).and_then(|f| f.flag(m)).unwrap_or(false),
@@ -60,7 +61,8 @@ fn name(kind: Kind, field: Field, m: &mut Mistakes) -> Option<String> {
 
 pub(super) fn write(all: &BTreeMap<String, AllowRule>) -> Option<Toml> {
     let one = |(name, rule): (&String, &AllowRule)| {
-        let mut table: Table = rule.names.iter().map(|(key, names)| (key.clone(), names.clone().into())).collect();
+        let mut table: Table =
+            rule.names.iter().map(|(key, names)| (key.clone(), names.clone().into())).collect();
         let tenants = rule.tenants.0.clone().map_or_else(|| vec![ALL_TENANTS.to_owned()], Vec::from_iter);
         table.insert("tenants".into(), tenants.into());
         table.insert("read_only".into(), rule.read_only.into());
@@ -79,7 +81,9 @@ impl KubernetesVolume {
             VolumeSource::ConfigMap(name) => (Kind::ConfigMap, name.clone()),
         };
         AllowRule {
-            tenants: AllowedTenants((!self.tenants.is_empty()).then(|| self.tenants.iter().cloned().collect())),
+            tenants: AllowedTenants(
+                (!self.tenants.is_empty()).then(|| self.tenants.iter().cloned().collect()),
+            ),
             read_only: self.read_only,
             names: [(kind.key().to_owned(), vec![name])].into(),
         }

@@ -165,11 +165,12 @@ impl AllowRule {
 
     /// Whether it allows this tenant the access.
     pub fn allows(&self, tenant: &str, access: &Access) -> bool {
-        let matches = |allowed: &String| match allowed.strip_suffix('*').filter(|_| access.kind.takes_patterns()) {
-            // The peer's own account, claim and Secrets, and those of other attempts, may be in the same namespace.
-            Some(start) => access.name.starts_with(start) && !access.name.contains("starling"),
-            None => allowed.trim_end_matches('/') == access.name.trim_end_matches('/'),
-        };
+        let matches =
+            |allowed: &String| match allowed.strip_suffix('*').filter(|_| access.kind.takes_patterns()) {
+                // The peer's own account, claim and Secrets, and those of other attempts, may be in the same namespace.
+                Some(start) => access.name.starts_with(start) && !access.name.contains("starling"),
+                None => allowed.trim_end_matches('/') == access.name.trim_end_matches('/'),
+            };
         self.tenants.allows(tenant)
             && !(self.read_only && access.writes)
             && !access.name.is_empty()
@@ -251,16 +252,20 @@ impl PodRequest {
     pub fn accesses(&self) -> Vec<Access> {
         let (pod, mut found) = (&self.pod, Found::default());
         for volume in list(&pod["volumes"]) {
-            let writable = self.mounts().any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true);
+            let writable =
+                self.mounts().any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true);
             found.volume(volume, writable);
         }
         self.containers().for_each(|container| found.container(container));
         found.security(&pod["securityContext"]);
-        list(&pod["imagePullSecrets"]).for_each(|secret| found.named(Kind::PullSecret, secret, "name", false));
+        list(&pod["imagePullSecrets"])
+            .for_each(|secret| found.named(Kind::PullSecret, secret, "name", false));
         if let Some(account) = pod["serviceAccountName"].as_str() {
             found.add(Kind::ServiceAccount, account, false);
         }
-        for (key, privilege) in [("hostNetwork", HOST_NETWORK), ("hostIPC", "host_ipc"), ("hostPID", "host_pid")] {
+        for (key, privilege) in
+            [("hostNetwork", HOST_NETWORK), ("hostIPC", "host_ipc"), ("hostPID", "host_pid")]
+        {
             if pod[key] == true {
                 found.add(Kind::Privilege, privilege, false);
             }

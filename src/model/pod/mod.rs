@@ -15,7 +15,8 @@ use crate::input::{Field, Mistakes, from_json};
 /// The most nodes of a job with [`HostNames`]. Their addresses must fit into one message to a supervisor.
 pub const HOSTS_NODES_MAX: u32 = 1_024;
 /// Where a pod spec keeps its required node affinity.
-pub const NODE_TERMS: &str = "/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms";
+pub const NODE_TERMS: &str =
+    "/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms";
 
 /// What a job adds to its pods.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -52,9 +53,12 @@ pub struct HostNames {
 impl HostNames {
     /// The names of one rank, with `{namespace}` left in place.
     pub fn of(&self, rank: u32) -> Vec<String> {
-        let place = rank.checked_sub(self.first).and_then(|n| n.checked_div(self.size).zip(n.checked_rem(self.size)));
+        let place =
+            rank.checked_sub(self.first).and_then(|n| n.checked_div(self.size).zip(n.checked_rem(self.size)));
         let Some((group, index)) = place.filter(|(group, _)| *group < self.groups) else { return Vec::new() };
-        let fill = |name: &String| name.replace("{group}", &group.to_string()).replace("{index}", &index.to_string());
+        let fill = |name: &String| {
+            name.replace("{group}", &group.to_string()).replace("{index}", &index.to_string())
+        };
         self.names.iter().map(fill).collect()
     }
 }
@@ -93,7 +97,8 @@ impl PodRequest {
             return Err("may have only one container; write a sidecar as an init container with restartPolicy: Always".into());
         }
         // A mount of any other name would reach a volume of Starling's or of the operator's.
-        let declared = |mount: &Json| list(&self.pod["volumes"]).filter(|v| v["name"] == mount["name"]).count() == 1;
+        let declared =
+            |mount: &Json| list(&self.pod["volumes"]).filter(|v| v["name"] == mount["name"]).count() == 1;
         if let Some(mount) = self.mounts().find(|mount| !declared(mount)) {
             return Err(format!("must declare the volume {} once under pod.volumes", mount["name"]));
         }

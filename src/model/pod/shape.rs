@@ -37,7 +37,9 @@ pub(crate) fn read(field: Field, shape: &Shape, m: &mut Mistakes) -> Json {
             field.read(m, "must be a file mode such as 0644", |text| u16::from_str_radix(text, 8).ok()).into()
         }
         Mode => field.whole32(m, 0..=0o777).into(),
-        List(item) => field.items(m, ITEMS_MAX).unwrap_or_default().into_iter().map(|f| read(f, item, m)).collect(),
+        List(item) => {
+            field.items(m, ITEMS_MAX).unwrap_or_default().into_iter().map(|f| read(f, item, m)).collect()
+        }
         Table | Object(_) => {
             let mut out = Map::new();
             for (key, field) in field.pairs(m, ITEMS_MAX).unwrap_or_default() {
@@ -72,7 +74,8 @@ pub(crate) const GPU_VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
 
 fn is_host_name(name: &str) -> bool {
     let plain = name.replace("{group}", "0").replace("{index}", "0").replace("{namespace}", "n");
-    (1..=253).contains(&plain.len()) && plain.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+    (1..=253).contains(&plain.len())
+        && plain.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
 }
 
 const WORDS: Shape = List(&Text);
@@ -97,7 +100,10 @@ pub(crate) const VOLUME: Shape = Object(&[
     ("persistentVolumeClaim", Object(&[("claimName", Text), ("readOnly", Flag)])),
     ("hostPath", Object(&[("path", PATH), ("type", Text)])),
     ("nfs", Object(&[("server", Text), ("path", PATH), ("readOnly", Flag)])),
-    ("secret", Object(&[("secretName", Text), ("items", KEY_FILES), ("defaultMode", Mode), ("optional", Flag)])),
+    (
+        "secret",
+        Object(&[("secretName", Text), ("items", KEY_FILES), ("defaultMode", Mode), ("optional", Flag)]),
+    ),
     ("configMap", Object(&[("name", Text), ("items", KEY_FILES), ("defaultMode", Mode), ("optional", Flag)])),
     ("downwardAPI", Object(&[("items", FIELD_FILES), ("defaultMode", Mode)])),
     (
@@ -131,10 +137,16 @@ pub(crate) const VOLUME: Shape = Object(&[
 
 pub(crate) const MOUNT: Shape = Object(&[
     ("name", Text),
-    ("mountPath", Checked(is_mount_path, "must be a path without .., and must not be / or start with /starling")),
+    (
+        "mountPath",
+        Checked(is_mount_path, "must be a path without .., and must not be / or start with /starling"),
+    ),
     ("subPath", Text),
     ("readOnly", Flag),
-    ("mountPropagation", Checked(|how| matches!(how, "None" | "HostToContainer"), "must be None or HostToContainer")),
+    (
+        "mountPropagation",
+        Checked(|how| matches!(how, "None" | "HostToContainer"), "must be None or HostToContainer"),
+    ),
 ]);
 
 pub(crate) const VALUE_FROM: Shape = Object(&[
@@ -198,17 +210,26 @@ const POD: Shape = Object(&[
     ("hostIPC", Flag),
     ("hostPID", Flag),
     ("hostAliases", HOST_ALIASES),
-    ("securityContext", Object(&[("runAsUser", Id), ("runAsGroup", Id), ("fsGroup", Id), ("supplementalGroups", IDS)])),
+    (
+        "securityContext",
+        Object(&[("runAsUser", Id), ("runAsGroup", Id), ("fsGroup", Id), ("supplementalGroups", IDS)]),
+    ),
     (
         "affinity",
-        Object(&[("nodeAffinity", Object(&[("requiredDuringSchedulingIgnoredDuringExecution", REQUIRED_NODES)]))]),
+        Object(&[(
+            "nodeAffinity",
+            Object(&[("requiredDuringSchedulingIgnoredDuringExecution", REQUIRED_NODES)]),
+        )]),
     ),
 ]);
 const HOST_NAMES: Shape = Object(&[
     ("first", Id),
     ("groups", Id),
     ("size", Id),
-    ("names", List(&Checked(is_host_name, "must be a host name, which may hold {group}, {index} and {namespace}"))),
+    (
+        "names",
+        List(&Checked(is_host_name, "must be a host name, which may hold {group}, {index} and {namespace}")),
+    ),
 ]);
 pub(super) const REQUEST: Shape =
     Object(&[("pod", POD), ("hosts", List(&HOST_NAMES)), ("ssh", Flag), ("success", List(&IDS))]);

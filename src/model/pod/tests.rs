@@ -30,9 +30,7 @@ fn the_section_keeps_its_stored_form() {
 
 #[test]
 fn a_cluster_refuses_fields_that_are_not_listed() {
-    let mount = |name: &str, path: &str| {
-        json!({ "volumes": [{ "name": "v", "emptyDir": {} }], "containers": [{ "volumeMounts": [{ "name": name, "mountPath": path }] }] })
-    };
+    let mount = |name: &str, path: &str| json!({ "volumes": [{ "name": "v", "emptyDir": {} }], "containers": [{ "volumeMounts": [{ "name": name, "mountPath": path }] }] });
     assert_eq!(request(mount("v", "/data")).check(1), Ok(()));
     for (pod, expected) in [
         (json!({ "nodeName": "n" }), "pod.nodeName"),
@@ -104,6 +102,8 @@ fn rules_allow_only_their_tenants_and_names() {
     let config = Config::check(text).unwrap();
     assert_eq!(Config::check(&config.to_toml()).unwrap().kubernetes, config.kubernetes);
     let rules = config.kubernetes.allow_rules();
+    let reported = r#"[{"tenants":["vision"],"names":{"claims":["vision-*"],"host_paths":["/mnt"],"secrets":["*"]}},{"read_only":true,"names":{"claims":["models"]}}]"#;
+    assert_eq!(serde_json::to_string(&config.kubernetes.reported_rules()).unwrap(), reported);
     for (tenant, kind, name, writes, expected) in [
         ("vision", Kind::Claim, "vision-data", true, true),
         ("speech", Kind::Claim, "vision-data", false, false),
@@ -117,7 +117,10 @@ fn rules_allow_only_their_tenants_and_names() {
     ] {
         let access = Access { kind, name: name.into(), writes };
         assert_eq!(rules.iter().any(|rule| rule.allows(tenant, &access)), expected, "{tenant} {access}");
-        assert!(!AllowRule::unreported().allows(tenant, &access) && AllowRule::unreported().may_allow(tenant, &access));
+        assert!(
+            !AllowRule::unreported().allows(tenant, &access)
+                && AllowRule::unreported().may_allow(tenant, &access)
+        );
     }
     for (line, expected) in [
         ("claims = [\"a\"]", "tenants"),

@@ -5,9 +5,9 @@ use starling_base::Bytes;
 
 use crate::drivers::Version;
 use crate::image::EntryPoint;
+use crate::input::{Field, Fields, Mistakes, fill, words};
 use crate::pod::PodRequest;
 use crate::pod::shape::{self, Shape};
-use crate::input::{Field, Fields, Mistakes, fill, words};
 use crate::requirements::{Requirements, VOLUME_NAME, VOLUMES_MAX, is_volume_name};
 
 /// `gpus` says whether any node of the job has a GPU.

@@ -58,17 +58,24 @@ impl Reader<'_> {
 
     /// The JSON document with this digest.
     async fn document(&mut self, kind: &str, wanted: Option<&str>) -> Result<Value, Unresolved> {
-        let wanted = wanted.filter(|text| is_digest(text)).ok_or_else(|| self.refused("has no such image for Linux"))?;
+        let wanted = wanted
+            .filter(|text| is_digest(text))
+            .ok_or_else(|| self.refused("has no such image for Linux"))?;
         let path = format!("{kind}/{wanted}");
         let mut response =
-            request(self.config, self.secrets, self.name, Method::GET, &path, &mut self.authorization).await?;
+            request(self.config, self.secrets, self.name, Method::GET, &path, &mut self.authorization)
+                .await?;
         // Large registries keep their blobs in object storage, which must not see the registry's credentials.
         for _ in 0..REDIRECTS_MAX {
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
             let Some(location) = location.filter(|_| response.status().is_redirection()) else { break };
             let plain = self.config.plain_http.contains(&self.name.registry);
             let url = match location.starts_with('/') {
-                true => parse(&format!("{}://{}{location}", if plain { "http" } else { "https" }, self.name.registry))?,
+                true => parse(&format!(
+                    "{}://{}{location}",
+                    if plain { "http" } else { "https" },
+                    self.name.registry
+                ))?,
                 false => parse(location)?,
             };
             if !url.tls && !plain {
@@ -82,7 +89,10 @@ impl Reader<'_> {
         let body = response.bytes(DOCUMENT_BYTES_MAX, RESOLVE_WITHIN).await;
         let body = body.map_err(|e| self.refused(&format!("failed: {e}")))?;
         let genuine = wanted == digest_of(&body);
-        serde_json::from_slice(&body).ok().filter(|_| genuine).ok_or_else(|| self.refused("sent a damaged document"))
+        serde_json::from_slice(&body)
+            .ok()
+            .filter(|_| genuine)
+            .ok_or_else(|| self.refused("sent a damaged document"))
     }
 }
 
@@ -125,7 +135,9 @@ mod tests {
             .route("/store/{digest}", get(serve));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
-        let _server = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(axum::serve(listener, router).into_future()));
+        let _server = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(
+            axum::serve(listener, router).into_future(),
+        ));
 
         let config = RegistriesConfig { plain_http: vec![host.clone()], ..RegistriesConfig::default() };
         let secrets = crate::secrets::Secrets::new(None);

@@ -90,7 +90,10 @@ impl Images {
 
     /// What an image runs by itself. Only a name with a digest is looked up, so that the answer holds for every attempt.
     pub async fn command(&self, image: &str) -> Result<ImageCommand, String> {
-        let name = self.config.name_of(image).filter(|name| self.config.resolve && name.digest.is_some() && !name.is_local());
+        let name = self
+            .config
+            .name_of(image)
+            .filter(|name| self.config.resolve && name.digest.is_some() && !name.is_local());
         let name = name.ok_or("no registry gave the image's digest")?;
         let mut answer = command::fetch(&self.config, &*self.secrets, &name).await;
         if let (Err(Unresolved::Unreachable(_)), Some(mirrored)) = (&answer, self.config.mirrored(&name)) {

@@ -53,6 +53,7 @@ pub enum FacetError {
 
 /// One part of what a peer says of itself.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "its variants are public, and few of them exist at a time")]
 pub enum Facet {
     /// What is there and what it costs.
     Capacity(CapacityReport),

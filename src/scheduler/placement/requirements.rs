@@ -90,8 +90,10 @@ pub(super) fn unmet(spec: &JobSpec, capacity: &CapacityReport, accepts: impl Fn(
         missing.map(|name| Unmet::Volume { wanted: name.clone(), have: offered.clone() }).collect();
     match &needs.kubernetes {
         Some(request) if capacity.backend == "kubernetes" => {
-            let allowed = |access: &Access| terms.pod_access.iter().any(|rule| rule.may_allow(&spec.tenant, access));
-            let denied = request.accesses().into_iter().filter(|access| !access.is_optional() && !allowed(access));
+            let allowed =
+                |access: &Access| terms.pod_access.iter().any(|rule| rule.may_allow(&spec.tenant, access));
+            let denied =
+                request.accesses().into_iter().filter(|access| !access.is_optional() && !allowed(access));
             found.extend(denied.map(|access| Unmet::PodAccess { wanted: access.to_string() }));
         }
         Some(request) if request.needs_kubernetes() => found.push(Unmet::Kubernetes),

@@ -64,3 +64,23 @@ fn an_older_peer_gets_no_job_whose_requirements_it_would_ignore() {
         }
     }
 }
+
+#[test]
+fn a_pod_goes_only_to_kubernetes_clusters_that_allow_it() {
+    let account = "kubernetes: {pod: {serviceAccountName: robot}}";
+    assert_eq!(against(account), "kubernetes: is no Kubernetes cluster, which the job's pod needs");
+    assert_eq!(against("kubernetes: {pod: {imagePullSecrets: [{name: hub}]}}"), "");
+    let mut site = site();
+    capacity(&mut site, |c| {
+        c.backend = "kubernetes".into();
+        c.terms.pod_access = vec![starling_model::pod::AllowRule {
+            tenants: AllowedTenants(Some(["clinic".into()].into())),
+            names: [("service_accounts".into(), vec!["robot".into()])].into(),
+            ..Default::default()
+        }];
+    });
+    for (tenant, expected) in [("clinic", &[][..]), ("other", &["pod-access"])] {
+        let row = rows(&job(&format!("tenant: {tenant}\n{account}")), vec![site.clone()]).remove(0);
+        assert_eq!(row.reasons.iter().map(|reason| reason.code()).collect::<Vec<_>>(), expected);
+    }
+}

@@ -18,13 +18,21 @@ pub(super) const LEFT: &Table = &[
     ("manualSelector", Note, "Starling selects pods by job id and attempt number"),
     ("managedBy", Note, "Starling drives the job"),
     ("podReplacementPolicy", Note, "an attempt never starts before the one before it has ended"),
-    ("podFailurePolicy", Note, "every exit code other than 0 uses a retry while there is one, and a disruption uses none"),
+    (
+        "podFailurePolicy",
+        Note,
+        "every exit code other than 0 uses a retry while there is one, and a disruption uses none",
+    ),
     (
         "maxFailedIndexes",
         Refuse,
         "an array continues when some of its jobs fail; remove this key, and cancel the array yourself",
     ),
-    ("successPolicy", Refuse, "it is supported only if all pods of one Indexed Job run at once; remove this key"),
+    (
+        "successPolicy",
+        Refuse,
+        "it is supported only if all pods of one Indexed Job run at once; remove this key",
+    ),
 ];
 
 /// How many pods a Job has.
@@ -83,7 +91,8 @@ pub(super) fn label(role: &mut Role, job: &str, indexed: bool) {
 }
 
 pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Workload {
-    let mut workload = Workload { hold: suspended(spec.take("suspend"), context, said), ..Workload::default() };
+    let mut workload =
+        Workload { hold: suspended(spec.take("suspend"), context, said), ..Workload::default() };
     let pods = Pods::read(&mut spec, false, said);
     let together = pods.all == Some(pods.at_once) && (pods.indexed || pods.at_once == 1);
     if pods.indexed && pods.all.is_none() {
@@ -154,13 +163,16 @@ fn success(policy: Option<Field>, nodes: u32, said: &mut Said) -> Vec<Vec<u32>> 
             let (from, to) = part.split_once('-').unwrap_or((part, part));
             Some(from.trim().parse::<u32>().ok()?..=to.trim().parse::<u32>().ok().filter(|to| *to < nodes)?)
         };
-        let ranges: Option<Vec<_>> = listed.map_or(Some(vec![0..=nodes - 1]), |list| list.split(',').map(range).collect());
+        let ranges: Option<Vec<_>> =
+            listed.map_or(Some(vec![0..=nodes - 1]), |list| list.split(',').map(range).collect());
         let listed = |rank: &u32| ranges.iter().flatten().any(|range| range.contains(rank));
         let ranks: Vec<u32> = (0..nodes.min(NODES_MAX)).filter(listed).collect();
         match wanted {
             _ if ranks.is_empty() => said.refuse(&shown, "succeededIndexes must list indexes of this Job"),
             Some(1) => sets.extend(ranks.into_iter().map(|rank| vec![rank])),
-            Some(n) if n as usize != ranks.len() => said.refuse(&shown, "succeededCount must be 1 or all of the indexes"),
+            Some(n) if n as usize != ranks.len() => {
+                said.refuse(&shown, "succeededCount must be 1 or all of the indexes")
+            }
             _ => sets.push(ranks),
         }
     }

@@ -6,10 +6,11 @@ use super::resources::Resources;
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, Note, Refuse, Said, Table, copy, empty, flag, items, missing, passed, push, text, text_at, volumes,
+    Context, Keys, Note, Refuse, Said, Table, copy, empty, flag, items, missing, passed, push, text, text_at,
+    volumes,
 };
 use crate::brought::quantity;
-use crate::input::{Field, words};
+use crate::input::{Field, Node, Value, words};
 use crate::pod::shape::{self, GPU_VARIABLE, Shape};
 use crate::spec::limits::{DOCUMENT_BYTES_MAX, ENV_COUNT_MAX};
 use crate::spec_input::is_set_by_peer;
@@ -97,12 +98,20 @@ impl Container {
         }
         let is_sidecar = !scope.is_main && keys.text("restartPolicy", said).as_deref() == Some("Always");
         let resources = Resources::read(keys.take("resources"), said);
-        let mut out = Self { shown, name, image, is_sidecar, program: Program::default(), resources, passed: json!({}) };
+        let mut out = Self {
+            shown,
+            name,
+            image,
+            is_sidecar,
+            program: Program::default(),
+            resources,
+            passed: json!({}),
+        };
         items(keys.take("envFrom"), said).into_iter().for_each(|source| out.env_from(source, scope, said));
         items(keys.take("env"), said).into_iter().for_each(|variable| out.variable(variable, scope, said));
         for (name, value) in &scope.role.indexes {
             // Another container may have no shell to compute an index that it does not use.
-            let is_wanted = scope.is_main || value.kubelet().is_some() || format!("{:?}", out.shown.node).contains(name);
+            let is_wanted = scope.is_main || value.kubelet().is_some() || mentions(&out.shown.node, name);
             if is_wanted && out.program.get(name).is_none() {
                 out.program.set(name, value.clone());
             }
@@ -129,7 +138,10 @@ impl Container {
     fn expand(&self, text: &str) -> Word {
         let may_be_set = |name: &str| !self.passed["envFrom"].is_null() && words::env_name(name);
         let lookup = |name: &str| {
-            self.program.get(name).cloned().or_else(|| may_be_set(name).then(|| Piece::Maybe(name.to_owned()).into()))
+            self.program
+                .get(name)
+                .cloned()
+                .or_else(|| may_be_set(name).then(|| Piece::Maybe(name.to_owned()).into()))
         };
         Word::expand(text, lookup)
     }
@@ -187,7 +199,9 @@ impl Container {
         let mut keys = Keys::open_some(Some(field), said);
         let name = keys.text("name", said).unwrap_or_default();
         let value = match (keys.take("value"), keys.take("valueFrom")) {
-            (_, Some(from)) => self.known_value(&from, scope, said).unwrap_or_else(|| self.pass(&name, from, scope, said)),
+            (_, Some(from)) => {
+                self.known_value(&from, scope, said).unwrap_or_else(|| self.pass(&name, from, scope, said))
+            }
             (Some(value), None) => self.expand(&text(value, said).unwrap_or_default()),
             (None, None) => Word::default(),
         };
@@ -209,8 +223,12 @@ impl Container {
         }
         if let Some(resource) = at(["resourceFieldRef", "resource"]) {
             let own = at(["resourceFieldRef", "containerName"]).is_none_or(|name| name == self.name);
-            let divisor = at(["resourceFieldRef", "divisor"]).and_then(|text| quantity::milli(&text)).filter(|n| *n > 0);
-            return Some(Word::plain(self.resources.stated.get(&resource).filter(|_| own)?.div_ceil(divisor.unwrap_or(1_000))));
+            let divisor = at(["resourceFieldRef", "divisor"])
+                .and_then(|text| quantity::milli(&text))
+                .filter(|n| *n > 0);
+            return Some(Word::plain(
+                self.resources.stated.get(&resource).filter(|_| own)?.div_ceil(divisor.unwrap_or(1_000)),
+            ));
         }
         let (role, path) = (scope.role, at(["fieldRef", "fieldPath"])?);
         if path == "metadata.name" {
@@ -218,7 +236,10 @@ impl Container {
         }
         let key = path.strip_suffix("']")?.split_once("['")?.1;
         role.label(key).or_else(|| {
-            said.tell(from, "is empty, because neither the file nor Starling gives the pod this label or annotation");
+            said.tell(
+                from,
+                "is empty, because neither the file nor Starling gives the pod this label or annotation",
+            );
             Some(Word::default())
         })
     }
@@ -240,11 +261,21 @@ impl Container {
     }
 }
 
+fn mentions(node: &Node, name: &str) -> bool {
+    match &node.value {
+        Value::Text(text) => text.contains(name),
+        Value::List(items) => items.iter().any(|item| mentions(item, name)),
+        Value::Map(pairs) => pairs.iter().any(|(_, value)| mentions(value, name)),
+        _ => false,
+    }
+}
+
 /// Puts into `out` what a pod's or a container's `securityContext` grants. What only restricts it is the cluster's to say.
 pub(super) fn security(field: Option<Field>, of_pod: bool, out: &mut Json, said: &mut Said) {
     const ID: Shape = Shape::Id;
     let mut keys = Keys::open_some(field, said);
-    let ids = [("runAsUser", &ID), ("runAsGroup", &ID), ("fsGroup", &ID), ("supplementalGroups", &shape::IDS)];
+    let ids =
+        [("runAsUser", &ID), ("runAsGroup", &ID), ("fsGroup", &ID), ("supplementalGroups", &shape::IDS)];
     for (key, shape) in ids.into_iter().take(if of_pod { 4 } else { 2 }) {
         if let Some(field) = keys.take(key) {
             said.tell(&field, "applies only on Kubernetes clusters that allow any_user");

@@ -28,7 +28,8 @@ pub(super) fn document(mut workload: Workload, context: &Context, said: &mut Sai
         complete(pod, most_gpus, said);
     }
     // The role with the most GPUs says where the job runs.
-    let Some(lead) = pods.iter().rev().max_by_key(|pod| (pod.main.resources.gpus, pod.role.ranks().len())) else {
+    let Some(lead) = pods.iter().rev().max_by_key(|pod| (pod.main.resources.gpus, pod.role.ranks().len()))
+    else {
         return Map::new();
     };
     let mut out = json!({
@@ -49,9 +50,15 @@ pub(super) fn document(mut workload: Workload, context: &Context, said: &mut Sai
     }
     program(&pods, nodes, &mut out, said);
 
-    let mut request = PodRequest { pod: pod_spec(&pods, lead, &workload, &hosts, said), ssh: workload.ssh, ..PodRequest::default() };
-    request.success = workload.success.into_iter().filter(|set| !set.is_empty() && set.len() < nodes as usize).collect();
-    let needs_kubernetes = request.needs_kubernetes() || pods.iter().any(|pod| hosts.are_used_by(&pod.main.program));
+    let mut request = PodRequest {
+        pod: pod_spec(&pods, lead, &workload, &hosts, said),
+        ssh: workload.ssh,
+        ..PodRequest::default()
+    };
+    request.success =
+        workload.success.into_iter().filter(|set| !set.is_empty() && set.len() < nodes as usize).collect();
+    let needs_kubernetes =
+        request.needs_kubernetes() || pods.iter().any(|pod| hosts.are_used_by(&pod.main.program));
     if needs_kubernetes || (2..=HOSTS_NODES_MAX).contains(&nodes) {
         request.hosts = hosts.rules(needs_kubernetes);
     }
@@ -60,13 +67,25 @@ pub(super) fn document(mut workload: Workload, context: &Context, said: &mut Sai
         labels.insert("scheduler".into(), "kubernetes".into());
         said.tell_of("spec", lead.role.line, only_on_kubernetes(&request));
     } else if !request.hosts.is_empty() {
-        said.tell_of("spec", lead.role.line, "its pods have their DNS names only on Kubernetes; the file does not seem to use them");
+        said.tell_of(
+            "spec",
+            lead.role.line,
+            "its pods have their DNS names only on Kubernetes; the file does not seem to use them",
+        );
     }
     if !needs_kubernetes && pods.iter().any(|pod| relies_on_the_images_folder(&pod.main.program)) {
-        said.tell(&lead.main.shown, "starts in its image's working folder only on Kubernetes; set workingDir for other clusters");
+        said.tell(
+            &lead.main.shown,
+            "starts in its image's working folder only on Kubernetes; set workingDir for other clusters",
+        );
     }
-    let placement = [("regions", json!(lead.place.regions)), ("zones", json!(lead.place.zones)), ("labels", json!(labels))];
-    for (key, value) in placement.into_iter().filter(|(_, value)| *value != json!([]) && *value != json!({})) {
+    let placement = [
+        ("regions", json!(lead.place.regions)),
+        ("zones", json!(lead.place.zones)),
+        ("labels", json!(labels)),
+    ];
+    for (key, value) in placement.into_iter().filter(|(_, value)| *value != json!([]) && *value != json!({}))
+    {
         out["placement"][key] = value;
     }
     if request != PodRequest::default() {
@@ -78,15 +97,23 @@ pub(super) fn document(mut workload: Workload, context: &Context, said: &mut Sai
 fn only_on_kubernetes(request: &PodRequest) -> String {
     let required = request.accesses().into_iter().filter(|access| !access.is_optional());
     match required.map(|access| access.to_string()).collect::<Vec<_>>().join(", ") {
-        list if list.is_empty() => "runs only on Kubernetes clusters, because of what its pods have or their DNS names".into(),
+        list if list.is_empty() => {
+            "runs only on Kubernetes clusters, because of what its pods have or their DNS names".into()
+        }
         list => format!("runs only on Kubernetes clusters whose operator allows {list}"),
     }
 }
 
 /// Whether its command seems to name a file by a relative path.
 fn relies_on_the_images_folder(program: &Program) -> bool {
-    let mut words = program.command.iter().chain(&program.args).flat_map(Word::texts).flat_map(str::split_whitespace);
-    let is_relative = |word: &str| word.starts_with("./") || (!word.contains('=') && !word.starts_with('/') && (word.ends_with(".py") || word.ends_with(".sh")));
+    let mut words =
+        program.command.iter().chain(&program.args).flat_map(Word::texts).flat_map(str::split_whitespace);
+    let is_relative = |word: &str| {
+        word.starts_with("./")
+            || (!word.contains('=')
+                && !word.starts_with('/')
+                && (word.ends_with(".py") || word.ends_with(".sh")))
+    };
     program.folder.is_none() && (program.command.is_empty() || words.any(is_relative))
 }
 
@@ -116,7 +143,9 @@ fn resources(pods: &[Pod], lead: &Pod, said: &mut Said) -> Json {
             all = (add(all.0, other.cpus), add(all.1, other.memory));
         }
         let raise = |own: u64, other: u64| if own == 0 { 0 } else { own.max(other) };
-        pod.others.iter().fold(all, |all, other| (raise(all.0, other.resources.cpus), raise(all.1, other.resources.memory)))
+        pod.others.iter().fold(all, |all, other| {
+            (raise(all.0, other.resources.cpus), raise(all.1, other.resources.memory))
+        })
     };
     let most = pods.iter().map(needs).fold((0, 0), |a, b| (a.0.max(b.0), a.1.max(b.1)));
     let gpu = |pod: &Pod| pod.main.resources.gpu.as_ref().map(|(key, _)| key.clone());
@@ -127,17 +156,26 @@ fn resources(pods: &[Pod], lead: &Pod, said: &mut Said) -> Json {
     for pod in pods {
         let (main, gpus) = (&pod.main, lead.main.resources.gpus);
         if main.image != lead.main.image {
-            said.refuse(&main.shown, &format!("all nodes of a job run one image, and {} has another", lead.role.name));
+            said.refuse(
+                &main.shown,
+                &format!("all nodes of a job run one image, and {} has another", lead.role.name),
+            );
         }
         if gpu(pod).is_some() && gpu(pod) != gpu(lead) {
             said.refuse(&main.shown, "a job can use only one kind of GPU");
         }
         if needs(pod) != most || main.resources.gpus != gpus {
-            let what = format!("gets as much as the job's largest pod, with {gpus} GPUs, because all nodes of a job are alike");
+            let what = format!(
+                "gets as much as the job's largest pod, with {gpus} GPUs, because all nodes of a job are alike"
+            );
             said.tell(&main.shown, what);
         }
         if place(pod) != place(lead) {
-            said.tell_of(&pod.role.path, pod.role.line, format!("runs on the nodes that {} selects", lead.role.name));
+            said.tell_of(
+                &pod.role.path,
+                pod.role.line,
+                format!("runs on the nodes that {} selects", lead.role.name),
+            );
         }
     }
     lead.main.resources.document(most, &lead.place, said)
@@ -160,32 +198,47 @@ fn program(pods: &[Pod], nodes: u32, out: &mut Json, said: &mut Said) {
     let uses_master = programs.iter().flat_map(Program::words).any(Word::uses_master);
     let mut shared = BTreeMap::new();
     for (name, value) in programs.iter().take(1).flat_map(|program| &program.env) {
-        let is_free = !is_set_by_peer(name) && !(name == "MASTER_ADDR" && uses_master);
+        let is_free = !(is_set_by_peer(name) || (name == "MASTER_ADDR" && uses_master));
         let is_shared = programs.iter().all(|program| program.get(name) == Some(value));
-        shared.extend(value.known().filter(|_| is_free && is_shared).map(|text| (name.clone(), text.to_owned())));
+        shared.extend(
+            value.known().filter(|_| is_free && is_shared).map(|text| (name.clone(), text.to_owned())),
+        );
     }
     programs.iter_mut().for_each(|program| program.env.retain(|(name, _)| !shared.contains_key(name)));
     if !shared.is_empty() {
         out["env"] = json!(shared);
     }
 
-    let known = |words: &[Word]| words.iter().map(|word| word.known().map(str::to_owned)).collect::<Option<Vec<String>>>();
-    let plain = programs.first().filter(|one| one.env.is_empty() && one.folder.is_none() && programs.iter().all(|p| p == *one));
+    let known = |words: &[Word]| {
+        words.iter().map(|word| word.known().map(str::to_owned)).collect::<Option<Vec<String>>>()
+    };
+    let plain = programs
+        .first()
+        .filter(|one| one.env.is_empty() && one.folder.is_none() && programs.iter().all(|p| p == *one));
     match plain.and_then(|program| known(&program.command).zip(known(&program.args))) {
         Some((command, args)) if !command.is_empty() => return out["run"] = [command, args].concat().into(),
-        Some((_, args)) => return out["entry_point"] = if args.is_empty() { json!({}) } else { json!({ "args": args }) },
+        Some((_, args)) => {
+            return out["entry_point"] = if args.is_empty() { json!({}) } else { json!({ "args": args }) };
+        }
         None => {}
     }
-    let branches: Vec<_> = pods.iter().zip(&programs).map(|(pod, program)| (pod.role.ranks(), Some(program))).collect();
+    let branches: Vec<_> =
+        pods.iter().zip(&programs).map(|(pod, program)| (pod.role.ranks(), Some(program))).collect();
     let script = launcher::script(&branches, "");
     let without_command: Vec<&Pod> = pods.iter().filter(|pod| pod.main.program.command.is_empty()).collect();
     let Some(first) = without_command.first().map(|pod| &pod.main) else {
         return out["run"] = launcher::command(script).into();
     };
     if without_command.iter().any(|pod| pod.main.program.args.is_empty() != first.program.args.is_empty()) {
-        said.refuse(&first.shown, "one role replaces its image's arguments and another does not; write their commands");
+        said.refuse(
+            &first.shown,
+            "one role replaces its image's arguments and another does not; write their commands",
+        );
     }
-    said.tell(&first.shown, "has no command, so the job is accepted only if the image's registry names its entry point");
+    said.tell(
+        &first.shown,
+        "has no command, so the job is accepted only if the image's registry names its entry point",
+    );
     out["entry_point"] = json!({ "launcher": script });
     if !first.program.args.is_empty() {
         out["entry_point"]["args"] = json!([]);
@@ -203,10 +256,16 @@ fn pod_spec(pods: &[Pod], lead: &Pod, workload: &Workload, hosts: &Hosts, said: 
         unite(&mut spec, &pod.passed, &pod.main.shown, said);
         unite(&mut main, &pod.main.passed, &pod.main.shown, said);
         if !pod.main.resources.extended.is_empty() {
-            unite(&mut main, &json!({ "resources": { "limits": pod.main.resources.extended } }), &pod.main.shown, said);
+            unite(
+                &mut main,
+                &json!({ "resources": { "limits": pod.main.resources.extended } }),
+                &pod.main.shown,
+                said,
+            );
         }
         if (&pod.passed, &pod.main.passed) != (&lead.passed, &lead.main.passed) {
-            let what = "every pod of the job gets the volumes, secrets, hooks and privileges of all of its roles";
+            let what =
+                "every pod of the job gets the volumes, secrets, hooks and privileges of all of its roles";
             said.tell_of(&pod.role.path, pod.role.line, what);
         }
     }
@@ -223,7 +282,8 @@ fn pod_spec(pods: &[Pod], lead: &Pod, workload: &Workload, hosts: &Hosts, said: 
     }
     let terms = lead.place.node_terms();
     if !terms.is_empty() {
-        spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"] = terms.into();
+        spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"] =
+            terms.into();
     }
     if spec == json!({}) { Json::Null } else { spec }
 }
@@ -231,7 +291,10 @@ fn pod_spec(pods: &[Pod], lead: &Pod, workload: &Workload, hosts: &Hosts, said: 
 /// Adds one role's fields to those of the roles before it, and refuses what contradicts them.
 pub(super) fn unite(all: &mut Json, own: &Json, shown: &Field, said: &mut Said) {
     if let Err(what) = merge(all, own, "") {
-        said.refuse(shown, &format!("its {what} differs from that of another role, and all pods of a job are alike"));
+        said.refuse(
+            shown,
+            &format!("its {what} differs from that of another role, and all pods of a job are alike"),
+        );
     }
 }
 

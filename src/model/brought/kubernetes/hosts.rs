@@ -28,12 +28,18 @@ impl Hosts {
                 signs.extend(role.subdomain.iter().map(|subdomain| format!(".{subdomain}")));
                 short.extend(role.subdomain.as_ref().map(|_| rule(vec![host.clone()])));
             }
-            for (service, selector) in context.objects.services.iter().filter(|(_, selector)| !selector.is_empty()) {
-                let label = |key: &String| role.labels.iter().find(|(name, _)| name == key).map(|(_, value)| value);
+            for (service, selector) in
+                context.objects.services.iter().filter(|(_, selector)| !selector.is_empty())
+            {
+                let label =
+                    |key: &String| role.labels.iter().find(|(name, _)| name == key).map(|(_, value)| value);
                 let of_first = |value: &String| value.replace("{group}", "0").replace("{index}", "0");
                 if selector.iter().all(|(key, wanted)| label(key) == Some(wanted)) {
                     names.push(service.clone());
-                } else if selector.iter().all(|(key, wanted)| label(key).map(of_first).as_ref() == Some(wanted)) {
+                } else if selector
+                    .iter()
+                    .all(|(key, wanted)| label(key).map(of_first).as_ref() == Some(wanted))
+                {
                     rules.push(HostNames { groups: 1, size: 1, ..rule(vec![service.clone()]) });
                 } else {
                     continue;
@@ -51,7 +57,8 @@ impl Hosts {
         for rule in rules.iter_mut().filter(|_| qualified) {
             let forms = |name: &String| {
                 let suffixes = ["", ".svc", ".svc.cluster.local"];
-                [self.namespace.as_str(), "{namespace}"].map(|space| suffixes.map(|end| format!("{name}.{space}{end}")))
+                [self.namespace.as_str(), "{namespace}"]
+                    .map(|space| suffixes.map(|end| format!("{name}.{space}{end}")))
             };
             let longer: Vec<String> = rule.names.iter().flat_map(forms).flatten().collect();
             rule.names.extend(longer);
@@ -73,13 +80,19 @@ impl Hosts {
         let rules = self.rules(true);
         let names: Vec<String> = rules.iter().flat_map(|rule| rule.of(0)).collect();
         for (name, value) in &mut pod.main.program.env {
-            let Some(text) = value.known().filter(|_| name.contains("ADDR") || name.contains("ENDPOINT")) else { continue };
+            let Some(text) = value.known().filter(|_| name.contains("ADDR") || name.contains("ENDPOINT"))
+            else {
+                continue;
+            };
             let (host, port) = text.split_at(text.find(':').unwrap_or(text.len()));
             let is_first = names.iter().any(|name| name == host);
             let names_rank = |rank: u32| rules.iter().flat_map(|rule| rule.of(rank)).any(|name| name == host);
             let is_unknown = name == "MASTER_ADDR" && nodes > 1 && !(0..nodes).any(names_rank);
             if is_unknown {
-                let why = format!("MASTER_ADDR is {}, which names no pod of this job; it becomes the address of rank 0", crate::input::show(host));
+                let why = format!(
+                    "MASTER_ADDR is {}, which names no pod of this job; it becomes the address of rank 0",
+                    crate::input::show(host)
+                );
                 said.tell(&pod.main.shown, why);
             }
             if is_first || is_unknown {

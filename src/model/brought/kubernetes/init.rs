@@ -39,7 +39,8 @@ fn merged(first: &Container, pods: &[Pod], hosts: &Hosts, said: &mut Said) -> Op
         }
         return None;
     }
-    let each: Vec<Option<&Container>> = pods.iter().map(|pod| pod.others.iter().find(|c| c.name == first.name)).collect();
+    let each: Vec<Option<&Container>> =
+        pods.iter().map(|pod| pod.others.iter().find(|c| c.name == first.name)).collect();
     let mut out = json!({ "name": first.name });
     if first.is_sidecar {
         out["restartPolicy"] = "Always".into();
@@ -52,14 +53,22 @@ fn merged(first: &Container, pods: &[Pod], hosts: &Hosts, said: &mut Said) -> Op
         unite(&mut out, &container.passed, &container.shown, said);
     }
     let programs: Vec<Option<Program>> = each.iter().map(|c| c.map(|c| own_variables(&c.program))).collect();
-    let same = programs.first().and_then(Option::as_ref).filter(|one| programs.iter().all(|p| p.as_ref() == Some(one)));
+    let same = programs
+        .first()
+        .and_then(Option::as_ref)
+        .filter(|one| programs.iter().all(|p| p.as_ref() == Some(one)));
     if same.and_then(|program| without_shell(program, &mut out)).is_some() {
         return Some(out);
     }
-    if first.program.command.is_empty() || programs.iter().flatten().any(|program| program.command.is_empty()) {
-        said.refuse(&first.shown, "it differs between the job's pods, which takes a command; write the image's own here");
+    if first.program.command.is_empty() || programs.iter().flatten().any(|program| program.command.is_empty())
+    {
+        said.refuse(
+            &first.shown,
+            "it differs between the job's pods, which takes a command; write the image's own here",
+        );
     }
-    let branches: Vec<_> = pods.iter().zip(&programs).map(|(pod, program)| (pod.role.ranks(), program.as_ref())).collect();
+    let branches: Vec<_> =
+        pods.iter().zip(&programs).map(|(pod, program)| (pod.role.ranks(), program.as_ref())).collect();
     let idle = if first.is_sidecar { "exec sleep 2147483647" } else { "exit 0" };
     out["command"] = launcher::command(launcher::script(&branches, idle).replace('$', "$$")).into();
     Some(out)
@@ -79,7 +88,9 @@ fn without_shell(program: &Program, out: &mut Json) -> Option<()> {
     let variable = |(name, value): &(String, Word)| Some(json!({ "name": name, "value": value.kubelet()? }));
     let env: Vec<Json> = program.env.iter().map(variable).collect::<Option<_>>()?;
     env.into_iter().for_each(|variable| push(&mut out["env"], variable));
-    for (key, words) in [("command", command), ("args", args)].into_iter().filter(|(_, words)| !words.is_empty()) {
+    for (key, words) in
+        [("command", command), ("args", args)].into_iter().filter(|(_, words)| !words.is_empty())
+    {
         out[key] = words.into();
     }
     if let Some(folder) = &program.folder {

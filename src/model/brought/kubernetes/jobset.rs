@@ -4,8 +4,8 @@ use super::batch::{self, Pods};
 use super::role::Role;
 use super::word::Piece;
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, Workload, copy, count, flag, items, missing, seconds, suspended,
-    text, text_at,
+    Context, Keys, META, Note, Refuse, Said, Table, Workload, copy, count, flag, items, missing, seconds,
+    suspended, text, text_at,
 };
 use crate::input::Field;
 use crate::spec::limits::RETRIES_MAX;
@@ -33,7 +33,8 @@ struct Replicated {
 }
 
 pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Workload {
-    let mut workload = Workload { hold: suspended(spec.take("suspend"), context, said), ..Workload::default() };
+    let mut workload =
+        Workload { hold: suspended(spec.take("suspend"), context, said), ..Workload::default() };
     let mut network = Keys::open_some(spec.take("network"), said);
     let subdomain = network.text("subdomain", said).unwrap_or_else(|| context.name.clone());
     let has_names = network.take("enableDNSHostnames").is_none_or(|field| flag(Some(field), said));
@@ -89,7 +90,7 @@ fn replicated(field: Field, said: &mut Said) -> Replicated {
     for dependency in items(keys.take("dependsOn"), said) {
         match text_at(&dependency.node, &["status"]).as_deref() {
             Some("Ready") => said.note(&dependency, TOGETHER),
-            _ => said.refuse(&dependency, "all pods start together; submit each stage as a job of its own, with --after"),
+            _ => said.refuse(&dependency, "all pods start together; submit each stage as a job of its own"),
         }
     }
     let mut template = Keys::open_some(keys.take("template"), said);
@@ -134,7 +135,9 @@ pub(super) fn restarts(policy: Option<Field>, backoff: u32, said: &mut Said) -> 
 
 fn success(policy: Option<Field>, workload: &Workload, said: &mut Said) -> Vec<Vec<u32>> {
     let mut policy = Keys::open_some(policy, said);
-    let any = policy.take("operator").and_then(|field| field.word(&mut said.wrong, &[("All", false), ("Any", true)]));
+    let any = policy
+        .take("operator")
+        .and_then(|field| field.word(&mut said.wrong, &[("All", false), ("Any", true)]));
     let mut targets = Vec::new();
     for field in items(policy.take("targetReplicatedJobs"), said) {
         let name = text(copy(&field), said).unwrap_or_default();

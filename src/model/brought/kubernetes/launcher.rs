@@ -47,7 +47,8 @@ fn body(program: &Program) -> Vec<String> {
     // Every value is expanded before any variable changes, because Kubernetes has resolved their order already.
     lines.push(format!("set --{entry_point} {}", words.join(" ")).trim_end().to_owned());
     if !program.env.is_empty() {
-        let pairs: Vec<String> = program.env.iter().map(|(name, value)| format!("{name}={}", value.shell())).collect();
+        let pairs: Vec<String> =
+            program.env.iter().map(|(name, value)| format!("{name}={}", value.shell())).collect();
         lines.push(format!("export {}", pairs.join(" ")));
     }
     lines.push("exec \"$@\"".into());

@@ -43,7 +43,11 @@ const TOP: &Table = &[("status", Note, "it is what a cluster wrote about an earl
 const META: &Table = &[
     ("name", Note, "Starling names pods by job id and attempt number"),
     ("generateName", Note, "Starling names pods by job id and attempt number"),
-    ("namespace", Note, "each cluster's peer chooses the namespace; to charge a team, pass --tenant"),
+    (
+        "namespace",
+        Note,
+        "each cluster's peer chooses the namespace; to charge a team, set `tenant` in a job file",
+    ),
     ("labels", Note, "jobs have no labels here"),
     ("annotations", Note, "jobs have no annotations here; an operator can add them with a pod template"),
     ("finalizers", Note, "nothing of the cluster holds a job here"),

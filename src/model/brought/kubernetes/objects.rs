@@ -18,22 +18,37 @@ pub(super) struct Objects {
 
 /// Replaces each `List` by its items.
 pub(super) fn unlisted(documents: Vec<Node>) -> Vec<Node> {
-    let is_list = |node: &Node| scalar(node, "kind").is_some_and(|kind| kind.ends_with("List")) && child(node, "items").is_some();
-    let open = |node: Node| if is_list(&node) { unlisted(list_at(&node, &["items"]).to_vec()) } else { vec![node] };
+    let is_list = |node: &Node| {
+        scalar(node, "kind").is_some_and(|kind| kind.ends_with("List")) && child(node, "items").is_some()
+    };
+    let open =
+        |node: Node| if is_list(&node) { unlisted(list_at(&node, &["items"]).to_vec()) } else { vec![node] };
     documents.into_iter().flat_map(open).collect()
 }
 
 /// Whether a controller would start pods for this object.
 pub(super) fn runs_pods(node: &Node) -> bool {
     let kind = scalar(node, "kind").unwrap_or_default();
-    let kinds = ["Pod", "Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "JobSet", "LeaderWorkerSet", "RayCluster", "Workflow"];
+    let kinds = [
+        "Pod",
+        "Deployment",
+        "StatefulSet",
+        "DaemonSet",
+        "ReplicaSet",
+        "JobSet",
+        "LeaderWorkerSet",
+        "RayCluster",
+        "Workflow",
+    ];
     kinds.contains(&kind) || kind.ends_with("Job")
 }
 
 /// Whether it leads each port to the same port of a pod, as a host name does.
 fn keeps_ports(service: &Node) -> bool {
-    let same = |port: &Node| text_at(port, &["targetPort"]).is_none_or(|to| Some(to) == text_at(port, &["port"]));
-    text_at(service, &["spec", "clusterIP"]).as_deref() == Some("None") || list_at(service, &["spec", "ports"]).iter().all(same)
+    let same =
+        |port: &Node| text_at(port, &["targetPort"]).is_none_or(|to| Some(to) == text_at(port, &["port"]));
+    text_at(service, &["spec", "clusterIP"]).as_deref() == Some("None")
+        || list_at(service, &["spec", "ports"]).iter().all(same)
 }
 
 impl Objects {
@@ -42,9 +57,14 @@ impl Objects {
         for node in all {
             let kind = scalar(&node, "kind").unwrap_or_default();
             let name = text_at(&node, &["metadata", "name"]).unwrap_or_default();
-            let about = |want: &str| Mistake { value: Some(show(format!("{kind} {name}").trim())), ..missing("", node.line, want) };
+            let about = |want: &str| Mistake {
+                value: Some(show(format!("{kind} {name}").trim())),
+                ..missing("", node.line, want)
+            };
             if kind.is_empty() || runs_pods(&node) {
-                said.add(about("cannot be imported, because a file becomes one job; submit or create it separately"));
+                said.add(about(
+                    "cannot be imported, because a file becomes one job; submit or create it separately",
+                ));
                 continue;
             }
             let fate = match kind {

@@ -41,8 +41,15 @@ const PRODUCT: &[&str] = &[
     "accelerator",
 ];
 /// Parts of the labels that Kubernetes, clouds and device plugins put on nodes.
-const NODE_LABELS: &[&str] =
-    &["kubernetes.io/", "google.com/", "amazonaws.com/", "azure.com/", "karpenter.", "nvidia.com/", "amd.com/"];
+const NODE_LABELS: &[&str] = &[
+    "kubernetes.io/",
+    "google.com/",
+    "amazonaws.com/",
+    "azure.com/",
+    "karpenter.",
+    "nvidia.com/",
+    "amd.com/",
+];
 const REGION: &[&str] = &["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"];
 const ZONE: &[&str] = &["topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone"];
 
@@ -57,7 +64,10 @@ pub(super) fn selector(field: Option<Field>, place: &mut Place, said: &mut Said)
 /// `nodeName`.
 pub(super) fn node_name(field: Option<Field>, place: &mut Place, said: &mut Said) {
     if let Some(name) = field.and_then(|field| text(field, said)) {
-        push(&mut place.node["matchFields"], json!({ "key": "metadata.name", "operator": "In", "values": [name] }));
+        push(
+            &mut place.node["matchFields"],
+            json!({ "key": "metadata.name", "operator": "In", "values": [name] }),
+        );
     }
 }
 
@@ -75,7 +85,8 @@ pub(super) fn affinity(field: Option<Field>, place: &mut Place, said: &mut Said)
     required.leave(said, &[]);
     let is_listed = |rule: &Node| text_at(rule, &["operator"]).as_deref() == Some("In");
     let is_simple = |term: &Field| {
-        child(&term.node, "matchFields").is_none() && list_at(&term.node, &["matchExpressions"]).iter().all(is_listed)
+        child(&term.node, "matchFields").is_none()
+            && list_at(&term.node, &["matchExpressions"]).iter().all(is_listed)
     };
     if terms.len() > 1 || !terms.iter().all(is_simple) {
         place.terms = terms.into_iter().map(|term| passed(term, &shape::NODE_TERM, said)).collect();
@@ -85,7 +96,8 @@ pub(super) fn affinity(field: Option<Field>, place: &mut Place, said: &mut Said)
         let mut term = Keys::open_some(Some(term), said);
         for rule in items(term.take("matchExpressions"), said) {
             let mut rule = Keys::open_some(Some(rule), said);
-            let (key, values) = (rule.text("key", said).unwrap_or_default(), items(rule.take("values"), said));
+            let (key, values) =
+                (rule.text("key", said).unwrap_or_default(), items(rule.take("values"), said));
             rule.pull("operator");
             rule.leave(said, &[]);
             one(&key, values, place, said);
@@ -175,7 +187,10 @@ fn one(key: &str, values: Vec<Field>, place: &mut Place, said: &mut Said) {
         }
         _ if values.len() > 1 || NODE_LABELS.iter().any(|part| key.contains(part)) => {
             let values: Vec<String> = values.into_iter().filter_map(|field| text(field, said)).collect();
-            push(&mut place.node["matchExpressions"], json!({ "key": key, "operator": "In", "values": values }));
+            push(
+                &mut place.node["matchExpressions"],
+                json!({ "key": key, "operator": "In", "values": values }),
+            );
         }
         _ => {
             said.tell(

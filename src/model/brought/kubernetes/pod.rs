@@ -6,16 +6,20 @@ use super::container::{self, Container, Scope};
 use super::place::{self, Place};
 use super::role::Role;
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, copy, flag, items, missing, passed, push, seconds, text_at, texts_at,
-    volumes,
+    Context, Keys, META, Note, Refuse, Said, Table, copy, flag, items, missing, passed, push, seconds,
+    text_at, texts_at, volumes,
 };
 use crate::pod::{list, shape};
 
 const LEFT: &Table = &[
-    ("automountServiceAccountToken", Note, "a pod gets a token if it names a service account, or its cluster gives it one"),
+    (
+        "automountServiceAccountToken",
+        Note,
+        "a pod gets a token if it names a service account, or its cluster gives it one",
+    ),
     ("tolerations", Note, "each cluster's configuration decides which nodes run jobs"),
-    ("priorityClassName", Note, "it is that cluster's: pass --priority"),
-    ("priority", Note, "it is that cluster's: pass --priority"),
+    ("priorityClassName", Note, "it is that cluster's: give priority: in a job file"),
+    ("priority", Note, "it is that cluster's: give priority: in a job file"),
     ("preemptionPolicy", Note, "it is that cluster's: give preemptible: in a job file"),
     ("schedulerName", Note, "Starling and the cluster's peer schedule it"),
     ("terminationGracePeriodSeconds", Note, "how long it has after the notice is the cluster's setting"),
@@ -68,12 +72,14 @@ impl Pod {
             said.add(missing(&key, spec.line.or(role.line), "is missing: what runs"));
             return None;
         }
-        let named = containers.iter().position(|field| text_at(&field.node, &["name"]).as_deref() == role.main);
+        let named =
+            containers.iter().position(|field| text_at(&field.node, &["name"]).as_deref() == role.main);
         let main = containers.remove(named.filter(|_| role.main.is_some()).unwrap_or(0));
         let mut main = Container::read(main, &Scope { role: &role, context, is_main: true }, said);
         let scope = Scope { role: &role, context, is_main: false };
         let init = items(spec.take("initContainers"), said);
-        let mut others: Vec<Container> = init.into_iter().map(|field| Container::read(field, &scope, said)).collect();
+        let mut others: Vec<Container> =
+            init.into_iter().map(|field| Container::read(field, &scope, said)).collect();
         for field in containers {
             let what = format!(
                 "becomes a sidecar: it starts before the container {}, is restarted if it exits, and is stopped when that one ends",
@@ -95,7 +101,8 @@ impl Pod {
         }
         let mut passed = grants(&mut spec, said);
         let declared = items(spec.take("volumes"), said);
-        let all: Vec<Json> = declared.iter().map(|field| volumes::volume(copy(field), context, said)).collect();
+        let all: Vec<Json> =
+            declared.iter().map(|field| volumes::volume(copy(field), context, said)).collect();
         spec.leave(said, LEFT);
 
         let shm_size = volumes::take_shared_memory(&mut main.passed, &all);
@@ -103,14 +110,22 @@ impl Pod {
         for container in others.iter().chain([&main]) {
             for mount in list(&container.passed["volumeMounts"]) {
                 if all.iter().all(|volume| volume["name"] != mount["name"]) {
-                    said.refuse(&container.shown, &format!("volumeMounts names {}, which is no volume of the pod", mount["name"]));
+                    said.refuse(
+                        &container.shown,
+                        &format!("volumeMounts names {}, which is no volume of the pod", mount["name"]),
+                    );
                 }
                 mounted.push(&mount["name"]);
             }
         }
-        for (volume, field) in all.into_iter().zip(&declared).filter(|(volume, _)| mounted.contains(&&volume["name"])) {
+        for (volume, field) in
+            all.into_iter().zip(&declared).filter(|(volume, _)| mounted.contains(&&volume["name"]))
+        {
             if others.is_empty() && !volume["emptyDir"].is_null() {
-                said.tell(field, "is a volume on Kubernetes; on other clusters, the container's own file system is used");
+                said.tell(
+                    field,
+                    "is a volume on Kubernetes; on other clusters, the container's own file system is used",
+                );
             }
             push(&mut passed["volumes"], volume);
         }
@@ -141,8 +156,14 @@ fn grants(spec: &mut Keys, said: &mut Said) -> Json {
         }
     }
     for field in items(spec.take("imagePullSecrets"), said) {
-        said.tell(&field, "is used only on Kubernetes clusters that allow it; others pull with their own credentials");
-        push(&mut out["imagePullSecrets"], json!({ "name": text_at(&field.node, &["name"]).unwrap_or_default() }));
+        said.tell(
+            &field,
+            "is used only on Kubernetes clusters that allow it; others pull with their own credentials",
+        );
+        push(
+            &mut out["imagePullSecrets"],
+            json!({ "name": text_at(&field.node, &["name"]).unwrap_or_default() }),
+        );
     }
     for key in ["hostNetwork", "hostIPC", "hostPID"] {
         let Some(field) = spec.take(key).filter(|field| flag(Some(copy(field)), said)) else { continue };

@@ -4,7 +4,8 @@ use super::batch::{self, BACKOFF_DEFAULT};
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, Note, Said, Table, Workload, copy, count, flag, items, list_at, missing, seconds, suspended, text_at,
+    Context, Keys, Note, Said, Table, Workload, copy, count, flag, items, list_at, missing, seconds,
+    suspended, text_at,
 };
 use crate::input::Field;
 
@@ -22,14 +23,15 @@ const ELASTIC: &Table = &[("metrics", Note, "the number of nodes does not change
 
 pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Workload {
     let mut policy = Keys::open_some(spec.take("runPolicy"), said);
-    let [suspend, backoff, deadline] =
-        ["suspend", "backoffLimit", "activeDeadlineSeconds"].map(|key| policy.take(key).or_else(|| spec.take(key)));
+    let [suspend, backoff, deadline] = ["suspend", "backoffLimit", "activeDeadlineSeconds"]
+        .map(|key| policy.take(key).or_else(|| spec.take(key)));
     policy.leave(said, RUN_POLICY);
     let mut workload = Workload { hold: suspended(suspend, context, said), ..Workload::default() };
     let mut replicas = Keys::open_some(spec.take("pytorchReplicaSpecs"), said);
     let mut restarts = false;
     for kind in ["master", "worker"] {
-        let key = replicas.entries.iter().map(|(key, _)| key.clone()).find(|key| key.eq_ignore_ascii_case(kind));
+        let key =
+            replicas.entries.iter().map(|(key, _)| key.clone()).find(|key| key.eq_ignore_ascii_case(kind));
         let Some(field) = key.and_then(|key| replicas.take(&key)) else { continue };
         let mut keys = Keys::open_some(Some(field), said);
         let size = count(keys.take("replicas"), said).unwrap_or(1);
@@ -37,7 +39,10 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
             said.add(missing(&keys.path, keys.line, "must have one replica"));
         }
         let policies = [("Never", false), ("OnFailure", true), ("ExitCode", true), ("Always", true)];
-        restarts |= keys.take("restartPolicy").and_then(|field| field.word(&mut said.wrong, &policies)).unwrap_or(true);
+        restarts |= keys
+            .take("restartPolicy")
+            .and_then(|field| field.word(&mut said.wrong, &policies))
+            .unwrap_or(true);
         let template = keys.take("template");
         workload.add(role(Role::new(kind, &keys, template, size), &context.name), said);
         keys.leave(said, &[]);
@@ -51,7 +56,9 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
         _ if !restarts => 0,
         Some(retries) => retries,
         None => {
-            let text = format!("is not given: it is tried again {BACKOFF_DEFAULT} times, where Kubeflow has no limit");
+            let text = format!(
+                "is not given: it is tried again {BACKOFF_DEFAULT} times, where Kubeflow has no limit"
+            );
             said.tell_of("spec.runPolicy.backoffLimit", spec.line, text);
             BACKOFF_DEFAULT
         }
@@ -78,7 +85,8 @@ fn role(mut role: Role, job: &str) -> Role {
 
 /// The port that the template names `pytorchjob-port`.
 fn port(role: &Role) -> String {
-    let containers = role.template.iter().flat_map(|template| list_at(&template.node, &["spec", "containers"]));
+    let containers =
+        role.template.iter().flat_map(|template| list_at(&template.node, &["spec", "containers"]));
     let mut ports = containers.flat_map(|container| list_at(container, &["ports"]));
     let named = ports.find(|port| text_at(port, &["name"]).as_deref() == Some("pytorchjob-port"));
     named.and_then(|port| text_at(port, &["containerPort"])).unwrap_or_else(|| PORT_DEFAULT.into())
@@ -102,7 +110,9 @@ fn variables(workload: &mut Workload, processes: Option<String>, elastic: Option
     for role in &mut workload.roles {
         shared.iter().for_each(|(name, value)| role.set(name, value.clone()));
         if master.is_some() {
-            ["RANK", "PET_NODE_RANK"].into_iter().for_each(|name| role.set(name, Word::variable(super::role::RANK)));
+            ["RANK", "PET_NODE_RANK"]
+                .into_iter()
+                .for_each(|name| role.set(name, Word::variable(super::role::RANK)));
         }
     }
 }
@@ -117,8 +127,14 @@ fn elastic_variables(policy: Field, workload: &Workload, said: &mut Said) -> Vec
     let (least, most) = (count(keys.take("minReplicas"), said), count(keys.take("maxReplicas"), said));
     let (least, most) = (least.or(most).unwrap_or(workers.size), most.or(least).unwrap_or(workers.size));
     match least > nodes {
-        true => said.refuse(&shown, &format!("it would wait for {least} nodes, and the job has {nodes}; raise replicas")),
-        false => said.tell(&shown, format!("the job keeps its {nodes} nodes, and restarts as a whole if one of them fails")),
+        true => said.refuse(
+            &shown,
+            &format!("it would wait for {least} nodes, and the job has {nodes}; raise replicas"),
+        ),
+        false => said.tell(
+            &shown,
+            format!("the job keeps its {nodes} nodes, and restarts as a whole if one of them fails"),
+        ),
     }
     let host = match keys.text("rdzvHost", said) {
         Some(host) => Word::plain(host),
@@ -131,10 +147,15 @@ fn elastic_variables(policy: Field, workload: &Workload, said: &mut Said) -> Vec
         ("PET_RDZV_BACKEND", Word::plain(keys.text("rdzvBackend", said).as_deref().unwrap_or("c10d"))),
         ("PET_NNODES", Word::plain(format!("{least}:{most}"))),
     ];
-    for (key, name) in [("maxRestarts", "PET_MAX_RESTARTS"), ("nProcPerNode", "PET_NPROC_PER_NODE"), ("rdzvId", "PET_RDZV_ID")] {
+    for (key, name) in [
+        ("maxRestarts", "PET_MAX_RESTARTS"),
+        ("nProcPerNode", "PET_NPROC_PER_NODE"),
+        ("rdzvId", "PET_RDZV_ID"),
+    ] {
         out.extend(keys.text(key, said).map(|value| (name, Word::plain(value))));
     }
-    let setting = |pair: &Field| ["key", "value"].map(|key| text_at(&pair.node, &[key]).unwrap_or_default()).join("=");
+    let setting =
+        |pair: &Field| ["key", "value"].map(|key| text_at(&pair.node, &[key]).unwrap_or_default()).join("=");
     let settings: Vec<String> = items(keys.take("rdzvConf"), said).iter().map(setting).collect();
     out.extend((!settings.is_empty()).then(|| ("PET_RDZV_CONF", Word::plain(settings.join(",")))));
     out.extend(flag(keys.take("standalone"), said).then(|| ("PET_STANDALONE", Word::default())));

@@ -44,7 +44,10 @@ fn models(key: &str) -> Option<Vec<&'static str>> {
 
 /// Whether a Kubernetes peer counts this resource as GPUs, so that a job cannot ask for it directly.
 fn is_other_gpu(key: &str) -> bool {
-    key.ends_with("/gpu") || ["nvidia.com/mig-", "nvidia.com/gpu.", "huawei.com/Ascend"].iter().any(|start| key.starts_with(start))
+    key.ends_with("/gpu")
+        || ["nvidia.com/mig-", "nvidia.com/gpu.", "huawei.com/Ascend"]
+            .iter()
+            .any(|start| key.starts_with(start))
 }
 
 impl Resources {
@@ -52,7 +55,9 @@ impl Resources {
         let mut keys = Keys::open_some(field, said);
         let mut wanted: BTreeMap<String, [Option<Field>; 2]> = BTreeMap::new();
         for (at, side) in ["requests", "limits"].into_iter().enumerate() {
-            for (key, field) in keys.take(side).and_then(|f| f.pairs(&mut said.wrong, KEYS_MAX)).unwrap_or_default() {
+            for (key, field) in
+                keys.take(side).and_then(|f| f.pairs(&mut said.wrong, KEYS_MAX)).unwrap_or_default()
+            {
                 wanted.entry(key).or_default()[at] = Some(field);
             }
         }
@@ -67,7 +72,9 @@ impl Resources {
                 }
                 milli
             });
-            let (Some(shown), Some(most)) = (fields.into_iter().flatten().last(), limit.or(request)) else { continue };
+            let (Some(shown), Some(most)) = (fields.into_iter().flatten().last(), limit.or(request)) else {
+                continue;
+            };
             let least = request.unwrap_or(most);
             out.stated.insert(format!("requests.{key}"), least);
             out.stated.extend(limit.map(|limit| (format!("limits.{key}"), limit)));
@@ -87,7 +94,10 @@ impl Resources {
             }
             "memory" => {
                 if least != most {
-                    said.tell(&shown, "is what it gets: a job that may use more than it asks for would be ended for it");
+                    said.tell(
+                        &shown,
+                        "is what it gets: a job that may use more than it asks for would be ended for it",
+                    );
                 }
                 self.memory = whole;
             }
@@ -102,7 +112,10 @@ impl Resources {
             _ if !is_other_gpu(&key) && (key.contains('/') || key.starts_with("hugepages-")) => {
                 self.extended.insert(key, whole.to_string().into());
             }
-            _ => said.refuse(&shown, "this resource is not supported; remove it, or name a GPU model in a job file"),
+            _ => said.refuse(
+                &shown,
+                "this resource is not supported; remove it, or name a GPU model in a job file",
+            ),
         }
     }
 
@@ -123,12 +136,17 @@ impl Resources {
             return out;
         };
         let all = models(key).unwrap_or_default();
-        let other = |model: &&String| gpu::vendor(model).is_some() && all.iter().all(|a| gpu::vendor(a) != gpu::vendor(model));
+        let other = |model: &&String| {
+            gpu::vendor(model).is_some() && all.iter().all(|a| gpu::vendor(a) != gpu::vendor(model))
+        };
         if let Some(model) = place.models.iter().find(other) {
             said.refuse(shown, &format!("{model} is of another maker"));
         }
         if place.models.is_empty() {
-            said.tell(shown, format!("no product is named: any of {} models that are known as {key} will do", all.len()));
+            said.tell(
+                shown,
+                format!("no product is named: any of {} models that are known as {key} will do", all.len()),
+            );
         }
         out["gpus"] = self.gpus.into();
         out["gpu"] = if place.models.is_empty() { json!(all) } else { json!(place.models) };

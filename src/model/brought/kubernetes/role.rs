@@ -88,7 +88,8 @@ impl Role {
 
     /// The value of a label or annotation of its pods.
     pub fn label(&self, key: &str) -> Option<Word> {
-        let computed = self.computed_labels.iter().find(|(name, _)| name == key).map(|(_, word)| word.clone());
+        let computed =
+            self.computed_labels.iter().find(|(name, _)| name == key).map(|(_, word)| word.clone());
         computed.or_else(|| self.labels.iter().find(|(name, _)| name == key).map(|(_, name)| self.word(name)))
     }
 

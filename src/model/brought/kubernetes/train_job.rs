@@ -4,8 +4,8 @@ use super::batch::{self, BACKOFF_DEFAULT};
 use super::role::Role;
 use super::word::{Piece, Word};
 use super::{
-    Context, Keys, META, Note, Refuse, Said, Table, Workload, child, copy, count, items, jobset, list_at, missing,
-    node_at, pairs, seconds, suspended, text_at,
+    Context, Keys, META, Note, Refuse, Said, Table, Workload, child, copy, count, items, jobset, list_at,
+    missing, node_at, pairs, seconds, suspended, text_at,
 };
 use crate::brought::quantity;
 use crate::input::{Field, Node, Value};
@@ -18,7 +18,8 @@ const TORCH_IMAGE: &str = "pytorch/pytorch:2.7.1-cuda12.8-cudnn9-runtime";
 /// Words in the name of a runtime that does not use torchrun's variables.
 const OTHER_LAUNCHERS: [&str; 7] = ["mpi", "deepspeed", "mlx", "torchtune", "jax", "xgboost", "flux"];
 
-const STAGE: &str = "it is a job that runs before the trainer; download in the trainer's command, or in an init container";
+const STAGE: &str =
+    "it is a job that runs before the trainer; download in the trainer's command, or in an init container";
 const LEFT: &Table = &[
     ("labels", Note, "jobs have no labels here"),
     ("annotations", Note, "jobs have no annotations here"),
@@ -40,7 +41,8 @@ struct Runtime {
 }
 
 pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Workload {
-    let mut workload = Workload { hold: suspended(spec.take("suspend"), context, said), ..Workload::default() };
+    let mut workload =
+        Workload { hold: suspended(spec.take("suspend"), context, said), ..Workload::default() };
     let Some(reference) = spec.take("runtimeRef") else {
         said.add(missing("spec.runtimeRef", spec.line, "is missing: the training runtime"));
         return workload;
@@ -55,7 +57,13 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
     for key in ["podTemplateOverrides", "podSpecOverrides"] {
         items(spec.take(key), said).into_iter().for_each(|field| runtime.apply(field, said));
     }
-    let own = [("image", "image"), ("command", "command"), ("args", "args"), ("env", "env"), ("resourcesPerNode", "resources")];
+    let own = [
+        ("image", "image"),
+        ("command", "command"),
+        ("args", "args"),
+        ("env", "env"),
+        ("resourcesPerNode", "resources"),
+    ];
     for (key, to) in own {
         let container = item_mut(&mut runtime.template, &["spec", "containers"]);
         if let Some((container, field)) = container.zip(trainer.take(key)) {
@@ -107,10 +115,19 @@ fn assumed(name: &str, reference: &Field, trainer: &Keys, said: &mut Said) -> Op
         node.value = value;
         node
     };
-    let map = |pairs: Vec<(&str, Node)>| like(Value::Map(pairs.into_iter().map(|(k, v)| (k.to_owned(), v)).collect()));
-    let container = map(vec![("name", like(Value::Text(NODE.into()))), ("image", like(Value::Text(TORCH_IMAGE.into())))]);
+    let map = |pairs: Vec<(&str, Node)>| {
+        like(Value::Map(pairs.into_iter().map(|(k, v)| (k.to_owned(), v)).collect()))
+    };
+    let container =
+        map(vec![("name", like(Value::Text(NODE.into()))), ("image", like(Value::Text(TORCH_IMAGE.into())))]);
     let template = map(vec![("spec", map(vec![("containers", like(Value::List(vec![container])))]))]);
-    Some(Runtime { job: NODE.into(), template, nodes: 1, torch: Some("auto".into()), retries: BACKOFF_DEFAULT })
+    Some(Runtime {
+        job: NODE.into(),
+        template,
+        nodes: 1,
+        torch: Some("auto".into()),
+        retries: BACKOFF_DEFAULT,
+    })
 }
 
 /// A runtime that the file defines.
@@ -134,12 +151,17 @@ fn defined(runtime: &Node, said: &mut Said) -> Option<Runtime> {
     let mut set = Keys::open_some(template.take("spec"), said);
     template.leave(said, &[]);
     let Ok([job]) = <[Field; 1]>::try_from(items(set.take("replicatedJobs"), said)) else {
-        said.add(missing("spec.template.spec.replicatedJobs", runtime.line, "must have exactly one job, the trainer"));
+        said.add(missing(
+            "spec.template.spec.replicatedJobs",
+            runtime.line,
+            "must have exactly one job, the trainer",
+        ));
         return None;
     };
     let name = text_at(&job.node, &["name"]).unwrap_or_default();
     let job_spec = node_at(&job.node, &["template", "spec"]).unwrap_or(&job.node).clone();
-    let mut job = Keys::open_some(Some(Field { path: format!("{}.template.spec", job.path), node: job_spec }), said);
+    let mut job =
+        Keys::open_some(Some(Field { path: format!("{}.template.spec", job.path), node: job_spec }), said);
     // The number of nodes replaces these.
     for key in ["parallelism", "completions", "completionMode"] {
         job.pull(key);
@@ -176,11 +198,18 @@ impl Runtime {
     /// Without GPUs, `auto` means one process for each CPU of the pod, and not of its node.
     fn processes(&self, wanted: String) -> String {
         let container = list_at(&self.template, &["spec", "containers"]).first();
-        let stated = |key: &str| container.and_then(|container| node_at(container, &["resources", key])).map(pairs);
+        let stated =
+            |key: &str| container.and_then(|container| node_at(container, &["resources", key])).map(pairs);
         let all = || ["limits", "requests"].into_iter().filter_map(stated).flatten();
-        let has_gpu = all().any(|(name, n)| name.contains("gpu") && super::spelling(n).as_deref() != Some("0"));
-        let cpus = all().find(|(name, _)| name == "cpu").and_then(|(_, n)| quantity::whole(&super::spelling(n)?));
-        if wanted == "cpu" || (wanted == "auto" && !has_gpu) { cpus.unwrap_or(1).max(1).to_string() } else { wanted }
+        let has_gpu =
+            all().any(|(name, n)| name.contains("gpu") && super::spelling(n).as_deref() != Some("0"));
+        let cpus =
+            all().find(|(name, _)| name == "cpu").and_then(|(_, n)| quantity::whole(&super::spelling(n)?));
+        if wanted == "cpu" || (wanted == "auto" && !has_gpu) {
+            cpus.unwrap_or(1).max(1).to_string()
+        } else {
+            wanted
+        }
     }
 }
 
@@ -191,7 +220,9 @@ fn child_mut<'a>(node: &'a mut Node, key: &str) -> Option<&'a mut Node> {
 
 /// The first item of the list at a path.
 fn item_mut<'a>(node: &'a mut Node, path: &[&str]) -> Option<&'a mut Node> {
-    let Value::List(items) = &mut path.iter().try_fold(node, |node, key| child_mut(node, key))?.value else { return None };
+    let Value::List(items) = &mut path.iter().try_fold(node, |node, key| child_mut(node, key))?.value else {
+        return None;
+    };
     items.first_mut()
 }
 
@@ -201,7 +232,9 @@ fn overlay_key(base: &mut Node, key: &str, over: Node) {
     let Some((_, old)) = fields.iter_mut().find(|(name, _)| name == key) else {
         return fields.push((key.to_owned(), over));
     };
-    let overlay = |old: &mut Node, new: &Node| pairs(new).iter().for_each(|(key, node)| overlay_key(old, key, node.clone()));
+    let overlay = |old: &mut Node, new: &Node| {
+        pairs(new).iter().for_each(|(key, node)| overlay_key(old, key, node.clone()))
+    };
     match (&mut old.value, &over.value) {
         (Value::Map(_), Value::Map(_)) if key != "resources" => overlay(old, &over),
         (Value::List(list), Value::List(more)) if more.iter().all(|item| child(item, "name").is_some()) => {

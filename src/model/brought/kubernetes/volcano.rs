@@ -18,7 +18,7 @@ const TOGETHER: &str = "all pods start together";
 const LEFT: &Table = &[
     ("schedulerName", Note, "Starling and the cluster's peer schedule it"),
     ("queue", Note, "the job waits in the mesh's queue"),
-    ("priorityClassName", Note, "it is that cluster's: pass --priority"),
+    ("priorityClassName", Note, "it is that cluster's: give priority: in a job file"),
     ("ttlSecondsAfterFinished", Note, "how long a finished job is kept is the mesh's retention"),
     ("runningEstimate", Note, "it is only a hint for Volcano's scheduler"),
     ("networkTopology", Note, "how its nodes are spread in a cluster is the cluster's own matter"),
@@ -44,7 +44,8 @@ impl Policies {
     fn read(list: Option<Field>, said: &mut Said) -> Self {
         let mut found = Self::default();
         for policy in items(list, said) {
-            let mut events: Vec<String> = list_at(&policy.node, &["events"]).iter().filter_map(spelling).collect();
+            let mut events: Vec<String> =
+                list_at(&policy.node, &["events"]).iter().filter_map(spelling).collect();
             events.extend(text_at(&policy.node, &["event"]));
             let on = |event: &str| events.iter().any(|e| e == event);
             let action = text_at(&policy.node, &["action"]).unwrap_or_default();
@@ -52,10 +53,13 @@ impl Policies {
             match action.as_str() {
                 "CompleteJob" if events == ["TaskCompleted"] => found.complete = true,
                 "CompleteJob" => said.refuse(&policy, "only the event TaskCompleted can complete a job"),
-                _ if restarts && on("TaskCompleted") => said.refuse(&policy, "a job that has succeeded is not run again"),
+                _ if restarts && on("TaskCompleted") => {
+                    said.refuse(&policy, "a job that has succeeded is not run again")
+                }
                 _ if restarts && events == ["PodEvicted"] => {}
                 _ => {
-                    found.restart |= restarts && (events.is_empty() || on("PodFailed") || on("TaskFailed") || on("*"));
+                    found.restart |=
+                        restarts && (events.is_empty() || on("PodFailed") || on("TaskFailed") || on("*"));
                     said.tell(&policy, "any failure stops all pods, which run again if there is a retry; an eviction uses none");
                 }
             }
@@ -92,7 +96,9 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
         }
     }
     let nodes = workload.nodes();
-    if let Some(field) = spec.take("minAvailable").filter(|field| count(Some(copy(field)), said) != Some(nodes)) {
+    if let Some(field) =
+        spec.take("minAvailable").filter(|field| count(Some(copy(field)), said) != Some(nodes))
+    {
         said.note(&field, &format!("all {nodes} pods start together, and all of them must succeed"));
     }
     if let Some(field) = spec.take("minSuccess") {
@@ -112,7 +118,10 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
         };
         volume["name"] = format!("volcano:{number}").into();
         workload.volumes.push((volume, keys.text("mountPath", said).unwrap_or_default()));
-        keys.leave(said, &[("volumeClaim", Refuse, "Starling creates no claims; create it, and write volumeClaimName")]);
+        keys.leave(
+            said,
+            &[("volumeClaim", Refuse, "Starling creates no claims; create it, and write volumeClaimName")],
+        );
     }
     spec.leave(said, LEFT);
     plugins.apply(&mut workload, &context.name, said);
@@ -133,13 +142,19 @@ impl Plugins {
                 "mpi" => &["master", "worker", "port"],
                 "tensorflow" => &["ps", "worker", "chief", "evaluator", "port"],
                 _ => {
-                    said.refuse(&field, "the supported plugins are env, svc, ssh, pytorch, mpi and tensorflow");
+                    said.refuse(
+                        &field,
+                        "the supported plugins are env, svc, ssh, pytorch, mpi and tensorflow",
+                    );
                     continue;
                 }
             };
             let mut options = BTreeMap::new();
             for option in list_at(&field.node, &[]).iter().filter_map(spelling) {
-                let (key, value) = option.trim_start_matches('-').split_once('=').unwrap_or((option.trim_start_matches('-'), ""));
+                let (key, value) = option
+                    .trim_start_matches('-')
+                    .split_once('=')
+                    .unwrap_or((option.trim_start_matches('-'), ""));
                 if !known.contains(&key) {
                     said.refuse(&field, &format!("the option {} is not supported", crate::input::show(key)));
                 }
@@ -176,18 +191,26 @@ impl Plugins {
             }
             if self.has("env") {
                 let index = role.index();
-                role.indexes.extend(["VC_TASK_INDEX", "VK_TASK_INDEX"].map(|name| (name.to_owned(), index.clone())));
+                role.indexes
+                    .extend(["VC_TASK_INDEX", "VK_TASK_INDEX"].map(|name| (name.to_owned(), index.clone())));
             }
         }
-        let hosts: Vec<(String, Vec<String>)> = workload.roles.iter().map(|r| (r.name.clone(), r.addresses())).collect();
+        let hosts: Vec<(String, Vec<String>)> =
+            workload.roles.iter().map(|r| (r.name.clone(), r.addresses())).collect();
         // With `pytorch` alone, the lists of hosts are left out, so that the job can run on any backend.
         if ["svc", "mpi", "tensorflow"].iter().any(|plugin| self.has(plugin)) {
             list_hosts(workload, &hosts);
         }
         self.pytorch(workload, said);
         self.tensorflow(workload, &hosts);
-        if let Some((master, worker)) = self.option("mpi", "master", "master").zip(self.option("mpi", "worker", "worker")) {
-            let workers = hosts.iter().find(|(task, _)| *task == worker).map(|(_, list)| list.join(",")).unwrap_or_default();
+        if let Some((master, worker)) =
+            self.option("mpi", "master", "master").zip(self.option("mpi", "worker", "worker"))
+        {
+            let workers = hosts
+                .iter()
+                .find(|(task, _)| *task == worker)
+                .map(|(_, list)| list.join(","))
+                .unwrap_or_default();
             let masters = workload.roles.iter_mut().filter(|role| role.name == master);
             masters.for_each(|role| role.set("MPI_HOST", Word::plain(&workers)));
         }
@@ -196,10 +219,14 @@ impl Plugins {
     fn pytorch(&self, workload: &mut Workload, said: &mut Said) {
         let Some((field, _)) = self.0.get("pytorch") else { return };
         let option = |key: &str, default: &str| self.option("pytorch", key, default).unwrap_or_default();
-        let tasks: Vec<(&str, u32)> = workload.roles.iter().map(|role| (role.name.as_str(), role.size)).collect();
+        let tasks: Vec<(&str, u32)> =
+            workload.roles.iter().map(|role| (role.name.as_str(), role.size)).collect();
         let (master, worker) = (option("master", "master"), option("worker", "worker"));
-        if tasks.first() != Some(&(master.as_str(), 1)) || tasks.iter().skip(1).any(|(task, _)| *task != worker) {
-            return said.refuse(field, "it needs a master task with one replica, and no other task but the workers");
+        if tasks.first() != Some(&(master.as_str(), 1))
+            || tasks.iter().skip(1).any(|(task, _)| *task != worker)
+        {
+            return said
+                .refuse(field, "it needs a master task with one replica, and no other task but the workers");
         }
         let nodes = workload.nodes();
         for role in &mut workload.roles {
@@ -211,17 +238,21 @@ impl Plugins {
     }
 
     fn tensorflow(&self, workload: &mut Workload, hosts: &[(String, Vec<String>)]) {
-        let Some(port) = self.option("tensorflow", "port", "2222").filter(|_| workload.nodes() > 1) else { return };
+        let Some(port) = self.option("tensorflow", "port", "2222").filter(|_| workload.nodes() > 1) else {
+            return;
+        };
         let kind = |task: &str| {
             let kinds = ["ps", "worker", "chief", "evaluator"];
             kinds.into_iter().find(|kind| self.option("tensorflow", kind, kind).as_deref() == Some(task))
         };
-        let with_port = |list: &[String]| list.iter().map(|host| format!("{host}:{port}")).collect::<Vec<_>>();
+        let with_port =
+            |list: &[String]| list.iter().map(|host| format!("{host}:{port}")).collect::<Vec<_>>();
         let cluster: BTreeMap<&str, Vec<String>> =
             hosts.iter().filter_map(|(task, list)| Some((kind(task)?, with_port(list)))).collect();
         for role in &mut workload.roles {
             let kind = json!(kind(&role.name).unwrap_or(&role.name));
-            let start = Word::plain(format!(r#"{{"cluster":{},"task":{{"type":{kind},"index":"#, json!(cluster)));
+            let start =
+                Word::plain(format!(r#"{{"cluster":{},"task":{{"type":{kind},"index":"#, json!(cluster)));
             role.set("TF_CONFIG", start.then(&role.index()).then(&Word::plain("}}")));
         }
     }

@@ -20,7 +20,9 @@ pub(super) fn mount(mut field: Field, expand: impl Fn(&str) -> Word, said: &mut 
     if let Some(word) = expression.map(|text| expand(&text)) {
         match word.known() {
             Some(path) => mount["subPath"] = path.into(),
-            None => said.refuse(&shown, "subPathExpr may use only variables that are the same in all of its pods"),
+            None => {
+                said.refuse(&shown, "subPathExpr may use only variables that are the same in all of its pods")
+            }
         }
     }
     mount
@@ -30,7 +32,8 @@ pub(super) fn mount(mut field: Field, expand: impl Fn(&str) -> Word, said: &mut 
 pub(super) fn volume(field: Field, context: &Context, said: &mut Said) -> Json {
     let shown = copy(&field);
     let mut volume = passed(field, &shape::VOLUME, said);
-    let in_file = |source: &Json| source["name"].as_str().and_then(|name| context.objects.config_maps.get(name));
+    let in_file =
+        |source: &Json| source["name"].as_str().and_then(|name| context.objects.config_maps.get(name));
     if list(&volume["projected"]["sources"]).any(|source| in_file(&source["configMap"]).is_some()) {
         said.refuse(&shown, "a ConfigMap of this file cannot be projected; mount it as a volume of its own");
     }
@@ -61,7 +64,9 @@ pub(super) fn volume(field: Field, context: &Context, said: &mut Said) -> Json {
 /// Removes a container's `emptyDir` at `/dev/shm`, which every backend provides by itself, and returns its size.
 pub(super) fn take_shared_memory(container: &mut Json, volumes: &[Json]) -> Option<u64> {
     let mounts = container.get_mut("volumeMounts")?.as_array_mut()?;
-    let at = mounts.iter().position(|mount| mount["mountPath"].as_str().map(|path| path.trim_end_matches('/')) == Some(SHM))?;
+    let at = mounts
+        .iter()
+        .position(|mount| mount["mountPath"].as_str().map(|path| path.trim_end_matches('/')) == Some(SHM))?;
     let source = volumes.iter().find(|volume| volume["name"] == mounts[at]["name"])?.get("emptyDir")?;
     mounts.remove(at);
     if mounts.is_empty() {

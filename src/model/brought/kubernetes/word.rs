@@ -64,7 +64,9 @@ impl Word {
 
     /// The parts that are known now.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter_map(|piece| if let Piece::Plain(text) = piece { Some(text.as_str()) } else { None })
+        self.0
+            .iter()
+            .filter_map(|piece| if let Piece::Plain(text) = piece { Some(text.as_str()) } else { None })
     }
 
     pub fn uses_master(&self) -> bool {
@@ -107,7 +109,9 @@ impl Word {
         while let Some((before, after)) = rest.split_once('$').filter(|_| out.size() <= DOCUMENT_BYTES_MAX) {
             out.push(Piece::Plain(before.to_owned()));
             let (value, more) = match after.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
-                Some((name, more)) => (lookup(name).unwrap_or_else(|| Self::plain(format!("$({name})"))), more),
+                Some((name, more)) => {
+                    (lookup(name).unwrap_or_else(|| Self::plain(format!("$({name})"))), more)
+                }
                 None => (Self::plain("$"), after.strip_prefix('$').unwrap_or(after)),
             };
             (out, rest) = (out.then(&value), more);
