@@ -151,6 +151,7 @@ fn redact(text: &str, known: &[String]) -> String {
     if text.contains("PRIVATE KEY-----") {
         text = scrub(&text, &[]);
     }
+    let text = redact_quoted(&text);
     let ends_word = |c: char| c.is_whitespace() || c == ',' || c == ';';
     let (mut out, mut name) = (String::with_capacity(text.len()), String::new());
     for piece in text.split_inclusive(ends_word) {
@@ -172,6 +173,28 @@ fn redact(text: &str, known: &[String]) -> String {
         }
     }
     out
+}
+
+/// Replaces a credential in `NAME='…'` or `NAME="…"`, which may be several words and have any characters.
+fn redact_quoted(text: &str) -> String {
+    let (mut out, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some((before, after)) = rest.split_once('=') {
+        out.extend([before, "="]);
+        rest = after;
+        let Some(quote) = after.chars().next().filter(|c| ['"', '\''].contains(c)) else { continue };
+        let Some((value, tail)) = after[1..].split_once(quote) else { continue };
+        let is_literal = quote == '\'' || !value.contains(['$', '`']);
+        if is_literal
+            && value.len() >= CREDENTIAL_CHARS_MIN
+            && !value.contains('\n')
+            && !value.contains("://")
+            && looks_like_credential(&before.replace('-', "_"), value)
+        {
+            out += &format!("{quote}{REDACTED}{quote}");
+            rest = tail;
+        }
+    }
+    out + rest
 }
 
 /// `top` is the key of the document that this value stands under.
@@ -303,6 +326,7 @@ mod tests {
         for run in [
             json!("export DB_PASSWORD='opensesame'; x"),
             json!("#!/bin/sh\n#SBATCH --export=ALL,HF_TOKEN=opensesame\n"),
+            json!("A=1 DB_PASSWORD='my $ opensesame' x"),
             json!("login --api-key opensesame"),
             json!(["login", "--api-key", "opensesame"]),
             json!("login hf_opensesameopensesame"),
