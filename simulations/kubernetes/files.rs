@@ -52,12 +52,10 @@ pub fn an_sbatch_script_gets_its_variables_and_returns_its_output_file() {
     let ground = runtime.block_on(Ground::make());
     let (kube, laptop) = peer_and_laptop(&ground);
     let folder = laptop.join("project");
-    // The second script names a file, so its folder is uploaded.
-    let ids = ["", "; test -e job.sbatch"].map(|more| {
-        let script = format!(
-            "#!/bin/sh\n#SBATCH -J fit -c 1 -o {}/logs/%x.out\necho $SLURM_CPUS_PER_TASK ${{0##*/}}{more}\n",
-            folder.display()
-        );
+    // The first script names a file, so its folder is uploaded. The second starts in a folder that the image has.
+    let uploaded = format!("-o {}/logs/%x.out\ntest -e job.sbatch", folder.display());
+    let ids = [uploaded.as_str(), "-o logs/%x.out -D /tmp"].map(|more| {
+        let script = format!("#!/bin/sh\n#SBATCH -J fit -c 1 {more}\necho $SLURM_CPUS_PER_TASK ${{0##*/}}\n");
         submit_file(&folder, &kube.state, "job.sbatch", &script)
     });
     for id in ids {

@@ -19,6 +19,7 @@ pub use self::fit::{Flexible, Site};
 pub use self::options::Treatment;
 use self::options::{Argument, Definition, EXCLUSIVE};
 pub use self::output_files::{OutputFiles, UPLOADED_FOLDER_VARIABLE, file_name};
+pub use self::resources::task_count;
 pub use self::script::{SCRIPT_FOLDER_VARIABLE, Script};
 pub use self::variables::{SHIMS_MARKER, SHIMS_VARIABLE, variables};
 use super::spec::{Run, WarnSignal};

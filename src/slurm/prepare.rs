@@ -361,6 +361,14 @@ fn options(
     let batch = !directives.is_empty();
     if !given(&all, &["nodes"]) {
         put(&mut all, "nodes", spec.nodes.to_string());
+        // Once it has --nodes, sbatch no longer derives the tasks from these two.
+        let derives_tasks = ["gpus", "gpus-per-task"].iter().all(|name| given(&all, &[name]));
+        if let Some(tasks) = sbatch::task_count(directives, spec.nodes)
+            && derives_tasks
+            && !given(&all, &["ntasks"])
+        {
+            put(&mut all, "ntasks", tasks.to_string());
+        }
     }
     if !given(&all, &["ntasks", "ntasks-per-node", "ntasks-per-gpu"]) && !batch {
         put(&mut all, "ntasks", spec.nodes.to_string());

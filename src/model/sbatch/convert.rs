@@ -138,7 +138,9 @@ impl Conversion<'_> {
                 self.job["workdir"] = json!(folder.display().to_string());
             }
             "clusters" if value != "all" => {
-                let names: Vec<&str> = value.split(',').collect();
+                // Slurm's clusters may have names that a peer cannot have.
+                let names: Vec<String> =
+                    value.split(',').map(|name| name.to_ascii_lowercase().replace('_', "-")).collect();
                 if names.iter().any(|name| PeerName::new(name).is_err()) {
                     return Err("name clusters of this mesh, as `starling clusters` lists them".into());
                 }

@@ -53,7 +53,7 @@ fn a_file_becomes_a_job() {
     for start in ["line 4: --partition", "line 4: --constraint", "line 6: srun"] {
         assert!(made.notes.iter().any(|note| note.starts_with(start)), "{start}: {:?}", made.notes);
     }
-    let plain = parsed(&with("-t 0:0:0 --no-requeue -M a,b --begin=now")).spec;
+    let plain = parsed(&with("-t 0:0:0 --no-requeue -M a,Big_b --begin=now")).spec;
     assert_eq!(
         (plain.name.as_str(), plain.max_runtime, plain.on_lost_contact.then),
         ("a.sh", None, Then::Fail)

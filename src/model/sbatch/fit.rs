@@ -163,7 +163,7 @@ fn whole_nodes(job: &mut Value, request: &Request, nodes: u64, sites: &[&Site], 
         share.megabytes = asked.min(megabytes);
     }
     let memory = if share.megabytes > 0 { format!(", {} MiB", share.megabytes) } else { String::new() };
-    let counted = format!("{} CPUs, {} GPUs{memory}", share.cpus, share.gpus);
+    let counted = format!("{} CPU(s), {} GPU(s){memory}", share.cpus, share.gpus);
     format!(
         " depends on the node's size, so the job runs on {place} only; the mesh counts {counted} for each node"
     )

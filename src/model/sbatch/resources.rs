@@ -247,6 +247,11 @@ impl Request {
     }
 }
 
+/// The number of tasks that a script has on so many nodes, if its options set or imply one.
+pub fn task_count(all: &[Directive], nodes: u32) -> Option<u64> {
+    Request::read(all, &mut Vec::new()).tasks(nodes.into())
+}
+
 fn count(text: &str) -> Result<u64, String> {
     let number = text.trim().parse().ok().filter(|number| (1..=COUNT_MAX).contains(number));
     number.ok_or_else(|| format!("give a whole number from 1 to {COUNT_MAX}"))

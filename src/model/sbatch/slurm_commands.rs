@@ -29,6 +29,8 @@ const MODULE_VERBS: [&str; 16] = [
     "load", "add", "try-load", "purge", "reset", "restore", "use", "unuse", "unload", "rm", "del", "swap",
     "switch", "list", "avail", "spider",
 ];
+/// The variables in which many sites' profiles name their storage.
+const SITE_VARIABLES: &str = "SCRATCH WORK STORE PSCRATCH CFS MYSCRATCH LOCAL_SCRATCH VSC_SCRATCH VSC_DATA";
 /// The most files that are searched beside the script.
 const FILES_MAX: usize = 16;
 
@@ -74,15 +76,20 @@ fn search(text: &str, has_shims: bool) -> Option<(usize, String)> {
         let is_ml =
             |part: &str| part.trim_start().strip_prefix("ml ").is_some_and(|rest| !rest.starts_with('='));
         let found = found.or_else(|| command.split([';', '&', '|']).any(is_ml).then(|| "ml".to_owned()));
-        let is_missing = |name: &&str| {
-            name.starts_with("SLURM_")
-                && !name.ends_with('_')
-                && !is_provided(name)
-                && !text.contains(&format!("{name}="))
-        };
-        let mut names = command.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let variable = || names.find(is_missing).filter(|_| !has_shims).map(|name| format!("${name}"));
+        let variable =
+            || missing_variable(command, text).filter(|_| !has_shims).map(|name| format!("${name}"));
         found.or_else(variable).map(|what| (line, what))
+    })
+}
+
+/// A variable in this command that only a Slurm site would set, unless the script sets it itself.
+fn missing_variable<'a>(command: &'a str, script: &str) -> Option<&'a str> {
+    command.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').find(|name| {
+        let is_slurms = name.starts_with("SLURM_") && !name.ends_with('_') && !is_provided(name);
+        // These are ordinary words too.
+        let is_sites = SITE_VARIABLES.split(' ').any(|known| known == *name)
+            && ["$", "${"].iter().any(|sign| command.contains(&format!("{sign}{name}")));
+        (is_slurms || is_sites) && !script.contains(&format!("{name}="))
     })
 }
 
@@ -124,6 +131,8 @@ mod tests {
             ("true && module --force purge", Some("module")),
             ("cd x; ml gcc", Some("ml")),
             ("cd ${SLURM_TMPDIR}", Some("$SLURM_TMPDIR")),
+            ("cp a ${SCRATCH}/b", Some("$SCRATCH")),
+            ("WORK=/w; cd $WORK; echo FROM SCRATCH", None),
             ("source env/setup.sh", Some("module in line 2 of env/setup.sh")),
             ("x # then srun y", None),
             ("conda activate ml; python -m module --use-srun cpu_srun.py", None),
