@@ -51,6 +51,7 @@ mod scraped;
 mod secret_jobs;
 mod secrets;
 mod seeing;
+mod skypilot;
 mod sso;
 mod staging;
 mod strangers;

@@ -1,7 +1,7 @@
 //! Object storage as a user meets it, with real peers and a real MinIO.
 
 #[path = "../../src/s3/tests/minio.rs"]
-mod minio;
+pub mod minio;
 
 use std::net::TcpListener;
 

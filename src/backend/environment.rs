@@ -23,7 +23,7 @@ use crate::batch_script;
 use crate::checkpoints::binary;
 use crate::gpus::Device;
 use crate::gpus::access::Assignment;
-use crate::isolation::{ContainerMounts, Isolation};
+use crate::isolation::{ContainerMounts, Isolation, view};
 use crate::job_files::datasets::node_cache::PLAN_VARIABLE;
 use crate::local::LocalConfig;
 
@@ -294,12 +294,14 @@ fn rank_spec(
     if devices.is_none() {
         set(&mut env, "STARLING_GPUS_VIRTUAL", 1);
     }
-    let argv = match &spec.run {
+    let mut argv = match &spec.run {
         Run::Script(script) => vec![SHELL.into(), "-c".into(), script.clone()],
         Run::Argv(argv) => batch_script::command(spec).unwrap_or_else(|| argv.clone()),
         Run::Image if spec.image.is_none() => return Err("it has neither a command nor an image".into()),
         Run::Image => Vec::new(),
     };
+    let helper = if spec.image.is_some() { binary::IN_CONTAINER } else { view::OWN_BINARY };
+    view::wrap(spec, helper, spec.image.is_some(), &mut argv, &mut env);
     let Some(image) = &spec.image else {
         return Ok(RankSpec { argv, env: inherit(env, &INHERITED), container: None });
     };
@@ -327,7 +329,7 @@ fn rank_spec(
     }
     let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
         Ok(mounts) => mounts,
-        Err(error) if spec.files.is_some() => {
+        Err(error) if spec.files.is_some() || !spec.requirements.mounts.is_empty() => {
             return Err(format!("cannot mount the starling binary: {error}"));
         }
         // Such a job is unlikely to call it.

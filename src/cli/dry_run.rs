@@ -51,7 +51,8 @@ async fn examine(asking: &Asking, uploader: &mut Uploader<'_>, draft: Draft) -> 
         Err(failure) if failure.document().error.code == "invalid_spec" => return Err(failure),
         Err(failure) => {
             // No peer has checked the job, so its mistakes are looked for here.
-            let parse = if draft.folder.is_some() { parse_before_upload } else { parse_spec };
+            let uploads = draft.folder.is_some() || super::mounts::has_uploads(&draft.document);
+            let parse = if uploads { parse_before_upload } else { parse_spec };
             parse(&draft.document).map_err(invalid)?;
             failed(asking, &failure)
         }

@@ -15,7 +15,7 @@ use starling_model::spec_input::{folder_to_upload, with_env};
 
 use super::args::SubmitArgs;
 use super::upload::{self, Draft, Reason};
-use super::{Asking, Failure, plain, sbatch};
+use super::{Asking, Failure, alternatives, mounts, plain, sbatch};
 
 /// The job in a file of any kind, with the folder that it takes along and the variables of `--env`.
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
@@ -23,6 +23,14 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
     let (text, warnings) = read(file)?;
     let mut draft = sbatch::spread(asking, draft(file, &text, args.no_upload, &env)?).await?;
     draft.notes.extend(warnings);
+    if args.no_upload && mounts::has_uploads(&draft.document) {
+        let text = format!("{}: it needs files from this machine", file.display());
+        return Err(Failure::usage(text, "leave out --no-upload"));
+    }
+    // A dry run prints the job even if no peer answers.
+    alternatives::choose(asking, &mut draft)
+        .await
+        .or_else(|failure| args.dry_run.then_some(()).ok_or(failure))?;
     if let Some(folder) = &args.upload {
         if matches!(draft.folder, Some((_, Reason::Named))) {
             let text = format!("{}: its relative workdir already names a folder to upload", file.display());
@@ -105,7 +113,8 @@ fn draft(file: &Path, text: &str, no_upload: bool, env: &BTreeMap<String, String
     match brought::import(text, &folder.display().to_string(), env) {
         Some(Ok(made)) => {
             let reason = (!no_upload && brought::uploads_workdir(text.as_bytes())).then_some(Reason::Task);
-            Ok(converted(file, &made.document, lines(&made.notes), reason))
+            let draft = converted(file, &made.document, lines(&made.notes), reason);
+            Ok(Draft { alternatives: made.alternatives, ..draft })
         }
         Some(Err(why)) => {
             say_notes(file, &lines(&why.notes));

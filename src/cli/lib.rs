@@ -3,6 +3,7 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod alternatives;
 mod args;
 mod audit;
 mod audit_search;
@@ -26,6 +27,7 @@ mod login;
 mod logs;
 mod membership;
 mod mesh;
+mod mounts;
 mod names;
 mod operator;
 mod output;

@@ -16,7 +16,7 @@ use starling_model::files::Tree;
 use starling_model::spec::{PlacementSpec, Run};
 use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code};
 
-use super::{Asking, Failure, plain, progress};
+use super::{Asking, Failure, mounts, plain, progress};
 
 const LIMITS_WITHIN: Duration = Duration::from_secs(40);
 /// How many skipped paths are printed for each reason.
@@ -42,6 +42,10 @@ pub struct Draft {
     pub folder: Option<(PathBuf, Reason)>,
     /// What the user has been told about the way their file was read.
     pub notes: Vec<String>,
+    /// For a job whose mounts have local sources, all that is uploaded: each path in the job's code, and its source.
+    pub parts: Vec<(PathBuf, PathBuf)>,
+    /// The keys that another choice of resources would give the job, best first.
+    pub alternatives: Vec<serde_json::Value>,
 }
 
 impl Draft {
@@ -81,8 +85,8 @@ impl Uploaded {
     }
 }
 
-/// A folder, and the regions and compliance domains that it may go to.
-type Destination = (PathBuf, Reason, [String; 2]);
+/// A folder, and the regions and compliance domains that it may go to, and the draft's `parts`.
+type Destination = (PathBuf, Reason, [String; 2], Vec<(PathBuf, PathBuf)>);
 
 /// Uploads each folder once, however many jobs name it.
 pub struct Uploader<'a> {
@@ -100,13 +104,14 @@ impl<'a> Uploader<'a> {
 
     /// Uploads the draft's folder and returns the job to submit.
     pub async fn ready(&mut self, draft: Draft) -> Result<Ready, Failure> {
+        let draft = mounts::resolve(self.asking, draft, self.dry_run).await?;
         let as_is = |document: Vec<u8>| match super::sbatch::with_output_files(&document) {
             Some(with_outputs) => Ready { document: with_outputs, upload: None, fallback: Some(document) },
             None => Ready { document, upload: None, fallback: None },
         };
         let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
         let spec = parse_before_upload(&draft.document).map_err(invalid)?.spec;
-        let destination = (folder, reason, limits_of(&spec.placement));
+        let destination = (folder, reason, limits_of(&spec.placement), draft.parts);
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination, &spec.tenant).await {
                 Ok(uploaded) => Some(uploaded),
@@ -137,7 +142,7 @@ impl<'a> Uploader<'a> {
 
     async fn upload(
         &self,
-        (folder, reason, [regions, compliance]): &Destination,
+        (folder, reason, [regions, compliance], parts): &Destination,
         tenant: &str,
     ) -> Result<Uploaded, Failure> {
         let client = &self.asking.client;
@@ -149,13 +154,18 @@ impl<'a> Uploader<'a> {
         let limits = client.json(Method::GET, "/v1/uploads", None, &headers, LIMITS_WITHIN).await;
         let UploadLimitsDocument { bytes_max, files_max } = limits.map_err(older_peer)?;
         let limits = Limits { bytes: bytes_max, files: files_max };
-        let options =
-            UploadOptions { implicit: *reason == Reason::Implicit, limits, ..UploadOptions::default() };
-        let path = folder.clone();
-        let read = move |meter| starling_data::scan_upload(&path, &options, meter);
+        let (implicit, skypilot_rules) =
+            (*reason == Reason::Implicit, *reason == Reason::Task || !parts.is_empty());
+        let options = UploadOptions { implicit, limits, skypilot_rules, ..UploadOptions::default() };
+        let (path, listed) = (folder.clone(), parts.clone());
+        let read = move |meter| match listed.is_empty() {
+            true => starling_data::scan_upload(&path, &options, meter),
+            false => starling_data::scan_parts(&listed, &options, meter),
+        };
         let scan = scan(read, "workdir must name a folder on this machine").await?;
         let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
         let shown = announce(if self.dry_run { "would upload" } else { "uploading" }, folder, &scan);
+        parts.iter().skip(1).for_each(|(_, source)| say!("  including {source:?}"));
         let sent_bytes =
             if self.dry_run { 0 } else { send(self.asking, "/v1/uploads", &headers, &scan).await? };
         let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());

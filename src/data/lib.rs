@@ -36,7 +36,7 @@ pub use progress::{Progress, Transfer};
 pub use reader::FileStream;
 pub use scan::{
     Outputs, Permit, Scan, SkipReason, Skipped, UploadOptions, scan_files, scan_folder, scan_outputs,
-    scan_permitted_outputs, scan_upload,
+    scan_parts, scan_permitted_outputs, scan_upload,
 };
 pub use store::merge::Rewrites;
 pub use store::{CacheReservation, Collected, Hold, Store, StoreConfig, StoredTree, View};

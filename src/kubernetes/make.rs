@@ -15,6 +15,7 @@ use starling_backend::environment::Warning;
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
 use starling_backend::guard::pod_spec_text;
 use starling_backend::guard::remote::LineFile;
+use starling_backend::isolation::view;
 use starling_backend::job_files::channel::Transfers;
 use starling_backend::job_files::run_in;
 use starling_base::{Bytes, Instant, MilliCpu, Span};
@@ -106,7 +107,8 @@ pub fn prepare(
     dir: &AttemptDir,
 ) -> Result<Option<Kept>, String> {
     let mut command = command.clone();
-    if command.spec.code().is_some() {
+    let has_mounts = !command.spec.requirements.mounts.is_empty();
+    if command.spec.code().is_some() || has_mounts {
         run_in(&mut command.spec, Path::new(RUN));
     }
     let command = &command;
@@ -119,8 +121,8 @@ pub fn prepare(
     };
     let argv = program(spec);
     let guarded = config.guard_image.is_some() && line.is_some() && argv.is_some();
-    if !guarded && (spec.on_lost_contact.grace.is_some() || spec.files.is_some() || !spec.secrets.is_empty())
-    {
+    let has_files = spec.files.is_some() || has_mounts;
+    if !guarded && (spec.on_lost_contact.grace.is_some() || has_files || !spec.secrets.is_empty()) {
         let why = match (argv.is_some(), config.guard_image.is_some()) {
             (false, _) => {
                 "it runs its image's own entry point, which no guard can start (or give its command)"
@@ -133,7 +135,7 @@ pub fn prepare(
                 "{why}: only a supervisor can fetch a job's secrets and mask them in its logs"
             ));
         }
-        if spec.files.is_some() {
+        if has_files {
             return Err(format!(
                 "{why}: only a supervisor can move a job's code, outputs, checkpoints and datasets"
             ));
@@ -281,16 +283,18 @@ impl Whole<'_> {
         env
     }
 
-    fn guard(&self, argv: Vec<String>) -> GuardSpec {
+    fn guard(&self, mut argv: Vec<String>) -> GuardSpec {
         let spec = self.spec();
         let warning = Warning::of(spec);
         let cookie = HEXLOWER.encode(&rand::random::<[u8; 16]>());
+        let mut env = self.env(&cookie);
+        view::wrap(spec, view::OWN_BINARY, true, &mut argv, &mut env);
         // Without a workdir it starts where its image says; a plain job of the cluster's image in a folder of its own.
         let own = if spec.image.is_some() { PathBuf::new() } else { PathBuf::from(RUN) };
         GuardSpec {
             version: Default::default(),
             key: self.command.key,
-            ranks: vec![RankSpec { argv, env: self.env(&cookie), container: None }],
+            ranks: vec![RankSpec { argv, env, container: None }],
             workdir: spec.workdir.as_ref().map_or(own, PathBuf::from),
             grace: spec.on_lost_contact.grace,
             renewed_at: Instant(0),

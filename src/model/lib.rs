@@ -23,6 +23,7 @@ pub mod invariants;
 pub mod isolation;
 pub mod later;
 pub mod linear;
+pub mod mounts;
 pub mod object;
 #[cfg(test)]
 mod pages_tests;

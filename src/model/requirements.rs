@@ -1,4 +1,4 @@
-//! What a job requires of a cluster besides capacity: volumes, shared memory and driver versions.
+//! What a job requires of a cluster besides capacity: volumes, mounts, shared memory and driver versions.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -48,6 +48,9 @@ pub struct Requirements {
     /// What the job adds to its pods on Kubernetes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<Box<crate::pod::PodRequest>>,
+    /// Files that appear at paths of the job's choice.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mounts: Vec<crate::mounts::Mount>,
 }
 
 impl Requirements {

@@ -11,6 +11,7 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
+use starling_backend::isolation::view;
 use starling_backend::job_files::datasets::node_cache;
 use starling_backend::other_user;
 use starling_base::{Instant, Span};
@@ -162,8 +163,13 @@ pub fn prepare(
         datasets: user.map(|_| users::dataset_folders(spec, config)).unwrap_or_default(),
     };
     let spool = config.spools_folder().join(command.key.to_string()).join("job");
-    let enclose =
-        |guard: &mut GuardSpec| container.iter().for_each(|c| c.enclose(guard, &spool, user.is_some()));
+    let helper = if container.is_some() { config.guard_path() } else { view::OWN_BINARY.into() };
+    let enclose = |guard: &mut GuardSpec| {
+        for rank in &mut guard.ranks {
+            view::wrap(spec, &helper.display().to_string(), false, &mut rank.argv, &mut rank.env);
+        }
+        container.iter().for_each(|c| c.enclose(guard, &spool, user.is_some()));
+    };
     if parts == 0 {
         first.ranks.iter_mut().for_each(|rank| batch_script::adapt(rank, command, path, user));
         enclose(&mut first);

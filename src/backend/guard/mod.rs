@@ -68,6 +68,9 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(rank) = std::env::var(rank::RANK_VARIABLE) {
         return rank::become_program(dir, &rank);
     }
+    if let Ok(plan) = std::env::var(isolation::view::PLAN_VARIABLE) {
+        return isolation::view::main(&plan);
+    }
     if let Ok(role) = std::env::var(isolation::HELPER_VARIABLE) {
         return isolation::helper(&role);
     }

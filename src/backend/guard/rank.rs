@@ -24,7 +24,7 @@ use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
 use super::output_files;
 use crate::environment;
-use crate::isolation::Confinement;
+use crate::isolation::{Confinement, view};
 use crate::job_files::datasets::node_cache;
 
 /// Set by the guard alone, for its own second run; the program never sees it.
@@ -114,6 +114,7 @@ fn replace_with_warning(spec: &mut GuardSpec, pid: &str) -> Result<(), String> {
     };
     rank.argv.extend([environment::SHELL.into(), "-c".into(), text.clone()]);
     node_cache::take_plan(rank);
+    rank.env.retain(|(name, _)| name != view::PLAN_VARIABLE);
     environment::set(&mut rank.env, "STARLING_PID", pid);
     Ok(())
 }
@@ -190,7 +191,8 @@ fn try_become(
         Some(node_cache::carry_out(&plan, rank))
     });
     if let Some(confinement) = confinement {
-        confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default())?;
+        let may_mount = spec.ranks.get(index).is_some_and(view::needs_namespace);
+        confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default(), may_mount)?;
         // A change of user undoes the tie.
         tie_to(guard)?;
     }
@@ -198,10 +200,10 @@ fn try_become(
         output_files::create(&spec).map_err(|e| e.to_string())?;
         std::process::exit(0);
     }
-    exec(&spec, index)
+    exec(&spec, index, tell.as_ref())
 }
 
-fn exec(spec: &GuardSpec, index: usize) -> Result<std::convert::Infallible, String> {
+fn exec(spec: &GuardSpec, index: usize, tell: Option<&OwnedFd>) -> Result<std::convert::Infallible, String> {
     let rank = spec.ranks.get(index).ok_or("there is no such rank")?;
     let (program, arguments) = rank.argv.split_first().ok_or("the command is empty")?;
     if !spec.workdir.is_dir() {
@@ -214,7 +216,9 @@ fn exec(spec: &GuardSpec, index: usize) -> Result<std::convert::Infallible, Stri
     } else {
         command.env_clear();
     }
-    output_files::redirect(command.stdin(Stdio::null()), spec)?;
+    // The helper that sets up the job's mounts tells the guard itself whether the program can start.
+    let tell = tell.filter(|_| view::is_helper(rank)).and_then(|tell| tell.try_clone().ok());
+    output_files::redirect(command.stdin(tell.map_or_else(Stdio::null, Stdio::from)), spec)?;
     let error =
         command.args(arguments).envs(rank.env.iter().map(|(k, v)| (k, v))).current_dir(&spec.workdir).exec();
     Err(format!("{program}: {error}"))

@@ -11,11 +11,13 @@ mod host_paths;
 mod layers;
 mod mounts;
 mod policy;
+mod private_root;
 mod privileges;
 mod probe;
 mod ruleset;
 pub(crate) mod sandbox;
 mod users;
+pub mod view;
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -126,7 +128,8 @@ impl Confinement {
 
     /// Like [`Self::enter`], for a process that holds shared locks on folders that the job reads. It takes them again
     /// from inside, because `..` leads from a folder that was opened outside to everything that is hidden.
-    pub(crate) fn enter_holding(mut self, locks: &mut [File]) -> Result<(), String> {
+    /// `may_mount` is for a job that makes a mount namespace of its own.
+    pub(crate) fn enter_holding(mut self, locks: &mut [File], may_mount: bool) -> Result<(), String> {
         if self.best_effort && !self.hidden.iter().any(|path| path.exists()) {
             return Ok(());
         }
@@ -138,7 +141,7 @@ impl Confinement {
         };
         let folders = locks.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(failed)?;
         self.read_only.extend(folders.iter().cloned());
-        self.enter()?;
+        self.enter(may_mount)?;
         let again = |(lock, folder): (&mut File, PathBuf)| -> io::Result<()> {
             let inside = File::open(folder)?;
             flock(&inside, FlockOperation::LockShared)?;
@@ -150,7 +153,7 @@ impl Confinement {
     }
 
     /// Confines this process for good. It must have one thread, and no open folder outside what the job may reach.
-    fn enter(mut self) -> Result<(), String> {
+    fn enter(mut self, may_mount: bool) -> Result<(), String> {
         if self.best_effort {
             let works = |method: &Method| {
                 let candidate = Self { method: *method, best_effort: false, ..self.clone() };
@@ -164,20 +167,21 @@ impl Confinement {
             };
             self.method = method;
         }
-        self.try_enter().map_err(|error| format!("the job could not be isolated: {error:#}"))
+        self.try_enter(may_mount).map_err(|error| format!("the job could not be isolated: {error:#}"))
     }
 
-    fn try_enter(&self) -> anyhow::Result<()> {
+    fn try_enter(&self, may_mount: bool) -> anyhow::Result<()> {
         let layers = Layers::of(self)?;
         processes::mark_confined()?;
         let in_domain = match self.method {
             Method::Namespaces => {
                 mounts::enter(self, layers)?;
-                self.stays_root() && self.tenancy.is_none() && ruleset::forbid_tracing()
+                // No process in a Landlock domain can mount.
+                self.stays_root() && self.tenancy.is_none() && !may_mount && ruleset::forbid_tracing()
             }
             Method::Landlock => ruleset::enter(self, &layers).map(|()| true)?,
         };
-        privileges::give_up(self, in_domain)
+        privileges::give_up(self, in_domain, may_mount)
     }
 }
 

@@ -257,6 +257,12 @@ fn make_read_only(layers: &Layers, covers: &BTreeMap<PathBuf, File>, is_root: bo
     Ok(())
 }
 
+/// The mount points of this process's namespace.
+pub fn mount_points() -> std::io::Result<Vec<PathBuf>> {
+    let table = fs::read("/proc/self/mountinfo")?;
+    Ok(table.split(|b| *b == b'\n').filter_map(parse_mount).map(|(path, _)| path).collect())
+}
+
 /// A line of `mountinfo` as its mount point, options and file system type.
 fn parse_mount(line: &[u8]) -> Option<(PathBuf, (String, String))> {
     let mut fields = line.split(|byte| *byte == b' ').skip(4);

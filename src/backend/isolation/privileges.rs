@@ -54,7 +54,7 @@ pub fn closed_ancestors<'a>(
 }
 
 /// `in_domain` says that Landlock keeps this process from tracing others.
-pub fn give_up(confinement: &Confinement, in_domain: bool) -> anyhow::Result<()> {
+pub fn give_up(confinement: &Confinement, in_domain: bool, may_mount: bool) -> anyhow::Result<()> {
     // Until the program takes over, this process's memory and descriptors are the guard's.
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     let mut kept = CapabilitySet::empty();
@@ -64,6 +64,8 @@ pub fn give_up(confinement: &Confinement, in_domain: bool) -> anyhow::Result<()>
         kept = KEPT_BY_ROOT;
         // As another user, a job could otherwise get at the host's mounts through /proc/PID/root of that user's processes.
         kept.set(CapabilitySet::SETUID | CapabilitySet::SETGID, in_domain);
+        // Root needs it to keep its id in a user namespace, where the mounts that confine it are locked.
+        kept.set(CapabilitySet::SETFCAP, may_mount);
     }
     for capability in
         (0..64).map(|bit| CapabilitySet::from_bits_retain(1 << bit)).filter(|c| !kept.contains(*c))

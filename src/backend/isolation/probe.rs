@@ -40,7 +40,7 @@ pub fn main(role: &str) -> ExitCode {
             sandbox.start()?;
             spawn(Path::new("/proc/self/exe"), AS_RANK, &confinement).map_err(|error| error.to_string())?
         }),
-        None => parse(role.trim_start_matches(AS_RANK)).and_then(Confinement::enter),
+        None => parse(role.trim_start_matches(AS_RANK)).and_then(|confinement| confinement.enter(false)),
     };
     let said = io::stdout().write_all(outcome.err().as_deref().unwrap_or(CONFINED).as_bytes());
     if said.and_then(|()| io::stdout().flush()).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

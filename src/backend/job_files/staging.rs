@@ -359,9 +359,10 @@ impl JobFiles {
     }
 }
 
-/// Whether a job needs a working folder to collect its outputs from.
+/// Whether a job needs a working folder to collect its outputs from, or for the private files of its mounts.
 fn needs_folder(workspace: &Workspace, spec: &JobSpec) -> bool {
-    workspace.shared && spec.workdir.is_none() && spec.files.as_ref().is_some_and(|files| files.has_outputs())
+    let has_outputs = spec.files.as_ref().is_some_and(|files| files.has_outputs());
+    workspace.shared && spec.workdir.is_none() && (has_outputs || !spec.requirements.mounts.is_empty())
 }
 
 /// Whether a folder has most of a tree's top-level entries. Asking for all of them would move a job out of its folder

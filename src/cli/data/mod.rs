@@ -19,6 +19,7 @@ use starling_client::documents::{
 use starling_model::files::split_entry;
 use starling_model::input::words;
 
+pub(crate) use self::put::import;
 use super::output::{Table, brief, count, fit, plain};
 use super::{Asking, CommandResult, Failure, Reply, exit, get};
 
@@ -119,6 +120,16 @@ async fn post<T: DeserializeOwned>(
         .client
         .send(Method::POST, path, Some(("application/json", json!(body).to_string().into_bytes())))
         .await
+}
+
+/// False only if the mesh has no version of this dataset that the caller can see.
+pub(crate) async fn may_exist(asking: &Asking, entry: &str) -> Result<bool, Failure> {
+    let Some((name, None)) = split_entry(entry) else { return Ok(true) };
+    match asking.client.get::<DatasetDocument>(&path(name)).await.map_err(Failure::from) {
+        Ok(dataset) => Ok(!dataset.versions.is_empty()),
+        Err(failure) if failure.code() == exit::NOT_FOUND => Ok(false),
+        Err(failure) => Err(failure),
+    }
 }
 
 /// `starling data …`

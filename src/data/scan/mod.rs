@@ -1,6 +1,7 @@
 //! Describes files on disk as a tree: a folder to upload, a whole folder, a job's outputs, or a list of files.
 
 mod outputs;
+mod parts;
 mod report;
 mod rules;
 mod upload;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use starling_base::TreeId;
 
 pub use self::outputs::{Outputs, Permit, scan_files, scan_outputs, scan_permitted_outputs};
+pub use self::parts::scan_parts;
 use self::report::Report;
 pub use self::report::{SkipReason, Skipped};
 pub use self::upload::{UploadOptions, scan_upload};

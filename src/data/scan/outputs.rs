@@ -19,6 +19,9 @@ use crate::manifest::{Kind, Manifest, check_path};
 use crate::progress::Progress;
 use crate::reader::open_listed;
 
+/// Holds the private files of a job with mounts. It is `PRIVATE_FOLDER` of the model's `mounts`.
+const MOUNTS_FOLDER: &str = ".starling-mounts";
+
 /// Which files of a working folder are outputs.
 #[derive(Debug, Clone, Copy)]
 pub enum Outputs<'a> {
@@ -234,7 +237,9 @@ struct OutputFilter {
 
 impl Filter for OutputFilter {
     fn skip(&self, folder: &Path, name: &OsStr, is_folder: bool) -> Option<SkipReason> {
-        if self.named {
+        if name == MOUNTS_FOLDER {
+            Some(SkipReason::Generated)
+        } else if self.named {
             None
         } else if name == ".git" {
             Some(SkipReason::Git)

@@ -29,6 +29,8 @@ pub enum SkipReason {
     GitIgnore,
     /// A `.starlingignore` file lists it.
     StarlingIgnore,
+    /// A `.skyignore` file lists it.
+    SkyIgnore,
     /// It is `.git`.
     Git,
     /// It is a peer's state folder.
@@ -63,6 +65,7 @@ impl fmt::Display for SkipReason {
         f.write_str(match self {
             Self::GitIgnore => "it is listed in .gitignore",
             Self::StarlingIgnore => "it is listed in .starlingignore",
+            Self::SkyIgnore => "it is listed in .skyignore",
             Self::Git => "it is Git's own data",
             Self::StateFolder => "it is a peer's state folder",
             Self::Secret => "it may hold credentials",

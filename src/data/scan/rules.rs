@@ -44,15 +44,26 @@ pub(super) struct Ignores {
     files: HashMap<PathBuf, Vec<(Rc<Gitignore>, SkipReason)>>,
     /// Those that apply in the current folder by precedence, each with that folder's path relative to it.
     active: Vec<(Rc<Gitignore>, SkipReason, PathBuf)>,
+    /// The names of the files to read.
+    names: [(&'static str, SkipReason); 2],
 }
 
 impl Ignores {
     /// Inside a Git repository, the ignore files between its top and `root` apply too.
     pub fn above(root: &Path) -> Result<Self> {
-        let mut ignores = Self { files: HashMap::new(), active: Vec::new() };
+        let mut ignores = Self { files: HashMap::new(), active: Vec::new(), names: IGNORE_FILES };
         let top = root.ancestors().position(|folder| folder.join(".git").exists()).unwrap_or(0);
         root.ancestors().skip(1).take(top).try_for_each(|folder| ignores.load(folder))?;
         Ok(ignores)
+    }
+
+    /// Only the files in and below `root` apply, and `.skyignore` in place of `.gitignore` if `root` has one.
+    pub fn of_skypilot(root: &Path) -> Self {
+        let mut names = IGNORE_FILES;
+        if root.join(".skyignore").is_file() {
+            names[1] = (".skyignore", SkipReason::SkyIgnore);
+        }
+        Self { files: HashMap::new(), active: Vec::new(), names }
     }
 
     /// Makes `folder` the current one. Its parent must have been entered before.
@@ -65,7 +76,7 @@ impl Ignores {
             };
             self.active.extend(files.iter().map(|(file, reason)| (file.clone(), *reason, below.to_owned())));
         }
-        self.active.sort_by_key(|(_, reason, _)| *reason == SkipReason::GitIgnore);
+        self.active.sort_by_key(|(_, reason, _)| *reason != SkipReason::StarlingIgnore);
         Ok(())
     }
 
@@ -81,7 +92,7 @@ impl Ignores {
     }
 
     fn load(&mut self, folder: &Path) -> Result<()> {
-        for (name, reason) in IGNORE_FILES {
+        for (name, reason) in self.names {
             let path = folder.join(name);
             if path.is_file() {
                 let file = Rc::new(parse(&path, reason == SkipReason::StarlingIgnore)?);

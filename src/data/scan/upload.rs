@@ -27,11 +27,13 @@ pub struct UploadOptions {
     pub limits: Limits,
     /// The user's home folder, by default `$HOME`.
     pub home: Option<PathBuf>,
+    /// As with SkyPilot, ignore files above the folder do not apply, and a `.skyignore` in it replaces `.gitignore`.
+    pub skypilot_rules: bool,
 }
 
 impl Default for UploadOptions {
     fn default() -> Self {
-        Self { implicit: false, limits: Limits::default(), home: std::env::home_dir() }
+        Self { implicit: false, limits: Limits::default(), home: std::env::home_dir(), skypilot_rules: false }
     }
 }
 
@@ -42,7 +44,9 @@ impl Default for UploadOptions {
 pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Progress)) -> Result<Scan> {
     let root = open_root(folder)?;
     check_root(root.path(), options)?;
-    let mut filter = UploadFilter { ignores: Ignores::above(root.path())?, implicit: options.implicit };
+    let ignores =
+        if options.skypilot_rules { Ignores::of_skypilot(root.path()) } else { Ignores::above(root.path())? };
+    let mut filter = UploadFilter { ignores, implicit: options.implicit };
     let mut walk = Walk::new(root, options.limits);
     walk.descend(Path::new(""), &mut filter)?;
     let size = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size()));

@@ -4,6 +4,7 @@
 //!
 //! Pure and bounded: the readers of job files are used, and what comes out is a job that they take.
 
+mod instance_types;
 mod kubernetes;
 mod quantity;
 mod skypilot;
@@ -21,7 +22,7 @@ use serde_json::Value as Json;
 
 use super::input::{Field, Mistake, Mistakes, Node, Value, from_json, from_yaml};
 use super::spec::limits::DOCUMENT_BYTES_MAX;
-use super::spec_input::{SpecErrors, is_relative, parse_spec};
+use super::spec_input::{SpecErrors, parse_before_upload};
 
 /// Documents of one file that are looked at.
 const DOCUMENTS_MAX: usize = 64;
@@ -55,6 +56,9 @@ pub struct Brought {
     pub document: Json,
     /// What is done in another way, or not at all, and is no harm.
     pub notes: Vec<Mistake>,
+    /// If the file allows several jobs, the top-level keys in which they differ, in order of preference. `document` has
+    /// those of the first. A key whose value is null is left out.
+    pub alternatives: Vec<Json>,
 }
 
 /// Every line that cannot be carried over and would change what is run. Nothing is to be submitted.
@@ -80,7 +84,7 @@ pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
 }
 
 /// As [`bring`], for decoded text and with the variables that the command line sets.
-pub fn import(text: &str, folder: &str, _env: &BTreeMap<String, String>) -> Option<Result<Brought, Refused>> {
+pub fn import(text: &str, folder: &str, env: &BTreeMap<String, String>) -> Option<Result<Brought, Refused>> {
     let mut all = trees(text)?;
     let mut said = Said::default();
     let (kind, document) = if all.iter().any(|(kind, _)| *kind == Some(Kind::Kubernetes)) {
@@ -93,30 +97,30 @@ pub fn import(text: &str, folder: &str, _env: &BTreeMap<String, String>) -> Opti
             let value = Some("another document".to_owned());
             said.add(Mistake { key: String::new(), line: other.line, value, want: want.into() });
         }
+        skypilot::explain_recognition(&node, &mut said);
         let root = Keys::open(Field { path: String::new(), node }, &mut said);
-        (Kind::SkyPilot, root.map(|root| skypilot::task(root, folder, &mut said)).unwrap_or_default())
+        (Kind::SkyPilot, root.map(|root| skypilot::task(root, folder, env, &mut said)).unwrap_or_default())
     };
     let document = Json::Object(document);
     if said.wrong.is_empty()
-        && let Err(why) = parse_spec(document.to_string().as_bytes())
+        && let Err(why) = parse_before_upload(document.to_string().as_bytes())
     {
         said.as_a_job(why);
     }
     let notes = said.notes.into_vec();
     Some(if said.wrong.is_empty() {
-        Ok(Brought { kind, document, notes })
+        Ok(Brought { kind, document, notes, alternatives: said.alternatives })
     } else {
         Err(Refused { kind, lines: said.wrong.into_vec(), notes })
     })
 }
 
-/// Whether this is a SkyPilot task whose `workdir` is relative. [`bring`] makes the path absolute, so that the task runs in
+/// Whether this is a SkyPilot task whose `workdir` is a local folder. [`bring`] makes the path absolute, so that the task runs in
 /// place at clusters that share the folder; the caller uploads the folder for the other clusters.
 pub fn uploads_workdir(bytes: &[u8]) -> bool {
     let text = std::str::from_utf8(bytes).ok().filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
     let all = text.and_then(|text| trees(text.trim_start_matches('\u{feff}'))).unwrap_or_default();
-    all.iter()
-        .any(|(kind, node)| *kind == Some(Kind::SkyPilot) && scalar(node, "workdir").is_some_and(is_relative))
+    all.iter().any(|(kind, node)| *kind == Some(Kind::SkyPilot) && scalar(node, "workdir").is_some())
 }
 
 /// The documents of a file with what they are. None where one is not well-formed, or there are too many.
@@ -178,6 +182,9 @@ fn kind(node: &Node) -> Option<Kind> {
 struct Said {
     wrong: Mistakes,
     notes: Mistakes,
+    alternatives: Vec<Json>,
+    /// Only its script shows that the file is a SkyPilot task.
+    may_be_job_file: bool,
 }
 
 impl Said {

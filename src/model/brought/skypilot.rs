@@ -1,270 +1,210 @@
-//! A SkyPilot task as a job document. Its scripts run under bash, with the variables that SkyPilot gives them made of
-//! those that every job has.
+//! Recognises a SkyPilot task and converts it to a job document.
+
+mod config;
+mod files;
+mod script;
+mod variables;
+
+use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::{Keys, Note, Refuse, Said, Table, child, empty, name, pairs, text, wish};
-use crate::input::{Field, Mistake, Node, Value};
+use self::files::Workdir;
+use self::script::Scripts;
+use super::{Keys, Note, Refuse, Said, Table, child, name, pairs, scalar, text, wish};
+use crate::input::{Field, Node, Value};
+use crate::mounts::Mount;
+use crate::spec_input::{JOB, is_relative};
 
 /// Keys at the top that only SkyPilot has.
 const ITS_TOP: &[&str] = &[
     "num_nodes",
-    "setup",
     "envs",
     "file_mounts",
     "secrets",
+    "managed_secrets",
     "volumes",
     "experimental",
     "config",
     "event_callback",
 ];
-/// Keys of `resources` that only SkyPilot has.
-const ITS_RESOURCES: &[&str] = &[
-    "accelerators",
-    "accelerator_args",
-    "any_of",
-    "ordered",
-    "cloud",
-    "infra",
-    "region",
-    "zone",
-    "use_spot",
-    "job_recovery",
-    "spot_recovery",
-    "instance_type",
-    "disk_size",
-    "disk_tier",
-    "image_id",
-    "ports",
-    "autostop",
-    "network_tier",
-];
-/// Keys of both, at the top.
-const SHARED: &[&str] = &["name", "workdir", "resources", "setup", "run", "outputs", "secrets", "service"];
-/// The variables that a task gets here.
-const KNOWN: &[&str] = &[
-    "SKYPILOT_NODE_RANK",
-    "SKYPILOT_NODE_IPS",
-    "SKYPILOT_NUM_NODES",
-    "SKYPILOT_NUM_GPUS_PER_NODE",
-    "SKYPILOT_TASK_ID",
-    "SKYPILOT_SETUP_NODE_RANK",
-    "SKYPILOT_SETUP_NODE_IPS",
-    "SKYPILOT_SETUP_NUM_GPUS_PER_NODE",
-];
+/// Keys at the top that job files have too.
+const SHARED: &[&str] =
+    &["name", "workdir", "resources", "setup", "run", "outputs", "secrets", "service", "volumes"];
 const LEFT: &Table = &[
-    (
-        "event_callback",
-        Refuse,
-        "this is not supported; remove it, and follow the job with `starling events` or `starling wait`",
-    ),
-    ("experimental", Refuse, "this needs SkyPilot's API server; remove it"),
-    ("config", Refuse, "this needs SkyPilot's API server; remove it"),
+    ("event_callback", Note, "follow the job with `starling events` or `starling wait`"),
+    ("api_server_access", Note, "there is no SkyPilot API server, so `sky` commands in the task fail"),
     ("service", Refuse, "services are not kept up by this version"),
-    ("pool", Refuse, "there are no pools of its own: it queues at every cluster"),
-    (
-        "volumes",
-        Refuse,
-        "name what they hold under data: or checkpoint: in a job file, by a path that every cluster has",
-    ),
+    ("pool", Refuse, "there are no pools; submit the jobs themselves, and they queue at every cluster"),
     ("inputs", Note, "it does not affect what runs"),
 ];
 
-/// True if only SkyPilot can have written it: a key that only its tasks have, and none that only our jobs have.
+/// Whether the file has something that only tasks have, and nothing that only job files have.
 pub(super) fn is_task(node: &Node) -> bool {
-    let top = pairs(node);
-    let ours = |key: &str| {
-        let known = crate::spec_input::JOB.iter().any(|k| k.name == key);
-        known && !SHARED.contains(&key)
+    !has_job_file_keys(node) && (has_task_keys(node) || script_of_a_task(node).is_some())
+}
+
+fn resource_pairs(node: &Node) -> &[(String, Node)] {
+    child(node, "resources").map(pairs).unwrap_or_default()
+}
+
+fn has_job_file_keys(node: &Node) -> bool {
+    let is_reference = |item: &Node| matches!(&item.value, Value::Text(text) if text.starts_with("secrets:"));
+    let is_ours = |(key, value): &(String, Node)| match (key.as_str(), &value.value) {
+        ("secrets", Value::List(items)) => !items.iter().any(is_reference),
+        ("secrets" | "volumes", _) => is_list(value),
+        (key, _) => JOB.iter().any(|known| known.name == key) && !SHARED.contains(&key),
     };
-    let resources = child(node, "resources").map(pairs).unwrap_or_default();
-    let of_ours = |key: &str| matches!(key, "gpus" | "gpu");
-    // A task gives its secrets as a mapping, and a job file lists their names.
-    let our_secrets =
-        child(node, "secrets").is_some_and(|n| matches!(n.value, Value::List(_) | Value::Text(_)));
-    if our_secrets || top.iter().any(|(k, _)| ours(k)) || resources.iter().any(|(k, _)| of_ours(k)) {
-        return false;
+    pairs(node).iter().any(is_ours)
+        || resource_pairs(node).iter().any(|(key, _)| key == "gpus" || key == "gpu")
+}
+
+fn has_task_keys(node: &Node) -> bool {
+    let top = |(key, value): &(String, Node)| match (key.as_str(), &value.value) {
+        // Job files have `setup` too. It marks a task unless `outputs` is written as only job files write it.
+        ("setup", _) => !child(node, "outputs").is_some_and(is_list),
+        ("workdir", Value::Map(_)) => true,
+        ("workdir", Value::Text(path)) => path.starts_with('~'),
+        ("run", Value::Text(script)) => script.contains("SKYPILOT_") || script.contains("sky_workdir"),
+        (key, _) => ITS_TOP.contains(&key),
+    };
+    let resource = |(key, value): &(String, Node)| match (key.as_str(), &value.value) {
+        ("cpus" | "memory", Value::Text(amount)) => amount.trim_end().ends_with(['+', 'x']),
+        // A job file's memory has a unit.
+        ("memory", Value::Int(n)) => *n > 0,
+        (key, _) => wish::is_skypilots(key),
+    };
+    pairs(node).iter().any(top) || resource_pairs(node).iter().any(resource)
+}
+
+/// For a file that could be of either kind: the words in `run` that a job file's `/bin/sh` would not understand.
+fn script_of_a_task(node: &Node) -> Option<&'static str> {
+    let either =
+        pairs(node).iter().all(|(key, _)| ["name", "workdir", "resources", "run"].contains(&key.as_str()))
+            && resource_pairs(node).iter().all(|(key, _)| key == "cpus" || key == "memory");
+    script::needs_bash(scalar(node, "run").filter(|_| either)?)
+}
+
+/// Whether a value is a list, or one item in its place. Tasks write `outputs`, `secrets` and `volumes` as mappings.
+fn is_list(node: &Node) -> bool {
+    matches!(node.value, Value::List(_) | Value::Text(_))
+}
+
+fn copy(field: &Field) -> Field {
+    Field { path: field.path.clone(), node: field.node.clone() }
+}
+
+/// Says so if only its script shows that the file is a task.
+pub(super) fn explain_recognition(node: &Node, said: &mut Said) {
+    if let Some(words) = script_of_a_task(node).filter(|_| !has_task_keys(node)) {
+        let what = format!(
+            "has `{words}`, which needs bash, so the file is read as a SkyPilot task; add `nodes: 1` to have it read as a \
+             job file and run by /bin/sh"
+        );
+        said.tell_of("run", child(node, "run").and_then(|run| run.line), what);
+        said.may_be_job_file = true;
     }
-    let at_least = |n: &Node| matches!(&n.value, Value::Text(t) if t.trim_end().ends_with('+'));
-    // Job files have `setup` too. It marks a task unless `outputs` is written as only job files write it.
-    let our_outputs = child(node, "outputs").is_some_and(lists_paths);
-    top.iter().any(|(k, _)| ITS_TOP.contains(&k.as_str()) && !(k == "setup" && our_outputs))
-        || resources.iter().any(|(k, n)| ITS_RESOURCES.contains(&k.as_str()) || at_least(n))
-        || matches!(child(node, "run").map(|n| &n.value), Some(Value::Text(t)) if t.contains("SKYPILOT_"))
 }
 
-/// Whether `outputs` names paths to keep. SkyPilot's own key of that name is a mapping of estimated sizes.
-fn lists_paths(outputs: &Node) -> bool {
-    matches!(outputs.value, Value::List(_) | Value::Text(_))
-}
-
-/// Reads the task.
-pub(super) fn task(mut root: Keys, folder: &str, said: &mut Said) -> Map<String, Json> {
+/// Reads a task that is submitted from `folder`, with the variables that the command line has `given`.
+pub(super) fn task(
+    mut root: Keys,
+    folder: &str,
+    given: &BTreeMap<String, String>,
+    said: &mut Said,
+) -> Map<String, Json> {
     let (mut out, line) = (Map::new(), root.line);
     let named = root.text("name", said);
     out.insert("name".into(), json!(name(named.as_deref().unwrap_or("task"))));
-    if let Some(field) = root.take("num_nodes") {
-        let nodes = field.whole32(&mut said.wrong, 1..=crate::spec::limits::NODES_MAX);
-        out.insert("nodes".into(), json!(nodes.unwrap_or(1)));
-    }
+    let nodes = root.take("num_nodes");
+    let nodes = nodes.and_then(|field| field.whole32(&mut said.wrong, 1..=crate::spec::limits::NODES_MAX));
+    let nodes = nodes.unwrap_or(1);
+    out.insert("nodes".into(), json!(nodes));
     let resources = root.take("resources");
-    let at = resources.as_ref().and_then(|f| f.node.line).or(line);
-    wish::resources(resources, at, &mut out, said);
-    let env = variables(root.take("envs"), said);
-    if !env.is_empty() {
-        out.insert("env".into(), Json::Object(env));
-    }
-    if let Some(field) = root.take("secrets") {
-        let mut names = Vec::new();
-        for (name, field) in field.pairs(&mut said.wrong, super::KEYS_MAX).unwrap_or_default() {
-            if matches!(field.node.value, Value::Null) {
-                names.push(name);
-                continue;
-            }
-            let why = format!("store the value with `starling secret set {name}`, and write null here");
-            // Never its value.
-            let want = format!("cannot be carried over: {why}");
-            said.add(Mistake { key: field.path, line: field.node.line, value: None, want });
-        }
-        if !names.is_empty() {
-            out.insert("secrets".into(), json!(names));
-        }
-    }
-    if let Some(field) = root.take("workdir") {
-        workdir(field, folder, &mut out, said);
-    }
-    match root.take("outputs") {
-        Some(field) if lists_paths(&field.node) => {
+    let at = resources.as_ref().and_then(|field| field.node.line).or(line);
+    let mut choices = wish::resources(resources, at, said);
+    let has_image = choices.iter().all(|choice| !choice["image"].is_null());
+
+    let variables = variables::read(&mut root, given, said);
+    let workdir = files::workdir(root.take("workdir"), &variables.all, said);
+    let mut files = files::Files::default();
+    files.read_mounts(root.take("file_mounts"), &variables.all, said);
+    files.read_volumes(root.take("volumes"), &variables.all, said);
+    let mut outputs = match root.take("outputs") {
+        Some(field) if is_list(&field.node) => {
             let paths = field.one_or_many(&mut said.wrong, super::KEYS_MAX);
-            out.insert("outputs".into(), paths.into_iter().filter_map(|path| text(path, said)).collect());
+            paths.into_iter().filter_map(|path| text(path, said)).collect()
         }
-        Some(field) => said.note(&field, "it does not affect what runs"),
-        None => {}
-    }
-    for (_, field) in
-        root.take("file_mounts").and_then(|f| f.pairs(&mut said.wrong, super::KEYS_MAX)).unwrap_or_default()
-    {
-        said.refuse(&field, mount_why(&field));
-    }
-    let (setup, run) = (script(root.take("setup"), said), script(root.take("run"), said));
-    if let Some((_, field)) = &setup {
-        said.tell(field, "runs on every node at the start of each attempt, not once for a machine");
-    }
+        Some(field) => {
+            said.note(&field, "it does not affect what runs");
+            Vec::new()
+        }
+        None => Vec::new(),
+    };
+    config::read(&mut root, said);
+    let scripts = Scripts::read(&mut root, nodes, has_image, &variables.all, said);
     root.leave(said, LEFT);
-    match run {
-        Some((run, field)) => {
-            let nodes = out.get("nodes").and_then(Json::as_u64).unwrap_or(1);
-            let gpus = out.get("resources").and_then(|r| r.get("gpus")).and_then(Json::as_u64).unwrap_or(0);
-            if nodes > 1 && run.contains("SKYPILOT_NODE_IPS") {
-                said.tell(
-                    &field,
-                    "SKYPILOT_NODE_IPS: its first line is the address of rank 0; the others are right on one machine and at a \
-                     Slurm cluster, and elsewhere only their number is",
-                );
-            }
-            let argv = command(setup.as_ref().map(|(s, _)| s.as_str()), &run, nodes, gpus);
-            out.insert("run".into(), json!(argv));
+
+    let mentions = |words: &str| scripts.mention(words) || variables.all.values().any(|v| v.contains(words));
+    let uses_home = !has_image && ["~/", "cd ~", "$HOME", "${HOME"].into_iter().any(mentions);
+    let needs_private_files = !files.mounts.is_empty()
+        || mentions("sky_workdir")
+        || match &workdir {
+            // Nodes that shared a folder would trip over each other's clones and installations.
+            Workdir::None => uses_home || nodes > 1 && scripts.has_setup() && !has_image,
+            // A job file with a relative workdir never runs in the original folder.
+            Workdir::Local(path) if is_relative(path) => uses_home || said.may_be_job_file,
+            Workdir::Local(path) => path.starts_with('~'),
+            Workdir::Git { .. } => true,
+        };
+    let buckets = files.writable_folders();
+    if needs_private_files {
+        let shared = matches!(workdir, Workdir::Local(_)) || !outputs.is_empty();
+        let mounts: Vec<Mount> = files.with_workdir(&workdir, shared);
+        out.insert("mounts".into(), json!(mounts));
+    } else if let Workdir::Local(path) = &workdir {
+        out.insert("workdir".into(), json!(absolute(path, folder)));
+    }
+    // With an uploaded workdir and no list, every new file is kept.
+    if !outputs.is_empty() || !matches!(workdir, Workdir::Local(_)) {
+        outputs.extend(buckets.iter().cloned());
+    }
+    let lists = [("outputs", &outputs), ("secrets", &variables.secrets), ("volumes", &files.volume_names)];
+    for (key, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
+        out.insert(key.into(), json!(list));
+    }
+    if !variables.env.is_empty() {
+        out.insert("env".into(), json!(variables.env));
+    }
+
+    let setting = script::Setting {
+        nodes,
+        private_home: needs_private_files,
+        has_image,
+        workdir: &workdir,
+        variables: &variables,
+        volume_paths: &files.volume_paths,
+    };
+    for choice in &mut choices {
+        let gpus = choice["resources"]["gpus"].as_u64().unwrap_or(0);
+        choice["run"] = json!(scripts.command(&setting, gpus));
+        // A new attempt would not find what the last one wrote to its buckets.
+        if !buckets.is_empty() {
+            choice["preemptible"] = Json::Null;
         }
-        None => said.add(Mistake {
-            key: "run".into(),
-            line,
-            value: None,
-            want: "is missing: a task that only sets a machine up is no job".into(),
-        }),
+    }
+    let first = choices.first().and_then(Json::as_object).cloned().unwrap_or_default();
+    out.extend(first.into_iter().filter(|(_, value)| !value.is_null()));
+    if choices.len() > 1 {
+        said.alternatives = choices;
     }
     out
 }
 
-fn variables(field: Option<Field>, said: &mut Said) -> Map<String, Json> {
-    let mut env = Map::new();
-    for (name, field) in field.and_then(|f| f.pairs(&mut said.wrong, super::KEYS_MAX)).unwrap_or_default() {
-        if empty(&field) {
-            said.refuse(&field, "it has no value; write one in the file");
-        } else if name.starts_with("SKYPILOT_") {
-            said.refuse(&field, "it is set from what the job gets");
-        } else if let Some(value) = text(field, said) {
-            env.insert(name, json!(value));
-        }
-    }
-    env
-}
-
-fn workdir(field: Field, folder: &str, out: &mut Map<String, Json>, said: &mut Said) {
-    if !matches!(field.node.value, Value::Text(_)) {
-        return said.refuse(&field, "clone it at the start of run");
-    }
-    let shown = Field { path: field.path.clone(), node: field.node.clone() };
-    let given = text(field, said).unwrap_or_default();
-    if given.contains("://") || given.starts_with('~') || given.contains("${") {
-        return said
-            .refuse(&shown, "name a relative path to upload, or an absolute path that every cluster has");
-    }
-    let path = match given.as_str() {
+fn absolute(path: &str, folder: &str) -> String {
+    match path {
         "." | "./" => folder.to_owned(),
-        _ if given.starts_with('/') => {
-            let note = "is not uploaded, so it must exist at the cluster; a relative path would be uploaded";
-            said.tell(&shown, note);
-            given
-        }
-        _ => format!("{}/{}", folder.trim_end_matches('/'), given.trim_start_matches("./")),
-    };
-    out.insert("workdir".into(), json!(path));
-}
-
-fn mount_why(field: &Field) -> &'static str {
-    let remote = match &field.node.value {
-        Value::Text(source) => source.contains("://"),
-        _ => true,
-    };
-    if remote {
-        "buckets are not mounted: list the URI under data: in a job file, and read it from STARLING_DATA"
-    } else {
-        "only workdir is uploaded: move it there, or put it where every cluster has it"
+        _ if path.starts_with('/') => path.to_owned(),
+        _ => format!("{}/{}", folder.trim_end_matches('/'), path.trim_start_matches("./")),
     }
-}
-
-/// A script, with where it stands. What it asks of SkyPilot that is not there is refused.
-fn script(field: Option<Field>, said: &mut Said) -> Option<(String, Field)> {
-    let field = field?;
-    let shown = Field { path: field.path.clone(), node: field.node.clone() };
-    let script = text(field, said).filter(|s| !s.trim().is_empty())?;
-    let mut seen = std::collections::BTreeSet::new();
-    for (at, _) in script.match_indices("SKYPILOT_") {
-        let rest = &script[at..];
-        let end = rest.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(rest.len());
-        let word = &rest[..end];
-        if !KNOWN.contains(&word) && seen.insert(word) && seen.len() <= 8 {
-            said.refuse(
-                &shown,
-                &format!("{} is not supported; remove it", word.chars().take(60).collect::<String>()),
-            );
-        }
-    }
-    Some((script, shown))
-}
-
-/// Both scripts, each in a bash of its own as with SkyPilot, with its variables made of ours.
-fn command(setup: Option<&str>, run: &str, nodes: u64, gpus: u64) -> Vec<String> {
-    let uses = |name: &str| run.contains(name) || setup.is_some_and(|s| s.contains(name));
-    let mut before = String::new();
-    if uses("SKYPILOT_") {
-        before.push_str(&format!(
-            "export SKYPILOT_NODE_RANK=\"${{RANK:-0}}\" SKYPILOT_NUM_NODES=\"${{WORLD_SIZE:-1}}\"\n\
-             export SKYPILOT_NUM_GPUS_PER_NODE={gpus} SKYPILOT_TASK_ID=\"$STARLING_JOB_ID\"\n\
-             SKYPILOT_NODE_IPS=$({names}for i in $(seq {nodes}); do echo \"${{MASTER_ADDR:-127.0.0.1}}\"; done)\n\
-             export SKYPILOT_NODE_IPS SKYPILOT_SETUP_NODE_RANK=\"$SKYPILOT_NODE_RANK\" \
-             SKYPILOT_SETUP_NODE_IPS=\"$SKYPILOT_NODE_IPS\" SKYPILOT_SETUP_NUM_GPUS_PER_NODE={gpus}\n",
-            names = "[ -n \"${SLURM_JOB_NODELIST:-}\" ] && scontrol show hostnames \"$SLURM_JOB_NODELIST\" 2>/dev/null || ",
-        ));
-    }
-    if before.is_empty() && setup.is_none() {
-        return vec!["/bin/bash".into(), "-c".into(), run.into()];
-    }
-    let mut argv = vec!["/bin/bash".to_owned(), "-c".to_owned()];
-    if setup.is_some() {
-        before.push_str("/bin/bash -c \"$2\" || { echo 'setup failed' >&2; exit 100; }\n");
-    }
-    argv.extend([before + "exec /bin/bash -c \"$1\"", "task".into(), run.into()]);
-    argv.extend(setup.map(str::to_owned));
-    argv
 }

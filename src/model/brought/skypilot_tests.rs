@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::spec::{JobSpec, Run};
+use serde_json::json;
 
 fn made(text: &str) -> (JobSpec, Vec<String>) {
     match bring(text.as_bytes(), "/home/u") {
         Some(Ok(brought)) => {
-            let spec = parse_spec(brought.document.to_string().as_bytes()).expect("a job").spec;
+            let spec = parse_before_upload(brought.document.to_string().as_bytes()).expect("a job").spec;
             (spec, brought.notes.iter().map(ToString::to_string).collect())
         }
         other => panic!("{text}\n{other:#?}"),
@@ -42,7 +43,7 @@ fn a_task_of_skypilot() {
 
 #[test]
 fn a_tasks_scripts_find_their_variables() {
-    let text = "name: t\nnum_nodes: 2\nresources: {accelerators: A100:4, cpus: 1}\nenvs: {WHO: me}\nsetup: echo setup $SKYPILOT_SETUP_NODE_RANK\nrun: |\n  \
+    let text = "workdir: .\nnum_nodes: 2\nresources: {accelerators: A100:4, cpus: 1}\nenvs: {WHO: me}\nsetup: echo setup $SKYPILOT_SETUP_NODE_RANK\nrun: |\n  \
                 echo \"$WHO $SKYPILOT_NODE_RANK/$SKYPILOT_NUM_NODES $SKYPILOT_NUM_GPUS_PER_NODE\"\n  echo \"$SKYPILOT_NODE_IPS\" | wc -l\n  exit 3\n";
     let (spec, _) = made(text);
     let Run::Argv(run) = &spec.run else { panic!("{:?}", spec.run) };
@@ -70,6 +71,9 @@ fn what_a_task_wishes_of_machines() {
     let refuse = |resources: &str| refused(&format!("resources: {resources}\nrun: x\nenvs: {{A: b}}\n"));
     for (text, models, n) in [
         ("{accelerators: A100:8}", vec!["A100"], 8),
+        ("{accelerators: T4:0.5}", vec!["T4"], 1),
+        ("{instance_type: g5.12xlarge}", vec!["A10G"], 4),
+        ("{instance_type: a2-ultragpu-2g}", vec!["A100-80G"], 2),
         ("{accelerators: A100}", vec!["A100"], 1),
         ("{accelerators: {A100: 8}}", vec!["A100"], 8),
         ("{accelerators: {\"A100:8\", \"H100:8\"}}", vec!["A100", "H100"], 8),
@@ -103,20 +107,20 @@ fn what_a_task_wishes_of_machines() {
         let placement = of(&format!("{{infra: {infra}}}")).placement;
         assert_eq!((placement.regions, placement.zones), (owned(&regions), owned(&zones)), "{infra}");
     }
+    assert_eq!(of("{cpus: 4+, memory: 2x}").resources.memory, starling_base::Bytes::gib(8));
+    assert_eq!(of("{instance_type: m6i.2xlarge}").resources.cpus.0, 8_000);
+    assert_eq!(of("{infra: k8s/mine, image_id: repo/x}").image.as_deref(), Some("repo/x"));
+    assert_eq!(of("{accelerators: L4:4, max_hourly_cost: 6}").placement.price_max_milli, Some(1_500));
     assert_eq!(of("{cloud: kubernetes}").placement.labels["scheduler"], "kubernetes");
     assert_eq!(of("{any_of: [{region: a}, {region: b}]}").placement.regions, ["a", "b"]);
     assert_eq!(of("{any_of: [{use_spot: false}, {use_spot: true}]}").preemptible, Some(true));
     assert_eq!(of("{job_recovery: {strategy: FAILOVER, max_restarts_on_errors: 3}}").retries, 3);
     for (text, named) in [
         ("{accelerators: tpu-v5e-8}", "TPUs"),
-        ("{accelerators: T4:0.5}", "whole number"),
-        ("{accelerators: [A100:8, H100:4]}", "one count"),
-        ("{any_of: [{accelerators: A100:8}, {accelerators: H100:4}]}", "differ in one thing"),
-        ("{any_of: [{region: a, use_spot: true}, {region: b}]}", "differ in one thing"),
-        ("{instance_type: p4d.24xlarge}", "no instance types"),
+        ("{accelerators: 80GB+}", "maker or memory"),
+        ("{instance_type: Standard_NC6}", "not known here"),
         ("{image_id: ami-1}", "docker:IMAGE"),
-        ("{memory: 4x}", "multiples"),
-        ("{infra: k8s/mine}", "context"),
+        ("{memory: much}", "size in GB"),
         ("{cloud: aws, zzz: 1}", "resources.zzz"),
         ("{infra: aws/eu/a/b}", "CLOUD/REGION/ZONE"),
         ("{infra: aws, zone: a}", "resources.zone: \"a\": cannot be carried over: `infra` sets this too"),
@@ -128,38 +132,167 @@ fn what_a_task_wishes_of_machines() {
 
 #[test]
 fn what_a_task_cannot_have_is_refused() {
-    let text = "workdir: {url: git}\nnum_nodes: 1\nresources: {cpus: 1}\nfile_mounts:\n  /data: s3://b/x\n  /code: ./src\nsecrets:\n  KEY: hush\n\
-                envs:\n  TOKEN: null\nservice: {replicas: 2}\nrun: echo $SKYPILOT_CLUSTER_INFO\n";
-    let wrong = refused(text);
-    for named in [
-        "line 1: workdir",
-        "line 5: file_mounts./data",
-        "line 6: file_mounts./code",
-        "line 8: secrets.KEY: cannot",
-        "line 10: envs.TOKEN",
-        "line 11: service",
-        "line 12: run",
+    for (lines, expected) in [
+        ("envs:\n  TOKEN:", "line 4: envs.TOKEN: has no value; give one with `--env TOKEN=VALUE`"),
+        ("service: {replicas: 2}", "line 3: service"),
+        ("file_mounts: {/a: 'https://x.blob.core.windows.net/c'}", "only S3-compatible"),
+        ("file_mounts: {/a: 's3://$BUCKET/x'}", "$BUCKET has no value"),
+        ("envs: {B: b}\nfile_mounts: {/a: './${B:-c}'}", "not the shell's other forms"),
+        ("file_mounts: {../a: ./b}", "must not contain .."),
+        ("file_mounts: {/a: {name: x}, /a/b: ./c}", "overlaps the mount at /a"),
+        ("file_mounts: {/a: {name: x, store: volume}}", "cloud disks"),
+        ("file_mounts: {/a: {mode: MOUNT}}", "or a name"),
+        ("config: {docker: {run_options: ['-v /a:/b']}}", "files or variables"),
+        (
+            "config: {kubernetes: {pod_config: {spec: {containers: [{env: [a]}]}}}}",
+            "gives the task variables",
+        ),
+        ("---\nrun: y", "pipeline"),
     ] {
-        assert!(wrong.iter().any(|w| w.starts_with(named)), "{named}: {wrong:#?}");
+        let wrong = refused(&format!("num_nodes: 1\nrun: x\n{lines}\n"));
+        assert!(wrong.len() == 1 && wrong[0].contains(expected), "{lines}: {wrong:?}");
     }
-    assert!(wrong.len() == 7 && !wrong.iter().any(|w| w.contains("hush")), "{wrong:#?}");
-    assert_eq!(made("num_nodes: 1\nsecrets: {KEY: null}\nrun: x\n").0.secrets, ["KEY"]);
-    assert_eq!(bring(b"setup: a\nsecrets: [KEY]\nrun: x\n", "/w"), None, "it is a job file");
-    let (spec, notes) = made("workdir: .\nresources: {cpus: 2+}\nrun: x\n");
-    assert_eq!(spec.workdir.as_deref(), Some("/home/u"));
-    assert!(notes.is_empty(), "{notes:?}");
-    let two = refused("name: p\n---\nname: a\nresources: {cpus: 2+}\nrun: x\n");
-    assert!(two[0].contains("pipeline"), "{two:?}");
-    assert!(refused("setup: x\n")[0].contains("run: is missing"));
 }
 
 #[test]
-fn a_task_uploads_a_relative_workdir_and_may_keep_outputs() {
+fn what_differs_here_is_said() {
+    for (lines, expected) in [
+        ("setup: x", "run: is missing, so the job ends after its setup"),
+        ("run: conda activate base", "uses conda"),
+        ("run: a && sudo b", "uses sudo"),
+        ("run: echo ${SKYPILOT_SERVE_REPLICA_ID}", "reads SKYPILOT_SERVE_REPLICA_ID, which is not set"),
+        ("run: x\nconfig: {gcp: {enable_gvnic: true}}", "provisions machines"),
+        ("run: x\nenvs: {PYTHON: 3.10}", "becomes 3.1,"),
+        ("run: x\nsecrets: {KEY: hush}", "the value in the file is not used"),
+        ("run: x\nfile_mounts: {/a: 'gs://b/c'}", "is read as s3://b/c"),
+        ("run: x\nfile_mounts: {/a: {source: 's3://b'}}", "is read-only"),
+        ("run: x\nfile_mounts: {~/.netrc: ~/.netrc}", "every member of the mesh can read it"),
+        ("run: x\nvolumes: {/mnt/a: team}", "offers this volume"),
+    ] {
+        let (spec, notes) = made(&format!("resources: {{cpus: 1+}}\n{lines}\n"));
+        assert!(notes.iter().any(|note| note.contains(expected)), "{lines}: {notes:?}");
+        assert!(!format!("{spec:?}{notes:?}").contains("hush"), "{spec:?}{notes:?}");
+    }
+    let (spec, notes) =
+        made("workdir: .\nresources: {cpus: 2+}\nrun: |\n  # $SKYPILOT_OLD, sudo, ~/x\n  x\n");
+    assert_eq!((spec.workdir.as_deref(), notes), (Some("/home/u"), Vec::new()));
+}
+
+#[test]
+fn variables_come_from_the_file_and_the_command_line() {
+    let text = "envs: {KEY: null, SIZE: 7, ON: true, LR: 2.0e-5, RATE: 1e-4, NAME: '1.10'}\n\
+                secrets: {A: null, 'secrets:personal.B': null, GIVEN: null}\n\
+                file_mounts: {'/m-${SIZE}b': 's3://$KEY/x'}\nrun: x\n";
+    let given = [("KEY", "k"), ("SIZE", "13"), ("GIVEN", "g")].map(|(k, v)| (k.to_owned(), v.to_owned()));
+    let Some(Ok(made)) = import(text, "/w", &given.into()) else { panic!("refused") };
+    let env = json!({"KEY": "k", "SIZE": "13", "ON": "True", "LR": "2e-05", "RATE": "1e-4", "NAME": "1.10"});
+    assert_eq!((&made.document["env"], &made.document["secrets"]), (&env, &json!(["A", "B"])));
+    assert_eq!(made.document["mounts"][1], json!({"at": "/m-13b", "data": "s3://k/x", "copy": true}));
+}
+
+#[test]
+fn file_mounts_become_mounts() {
+    let mounts = "file_mounts:\n  conf: ./c\n  /in: {source: 's3://b/p'}\n  /set: {name: set, mode: copy}\n  \
+                  /out: {name: out}\n  ~/both: {name: both, source: [./x/, ~/y]}\n";
+    let (spec, _) = made(&format!("workdir: src\nresources: {{use_spot: true}}\n{mounts}run: x\n"));
+    let expected = json!([
+        {"at": ".", "upload": "src"},
+        {"at": "~/sky_workdir", "folder": "."},
+        {"at": "conf", "upload": "./c"},
+        {"at": "/in", "data": "s3://b/p"},
+        {"at": "/set", "data": "set", "copy": true},
+        {"at": "/out", "data": "out", "folder": "buckets/out"},
+        {"at": "buckets/both/x", "upload": "./x/"},
+        {"at": "buckets/both/y", "upload": "~/y"},
+        {"at": "~/both", "folder": "buckets/both"},
+    ]);
+    assert_eq!((json!(spec.requirements.mounts), spec.workdir, spec.preemptible), (expected, None, None));
+    let (spec, _) = made(&format!("{mounts}run: x\n"));
+    assert_eq!(
+        json!(spec.requirements.mounts[..2]),
+        json!([{"at": "~/sky_workdir"}, {"at": "~/sky_workdir/conf", "upload": "./c"}])
+    );
+    assert_eq!(spec.files.expect("outputs").outputs, ["buckets/out", "buckets/both"]);
+}
+
+#[test]
+fn alternatives_that_one_job_cannot_hold_are_listed_in_order() {
+    let choices = |resources: &str, key: &str| {
+        let Some(Ok(made)) = bring(format!("resources: {resources}\nrun: x\n").as_bytes(), "/w") else {
+            panic!("{resources}")
+        };
+        assert_eq!(made.document[key], made.alternatives[0][key]);
+        made.alternatives.iter().map(|choice| choice[key].clone()).collect::<Json>()
+    };
+    assert_eq!(
+        choices("{accelerators: {'L4:4', 'A100:1', 'T4:4'}}", "resources"),
+        json!([{"gpus": 4, "gpu": ["L4", "T4"]}, {"gpus": 1, "gpu": ["A100"]}])
+    );
+    // One job would also allow an H100 in region a.
+    assert_eq!(
+        choices("{ordered: [{accelerators: L4, region: a}, {accelerators: H100, region: b}]}", "placement"),
+        json!([{"regions": ["a"]}, {"regions": ["b"]}])
+    );
+    assert_eq!(
+        choices("{any_of: [{cloud: aws}, {}]}", "placement"),
+        json!([{"labels": {"cloud": "aws"}}, null])
+    );
+}
+
+#[test]
+fn a_file_with_only_shared_keys_is_a_task_if_its_script_needs_bash() {
+    let (spec, notes) = made("name: a\nworkdir: .\nrun: |\n  cd x && source env\n");
+    assert!(notes.iter().any(|note| note.contains("has `source`")), "{notes:?}");
+    assert_eq!(
+        (spec.workdir, spec.requirements.mounts.len()),
+        (None, 2),
+        "it runs in a copy, as a job file would"
+    );
+    for task in ["resources: {memory: 32}", "workdir: ~/p", "volumes: {/a: b}", "secrets: ['secrets:A']"] {
+        made(&format!("{task}\nrun: x\n"));
+    }
+    for job in [
+        "nodes: 1\nrun: source x",
+        "run: bash -c 'a; source x'",
+        "run: echo source x",
+        "volumes: [a]\nrun: x",
+    ] {
+        assert_eq!(bring(job.as_bytes(), "/w"), None, "{job}");
+    }
+    assert_eq!(bring(b"setup: a\nsecrets: [KEY]\nrun: x\n", "/w"), None);
+}
+
+#[test]
+fn a_task_has_condas_functions_and_no_launchers_variables() {
+    let home = tempfile::tempdir().expect("a folder");
+    let scripts = home.path().join("miniconda3/etc/profile.d");
+    std::fs::create_dir_all(&scripts).expect("made");
+    std::fs::write(scripts.join("conda.sh"), "conda() { export CONDA_DEFAULT_ENV=$2; }").expect("written");
+    let (spec, _) = made(
+        "envs: {CHECKPOINT_PATH: a'b}\nrun: conda activate base; printenv CONDA_DEFAULT_ENV CHECKPOINT_PATH LOCAL_RANK\n",
+    );
+    let Run::Argv(run) = &spec.run else { panic!("{:?}", spec.run) };
+    let mut command = std::process::Command::new(&run[0]);
+    command
+        .args(&run[1..])
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .env("HOME", home.path())
+        .env("LOCAL_RANK", "0");
+    assert_eq!(String::from_utf8_lossy(&command.output().expect("there is bash").stdout), "base\na'b\n");
+}
+
+#[test]
+fn a_task_uploads_its_workdir_and_may_keep_outputs() {
     assert!(uploads_workdir(b"---\nworkdir: src\nsetup: a\nrun: b\n---\n"));
-    assert!(!uploads_workdir(b"workdir: /src\nsetup: a\nrun: b\n"));
+    assert!(uploads_workdir(b"workdir: /src\nsetup: a\nrun: b\n"));
     let (spec, _) = made("num_nodes: 1\noutputs: [out]\nrun: b\n");
     assert_eq!(spec.files.expect("outputs").outputs, ["out"]);
     let (spec, notes) = made("setup: a\noutputs: {'s3://b': 10}\nrun: b\n");
-    assert!(spec.files.is_none() && notes.iter().any(|note| note.contains("outputs")), "{notes:?}");
+    assert!(
+        spec.files.is_some_and(|files| files.outputs.is_empty())
+            && notes.iter().any(|note| note.contains("outputs")),
+        "{notes:?}"
+    );
     assert_eq!(bring(b"setup: a\noutputs: [out]\nrun: b\n", "/w"), None, "it is a job file");
 }

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::*;
 use crate::spec::{JobSpec, Run};
+use crate::spec_input::parse_spec;
 
 pub(super) fn made(text: &str) -> (JobSpec, Vec<String>) {
     match bring(text.as_bytes(), "/home/u") {
@@ -447,7 +448,7 @@ fn junk() -> impl Strategy<Value = Json> {
 fn held(result: Option<Result<Brought, Refused>>) {
     match result {
         Some(Ok(made)) => {
-            parse_spec(made.document.to_string().as_bytes()).expect("what is made is a job");
+            parse_before_upload(made.document.to_string().as_bytes()).expect("what is made is a job");
         }
         Some(Err(refused)) => assert!(!refused.lines.is_empty()),
         None => {}

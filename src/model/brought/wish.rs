@@ -2,185 +2,222 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
 
-use super::{Keys, Note, Refuse, Said, Table, items, text};
+use super::{Keys, Note, Refuse, Said, Table, child, instance_types, items, quantity, text};
 use crate::gpu;
 use crate::input::{Field, Value};
 
+/// The most combinations of resources that a task may allow.
+const WISHES_MAX: usize = 256;
+/// The most jobs that those may come to.
+const CHOICES_MAX: usize = 32;
+/// The keys that are read, apart from `cpus` and `memory`.
+const READ: &str = "accelerators any_of ordered cloud infra region zone use_spot job_recovery instance_type image_id \
+                    max_hourly_cost";
 const LEFT: &Table = &[
     ("disk_size", Note, "disk is not counted"),
     ("disk_tier", Note, "disk is not counted"),
     ("local_disk", Note, "disk is not counted"),
-    ("network_tier", Note, "which network a cluster has: placement: {labels: …} in a job file"),
-    ("ports", Note, "nothing leads to it from outside"),
+    ("ephemeral_storage", Note, "disk is not counted"),
+    ("network_tier", Note, "to choose clusters by their network, use `placement.labels` in a job file"),
+    ("ports", Note, "no port is opened to the outside"),
     ("labels", Note, "they only label a cloud bill; to charge a team, set `tenant` in a job file"),
-    ("autostop", Note, "no machine is started for it"),
-    ("autodown", Note, "no machine is started for it"),
-    ("priority", Note, "it is that server's: give priority: in a job file"),
+    ("autostop", Note, "no machine is started for the task"),
+    ("autodown", Note, "no machine is started for the task"),
+    ("priority", Note, "Starling has its own scale; set `priority` in a job file"),
+    ("priority_class", Note, "Starling has its own scale; set `priority` in a job file"),
     ("spot_recovery", Note, "a job that is stopped runs again where there is room"),
-    ("instance_type", Refuse, "there are no instance types: write accelerators, cpus and memory"),
-    ("accelerator_args", Refuse, "they are for TPUs"),
-    ("_cluster_config_overrides", Refuse, "there is no cluster of its own for it"),
+    ("accelerator_args", Refuse, "they are for TPUs, which are not scheduled"),
+    ("volumes", Refuse, "cloud disks are not attached; name a cluster's volume under the task's volumes"),
 ];
 
-/// One wish: the base, or the base with an alternative over it.
+/// Whether tasks have this key under `resources`, and job files do not.
+pub(super) fn is_skypilots(key: &str) -> bool {
+    READ.split_whitespace().any(|known| known == key) || LEFT.iter().any(|(known, ..)| *known == key)
+}
+
+/// Resources that one job can ask for. An empty list allows any.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Wish {
     models: Vec<String>,
-    gpus: Option<u64>,
-    cpus: Option<String>,
-    memory: Option<String>,
-    labels: BTreeMap<String, String>,
-    region: Option<String>,
-    zone: Option<String>,
-    spot: Option<bool>,
-    image: Option<String>,
-    retries: Option<u32>,
+    regions: Vec<String>,
+    zones: Vec<String>,
+    spot: bool,
+    fixed: Fixed,
 }
 
-/// Reads `resources` into the job document.
-pub(super) fn resources(
-    field: Option<Field>,
-    line: Option<u32>,
-    out: &mut Map<String, Json>,
-    said: &mut Said,
-) {
+/// The part of a wish for which a job has no alternatives.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Fixed {
+    gpus: u64,
+    milli_cpus: Option<u64>,
+    memory: Option<Memory>,
+    labels: BTreeMap<String, String>,
+    /// The image, and whether it has the prefix that marks a container image.
+    image: Option<(String, bool)>,
+    retries: Option<u32>,
+    /// Thousandths of a USD for an hour of one node.
+    milli_cost: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Memory {
+    Mebibytes(u64),
+    /// Thousandths of a GiB for each CPU.
+    PerCpu(u64),
+}
+
+/// A wish, and the accelerators of which it takes any one, each as its model and count.
+#[derive(Clone, Default)]
+struct Candidate {
+    wish: Wish,
+    accelerators: Vec<(String, u64)>,
+}
+
+/// Reads `resources` as the keys of a job document, where null stands for a key that is left out. There is one such
+/// object for each choice that a single job cannot leave open, in the task's order.
+pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said) -> Vec<Json> {
     let mut keys = Keys::open_some(field, said);
     let (any, ordered) = (keys.take("any_of"), keys.take("ordered"));
-    let mut base = Wish::default();
-    wish(keys, &mut base, said);
-    if let Some(field) = &ordered {
-        said.tell(
-            field,
-            "the first is not preferred: clusters are weighed by time and cost (placement: {policy: …})",
-        );
-    }
-    let shown =
-        any.as_ref().or(ordered.as_ref()).map(|f| Field { path: f.path.clone(), node: f.node.clone() });
     if let (Some(field), Some(_)) = (&ordered, &any) {
         said.refuse(field, "keep one of any_of and ordered");
     }
-    let mut all: Vec<Wish> = Vec::new();
+    let shown = ordered.as_ref().map(copy);
+    let base = candidate(keys, Candidate::default(), said);
+    let mut candidates = Vec::new();
     for item in items(any.or(ordered), said) {
-        let mut one = base.clone();
-        if let Some(keys) = Keys::open(item, said) {
-            wish(keys, &mut one, said);
-        }
-        all.push(one);
+        candidates.extend(Keys::open(item, said).map(|keys| candidate(keys, base.clone(), said)));
     }
-    if all.is_empty() {
-        all.push(base);
+    if candidates.is_empty() {
+        candidates.push(base);
     }
-    let whole = merged(&all);
-    match (whole, &shown) {
-        (Some(whole), _) => write(whole, line, out, said),
-        (None, Some(field)) => said.refuse(
-            field,
-            "alternatives may differ in one thing only: models (of one count), regions, zones or use_spot; submit one of \
-             them, or write models under gpu: and regions under placement: in a job file",
-        ),
-        (None, None) => {}
-    }
-}
-
-/// Where an alternative and the next differ.
-fn differ(a: &Wish, b: &Wish) -> [bool; 5] {
-    let rest =
-        |w: &Wish| (w.gpus, w.cpus.clone(), w.memory.clone(), w.labels.clone(), w.image.clone(), w.retries);
-    [a.models != b.models, a.region != b.region, a.zone != b.zone, a.spot != b.spot, rest(a) != rest(b)]
-}
-
-#[derive(Debug)]
-struct Merged {
-    wish: Wish,
-    regions: Vec<String>,
-    zones: Vec<String>,
-}
-
-/// All of them as one, where that says the same.
-fn merged(all: &[Wish]) -> Option<Merged> {
-    let first = all.first()?;
-    let mut in_what = [false; 5];
-    for other in all {
-        for (seen, now) in in_what.iter_mut().zip(differ(first, other)) {
-            *seen |= now;
+    let wishes: Vec<Wish> = candidates.iter().flat_map(Candidate::wishes).take(WISHES_MAX + 1).collect();
+    let mut choices: Vec<Wish> = Vec::new();
+    for wish in &wishes {
+        if !choices.iter_mut().any(|choice| choice.absorb(wish)) {
+            choices.push(wish.clone());
         }
     }
-    if in_what[4] || in_what.iter().filter(|d| **d).count() > 1 {
-        return None;
+    let mut refuse = |want: String| {
+        said.add(crate::input::Mistake { key: "resources".into(), line, value: None, want });
+    };
+    if wishes.len() > WISHES_MAX || choices.len() > CHOICES_MAX {
+        refuse(format!(
+            "may allow {WISHES_MAX} combinations, of {CHOICES_MAX} sizes and clouds; remove some"
+        ));
+        choices.truncate(1);
     }
-    let mut wish = first.clone();
-    let (mut regions, mut zones) = (Vec::new(), Vec::new());
-    for other in all {
-        for model in &other.models {
-            if !wish.models.contains(model) {
-                wish.models.push(model.clone());
+    if let Some(image) = choices.iter().find_map(Wish::machine_image) {
+        refuse(format!(
+            "image_id {image:?} is a machine image, which cannot be booted here; use docker:IMAGE"
+        ));
+    }
+    if let Some(field) = shown.filter(|_| choices.len() < wishes.len()) {
+        said.tell(
+            &field,
+            "among alternatives of one size, clusters are weighed by time and cost, not by this order",
+        );
+    }
+    if choices.len() > 1 {
+        let what = format!(
+            "its alternatives come to {} different jobs; the first that a cluster can run is submitted, and waits if that \
+             cluster is busy",
+            choices.len()
+        );
+        said.tell_of("resources", line, what);
+    }
+    if choices.iter().any(|choice| choice.fixed.milli_cpus.is_none()) {
+        let what = "is not given: it gets 1 core a node, where SkyPilot would give it a whole machine";
+        said.tell_of("resources.cpus", line, what);
+    }
+    choices.iter().map(Wish::keys).collect()
+}
+
+impl Candidate {
+    fn wishes(&self) -> Vec<Wish> {
+        let with = |(model, gpus): &(String, u64)| Wish {
+            models: vec![model.clone()],
+            fixed: Fixed { gpus: *gpus, ..self.wish.fixed.clone() },
+            ..self.wish.clone()
+        };
+        if self.accelerators.is_empty() {
+            vec![self.wish.clone()]
+        } else {
+            self.accelerators.iter().map(with).collect()
+        }
+    }
+}
+
+impl Wish {
+    /// Widens this wish by another, if that allows no combination which neither allowed.
+    fn absorb(&mut self, other: &Self) -> bool {
+        let differs = [
+            self.models != other.models,
+            self.regions != other.regions,
+            self.zones != other.zones,
+            self.spot != other.spot,
+        ];
+        if self.fixed != other.fixed || differs.into_iter().filter(|differs| *differs).count() > 1 {
+            return false;
+        }
+        self.spot |= other.spot;
+        let lists = [
+            (&mut self.models, &other.models),
+            (&mut self.regions, &other.regions),
+            (&mut self.zones, &other.zones),
+        ];
+        for (own, others) in lists {
+            if own.is_empty() || others.is_empty() {
+                own.clear();
+            } else {
+                let new: Vec<String> = others.iter().filter(|name| !own.contains(name)).cloned().collect();
+                own.extend(new);
             }
         }
-        regions.extend(other.region.clone());
-        zones.extend(other.zone.clone());
-        // Whoever takes either takes being stopped.
-        wish.spot = wish.spot.max(other.spot);
+        true
     }
-    // An alternative without the word takes any.
-    if in_what[0] && all.iter().any(|w| w.models.is_empty()) {
-        wish.models.clear();
-    }
-    if in_what[1] && all.iter().any(|w| w.region.is_none()) {
-        regions.clear();
-    }
-    if in_what[2] && all.iter().any(|w| w.zone.is_none()) {
-        zones.clear();
-    }
-    for list in [&mut regions, &mut zones] {
-        let mut seen = std::collections::BTreeSet::new();
-        list.retain(|r| seen.insert(r.clone()));
-    }
-    Some(Merged { wish, regions, zones })
-}
 
-fn write(whole: Merged, line: Option<u32>, out: &mut Map<String, Json>, said: &mut Said) {
-    let Merged { wish, regions, zones } = whole;
-    let mut resources = Map::new();
-    if let Some(n) = wish.gpus {
-        resources.insert("gpus".into(), json!(n));
-        if !wish.models.is_empty() {
-            resources.insert("gpu".into(), json!(wish.models));
-        }
+    /// On Kubernetes, every image is a container image.
+    fn machine_image(&self) -> Option<&String> {
+        let on_kubernetes = self.fixed.labels.get("scheduler").is_some_and(|kind| kind == "kubernetes");
+        self.fixed.image.as_ref().filter(|(_, marked)| !marked && !on_kubernetes).map(|(image, _)| image)
     }
-    match wish.cpus {
-        Some(cpus) => drop(resources.insert("cpus".into(), json!(cpus))),
-        None => said.tell_of(
-            "resources.cpus",
-            line,
-            "is not given: it gets 1 core a node, where SkyPilot would give it a whole machine",
-        ),
-    }
-    if let Some(memory) = wish.memory {
-        resources.insert("memory".into(), json!(memory));
-    }
-    out.insert("resources".into(), Json::Object(resources));
-    let mut placement = Map::new();
-    for (key, list) in [("regions", regions), ("zones", zones)] {
-        if !list.is_empty() {
-            placement.insert(key.into(), json!(list));
-        }
-    }
-    if !wish.labels.is_empty() {
-        placement.insert("labels".into(), json!(wish.labels));
-    }
-    if !placement.is_empty() {
-        out.insert("placement".into(), Json::Object(placement));
-    }
-    if wish.spot == Some(true) {
-        out.insert("preemptible".into(), json!(true));
-    }
-    if let Some(image) = wish.image {
-        out.insert("image".into(), json!(image));
-    }
-    if let Some(retries) = wish.retries {
-        out.insert("retries".into(), json!(retries));
+
+    fn keys(&self) -> Json {
+        let fixed = &self.fixed;
+        let mebibytes = fixed.memory.map(|memory| match memory {
+            Memory::Mebibytes(n) => n,
+            Memory::PerCpu(milli) => milli
+                .saturating_mul(fixed.milli_cpus.unwrap_or(1_000))
+                .saturating_mul(1_024)
+                .div_ceil(1_000_000),
+        });
+        let list = |names: &[String]| (!names.is_empty()).then(|| json!(names));
+        let resources = [
+            ("gpus", (fixed.gpus > 0).then(|| json!(fixed.gpus))),
+            ("gpu", list(&self.models).filter(|_| fixed.gpus > 0)),
+            ("cpus", fixed.milli_cpus.map(|milli| json!(format!("{milli}m")))),
+            ("memory", mebibytes.map(|n| json!(format!("{n}MiB")))),
+        ];
+        let price = fixed.milli_cost.and_then(|cost| cost.checked_div(fixed.gpus));
+        let placement = [
+            ("regions", list(&self.regions)),
+            ("zones", list(&self.zones)),
+            ("labels", (!fixed.labels.is_empty()).then(|| json!(fixed.labels))),
+            ("price_max", price.map(|milli| json!(milli as f64 / 1e3))),
+        ];
+        let object = |pairs: [(&str, Option<Json>); 4]| {
+            let pairs: Vec<_> = pairs.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+            (!pairs.is_empty()).then(|| pairs.into_iter().collect::<Json>())
+        };
+        json!({
+            "resources": object(resources),
+            "placement": object(placement),
+            "preemptible": self.spot.then_some(true),
+            "image": fixed.image.as_ref().map(|(image, _)| image),
+            "retries": fixed.retries,
+        })
     }
 }
 
@@ -188,202 +225,222 @@ fn copy(field: &Field) -> Field {
     Field { path: field.path.clone(), node: field.node.clone() }
 }
 
-fn wish(mut keys: Keys, wish: &mut Wish, said: &mut Said) {
-    if let Some(field) = keys.take("accelerators") {
-        accelerators(field, wish, said);
+/// Takes a key out, as its text and a copy of its field for messages.
+fn take(keys: &mut Keys, key: &str, said: &mut Said) -> Option<(String, Field)> {
+    let field = keys.take(key)?;
+    let shown = copy(&field);
+    Some((text(field, said)?.trim().to_owned(), shown))
+}
+
+/// Reads one mapping of resources over those that it inherits.
+fn candidate(mut keys: Keys, mut found: Candidate, said: &mut Said) -> Candidate {
+    match keys.pull("accelerators") {
+        Some(field) if super::empty(&field) => found.accelerators.clear(),
+        Some(field) => found.accelerators = accelerators(field, said),
+        None => {}
     }
-    if let Some(field) = keys.take("cpus") {
-        let shown = copy(&field);
-        let number = text(field, said).unwrap_or_default();
-        let number = number.trim().trim_end_matches('+').to_owned();
-        match super::quantity::milli(&number) {
-            Some(milli) if milli > 0 => wish.cpus = Some(format!("{milli}m")),
-            _ => shown.wrong(&mut said.wrong, "must be a number of CPUs such as 8 or 8+"),
+    let Candidate { wish, accelerators } = &mut found;
+    if let Some((number, field)) = take(&mut keys, "cpus", said) {
+        wish.fixed.milli_cpus = quantity::milli(number.trim_end_matches('+')).filter(|milli| *milli > 0);
+        if wish.fixed.milli_cpus.is_none() {
+            field.wrong(&mut said.wrong, "must be a number of CPUs such as 8 or 8+");
         }
     }
-    if let Some(field) = keys.take("memory") {
-        let shown = copy(&field);
-        let size = text(field, said).unwrap_or_default();
-        let size = size.trim().trim_end_matches('+').to_ascii_uppercase();
-        // Gigabytes where no unit is given, of 1024s as its catalogues count.
-        let number = size.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-        let unit = &size[number.len()..];
-        let per: Option<u64> = match unit {
-            "" | "G" | "GB" | "GI" | "GIB" => Some(1 << 10),
-            "M" | "MB" | "MI" | "MIB" => Some(1),
-            "T" | "TB" | "TI" | "TIB" => Some(1 << 20),
-            _ => None,
-        };
-        let mib = per.zip(super::quantity::milli(number)).and_then(|(per, milli)| milli.checked_mul(per));
-        match mib.map(|n| n.div_ceil(1_000)) {
-            Some(mib) if mib > 0 => wish.memory = Some(format!("{mib}MiB")),
-            _ => shown.wrong(
+    if let Some((size, field)) = take(&mut keys, "memory", said) {
+        wish.fixed.memory = memory(&size);
+        if wish.fixed.memory.is_none() {
+            field.wrong(
                 &mut said.wrong,
-                "must be a size in GB such as 32 or 32+; multiples of the CPU count are not supported",
-            ),
+                "must be a size in GB such as 32 or 32+, or GB for each CPU such as 4x",
+            );
         }
     }
-    if let Some(field) = keys.take("infra") {
-        let shown = copy(&field);
-        let whole = text(field, said).unwrap_or_default();
-        for key in ["cloud", "region", "zone"] {
-            if let Some(other) = keys.take(key) {
-                said.refuse(&other, "`infra` sets this too; keep only one of them");
+    if let Some((name, field)) = take(&mut keys, "instance_type", said) {
+        match instance_types::find(&name) {
+            None if accelerators.is_empty() => {
+                said.refuse(
+                    &field,
+                    "this instance type is not known here; write accelerators, cpus and memory",
+                );
             }
-        }
-        // Cloud, region and zone by their places: `*` or nothing is any.
-        let mut parts = whole.trim_end_matches('/').split('/');
-        let first = parts.next().filter(|p| !p.is_empty()).map(str::to_ascii_lowercase);
-        if let Some(first) = &first {
-            cloud(first, &shown, wish, said);
-        }
-        let kubernetes = matches!(first.as_deref(), Some("k8s" | "kubernetes" | "slurm" | "ssh"));
-        for (n, part) in parts.enumerate().filter(|(_, p)| !matches!(*p, "" | "*")) {
-            if kubernetes {
-                said.refuse(&shown, "it names a context of your own: name the cluster under placement: {clusters: …} in a job file");
-                break;
-            }
-            match n {
-                0 => wish.region = Some(part.into()),
-                1 => wish.zone = Some(part.into()),
-                _ => {
-                    said.refuse(&shown, "must be CLOUD/REGION/ZONE, with * for any");
-                    break;
+            instance => {
+                let (gpus, cpus) = instance.map_or((None, None), |instance| (instance.gpus, instance.cpus));
+                if accelerators.is_empty() {
+                    accelerators.extend(gpus.map(|(model, count)| (model.to_owned(), count)));
                 }
+                wish.fixed.milli_cpus = wish.fixed.milli_cpus.or(cpus.map(|cpus| cpus * 1_000));
+                said.tell(
+                    &field,
+                    "only its GPUs, or else its CPUs, are asked for; write cpus and memory for the rest",
+                );
             }
         }
     }
-    if let Some(field) = keys.take("cloud") {
-        let shown = copy(&field);
-        let name = text(field, said).unwrap_or_default();
-        cloud(&name.to_ascii_lowercase(), &shown, wish, said);
-    }
-    if let Some(region) = keys.text("region", said) {
-        wish.region = Some(region);
-    }
-    if let Some(zone) = keys.text("zone", said) {
-        wish.zone = Some(zone);
-    }
-    if let Some(field) = keys.take("use_spot") {
-        let shown = copy(&field);
-        wish.spot = field.flag(&mut said.wrong);
-        if wish.spot == Some(true) {
-            said.tell(&shown, "it may be stopped for a job of a higher priority (preemptible: true); prices are the cluster's");
+    location(&mut keys, wish, said);
+    if let Some((word, field)) = take(&mut keys, "use_spot", said) {
+        // SkyPilot reads YAML 1.1, which has more words for these.
+        match word.to_ascii_lowercase().as_str() {
+            "true" | "yes" | "on" => wish.spot = true,
+            "false" | "no" | "off" => wish.spot = false,
+            _ => field.wrong(&mut said.wrong, "must be true or false"),
+        }
+        if wish.spot {
+            said.tell(
+                &field,
+                "it may be stopped for a job of a higher priority, unless it writes to a bucket",
+            );
         }
     }
     if let Some(field) = keys.take("image_id") {
-        let shown = copy(&field);
-        let image = text(field, said).unwrap_or_default();
-        match image.strip_prefix("docker:") {
-            Some(image) => wish.image = Some(image.to_owned()),
-            None => said.refuse(&shown, "machine images are not supported; use docker:IMAGE"),
-        }
+        wish.fixed.image = image(field, said);
+    }
+    if let Some(field) = keys.take("max_hourly_cost") {
+        said.tell(&field, "limits only the price of the task's GPUs");
+        wish.fixed.milli_cost = field.milli(&mut said.wrong, 1..=1_000_000);
     }
     if let Some(field) = keys.take("job_recovery") {
         recovery(field, wish, said);
     }
     keys.leave(said, LEFT);
+    found
 }
 
-fn recovery(field: Field, wish: &mut Wish, said: &mut Said) {
-    if !matches!(field.node.value, Value::Map(_)) {
-        return said.note(&field, "a job that is stopped runs again where there is room");
-    }
-    let mut keys = Keys::open_some(Some(field), said);
-    if let Some(n) = keys.take("max_restarts_on_errors") {
-        wish.retries = n.whole32(&mut said.wrong, 0..=crate::spec::limits::RETRIES_MAX);
-    }
-    keys.leave(
-        said,
-        &[
-            ("strategy", Note, "a job that is stopped runs again where there is room"),
-            (
-                "recover_on_exit_codes",
-                Refuse,
-                "every exit code other than 0 is tried again, max_restarts_on_errors times",
-            ),
-        ],
-    );
+/// SkyPilot's gigabytes have 1024 megabytes.
+fn memory(size: &str) -> Option<Memory> {
+    let size = size.trim_end_matches('+').to_ascii_uppercase();
+    let number = size.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let milli = quantity::milli(number.trim()).filter(|milli| *milli > 0)?;
+    let mebibytes: u64 = match &size[number.len()..] {
+        "X" => return Some(Memory::PerCpu(milli)),
+        "" | "G" | "GB" | "GI" | "GIB" => 1 << 10,
+        "M" | "MB" | "MI" | "MIB" => 1,
+        "T" | "TB" | "TI" | "TIB" => 1 << 20,
+        _ => return None,
+    };
+    Some(Memory::Mebibytes(milli.checked_mul(mebibytes)?.div_ceil(1_000)))
 }
 
-fn cloud(name: &str, field: &Field, wish: &mut Wish, said: &mut Said) {
+fn image(field: Field, said: &mut Said) -> Option<(String, bool)> {
+    if let Some(node) = child(&field.node, "docker") {
+        let image = text(Field { path: field.path.clone(), node: node.clone() }, said)?;
+        return Some((image.trim().trim_start_matches("docker:").to_owned(), true));
+    }
+    if matches!(field.node.value, Value::Map(_)) {
+        said.refuse(&field, "images for each region are not supported; use docker:IMAGE");
+        return None;
+    }
+    let shown = copy(&field);
+    let image = text(field, said)?.trim().to_owned();
+    if image.starts_with("skypilot:") {
+        said.note(&shown, "in place of SkyPilot's stock image, the task has the cluster's own software");
+        return None;
+    }
+    Some(image.strip_prefix("docker:").map_or_else(|| (image.clone(), false), |name| (name.to_owned(), true)))
+}
+
+/// Reads `infra`, or `cloud`, `region` and `zone`.
+fn location(keys: &mut Keys, wish: &mut Wish, said: &mut Said) {
+    let mut parts = ["cloud", "region", "zone"].map(|key| take(keys, key, said));
+    if let Some((whole, field)) = take(keys, "infra", said) {
+        for (_, other) in parts.iter().flatten() {
+            said.refuse(other, "`infra` sets this too; keep only one of them");
+        }
+        let mut words = whole.trim_end_matches('/').splitn(3, '/');
+        parts = [(); 3].map(|()| Some((words.next().unwrap_or("*").to_owned(), copy(&field))));
+    }
+    let [cloud, region, zone] = parts;
+    if let Some((name, field)) = cloud {
+        wish.fixed.labels = cloud_label(&name.to_ascii_lowercase(), &field, said).into_iter().collect();
+    }
+    let on_a_scheduler = wish.fixed.labels.contains_key("scheduler");
+    for (part, list, is_region) in [(region, &mut wish.regions, true), (zone, &mut wish.zones, false)] {
+        let Some((name, field)) = part else { continue };
+        list.clear();
+        match name.as_str() {
+            "" | "*" => {}
+            _ if on_a_scheduler && is_region => {
+                said.tell(
+                    &field,
+                    "names a cluster as only SkyPilot knows it; the task may run at any cluster of that kind",
+                );
+            }
+            _ if on_a_scheduler => {}
+            _ if name.contains('/') => said.refuse(&field, "must be CLOUD/REGION/ZONE, with * for any"),
+            _ => list.push(name),
+        }
+    }
+}
+
+fn cloud_label(name: &str, field: &Field, said: &mut Said) -> Option<(String, String)> {
     let (key, value) = match name {
-        "*" => return,
+        "" | "*" => return None,
         "k8s" | "kubernetes" => ("scheduler", "kubernetes"),
         "slurm" => ("scheduler", "slurm"),
         "ssh" | "local" => {
-            return said.refuse(field, "name the cluster under placement: {clusters: …} in a job file");
+            said.refuse(field, "name the cluster under placement: {clusters: …} in a job file");
+            return None;
         }
-        other => ("cloud", other),
+        other => {
+            let what = format!("the task runs only at clusters whose peer has the label cloud = {other:?}");
+            said.tell(field, what);
+            ("cloud", other)
+        }
     };
-    wish.labels.insert(key.into(), value.into());
-    if key == "cloud" {
-        said.tell(
-            field,
-            format!("there are clusters, not clouds: it runs only where a peer's configuration has the label cloud = {value:?}"),
-        );
-    }
+    Some((key.into(), value.into()))
 }
 
-/// `A100:8`, `A100`, `{A100: 8}`, `{A100:8, H100:8}`, `[A100:8, H100:8]`.
-fn accelerators(field: Field, wish: &mut Wish, said: &mut Said) {
-    let shown = copy(&field);
-    let mut found: Vec<(String, Option<String>, Field)> = Vec::new();
-    let split = |word: &str| match word.rsplit_once(':') {
-        Some((model, n)) => (model.trim().to_owned(), Some(n.trim().to_owned())),
-        None => (word.trim().to_owned(), None),
+fn recovery(field: Field, wish: &mut Wish, said: &mut Said) {
+    let restarts = "a job that is stopped runs again where there is room";
+    if !matches!(field.node.value, Value::Map(_)) {
+        return said.note(&field, restarts);
+    }
+    let mut keys = Keys::open_some(Some(field), said);
+    if let Some(n) = keys.take("max_restarts_on_errors") {
+        wish.fixed.retries = n.whole32(&mut said.wrong, 0..=crate::spec::limits::RETRIES_MAX);
+    }
+    let codes = "every exit code other than 0 is tried again, max_restarts_on_errors times";
+    keys.leave(said, &[("strategy", Note, restarts), ("recover_on_exit_codes", Refuse, codes)]);
+}
+
+/// `A100:8`, `A100`, `{A100: 8}`, `{A100:8, H100:8}` or `[A100:8, H100:8]`.
+fn accelerators(field: Field, said: &mut Said) -> Vec<(String, u64)> {
+    let mut written: Vec<(String, Field)> = Vec::new();
+    if matches!(field.node.value, Value::Map(_)) {
+        for (key, value) in field.pairs(&mut said.wrong, super::KEYS_MAX).unwrap_or_default() {
+            let shown = copy(&value);
+            // A set has keys only.
+            let count = if super::empty(&value) { None } else { text(value, said) };
+            written.push((count.map_or_else(|| key.clone(), |count| format!("{key}:{count}")), shown));
+        }
+    } else {
+        for item in field.one_or_many(&mut said.wrong, super::KEYS_MAX) {
+            let shown = copy(&item);
+            written.extend(text(item, said).map(|word| (word, shown)));
+        }
+    }
+    written.iter().filter_map(|(word, field)| accelerator(word, field, said)).collect()
+}
+
+fn accelerator(word: &str, field: &Field, said: &mut Said) -> Option<(String, u64)> {
+    let (model, count) =
+        word.rsplit_once(':').map_or((word.trim(), "1"), |(model, n)| (model.trim(), n.trim()));
+    let lower = model.to_ascii_lowercase();
+    let is_size = lower.trim_end_matches('+').strip_suffix("gb").is_some_and(|n| n.parse::<u32>().is_ok());
+    let milli = quantity::milli(count);
+    let why = match (gpu::canonical(model), milli) {
+        _ if lower.starts_with("tpu") => "TPUs are not scheduled".to_owned(),
+        (Ok(name), Some(milli)) if !is_size && !model.contains(':') => {
+            if gpu::vendor(&name).is_none() {
+                said.tell(field, "is no model that is known here: it is compared as it is written");
+            }
+            if milli % 1_000 != 0 {
+                said.tell(field, "is rounded up, because jobs get whole GPUs");
+            }
+            return Some((name, milli.div_ceil(1_000)));
+        }
+        (Err(why), Some(_)) if !is_size => why.to_string(),
+        _ => "write MODEL:COUNT; GPUs cannot be chosen by their maker or memory".to_owned(),
     };
-    match &field.node.value {
-        Value::Map(_) => {
-            for (key, value) in field.pairs(&mut said.wrong, super::KEYS_MAX).unwrap_or_default() {
-                let (model, n) = split(&key);
-                let own = copy(&value);
-                // A set has keys only.
-                let n = if super::empty(&value) { n } else { text(value, said) };
-                found.push((model, n, own));
-            }
-        }
-        Value::List(_) => {
-            for item in items(Some(field), said) {
-                let own = copy(&item);
-                let Some(word) = text(item, said) else { continue };
-                let (model, n) = split(&word);
-                found.push((model, n, own));
-            }
-        }
-        _ => {
-            let Some(word) = text(field, said) else { return };
-            let (model, n) = split(&word);
-            found.push((model, n, shown));
-        }
-    }
-    let mut count = None;
-    wish.models.clear();
-    for (model, n, field) in found {
-        if model.to_ascii_lowercase().starts_with("tpu") {
-            said.refuse(&field, "TPUs are not scheduled");
-            continue;
-        }
-        let Ok(n) = n.as_deref().unwrap_or("1").parse::<u64>() else {
-            said.refuse(&field, "must be MODEL:COUNT with a whole number: parts of a GPU are not known here");
-            continue;
-        };
-        if count.is_some_and(|c| c != n) {
-            said.refuse(&field, "alternatives must have one count: submit one of them");
-            continue;
-        }
-        count = Some(n);
-        match gpu::canonical(&model) {
-            Ok(name) => {
-                if gpu::vendor(&name).is_none() {
-                    said.tell(&field, "is no model that is known here: it is compared as it is written");
-                }
-                if !wish.models.contains(&name) {
-                    wish.models.push(name);
-                }
-            }
-            Err(why) => said.refuse(&field, &why.to_string()),
-        }
-    }
-    wish.gpus = count;
+    said.refuse(field, &why);
+    None
 }

@@ -18,7 +18,7 @@ const FAMILIAR: &[(&str, &str)] = &[
     ("name", "write uri"),
     ("source", "write uri"),
     ("version", "write uri: NAME@VERSION"),
-    ("mount", "not supported by this peer yet"),
+    ("mount", "list the dataset under mounts"),
 ];
 
 /// What the key says. The maps are by entry.
@@ -43,7 +43,7 @@ pub(super) fn read(field: Field, m: &mut Mistakes) -> Data {
     data
 }
 
-fn entry(field: Field, m: &mut Mistakes) -> Option<String> {
+pub(super) fn entry(field: Field, m: &mut Mistakes) -> Option<String> {
     field.read(m, ENTRY, |t| {
         (words::uri(t) || words::absolute(t) || split_entry(t).is_some()).then(|| t.to_owned())
     })

@@ -183,6 +183,18 @@ pub fn with_env(document: &[u8], env: &BTreeMap<String, String>) -> Result<Strin
     Ok(written(&root))
 }
 
+/// The job file with the keys of this JSON object in place of its own. A key whose value is null is removed.
+pub fn with_keys(document: &[u8], keys: &serde_json::Value) -> Result<String, SpecErrors> {
+    let mut root = read_tree(document)?;
+    if let (Value::Map(pairs), Ok(Value::Map(given))) =
+        (&mut root.value, from_json(&keys.to_string()).map(|n| n.value))
+    {
+        pairs.retain(|(key, _)| keys.get(key).is_none());
+        pairs.extend(given.into_iter().filter(|(_, node)| !matches!(node.value, Value::Null)));
+    }
+    Ok(written(&root))
+}
+
 pub(super) fn written(root: &Node) -> String {
     let Value::Map(pairs) = &root.value else { return flow(root) };
     pairs.iter().map(|pair| entry(pair) + "\n").collect()

@@ -37,7 +37,17 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     }
     let secrets = fields.take("secrets", m).map(|f| super::secrets::read(f, &env, m)).unwrap_or_default();
     let (workdir, mut files) = super::files::read(&mut fields, m);
-    let data = either(&mut fields, "data", "dataset", m).map(|f| super::data::read(f, m)).unwrap_or_default();
+    let mut data =
+        either(&mut fields, "data", "dataset", m).map(|f| super::data::read(f, m)).unwrap_or_default();
+    let mounts = fields.take("mounts", m).map(|field| {
+        let job = super::mounts::Job {
+            run: run.as_ref(),
+            has_code: fields.had("code"),
+            has_workdir: workdir.is_some(),
+            has_groups: !groups.list.is_empty(),
+        };
+        super::mounts::read(field, &job, &mut data, m)
+    });
     if !data.stage.is_empty() {
         files.get_or_insert_default().stage = data.stage;
     }
@@ -64,7 +74,8 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let warn = fields.take("warn", m).and_then(|f| parts::warn(f, m));
     let hold = fields.take("hold", m).and_then(|f| f.flag(m));
     let gpus = resources.gpus > 0 || groups.list.iter().any(|group| group.resources.gpus > 0);
-    let requirements = super::requirements::read(&mut fields, gpus, nodes.unwrap_or(1), m);
+    let mut requirements = super::requirements::read(&mut fields, gpus, nodes.unwrap_or(1), m);
+    requirements.mounts = mounts.unwrap_or_default();
     fields.finish(m, JOB, FAMILIAR_JOB);
 
     let name = name.unwrap_or_else(|| "job".into());

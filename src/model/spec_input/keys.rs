@@ -13,6 +13,10 @@ const fn later(name: &'static str) -> Key {
     Key { name, ready: false }
 }
 
+/// Keys of an entry of `mounts`.
+pub(super) const MOUNTS: &[Key] =
+    &[ready("at"), ready("upload"), ready("data"), ready("file"), ready("folder"), ready("copy")];
+
 /// Keys of the document.
 pub const JOB: &[Key] = &[
     ready("name"),
@@ -39,6 +43,7 @@ pub const JOB: &[Key] = &[
     ready("warn"),
     ready("hold"),
     ready("volumes"),
+    ready("mounts"),
     ready("shm_size"),
     ready("min_driver"),
     ready("min_cuda"),
@@ -105,6 +110,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("warn", WARN),
     ("code", CODE),
     ("outputs", OUTPUTS),
+    ("mounts", MOUNTS),
     ("after", AFTER),
     ("placement", PLACEMENT),
     ("groups", GROUPS),
@@ -127,7 +133,7 @@ pub(super) const FAMILIAR_JOB: &[Familiar] = &[
     ("entrypoint", "write run: a list of program and arguments"),
     ("working_dir", "write workdir"),
     ("chdir", "write workdir"),
-    ("file_mounts", "write workdir to upload a folder, or data: a list of URIs"),
+    ("file_mounts", "write workdir to upload a folder, or mounts"),
     ("cuda", "write min_cuda: \"12.4\""),
     ("driver", "write min_driver: \"535\""),
     ("storage", "write data: a list of URIs"),

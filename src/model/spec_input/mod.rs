@@ -12,6 +12,7 @@ mod groups;
 mod job;
 mod keys;
 mod later;
+mod mounts;
 mod parts;
 mod preview;
 #[cfg(test)]
@@ -28,7 +29,7 @@ use std::fmt;
 
 pub use document::Document;
 pub(crate) use files::is_relative;
-pub use files::{folder_to_upload, output_path, parse_before_upload, with_code, with_env};
+pub use files::{folder_to_upload, output_path, parse_before_upload, with_code, with_env, with_keys};
 pub use keys::{
     AFTER, CHECKPOINT, DATA, Familiar, GROUPS, JOB, LOST_CONTACT, PLACEMENT, RESOURCES, SECTIONS, SEED_GPU,
     TRAFFIC,

@@ -26,6 +26,7 @@ pub(super) fn read(fields: &mut Fields, gpus: bool, nodes: u32, m: &mut Mistakes
         replica: None,
         entry_point: fields.take("entry_point", m).and_then(|f| entry_point(f, has_run, m)),
         kubernetes: fields.take("kubernetes", m).and_then(|f| PodRequest::read(f, nodes, m)).map(Box::new),
+        mounts: Vec::new(),
     }
 }
 
@@ -56,6 +57,7 @@ fn minimum(field: Field, gpus: bool, m: &mut Mistakes) -> Option<Version> {
 pub(super) fn render(needs: &Requirements) -> impl Iterator<Item = (String, Value)> {
     let keys = [
         ("volumes", (!needs.volumes.is_empty()).then(|| json!(needs.volumes))),
+        ("mounts", (!needs.mounts.is_empty()).then(|| json!(needs.mounts))),
         ("shm_size", needs.shm_size.map(|size| json!(words::size_text(size)))),
         ("min_driver", needs.min_driver.as_ref().map(|version| json!(version))),
         ("min_cuda", needs.min_cuda.as_ref().map(|version| json!(version))),

@@ -44,6 +44,18 @@ fn outputs() -> Value {
     schema
 }
 
+fn mounts() -> Value {
+    let properties = json!({
+        "at": text("where the files appear: an absolute path, one that starts with ~/, or one in the working folder"),
+        "upload": text("a file or folder that `starling submit` uploads with the code"),
+        "data": text("a stored dataset, or an s3:// address that `starling submit` imports"),
+        "file": text("the dataset's only file, which appears in place of its folder"),
+        "folder": text("a folder in the working folder"),
+        "copy": { "type": "boolean", "description": "whether each node gets a writable copy of the dataset" },
+    });
+    entries("files that appear in the attempt's private view of the machine", properties)
+}
+
 fn resources() -> Value {
     mapping(json!({
         "gpus": amount("GPUs of each node, or MODEL:COUNT"),
@@ -93,6 +105,7 @@ pub fn schema() -> Value {
         ("secrets", json!({ "type": ["string", "array"], "items": { "type": "string" }, "maxItems": crate::secret::PER_JOB_MAX, "description": "names of the tenant's secrets, which the job gets as variables" })),
         ("workdir", text("an absolute path at the cluster, or the relative path of the folder that was uploaded as code")),
         ("volumes", list("names of volumes that the cluster must offer")),
+        ("mounts", mounts()),
         ("shm_size", text("the size of /dev/shm in a container: 16G")),
         ("min_driver", json!({ "type": ["string", "number"], "description": "the oldest GPU driver that the job accepts" })),
         ("min_cuda", json!({ "type": ["string", "number"], "description": "the CUDA version that the driver must support" })),
@@ -177,7 +190,7 @@ mod tests {
         for (section, keys) in SECTIONS {
             let of = match *section {
                 "" => &schema,
-                "groups" | "traffic" => &schema["properties"][section]["items"],
+                "groups" | "traffic" | "mounts" => &schema["properties"][section]["items"],
                 section => &schema["properties"][section],
             };
             let named: BTreeSet<&str> =

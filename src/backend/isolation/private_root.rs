@@ -1,0 +1,66 @@
+//! Replaces the root of a job's mount namespace, so that the job can have paths that the host lacks.
+//!
+//! The new root is a folder of the attempt's. So is every folder above a destination. All other entries of those folders
+//! are mounts of the host's, so the job sees the machine as before, and the host sees nothing of the destinations.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+
+use super::mounts::{enter_mount_namespace, enter_user_namespace};
+
+const NONE: Option<&str> = None;
+/// The most entries of one folder above a destination. Each costs a mount.
+const ENTRIES_MAX: usize = 10_000;
+
+/// Makes the empty folder `root` this process's root. The `destinations` do not exist afterwards, but can be created.
+pub(super) fn enter(root: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
+    if enter_mount_namespace(true).is_err() {
+        enter_user_namespace()?;
+        enter_mount_namespace(true)?;
+    }
+    mount(Some(root), root, NONE, MsFlags::MS_BIND, NONE).context("cannot mount")?;
+    // Otherwise the mount of the folder that holds it would bring a second copy of everything.
+    mount(NONE, root, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
+    mirror(Path::new("/"), root, destinations)?;
+    mount(NONE, root, NONE, MsFlags::MS_PRIVATE, NONE)?;
+    std::env::set_current_dir(root)?;
+    // This stacks the old root on the new one, from where it is detached.
+    rustix::process::pivot_root(".", ".").context("cannot change the root")?;
+    umount2(".", MntFlags::MNT_DETACH)?;
+    Ok(std::env::set_current_dir("/")?)
+}
+
+fn mirror(host: &Path, copy: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
+    let entries = fs::read_dir(host).with_context(|| format!("cannot list {}", host.display()))?;
+    for (count, entry) in entries.enumerate() {
+        ensure!(count < ENTRIES_MAX, "{} has more than {ENTRIES_MAX} entries", host.display());
+        let entry = entry?;
+        let (path, inside) = (entry.path(), copy.join(entry.file_name()));
+        if destinations.contains(&path.as_path()) {
+            continue;
+        }
+        if let Ok(target) = fs::read_link(&path) {
+            symlink(target, &inside)?;
+        } else if path.is_dir() && destinations.iter().any(|destination| destination.starts_with(&path)) {
+            fs::create_dir(&inside)?;
+            mirror(&path, &inside, destinations)?;
+        } else if let Err(error) = bind(&path, &inside)
+            // An entry may have gone since it was listed, or be out of the job's reach anyway.
+            && path.exists()
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+/// Creates `at`, and mounts a file or folder there with everything below it.
+pub(super) fn bind(source: &Path, at: &Path) -> anyhow::Result<()> {
+    if source.metadata()?.is_dir() { fs::create_dir(at) } else { File::create_new(at).map(drop) }?;
+    mount(Some(source), at, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)
+        .with_context(|| format!("cannot mount {}", source.display()))
+}
