@@ -37,12 +37,20 @@ stage_deb() {
     demo_outside "$root/usr/bin/starling"
 }
 
-# Follows docs/how-to/python-client.md against a real peer, and sends that peer GET requests generated from its schemas.
-stage_python_client() {
+# with_python_tools NAME SCRIPT [ARGUMENT...]: runs a script with the binary under test as its first argument, in an
+# environment that has the packages of NAME-requirements.txt.
+with_python_tools() {
     local binary=${STARLING_BINARY:-$target/debug/starling} tools
     [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
-    tools=$(realpath -m "$target/python-tools")
+    tools=$(realpath -m "$target/$1-tools")
     [[ -x $tools/bin/pip ]] || python3 -m venv "$tools"
-    "$tools/bin/pip" install --quiet --no-compile --requirement deploy/test.d/python-requirements.txt
-    PATH=$tools/bin:$PATH python deploy/test.d/python_client.py "$(realpath "$binary")"
+    "$tools/bin/pip" install --quiet --no-compile --requirement "deploy/test.d/$1-requirements.txt"
+    PATH=$tools/bin:$PATH python "deploy/test.d/$2" "$(realpath "$binary")" "${@:3}"
 }
+
+# Follows docs/how-to/python-client.md against a real peer, and sends that peer GET requests generated from its schemas.
+stage_python_client() { with_python_tools python python_client.py; }
+
+# Real programs that drive Slurm use a mesh of three clusters through the shims.
+stage_slurm_clients() { with_python_tools slurm-clients slurm_clients.py submitit dask; }
+stage_snakemake() { with_python_tools snakemake slurm_clients.py snakemake; }

@@ -37,6 +37,7 @@ mod scripts;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
+mod shims;
 mod site;
 #[path = "../kubernetes/speed.rs"]
 #[allow(dead_code, reason = "shared with the Kubernetes tests, which use more of it")]
@@ -83,6 +84,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     mesh::other_peoples_jobs_and_drained_nodes_are_not_offered,
     mesh::an_sbatch_file_runs_as_it_is,
     scripts::scripts_see_the_same_as_under_plain_sbatch,
+    shims::a_job_keeps_its_number_in_its_steps_and_files,
     images::images_run_through_apptainer: Long,
     datasets::a_gang_reads_awaited_and_streamed_datasets,
     files::a_training_script_runs_and_its_results_come_back,

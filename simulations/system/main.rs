@@ -52,6 +52,7 @@ mod secret_jobs;
 mod secrets;
 mod seeing;
 mod skypilot;
+mod slurm_shims;
 mod sso;
 mod staging;
 mod strangers;

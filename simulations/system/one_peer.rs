@@ -287,14 +287,14 @@ fn slurms_verbs_take_slurms_options() {
     assert_eq!(lines(&["squeue", "--me", "-h", "-n", "long", "-o", "%j %u %t %P"]), ["long default R alpha"]);
     assert_eq!(lines(&["squeue", "-o", "%.6j|%T", "-n", "wrap"]), ["  NAME|STATE", "  wrap|RUNNING"]);
     assert_eq!(lines(&["squeue", "-h"]).len(), 2, "no heading, and no help");
-    assert_eq!(lines(&["squeue", "-h", "-u", "nobody"]), [""; 0]);
+    assert_eq!(lines(&["squeue", "-h", "-u", "no-such-user"]), [""; 0]);
     let wrong = slurm(&["squeue", "-o", "%Z"]);
     assert!(wrong.code == 2 && wrong.err.contains("%Z"), "{wrong:?}");
     let nodes = slurm(&["sinfo", "-N", "-l", "-h"]).ok();
     assert!(nodes.out.starts_with("alpha") && nodes.err.contains("--Node"), "{nodes:?}");
 
     slurm(&["scancel", "-n", "long", "-t", "PENDING"]).ok();
-    slurm(&["scancel", "-u", "nobody"]).ok();
+    assert_eq!(slurm(&["scancel", "-u", "no-such-user"]).code, 2);
     slurm(&["scancel", "--me", "-n", "long"]).ok();
     assert_eq!(ended(state, &long)["state"], "cancelled");
     assert_eq!(job(state, &other).expect("a job")["state"], "running", "only what all of them name");

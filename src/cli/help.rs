@@ -35,6 +35,9 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling slurm sinfo -p berlin",
             "starling slurm scancel --me --state PENDING",
             "starling slurm sacct -S now-2days --state FAILED",
+            "starling slurm scontrol show job train",
+            "starling slurm srun --ntasks=2 python train.py",
+            "starling slurm shims ~/slurm-shims",
         ]),
     ]),
     ("Data", &[

@@ -175,6 +175,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
             ),
         ),
         ("submitted", age(job.submitted_at_ms)),
+        ("number", job.id.number().to_string()),
         ("replicas", homes.join(", ")),
     ];
     rows.extend(job.spec.as_ref().and_then(|spec| spec.pinned_image()).map(|image| ("image", plain(&image))));

@@ -38,7 +38,6 @@ mod run_document;
 mod sbatch;
 mod secret;
 mod slurm;
-mod squeue_format;
 mod sso;
 mod states;
 mod submit;
@@ -176,6 +175,10 @@ pub fn run(
         Command::Config(ConfigCommand::Check { file }) => show(&global, config_check(&file)),
         Command::Completions(args) => show(&global, Ok(help::completions(args.shell))),
         Command::Man(args) => show(&global, help::write_man_pages(&args.dir)),
+        Command::Slurm(command) => match slurm::perform_locally(&command) {
+            Some(result) => show(&global, result),
+            None => ask(&global, Command::Slurm(command)),
+        },
         other => ask(&global, other),
     }
 }

@@ -14,7 +14,6 @@ use starling_client::limits::copy_allowance;
 use starling_client::oidc::random_text;
 use starling_host::say;
 use starling_model::files::Tree;
-use starling_model::sbatch::CommandLine;
 use starling_model::spec_input::{parse_before_upload, with_code};
 
 use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
@@ -41,29 +40,19 @@ struct After {
     dry_run: bool,
     wait: bool,
     follow: bool,
-    /// What precedes the id that a script reads before the wait.
-    label: &'static str,
 }
 
 /// `starling submit FILE`
 pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     let [file] = &args.files[..] else { return batch::submit(asking, args).await };
     let draft = job_file::load(asking, file, &args).await?;
-    let after =
-        After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow, label: "job " };
+    let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
     send(asking, draft, after).await
 }
 
-/// `starling slurm sbatch`: a script, or a job file, with what the command line adds to it.
-pub async fn sbatch(
-    asking: &Asking,
-    mut line: CommandLine,
-    wait: bool,
-    label: &'static str,
-) -> CommandResult {
-    let dry_run = line.take("test-only").is_some();
-    let draft = job_file::from_sbatch(asking, line).await?;
-    send(asking, draft, After { key: None, dry_run, wait, follow: false, label }).await
+/// Submits a job, or shows what would be submitted, without waiting for it.
+pub async fn draft(asking: &Asking, draft: Draft, dry_run: bool) -> CommandResult {
+    send(asking, draft, After { key: None, dry_run, wait: false, follow: false }).await
 }
 
 /// `starling run -- CMD…`
@@ -77,8 +66,7 @@ pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
         }
         None => None,
     };
-    let after =
-        After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow, label: "job " };
+    let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
     let may_miss_folder = folder.is_none()
         && !(args.no_upload || args.image.is_some() || asking.json)
         && here.read_dir().is_ok_and(|mut entries| entries.next().is_some());
@@ -246,7 +234,7 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
         return Ok(with_upload(Reply::new(&taken, text(asking, &taken)), &job));
     }
     // With --follow, standard output carries the job's own output.
-    announce(&format!("job {id}"), (!after.follow && !asking.json).then(|| format!("{}{id}", after.label)));
+    announce(&format!("job {id}"), (!after.follow && !asking.json).then(|| format!("job {id}")));
     if after.follow && !asking.json {
         let args = LogsArgs {
             id: id.clone(),

@@ -179,7 +179,7 @@ pub enum Command {
     Drain(ClusterArg),
     /// Let a drained cluster accept jobs again
     Undrain(ClusterArg),
-    /// Run squeue, sinfo, sbatch, scancel or sacct across all clusters
+    /// Run Slurm's commands across all clusters, or write shims for them
     #[command(subcommand)]
     Slurm(SlurmCommand),
     /// Check a configuration file

@@ -1,10 +1,13 @@
 //! `array` and `after`: many jobs from one document, and jobs that wait for others.
 
+use starling_base::JobId;
+
 use super::keys::AFTER;
 use crate::array::{AFTER_MAX, ArraySpec, On};
 use crate::input::{Field, Fields, Mistakes, Value};
 
-const ID: &str = "must be a job id, or its first 4 or more characters; ID.7 is job 7 of an array";
+const ID: &str =
+    "must be a job id, its first 4 or more characters, or a job number; ID.7 is job 7 of an array";
 pub(super) const WORDS: [(&str, On); 3] = [("ok", On::Ok), ("fail", On::Fail), ("any", On::Any)];
 
 /// `array`: a count, or an index list with the most that may be unfinished at a time.
@@ -24,10 +27,18 @@ pub fn array(field: Field, m: &mut Mistakes) -> Option<ArraySpec> {
     read.ok()
 }
 
+/// A job number that is written without quotes, which YAML and JSON take for an integer.
+fn unquoted_number(field: &Field) -> Option<String> {
+    let spelling = &field.node.spelling;
+    id(spelling).filter(|_| matches!(field.node.value, Value::Int(_)) && spelling.starts_with('1'))
+}
+
 fn id(text: &str) -> Option<String> {
-    let (id, index) = text.split_once('.').unwrap_or((text, "0"));
-    let sound = (4..=32).contains(&id.len())
+    let (id, index) = text.split_once(['.', '_']).unwrap_or((text, "0"));
+    let is_prefix = (4..=32).contains(&id.len())
         && id.bytes().all(|b| b.is_ascii_lowercase() || (b'2'..=b'7').contains(&b))
+        && !text.contains('_');
+    let sound = (is_prefix || JobId::prefix_of_number(id).is_some())
         && (1..=7).contains(&index.len())
         && index.bytes().all(|b| b.is_ascii_digit());
     sound.then(|| text.to_owned())
@@ -37,6 +48,10 @@ fn id(text: &str) -> Option<String> {
 pub fn after(field: Field, m: &mut Mistakes) -> Vec<(String, On)> {
     let mut out = Vec::new();
     for item in field.one_or_many(m, AFTER_MAX) {
+        if let Some(id) = unquoted_number(&item) {
+            out.push((id, On::Ok));
+            continue;
+        }
         if !matches!(item.node.value, Value::Map(_)) {
             out.extend(item.read(m, ID, |text| {
                 let (on, rest) = match text.split_once(':') {
@@ -50,7 +65,7 @@ pub fn after(field: Field, m: &mut Mistakes) -> Vec<(String, On)> {
         let Some(mut fields) = Fields::of(item, m) else { continue };
         let on = fields.take("on", m).map_or(Some(On::Ok), |f| f.word(m, &WORDS));
         match fields.take("job", m) {
-            Some(job) => out.extend(job.read(m, ID, id).zip(on)),
+            Some(job) => out.extend(unquoted_number(&job).or_else(|| job.read(m, ID, id)).zip(on)),
             None if !fields.had("job") => {
                 fields.missing(m, "job", "is missing: the id of the job to wait for")
             }

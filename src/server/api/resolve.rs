@@ -96,7 +96,8 @@ fn state(text: &str) -> ApiResult<JobState> {
         })
 }
 
-/// The job that an id, the start of one, or a job name stands for; `ID.7` is job 7 of an array, `ID.NAME` a group of a job.
+/// The job that an id, the start of one, a job number or a job name stands for. `ID.7` and `NUMBER_7` are job 7 of an
+/// array, and `ID.NAME` is a group of a job.
 pub async fn resolve(api: &Api, text: &str) -> ApiResult<JobId> {
     let found = find(api, text).await?;
     let Some(index) = found.part.as_deref() else { return Ok(found.id) };
@@ -165,6 +166,13 @@ async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
     if let Some((Ok(id), part)) = first.map(|(head, part)| (head.to_ascii_lowercase().parse(), part)) {
         return Ok(ResolvedDocument { id, name: None, part: Some(part.to_owned()) });
     }
+    let numbered = text.split_once(['.', '_']).filter(|(head, _)| JobId::prefix_of_number(head).is_some());
+    if let Some((number, part)) = numbered {
+        match find_job(api, number).await {
+            Err(ApiError::NoJob(_)) => {}
+            found => return found.map(|job| ResolvedDocument { part: Some(part.to_owned()), ..job }),
+        }
+    }
     // A name may contain dots, as `train.py` does, so the whole text is tried first.
     let whole = find_job(api, text).await;
     // After any other failure, a job with the whole name may exist.
@@ -179,10 +187,10 @@ async fn find(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
     whole
 }
 
-/// The job with this id or prefix of an id, or else the newest job with this name.
+/// The job with this id, prefix of an id or number, or else the newest job with this name.
 async fn find_job(api: &Api, text: &str) -> ApiResult<ResolvedDocument> {
     let by_id = |id| ResolvedDocument { id, name: None, part: None };
-    let prefix = text.to_ascii_lowercase();
+    let prefix = JobId::prefix_of_number(text).unwrap_or_else(|| text.to_ascii_lowercase());
     if let Ok(id) = prefix.parse() {
         return Ok(by_id(id));
     }

@@ -1,0 +1,196 @@
+//! The fields of a job that `squeue`, `sacct` and `scontrol` print, in Slurm's words.
+
+use starling_base::WallTime;
+use starling_client::documents::{JobDocument, wall_now};
+use starling_model::sbatch;
+use starling_model::timestamp::to_rfc3339;
+use starling_model::{JobState, Outcome};
+
+use crate::plain;
+
+/// One line of output: a job, an array, or the jobs that an array has not created.
+#[derive(Clone)]
+pub struct Row {
+    pub job: JobDocument,
+    /// The id to print.
+    pub id: String,
+    pub user: String,
+    /// Whether ids are job numbers, and values look exactly as Slurm's do.
+    pub numeric: bool,
+}
+
+/// What a column shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Field {
+    Id,
+    /// The job's own id, even if it belongs to an array.
+    RawId,
+    ArrayId,
+    ArrayIndex,
+    Cluster,
+    Name,
+    User,
+    Tenant,
+    State,
+    ShortState,
+    /// The run time as `squeue` writes it.
+    Time,
+    /// The run time as `sacct` writes it.
+    Elapsed,
+    ElapsedSeconds,
+    Nodes,
+    NodeList,
+    NodeListOrReason,
+    Reason,
+    Priority,
+    Submitted,
+    Started,
+    Ended,
+    ExitCode,
+    Gpus,
+    Cpus,
+    Memory,
+    TimeLimit,
+    WorkDir,
+    Comment,
+    /// Usage that Starling does not record. Slurm also leaves such fields empty.
+    Unmeasured,
+}
+
+impl Field {
+    /// Whether the value is in the job's spec, which lists leave out.
+    pub fn needs_spec(self) -> bool {
+        matches!(self, Self::Cpus | Self::Memory | Self::TimeLimit | Self::WorkDir | Self::Comment)
+    }
+}
+
+impl Row {
+    /// The text of a field.
+    pub fn value(&self, field: Field) -> String {
+        let (job, attempt) = (&self.job, self.job.attempts.last());
+        let spec = job.spec.as_ref();
+        let own_id =
+            |id: starling_base::JobId| if self.numeric { id.number().to_string() } else { id.short() };
+        let placed = word(job).1 != "PD" && (!job.done || self.numeric && attempt.is_some());
+        match field {
+            Field::Id => self.id.clone(),
+            Field::RawId => own_id(job.id),
+            Field::ArrayId => own_id(job.array_of.as_ref().map_or(job.id, |of| of.id)),
+            Field::ArrayIndex => {
+                let index = job.array_of.as_ref().map(|of| of.index.to_string());
+                let indices =
+                    || self.id.split_once('_').map(|(_, list)| list.trim_matches(['[', ']']).to_owned());
+                index.or_else(indices).unwrap_or_else(|| "N/A".into())
+            }
+            Field::Cluster => cluster(job),
+            Field::Name => plain(if self.numeric { name(job) } else { &job.name }),
+            Field::User => self.user.clone(),
+            Field::Tenant => plain(&job.tenant),
+            Field::State => word(job).0.to_owned(),
+            Field::ShortState => word(job).1.to_owned(),
+            Field::Time if self.numeric && ran(job) < 3_600_000 => {
+                format!("{}:{:02}", ran(job) / 60_000, ran(job) / 1_000 % 60)
+            }
+            Field::Time => duration(ran(job), 1),
+            Field::Elapsed => duration(ran(job), 2),
+            Field::ElapsedSeconds => (ran(job) / 1_000).to_string(),
+            Field::Nodes => job.nodes.to_string(),
+            Field::NodeList | Field::NodeListOrReason if placed => {
+                let nodes = attempt.and_then(|attempt| attempt.nodes.as_deref()).filter(|_| self.numeric);
+                nodes.map_or_else(|| cluster(job), plain)
+            }
+            Field::NodeList | Field::Unmeasured => String::new(),
+            Field::NodeListOrReason => format!("({})", plain(&job.summary())),
+            Field::Reason => plain(&job.summary()),
+            Field::Priority => job.priority.to_string(),
+            Field::Submitted => time(Some(job.submitted_at_ms)),
+            Field::Started => time(attempt.and_then(|attempt| attempt.started_at_ms)),
+            Field::Ended => time(job.finished_at_ms),
+            Field::ExitCode => match attempt.and_then(|attempt| attempt.outcome.as_ref()) {
+                Some(Outcome::Exited(code)) => format!("{code}:0"),
+                Some(Outcome::Signaled(signal)) => format!("0:{signal}"),
+                _ => "0:0".into(),
+            },
+            Field::Gpus => job.gpus.to_string(),
+            Field::Cpus => {
+                let cores = spec.map(|spec| spec.resources.cpus.0.div_ceil(1_000) * u64::from(spec.nodes));
+                cores.map(|cores| cores.to_string()).unwrap_or_default()
+            }
+            Field::Memory => {
+                spec.map(|spec| format!("{}M", spec.resources.memory.0 >> 20)).unwrap_or_default()
+            }
+            Field::TimeLimit => {
+                let limit = spec.and_then(|spec| spec.max_runtime);
+                limit.map_or_else(|| "UNLIMITED".into(), |limit| duration(limit.as_millis(), 2))
+            }
+            Field::WorkDir => spec.and_then(|spec| spec.workdir.as_deref()).map(plain).unwrap_or_default(),
+            Field::Comment => {
+                let script = spec.and_then(|spec| sbatch::batch_script(&spec.run));
+                script.and_then(|script| option(script, "comment")).as_deref().map(plain).unwrap_or_default()
+            }
+        }
+    }
+}
+
+/// The value that a script's `#SBATCH` lines give to an option.
+pub fn option(script: &str, name: &str) -> Option<String> {
+    sbatch::directives(script).0.into_iter().rfind(|given| given.name == name).map(|given| given.value)
+}
+
+/// Slurm's long and short word for the job's state.
+pub fn word(job: &JobDocument) -> (&'static str, &'static str) {
+    let timed_out = job.attempts.last().is_some_and(|a| a.outcome == Some(Outcome::TimedOut));
+    match job.state {
+        JobState::Succeeded => ("COMPLETED", "CD"),
+        JobState::Cancelled => ("CANCELLED", "CA"),
+        JobState::Failed if timed_out => ("TIMEOUT", "TO"),
+        JobState::Failed => ("FAILED", "F"),
+        JobState::Running => ("RUNNING", "R"),
+        _ => ("PENDING", "PD"),
+    }
+}
+
+/// The job's name in Slurm, where the jobs of an array have the name of the array.
+pub fn name(job: &JobDocument) -> &str {
+    let of_array = job.array_of.as_ref().and_then(|of| job.name.strip_suffix(&format!("-{}", of.index)));
+    of_array.unwrap_or(&job.name)
+}
+
+/// The cluster where the job runs, or ran last.
+pub fn cluster(job: &JobDocument) -> String {
+    let last = job.attempts.last().map(|a| &a.cluster);
+    job.cluster.as_ref().or(last).map_or_else(|| "(none)".into(), ToString::to_string)
+}
+
+/// `h:mm:ss`, with days where there are some.
+fn duration(ms: u64, hour_digits: usize) -> String {
+    let seconds = ms / 1_000;
+    let (days, rest) = (seconds / 86_400, seconds % 86_400);
+    let clock = format!("{:0hour_digits$}:{:02}:{:02}", rest / 3_600, rest % 3_600 / 60, rest % 60);
+    if days > 0 { format!("{days}-{clock}") } else { clock }
+}
+
+/// How long the last attempt ran, in milliseconds.
+fn ran(job: &JobDocument) -> u64 {
+    let last = job.attempts.last();
+    let from = last.and_then(|a| a.started_at_ms);
+    let until = last.and_then(|a| a.ended_at_ms).unwrap_or_else(|| wall_now().0);
+    from.map_or(0, |from| until.saturating_sub(from))
+}
+
+fn time(ms: Option<u64>) -> String {
+    // Slurm writes no offset; these are in UTC.
+    ms.map_or_else(|| "N/A".into(), |ms| to_rfc3339(WallTime(ms)).trim_end_matches('Z').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_look_as_slurm_writes_them() {
+        assert_eq!(duration(0, 1), "0:00:00");
+        assert_eq!(duration(3_723_000, 1), "1:02:03");
+        assert_eq!(duration(90_061_000, 2), "1-01:01:01");
+    }
+}

@@ -1,0 +1,154 @@
+//! `scontrol`: the few of its commands that programs and job scripts use.
+
+use axum::http::Method;
+use serde_json::json;
+use starling_client::client::escape;
+use starling_client::documents::{ClusterDocument, ClusterList, JobDocument};
+use starling_host::say;
+use starling_model::array::INDICES_MAX;
+use starling_model::report::NodeCapacity;
+
+use super::args::ScontrolArgs;
+use super::fields::{Field, Row};
+use super::select::{Filter, Rows};
+use super::squeue::{MIN_JOB_AGE_SECONDS, is_recent};
+use super::users::Caller;
+use super::{items, shims, sinfo, variable};
+use crate::{Asking, CommandResult, Failure, Reply, names};
+
+/// The lines of `show job`.
+const JOB: [&[(&str, Field)]; 8] = [
+    &[("JobId", Field::RawId), ("JobName", Field::Name)],
+    &[("UserId", Field::User), ("Account", Field::Tenant), ("Priority", Field::Priority)],
+    &[("JobState", Field::State), ("ExitCode", Field::ExitCode)],
+    &[("RunTime", Field::Elapsed), ("TimeLimit", Field::TimeLimit)],
+    &[("SubmitTime", Field::Submitted), ("StartTime", Field::Started), ("EndTime", Field::Ended)],
+    &[("Partition", Field::Cluster), ("NodeList", Field::NodeList)],
+    &[("NumNodes", Field::Nodes), ("NumCPUs", Field::Cpus), ("MinMemoryNode", Field::Memory)],
+    &[("WorkDir", Field::WorkDir)],
+];
+
+fn words(args: &ScontrolArgs) -> Vec<&str> {
+    args.words.iter().map(String::as_str).collect()
+}
+
+/// Carries out a command that needs no peer.
+pub fn locally(args: &ScontrolArgs) -> Option<CommandResult> {
+    match words(args)[..] {
+        ["show", "config"] => {
+            let text = format!("MaxArraySize = {INDICES_MAX}\nMinJobAge = {MIN_JOB_AGE_SECONDS} sec\n");
+            Some(Ok(Reply::new(
+                &json!({ "MaxArraySize": INDICES_MAX, "MinJobAge": MIN_JOB_AGE_SECONDS }),
+                text,
+            )))
+        }
+        ["show", "hostname" | "hostnames"] => Some(hostnames(variable("SLURM_JOB_NODELIST"))),
+        ["show", "hostname" | "hostnames", list] => Some(hostnames(Some(list.to_owned()))),
+        // submitit asks for this when it is warned of a stop. A failure here would make it report a preempted job as failed.
+        ["requeue", id] if is_this_job(id) => {
+            say!(
+                "starling: scontrol requeue: the job restarts if it was preempted or moved, but not after its time limit"
+            );
+            Some(Ok(Reply::new(&json!({ "requeued": false }), String::new())))
+        }
+        _ => None,
+    }
+}
+
+fn is_this_job(id: &str) -> bool {
+    let of_array = variable("SLURM_ARRAY_JOB_ID").zip(variable("SLURM_ARRAY_TASK_ID"));
+    let own = [variable("SLURM_JOB_ID"), of_array.map(|(array, index)| format!("{array}_{index}"))];
+    own.iter().flatten().any(|own| own == id)
+}
+
+fn hostnames(list: Option<String>) -> CommandResult {
+    let list = list
+        .ok_or_else(|| Failure::usage("scontrol: SLURM_JOB_NODELIST is not set", "give a list of hosts"))?;
+    // Only Slurm writes ranges of hosts, so its own scontrol is there to read them.
+    if list.contains('[') {
+        return Err(shims::exec(shims::native("scontrol")?.args(["show", "hostnames", &list])));
+    }
+    let hosts = items([&list]);
+    Ok(Reply::new(&hosts, hosts.iter().map(|host| format!("{host}\n")).collect()))
+}
+
+pub async fn scontrol(asking: &Asking, args: &ScontrolArgs) -> CommandResult {
+    let record = |lines: Vec<String>| match args.oneliner {
+        true => lines.join(" ") + "\n",
+        false => lines.join("\n   ") + "\n\n",
+    };
+    match &words(args)[..] {
+        ["show", "job" | "jobs" | "jobid", ids @ ..] => {
+            let rows = jobs(asking, ids).await?;
+            let text = rows.iter().map(|row| record(job_lines(row))).collect();
+            Ok(Reply::new(&rows.iter().map(|row| &row.job).collect::<Vec<_>>(), text))
+        }
+        ["show", "partition" | "partitions", names @ ..] => {
+            let mut list: ClusterList = asking.client.get("/v1/clusters").await?;
+            list.clusters.retain(|c| !c.witness && (names.is_empty() || names.contains(&c.name.as_str())));
+            if list.clusters.len() < names.len() {
+                let text = format!("scontrol: partition {} not found", names.join(" "));
+                return Err(Failure::usage(text, "`sinfo` lists the clusters"));
+            }
+            Ok(Reply::new(
+                &list,
+                list.clusters.iter().map(|cluster| record(partition_lines(cluster))).collect(),
+            ))
+        }
+        ["release", _, ..] => {
+            let mut released: Vec<JobDocument> = Vec::new();
+            for id in items(&args.words[1..]) {
+                let path = format!("/v1/jobs/{}/release", escape(&names::resolve(asking, &id).await?));
+                released.push(asking.client.send(Method::POST, &path, None).await?);
+            }
+            Ok(Reply::new(&released, String::new()))
+        }
+        other => locally(args).unwrap_or_else(|| {
+            Err(Failure::usage(
+                format!("scontrol {}: not supported", other.join(" ")),
+                "use show job, show partition, show config, show hostnames or release",
+            ))
+        }),
+    }
+}
+
+async fn jobs(asking: &Asking, ids: &[&str]) -> Result<Vec<Row>, Failure> {
+    let caller = Caller::find(asking).await?;
+    let view = Rows { asking, caller: &caller, numeric: true, each_index: false };
+    let mut rows = Vec::new();
+    if ids.is_empty() {
+        let mut jobs = Filter::default().list(asking, false).await?.jobs;
+        jobs.retain(is_recent);
+        rows = view.of(jobs).await?;
+    }
+    for id in ids {
+        rows.extend(view.named(id).await?);
+    }
+    view.add_specs(&mut rows).await?;
+    Ok(rows)
+}
+
+fn job_lines(row: &Row) -> Vec<String> {
+    let line = |pairs: &[(&str, Field)]| {
+        pairs.iter().map(|(key, field)| format!("{key}={}", row.value(*field))).collect::<Vec<_>>().join(" ")
+    };
+    let mut lines: Vec<String> = JOB.into_iter().map(line).collect();
+    if row.job.array.is_some() || row.job.array_of.is_some() {
+        lines.insert(1, line(&[("ArrayJobId", Field::ArrayId), ("ArrayTaskId", Field::ArrayIndex)]));
+    }
+    lines
+}
+
+fn partition_lines(cluster: &ClusterDocument) -> Vec<String> {
+    let total = |each: fn(&NodeCapacity) -> u64| -> u64 {
+        cluster.nodes.iter().map(|group| each(group) * u64::from(group.count)).sum()
+    };
+    let (nodes, cpus) = (total(|_| 1), total(|group| group.cpus.0 / 1_000));
+    let (memory, gpus) = (total(|group| group.memory.0 >> 20), total(|group| group.gpus.into()));
+    let state = if sinfo::is_up(cluster) { "UP" } else { "DOWN" };
+    vec![
+        format!("PartitionName={}", cluster.name),
+        format!("State={state} TotalCPUs={cpus} TotalNodes={nodes}"),
+        format!("TRES=cpu={cpus},mem={memory}M,node={nodes},gres/gpu={gpus}"),
+    ]
+}
