@@ -4,8 +4,10 @@
 #![warn(missing_docs)]
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod autoscaler;
 pub mod file;
 pub mod meter;
+pub mod planner;
 pub mod probe;
 pub mod report;
 pub mod router;
@@ -17,6 +19,7 @@ pub mod slots;
 
 pub use file::ServiceFile;
 pub use meter::Meter;
+pub use planner::{Action, Observed, Plan, Planner};
 pub use probe::{Check, Probe};
 pub use report::{Load, ReplicaReport, ReplicaState, ServiceReport};
 pub use router::Router;

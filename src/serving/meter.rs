@@ -90,6 +90,13 @@ impl Meter {
         self.serving += 1;
     }
 
+    /// A request that was counted as admitted when it was sent to another cluster was refused there, and waits again.
+    pub fn refused(&mut self, now: Instant) {
+        self.advance(now);
+        self.serving = self.serving.saturating_sub(1);
+        self.waiting += 1;
+    }
+
     /// An answer began, this long after its request arrived.
     pub fn first_byte(&mut self, after: Span) {
         let bucket = ((after.0.max(1) as f64).log2() * BUCKETS_PER_DOUBLING).ceil() as usize;
@@ -178,6 +185,8 @@ mod tests {
     fn a_request_between_two_reports_counts_for_its_time() {
         let mut meter = Meter::new(at(0));
         meter.arrived(at(250));
+        meter.admitted(at(250));
+        meter.refused(at(250));
         meter.admitted(at(250));
         meter.first_byte(Span::millis(100));
         meter.finished(at(750), Span::millis(500), true);

@@ -11,8 +11,8 @@ use crate::settings::Settings;
 
 /// The newest format that this build may write. It only reads a later one, whose new fields it would drop.
 pub const FORMAT: u32 = 1;
-/// The size up to which the planner adds replicas. The rest of an object's 48 KiB is for the replicas' job ids, which are
-/// noted later, and for the list of uploaded folders.
+/// The size up to which the planner adds replicas. The rest of an object's 48 KiB is for further keys, the reason for a
+/// halt, and the list of uploaded folders.
 pub const BYTES_MAX: usize = 40 * 1024;
 /// The size of one revision.
 pub const REVISION_BYTES_MAX: usize = 8 * 1024;
@@ -25,6 +25,8 @@ pub const KEYS_MAX: usize = 32;
 const KEY_NAME_BYTES_MAX: usize = 32;
 /// The size of `,"job":"ID"` in a record.
 const JOB_ID_BYTES: usize = 45;
+/// The size of `,"stopping":true` in a record.
+const STOPPING_BYTES: usize = 18;
 
 /// One version of a service's file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -278,6 +280,9 @@ impl Service {
         if self.keys.len() >= KEYS_MAX {
             return Err(format!("a service has at most {KEYS_MAX} keys: revoke one first"));
         }
+        if self.bytes() > BYTES_MAX + 1024 {
+            return Err("the service's record has no room for another key: revoke one first".into());
+        }
         let text = format!("stsk-{}", hex(random));
         self.keys.push(Key { name: name.into(), sha256: key_hash(text.as_bytes()), created: now });
         Ok(text)
@@ -316,9 +321,12 @@ impl Service {
         Some((job, key))
     }
 
-    /// Its size in a record, once every replica's job is noted.
+    /// Its size in a record, once every replica's job is noted and marked to stop. Those writes must never be refused.
     pub fn bytes(&self) -> usize {
-        stored_bytes(self) + JOB_ID_BYTES * self.replicas.iter().filter(|r| r.job.is_none()).count()
+        let to_come = |r: &Replica| {
+            JOB_ID_BYTES * usize::from(r.job.is_none()) + STOPPING_BYTES * usize::from(!r.stopping)
+        };
+        stored_bytes(self) + self.replicas.iter().map(to_come).sum::<usize>()
     }
 
     fn has_replicas(&self, revision: u32) -> bool {

@@ -1,0 +1,168 @@
+//! What the controller tells the planner about jobs and clusters.
+
+use std::collections::BTreeMap;
+
+use starling_base::{JobId, PeerName, Span};
+use starling_model::report::{Liveness, View};
+use starling_model::{JobSpec, QueueReport, gpu};
+
+use crate::report::ServiceReport;
+
+/// Everything that the planner needs beside the stored service.
+#[derive(Debug, Clone, Default)]
+pub struct Observed {
+    /// The replicas' jobs, by the replica's number. A job that is not created yet or cannot be read is left out.
+    pub jobs: BTreeMap<u64, Job>,
+    /// All members. Those that can run a replica are in placement's order, the best first.
+    pub clusters: Vec<Cluster>,
+    /// How many replicas the tenant's guaranteed GPUs [cover](covered). None if the tenant has no guarantee.
+    pub guarantee: Option<u32>,
+}
+
+/// A replica's job.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Job {
+    /// Its id. Only a job that was refused has none.
+    pub id: Option<JobId>,
+    /// Where it runs or last ran.
+    pub cluster: Option<PeerName>,
+    /// Its state.
+    pub state: JobState,
+}
+
+/// The states of a job that matter to the planner. The texts say why, for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JobState {
+    /// It waits for GPUs or for quota.
+    Waiting(String),
+    /// It waits for its weights or its image, or it is placed and does not run yet.
+    Preparing,
+    /// Its program runs.
+    Running,
+    /// Its record holds a cancellation, and it has not ended yet.
+    Cancelling,
+    /// It has ended, its record is gone, or its submission was refused for good.
+    Ended(String),
+}
+
+/// One member of the mesh.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cluster {
+    /// Its name.
+    pub name: PeerName,
+    /// Its region.
+    pub region: String,
+    /// What it reports about the service, which may be nothing. None means that it does not look alive.
+    pub report: Option<ServiceReport>,
+    /// An operator is draining it.
+    pub draining: bool,
+    /// Its room for replicas of the target revision. None if it could never run one.
+    pub room: Option<Room>,
+    /// Its shortest round trip to each other region, where one was measured.
+    pub rtt: BTreeMap<String, Span>,
+}
+
+/// How many more replicas a cluster could start. These are estimates: a replica that does not start is moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Room {
+    /// On idle GPUs.
+    pub free: u32,
+    /// By preempting other jobs.
+    pub reclaimable: u32,
+}
+
+/// How many replicas fit into a tenant's guaranteed GPUs, beside the GPUs that its other jobs hold.
+pub fn covered(guaranteed: u64, held_by_other_jobs: u64, job: &JobSpec) -> Option<u32> {
+    let replicas = guaranteed.saturating_sub(held_by_other_jobs).checked_div(job.gpus_total());
+    replicas.filter(|_| guaranteed > 0).map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+}
+
+impl Cluster {
+    /// The members of a view. `candidates` are those that could ever run `job`, the best first, each with whether
+    /// placement says that it fits now. `guaranteed` says whether the job's tenant has guaranteed GPUs.
+    pub fn all(
+        view: &View,
+        mut reports: BTreeMap<PeerName, ServiceReport>,
+        job: &JobSpec,
+        candidates: &[(PeerName, bool)],
+        guaranteed: bool,
+    ) -> Vec<Self> {
+        let region_of =
+            |peer: &PeerName| Some(&view.members.get(peer)?.report.as_ref()?.capacity.as_ref()?.region);
+        let rank = |peer: &PeerName| candidates.iter().position(|(candidate, _)| candidate == peer);
+        let mut clusters = Vec::new();
+        for member in view.members.values() {
+            let mut rtt: BTreeMap<String, Span> = BTreeMap::new();
+            for link in member.report.iter().flat_map(|report| &report.links) {
+                if let Some(region) = region_of(&link.to) {
+                    let shortest = rtt.entry(region.clone()).or_insert(Span::FOREVER);
+                    *shortest = Span(link.rtt_us).min(*shortest);
+                }
+            }
+            let queue = member.report.as_ref().and_then(|report| report.queue.as_ref());
+            let room =
+                |at: usize| queue.map(|q| Room::of(q, job, candidates[at].1, guaranteed)).unwrap_or_default();
+            let alive = member.liveness == Liveness::Alive;
+            clusters.push(Self {
+                name: member.peer.clone(),
+                region: region_of(&member.peer).cloned().unwrap_or_default(),
+                report: alive.then(|| reports.remove(&member.peer).unwrap_or_default()),
+                draining: member.draining,
+                room: rank(&member.peer).map(room),
+                rtt,
+            });
+        }
+        clusters.sort_by_cached_key(|cluster| rank(&cluster.name).unwrap_or(usize::MAX));
+        clusters
+    }
+}
+
+impl Room {
+    fn of(queue: &QueueReport, job: &JobSpec, fits_now: bool, guaranteed: bool) -> Self {
+        if queue.closed.is_some() {
+            return Self::default();
+        }
+        let (each, nodes) = (&job.resources, u64::from(job.nodes));
+        let takes =
+            |model: &str| each.gpu.is_empty() || each.gpu.iter().any(|wanted| gpu::matches(wanted, model));
+        let idle = queue.gpus_free.iter().filter(|(model, _)| takes(model)).map(|(_, n)| u64::from(*n)).sum();
+        let fitting = [
+            (idle, job.gpus_total()),
+            (queue.cpus_free.0, each.cpus.0.saturating_mul(nodes)),
+            (queue.memory_free.0, each.memory.0.saturating_mul(nodes)),
+        ];
+        let free = fitting.into_iter().filter_map(|(free, each)| free.checked_div(each)).min().unwrap_or(1);
+        // A tenant with a guarantee takes its GPUs back whatever the priorities.
+        let victims =
+            queue.gpus_reclaimable.iter().filter(|(priority, _)| guaranteed || **priority < job.priority);
+        let reclaimable = victims.map(|(_, n)| u64::from(*n)).sum::<u64>().checked_div(job.gpus_total());
+        let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        Self {
+            free: if fits_now { narrow(free.max(1)) } else { 0 },
+            reclaimable: narrow(reclaimable.unwrap_or(0)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::MilliCpu;
+    use starling_model::spec_input::parse_spec;
+
+    use super::*;
+
+    #[test]
+    fn room_counts_whole_replicas_on_the_right_gpus() {
+        let job = parse_spec(b"run: x\nresources: {gpus: 2, gpu: H100}").unwrap().spec;
+        let queue = QueueReport {
+            gpus_free: [(job.resources.gpu[0].clone(), 7), ("L4".into(), 8)].into(),
+            cpus_free: MilliCpu(64_000),
+            gpus_reclaimable: [(25, 4), (50, 6)].into(),
+            ..QueueReport::default()
+        };
+        assert_eq!(Room::of(&queue, &job, true, false), Room { free: 3, reclaimable: 2 });
+        assert_eq!(Room::of(&queue, &job, false, true), Room { free: 0, reclaimable: 5 });
+        assert_eq!(Room::of(&QueueReport { cpus_free: MilliCpu(2_000), ..queue }, &job, true, false).free, 2);
+        assert_eq!([covered(9, 2, &job), covered(2, 8, &job), covered(0, 0, &job)], [Some(3), Some(0), None]);
+    }
+}

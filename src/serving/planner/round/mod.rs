@@ -1,0 +1,214 @@
+//! One step of the planner: the changes to the stored service, in the order in which they are decided.
+
+mod sizing;
+mod upkeep;
+
+use starling_base::Instant;
+
+use super::layout::Layout;
+use super::observed::Observed;
+use super::survey::{Phase, Seen};
+use super::{Plan, Planner, ReplicaStatus, Status};
+use crate::autoscaler::Scale;
+use crate::service::{Class, Place, Revision, Service};
+
+/// This many failed starts in a row halt an update.
+const FAILED_STARTS_MAX: u32 = 3;
+
+type Filter<'a> = dyn Fn(&Seen) -> bool + 'a;
+
+pub(super) struct Round<'a> {
+    planner: &'a mut Planner,
+    now: Instant,
+    stored: &'a Service,
+    observed: &'a Observed,
+    next: Service,
+    seen: Vec<Seen>,
+    events: Vec<String>,
+    reasons: Vec<String>,
+}
+
+impl<'a> Round<'a> {
+    pub fn new(
+        planner: &'a mut Planner,
+        now: Instant,
+        stored: &'a Service,
+        observed: &'a Observed,
+        seen: Vec<Seen>,
+    ) -> Self {
+        Self {
+            planner,
+            now,
+            stored,
+            observed,
+            next: stored.clone(),
+            seen,
+            events: Vec::new(),
+            reasons: Vec::new(),
+        }
+    }
+
+    pub fn run(mut self) -> Plan {
+        self.note_failures();
+        self.tidy();
+        let mut wanted = 0;
+        if self.next.deleting {
+            let running: Vec<u64> = self.next.replicas.iter().map(|replica| replica.number).collect();
+            running.into_iter().for_each(|number| self.stop(number, "the service is being deleted"));
+            self.reasons
+                .push("The service is being deleted once its replicas have finished their requests.".into());
+            self.planner.prefetching.clear();
+        } else {
+            self.judge_update();
+            self.replace_stuck();
+            let scale = self.scale();
+            wanted = scale.wanted;
+            self.choose_move(&scale);
+            self.shrink(&scale);
+            self.grow(&scale);
+            self.prefetch(&scale);
+            self.explain();
+        }
+        let status = |seen: &Seen| ReplicaStatus {
+            number: seen.number,
+            revision: seen.revision,
+            class: seen.class,
+            job: self.next.replica(seen.number).and_then(|replica| replica.job),
+            cluster: seen.bound_for().cloned(),
+            phase: seen.phase,
+            note: seen.note.clone(),
+        };
+        let replicas = self.seen.iter().map(status).collect();
+        let ready = self.seen.iter().filter(|seen| seen.phase == Phase::Ready).count() as u32;
+        Plan {
+            actions: Vec::new(),
+            write: (self.next != *self.stored).then_some(self.next),
+            events: self.events,
+            prefetch: self.planner.prefetching.keys().cloned().collect(),
+            status: Status { wanted, ready, reasons: self.reasons, replicas },
+        }
+    }
+
+    fn explain(&mut self) {
+        let (current, target) = (self.next.current().number, self.next.target().number);
+        let mut reasons = Vec::new();
+        if let Some(why) = &self.next.halted {
+            reasons.push(format!(
+                "The update to revision {current} is halted, and revision {target} serves: {why}. Apply a corrected \
+                 file, or roll back."
+            ));
+        }
+        let numbers = |which: &Filter| {
+            let numbers: Vec<String> =
+                self.seen.iter().filter(|s| which(s)).map(|s| s.number.to_string()).collect();
+            (!numbers.is_empty()).then(|| numbers.join(", "))
+        };
+        let replaced = format!("Being replaced by revision {target}");
+        let groups: [(&str, &Filter); 6] = [
+            (&replaced, &|seen| seen.counts() && seen.revision != target),
+            ("Moving off a draining cluster", &|seen| seen.counts() && self.is_drained(seen)),
+            ("Moving nearer to the demand, or to a protected class", &|seen| {
+                self.planner.moving == Some(seen.number)
+            }),
+            ("Starting, and counted as coming", &|seen| seen.phase == Phase::Starting),
+            ("At a silent cluster, so replaced but left running", &|seen| seen.phase == Phase::Lost),
+            ("On borrowed GPUs, which can be taken back", &|seen| {
+                seen.counts() && seen.class == Class::Borrowed
+            }),
+        ];
+        reasons.extend(
+            groups.iter().filter_map(|(what, which)| Some(format!("{what}: replica {}.", numbers(which)?))),
+        );
+        if let Some(waiting) = numbers(&|seen| seen.phase == Phase::Waiting) {
+            let why = self.seen.iter().filter(|s| s.phase == Phase::Waiting).find_map(|s| s.note.as_ref());
+            reasons.push(format!(
+                "Waiting: replica {waiting}{}.",
+                why.map(|why| format!(" ({why})")).unwrap_or_default()
+            ));
+        }
+        self.reasons.extend(reasons);
+    }
+
+    fn stop(&mut self, number: u64, why: &str) {
+        if let Some(replica) = self.next.replicas.iter_mut().find(|r| r.number == number && !r.stopping) {
+            replica.stopping = true;
+            self.events.push(format!("Replica {number} stops: {why}."));
+        }
+        self.seen
+            .iter_mut()
+            .filter(|seen| seen.number == number)
+            .for_each(|seen| seen.phase = Phase::Stopping);
+    }
+
+    /// Stops the least needed of some replicas, and says whether there was one.
+    fn stop_one(&mut self, scale: &Scale, among: for<'s> fn(&'s Self) -> Vec<&'s Seen>, why: &str) -> bool {
+        let mut some = among(self);
+        if some.iter().any(|seen| self.is_drained(seen)) {
+            some.retain(|seen| self.is_drained(seen));
+        }
+        let number = self.layout(scale).least_needed(&some, &self.counted(), self.protected());
+        number.map(|number| self.stop(number, why)).is_some()
+    }
+
+    fn layout(&self, scale: &Scale) -> Layout<'_> {
+        let min = self.next.target().settings.replicas.min;
+        Layout::new(&self.observed.clusters, &self.planner.avoided, &scale.needs, min)
+    }
+
+    /// The revision that keeps serving while the one on trial has no ready replica.
+    fn trial_fallback(&self) -> Option<&Revision> {
+        let current = self.next.current().number;
+        let untried =
+            !self.seen.iter().any(|seen| seen.revision == current && seen.counts() && seen.up_for.is_some());
+        self.next.fallback().filter(|_| self.next.updating && untried)
+    }
+
+    /// How many replicas should be protected. A file with `preemptible: false` protects all.
+    fn protected(&self) -> usize {
+        let target = self.next.target();
+        match target.job.preemptible {
+            Some(false) => usize::MAX,
+            _ => target.settings.replicas.min.max(self.observed.guarantee.unwrap_or(0)) as usize,
+        }
+    }
+
+    fn protected_among(&self, replicas: &[&Seen]) -> usize {
+        replicas.iter().filter(|seen| seen.class == Class::Protected).count()
+    }
+
+    /// The replicas that serve or are coming.
+    fn counted(&self) -> Vec<&Seen> {
+        self.seen.iter().filter(|seen| seen.counts()).collect()
+    }
+
+    /// Those of them that should stay.
+    fn fresh(&self) -> Vec<&Seen> {
+        self.seen.iter().filter(|seen| seen.counts() && self.is_fresh(seen)).collect()
+    }
+
+    /// Those of them that should go once others have taken over.
+    fn old(&self) -> Vec<&Seen> {
+        self.seen.iter().filter(|seen| seen.counts() && !self.is_fresh(seen)).collect()
+    }
+
+    fn is_fresh(&self, seen: &Seen) -> bool {
+        seen.revision == self.next.target().number
+            && self.planner.moving != Some(seen.number)
+            && !self.is_drained(seen)
+    }
+
+    fn is_drained(&self, seen: &Seen) -> bool {
+        self.observed
+            .clusters
+            .iter()
+            .any(|cluster| cluster.draining && seen.bound_for() == Some(&cluster.name))
+    }
+}
+
+fn at(place: &Place) -> String {
+    match place {
+        Place::Cluster(cluster) => format!("at cluster {cluster}"),
+        Place::Region(region) => format!("in region {region}"),
+        Place::Anywhere => "wherever there is room".into(),
+    }
+}

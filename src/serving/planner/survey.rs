@@ -1,0 +1,185 @@
+//! Works out the phase of each replica from its job and its cluster's report.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Instant, PeerName, Span};
+
+use super::observed::{JobState, Observed};
+use crate::report::ReplicaState;
+use crate::service::{Class, Place, Replica, Service};
+
+/// A replica whose cluster has not looked alive for this long is replaced.
+pub const LOST_AFTER: Span = Span::secs(10);
+
+/// Where a replica is in its life. Of the first five, which count as serving or coming, the earlier is stopped first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// Its job is being created, or waits for GPUs.
+    Waiting,
+    /// Its cluster has just fallen silent.
+    Silent,
+    /// It was ready, and takes no requests now.
+    Unready,
+    /// It gets its weights or loads them.
+    Starting,
+    /// It takes requests.
+    Ready,
+    /// Its cluster is cut off or down. It is replaced but not stopped, because it may be serving there.
+    Lost,
+    /// It finishes its requests and stops.
+    Stopping,
+    /// It did not become ready in time, or is dead.
+    Failed,
+    /// Its job has ended.
+    Ended,
+}
+
+/// What the planner remembers of a replica between steps.
+#[derive(Debug, Clone)]
+pub(super) struct Memory {
+    phase: Phase,
+    since: Instant,
+    cluster: Option<PeerName>,
+    first_ready: Option<Instant>,
+    silent_since: Option<Instant>,
+    unreported_since: Option<Instant>,
+}
+
+/// One replica in one step.
+#[derive(Debug, Clone)]
+pub(super) struct Seen {
+    pub number: u64,
+    pub revision: u32,
+    pub class: Class,
+    pub place: Place,
+    pub phase: Phase,
+    /// How long it has been in this phase.
+    pub in_phase: Span,
+    /// The phase is another than in the last step.
+    pub changed: bool,
+    /// How long ago it first became ready.
+    pub up_for: Option<Span>,
+    /// How long its cluster has been silent.
+    pub silent_for: Option<Span>,
+    /// Where it runs.
+    pub cluster: Option<PeerName>,
+    /// Why it waits or has failed.
+    pub note: Option<String>,
+}
+
+impl Seen {
+    /// A replica that was numbered in this step.
+    pub fn new(replica: &Replica) -> Self {
+        Self {
+            number: replica.number,
+            revision: replica.revision,
+            class: replica.class,
+            place: replica.place.clone(),
+            phase: Phase::Waiting,
+            in_phase: Span::ZERO,
+            changed: true,
+            up_for: None,
+            silent_for: None,
+            cluster: None,
+            note: None,
+        }
+    }
+
+    /// Whether it serves or is coming.
+    pub fn counts(&self) -> bool {
+        self.phase <= Phase::Ready
+    }
+
+    /// The cluster at which it runs or is meant to run.
+    pub fn bound_for(&self) -> Option<&PeerName> {
+        match &self.place {
+            Place::Cluster(cluster) => Some(cluster),
+            _ => self.cluster.as_ref(),
+        }
+    }
+}
+
+/// The phases of all stored replicas.
+pub(super) fn survey(
+    now: Instant,
+    service: &Service,
+    observed: &Observed,
+    memories: &mut BTreeMap<u64, Memory>,
+) -> Vec<Seen> {
+    memories.retain(|number, _| service.replica(*number).is_some());
+    let mut reported = BTreeMap::new();
+    for cluster in &observed.clusters {
+        for replica in cluster.report.iter().flat_map(|report| &report.replicas) {
+            reported.insert((replica.number, replica.job), (&cluster.name, replica.state));
+        }
+    }
+    let alive = |name: &PeerName| observed.clusters.iter().any(|c| c.name == *name && c.report.is_some());
+    let look = |replica: &Replica| {
+        let job = observed.jobs.get(&replica.number);
+        let id = replica.job.or(job.and_then(|job| job.id));
+        let state = job.map(|job| &job.state);
+        // A job that waits again was preempted, whatever older gossip says.
+        let waits = matches!(state, Some(JobState::Waiting(_)));
+        let report = id.and_then(|id| reported.get(&(replica.number, id))).filter(|_| !waits);
+        let memory = memories.entry(replica.number).or_insert(Memory {
+            phase: Phase::Waiting,
+            since: now,
+            cluster: None,
+            first_ready: None,
+            silent_since: None,
+            unreported_since: None,
+        });
+        let at = report.map(|(cluster, _)| (*cluster).clone()).or_else(|| job?.cluster.clone());
+        memory.cluster = if waits { None } else { at.or(memory.cluster.take()) };
+        if waits {
+            memory.first_ready = None;
+        }
+        // Without its record and without a report, nothing says that the replica exists.
+        let silent = memory.cluster.as_ref().is_some_and(|cluster| !alive(cluster))
+            || (id.is_some() && job.is_none() && report.is_none());
+        memory.silent_since = silent.then(|| memory.silent_since.unwrap_or(now));
+        let silent_for = memory.silent_since.map(|since| now.since(since));
+        let unreported = !silent && report.is_none() && state == Some(&JobState::Running);
+        memory.unreported_since = unreported.then(|| memory.unreported_since.unwrap_or(now));
+        let timeout = service.revision(replica.revision).map_or(Span::FOREVER, |r| r.settings.start_timeout);
+        let overdue = memory.unreported_since.is_some_and(|since| now.since(since) > timeout + LOST_AFTER);
+
+        let (phase, note) = match (state, report.map(|(_, state)| *state)) {
+            (Some(JobState::Ended(why)), _) => (Phase::Ended, Some(why.as_str())),
+            _ if replica.stopping => (Phase::Stopping, None),
+            (Some(JobState::Cancelling), _) | (_, Some(ReplicaState::Draining)) => (Phase::Stopping, None),
+            (_, Some(ReplicaState::Failed)) if memory.first_ready.is_some() => {
+                (Phase::Failed, Some("it stopped answering its probes or its requests"))
+            }
+            (_, Some(ReplicaState::Failed)) => (Phase::Failed, Some("it did not pass its readiness probe")),
+            (_, Some(ReplicaState::Ready)) => (Phase::Ready, None),
+            (_, Some(ReplicaState::Unready)) => (Phase::Unready, None),
+            _ if silent_for.is_some_and(|span| span >= LOST_AFTER) => (Phase::Lost, None),
+            _ if silent => (Phase::Silent, None),
+            _ if overdue => (Phase::Failed, Some("its job runs, but its cluster does not report it")),
+            (Some(JobState::Waiting(why)), _) => (Phase::Waiting, Some(why.as_str())),
+            (None, None) => (Phase::Waiting, Some("its job is being created")),
+            _ => (Phase::Starting, None),
+        };
+        let changed = phase != memory.phase;
+        if changed {
+            (memory.phase, memory.since) = (phase, now);
+        }
+        if phase == Phase::Ready {
+            memory.first_ready.get_or_insert(now);
+        }
+        Seen {
+            phase,
+            in_phase: now.since(memory.since),
+            changed,
+            up_for: memory.first_ready.map(|at| now.since(at)),
+            silent_for,
+            cluster: memory.cluster.clone(),
+            note: note.filter(|note| !note.is_empty()).map(|note| note.chars().take(200).collect()),
+            ..Seen::new(replica)
+        }
+    };
+    service.replicas.iter().map(look).collect()
+}
