@@ -65,6 +65,18 @@ pub fn an_sbatch_script_gets_its_variables_and_returns_its_output_file() {
     }
 }
 
+pub fn a_pod_finds_its_mounts() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    let (kube, laptop) = peer_and_laptop(&ground);
+    let spec = "mounts: [{at: /in/job, upload: job.yaml}, {at: ~/job, upload: job.yaml}, {at: /results, folder: out}]\n\
+                run: cmp /in/job ~/job && echo same >/results/answer\n";
+    let id = submit_file(&laptop.join("project"), &kube.state, "job.yaml", spec);
+    let job = settled(&kube.state, &id);
+    assert_eq!(job["state"], "succeeded", "{job:#}");
+    assert_eq!(text(&fetch(&laptop, &kube.state, &id).join("out/answer")), "same");
+}
+
 pub fn the_outputs_of_a_failed_gang_are_merged() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());

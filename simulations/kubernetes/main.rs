@@ -89,6 +89,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     backend::an_image_that_never_comes_is_given_back,
     files::a_training_script_runs_and_its_results_outlive_the_cluster,
     files::an_sbatch_script_gets_its_variables_and_returns_its_output_file,
+    files::a_pod_finds_its_mounts,
     files::the_outputs_of_a_failed_gang_are_merged,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
     manifests::pods_get_what_the_operator_allows_and_nothing_else,

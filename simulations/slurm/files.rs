@@ -16,6 +16,21 @@ pub fn a_training_script_runs_and_its_results_come_back(ground: &mut Ground) {
     is_cleaned(&peer.state.join("slurm/work"));
 }
 
+pub fn a_skypilot_task_finds_its_mounts_on_every_node(ground: &mut Ground) {
+    let laptop = ground.folder("skypilot");
+    let (mesh, ..) = ground.mesh();
+    let loc = &mesh.loc.state;
+    let task = "num_nodes: 2\nresources: {cloud: slurm}\nworkdir: .\n\
+                file_mounts: {/starling-test/in: ./task.yaml, /starling-test/out: {name: out}}\n\
+                run: cmp /starling-test/in ~/sky_workdir/task.yaml && \
+                echo \"$SKYPILOT_NODE_IPS\" | wc -l >/starling-test/out/$SKYPILOT_NODE_RANK\n";
+    let id = submit_file(&laptop.join("project"), loc, "task.yaml", task);
+    let job = settled(loc, &id);
+    assert_eq!(job["state"], "succeeded", "{job:#}");
+    let results = fetch(&laptop, loc, &id).join("buckets/out");
+    assert_eq!(["0", "1"].map(|name| text(&results.join(name))), ["2", "2"]);
+}
+
 pub fn the_ranks_of_a_failed_gang_leave_their_outputs(ground: &mut Ground) {
     let laptop = ground.folder("gang-outputs");
     let (mesh, ..) = ground.mesh();

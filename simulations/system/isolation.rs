@@ -141,6 +141,11 @@ impl Site {
 
     /// Which of the attempts succeed for a job of tenant `a`, while one of tenant `b` runs.
     fn successes(&self, attempts: &str) -> Vec<String> {
+        self.successes_with(attempts, json!([]))
+    }
+
+    /// The same for a job with these mounts.
+    fn successes_with(&self, attempts: &str, mounts: Value) -> Vec<String> {
         let script = "T=${TMPDIR:-/tmp}; mkdir -p $TOP/tenants/b
             for file in mine $HOME/mine $T/mine-$STARLING_JOB_ID $TOP/tenants/b/mine; do echo b >$file; done
             trap 'rm $T/mine-$STARLING_JOB_ID; exit' TERM; echo $HOME $T ready; sleep 600 & wait";
@@ -156,7 +161,7 @@ impl Site {
             "PEER": self.peer.id().to_string(), "GUARD": guard.to_string(), "OTHER": shell.id.pid.to_string(),
             "OTHER_JOB": other, "OTHER_HOME": places[0], "OTHER_TMP": places[1],
         });
-        let id = self.submit("a", &format!("{CAN}{attempts}"), json!({ "env": env }));
+        let id = self.submit("a", &format!("{CAN}{attempts}"), json!({ "env": env, "mounts": mounts }));
         succeeded(&self.peer.state, &id);
         cli(&self.peer.state, &["cancel", &other]).ok();
         in_state(&self.peer.state, &other, &["cancelled"]);
@@ -280,6 +285,10 @@ fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
         format!("{AT_THE_PEER}{rename}{}", if peer_is_root { at_the_kernel() } else { String::new() });
     let allowed = "can share 'echo >$TOP/new && mv $TOP/new $TOP/home/new && echo >$HOME/new'\n";
     assert_eq!(site.successes(&format!("{attempts}{allowed}")), ["share"]);
+    // A job that builds a root of its own gains nothing by it.
+    let mounts = json!([{ "at": "/starling-test/out", "folder": "out" }]);
+    let mounted = "can mounted 'echo >/starling-test/out/new && [ -s out/new ]'\n";
+    assert_eq!(site.successes_with(&format!("{attempts}{mounted}"), mounts.clone()), ["mounted"]);
     site.collects_nothing_of(&["auth.json", "peers/alpha.toml"]);
     let id = site.submit(
         "a",
@@ -300,6 +309,10 @@ fn namespaces_keep_jobs_out(user: Option<u32>, tenants: &str) {
     let allowed = "can own 'echo >$TOP/tenants/a/new && echo >/dev/shm/new && echo >/tmp/new'\n";
     let elsewhere = "can write-elsewhere '[ -w $(dirname $STARLING_BIN) ] || [ -w /etc ] || [ -w /var/lock ] || [ -w /dev ]'\n";
     assert_eq!(site.successes(&format!("{attempts}{AT_A_TENANT}{elsewhere}{allowed}")), ["own"]);
+    assert_eq!(
+        site.successes_with(&format!("{attempts}{AT_A_TENANT}{elsewhere}{mounted}"), mounts),
+        ["mounted"]
+    );
     site.collects_nothing_of(&["auth.json", "tenants/b/mine"]);
     site.jobs_still_work(true);
     if peer_is_root {
@@ -335,6 +348,12 @@ fn landlock_leaves_open_only_what_doctor_reports() {
             continue;
         }
         assert_eq!(site.successes(AT_THE_PEER), [""; 0]);
+        let id = site.submit("a", "true", json!({ "mounts": [{ "at": "/starling-test" }] }));
+        until("an absolute destination is refused", || {
+            let job = site.peer.get(&format!("/v1/jobs/{id}")).to_string();
+            if job.contains("need a mount namespace") { Ok(()) } else { Err(job) }
+        });
+        cli(&site.peer.state, &["cancel", &id]);
         fs::remove_dir_all(site.path("tenants/b")).expect("removed");
         add_user(&site.peer, "ada", "member", &["a"]);
         until("it has users", || says("shared memory").then_some(()).ok_or(String::new()));

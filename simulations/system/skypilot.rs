@@ -106,12 +106,24 @@ fn a_task_reads_a_bucket_and_gets_the_alternative_that_fits() {
     let first = run(&mesh, "--json submit --wait job.yaml").ok().json();
     let prefix = format!("s3://bucket/set/{}/1", first["jobs"][0]["id"].as_str().expect("an id"));
     let task = format!(
-        "resources: {{accelerators: ['L4:4', 'A100:1']}}\nfile_mounts:\n  /starling-test: {{source: '{prefix}'}}\n  \
-         ~/one: {prefix}/a\nrun: cat /starling-test/a ~/one; echo $SKYPILOT_NUM_GPUS_PER_NODE\n"
+        "resources: {{accelerators: ['L4:4', 'A100:1']}}
+file_mounts:
+  /starling-test/in: {{source: '{prefix}', type: DATASET_RO}}
+  /starling-test/both: {{source: '{prefix}'}}
+  /starling-test/out: {{source: 's3://bucket/new'}}
+  ~/one: {prefix}/a
+run: cd /starling-test; cat in/a both/a ~/one; echo $SKYPILOT_NUM_GPUS_PER_NODE | tee both/b out/c
+"
     );
     project(&mesh, &[("task.yaml", &task)]);
     let dry = run(&mesh, "submit --dry-run task.yaml").ok();
     assert!(dry.err.contains("would import") && dry.out.contains("A100"), "{dry:?}");
     assert_eq!(run(&mesh, "--json data list").ok().json()["datasets"], serde_json::json!([]));
-    assert_eq!(run_task(&mesh, "").1, "row\nrow\n1\n");
+    let (id, printed) = run_task(&mesh, "");
+    assert_eq!(printed, "row\nrow\nrow\n1\n");
+    run(&mesh, &format!("get {id} got")).ok();
+    for file in [format!("{}/b", &prefix["s3://".len()..]), "bucket/new/c".into()] {
+        let path = mesh.folder.path().join("project/got/buckets").join(file);
+        assert_eq!(fs::read_to_string(path).expect("an output"), "1\n");
+    }
 }

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use starling_client::documents::{PutRequest, WhoAmI};
 use starling_host::say;
-use starling_model::mounts::Mount;
+use starling_model::JobSpec;
+use starling_model::mounts::{Mount, WRITABLE_IMPORT_MAX};
 use starling_model::spec_input::{parse_before_upload, with_keys};
 
 use super::upload::{self, Draft, Reason};
@@ -55,10 +56,27 @@ pub async fn resolve(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result
         }
     }
     if mounts != job.spec.requirements.mounts {
-        let changed = with_keys(&draft.document, &json!({ "mounts": mounts }));
+        let changed = with_keys(&draft.document, &changed_keys(&job.spec, &mounts));
         draft.document = changed.map_err(upload::invalid)?.into_bytes();
     }
     Ok(draft)
+}
+
+/// The job's keys with these mounts. The folder of a mount that has become read-only is no longer an output.
+fn changed_keys(spec: &JobSpec, mounts: &[Mount]) -> Value {
+    let mut keys = json!({ "mounts": mounts });
+    let has =
+        |mounts: &[Mount], path: &String| mounts.iter().any(|mount| mount.folder.as_ref() == Some(path));
+    let is_gone = |path: &String| has(&spec.requirements.mounts, path) && !has(mounts, path);
+    if let Some(files) = spec.files.as_ref().filter(|files| files.outputs.iter().any(is_gone)) {
+        let paths: Vec<&String> = files.outputs.iter().filter(|path| !is_gone(path)).collect();
+        keys["outputs"] = match &files.outputs_to {
+            _ if paths.is_empty() => Value::Null,
+            Some(to) => json!({ "paths": paths, "to": to }),
+            None => json!(paths),
+        };
+    }
+    keys
 }
 
 fn expand_home(path: &str) -> PathBuf {
@@ -82,13 +100,29 @@ async fn import(
     let name = dataset_name(address, owner);
     say!("{} {} as the dataset {name}", if dry_run { "would import" } else { "importing" }, plain(address));
     let request = PutRequest { s3: Some(address.into()), tenant: named, ..PutRequest::default() };
-    data::import(asking, &name, &request, dry_run).await?;
-    if !dry_run {
-        // The address may name one object.
-        let object = address["s3://".len()..].rsplit_once('/').map(|(_, last)| last.to_owned());
-        mount.file = object.filter(|last| !last.is_empty() && mount.folder.is_none());
-        mount.data = Some(name);
+    let size = match data::import(asking, &name, &request, dry_run).await {
+        Ok(Some(size)) => size,
+        Ok(None) => return Ok(()),
+        // The error's code would not tell an empty prefix from a missing bucket.
+        Err(failure)
+            if mount.folder.is_some() && failure.to_string().contains("there is no object at or below") =>
+        {
+            say!("  it has no objects, so {} starts empty", plain(&mount.at));
+            mount.data = None;
+            return Ok(());
+        }
+        Err(failure) => return Err(failure),
+    };
+    if mount.folder.take_if(|_| size > WRITABLE_IMPORT_MAX).is_some() {
+        say!(
+            "starling: warning: {} is read-only, because it has over {WRITABLE_IMPORT_MAX}",
+            plain(&mount.at)
+        );
     }
+    // The address may name one object.
+    let object = address["s3://".len()..].rsplit_once('/').map(|(_, last)| last.to_owned());
+    mount.file = object.filter(|last| !last.is_empty() && mount.folder.is_none());
+    mount.data = Some(name);
     Ok(())
 }
 
@@ -101,4 +135,20 @@ fn dataset_name(address: &str, tenant: &str) -> String {
     let bucket =
         address["s3://".len()..].chars().take_while(|c| c.is_ascii_alphanumeric() || "._-".contains(*c));
     format!("s3-{}-{hash:016x}", bucket.take(63).collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bucket_that_became_read_only_is_no_output() {
+        let text =
+            b"run: x\noutputs: [a, b]\nmounts: [{at: /a, data: 's3://big', folder: a}, {at: /b, folder: b}]";
+        let spec = parse_before_upload(text).expect("a job").spec;
+        let mut mounts = spec.requirements.mounts.clone();
+        assert_eq!(changed_keys(&spec, &mounts).get("outputs"), None);
+        mounts[0].folder = None;
+        assert_eq!(changed_keys(&spec, &mounts)["outputs"], json!(["b"]));
+    }
 }

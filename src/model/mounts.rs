@@ -2,11 +2,14 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_base::Bytes;
 
 use crate::input::words;
 
 /// The most mounts of one job.
 pub const MOUNTS_MAX: usize = 64;
+/// The largest bucket that is copied into a mount's `folder`. A larger one is most likely an input, and stays read-only.
+pub const WRITABLE_IMPORT_MAX: Bytes = Bytes(1 << 30);
 /// The folder, in the working folder, that holds uploaded mounts and each node's private files. It is never an output.
 pub const PRIVATE_FOLDER: &str = ".starling-mounts";
 

@@ -85,21 +85,23 @@ pub(super) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
     Ok(Reply::new(&document, text))
 }
 
-/// Has the peer import a version for a job, and waits until it is durable. A dry run only asks whether it may.
+/// Has the peer import a version for a job, and waits until it is durable. Returns its size. A dry run only asks
+/// whether it may, and returns none.
 pub(crate) async fn import(
     asking: &Asking,
     name: &str,
     request: &PutRequest,
     dry_run: bool,
-) -> Result<(), Failure> {
+) -> Result<Option<Bytes>, Failure> {
     let one = Asking { client: asking.client.pinned().await?, ..asking.clone() };
     if dry_run {
         post::<UploadLimitsDocument>(&one, &format!("{}/check", path(name)), request).await?;
-        return Ok(());
+        return Ok(None);
     }
     let started = post(&one, &format!("{}/versions", path(name)), request).await?;
-    follow(&one, started).await?.notes.iter().for_each(|note| say!("  {}", plain(note)));
-    Ok(())
+    let done = follow(&one, started).await?;
+    done.notes.iter().for_each(|note| say!("  {}", plain(note)));
+    Ok(done.version.map(|version| Bytes(version.bytes)))
 }
 
 /// Uploads the folder and names it in the request. Returns the bytes that were sent.

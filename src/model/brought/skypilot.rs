@@ -157,6 +157,13 @@ pub(super) fn task(
             Workdir::Local(path) => path.starts_with('~'),
             Workdir::Git { .. } => true,
         };
+    if nodes > 1 && scripts.has_setup() && matches!(workdir, Workdir::Local(_)) {
+        said.tell_of(
+            "workdir",
+            line,
+            "is one folder for all nodes, except on Kubernetes, and all run their setup in it",
+        );
+    }
     let buckets = files.writable_folders();
     if needs_private_files {
         let shared = matches!(workdir, Workdir::Local(_)) || !outputs.is_empty();

@@ -141,7 +141,7 @@ fn what_a_task_cannot_have_is_refused() {
         ("file_mounts: {../a: ./b}", "must not contain .."),
         ("file_mounts: {/a: {name: x}, /a/b: ./c}", "overlaps the mount at /a"),
         ("file_mounts: {/a: {name: x, store: volume}}", "cloud disks"),
-        ("file_mounts: {/a: {mode: MOUNT}}", "or a name"),
+        ("file_mounts: {/a: {mode: COPY}}", "or a name"),
         ("config: {docker: {run_options: ['-v /a:/b']}}", "files or variables"),
         (
             "config: {kubernetes: {pod_config: {spec: {containers: [{env: [a]}]}}}}",
@@ -165,7 +165,9 @@ fn what_differs_here_is_said() {
         ("run: x\nenvs: {PYTHON: 3.10}", "becomes 3.1,"),
         ("run: x\nsecrets: {KEY: hush}", "the value in the file is not used"),
         ("run: x\nfile_mounts: {/a: 'gs://b/c'}", "is read as s3://b/c"),
-        ("run: x\nfile_mounts: {/a: {source: 's3://b'}}", "is read-only"),
+        ("run: x\nfile_mounts: {/a: {source: 's3://b/c/'}}", "wrote as buckets/b/c;"),
+        ("run: x\nfile_mounts: {/a/out: {name: null}}", "wrote as buckets/out"),
+        ("run: x\nsetup: y\nworkdir: .\nnum_nodes: 2", "is one folder for all nodes"),
         ("run: x\nfile_mounts: {~/.netrc: ~/.netrc}", "every member of the mesh can read it"),
         ("run: x\nvolumes: {/mnt/a: team}", "offers this volume"),
     ] {
@@ -192,7 +194,7 @@ fn variables_come_from_the_file_and_the_command_line() {
 
 #[test]
 fn file_mounts_become_mounts() {
-    let mounts = "file_mounts:\n  conf: ./c\n  /in: {source: 's3://b/p'}\n  /set: {name: set, mode: copy}\n  \
+    let mounts = "file_mounts:\n  conf: ./c\n  /in: {source: 's3://b/p', type: DATASET_RO}\n  /set: {name: set, mode: copy}\n  \
                   /out: {name: out}\n  ~/both: {name: both, source: [./x/, ~/y]}\n";
     let (spec, _) = made(&format!("workdir: src\nresources: {{use_spot: true}}\n{mounts}run: x\n"));
     let expected = json!([

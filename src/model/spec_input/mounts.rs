@@ -18,6 +18,9 @@ pub(super) struct Job<'a> {
 
 /// Reads the list, and adds the datasets that it names to `data`.
 pub(super) fn read(field: Field, job: &Job<'_>, data: &mut Data, m: &mut Mistakes) -> Vec<Mount> {
+    if matches!(&field.node.value, crate::input::Value::List(items) if items.is_empty()) {
+        return Vec::new();
+    }
     if job.has_workdir {
         field.wrong(m, "need a working folder of the attempt's own: make workdir relative, or remove it");
     } else if job.has_groups {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::super::{KEYS_MAX, Keys, Note, Said, child, text};
+use super::super::{KEYS_MAX, Keys, Note, Said, child, pairs, scalar, text};
 use super::copy;
 use super::variables::{entries, substitute};
 use crate::files::S3Address;
-use crate::input::{Field, Value, words};
-use crate::mounts::{Base, Mount, destination};
+use crate::input::{Field, Node, Value, words};
+use crate::mounts::{Base, Mount, WRITABLE_IMPORT_MAX, destination};
 use crate::requirements::{VOLUME_NAME, is_volume_name};
 
 /// Where SkyPilot puts a task's `workdir`, and starts its scripts.
@@ -211,6 +211,14 @@ fn bucket(uri: &str, field: &Field, said: &mut Said) -> Option<String> {
     Some(address)
 }
 
+fn is_read_only(storage: &Node) -> bool {
+    let mut modes = child(storage, "config").map(pairs).unwrap_or_default().iter();
+    scalar(storage, "type").is_some_and(|kind| kind.to_ascii_uppercase().ends_with("_RO"))
+        || modes.any(|(_, mode)| {
+            child(mode, "read_only").is_some_and(|flag| matches!(flag.value, Value::Bool(true)))
+        })
+}
+
 /// A storage object: a bucket that is named, has a source, or both.
 fn storage(at: String, field: Field, values: &Values, said: &mut Said) -> Option<Vec<Mount>> {
     let shown = copy(&field);
@@ -238,12 +246,19 @@ fn storage(at: String, field: Field, values: &Values, said: &mut Said) -> Option
     if let [uri] = &sources[..]
         && uri.contains("://")
     {
-        let data = Some(bucket(uri, &shown, said)?);
-        if !is_copy {
-            let what = "is read-only and shows the bucket as it is at the submit; to write here, give a name and no source";
+        let address = bucket(uri, &shown, said)?;
+        let path = address.trim_start_matches("s3://").trim_end_matches('/');
+        let folder = (!is_copy && !is_read_only(&shown.node)).then(|| format!("{BUCKETS}/{path}"));
+        if let Some(folder) = &folder {
+            let what = format!(
+                "shows the bucket as it is at the submit, and nothing is written back to it. `starling get` returns what \
+                 the task wrote as {folder}; over {WRITABLE_IMPORT_MAX}, it is read-only"
+            );
             said.tell(&shown, what);
+        } else if !is_copy {
+            said.tell(&shown, "shows the bucket as it is at the submit");
         }
-        return Some(vec![Mount { at, data, copy: is_copy, ..Mount::default() }]);
+        return Some(vec![Mount { at, data: Some(address), folder, copy: is_copy, ..Mount::default() }]);
     }
     // The items of a list keep their names, and a single folder gives its content.
     let uploads = |into: &str, said: &mut Said| -> Option<Vec<Mount>> {
@@ -263,6 +278,8 @@ fn storage(at: String, field: Field, values: &Values, said: &mut Said) -> Option
     }
     let name = match name {
         Some(field) => filled(field, values, said)?,
+        // Published tasks leave the name for their users to choose.
+        None if !is_copy => super::super::name(at.rsplit('/').next().unwrap_or_default()),
         None => String::new(),
     };
     if !words::name(&name) {

@@ -97,9 +97,6 @@ impl Scripts {
         if !LAUNCHER_VARIABLES.iter().any(reads) {
             lines += &format!("unset {}\n", LAUNCHER_VARIABLES.join(" "));
         }
-        for (name, value) in &setting.variables.shadowed {
-            lines += &format!("export {name}={}\n", quoted(value));
-        }
         for path in setting.volume_paths {
             lines += &format!(
                 "grep -qF ' '{0}' ' /proc/self/mountinfo || {{ echo 'no volume is mounted at' {0} >&2; exit 100; }}\n",
@@ -118,6 +115,9 @@ impl Scripts {
                 "git init -q && git remote add -- origin {url} && git fetch -q -- origin {reference} && \
                  git checkout -qf FETCH_HEAD || {{ echo 'the workdir could not be cloned' >&2; exit 100; }}\n"
             );
+        }
+        for (name, value) in &setting.variables.shadowed {
+            lines += &format!("export {name}={}\n", quoted(value));
         }
         lines += "shell() {\n";
         // The start-up file of a real home at the cluster is not the task's.

@@ -6,8 +6,8 @@ use super::super::{KEYS_MAX, Keys, Said, empty, items, text};
 use super::copy;
 use crate::input::{Field, Value, words};
 
-/// Names that a job file cannot set, but that mean nothing to SkyPilot and so are free for a task's own use.
-const SHADOWED: [&str; 5] = ["RANK", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE", "CHECKPOINT_PATH"];
+/// Names whose values Starling decides, but that SkyPilot lets a task set.
+const SHADOWED: [&str; 6] = ["HOME", "RANK", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE", "CHECKPOINT_PATH"];
 
 #[derive(Default)]
 pub(super) struct Variables {
