@@ -162,9 +162,9 @@ pub(super) async fn open(
     }
     for relay in inside.into_iter().take(RELAYS_TRIED_MAX) {
         let attempt = async {
-            // Of a request in TLS, the relay learns only whether it is bulk data, which must not delay anything else.
-            let is_bulk = head == tunnel::TUNNEL_HEAD;
-            let shown = if plain || is_bulk { head } else { &[] };
+            // Of a request in TLS, the relay learns only whether it is bulk data or inference, which must not delay the rest.
+            let priority = tunnel::low_priority(head);
+            let shown = if plain || priority.is_some() { head } else { &[] };
             let hop = RelayHead::To(to.clone(), if plain { Kind::Request as u8 } else { IN_TLS });
             let (send, mut recv) = open_with(&relay, &hop, shown).await?;
             let mut word = [0];
@@ -173,8 +173,8 @@ pub(super) async fn open(
                 return Err(FrameError::Broken("the relay did not accept it".into()));
             } else if plain {
                 return Ok((send.into(), recv.into()));
-            } else if is_bulk {
-                send.set_priority(tunnel::PRIORITY)?;
+            } else if let Some(priority) = priority {
+                send.set_priority(priority)?;
             }
             relay_tls::open(shared, to, (send, recv), head)
                 .await
@@ -219,8 +219,8 @@ pub(super) async fn receive_request(
             }
             let accepted = if kind == IN_TLS {
                 drop(room);
-                if head == tunnel::TUNNEL_HEAD {
-                    send.set_priority(tunnel::PRIORITY)?;
+                if let Some(priority) = tunnel::low_priority(&head) {
+                    send.set_priority(priority)?;
                 }
                 relay_tls::accept(shared, link, &origin, (send, recv)).await
             } else if may_vouch(shared, link, &origin) {
@@ -245,8 +245,8 @@ pub(super) async fn receive_request(
             let onward = RelayHead::From(link.peer.clone(), kind);
             let Ok((far_send, far_recv)) = open_with(&far, &onward, &head).await else { return Ok(()) };
             send.write_all(&[ACCEPTED]).await?;
-            if head == tunnel::TUNNEL_HEAD {
-                let _closed = [&send, &far_send].map(|stream| stream.set_priority(tunnel::PRIORITY));
+            if let Some(priority) = tunnel::low_priority(&head) {
+                let _closed = [&send, &far_send].map(|stream| stream.set_priority(priority));
             }
             shared.counters.relayed_requests.add(1);
             tokio::select! {

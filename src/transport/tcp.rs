@@ -1,4 +1,4 @@
-//! TLS over TCP between members, for bulk data that must stay off the QUIC links.
+//! TLS over TCP between members, for bulk data and inference requests, which must stay off the QUIC links.
 //!
 //! As on QUIC, the server shows strangers only its nameless certificate. After the handshake the
 //! client sends its store id. If the server admits it, the server sends its own store id, its named
@@ -19,6 +19,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::{Net, certs, tls};
 
 const ALPN: &[u8] = b"starling-data/1";
+/// Marks a connection that carries requests for inference services.
+const SERVICES_ALPN: &[u8] = b"starling-services/1";
 /// Keeps this signature from being valid anywhere else.
 const CONTEXT: &str = "data";
 const SIGNATURE_BYTES: usize = 64;
@@ -34,10 +36,15 @@ fn refused(why: impl ToString) -> io::Error {
 
 /// A value that both ends of one TLS session, and nobody else, can compute.
 fn binding<D>(session: &ConnectionCommon<D>) -> io::Result<[u8; 32]> {
-    if session.alpn_protocol() != Some(ALPN) {
+    if !matches!(session.alpn_protocol(), Some(ALPN | SERVICES_ALPN)) {
         return Err(refused("the other side is not a peer's data service"));
     }
     session.export_keying_material([0; 32], b"EXPORTER-starling-data", None).map_err(refused)
+}
+
+/// Whether the other end made this connection with [`Net::connect_tcp_for_services`].
+pub fn carries_services(stream: &MemberStream) -> bool {
+    stream.get_ref().1.alpn_protocol() == Some(SERVICES_ALPN)
 }
 
 impl Net {
@@ -56,7 +63,7 @@ impl Net {
         self.in_time(async {
             let identity = self.identity();
             let mut config = tls::server_for_members(identity).map_err(refused)?;
-            config.alpn_protocols = vec![ALPN.to_vec()];
+            config.alpn_protocols = vec![ALPN.to_vec(), SERVICES_ALPN.to_vec()];
             stream.set_nodelay(true)?;
             let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
@@ -83,10 +90,19 @@ impl Net {
     /// Connects to a member. All of its addresses are tried at once, because a firewall that drops
     /// packets gives no answer to wait for.
     pub async fn connect_tcp(&self, peer: &PeerName) -> io::Result<MemberStream> {
+        self.connect_tcp_with(peer, ALPN).await
+    }
+
+    /// Like [`Self::connect_tcp`], but the connection goes to the member's ingress and not to its data service.
+    pub async fn connect_tcp_for_services(&self, peer: &PeerName) -> io::Result<MemberStream> {
+        self.connect_tcp_with(peer, SERVICES_ALPN).await
+    }
+
+    async fn connect_tcp_with(&self, peer: &PeerName, alpn: &'static [u8]) -> io::Result<MemberStream> {
         let mut tries = JoinSet::new();
         for address in self.addresses(peer).into_iter().filter(|_| !self.shared.pool.blocked(peer)) {
             let (net, peer) = (self.clone(), peer.clone());
-            tries.spawn(async move { net.in_time(net.connect_at(&peer, address)).await });
+            tries.spawn(async move { net.in_time(net.connect_at(&peer, address, alpn)).await });
         }
         let mut failure = io::Error::other("no address is known");
         while let Some(tried) = tries.join_next().await {
@@ -98,9 +114,14 @@ impl Net {
         Err(failure)
     }
 
-    async fn connect_at(&self, peer: &PeerName, address: SocketAddr) -> io::Result<MemberStream> {
+    async fn connect_at(
+        &self,
+        peer: &PeerName,
+        address: SocketAddr,
+        alpn: &[u8],
+    ) -> io::Result<MemberStream> {
         let mut config = tls::client_for_members(self.identity()).map_err(refused)?;
-        config.alpn_protocols = vec![ALPN.to_vec()];
+        config.alpn_protocols = vec![alpn.to_vec()];
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);

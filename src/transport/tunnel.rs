@@ -23,7 +23,20 @@ use super::{Net, RecvStream, SendStream};
 /// The head of a request that opens a tunnel. No encoded API request begins with this byte.
 pub const TUNNEL_HEAD: &[u8] = b"\xffstarling-data/1";
 /// Below every lane of a link.
-pub(super) const PRIORITY: i32 = -100;
+const PRIORITY: i32 = -100;
+/// The head of a request that carries inference traffic, for pairs of peers that TCP does not connect.
+pub const SERVICES_HEAD: &[u8] = b"\xffstarling-services/1";
+/// Below every lane of a link, but above bandwidth probes and bulk data.
+pub const SERVICES_PRIORITY: i32 = -5;
+
+/// The priority of a request with this head, if it must not delay the link's own traffic.
+pub(super) fn low_priority(head: &[u8]) -> Option<i32> {
+    match head {
+        TUNNEL_HEAD => Some(PRIORITY),
+        SERVICES_HEAD => Some(SERVICES_PRIORITY),
+        _ => None,
+    }
+}
 
 /// With [`TUNNELS_MAX`] each way, tunnels take at most half of a connection's 16 MiB window.
 const WINDOW: u32 = 512 << 10;

@@ -22,7 +22,7 @@ use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Remote, Result, St
 use starling_model::config::{BandwidthConfig, DataConfig};
 use starling_model::flow::{Class, Flow};
 use starling_model::transfer::TransferReport;
-use starling_transport::{Net, RecvStream, SendStream, TUNNEL_HEAD};
+use starling_transport::{MemberStream, Net, RecvStream, SendStream, TUNNEL_HEAD};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -46,6 +46,9 @@ pub type Serves = Arc<dyn Fn(&PeerName) -> bool + Send + Sync>;
 
 /// Says whether a flow's bytes may pass through a member. It must not block.
 pub type MayRelay = Arc<dyn Fn(&PeerName, &Flow) -> bool + Send + Sync>;
+
+/// Takes a member's connection that carries requests for inference services. It must not block.
+pub type ServicesHandler = Box<dyn Fn(PeerName, MemberStream) + Send + Sync>;
 
 /// What a data service is made of.
 pub struct DataParts {
@@ -137,6 +140,11 @@ impl DataService {
             let _there = self.0.runtime.enter();
             self.0.server.listen();
         }
+    }
+
+    /// Shares the TCP port with the ingress. Its connections are neither counted nor paced here. Only the first call counts.
+    pub fn pass_services_to(&self, handler: ServicesHandler) {
+        self.0.server.services.get_or_init(|| handler);
     }
 
     /// Whether a request on a QUIC link with this head is meant for [`Self::accept`].

@@ -1,20 +1,20 @@
 //! Serves the store to current members, on TCP and in tunnels.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use starling_base::PeerName;
 use starling_data::{Error, ErrorKind, Limits, Route, Store};
-use starling_transport::{RecvStream, SendStream};
+use starling_transport::{RecvStream, SendStream, carries_services};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
 use tracing::{debug, warn};
 
 use super::bandwidth::Path;
-use super::lock;
 use super::routes::Routes;
+use super::{ServicesHandler, lock};
 
 /// Counted apart, so that strangers cannot take the places of members who are already connected.
 const HANDSHAKES_MAX: usize = 128;
@@ -31,12 +31,20 @@ pub(super) struct Server {
     routes: Arc<Routes>,
     connections: Semaphore,
     listen_failure: Mutex<Option<String>>,
+    pub services: OnceLock<ServicesHandler>,
 }
 
 impl Server {
     pub fn new(store: Store, limits: Limits, routes: Arc<Routes>) -> Self {
         let connections = Semaphore::new(CONNECTIONS_MAX);
-        Self { store, limits, routes, connections, listen_failure: Mutex::default() }
+        Self {
+            store,
+            limits,
+            routes,
+            connections,
+            listen_failure: Mutex::default(),
+            services: OnceLock::new(),
+        }
     }
 
     pub fn listen_failure(&self) -> Option<String> {
@@ -88,7 +96,13 @@ impl Server {
                     Ok(accepted) => accepted,
                     Err(error) => return debug!(%address, %error, "a data connection was refused"),
                 };
-                if let Ok(Ok(_place)) = tokio::time::timeout(QUEUE_TIME, server.connections.acquire()).await {
+                if carries_services(&stream) {
+                    if let Some(handler) = server.services.get() {
+                        handler(peer, stream);
+                    }
+                } else if let Ok(Ok(_place)) =
+                    tokio::time::timeout(QUEUE_TIME, server.connections.acquire()).await
+                {
                     drop(handshake);
                     server.serve(&peer, stream, Path::Tcp).await;
                 }

@@ -25,6 +25,8 @@ pub const KEY_BYTES_MAX: usize = 64;
 pub const KEYS_MAX: usize = 32;
 /// Links are split into at most this many keys.
 pub const LINK_PAGES_MAX: usize = 8;
+/// The reports of inference services are split into at most this many keys.
+pub const SERVICE_PAGES_MAX: usize = 8;
 /// Bytes of JSON per page of links; a thousand links fit into eight.
 const LINK_PAGE_BYTES: usize = 12_000;
 /// Up to so many links are one page.
@@ -77,6 +79,8 @@ pub enum Facet {
     Images(Inventory),
     /// What it finds wrong, and what was said about it.
     Alerts(AlertsReport),
+    /// One page of the reports of its inference services. The ingress writes and checks the text.
+    Services(usize, String),
     /// A key of a newer version: passed on, not understood.
     Unknown,
 }
@@ -98,6 +102,10 @@ impl Facet {
             Self::Images(v) => ("images", json(v)),
             Self::Alerts(v) => ("alerts", json(v)),
             Self::Links(links) => return link_pages(links),
+            Self::Services(page, text) => {
+                let key = format!("services.{page}");
+                return Self::read(&key, text).map(|_| vec![(key, text.clone())]);
+            }
             Self::LinksPage(..) | Self::Unknown => return Ok(Vec::new()),
         };
         let (key, text) = (one.0.to_owned(), one.1);
@@ -131,7 +139,10 @@ impl Facet {
                     };
                     Self::LinksPage(page, tuples.into_iter().map(sample).collect())
                 }
-                _ => Self::Unknown,
+                _ => match key.strip_prefix("services.").and_then(|n| n.parse().ok()) {
+                    Some(page) if page < SERVICE_PAGES_MAX => Self::Services(page, text.to_owned()),
+                    _ => Self::Unknown,
+                },
             },
         };
         facet.check().map_err(|what| FacetError::Absurd(key.into(), what))?;
@@ -159,7 +170,9 @@ impl Facet {
             Self::Build(_) => "gossip_heard_build",
             Self::Links(_) | Self::LinksPage(..) => "gossip_heard_links",
             Self::Members(_) => "gossip_heard_members",
-            Self::Data(_) | Self::Images(_) | Self::Alerts(_) | Self::Unknown => "gossip_heard_other",
+            Self::Data(_) | Self::Images(_) | Self::Alerts(_) | Self::Services(..) | Self::Unknown => {
+                "gossip_heard_other"
+            }
         }
     }
 
@@ -183,7 +196,7 @@ impl Facet {
             Self::Members(hash) => plain("hash", hash),
             Self::Data(held) | Self::Images(held) => check_inventory(held),
             Self::Alerts(report) => report.check(),
-            Self::Unknown => Ok(()),
+            Self::Services(..) | Self::Unknown => Ok(()),
         }
     }
 }

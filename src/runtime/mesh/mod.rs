@@ -9,6 +9,7 @@ mod exchange;
 mod lists;
 mod reconnect;
 mod roster;
+mod service_pages;
 mod task;
 mod view;
 
@@ -22,6 +23,7 @@ use bytes::Bytes;
 use exchange::{Exchange, Frame};
 pub use reconnect::{ReconnectError, reconnect, reconnect_at_start};
 pub use roster::Roster;
+pub use service_pages::ServicePages;
 use starling_base::{Instant, PeerName, Rng};
 use starling_model::report::{LinkSample, View};
 use starling_protocol::api::{Event as Note, Flash, Now};
@@ -131,6 +133,7 @@ pub struct Mesh {
     gossip: Gossip,
     events: mpsc::Sender<Event>,
     view: watch::Receiver<Arc<View>>,
+    service_pages: watch::Receiver<ServicePages>,
     members: Arc<Members>,
     counters: Arc<Counters>,
     notes: Notes,
@@ -202,7 +205,9 @@ impl Mesh {
                 Replicator::new(own, directory, members, link, seed).run(messages).await;
             }
         }));
+        let (service_pages, heard_pages) = watch::channel(ServicePages::default());
         let mesh = Self {
+            service_pages: heard_pages,
             directory,
             directory_messages,
             gossip: gossip.clone(),
@@ -226,6 +231,7 @@ impl Mesh {
             picture,
             list,
             view: view_tx,
+            service_pages,
             counters,
             notes: mesh.notes.clone(),
             connected: Arc::default(),
@@ -240,6 +246,11 @@ impl Mesh {
     /// The soft view, as it changes.
     pub fn view(&self) -> watch::Receiver<Arc<View>> {
         self.view.clone()
+    }
+
+    /// What the members say of their inference services, as it changes.
+    pub fn service_pages(&self) -> watch::Receiver<ServicePages> {
+        self.service_pages.clone()
     }
 
     /// The member list.

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::exchange::Exchange;
 use super::lists::{Lists, Offered};
 use super::view::Picture;
-use super::{Counters, Event, MeshConfig, MeshParts, Notes};
+use super::{Counters, Event, MeshConfig, MeshParts, Notes, ServicePages};
 use crate::gossip::{Facet, Gossip, Heard};
 use crate::members::MemberList;
 
@@ -37,6 +37,7 @@ pub(super) struct Task {
     /// The list as last seen, to tell what is new.
     pub(super) list: Arc<MemberList>,
     pub(super) view: watch::Sender<Arc<View>>,
+    pub(super) service_pages: watch::Sender<ServicePages>,
     pub(super) shown_at: Instant,
     pub(super) counters: Arc<Counters>,
     pub(super) notes: Notes,
@@ -193,7 +194,11 @@ impl Task {
         let now = self.now();
         for heard in news {
             if let Some(store) = self.list.member(&heard.peer).map(|e| e.store) {
-                self.picture.hear(heard, store, now);
+                // These change every second under load. They stay out of the view, which would wake the core each time.
+                self.service_pages.send_if_modified(|pages| pages.hear(&heard));
+                if !matches!(heard.facet, Facet::Services(..)) {
+                    self.picture.hear(heard, store, now);
+                }
             }
         }
     }

@@ -160,7 +160,7 @@ impl Picture {
             Facet::Data(v) => report.data = Some(v),
             Facet::Images(v) => report.images = Some(v),
             Facet::Alerts(v) => report.alerts = Some(Arc::new(v)),
-            Facet::Unknown => {}
+            Facet::Services(..) | Facet::Unknown => {}
         }
     }
 
