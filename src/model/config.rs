@@ -7,6 +7,7 @@ mod alerts;
 mod bandwidth;
 mod data;
 mod economy;
+mod ingress;
 mod isolation;
 mod keys;
 mod kubernetes;
@@ -29,6 +30,7 @@ use std::path::PathBuf;
 pub use alerts::{AlertsConfig, NoticeFormat, NotifierConfig, Through};
 pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
+pub use ingress::IngressConfig;
 pub use isolation::{IsolationConfig, IsolationMethod, IsolationMode};
 pub use keys::SECTIONS;
 pub use kubernetes::{KubernetesBackendConfig, KubernetesTenant};
@@ -114,6 +116,8 @@ pub struct Config {
     pub node_cache: NodeCacheConfig,
     /// Quotas on the files that travel between peers.
     pub bandwidth: BandwidthConfig,
+    /// Where requests for inference services are taken.
+    pub ingress: IngressConfig,
     /// How the queue is ordered.
     pub schedule: ScheduleConfig,
     /// How often and how long.
@@ -382,6 +386,7 @@ impl Default for Config {
             data: DataConfig::default(),
             node_cache: NodeCacheConfig::default(),
             bandwidth: BandwidthConfig::default(),
+            ingress: IngressConfig::default(),
             schedule: ScheduleConfig::default(),
             timing: TimingConfig {
                 renew_every: Span::secs(5),

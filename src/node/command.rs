@@ -311,6 +311,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.terms.pod_access = config.kubernetes.reported_rules();
     settings.s3.clone_from(&config.s3);
     settings.bandwidth.clone_from(&config.bandwidth);
+    settings.ingress.clone_from(&config.ingress);
     settings.datasets.clone_from(&config.datasets);
     settings.node_cache.clone_from(&config.node_cache);
     settings.images.clone_from(&config.images);
@@ -368,6 +369,7 @@ fn resolve_listen_hosts(config: &mut Config, args: &UpArgs) -> Result<(), String
         let place = match key.as_str() {
             "listen" if args.listen.is_none() => Some(&mut config.listen),
             "api.listen" if args.api.or(args.api_tls).is_none() => config.api.listen.as_mut(),
+            "ingress.listen" => config.ingress.listen.as_mut(),
             "slurm.guard_listen" => Some(&mut config.slurm.guard_listen),
             "kubernetes.guard_listen" => Some(&mut config.kubernetes.guard_listen),
             _ => None,

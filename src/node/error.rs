@@ -27,6 +27,9 @@ pub enum UpError {
         "cannot serve the API at {0}: {1}. Set [api] listen to another address, or to \"off\" to use only the Unix socket"
     )]
     Api(String, std::io::Error),
+    /// The listening socket of the ingress, or its certificate.
+    #[error("cannot take requests for services at {0}: {1}. Check the [ingress] table of the configuration")]
+    Ingress(std::net::SocketAddr, io::Error),
     /// The file that holds an operator's decision cannot be read.
     #[error("cannot read {0}; repair the file, or delete it to discard the decision that it holds")]
     Decision(io::Error),

@@ -6,6 +6,7 @@ mod advertise;
 mod api_listeners;
 mod backends;
 pub mod command;
+mod data_service;
 mod data_work;
 mod dataset_lookup;
 mod datasets;
@@ -13,6 +14,9 @@ mod error;
 mod export;
 mod group_addresses;
 mod images;
+mod ingress;
+#[cfg(test)]
+mod ingress_tests;
 mod inventory;
 mod joining;
 mod node;
@@ -43,11 +47,11 @@ use starling_core::Peer;
 use starling_driver::DriverParts;
 use starling_host::clock;
 use starling_model::drivers;
-use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, MemberView, NodesOut, Terms};
+use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, NodesOut, Terms};
 use starling_protocol::api::Pace;
 use starling_protocol::message::SPEAKS;
 use starling_protocol::{CoreConfig, Input, Now, Table};
-use starling_runtime::data::{DataParts, DataService, DataThreads};
+use starling_runtime::data::DataThreads;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::{Facet, GossipConfig};
 use starling_runtime::handle::PeerHandle;
@@ -74,6 +78,8 @@ pub struct Running {
     pub quic: SocketAddr,
     /// Where the HTTP API listens on TCP, if it does.
     pub api: Option<SocketAddr>,
+    /// Where callers of inference services connect, if they can.
+    pub ingress: Option<SocketAddr>,
     settings: Settings,
     backend: Arc<dyn Backend>,
     tracker: TaskTracker,
@@ -82,6 +88,7 @@ pub struct Running {
     api_cancel: CancellationToken,
     failure: oneshot::Receiver<StoreError>,
     seeing: Seeing,
+    _ingress_threads: starling_ingress::IngressThreads,
     _data_threads: DataThreads,
     _reactor: Reactor,
 }
@@ -140,7 +147,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     net.set_join_handler(Some(issuer.clone()));
 
     let keyring = Keyring::open(&settings.state, Some(net.clone())).map_err(UpError::Keyring)?;
-    let (data, data_threads) = start_data(&settings, &net, &mesh)?;
+    let (data, data_threads) = data_service::start(&settings, &net, &mesh)?;
+    let serving = ingress::start(&settings, &net, &mesh, &data)?;
 
     let kind = settings.backend.as_str();
     let datasets = measure(&settings.datasets).await;
@@ -307,6 +315,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         keyring: keyring.clone(),
         store: store.clone(),
         data: data.clone(),
+        ingress: serving.ingress.clone(),
         s3,
         datasets: data_work.datasets(),
         log: log.clone(),
@@ -343,7 +352,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     }));
     let router = starling_server::api::router_with(node.clone(), watched);
     let asked = (router.clone(), tokio::runtime::Handle::current());
-    let services = (data.clone(), keyring, net.clone());
+    let services = (data.clone(), serving.ingress.clone(), keyring, net.clone());
     let incoming = tasks::incoming(core.clone(), mesh.clone(), services, asked, incoming, cancel.clone());
     tracker.spawn_on(incoming, reactor.handle());
     let health = tasks::Health {
@@ -357,6 +366,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     tracker.spawn(health.run(cancel.clone()));
     // Adoption ends before users are served: what ran before is accounted for first.
     backend.adopt(events).await.map_err(|e| UpError::Backend(kind, e))?;
+    let (ingress_threads, ingress) = serving.serve(&settings, &node)?;
     // After the API and the backend have their ports: either may be configured with this number.
     data.listen();
     // Nobody waits where the core has ended already.
@@ -382,6 +392,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         node,
         quic,
         api,
+        ingress,
         settings,
         backend,
         tracker,
@@ -390,28 +401,9 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         api_cancel,
         failure,
         seeing,
+        _ingress_threads: ingress_threads,
         _data_threads: data_threads,
         _reactor: reactor,
-    })
-}
-
-fn start_data(settings: &Settings, net: &Net, mesh: &Mesh) -> Result<(DataService, DataThreads), UpError> {
-    let (view, places) = (mesh.view(), mesh.view());
-    let parts = DataParts {
-        state: settings.state.clone(),
-        config: settings.data.clone(),
-        keep_free: settings.disk_reserve,
-        net: net.clone(),
-        serves: Arc::new(move |peer| view.borrow().members.get(peer).is_some_and(MemberView::serves_files)),
-        bandwidth: settings.bandwidth.clone(),
-        may_relay: Arc::new(move |peer, flow| {
-            let view = places.borrow();
-            flow.may_pass(view.members.get(peer).and_then(|member| member.report.as_ref()?.capacity.as_ref()))
-        }),
-    };
-    DataService::start(parts).map_err(|error| {
-        OpenError::Store(StoreError::Folder { dir: settings.state.clone(), text: error.message.into() })
-            .into()
     })
 }
 
@@ -428,8 +420,13 @@ impl Running {
             failure = &mut self.failure => Some(failure),
             () = stop => None,
         };
-        if failed.is_none() && self.settings.on_shutdown == OnShutdown::Move && self.others_alive() {
-            self.hand_back().await;
+        if failed.is_none() {
+            let hand_back = async {
+                if self.settings.on_shutdown == OnShutdown::Move && self.others_alive() {
+                    self.hand_back().await;
+                }
+            };
+            tokio::join!(hand_back, self.node.ingress().stop(self.settings.shutdown_deadline.to_std()));
             failed = futures::FutureExt::now_or_never(&mut self.failure);
         }
         if let Some(error) = failed {

@@ -15,6 +15,7 @@ use starling_backend::Backend;
 use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_driver::CoreHandle;
+use starling_ingress::Ingress;
 use starling_model::alert::AlertsReport;
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
@@ -64,6 +65,7 @@ pub(super) struct NodeParts {
     pub keyring: Arc<starling_runtime::keyring::Keyring>,
     pub store: Store,
     pub data: DataService,
+    pub ingress: Ingress,
     pub s3: starling_s3::S3,
     pub datasets: Arc<starling_backend::job_files::datasets::Datasets>,
     pub log: EventLog,
@@ -109,6 +111,11 @@ impl Node {
     /// The transport.
     pub fn net(&self) -> &Net {
         &self.parts.net
+    }
+
+    /// What routes the requests for inference services.
+    pub fn ingress(&self) -> &Ingress {
+        &self.parts.ingress
     }
 
     pub(super) fn set_seen(&self, seen: bool) {
@@ -367,6 +374,7 @@ impl PeerHandle for Node {
         self.parts.net.register(&mut registry);
         self.parts.mesh.register(&mut registry);
         self.parts.data.register(&mut registry);
+        self.parts.ingress.register(&mut registry);
         let counters = self.parts.net.counters().into_iter().map(|(n, v)| (format!("net_{n}"), v));
         let mesh = self.parts.mesh.counters().into_iter().map(|(n, v)| (n.to_owned(), v));
         for (name, value) in counters.chain(mesh) {

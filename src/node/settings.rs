@@ -9,8 +9,8 @@ use starling_backend::local::LogLimits;
 use starling_base::{Bytes, Leeway, Span};
 use starling_model::NodeCapacity;
 use starling_model::config::{
-    AlertsConfig, BackendKind, BandwidthConfig, DataConfig, DatasetConfig, KubernetesBackendConfig,
-    SlurmBackendConfig,
+    AlertsConfig, BackendKind, BandwidthConfig, DataConfig, DatasetConfig, IngressConfig,
+    KubernetesBackendConfig, SlurmBackendConfig,
 };
 use starling_model::policy::Policies;
 use starling_model::report::{Item, Terms};
@@ -107,6 +107,8 @@ pub struct Settings {
     pub node_cache: starling_model::config::NodeCacheConfig,
     /// Quotas on the files that travel between peers.
     pub bandwidth: BandwidthConfig,
+    /// Where requests for inference services are taken.
+    pub ingress: IngressConfig,
     /// Logs kept.
     pub logs: LogLimits,
     /// Ended attempts whose logs are kept.
@@ -194,6 +196,7 @@ impl Settings {
             data: DataConfig::default(),
             node_cache: Default::default(),
             bandwidth: BandwidthConfig::default(),
+            ingress: IngressConfig::default(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,
             grace: Span::secs(120),

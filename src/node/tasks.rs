@@ -7,6 +7,7 @@ use futures::StreamExt;
 use starling_backend::Backend;
 use starling_base::{Bytes, Instant, PeerName, Span};
 use starling_driver::{BackendWork, CoreHandle, Outlet};
+use starling_ingress::Ingress;
 use starling_model::drivers::{self, Drivers, Versions};
 use starling_model::report::{
     CapacityReport, ContactReport, HealthReport, Inventory, Item, QueueReport, View,
@@ -21,7 +22,7 @@ use starling_runtime::keyring::{self, Keyring};
 use starling_runtime::mesh::Mesh;
 use starling_server::api::serve_proxy_from;
 use starling_store::Store;
-use starling_transport::{Arrivals, Incoming, Net, SendStream};
+use starling_transport::{Arrivals, Incoming, Net, SERVICES_HEAD, SendStream};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -264,7 +265,7 @@ pub async fn peers(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cance
 pub async fn incoming(
     core: CoreHandle,
     mesh: Mesh,
-    (data, keyring, net): (DataService, Arc<Keyring>, Net),
+    (data, ingress, keyring, net): (DataService, Ingress, Arc<Keyring>, Net),
     (router, pool): (Router, tokio::runtime::Handle),
     mut incoming: Arrivals,
     cancel: CancellationToken,
@@ -295,6 +296,11 @@ pub async fn incoming(
             }
             Some(Incoming::Request { from, head, send, recv, .. }) if DataService::accepts(&head) => {
                 data.accept(from, &head, send, recv);
+            }
+            Some(Incoming::Request { from, head, send, recv, .. }) if head == SERVICES_HEAD => {
+                if net.is_member(&from) {
+                    ingress.serve_peer(from, super::ingress::inside_link(send, recv));
+                }
             }
             Some(Incoming::Request { from, head, send, recv, .. }) if head == keyring::HEAD => {
                 if mesh.members().list().member(&from).is_some() {

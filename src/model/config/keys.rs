@@ -37,6 +37,7 @@ pub(super) const TOP: &[Key] = &[
     key("node_cache"),
     key("data"),
     key("bandwidth"),
+    key("ingress"),
     key("schedule"),
     key("timing"),
     key("alerts"),
@@ -112,6 +113,8 @@ pub(super) const DATA: &[Key] = &[
     key("udp_rate"),
     key("key_file"),
 ];
+pub(super) const INGRESS: &[Key] =
+    &[key("listen"), key("certificate"), key("key"), key("connections"), key("buffer_bytes")];
 pub(super) const BANDWIDTH: &[Key] =
     &[key("total"), key("link"), key("tenant"), key("links"), key("tenants")];
 pub(super) const SCHEDULE: &[Key] = &[
@@ -287,6 +290,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("node_cache", NODE_CACHE),
     ("data", DATA),
     ("bandwidth", BANDWIDTH),
+    ("ingress", INGRESS),
     ("schedule", SCHEDULE),
     ("timing", TIMING),
     ("alerts", ALERTS),

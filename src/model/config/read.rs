@@ -260,6 +260,9 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if let Some(table) = table(fields, "data", m) {
         data::read(&mut config.data, table, m);
     }
+    if let Some(table) = table(fields, "ingress", m) {
+        super::ingress::read(&mut config.ingress, &mut config.listen_hosts, table, m);
+    }
     if let Some(table) = table(fields, "bandwidth", m) {
         super::bandwidth::read(&mut config.bandwidth, table, m);
     }

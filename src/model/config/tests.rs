@@ -69,6 +69,12 @@ upload_bytes = "5GiB"
 output_files = 7
 cache_bytes = 0
 tcp = false
+[ingress]
+listen = "0.0.0.0"
+certificate = "/etc/tls/chain.pem"
+key = "/etc/tls/key.pem"
+connections = 100
+buffer_bytes = "1GiB"
 [bandwidth]
 link = "800Mbit"
 tenant = "10MiB/s"
@@ -217,6 +223,7 @@ fn wrong_values_are_refused_by_name() {
     wrong("[registries.mirrors]\n\"docker.io\" = \"http://cache\"", &["without http://"]);
     wrong("[data]\nupload_files = 0", &["data.upload_files"]);
     wrong("[data]\nudp_rate = \"1KiB\"", &["from 64KiB"]);
+    wrong("[ingress]\nkey = \"/k.pem\"", &["ingress.certificate"]);
     wrong("[bandwidth]\nlink = 100", &["bandwidth.link", "800Mbit"]);
     wrong("[bandwidth.links]\nOslo = \"1MiB\"", &["the peer's name"]);
     wrong("[limits]\njobs = 0", &["limits.jobs"]);

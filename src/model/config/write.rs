@@ -108,6 +108,7 @@ pub(super) fn write(c: &Config) -> String {
         ("isolation", Some(Value::Table(super::isolation::write(&c.isolation)))),
         ("node_cache", Some(Value::Table(node_cache(c)))),
         ("data", Some(Value::Table(data(c)))),
+        ("ingress", Some(Value::Table(super::ingress::write(&c.ingress)))),
         ("bandwidth", Some(Value::Table(super::bandwidth::write(&c.bandwidth)))),
         ("schedule", Some(Value::Table(schedule::write(&c.schedule)))),
         ("timing", Some(Value::Table(timing(c)))),

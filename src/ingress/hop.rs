@@ -1,0 +1,259 @@
+//! Carries requests between peers, as HTTP/2 on a connection that the mesh has authenticated.
+//!
+//! All requests to a peer share one connection. So a request needs no handshake, a dead peer is noticed by pings, and the
+//! fallback takes a single stream of the QUIC link. That stream is always read, so a slow caller cannot stall the link.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode, client, server};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use starling_base::PeerName;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::pool::SendError;
+use crate::problem::Problem;
+use crate::reply::Reply;
+use crate::request::{self, Call, HEAD_BYTES_MAX};
+use crate::service::{Served, is_restricted};
+use crate::{Route, Shared, Stream, headers, lock, now, replica};
+
+/// The serving peer sends this byte first. A QUIC stream opens even if its other end is dead, and a request that was
+/// written to it could not be retried.
+const GREETING: u8 = b'+';
+const GREETING_WITHIN: Duration = Duration::from_secs(3);
+/// A request waits this long for a new connection, and then looks elsewhere while the connecting goes on.
+const WAIT_FOR_CONNECTION: Duration = Duration::from_secs(1);
+const PING_EVERY: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a connection is checked for disuse, and one inside a link is tried on TCP.
+const REVIEW_EVERY: Duration = Duration::from_secs(60);
+const UNUSED_MAX: Duration = Duration::from_secs(600);
+/// The replica's own peer enforces the timeouts. The entry peer's are this much longer, and only a last resort.
+const TIMEOUT_SLACK: Duration = Duration::from_secs(10);
+/// What a stalled caller's response may take of the entry peer's memory.
+const RESPONSE_WINDOW: u32 = 128 << 10;
+const REQUEST_WINDOW: u32 = 1 << 20;
+/// The most that HTTP/2 allows, so that stalled streams do not hold up the others.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+/// Each caller that leaves resets a stream. By default, a burst of resets counts as an attack and closes the connection.
+const RESETS_MAX: usize = 65_536;
+/// HTTP/2 counts an overhead for each header.
+const HEADER_LIST_MAX: u32 = 2 * HEAD_BYTES_MAX as u32;
+
+type Sender = client::conn::http2::SendRequest<Full<Bytes>>;
+
+/// What became of a request that was offered to a cluster. Unless it was answered, no replica has seen it.
+pub enum Sent {
+    Answered(Response<Reply>),
+    Refused,
+    Unreachable,
+}
+
+/// A peer, and the name of a restricted service. Such a service has a connection of its own, because not every relay will do.
+type Key = (PeerName, Option<String>);
+
+struct Hop {
+    /// None while it connects. The channel closes when the connection is given up.
+    connection: watch::Receiver<Option<(Sender, Route)>>,
+    used: Instant,
+}
+
+#[derive(Default)]
+pub struct Hops(Mutex<HashMap<Key, Hop>>);
+
+/// Offers a request to another cluster.
+pub async fn forward(
+    shared: &Arc<Shared>,
+    served: &Arc<Served>,
+    peer: &PeerName,
+    call: &Call,
+) -> Result<Sent, Problem> {
+    let Some(mut sender) = sender(shared, served, peer).await else { return Ok(Sent::Unreachable) };
+    let uri = format!("http://peer/{}{}", served.name, call.path).parse().map_err(|_| Problem::NoService)?;
+    let mut request = call.to(uri);
+    if let Some(affinity) = call.affinity {
+        request.headers_mut().insert(headers::AFFINITY, affinity.into());
+    }
+    // The replica may be of any revision.
+    let service = served.known().service;
+    let longest = |of: fn(&starling_serving::Settings) -> starling_base::Span| {
+        service.revisions.iter().map(|revision| of(&revision.settings).to_std()).max().unwrap_or_default()
+            + TIMEOUT_SLACK
+    };
+    let (due, silence) = (Instant::now() + longest(|s| s.first_byte_timeout), longest(|s| s.idle_timeout));
+    let sent =
+        timeout_at(due, sender.try_send_request(request)).await.map_err(|_| Problem::ReplicaTimeout)?;
+    let (mut head, body) = match sent.map_err(SendError::of) {
+        Ok(response) => response.into_parts(),
+        Err(SendError::NotSent) => return Ok(Sent::Unreachable),
+        Err(SendError::Broken) => return Err(Problem::ClusterLost),
+    };
+    if head.headers.contains_key(headers::REFUSED) {
+        return Ok(Sent::Refused);
+    }
+    if let Some(free) = take_number(&mut head.headers, headers::FREE) {
+        let mut state = served.state();
+        state.router.answered(now(), peer, free);
+        state.wake_queue();
+    }
+    let reply = Reply::from_peer(body, head.status, due, silence);
+    Ok(Sent::Answered(Response::from_parts(head, reply)))
+}
+
+fn take_number<T: std::str::FromStr>(headers: &mut hyper::HeaderMap, name: HeaderName) -> Option<T> {
+    headers.remove(name)?.to_str().ok()?.parse().ok()
+}
+
+async fn sender(shared: &Arc<Shared>, served: &Arc<Served>, peer: &PeerName) -> Option<Sender> {
+    let restricted = is_restricted(&served.known().service);
+    let key = (peer.clone(), restricted.then(|| served.name.clone()));
+    let is_usable = |hop: &Hop| match &*hop.connection.borrow() {
+        Some((_, Route::Link(Some(relay)))) if !may_relay(shared, &key, relay) => false,
+        Some((sender, _)) => !sender.is_closed(),
+        None => hop.connection.has_changed().is_ok(),
+    };
+    let mut connection = {
+        let mut hops = lock(&shared.hops.0);
+        if !hops.get(&key).is_some_and(is_usable) {
+            let (publish, connection) = watch::channel(None);
+            hops.insert(key.clone(), Hop { connection, used: Instant::now() });
+            tokio::spawn(maintain(shared.clone(), key.clone(), publish));
+        }
+        let hop = hops.get_mut(&key)?;
+        hop.used = Instant::now();
+        hop.connection.clone()
+    };
+    let connected = timeout(WAIT_FOR_CONNECTION, connection.wait_for(Option::is_some)).await.ok()?.ok()?;
+    connected.as_ref().map(|(sender, _)| sender.clone())
+}
+
+fn may_relay(shared: &Shared, (_, service): &Key, relay: &PeerName) -> bool {
+    let Some(name) = service else { return true };
+    shared.service(name).is_some_and(|served| lock(&shared.clusters).allows(&served.known().service, relay))
+}
+
+/// Connects, and keeps the connection for as long as it is used. Streams outlive the replacement of their connection.
+async fn maintain(shared: Arc<Shared>, key: Key, publish: watch::Sender<Option<(Sender, Route)>>) {
+    let mut on_tcp = false;
+    loop {
+        if !on_tcp {
+            let is_first = publish.borrow().is_none();
+            match connect(&shared, &key).await {
+                Ok((sender, route)) if is_first || route == Route::Tcp => {
+                    on_tcp = route == Route::Tcp;
+                    publish.send_replace(Some((sender, route)));
+                }
+                Err(error) if is_first => {
+                    return tracing::debug!(peer = %key.0, %error, "cannot reach its ingress");
+                }
+                _ => {}
+            }
+        }
+        tokio::select! {
+            () = publish.closed() => return,
+            () = sleep(REVIEW_EVERY) => {}
+        }
+        let mut hops = lock(&shared.hops.0);
+        if hops.get(&key).is_none_or(|hop| hop.used.elapsed() > UNUSED_MAX) {
+            hops.remove(&key);
+            return;
+        }
+    }
+}
+
+async fn connect(shared: &Shared, key: &Key) -> io::Result<(Sender, Route)> {
+    let (mut stream, route) = shared.mesh.connect(&key.0, &|relay| may_relay(shared, key, relay)).await?;
+    if timeout(GREETING_WITHIN, stream.read_u8()).await?? != GREETING {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let handshake = client::conn::http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(RESPONSE_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_header_list_size(HEADER_LIST_MAX)
+        .max_concurrent_reset_streams(RESETS_MAX)
+        .max_local_error_reset_streams(None)
+        .handshake(TokioIo::new(stream));
+    let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+    tokio::spawn(connection);
+    Ok((sender, route))
+}
+
+/// Serves another peer's requests until it disconnects or this peer stops.
+pub async fn serve(shared: Arc<Shared>, peer: PeerName, mut stream: Stream) {
+    if stream.write_u8(GREETING).await.is_err() || stream.flush().await.is_err() {
+        return;
+    }
+    let stopping = shared.stopping.clone();
+    let service = service_fn(move |request| {
+        let (shared, peer) = (shared.clone(), peer.clone());
+        // Boxed, so that its memory is freed when the response begins and not when it ends.
+        Box::pin(
+            async move { Ok::<_, Infallible>(answer(&shared, &peer, request).await.unwrap_or_else(refusal)) },
+        )
+    });
+    let mut connection = pin!(
+        server::conn::http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_EVERY)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .initial_stream_window_size(REQUEST_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_send_buf_size(RESPONSE_WINDOW as usize)
+            .max_header_list_size(HEADER_LIST_MAX)
+            // The slots bound the streams, because every other request is refused at once.
+            .max_concurrent_streams(u32::MAX)
+            .max_pending_accept_reset_streams(RESETS_MAX)
+            .max_local_error_reset_streams(None)
+            .serve_connection(TokioIo::new(stream), service)
+    );
+    if stopping.run_until_cancelled(&mut connection).await.is_none() {
+        connection.as_mut().graceful_shutdown();
+        let _ = connection.await;
+    }
+}
+
+fn refusal() -> Response<Reply> {
+    let mut response = Response::new(Reply::Text(None));
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response.headers_mut().insert(headers::REFUSED, HeaderValue::from_static("1"));
+    response
+}
+
+/// Returns none to refuse the request, which no replica has then seen.
+async fn answer(
+    shared: &Arc<Shared>,
+    peer: &PeerName,
+    request: Request<Incoming>,
+) -> Option<Response<Reply>> {
+    let (mut head, body) = request.into_parts();
+    let (name, path) = request::split(&head.uri)?;
+    let served = shared.service(name)?;
+    // Membership is checked for every request, because a connection can outlive it.
+    if shared.stopping.is_cancelled() || !shared.mesh.is_member(peer) || served.state().slots.free() == 0 {
+        return None;
+    }
+    let body =
+        shared.budget.read(body, shared.config.buffer_bytes, shared.config.client_timeout).await.ok()?;
+    let affinity = take_number(&mut head.headers, headers::AFFINITY);
+    let call = Call { method: head.method, path, headers: head.headers, body, affinity };
+    let mut response =
+        replica::forward(shared, &served, &call).await.transpose()?.unwrap_or_else(Problem::response);
+    response.headers_mut().insert(headers::FREE, served.state().slots.free().into());
+    Some(response)
+}

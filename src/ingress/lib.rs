@@ -1,0 +1,171 @@
+//! Takes requests for inference services, and carries them to a replica in any cluster.
+//!
+//! A request enters at `listener`, is checked and queued in `entry`, crosses to another peer in `hop` if it must, and gets
+//! a slot in `replica`. Its response streams back through `reply`. The crate `serving` makes the decisions, and `service`
+//! holds their state. Everything runs on the ingress's own threads. docs/reference/ingress.md describes what callers see.
+#![warn(missing_docs)]
+#![cfg_attr(not(test), deny(clippy::print_stderr))]
+
+mod affinity;
+mod entry;
+mod handle;
+mod headers;
+mod hop;
+mod listener;
+mod metrics;
+mod pool;
+mod problem;
+mod replica;
+mod reply;
+mod reports;
+mod request;
+mod service;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod visit;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+pub use handle::{Ingress, IngressThreads};
+pub use listener::make_room_for;
+use serde::{Deserialize, Serialize};
+use starling_base::{Instant, PeerName, Span};
+use starling_protocol::api::AttemptKey;
+use starling_serving::Service;
+pub use tls::Certificate;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Bytes in both directions.
+pub trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
+
+/// A connection to a replica or to another peer.
+pub type Stream = Box<dyn Io>;
+
+/// The way to one replica in this cluster.
+#[async_trait]
+pub trait Connect: Send + Sync {
+    /// Connects to the replica's port. It must fail if nothing listens there, because only then is a request retried.
+    async fn connect(&self) -> io::Result<Stream>;
+}
+
+/// How a connection to another peer travels.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Route {
+    /// On a connection of its own.
+    Tcp,
+    /// Inside the link between the peers, or through this relay. TCP is tried again from time to time.
+    Link(Option<PeerName>),
+}
+
+/// What the ingress needs of the mesh. It is called on the ingress's threads.
+#[async_trait]
+pub trait Mesh: Send + Sync {
+    /// Opens an authenticated connection, which the other peer gives to [`Ingress::serve_peer`].
+    async fn connect(
+        &self,
+        peer: &PeerName,
+        may_relay: &(dyn for<'a> Fn(&'a PeerName) -> bool + Sync),
+    ) -> io::Result<(Stream, Route)>;
+    /// Whether a peer is still a member.
+    fn is_member(&self, peer: &PeerName) -> bool;
+    /// Gossips one page of this cluster's reports, which the other peers give to [`Ingress::hear`].
+    fn publish(&self, page: usize, text: String);
+    /// Looks for changed services now, because a caller has named a service or a key that may be new.
+    async fn refresh_services(&self);
+}
+
+/// The limits of one peer's ingress.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The most connections of callers at once.
+    pub connections: u32,
+    /// The memory for the bodies of all requests that have no response yet.
+    pub buffer_bytes: u64,
+    /// How long a caller may take to send its headers, to send its body, or to read on.
+    pub client_timeout: Duration,
+}
+
+impl From<&starling_model::config::IngressConfig> for Config {
+    fn from(config: &starling_model::config::IngressConfig) -> Self {
+        let client_timeout = Duration::from_secs(60);
+        Self { connections: config.connections, buffer_bytes: config.buffer_bytes.0, client_timeout }
+    }
+}
+
+/// An attempt in this cluster that is a replica of a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replica {
+    /// The attempt.
+    pub attempt: AttemptKey,
+    /// The name of the service.
+    pub service: String,
+    /// The tenant of its job. It gets no requests unless this is the service's tenant.
+    pub tenant: String,
+    /// The number of its revision.
+    pub revision: u32,
+    /// Its number within the service.
+    pub number: u64,
+}
+
+/// A service as this peer last read it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Known {
+    /// The version of its object.
+    pub version: u64,
+    /// The object's value.
+    pub service: Arc<Service>,
+}
+
+/// The state behind an [`Ingress`]. Locks are taken in the order `hops`, `replicas`, `clusters`, `services`, and a service's own lock last.
+struct Shared {
+    me: PeerName,
+    config: Config,
+    mesh: Arc<dyn Mesh>,
+    replicas: Mutex<replica::Registry>,
+    clusters: Mutex<reports::Clusters>,
+    services: Mutex<BTreeMap<String, Arc<service::Served>>>,
+    hops: hop::Hops,
+    budget: Arc<request::Budget>,
+    /// The requests that named no service.
+    strays: metrics::Outcomes,
+    /// Tells the reporter that a service or a replica has changed.
+    changed: Notify,
+    stopping: CancellationToken,
+    /// The connections of callers and of other peers.
+    tasks: TaskTracker,
+}
+
+impl Shared {
+    fn service(&self, name: &str) -> Option<Arc<service::Served>> {
+        lock(&self.services).get(name).cloned()
+    }
+
+    fn all_services(&self) -> Vec<Arc<service::Served>> {
+        lock(&self.services).values().cloned().collect()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+static ORIGIN: LazyLock<tokio::time::Instant> = LazyLock::new(tokio::time::Instant::now);
+
+/// The timers' clock, as the crate `serving` takes it.
+fn now() -> Instant {
+    Instant(Span::from(ORIGIN.elapsed()).0)
+}
+
+/// The reverse of [`now`].
+fn deadline(at: Instant) -> tokio::time::Instant {
+    *ORIGIN + Span(at.0).to_std()
+}

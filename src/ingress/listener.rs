@@ -1,0 +1,177 @@
+//! Accepts callers' connections, and ends those that stall.
+
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use hyper::header::HeaderValue;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::Semaphore;
+use tokio::time::{Sleep, sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use crate::request::HEAD_BYTES_MAX;
+use crate::{Io, Shared, entry};
+
+const BACKLOG: u32 = 4096;
+/// `accept` fails when descriptors run out, and would fail again at once.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+/// Closing a socket with unread bytes resets it, and the caller could then lose the error that it was sent.
+const LINGER: Duration = Duration::from_secs(2);
+/// Open files that callers must leave to the rest of the peer.
+const FILES_SPARED: u64 = 512;
+
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Raises the soft limit on open files as far as this many streams need, and returns how many streams fit.
+/// Each stream has a socket to its caller and one to its replica.
+pub fn make_room_for(streams: u32) -> u64 {
+    let (wanted, limit) = (2 * u64::from(streams) + FILES_SPARED, getrlimit(Resource::Nofile));
+    let raised = wanted.min(limit.maximum.unwrap_or(u64::MAX));
+    if limit.current.is_some_and(|current| current < raised)
+        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: Some(raised), ..limit })
+    {
+        tracing::warn!("cannot raise the limit on open files: {error}");
+    }
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (files.saturating_sub(FILES_SPARED) / 2).clamp(1, streams.max(1).into())
+}
+
+/// Runs until the ingress stops. Callers beyond the limit wait in the kernel's backlog.
+pub async fn accept(shared: Arc<Shared>, listener: TcpListener, tls: Option<TlsAcceptor>) {
+    let allowed = make_room_for(shared.config.connections);
+    if allowed < shared.config.connections.into() {
+        tracing::info!("the limit on open files allows the ingress only {allowed} connections");
+    }
+    let places = Arc::new(Semaphore::new(allowed as usize));
+    while let Ok(place) = places.clone().acquire_owned().await {
+        let Ok((stream, from)) = listener.accept().await else {
+            sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        // This fails only for a connection that has ended already.
+        let _ = stream.set_nodelay(true);
+        let (shared, tls, tasks) = (shared.clone(), tls.clone(), &shared.tasks);
+        tasks.spawn(async move {
+            let _place = place;
+            // Boxed, so that a plain connection does not carry the memory of a TLS session.
+            match tls {
+                None => Box::pin(serve(&shared, stream, from)).await,
+                Some(tls) => {
+                    if let Ok(Ok(stream)) = Box::pin(timeout(HANDSHAKE_WITHIN, tls.accept(stream))).await {
+                        Box::pin(serve(&shared, Box::new(stream), from)).await;
+                    }
+                }
+            }
+        });
+    }
+}
+
+async fn serve(shared: &Arc<Shared>, stream: impl Io, from: SocketAddr) {
+    let patience = shared.config.client_timeout;
+    let mut stream = WriteTimeout { stream, patience, stalled: None };
+    let caller = HeaderValue::try_from(from.ip().to_canonical().to_string()).expect("an address is ASCII");
+    let answer = |request| {
+        let answer = entry::answer(shared, &caller, request);
+        async { Ok::<_, Infallible>(answer.await) }
+    };
+    let served = {
+        let mut connection = pin!(
+            http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(patience)
+                .max_buf_size(HEAD_BYTES_MAX)
+                .max_header_size(HEAD_BYTES_MAX)
+                .serve_connection(TokioIo::new(&mut stream), service_fn(answer))
+        );
+        // A token of its own keeps the connections from contending for one lock.
+        let stopping = shared.stopping.child_token();
+        tokio::select! { biased;
+            served = &mut connection => served,
+            () = stopping.cancelled() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        }
+    };
+    if served.err().is_none_or(|error| error.is_parse()) && !shared.stopping.is_cancelled() {
+        let linger = async {
+            stream.shutdown().await?;
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+        };
+        let _ = timeout(LINGER, linger).await;
+    }
+}
+
+/// Fails a write that makes no progress, because a caller that has stopped reading would hold its slot for ever.
+struct WriteTimeout<S> {
+    stream: S,
+    patience: Duration,
+    stalled: Option<Pin<Box<Sleep>>>,
+}
+
+impl<S: Io> WriteTimeout<S> {
+    fn watch<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if let Poll::Ready(done) = write(Pin::new(&mut self.stream), cx) {
+            self.stalled = None;
+            return Poll::Ready(done);
+        }
+        ready!(self.stalled.get_or_insert_with(|| Box::pin(sleep(self.patience))).as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+impl<S: Io> AsyncRead for WriteTimeout<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl<S: Io> AsyncWrite for WriteTimeout<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.watch(cx, |stream, cx| stream.poll_write(cx, bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.watch(cx, |stream, cx| stream.poll_write_vectored(cx, slices))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.watch(cx, AsyncWrite::poll_flush)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.watch(cx, AsyncWrite::poll_shutdown)
+    }
+}

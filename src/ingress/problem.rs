@@ -1,0 +1,89 @@
+//! The errors that the ingress itself answers with, in the form that OpenAI clients read.
+
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::{Response, StatusCode};
+use serde_json::json;
+
+use crate::headers;
+use crate::reply::Reply;
+
+/// Why a request was not answered by a replica. docs/reference/ingress.md lists them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Problem {
+    BadBody,
+    WrongKey,
+    NoService,
+    Method,
+    SlowBody,
+    TooLarge,
+    Upgrade,
+    ReplicaFailed,
+    ClusterLost,
+    QueueFull,
+    QueueTimeout,
+    NoMemory,
+    ReplicaTimeout,
+    OldHttp,
+}
+
+impl Problem {
+    fn describe(self) -> (u16, &'static str, &'static str) {
+        match self {
+            Self::BadBody => (400, "bad_body", "The request's body is malformed or ends early."),
+            Self::WrongKey => (
+                401,
+                "invalid_api_key",
+                "Send a key of this service as `Authorization: Bearer KEY`. `starling service key NAME` makes one.",
+            ),
+            Self::NoService => (
+                404,
+                "no_such_service",
+                "The path must begin with the name of a service, as in /chat/v1/models.",
+            ),
+            Self::Method => (405, "method_not_allowed", "CONNECT and TRACE are not forwarded."),
+            Self::SlowBody => (408, "body_timeout", "The request's body did not arrive in time."),
+            Self::TooLarge => {
+                (413, "body_too_large", "The request's body is larger than the service's `max_body`.")
+            }
+            Self::Upgrade => (501, "upgrade_not_supported", "WebSocket connections are not forwarded."),
+            Self::ReplicaFailed => {
+                (502, "replica_failed", "The replica gave no valid response. It may have begun the request.")
+            }
+            Self::ClusterLost => (
+                502,
+                "cluster_lost",
+                "The connection to the replica's cluster broke. It may have begun the request.",
+            ),
+            Self::QueueFull => (503, "queue_full", "No replica has a free slot, and the queue is full."),
+            Self::QueueTimeout => (503, "queue_timeout", "No replica had a free slot in time."),
+            Self::NoMemory => (503, "buffer_full", "This peer holds too many request bodies at the moment."),
+            Self::ReplicaTimeout => (504, "replica_timeout", "The replica did not begin to respond in time."),
+            Self::OldHttp => (
+                505,
+                "http_version",
+                "Use HTTP/1.1, because HTTP/1.0 cannot tell a broken stream from a complete one.",
+            ),
+        }
+    }
+
+    pub fn code(self) -> &'static str {
+        self.describe().1
+    }
+
+    pub fn response(self) -> Response<Reply> {
+        let (status, code, message) = self.describe();
+        let kind = if status < 500 { "invalid_request_error" } else { "server_error" };
+        let text = json!({"error": {"message": message, "type": kind, "code": code}}).to_string();
+        let mut response = Response::new(Reply::text(text + "\n"));
+        *response.status_mut() = StatusCode::from_u16(status).expect("the statuses above are valid");
+        let mut add = |name, value| response.headers_mut().insert(name, HeaderValue::from_static(value));
+        add(CONTENT_TYPE, "application/json");
+        add(headers::ERROR, code);
+        match status {
+            401 => add(WWW_AUTHENTICATE, "Bearer"),
+            503 => add(RETRY_AFTER, if self == Self::QueueTimeout { "5" } else { "1" }),
+            _ => None,
+        };
+        response
+    }
+}

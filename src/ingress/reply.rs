@@ -1,0 +1,189 @@
+//! The body of a response. It passes each chunk on as it arrives, and holds the request's slot until it ends.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::time::{Instant, Sleep, sleep_until};
+use tokio_util::sync::WaitForCancellationFutureOwned;
+
+use crate::pool::Connection;
+use crate::replica::Slot;
+use crate::visit::Visit;
+
+pub enum Reply {
+    Text(Option<Bytes>),
+    Stream(Box<Relay>),
+}
+
+pub struct Relay {
+    body: Incoming,
+    status: StatusCode,
+    /// Set if the replica is in this cluster.
+    replica: Option<(Connection, Slot)>,
+    /// Set if the request entered at this peer.
+    visit: Option<Visit>,
+    /// When the next chunk is overdue. It is none until that chunk is asked for, so a slow caller does not use up the time.
+    due: Option<Instant>,
+    silence: Duration,
+    /// Made at the first wait, which a short response never has.
+    timer: Option<Pin<Box<Sleep>>>,
+    replica_ended: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    broken: bool,
+}
+
+impl Reply {
+    pub fn text(text: impl Into<Bytes>) -> Self {
+        Self::Text(Some(text.into()))
+    }
+
+    /// `due` is the deadline of the first chunk.
+    pub fn from_replica(
+        body: Incoming,
+        status: StatusCode,
+        due: Instant,
+        connection: Connection,
+        slot: Slot,
+    ) -> Self {
+        let silence = slot.settings.idle_timeout.to_std();
+        Self::stream(body, status, due, silence, Some((connection, slot)))
+    }
+
+    pub fn from_peer(body: Incoming, status: StatusCode, due: Instant, silence: Duration) -> Self {
+        Self::stream(body, status, due, silence, None)
+    }
+
+    fn stream(
+        body: Incoming,
+        status: StatusCode,
+        due: Instant,
+        silence: Duration,
+        replica: Option<(Connection, Slot)>,
+    ) -> Self {
+        let (due, visit, timer, replica_ended) = (Some(due), None, None, None);
+        Self::Stream(Box::new(Relay {
+            body,
+            status,
+            replica,
+            visit,
+            due,
+            silence,
+            timer,
+            replica_ended,
+            broken: false,
+        }))
+    }
+
+    /// Has the request counted when the stream ends.
+    pub fn count(&mut self, visit: Visit) {
+        if let Self::Stream(relay) = self {
+            relay.visit = Some(visit);
+        }
+    }
+}
+
+impl Relay {
+    fn is_complete(&self) -> bool {
+        !self.broken && self.body.is_end_stream()
+    }
+
+    fn finish(&mut self, complete: bool) {
+        if let Some((connection, slot)) = self.replica.take() {
+            if complete {
+                slot.local.pool.put(connection);
+            }
+            slot.end(complete && !matches!(self.status.as_u16(), 502..=504));
+        }
+        if let Some(visit) = self.visit.take() {
+            visit.finish(self.status, complete);
+        }
+    }
+
+    /// Ready once there is no point in waiting for the next chunk.
+    fn poll_give_up(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some((_, slot)) = &self.replica {
+            let watch = || Box::pin(slot.local.ended.child_token().cancelled_owned());
+            if self.replica_ended.get_or_insert_with(watch).as_mut().poll(cx).is_ready() {
+                return Poll::Ready(());
+            }
+        }
+        let due = *self.due.get_or_insert_with(|| Instant::now() + self.silence);
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
+        if timer.deadline() != due {
+            timer.as_mut().reset(due);
+        }
+        timer.as_mut().poll(cx)
+    }
+
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if self.broken {
+            // The server then closes the connection without the end of the body, which is all that HTTP can do by now.
+            return Poll::Ready(Some(Err(io::Error::other("the replica's response broke off"))));
+        }
+        loop {
+            if let Some((connection, _)) = &mut self.replica {
+                connection.drive(cx);
+            }
+            match Pin::new(&mut self.body).poll_frame(cx) {
+                Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
+                    self.due = None;
+                    if let Some(visit) = &mut self.visit {
+                        visit.first_byte();
+                    }
+                    return Poll::Ready(Some(Ok(frame)));
+                }
+                Poll::Ready(Some(Ok(_trailers))) => continue,
+                Poll::Ready(None) => {
+                    self.finish(true);
+                    return Poll::Ready(None);
+                }
+                Poll::Ready(Some(Err(_))) => {}
+                Poll::Pending => ready!(self.poll_give_up(cx)),
+            }
+            self.broken = true;
+            self.finish(false);
+            // The error follows at the next poll, so that the server first sends what it has.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+    }
+}
+
+impl Drop for Relay {
+    /// The server does not poll a body of known length to its end.
+    fn drop(&mut self) {
+        if self.is_complete() {
+            self.finish(true);
+        }
+    }
+}
+
+impl Body for Reply {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        match self.get_mut() {
+            Self::Text(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
+            Self::Stream(relay) => relay.poll_chunk(cx),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Text(text) => text.is_none(),
+            Self::Stream(relay) => relay.is_complete(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Text(text) => SizeHint::with_exact(text.as_ref().map_or(0, Bytes::len) as u64),
+            Self::Stream(relay) => relay.body.size_hint(),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! A request that has been read to its end, within the peer's memory budget.
+//!
+//! Bodies are buffered so that a refused request can go elsewhere, and so that a slow caller never holds a slot.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Body, Incoming};
+use hyper::http::uri::PathAndQuery;
+use hyper::{HeaderMap, Method, Request, Uri};
+
+use crate::problem::Problem;
+
+/// The limit on the first line and the headers of a request or a response.
+pub const HEAD_BYTES_MAX: usize = 32 << 10;
+
+/// A request as a replica will see it.
+pub struct Call {
+    pub method: Method,
+    pub path: PathAndQuery,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+    /// Equal for the requests of one conversation.
+    pub affinity: Option<u64>,
+}
+
+impl Call {
+    pub fn to(&self, uri: Uri) -> Request<Full<Bytes>> {
+        let mut request = Request::new(Full::new(self.body.clone()));
+        (*request.method_mut(), *request.uri_mut()) = (self.method.clone(), uri);
+        *request.headers_mut() = self.headers.clone();
+        request
+    }
+}
+
+/// Splits `/chat/v1/models?a=b` into the service's name and the replica's path.
+pub fn split(uri: &Uri) -> Option<(&str, PathAndQuery)> {
+    let whole = uri.path_and_query()?.as_str().strip_prefix('/')?;
+    let (name, rest) = whole.split_at(whole.find(['/', '?']).unwrap_or(whole.len()));
+    let path = if rest.starts_with('/') { rest.parse() } else { format!("/{rest}").parse() };
+    Some((name, path.ok()?))
+}
+
+/// The bytes that request bodies may still take.
+pub struct Budget(AtomicU64);
+
+/// A body that gives its memory back to the budget when its last user drops it.
+struct Buffer {
+    bytes: Vec<u8>,
+    reserved: u64,
+    budget: Arc<Budget>,
+}
+
+impl Budget {
+    pub fn new(bytes: u64) -> Arc<Self> {
+        Arc::new(Self(bytes.into()))
+    }
+
+    #[cfg(test)]
+    pub fn left(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Reads a body. Memory is counted as it arrives, so announcing a large body reserves nothing.
+    pub async fn read(
+        self: &Arc<Self>,
+        mut body: Incoming,
+        limit: u64,
+        within: Duration,
+    ) -> Result<Bytes, Problem> {
+        if body.is_end_stream() {
+            return Ok(Bytes::new());
+        }
+        let expected = body.size_hint().exact().unwrap_or(limit);
+        if expected > limit {
+            return Err(Problem::TooLarge);
+        }
+        let mut buffer = Buffer { bytes: Vec::new(), reserved: 0, budget: self.clone() };
+        let read = async {
+            while let Some(frame) = body.frame().await {
+                if let Some(data) = frame.map_err(|_| Problem::BadBody)?.data_ref() {
+                    buffer.push(data, expected)?;
+                }
+            }
+            Ok::<(), Problem>(())
+        };
+        tokio::time::timeout(within, read).await.map_err(|_| Problem::SlowBody)??;
+        Ok(Bytes::from_owner(buffer))
+    }
+}
+
+impl Buffer {
+    fn push(&mut self, data: &[u8], limit: u64) -> Result<(), Problem> {
+        let needed = (self.bytes.len() + data.len()) as u64;
+        if needed > limit {
+            return Err(Problem::TooLarge);
+        }
+        if needed > self.reserved {
+            let size = (2 * self.reserved).clamp(needed, limit);
+            let take = |left: u64| left.checked_sub(size - self.reserved);
+            self.budget
+                .0
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+                .map_err(|_| Problem::NoMemory)?;
+            self.reserved = size;
+            self.bytes.reserve_exact(size as usize - self.bytes.len());
+        }
+        self.bytes.extend_from_slice(data);
+        Ok(())
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        self.budget.0.fetch_add(self.reserved, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,96 @@
+//! Probes, drains, and which attempts count as replicas.
+
+use std::task::{Context, Waker};
+
+use super::*;
+
+#[tokio::test]
+async fn probes_open_close_and_fail_a_replica() {
+    let [peer] = mesh([("a", "eu")], &service("live: /live, dead_after: 1s"), &config());
+    let mut stub = Stub::new().await;
+    lock(&stub.port.failing).insert("/health");
+    peer.start(1, &stub);
+    for closed in [ReplicaState::Starting, ReplicaState::Unready] {
+        until(|| peer.state(1) == Some(closed)).await;
+        let mut caller = peer.ask("").await;
+        until(|| peer.queued() == 1).await;
+        lock(&stub.port.failing).clear();
+        stub.request().await.1.answer("").await;
+        caller.expect(200, "").await;
+        lock(&stub.port.failing).insert("/health");
+    }
+    *lock(&stub.port.failing) = ["/live"].into();
+    until(|| peer.state(1) == Some(ReplicaState::Failed)).await;
+    assert!(peer.metrics().contains("starling_service_replicas{service=\"chat\",state=\"failed\"} 1\n"));
+}
+
+#[tokio::test]
+async fn a_drain_waits_for_streams_and_new_requests_go_elsewhere() {
+    both_ways("slots: 2", &config(), async |entry, back, old| {
+        let mut caller = entry.ask("").await;
+        let mut replica = old.stream_to(&mut caller).await;
+        let mut drained = Box::pin(back.ingress.drain(attempt(1)));
+        back.start(1, old);
+        assert_eq!(back.state(1), Some(ReplicaState::Draining));
+        let mut next = entry.ask("").await;
+        back.replica(2).await.request().await.1.answer("").await;
+        next.expect(200, "starling-replica: 2").await;
+        assert!(drained.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        replica.write(STREAM_END).await;
+        tokio::time::timeout(PATIENCE, drained).await.unwrap();
+        back.ingress.replica_ended(attempt(1));
+        caller.read_to(STREAM_END).await;
+        assert_eq!(back.state(1), None);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_drain_has_a_limit_and_the_end_of_a_replica_aborts_its_requests() {
+    both_ways("slots: 2, drain: 10ms", &config(), async |entry, back, stub| {
+        let (mut streaming, mut waiting) = (entry.ask("").await, entry.send("").await);
+        let _first = stub.stream_to(&mut streaming).await;
+        waiting.write(&post("", "")).await;
+        let _second = stub.request().await;
+        back.ingress.drain(attempt(1)).await;
+        back.ingress.replica_ended(attempt(1));
+        assert_eq!(streaming.rest().await, "");
+        waiting.expect(502, "replica_failed").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_the_services_own_attempts_get_requests() {
+    let [peer] = mesh([("a", "eu")], &service("slots: 1"), &config());
+    let stub = Stub::new().await;
+    let start = |number: u8, tenant: &str, revision| {
+        let (service, tenant) = ("chat".into(), tenant.into());
+        let replica = Replica { attempt: attempt(number), service, tenant, revision, number: number.into() };
+        peer.ingress.replica_started(replica, stub.port.clone());
+    };
+    start(1, "other", 1);
+    start(2, "default", 2);
+    peer.ingress.drain(attempt(3)).await;
+    start(3, "default", 1);
+    assert_eq!([1, 2, 3].map(|number| peer.state(number)), [None, None, Some(ReplicaState::Draining)]);
+
+    let mut updated = service("slots: 1");
+    let revision = service("slots: 5").revisions.remove(0);
+    updated.apply(revision.job, revision.settings, WallTime(2)).unwrap();
+    peer.ingress.put_service("chat", 2, updated.clone());
+    until(|| peer.ingress.reports("chat")[&name("a")].slots == 5).await;
+    peer.ingress.put_service("chat", 3, Service { created: WallTime(9), ..updated });
+    assert_eq!([1, 2, 3].map(|number| peer.state(number)), [None; 3]);
+}
+
+#[tokio::test]
+async fn a_failed_connect_is_retried_at_another_replica() {
+    let [peer] = mesh([("a", "eu")], &service("slots: 1"), &config());
+    let (gone, mut other) = (peer.replica(1).await, peer.replica(2).await);
+    gone.port.refuses.store(true, Ordering::Relaxed);
+    let mut caller = peer.ask("").await;
+    other.request().await.1.answer("").await;
+    caller.expect(200, "starling-replica: 2").await;
+    peer.settled().await;
+}

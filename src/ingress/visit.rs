@@ -1,0 +1,159 @@
+//! One request at its entry peer: its place in the queue, and its part in the router's and the meter's counts.
+
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use starling_base::{Instant, PeerName};
+use starling_serving::Settings;
+use tokio::sync::Notify;
+use tokio::time::timeout_at;
+
+use crate::problem::Problem;
+use crate::service::Served;
+use crate::{deadline, now};
+
+/// Dropping it settles all counts, so a caller may leave at any moment.
+pub struct Visit {
+    served: Arc<Served>,
+    /// Its rank in the queue, which it keeps when a cluster refuses it.
+    rank: u64,
+    arrived: Instant,
+    /// Made when it first has to wait.
+    wake: Option<Arc<Notify>>,
+    /// The clusters that have refused it since it last waited.
+    tried: Vec<PeerName>,
+    /// The cluster that has it, and since when.
+    sent: Option<(PeerName, Instant)>,
+    is_remote: bool,
+    has_first_byte: bool,
+    end: End,
+}
+
+#[derive(Clone, Copy)]
+enum End {
+    Abandoned,
+    Problem(Problem),
+    Answered(StatusCode),
+    Broken,
+}
+
+impl Visit {
+    pub fn begin(served: Arc<Served>) -> Self {
+        let (arrived, mut state) = (now(), served.state());
+        state.meter.arrived(arrived);
+        state.arrivals += 1;
+        let rank = state.arrivals;
+        drop(state);
+        let (wake, tried, sent) = (None, Vec::new(), None);
+        Self {
+            served,
+            rank,
+            arrived,
+            wake,
+            tried,
+            sent,
+            is_remote: false,
+            has_first_byte: false,
+            end: End::Abandoned,
+        }
+    }
+
+    /// Waits until it is this request's turn and some cluster may have a free slot. The request then counts as admitted.
+    pub async fn next_cluster(&mut self, me: &PeerName, settings: &Settings) -> Result<PeerName, Problem> {
+        let give_up = self.arrived + settings.queue_timeout;
+        loop {
+            let (wake, until) = {
+                let (now, mut state) = (now(), self.served.state());
+                if now >= give_up {
+                    return Err(Problem::QueueTimeout);
+                }
+                let is_first = state.queue.first_key_value().is_none_or(|(rank, _)| *rank >= self.rank);
+                while is_first && let Some(cluster) = state.router.choose(now, &self.tried) {
+                    if cluster == *me && state.slots.free() == 0 {
+                        // This refusal is certain, so the request need not leave the queue for it.
+                        self.tried.push(cluster);
+                        continue;
+                    }
+                    state.queue.remove(&self.rank);
+                    state.wake_queue();
+                    state.meter.admitted(now);
+                    (self.is_remote, self.sent) = (cluster != *me, Some((cluster.clone(), now)));
+                    return Ok(cluster);
+                }
+                if self.wake.is_none() && state.queue.len() >= settings.queue as usize {
+                    return Err(Problem::QueueFull);
+                }
+                let wake = self.wake.get_or_insert_default().clone();
+                state.queue.insert(self.rank, wake.clone());
+                self.tried.clear();
+                (wake, state.router.next_try().filter(|_| is_first).map_or(give_up, |at| at.min(give_up)))
+            };
+            let _ = timeout_at(deadline(until), wake.notified()).await;
+        }
+    }
+
+    /// The cluster has no slot for it, or could not be reached.
+    pub fn refused(&mut self, reached: bool) {
+        let Some((cluster, _)) = self.sent.take() else { return };
+        let (now, mut state) = (now(), self.served.state());
+        state.meter.refused(now);
+        if reached {
+            state.router.answered(now, &cluster, 0)
+        } else {
+            state.router.unreachable(now, &cluster)
+        }
+        self.tried.push(cluster);
+    }
+
+    pub fn first_byte(&mut self) {
+        if !std::mem::replace(&mut self.has_first_byte, true) {
+            let after = now().since(self.arrived);
+            self.served.state().meter.first_byte(after);
+            self.served.counters.first_byte.observe(after.as_secs_f64());
+        }
+    }
+
+    pub fn fail(mut self, problem: Problem) {
+        self.end = End::Problem(problem);
+    }
+
+    pub fn finish(mut self, status: StatusCode, complete: bool) {
+        self.end = if complete { End::Answered(status) } else { End::Broken };
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        let (outcome, failed) = match self.end {
+            End::Abandoned => ("abandoned", false),
+            End::Problem(problem) => (problem.code(), true),
+            End::Answered(status) if status.is_server_error() => ("server_error", true),
+            End::Answered(status) if status.is_client_error() => ("client_error", false),
+            End::Answered(_) => ("ok", false),
+            End::Broken => ("broken", true),
+        };
+        let (now, mut state) = (now(), self.served.state());
+        let left_queue = match &self.sent {
+            Some((cluster, since)) => {
+                state.meter.finished(now, now.since(*since), failed);
+                if self.is_remote {
+                    state.router.released(cluster);
+                }
+                *since
+            }
+            None => {
+                if failed {
+                    state.meter.rejected(now)
+                } else {
+                    state.meter.abandoned(now)
+                }
+                state.queue.remove(&self.rank);
+                now
+            }
+        };
+        state.wake_queue();
+        drop(state);
+        self.served.counters.queued.observe(left_queue.since(self.arrived).as_secs_f64());
+        self.served.counters.outcomes.count(outcome);
+    }
+}

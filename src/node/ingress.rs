@@ -1,0 +1,240 @@
+//! Connects the ingress to the rest of the peer: the transport, gossip, the catalog of services, and its port.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use starling_base::PeerName;
+use starling_base::address::Address;
+use starling_host::{network, private};
+use starling_ingress::{Certificate, Ingress, IngressThreads, Known, Route, Stream};
+use starling_runtime::data::DataService;
+use starling_runtime::gossip::Facet;
+use starling_runtime::handle::PeerHandle;
+use starling_runtime::mesh::Mesh;
+use starling_server::objects;
+use starling_serving::Service;
+use starling_transport::{MemberStream, Net, RecvStream, SERVICES_HEAD, SERVICES_PRIORITY, SendStream};
+use tokio::net::TcpStream;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::{Node, Settings, UpError};
+
+/// The file in the state folder with the services as last read. It lets a peer route after a restart without a majority.
+const CACHE_FILE: &str = "services.json";
+/// A firewall that drops packets gives no answer to wait for.
+const TCP_WITHIN: Duration = Duration::from_secs(3);
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// Callers with wrong keys can cause polls no more often than this.
+const POLL_PAUSE: Duration = Duration::from_millis(100);
+const READS_MAX: usize = 16;
+
+/// The ingress's way to the mesh.
+struct Links {
+    net: Net,
+    mesh: Mesh,
+    tcp: bool,
+    poll_wanted: Notify,
+    /// Rises when a poll of the catalog begins and when it ends, so it is odd during one.
+    polls: watch::Sender<u64>,
+}
+
+#[async_trait]
+impl starling_ingress::Mesh for Links {
+    async fn connect(
+        &self,
+        peer: &PeerName,
+        may_relay: &(dyn for<'a> Fn(&'a PeerName) -> bool + Sync),
+    ) -> io::Result<(Stream, Route)> {
+        if self.tcp
+            && let Ok(Ok(stream)) = timeout(TCP_WITHIN, self.net.connect_tcp_for_services(peer)).await
+        {
+            return Ok((Box::new(stream), Route::Tcp));
+        }
+        let opened = self.net.open_within(peer, SERVICES_HEAD.to_vec(), may_relay).await;
+        let (send, recv, relay) = opened.map_err(io::Error::other)?;
+        Ok((inside_link(send, recv), Route::Link(relay)))
+    }
+
+    fn is_member(&self, peer: &PeerName) -> bool {
+        self.net.is_member(peer)
+    }
+
+    fn publish(&self, page: usize, text: String) {
+        if let Err(error) = self.mesh.publish(Facet::Services(page, text)) {
+            tracing::error!("cannot publish this cluster's status: {error}");
+        }
+    }
+
+    async fn refresh_services(&self) {
+        let mut polls = self.polls.subscribe();
+        // A poll that is under way may have missed the change.
+        let done = polls.borrow().next_multiple_of(2) + 2;
+        self.poll_wanted.notify_one();
+        let _late = timeout(POLL_EVERY, polls.wait_for(|polls| *polls >= done)).await;
+    }
+}
+
+/// One connection from the two directions of a request on a QUIC link.
+pub(super) fn inside_link(send: SendStream, recv: RecvStream) -> Stream {
+    let _closed = send.set_priority(SERVICES_PRIORITY);
+    Box::new(tokio::io::join(recv, send))
+}
+
+/// Has the ingress's threads watch a socket that the data service accepted, so that bulk work cannot delay it.
+fn adopt(ingress: &Ingress, mut stream: MemberStream) -> io::Result<Stream> {
+    let _there = ingress.runtime().enter();
+    let socket = stream.get_mut().0.get_mut();
+    *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    Ok(Box::new(stream))
+}
+
+/// An ingress that knows the cached services, and that does not yet follow the catalog or take callers' requests.
+pub(super) struct Started {
+    pub ingress: Ingress,
+    threads: IngressThreads,
+    links: Arc<Links>,
+}
+
+pub(super) fn start(
+    settings: &Settings,
+    net: &Net,
+    mesh: &Mesh,
+    data: &DataService,
+) -> Result<Started, UpError> {
+    let (tcp, poll_wanted, polls) = (settings.data.tcp, Notify::new(), watch::Sender::new(0));
+    let links = Arc::new(Links { net: net.clone(), mesh: mesh.clone(), tcp, poll_wanted, polls });
+    let (ingress, threads) =
+        Ingress::start(net.identity().name().clone(), (&settings.ingress).into(), links.clone())
+            .map_err(UpError::Threads)?;
+    for (name, known) in read_cache(&settings.state.join(CACHE_FILE)) {
+        ingress.put_service(&name, known.version, known.service);
+    }
+    let handle = ingress.clone();
+    data.pass_services_to(Box::new(move |peer, stream| match adopt(&handle, stream) {
+        Ok(stream) => handle.serve_peer(peer, stream),
+        Err(error) => tracing::warn!(%peer, "cannot take a connection for services: {error}"),
+    }));
+    ingress.runtime().spawn(follow_gossip(ingress.clone(), mesh.clone()));
+    Ok(Started { ingress, threads, links })
+}
+
+impl Started {
+    /// Begins to follow the catalog, and listens if the settings say so. Returns the address of the listener.
+    pub fn serve(
+        self,
+        settings: &Settings,
+        node: &Arc<Node>,
+    ) -> Result<(IngressThreads, Option<SocketAddr>), UpError> {
+        let catalog = follow_catalog(node.clone(), self.links, settings.state.join(CACHE_FILE));
+        self.ingress.runtime().spawn(catalog);
+        let Some(address) = settings.ingress.listen else { return Ok((self.threads, None)) };
+        let failed = |error| UpError::Ingress(address, error);
+        let certificate = certificate(settings, address, node).map_err(failed)?;
+        let scheme = if certificate.is_some() { "https" } else { "http" };
+        let address = self.ingress.listen(address, certificate).map_err(failed)?;
+        tracing::info!("taking requests for services at {scheme}://{address}");
+        Ok((self.threads, Some(address)))
+    }
+}
+
+fn certificate(settings: &Settings, listen: SocketAddr, node: &Node) -> io::Result<Option<Certificate>> {
+    if let Some(chain) = &settings.ingress.certificate {
+        return Certificate::read(chain, settings.ingress.key.as_ref().unwrap_or(chain)).map(Some);
+    } else if listen.ip().is_loopback() {
+        return Ok(None);
+    }
+    let (me, machine) = (node.about().name, rustix::system::uname());
+    let mut names = vec![me.to_string(), machine.nodename().to_string_lossy().into(), "localhost".into()];
+    let advertised = node.members().into_iter().filter(|member| member.name == me).flat_map(|m| m.addresses);
+    names.extend(advertised.filter_map(|address| Some(address.parse::<Address>().ok()?.host().to_owned())));
+    let own = network::own_addresses().into_iter().chain([listen.ip(), [127, 0, 0, 1].into()]);
+    names.extend(own.filter(|ip| !ip.is_unspecified()).map(|ip| ip.to_string()));
+    names.retain(|name| !name.is_empty() && name.is_ascii());
+    Certificate::self_signed(&settings.state, names).map(Some)
+}
+
+async fn follow_gossip(ingress: Ingress, mesh: Mesh) {
+    let (mut view, mut pages) = (mesh.view(), mesh.service_pages());
+    let mut heard = BTreeMap::new();
+    view.mark_changed();
+    pages.mark_changed();
+    loop {
+        tokio::select! {
+            Ok(()) = view.changed() => {
+                let now = view.borrow_and_update().clone();
+                ingress.set_view(now);
+            }
+            Ok(()) = pages.changed() => {
+                let now: BTreeMap<_, _> =
+                    pages.borrow_and_update().iter().map(|(peer, pages)| (peer.clone(), pages.clone())).collect();
+                for peer in heard.keys().filter(|peer| !now.contains_key(*peer)) {
+                    ingress.hear(peer, []);
+                }
+                for (peer, pages) in now.iter().filter(|(peer, pages)| heard.get(*peer) != Some(*pages)) {
+                    ingress.hear(peer, pages.values().map(|page| &**page));
+                }
+                heard = now;
+            }
+            else => return,
+        }
+    }
+}
+
+/// Keeps the ingress's services, and their copy on disk, in line with the catalog.
+async fn follow_catalog(node: Arc<Node>, links: Arc<Links>, file: PathBuf) {
+    let mut saved = BTreeMap::new();
+    loop {
+        links.polls.send_modify(|polls| *polls += 1);
+        read_changes(&node).await;
+        links.polls.send_modify(|polls| *polls += 1);
+        let services = node.ingress().services();
+        if services != saved {
+            let (file, bytes) = (file.clone(), serde_json::to_vec(&services).unwrap_or_default());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || private::replace(&file, &bytes)).await
+            {
+                tracing::warn!("cannot write {CACHE_FILE}: {error}");
+            }
+            saved = services;
+        }
+        sleep(POLL_PAUSE).await;
+        let _due = timeout(POLL_EVERY - POLL_PAUSE, links.poll_wanted.notified()).await;
+    }
+}
+
+/// Reads the services on which the cache and the local catalog disagree. Only a majority's answer changes the cache.
+async fn read_changes(node: &Node) {
+    let Ok(catalog) = objects::known::<Service>(node).await else { return };
+    let cached = node.ingress().services();
+    let newer =
+        catalog.iter().filter(|(name, version)| cached.get(*name).is_none_or(|c| c.version < **version));
+    let gone = cached.keys().filter(|name| !catalog.contains_key(*name));
+    let names: Vec<String> = newer.map(|(name, _)| name).chain(gone).cloned().collect();
+    let read = |name: String| async move {
+        match objects::get::<Service>(node, &name).await {
+            Ok(Some(object)) => node.ingress().put_service(&name, object.version, object.body),
+            Ok(None) => node.ingress().remove_service(&name),
+            Err(error) => tracing::debug!("cannot read service {name}: {error}"),
+        }
+    };
+    futures::stream::iter(names).for_each_concurrent(READS_MAX, read).await;
+}
+
+fn read_cache(file: &Path) -> BTreeMap<String, Known> {
+    match std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        Ok(services) => services,
+        Err(error) => {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!("cannot read {}, so services are read from the mesh: {error}", file.display());
+            }
+            BTreeMap::new()
+        }
+    }
+}
