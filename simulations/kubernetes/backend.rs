@@ -16,7 +16,9 @@ use starling::core::api::{AttemptKey, StopReason};
 use starling::model::staging::{PartKind, PartState};
 use starling::model::{JobSpec, Outcome};
 
-use super::ground::{ABSENT_IMAGE, GUARD_IMAGE, Ground, JOBS, PODS, SHELL_IMAGE, block_on, job_path};
+use super::ground::{
+    ABSENT_IMAGE, GUARD_IMAGE, Ground, JOBS, PODS, PYTHON_IMAGE, SHELL_IMAGE, block_on, job_path,
+};
 
 /// A limit for pulls that leaves a busy kubelet the time to start an image that it has.
 pub const PULL_MAX: Span = Span::secs(15);
@@ -115,6 +117,15 @@ pub fn it_runs_programs() {
     block_on(async {
         let ground = Ground::make().await;
         conformance::programs(&mut Desk::new(&ground, &ground.url, "programs", |_| {}).await).await;
+    });
+}
+
+pub fn a_replica_is_reachable() {
+    block_on(async {
+        let ground = Ground::make().await;
+        let job = JobSpec { image: Some(PYTHON_IMAGE.into()), ..script("") };
+        conformance::replicas(&mut Desk::new(&ground, &ground.url, "replica", |_| {}).await, job, false)
+            .await;
     });
 }
 

@@ -81,6 +81,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,
     backend::it_keeps_the_contract,
     backend::it_runs_programs,
+    backend::a_replica_is_reachable,
     images::nodes_pull_ahead_of_jobs_and_the_origin_is_not_asked_again,
     backend::a_gang_begins_together_and_its_first_failure_counts,
     backend::without_a_guard_exit_codes_are_the_kubelets,

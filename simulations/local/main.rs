@@ -4,6 +4,7 @@
 
 mod limits;
 mod machine;
+mod replicas;
 mod stalled;
 mod warned;
 

@@ -82,6 +82,14 @@ pub fn it_runs_programs(ground: &mut Ground) {
     });
 }
 
+pub fn the_first_rank_of_a_replica_is_reachable(ground: &mut Ground) {
+    let (conf, folder) = (ground.a.conf(), ground.folder("replica"));
+    block_on(async {
+        let gang = JobSpec { nodes: 2, ..script("") };
+        conformance::replicas(&mut Desk::new(folder, &conf, |_| {}).await, gang, true).await;
+    });
+}
+
 pub fn through_slurmrestd_too(ground: &mut Ground) {
     let (conf, folder) = (ground.a.conf(), ground.folder("rest"));
     let Some(restd) = Restd::start(&ground.a, folder.join("rest.sock")) else {

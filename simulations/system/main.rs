@@ -42,6 +42,7 @@ mod registry;
 mod relay;
 mod remote;
 mod removal;
+mod replica_container;
 mod reserve;
 mod resuming;
 mod roles;

@@ -1,6 +1,8 @@
 //! The conformance suite: tests that every backend must pass.
 //!
-//! `lifecycle` and `adoption` work with any backend; `programs` needs one that runs real programs.
+//! `lifecycle` and `adoption` work with any backend; `programs` and `replicas` need one that runs real programs.
+
+mod replicas;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use starling_protocol::api::{AttemptKey, NodeShare, StartCommand, StopReason};
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::mpsc;
 
+pub use self::replicas::{as_replica, ask, replicas};
 use super::Backend;
 
 /// Longer than anything here may take; only a failure waits for it.

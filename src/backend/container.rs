@@ -129,6 +129,13 @@ pub fn reclaim_arguments(image: &str, folder: &Path) -> Vec<String> {
     run.into_iter().chain([image, "-R", "a+rwX", "/starling-work"]).map(str::to_owned).collect()
 }
 
+/// The id of a running container's first process.
+pub fn pid(runtime: &Path, name: &str) -> Option<i32> {
+    let said =
+        quiet(runtime, &["inspect", "--format", "{{.State.Pid}}", name]).stdout(Stdio::piped()).output();
+    String::from_utf8(said.ok()?.stdout).ok()?.trim().parse().ok().filter(|pid| *pid > 0)
+}
+
 /// Ends these containers and comes back when the runtime says that none of them is left.
 pub fn remove(runtime: &Path, names: &[&str]) {
     let mut said = false;

@@ -117,6 +117,7 @@ pub(crate) fn isolated_guard_spec(
         echo: false,
         remote: None,
         secrets: spec.secrets.clone(),
+        replica: spec.requirements.replica.is_some(),
     })
 }
 
@@ -215,6 +216,13 @@ pub fn common_env(
     }
     if let Some(every) = spec.checkpoint.as_ref().and_then(|c| c.every) {
         set(&mut env, "STARLING_CHECKPOINT_EVERY", every.0.div_ceil(1_000_000));
+    }
+    if let Some(replica) = &spec.requirements.replica {
+        // The guard picks it, on the job's own machine.
+        set(&mut env, crate::replica::PORT_VARIABLE, "");
+        set(&mut env, "STARLING_SERVICE", &replica.service);
+        set(&mut env, "STARLING_REVISION", replica.revision);
+        set(&mut env, "STARLING_REPLICA", replica.number);
     }
     set(&mut env, "STARLING_JOB_ID", key.job);
     set(&mut env, "STARLING_JOB_NAME", &spec.name);

@@ -31,6 +31,8 @@ const ENDED_BYTES: usize = 4_096;
 
 /// The version of a spec that names secrets. An older guard refuses it, rather than run the job without them.
 pub(crate) const VERSION_WITH_SECRETS: u32 = 3;
+/// The version of a replica's spec. An older guard refuses it, rather than run the job without a port.
+pub(crate) const VERSION_OF_REPLICA: u32 = 4;
 
 /// Of a guard's spec. A guard in an image, or on a scheduler's node, may be older than the peer: it passes over fields that it does
 /// not know, so one that must not be passed over raises this.
@@ -48,7 +50,7 @@ impl TryFrom<u32> for SpecVersion {
     type Error = String;
     fn try_from(version: u32) -> Result<Self, String> {
         match version {
-            1 | VERSION_WITH_SECRETS => Ok(Self),
+            1 | VERSION_WITH_SECRETS | VERSION_OF_REPLICA => Ok(Self),
             _ => Err(format!(
                 "this guard does not know version {version} of a spec: upgrade it to the peer's build"
             )),
@@ -125,13 +127,18 @@ pub struct GuardSpec {
     /// The variables of its ranks that get the values of secrets. The values themselves are never in a spec.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
+    /// The attempt is a replica of a service: each rank gets a port, and the peer connects to that of rank 0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replica: bool,
 }
 
 impl GuardSpec {
     /// The spec as a peer writes it, with the version that its content needs.
     pub(crate) fn versioned(&self) -> serde_json::Result<serde_json::Value> {
         let mut spec = serde_json::to_value(self)?;
-        if !self.secrets.is_empty() {
+        if self.replica {
+            spec["version"] = VERSION_OF_REPLICA.into();
+        } else if !self.secrets.is_empty() {
             spec["version"] = VERSION_WITH_SECRETS.into();
         }
         Ok(spec)

@@ -22,6 +22,7 @@ pub mod line;
 pub mod local;
 pub mod other_user;
 pub mod pull;
+pub mod replica;
 pub mod secrets;
 
 use std::collections::BTreeMap;
@@ -100,6 +101,12 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The log files of an attempt, newest part last; one per rank and stream, none if unknown.
     fn logs(&self, key: AttemptKey) -> Option<Vec<std::path::PathBuf>>;
+
+    /// Connects to the program of a service's replica, on the first rank's `PORT`. It fails within seconds unless that
+    /// program itself listens there, and then nothing has been sent.
+    async fn connect(&self, _key: AttemptKey) -> std::io::Result<replica::Stream> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
 
     /// Where attempts with code or outputs have their working folders. Without one, such attempts are refused.
     fn workspace(&self) -> Option<Workspace> {

@@ -23,6 +23,7 @@ use crate::files::{read_json, write_json};
 use crate::group_addresses::AddressSource;
 use crate::guard::remote::{Answer, From, LINE_BYTES_MAX, LineFile, Question, What, claimed, open, seal};
 use crate::job_files::channel::TLS_FIRST_BYTE;
+use crate::replica::tunnel::Tunnels;
 use crate::secrets::{SecretSource, exchange};
 
 /// Guards that may be connected at once; more use the files.
@@ -42,6 +43,10 @@ pub trait Hears: Send + Sync + 'static {
     }
     /// What knows the addresses of a job's groups.
     fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
+        None
+    }
+    /// Where the tunnels to replicas are kept.
+    fn tunnels(&self) -> Option<&Tunnels> {
         None
     }
     /// Takes a connection on which a guard wants to move files. By default it is closed.
@@ -143,15 +148,23 @@ async fn converse(
                 }
                 let Some(question) = claimed(&line) else { return Ok(()) };
                 let text = std::mem::take(&mut line);
-                let (keeper, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
+                let (hears, source, groups) = (keeper.clone(), keeper.secret_source(), keeper.address_source());
                 let heard = tokio::task::spawn_blocking(move || {
-                    let secret = keeper.secret(question.key)?;
+                    let secret = hears.secret(question.key)?;
                     let question: Question = open(&secret, From::Guard, &text)?;
-                    Some((question.key, secret, question.what.clone(), keeper.heard(question)))
+                    let (key, what) = (question.key, question.what.clone());
+                    let answer = match what {
+                        // A forwarder's word says nothing about its guard.
+                        What::Tunnel => Answer { nonce: question.nonce, ..Answer::default() },
+                        _ => hears.heard(question),
+                    };
+                    Some((key, secret, what, answer))
                 });
                 let Some((key, secret, what, mut answer)) = heard.await.map_err(io::Error::other)? else {
                     return Ok(());
                 };
+                let tunnels = keeper.tunnels().filter(|_| what == What::Tunnel);
+                answer.certificate = tunnels.map(Tunnels::certificate).transpose()?;
                 match (what, groups) {
                     _ if answer.stop.is_some() => {}
                     (What::Secrets(public), _) => answer.secrets = Some(exchange::answer(source, key, &public).await),
@@ -161,6 +174,10 @@ async fn converse(
                 let Some(answer) = seal(&secret, From::Peer, &answer) else { return Ok(()) };
                 about = Some(key);
                 writer.write_all(&answer).await?;
+                if let Some(tunnels) = tunnels {
+                    let socket = reader.into_inner().reunite(writer).map_err(io::Error::other)?;
+                    return tunnels.accept(key, &secret, socket).await;
+                }
             }
         }
     }

@@ -367,6 +367,12 @@ impl Executor {
         &mut self.sched
     }
 
+    /// The jobs of the attempts that have not ended.
+    pub fn open_attempts(&self) -> impl Iterator<Item = (AttemptKey, &JobSpec)> {
+        let open = self.attempts.iter().filter(|(_, attempt)| attempt.phase != Phase::Closed);
+        open.map(|(key, attempt)| (*key, &attempt.row.spec))
+    }
+
     pub fn explain(&self, job: &JobId) -> String {
         let attempts: Vec<_> =
             self.of_job(job).map(|(k, a)| (k.epoch, a.phase, a.busy, a.recorded)).collect();
@@ -732,7 +738,10 @@ impl Peer {
     }
 
     fn stop(&mut self, key: AttemptKey, reason: StopReason) {
-        self.stop_within(key, reason, NOTICE);
+        // A replica first finishes its open requests, unless the attempt is no longer this cluster's.
+        let replica = self.exec.attempts.get(&key).and_then(|a| a.row.spec.requirements.replica.as_ref());
+        let drain = replica.filter(|_| reason != StopReason::Superseded).map_or(Span::ZERO, |r| r.drain);
+        self.stop_within(key, reason, NOTICE + drain);
     }
 
     fn stop_within(&mut self, key: AttemptKey, reason: StopReason, notice: Span) {

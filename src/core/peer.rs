@@ -239,6 +239,13 @@ impl Peer {
         self.parts.files.pinned()
     }
 
+    /// The attempts at this cluster that have not ended, with their jobs. After a restart, a running one gets no `Start`.
+    pub fn open_attempts(
+        &self,
+    ) -> impl Iterator<Item = (starling_protocol::api::AttemptKey, &starling_model::JobSpec)> {
+        self.exec.open_attempts()
+    }
+
     /// Named counters since this start, for the surface and the simulator.
     pub fn counters(&self) -> &BTreeMap<&'static str, u64> {
         &self.counters

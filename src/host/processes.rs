@@ -220,7 +220,8 @@ fn has_mark(pid: i32, cookie: &str) -> io::Result<bool> {
     Ok(soft.is_some() && soft == mark_of(cookie))
 }
 
-fn has_cookie(pid: i32, cookie: &str) -> io::Result<bool> {
+/// Whether a process has an attempt's cookie in its environment.
+pub fn has_cookie(pid: i32, cookie: &str) -> io::Result<bool> {
     let wanted = format!("{COOKIE_VARIABLE}={cookie}");
     let all = file_of(pid, "environ")?.unwrap_or_default();
     Ok(all.split(|b| *b == 0).any(|entry| entry == wanted.as_bytes()))

@@ -24,6 +24,7 @@ use starling_backend::guard::remote::{Answer, LineFile, Question, What};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
 use starling_backend::line::Hears;
 use starling_backend::local::parse_key_of;
+use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
 use starling_base::{ContactId, Instant, Span, WallTime};
 use starling_host::clock;
@@ -153,6 +154,7 @@ pub struct Keeper {
     renewals: Renewals,
     pub(super) addresses: std::sync::OnceLock<Arc<dyn AddressSource>>,
     pub(super) secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
+    pub(super) tunnels: Tunnels,
     /// Ended, and the rest of the output is still being read: since when.
     closing: Mutex<BTreeMap<AttemptKey, (Ended, Instant)>>,
     /// Output being read, by attempt and pod.
@@ -193,6 +195,7 @@ impl Keeper {
             renewals: Renewals::default(),
             addresses: Default::default(),
             secrets: Default::default(),
+            tunnels: Tunnels::default(),
             closing: Mutex::default(),
             reading: Mutex::default(),
             map: Mutex::default(),
@@ -269,7 +272,7 @@ impl Keeper {
             }
         }
         match what {
-            What::Ask | What::Begin | What::Secrets(_) | What::Addresses(_) => {}
+            What::Ask | What::Begin | What::Secrets(_) | What::Addresses(_) | What::Tunnel => {}
             What::Outputs(report) => answer.may = Some(self.outputs_reported(key, index, &guard, report)),
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Started(started) => {
@@ -736,6 +739,9 @@ impl Hears for Keeper {
     }
     fn address_source(&self) -> Option<Arc<dyn AddressSource>> {
         self.addresses.get().cloned()
+    }
+    fn tunnels(&self) -> Option<&Tunnels> {
+        Some(&self.tunnels)
     }
     fn transfer(self: Arc<Self>, stream: std::net::TcpStream) {
         self.serve_files(stream);

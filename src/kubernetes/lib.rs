@@ -390,6 +390,10 @@ impl Backend for KubernetesBackend {
         self.keeper.logs(key)
     }
 
+    async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {
+        self.keeper.tunnels.connect(key).await
+    }
+
     fn serve_secrets(&self, source: Arc<dyn starling_backend::secrets::SecretSource>) {
         self.keeper.secrets.get_or_init(|| source);
     }

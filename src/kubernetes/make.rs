@@ -122,7 +122,10 @@ pub fn prepare(
     let argv = program(spec);
     let guarded = config.guard_image.is_some() && line.is_some() && argv.is_some();
     let has_files = spec.files.is_some() || has_mounts;
-    if !guarded && (spec.on_lost_contact.grace.is_some() || has_files || !spec.secrets.is_empty()) {
+    let is_replica = spec.requirements.replica.is_some();
+    if !guarded
+        && (spec.on_lost_contact.grace.is_some() || has_files || !spec.secrets.is_empty() || is_replica)
+    {
         let why = match (argv.is_some(), config.guard_image.is_some()) {
             (false, _) => {
                 "it runs its image's own entry point, which no guard can start (or give its command)"
@@ -130,6 +133,9 @@ pub fn prepare(
             (_, false) => "this cluster's pods have no supervisor (kubernetes.guard_image is not set)",
             _ => "pods cannot reach this peer",
         };
+        if is_replica {
+            return Err(format!("{why}: only a supervisor can carry requests to a service's replica"));
+        }
         if !spec.secrets.is_empty() {
             return Err(format!(
                 "{why}: only a supervisor can fetch a job's secrets and mask them in its logs"
@@ -318,6 +324,7 @@ impl Whole<'_> {
             warn_command: warning.command,
             echo: true,
             secrets: spec.secrets.clone(),
+            replica: spec.requirements.replica.is_some(),
             remote: Some(Remote {
                 part: if spec.nodes > 1 { "node-0".into() } else { String::new() },
                 secret: self.secret.clone(),

@@ -44,6 +44,15 @@ fn a_job_with_files_needs_a_guard() {
 }
 
 #[test]
+fn a_replica_needs_a_guard() {
+    let refused = made(|spec, config, _| {
+        *spec = starling_backend::conformance::as_replica(spec.clone());
+        (spec.on_lost_contact.grace, config.guard_image) = (None, None);
+    });
+    assert!(refused.is_err_and(|why| why.contains("kubernetes.guard_image") && why.contains("replica")));
+}
+
+#[test]
 fn a_job_is_suspended_guarded_and_kept_until_its_result_is() {
     let kept = made(|spec, _, _| {
         spec.env.insert("TOKEN".into(), "secret-value".into());

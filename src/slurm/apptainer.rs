@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use starling_backend::environment::set;
 use starling_backend::files::GuardSpec;
 use starling_backend::job_files::datasets::node_cache;
+use starling_backend::replica::PORT_VARIABLE;
 use starling_model::image::ImageName;
 use starling_protocol::api::StartCommand;
 
@@ -96,10 +97,13 @@ impl<'a> Container<'a> {
             rank.argv.extend_from_slice(spec.entry_point_args());
 
             // A container inherits the environment, but only variables with this prefix override the image's own.
+            let is_port = |name: &str| spec.requirements.replica.is_some() && name == PORT_VARIABLE;
             let own: Vec<(String, String)> = rank
                 .env
                 .iter()
-                .filter(|(name, _)| spec.env.contains_key(name) && !spec.secrets.contains(name))
+                .filter(|(name, _)| {
+                    (spec.env.contains_key(name) && !spec.secrets.contains(name)) || is_port(name)
+                })
                 .map(|(name, value)| (format!("{prefix}ENV_{name}"), value.clone()))
                 .collect();
             // These describe the image, and would mislead Apptainer itself.
@@ -180,6 +184,13 @@ mod tests {
             assert!(rank.env.contains(&("APPTAINERENV_PATH".into(), "/opt/bin".into())), "{:?}", rank.env);
             assert!(rank.env.iter().all(|(name, _)| name != "PATH"), "{:?}", rank.env);
         }
+    }
+
+    #[test]
+    fn a_replicas_port_overrides_the_images() {
+        let spec = JobSpec { image: Some("python".into()), ..conformance::spec(Run::Image) };
+        let guard = guard(&conformance::as_replica(spec), Some("/bin/apptainer")).expect("it can run");
+        assert!(guard.replica && guard.ranks[0].env.iter().any(|(name, _)| name == "APPTAINERENV_PORT"));
     }
 
     #[test]

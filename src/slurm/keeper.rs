@@ -25,6 +25,7 @@ use starling_backend::guard::remote::{Answer, Question, What};
 use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::hold::{Hold, Outbox, Renewals, open};
 use starling_backend::line::Hears;
+use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
 use starling_base::text::{WORDS_MAX, words};
 use starling_base::{ContactId, Instant, Span};
@@ -131,6 +132,7 @@ pub struct Keeper {
     renewals: Renewals,
     pub(super) addresses: std::sync::OnceLock<std::sync::Arc<dyn AddressSource>>,
     pub(super) secrets: std::sync::OnceLock<std::sync::Arc<dyn SecretSource>>,
+    pub(super) tunnels: Tunnels,
     map: Mutex<NodeMap>,
     /// What is asked of Slurm seldom.
     pub(super) seldom: Seldom,
@@ -160,6 +162,7 @@ impl Keeper {
             renewals: Renewals::default(),
             addresses: Default::default(),
             secrets: Default::default(),
+            tunnels: Tunnels::default(),
             map: Mutex::default(),
             seldom: Seldom::default(),
             wanted_within: WANTED_WITHIN,
@@ -212,7 +215,8 @@ impl Keeper {
             | What::Outputs(_)
             | What::Files(_)
             | What::Secrets(_)
-            | What::Addresses(_) => {}
+            | What::Addresses(_)
+            | What::Tunnel => {}
             What::Started(started) if part.is_empty() || part == "node-0" => {
                 self.started(key, &part, started);
             }
@@ -894,6 +898,9 @@ impl Hears for Keeper {
     }
     fn address_source(&self) -> Option<std::sync::Arc<dyn AddressSource>> {
         self.addresses.get().cloned()
+    }
+    fn tunnels(&self) -> Option<&Tunnels> {
+        Some(&self.tunnels)
     }
 }
 

@@ -145,7 +145,7 @@ pub fn prepare(
         first.ranks.iter_mut().for_each(|rank| drop(node_cache::take_plan(rank)));
     }
     if parts > 0 {
-        first.first_rank = parts;
+        (first.first_rank, first.replica) = (parts, false);
         // The guard of each node fetches them itself.
         first.secrets.clear();
         first.notice_signal = Some(NO_NOTICE);
@@ -271,6 +271,7 @@ impl Whole<'_> {
             warn_command: warning.command,
             echo: false,
             secrets: spec.secrets.clone(),
+            replica: spec.requirements.replica.is_some(),
             remote: Some(Remote {
                 part: part.to_owned(),
                 secret: self.secret.to_owned(),

@@ -9,6 +9,7 @@ pub(crate) mod bring;
 mod checkpoints;
 mod courier;
 mod deadline;
+mod forwarder;
 mod group_addresses;
 pub mod logs;
 mod mask;
@@ -79,6 +80,9 @@ pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     }
     if let Ok(guard) = std::env::var(checkpoints::WATCHER_VARIABLE) {
         return checkpoints::watch(dir, &guard);
+    }
+    if let Ok(guard) = std::env::var(forwarder::FORWARDER_VARIABLE) {
+        return forwarder::main(dir, &guard);
     }
     let done = match entry {
         Entry::Attempt => guard(AttemptDir::new(dir.to_owned())),
@@ -180,6 +184,7 @@ struct Guard {
     /// The files that it moves itself, because it shares no disk with its peer.
     transfers: Option<Transfers>,
     moving: transfer::Running,
+    serving: forwarder::Serving,
     /// The end of the notice, if its own ranks have exited before that.
     others_save_until: Option<Instant>,
     secrets: starling_model::secret::SecretValues,
@@ -221,6 +226,7 @@ impl Guard {
             terminated: false,
             transfers,
             moving: transfer::Running::default(),
+            serving: forwarder::Serving::default(),
             others_save_until: None,
             secrets: Default::default(),
             masked: None,
@@ -244,6 +250,7 @@ impl Guard {
                     break;
                 }
                 self.keep_courier(clock::now());
+                self.keep_forwarder(clock::now());
                 self.wait();
                 self.reap();
             }
@@ -297,6 +304,7 @@ impl Guard {
             .write_guarded(&guarded)
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
+        self.pick_ports()?;
         let missing_checkpoint = self.missing_checkpoint();
         self.sandbox = Sandbox::prepare(Confinement::read(self.dir.path())?.as_ref())?;
         if let Some(deadline) = self.deadline {

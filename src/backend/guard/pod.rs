@@ -11,7 +11,9 @@ use starling_model::pod::HostNames;
 use starling_protocol::api::AttemptKey;
 
 use super::super::environment::set;
-use super::super::files::{AttemptDir, Binding, GuardSpec, VERSION_WITH_SECRETS, read_json, write_json};
+use super::super::files::{
+    AttemptDir, Binding, GuardSpec, VERSION_OF_REPLICA, VERSION_WITH_SECRETS, read_json, write_json,
+};
 use super::courier::TRANSFERS;
 use crate::job_files::channel::Transfers;
 
@@ -23,7 +25,7 @@ const MASTER_PORT: u16 = 29_500;
 /// The version of a spec with [`Transfers`]. An older guard refuses it, rather than run the job without its files.
 const VERSION_WITH_FILES: u32 = 2;
 
-/// The text of `spec.json` in a pod's Secret. It has version 1 unless the guard must move files or fetch secrets.
+/// The text of `spec.json` in a pod's Secret. It has version 1 unless the guard must move files, fetch secrets or pick a port.
 pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json::Result<String> {
     let mut spec = spec.versioned()?;
     if let Some(transfers) = transfers {
@@ -37,8 +39,8 @@ pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json:
 
 pub(super) fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Option<Transfers>)> {
     let mut transfers = None;
-    let has_secrets_and_files = spec["version"] == VERSION_WITH_SECRETS && spec.get("files").is_some();
-    if spec["version"] == VERSION_WITH_FILES || has_secrets_and_files {
+    let may_have_files = spec["version"] == VERSION_WITH_SECRETS || spec["version"] == VERSION_OF_REPLICA;
+    if spec["version"] == VERSION_WITH_FILES || (may_have_files && spec.get("files").is_some()) {
         transfers = Some(serde_json::from_value(spec["files"].take())?);
         spec["version"] = 1.into();
     }
@@ -162,6 +164,16 @@ mod tests {
         let plain = written(None).expect("JSON");
         assert_eq!(plain["version"], 3);
         assert_eq!(parse_spec(plain).expect("it is read"), (spec.clone(), None));
+    }
+
+    #[test]
+    fn a_replicas_spec_has_version_4() {
+        let mut stored: Value = serde_json::from_str(include_str!("fixtures/spec-3.json")).expect("JSON");
+        (stored["version"], stored["replica"]) = (4.into(), true.into());
+        let (spec, transfers) = parse_spec(stored.clone()).expect("version 4 is read");
+        assert!(spec.replica && transfers.is_some());
+        let written = spec_text(&spec, transfers.as_ref()).expect("text");
+        assert_eq!(serde_json::from_str::<Value>(&written).expect("JSON"), stored);
     }
 
     #[test]

@@ -169,6 +169,7 @@ fn try_become(
     let mut spec = dir.spec().map_err(|e| format!("the attempt's spec.json cannot be read: {e}"))?;
     super::secrets::fill(&mut spec)?;
     super::group_addresses::fill(dir, &mut spec)?;
+    crate::replica::port::fill(dir, &mut spec)?;
     let creates_files = index == output_files::ROLE;
     let index: usize = match index.strip_prefix(WARNING) {
         None if creates_files => 0,

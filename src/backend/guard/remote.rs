@@ -54,6 +54,8 @@ pub enum What {
     Secrets(String),
     /// It wants the addresses of the job's groups, and names its own group's first node. The answer has `addresses`.
     Addresses(Option<String>),
+    /// This connection is to become a [tunnel](crate::replica::tunnel). The answer has `certificate`.
+    Tunnel,
 }
 
 /// One line of a guard.
@@ -101,6 +103,9 @@ pub struct Answer {
     /// The answer to [`What::Addresses`], once every group is there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<Result<String, String>>,
+    /// The answer to [`What::Tunnel`], as DER in base64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
 }
 
 /// Where a peer listens, in a shared file.
@@ -287,6 +292,14 @@ impl Asker {
         })
     }
 
+    /// Asks for a tunnel on a new line. Returns its socket, and the certificate that the peer will show on it.
+    pub(super) fn into_tunnel(mut self) -> std::io::Result<(TcpStream, String)> {
+        self.line = Some(self.connect().map_err(std::io::Error::other)?);
+        let certificate = self.speak(&self.question(nonce(), What::Tunnel))?.certificate;
+        let socket = self.line.map(|line| line.reader.into_inner());
+        socket.zip(certificate).ok_or_else(|| std::io::Error::other("the peer takes no tunnels"))
+    }
+
     fn exchange(&mut self, what: What) -> Option<Told> {
         let now = clock::now();
         if self.line.is_none() {
@@ -451,6 +464,14 @@ mod tests {
         assert_eq!(what, What::Addresses(Some("n1".into())));
         let answer = serde_json::from_str(r#"{"nonce":"n","addresses":{"Ok":"a=n1"}}"#).expect("an answer");
         assert_eq!(told(answer, Instant(0)).addresses, Some(Ok("a=n1".into())));
+    }
+
+    #[test]
+    fn the_question_for_a_tunnel_and_its_answer_keep_their_format() {
+        assert_eq!(serde_json::from_str::<What>(r#""tunnel""#).expect("a question"), What::Tunnel);
+        let answer: Answer =
+            serde_json::from_str(r#"{"nonce":"n","certificate":"AA=="}"#).expect("an answer");
+        assert_eq!(answer.certificate.as_deref(), Some("AA=="));
     }
 
     #[test]

@@ -176,12 +176,16 @@ impl ServerKey {
         if let Some(key) = optional(read_json(file))? {
             return Ok(key);
         }
-        let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
-        let key = BASE64.encode(&made.signing_key.serialize_der());
-        let key = Self { key, certificate: BASE64.encode(made.cert.der()) };
+        let key = Self::generate()?;
         write_json(file, &key)?;
         file.parent().map_or(Ok(()), sync)?;
         Ok(key)
+    }
+
+    pub(crate) fn generate() -> io::Result<Self> {
+        let made = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).map_err(io::Error::other)?;
+        let key = BASE64.encode(&made.signing_key.serialize_der());
+        Ok(Self { key, certificate: BASE64.encode(made.cert.der()) })
     }
 
     /// Accepts guards' connections.
@@ -217,9 +221,7 @@ pub fn connect(addresses: Vec<String>, certificate: &str, token: &str) -> Result
                         starling_host::network::connect_tcp(&address.parse().map_err(io::Error::other)?)
                             .await?;
                     stream.set_nodelay(true)?;
-                    connector
-                        .connect(ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?, stream)
-                        .await
+                    connector.connect(server_name()?, stream).await
                 };
                 match tokio::time::timeout(CONNECT_TIME, handshake)
                     .await
@@ -235,7 +237,11 @@ pub fn connect(addresses: Vec<String>, certificate: &str, token: &str) -> Result
     remote.token(token)
 }
 
-fn connector(certificate: &str) -> io::Result<TlsConnector> {
+pub(crate) fn server_name() -> io::Result<ServerName<'static>> {
+    ServerName::try_from(SERVER_NAME).map_err(io::Error::other)
+}
+
+pub(crate) fn connector(certificate: &str) -> io::Result<TlsConnector> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from(decode(certificate)?)).map_err(io::Error::other)?;
     let builder = rustls::ClientConfig::builder_with_provider(provider())

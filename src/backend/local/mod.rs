@@ -12,7 +12,7 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use starling_base::{Bytes, ContactId, Instant, PeerName, Span};
@@ -27,8 +27,11 @@ use self::discovery::CanonicalGpu;
 use self::keeper::Keeper;
 use super::{Backend, Discovery};
 use crate::guard;
+use crate::hold::open;
 use crate::isolation::Policy;
 use crate::job_files::Workspace;
+use crate::replica::Stream;
+use crate::replica::port::Program;
 use crate::secrets::SecretSource;
 
 /// How much output is kept.
@@ -112,6 +115,8 @@ impl LocalConfig {
 pub struct LocalBackend {
     keeper: Arc<Keeper>,
     secrets: std::sync::OnceLock<Arc<dyn SecretSource>>,
+    /// The replicas that the peer has connected to.
+    replicas: Mutex<BTreeMap<AttemptKey, Arc<Program>>>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -123,6 +128,7 @@ impl LocalBackend {
         Ok(Self {
             keeper,
             secrets: Default::default(),
+            replicas: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
         })
@@ -197,6 +203,9 @@ impl Backend for LocalBackend {
     }
 
     async fn command(&self, command: BackendCommand) {
+        if let BackendCommand::Forget { key } = &command {
+            open(&self.replicas).remove(key);
+        }
         let keeper = self.keeper.clone();
         let done = tokio::task::spawn_blocking(move || keeper.command(command)).await;
         if let Err(error) = done {
@@ -228,6 +237,19 @@ impl Backend for LocalBackend {
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         guard::logs::list(&self.keeper.dir(key).logs()).ok()
+    }
+
+    async fn connect(&self, key: AttemptKey) -> std::io::Result<Stream> {
+        let known = open(&self.replicas).get(&key).cloned();
+        let program = match known {
+            Some(program) => program,
+            None => {
+                let dir = self.keeper.dir(key);
+                let program = tokio::task::spawn_blocking(move || Program::open(&dir)).await??;
+                open(&self.replicas).entry(key).or_insert(program).clone()
+            }
+        };
+        program.connect().await.map(Stream::Left)
     }
 
     fn workspace(&self) -> Option<Workspace> {

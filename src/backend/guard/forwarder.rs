@@ -1,0 +1,151 @@
+//! The child process of a remote guard that carries the peer's connections to a replica's program.
+//!
+//! It is apart from the guard, so that no traffic can delay a deadline. It keeps a few [tunnels](tunnel) ready, and opens
+//! another whenever the peer takes one.
+
+use std::io;
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use data_encoding::HEXLOWER;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use starling_base::{Instant, Span};
+use starling_protocol::api::AttemptKey;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+
+use super::remote::Asker;
+use super::signals::Signals;
+use super::{Guard, logs};
+use crate::files::{AttemptDir, Remote};
+use crate::job_files::channel;
+use crate::replica::port::{self, Program};
+use crate::replica::tunnel::{self, FarEnd};
+
+/// Tells this binary, run once more, to be the forwarder. Its value is the guard's process id.
+pub const FORWARDER_VARIABLE: &str = "STARLING_GUARD_FORWARDER";
+/// How many unused tunnels it keeps open.
+const IDLE_TUNNELS: usize = 4;
+/// The most streams to one replica. Further ones wait.
+const STREAMS_MAX: usize = 16_384;
+const DIAL_AGAIN_AFTER: Span = Span::millis(250);
+/// The least time between two starts of the forwarder.
+const RESTART_AFTER: Span = Span::secs(1);
+
+/// What the guard of a replica keeps while the program runs.
+#[derive(Default)]
+pub(super) struct Serving {
+    /// The forwarder, and when it was started.
+    forwarder: Option<(Child, Instant)>,
+    _port_claims: Vec<UnixDatagram>,
+}
+
+impl Guard {
+    pub(super) fn pick_ports(&mut self) -> Result<(), String> {
+        if self.spec.replica {
+            self.serving._port_claims = port::pick(&self.dir, self.spec.ranks.len())
+                .map_err(|e| format!("the supervisor cannot pick a port: {e}"))?;
+        }
+        Ok(())
+    }
+
+    /// Starts the forwarder, and again if it has died. It ends with the job's processes.
+    pub(super) fn keep_forwarder(&mut self, now: Instant) {
+        let needed = self.spec.replica && self.spec.remote.is_some() && self.spec.first_rank == 0;
+        // An error means that the guard's loop has reaped it.
+        let fine = |(child, since): &mut (Child, Instant)| {
+            matches!(child.try_wait(), Ok(None)) || now.since(*since) < RESTART_AFTER
+        };
+        if !needed || self.serving.forwarder.as_mut().is_some_and(fine) {
+            return;
+        }
+        let mut command = Command::new("/proc/self/exe");
+        command.arg("guard").arg(self.dir.path()).env(FORWARDER_VARIABLE, std::process::id().to_string());
+        match command.stdin(Stdio::null()).stdout(Stdio::null()).spawn() {
+            Ok(child) => self.serving.forwarder = Some((child, now)),
+            Err(error) => logs::note(&format!("the process that forwards requests cannot start: {error}")),
+        }
+    }
+}
+
+/// The child process. It runs until it is killed.
+pub(super) fn main(dir: &Path, guard: &str) -> ExitCode {
+    if let Err(error) = run(AttemptDir::new(dir.to_owned()), guard) {
+        logs::note(&format!("requests cannot be forwarded to the replica: {error}"));
+    }
+    ExitCode::FAILURE
+}
+
+fn run(dir: AttemptDir, guard: &str) -> io::Result<()> {
+    super::rank::tie_to(guard).map_err(io::Error::other)?;
+    // Slurm signals every process of a job, and the program may still want to finish its answers.
+    let _ignored = Signals::new()?;
+    // Each stream takes two descriptors. With a low limit, there are just fewer streams.
+    let limit = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    let spec = dir.spec()?;
+    let remote = spec.remote.ok_or_else(|| io::Error::other("the spec names no peer"))?;
+    let secret = HEXLOWER.decode(remote.secret.as_bytes()).map_err(io::Error::other)?;
+    let forwarder = Arc::new(Forwarder {
+        key: spec.key,
+        token: channel::token(spec.key, &secret),
+        program: Program::open(&dir)?,
+        room: Arc::new(Semaphore::new(STREAMS_MAX)),
+        quiet: AtomicBool::new(false),
+        remote,
+        dir,
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    for _ in 0..IDLE_TUNNELS {
+        runtime.spawn(forwarder.clone().keep_one_ready());
+    }
+    runtime.block_on(std::future::pending())
+}
+
+struct Forwarder {
+    key: AttemptKey,
+    dir: AttemptDir,
+    remote: Remote,
+    token: String,
+    program: Arc<Program>,
+    room: Arc<Semaphore>,
+    /// Only a failure to reach the peer at first is logged. Later ones are the peer's restarts.
+    quiet: AtomicBool,
+}
+
+impl Forwarder {
+    async fn keep_one_ready(self: Arc<Self>) {
+        while let Ok(permit) = self.room.clone().acquire_owned().await {
+            match self.offer().await {
+                Ok(Some(tunnel)) => {
+                    let program = self.program.clone();
+                    tokio::spawn(async move {
+                        let _permit = permit;
+                        // Both sides learn of an error by the end of their connections.
+                        let _ = tunnel::forward(tunnel, program.connect().await).await;
+                    });
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    if !self.quiet.swap(true, Ordering::Relaxed) {
+                        logs::note(&format!(
+                            "a replica needs a TCP connection to its peer (guard_host, guard_listen): {error}"
+                        ));
+                    }
+                    tokio::time::sleep(DIAL_AGAIN_AFTER.to_std()).await;
+                }
+            }
+        }
+    }
+
+    async fn offer(&self) -> io::Result<Option<FarEnd>> {
+        let asker = Asker::new(self.key, self.remote.clone(), self.dir.clone());
+        let (socket, certificate) = tokio::task::spawn_blocking(|| asker.into_tunnel()).await??;
+        self.quiet.store(true, Ordering::Relaxed);
+        socket.set_nonblocking(true)?;
+        tunnel::offer(TcpStream::from_std(socket)?, &certificate, &self.token).await
+    }
+}

@@ -1,0 +1,226 @@
+//! Both ends of a tunnel: a TLS connection that a guard's forwarder opens in advance, and that carries one stream to
+//! its replica's program.
+//!
+//! 1. The forwarder asks `tunnel` on a new line. The answer is signed with the attempt's secret and names a certificate.
+//! 2. The same connection goes on with TLS to that certificate, and the forwarder sends the attempt's token.
+//! 3. The peer sends one byte when it wants the stream, or when the tunnel has been idle for too long.
+//! 4. The forwarder connects to the program and answers with one byte. All further bytes are the stream's.
+//!
+//! The peer never dials a node or a pod, so an address that has passed to another job gets nothing.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use starling_protocol::api::AttemptKey;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::{CONNECT_TIME, Stream, port};
+use crate::hold::open;
+use crate::job_files::channel::{self, ServerKey};
+
+/// An unused tunnel is replaced after this time, so that a firewall does not forget it unnoticed.
+const IDLE_TIME: Duration = Duration::from_secs(30);
+
+// What the peer says.
+const OPEN: u8 = b'o';
+const REPLACE: u8 = b'r';
+// What the forwarder answers.
+const CONNECTED: u8 = b'c';
+const NOT_LISTENING: u8 = b'n';
+const TAKEN: u8 = b't';
+
+/// The peer's end.
+pub type Tunnel = tokio_rustls::server::TlsStream<TcpStream>;
+/// The forwarder's end.
+pub(crate) type FarEnd = tokio_rustls::client::TlsStream<TcpStream>;
+
+/// Where an attempt's idle tunnels meet those who want one, both in order of arrival.
+struct Queue {
+    sender: mpsc::Sender<oneshot::Sender<Tunnel>>,
+    wanted: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<Tunnel>>>,
+}
+
+/// The tunnels of all of a peer's attempts. Nothing here outlives the peer, because forwarders dial again.
+#[derive(Default)]
+pub struct Tunnels {
+    identity: OnceLock<(String, TlsAcceptor)>,
+    queues: Mutex<BTreeMap<AttemptKey, Weak<Queue>>>,
+}
+
+impl Tunnels {
+    /// Connects to an attempt's program. After an error, the program has received nothing.
+    pub async fn connect(&self, key: AttemptKey) -> io::Result<Stream> {
+        let queue = self.queue(key);
+        let connect = async {
+            loop {
+                let (want, given) = oneshot::channel();
+                queue.sender.send(want).await.map_err(|_| io::Error::from(ErrorKind::BrokenPipe))?;
+                let Ok(mut tunnel) = given.await else { continue };
+                match open_stream(&mut tunnel).await {
+                    Ok(CONNECTED) => return Ok(Stream::Right(Box::new(tunnel))),
+                    Ok(TAKEN) => return Err(port::taken()),
+                    Ok(_) => return Err(io::Error::from(ErrorKind::ConnectionRefused)),
+                    // It broke while it was idle.
+                    Err(_) => {}
+                }
+            }
+        };
+        let late =
+            "the replica's node does not answer on a connection to this peer (guard_host, guard_listen)";
+        timeout(CONNECT_TIME, connect).await.map_err(|_| io::Error::new(ErrorKind::TimedOut, late))?
+    }
+
+    /// The certificate that forwarders are told to trust.
+    pub(crate) fn certificate(&self) -> io::Result<String> {
+        Ok(self.identity()?.0.clone())
+    }
+
+    /// Takes a connection whose forwarder knows the certificate, and keeps it until it is wanted or over.
+    pub(crate) async fn accept(&self, key: AttemptKey, secret: &[u8], socket: TcpStream) -> io::Result<()> {
+        let handshake = async {
+            let mut tunnel = self.identity()?.1.accept(socket).await?;
+            // The forwarder's question could be a replay, but the token has only ever been sent inside TLS.
+            let mut token = vec![0; channel::token(key, secret).len()];
+            tunnel.read_exact(&mut token).await?;
+            let proven = channel::verify(&String::from_utf8_lossy(&token), |_| Some(secret.to_vec()));
+            if proven == Some(key) { Ok(tunnel) } else { Err(io::Error::from(ErrorKind::PermissionDenied)) }
+        };
+        let mut tunnel = timeout(channel::CONNECT_TIME, handshake).await??;
+        let queue = self.queue(key);
+        loop {
+            let want = tokio::select! { biased;
+                _ = tunnel.read_u8() => return Ok(()),
+                want = timeout(IDLE_TIME, async { queue.wanted.lock().await.recv().await }) => want,
+            };
+            let Ok(Some(want)) = want else { return send(&mut tunnel, &[REPLACE]).await };
+            // The caller may have given up.
+            let Err(unwanted) = want.send(tunnel) else { return Ok(()) };
+            tunnel = unwanted;
+        }
+    }
+
+    fn identity(&self) -> io::Result<&(String, TlsAcceptor)> {
+        if let Some(identity) = self.identity.get() {
+            return Ok(identity);
+        }
+        let key = ServerKey::generate()?;
+        let acceptor = key.acceptor()?;
+        Ok(self.identity.get_or_init(|| (key.certificate, acceptor)))
+    }
+
+    fn queue(&self, key: AttemptKey) -> Arc<Queue> {
+        let mut queues = open(&self.queues);
+        queues.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            queues.retain(|_, queue| queue.strong_count() > 0);
+            let (sender, wanted) = mpsc::channel(1);
+            let queue = Arc::new(Queue { sender, wanted: wanted.into() });
+            queues.insert(key, Arc::downgrade(&queue));
+            queue
+        })
+    }
+}
+
+/// Asks for the stream, and returns the forwarder's answer.
+async fn open_stream(tunnel: &mut Tunnel) -> io::Result<u8> {
+    // This moves the socket to the caller's runtime, so that its bytes wake no other thread.
+    let socket = tunnel.get_mut().0;
+    *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    send(tunnel, &[OPEN]).await?;
+    tunnel.read_u8().await
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+/// In the forwarder: makes a tunnel of a line, and waits until the peer wants it. None if it is to be replaced.
+pub(crate) async fn offer(socket: TcpStream, certificate: &str, token: &str) -> io::Result<Option<FarEnd>> {
+    let offer = async {
+        let mut tunnel = channel::connector(certificate)?.connect(channel::server_name()?, socket).await?;
+        send(&mut tunnel, token.as_bytes()).await?;
+        let wanted = tunnel.read_u8().await? == OPEN;
+        Ok::<_, io::Error>(wanted.then_some(tunnel))
+    };
+    timeout(IDLE_TIME + channel::CONNECT_TIME, offer).await?
+}
+
+/// In the forwarder: tells the peer whether the program was reached, and copies bytes until both sides have closed.
+/// After an error the tunnel ends without TLS's closing message, so the peer cannot take the stream for complete.
+pub(crate) async fn forward(
+    mut tunnel: FarEnd,
+    program: io::Result<impl AsyncRead + AsyncWrite + Unpin>,
+) -> io::Result<()> {
+    match program {
+        Ok(mut program) => {
+            send(&mut tunnel, &[CONNECTED]).await?;
+            copy_bidirectional(&mut tunnel, &mut program).await.map(drop)
+        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => send(&mut tunnel, &[TAKEN]).await,
+        Err(_) => send(&mut tunnel, &[NOT_LISTENING]).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+    use tokio::task::JoinHandle;
+
+    use super::*;
+    use crate::conformance::key;
+
+    const SECRET: &[u8] = b"secret";
+
+    /// Offers a tunnel for attempt 1, with the token of this secret.
+    async fn offered(
+        tunnels: &Arc<Tunnels>,
+        secret: &[u8],
+        certificate: String,
+    ) -> JoinHandle<io::Result<Option<FarEnd>>> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let far = TcpStream::connect(listener.local_addr().expect("its address")).await.expect("connects");
+        let ((near, _), tunnels) = (listener.accept().await.expect("accepts"), tunnels.clone());
+        tokio::spawn(async move { tunnels.accept(key(1), SECRET, near).await });
+        let token = channel::token(key(1), secret);
+        tokio::spawn(async move { offer(far, &certificate, &token).await })
+    }
+
+    #[tokio::test]
+    async fn both_ends_must_prove_who_they_are() {
+        let tunnels = Arc::new(Tunnels::default());
+        let (right, wrong) =
+            (tunnels.certificate().expect("made"), Tunnels::default().certificate().expect("made"));
+        for (secret, certificate) in [(&b"another"[..], right), (SECRET, wrong)] {
+            assert!(offered(&tunnels, secret, certificate).await.await.expect("no panic").is_err());
+        }
+        assert!(open(&tunnels.queues).is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_broken_tunnel_is_passed_over_and_a_killed_forwarder_is_no_clean_end() {
+        let tunnels = Arc::new(Tunnels::default());
+        let forwarder = async {
+            let wanted = async || {
+                let offer = offered(&tunnels, SECRET, tunnels.certificate().expect("made")).await;
+                offer.await.expect("no panic").expect("accepted").expect("wanted")
+            };
+            drop(wanted().await);
+            let (mut program, near) = tokio::io::duplex(64);
+            program.write_all(b"half").await.expect("written");
+            (tokio::spawn(forward(wanted().await, Ok(near))), program)
+        };
+        let (stream, (forwarding, _program)) = tokio::join!(tunnels.connect(key(1)), forwarder);
+        let (mut stream, mut half) = (stream.expect("connects"), [0; 4]);
+        stream.read_exact(&mut half).await.expect("what was sent");
+        assert_eq!(&half, b"half");
+        forwarding.abort();
+        assert!(stream.read(&mut half).await.is_err());
+    }
+}
