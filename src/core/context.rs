@@ -50,6 +50,8 @@ pub(crate) enum Timer {
     Later,
     /// A search for an object's name repeats its round, starts over or ends.
     Objects,
+    /// A drained cluster stops the replicas that their services have not replaced.
+    Handover,
 }
 
 /// What a subsystem borrows for the time of one call.

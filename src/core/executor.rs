@@ -40,6 +40,8 @@ use crate::register::proposer::{OpResult, PATIENCE, Task};
 
 /// Time between notice and kill of a drain, a cancel.
 const NOTICE: Span = Span::secs(10);
+/// How long a drained cluster waits for services to replace their replicas, which may have large models to load.
+const REPLICA_HANDOVER: Span = Span::secs(15 * 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Phase {
@@ -195,6 +197,8 @@ pub(super) struct Executor {
     arrived: BTreeSet<(Instant, JobId)>,
     grants: BTreeMap<JobId, Granted>,
     prefetches: prefetch::Prefetches,
+    /// While the cluster drains: when the replicas of services are stopped too.
+    handover_until: Option<Instant>,
     /// Some of them were taken back: others may start.
     released: bool,
     looking: BTreeSet<JobId>,
@@ -267,6 +271,7 @@ impl Executor {
             arrived: BTreeSet::new(),
             grants: BTreeMap::new(),
             prefetches: Default::default(),
+            handover_until: None,
             released: false,
             looking: BTreeSet::new(),
             strays: BTreeSet::new(),
@@ -1032,6 +1037,7 @@ impl Peer {
             return;
         }
         self.draining = draining;
+        self.exec.handover_until = draining.then_some(self.now.mono + REPLICA_HANDOVER);
         self.exec.report_dirty = true;
         self.out.push(Output::Flash(Flash::Drain { cluster: self.cfg.name.clone(), draining }));
         if !draining {
@@ -1045,8 +1051,24 @@ impl Peer {
             let refused = Some("drains".to_owned());
             self.send(owner, Message::ClaimState { job, epoch, ahead: 0, refused }, false);
         }
-        let running: Vec<AttemptKey> = self.exec.attempts.keys().copied().collect();
-        for key in running {
+        self.stop_for_drain(false);
+        // A service cancels each replica once its successor is ready, so that no request fails.
+        if self.exec.open_attempts().any(|(_, spec)| spec.requirements.replica.is_some()) {
+            self.timer_in(REPLICA_HANDOVER, Timer::Handover);
+        }
+    }
+
+    pub(super) fn on_handover_timer(&mut self) {
+        if self.exec.handover_until.is_some_and(|until| until <= self.now.mono) {
+            self.stop_for_drain(true);
+        }
+    }
+
+    /// Stops either the replicas of services or all other attempts.
+    fn stop_for_drain(&mut self, replicas: bool) {
+        let chosen =
+            self.exec.open_attempts().filter(|(_, spec)| spec.requirements.replica.is_some() == replicas);
+        for key in chosen.map(|(key, _)| key).collect::<Vec<_>>() {
             self.stop(key, StopReason::Drain);
         }
     }

@@ -269,6 +269,7 @@ impl Peer {
                 Timer::ArrayCancel(token) => self.with(|parts, cx| parts.array_cancels.on_timer(cx, token)),
                 Timer::Key(key) => self.on_key_timer(key),
                 Timer::Attempt(key) => self.attempt_again(key),
+                Timer::Handover => self.on_handover_timer(),
                 Timer::Sweep => self.sweep(),
                 Timer::Past => self.on_past_timer(),
                 Timer::Objects => self.with_objects(Objects::on_timer),

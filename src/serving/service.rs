@@ -305,6 +305,12 @@ impl Service {
     pub fn job_of(&self, replica: &Replica) -> Option<(JobSpec, String)> {
         let mut job = self.revision(replica.revision)?.job.clone();
         let key = format!("service/{}/{}/{}", job.name, self.created.0, replica.number);
+        job.requirements.replica = Some(starling_model::replica::ReplicaOf {
+            service: job.name.clone(),
+            revision: replica.revision.into(),
+            number: replica.number,
+            drain: self.revision(replica.revision)?.settings.drain,
+        });
         job.name = format!("{}-{}", job.name, replica.number);
         // A replica that fails or is lost is replaced under a new number, long before its job could run again.
         (job.retries, job.on_lost_contact.then) = (0, Then::Fail);

@@ -50,6 +50,8 @@ struct Mesh {
     /// From notice to the end of a program.
     exit: Span,
     stops: BTreeSet<AttemptKey>,
+    /// The notice of each job's last stop.
+    notices: BTreeMap<JobId, Span>,
     gpus: BTreeMap<AttemptKey, u64>,
     wire: u16,
     /// What the views say of every member but the first. Their messages arrive all the same.
@@ -99,6 +101,7 @@ impl Mesh {
             tokens: 0,
             exit: Span::secs(1),
             stops: BTreeSet::new(),
+            notices: BTreeMap::new(),
             gpus: BTreeMap::new(),
             wire: SPEAKS,
             others_seem: Liveness::Alive,
@@ -221,7 +224,8 @@ impl Mesh {
                     site.peak = site.peak.max(held);
                     events.push(BackendEvent::Started { key: start.key, at: wall });
                 }
-                Output::Backend(BackendCommand::Stop { key, .. }) => {
+                Output::Backend(BackendCommand::Stop { key, notice, .. }) => {
+                    self.notices.insert(key.job, notice);
                     self.stops.insert(key);
                     if let Some((_, end @ None)) = site.runs.get_mut(&key) {
                         *end = Some((self.now + self.exit, Outcome::Stopped("drain".into())));
@@ -413,6 +417,34 @@ fn fifteen_evicted_land_ten_and_five() {
     for job in jobs {
         assert_eq!(mesh.get("a", job).state, JobState::Running);
     }
+}
+
+#[test]
+fn a_drain_waits_for_replicas_to_be_replaced_and_their_stops_leave_time_for_requests() {
+    let mut mesh = Mesh::new(&[("a", 4)]);
+    let mut replica = job(1, 50);
+    let mark = starling_model::replica::ReplicaOf {
+        service: "chat".into(),
+        revision: 1,
+        number: 1,
+        drain: Span::secs(120),
+    };
+    replica.requirements.replica = Some(mark);
+    let [plain, replaced, left] = [job(1, 50), replica.clone(), replica].map(|spec| mesh.place("a", spec));
+    let drain = |mesh: &mut Mesh, on: bool, minutes: u64| {
+        mesh.sites.get_mut(&name("a")).expect("a site").draining = on;
+        mesh.input(&name("a"), Input::Drain(on));
+        mesh.run(Span::secs(minutes * 60));
+    };
+    drain(&mut mesh, true, 2);
+    assert_eq!(mesh.notices, [(plain, Span::secs(10))].into());
+    mesh.ask("a", ClientRequest::Cancel { job: replaced, by: "chat".into() });
+    // The first drain is called off, so its time does not count.
+    drain(&mut mesh, false, 0);
+    drain(&mut mesh, true, 14);
+    assert_eq!((mesh.notices.get(&replaced), mesh.notices.get(&left)), (Some(&Span::secs(130)), None));
+    mesh.run(Span::secs(61));
+    assert_eq!(mesh.notices.get(&left), Some(&Span::secs(130)));
 }
 
 /// Two clusters grant at once: the record takes one, the other's capacity is free again at once.
