@@ -80,6 +80,12 @@ async fn jobs_are_printed_without_a_peer_and_without_credentials() {
     assert!(!format!("{}{}", reply.text, reply.document).contains("opensesame"), "{}", reply.text);
     assert!(reply.text.contains("submit --env HF_TOKEN FILE") && reply.text.contains("workdir: \"./.."));
 
+    let chained = dry_run(&peer, "#!/bin/sh\n#SBATCH -J chain -d singleton\ntrue\n").await.expect("printed");
+    assert_eq!(
+        (chained.code, &chained.document["reading"]["job"]["name"]),
+        (exit::UNREACHABLE, &json!("chain"))
+    );
+
     let (wrong, good) = (save(&peer, "wrong", "run: x\nnodes: 0"), save(&peer, "good", JOB));
     let reply = peer.does(&["submit", "--dry-run", "--upload", "a b", &wrong, &good]).await.expect("printed");
     let jobs = &reply.document["jobs"];

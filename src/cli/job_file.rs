@@ -11,7 +11,7 @@ use starling_model::brought;
 use starling_model::input::{Mistake, pasted, show};
 use starling_model::sbatch::CommandLine;
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
-use starling_model::spec_input::{folder_to_upload, with_env};
+use starling_model::spec_input::{folder_to_upload, with_env, without_credentials};
 
 use super::args::SubmitArgs;
 use super::upload::{self, Draft, Reason};
@@ -21,7 +21,7 @@ use super::{Asking, Failure, alternatives, mounts, plain, sbatch};
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
     let env: BTreeMap<String, String> = args.env.iter().cloned().collect();
     let (text, warnings) = read(file)?;
-    let mut draft = sbatch::spread(asking, draft(file, &text, args.no_upload, &env)?).await?;
+    let mut draft = spread(asking, draft(file, &text, args.no_upload, &env)?, args.dry_run).await?;
     draft.notes.extend(warnings);
     if args.no_upload && mounts::has_uploads(&draft.document) {
         let text = format!("{}: it needs files from this machine", file.display());
@@ -45,7 +45,7 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
 }
 
 /// The job that an sbatch command line names: a script with the line's options and arguments, or a job file.
-pub async fn from_sbatch(asking: &Asking, mut line: CommandLine) -> Result<Draft, Failure> {
+pub async fn from_sbatch(asking: &Asking, mut line: CommandLine, dry_run: bool) -> Result<Draft, Failure> {
     let (wrap, no_upload) = (line.take("wrap"), line.take("no-upload").is_some());
     let file = match (&wrap, line.rest.is_empty()) {
         (Some(_), false) => {
@@ -71,7 +71,20 @@ pub async fn from_sbatch(asking: &Asking, mut line: CommandLine) -> Result<Draft
         false => with_command_line(&file, &text, &line, no_upload)?,
     };
     draft.notes.extend(warnings);
-    sbatch::spread(asking, draft).await
+    spread(asking, draft, dry_run).await
+}
+
+/// Settles what a script leaves to the mesh. A dry run goes on without that if the mesh cannot be asked.
+async fn spread(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result<Draft, Failure> {
+    if !dry_run {
+        return sbatch::spread(asking, draft).await;
+    }
+    sbatch::spread(asking, draft.clone()).await.or_else(|failure| {
+        let note = format!("the job is shown without the settings that depend on the mesh: {failure}");
+        say!("starling: {}", plain(&note));
+        draft.notes.push(note);
+        Ok(draft)
+    })
 }
 
 /// A script with the options and arguments of sbatch's command line.
@@ -155,7 +168,7 @@ fn converted(file: &Path, job: &Value, notes: Vec<String>, reason: Option<Reason
 
 fn say_notes(file: &Path, notes: &[String]) {
     for note in notes {
-        say!("starling: {}: {}", file.display(), plain(note));
+        say!("starling: {}: {}", file.display(), plain(&without_credentials(note)));
     }
 }
 

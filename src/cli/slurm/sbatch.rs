@@ -29,7 +29,7 @@ pub async fn sbatch(asking: &Asking, words: &[String], shims: Option<&Path>) -> 
         // Programs look for a job's results in the folder that they submitted it from, so it must run in place.
         line.options.push(Directive { line: 0, name: "no-upload".into(), value: String::new() });
     }
-    let mut draft = job_file::from_sbatch(asking, line).await?;
+    let mut draft = job_file::from_sbatch(asking, line, dry_run).await?;
     if let (Some(shims), Ok(mut job)) = (shims, serde_json::from_slice::<Value>(&draft.document))
         && job["env"].get(SHIMS_MARKER).is_some()
     {

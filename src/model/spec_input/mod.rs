@@ -35,7 +35,7 @@ pub use keys::{
     TRAFFIC,
 };
 pub(crate) use parts::is_set_by_peer;
-pub use preview::Preview;
+pub use preview::{Preview, without_credentials};
 pub use render::render_spec;
 pub use schema::schema;
 use serde::{Deserialize, Serialize};

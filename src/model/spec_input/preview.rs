@@ -85,6 +85,11 @@ impl Preview {
     }
 }
 
+/// A text that may quote a job file, without what looks like a credential.
+pub fn without_credentials(text: &str) -> String {
+    redact(text, &[])
+}
+
 /// Redacts every text of a tree. Returns whether anything changed.
 fn redact_tree(node: &mut Node, known: &[String]) -> bool {
     let mut changed = false;
