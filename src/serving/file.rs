@@ -113,7 +113,7 @@ mod tests {
     use starling_base::Bytes;
 
     use super::*;
-    use crate::settings::Scaling;
+    use crate::settings::{KEYS, SCALING_KEYS, Scaling};
 
     fn parse(service: &str) -> Result<ServiceFile, String> {
         let text = format!("name: chat\nrun: serve\nservice: {service}\n");
@@ -146,6 +146,16 @@ mod tests {
         };
         assert_eq!(file.settings, expected);
         assert_eq!((file.job.name.as_str(), file.job.on_lost_contact.grace), ("chat", Some(GRACE_DEFAULT)));
+    }
+
+    #[test]
+    fn the_reference_has_every_key_and_a_valid_example() {
+        let page = include_str!("../../docs/reference/service.md");
+        for key in KEYS.iter().chain(SCALING_KEYS) {
+            assert!(page.contains(&format!("\n| `{}` |", key.name)), "{}", key.name);
+        }
+        let example = page.split("```").nth(1).unwrap().strip_prefix("yaml").unwrap();
+        assert_eq!(ServiceFile::parse(example.as_bytes(), GRACE_DEFAULT).unwrap().settings.slots, 32);
     }
 
     #[test]

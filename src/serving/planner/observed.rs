@@ -146,10 +146,50 @@ impl Room {
 
 #[cfg(test)]
 mod tests {
-    use starling_base::MilliCpu;
+    use serde_json::json;
+    use starling_base::{MilliCpu, StoreId};
+    use starling_model::report::MemberView;
     use starling_model::spec_input::parse_spec;
 
     use super::*;
+
+    fn member(name: &str, region: &str, liveness: &str, links: &[(&str, u64)]) -> (PeerName, MemberView) {
+        let link = |(to, rtt): &(&str, u64)| json!({"to": to, "rtt_us": rtt, "loss_ppm": 0, "at": 0, "direct": true});
+        let capacity = json!({
+            "backend": "local", "region": region, "zone": "", "labels": {}, "price_milli": 0, "pue_milli": 1_000,
+            "nodes": [],
+        });
+        let store = StoreId::default();
+        let report = json!({
+            "peer": name, "store": store, "capacity": capacity, "queue": QueueReport::default(), "heard_at": 0,
+            "links": links.iter().map(link).collect::<Vec<_>>(),
+        });
+        let member = json!({
+            "peer": name, "store": store, "witness": false, "liveness": liveness, "draining": false, "report": report,
+        });
+        (name.parse().unwrap(), serde_json::from_value(member).unwrap())
+    }
+
+    #[test]
+    fn clusters_are_in_placements_order_and_a_silent_one_has_no_report() {
+        let members = [
+            member("a", "eu", "alive", &[("b", 90), ("c", 70)]),
+            member("b", "us", "suspect", &[]),
+            member("c", "us", "alive", &[]),
+        ];
+        let view = View { members: members.into(), isolated: false };
+        let job = parse_spec(b"run: x").unwrap().spec;
+        let reports = [("b".parse().unwrap(), ServiceReport::default())].into();
+        let candidates = [("c".parse().unwrap(), true), ("b".parse().unwrap(), false)];
+        let clusters = Cluster::all(&view, reports, &job, &candidates, false);
+        let rows =
+            clusters.iter().map(|c| (c.name.as_str(), c.report.is_some(), c.room.map(|room| room.free)));
+        assert_eq!(
+            rows.collect::<Vec<_>>(),
+            [("c", true, Some(1)), ("b", false, Some(0)), ("a", true, None)]
+        );
+        assert_eq!(clusters[2].rtt, BTreeMap::from([("us".into(), Span(70))]));
+    }
 
     #[test]
     fn room_counts_whole_replicas_on_the_right_gpus() {

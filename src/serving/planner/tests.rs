@@ -157,6 +157,25 @@ fn a_replica_that_does_not_start_is_moved() {
 }
 
 #[test]
+fn replicas_that_preempt_wait_while_others_get_their_turn() {
+    let mut rig = Rig::new("slots: 10, replicas: {max: 2}");
+    rig.observed
+        .clusters
+        .iter_mut()
+        .for_each(|cluster| cluster.room = Some(Room { free: 0, reclaimable: 2 }));
+    rig.demand("a", 14);
+    rig.step(0);
+    (1..=2).for_each(|number| rig.job(number, JobState::Waiting(String::new())));
+    rig.step(0);
+    rig.job(1, JobState::Running);
+    rig.step(40);
+    rig.step(59);
+    assert_eq!(rig.places(), ["eu", "eu"]);
+    rig.step(1);
+    assert_eq!(rig.places(), ["eu", "anywhere"]);
+}
+
+#[test]
 fn classes_follow_min_and_the_guarantee() {
     use Class::{Borrowed, Plain, Protected};
     for (guarantee, expected) in

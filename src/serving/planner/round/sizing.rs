@@ -102,10 +102,7 @@ impl Round<'_> {
         } else if self.counted().len() <= scale.wanted as usize {
             "the service already has fewer replicas than it needs"
         } else {
-            let ready = |round: &Self| round.old().iter().any(|seen| seen.phase == Phase::Ready);
-            if ready(self) {
-                self.stop_one(scale, Self::old, "the update has no spare GPU");
-            }
+            self.stop_one(scale, Self::old, "the update has no spare GPU");
             return;
         };
         self.reasons.push(format!("The update is paused: there is no spare GPU, and {obstacle}."));

@@ -4,7 +4,7 @@ use starling_base::Span;
 
 use super::{FAILED_STARTS_MAX, Round, at};
 use crate::planner::observed::JobState;
-use crate::planner::survey::{LOST_AFTER, Phase};
+use crate::planner::survey::{LOST_AFTER, Phase, Seen};
 use crate::service::{Class, Place};
 
 /// A replica that fails sooner after becoming ready counts as a failed start.
@@ -108,8 +108,15 @@ impl Round<'_> {
         let mut unused = self.protected().saturating_sub(self.protected_among(&self.fresh()));
         for seen in self.seen.clone().into_iter().filter(|seen| seen.phase == Phase::Waiting) {
             let created = self.observed.jobs.contains_key(&seen.number);
+            // A cluster preempts for one job at a time, so the wait goes on while others get their turn.
+            let just_started = |other: &Seen| {
+                other.place == seen.place
+                    && matches!(other.phase, Phase::Starting | Phase::Ready)
+                    && other.in_phase < WAIT_IN_REGION
+            };
             let patience = match seen.place {
                 Place::Cluster(_) => WAIT_AT_CLUSTER,
+                Place::Region(_) if self.seen.iter().any(just_started) => Span::FOREVER,
                 Place::Region(_) => WAIT_IN_REGION,
                 Place::Anywhere => Span::FOREVER,
             };
