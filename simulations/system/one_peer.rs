@@ -248,6 +248,9 @@ fn a_job_of_an_array_is_waited_for_before_its_turn() {
     let early = cli(state, &["cancel", &last]);
     assert!(early.code == 5 && early.err.contains("not been created yet"), "{early:?}");
     assert_eq!(cli(state, &["wait", "--timeout", "1s", &last]).code, 6, "time is up");
+    in_state(state, &format!("{}.0", array.trim()), &["running"]);
+    let pending = cli(state, &["slurm", "scancel", "--me", "-t", "PENDING"]);
+    assert!(pending.code == 7 && pending.err.contains("has yet to create"), "{pending:?}");
     fs::write(&gate, "").expect("written");
     cli(state, &["wait", &last]).ok();
 }
@@ -288,8 +291,8 @@ fn slurms_verbs_take_slurms_options() {
     assert_eq!(lines(&["squeue", "-o", "%.6j|%T", "-n", "wrap"]), ["  NAME|STATE", "  wrap|RUNNING"]);
     assert_eq!(lines(&["squeue", "-h"]).len(), 2, "no heading, and no help");
     assert_eq!(lines(&["squeue", "-h", "-u", "no-such-user"]), [""; 0]);
-    let wrong = slurm(&["squeue", "-o", "%Z"]);
-    assert!(wrong.code == 2 && wrong.err.contains("%Z"), "{wrong:?}");
+    let wrong = slurm(&["squeue", "-o", "%Y"]);
+    assert!(wrong.code == 2 && wrong.err.contains("%Y"), "{wrong:?}");
     let nodes = slurm(&["sinfo", "-N", "-l", "-h"]).ok();
     assert!(nodes.out.starts_with("alpha") && nodes.err.contains("--Node"), "{nodes:?}");
 

@@ -132,6 +132,14 @@ async fn matching(asking: &Asking, filter: &Filter, ids: &[String]) -> Result<Li
         if varies && job.array.is_some() && job.state == JobState::Running {
             let of_array = jobs_of_array(asking, job.id).await?;
             found.complete &= of_array.complete;
+            let to_come = job.array.as_ref().is_some_and(|array| of_array.jobs.len() < array.size as usize);
+            if to_come && filter.states.iter().any(|state| ["PENDING", "PD"].contains(&state.as_str())) {
+                let number = job.id.number();
+                say!(
+                    "starling: scancel: array {number} has yet to create some jobs; only `scancel {number}` stops them"
+                );
+                found.complete = false;
+            }
             found.jobs.extend(of_array.jobs);
         } else {
             found.jobs.push(job);
@@ -139,7 +147,9 @@ async fn matching(asking: &Asking, filter: &Filter, ids: &[String]) -> Result<Li
     }
     found.jobs.retain(|job| !job.done && filter.has_state_and_cluster(job));
     if found.jobs.is_empty() {
-        say!("starling: scancel: no unfinished job matches");
+        // The name matters, because a cluster's administrator does not see every job.
+        let name = plain(caller.submitter.as_deref().unwrap_or("an unnamed caller"));
+        say!("starling: scancel: no unfinished job matches among those that you can see as {name}");
     }
     Ok(found)
 }

@@ -14,7 +14,7 @@ const DEFAULT_TENANT: &str = "default";
 /// Who runs this command.
 pub struct Caller {
     /// The name that the mesh records as the submitter of the caller's jobs. An older peer does not tell it.
-    submitter: Option<String>,
+    pub submitter: Option<String>,
     /// The caller's names on this machine. Programs pass one of them to `-u`.
     logins: Vec<String>,
 }
