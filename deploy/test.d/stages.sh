@@ -297,8 +297,11 @@ starling() {
     expect "$jobs_hold and $1" "$target/debug/starling" "${@:2}" --json
 }
 
-# A peer is killed half way, so a job moves.
-stage_demo() { starling '.moved >= 1' demo; }
+# A peer is killed half way, so a job moves, and so do the requests of a service.
+stage_demo() {
+    starling '.moved >= 1' demo
+    expect '(.after.served | add) > 0 and .after.failed == 0' "$target/debug/starling" demo --scenario serve --json
+}
 
 # Waiting is a part of a job's time. Every cluster is between idle and full, and not all are idle.
 replay_holds='.wait_s_mean >= 0 and .completion_s_mean > .wait_s_mean

@@ -98,6 +98,24 @@ fn datasets(a: &mut Asker, mesh: &Mesh) {
     a.ask(mesh, "alpha", Method::DELETE, "/v1/datasets/set?force=true", Value::Null).expect("removed");
 }
 
+fn services(a: &mut Asker, mesh: &Mesh) {
+    let file = |run: &str| json!({"name": "chat", "run": run, "service": {"ready": "/health"}});
+    a.post(mesh, "/v1/services", file("exec \"$STARLING_BIN\" work serve"));
+    let controller = super::harness::until("the service is ready", || {
+        let service = a.get(mesh, "/v1/services/chat");
+        let controller = service["plan"]["controller"].as_str().filter(|_| service["state"] == "ready");
+        controller.map(str::to_owned).ok_or_else(|| service.to_string())
+    });
+    a.ask(mesh, &controller, Method::GET, "/v1/local/services/chat", Value::Null).expect("a plan");
+    a.post(mesh, "/v1/services", file("sleep 600"));
+    a.post(mesh, "/v1/services/chat/rollback", json!({}));
+    a.post(mesh, "/v1/services/chat/keys", json!({"name": "web"}));
+    a.get(mesh, "/v1/services");
+    for path in ["/v1/services/chat/keys/web", "/v1/services/chat"] {
+        a.ask(mesh, "alpha", Method::DELETE, path, Value::Null).expect(path);
+    }
+}
+
 fn users(a: &mut Asker, mesh: &Mesh) {
     a.post(mesh, "/v1/users", json!({"name": "ada", "role": "viewer", "tenants": ["vision"]}));
     a.ask(mesh, "alpha", Method::PATCH, "/v1/users/ada", json!({"priority_max": 60})).expect("changed");
@@ -132,6 +150,7 @@ fn every_answer_is_as_the_document_says() {
     a.get(&mesh, &format!("/v1/jobs/{kept}/outputs"));
     a.get(&mesh, "/v1/uploads");
     datasets(&mut a, &mesh);
+    services(&mut a, &mesh);
     a.ask(&mesh, "alpha", Method::PUT, "/v1/secrets/TOKEN", json!({"value": "x"})).expect("set");
     a.get(&mesh, "/v1/secrets?tenant=default");
     a.post(&mesh, "/v1/secret-key", Value::Null);

@@ -52,6 +52,7 @@ mod scraped;
 mod secret_jobs;
 mod secrets;
 mod seeing;
+mod services;
 mod skypilot;
 mod slurm_shims;
 mod sso;

@@ -29,6 +29,15 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("cancel", &["starling cancel k3vq7m2a train", "starling cancel --tenant vision --state pending"]),
         ("move", &["starling move train paris"]),
         ("trace", &["starling trace train --events"]),
+        ("service", &[
+            "starling service apply chat.yaml --wait",
+            "starling service list",
+            "starling service status chat",
+            "starling service key chat --name web",
+            "starling service logs chat --follow",
+            "starling service rollback chat",
+            "starling service delete chat",
+        ]),
         ("slurm", &[
             "starling slurm sbatch --gres=gpu:2 train.sbatch",
             "starling slurm squeue --me --state RUNNING",

@@ -37,6 +37,8 @@ mod reserve;
 mod run_document;
 mod sbatch;
 mod secret;
+mod service;
+mod service_text;
 mod slurm;
 mod sso;
 mod states;
@@ -216,7 +218,15 @@ pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult 
 }
 
 async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
-    names::resolve_in(asking, &mut command).await?;
+    if let Err(failure) = names::resolve_in(asking, &mut command).await {
+        // `why` also explains a service.
+        return match command {
+            Command::Why(args) if failure.code() == exit::NOT_FOUND => {
+                service::status(asking, &args.id).await.map_err(|_| failure)
+            }
+            _ => Err(failure),
+        };
+    }
     match command {
         Command::Submit(args) => submit::submit(asking, args).await,
         Command::Run(args) => submit::run(asking, args).await,
@@ -257,6 +267,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
             operator::reject_checkpoint(asking, &id, name).await
         }
         Command::Secret(command) => secret::secret(asking, command).await,
+        Command::Service(command) => service::service(asking, command).await,
         Command::Image(command) => image::image(asking, command).await,
         Command::Tenant(args) => tenants::tenant(asking, args).await,
         Command::Reserve(args) => reserve::reserve(asking, args).await,

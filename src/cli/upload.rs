@@ -15,6 +15,7 @@ use starling_host::say;
 use starling_model::files::Tree;
 use starling_model::spec::{PlacementSpec, Run};
 use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code};
+use starling_serving::file::{ServiceFile, is_service};
 
 use super::{Asking, Failure, mounts, plain, progress};
 
@@ -110,7 +111,10 @@ impl<'a> Uploader<'a> {
             None => Ready { document, upload: None, fallback: None },
         };
         let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
-        let spec = parse_before_upload(&draft.document).map_err(invalid)?.spec;
+        let spec = match is_service(&draft.document) {
+            true => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
+            false => parse_before_upload(&draft.document).map_err(invalid)?.spec,
+        };
         let destination = (folder, reason, limits_of(&spec.placement), draft.parts);
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination, &spec.tenant).await {

@@ -3,6 +3,7 @@
 
 mod checkpoint;
 mod commit;
+mod serve;
 mod train;
 
 use std::path::{Path, PathBuf};
@@ -156,6 +157,9 @@ pub fn main(command: WorkCommand) -> ExitCode {
             WorkCommand::Train { steps, step_ms, checkpoint_every, ledger } => {
                 let plan = train::Plan { steps, step: Duration::from_millis(step_ms), checkpoint_every };
                 train::train(&identity, plan, ledger.as_deref(), &mut stop).await
+            }
+            WorkCommand::Serve { token_ms } => {
+                serve::serve(&identity, Duration::from_millis(token_ms), &mut stop).await
             }
             WorkCommand::Sleep { ms, ledger } => sleep(&identity, ms, ledger.as_deref(), &mut stop).await,
         }

@@ -26,10 +26,8 @@ fn rows(page: &str) -> BTreeSet<(String, bool)> {
         if let Some(title) = line.strip_prefix("## ") {
             section = title.split('`').nth(1).unwrap_or_default().to_owned();
         } else if let Some((key, rest)) = line.strip_prefix("| `").and_then(|l| l.split_once('`')) {
-            assert!(
-                out.insert((format!("{section}.{key}"), !rest.contains("*later*"))),
-                "{key} is there twice"
-            );
+            let refused = rest.contains("*later*") || rest.contains("`submit` refuses");
+            assert!(out.insert((format!("{section}.{key}"), !refused)), "{key} is there twice");
             assert_eq!(rest.matches('|').count(), 5, "five cells: {line}");
         }
     }

@@ -18,7 +18,8 @@ use starling_runtime::data::DataService;
 use starling_runtime::gossip::Facet;
 use starling_runtime::handle::PeerHandle;
 use starling_runtime::mesh::Mesh;
-use starling_server::objects;
+use starling_server::api::Watched;
+use starling_server::{objects, services};
 use starling_serving::Service;
 use starling_transport::{MemberStream, Net, RecvStream, SERVICES_HEAD, SERVICES_PRIORITY, SendStream};
 use tokio::net::TcpStream;
@@ -138,10 +139,33 @@ impl Started {
         let Some(address) = settings.ingress.listen else { return Ok((self.threads, None)) };
         let failed = |error| UpError::Ingress(address, error);
         let certificate = certificate(settings, address, node).map_err(failed)?;
-        let scheme = if certificate.is_some() { "https" } else { "http" };
         let address = self.ingress.listen(address, certificate).map_err(failed)?;
-        tracing::info!("taking requests for services at {scheme}://{address}");
+        tracing::info!("taking requests for services at {}", url(settings, address));
         Ok((self.threads, Some(address)))
+    }
+}
+
+/// Runs this peer's share of the services' controllers. `listening` is where the ingress takes requests.
+pub(super) fn control(
+    settings: &Settings,
+    node: &Arc<Node>,
+    watched: Watched,
+    listening: Option<SocketAddr>,
+) -> impl Future<Output = ()> + use<> {
+    let (ingress, url) = (node.ingress().clone(), listening.map(|address| url(settings, address)));
+    let traffic = services::Traffic { reports: Box::new(move |name| ingress.reports(name)), url };
+    services::control(node.clone(), watched, traffic)
+}
+
+/// What callers use to reach a listener at this address.
+fn url(settings: &Settings, address: SocketAddr) -> String {
+    let plain = address.ip().is_loopback() && settings.ingress.certificate.is_none();
+    let scheme = if plain { "http" } else { "https" };
+    match address.ip().is_unspecified() {
+        true => {
+            format!("{scheme}://{}:{}", rustix::system::uname().nodename().to_string_lossy(), address.port())
+        }
+        false => format!("{scheme}://{address}"),
     }
 }
 

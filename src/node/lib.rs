@@ -350,7 +350,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         let _ = starling_server::objects::load_catalog(&*loader).await;
         starling_server::secrets::keep_keys(loader).await;
     }));
-    let router = starling_server::api::router_with(node.clone(), watched);
+    let router = starling_server::api::router_with(node.clone(), watched.clone());
     let asked = (router.clone(), tokio::runtime::Handle::current());
     let services = (data.clone(), serving.ingress.clone(), keyring, net.clone());
     let incoming = tasks::incoming(core.clone(), mesh.clone(), services, asked, incoming, cancel.clone());
@@ -367,6 +367,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     // Adoption ends before users are served: what ran before is accounted for first.
     backend.adopt(events).await.map_err(|e| UpError::Backend(kind, e))?;
     let (ingress_threads, ingress) = serving.serve(&settings, &node)?;
+    let controllers = ingress::control(&settings, &node, watched, ingress);
+    tracker.spawn(cancel.clone().run_until_cancelled_owned(controllers));
     // After the API and the backend have their ports: either may be configured with this number.
     data.listen();
     // Nobody waits where the core has ended already.

@@ -12,6 +12,7 @@ pub mod otlp;
 pub mod seams;
 pub mod secrets;
 pub mod serve;
+pub mod services;
 pub mod sso;
 pub mod web;
 

@@ -9,7 +9,7 @@ use starling_base::{PeerName, Span};
 use crate::states;
 
 /// `starling submit`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct SubmitArgs {
     /// Files to submit, one job each; - reads standard input
     #[arg(required = true, value_name = "FILE")]
@@ -38,7 +38,7 @@ pub struct SubmitArgs {
 }
 
 /// Reads `NAME=VALUE`, or `NAME` with the value that it has in this process.
-fn variable(text: &str) -> Result<(String, String), String> {
+pub(crate) fn variable(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some(("", _)) => Err("expected NAME or NAME=VALUE".into()),
         Some((name, value)) => Ok((name.into(), value.into())),

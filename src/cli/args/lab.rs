@@ -34,6 +34,8 @@ pub enum DemoScenario {
     Kill,
     /// Run an acceptance test of basic function, preemption, monitoring data and peak capacity
     Acceptance,
+    /// Send requests to an inference service, and kill the cluster that serves them
+    Serve,
 }
 
 /// `starling replay`.
@@ -125,6 +127,12 @@ pub enum WorkCommand {
         /// Execution log in which to record each step
         #[arg(long)]
         ledger: Option<PathBuf>,
+    },
+    /// Stand in for a model server: stream chat completions on $PORT
+    Serve {
+        /// Time between two tokens, in milliseconds
+        #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(0..=60_000))]
+        token_ms: u64,
     },
     /// Sleep, and record the start and the end
     Sleep {

@@ -97,6 +97,9 @@ pub enum Command {
     /// Store tokens and passwords that jobs get as environment variables
     #[command(subcommand)]
     Secret(crate::secret::SecretCommand),
+    /// Run inference services over all clusters
+    #[command(subcommand)]
+    Service(crate::service::ServiceCommand),
     /// Cancel jobs by id, name or filter
     Cancel(CancelArgs),
     /// Stop a job gracefully and resume it on another cluster
@@ -227,6 +230,9 @@ impl Command {
                 | Trace(_)
                 | Events(_)
                 | Reservations(_)
+                | Service(
+                    crate::service::ServiceCommand::List | crate::service::ServiceCommand::Status { .. }
+                )
                 | Job(JobArgs { word: None, .. })
                 | Slurm(SlurmCommand::Squeue(_) | SlurmCommand::Sacct(_))
                 | Tenant(super::tenants::TenantCommand::Show { .. })

@@ -18,7 +18,7 @@ use starling_model::spec_input::parse_spec;
 use super::super::ledger::{self, Expected, Kind};
 use super::judgement::Summary;
 use super::live::Live;
-use super::{Fleet, FleetError, FleetPeer, Shape, acceptance, block, io};
+use super::{Fleet, FleetError, FleetPeer, Shape, acceptance, block, io, serve};
 
 /// The jobs of docs/examples/, which the binary carries along.
 const EXAMPLES: [(&str, &str); 5] = [
@@ -42,6 +42,10 @@ pub fn main(args: DemoArgs) -> ExitCode {
             Ok(acceptance) => acceptance.show(args.json),
             Err(error) => failed(&error),
         };
+    }
+    if args.scenario == DemoScenario::Serve {
+        return block(serve::run(&args))
+            .map_or_else(|error| failed(&error), |summary| summary.show(args.json));
     }
     match block(run(&args)) {
         Ok(summary) => {
@@ -89,7 +93,13 @@ async fn run(args: &DemoArgs) -> Result<Summary, FleetError> {
         say_pages(&fleet).await;
     }
     let outcome = show(&mut fleet, args).await;
-    if args.keep {
+    finish(fleet, args.keep, outcome.as_ref().map_or(true, |summary| !summary.holds())).await;
+    outcome
+}
+
+/// Leaves the mesh running and says how to reach it, or stops it.
+pub(super) async fn finish(fleet: Fleet, keep: bool, keep_files: bool) {
+    if keep {
         say!("the mesh is still running:");
         for peer in &fleet.peers {
             say!("  {}", left_running(&peer.name, &peer.dir, peer.is_up()));
@@ -102,13 +112,11 @@ async fn run(args: &DemoArgs) -> Result<Summary, FleetError> {
         }
         fleet.leave();
     } else {
-        let keep_files = outcome.as_ref().map_or(true, |s| !s.holds());
         if keep_files {
             say!("the peers' logs and the jobs' execution logs are kept in {}", fleet.dir.display());
         }
         fleet.stop(keep_files).await;
     }
-    outcome
 }
 
 /// How a peer that stays is asked, or one that was killed is brought back.

@@ -10,6 +10,7 @@ mod judgement;
 mod live;
 pub mod network;
 pub mod replay;
+pub mod serve;
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};

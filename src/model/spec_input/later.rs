@@ -1,39 +1,24 @@
-//! Keys whose machinery comes later: their shape is checked, and they are refused, never ignored.
+//! Keys that are reserved, or that only a service's file has. A job with one is refused, so that none is ever ignored.
 
 use crate::input::{Field, Fields, Mistakes, Value};
 
 const NOT_YET: &str = "not supported by this peer yet: remove it";
+const SERVICE: &str = "makes this file a service: apply it with `starling service apply FILE`";
 
-/// What a value of such a key looks like.
-#[derive(Clone, Copy)]
-enum Shape {
-    Map,
-    Words,
-}
-
-const SHAPES: &[(&str, Shape, &str)] = &[
-    ("reservation", Shape::Words, "must be a reservation's name"),
-    ("quota", Shape::Words, "must be a quota's name"),
-    ("service", Shape::Map, "must be a mapping"),
-];
-
-fn has_shape(value: &Value, shape: Shape) -> bool {
+fn is_names(value: &Value) -> bool {
     let text = |v: &Value| matches!(v, Value::Text(t) if !t.is_empty());
-    match (shape, value) {
-        (Shape::Map, Value::Map(_)) => true,
-        (Shape::Words, Value::List(items)) => !items.is_empty() && items.iter().all(|n| text(&n.value)),
-        (Shape::Words, value) => text(value),
-        _ => false,
+    match value {
+        Value::List(items) => !items.is_empty() && items.iter().all(|n| text(&n.value)),
+        value => text(value),
     }
 }
 
-/// Refuses one value of a key whose machinery is not there.
+/// Refuses one value of a key that a job cannot have.
 fn refuse(key: &str, field: &Field, m: &mut Mistakes) {
-    match SHAPES.iter().find(|(name, ..)| *name == key) {
-        Some((_, shape, want)) if !has_shape(&field.node.value, *shape) => {
-            field.wrong(m, format!("{want}; and it is not supported by this peer yet"));
-        }
-        _ => field.wrong(m, NOT_YET),
+    match key {
+        "service" => field.wrong(m, SERVICE),
+        _ if is_names(&field.node.value) => field.wrong(m, NOT_YET),
+        _ => field.wrong(m, format!("must be a {key}'s name; and it is not supported by this peer yet")),
     }
 }
 
@@ -42,19 +27,6 @@ pub fn refuse_all(fields: &mut Fields, keys: &[crate::input::Key], m: &mut Mista
     for key in keys.iter().filter(|k| !k.ready) {
         if let Some(field) = fields.take(key.name, m) {
             refuse(key.name, &field, m);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::spec_input::SECTIONS;
-
-    #[test]
-    fn every_later_key_has_a_shape() {
-        for key in SECTIONS.iter().flat_map(|(_, keys)| keys.iter()).filter(|k| !k.ready) {
-            assert!(SHAPES.iter().any(|(name, ..)| *name == key.name), "{}", key.name);
         }
     }
 }

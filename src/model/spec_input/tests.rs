@@ -215,9 +215,8 @@ fn contradictions_are_refused() {
 
 #[test]
 fn what_comes_later_is_refused_never_ignored() {
-    for (key, value, bad) in
-        [("reservation", "r1", "7"), ("quota", "q1", "7"), ("service", "{port: 80}", "80")]
-    {
+    wrong("service: {ready: /health}\nrun: x", &["service", "starling service apply"]);
+    for (key, value, bad) in [("reservation", "r1", "7"), ("quota", "q1", "7")] {
         wrong(&format!("{key}: {value}\nrun: x"), &[key, "not supported by this peer yet: remove it"]);
         wrong(&format!("{key}: {bad}\nrun: x"), &[key, "must be", "not supported by this peer yet"]);
     }

@@ -36,6 +36,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/events /v1/history /v1/incidents /v1/incidents/{id} /v1/silences /v1/openapi.json /metrics
          /v1/local/history /v1/local/touched /v1/local/jobs /v1/local/jobs/{id}/why /v1/local/jobs/{id}/logs
          /v1/local/tenants /v1/local/transfers /v1/local/inspect
+         /v1/services /v1/services/{name} /v1/local/services/{name}
          / /jobs /jobs/{id} /my-jobs /tenants /tenants/{name} /datasets /datasets/{name} /clusters /clusters/{name}
          /links /transfers /ring /events /page/live
          POST /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
@@ -46,7 +47,9 @@ const POLICY: [(Least, &str); 5] = [
          /v1/jobs/{id}/release /v1/jobs/{id}/checkpoints/reject /v1/jobs/{id}/checkpoint /v1/reservations
          /v1/images/prefetch /v1/local/images/prefetch /v1/local/prefetch /v1/datasets/{name}/check
          /v1/datasets/{name}/versions /v1/datasets/{name}/prefetch /v1/datasets/{name}/pin /v1/datasets/{name}/unpin
-         DELETE /v1/datasets/{name} /v1/reservations/{id} /v1/secrets/{name}
+         /v1/services /v1/services/{name}/rollback /v1/services/{name}/keys
+         DELETE /v1/datasets/{name} /v1/reservations/{id} /v1/secrets/{name} /v1/services/{name}
+         /v1/services/{name}/keys/{key}
          PUT /v1/secrets/{name}
          GET /v1/secrets /v1/audit/search /v1/local/audit",
     ),

@@ -66,7 +66,7 @@ pub async fn prefetch(State(api): State<Api>, body: Bounded) -> ApiResult<Json<I
     Ok(Json(ImagePrefetchDocument { image, clusters }))
 }
 
-async fn pull_at(api: &Api, cluster: PeerName, image: &str) -> ImagePullDocument {
+pub(crate) async fn pull_at(api: &Api, cluster: PeerName, image: &str) -> ImagePullDocument {
     if cluster == api.handle.about().name {
         return pull_here(api, image);
     }

@@ -87,6 +87,17 @@ pub(super) struct Named {
 }
 
 impl Named {
+    /// Looks up a job's datasets, and checks its secrets.
+    pub(super) async fn resolve(&self, api: &Api, spec: &mut JobSpec) -> ApiResult<()> {
+        if !spec.data.is_empty() {
+            Box::pin(self.datasets.resolve(api, spec)).await?;
+        }
+        if !spec.secrets.is_empty() {
+            Box::pin(self.secrets.check(api, spec)).await?;
+        }
+        Ok(())
+    }
+
     async fn birth(&self, api: &Api, id: &str) -> Parent {
         let known = self.parents.lock().await.entry(id.to_owned()).or_default().clone();
         let read = || async {
@@ -106,15 +117,7 @@ pub(super) async fn read(
 ) -> ApiResult<(Box<JobSpec>, Option<String>)> {
     let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
     let mut spec = Box::new(submission.spec);
-    if let Some(tenant) = api.only_tenant().filter(|_| !submission.names_tenant) {
-        tenant.clone_into(&mut spec.tenant);
-    }
-    if !submission.names_priority {
-        spec.priority = spec.priority.min(api.principal().priority_max);
-    }
-    // Before anything is looked up for it.
-    api.accept(&mut spec)?;
-    super::files::entitled::require_exports(api, &spec)?;
+    admit(api, &mut spec, submission.names_tenant, submission.names_priority)?;
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
         let (birth, has_files) = named.birth(api, &text).await?;
@@ -125,13 +128,36 @@ pub(super) async fn read(
         }
         spec.after.push(After { birth, on });
     }
-    if !spec.data.is_empty() {
-        Box::pin(named.datasets.resolve(api, &mut spec)).await?;
-    }
-    if !spec.secrets.is_empty() {
-        Box::pin(named.secrets.check(api, &spec)).await?;
-    }
+    named.resolve(api, &mut spec).await?;
     Ok((spec, submission.key))
+}
+
+/// Gives a job its caller's defaults, and fails unless the caller may submit it. This comes before any look-up for it.
+pub(super) fn admit(
+    api: &Api,
+    spec: &mut JobSpec,
+    names_tenant: bool,
+    names_priority: bool,
+) -> ApiResult<()> {
+    if let Some(tenant) = api.only_tenant().filter(|_| !names_tenant) {
+        tenant.clone_into(&mut spec.tenant);
+    }
+    if !names_priority {
+        spec.priority = spec.priority.min(api.principal().priority_max);
+    }
+    api.accept(spec)?;
+    super::files::entitled::require_exports(api, spec)
+}
+
+/// Checks a job's code and pins its image. Returns the warnings for its submitter.
+pub(super) async fn settle(api: &Api, spec: &mut JobSpec) -> ApiResult<Vec<String>> {
+    upload::check_code(api, spec).await?;
+    let mut warnings =
+        Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
+    warnings.extend(spec.credential_warning());
+    warnings.extend(super::images::pin(api, spec).await);
+    warnings.extend(super::images::settle_entry_point(api, spec).await?);
+    Ok(warnings)
 }
 
 /// Answers once most of the job's homes have it on disk.
@@ -142,14 +168,9 @@ pub(super) async fn take(
     key: Option<String>,
     received: WallTime,
 ) -> ApiResult<SubmitDocument> {
-    upload::check_code(api, &spec).await?;
+    let warnings = settle(api, &mut spec).await?;
     // What is not well formed is as good as none, as the recommendation says.
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
-    let mut warnings =
-        Vec::from_iter(spec.checkpoint_warning().filter(|_| api.handle.view().members.len() > 1));
-    warnings.extend(spec.credential_warning());
-    warnings.extend(super::images::pin(api, &mut spec).await);
-    warnings.extend(super::images::settle_entry_point(api, &mut spec).await?);
     match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
         ClientResponse::Submitted { job, homes, existed } => Ok(SubmitDocument {
             id: job,

@@ -14,7 +14,7 @@ mod error;
 mod events;
 pub(crate) mod files;
 pub(crate) mod history;
-mod images;
+pub(crate) mod images;
 mod incidents;
 pub(crate) mod input;
 pub(crate) mod jobs;
@@ -38,6 +38,7 @@ pub(crate) mod resolve;
 mod routes;
 mod scope;
 mod secrets;
+mod services;
 mod shapes;
 mod sso;
 pub(crate) mod tenants;
@@ -93,6 +94,7 @@ pub(crate) struct Parts {
     pub measures: Arc<std::sync::Mutex<crate::measure::Measures>>,
     pub desk: Arc<crate::incidents::Desk>,
     pub exported: Arc<crate::otlp::Counters>,
+    pub services: Arc<crate::services::Board>,
     pub datasets: datasets::Work,
     pub audit: audit::Throttle,
 }
@@ -100,7 +102,7 @@ pub(crate) struct Parts {
 impl Api {
     /// Of a peer and what is gathered beside its API, with an administrator's rights.
     pub fn new(handle: Arc<dyn PeerHandle>, watched: Watched) -> Self {
-        let Watched { memory, measures, desk, exported } = watched;
+        let Watched { memory, measures, desk, exported, services } = watched;
         let parts = Arc::new(Parts {
             name: handle.about().name,
             handle,
@@ -109,6 +111,7 @@ impl Api {
             measures,
             desk,
             exported,
+            services,
             datasets: Default::default(),
             audit: Default::default(),
         });

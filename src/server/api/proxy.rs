@@ -87,6 +87,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/local/jobs"),
     ("GET", "/v1/local/jobs/{}/why"),
     ("GET", "/v1/local/jobs/{}/logs"),
+    ("GET", "/v1/local/services/{}"),
     ("GET", "/v1/local/tenants"),
     ("GET", "/v1/local/touched"),
     ("GET", "/v1/local/transfers"),

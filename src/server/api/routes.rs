@@ -12,7 +12,7 @@ use super::parameters::*;
 use super::permission::{ForCaller, Permission, Routes};
 use super::{
     Api, batch, census, doctor, events, history, incidents, jobs, local, logs, membership, mesh, metrics,
-    openapi, operator, recovery, reservations, tenants, trace, users,
+    openapi, operator, recovery, reservations, services, tenants, trace, users,
 };
 use crate::web::{self, Memory};
 
@@ -87,6 +87,14 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("PUT" "/v1/secrets/{name}" Use "Store a secret, or replace its value" SECRET, JSON, put(super::secrets::set)),
     route!("DELETE" "/v1/secrets/{name}" Use "Remove a secret" SECRET, JSON, delete(super::secrets::remove)),
     route!("POST" "/v1/secret-key" Administer "Encrypt all secrets under a new key" &[], JSON, post(super::secrets::rotate_key)),
+    route!("GET" "/v1/services" View "List the inference services" &[], JSON, get(services::list)),
+    route!("POST" "/v1/services" Use "Create a service from its file, or update it" &[], JSON, post(services::apply)),
+    route!("GET" "/v1/services/{name}" View "Get a service, with its replicas and its traffic" &[], JSON, get(services::show)),
+    route!("DELETE" "/v1/services/{name}" Use "Stop a service's replicas, and then remove it" &[], JSON, delete(services::delete)),
+    route!("POST" "/v1/services/{name}/rollback" Use "Go back to an earlier revision of a service" &[], JSON, post(services::rollback)),
+    route!("POST" "/v1/services/{name}/keys" Use "Create a key for the callers of a service" &[], JSON, post(services::add_key)),
+    route!("DELETE" "/v1/services/{name}/keys/{key}" Use "Revoke a key of a service" &[], JSON, delete(services::revoke_key)),
+    route!("GET" "/v1/local/services/{name}" View "Get the plan of a service that this peer controls" &[], JSON, get(services::plan)),
     route!("GET" "/v1/clusters" View "List the clusters as this peer sees them" &[], JSON, get(mesh::clusters)),
     route!("GET" "/v1/clusters/{name}" View "Get a cluster" REPORT, JSON, get(mesh::cluster)),
     route!("GET" "/v1/clusters/{name}/queue" View "List a cluster's queue in order, with the reason why each job waits" QUEUE, JSON, get(mesh::queue)),
@@ -172,6 +180,8 @@ pub fn router(handle: Arc<dyn PeerHandle>) -> Router {
 pub struct Watched {
     /// For the page.
     pub memory: Arc<Memory>,
+    /// For the state of services.
+    pub services: Arc<crate::services::Board>,
     /// For `/metrics`.
     pub measures: Arc<std::sync::Mutex<crate::measure::Measures>>,
     /// Incidents.

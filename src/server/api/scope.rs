@@ -99,7 +99,7 @@ impl Api {
 
     /// Removes other tenants' names from the reason why a job waits. The core names the tenant of a reservation that is
     /// in the way, and stores that text in the job's record and events, whoever reads them later.
-    pub(super) fn redact(&self, text: &mut String) {
+    pub(crate) fn redact(&self, text: &mut String) {
         const BEFORE_NAME: &str = "reserved for tenant ";
         if self.sees_all_here() || !text.contains(BEFORE_NAME) {
             return;

@@ -231,6 +231,14 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "PUT" "/v1/secrets/{name}" takes of::<SecretBody>, gives 200 of::<SecretDocument>;
     "DELETE" "/v1/secrets/{name}" gives 200 of::<SecretDocument>;
     "POST" "/v1/secret-key" gives 200 of::<SecretKeyDocument>;
+    "GET" "/v1/services" gives 200 of::<ServiceList>;
+    "POST" "/v1/services" takes object, gives 200 of::<ServiceApplied>; fails 404 422;
+    "GET" "/v1/services/{name}" gives 200 of::<ServiceDocument>;
+    "DELETE" "/v1/services/{name}" gives 200 of::<ServiceDocument>;
+    "POST" "/v1/services/{name}/rollback" takes of::<RollbackBody>, gives 200 of::<ServiceDocument>;
+    "POST" "/v1/services/{name}/keys" takes of::<ServiceKeyBody>, gives 200 of::<ServiceKeyDocument>;
+    "DELETE" "/v1/services/{name}/keys/{key}" gives 200 of::<ServiceDocument>;
+    "GET" "/v1/local/services/{name}" gives 200 of::<ServicePlanDocument>;
     "GET" "/v1/clusters" gives 200 of::<ClusterList>;
     "GET" "/v1/clusters/{name}" gives 200 either::<ClusterDocument, StatusReport>;
     "GET" "/v1/clusters/{name}/queue" gives 200 of::<QueueDocument>;

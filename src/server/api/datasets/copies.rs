@@ -69,21 +69,8 @@ pub async fn prefetch(
     let dataset = existing(&api, &name.0).await?;
     let used = usable(&dataset, version)?;
     check_clusters(&api, &dataset, &clusters)?;
-    let wanted = LocalPrefetch { name: name.0, version: used.version };
     let start = async |cluster: PeerName| {
-        let started = match cluster == api.handle.about().name {
-            true => prefetch_here(&api, &wanted).await,
-            false => {
-                ask(
-                    &api,
-                    &cluster,
-                    "POST",
-                    "/v1/local/prefetch".into(),
-                    serde_json::json!(wanted).to_string(),
-                )
-                .await
-            }
-        };
+        let started = prefetch_at(&api, &cluster, &name.0, used.version).await;
         started.unwrap_or_else(|cause| ArrivalDocument {
             cluster,
             state: ArrivalState::Failed,
@@ -93,6 +80,23 @@ pub async fn prefetch(
     };
     let clusters = futures::future::join_all(clusters.into_iter().map(start)).await;
     Ok(Json(PrefetchDocument { name: used.name, version: used.version, tree: used.tree, clusters }))
+}
+
+/// Has a cluster begin to copy a version into its cache.
+pub(crate) async fn prefetch_at(
+    api: &Api,
+    cluster: &PeerName,
+    name: &str,
+    version: u64,
+) -> ApiResult<ArrivalDocument> {
+    let wanted = LocalPrefetch { name: name.into(), version };
+    match *cluster == api.name {
+        true => prefetch_here(api, &wanted).await,
+        false => {
+            ask(api, cluster, "POST", "/v1/local/prefetch".into(), serde_json::json!(wanted).to_string())
+                .await
+        }
+    }
 }
 
 /// A version that this cluster is asked to prefetch.

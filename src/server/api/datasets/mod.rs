@@ -5,7 +5,7 @@
 //! Work that may outlast a request runs as one of the peer's `tasks`, which clients poll.
 
 pub(super) mod as_code;
-pub(super) mod copies;
+pub(crate) mod copies;
 mod in_place;
 pub(super) mod put;
 pub(super) mod quota;

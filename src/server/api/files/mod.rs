@@ -45,7 +45,7 @@ impl Api {
         job
     }
 
-    pub(super) fn data(&self) -> ApiResult<DataService> {
+    pub(crate) fn data(&self) -> ApiResult<DataService> {
         self.handle.data().ok_or_else(|| no_storage("this peer has no data service".into()))
     }
 }

@@ -153,6 +153,12 @@ pub async fn check_code(api: &Api, spec: &JobSpec) -> ApiResult<()> {
     api.datasets.restrictions.check(api, code.id, &spec.upload_placement()).await
 }
 
+/// The peer that has received the upload of a job's code, if the job has code.
+pub async fn source_of_code(api: &Api, spec: &JobSpec) -> ApiResult<Option<PeerName>> {
+    let Some(code) = spec.code() else { return Ok(None) };
+    Ok(candidates(api, &spec.upload_placement(), &code.id).await?.into_iter().next())
+}
+
 /// Waits until a submitted job's code is durable. If that fails, the job is failed, so that `code_not_stored` means
 /// that it never runs.
 pub async fn await_code(api: &Api, job: JobId, code: &Tree, more_time: Option<&MoreTime>) -> ApiResult<()> {

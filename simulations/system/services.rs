@@ -1,0 +1,155 @@
+//! Inference services on real peers, with `starling work serve` as the model server.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::Value;
+use starling::surface::fleet::serve::{Served, complete};
+
+use super::harness::{Out, cli, command, get, until};
+use super::mesh::{Mesh, Plan};
+
+const SERVE: &str = r#"exec "$STARLING_BIN" work serve --token-ms 20"#;
+
+fn mesh() -> Mesh {
+    let plan = |name| Plan { tables: "[ingress]\nlisten = \"127.0.0.1:0\"\n".into(), ..Plan::new(name) };
+    Mesh::start(["alpha", "beta", "gamma"].map(plan))
+}
+
+/// Applies the service `chat` from a folder whose `start.sh` has this script.
+fn apply(state: &Path, folder: &Path, script: &str, keys: &str) -> Out {
+    std::fs::write(folder.join("start.sh"), script).expect("written");
+    let file = format!("name: chat\nworkdir: .\nresources: {{gpus: 1}}\nrun: exec sh start.sh\n{keys}\n");
+    std::fs::write(folder.join("chat.yaml"), file).expect("written");
+    let mut command = command();
+    command.current_dir(folder).arg("--state").arg(state).args(["--json", "service", "apply", "chat.yaml"]);
+    let done = command.output().expect("it runs");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
+}
+
+fn wait_for(state: &Path, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    until(what, || {
+        let service = get(state, "/v1/services/chat")?;
+        if holds(&service) { Ok(service) } else { Err(service.to_string()) }
+    })
+}
+
+/// Waits until the service has exactly this many replicas, all ready and of this revision.
+fn serves(state: &Path, revision: u32, count: usize) -> Value {
+    wait_for(state, &format!("revision {revision} serves"), |service| {
+        let replicas = service["plan"]["replicas"].as_array().cloned().unwrap_or_default();
+        let good = |replica: &Value| replica["revision"] == revision && replica["state"] == "ready";
+        service["ready"] == count && replicas.len() == count && replicas.iter().all(good)
+    })
+}
+
+fn call(url: &str, key: &str, tokens: u64) -> Result<Served, String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    runtime.block_on(complete(url, key, tokens))
+}
+
+/// Runs `work` while callers send one request after another, and returns all their results.
+fn under_load(url: &str, key: &str, callers: usize, work: impl FnOnce()) -> Vec<Result<Served, String>> {
+    let done = AtomicBool::new(false);
+    let caller = || {
+        let mut results = vec![call(url, key, 40)];
+        while !done.load(Ordering::Relaxed) {
+            results.push(call(url, key, 40));
+        }
+        results.push(call(url, key, 1));
+        results
+    };
+    std::thread::scope(|scope| {
+        let callers: Vec<_> = (0..callers).map(|_| scope.spawn(caller)).collect();
+        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+        done.store(true, Ordering::Relaxed);
+        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        callers.into_iter().flat_map(|caller| caller.join().expect("it ends")).collect()
+    })
+}
+
+fn address_and_key(state: &Path) -> (String, String) {
+    let key = cli(state, &["service", "key", "chat"]).ok().out.trim().to_owned();
+    (get(state, "/v1/services/chat").expect("it exists")["url"].as_str().expect("an address").into(), key)
+}
+
+#[test]
+fn updates_and_rollbacks_fail_no_request_and_a_broken_update_halts() {
+    let (mesh, folder) = (mesh(), tempfile::tempdir().expect("a folder"));
+    let (alpha, beta) = (mesh.state("alpha"), mesh.state("beta"));
+    let keys = "placement: {clusters: [beta, gamma]}\nservice: {ready: /health, slots: 4, replicas: 2}";
+    let change = |script: &str| apply(beta, folder.path(), script, keys).ok().json()["change"].take();
+    assert_eq!(change(SERVE), "created");
+    serves(alpha, 1, 2);
+    assert_eq!(change(SERVE), "unchanged");
+    let (url, key) = address_and_key(alpha);
+    assert!(call(&url, "stsk-wrong", 1).is_err_and(|why| why.contains("401")));
+    until("the log is there", || {
+        let logs = cli(alpha, &["service", "logs", "chat"]);
+        if logs.out.contains("serving as") { Ok(()) } else { Err(format!("{logs:?}")) }
+    });
+    assert!(cli(alpha, &["why", "chat"]).ok().out.contains("REPLICA"));
+
+    let results = under_load(&url, &key, 4, || {
+        assert_eq!(change(&format!("# the second revision\n{SERVE}")), "updating");
+        serves(alpha, 2, 2);
+        assert_eq!(change("exit 3"), "updating");
+        wait_for(alpha, "the update halts", |service| service["state"] == "halted");
+        serves(alpha, 2, 2);
+        cli(alpha, &["service", "rollback", "chat", "--to", "1", "--wait"]).ok();
+        serves(alpha, 1, 2);
+    });
+    let served: Vec<Served> = results.into_iter().collect::<Result<_, _>>().expect("no request fails");
+    assert!(served.iter().any(|by| by.revision == 2) && served.iter().all(|by| by.cluster != "alpha"));
+    assert_eq!(served.last().map(|by| by.revision), Some(1));
+
+    cli(beta, &["service", "key", "chat", "--revoke", "key-1"]).ok();
+    until("the key is refused", || {
+        call(&url, &key, 1).err().filter(|why| why.contains("401")).ok_or_else(String::new)
+    });
+    cli(alpha, &["service", "delete", "chat", "--wait"]).ok();
+    assert_eq!(cli(beta, &["--json", "service", "list"]).ok().json()["services"], serde_json::json!([]));
+    let jobs = get(alpha, "/v1/jobs").expect("a list")["jobs"].take();
+    assert!(jobs.as_array().expect("jobs").iter().all(|job| job["state"] != "running"), "{jobs}");
+}
+
+#[test]
+fn a_service_grows_from_zero_with_demand_and_routes_without_a_majority() {
+    let (mut mesh, folder) = (mesh(), tempfile::tempdir().expect("a folder"));
+    let alpha = mesh.state("alpha").to_owned();
+    let keys = "placement: {clusters: [alpha]}\nservice:\n  ready: /health\n  slots: 2\n  queue_timeout: 80s\n  \
+                replicas: {min: 0, max: 2}";
+    apply(&alpha, folder.path(), SERVE, keys).ok();
+    let (url, key) = address_and_key(&alpha);
+    let results = under_load(&url, &key, 6, || drop(serves(&alpha, 1, 2)));
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+
+    mesh.peer_mut("beta").kill();
+    mesh.peer_mut("gamma").kill();
+    until("alpha misses both", || {
+        let states = [mesh.peer("alpha").sees("beta")?, mesh.peer("alpha").sees("gamma")?];
+        if states.iter().all(|state| state != "alive") { Ok(()) } else { Err(states.join(" ")) }
+    });
+    assert_eq!(call(&url, &key, 3).expect("served").cluster, "alpha");
+}
+
+#[test]
+fn a_file_that_cannot_serve_is_refused_with_its_cause() {
+    let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
+    let alpha = mesh.state("alpha");
+    for (keys, cause) in [
+        ("service: {ready: /health, port: 80}", "listen on $PORT"),
+        ("placement: {regions: [moon]}\nservice: {ready: /health}", "fits_nowhere"),
+        ("secrets: [TOKEN]\nservice: {ready: /health}", "has no secret TOKEN"),
+    ] {
+        let refused = apply(alpha, folder.path(), SERVE, keys);
+        assert!(
+            refused.code == 2 && format!("{}{}", refused.out, refused.err).contains(cause),
+            "{refused:?}"
+        );
+    }
+    let submitted = cli(alpha, &["submit", folder.path().join("chat.yaml").to_str().expect("a path")]);
+    assert!(submitted.code == 2 && submitted.err.contains("starling service apply"), "{submitted:?}");
+    assert_eq!(cli(alpha, &["service", "status", "chat"]).code, 3);
+}

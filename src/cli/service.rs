@@ -1,0 +1,264 @@
+//! `starling service`: applies, shows, rolls back and deletes inference services, and manages their keys.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use starling_client::client::escape;
+use starling_client::documents::{
+    ServiceApplied, ServiceChange, ServiceDocument, ServiceKeyDocument, ServiceList, ServiceState,
+};
+use starling_host::say;
+
+use super::args::{LogsArgs, SubmitArgs, variable};
+use super::upload::Uploader;
+use super::{Asking, CommandResult, Failure, Reply, exit, job_file, logs, plain, service_text};
+
+/// An apply may wait for a majority, for a registry and for the copies of its code.
+const APPLY_WITHIN: Duration = Duration::from_secs(60);
+const POLL_EVERY: Duration = Duration::from_millis(300);
+
+/// `starling service`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ServiceCommand {
+    /// Create a service from a file, or update it one replica at a time
+    Apply(ApplyArgs),
+    /// List the services
+    List,
+    /// Show a service's replicas and traffic, and the reasons for the number of replicas
+    Status {
+        /// The service's name
+        name: String,
+    },
+    /// Print a new key for the service's callers, or revoke one
+    Key {
+        /// The service's name
+        name: String,
+        /// What to call the new key
+        #[arg(long = "name", value_name = "KEY")]
+        called: Option<String>,
+        /// Revoke the key with this name instead
+        #[arg(long, value_name = "KEY", conflicts_with = "called")]
+        revoke: Option<String>,
+    },
+    /// Print the logs of a replica
+    Logs {
+        /// The service's name
+        name: String,
+        /// The replica's number; the default is the newest one that has started
+        #[arg(long, value_name = "N")]
+        replica: Option<u64>,
+        /// Keep streaming until the replica has ended
+        #[arg(long, short)]
+        follow: bool,
+        /// Only the last N lines
+        #[arg(long, value_name = "N")]
+        tail: Option<u64>,
+    },
+    /// Go back to an earlier revision, one replica at a time
+    Rollback {
+        /// The service's name
+        name: String,
+        /// The revision; the default is the last one that served
+        #[arg(long, value_name = "N")]
+        to: Option<u32>,
+        /// Wait until that revision serves
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Let the replicas finish their requests, then remove the service
+    Delete {
+        /// The service's name
+        name: String,
+        /// Wait until the service is gone
+        #[arg(long)]
+        wait: bool,
+    },
+}
+
+/// `starling service apply`.
+#[derive(Debug, Clone, Args)]
+pub struct ApplyArgs {
+    /// A job file with a `service` key, or a SkyPilot service; - reads standard input
+    file: PathBuf,
+    /// Set an environment variable, overriding the file; NAME alone passes on your current value (repeatable)
+    #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
+    env: Vec<(String, String)>,
+    /// Wait until the new revision serves; exit with 1 if its update is halted
+    #[arg(long)]
+    wait: bool,
+}
+
+pub async fn service(asking: &Asking, command: ServiceCommand) -> CommandResult {
+    match command {
+        ServiceCommand::Apply(args) => apply(asking, args).await,
+        ServiceCommand::List => {
+            let list: ServiceList = asking.client.get("/v1/services").await?;
+            let code = if list.complete { exit::OK } else { exit::PARTIAL };
+            Ok(Reply::new(&list, service_text::list(asking.style, &list)).with_code(code))
+        }
+        ServiceCommand::Status { name } => status(asking, &name).await,
+        ServiceCommand::Key { name, revoke: Some(key), .. } => {
+            let path = format!("{}/keys/{}", path(&name), escape(&key));
+            let service: ServiceDocument = asking.client.send(Method::DELETE, &path, None).await?;
+            Ok(Reply::new(&service, format!("revoked the key {} of service {name}\n", plain(&key))))
+        }
+        ServiceCommand::Key { name, called, .. } => {
+            let made: ServiceKeyDocument = post(asking, &name, "keys", json!({ "name": called })).await?;
+            if !asking.json {
+                say!("the key is named {}, and cannot be shown again", plain(&made.name));
+            }
+            Ok(Reply::new(&made, format!("{}\n", made.key)))
+        }
+        ServiceCommand::Logs { name, replica, follow, tail } => {
+            let id = job_of(&get(asking, &name).await?, replica)?;
+            logs::logs(
+                asking,
+                LogsArgs { id, follow, index: None, rank: None, stream: None, tail, epoch: None },
+            )
+            .await
+        }
+        ServiceCommand::Rollback { name, to, wait } => {
+            let service: ServiceDocument = post(asking, &name, "rollback", json!({ "revision": to })).await?;
+            let text = format!("service {name} is going back to revision {}\n", service.revision);
+            if !wait {
+                return Ok(Reply::new(&service, text));
+            }
+            let (service, text, code) = settled(asking, service).await?;
+            Ok(Reply::new(&service, text).with_code(code))
+        }
+        ServiceCommand::Delete { name, wait } => delete(asking, &name, wait).await,
+    }
+}
+
+fn path(name: &str) -> String {
+    format!("/v1/services/{}", escape(name))
+}
+
+async fn get(asking: &Asking, name: &str) -> Result<ServiceDocument, Failure> {
+    Ok(asking.client.get(&path(name)).await?)
+}
+
+async fn post<T: DeserializeOwned>(
+    asking: &Asking,
+    name: &str,
+    part: &str,
+    body: Value,
+) -> Result<T, Failure> {
+    let body = Some(("application/json", body.to_string().into_bytes()));
+    Ok(asking.client.send(Method::POST, &format!("{}/{part}", path(name)), body).await?)
+}
+
+/// `starling service status NAME`, and `starling why NAME` for a service.
+pub async fn status(asking: &Asking, name: &str) -> CommandResult {
+    let service = get(asking, name).await?;
+    Ok(Reply::new(&service, service_text::status(asking.style, &service)))
+}
+
+async fn apply(asking: &Asking, ApplyArgs { file, env, wait }: ApplyArgs) -> CommandResult {
+    let draft = job_file::load(asking, &file, &SubmitArgs { env, ..SubmitArgs::default() }).await?;
+    // Applying a file twice changes nothing, so both steps may be repeated at another peer.
+    let applying = asking.at_one_peer(async |one| {
+        let ready = Uploader::new(one, false).ready(draft.clone()).await?;
+        let body = Some(("application/yaml", ready.document));
+        Ok(one.client.json::<ServiceApplied>(Method::POST, "/v1/services", body, &[], APPLY_WITHIN).await?)
+    });
+    let (_, mut applied) = applying.await?;
+    applied.warnings.iter().for_each(|warning| say!("starling: warning: {}", plain(warning)));
+    let ServiceDocument { name, revision, keys, .. } = &applied.service;
+    let mut text = match applied.change {
+        ServiceChange::Created => format!("created service {name}\n"),
+        ServiceChange::Unchanged => format!("service {name} is unchanged at revision {revision}\n"),
+        ServiceChange::Reconfigured => {
+            format!("changed the settings of service {name}, whose replicas stay\n")
+        }
+        ServiceChange::Updating => format!("service {name} is being updated to revision {revision}\n"),
+    };
+    let mut next = Vec::from_iter(keys.is_empty().then(|| format!("  starling service key {name}\n")));
+    let mut code = exit::OK;
+    if wait {
+        say!("{}", text.trim_end());
+        (applied.service, text, code) = settled(asking, applied.service).await?;
+    } else {
+        next.push(format!("  starling service status {name}\n"));
+    }
+    if !next.is_empty() {
+        text += &format!("{}\n{}", asking.style.dim("next:"), next.concat());
+    }
+    Ok(Reply::new(&applied, text).with_code(code))
+}
+
+/// Waits until the service's revision serves or has failed, and shows the progress. Returns a text and an exit code.
+async fn settled(
+    asking: &Asking,
+    mut service: ServiceDocument,
+) -> Result<(ServiceDocument, String, u8), Failure> {
+    let (name, revision, mut shown) = (service.name.clone(), service.revision, String::new());
+    loop {
+        let (text, code) = match service.state {
+            _ if service.revision != revision => (
+                format!("somebody has changed service {name} to revision {}", service.revision),
+                exit::JOB_FAILED,
+            ),
+            ServiceState::Ready => (format!("service {name} serves revision {revision}"), exit::OK),
+            ServiceState::Deleting => (format!("service {name} is being deleted"), exit::JOB_FAILED),
+            ServiceState::Halted => {
+                let why = plain(service.halted.as_deref().unwrap_or_default());
+                (format!("the update of service {name} was halted: {why}"), exit::JOB_FAILED)
+            }
+            ServiceState::Starting | ServiceState::Updating => {
+                service = poll(asking, &service, &mut shown).await?;
+                continue;
+            }
+        };
+        return Ok((service, text + "\n", code));
+    }
+}
+
+/// Shows the service's progress if it has changed, and reads the service again after a pause.
+async fn poll(
+    asking: &Asking,
+    last: &ServiceDocument,
+    shown: &mut String,
+) -> Result<ServiceDocument, Failure> {
+    let line = service_text::progress(last);
+    if !line.is_empty() && line != *shown && !asking.json {
+        say!("  {line}");
+        *shown = line;
+    }
+    tokio::time::sleep(POLL_EVERY).await;
+    get(asking, &last.name).await
+}
+
+async fn delete(asking: &Asking, name: &str, wait: bool) -> CommandResult {
+    let mut service: ServiceDocument = asking.client.send(Method::DELETE, &path(name), None).await?;
+    if !wait {
+        let text = format!("service {name} will be removed once its replicas have finished their requests\n");
+        return Ok(Reply::new(&service, text));
+    }
+    let mut shown = String::new();
+    loop {
+        match poll(asking, &service, &mut shown).await {
+            Ok(now) if now.state == ServiceState::Deleting => service = now,
+            Err(failure) if failure.code() != exit::NOT_FOUND => return Err(failure),
+            _ => return Ok(Reply::new(&service, format!("deleted service {name}\n"))),
+        }
+    }
+}
+
+/// The job of the replica with this number, or of the newest that has started.
+fn job_of(service: &ServiceDocument, number: Option<u64>) -> Result<String, Failure> {
+    let replicas = service.plan.iter().flat_map(|plan| &plan.replicas);
+    let wanted =
+        replicas.filter(|replica| number.map_or(replica.state != "waiting", |n| n == replica.number));
+    let name = &service.name;
+    wanted.filter_map(|replica| replica.job).next_back().map(|job| job.to_string()).ok_or_else(|| {
+        Failure::usage(
+            format!("service {name} has no such replica at the moment"),
+            format!("replicas are jobs named {name}-NUMBER, so `starling logs {name}-1` also reads one that has ended"),
+        )
+    })
+}

@@ -1,0 +1,128 @@
+//! Renders services as text.
+
+use starling_client::documents::{ServiceClusterDocument, ServiceDocument, ServiceList};
+
+use super::output::{Style, Table, count, plain, round_trip};
+
+/// One row for each service.
+pub fn list(style: Style, list: &ServiceList) -> String {
+    let headings = ["NAME", "TENANT", "STATE", "REVISION", "READY", "REQUESTS/S", "QUEUED", "CLUSTERS"];
+    let mut table = Table::new(style, &headings);
+    for service in &list.services {
+        let serving = service.clusters.iter().filter(|cluster| cluster.ready > 0);
+        let places: Vec<String> = serving.map(|c| format!("{} ({})", c.cluster, c.ready)).collect();
+        table.row([
+            plain(&service.name),
+            plain(&service.tenant),
+            service.state.as_str().into(),
+            service.revision.to_string(),
+            format!(
+                "{}/{}",
+                service.ready,
+                service.plan.as_ref().map_or("?".into(), |p| p.wanted.to_string())
+            ),
+            format!("{:.1}", service.clusters.iter().fold(0.0, |sum, c| sum + c.requests_per_second)),
+            service.clusters.iter().map(|cluster| u64::from(cluster.queued)).sum::<u64>().to_string(),
+            places.join(", "),
+        ]);
+    }
+    let mut text = match list.services.is_empty() {
+        true => "no services; create one with `starling service apply FILE`\n".to_owned(),
+        false => table.render(),
+    };
+    if !list.complete {
+        text +=
+            "some services may be missing from this list, because the peers that store them did not answer\n";
+    }
+    text
+}
+
+/// Everything about one service.
+pub fn status(style: Style, service: &ServiceDocument) -> String {
+    let ServiceDocument { revision, min, max, ready, .. } = service;
+    let (name, tenant, state) =
+        (style.bold(&plain(&service.name)), plain(&service.tenant), service.state.as_str());
+    let mut text = format!("service {name} of tenant {tenant} is {state} at revision {revision}\n");
+    text += &format!("replicas:  {ready} ready; it should have {min} to {max}\n");
+    let revisions: Vec<String> = service.revisions.iter().map(|r| r.number.to_string()).collect();
+    text += &format!("revisions: {}\n", revisions.join(", "));
+    text += &match service.keys.is_empty() {
+        true => format!("keys:      none, so nobody can call it; run `starling service key {name}`\n"),
+        false => format!("keys:      {}\n", plain(&service.keys.join(", "))),
+    };
+    text += &match &service.url {
+        Some(url) => format!("address:   {}\n", plain(url)),
+        None => "address:   this peer takes no requests; call one that has `[ingress] listen`\n".to_owned(),
+    };
+    text += "\n";
+    match &service.plan {
+        None => {
+            text +=
+                "its controller has no plan at the moment, because it is just starting or cannot be reached\n"
+        }
+        Some(plan) => {
+            text.extend(plan.reasons.iter().map(|reason| plain(reason) + "\n"));
+            let mut table =
+                Table::new(style, &["REPLICA", "REVISION", "STATE", "CLUSTER", "CLASS", "JOB", "NOTE"]);
+            for replica in &plan.replicas {
+                table.row([
+                    replica.number.to_string(),
+                    replica.revision.to_string(),
+                    plain(&replica.state),
+                    replica.cluster.as_ref().map_or("-".into(), ToString::to_string),
+                    plain(&replica.class),
+                    replica.job.map_or("-".into(), |job| job.short()),
+                    plain(replica.note.as_deref().unwrap_or_default()),
+                ]);
+            }
+            if !plan.replicas.is_empty() {
+                text += &format!("\n{}", table.render());
+            }
+        }
+    }
+    if !service.clusters.is_empty() {
+        text += &format!("\n{}", traffic(style, &service.clusters));
+    }
+    text
+}
+
+fn traffic(style: Style, clusters: &[ServiceClusterDocument]) -> String {
+    let headings = [
+        "CLUSTER",
+        "READY",
+        "BUSY",
+        "REQUESTS/S",
+        "QUEUED",
+        "ERRORS/S",
+        "REJECTED/S",
+        "FIRST BYTE P50",
+        "P99",
+    ];
+    let mut table = Table::new(style, &headings);
+    for cluster in clusters {
+        table.row([
+            cluster.cluster.to_string(),
+            cluster.ready.to_string(),
+            format!("{}/{}", cluster.busy, cluster.slots),
+            format!("{:.1}", cluster.requests_per_second),
+            cluster.queued.to_string(),
+            format!("{:.1}", cluster.errors_per_second),
+            format!("{:.1}", cluster.rejected_per_second),
+            cluster.first_byte_p50_ms.map_or("-".into(), round_trip),
+            cluster.first_byte_p99_ms.map_or("-".into(), round_trip),
+        ]);
+    }
+    table.render()
+}
+
+/// How many replicas of each revision are in each state, and the newest one's note.
+pub fn progress(service: &ServiceDocument) -> String {
+    let replicas = || service.plan.iter().flat_map(|plan| &plan.replicas);
+    let mut counts = std::collections::BTreeMap::<(u32, &str), usize>::new();
+    replicas().for_each(|replica| *counts.entry((replica.revision, &replica.state)).or_default() += 1);
+    let part =
+        |((revision, state), number)| format!("{} of revision {revision} {state}", count(number, "replica"));
+    let parts: Vec<String> = counts.into_iter().map(part).collect();
+    let note = replicas().filter_map(|replica| replica.note.as_ref()).next_back();
+    plain(&(parts.join(", ") + &note.map(|note| format!(": {note}")).unwrap_or_default()))
+}

@@ -1,0 +1,254 @@
+//! The API handlers that apply, show, roll back and delete inference services, and manage their keys.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{self, State};
+use axum::http::StatusCode;
+use ring::rand::{SecureRandom, SystemRandom};
+use starling_base::PeerName;
+use starling_client::documents::*;
+use starling_model::files::{Restriction, Role};
+use starling_model::object::{Draft, Edit, Kind, Object, TreeEdit};
+use starling_model::spec_input::SpecErrors;
+use starling_model::{JobSpec, requirements};
+use starling_protocol::{ClientRequest, ClientResponse};
+use starling_serving::file::GRACE_DEFAULT;
+use starling_serving::{Applied, Service, ServiceFile};
+use tokio::time::Instant;
+
+use super::files::{error, upload};
+use super::input::{Bounded, NoBody, Segment};
+use super::jobs::{self, Named};
+use super::{Api, ApiError, ApiResult, audit};
+use crate::objects;
+use crate::services::documents::{self, describe};
+
+/// How many clusters keep the code of a revision.
+const CODE_COPIES: u8 = 2;
+/// How long an apply waits for those copies.
+const COPIES_WITHIN: Duration = Duration::from_secs(15);
+
+fn no_service(name: &str) -> ApiError {
+    let hint = "list the services with `starling service list`";
+    error(StatusCode::NOT_FOUND, "not_found", format!("no service {name:.128}"), hint)
+}
+
+fn refused(why: String) -> ApiError {
+    error(StatusCode::CONFLICT, "refused", why, "see `starling service status NAME`")
+}
+
+/// Another tenant's service is answered like one that does not exist.
+fn visible<'o>(api: &Api, name: &str, found: Option<&'o Object<Service>>) -> ApiResult<&'o Object<Service>> {
+    let object = found.filter(|object| api.sees_shared(&object.tenant)).ok_or_else(|| no_service(name))?;
+    audit::concerns(&object.tenant);
+    object.body.validate().map_err(refused)?;
+    Ok(object)
+}
+
+/// Changes a service that the caller controls, and returns it as it is afterwards.
+async fn change(
+    api: &Api,
+    name: &str,
+    mut edit: impl FnMut(&mut Service) -> ApiResult<()> + Send,
+) -> ApiResult<Object<Service>> {
+    let edit = |current: Option<&Object<Service>>| {
+        let object = visible(api, name, current)?;
+        api.require_control(&object.tenant)?;
+        let mut draft = object.edit();
+        edit(&mut draft.body)?;
+        Ok(if draft.body == object.body { Edit::Keep } else { Edit::Put(draft) })
+    };
+    objects::update(&*api.handle, name, edit).await?.ok_or_else(|| no_service(name))
+}
+
+/// `GET /v1/services`
+pub async fn list(State(api): State<Api>) -> ApiResult<Json<ServiceList>> {
+    documents::list(&api).await.map(Json)
+}
+
+/// `GET /v1/services/{name}`
+pub async fn show(State(api): State<Api>, name: Segment) -> ApiResult<Json<ServiceDocument>> {
+    let found = objects::get(&*api.handle, &name.0).await?;
+    Ok(Json(describe(&api, visible(&api, &name.0, found.as_ref())?).await))
+}
+
+/// `GET /v1/local/services/{name}`
+pub async fn plan(State(api): State<Api>, name: Segment) -> ApiResult<Json<ServicePlanDocument>> {
+    visible(&api, &name.0, objects::get(&*api.handle, &name.0).await?.as_ref())?;
+    let plan = api.services.plans().get(&name.0).cloned();
+    let plan = plan.ok_or_else(|| ApiError::NotFound(format!("plan for service {} at this peer", name.0)))?;
+    Ok(Json(documents::redacted(&api, plan)))
+}
+
+/// `POST /v1/services`
+pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<ServiceApplied>> {
+    let (ServiceFile { job, settings, .. }, mut warnings) = Box::pin(read(&api, &body.0)).await?;
+    let source = upload::source_of_code(&api, &job).await?;
+    let (name, now, mut change) = (job.name.clone(), wall_now(), ServiceChange::Created);
+    let edit = |current: Option<&Object<Service>>| {
+        let Some(object) = current else {
+            change = ServiceChange::Created;
+            let service = Service::new(job.clone(), settings.clone(), now).map_err(refused)?;
+            return Ok(Edit::Put(draft(None, service, source.as_ref())));
+        };
+        if !api.sees_shared(&object.tenant) {
+            return Err(refused(format!("another tenant has a service named {name}: use another name")));
+        }
+        let mut service = visible(&api, &name, current)?.body.clone();
+        change = match service.apply(job.clone(), settings.clone(), now).map_err(refused)? {
+            Applied::Unchanged => ServiceChange::Unchanged,
+            Applied::Reconfigured => ServiceChange::Reconfigured,
+            Applied::Updating => ServiceChange::Updating,
+        };
+        Ok(match change {
+            ServiceChange::Unchanged => Edit::Keep,
+            _ => Edit::Put(draft(current, service, source.as_ref())),
+        })
+    };
+    let object = objects::update(&*api.handle, &name, edit).await?.ok_or_else(|| no_service(&name))?;
+    if source.is_some() && !await_code(&api, &name, object.body.current().number).await {
+        warnings.push("the service's code is still being copied, and is lost if its first cluster is".into());
+    }
+    Ok(Json(ServiceApplied { change, service: describe(&api, &object).await, warnings }))
+}
+
+/// Reads a service file, and checks and resolves its job as a submit would. Also returns warnings.
+async fn read(api: &Api, body: &[u8]) -> ApiResult<(ServiceFile, Vec<String>)> {
+    let invalid = |errors: SpecErrors| match errors.mistakes() {
+        [] => ApiError::InvalidSpec(vec![errors.to_string()]),
+        list => ApiError::InvalidSpec(list.iter().map(ToString::to_string).collect()),
+    };
+    let mut file = ServiceFile::parse(body, GRACE_DEFAULT).map_err(invalid)?;
+    let tenant = api.tenant_for(file.names_tenant.then_some(file.job.tenant.as_str()))?;
+    audit::object(&file.job.name);
+    if let Some(longest) = documents::limits(api, &tenant).await?.and_then(|limits| limits.grace) {
+        file = ServiceFile::parse(body, longest.min(GRACE_DEFAULT)).map_err(invalid)?;
+    }
+    let named = Named::default();
+    jobs::admit(api, &mut file.job, file.names_tenant, file.names_priority)?;
+    named.resolve(api, &mut file.job).await?;
+    let warnings = jobs::settle(api, &mut file.job).await?;
+    require_a_cluster(api, &file.job).await?;
+    Ok((file, warnings))
+}
+
+/// Refuses a service whose replicas could run nowhere.
+async fn require_a_cluster(api: &Api, job: &JobSpec) -> ApiResult<()> {
+    let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec: Box::new(job.clone()) }).await?
+    else {
+        return Err(ApiError::Internal("why"));
+    };
+    let (why, view) = (WhyDocument::from(*why), api.handle.view());
+    let upgraded = |peer: &PeerName| view.members.get(peer).is_some_and(|m| !m.predates_requirements());
+    let message = match why.refused {
+        Some(refusal) => refusal,
+        None if why.clusters.iter().any(|c| c.fits_ever && upgraded(&c.cluster)) => return Ok(()),
+        None => format!(
+            "no cluster that could run a replica is known to speak wire version {:#x}",
+            requirements::WIRE_REQUIREMENTS
+        ),
+    };
+    let hint = "`starling clusters` shows what each cluster has, and which version it runs";
+    Err(error(StatusCode::UNPROCESSABLE_ENTITY, "fits_nowhere", message, hint))
+}
+
+/// The object's next value, which keeps the code of exactly the revisions that the service lists.
+fn draft(current: Option<&Object<Service>>, service: Service, source: Option<&PeerName>) -> Draft<Service> {
+    let kept = |version: u64| service.revisions.iter().any(|revision| u64::from(revision.number) == version);
+    let listed = current.iter().flat_map(|object| &object.files.trees);
+    let mut trees: Vec<TreeEdit> = listed
+        .filter_map(|stored| match stored.role {
+            Role::Version { version } if !kept(version) => Some(TreeEdit::Remove { version }),
+            _ => None,
+        })
+        .collect();
+    let (job, version) = (&service.current().job, u64::from(service.current().number));
+    if let Some((&tree, source)) = job.code().zip(source)
+        && current.is_none_or(|object| object.tree(version).is_none())
+    {
+        trees.push(TreeEdit::Add {
+            version,
+            tree,
+            source: source.clone(),
+            copies: CODE_COPIES,
+            in_place: false,
+        });
+    }
+    let (tenant, restriction) = (job.tenant.clone(), Restriction::of(&job.upload_placement()));
+    Draft { tenant, restriction, body: service, trees }
+}
+
+/// Waits for a while until a revision's code is durable, and says whether it is.
+async fn await_code(api: &Api, name: &str, revision: u32) -> bool {
+    let deadline = Instant::now() + COPIES_WITHIN;
+    while Instant::now() < deadline {
+        if let Ok(Some(object)) = objects::get::<Service>(&*api.handle, name).await
+            && object.tree(revision.into()).is_none_or(|stored| stored.durable)
+        {
+            return true;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    false
+}
+
+/// `DELETE /v1/services/{name}`
+pub async fn delete(State(api): State<Api>, name: Segment, _: NoBody) -> ApiResult<Json<ServiceDocument>> {
+    let mark = |service: &mut Service| {
+        service.deleting = true;
+        Ok(())
+    };
+    Ok(Json(describe(&api, &change(&api, &name.0, mark).await?).await))
+}
+
+/// `POST /v1/services/{name}/rollback`
+pub async fn rollback(
+    State(api): State<Api>,
+    name: Segment,
+    body: Bounded,
+) -> ApiResult<Json<ServiceDocument>> {
+    let RollbackBody { revision } = body.json()?;
+    let back = |service: &mut Service| {
+        service.rollback(revision).map_err(refused)?;
+        // The caller now answers for that revision's jobs, so its own limits must allow them.
+        api.accept(&mut service.current().job.clone())
+    };
+    Ok(Json(describe(&api, &change(&api, &name.0, back).await?).await))
+}
+
+/// `POST /v1/services/{name}/keys`
+pub async fn add_key(
+    State(api): State<Api>,
+    name: Segment,
+    body: Bounded,
+) -> ApiResult<Json<ServiceKeyDocument>> {
+    let ServiceKeyBody { name: wanted } = body.json()?;
+    let mut random = [0; 32];
+    SystemRandom::new().fill(&mut random).map_err(|_| ApiError::Internal("a request for random bytes"))?;
+    let mut made = ServiceKeyDocument { name: String::new(), key: String::new() };
+    let add = |service: &mut Service| {
+        let unused = |name: &String| service.keys.iter().all(|key| key.name != *name);
+        let numbered = || (1..=service.keys.len() + 1).map(|n| format!("key-{n}")).find(unused);
+        made.name = wanted.clone().or_else(numbered).unwrap_or_default();
+        made.key = service.add_key(&made.name, &random, wall_now()).map_err(refused)?;
+        Ok(())
+    };
+    change(&api, &name.0, add).await?;
+    Ok(Json(made))
+}
+
+/// `DELETE /v1/services/{name}/keys/{key}`
+pub async fn revoke_key(
+    State(api): State<Api>,
+    parts: Result<extract::Path<(String, String)>, extract::rejection::PathRejection>,
+    _: NoBody,
+) -> ApiResult<Json<ServiceDocument>> {
+    let extract::Path((name, key)) =
+        parts.map_err(|e| ApiError::BadRequest(format!("path: {}", e.body_text())))?;
+    let revoke = |service: &mut Service| match service.revoke_key(&key) {
+        true => Ok(()),
+        false => Err(ApiError::NotFound(format!("key named {key:.64} in service {name}"))),
+    };
+    Ok(Json(describe(&api, &change(&api, &name, revoke).await?).await))
+}

@@ -1,0 +1,145 @@
+//! Describes a service for the API and the web UI, from its record, the clusters' reports and its controller's plan.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use starling_base::{PeerName, Span};
+use starling_client::documents::{
+    ReplicaDocument, RevisionDocument, ServiceClusterDocument, ServiceDocument, ServiceList,
+    ServicePlanDocument, ServiceState,
+};
+use starling_model::object::{Kind, Object};
+use starling_model::report::Liveness;
+use starling_model::tenant::Limits;
+use starling_protocol::{ClientRequest, ClientResponse};
+use starling_serving::planner::{ReplicaStatus, Status};
+use starling_serving::{Revision, Service, ServiceReport};
+
+use super::controller_of;
+use crate::api::{Api, ApiError, ApiResult, resolve};
+use crate::objects;
+
+/// How long another peer has to send its plan.
+const PLAN_WITHIN: Duration = Duration::from_secs(2);
+
+/// The limits of a tenant as this peer knows them, if it has a quota.
+pub(crate) async fn limits(api: &Api, tenant: &str) -> ApiResult<Option<Limits>> {
+    let ClientResponse::Tenants(reports) = api.call(ClientRequest::Tenants).await? else {
+        return Err(ApiError::Internal("tenants"));
+    };
+    let mut cards = reports.into_iter().map(|report| report.card);
+    Ok(cards.find(|card| card.tenant == tenant && !card.removed).map(|card| card.limits))
+}
+
+/// The services that the caller sees.
+pub(crate) async fn list(api: &Api) -> ApiResult<ServiceList> {
+    let listing = objects::list::<Service>(&*api.handle).await?;
+    let seen = || listing.objects.iter().filter(|object| api.sees_shared(&object.tenant));
+    let readable: Vec<_> = seen().filter(|o| o.body.validate().is_ok()).map(|o| describe(api, o)).collect();
+    let complete = listing.complete && listing.unreadable.is_empty() && readable.len() == seen().count();
+    Ok(ServiceList { services: futures::future::join_all(readable).await, complete })
+}
+
+/// Describes a service that has been validated.
+pub(crate) async fn describe(api: &Api, object: &Object<Service>) -> ServiceDocument {
+    let (name, service, view) = (&object.name, &object.body, api.handle.view());
+    let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
+    let reports = api.services.reports(name);
+    let active = reports.iter().filter(|(peer, report)| alive(peer) && **report != ServiceReport::default());
+    let clusters: Vec<ServiceClusterDocument> = active.map(|(peer, report)| cluster(peer, report)).collect();
+    let ready = clusters.iter().map(|cluster| cluster.ready).sum();
+    let scaling = &service.target().settings.replicas;
+    let revision = |revision: &Revision| RevisionDocument {
+        number: revision.number,
+        created_at_ms: revision.created.0,
+        applied_by: revision.job.submitted_by.clone(),
+    };
+    let url = api.services.traffic.get().and_then(|traffic| traffic.url.as_ref());
+    ServiceDocument {
+        name: name.clone(),
+        tenant: object.tenant.clone(),
+        state: state(service, ready),
+        revision: service.current().number,
+        halted: service.halted.clone(),
+        min: scaling.min,
+        max: scaling.max,
+        ready,
+        url: url.map(|url| format!("{url}/{name}")),
+        plan: ask_controller(api, name).await.map(|plan| redacted(api, plan)),
+        clusters,
+        revisions: service.revisions.iter().map(revision).collect(),
+        keys: service.keys.iter().map(|key| key.name.clone()).collect(),
+    }
+}
+
+fn state(service: &Service, ready: u32) -> ServiceState {
+    let target = service.target();
+    let outdated = service.replicas.iter().any(|r| r.revision != target.number && !r.stopping);
+    if service.deleting {
+        ServiceState::Deleting
+    } else if service.halted.is_some() {
+        ServiceState::Halted
+    } else if outdated {
+        ServiceState::Updating
+    } else if ready < target.settings.replicas.min {
+        ServiceState::Starting
+    } else {
+        ServiceState::Ready
+    }
+}
+
+fn cluster(peer: &PeerName, report: &ServiceReport) -> ServiceClusterDocument {
+    let (load, whole) = (report.load, |thousandths: u64| thousandths as f64 / 1e3);
+    let millis = |span: Span| span.to_std().as_secs_f64() * 1e3;
+    ServiceClusterDocument {
+        cluster: peer.clone(),
+        ready: u32::try_from(report.ready()).unwrap_or(u32::MAX),
+        slots: report.slots,
+        busy: report.slots.saturating_sub(report.free),
+        requests_per_second: whole(load.requests_milli),
+        errors_per_second: whole(load.errors_milli),
+        rejected_per_second: whole(load.rejected_milli),
+        queued: load.queued,
+        first_byte_p50_ms: load.first_byte_p50.map(millis),
+        first_byte_p99_ms: load.first_byte_p99.map(millis),
+    }
+}
+
+async fn ask_controller(api: &Api, name: &str) -> Option<ServicePlanDocument> {
+    let controller = controller_of(&api.handle.view(), name)?.clone();
+    if controller == api.name {
+        return api.services.plans().get(name).cloned();
+    }
+    let answer = resolve::ask(api, &controller, "GET", format!("/v1/local/services/{name}"));
+    serde_json::from_slice(&tokio::time::timeout(PLAN_WITHIN, answer).await.ok()?.ok()?).ok()
+}
+
+/// The plan without the names of other tenants, which the reason why a job waits may have.
+pub(crate) fn redacted(api: &Api, mut plan: ServicePlanDocument) -> ServicePlanDocument {
+    let notes = plan.replicas.iter_mut().filter_map(|replica| replica.note.as_mut());
+    notes.chain(&mut plan.reasons).for_each(|text| api.redact(text));
+    plan
+}
+
+pub(super) fn plan(controller: &PeerName, status: Status) -> ServicePlanDocument {
+    let replica = |replica: ReplicaStatus| ReplicaDocument {
+        number: replica.number,
+        revision: replica.revision,
+        state: word(replica.phase),
+        class: word(replica.class),
+        job: replica.job,
+        cluster: replica.cluster,
+        note: replica.note,
+    };
+    ServicePlanDocument {
+        controller: controller.clone(),
+        wanted: status.wanted,
+        reasons: status.reasons,
+        replicas: status.replicas.into_iter().map(replica).collect(),
+    }
+}
+
+/// A variant's name as in JSON.
+fn word(variant: impl Serialize) -> String {
+    serde_json::json!(variant).as_str().unwrap_or_default().to_owned()
+}

@@ -1,0 +1,82 @@
+//! Runs the controllers of inference services. Each service is controlled by one live peer, which all members derive
+//! from its name. Two controllers at once are harmless, because they act only on what the service's record holds.
+
+mod controller;
+pub(crate) mod documents;
+mod jobs;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use ring::digest;
+use starling_base::PeerName;
+use starling_client::documents::ServicePlanDocument;
+use starling_model::report::{Liveness, View};
+use starling_runtime::PeerHandle;
+use starling_serving::{Service, ServiceReport};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::api::{Api, Watched};
+use crate::objects;
+
+const STEP_EVERY: Duration = Duration::from_secs(1);
+
+/// What each cluster has reported about one service.
+pub type Reports = BTreeMap<PeerName, ServiceReport>;
+
+/// What the controllers and the API need from this peer's ingress.
+pub struct Traffic {
+    /// Gives the reports about the service with this name.
+    pub reports: Box<dyn Fn(&str) -> Reports + Send + Sync>,
+    /// Where this peer takes requests for services, if it does.
+    pub url: Option<String>,
+}
+
+/// What this peer's controllers share with its API.
+#[derive(Default)]
+pub struct Board {
+    traffic: OnceLock<Traffic>,
+    plans: Mutex<BTreeMap<String, ServicePlanDocument>>,
+}
+
+impl Board {
+    fn reports(&self, name: &str) -> Reports {
+        self.traffic.get().map(|traffic| (traffic.reports)(name)).unwrap_or_default()
+    }
+
+    /// The last plan of each service that this peer controls.
+    pub(crate) fn plans(&self) -> MutexGuard<'_, BTreeMap<String, ServicePlanDocument>> {
+        self.plans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The member that controls a service, by rendezvous hashing among the live ones.
+fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> {
+    let able = view.members.values().filter(|member| {
+        member.liveness == Liveness::Alive && member.report.is_some() && !member.predates_requirements()
+    });
+    let hash = |peer: &PeerName| digest::digest(&digest::SHA256, format!("{service}/{peer}").as_bytes());
+    able.map(|member| &member.peer).min_by_key(|peer| hash(peer).as_ref().to_vec())
+}
+
+/// Controls this peer's share of the services, until the future is dropped.
+pub async fn control(handle: Arc<dyn PeerHandle>, watched: Watched, traffic: Traffic) {
+    let api = Api::new(handle, watched);
+    api.services.traffic.get_or_init(|| traffic);
+    let mut running: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
+    loop {
+        if let Ok(mut names) = objects::known::<Service>(&*api.handle).await {
+            let view = api.handle.view();
+            names.retain(|name, _| controller_of(&view, name) == Some(&api.name));
+            running.retain(|name, task| names.contains_key(name) && !task.is_finished());
+            api.services.plans().retain(|name, _| names.contains_key(name));
+            for name in names.into_keys() {
+                let start =
+                    || AbortOnDropHandle::new(tokio::spawn(controller::run(api.clone(), name.clone())));
+                running.entry(name.clone()).or_insert_with(start);
+            }
+        }
+        tokio::time::sleep(STEP_EVERY).await;
+    }
+}
