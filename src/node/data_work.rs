@@ -13,7 +13,7 @@ use starling_driver::{BackendWork, CoreHandle};
 use starling_host::clock;
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
-use starling_protocol::api::Flash;
+use starling_protocol::api::{AttemptKey, Flash, StopReason};
 use starling_protocol::data::{DataCommand, DataEvent};
 use starling_protocol::prefetch::Prefetch;
 use starling_protocol::{BackendCommand, BackendEvent, Input};
@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::dataset_lookup::DatasetLookup;
 use crate::group_addresses::GroupAddresses;
 use crate::images::Images;
+use crate::replicas::Replicas;
 use crate::secrets::Secrets;
 
 /// How many copies of each class are fetched at once. The code of starting attempts does not wait behind them.
@@ -103,6 +104,7 @@ pub struct DataWork {
     data: DataService,
     s3: S3,
     images: Arc<Images>,
+    replicas: Arc<Replicas>,
     core: CoreHandle,
     fetches: Arc<[Semaphore; Class::ALL.len()]>,
     /// Cancelled once the backend knows its attempts again.
@@ -126,6 +128,7 @@ impl DataWork {
             Arc<Secrets>,
             Arc<GroupAddresses>,
         ),
+        replicas: Arc<Replicas>,
         cancel: CancellationToken,
     ) -> Self {
         data.store().set_pinned(pinned);
@@ -143,6 +146,7 @@ impl DataWork {
             data,
             s3,
             images,
+            replicas,
             core,
             fetches,
             adopted: CancellationToken::new(),
@@ -170,9 +174,15 @@ impl DataWork {
     /// Takes one item of the backend's queue. That queue also carries lease renewals, so bulk work is only started here.
     pub async fn carry_out(self, work: BackendWork) {
         match work {
+            BackendWork::Command(BackendCommand::Stop { key, notice, reason }) => {
+                self.stop(key, notice, reason).await
+            }
             BackendWork::Command(mut command) => {
                 if let BackendCommand::Start(start) = &mut command {
                     start.spec.image = start.spec.image.as_ref().map(|image| self.images.name_here(image));
+                    self.replicas.note(start.key, &start.spec);
+                } else if let BackendCommand::Forget { key } = command {
+                    self.replicas.forget(key);
                 }
                 self.files.command(command).await;
             }
@@ -181,6 +191,24 @@ impl DataWork {
                 self.backend.renewed(contact, incarnation, sent_at).await;
             }
             BackendWork::Data(command) => self.command(command),
+        }
+    }
+
+    /// Stops all replicas of services at this cluster within `notice`.
+    pub async fn stop_replicas(&self, notice: Span) {
+        for key in self.replicas.attempts() {
+            self.stop(key, notice, StopReason::Drain).await;
+        }
+    }
+
+    /// The stop of a replica reaches the backend later, when its open requests have ended.
+    async fn stop(&self, key: AttemptKey, notice: Span, reason: StopReason) {
+        let files = self.files.clone();
+        let stop =
+            move |notice| async move { files.command(BackendCommand::Stop { key, notice, reason }).await };
+        match self.replicas.drain(key, notice) {
+            Some(drained) => self.spawn(async move { stop(drained.await).await }),
+            None => stop(notice).await,
         }
     }
 

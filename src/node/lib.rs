@@ -22,6 +22,7 @@ mod joining;
 mod node;
 mod open;
 mod quarantine;
+mod replicas;
 mod secrets;
 mod seeing;
 mod settings;
@@ -82,6 +83,7 @@ pub struct Running {
     pub ingress: Option<SocketAddr>,
     settings: Settings,
     backend: Arc<dyn Backend>,
+    data_work: DataWork,
     tracker: TaskTracker,
     api_tasks: TaskTracker,
     cancel: CancellationToken,
@@ -199,6 +201,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         tracing::warn!("{name} is still drained and takes no jobs; run `starling undrain` to end that");
     }
     let pinned = core.0.pinned_trees();
+    let replicas = replicas::Replicas::new(serving.ingress.clone(), backend.clone());
+    core.0.open_attempts().for_each(|(key, job)| replicas.note(key, job));
     let (backend_work, work) = mpsc::channel(4_096);
     let outlet =
         Arc::new(tasks::MeshOutlet { net: net.clone(), mesh: mesh.clone(), contact: Default::default() });
@@ -241,6 +245,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         core.clone(),
         pinned,
         staging,
+        replicas.clone(),
         cancel.clone(),
     );
     let worker = data_work.clone();
@@ -293,8 +298,14 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         data.clone(),
         mesh.clone(),
     )));
-    let events_on =
-        tasks::BackendEvents { core: core.clone(), mesh: mesh.clone(), capacity, images: held, versions };
+    let events_on = tasks::BackendEvents {
+        core: core.clone(),
+        mesh: mesh.clone(),
+        capacity,
+        images: held,
+        versions,
+        replicas,
+    };
     tracker.spawn(events_on.run(backend_events, cancel.clone()));
 
     let log = EventLog::open(&settings.state)
@@ -397,6 +408,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         ingress,
         settings,
         backend,
+        data_work,
         tracker,
         api_tasks,
         cancel,
@@ -453,6 +465,8 @@ impl Running {
     async fn hand_back(&self) {
         let begun = clock::now();
         self.node.core().input(Input::Drain(true)).await;
+        // The core would wait for their successors, but nobody can reach them once this peer is gone.
+        self.data_work.stop_replicas(self.settings.shutdown_deadline).await;
         while clock::now().since(begun) < self.settings.shutdown_deadline {
             if self.node.attempts().await == Some(0) {
                 return;

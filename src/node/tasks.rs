@@ -106,6 +106,7 @@ pub struct BackendEvents {
     pub images: (Vec<Item>, Inventory),
     /// The driver versions that the backend has found, and those that the configuration names.
     pub versions: (Drivers, Versions),
+    pub replicas: Arc<super::replicas::Replicas>,
 }
 
 impl BackendEvents {
@@ -116,6 +117,7 @@ impl BackendEvents {
                 event = events.recv() => event,
             };
             let Some(event) = event else { return };
+            self.replicas.hear(&event);
             if let BackendEvent::Nodes(news) = event {
                 self.nodes(*news);
                 continue;
