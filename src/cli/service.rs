@@ -162,7 +162,7 @@ async fn apply(asking: &Asking, ApplyArgs { file, env, wait }: ApplyArgs) -> Com
     let draft = job_file::load(asking, &file, &SubmitArgs { env, ..SubmitArgs::default() }).await?;
     // Applying a file twice changes nothing, so both steps may be repeated at another peer.
     let applying = asking.at_one_peer(async |one| {
-        let ready = Uploader::new(one, false).ready(draft.clone()).await?;
+        let ready = Uploader::for_services(one).ready(draft.clone()).await?;
         let body = Some(("application/yaml", ready.document));
         Ok(one.client.json::<ServiceApplied>(Method::POST, "/v1/services", body, &[], APPLY_WITHIN).await?)
     });

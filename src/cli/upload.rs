@@ -15,7 +15,7 @@ use starling_host::say;
 use starling_model::files::Tree;
 use starling_model::spec::{PlacementSpec, Run};
 use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code};
-use starling_serving::file::{ServiceFile, is_service};
+use starling_serving::ServiceFile;
 
 use super::{Asking, Failure, mounts, plain, progress};
 
@@ -93,6 +93,8 @@ type Destination = (PathBuf, Reason, [String; 2], Vec<(PathBuf, PathBuf)>);
 pub struct Uploader<'a> {
     asking: &'a Asking,
     dry_run: bool,
+    /// Its drafts are the files of services.
+    service: bool,
     /// None stands for an optional upload that failed.
     done: BTreeMap<Destination, Option<Uploaded>>,
 }
@@ -100,7 +102,12 @@ pub struct Uploader<'a> {
 impl<'a> Uploader<'a> {
     /// In a dry run, folders are read and described but not sent.
     pub fn new(asking: &'a Asking, dry_run: bool) -> Self {
-        Self { asking, dry_run, done: BTreeMap::new() }
+        Self { asking, dry_run, service: false, done: BTreeMap::new() }
+    }
+
+    /// An uploader for the folders of services.
+    pub fn for_services(asking: &'a Asking) -> Self {
+        Self { service: true, ..Self::new(asking, false) }
     }
 
     /// Uploads the draft's folder and returns the job to submit.
@@ -111,7 +118,7 @@ impl<'a> Uploader<'a> {
             None => Ready { document, upload: None, fallback: None },
         };
         let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
-        let spec = match is_service(&draft.document) {
+        let spec = match self.service {
             true => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
             false => parse_before_upload(&draft.document).map_err(invalid)?.spec,
         };

@@ -10,6 +10,7 @@ use starling_model::object::Object;
 use starling_model::report::View;
 use starling_model::spec::PlacementSpec;
 use starling_model::spec::limits::LIST_MAX;
+use starling_model::staging::{Part, PartState};
 use starling_model::{JobRecord, JobSpec, JobState as Recorded};
 use starling_protocol::api::ClientError;
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -17,6 +18,7 @@ use starling_serving::planner::{Job, JobState};
 use starling_serving::{Place, ReplicaState, Service};
 
 use super::Reports;
+use crate::api::jobs::staging;
 use crate::api::{Api, ApiError, ApiResult, resolve};
 
 /// How many records are read or changed at once.
@@ -46,12 +48,24 @@ pub(super) async fn refresh(api: &Api, service: &Service, reports: &Reports, job
 
 async fn read(api: &Api, id: JobId) -> Option<Job> {
     match resolve::get(api, id).await {
-        Ok(record) => Some(of_record(&record)),
+        Ok(record) => {
+            let mut job = of_record(&record);
+            // Weights and images are fetched while a job queues, and the planner must not move it away from them.
+            if matches!(job.state, JobState::Waiting(_)) && is_fetching(api, &record).await {
+                job.state = JobState::Preparing;
+            }
+            Some(job)
+        }
         Err(ApiError::Core(ClientError::NoSuchJob(_))) => {
             Some(Job { id: Some(id), cluster: None, state: JobState::Ended("its record is gone".into()) })
         }
         Err(_) => None,
     }
+}
+
+async fn is_fetching(api: &Api, record: &JobRecord) -> bool {
+    let coming = |part: &Part| matches!(part.state, PartState::Waits | PartState::Comes);
+    staging(api, record).await.is_some_and(|staging| staging.parts.iter().any(coming))
 }
 
 fn of_record(record: &JobRecord) -> Job {
