@@ -115,6 +115,31 @@ fn updates_and_rollbacks_fail_no_request_and_a_broken_update_halts() {
 }
 
 #[test]
+fn a_replica_outlives_its_peer_and_a_drain_fails_no_request() {
+    let (mut mesh, folder) = (mesh(), tempfile::tempdir().expect("a folder"));
+    let alpha = mesh.state("alpha").to_owned();
+    let keys = "placement: {clusters: [beta, gamma]}\nservice: {ready: /health, slots: 4, replicas: 1}";
+    apply(&alpha, folder.path(), SERVE, keys).ok();
+    serves(&alpha, 1, 1);
+    let (url, key) = address_and_key(&alpha);
+    let first = call(&url, &key, 1).expect("served");
+    mesh.peer_mut(&first.cluster).kill();
+    mesh.peer_mut(&first.cluster).restart();
+    let adopted = until("it serves again", || call(&url, &key, 1));
+    assert_eq!(adopted.replica, first.replica);
+
+    let results = under_load(&url, &key, 2, || {
+        cli(mesh.state(&first.cluster), &["drain"]).ok();
+        wait_for(&alpha, "only a successor is left", |service| {
+            let replicas = service["plan"]["replicas"].as_array().cloned().unwrap_or_default();
+            replicas.len() == 1 && replicas[0]["number"] != first.replica && replicas[0]["state"] == "ready"
+        });
+    });
+    let served: Vec<Served> = results.into_iter().collect::<Result<_, _>>().expect("no request fails");
+    assert!(served.last().is_some_and(|by| by.cluster != first.cluster));
+}
+
+#[test]
 fn a_service_grows_from_zero_with_demand_and_routes_without_a_majority() {
     let (mut mesh, folder) = (mesh(), tempfile::tempdir().expect("a folder"));
     let alpha = mesh.state("alpha").to_owned();
