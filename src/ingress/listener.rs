@@ -86,10 +86,10 @@ async fn serve(shared: &Arc<Shared>, stream: impl Io, from: SocketAddr) {
     let patience = shared.config.client_timeout;
     let mut stream = WriteTimeout { stream, patience, stalled: None };
     let caller = HeaderValue::try_from(from.ip().to_canonical().to_string()).expect("an address is ASCII");
-    let answer = |request| {
-        let answer = entry::answer(shared, &caller, request);
-        async { Ok::<_, Infallible>(answer.await) }
-    };
+    let caller = &caller;
+    // Boxed, so that its memory is freed when the response begins and not when the connection ends.
+    let answer =
+        |request| Box::pin(async move { Ok::<_, Infallible>(entry::answer(shared, caller, request).await) });
     let served = {
         let mut connection = pin!(
             http1::Builder::new()

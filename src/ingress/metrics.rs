@@ -62,14 +62,16 @@ const STATES: [(&str, ReplicaState); 5] = [
 impl Snapshot {
     pub fn of(shared: &Shared) -> Self {
         let mut this = Self::default();
-        this.add_outcomes("", &shared.strays);
+        this.add_outcomes(&[("service", String::new())], &shared.strays);
         for served in shared.all_services() {
             let (counters, report) = (&served.counters, served.report());
-            let labels = || vec![("service", served.name.clone())];
+            // By this label, the API hides the series from members of other tenants.
+            let tenant = served.known().service.current().job.tenant.clone();
+            let labels = || vec![("service", served.name.clone()), ("tenant", tenant.clone())];
             let gauge = |value: usize| ConstGauge::new(value as i64);
             let by_state =
                 |state: &str, value| ([labels(), vec![("state", state.into())]].concat(), gauge(value));
-            this.add_outcomes(&served.name, &counters.outcomes);
+            this.add_outcomes(&labels(), &counters.outcomes);
             this.queue_seconds.push((labels(), counters.queued.clone()));
             this.first_byte_seconds.push((labels(), counters.first_byte.clone()));
             this.queued.push((labels(), gauge(served.state().queue.len())));
@@ -84,9 +86,9 @@ impl Snapshot {
         this
     }
 
-    fn add_outcomes(&mut self, service: &str, outcomes: &Outcomes) {
+    fn add_outcomes(&mut self, labels: &[(&'static str, String)], outcomes: &Outcomes) {
         for (outcome, count) in lock(&outcomes.0).iter() {
-            let labels = vec![("service", service.into()), ("outcome", (*outcome).into())];
+            let labels = [labels, &[("outcome", (*outcome).into())]].concat();
             self.requests.push((labels, ConstCounter::new(*count)));
         }
     }

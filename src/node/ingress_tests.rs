@@ -111,7 +111,9 @@ async fn requests_reach_a_replica_on_every_route_and_after_a_restart_without_a_m
     }
     assert!(ask(tcp, "wrong").await.starts_with("HTTP/1.1 401"));
     assert!(
-        tcp.node.metrics().contains("starling_service_requests_total{service=\"chat\",outcome=\"ok\"} 1\n")
+        tcp.node.metrics().contains(
+            "starling_service_requests_total{service=\"chat\",tenant=\"default\",outcome=\"ok\"} 1\n"
+        )
     );
 
     until(|| folder.path().join("tcp/services.json").exists()).await;

@@ -390,8 +390,9 @@ impl Peer {
     }
 
     async fn counted(&self, outcome: &str, count: usize) {
-        let line =
-            format!("starling_service_requests_total{{service=\"chat\",outcome=\"{outcome}\"}} {count}\n");
+        let line = format!(
+            "starling_service_requests_total{{service=\"chat\",tenant=\"default\",outcome=\"{outcome}\"}} {count}\n"
+        );
         until(|| self.metrics().contains(&line)).await;
     }
 }

@@ -21,7 +21,10 @@ async fn probes_open_close_and_fail_a_replica() {
     }
     *lock(&stub.port.failing) = ["/live"].into();
     until(|| peer.state(1) == Some(ReplicaState::Failed)).await;
-    assert!(peer.metrics().contains("starling_service_replicas{service=\"chat\",state=\"failed\"} 1\n"));
+    assert!(
+        peer.metrics()
+            .contains("starling_service_replicas{service=\"chat\",tenant=\"default\",state=\"failed\"} 1\n")
+    );
 }
 
 #[tokio::test]

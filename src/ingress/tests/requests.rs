@@ -29,7 +29,11 @@ async fn a_request_arrives_without_its_key_and_its_response_streams_chunk_by_chu
         replica.write(STREAM_END).await;
         assert_eq!(caller.read_to("\r\n\r\n").await, STREAM_END);
         entry.counted("ok", 1).await;
-        assert!(entry.metrics().contains("starling_service_first_byte_seconds_count{service=\"chat\"} 1\n"));
+        assert!(
+            entry.metrics().contains(
+                "starling_service_first_byte_seconds_count{service=\"chat\",tenant=\"default\"} 1\n"
+            )
+        );
     })
     .await;
 }
