@@ -6,6 +6,7 @@ use starling::model::Outcome;
 use starling::model::spec_input::parse_spec;
 
 use super::backend::Desk;
+use super::cluster::kubectl;
 use super::files::kube_peer;
 use super::ground::{GUARD_IMAGE, Ground, runtime};
 use super::harness::{cli, succeeded};
@@ -32,12 +33,15 @@ spec:
     template:
       spec:
         restartPolicy: Never
-        volumes: [{name: scripts, configMap: {name: scripts, defaultMode: 0755}}, {name: work, emptyDir: {}}]
+        volumes:
+        - {name: scripts, configMap: {name: scripts, defaultMode: 0755}}
+        - {name: work, emptyDir: {}}
+        - {name: store, persistentVolumeClaim: {claimName: lab-store}}
         initContainers:
         - name: prepare
           image: localhost/busybox:1
-          command: [sh, -c, "echo index-$(VC_TASK_INDEX) >/work/index"]
-          volumeMounts: [{name: work, mountPath: /work}]
+          command: [sh, -c, "echo index-$(VC_TASK_INDEX) | tee /store/index >/work/index"]
+          volumeMounts: [{name: work, mountPath: /work}, {name: store, mountPath: /store}]
         containers:
         - name: main
           image: localhost/nonroot:1
@@ -64,7 +68,20 @@ pub fn pods_get_what_the_operator_allows_and_nothing_else() {
             .block_on(ground.call("POST", "/api/v1/namespaces/starling/secrets", Some(&secret)))
             .expect("a Secret");
     }
-    let rules = "[kubernetes.allow.ours]\ntenants = [\"default\"]\nsecrets = [\"ours\"]\n\
+    let terms = json!({ "accessModes": ["ReadWriteMany"], "storageClassName": "" });
+    let (mut volume, mut claim) = (terms.clone(), terms);
+    (volume["capacity"], volume["hostPath"]) =
+        (json!({ "storage": "1Gi" }), json!({ "path": ground.shared() }));
+    (claim["resources"], claim["volumeName"]) =
+        (json!({ "requests": { "storage": "1Gi" } }), json!("lab-store"));
+    for (path, spec) in [("persistentvolumes", volume), ("namespaces/starling/persistentvolumeclaims", claim)]
+    {
+        let object = json!({ "metadata": { "name": "lab-store" }, "spec": spec });
+        runtime.block_on(ground.call("POST", &format!("/api/v1/{path}"), Some(&object))).expect("created");
+    }
+    kubectl(&["wait", "--for=jsonpath={.status.phase}=Bound", "--timeout=90s", "pvc/lab-store"])
+        .expect("bound");
+    let rules = "[kubernetes.allow.ours]\ntenants = [\"vision\"]\nclaims = [\"lab-*\"]\nsecrets = [\"ours\"]\n\
                  [kubernetes.allow.theirs]\ntenants = [\"speech\"]\nsecrets = [\"theirs\"]\n";
     let kube = kube_peer(&ground, ground.peer_settings() + rules);
     let container = json!({ "name": "main", "image": GUARD_IMAGE, "args": ["--version"] });
@@ -73,7 +90,7 @@ pub fn pods_get_what_the_operator_allows_and_nothing_else() {
     let file = ground.folder("laptop").join("manifest.yaml").display().to_string();
     let submit = |text: &str, flag: &str| {
         std::fs::write(&file, text).expect("writes");
-        cli(&kube.state, &["submit", flag, &file])
+        cli(&kube.state, &["submit", "--tenant=vision", flag, &file])
     };
     let id = |text: &str| submit(text, "--json").ok().json()["id"].as_str().expect("an id").to_owned();
     let ids = [id(GANG), id(&only_args.to_string())];
@@ -90,6 +107,8 @@ pub fn pods_get_what_the_operator_allows_and_nothing_else() {
         let logs = cli(&kube.state, &["logs", id]).ok().out;
         assert!(lines.iter().all(|line| logs.contains(line)), "{logs}");
     }
+
+    assert_eq!(std::fs::read_to_string(ground.shared().join("index")).expect("written"), "index-0\n");
 
     let said = submit(&GANG.replace("name: ours", "name: theirs"), "--dry-run");
     let said = said.out + &said.err;

@@ -421,5 +421,10 @@ mod tests {
         assert!(rank.argv.contains(&format!("{saved}:{saved}")) && Path::new(&saved).is_dir(), "{rank:?}");
         assert!(rank.argv.contains(&"DOCKER_HOST=tcp://other".into()), "{rank:?}");
         assert!(rank.env.iter().all(|(_, value)| value != "tcp://other"), "{rank:?}");
+
+        let with_args = starling_model::spec_input::parse_spec(b"image: tool\nentry_point: {args: [-n, 3]}");
+        let command = start(key(1), with_args.expect("a job").spec);
+        let argv = guard_spec(&command, &host).expect("it can run").ranks.remove(0).argv.join(" ");
+        assert!(argv.ends_with(" tool -n 3") && !argv.contains("--entrypoint"), "{argv}");
     }
 }

@@ -23,6 +23,12 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
     let (text, warnings) = read(file)?;
     let mut draft = spread(asking, draft(file, &text, args.no_upload, &env)?, args.dry_run).await?;
     draft.notes.extend(warnings);
+    if let Some(tenant) = &args.tenant {
+        let keys = serde_json::json!({ "tenant": tenant });
+        draft.document = starling_model::spec_input::with_keys(&draft.document, &keys)
+            .map_err(upload::invalid)?
+            .into_bytes();
+    }
     if args.no_upload && mounts::has_uploads(&draft.document) {
         let text = format!("{}: it needs files from this machine", file.display());
         return Err(Failure::usage(text, "leave out --no-upload"));

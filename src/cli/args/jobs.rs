@@ -17,6 +17,9 @@ pub struct SubmitArgs {
     /// Set an environment variable, overriding the file; NAME alone passes on your current value (repeatable)
     #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
     pub env: Vec<(String, String)>,
+    /// The tenant that the job is charged to, overriding the file
+    #[arg(long)]
+    pub tenant: Option<String>,
     /// Idempotency key: submitting again with the same key returns the same job
     #[arg(long)]
     pub key: Option<String>,

@@ -10,7 +10,7 @@ use super::{
     volumes,
 };
 use crate::brought::quantity;
-use crate::input::{Field, Node, Value, words};
+use crate::input::{Field, words};
 use crate::pod::shape::{self, GPU_VARIABLE, Shape};
 use crate::spec::limits::{DOCUMENT_BYTES_MAX, ENV_COUNT_MAX};
 use crate::spec_input::is_set_by_peer;
@@ -111,7 +111,8 @@ impl Container {
         items(keys.take("env"), said).into_iter().for_each(|variable| out.variable(variable, scope, said));
         for (name, value) in &scope.role.indexes {
             // Another container may have no shell to compute an index that it does not use.
-            let is_wanted = scope.is_main || value.kubelet().is_some() || mentions(&out.shown.node, name);
+            let is_wanted =
+                scope.is_main || value.kubelet().is_some() || super::mentions(&out.shown.node, name);
             if is_wanted && out.program.get(name).is_none() {
                 out.program.set(name, value.clone());
             }
@@ -258,15 +259,6 @@ impl Container {
         }
         push(&mut self.passed["env"], json!({ "name": name, "valueFrom": from }));
         Word::variable(&name)
-    }
-}
-
-fn mentions(node: &Node, name: &str) -> bool {
-    match &node.value {
-        Value::Text(text) => text.contains(name),
-        Value::List(items) => items.iter().any(|item| mentions(item, name)),
-        Value::Map(pairs) => pairs.iter().any(|(_, value)| mentions(value, name)),
-        _ => false,
     }
 }
 

@@ -175,6 +175,9 @@ fn a_volcano_job_gets_what_its_plugins_give() {
     );
     assert!(!needs_kubernetes(&spec));
 
+    let (spec, _) = made(&volcano(json!({ "pytorch": [] }), "$VC_WORKER_NUM", json!([])));
+    assert_eq!(outputs(&spec)[0], "master 2");
+
     let completes = json!([{ "event": "TaskCompleted", "action": "CompleteJob" }]);
     let (spec, _) = made(&volcano(json!({ "mpi": [] }), "$VC_WORKER_NUM $MPI_HOST", completes));
     assert_eq!(outputs(&spec)[1..], ["worker 2", "master 2 beans-worker-0.beans,beans-worker-1.beans"]);

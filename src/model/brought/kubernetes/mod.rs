@@ -43,11 +43,7 @@ const TOP: &Table = &[("status", Note, "it is what a cluster wrote about an earl
 const META: &Table = &[
     ("name", Note, "Starling names pods by job id and attempt number"),
     ("generateName", Note, "Starling names pods by job id and attempt number"),
-    (
-        "namespace",
-        Note,
-        "each cluster's peer chooses the namespace; to charge a team, set `tenant` in a job file",
-    ),
+    ("namespace", Note, "each cluster's peer chooses the namespace; to charge a team, pass --tenant"),
     ("labels", Note, "jobs have no labels here"),
     ("annotations", Note, "jobs have no annotations here; an operator can add them with a pod template"),
     ("finalizers", Note, "nothing of the cluster holds a job here"),
@@ -194,6 +190,16 @@ fn list_at<'a>(node: &'a Node, path: &[&str]) -> &'a [Node] {
 fn texts_at(node: &Node, path: &[&str]) -> Vec<(String, String)> {
     let all = node_at(node, path).map(pairs).unwrap_or_default();
     all.iter().map(|(key, node)| (key.clone(), spelling(node).unwrap_or_default())).collect()
+}
+
+/// Whether any text below a node has this in it.
+fn mentions(node: &Node, name: &str) -> bool {
+    match &node.value {
+        Value::Text(text) => text.contains(name),
+        Value::List(items) => items.iter().any(|item| mentions(item, name)),
+        Value::Map(pairs) => pairs.iter().any(|(_, value)| mentions(value, name)),
+        _ => false,
+    }
 }
 
 /// A value that is passed on to Kubernetes as it is.

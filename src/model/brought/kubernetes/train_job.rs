@@ -97,7 +97,7 @@ pub(super) fn read(mut spec: Keys, context: &Context, said: &mut Said) -> Worklo
 fn assumed(name: &str, reference: &Field, trainer: &Keys, said: &mut Said) -> Option<Runtime> {
     let has = |key: &str| trainer.entries.iter().any(|(name, _)| name == key);
     let is_torch = name.starts_with("torch-distributed");
-    let known = if is_torch { has("image") || has("command") } else { has("image") && has("command") };
+    let known = is_torch || (has("image") && has("command"));
     if !known || OTHER_LAUNCHERS.iter().any(|word| name.split(['-', '.']).any(|part| part.ends_with(word))) {
         let why = "only its cluster knows what this runtime runs; add the runtime to this file, or state trainer.image and \
                    trainer.command for a PyTorch runtime";

@@ -197,8 +197,13 @@ impl Plugins {
         }
         let hosts: Vec<(String, Vec<String>)> =
             workload.roles.iter().map(|r| (r.name.clone(), r.addresses())).collect();
-        // With `pytorch` alone, the lists of hosts are left out, so that the job can run on any backend.
-        if ["svc", "mpi", "tensorflow"].iter().any(|plugin| self.has(plugin)) {
+        // With `pytorch` alone, unused lists of hosts are left out, so that the job can run on any backend.
+        let mut templates = workload.roles.iter().filter_map(|role| role.template.as_ref());
+        let prefix = |(task, _): &(String, _)| format!("VC_{}_", task.replace('-', "_").to_uppercase());
+        let signs: Vec<String> = hosts.iter().map(prefix).chain(["/etc/volcano".to_owned()]).collect();
+        let are_used =
+            templates.any(|template| signs.iter().any(|sign| super::mentions(&template.node, sign)));
+        if (has_names && are_used) || ["svc", "mpi", "tensorflow"].iter().any(|plugin| self.has(plugin)) {
             list_hosts(workload, &hosts);
         }
         self.pytorch(workload, said);
