@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn the_reference_has_every_key_and_a_valid_example() {
-        let page = include_str!("../../docs/reference/service.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/service.md");
+        let page = std::fs::read_to_string(path).unwrap();
         for key in KEYS.iter().chain(SCALING_KEYS) {
             assert!(page.contains(&format!("\n| `{}` |", key.name)), "{}", key.name);
         }
