@@ -54,3 +54,18 @@ stage_python_client() { with_python_tools python python_client.py; }
 # Real programs that drive Slurm use a mesh of three clusters through the shims.
 stage_slurm_clients() { with_python_tools slurm-clients slurm_clients.py submitit dask; }
 stage_snakemake() { with_python_tools snakemake slurm_clients.py snakemake; }
+
+# llama.cpp serves a real model, which OpenAI's client calls during a rolling update and while a cluster is killed.
+stage_real_model() {
+    local version=9222
+    local program=${STARLING_LLAMA_SERVER:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/llama.cpp-$version/bin/llama-server}
+    if [[ ! -x $program ]]; then
+        [[ -z ${STARLING_LLAMA_SERVER:-} ]] || fail "STARLING_LLAMA_SERVER names no program: $program"
+        command -v micromamba >/dev/null || {
+            skip "llama.cpp is installed with micromamba, which is missing: see https://mamba.readthedocs.io"
+            return
+        }
+        micromamba create -q -y -p "${program%/bin/llama-server}" -c conda-forge "llama.cpp=$version=cpu*"
+    fi
+    with_python_tools real-model real_model.py "$program"
+}
