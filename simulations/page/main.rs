@@ -10,6 +10,7 @@ mod logs;
 mod outputs;
 #[path = "../system/provider.rs"]
 mod provider;
+mod services;
 mod sign_in;
 mod transfers;
 
@@ -98,6 +99,7 @@ fn scene() -> Option<Scene> {
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
     let adapt = |_: u32, config: &mut Config| {
         config.api.listen = Some(([127, 0, 0, 1], 0).into());
+        config.ingress.listen = config.api.listen;
         config.bandwidth.tenants.insert(transfers::TENANT.into(), Some(Bytes::mib(1)));
     };
     let exe = Some(PathBuf::from(env!("CARGO_BIN_EXE_starling")));
@@ -131,6 +133,7 @@ fn the_page_shows_a_live_mesh_and_acts_on_it() {
     logs::show_progress_bars_and_say_what_is_left_out(&scene);
     outputs::are_listed_and_downloaded(&scene);
     transfers::are_shown_as_they_run(&scene);
+    services::are_shown_with_their_traffic(&scene);
     let touched = jobs_at_the_third(&scene);
     a_peer_is_lost(&mut scene, &touched);
     nothing_else_happened(&scene);
@@ -168,6 +171,7 @@ fn views(scene: &Scene) {
     for (key, view) in [
         ("o", "Overview"),
         ("j", "Jobs"),
+        ("s", "Services"),
         ("n", "Tenants"),
         ("d", "Datasets"),
         ("c", "Clusters"),

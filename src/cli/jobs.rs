@@ -179,6 +179,12 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         ("replicas", homes.join(", ")),
     ];
     rows.extend(job.spec.as_ref().and_then(|spec| spec.pinned_image()).map(|image| ("image", plain(&image))));
+    rows.extend(job.spec.as_ref().and_then(|spec| spec.requirements.replica.as_ref()).map(|of| {
+        (
+            "service",
+            format!("{}, as its replica {} at revision {}", plain(&of.service), of.number, of.revision),
+        )
+    }));
     rows.extend(staging_lines(job.staging.as_ref(), now).map(|text| ("staging", text)));
     rows.extend(job.array.as_ref().map(|a| {
         let text = format!(

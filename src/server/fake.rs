@@ -1,6 +1,7 @@
 //! A fake peer for tests. It keeps records in a map and represents other peers by their routers.
 
 mod objects;
+pub mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -26,6 +26,8 @@ pub enum TopView {
     Jobs,
     /// Links.
     Links,
+    /// Inference services.
+    Services,
 }
 
 /// `starling clusters`.

@@ -7,7 +7,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState};
 
 use super::super::output::{brief, plain};
-use super::state::{Cell, Screen, Seen, Shown, Tone, VIEWS, Wide};
+use super::state::{Cell, Screen, Seen, Shown, Tone, VIEWS, View, Wide};
 
 /// Lines around the rows of a table: two above, its heading, two below.
 pub const AROUND: u16 = 5;
@@ -18,7 +18,7 @@ const LATE_MS: u64 = 10_000;
 const PIPED_BAR: u16 = 20;
 
 const HELP: &[(&str, &str)] = &[
-    ("1 2 3, tab", "switch between clusters, jobs and links"),
+    ("1 to 4, tab", "switch between clusters, jobs, links and services"),
     ("j k, arrows", "move down or up; g and G jump to the ends"),
     ("s, r", "sort by the next column; reverse the order"),
     ("/", "filter the rows by text; esc clears the filter"),
@@ -27,6 +27,8 @@ const HELP: &[(&str, &str)] = &[
     ("GPUS", "# used  + reserved  . free  x unreachable"),
     ("USE", "measured GPU utilisation; - if it is unknown"),
     ("SEEN", "time since the cluster last reported"),
+    ("P99 MS", "time to first byte at the slowest entry cluster"),
+    ("FAIL/S", "requests per second that failed or were rejected"),
 ];
 
 fn weak() -> Style {
@@ -41,9 +43,9 @@ fn late() -> Style {
 
 fn colour(word: &str) -> Style {
     Style::new().fg(match word {
-        "alive" | "running" => Color::Green,
-        "suspect" | "pending" | "placed" | "draining" => Color::Yellow,
-        "lost" | "failed" => Color::Red,
+        "alive" | "running" | "ready" => Color::Green,
+        "suspect" | "pending" | "placed" | "draining" | "starting" | "updating" => Color::Yellow,
+        "lost" | "failed" | "halted" => Color::Red,
         "succeeded" => Color::Cyan,
         _ => Color::Reset,
     })
@@ -62,7 +64,8 @@ pub fn draw(frame: &mut Frame<'_>, seen: &Seen, screen: &mut Screen, now_ms: u64
     frame.render_widget(Paragraph::new(vec![summary(seen), tabs(seen, screen, &shown, now_ms)]), head);
     let at = screen.at(&shown.rows);
     let says = shown.rows.get(at).map(|r| r.detail.clone()).unwrap_or_default();
-    rows(frame, body, screen, &shown, at);
+    let is_loading = screen.view == View::Services && seen.look.services.is_none();
+    rows(frame, body, screen, &shown, at, is_loading);
     if !screen.plain {
         frame.render_widget(Paragraph::new(Line::styled(says, weak())), detail);
         frame.render_widget(Paragraph::new(footer(screen)), foot);
@@ -113,7 +116,6 @@ fn tabs(seen: &Seen, screen: &Screen, shown: &Shown, now_ms: u64) -> Line<'stati
         } else if here {
             out.push(Span::raw(name.split_at(2).1));
         }
-        out.push(Span::raw(if screen.plain { "" } else { " " }));
     }
     let turned = if screen.backwards { ", reversed" } else { "" };
     let count = shown.rows.len();
@@ -131,6 +133,11 @@ fn warning(seen: &Seen, now_ms: u64) -> Option<String> {
     }
     if age > LATE_MS {
         return Some(format!("data is {} old", brief(age)));
+    }
+    match &seen.look.services {
+        Some(Err(why)) => return Some(format!("cannot list services: {}", plain(why))),
+        Some(Ok(list)) if !list.complete => return Some("services may be missing".into()),
+        _ => {}
     }
     if seen.look.clusters.isolated {
         return Some("this peer cannot reach any other; their data is stale".into());
@@ -152,7 +159,7 @@ fn warning(seen: &Seen, now_ms: u64) -> Option<String> {
     }
 }
 
-fn rows(frame: &mut Frame<'_>, area: Rect, screen: &mut Screen, shown: &Shown, at: usize) {
+fn rows(frame: &mut Frame<'_>, area: Rect, screen: &mut Screen, shown: &Shown, at: usize, is_loading: bool) {
     screen.room = usize::from(area.height.saturating_sub(1)).max(1);
     // The chosen row stays in sight; the rest scrolls no more than it must.
     screen.top = screen.top.min(at).max((at + 1).saturating_sub(screen.room));
@@ -191,8 +198,11 @@ fn rows(frame: &mut Frame<'_>, area: Rect, screen: &mut Screen, shown: &Shown, a
     let chosen = (!shown.rows.is_empty()).then(|| at - screen.top);
     frame.render_stateful_widget(table, area, &mut TableState::default().with_selected(chosen));
     if shown.rows.is_empty() && area.height > 1 {
-        let text =
-            if shown.all == 0 { "nothing to show" } else { "no row matches the filter (esc clears it)" };
+        let text = match shown.all {
+            0 if is_loading => "loading",
+            0 => "nothing to show",
+            _ => "no row matches the filter (esc clears it)",
+        };
         let below = Rect { y: area.y + 1, height: 1, ..area };
         frame.render_widget(Paragraph::new(Line::styled(text, weak())), below);
     }
@@ -232,7 +242,7 @@ fn footer(screen: &Screen) -> Line<'static> {
     if screen.typing {
         return Line::from(format!("/{}_   enter applies the filter, esc clears it", plain(&screen.filter)));
     }
-    let mut text = "q quit  tab 1 2 3 view  j k move  s sort  / find  ? help".to_owned();
+    let mut text = "q quit  tab 1-4 view  j k move  s sort  / find  ? help".to_owned();
     if !screen.filter.is_empty() {
         text = format!("filter {:?}, esc clears it   {text}", screen.filter);
     }

@@ -1,4 +1,4 @@
-//! `starling top`: a live view of clusters, jobs and links for terminals of at least 80 by 24. It uses only the HTTP API.
+//! `starling top`: a live view of clusters, jobs, links and services for terminals of at least 80 by 24. It uses only the HTTP API.
 //!
 //! It polls every two seconds, and sooner when the peer reports an event. While the peer is unreachable, the screen says so
 //! and shows the age of its data.
@@ -20,7 +20,7 @@ use starling_client::documents::*;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use self::state::{Look, Screen, Seen};
+use self::state::{Look, Screen, Seen, View};
 use super::args::TopArgs;
 use super::events::Lines;
 use super::{Asking, CommandResult, Failure, Reply};
@@ -41,13 +41,13 @@ const ROWS_MAX: usize = 5_000;
 /// `starling top`
 pub async fn top(asking: &Asking, args: TopArgs) -> CommandResult {
     let peer: PeerDocument = asking.client.get("/v1/peer").await?;
-    let first = look(&asking.client, "").await?;
+    let first = look(&asking.client, "", asking.json || View::from(args.view) == View::Services).await?;
     let mut seen = Seen::new(peer.name.to_string());
     seen.take(Ok(first), wall_now().0);
     if asking.json {
         let document = json!({
             "peer": seen.peer, "at_ms": seen.at_ms, "clusters": seen.look.clusters, "jobs": seen.look.jobs,
-            "links": seen.look.links,
+            "links": seen.look.links, "services": seen.look.services.and_then(Result::ok),
         });
         return Ok(Reply::new(&document, String::new()));
     }
@@ -100,6 +100,9 @@ async fn live(asking: &Asking, args: TopArgs, mut seen: Seen, mut screen: Screen
         if let Err(error) = terminal.draw(|frame| draw::draw(frame, &seen, &mut screen, wall_now().0)) {
             break Err(Failure::Io(error.to_string()));
         }
+        if screen.view == View::Services && seen.look.services.is_none() && seen.trouble.is_none() {
+            due = due.min(asked_at + SOONEST);
+        }
         tokio::select! { biased;
             event = pressed.recv() => match event {
                 Some(Event::Key(key)) if key.kind != KeyEventKind::Release => screen.key(&seen, key.code, key.modifiers),
@@ -115,9 +118,10 @@ async fn live(asking: &Asking, args: TopArgs, mut seen: Seen, mut screen: Screen
                 under_way = true;
                 asked_at = Instant::now();
                 let (client, answers) = (asking.client.clone(), answers.clone());
-                let filter = if screen.view == state::View::Jobs { screen.filter.clone() } else { String::new() };
+                let filter = if screen.view == View::Jobs { screen.filter.clone() } else { String::new() };
+                let with_services = screen.view == View::Services;
                 tokio::spawn(async move {
-                    let found = look(&client, &filter).await.map_err(|e| e.to_string());
+                    let found = look(&client, &filter, with_services).await.map_err(|e| e.to_string());
                     // Nobody waits for it when the command has ended.
                     let _ = answers.send(found).await;
                 });
@@ -134,11 +138,18 @@ async fn live(asking: &Asking, args: TopArgs, mut seen: Seen, mut screen: Screen
     ended.map(|()| Reply::new(&serde_json::Value::Null, String::new()))
 }
 
-/// All three lists at once. `filter` is the text that the user searches the jobs for.
-async fn look(client: &Client, filter: &str) -> Result<Look, ClientFailure> {
-    let (clusters, jobs, links) =
-        tokio::join!(client.get("/v1/clusters"), jobs(client, filter), client.get("/v1/links"));
-    Ok(Look { clusters: clusters?, jobs: jobs?, links: links? })
+/// All lists at once. `filter` is the text that the user searches the jobs for.
+async fn look(client: &Client, filter: &str, with_services: bool) -> Result<Look, ClientFailure> {
+    // Listing services needs a majority and an upgraded peer, and the other views must work without those.
+    let services = async {
+        match with_services {
+            true => Some(client.get::<ServiceList>("/v1/services").await.map_err(|e| e.to_string())),
+            false => None,
+        }
+    };
+    let (clusters, jobs, links, services) =
+        tokio::join!(client.get("/v1/clusters"), jobs(client, filter), client.get("/v1/links"), services);
+    Ok(Look { clusters: clusters?, jobs: jobs?, links: links?, services })
 }
 
 /// The newest jobs. If there are more, those that run, wait or match the filter are added, however old they are.

@@ -12,6 +12,8 @@ pub struct Look {
     pub clusters: ClusterList,
     pub jobs: JobList,
     pub links: LinkList,
+    /// The services, or why they could not be listed. They are fetched only while they are shown.
+    pub services: Option<Result<ServiceList, String>>,
 }
 
 /// What was seen last.
@@ -45,10 +47,15 @@ pub enum View {
     Clusters,
     Jobs,
     Links,
+    Services,
 }
 
-pub const VIEWS: [(View, &str); 3] =
-    [(View::Clusters, "1 clusters"), (View::Jobs, "2 jobs"), (View::Links, "3 links")];
+pub const VIEWS: [(View, &str); 4] = [
+    (View::Clusters, "1 clusters"),
+    (View::Jobs, "2 jobs"),
+    (View::Links, "3 links"),
+    (View::Services, "4 services"),
+];
 
 impl From<TopView> for View {
     fn from(view: TopView) -> Self {
@@ -56,6 +63,7 @@ impl From<TopView> for View {
             TopView::Clusters => View::Clusters,
             TopView::Jobs => View::Jobs,
             TopView::Links => View::Links,
+            TopView::Services => View::Services,
         }
     }
 }
@@ -193,6 +201,7 @@ impl Screen {
             KeyCode::Char('1') => self.go(View::Clusters),
             KeyCode::Char('2') => self.go(View::Jobs),
             KeyCode::Char('3') => self.go(View::Links),
+            KeyCode::Char('4') => self.go(View::Services),
             KeyCode::Tab | KeyCode::Right => self.turn(1),
             KeyCode::BackTab | KeyCode::Left => self.turn(VIEWS.len() - 1),
             KeyCode::Char('s') => (self.sort, self.backwards) = (self.sort + 1, false),
@@ -231,6 +240,7 @@ impl Screen {
             View::Clusters => clusters(seen),
             View::Jobs => jobs(seen, now_ms),
             View::Links => links(seen),
+            View::Services => services(seen),
         };
         let all = rows.len();
         let wanted = self.filter.to_lowercase();
@@ -397,4 +407,41 @@ fn links(seen: &Seen) -> Rows {
         (Row { key: format!("{} {}", l.from, l.to), cells, detail }, order)
     });
     (heads, rows.collect(), &["name", "RTT", "loss", "slowest", "oldest"])
+}
+
+fn services(seen: &Seen) -> Rows {
+    use Wide::{Cells, Share};
+    let heads = vec![
+        ("SERVICE", Share(1)),
+        ("STATE", Cells(8)),
+        ("READY", Cells(7)),
+        ("REQ/S", Cells(7)),
+        ("QUEUED", Cells(6)),
+        ("P99 MS", Cells(6)),
+        ("FAIL/S", Cells(6)),
+        ("CLUSTERS", Share(2)),
+    ];
+    let list = seen.look.services.iter().flatten().flat_map(|list| &list.services);
+    let rows = list.enumerate().map(|(n, s)| {
+        let total = s.traffic();
+        let failed = total.errors_per_second + total.rejected_per_second;
+        let wanted = s.plan.as_ref().map_or_else(|| "?".into(), |plan| plan.wanted.to_string());
+        let cells = vec![
+            cell(plain(&s.name)),
+            cell(s.state.as_str()).tone(Tone::Word),
+            number(format!("{}/{wanted}", s.ready)),
+            number(format!("{:.1}", total.requests_per_second)),
+            number(total.queued),
+            number(total.first_byte_p99_ms.map_or_else(|| "-".into(), |ms| format!("{ms:.0}"))),
+            number(format!("{failed:.1}")).tone(if failed > 0.0 { Tone::Late } else { Tone::Plain }),
+            cell(plain(&s.places())),
+        ];
+        let reasons =
+            s.plan.as_ref().map_or_else(|| "its controller does not answer".into(), |p| p.reasons.join(" "));
+        let detail = plain(&format!("{}/{}: {reasons}", s.tenant, s.name));
+        let slowest = total.first_byte_p99_ms.unwrap_or(0.0);
+        let order = vec![n as f64, -total.requests_per_second, -(total.queued as f64), -slowest, -failed];
+        (Row { key: s.name.clone(), cells, detail }, order)
+    });
+    (heads, rows.collect(), &["name", "requests", "queued", "slowest", "failures"])
 }

@@ -5,7 +5,6 @@ use starling_base::Span;
 use starling_model::report::HealthReport;
 use starling_server::fake::{Fake, name};
 
-use super::state::View;
 use super::*;
 
 fn shown(seen: &Seen, screen: &mut Screen, size: (u16, u16)) -> String {
@@ -54,7 +53,9 @@ fn seen(jobs: usize) -> Seen {
     let links = LinkList { links: vec![link(1.5, "beta"), link(70.0, "gamma")] };
     let clusters = ClusterList { clusters, isolated: false };
     let mut seen = Seen::new("alpha".into());
-    seen.take(Ok(Look { clusters, jobs, links }), 60_000);
+    let services =
+        ServiceList { services: vec![starling_server::fake::services::document()], complete: true };
+    seen.take(Ok(Look { clusters, jobs, links, services: Some(Ok(services)) }), 60_000);
     seen
 }
 
@@ -93,6 +94,20 @@ fn a_small_terminal_shows_everything_that_matters() {
 }
 
 #[test]
+fn services_are_shown_with_their_traffic_or_the_reason_why_not() {
+    let (mut seen, mut screen) = (seen(0), Screen::new(View::Clusters));
+    press(&seen, &mut screen, "4");
+    let text = shown(&seen, &mut screen, (80, 24));
+    let row: Vec<&str> = text.lines().nth(3).expect("a row").split_whitespace().collect();
+    assert_eq!(row, ["chat", "ready", "2/3", "12.5", "6", "950", "0.6", "beta", "(2)"], "{text}");
+    assert!(text.contains("lab/chat: Demand needs 3 replicas."), "{text}");
+    seen.look.services = None;
+    assert!(shown(&seen, &mut screen, (80, 24)).contains("loading"));
+    seen.look.services = Some(Err("no majority".into()));
+    assert!(shown(&seen, &mut screen, (100, 24)).contains("cannot list services: no majority"));
+}
+
+#[test]
 fn a_large_terminal_is_used() {
     let (seen, mut screen) = (seen(100), Screen::new(View::Jobs));
     let text = shown(&seen, &mut screen, (200, 60));
@@ -104,7 +119,7 @@ fn a_large_terminal_is_used() {
 fn no_size_breaks_it() {
     let seen = seen(30);
     for size in [(1, 1), (2, 2), (5, 1), (10, 3), (1, 40), (40, 8), (79, 23), (300, 2)] {
-        for view in [View::Clusters, View::Jobs, View::Links] {
+        for view in [View::Clusters, View::Jobs, View::Links, View::Services] {
             let mut screen = Screen::new(view);
             for keys in ["", "j", "↓↓", "k", "G", "g", "?", "x", "s", "r", "/train", "\n", "\u{1b}"] {
                 press(&seen, &mut screen, keys);
@@ -203,7 +218,7 @@ async fn eighty_by_twenty_four_shows_what_a_live_peer_says() {
     let peer = crate::tests::peer(fake.clone());
     let client = peer.client();
     let (mut seen, mut screen) = (Seen::new("alpha".into()), Screen::new(View::Clusters));
-    seen.take(Ok(look(&client, "").await.expect("an answer")), wall_now().0);
+    seen.take(Ok(look(&client, "", false).await.expect("an answer")), wall_now().0);
     let text = text_of(&seen, &mut screen, (80, 24), wall_now().0, false).expect("drawn");
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 24);
@@ -230,7 +245,7 @@ async fn eighty_by_twenty_four_shows_what_a_live_peer_says() {
     let row = text.lines().nth(3).expect("a row").to_owned();
     assert!(row.starts_with(&job.short()) && row.contains("training") && row.contains("pending"), "{text}");
     fake.place(job, "beta");
-    seen.take(Ok(look(&client, "").await.expect("an answer")), wall_now().0);
+    seen.take(Ok(look(&client, "", false).await.expect("an answer")), wall_now().0);
     let text = text_of(&seen, &mut screen, (80, 24), wall_now().0, false).expect("drawn");
     let row = text.lines().nth(3).expect("a row").to_owned();
     assert!(row.contains("running") && row.contains("beta"), "{text}");
@@ -249,7 +264,7 @@ async fn old_jobs_are_found_behind_more_than_a_page_of_newer_ones() {
     }
     let peer = crate::tests::peer(fake);
     for (filter, found) in [("", [true, false]), ("need", [true, true])] {
-        let jobs = look(&peer.client(), filter).await.expect("an answer").jobs.jobs;
+        let jobs = look(&peer.client(), filter, false).await.expect("an answer").jobs.jobs;
         assert_eq!([running, needle].map(|id| jobs.iter().any(|job| job.id == id)), found);
     }
     // Slurm's commands share the fixture.

@@ -37,7 +37,8 @@ const POLICY: [(Least, &str); 5] = [
          /v1/local/history /v1/local/touched /v1/local/jobs /v1/local/jobs/{id}/why /v1/local/jobs/{id}/logs
          /v1/local/tenants /v1/local/transfers /v1/local/inspect
          /v1/services /v1/services/{name} /v1/local/services/{name}
-         / /jobs /jobs/{id} /my-jobs /tenants /tenants/{name} /datasets /datasets/{name} /clusters /clusters/{name}
+         / /jobs /jobs/{id} /my-jobs /services /services/{name}
+         /tenants /tenants/{name} /datasets /datasets/{name} /clusters /clusters/{name}
          /links /transfers /ring /events /page/live
          POST /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
     ),

@@ -38,7 +38,7 @@ pub(crate) mod resolve;
 mod routes;
 mod scope;
 mod secrets;
-mod services;
+pub(crate) mod services;
 mod shapes;
 mod sso;
 pub(crate) mod tenants;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use starling_base::{Bytes, Epoch, JobId, Span, TreeId, WallTime};
-use starling_client::documents::{ClusterList, GpuCount, IncidentList, OutputList};
+use starling_client::documents::{ClusterList, GpuCount, IncidentList, OutputList, ServiceList};
 use starling_model::alert::{AlertKind, Severity};
 use starling_model::dataset::{Dataset, Version};
 use starling_model::files::Tree;
@@ -145,6 +145,23 @@ async fn in_datasets() {
     stays_text(&page(&a, "/datasets/set").await, "source");
 }
 
+#[test]
+fn in_services() {
+    let mut s = crate::fake::services::document();
+    (s.name, s.tenant, s.url) = (hostile("name"), hostile("tenant"), Some(hostile("url")));
+    (s.keys, s.halted, s.revisions[0].applied_by) =
+        (vec![hostile("key")], Some(hostile("halted")), Some(hostile("user")));
+    let plan = s.plan.as_mut().expect("a plan");
+    plan.reasons = vec![hostile("reason")];
+    let replica = &mut plan.replicas[0];
+    (replica.state, replica.class, replica.note) =
+        (hostile("state"), hostile("class"), Some(hostile("note")));
+    stays_text(&services::render(&s).0, "name tenant url key user reason state class note");
+    s.plan = None;
+    stays_text(&services::render(&s).0, "halted");
+    stays_text(&services::table(&ServiceList { services: vec![s], complete: true }).0, "name tenant");
+}
+
 #[tokio::test]
 async fn in_addresses() {
     let a = Fake::new("a");
@@ -162,9 +179,16 @@ async fn in_addresses() {
         stays_text(&page(&a, &format!("{start}{text}")).await, "asked");
     }
     // These need not repeat the text at all.
-    for start in
-        ["/jobs/", "/clusters/", "/datasets/", "/jobs?", "/jobs?page=", "/events?kind=", "/links?show="]
-    {
+    for start in [
+        "/jobs/",
+        "/services/",
+        "/clusters/",
+        "/datasets/",
+        "/jobs?",
+        "/jobs?page=",
+        "/events?kind=",
+        "/links?show=",
+    ] {
         stays_text(&page(&a, &format!("{start}{text}")).await, "");
     }
 }

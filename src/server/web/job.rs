@@ -67,6 +67,9 @@ fn heading(api: &Api, record: &JobRecord, job: &JobDocument, why: Option<&WhyDoc
                 span.acts { (actions(api, record, job, why)) }
             }
             p.says { (sentence(&summary)) }
+            @if let Some(of) = &record.spec.requirements.replica {
+                p { "This job is replica " (of.number) " of the service " (super::services::link(&of.service)) ", at revision " (of.revision) "." }
+            }
             @if let Some(reason) = &record.held { p.late { "Held: " (reason) } }
         }
     }

@@ -150,6 +150,7 @@ fn dialogs() -> Markup {
         ("g o", "Go to the overview"),
         ("g j", "Go to jobs"),
         ("g m", "Go to my jobs"),
+        ("g s", "Go to services"),
         ("g n", "Go to tenants"),
         ("g d", "Go to datasets"),
         ("g c", "Go to clusters"),

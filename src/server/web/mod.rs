@@ -25,6 +25,7 @@ mod memory;
 mod notices;
 mod overview;
 mod ring;
+mod services;
 mod tenants;
 mod transfers;
 mod usage;
@@ -58,10 +59,11 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const MY_JOBS: &str = "/my-jobs";
 
 /// Views in the order of the menu: address, name.
-const VIEWS: [(&str, &str); 10] = [
+const VIEWS: [(&str, &str); 11] = [
     ("/", "Overview"),
     ("/jobs", "Jobs"),
     (MY_JOBS, "My jobs"),
+    ("/services", "Services"),
     ("/tenants", "Tenants"),
     ("/datasets", "Datasets"),
     ("/clusters", "Clusters"),
@@ -78,6 +80,8 @@ pub(crate) fn routes() -> Routes {
         .get("/jobs", Permission::View, jobs::jobs)
         .get("/jobs/{id}", Permission::View, job::job)
         .get(MY_JOBS, Permission::View, jobs::my_jobs)
+        .get("/services", Permission::View, services::services)
+        .get("/services/{name}", Permission::View, services::service)
         .get("/tenants", Permission::View, tenants::tenants)
         .get("/tenants/{name}", Permission::View, tenants::tenant)
         .get("/datasets", Permission::View, datasets::datasets)
@@ -138,7 +142,7 @@ pub(crate) fn before_token(request: &Request<hyper::body::Incoming>) -> Option<R
         _ => {
             let wants = request.headers().get(header::ACCEPT).and_then(|v| v.to_str().ok());
             let of_the_page = VIEWS.iter().any(|(view, _)| *view == path)
-                || ["/jobs/", "/tenants/", "/datasets/", "/clusters/"]
+                || ["/jobs/", "/services/", "/tenants/", "/datasets/", "/clusters/"]
                     .iter()
                     .any(|start| path.starts_with(start));
             // A token that is refused gets the API's error, which says why.

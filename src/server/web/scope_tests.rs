@@ -49,6 +49,9 @@ async fn fill(fake: &Fake, log: &EventLog, tenant: &str, user: &str) -> JobId {
     crate::objects::create(fake, &format!("{tenant}-data"), draft).await.expect("created");
     let quota = Draft::new(tenant, StorageQuota { limit: Bytes::gib(4), reservations: Vec::new() });
     crate::objects::create(fake, tenant, quota).await.expect("created");
+    let service = format!("{tenant}-chat");
+    let draft = Draft::new(tenant, crate::fake::services::stored(&service, tenant));
+    crate::objects::create(fake, &service, draft).await.expect("created");
     let mut state = fake.state.lock().expect("state");
     state.attempts.push(AttemptView {
         job,
@@ -121,8 +124,14 @@ fn main_of(page: &str) -> &str {
 async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_caches() {
     let scene = scene().await;
     let [own, other] = scene.jobs;
-    let with_tenants = ["/jobs", "/tenants", "/datasets", "/clusters/a", "/clusters/b", "/ring", "/events"];
-    let others = [format!("/jobs/{own}"), "/tenants/vision".into(), "/datasets/vision-data".into()];
+    let with_tenants =
+        ["/jobs", "/services", "/tenants", "/datasets", "/clusters/a", "/clusters/b", "/ring", "/events"];
+    let others = [
+        format!("/jobs/{own}"),
+        "/tenants/vision".into(),
+        "/datasets/vision-data".into(),
+        "/services/vision-chat".into(),
+    ];
     let menu = VIEWS.iter().map(|(path, _)| *path);
     for path in menu.chain(with_tenants).chain(others.iter().map(String::as_str)) {
         let (all, part) = (scene.page(Role::Admin, path).await, scene.page(Role::Member, path).await);
@@ -135,7 +144,13 @@ async fn no_view_shows_another_tenant_even_after_an_administrator_filled_the_cac
         let overview = scene.page(role, "/").await;
         assert!(overview.contains(&format!("<b>{running}</b><span>jobs running")), "{overview}");
     }
-    for path in [&format!("/jobs/{other}"), "/jobs/speech-runs", "/tenants/speech", "/datasets/speech-data"] {
+    for path in [
+        &format!("/jobs/{other}"),
+        "/jobs/speech-runs",
+        "/tenants/speech",
+        "/datasets/speech-data",
+        "/services/speech-chat",
+    ] {
         scene.page(Role::Admin, path).await;
         let refusal = scene.ask(Role::Member, path).await;
         assert_eq!(refusal.status(), StatusCode::NOT_FOUND, "{path}");

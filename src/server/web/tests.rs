@@ -175,3 +175,20 @@ async fn a_job_without_a_majority_is_not_shown_as_running() {
     let (_, _, text) = get(&fake, "/").await;
     assert!(text.contains("<b>0</b><span>jobs running") && text.contains("Not counted: 1 job"), "{text}");
 }
+
+#[test]
+fn a_service_shows_its_totals_its_clusters_and_its_reasons() {
+    let page = services::render(&crate::fake::services::document()).0;
+    for part in [
+        "<b>2 <small>of 3</small></b><span>replicas ready",
+        "<b>12.5</b><span>requests per second",
+        "<b>6</b><span>requests queued",
+        "<b>950 ms</b>",
+        "<b>0.4</b><span>errors per second",
+        "<b>0.2</b><span>rejected per second",
+        "14 of 16",
+        "Demand needs 3 replicas.",
+    ] {
+        assert!(page.contains(part), "{part}: {page}");
+    }
+}

@@ -1,0 +1,230 @@
+//! Renders `GET /services` and `GET /services/{name}`: the inference services, their replicas and their traffic.
+
+use axum::extract::State;
+use axum::response::Response;
+use maud::{Markup, html};
+use starling_client::documents::{
+    ServiceClusterDocument, ServiceDocument, ServiceList, ServicePlanDocument, wall_now,
+};
+
+use super::html::{self, UNKNOWN, ago, count, cut, panel, sentence};
+use super::layout::{Page, answer};
+use super::notices::{fetched_now, isolated};
+use crate::api::input::Segment;
+use crate::api::{self, Api, ApiError, escape};
+
+/// The list.
+pub async fn services(State(api): State<Api>) -> Response {
+    let page = crate::services::documents::list(&api).await.map(|list| Page {
+        title: "Services".into(),
+        live: "tick",
+        body: html! { (isolated(&api)) (table(&list)) },
+    });
+    answer(&api, "/services", page)
+}
+
+/// One service.
+pub async fn service(State(api): State<Api>, name: Result<Segment, ApiError>) -> Response {
+    let page = async {
+        let service = api::services::show(State(api.clone()), name?).await?.0;
+        let body = html! { (isolated(&api)) (render(&service)) };
+        Ok(Page { title: format!("Service {}", service.name), live: "tick", body })
+    };
+    answer(&api, "/services", page.await)
+}
+
+/// A service's name, linked to its page.
+pub(super) fn link(name: &str) -> Markup {
+    html! { a href={ "/services/" (escape(name)) } { (cut(name, 48)) } }
+}
+
+fn rate(per_second: f64) -> String {
+    format!("{per_second:.1}")
+}
+
+/// A cell with a rate of failures, which stands out unless it is zero.
+fn failures(per_second: f64) -> Markup {
+    html! { td.n.late[per_second > 0.0].zero[per_second <= 0.0] { (rate(per_second)) } }
+}
+
+fn latency(ms: Option<f64>) -> String {
+    ms.map_or_else(|| UNKNOWN.into(), |ms| html::exact(ms.round() as u64))
+}
+
+fn wanted(service: &ServiceDocument) -> String {
+    service.plan.as_ref().map_or_else(|| UNKNOWN.into(), |plan| plan.wanted.to_string())
+}
+
+pub(super) fn table(list: &ServiceList) -> Markup {
+    let columns = [
+        ("Service", ""),
+        ("Tenant", "opt"),
+        ("State", ""),
+        ("Ready", "n"),
+        ("Requests/s", "n"),
+        ("Queued", "n opt"),
+        ("First byte p99", "n opt"),
+        ("Errors/s", "n"),
+        ("Rejected/s", "n"),
+        ("Replicas by cluster", "opt"),
+    ];
+    let rows = html! {
+        @for service in &list.services {
+            @let total = service.traffic();
+            tr data-key={ "s-" (service.name) } data-href={ "/services/" (escape(&service.name)) } {
+                td.tight { (link(&service.name)) }
+                td.tight.opt { (cut(&service.tenant, 24)) }
+                td.tight { (html::state(service.state.as_str())) }
+                td.n { (service.ready) " of " (wanted(service)) }
+                td.n { (rate(total.requests_per_second)) }
+                td.n.opt { (html::number(total.queued)) }
+                td.n.opt { (latency(total.first_byte_p99_ms)) }
+                (failures(total.errors_per_second))
+                (failures(total.rejected_per_second))
+                td.why.opt { (cut(&service.places(), 200)) }
+            }
+        }
+    };
+    let body = html! {
+        @if list.services.is_empty() {
+            p.soft { "There are no services. " code { "starling service apply FILE" } " creates one." }
+        } @else {
+            (html::table(&columns, rows))
+        }
+        @if !list.complete { p.late { "Some services may be missing, because the peers that store them did not respond." } }
+    };
+    panel("Services", html! { (count(list.services.len() as u64, "service")) "; " (fetched_now()) }, body)
+}
+
+pub(super) fn render(service: &ServiceDocument) -> Markup {
+    html! {
+        (heading(service))
+        (tiles(service))
+        (clusters(&service.clusters))
+        div.pair.wide { (replicas(service.plan.as_ref())) (details(service)) }
+    }
+}
+
+fn heading(service: &ServiceDocument) -> Markup {
+    html! {
+        section.panel {
+            div.head {
+                h1 { (cut(&service.name, 80)) }
+                span.state.big.(service.state.as_str()) { (service.state.as_str()) }
+                span.soft { "revision " (service.revision) }
+            }
+            @if let Some(plan) = &service.plan {
+                @for reason in &plan.reasons { p.says { (html::with_commands(reason)) } }
+            } @else {
+                p.late { "The service's controller is just starting or cannot be reached." }
+                @if let Some(why) = &service.halted { p.says { "The update is halted. " (sentence(why)) } }
+            }
+        }
+    }
+}
+
+fn tiles(service: &ServiceDocument) -> Markup {
+    let total = service.traffic();
+    let tiles = [
+        (rate(total.requests_per_second), "requests per second"),
+        (html::number(total.queued), "requests queued"),
+        (latency(total.first_byte_p99_ms), "highest p99 to first byte"),
+        (rate(total.errors_per_second), "errors per second"),
+        (rate(total.rejected_per_second), "rejected per second"),
+    ];
+    html! {
+        div.tiles {
+            div.tile { b { (service.ready) " " small { "of " (wanted(service)) } } span { "replicas ready" } }
+            @for (value, label) in tiles { div.tile { b { (value) } span { (label) } } }
+        }
+    }
+}
+
+fn clusters(clusters: &[ServiceClusterDocument]) -> Markup {
+    let columns = [
+        ("Cluster", ""),
+        ("Ready replicas", "n"),
+        ("Busy slots", "n"),
+        ("Requests/s", "n"),
+        ("Queued", "n"),
+        ("First byte p50", "n opt"),
+        ("First byte p99", "n"),
+        ("Errors/s", "n"),
+        ("Rejected/s", "n"),
+    ];
+    let rows = html! {
+        @for cluster in clusters {
+            tr data-key={ "c-" (cluster.cluster.as_str()) } {
+                th.tight scope="row" { (html::cluster_link(&cluster.cluster)) }
+                (html::cell(cluster.ready.into()))
+                td.n.zero[cluster.slots == 0] { (cluster.busy) " of " (cluster.slots) }
+                td.n { (rate(cluster.requests_per_second)) }
+                (html::cell(cluster.queued.into()))
+                td.n.opt { (latency(cluster.first_byte_p50_ms)) }
+                td.n { (latency(cluster.first_byte_p99_ms)) }
+                (failures(cluster.errors_per_second))
+                (failures(cluster.rejected_per_second))
+            }
+        }
+    };
+    let body = match clusters.is_empty() {
+        true => html::remark("No cluster reports replicas or requests."),
+        false => html::table(&columns, rows),
+    };
+    panel("Clusters", "requests of the last 10 s, counted at the cluster where they entered", body)
+}
+
+fn replicas(plan: Option<&ServicePlanDocument>) -> Markup {
+    let Some(plan) = plan else {
+        return panel("Replicas", "", html::remark("Only the controller knows the state of each replica."));
+    };
+    let columns = [
+        ("Replica", "n fit"),
+        ("Revision", "n fit"),
+        ("State", ""),
+        ("Cluster", ""),
+        ("Class", "opt"),
+        ("Job", ""),
+        ("Note", ""),
+    ];
+    let rows = html! {
+        @for replica in &plan.replicas {
+            tr data-key={ "r-" (replica.number) } {
+                td.n { (replica.number) }
+                td.n { (replica.revision) }
+                td.tight { (html::state(&replica.state)) }
+                td.tight { @if let Some(cluster) = &replica.cluster { (html::cluster_link(cluster)) } @else { (UNKNOWN) } }
+                td.tight.opt { (cut(&replica.class, 24)) }
+                td.tight { @if let Some(job) = replica.job { (html::job_link(job)) } @else { (UNKNOWN) } }
+                td.why { (cut(replica.note.as_deref().unwrap_or_default(), 200)) }
+            }
+        }
+    };
+    let body = match plan.replicas.is_empty() {
+        true => html::remark("The service has no replicas."),
+        false => html::table(&columns, rows),
+    };
+    panel("Replicas", fetched_now(), body)
+}
+
+fn details(service: &ServiceDocument) -> Markup {
+    let list = html! {
+        dl.facts {
+            dt { "Tenant" } dd { (html::tenant_link(&service.tenant)) }
+            dt { "Scaling" } dd { (service.min) " to " (count(service.max.into(), "replica")) }
+            dt { "Address" }
+            dd { @if let Some(url) = &service.url { code { (url) } } @else { "This peer takes no requests for services." } }
+            dt { "Keys" }
+            dd { @if service.keys.is_empty() { "None, so nobody can call it." } @else { (service.keys.join(", ")) } }
+            @if let Some(plan) = &service.plan { dt { "Controller" } dd { (html::cluster_link(&plan.controller)) } }
+            @for revision in service.revisions.iter().rev() {
+                dt { "Revision " (revision.number) }
+                dd {
+                    "applied " (ago(wall_now().0.saturating_sub(revision.created_at_ms)))
+                    @if let Some(user) = &revision.applied_by { " by " (cut(user, 80)) }
+                }
+            }
+        }
+    };
+    panel("Details", fetched_now(), list)
+}
