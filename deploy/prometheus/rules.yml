@@ -131,3 +131,32 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot tell people of incidents."
           do: "`starling events --past --kind incident.not_told` says why; look at [alerts] in its configuration."
+  - name: starling-services
+    rules:
+      # Requests that the entry peer refuses as invalid, such as those with a wrong key, count in neither sum.
+      - record: starling:service_failed:increase5m
+        expr: sum by (service) (increase(starling_service_requests_total{outcome=~"server_error|broken|replica_failed|replica_timeout|cluster_lost|queue_full|queue_timeout|buffer_full"}[5m]))
+      - record: starling:service_requests:increase5m
+        expr: sum by (service) (increase(starling_service_requests_total{outcome=~"ok|client_error|abandoned|server_error|broken|replica_failed|replica_timeout|cluster_lost|queue_full|queue_timeout|buffer_full"}[5m]))
+      # The maximum over all peers keeps an alert going when another peer takes over as the service's controller.
+      - alert: StarlingServiceBelowMinimum
+        expr: max by (service) (starling_service_missing_replicas) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Service {{ $labels.service }} has fewer ready replicas than its minimum."
+          do: "`starling service status {{ $labels.service }}` says why replicas wait or have failed."
+      - alert: StarlingServiceUpdateHalted
+        expr: max by (service) (starling_service_halted) == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "The update of service {{ $labels.service }} is halted, and the earlier revision serves."
+          do: "Apply a corrected file, or run `starling service rollback {{ $labels.service }}`."
+      - alert: StarlingServiceErrors
+        expr: starling:service_failed:increase5m / (starling:service_requests:increase5m >= 20) > 0.05
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 5 % of the requests for service {{ $labels.service }} fail or are rejected."
+          do: "`starling service status {{ $labels.service }}` shows errors and rejections by cluster."

@@ -330,3 +330,60 @@ tests:
         alertname: StarlingSchedulingSlow
       - eval_time: 90m
         alertname: StarlingAttemptsLost
+  # Services. The controller of a changes after three minutes. All requests for c fail, but they are too few.
+  - interval: 15s
+    input_series:
+      - series: 'starling_service_missing_replicas{instance="a:1",service="a"}'
+        values: 1x11 stale
+      - series: 'starling_service_missing_replicas{instance="b:1",service="a"}'
+        values: _x12 1x28
+      - series: 'starling_service_missing_replicas{instance="a:1",service="b"}'
+        values: 1x16 0x24
+      - series: 'starling_service_halted{instance="a:1",service="a"}'
+        values: 0x4 1x36
+      - series: 'starling_service_halted{instance="a:1",service="b"}'
+        values: 0x40
+      - series: 'starling_service_requests_total{instance="a:1",service="a",outcome="ok"}'
+        values: 0+94x40
+      - series: 'starling_service_requests_total{instance="a:1",service="a",outcome="broken"}'
+        values: 0+3x40
+      - series: 'starling_service_requests_total{instance="b:1",service="a",outcome="queue_full"}'
+        values: 0+3x40
+      - series: 'starling_service_requests_total{instance="a:1",service="a",outcome="invalid_api_key"}'
+        values: 0+900x40
+      - series: 'starling_service_requests_total{instance="a:1",service="b",outcome="ok"}'
+        values: 0+96x40
+      - series: 'starling_service_requests_total{instance="a:1",service="b",outcome="server_error"}'
+        values: 0+4x40
+      - series: 'starling_service_requests_total{instance="a:1",service="b",outcome="invalid_api_key"}'
+        values: 0+900x40
+      - series: 'starling_service_requests_total{instance="a:1",service="c",outcome="replica_failed"}'
+        values: 0+0.5x40
+    alert_rule_test:
+      - eval_time: 4m30s
+        alertname: StarlingServiceBelowMinimum
+      - eval_time: 6m
+        alertname: StarlingServiceBelowMinimum
+        exp_alerts:
+          - exp_labels: {severity: warning, service: a}
+            exp_annotations:
+              summary: "Service a has fewer ready replicas than its minimum."
+              do: "`starling service status a` says why replicas wait or have failed."
+      - eval_time: 1m30s
+        alertname: StarlingServiceUpdateHalted
+      - eval_time: 2m
+        alertname: StarlingServiceUpdateHalted
+        exp_alerts:
+          - exp_labels: {severity: warning, service: a}
+            exp_annotations:
+              summary: "The update of service a is halted, and the earlier revision serves."
+              do: "Apply a corrected file, or run `starling service rollback a`."
+      - eval_time: 2m
+        alertname: StarlingServiceErrors
+      - eval_time: 8m
+        alertname: StarlingServiceErrors
+        exp_alerts:
+          - exp_labels: {severity: warning, service: a}
+            exp_annotations:
+              summary: "More than 5 % of the requests for service a fail or are rejected."
+              do: "`starling service status a` shows errors and rejections by cluster."

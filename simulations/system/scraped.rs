@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
-use super::seeing::named;
+use super::seeing::{INGRESS, named, serve_a_request};
 
 struct Prometheus {
     child: Child,
@@ -64,8 +64,10 @@ fn a_real_prometheus_scrapes_every_peer_and_has_what_is_shown() {
         println!("not tried: a real Prometheus: no prometheus here");
         return;
     }
-    let plan = |name| Plan { probe_every: "5s", api: "127.0.0.1:0", ..Plan::new(name) };
+    let plan =
+        |name| Plan { probe_every: "5s", api: "127.0.0.1:0", tables: INGRESS.into(), ..Plan::new(name) };
     let mesh = Mesh::start(["alpha", "beta", "gamma"].map(plan));
+    serve_a_request(&mesh);
     let id = submit(mesh.state("alpha"), "name: a\nresources: {gpus: 1}\nrun: [\"true\"]\n");
     succeeded(mesh.state("alpha"), &id);
     let runs = submit(mesh.state("alpha"), "name: b\nresources: {gpus: 1}\nrun: [sleep, \"600\"]\n");

@@ -186,10 +186,32 @@ pub(super) fn named(file: &str) -> BTreeSet<String> {
         .collect()
 }
 
+/// The configuration of a peer that takes requests for services.
+pub(super) const INGRESS: &str = "[ingress]\nlisten = \"127.0.0.1:0\"\n";
+
+/// Runs a service and calls it through `alpha`, because the metrics of services exist only from then on.
+pub(super) fn serve_a_request(mesh: &Mesh) {
+    let state = mesh.state("alpha");
+    let file = "name: chat\nrun: exec \"$STARLING_BIN\" work serve\nservice: {ready: /health, replicas: 1}\n";
+    let applied = ask(state, Method::POST, "/v1/services", Some(file.as_bytes()), &[]).expect("applied");
+    let url = applied["service"]["url"].as_str().expect("an address");
+    let key = cli(state, &["service", "key", "chat"]).ok().out.trim().to_owned();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    until("the service answers", || {
+        runtime.block_on(starling::surface::fleet::serve::complete(url, &key, 1))
+    });
+    until("its controller has measured it", || {
+        let has =
+            |peer: &super::mesh::PeerProcess| metrics(mesh, peer.name).contains("starling_service_halted");
+        if mesh.peers.iter().any(has) { Ok(()) } else { Err(String::new()) }
+    });
+}
+
 #[test]
 fn dashboards_and_rules_name_what_a_live_peer_has() {
-    let probed = |name| Plan { probe_every: "5s", ..Plan::new(name) };
+    let probed = |name| Plan { probe_every: "5s", tables: INGRESS.into(), ..Plan::new(name) };
     let mesh = Mesh::start(["alpha", "beta", "gamma"].map(probed));
+    serve_a_request(&mesh);
     let id = submit(mesh.state("alpha"), "name: a\nresources: {gpus: 1}\nrun: [\"true\"]\n");
     succeeded(mesh.state("alpha"), &id);
     let runs = submit(mesh.state("alpha"), "name: b\nresources: {gpus: 1}\nrun: [sleep, \"600\"]\n");

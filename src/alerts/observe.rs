@@ -9,6 +9,8 @@ use starling_model::config::AlertsConfig;
 use starling_model::report::{Liveness, MemberView, NodesOut, View};
 use starling_protocol::diagnosis::Diagnosis;
 
+use super::services::is_about_service;
+
 /// Pairs of peers that are named at most; a mesh whose every link is bad has one reason, not thousands.
 const LINKS_MAX: usize = 32;
 
@@ -21,7 +23,7 @@ pub struct Seen {
     pub under: Option<IncidentId>,
 }
 
-fn alert(kind: AlertKind, subject: &str, severity: Severity, text: String) -> Alert {
+pub(super) fn alert(kind: AlertKind, subject: &str, severity: Severity, text: String) -> Alert {
     let subject = words(subject, AlertsReport::NAME_MAX);
     Alert { kind, subject, severity, text: words(&text, AlertsReport::TEXT_MAX) }
 }
@@ -61,6 +63,8 @@ fn said<'a>(name: &'a PeerName, member: &'a MemberView) -> impl Iterator<Item = 
     own.filter_map(move |a| match a.kind {
         AlertKind::Isolated | AlertKind::Cluster | AlertKind::Link | AlertKind::Other => None,
         AlertKind::Quota => Some(a.clone()),
+        // Another peer has taken over the services of one that is not alive.
+        kind if is_about_service(kind) => (member.liveness == Liveness::Alive).then(|| a.clone()),
         _ => Some(Alert { subject: name.to_string(), ..a.clone() }),
     })
 }

@@ -162,6 +162,27 @@ fn what_a_lost_cluster_said_of_itself_hangs_under_its_loss() {
 }
 
 #[test]
+fn an_alert_about_a_service_is_believed_only_while_its_controller_lives() {
+    let kinds = [AlertKind::ServiceReplicas, AlertKind::ServiceHalted, AlertKind::ServiceErrors];
+    let alert =
+        |kind| Alert { kind, subject: "lab/chat".into(), severity: Severity::Warning, text: "x".into() };
+    let alerts = AlertsReport { own: kinds.map(alert).into(), ..AlertsReport::default() };
+    let mut members = view(&[("a", Alive), ("b", Alive), ("c", Alive)], false);
+    let c = members.members.get_mut(&name("c")).expect("a member");
+    c.report = Some(Arc::new(report(&name("c"), Some(alerts), Vec::new())));
+    let mut book = Book::default();
+    let mut open_after = |seconds: std::ops::Range<u64>, members: &View| {
+        seconds.for_each(|second| drop(step(&mut book, second, members, &[])));
+        book.open().map(|i| format!("{}:{}", i.kind.as_str(), i.subject)).collect::<BTreeSet<_>>()
+    };
+    assert_eq!(open_after(0..100, &members), ["service-halted:lab/chat".to_owned()].into());
+    let all = ["service-replicas:lab/chat", "service-halted:lab/chat", "service-errors:lab/chat"];
+    assert_eq!(open_after(100..301, &members), all.map(String::from).into());
+    members.members.get_mut(&name("c")).expect("a member").liveness = Lost;
+    assert_eq!(open_after(301..320, &members), ["cluster:c".to_owned()].into());
+}
+
+#[test]
 fn links_are_judged_between_living_members_only() {
     let link = |to: &str, loss_ppm: u32, direct: bool| LinkSample {
         to: name(to),

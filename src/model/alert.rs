@@ -54,6 +54,12 @@ pub enum AlertKind {
     GpuUnavailable,
     /// An attempt is on a node that does not answer.
     AttemptUnreachable,
+    /// A service has fewer ready replicas than its minimum.
+    ServiceReplicas,
+    /// A service's update did not become ready.
+    ServiceHalted,
+    /// Too many of a service's requests fail or are rejected.
+    ServiceErrors,
     /// Of a newer version.
     #[serde(other)]
     Other,
@@ -61,7 +67,7 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All that this version knows, the gravest first.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 24] = [
         Self::Isolated,
         Self::Cluster,
         Self::RecordsStranded,
@@ -73,6 +79,9 @@ impl AlertKind {
         Self::StartFailing,
         Self::GpuUnavailable,
         Self::AttemptUnreachable,
+        Self::ServiceReplicas,
+        Self::ServiceErrors,
+        Self::ServiceHalted,
         Self::Link,
         Self::LinkBusy,
         Self::DiskSlow,
@@ -109,6 +118,9 @@ impl AlertKind {
             Self::StartFailing => "start-failing",
             Self::GpuUnavailable => "gpu-unavailable",
             Self::AttemptUnreachable => "attempt-unreachable",
+            Self::ServiceReplicas => "service-replicas",
+            Self::ServiceHalted => "service-halted",
+            Self::ServiceErrors => "service-errors",
             Self::Other => "other",
         }
     }
@@ -123,11 +135,11 @@ impl AlertKind {
         match self {
             Self::Contact | Self::Invariant | Self::Disk | Self::EventLog | Self::StartFailing => Span::ZERO,
             Self::RecordsStranded | Self::AttemptUnreachable => Span::secs(5),
-            Self::BackendClosed | Self::GpuUnavailable => Span::secs(30),
+            Self::BackendClosed | Self::GpuUnavailable | Self::ServiceHalted => Span::secs(30),
             Self::Isolated | Self::Cluster => Span::secs(2),
             Self::Certificate => Span::secs(60),
-            Self::Link | Self::Quota => Span::secs(120),
-            Self::AttemptsLost | Self::Commits => Span::secs(300),
+            Self::Link | Self::Quota | Self::ServiceErrors => Span::secs(120),
+            Self::AttemptsLost | Self::Commits | Self::ServiceReplicas => Span::secs(300),
             Self::LinkBusy | Self::DiskSlow | Self::ScheduleSlow => Span::secs(600),
             Self::StartSlow => Span::secs(900),
             Self::GpusIdle | Self::Other => Span::secs(1_800),
@@ -169,6 +181,15 @@ impl AlertKind {
             }
             Self::AttemptUnreachable => {
                 "Check that node. A job with a grace period restarts by itself. For one with `grace: never`, make sure that the node is off, and run `starling job ID confirm-lost`."
+            }
+            Self::ServiceReplicas => {
+                "`starling service status NAME` says why replicas wait or have failed, and `starling service logs NAME` shows their output."
+            }
+            Self::ServiceHalted => {
+                "The earlier revision still serves. Apply a corrected file, or run `starling service rollback NAME`."
+            }
+            Self::ServiceErrors => {
+                "Run `starling service status NAME`. If requests are rejected, the service needs more replicas or slots. If they fail, read `starling service logs NAME`."
             }
             Self::Link => {
                 "Check that UDP passes in both directions and that the path is not overloaded. `starling links` shows the measurements."

@@ -50,6 +50,8 @@ pub struct AlertsConfig {
     pub start: Span,
     /// Placements lost with their cluster, thousandths. Default 50.
     pub lost_milli: u32,
+    /// The share of a service's requests that may fail or be rejected, in thousandths. Default 50.
+    pub service_errors_milli: u32,
     /// Use of the GPUs below which it is an alert while claims wait, thousandths. Default 300.
     pub gpus_used_milli: u32,
     /// Use of a tenant's limit, thousandths. Default 900.
@@ -128,6 +130,7 @@ impl Default for AlertsConfig {
             schedule: Span::secs(10),
             start: Span::secs(300),
             lost_milli: 50,
+            service_errors_milli: 50,
             gpus_used_milli: 300,
             quota_milli: 900,
             notifiers: Vec::new(),
@@ -183,6 +186,7 @@ pub(super) fn read(c: &mut AlertsConfig, mut t: Fields, m: &mut Mistakes) {
         ("link_loss", &mut c.link_loss_milli),
         ("link_use", &mut c.link_use_milli),
         ("lost", &mut c.lost_milli),
+        ("service_errors", &mut c.service_errors_milli),
         ("gpus_used", &mut c.gpus_used_milli),
         ("quota", &mut c.quota_milli),
     ] {
@@ -354,6 +358,7 @@ pub(super) fn write(c: &AlertsConfig) -> Table {
         ("schedule", time(c.schedule)),
         ("start", time(c.start)),
         ("lost", share(c.lost_milli)),
+        ("service_errors", share(c.service_errors_milli)),
         ("gpus_used", share(c.gpus_used_milli)),
         ("quota", share(c.quota_milli)),
     ]

@@ -153,6 +153,7 @@ pub(super) const ALERTS: &[Key] = &[
     key("schedule"),
     key("start"),
     key("lost"),
+    key("service_errors"),
     key("gpus_used"),
     key("quota"),
     key("webhooks"),

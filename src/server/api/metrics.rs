@@ -1,6 +1,6 @@
 //! Serves `GET /metrics` in the OpenMetrics text format, and `GET /healthz`.
 //!
-//! Every metric has bounded cardinality: at most one series per member, per route or per kind.
+//! Every metric has bounded cardinality: at most one series per member, route, service or kind.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, text};
 use prometheus_client::registry::Registry;
+use starling_alerts::ServiceHealth;
 use starling_client::documents::{HealthDocument, boottime_now, wall_now};
 use starling_model::report::{LinkSample, Liveness, Report};
 use starling_protocol::api::{BOUNDS_MS, InspectReport, Look};
@@ -108,6 +109,7 @@ impl Collector for Scrape {
         }
         events(out, api)?;
         incidents(out, api)?;
+        services(out, api)?;
         trace_export(out, api)
     }
 }
@@ -295,6 +297,24 @@ fn incidents(out: &mut Encoder<'_>, api: &Api) -> fmt::Result {
         "Incident notifications that this peer sent, by outcome (taken means delivered).",
         outcomes,
     )
+}
+
+/// Only the peer that controls a service exports these.
+fn services(out: &mut Encoder<'_>, api: &Api) -> fmt::Result {
+    let mut services = api.desk.services();
+    services.retain(|service| api.sees_all_here() || api.sees(&service.tenant));
+    if services.is_empty() {
+        return Ok(());
+    }
+    let mut family = |name: &str, help: &str, of: fn(&ServiceHealth) -> u32| {
+        let series =
+            services.iter().map(|s| ([("service", s.name.as_str()), ("tenant", s.tenant.as_str())], of(s)));
+        out.gauges(name, help, series)
+    };
+    family("service_wanted_replicas", "Replicas that a service should have.", |s| s.wanted)?;
+    let help = "Ready replicas that a service lacks to reach its minimum, apart from its first load.";
+    family("service_missing_replicas", help, ServiceHealth::missing)?;
+    family("service_halted", "1 if a service's update is halted.", |s| s.halted.is_some().into())
 }
 
 /// Exported only if a trace collector is configured.

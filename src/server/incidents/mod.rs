@@ -8,6 +8,7 @@ mod formats;
 pub(crate) mod jobs;
 mod notify;
 mod repeat;
+mod services;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use starling_alerts::{Book, Marks, Silences};
+use starling_alerts::{Book, Marks, ServiceHealth, Silences, is_about_service};
 use starling_base::{IncidentId, PeerName, WallTime};
 use starling_client::documents::*;
 use starling_model::alert::{AlertKind, AlertsReport, Severity, Silence};
@@ -52,6 +53,8 @@ struct Held {
     marks: Marks,
     silences: Silences,
     sent: Sent,
+    /// The services that this peer controls.
+    services: Vec<ServiceHealth>,
     /// Marks or silences changed since they were last put on disk.
     unsaved: bool,
 }
@@ -97,6 +100,11 @@ impl Desk {
             *counts.entry(incident.severity).or_default() += 1;
         }
         counts
+    }
+
+    /// The health of the services that this peer controls.
+    pub(crate) fn services(&self) -> Vec<ServiceHealth> {
+        self.held().services.clone()
     }
 
     /// What was sent.
@@ -160,6 +168,7 @@ impl Desk {
 pub(crate) fn sees_alert(api: &Api, kind: AlertKind, subject: &str) -> bool {
     match kind {
         AlertKind::Quota => api.sees_shared(subject),
+        kind if is_about_service(kind) => api.sees_shared(subject.split('/').next().unwrap_or_default()),
         AlertKind::StartFailing | AlertKind::AttemptUnreachable | AlertKind::Invariant | AlertKind::Other => {
             api.principal().sees_all() || api.own_cluster().is_some_and(|own| own.as_str() == subject)
         }

@@ -279,10 +279,15 @@ async fn the_web_ui_counts_and_lists_only_the_incidents_that_the_caller_sees() {
     use starling_model::access::{Principal, Role};
     use tower::ServiceExt;
 
-    let seen = ["vision", "speech"].map(|tenant| {
-        let (kind, severity) = (AlertKind::Quota, Severity::Warning);
-        let alert =
-            starling_model::alert::Alert { kind, subject: tenant.into(), severity, text: String::new() };
+    let alerts = [
+        (AlertKind::Quota, "vision"),
+        (AlertKind::Quota, "speech"),
+        (AlertKind::ServiceHalted, "vision/chat"),
+        (AlertKind::ServiceErrors, "speech/vision"),
+    ];
+    let seen = alerts.map(|(kind, subject)| {
+        let (subject, severity) = (subject.to_owned(), Severity::Warning);
+        let alert = starling_model::alert::Alert { kind, subject, severity, text: String::new() };
         starling_alerts::Seen { alert, under: None }
     });
     let (watched, rules, begun) = (crate::api::Watched::default(), AlertsConfig::default(), boottime_now());
@@ -299,7 +304,7 @@ async fn the_web_ui_counts_and_lists_only_the_incidents_that_the_caller_sees() {
         let bytes = axum::body::to_bytes(response.expect("an answer").into_body(), 1 << 22).await;
         String::from_utf8_lossy(&bytes.expect("a body")).into_owned()
     };
-    for (role, count) in [(Role::Admin, "2 open incidents"), (Role::Member, "1 open incident")] {
+    for (role, count) in [(Role::Admin, "4 open incidents"), (Role::Member, "2 open incidents")] {
         assert!(page(role, "/").await.contains(count), "{role}");
         assert_eq!(page(role, "/events").await.contains("speech"), role == Role::Admin, "{role}");
     }

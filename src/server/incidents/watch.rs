@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_alerts::{Due, Line, Look, Seen, Turn, of_links, of_members, of_self};
+use starling_alerts::{Due, Line, Look, Seen, Turn, of_links, of_members, of_self, of_services};
 use starling_base::text::words;
 use starling_base::{IncidentId, Instant, PeerName, Span, StoreId, WallTime};
 use starling_client::documents::{IncidentDocument, Notice, boottime_now, wall_now};
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::facts::{Measured, unavailable_gpus};
-use super::{Desk, Setup, formats, notify, one, repeat};
+use super::{Desk, Setup, formats, notify, one, repeat, services};
 use crate::api::{Api, Watched};
 
 /// Between two looks.
@@ -88,6 +88,7 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
         let repeating = repeat::repeat(watch.api.clone(), notifier.clone());
         tokio::spawn(cancel.clone().run_until_cancelled_owned(repeating));
     }
+    tokio::spawn(cancel.clone().run_until_cancelled_owned(services::follow(watch.api.clone())));
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let desk = watch.api.desk.clone();
@@ -123,6 +124,8 @@ impl Watch {
             self.facts_at = Some(at.mono).filter(|_| !changed);
             let facts = self.measured.facts(&self.api).await;
             self.own = of_self(&self.me, &facts, &self.rules);
+            self.own.extend(of_services(&self.api.desk.services(), &self.rules));
+            self.own.truncate(AlertsReport::OWN_MAX);
         }
         if due(self.links_at, LINKS_EVERY) {
             self.links_at = Some(at.mono);
