@@ -165,7 +165,7 @@ fn a_file_that_cannot_serve_is_refused_with_its_cause() {
     let alpha = mesh.state("alpha");
     for (keys, cause) in [
         ("service: {ready: /health, port: 80}", "listen on $PORT"),
-        ("placement: {regions: [moon]}\nservice: {ready: /health}", "fits_nowhere"),
+        ("placement: {labels: {net: none}}\nservice: {ready: /health}", "fits_nowhere"),
         ("secrets: [TOKEN]\nservice: {ready: /health}", "has no secret TOKEN"),
     ] {
         let refused = apply(alpha, folder.path(), SERVE, keys);
