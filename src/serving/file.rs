@@ -88,11 +88,6 @@ impl ServiceFile {
     }
 }
 
-/// Whether a document has a `service` key, and so is meant as a service.
-pub fn is_service(bytes: &[u8]) -> bool {
-    Document::read(bytes).is_ok_and(|document| document.get("service").is_some())
-}
-
 fn missing(key: &str, want: &str) -> Mistake {
     Mistake { key: key.into(), line: None, value: None, want: want.into() }
 }
@@ -201,7 +196,6 @@ mod tests {
     #[test]
     fn a_folder_need_not_be_uploaded_to_check_the_file() {
         let text = b"name: chat\nworkdir: .\nrun: x\nservice: {ready: /}";
-        assert!(is_service(text) && !is_service(b"run: x"));
         assert!(ServiceFile::parse(text, GRACE_DEFAULT).is_err());
         assert!(ServiceFile::parse_before_upload(text).is_ok());
     }
