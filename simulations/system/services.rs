@@ -178,3 +178,18 @@ fn a_file_that_cannot_serve_is_refused_with_its_cause() {
     assert!(submitted.code == 2 && submitted.err.contains("starling service apply"), "{submitted:?}");
     assert_eq!(cli(alpha, &["service", "status", "chat"]).code, 3);
 }
+
+#[test]
+fn a_skypilot_service_serves() {
+    let plan = Plan { tables: "[ingress]\nlisten = \"127.0.0.1:0\"\n".into(), ..Plan::new("alpha") };
+    let mesh = Mesh::start([plan]);
+    let (alpha, file) = (mesh.state("alpha"), mesh.folder.path().join("task.yaml"));
+    let task = format!(
+        "resources: {{ports: 8080}}\nservice: {{readiness_probe: /health}}\nrun: env PORT=8080 sh -c '{SERVE}'\n"
+    );
+    std::fs::write(&file, task).expect("written");
+    cli(alpha, &["service", "apply", file.to_str().expect("a path"), "--name", "chat"]).ok();
+    serves(alpha, 1, 1);
+    let (url, key) = address_and_key(alpha);
+    assert_eq!(call(&url, &key, 2).expect("served").replica, 1);
+}

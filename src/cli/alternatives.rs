@@ -4,7 +4,7 @@ use axum::http::Method;
 use serde_json::json;
 use starling_client::documents::WhyDocument;
 use starling_host::say;
-use starling_model::spec_input::{parse_before_upload, with_keys};
+use starling_model::spec_input::{job_before_upload, with_keys};
 
 use super::upload::{self, Draft};
 use super::{Asking, Failure, plain};
@@ -13,7 +13,7 @@ use super::{Asking, Failure, plain};
 pub async fn choose(asking: &Asking, draft: &mut Draft) -> Result<(), Failure> {
     for keys in std::mem::take(&mut draft.alternatives) {
         let document = with_keys(&draft.document, &keys).map_err(upload::invalid)?;
-        let spec = parse_before_upload(document.as_bytes()).map_err(upload::invalid)?.spec;
+        let spec = job_before_upload(document.as_bytes()).map_err(upload::invalid)?.spec;
         // The job's files are not in the mesh yet, and are the same for every alternative.
         let mut probe = json!({ "run": "true", "nodes": spec.nodes });
         for key in ["resources", "placement", "image"].into_iter().filter(|key| !keys[key].is_null()) {

@@ -7,21 +7,21 @@ use starling_client::documents::{PutRequest, WhoAmI};
 use starling_host::say;
 use starling_model::JobSpec;
 use starling_model::mounts::{Mount, WRITABLE_IMPORT_MAX};
-use starling_model::spec_input::{parse_before_upload, with_keys};
+use starling_model::spec_input::{job_before_upload, with_keys};
 
 use super::upload::{self, Draft, Reason};
 use super::{Asking, Failure, data, plain};
 
 /// Whether a job file has mounts with local sources.
 pub fn has_uploads(document: &[u8]) -> bool {
-    parse_before_upload(document)
+    job_before_upload(document)
         .is_ok_and(|job| job.spec.requirements.mounts.iter().any(|m| m.upload.is_some()))
 }
 
 /// The job with its buckets imported, and with the parts of its upload listed. A dry run only asks whether it could import.
 pub async fn resolve(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result<Draft, Failure> {
     // The peer reports the mistakes of a file that does not parse.
-    let Ok(job) = parse_before_upload(&draft.document) else { return Ok(draft) };
+    let Ok(job) = job_before_upload(&draft.document) else { return Ok(draft) };
     let mut mounts = job.spec.requirements.mounts.clone();
     for (index, mount) in mounts.iter().enumerate() {
         let Some(path) = &mount.upload else { continue };
@@ -145,7 +145,7 @@ mod tests {
     fn a_bucket_that_became_read_only_is_no_output() {
         let text =
             b"run: x\noutputs: [a, b]\nmounts: [{at: /a, data: 's3://big', folder: a}, {at: /b, folder: b}]";
-        let spec = parse_before_upload(text).expect("a job").spec;
+        let spec = job_before_upload(text).expect("a job").spec;
         let mut mounts = spec.requirements.mounts.clone();
         assert_eq!(changed_keys(&spec, &mounts).get("outputs"), None);
         mounts[0].folder = None;

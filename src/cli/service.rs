@@ -12,9 +12,10 @@ use starling_client::documents::{
     ServiceApplied, ServiceChange, ServiceDocument, ServiceKeyDocument, ServiceList, ServiceState,
 };
 use starling_host::say;
+use starling_model::spec_input::with_keys;
 
 use super::args::{LogsArgs, SubmitArgs, variable};
-use super::upload::Uploader;
+use super::upload::{Uploader, invalid};
 use super::{Asking, CommandResult, Failure, Reply, exit, job_file, logs, plain, service_text};
 
 /// An apply may wait for a majority, for a registry and for the copies of its code.
@@ -84,6 +85,12 @@ pub enum ServiceCommand {
 pub struct ApplyArgs {
     /// A job file with a `service` key, or a SkyPilot service; - reads standard input
     file: PathBuf,
+    /// The service's name, overriding the file
+    #[arg(long, short)]
+    name: Option<String>,
+    /// The service's tenant, overriding the file
+    #[arg(long)]
+    tenant: Option<String>,
     /// Set an environment variable, overriding the file; NAME alone passes on your current value (repeatable)
     #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
     env: Vec<(String, String)>,
@@ -158,8 +165,12 @@ pub async fn status(asking: &Asking, name: &str) -> CommandResult {
     Ok(Reply::new(&service, service_text::status(asking.style, &service)))
 }
 
-async fn apply(asking: &Asking, ApplyArgs { file, env, wait }: ApplyArgs) -> CommandResult {
-    let draft = job_file::load(asking, &file, &SubmitArgs { env, ..SubmitArgs::default() }).await?;
+async fn apply(asking: &Asking, ApplyArgs { file, name, tenant, env, wait }: ApplyArgs) -> CommandResult {
+    let mut draft =
+        job_file::load(asking, &file, &SubmitArgs { env, tenant, ..SubmitArgs::default() }).await?;
+    if let Some(name) = name {
+        draft.document = with_keys(&draft.document, &json!({ "name": name })).map_err(invalid)?.into_bytes();
+    }
     // Applying a file twice changes nothing, so both steps may be repeated at another peer.
     let applying = asking.at_one_peer(async |one| {
         let ready = Uploader::for_services(one).ready(draft.clone()).await?;

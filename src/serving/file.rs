@@ -95,7 +95,9 @@ fn missing(key: &str, want: &str) -> Mistake {
 /// The job's own rules check the alphabet.
 fn check_name(name: Option<Field>, m: &mut Mistakes) {
     match name {
-        None => m.add(missing("name", "is missing: a service needs a name, which becomes part of its URL")),
+        None => {
+            m.add(missing("name", "is missing: a service needs a name for its URL; add one, or give --name"))
+        }
         Some(field) if matches!(&field.node.value, Value::Text(text) if text.len() > NAME_BYTES_MAX) => {
             field.wrong(m, format!("must have at most {NAME_BYTES_MAX} characters"));
         }

@@ -22,7 +22,7 @@ use serde_json::Value as Json;
 
 use super::input::{Field, Mistake, Mistakes, Node, Value, from_json, from_yaml};
 use super::spec::limits::DOCUMENT_BYTES_MAX;
-use super::spec_input::{SpecErrors, parse_before_upload};
+use super::spec_input::{SpecErrors, job_before_upload};
 
 /// Documents of one file that are looked at.
 const DOCUMENTS_MAX: usize = 64;
@@ -103,7 +103,7 @@ pub fn import(text: &str, folder: &str, env: &BTreeMap<String, String>) -> Optio
     };
     let document = Json::Object(document);
     if said.wrong.is_empty()
-        && let Err(why) = parse_before_upload(document.to_string().as_bytes())
+        && let Err(why) = job_before_upload(document.to_string().as_bytes())
     {
         said.as_a_job(why);
     }

@@ -3,6 +3,7 @@
 mod config;
 mod files;
 mod script;
+mod service;
 mod variables;
 
 use std::collections::BTreeMap;
@@ -34,7 +35,6 @@ const SHARED: &[&str] =
 const LEFT: &Table = &[
     ("event_callback", Note, "follow the job with `starling events` or `starling wait`"),
     ("api_server_access", Note, "there is no SkyPilot API server, so `sky` commands in the task fail"),
-    ("service", Refuse, "services are not kept up by this version"),
     ("pool", Refuse, "there are no pools; submit the jobs themselves, and they queue at every cluster"),
     ("inputs", Note, "it does not affect what runs"),
 ];
@@ -53,6 +53,7 @@ fn has_job_file_keys(node: &Node) -> bool {
     let is_ours = |(key, value): &(String, Node)| match (key.as_str(), &value.value) {
         ("secrets", Value::List(items)) => !items.iter().any(is_reference),
         ("secrets" | "volumes", _) => is_list(value),
+        ("service", _) => child(value, "ready").is_some(),
         (key, _) => JOB.iter().any(|known| known.name == key) && !SHARED.contains(&key),
     };
     pairs(node).iter().any(is_ours)
@@ -63,6 +64,7 @@ fn has_task_keys(node: &Node) -> bool {
     let top = |(key, value): &(String, Node)| match (key.as_str(), &value.value) {
         // Job files have `setup` too. It marks a task unless `outputs` is written as only job files write it.
         ("setup", _) => !child(node, "outputs").is_some_and(is_list),
+        ("service", _) => child(value, "readiness_probe").is_some(),
         ("workdir", Value::Map(_)) => true,
         ("workdir", Value::Text(path)) => path.starts_with('~'),
         ("run", Value::Text(script)) => script.contains("SKYPILOT_") || script.contains("sky_workdir"),
@@ -115,7 +117,11 @@ pub(super) fn task(
 ) -> Map<String, Json> {
     let (mut out, line) = (Map::new(), root.line);
     let named = root.text("name", said);
-    out.insert("name".into(), json!(name(named.as_deref().unwrap_or("task"))));
+    let service = service::read(&mut root, said);
+    // Two services with the same default name would replace each other.
+    let named = named.or_else(|| service.is_none().then(|| "task".into()));
+    out.extend(named.map(|named| ("name".to_owned(), json!(name(&named)))));
+    out.extend(service.map(|service| ("service".to_owned(), service)));
     let nodes = root.take("num_nodes");
     let nodes = nodes.and_then(|field| field.whole32(&mut said.wrong, 1..=crate::spec::limits::NODES_MAX));
     let nodes = nodes.unwrap_or(1);

@@ -7,7 +7,7 @@ use serde_json::json;
 fn made(text: &str) -> (JobSpec, Vec<String>) {
     match bring(text.as_bytes(), "/home/u") {
         Some(Ok(brought)) => {
-            let spec = parse_before_upload(brought.document.to_string().as_bytes()).expect("a job").spec;
+            let spec = job_before_upload(brought.document.to_string().as_bytes()).expect("a job").spec;
             (spec, brought.notes.iter().map(ToString::to_string).collect())
         }
         other => panic!("{text}\n{other:#?}"),
@@ -134,7 +134,7 @@ fn what_a_task_wishes_of_machines() {
 fn what_a_task_cannot_have_is_refused() {
     for (lines, expected) in [
         ("envs:\n  TOKEN:", "line 4: envs.TOKEN: has no value; give one with `--env TOKEN=VALUE`"),
-        ("service: {replicas: 2}", "line 3: service"),
+        ("service: {readiness_probe: {path: /, headers: {a: b}}}", "line 3: service.readiness_probe.headers"),
         ("file_mounts: {/a: 'https://x.blob.core.windows.net/c'}", "only S3-compatible"),
         ("file_mounts: {/a: 's3://$BUCKET/x'}", "$BUCKET has no value"),
         ("envs: {B: b}\nfile_mounts: {/a: './${B:-c}'}", "not the shell's other forms"),

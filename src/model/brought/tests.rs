@@ -448,7 +448,7 @@ fn junk() -> impl Strategy<Value = Json> {
 fn held(result: Option<Result<Brought, Refused>>) {
     match result {
         Some(Ok(made)) => {
-            parse_before_upload(made.document.to_string().as_bytes()).expect("what is made is a job");
+            job_before_upload(made.document.to_string().as_bytes()).expect("what is made is a job");
         }
         Some(Err(refused)) => assert!(!refused.lines.is_empty()),
         None => {}

@@ -2,7 +2,7 @@
 
 use starling_base::{Bytes, TreeId};
 
-use super::files::{folder_to_upload, tree_with_code};
+use super::files::tree_with_code;
 use super::{ParsedSpec, SpecDefaults, SpecErrors, read_job, read_tree};
 use crate::files::Tree;
 use crate::input::{Field, Node, Value};
@@ -17,10 +17,11 @@ impl Document {
         read_tree(bytes).map(Self)
     }
 
-    /// Reads it as if the folder that it wants uploaded, if any, had been uploaded.
+    /// Reads it as if the files that it wants uploaded, if any, had been uploaded.
     pub fn read_before_upload(bytes: &[u8]) -> Result<Self, SpecErrors> {
-        if folder_to_upload(bytes).is_none() {
-            return Self::read(bytes);
+        let document = Self::read(bytes)?;
+        if document.get("code").is_some() {
+            return Ok(document);
         }
         tree_with_code(bytes, &Tree { id: TreeId::from_bytes([0; 32]), files: 0, bytes: Bytes(0) }).map(Self)
     }
@@ -42,4 +43,11 @@ impl Document {
     pub fn into_job(self, defaults: &SpecDefaults) -> Result<ParsedSpec, SpecErrors> {
         read_job(self.0, defaults)
     }
+}
+
+/// Reads the job of a job file, or of a service's file, as if its files had been uploaded.
+pub fn job_before_upload(bytes: &[u8]) -> Result<ParsedSpec, SpecErrors> {
+    let mut document = Document::read_before_upload(bytes)?;
+    document.take("service");
+    document.into_job(&SpecDefaults::default())
 }

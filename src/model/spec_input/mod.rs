@@ -27,7 +27,7 @@ mod tests;
 
 use std::fmt;
 
-pub use document::Document;
+pub use document::{Document, job_before_upload};
 pub(crate) use files::is_relative;
 pub use files::{folder_to_upload, output_path, parse_before_upload, with_code, with_env, with_keys};
 pub use keys::{
