@@ -19,6 +19,7 @@ fn wanted() -> BTreeMap<&'static str, Vec<&'static str>> {
             "indexed-job.yaml",
             vec![
                 "line 6: spec.completions: 100 completions are an array",
+                "line 14: spec.template.spec.containers[0]: a mapping of 4 keys: starts in its image's working",
                 "line 18: spec.template.spec.containers[0].resources.limits.nvidia.com/gpu: \"1\": no product is named",
             ],
         ),
@@ -33,9 +34,6 @@ fn wanted() -> BTreeMap<&'static str, Vec<&'static str>> {
                 "line 9: spec.activeDeadlineSeconds: 86400: holds for each attempt",
                 "line 10: spec.ttlSecondsAfterFinished: 3600: is not carried over",
                 "line 16: spec.template.spec.tolerations: ",
-                "line 22: spec.template.spec.containers[0].workingDir: ",
-                "line 28: spec.template.spec.containers[0].volumeMounts[0]: ",
-                "line 31: spec.template.spec.volumes[0].emptyDir: ",
             ],
         ),
         ("train.sbatch", vec!["line 5: --partition"]),
