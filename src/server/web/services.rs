@@ -18,7 +18,7 @@ pub async fn services(State(api): State<Api>) -> Response {
     let page = crate::services::documents::list(&api).await.map(|list| Page {
         title: "Services".into(),
         live: "tick",
-        body: html! { (isolated(&api)) (table(&list)) },
+        body: html! { div.head { h1 { "Services" } } (isolated(&api)) (table(&list)) },
     });
     answer(&api, "/services", page)
 }
