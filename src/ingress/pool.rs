@@ -18,13 +18,17 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout};
 
-use crate::request::HEAD_BYTES_MAX;
 use crate::{Connect, Stream, lock};
 
 /// Servers close idle connections after as little as 2 s. A request that crosses such a close could not be retried.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const DISCARD_WITHIN: Duration = Duration::from_millis(50);
+/// Every open stream keeps a read buffer of this size, which also limits a response's headers. nginx has the same default.
+const READ_BYTES: usize = 4 << 10;
+
+/// Boxed, because hyper reserves room for 32 requests on each connection.
+type Payload = Box<Full<Bytes>>;
 
 /// Why a request has no response.
 pub enum SendError {
@@ -35,9 +39,9 @@ pub enum SendError {
 }
 
 pub struct Connection {
-    sender: http1::SendRequest<Full<Bytes>>,
+    sender: http1::SendRequest<Payload>,
     /// None once it has ended.
-    io: Option<Box<http1::Connection<TokioIo<Stream>, Full<Bytes>>>>,
+    io: Option<Box<http1::Connection<TokioIo<Stream>, Payload>>>,
 }
 
 impl Connection {
@@ -55,7 +59,7 @@ impl Connection {
     }
 
     pub async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, SendError> {
-        let mut response = pin!(self.sender.try_send_request(request));
+        let mut response = pin!(self.sender.try_send_request(request.map(Box::new)));
         let sent = poll_fn(|cx| {
             self.drive(cx);
             response.as_mut().poll(cx)
@@ -108,7 +112,8 @@ impl Pool {
     pub async fn open(&self) -> io::Result<Connection> {
         let stream = TokioIo::new(timeout(CONNECT_WITHIN, self.connect.connect()).await??);
         // Without `writev`, each connection would keep a copy of the largest body that it has sent.
-        let handshake = http1::Builder::new().writev(true).max_buf_size(HEAD_BYTES_MAX).handshake(stream);
+        let handshake =
+            http1::Builder::new().writev(true).read_buf_exact_size(Some(READ_BYTES)).handshake(stream);
         let (sender, io) = handshake.await.map_err(io::Error::other)?;
         Ok(Connection { sender, io: Some(Box::new(io)) })
     }

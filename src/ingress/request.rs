@@ -14,7 +14,7 @@ use hyper::{HeaderMap, Method, Request, Uri};
 
 use crate::problem::Problem;
 
-/// The limit on the first line and the headers of a request or a response.
+/// The limit on the first line and the headers of a request.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 
 /// A request as a replica will see it.
