@@ -77,7 +77,7 @@ fn code(error: &UpError) -> u8 {
             }
             _ => exit::REFUSED,
         },
-        UpError::Net(NetError::Bind(..)) | UpError::Api(..) => exit::REFUSED,
+        UpError::Net(NetError::Bind(..)) | UpError::Api(..) | UpError::Ingress(..) => exit::REFUSED,
         _ => exit::UP_FAULT,
     }
 }
@@ -153,6 +153,9 @@ fn banner(settings: &Settings, running: &Running) {
         plain.chain(tls.iter().map(|at| link(at).replace("http://", "https://"))).collect();
     let socket = settings.socket();
     say!("  API      {}", [&[format!("unix:{}", socket.display())], &links[..]].concat().join(", "));
+    if let Some(address) = running.ingress {
+        say!("  Services {}/NAME/", super::ingress::url(settings, address));
+    }
     let quoted = |path: &std::path::Path| {
         let text = path.display().to_string();
         let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b));

@@ -140,7 +140,6 @@ impl Started {
         let failed = |error| UpError::Ingress(address, error);
         let certificate = certificate(settings, address, node).map_err(failed)?;
         let address = self.ingress.listen(address, certificate).map_err(failed)?;
-        tracing::info!("taking requests for services at {}", url(settings, address));
         Ok((self.threads, Some(address)))
     }
 }
@@ -158,7 +157,7 @@ pub(super) fn control(
 }
 
 /// What callers use to reach a listener at this address.
-fn url(settings: &Settings, address: SocketAddr) -> String {
+pub(super) fn url(settings: &Settings, address: SocketAddr) -> String {
     let plain = address.ip().is_loopback() && settings.ingress.certificate.is_none();
     let scheme = if plain { "http" } else { "https" };
     match address.ip().is_unspecified() {
