@@ -95,8 +95,8 @@ fn traffic(style: Style, clusters: &[ServiceClusterDocument]) -> String {
         "QUEUED",
         "ERRORS/S",
         "REJECTED/S",
-        "FIRST BYTE P50",
-        "P99",
+        "FIRST BYTE P50 MS",
+        "P99 MS",
     ];
     let mut table = Table::new(style, &headings);
     for cluster in clusters {
