@@ -7,7 +7,7 @@ use super::Scene;
 use super::harness::{ask, cli, get, until};
 
 const FILE: &str = "name: chat\nrun: exec \"$STARLING_BIN\" work serve --token-ms 1\n\
-                    service: {ready: /health, slots: 4, replicas: 1}\n";
+                    on_lost_contact: {grace: 1m}\nservice: {ready: /health, slots: 4, replicas: 1}\n";
 
 pub fn are_shown_with_their_traffic(scene: &Scene) {
     let (browser, state) = (&scene.browser, scene.fleet.peers[0].state());

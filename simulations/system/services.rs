@@ -160,6 +160,24 @@ fn a_service_grows_from_zero_with_demand_and_routes_without_a_majority() {
 }
 
 #[test]
+fn the_replica_of_a_dead_cluster_is_replaced_and_forgotten() {
+    let (mut mesh, folder) = (mesh(), tempfile::tempdir().expect("a folder"));
+    let alpha = mesh.state("alpha").to_owned();
+    let keys =
+        "placement: {clusters: [beta, gamma]}\non_lost_contact: {grace: 12s}\nservice: {ready: /health}";
+    apply(&alpha, folder.path(), SERVE, keys).ok();
+    serves(&alpha, 1, 1);
+    let (url, key) = address_and_key(&alpha);
+    let dead = call(&url, &key, 1).expect("served").cluster;
+    mesh.peer_mut(&dead).kill();
+    wait_for(&alpha, "only a successor is listed", |service| {
+        let replicas = service["plan"]["replicas"].as_array().cloned().unwrap_or_default();
+        matches!(&replicas[..], [only] if only["cluster"] != *dead && only["state"] == "ready")
+    });
+    assert_ne!(call(&url, &key, 1).expect("served").cluster, dead);
+}
+
+#[test]
 fn a_file_that_cannot_serve_is_refused_with_its_cause() {
     let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
     let alpha = mesh.state("alpha");

@@ -99,7 +99,7 @@ async fn bad_submissions_name_what_is_wrong_and_store_nothing() {
     }
     let (_, answer) = json_of(&app, "POST", "/v1/jobs", "run: x\nspeed: 9\nnodes: -4").await;
     assert_eq!(answer["error"]["details"].as_array().map(Vec::len), Some(2), "every mistake: {answer}");
-    let (status, bytes) = send(&app, "POST", "/v1/jobs", vec![0xff, 0xfe]).await;
+    let (status, bytes) = send(&app, "POST", "/v1/jobs", b"run: \xff".to_vec()).await;
     assert_eq!(status, 400, "{}", String::from_utf8_lossy(&bytes));
     assert!(fake.state.lock().expect("state").records.is_empty());
 }

@@ -82,7 +82,7 @@ async fn observe(
     service: &Service,
     jobs: &mut BTreeMap<u64, Job>,
 ) -> ApiResult<Observed> {
-    jobs::refresh(api, service, &api.services.reports(name), jobs).await;
+    jobs::refresh(api, service, &super::reports(api, name), jobs).await;
     let job = &service.target().job;
     let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec: Box::new(job.clone()) }).await?
     else {
@@ -95,7 +95,7 @@ async fn observe(
     let own = job.gpus_total().saturating_mul(holding.count() as u64);
     let guarantee = guarantee(api, job, own).await?;
     // The reports are read last, because the calls above may have waited for a peer that is down.
-    let reports = api.services.reports(name);
+    let reports = super::reports(api, name);
     let clusters = Cluster::all(&api.handle.view(), reports, job, &candidates, guarantee.is_some());
     Ok(Observed { jobs: jobs.clone(), clusters, guarantee })
 }

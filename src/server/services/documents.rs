@@ -9,7 +9,6 @@ use starling_client::documents::{
     ServicePlanDocument, ServiceState,
 };
 use starling_model::object::{Kind, Object};
-use starling_model::report::Liveness;
 use starling_model::tenant::Limits;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_serving::planner::{ReplicaStatus, Status};
@@ -42,10 +41,9 @@ pub(crate) async fn list(api: &Api) -> ApiResult<ServiceList> {
 
 /// Describes a service that has been validated.
 pub(crate) async fn describe(api: &Api, object: &Object<Service>) -> ServiceDocument {
-    let (name, service, view) = (&object.name, &object.body, api.handle.view());
-    let alive = |peer: &PeerName| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive);
-    let reports = api.services.reports(name);
-    let active = reports.iter().filter(|(peer, report)| alive(peer) && **report != ServiceReport::default());
+    let (name, service) = (&object.name, &object.body);
+    let reports = super::reports(api, name);
+    let active = reports.iter().filter(|(_, report)| **report != ServiceReport::default());
     let clusters: Vec<ServiceClusterDocument> = active.map(|(peer, report)| cluster(peer, report)).collect();
     let ready = clusters.iter().map(|cluster| cluster.ready).sum();
     let scaling = &service.target().settings.replicas;

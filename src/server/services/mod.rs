@@ -41,14 +41,18 @@ pub struct Board {
 }
 
 impl Board {
-    fn reports(&self, name: &str) -> Reports {
-        self.traffic.get().map(|traffic| (traffic.reports)(name)).unwrap_or_default()
-    }
-
     /// The last plan of each service that this peer controls.
     pub(crate) fn plans(&self) -> MutexGuard<'_, BTreeMap<String, ServicePlanDocument>> {
         self.plans.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// What the live clusters report about a service. Gossip keeps the last words of the others, which are stale.
+fn reports(api: &Api, name: &str) -> Reports {
+    let mut reports = api.services.traffic.get().map(|traffic| (traffic.reports)(name)).unwrap_or_default();
+    let view = api.handle.view();
+    reports.retain(|peer, _| view.members.get(peer).is_some_and(|m| m.liveness == Liveness::Alive));
+    reports
 }
 
 /// The member that controls a service, by rendezvous hashing among the live ones.

@@ -17,7 +17,7 @@ pub async fn datasets(State(api): State<Api>) -> Response {
     let page = datasets::list(State(api.clone())).await.map(|list| Page {
         title: "Datasets".into(),
         live: "tick",
-        body: html! { (isolated(&api)) (table(&list.0)) },
+        body: html! { div.head { h1 { "Datasets" } } (isolated(&api)) (table(&list.0)) },
     });
     answer(&api, "/datasets", page)
 }
