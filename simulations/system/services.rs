@@ -6,14 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 use starling::surface::fleet::serve::{Served, complete};
 
-use super::harness::{Out, cli, command, get, until};
+use super::harness::{Out, cli, command, get, in_state, job_state, submit, until};
 use super::mesh::{Mesh, Plan};
 
 const SERVE: &str = r#"exec "$STARLING_BIN" work serve --token-ms 20"#;
 
+fn with_ingress(name: &'static str) -> Plan {
+    Plan { tables: "[ingress]\nlisten = \"127.0.0.1:0\"\n".into(), ..Plan::new(name) }
+}
+
 fn mesh() -> Mesh {
-    let plan = |name| Plan { tables: "[ingress]\nlisten = \"127.0.0.1:0\"\n".into(), ..Plan::new(name) };
-    Mesh::start(["alpha", "beta", "gamma"].map(plan))
+    Mesh::start(["alpha", "beta", "gamma"].map(with_ingress))
 }
 
 /// Applies the service `chat` from a folder whose `start.sh` has this script.
@@ -178,6 +181,56 @@ fn the_replica_of_a_dead_cluster_is_replaced_and_forgotten() {
 }
 
 #[test]
+fn inference_and_training_lend_each_other_their_gpus() {
+    let (mesh, folder) = (Mesh::start([with_ingress("alpha")]), tempfile::tempdir().expect("a folder"));
+    let alpha = mesh.state("alpha");
+    cli(alpha, &["tenant", "set", "inference", "--guaranteed", "3", "--borrow", "1"]).ok();
+    cli(alpha, &["tenant", "set", "training", "--guaranteed", "1", "--borrow", "3"]).ok();
+    let train =
+        || submit(alpha, "tenant: training\nresources: {gpus: 1}\npreemptible: true\nrun: exec sleep 600");
+    let training = [train(), train(), train(), train()];
+    training.iter().for_each(|id| drop(in_state(alpha, id, &["running"])));
+    let keys = "tenant: inference\npriority: 75\n\
+                service: {ready: /health, slots: 1, queue_timeout: 80s, replicas: {min: 0, max: 4}}";
+    apply(alpha, folder.path(), SERVE, keys).ok();
+    let (url, key) = address_and_key(alpha);
+    let ready = |count: u32| wait_for(alpha, &format!("{count} replicas are ready"), |s| s["ready"] == count);
+
+    let results = under_load(&url, &key, 6, || {
+        ready(3);
+        assert_eq!(training.iter().filter(|id| job_state(alpha, id) == "running").count(), 1);
+        training.iter().for_each(|id| drop(cli(alpha, &["cancel", id]).ok()));
+        ready(4);
+        in_state(alpha, &train(), &["running"]);
+        ready(3);
+    });
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+}
+
+#[test]
+fn weights_are_fetched_where_the_next_replica_would_start() {
+    // Each of these clusters has room for one replica.
+    let mesh = Mesh::start(["alpha", "beta", "gamma"].map(|name| Plan { gpus: 1, ..with_ingress(name) }));
+    let (alpha, folder) = (mesh.state("alpha"), tempfile::tempdir().expect("a folder"));
+    std::fs::write(folder.path().join("model"), "weights").expect("written");
+    let put = ["--json", "data", "put", "weights", folder.path().to_str().expect("a path"), "--copies", "1"];
+    let tree = cli(alpha, &put).ok().json()["tree"].take();
+    let keys = "data: [weights]\nplacement: {clusters: [beta, gamma]}\nservice: {ready: /health, replicas: {max: 2}}";
+    apply(alpha, folder.path(), &format!("test -s \"$STARLING_DATA/model\" && {SERVE}"), keys).ok();
+    serves(alpha, 1, 1);
+    let (url, key) = address_and_key(alpha);
+    let spare = if call(&url, &key, 1).expect("served").cluster == "beta" { "gamma" } else { "beta" };
+    let path = format!("/v1/local/trees/{}", tree.as_str().expect("an id"));
+    under_load(&url, &key, 1, || {
+        until("the spare cluster has the weights", || {
+            let arrival = get(mesh.state(spare), &path)?;
+            if arrival["state"] == "ready" { Ok(()) } else { Err(arrival.to_string()) }
+        });
+    });
+    serves(alpha, 1, 1);
+}
+
+#[test]
 fn a_file_that_cannot_serve_is_refused_with_its_cause() {
     let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
     let alpha = mesh.state("alpha");
@@ -199,8 +252,7 @@ fn a_file_that_cannot_serve_is_refused_with_its_cause() {
 
 #[test]
 fn a_skypilot_service_serves() {
-    let plan = Plan { tables: "[ingress]\nlisten = \"127.0.0.1:0\"\n".into(), ..Plan::new("alpha") };
-    let mesh = Mesh::start([plan]);
+    let mesh = Mesh::start([with_ingress("alpha")]);
     let (alpha, file) = (mesh.state("alpha"), mesh.folder.path().join("task.yaml"));
     let task = format!(
         "resources: {{ports: 8080}}\nservice: {{readiness_probe: /health}}\nrun: env PORT=8080 sh -c '{SERVE}'\n"
