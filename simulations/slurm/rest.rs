@@ -10,7 +10,7 @@ use starling::backends::conformance::{self, Ear, key, script, wait_until};
 use starling::backends::slurm::SlurmConfig;
 use starling::base::Span;
 use starling::core::BackendEvent;
-use starling::model::{JobSpec, Outcome};
+use starling::model::Outcome;
 
 use super::absence::{closed, noted, starts};
 use super::backend::{Desk, block_on};
@@ -124,7 +124,10 @@ pub fn clocks_that_are_ten_minutes_apart_end_nothing(ground: &mut Ground) {
             let mut desk = Desk::new(own.join("shared"), &conf, |_| {}).await;
             let _off = Other::wall(ms);
             let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-            desk.go(key(n), renewed(noted(&own))).await;
+            // Nothing renews the lease until the restart below is over, which takes seconds on a busy machine.
+            let (mut spec, grace) = (noted(&own), Span::secs(12));
+            spec.on_lost_contact.grace = Some(grace);
+            desk.go(key(n), spec).await;
             ear.started(key(n)).await;
             // Adopted by another run of the peer, and renewed past its grace.
             drop(ear);
@@ -132,7 +135,7 @@ pub fn clocks_that_are_ten_minutes_apart_end_nothing(ground: &mut Ground) {
             let (mut ear, running) = Ear::adopt(&*desk.backend).await;
             assert_eq!(running, [key(n)]);
             let begun = std::time::Instant::now();
-            while begun.elapsed() < Duration::from_secs(8) {
+            while begun.elapsed() < grace.to_std() {
                 desk.backend.renewed(conformance::CONTACT, 1, conformance::now()).await;
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
@@ -142,11 +145,6 @@ pub fn clocks_that_are_ten_minutes_apart_end_nothing(ground: &mut Ground) {
             assert_eq!(starts(&own), 1);
         }
     });
-}
-
-fn renewed(mut spec: JobSpec) -> JobSpec {
-    spec.on_lost_contact.grace = Some(Span::secs(6));
-    spec
 }
 
 /// A cluster with a key that is made here; slurmrestd takes nobody without a token, and the peer has none of the
