@@ -133,8 +133,21 @@ fn every_command_that_a_hint_names_runs() {
         "{run: [sleep, '120'], placement: {clusters: [gamma]}, on_lost_contact: {grace: never}}",
     );
     in_state(&alpha, &on_gamma, &["running"]);
+    // Two revisions, so that there is one to roll back to.
+    let file = mesh.folder.path().join("chat.yaml");
+    for pace in [1, 2] {
+        let run = format!("exec $STARLING_BIN work serve --token-ms {pace}");
+        let text =
+            format!("name: chat\nrun: {run}\nplacement: {{clusters: alpha}}\nservice: {{ready: /health}}");
+        fs::write(&file, text).expect("written");
+        cli(&alpha, &["service", "apply", file.to_str().expect("a path"), "--wait"]).ok();
+    }
     mesh.peer_mut("gamma").kill();
     let incident = until("gamma's loss is an incident", || open_incident(&alpha, "cluster"));
+    until("a live peer controls the service", || {
+        let service = get(&alpha, "/v1/services/chat")?;
+        if service["plan"].is_object() { Ok(()) } else { Err(service.to_string()) }
+    });
     let commands = hinted_commands();
     assert!(commands.len() >= 20, "{commands:?}");
     // Changes of membership come last, because other commands need the lost member.
@@ -150,6 +163,7 @@ fn every_command_that_a_hint_names_runs() {
             ("ID" | "{short}", _) => &held,
             ("NAME", "tenant") => "blue",
             ("NAME", "member") => "gamma",
+            ("NAME" | "{name}", "service") => "chat",
             ("NAME" | "{name}", _) => "beta",
             ("TOKEN@HOST:PORT", _) => &token,
             _ => word,
