@@ -45,6 +45,7 @@ mod sandbox;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
+mod shares;
 mod sites;
 mod speed;
 mod tenants;
@@ -94,6 +95,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::the_outputs_of_a_failed_gang_are_merged,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
     manifests::pods_get_what_the_operator_allows_and_nothing_else,
+    shares::a_share_takes_one_time_slice,
     topology::gangs_keep_to_one_rack_and_groups_find_each_other,
     files::a_pod_keeps_its_outputs_until_its_peer_is_back,
     files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,

@@ -51,6 +51,7 @@ impl Pod {
             milli: self.milli,
             cpus: self.cpus,
             memory: self.memory,
+            ..Need::default()
         }
     }
 }

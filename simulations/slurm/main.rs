@@ -37,6 +37,7 @@ mod scripts;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
+mod shares;
 mod shims;
 mod site;
 #[path = "../kubernetes/speed.rs"]
@@ -93,6 +94,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::the_ranks_of_a_failed_gang_leave_their_outputs,
     files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,
     secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
+    shares::shares_run_as_shards_beside_those_of_other_users,
     topology::gangs_keep_to_one_switch_and_groups_find_each_other,
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,

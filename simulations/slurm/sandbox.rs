@@ -321,6 +321,9 @@ fn free_ports(count: u16) -> u16 {
     panic!("no {count} free ports in a row");
 }
 
+/// The setting for a cluster whose GPUs have four shards each.
+pub const WITH_SHARDS: &str = "GresTypes=gpu,shard";
+
 fn write_conf(dir: &Path, munge: &Munge, name: &str, nodes: u16, port: u16, more: &str) {
     for folder in ["state", "spool", "log", "run", "dev"] {
         fs::create_dir_all(dir.join(folder)).expect("a folder");
@@ -329,6 +332,9 @@ fn write_conf(dir: &Path, munge: &Munge, name: &str, nodes: u16, port: u16, more
         symlink("/dev/null", dir.join(format!("dev/nvidia{n}"))).expect("a device");
     }
     let d = dir.display();
+    let has_shards = more == WITH_SHARDS;
+    let gres_types = if has_shards { "" } else { "GresTypes=gpu" };
+    let (shards, shard_line) = if has_shards { (",shard:16", "Name=shard Count=16\n") } else { ("", "") };
     let mut conf = format!(
         "ClusterName={name}\nSlurmctldHost=localhost(127.0.0.1)\nSlurmctldPort={port}\nSlurmUser=root\nSlurmdUser=root\n\
          AuthType=auth/munge\nAuthInfo=socket={},cred_expire=5\nCredType=cred/munge\n\
@@ -340,7 +346,7 @@ fn write_conf(dir: &Path, munge: &Munge, name: &str, nodes: u16, port: u16, more
          SchedulerType=sched/backfill\nSchedulerParameters=bf_interval=2,sched_interval=2,batch_sched_delay=0,sched_min_interval=0\n\
          PriorityType=priority/basic\nPreemptType=preempt/partition_prio\nPreemptMode=CANCEL\nJobRequeue=1\n\
          ReturnToService=2\nMinJobAge=600\nKillWait=4\nCompleteWait=0\nInactiveLimit=0\nSlurmctldTimeout=30\n\
-         SlurmdTimeout=30\nOverTimeLimit=0\nGresTypes=gpu\nJobAcctGatherType=jobacct_gather/none\n\
+         SlurmdTimeout=30\nOverTimeLimit=0\n{gres_types}\nJobAcctGatherType=jobacct_gather/none\n\
          AccountingStorageType=accounting_storage/none\nTCPTimeout=3\nMessageTimeout=10\n{more}\n",
         munge.socket().display()
     );
@@ -348,7 +354,7 @@ fn write_conf(dir: &Path, munge: &Munge, name: &str, nodes: u16, port: u16, more
         fs::create_dir_all(dir.join(format!("spool/{name}-n{n}"))).expect("a folder");
         conf.push_str(&format!(
             "NodeName={name}-n{n} NodeHostname=localhost NodeAddr=127.0.0.1 Port={} CPUs=8 RealMemory=8000 \
-             Gres=gpu:h100:4 Feature=net-{name} State=UNKNOWN\n",
+             Gres=gpu:h100:4{shards} Feature=net-{name} State=UNKNOWN\n",
             port + n
         ));
     }
@@ -358,7 +364,7 @@ fn write_conf(dir: &Path, munge: &Munge, name: &str, nodes: u16, port: u16, more
     );
     conf.extend(unpacked().map(|folder| format!("PluginDir={}/plugins\n", folder.display())));
     fs::write(dir.join("slurm.conf"), conf).expect("slurm.conf");
-    fs::write(dir.join("gres.conf"), format!("Name=gpu Type=h100 File={d}/dev/nvidia[0-3]\n"))
+    fs::write(dir.join("gres.conf"), format!("Name=gpu Type=h100 File={d}/dev/nvidia[0-3]\n{shard_line}"))
         .expect("gres.conf");
     // 22.05 does not know the word; since 23.11 it will not start without it.
     let version = Command::new("slurmctld").arg("-V").output().expect("slurmctld");

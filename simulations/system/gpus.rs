@@ -75,6 +75,43 @@ fn unavailable(state: &Path, expected: &[(&str, &str)]) {
 }
 
 #[test]
+fn shares_use_one_gpu_and_one_gpu_of_a_quota_across_a_restart() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut mesh = peer(folder.path(), "..", "0,1", "");
+    let state = &mesh.state("alpha").to_owned();
+    cli(state, &["tenant", "set", "default", "--gpus", "1"]).ok();
+    let run = |share: &str, rest: &str| {
+        let script = format!("echo $STARLING_GPU_SHARE of $CUDA_VISIBLE_DEVICES; {rest}");
+        let args = ["run", "--json", "--gpus", share, "--cpus", "10m", "--", "sh", "-c", &script];
+        cli(state, &args).ok().json()["id"].as_str().expect("an id").to_owned()
+    };
+    let held = ["0.5", "0.25"].map(|share| run(share, "exec sleep 600"));
+    for id in &held {
+        in_state(state, id, &["running"]);
+    }
+    assert!(cli(state, &["jobs"]).ok().out.contains(" 0.25 "));
+    mesh.peer_mut("alpha").kill();
+    mesh.peer_mut("alpha").restart();
+    until("what is left of the first GPU is reported", || {
+        let cluster = get(state, "/v1/clusters/alpha")?;
+        if cluster["gpu_shares_free"]["A100-80G"] == 0.25 { Ok(()) } else { Err(cluster.to_string()) }
+    });
+    assert_eq!(output(state, &run("0.25", "true")), "0.25 of 0");
+
+    // The second GPU is free, but the quota is not.
+    let third = run("0.3", "true");
+    until("the quota holds it back", || {
+        let why = cli(state, &["why", &third]).out;
+        if why.contains("1 GPUs are left") { Ok(()) } else { Err(why) }
+    });
+    cli(state, &["cancel", &held[0]]).ok();
+    assert_eq!(output(state, &third), "0.3 of 0");
+    assert_eq!(of_attempts(&in_state(state, &held[1], &["running"]), "epoch"), [1]);
+    cli(state, &["cancel", &held[1]]).ok();
+    assert!(cli(state, &["run", "--gpus", "1.5", "--", "true"]).err.contains("from 0.01 to 0.999"));
+}
+
+#[test]
 fn jobs_get_only_the_healthy_gpus_that_the_peer_may_use() {
     let folder = tempfile::tempdir().expect("a folder");
     let mesh = peer(folder.path(), "..LU", "1,2,3", "");

@@ -228,6 +228,9 @@ pub fn common_env(
     set(&mut env, "STARLING_JOB_NAME", &spec.name);
     set(&mut env, "STARLING_EPOCH", key.epoch);
     set(&mut env, "STARLING_CLUSTER", peer);
+    if let Some(share) = spec.requirements.gpu_share {
+        set(&mut env, starling_model::gpu_share::VARIABLE, share);
+    }
     let place = |name: &String| {
         let path = command.data.paths.get(name).or_else(|| datasets.get(name));
         path.map_or_else(|| name.clone(), |path| path.display().to_string())

@@ -67,7 +67,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
             style.state(job.state.as_str()) + if job.no_majority && !job.done { "?" } else { "" },
             fit(&job.tenant, 16),
             last_cluster(job),
-            job.gpus.to_string(),
+            job.gpu_amount().to_string(),
             fit(&gpu_model(job), 20),
             job.epoch.to_string(),
             run_time(job, now).map_or_else(|| "-".into(), brief),
@@ -102,7 +102,7 @@ async fn queue(asking: &Asking, cluster: &PeerName, limit: usize) -> CommandResu
         table.row([
             c.place.to_string(),
             c.job.short(),
-            c.gpus.to_string(),
+            starling_model::gpu_share::amount(c.gpus, c.gpu_share).to_string(),
             c.priority.to_string(),
             plain(c.owner.as_str()),
             brief(c.waited_ms),
@@ -170,7 +170,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
             format!(
                 "{}, {} {}",
                 count(job.nodes, "node"),
-                count(job.gpus, "GPU"),
+                count(job.gpu_amount(), "GPU"),
                 plain(&job.gpu.join(" or "))
             ),
         ),

@@ -16,7 +16,7 @@ pub fn document(args: &RunArgs) -> Value {
     fn list(items: &[String]) -> Option<Value> {
         (!items.is_empty()).then(|| json!(items))
     }
-    put(&mut resources, "gpus", args.gpus.map(Value::from));
+    put(&mut resources, "gpus", args.gpu_share.0.map(|share| json!(share)).or(args.gpus.map(Value::from)));
     put(&mut resources, "gpu", list(&args.gpu));
     put(&mut resources, "cpus", args.cpus.clone().map(Value::from));
     put(&mut resources, "memory", args.memory.clone().map(Value::from));

@@ -68,8 +68,13 @@ pub async fn spread(asking: &Asking, mut draft: Draft) -> Result<Draft, Failure>
                 Vec::new()
             }
         };
-        let site =
-            |c: ClusterDocument| Site { name: c.name, backend: c.backend, nodes: c.nodes, slurm: c.slurm };
+        let site = |c: ClusterDocument| Site {
+            name: c.name,
+            backend: c.backend,
+            nodes: c.nodes,
+            slurm: c.slurm,
+            gpu_sharing: c.gpu_sharing,
+        };
         notes.extend(flexible.fit(&mut job, &clusters.into_iter().map(site).collect::<Vec<_>>()));
     }
     if sbatch::is_singleton(&script) {

@@ -279,6 +279,7 @@ async fn the_queue_of_one_cluster_says_why_each_waits() {
         owner: starling_server::fake::name("a"),
         priority: 50,
         gpus: 8,
+        gpu_share: None,
         granted: false,
         age: starling_base::Span::secs(95),
         why: why.into(),

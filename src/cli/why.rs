@@ -99,7 +99,8 @@ pub fn why_text(asking: &Asking, why: &WhyDocument) -> String {
     text += &table.render();
     for c in why.clusters.iter().filter(|c| !c.ahead.is_empty()) {
         let line = |a: &AheadDocument| {
-            format!("{} (priority {}, {} GPUs, {})", a.job.short(), a.priority, a.gpus, brief(a.age_ms))
+            let gpus = starling_model::gpu_share::amount(a.gpus, a.gpu_share);
+            format!("{} (priority {}, {gpus} GPUs, {})", a.job.short(), a.priority, brief(a.age_ms))
         };
         let ahead: Vec<String> = c.ahead.iter().map(line).collect();
         text.push_str(&format!("queued ahead of it at {}: {}\n", c.cluster, ahead.join(", ")));

@@ -11,6 +11,7 @@ mod files;
 mod images;
 mod incidents;
 mod mesh;
+mod queue;
 mod recovery;
 mod reservations;
 mod secrets;
@@ -33,6 +34,7 @@ pub use files::*;
 pub use images::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 pub use incidents::*;
 pub use mesh::*;
+pub use queue::*;
 pub use recovery::*;
 pub use reservations::*;
 use schemars::JsonSchema;
@@ -260,6 +262,9 @@ pub struct JobDocument {
     pub nodes: u32,
     /// The number of GPUs on all nodes together.
     pub gpus: u64,
+    /// The share of its one GPU that the job asks for, such as 0.25. It is left out for whole GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_share: Option<starling_model::gpu_share::GpuShare>,
     /// The acceptable GPU models; empty if any model is.
     pub gpu: Vec<String>,
     /// The cluster that the job is placed on now.
@@ -317,6 +322,11 @@ pub struct JobDocument {
 }
 
 impl JobDocument {
+    /// Its GPUs on all nodes together, or its share of one.
+    pub fn gpu_amount(&self) -> f64 {
+        starling_model::gpu_share::amount(self.gpus, self.gpu_share)
+    }
+
     /// The document of a record; lists go without the spec.
     pub fn new(record: &JobRecord, with_spec: bool) -> Self {
         Self {
@@ -331,6 +341,7 @@ impl JobDocument {
             reason: record.reason.clone(),
             nodes: record.spec.nodes,
             gpus: record.spec.gpus_total(),
+            gpu_share: record.spec.requirements.gpu_share,
             gpu: record.spec.resources.gpu.clone(),
             cluster: record.placement.as_ref().map(|p| p.cluster.clone()),
             epoch: record.epoch.0,
@@ -529,6 +540,9 @@ pub struct AheadDocument {
     pub priority: u8,
     /// The number of GPUs that it waits for.
     pub gpus: u64,
+    /// The share of its one GPU that the job asks for, such as 0.25. It is left out for whole GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_share: Option<starling_model::gpu_share::GpuShare>,
     /// How long it has waited in this queue.
     pub age_ms: u64,
 }

@@ -21,6 +21,7 @@ use crate::files::checkpoints::{self, Reporter};
 use serde::{Deserialize, Serialize};
 use starling_base::text::{WORDS_MAX, node_list, words};
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, TraceId, WallTime};
+use starling_model::gpu_share;
 use starling_model::record::{Birth, Change, NOTE_MAX};
 use starling_model::spec::JobSpec;
 use starling_model::staging::{PartState, Staging};
@@ -217,7 +218,7 @@ pub(super) struct Executor {
     /// and for whom this cluster told last that it holds nodes.
     kept: Vec<AttemptKey>,
     reported: Option<Instant>,
-    /// GPUs of all claims.
+    /// The thousandths of a GPU that all claims ask for.
     queued_gpus: u64,
     /// What others wait for in the queue of the scheduler below.
     waiting_below: starling_protocol::api::Waiting,
@@ -334,7 +335,7 @@ impl Executor {
             tenant: birth.tenant.clone(),
             priority: spec.priority,
             ranks: spec.nodes,
-            need: self.sched.need(&spec.resources),
+            need: self.sched.need_of(&spec.resources, spec.requirements.gpu_share),
             max_runtime: spec.max_runtime,
             preemptible: spec.may_be_preempted(),
             token: false,
@@ -415,9 +416,13 @@ impl Executor {
         self.of_job(job).map(|(k, _)| k.epoch.0)
     }
     /// What attempts that are not closed hold, one of them left out.
-    pub fn shares_but(&self, key: AttemptKey) -> impl Iterator<Item = &[NodeShare]> {
+    pub fn shares_but(&self, key: AttemptKey) -> impl Iterator<Item = (&AttemptKey, &NodeShare)> {
         let held = self.attempts.iter().filter(move |(k, a)| **k != key && a.phase != Phase::Closed);
-        held.map(|(_, a)| a.row.shares.as_slice())
+        held.flat_map(|(key, a)| a.row.shares.iter().map(move |share| (key, share)))
+    }
+    /// The thousandths that an attempt occupies of each of its GPUs.
+    pub fn milli_held(&self, key: &AttemptKey) -> u64 {
+        self.sched.running().get(key).map_or(gpu_share::WHOLE, |r| r.request.need.milli).into()
     }
     /// Claims of this tenant wait here.
     pub fn waits_for(&self, tenant: &str) -> bool {
@@ -445,6 +450,7 @@ impl Executor {
             name: a.row.spec.name.clone(),
             tenant: a.row.spec.tenant.clone(),
             gpus: a.row.spec.gpus_total(),
+            gpu_share: a.row.spec.requirements.gpu_share,
             phase: match a.phase {
                 Phase::Starting => "starting",
                 Phase::Running => "running",
@@ -468,7 +474,7 @@ impl Executor {
 
     fn drop_claim(&mut self, job: &JobId) -> Option<Waiting> {
         let waiting = self.claims.remove(job)?;
-        self.queued_gpus -= gpus_of(&waiting.claim);
+        self.queued_gpus -= milli_of(&waiting.claim);
         self.heard.remove(&(waiting.heard, *job));
         self.arrived.remove(&(waiting.arrived, *job));
         self.sched.leave(&waiting.key(*job));
@@ -1076,6 +1082,10 @@ impl Peer {
 
 fn gpus_of(claim: &Claim) -> u64 {
     u64::from(claim.resources.gpus) * u64::from(claim.nodes)
+}
+
+fn milli_of(claim: &Claim) -> u64 {
+    gpu_share::milli(gpus_of(claim), claim.gpu_share)
 }
 
 #[cfg(test)]

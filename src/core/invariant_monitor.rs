@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_model::invariants::{
-    ContactMark, Invariant, JobMark, LedgerMark, ObjectMark, contact_follows, gpus_are_free, job_follows,
-    ledger_follows, object_follows, one_ballot_one_value, spends_its_share, start_is_newest,
+    ContactMark, Invariant, JobMark, LedgerMark, ObjectMark, contact_follows, gpus_are_not_overbooked,
+    job_follows, ledger_follows, object_follows, one_ballot_one_value, spends_its_share, start_is_newest,
 };
 use starling_protocol::api::{AttemptKey, NodeShare};
 use starling_protocol::message::{RecordKey, RegisterBody, RegisterRequest};
@@ -95,16 +95,18 @@ impl Peer {
         let known: Vec<u64> = self.exec.epochs_of(&key.job).filter(|e| *e != key.epoch.0).collect();
         let broken = start_is_newest(key.epoch.0, known.iter().copied());
         self.broken(broken, &format!("{key} is admitted beside {known:?}"));
-        fn gpus(share: &NodeShare) -> impl Iterator<Item = (u32, u32)> {
-            share.gpus.iter().map(|gpu| (share.node, *gpu))
+        fn gpus((share, milli): (&NodeShare, u64)) -> impl Iterator<Item = ((u32, u32), u64)> {
+            share.gpus.iter().map(move |gpu| ((share.node, *gpu), milli))
         }
         // Only what others hold of the same nodes is gathered: a cluster runs thousands of attempts.
         let nodes: BTreeSet<u32> = shares.iter().map(|s| s.node).collect();
-        let beside = self.exec.shares_but(key).flatten().filter(|s| nodes.contains(&s.node));
-        let held: Vec<(u32, u32)> = beside.flat_map(gpus).collect();
+        let beside = self.exec.shares_but(key).filter(|(_, s)| nodes.contains(&s.node));
+        let mut held: Vec<_> = beside.flat_map(|(other, s)| gpus((s, self.exec.milli_held(other)))).collect();
         #[cfg(test)]
         starling_base::work::add("gpus gathered", held.len() as u64);
-        let broken = gpus_are_free(shares.iter().flat_map(gpus), held);
+        held.retain(|((node, gpu), _)| shares.iter().any(|s| s.node == *node && s.gpus.contains(gpu)));
+        held.extend(shares.iter().flat_map(|s| gpus((s, self.exec.milli_held(&key)))));
+        let broken = gpus_are_not_overbooked(held);
         self.broken(broken, &format!("{key} gets GPUs that others hold"));
         if let Some((used, share)) = self.spending_of(key) {
             let broken = spends_its_share(&used, &share);

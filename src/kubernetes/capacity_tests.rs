@@ -92,6 +92,31 @@ fn parts_of_gpus_are_models_of_their_own() {
 }
 
 #[test]
+fn a_share_gets_one_slice_that_is_large_enough_and_never_a_whole_gpu() {
+    let (whole, mig) = ("nvidia.com/gpu", "nvidia.com/mig-3g.40gb");
+    let map = map(&[
+        node("mixed", json!({ PRODUCT: H100 }), json!({ whole: "6", mig: "4" })),
+        node(
+            "sliced",
+            json!({ PRODUCT: "Tesla-T4-SHARED", "nvidia.com/gpu.replicas": "4" }),
+            json!({ whole: "8" }),
+        ),
+        node("unlabelled", json!({ PRODUCT: "NVIDIA-L4-SHARED" }), json!({ whole: "8" })),
+    ]);
+    let state = map.state(&[], |_, _| false);
+    let expected = "H100-MIG-3g.40gb (slices of 0.428 GPU), T4-SHARED (slices of 0.25 GPU)";
+    assert_eq!((gpu_share::describe(&state.gpu_sharing).as_str(), state.repeats), (expected, vec![1]));
+    let chosen = |share: &str, model: &str| {
+        let mut spec = script("true");
+        (spec.resources.gpus, spec.resources.gpu) = (1, vec![model.to_owned()]);
+        spec.requirements.gpu_share = share.parse().ok();
+        map.choose(&spec, &[]).map(|(kinds, pinned)| (kinds[0].wanted.resource.as_str(), pinned))
+    };
+    assert_eq!([chosen("0.25", "T4"), chosen("0.4", "H100")], [Some((whole, true)), Some((mig, true))]);
+    assert_eq!([chosen("0.3", "T4"), chosen("0.5", "H100"), chosen("0.1", "L4")], [None; 3]);
+}
+
+#[test]
 fn a_node_offers_its_whole_gpus_and_its_mig_instances() {
     let labels = json!({ PRODUCT: H100, "nvidia.com/mig-1g.10gb.product": format!("{H100}-MIG-1g.10gb") });
     let map = map(&[node("n", labels, json!({ "nvidia.com/gpu": "6", "nvidia.com/mig-1g.10gb": "14" }))]);

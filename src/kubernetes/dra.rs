@@ -64,6 +64,7 @@ fn kind_of(driver: &str, device: &Device, rules: &Rules) -> Kind {
         qualifiers: Vec::new(),
         dra: true,
         partial: false,
+        sharing: None,
     }
 }
 

@@ -1,10 +1,11 @@
 //! Reads which kinds of GPUs a node offers through device plugins, and how a pod asks for each.
 //!
 //! A part of a GPU is a model of its own, such as `H100-MIG-1g.10gb` or `H100-SHARED`, so that a job which names `H100`
-//! never gets one.
+//! never gets one unless it asks for a share of a GPU.
 
 use starling_base::Bytes;
 use starling_model::gpu;
+use starling_model::gpu_share::{Sharing, WHOLE};
 
 use super::nodes::{Rules, Wanted};
 use super::objects::{Node, units};
@@ -32,6 +33,7 @@ const MEMORY_LABEL: &str = "nvidia.com/gpu.memory";
 const GKE_PRODUCT: &str = "cloud.google.com/gke-accelerator";
 const GKE_PARTITION: &str = "cloud.google.com/gke-gpu-partition-size";
 const GKE_SHARING: &str = "cloud.google.com/gke-gpu-sharing-strategy";
+const GKE_CLIENTS: &str = "cloud.google.com/gke-max-shared-clients-per-gpu";
 /// The prefix of MIG instances under NVIDIA's mixed strategy.
 const MIG: &str = "nvidia.com/mig-";
 /// NVIDIA's device plugin adds the first to a shared resource's name, or else the second to its product.
@@ -50,6 +52,8 @@ pub(super) struct Kind {
     pub dra: bool,
     /// It is a MIG instance or a time slice.
     pub partial: bool,
+    /// How large such a part is, if its node's labels say so.
+    pub sharing: Option<Sharing>,
 }
 
 /// Whether an extended resource, or the key of a taint, stands for GPUs.
@@ -112,6 +116,16 @@ fn kind(node: &Node, resource: &str, present: &[(&str, u32)], rules: &Rules) -> 
     model.extend(profile.map(|profile| format!("-MIG-{profile}")));
     model.extend(shared.then_some(SHARED));
     let partial = shared || profile.is_some();
+    let instance =
+        profile.map_or(Some(Sharing::Slice(WHOLE)), |profile| Sharing::mig(&format!("{whole}-{profile}")));
+    let replicas =
+        [&format!("{plain_resource}.replicas"), GKE_CLIENTS].into_iter().find_map(|key| labels.get(key));
+    let replicas =
+        if shared { replicas.and_then(|n| n.parse::<u16>().ok()).filter(|n| *n > 0) } else { Some(1) };
+    let sharing = match (instance, replicas) {
+        (Some(Sharing::Slice(milli)), Some(n)) if partial => Some(Sharing::Slice(milli.div_ceil(n))),
+        _ => None,
+    };
     // An operator's name for this very product or resource stands as it is written.
     let by_product = rules.gpu_names.get(value).filter(|_| value != whole || !partial);
     let by_resource = rules.gpu_names.get(resource).filter(|_| label.is_none() || partial);
@@ -122,6 +136,7 @@ fn kind(node: &Node, resource: &str, present: &[(&str, u32)], rules: &Rules) -> 
         qualifiers: if on_gke { qualifiers.into() } else { Vec::new() },
         dra: false,
         partial,
+        sharing,
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Bytes, MilliCpu};
 use starling_model::drivers::{self, Drivers};
+use starling_model::gpu_share::{self, SharingByModel};
 use starling_model::report::{Item, NodesOut};
 use starling_model::{JobSpec, NodeCapacity, gpu};
 use starling_protocol::api::{AttemptKey, ClusterState, Held};
@@ -237,8 +238,12 @@ impl NodeMap {
     /// resource, because a pod cannot ask for alternatives. `granted` has the slots that the core chose.
     pub(super) fn choose(&self, spec: &JobSpec, granted: &[u32]) -> Option<(Vec<&Kind>, bool)> {
         let wish = &spec.resources;
-        let suits =
-            |kind: &Kind| wish.gpu.is_empty() || wish.gpu.iter().any(|w| gpu::matches(w, &kind.model));
+        let sharing = self.sharing();
+        let offer = spec.requirements.gpu_share.map(|share| gpu_share::offer(share, &wish.gpu, &sharing));
+        let suits = |kind: &Kind| match &offer {
+            Some(offer) => offer.models.contains(&kind.model.as_str()),
+            None => wish.gpu.is_empty() || wish.gpu.iter().any(|w| gpu::matches(w, &kind.model)),
+        };
         let all: BTreeSet<&Kind> = self.slots.iter().filter_map(|slot| slot.kind.as_ref()).collect();
         let mut others: Vec<&Kind> = all.iter().copied().collect();
         others.sort_by_key(|kind| (wish.gpu.iter().position(|w| gpu::matches(w, &kind.model)), kind.partial));
@@ -264,6 +269,12 @@ impl NodeMap {
         let pinned =
             !wish.gpu.is_empty() || all.iter().any(|k| k.wanted.resource == *resource && !kinds.contains(k));
         Some((kinds, pinned))
+    }
+
+    /// The models that are parts of GPUs of a known size.
+    fn sharing(&self) -> SharingByModel {
+        let kinds = self.slots.iter().filter_map(|slot| slot.kind.as_ref());
+        gpu_share::by_model(kinds.map(|kind| (kind.model.as_str(), kind.sharing)))
     }
 
     /// The usage of every slot before any pod is counted.
@@ -341,12 +352,20 @@ impl NodeMap {
             gpus: narrow(h.gpus),
             cpus: MilliCpu(h.cpus),
             memory: Bytes(h.memory),
+            shares: (0, 0),
         });
         ClusterState {
             nodes: self.groups.clone(),
             others: others.collect(),
             placed: placed.into_iter().map(|(key, at)| (key, at.into_values().collect())).collect(),
             closed: self.groups.is_empty().then(|| self.none_up()),
+            gpu_sharing: self.sharing(),
+            repeats: self
+                .index
+                .values()
+                .flat_map(|slots| slots.iter().skip(1))
+                .map(|at| narrow(*at))
+                .collect(),
             ..ClusterState::default()
         }
     }

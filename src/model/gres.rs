@@ -19,6 +19,15 @@ pub fn megabytes(text: &str) -> Option<u64> {
 
 /// GPU type and count of a GRES text: `gpu:h100:4(S:0-1)`, `gpu:2(IDX:0-1)`, `gpu:a:2,gpu:b:1` (the sum, first type).
 pub fn gpus_of(text: &str) -> Option<(String, u32)> {
+    count_of("gpu", text)
+}
+
+/// The same for shards of GPUs: `shard:2`, `gres/shard:l40s:2`.
+pub fn shards_of(text: &str) -> Option<(String, u32)> {
+    count_of("shard", text)
+}
+
+fn count_of(resource: &str, text: &str) -> Option<(String, u32)> {
     let mut kind: Option<String> = None;
     let mut sum: u32 = 0;
     let mut depth = 0;
@@ -41,7 +50,7 @@ pub fn gpus_of(text: &str) -> Option<(String, u32)> {
         let item = item.trim().trim_start_matches("gres/").trim_start_matches("gres:");
         // 24.11 also writes the count behind an equals sign.
         let mut fields = item.split([':', '=']);
-        if fields.next() != Some("gpu") {
+        if fields.next() != Some(resource) {
             continue;
         }
         let rest: Vec<&str> = fields.collect();

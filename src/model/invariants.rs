@@ -28,7 +28,7 @@ pub enum Invariant {
     I4,
     /// The shares of a tenant's ledger never rise above its limit, and a cluster spends no more than its share.
     I5,
-    /// A cluster runs no more than it has: no GPU belongs to two attempts.
+    /// A cluster runs no more than it has: no GPU belongs to two attempts, unless their shares fit on it together.
     I6,
     /// One sealed value per generation: it is the last of it, and generations never fall.
     I7,
@@ -266,6 +266,14 @@ pub fn gpus_are_free(
     clash.then_some(Invariant::I6).into_iter().collect()
 }
 
+/// The thousandths that attempts hold of GPUs (node, index). No GPU may be given out more than once in all.
+pub fn gpus_are_not_overbooked(held: impl IntoIterator<Item = ((u32, u32), u64)>) -> BTreeSet<Invariant> {
+    let mut sums = std::collections::BTreeMap::new();
+    held.into_iter().for_each(|(gpu, milli)| *sums.entry(gpu).or_insert(0) += milli);
+    let clash = sums.values().any(|sum| *sum > u64::from(crate::gpu_share::WHOLE));
+    clash.then_some(Invariant::I6).into_iter().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -341,6 +349,8 @@ mod tests {
         assert_eq!(start_is_newest(3, [1, 2]), BTreeSet::new());
         assert_eq!(start_is_newest(3, [1, 3]), BTreeSet::from([Invariant::I2]));
         assert_eq!(gpus_are_free([(0, 1), (0, 2)], [(0, 0), (1, 1)]), BTreeSet::new());
+        assert_eq!(gpus_are_not_overbooked([((0, 1), 750), ((0, 1), 250), ((0, 2), 1_000)]), BTreeSet::new());
+        assert_eq!(gpus_are_not_overbooked([((0, 1), 750), ((0, 1), 251)]), BTreeSet::from([Invariant::I6]));
         assert_eq!(gpus_are_free([(0, 1)], [(0, 1)]), BTreeSet::from([Invariant::I6]));
         assert_eq!(gpus_are_free([(0, 1), (0, 1)], []), BTreeSet::from([Invariant::I6]));
     }

@@ -14,6 +14,7 @@ pub mod drivers;
 pub mod files;
 pub mod flow;
 pub mod gpu;
+pub mod gpu_share;
 pub mod gres;
 pub mod group_address;
 pub mod groups;

@@ -154,6 +154,9 @@ pub struct Terms {
     /// The oldest driver and CUDA versions among the nodes of each GPU model.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub drivers: crate::drivers::Drivers,
+    /// The GPU models of which jobs can get a share, and how.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub gpu_sharing: crate::gpu_share::SharingByModel,
 }
 
 /// Facet `queue`: what is free and what waits. Changes often.
@@ -202,6 +205,12 @@ pub struct QueueReport {
     /// Jobs for which nodes are held until they are free, without a known end.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keeps: Vec<KeepReport>,
+    /// What is free on GPUs that shares use in part, by model. Those GPUs are not in `gpus_free`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gpus_shared: BTreeMap<String, crate::gpu_share::SharedGpus>,
+    /// The GPUs of each model that are held by jobs which named their models, rounded up.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gpus_named: BTreeMap<String, u32>,
 }
 
 impl QueueReport {

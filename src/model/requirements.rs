@@ -51,6 +51,9 @@ pub struct Requirements {
     /// Files that appear at paths of the job's choice.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<crate::mounts::Mount>,
+    /// The part of its one GPU that the job asks for. Without it, the job gets whole GPUs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gpu_share: Option<crate::gpu_share::GpuShare>,
 }
 
 impl Requirements {

@@ -13,6 +13,7 @@ use ring::digest;
 use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, Bytes, ContactId, Home, LedgerId, MilliCpu, PeerName, Span};
 
+use super::gpu_share::{GpuShare, WHOLE};
 use super::record::{Birth, Refused};
 use super::spec::{JobSpec, Resources};
 
@@ -43,6 +44,10 @@ pub struct Amount {
     pub memory: u64,
     /// Milliseconds of one GPU.
     pub gpu_ms: u64,
+    /// The thousandths of the last GPU that shares of GPUs leave unused, so that four quarters add up to one GPU. Only sums
+    /// and differences keep it: a ledger deals in whole GPUs.
+    #[serde(skip)]
+    pub unused_milli: u16,
 }
 
 /// Names of an amount's parts, in the order of `Amount::parts`.
@@ -50,7 +55,7 @@ pub const PARTS: [&str; 4] = ["GPUs", "CPUs", "memory", "GPU-hours"];
 
 impl Amount {
     /// Nothing.
-    pub const ZERO: Amount = Amount { gpus: 0, cpus: 0, memory: 0, gpu_ms: 0 };
+    pub const ZERO: Amount = Amount { gpus: 0, cpus: 0, memory: 0, gpu_ms: 0, unused_milli: 0 };
 
     /// What so many nodes of a job take, with GPU time for its longest run where that is asked for.
     pub fn of(nodes: u32, each: &Resources, run: Option<Span>) -> Self {
@@ -61,7 +66,28 @@ impl Amount {
             cpus: each.cpus.0.saturating_mul(n),
             memory: each.memory.0.saturating_mul(n),
             gpu_ms: run.map_or(0, |run| gpus.saturating_mul(run.as_millis())),
+            unused_milli: 0,
         }
+    }
+
+    /// The same for a job that asks for only this share of its GPU.
+    pub fn shared(self, share: Option<GpuShare>) -> Self {
+        let Some(milli) = share.map(GpuShare::milli) else { return self };
+        let gpu_ms = self.gpu_ms.saturating_mul(milli.into()).div_ceil(WHOLE.into());
+        Amount { gpu_ms, ..self }.with_milli(u128::from(self.gpus) * u128::from(milli))
+    }
+
+    /// The same with shares of GPUs rounded up.
+    pub fn whole(self) -> Self {
+        Amount { unused_milli: 0, ..self }
+    }
+    fn milli(self) -> u128 {
+        (u128::from(self.gpus) * u128::from(WHOLE)).saturating_sub(self.unused_milli.into())
+    }
+    fn with_milli(self, milli: u128) -> Self {
+        let whole = u128::from(WHOLE);
+        let gpus = u64::try_from(milli.div_ceil(whole)).unwrap_or(u64::MAX);
+        Amount { gpus, unused_milli: ((whole - milli % whole) % whole) as u16, ..self }
     }
 
     /// GPUs, CPUs, memory, GPU time.
@@ -69,7 +95,7 @@ impl Amount {
         [self.gpus, self.cpus, self.memory, self.gpu_ms]
     }
     fn from_parts([gpus, cpus, memory, gpu_ms]: [u64; 4]) -> Self {
-        Amount { gpus, cpus, memory, gpu_ms }
+        Amount { gpus, cpus, memory, gpu_ms, unused_milli: 0 }
     }
     fn zip(self, other: Amount, f: impl Fn(u64, u64) -> u64) -> Self {
         let (a, b) = (self.parts(), other.parts());
@@ -77,11 +103,11 @@ impl Amount {
     }
     /// The sum, at most what a number holds.
     pub fn plus(self, other: Amount) -> Self {
-        self.zip(other, u64::saturating_add)
+        self.zip(other, u64::saturating_add).with_milli(self.milli() + other.milli())
     }
     /// The difference, at least nothing.
     pub fn minus(self, other: Amount) -> Self {
-        self.zip(other, u64::saturating_sub)
+        self.zip(other, u64::saturating_sub).with_milli(self.milli().saturating_sub(other.milli()))
     }
     /// Of each part the larger.
     pub fn max(self, other: Amount) -> Self {
@@ -198,7 +224,7 @@ impl Limits {
         }
         let run = spec.max_runtime.filter(|_| self.gpu_ms.is_some());
         let asks = match spec.groups.list.as_slice() {
-            [] => Amount::of(spec.nodes, &spec.resources, run),
+            [] => Amount::of(spec.nodes, &spec.resources, run).shared(spec.requirements.gpu_share),
             groups => {
                 groups.iter().map(|g| Amount::of(g.nodes, &g.resources, run)).fold(Amount::ZERO, Amount::plus)
             }
@@ -503,7 +529,7 @@ impl LedgerRecord {
                 }
             }
             LedgerChange::Share { home, held, spent, bindings, adopts, nonce } => {
-                next.move_share(self, (home, *held, *spent), bindings, *adopts, *nonce)?;
+                next.move_share(self, (home, held.whole(), *spent), bindings, *adopts, *nonce)?;
             }
             LedgerChange::Reclaim { home, nonce } => {
                 let gone = self.share(home).filter(|s| s.nonce == *nonce).ok_or(Refused::Unbound)?;
@@ -637,7 +663,7 @@ impl Escrow {
     /// That change was made. `spent` is what it said of GPU time: what was used up since is gone from the share.
     pub fn chosen(&mut self, held: Amount, bound: &[(ContactId, u64)], spent: u64) {
         let since = self.spent.saturating_sub(spent);
-        self.share = Amount { gpu_ms: held.gpu_ms.saturating_sub(since), ..held };
+        self.share = Amount { gpu_ms: held.gpu_ms.saturating_sub(since), ..held.whole() };
         self.bound = bound.to_vec();
     }
 

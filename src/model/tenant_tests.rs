@@ -159,7 +159,7 @@ fn a_full_ledger_stays_within_a_records_size() {
     for n in 0..ROWS_MAX {
         // Half of the clusters hold something, the others have used something.
         let holds = n % 2 == 0;
-        let held = Amount { gpus: 8, cpus: 64_000, memory: 1 << 40, gpu_ms: 1 << 40 };
+        let held = Amount { gpus: 8, cpus: 64_000, memory: 1 << 40, gpu_ms: 1 << 40, ..Amount::ZERO };
         let held = if holds { held } else { Amount::ZERO };
         let one = Binding { homes: homes3.clone(), incarnation: 1 << 20, ..binding(1) };
         let bindings = if holds { vec![one] } else { vec![] };
@@ -223,4 +223,13 @@ fn the_two_halves_never_overshoot() {
             }
         }
     }
+}
+
+#[test]
+fn four_quarters_take_one_gpu_of_a_quota() {
+    let quarter = Amount { gpu_ms: 1_000, ..gpus(1) }.shared(GpuShare::from_milli(250));
+    let sum = |n: usize| std::iter::repeat_n(quarter, n).fold(Amount::ZERO, Amount::plus);
+    assert_eq!([1, 4, 5].map(|n| (sum(n).gpus, sum(n).gpu_ms)), [(1, 250), (1, 1_000), (2, 1_250)]);
+    assert_eq!(sum(5).minus(quarter), sum(4));
+    assert_eq!(sum(1).plus(gpus(1)).gpus, 2);
 }

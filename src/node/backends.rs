@@ -16,6 +16,7 @@ use starling_kubernetes::nodes::Rules;
 use starling_kubernetes::{KubernetesBackend, KubernetesConfig, PodTemplate};
 use starling_model::config::{BackendKind, S3Credentials};
 use starling_model::gpu;
+use starling_model::gpu_share::{self, SharingByModel};
 use starling_model::report::Item;
 use starling_slurm::{self as slurm, SlurmBackend, SlurmConfig};
 
@@ -176,4 +177,9 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     config.logs = settings.logs;
     config.attempts_kept = settings.attempts_kept;
     Ok(Arc::new(KubernetesBackend::new(config)?))
+}
+
+/// How a backend shares the GPUs that it starts with. Slurm and Kubernetes say so later, together with their nodes.
+pub(crate) fn gpu_sharing(kind: &str, nodes: &[starling_model::NodeCapacity]) -> SharingByModel {
+    gpu_share::local(if matches!(kind, "slurm" | "kubernetes") { &[] } else { nodes })
 }

@@ -384,11 +384,17 @@ fn resolve_listen_hosts(config: &mut Config, args: &UpArgs) -> Result<(), String
     Ok(())
 }
 
-/// One declared node for `MODEL:COUNT`, with the CPUs and memory that `[[nodes]]` gives by default.
+/// One declared node for `MODEL:COUNT` or `COUNTxMODEL`, with the CPUs and memory that `[[nodes]]` gives by default.
 fn virtual_node(text: &str) -> Result<NodeCapacity, String> {
     let wrong = |why: String| format!("starling: --virtual-gpus: {why}\n");
-    let (model, count) = text.rsplit_once(':').unwrap_or((text, "1"));
-    let model = gpu::canonical(model).ok().filter(|name| !name.bytes().all(|b| b.is_ascii_digit()));
+    let is_count =
+        |count: &&str| !count.trim().is_empty() && count.trim().bytes().all(|b| b.is_ascii_digit());
+    let count_first = text.split_once(['x', 'X', '*']).filter(|(count, _)| is_count(count));
+    let count_first = count_first.map(|(count, model)| (model.trim(), count.trim()));
+    let (model, count) = count_first.or_else(|| text.rsplit_once(':')).unwrap_or((text, "1"));
+    let model = gpu::canonical(model)
+        .ok()
+        .filter(|name| !name.contains(':') && !name.bytes().all(|b| b.is_ascii_digit()));
     let count = count.parse::<u32>().ok().filter(|count| (1..=GPUS_PER_NODE_MAX).contains(count));
     let (Some(model), Some(gpus)) = (model, count) else {
         return Err(wrong(format!(
@@ -448,7 +454,8 @@ mod tests {
         };
         let nodes = with("h100:8", false).expect("settings");
         assert_eq!((nodes.len(), nodes[0].gpu_model.as_deref(), nodes[0].gpus), (1, Some("H100"), 8));
-        for bad in ["", "8", "H100:0", "H100:x", "H100:99999", "A100:8"] {
+        assert_eq!(with("8xH100", false).as_ref(), Ok(&nodes));
+        for bad in ["", "8", "8x", "0xH100", "2xH100:8", "H100:0", "H100:x", "H100:99999", "A100:8"] {
             assert!(with(bad, false).is_err_and(|why| why.contains("--virtual-gpus")), "{bad}");
         }
         assert!(with("H100:8", true).is_err_and(|why| why.contains("witness")));

@@ -260,6 +260,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let versions =
         (drivers::by_model(own.map(|model| (model, backend.versions()))), settings.versions.clone());
     let drivers = drivers::reported(&nodes, &versions.0, &versions.1);
+    let gpu_sharing = backends::gpu_sharing(backend.kind(), &nodes);
     let capacity = CapacityReport {
         backend: backend.kind().into(),
         region: settings.region.clone(),
@@ -273,6 +274,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
             stores: settings.s3.iter().map(|store| store.scope.clone()).collect(),
             volumes: backend.volumes(),
             drivers,
+            gpu_sharing,
             ..settings.terms.clone()
         },
         nodes_out: NodesOut::default(),

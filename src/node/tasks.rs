@@ -124,8 +124,10 @@ impl BackendEvents {
             }
             if let BackendEvent::Cluster(state) = &event
                 && !state.nodes.is_empty()
-                && state.nodes != self.capacity.nodes
+                && (&state.nodes, &state.gpu_sharing)
+                    != (&self.capacity.nodes, &self.capacity.terms.gpu_sharing)
             {
+                self.capacity.terms.gpu_sharing.clone_from(&state.gpu_sharing);
                 self.capacity.nodes.clone_from(&state.nodes);
                 self.report_capacity();
             }

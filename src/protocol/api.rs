@@ -517,6 +517,10 @@ pub struct ClusterState {
     pub closed: Option<String>,
     /// What others wait for in the scheduler's own queue.
     pub waiting: Waiting,
+    /// The GPU models of which jobs can get a share, and how.
+    pub gpu_sharing: starling_model::gpu_share::SharingByModel,
+    /// The nodes that stand for a further kind of GPU in a machine whose CPUs and memory another node has already.
+    pub repeats: Vec<u32>,
 }
 
 /// What waits for resources in a scheduler's own queue, and is not of this peer.

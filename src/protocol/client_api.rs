@@ -366,6 +366,9 @@ pub struct AttemptView {
     pub tenant: String,
     /// GPUs over all nodes.
     pub gpus: u64,
+    /// The part of its one GPU that the job asks for, if not all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_share: Option<starling_model::gpu_share::GpuShare>,
     /// `starting`, `running`, `stopping`, `closing`.
     pub phase: String,
     /// How long since it was admitted.
@@ -398,6 +401,9 @@ pub struct ClaimView {
     pub priority: u8,
     /// GPUs over all nodes.
     pub gpus: u64,
+    /// The part of its one GPU that the job asks for, if not all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_share: Option<starling_model::gpu_share::GpuShare>,
     /// It holds a grant.
     pub granted: bool,
     /// How long it has waited here.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{
     BoundedVec, ContactId, Epoch, Home, JobId, KeyId, LedgerId, ObjectId, PeerName, Span, StoreId,
 };
+use starling_model::gpu_share::GpuShare;
 use starling_model::object::ObjectOrigin;
 use starling_model::record::{Birth, contact_id};
 use starling_model::tenant::ledger_id;
@@ -398,6 +399,9 @@ pub struct Terms {
     /// What the cluster should bring before it grants.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub needs: Option<Box<crate::prefetch::Needs>>,
+    /// The part of its GPU that the job asks for. It is sent only to clusters that report that they offer shares.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gpu_share: Option<GpuShare>,
 }
 
 /// What a cluster says of a waiting claim beside its place. Fields travel by name, as in `Terms`.
@@ -561,4 +565,7 @@ pub struct Claim {
     pub image: bool,
     /// How long it may run at most.
     pub max_runtime: Option<Span>,
+    /// The part of its GPU that it asks for. A claim's encoding is fixed, so this travels in [`Terms`].
+    #[serde(skip)]
+    pub gpu_share: Option<GpuShare>,
 }

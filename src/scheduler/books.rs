@@ -2,12 +2,13 @@
 //!
 //! The cluster's peer is the only authority on this table. It uses fixed-point integers and a fixed order, so the same
 //! table and the same job always give the same allocation ("share"). `schedule::nodes` chooses which of the free nodes a
-//! job gets. GPUs are counted in thousandths so that fractions can be represented, although jobs currently take whole GPUs.
+//! job gets. GPUs are counted in thousandths so that several jobs can each hold a part of one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu};
+use starling_model::gpu_share::{self, GpuShare, SharingByModel};
 use starling_model::report::{CapacityReport, NodeCapacity, QueueReport};
 use starling_model::{Resources, gpu};
 
@@ -16,7 +17,7 @@ use super::schedule::nodes::{Choice, fit};
 /// Most nodes that are expanded; a larger cluster is refused by the configuration.
 pub const NODES_MAX: usize = 100_000;
 /// A whole GPU.
-pub const WHOLE: u16 = 1_000;
+pub const WHOLE: u16 = gpu_share::WHOLE;
 
 /// What is free of one node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,6 +93,10 @@ pub struct Need {
     pub cpus: u64,
     /// Bytes.
     pub memory: u64,
+    /// The share of a GPU that the job asked for. `milli` is larger where the cluster has coarser units.
+    pub share: Option<GpuShare>,
+    /// The job named the GPU models that it accepts.
+    pub named: bool,
 }
 
 impl Need {
@@ -114,8 +119,14 @@ pub struct Books {
     free_milli: u64,
     /// Nodes of a pool by whole free GPUs: what a job fits into best is found without looking at all.
     index: Vec<BTreeMap<u32, BTreeSet<u32>>>,
-    /// The node and index of each GPU that stays taken even when it is given back.
-    withheld: BTreeSet<(u32, u32)>,
+    /// The node and index of each GPU that stays taken even when it is given back, and what would be free of it.
+    withheld: BTreeMap<(u32, u32), u16>,
+    /// The models of which jobs can get a share.
+    sharing: SharingByModel,
+    /// The thousandths of each pool's GPUs that are held by jobs which named their models.
+    named: BTreeMap<u16, u64>,
+    /// The nodes whose CPUs and memory are those of another node, and so are left out of totals.
+    repeats: BTreeSet<u32>,
 }
 
 /// Different counts of free GPUs on nodes in use that are told.
@@ -141,14 +152,25 @@ pub fn model_does(model: Option<&str>, need: &Resources) -> bool {
 }
 
 impl Books {
-    /// All free.
+    /// All free, and shared as on a local cluster.
     pub fn new(groups: &[NodeCapacity]) -> Self {
-        Self::with_pools(groups, vec![None])
+        Self { sharing: gpu_share::local(groups), ..Self::with_pools(groups, vec![None]) }
     }
 
     /// Other nodes, all free; what was needed in the old books' terms is still needed in theirs.
     pub fn renewed(&self, groups: &[NodeCapacity]) -> Self {
-        Self::with_pools(groups, self.pools.clone())
+        let (sharing, repeats) = (self.sharing.clone(), self.repeats.clone());
+        let mut books = Self { sharing, repeats, ..Self::with_pools(groups, self.pools.clone()) };
+        for node in books.repeats.iter().filter_map(|at| books.nodes.get(*at as usize)) {
+            books.totals.cpus = books.totals.cpus.saturating_sub(node.cpus);
+            books.totals.memory = books.totals.memory.saturating_sub(node.memory);
+        }
+        books
+    }
+
+    /// Notes what the cluster's own scheduler says of the nodes with which the books are renewed next.
+    pub fn describe(&mut self, sharing: SharingByModel, repeats: &[u32]) {
+        (self.sharing, self.repeats) = (sharing, repeats.iter().copied().collect());
     }
 
     fn with_pools(groups: &[NodeCapacity], pools: Vec<Option<String>>) -> Self {
@@ -205,7 +227,28 @@ impl Books {
             milli: WHOLE,
             cpus: resources.cpus.0,
             memory: resources.memory.0,
+            share: None,
+            named: resources.gpus > 0 && !resources.gpu.is_empty(),
         }
+    }
+
+    /// The same for a job that may ask for only a share of its GPU. It has no pools if the cluster offers no such share.
+    pub fn need_of(&self, resources: &Resources, share: Option<GpuShare>) -> Need {
+        let mut need = Need { share, ..self.need(resources) };
+        if let Some(offer) = share.map(|share| gpu_share::offer(share, &resources.gpu, &self.sharing)) {
+            let is_offered =
+                |model: &Option<String>| model.as_deref().is_some_and(|m| offer.models.contains(&m));
+            need.pools =
+                (0..).zip(&self.pools).filter(|(_, model)| is_offered(model)).map(|(at, _)| at).collect();
+            need.milli = if need.pools.is_empty() { WHOLE } else { offer.milli };
+        }
+        need
+    }
+
+    /// The thousandths of a GPU that a share occupies on this node, if the node offers it.
+    pub fn occupied_by(&self, share: GpuShare, node: u32) -> Option<u16> {
+        let model = self.pools.get(self.nodes.get(node as usize)?.pool as usize)?.as_ref()?;
+        self.sharing.get(model)?.occupied_by(share)
     }
 
     /// A share for every rank on the fullest nodes that will do, or none where not all fit at once.
@@ -280,20 +323,25 @@ impl Books {
         let (cpus, memory) = (held.cpus.0, held.memory.0);
         let need = Need { gpus: held.gpus, milli: WHOLE, cpus, memory, ..Need::default() };
         self.mark(&[NodeShare { node: held.node, gpus }], &need, true);
+        let (count, milli) = held.shares;
+        let Some(node) = self.nodes.get(held.node as usize).filter(|_| count > 0) else { return };
+        let free = (0..node.gpus.len() as u32).rev().filter(|g| node.gpus.get(*g as usize) == Some(&WHOLE));
+        let gpus = free.take(count as usize).collect();
+        let milli = milli.div_ceil(count).clamp(1, WHOLE.into()) as u16;
+        self.mark(&[NodeShare { node: held.node, gpus }], &Need { milli, ..Need::default() }, true);
     }
 
-    /// Keeps exactly these GPUs out of use. One that was withheld before becomes free, unless it is `in_use`.
-    pub fn withhold<'a>(&mut self, gpus: &[NodeShare], in_use: impl Iterator<Item = &'a NodeShare>) {
-        fn each(share: &NodeShare) -> impl Iterator<Item = (u32, u32)> + '_ {
-            share.gpus.iter().map(|gpu| (share.node, *gpu))
+    /// Keeps exactly these GPUs out of use. Of one that was withheld before, what no job holds becomes free.
+    pub fn withhold(&mut self, gpus: &[NodeShare]) {
+        for ((node, gpu), milli) in std::mem::take(&mut self.withheld) {
+            self.give(&[NodeShare { node, gpus: vec![gpu] }], &Need { milli, ..Need::default() });
         }
-        let whole = Need { milli: WHOLE, ..Need::default() };
-        let before = std::mem::replace(&mut self.withheld, gpus.iter().flat_map(each).collect());
-        let in_use: BTreeSet<(u32, u32)> = in_use.flat_map(each).collect();
-        for (node, gpu) in before.difference(&in_use) {
-            self.give(&[NodeShare { node: *node, gpus: vec![*gpu] }], &whole);
+        for (node, gpu) in gpus.iter().flat_map(|share| share.gpus.iter().map(|gpu| (share.node, *gpu))) {
+            let free = self.nodes.get(node as usize).and_then(|state| state.gpus.get(gpu as usize));
+            let Some(&milli) = free.filter(|_| !self.withheld.contains_key(&(node, gpu))) else { continue };
+            self.take(&[NodeShare { node, gpus: vec![gpu] }], &Need { milli, ..Need::default() });
+            self.withheld.insert((node, gpu), milli);
         }
-        self.take(gpus, &whole);
     }
 
     /// Takes shares that were held before these books were made. GPUs that are others' now are exchanged for free
@@ -313,11 +361,23 @@ impl Books {
         for share in shares {
             let Some(node) = self.nodes.get_mut(share.node as usize) else { continue };
             let (before, milli) = (node.whole(), node.milli());
-            node.set(&share.gpus, need, taken);
-            for (_, gpu) in self.withheld.range((share.node, 0)..=(share.node, u32::MAX)) {
-                if let Some(free) = node.gpus.get_mut(*gpu as usize) {
-                    *free = 0;
+            // A withheld GPU shows nothing free, but its jobs still come and go.
+            let mut swap_withheld = |node: &mut NodeState| {
+                for ((_, gpu), hidden) in self.withheld.range_mut((share.node, 0)..=(share.node, u32::MAX)) {
+                    if let Some(free) = node.gpus.get_mut(*gpu as usize) {
+                        std::mem::swap(free, hidden);
+                    }
                 }
+            };
+            swap_withheld(node);
+            node.set(&share.gpus, need, taken);
+            swap_withheld(node);
+            if need.named {
+                let (sum, part) = (
+                    self.named.entry(node.pool).or_default(),
+                    share.gpus.len() as u64 * u64::from(need.milli),
+                );
+                *sum = if taken { *sum + part } else { sum.saturating_sub(part) };
             }
             self.free_milli = (self.free_milli + node.milli()).saturating_sub(milli);
             let (pool, after) = (node.pool as usize, node.whole());
@@ -365,11 +425,29 @@ impl Books {
                 report.gpus_left.insert(model.clone(), left);
             }
         }
+        self.report_shares(report);
+        let machines = || (0..).zip(&self.nodes).filter(|(at, _)| !self.repeats.contains(at)).map(|(_, n)| n);
         // A report that says more than one may is not published at all.
-        let cpus = self.nodes.iter().fold(0, |sum: u64, n| sum.saturating_add(n.cpus));
-        let memory = self.nodes.iter().fold(0, |sum: u64, n| sum.saturating_add(n.memory));
+        let cpus = machines().fold(0, |sum: u64, n| sum.saturating_add(n.cpus));
+        let memory = machines().fold(0, |sum: u64, n| sum.saturating_add(n.memory));
         report.cpus_free = MilliCpu(cpus).min(QueueReport::CPUS_FREE_MAX);
         report.memory_free = Bytes(memory).min(CapacityReport::MEMORY_MAX);
+    }
+
+    /// Fills in what is free on partly used GPUs, and what is held by jobs that named their models.
+    fn report_shares(&self, report: &mut QueueReport) {
+        let model = |pool: u16| self.pools.get(pool as usize).cloned().flatten();
+        let mut shared: BTreeMap<u16, gpu_share::SharedGpus> = BTreeMap::new();
+        for node in &self.nodes {
+            for free in node.gpus.iter().filter(|free| (1..WHOLE).contains(*free)) {
+                let sum = shared.entry(node.pool).or_default();
+                (sum.free, sum.largest) = (sum.free + u64::from(*free), sum.largest.max(*free));
+            }
+        }
+        report.gpus_shared = shared.into_iter().filter_map(|(pool, sum)| Some((model(pool)?, sum))).collect();
+        let named = self.named.iter().filter(|(_, milli)| **milli > 0);
+        let whole = |milli: u64| u32::try_from(milli.div_ceil(WHOLE.into())).unwrap_or(u32::MAX);
+        report.gpus_named = named.filter_map(|(pool, milli)| Some((model(*pool)?, whole(*milli)))).collect();
     }
 }
 
@@ -406,6 +484,8 @@ pub struct Held {
     pub cpus: MilliCpu,
     /// Memory.
     pub memory: Bytes,
+    /// The number of further GPUs that are used in part, and the thousandths of a GPU that are used on them together.
+    pub shares: (u32, u32),
 }
 
 #[cfg(test)]

@@ -71,6 +71,8 @@ pub struct Part {
     pub memory: Bytes,
     /// GPUs.
     pub gpus: u32,
+    /// Shards of GPUs.
+    pub shards: u32,
 }
 
 /// A job as Slurm shows it.
@@ -147,6 +149,21 @@ pub struct Gpus {
     pub count: u32,
     /// How many are allocated, as a whole or in part.
     pub used: u32,
+    /// Their shards.
+    pub shards: Shards,
+}
+
+/// The shards of a node's GPUs of one type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Shards {
+    /// How many each GPU has; 0 if jobs cannot ask for them.
+    pub per_gpu: u16,
+    /// A job can ask for them by the GPUs' type.
+    pub typed: bool,
+    /// How many are allocated.
+    pub used: u32,
+    /// The number of GPUs on which some are allocated.
+    pub gpus: u32,
 }
 
 /// A batch job to be made.

@@ -1,6 +1,6 @@
-//! Reads a node's generic resources (GRES): its GPUs by type, and how many of them are in use.
+//! Reads a node's generic resources (GRES): its GPUs and their shards by type, and how many of them are in use.
 
-use super::driver::Gpus;
+use super::driver::{Gpus, Shards};
 
 /// One entry, such as `gpu:h100:2(IDX:0,3)`.
 struct Entry<'a> {
@@ -41,10 +41,26 @@ pub(super) fn gpus(configured: &str, used: &str) -> Vec<Gpus> {
     for entry in configured.iter().filter(|entry| entry.name == "gpu" && entry.count > 0) {
         match all.iter_mut().find(|gpus| gpus.kind == entry.kind) {
             Some(gpus) => gpus.count = gpus.count.saturating_add(entry.count),
-            None => all.push(Gpus { kind: entry.kind.to_owned(), count: entry.count, used: 0 }),
+            None => all.push(Gpus {
+                kind: entry.kind.to_owned(),
+                count: entry.count,
+                used: 0,
+                shards: Shards::default(),
+            }),
         }
     }
     let total = all.iter().fold(0_u32, |sum, gpus| sum.saturating_add(gpus.count));
+    let is_only_type = all.len() == 1;
+    // Shards without a type could be on any GPU of the node.
+    let are_of = |entry: &Entry, gpus: &Gpus| {
+        entry.name == "shard" && (entry.kind == gpus.kind || entry.kind.is_empty() && is_only_type)
+    };
+    for gpus in &mut all {
+        let own: Vec<&Entry> = configured.iter().filter(|entry| are_of(entry, gpus)).collect();
+        let count: u64 = own.iter().map(|entry| u64::from(entry.count)).sum();
+        gpus.shards.per_gpu = u16::try_from(count / u64::from(gpus.count)).unwrap_or(0);
+        gpus.shards.typed = own.iter().all(|entry| !entry.kind.is_empty());
+    }
     for entry in entries(&used) {
         let mut left = match entry.name {
             "gpu" => entry.count,
@@ -56,6 +72,10 @@ pub(super) fn gpus(configured: &str, used: &str) -> Vec<Gpus> {
             let here = left.min(gpus.count - gpus.used);
             gpus.used += here;
             left -= here;
+            if entry.name == "shard" && gpus.shards.per_gpu > 0 && (is_known || is_only_type) {
+                gpus.shards.used = gpus.shards.used.saturating_add(entry.count);
+                gpus.shards.gpus += here;
+            }
         }
     }
     all
@@ -102,6 +122,20 @@ mod tests {
             let found: Vec<String> =
                 gpus(configured, used).iter().map(|g| format!("{} {}/{}", g.kind, g.used, g.count)).collect();
             assert_eq!(found.join(", "), expected, "{configured} with {used}");
+        }
+    }
+
+    #[test]
+    fn shards_belong_to_the_gpus_of_their_type() {
+        for (configured, used, expected) in [
+            ("gpu:l40s:3,shard:l40s:12", "shard:l40s:3(1/4,0/4,2/4)", vec![(4, true, 3, 2)]),
+            ("gpu:l40s:2,shard:16", "gpu:l40s:1(IDX:0),shard:5", vec![(8, false, 5, 1)]),
+            ("gpu:a:2,gpu:b:2,shard:b:4", "shard:b:1", vec![(0, true, 0, 0), (2, true, 1, 1)]),
+            ("gpu:a:2,gpu:b:2,shard:8", "", vec![(0, true, 0, 0); 2]),
+        ] {
+            let all = gpus(configured, used).into_iter().map(|gpus| gpus.shards);
+            let found: Vec<_> = all.map(|s| (s.per_gpu, s.typed, s.used, s.gpus)).collect();
+            assert_eq!(found, expected, "{configured} with {used}");
         }
     }
 }

@@ -33,6 +33,7 @@ mod request;
 pub mod rest;
 mod rest_submission;
 mod seldom;
+mod shares;
 mod site;
 mod squeue;
 mod switches;

@@ -11,7 +11,7 @@ use starling_model::report::{CapacityReport, NodesOut};
 use starling_model::{NodeCapacity, gpu};
 use starling_protocol::api::{AttemptKey, ClusterState, Held, NodesNews, Waiting};
 
-use super::driver::{Gpus, NativeJob, NativeNode, NativeState, Part};
+use super::driver::{Gpus, NativeJob, NativeNode, NativeState, Part, Shards};
 use super::site::Site;
 
 /// The nodes that may be used, in the order in which the core counts them.
@@ -51,6 +51,7 @@ pub(super) struct Slot {
     pub node_gpus: u32,
     /// What all jobs held when the node was read, if Slurm reports it.
     pub used: Option<Usage>,
+    pub shards: Shards,
 }
 
 impl Slot {
@@ -65,15 +66,20 @@ impl Slot {
 
     fn all_of(node: &NativeNode, names: &BTreeMap<String, String>) -> Vec<Self> {
         let node_gpus = node.gpus.as_ref().map_or(0, |(_, count)| *count);
-        let slot = |gpus: Option<(String, u32)>, used: u32| {
-            let used =
-                node.detail.allocated.map(|(cpus, memory)| Usage { gpus: used, cpus, memory: memory.0 });
+        let slot = |gpus: Option<(String, u32)>, used: u32, shards: Shards| {
+            let whole = used.saturating_sub(shards.gpus);
+            let used = (node.detail.allocated).map(|(cpus, memory)| Usage {
+                gpus: whole,
+                shards: shards.used,
+                cpus,
+                memory: memory.0,
+            });
             let node = NativeNode { gpus, ..node.clone() };
-            Self { model: model_of(&node, names), node, node_gpus, used }
+            Self { model: model_of(&node, names), node, node_gpus, used, shards }
         };
-        let of_type = |gpus: &Gpus| slot(Some((gpus.kind.clone(), gpus.count)), gpus.used);
+        let of_type = |gpus: &Gpus| slot(Some((gpus.kind.clone(), gpus.count)), gpus.used, gpus.shards);
         match node.detail.gpus.is_empty() {
-            true => vec![slot(node.gpus.clone(), 0)],
+            true => vec![slot(node.gpus.clone(), 0, Shards::default())],
             false => node.detail.gpus.iter().map(of_type).collect(),
         }
     }
@@ -82,7 +88,9 @@ impl Slot {
 /// What jobs hold of a slot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Usage {
+    /// The GPUs that are held as a whole.
     pub gpus: u32,
+    pub shards: u32,
     pub cpus: u32,
     pub memory: u64,
 }
@@ -90,12 +98,14 @@ pub(super) struct Usage {
 impl Usage {
     fn add(&mut self, other: Self) {
         self.gpus = self.gpus.saturating_add(other.gpus);
+        self.shards = self.shards.saturating_add(other.shards);
         self.cpus = self.cpus.saturating_add(other.cpus);
         self.memory = self.memory.saturating_add(other.memory);
     }
 
     fn subtract(&mut self, other: Self) {
         self.gpus = self.gpus.saturating_sub(other.gpus);
+        self.shards = self.shards.saturating_sub(other.shards);
         self.cpus = self.cpus.saturating_sub(other.cpus);
         self.memory = self.memory.saturating_sub(other.memory);
     }
@@ -318,6 +328,11 @@ impl NodeMap {
         self.slots.get(position as usize).filter(|_| position < count)
     }
 
+    /// The slots that the core knows.
+    pub(super) fn all_offered(&self) -> impl Iterator<Item = &Slot> {
+        self.index.values().flatten().filter_map(|at| self.slots.get(*at as usize))
+    }
+
     /// For a start at which Slurm does not answer: what GPUs are asked for by.
     pub(super) fn of_types(types: BTreeMap<String, String>) -> Self {
         Self { types, ..Self::default() }
@@ -335,12 +350,17 @@ impl NodeMap {
         for part in &job.parts {
             let own = self.position(job, part);
             for &at in self.index.get(&part.node).into_iter().flatten() {
-                let gpus = match own == Some(at) {
+                let (gpus, shards) = match own == Some(at) {
                     true if is_ours => continue,
-                    true => part.gpus,
-                    false => 0,
+                    true => (part.gpus, part.shards),
+                    false => (0, 0),
                 };
-                held.entry(at).or_default().add(Usage { gpus, cpus: part.cpus, memory: part.memory.0 });
+                held.entry(at).or_default().add(Usage {
+                    gpus,
+                    shards,
+                    cpus: part.cpus,
+                    memory: part.memory.0,
+                });
             }
         }
     }
@@ -386,8 +406,11 @@ impl NodeMap {
             sum.add(used);
             sum.subtract(self.listed.get(&at).copied().unwrap_or_default());
         }
-        held.retain(|_, usage| *usage != Usage::default());
-        let others = held.into_iter().map(|(node, Usage { gpus, cpus, memory })| Held {
+        let shares =
+            |at: u32, shards: u32| self.slots.get(at as usize).map_or((0, 0), |slot| slot.shares(shards));
+        held.retain(|at, usage| *usage != Usage::default() || shares(*at, 0) != (0, 0));
+        let others = held.into_iter().map(|(node, Usage { gpus, shards, cpus, memory })| Held {
+            shares: shares(node, shards),
             node,
             gpus,
             cpus: MilliCpu(u64::from(cpus) * 1_000),
@@ -400,14 +423,15 @@ impl NodeMap {
             placed,
             closed: self.groups.is_empty().then(|| self.none_up()),
             waiting,
+            gpu_sharing: self.sharing(),
+            repeats: self.index.values().flat_map(|slots| slots.iter().skip(1)).copied().collect(),
         }
     }
 
     /// What is told of the nodes beside their capacity.
     pub(super) fn news(&self) -> NodesNews {
         let out = NodesOut::of(self.left_out.iter().map(|(name, why)| (name.as_str(), why.as_str())));
-        let offered = self.index.values().flatten().filter_map(|at| self.slots.get(*at as usize));
-        let drivers = starling_model::drivers::by_model(offered.filter_map(|slot| {
+        let drivers = starling_model::drivers::by_model(self.all_offered().filter_map(|slot| {
             Some((slot.model.as_deref()?, super::gpu_versions::of_features(&slot.node.features)))
         }));
         NodesNews { images: Vec::new(), out, slurm: self.report.clone(), drivers }

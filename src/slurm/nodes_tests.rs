@@ -133,7 +133,7 @@ fn gpus_beyond_what_a_report_may_say_are_left_out() {
 #[test]
 fn other_peoples_jobs_count_as_used_and_ours_are_where_they_are() {
     let map = NodeMap::new(&[node("n1", true, None), node("n2", true, None)], &[], &BTreeMap::new());
-    let part = |n: &str| Part { node: n.into(), cpus: 3, memory: Bytes::gib(1), gpus: 0 };
+    let part = |n: &str| Part { node: n.into(), cpus: 3, memory: Bytes::gib(1), gpus: 0, shards: 0 };
     let job = |id, state, parts| NativeJob {
         id,
         name: String::new(),
@@ -158,7 +158,7 @@ fn other_peoples_jobs_count_as_used_and_ours_are_where_they_are() {
     ];
     let state = map.state(&jobs, |j| (j.id == 4).then_some(key));
     let cpus = MilliCpu(6_000);
-    assert_eq!(state.others, [Held { node: 1, gpus: 0, cpus, memory: Bytes::gib(2) }]);
+    assert_eq!(state.others, [Held { node: 1, gpus: 0, cpus, memory: Bytes::gib(2), shares: (0, 0) }]);
     assert_eq!(state.placed, [(key, vec![0, 1])]);
     assert_eq!(state.closed, None);
     assert_eq!(state.waiting, Waiting::default());

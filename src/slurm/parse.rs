@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use serde_json::Value;
 use starling_base::Bytes;
 use starling_base::text::{self, WORDS_MAX};
+use starling_model::gres::shards_of;
 pub use starling_model::gres::{gpus_of, megabytes};
 
 use super::driver::{NativeJob, NativeNode, NativeState, NodeDetail, Part};
@@ -128,9 +129,11 @@ fn gpu_type(value: &Value) -> String {
     let mut all = texts_whole(value.get("gres_detail")).into_iter().take(1).chain(asked);
     let allocated = text(value, "tres_alloc_str");
     let counted = || allocated.split(',').find_map(|item| item.strip_prefix("gres/gpu:")?.split('=').next());
-    all.find_map(|text| gpus_of(&text).map(|(kind, _)| kind).filter(|kind| !kind.is_empty()))
-        .or_else(|| counted().map(str::to_owned))
-        .unwrap_or_default()
+    all.find_map(|text| {
+        gpus_of(&text).or_else(|| shards_of(&text)).map(|(kind, _)| kind).filter(|kind| !kind.is_empty())
+    })
+    .or_else(|| counted().map(str::to_owned))
+    .unwrap_or_default()
 }
 
 /// GPUs that a job asks for: in the sum of its TRES where the site counts GPUs there, else as it asked.
@@ -186,6 +189,7 @@ fn parts(value: &Value) -> Vec<Part> {
     let tres = tres(&text(value, "tres_alloc_str"));
     let gpus_in_all = tres.gpus.unwrap_or_else(|| gpus_wanted(value));
     let gres = texts_whole(value.get("gres_detail"));
+    let shards = shards_of(&text(value, "tres_per_node")).map_or(0, |(_, count)| count);
     let each =
         items(resources.and_then(|r| {
             r.get("allocated_nodes").or_else(|| r.get("nodes").and_then(|n| n.get("allocation")))
@@ -220,6 +224,7 @@ fn parts(value: &Value) -> Vec<Part> {
             cpus: cpus_here.unwrap_or_else(|| cpus.div_ceil(n)),
             memory: Bytes(memory.unwrap_or(0).saturating_mul(1 << 20)),
             gpus,
+            shards,
         }
     };
     nodes.iter().enumerate().map(part).collect()

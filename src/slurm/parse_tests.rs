@@ -63,8 +63,13 @@ fn a_job_of_22_05() {
     .expect("a job");
     assert_eq!((job.id, job.state, job.status), (7, NativeState::Active, 1792));
     assert_eq!(job.comment, "starling x");
-    let part =
-        |node: &str, memory, gpus| Part { node: node.into(), cpus: 2, memory: Bytes::mib(memory), gpus };
+    let part = |node: &str, memory, gpus| Part {
+        node: node.into(),
+        cpus: 2,
+        memory: Bytes::mib(memory),
+        gpus,
+        shards: 0,
+    };
     assert_eq!(job.parts, [part("n1", 100, 2), part("n2", 60, 1)]);
 }
 
@@ -82,7 +87,7 @@ fn a_job_of_24_11() {
     }))
     .expect("a job");
     assert_eq!((job.state, job.status >> 8, job.restarts), (NativeState::Active, 3, 1));
-    assert_eq!(job.parts, [Part { node: "g1".into(), cpus: 8, memory: Bytes::gib(4), gpus: 4 }]);
+    assert_eq!(job.parts, [Part { node: "g1".into(), cpus: 8, memory: Bytes::gib(4), gpus: 4, shards: 0 }]);
 }
 
 #[test]

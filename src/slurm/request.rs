@@ -8,6 +8,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::Span;
+use starling_model::gpu_share;
+use starling_model::gres::shards_of;
 use starling_model::sbatch::{self, Directive};
 use starling_model::{JobSpec, gpu};
 use starling_protocol::api::StartCommand;
@@ -40,6 +42,15 @@ impl Options {
         let options = self.0.iter().filter(|(name, _)| GPU_OPTIONS.contains(&name.as_str()));
         let items = options.flat_map(|(name, value)| value.split(',').map(move |item| gpu_item(name, item)));
         items.flatten().map(|(kind, _)| kind).collect()
+    }
+
+    /// Asks for this item of `--gres` in place of all GPUs and shards.
+    fn set_share(&mut self, item: &str) {
+        self.0.retain(|(name, _)| name == "gres" || !GPU_OPTIONS.contains(&name.as_str()));
+        let others = self.get("gres").unwrap_or_default().split(',');
+        let others =
+            others.filter(|old| !old.is_empty() && gpus_of(old).or_else(|| shards_of(old)).is_none());
+        self.set("gres", others.chain([item]).collect::<Vec<_>>().join(","));
     }
 
     fn set_gpu_type(&mut self, kind: &str) {
@@ -97,6 +108,17 @@ pub(super) fn for_grant(
         options.set("clusters", name.clone());
     }
     let in_script = |names: &[&str]| directives.iter().any(|d| names.contains(&d.name.as_str()));
+    let (gpu_share, mut grant) =
+        (spec.requirements.gpu_share, Grant { spec, map, nodes: BTreeSet::new(), time: None });
+    if let Some(share) = gpu_share {
+        let models = grant.accepted_models();
+        let granted = command.shares.iter().filter_map(|share| map.offered(share.node));
+        let slot =
+            granted.chain(map.all_offered()).find(|s| s.model.as_deref().is_some_and(|m| models.contains(m)));
+        let slot =
+            slot.ok_or_else(|| format!("Slurm no longer offers a share of {share} of an acceptable GPU"))?;
+        options.set_share(&slot.share_gres(share));
+    }
     let types: BTreeSet<String> = options.gpu_types().into_iter().collect();
     if in_script(&["nodelist", "nodefile", "reservation"]) || types.len() > 1 {
         return Ok(options.0);
@@ -104,7 +126,7 @@ pub(super) fn for_grant(
     let own_limit =
         spec.max_runtime.filter(|_| !in_script(&["time"])).map(|limit| limit.0.div_ceil(1_000_000));
     let time = own_limit.or_else(|| sbatch::seconds(options.get("time")?));
-    let mut grant = Grant { spec, map, nodes: BTreeSet::new(), time };
+    grant.time = time;
     grant.nodes =
         command.shares.iter().filter_map(|share| Some(grant.key(map.offered(share.node)?))).collect();
 
@@ -129,7 +151,10 @@ pub(super) fn for_grant(
     }
     let used = grant.choose_partitions(&mut options, &pools, best);
     if !any_gpu {
-        options.set_gpu_type(best.class.kind);
+        match gpu_share.zip(best.slots.first()) {
+            Some((share, slot)) => options.set_share(&slot.share_gres(share)),
+            None => options.set_gpu_type(best.class.kind),
+        }
         grant.exclude_other_models(&mut options, best);
     }
     if let Some(megabytes) = grant.memory_share(&options, &used) {
@@ -156,7 +181,8 @@ impl<'a> Grant<'a> {
 
     fn has_room(&self, slot: &Slot) -> bool {
         let (used, wanted) = (slot.used.unwrap_or_default(), &self.spec.resources);
-        slot.gpus().saturating_sub(used.gpus) >= wanted.gpus
+        let in_part = if self.spec.requirements.gpu_share.is_some() { 0 } else { slot.shards.gpus };
+        slot.gpus().saturating_sub(used.gpus).saturating_sub(in_part) >= wanted.gpus
             && u64::from(slot.node.cpus.saturating_sub(used.cpus)) * 1_000 >= wanted.cpus.0
     }
 
@@ -168,7 +194,12 @@ impl<'a> Grant<'a> {
     fn accepted_models(&self) -> BTreeSet<&'a str> {
         let wanted = &self.spec.resources.gpu;
         let mut models: BTreeSet<&str> = self.map.slots.iter().filter_map(|s| s.model.as_deref()).collect();
-        models.retain(|model| wanted.is_empty() || wanted.iter().any(|name| gpu::matches(name, model)));
+        let sharing = self.map.sharing();
+        match self.spec.requirements.gpu_share.map(|share| gpu_share::offer(share, wanted, &sharing)) {
+            Some(offer) => models.retain(|model| offer.models.contains(model)),
+            None => models
+                .retain(|model| wanted.is_empty() || wanted.iter().any(|name| gpu::matches(name, model))),
+        }
         models
     }
 
@@ -196,6 +227,10 @@ impl<'a> Grant<'a> {
             let exact = Class { model: slot.model.as_deref(), kind: slot.kind() };
             let classes = match (any_gpu, fixed_type) {
                 (true, _) => vec![Class::default()],
+                // The number of shards depends on the model.
+                _ if self.spec.requirements.gpu_share.is_some() => {
+                    vec![Class { kind: slot.share_kind(), ..exact }]
+                }
                 (false, Some(_)) => vec![exact],
                 (false, None) => vec![exact, Class { kind: "", ..exact }, Class::default()],
             };
@@ -316,7 +351,9 @@ impl<'a> Grant<'a> {
             let part = |wanted: u64, of: u32| {
                 (slot.node.memory.0 >> 20).saturating_mul(wanted).checked_div(of.into()).unwrap_or(0)
             };
-            part(gpus, slot.node_gpus).max(part(cpus, slot.node.cpus))
+            (part(gpus, slot.node_gpus) * u64::from(slot.occupied_by(self.spec.requirements.gpu_share))
+                / 1_000)
+                .max(part(cpus, slot.node.cpus))
         };
         let limits = rules().flat_map(|r| [r.max_per_node, r.max_per_cpu.map(|mb| mb.saturating_mul(cpus))]);
         let shares = used.iter().flat_map(|pool| &pool.slots).map(share);

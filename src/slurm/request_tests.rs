@@ -64,6 +64,42 @@ fn asked(map: &NodeMap, spec: JobSpec, granted: &[&str]) -> Result<String, Strin
 }
 
 #[test]
+fn a_share_becomes_shards_or_a_mig_instance() {
+    let node = |(name, gres, used): (&str, &str, &str)| {
+        let node = json!({"name": name, "state": "idle", "cpus": 8, "real_memory": 8000, "gres": gres,
+            "gres_used": used, "alloc_cpus": 0, "partitions": "cpu"});
+        crate::parse::node(&node).expect("a node")
+    };
+    let nodes = [
+        ("l40s", "gpu:l40s:4,shard:l40s:32", "gpu:l40s:1(IDX:3),shard:l40s:2(1/8,1/8,0/8,0/8)"),
+        ("mig", "gpu:h100:1,gpu:h100_2g.20gb:3", ""),
+        ("t4", "gpu:t4:2,shard:4", ""),
+    ];
+    let map = NodeMap::of_site(
+        &nodes.map(node),
+        &[],
+        &BTreeMap::new(),
+        None,
+        Site::of_scontrol(PARTITIONS, "", ""),
+    );
+    let held = map.state(&[], |_| None).others;
+    assert_eq!(held.iter().map(|held| (held.gpus, held.shares)).collect::<Vec<_>>(), [(1, (2, 250))]);
+    let gres = |share: &str, model: &str, lines: &str, granted: &str| {
+        let mut spec = job(1, &[model], lines);
+        spec.requirements.gpu_share = share.parse().ok();
+        asked(&map, spec, &[granted])
+    };
+    assert_eq!(gres("0.3", "L40S", "", "l40s").as_deref(), Ok("gres=shard:l40s:3"));
+    assert_eq!(
+        gres("0.25", "L40S", "#SBATCH --gres=nic:1,shard:1", "l40s").as_deref(),
+        Ok("gres=nic:1,shard:l40s:2")
+    );
+    assert_eq!(gres("0.25", "T4", "", "t4").as_deref(), Ok("gres=shard:1 nodelist=t4"));
+    assert_eq!(gres("0.25", "H100", "", "mig:h100_2g.20gb").as_deref(), Ok("gres=gpu:h100_2g.20gb:1"));
+    assert!(gres("0.5", "H100", "", "mig:h100").is_err_and(|why| why.contains("share of 0.5")));
+}
+
+#[test]
 fn slurm_is_asked_for_the_granted_partition_and_model() {
     let cases: [(JobSpec, &[&str], &str); 10] = [
         (job(0, &[], ""), &["c1"], ""),

@@ -84,7 +84,8 @@ mod tests {
                     5|PENDING|Resources|gpu|1|2|cpu=2,node=1|N/A|N/A|gres/gpu=3|2||0:0|1|ada|x|starling a b|$\n\
                     6|FAILED|NonZeroExitCode|cpu|1|1|cpu=1|N/A|N/A|N/A|1|c1|3:0|0|ada|y|(null)|$\n";
         let jobs = format.read(text).expect("it is whole");
-        let part = |node: &str| Part { node: node.into(), cpus: 1, memory: Bytes::mib(100), gpus: 2 };
+        let part =
+            |node: &str| Part { node: node.into(), cpus: 1, memory: Bytes::mib(100), gpus: 2, shards: 0 };
         assert_eq!((jobs[0].name.as_str(), jobs[0].gpu_type.as_str()), ("a\n9 b", "1g.10gb"));
         assert_eq!(jobs[0].parts, [part("u1"), part("u2")]);
         assert_eq!((jobs[1].state, jobs[1].gpus_wanted, jobs[1].restarts), (NativeState::Pending, 6, 1));

@@ -246,6 +246,7 @@ fn every_version_says_the_same_of_a_job() {
         let statuses: Vec<i32> = jobs.iter().map(|j| j.status).collect();
         assert_eq!(statuses, [0, 0, 7 << 8, 15, 9, 0], "{name}");
         let part = |node: &str, cpus, memory, gpus| Part {
+            shards: 0,
             node: node.into(),
             cpus,
             memory: Bytes::mib(memory),

@@ -90,7 +90,7 @@ fn theirs() -> NativeJob {
         status: 0,
         restarts: 0,
         user: "u".into(),
-        parts: vec![Part { node: "n1".into(), cpus: 2, memory: Bytes::gib(1), gpus: 1 }],
+        parts: vec![Part { node: "n1".into(), cpus: 2, memory: Bytes::gib(1), gpus: 1, shards: 0 }],
         partition: "main".into(),
         gpus_wanted: 1,
         gpu_type: String::new(),

@@ -138,6 +138,7 @@ pub trait JoinHandler: Send + Sync + 'static {
 /// What arrived. `from` and `origin` are proven by their own keys, also where `via` names a relay. Only for a member
 /// of an older version, a relay that holds the CA key vouches instead.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "boxing the flash would change a released type")]
 pub enum Incoming {
     /// Messages for the core.
     Core {

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgMatches, Args, FromArgMatches};
 use starling_base::{PeerName, Span};
+use starling_model::gpu_share::{self, GpuShare};
 
 use crate::states;
 
@@ -67,6 +68,36 @@ pub struct GetArgs {
     pub checkpoint: bool,
 }
 
+/// A share counts as one GPU.
+fn gpu_count(text: &str) -> Result<u32, String> {
+    let share = |_| text.parse::<GpuShare>().map(|_| 1);
+    text.parse().or_else(share).map_err(|_| format!("must be a whole number, or {}", gpu_share::RULE))
+}
+
+/// The value of `--gpus` if it is a share of a GPU. It adds no flag of its own.
+#[derive(Debug, Clone, Default)]
+pub struct GpuShareArg(pub Option<GpuShare>);
+
+impl FromArgMatches for GpuShareArg {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(Self(matches.get_raw("gpus").and_then(|mut values| values.next_back()?.to_str()?.parse().ok())))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|share| *self = share)
+    }
+}
+
+impl Args for GpuShareArg {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
+}
+
 /// `starling run`.
 #[derive(Debug, Clone, Default, Args)]
 pub struct RunArgs {
@@ -76,8 +107,12 @@ pub struct RunArgs {
     /// Tenant whose quota the job uses
     #[arg(long)]
     pub tenant: Option<String>,
-    /// GPUs per node
-    #[arg(long, value_name = "N")]
+    // It stands before `gpus`, whose parsing consumes the value.
+    #[doc(hidden)]
+    #[command(flatten)]
+    pub gpu_share: GpuShareArg,
+    /// GPUs per node, or a share of one GPU such as 0.25
+    #[arg(long, value_name = "N", value_parser = gpu_count)]
     pub gpus: Option<u32>,
     /// Acceptable GPU model, such as H100 (repeatable)
     #[arg(long, value_name = "MODEL")]

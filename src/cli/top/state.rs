@@ -349,7 +349,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
             cell(plain(&j.tenant)),
             cell(j.state.as_str()).tone(Tone::Word),
             cell(cluster.map_or_else(|| "-".into(), |c| plain(c.as_str()))),
-            number(j.gpus),
+            number(j.gpu_amount()),
             number(j.epoch),
             number(brief(age)).tone(Tone::Weak),
             cell(plain(&j.summary())),
@@ -362,7 +362,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
             _ => 4.0,
         };
         let detail = format!("{} {}: {}", j.id, j.state.as_str(), plain(&j.reason));
-        let order = vec![-(j.submitted_at_ms as f64), first, -(j.gpus as f64), -(j.epoch as f64)];
+        let order = vec![-(j.submitted_at_ms as f64), first, -j.gpu_amount(), -(j.epoch as f64)];
         (Row { key: j.id.to_string(), cells, detail }, order)
     });
     (heads, rows.collect(), &["newest", "state", "GPUs", "attempts"])

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_base::{JobId, PeerName, Span};
+use starling_base::PeerName;
 use starling_model::QueueReport;
 use starling_model::partitions::SlurmReport;
 use starling_model::report::{MemberView, NodeCapacity, NodesOut};
-use starling_protocol::api::{ClaimView, InspectReport};
 
 /// The number of GPUs of one model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -62,6 +61,12 @@ pub struct ClusterDocument {
     pub node_address: Option<String>,
     /// The GPUs by model.
     pub gpus: BTreeMap<String, GpuCount>,
+    /// The GPU models of which jobs can get a share, and how.
+    #[serde(default)]
+    pub gpu_sharing: starling_model::gpu_share::SharingByModel,
+    /// What is free on GPUs that shares use in part, in GPUs by model. Those GPUs are not counted as free in `gpus`.
+    #[serde(default)]
+    pub gpu_shares_free: BTreeMap<String, f64>,
     /// True if a node was declared in the configuration rather than detected, so its GPUs are virtual.
     pub declared: bool,
     /// The free CPU in thousandths of a core.
@@ -107,6 +112,14 @@ pub struct ClusterDocument {
 }
 
 impl ClusterDocument {
+    /// How the cluster shares GPUs and what is free on shared ones, for people. None if it offers no shares.
+    pub fn gpu_sharing_text(&self) -> Option<String> {
+        let free =
+            self.gpu_shares_free.iter().map(|(model, free)| format!("; {free} {model} free on GPUs in use"));
+        let offered = starling_model::gpu_share::describe(&self.gpu_sharing);
+        (!offered.is_empty()).then(|| offered + &free.collect::<String>())
+    }
+
     /// The document of one member; `age_ms` is given by whoever has the clock.
     pub fn new(member: &MemberView, age_ms: Option<u64>) -> Self {
         let report = member.report.as_ref();
@@ -131,6 +144,10 @@ impl ClusterDocument {
             volumes: capacity.map(|c| c.terms.volumes.clone()).unwrap_or_default(),
             node_address: capacity.and_then(|c| c.terms.node_address.clone()),
             gpus: queue.map(gpu_counts).unwrap_or_default(),
+            gpu_sharing: capacity.map(|c| c.terms.gpu_sharing.clone()).unwrap_or_default(),
+            gpu_shares_free: (queue.iter().flat_map(|q| &q.gpus_shared))
+                .map(|(model, shared)| (model.clone(), shared.free as f64 / 1e3))
+                .collect(),
             declared: capacity.is_some_and(|c| c.nodes.iter().any(|n| n.declared)),
             cpus_free_milli: queue.map_or(0, |q| q.cpus_free.0),
             memory_free_bytes: queue.map_or(0, |q| q.memory_free.0),
@@ -170,63 +187,6 @@ pub struct ClusterList {
     pub clusters: Vec<ClusterDocument>,
     /// True if the responding peer can reach no other member, so the list is out of date.
     pub isolated: bool,
-}
-
-/// One cluster's current queue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct QueueDocument {
-    /// The cluster's name.
-    pub cluster: PeerName,
-    /// The queued placement requests in order. Those that hold a capacity offer come first.
-    pub claims: Vec<ClaimDocument>,
-    /// The length of the queue, which may be more than `claims` lists.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub total: Option<u64>,
-}
-
-/// A placement request (claim) in a cluster's queue.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ClaimDocument {
-    /// The position in the queue, counted from 1.
-    pub place: u64,
-    /// The job's id.
-    pub job: JobId,
-    /// The job's coordinator, which sent the request.
-    pub owner: PeerName,
-    /// The job's priority.
-    pub priority: u8,
-    /// The number of GPUs on all nodes together.
-    pub gpus: u64,
-    /// True if the cluster has offered capacity that the coordinator has not accepted yet.
-    pub granted: bool,
-    /// How long the request has waited in this queue.
-    pub waited_ms: u64,
-    /// The estimated time until the job starts, if there is an estimate.
-    pub starts_in_ms: Option<u64>,
-    /// Why the job waits. It is empty far back in a long queue, and if the cluster runs an older version.
-    pub why: String,
-}
-
-impl QueueDocument {
-    /// A cluster's queue as its core tells it.
-    pub fn new(cluster: PeerName, report: &InspectReport) -> Self {
-        let claim = |(n, c): (usize, &ClaimView)| ClaimDocument {
-            place: c.place.unwrap_or(n as u64 + 1),
-            job: c.job,
-            owner: c.owner.clone(),
-            priority: c.priority,
-            gpus: c.gpus,
-            granted: c.granted,
-            waited_ms: c.age.as_millis(),
-            starts_in_ms: c.starts_in.map(Span::as_millis),
-            why: c.why.clone(),
-        };
-        Self {
-            cluster,
-            claims: report.queue.iter().enumerate().map(claim).collect(),
-            total: report.queue_total,
-        }
-    }
 }
 
 /// One direction of a network link between two peers.

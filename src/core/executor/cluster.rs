@@ -15,7 +15,7 @@ impl Peer {
     /// Makes the books anew: the nodes as they are now, what others hold, then what attempts and grants of this
     /// peer hold, where they really are.
     pub(super) fn cluster_changed(&mut self, state: ClusterState) {
-        let ClusterState { nodes, others, placed, closed, waiting } = state;
+        let ClusterState { nodes, others, placed, closed, waiting, gpu_sharing, repeats } = state;
         // A report with longer words, or with control characters, is no report.
         let closed = closed.map(|why| words(&why, WORDS_MAX));
         self.exec.report_dirty = true;
@@ -28,6 +28,7 @@ impl Peer {
         if !nodes.is_empty() {
             self.cfg.nodes = nodes;
             let placed: BTreeMap<AttemptKey, Vec<u32>> = placed.into_iter().collect();
+            self.exec.sched.describe(gpu_sharing, &repeats);
             self.exec.sched.renew(&self.cfg.nodes, &others, &placed);
             for (key, attempt) in self.exec.attempts.iter_mut().filter(|(_, a)| a.phase != Phase::Closed) {
                 if let Some(held) = self.exec.sched.running().get(key) {

@@ -38,7 +38,8 @@ impl Executor {
 }
 
 impl Peer {
-    pub(crate) fn on_claim(&mut self, from: PeerName, claim: Claim, mut terms: Terms) {
+    pub(crate) fn on_claim(&mut self, from: PeerName, mut claim: Claim, mut terms: Terms) {
+        claim.gpu_share = terms.gpu_share;
         if let Some(card) = terms.card.take() {
             self.learn_card(&card);
         }
@@ -81,13 +82,13 @@ impl Peer {
         let changed = self.exec.claims.get(&job).is_none_or(differs);
         let old = self.exec.claims.remove(&job);
         if let Some(old) = &old {
-            self.exec.queued_gpus -= gpus_of(&old.claim);
+            self.exec.queued_gpus -= milli_of(&old.claim);
             self.exec.heard.remove(&(old.heard, job));
             if old.claim.epoch != claim.epoch {
                 self.exec.sched.leave(&old.key(job));
             }
         }
-        self.exec.queued_gpus += gpus_of(&claim);
+        self.exec.queued_gpus += milli_of(&claim);
         self.exec.heard.insert((now, job));
         let (arrived, prospects, place, own_victims) = match old {
             Some(old) => (old.arrived, old.prospects, old.place, old.own_victims),
@@ -191,7 +192,7 @@ impl Peer {
             tenant: claim.birth.tenant.clone(),
             priority: claim.priority.min(100),
             ranks: claim.nodes,
-            need: self.exec.sched.need(&claim.resources),
+            need: self.exec.sched.need_of(&claim.resources, claim.gpu_share),
             max_runtime: claim.max_runtime,
             preemptible: terms.preemptible,
             token: terms.token,
@@ -277,7 +278,18 @@ impl Peer {
         if claim.image && !self.cfg.runs_images {
             return Some("runs no images".into());
         }
-        if !starling_scheduler::books::fits_empty(&self.cfg.nodes, claim.nodes, &claim.resources) {
+        let mut resources = std::borrow::Cow::Borrowed(&claim.resources);
+        if let Some(share) = claim.gpu_share {
+            let books = self.exec.sched.books();
+            let pools = books.need_of(&resources, claim.gpu_share).pools;
+            if pools.is_empty() {
+                return Some(format!("offers no share of {share} of an acceptable GPU"));
+            }
+            // A slice has another name than the GPU that the job asks for.
+            resources.to_mut().gpu =
+                pools.iter().filter_map(|at| books.pools().get(*at as usize)?.clone()).collect();
+        }
+        if !starling_scheduler::books::fits_empty(&self.cfg.nodes, claim.nodes, &resources) {
             return Some("does not fit this cluster even when it is empty".into());
         }
         if self.exec.sched.beyond_buffer(&self.request_of_claim(claim, &Terms::default()), claim.epoch.0 > 1)
@@ -508,13 +520,15 @@ impl Peer {
             queued: count32(self.exec.claims.len() - self.exec.grants.len().min(self.exec.claims.len()))
                 .saturating_add(self.exec.waiting_below.jobs),
             closed: self.closed_for(),
-            queued_gpus: self.exec.queued_gpus.saturating_add(self.exec.waiting_below.gpus),
+            queued_gpus: self.exec.queued_gpus.div_ceil(1_000).saturating_add(self.exec.waiting_below.gpus),
             ..QueueReport::default()
         };
         let sched = &self.exec.sched;
         sched.books().report(&mut queue);
         for (job, grant) in &self.exec.grants {
             let held = sched.running().get(&AttemptKey { job: *job, epoch: grant.epoch });
+            // A GPU that is held in part counts as used.
+            let held = held.filter(|r| r.request.need.milli == gpu_share::WHOLE);
             sched.books().by_model(held.map_or(&[], |r| &r.shares), &mut queue.gpus_reserved);
         }
         queue.waits = sched
@@ -522,13 +536,14 @@ impl Peer {
             .into_iter()
             .map(|(model, wait)| (model, coarse(wait)))
             .collect();
+        let mut reclaimable: BTreeMap<u8, u64> = BTreeMap::new();
         for r in sched.running().values().filter(|r| r.request.preemptible && !r.stopping) {
-            let gpus = r.request.need.gpus.saturating_mul(r.request.ranks);
-            if gpus > 0 {
-                let sum = queue.gpus_reclaimable.entry(r.request.priority).or_default();
-                *sum = sum.saturating_add(gpus);
-            }
+            *reclaimable.entry(r.request.priority).or_default() +=
+                r.request.gpus() * u64::from(r.request.need.milli);
         }
+        let whole =
+            reclaimable.into_iter().map(|(priority, milli)| (priority, count32((milli / 1_000) as usize)));
+        queue.gpus_reclaimable = whole.filter(|(_, gpus)| *gpus > 0).collect();
         let (kept, priority) = sched.buffer();
         (queue.gpus_buffer, queue.buffer_priority) = (kept, if kept > 0 { priority } else { 0 });
         self.report_reserved(&mut queue);

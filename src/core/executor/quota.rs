@@ -13,14 +13,16 @@ const HELD_MAX: usize = 32;
 /// What a request holds; GPU time only where that counts.
 fn amount_of(r: &Request, hours: bool) -> Amount {
     let (n, need) = (u64::from(r.ranks), &r.need);
-    let gpus = (u64::from(need.gpus) * u64::from(need.milli)).div_ceil(1_000).saturating_mul(n);
+    let gpus = r.gpus();
     let run = r.max_runtime.filter(|_| hours).map_or(0, Span::as_millis);
     Amount {
         gpus,
         cpus: need.cpus.saturating_mul(n),
         memory: need.memory.saturating_mul(n),
         gpu_ms: gpus.saturating_mul(run),
+        ..Amount::ZERO
     }
+    .shared(need.share)
 }
 
 /// Claims of limited tenants for which others are sent away: so much of their shares is taken already.
@@ -245,6 +247,7 @@ impl Peer {
         let ran = Span::millis(at.0.saturating_sub(from.0)).min(self.now.mono.since(attempt.admitted));
         let ran = ran.min(attempt.row.spec.max_runtime.unwrap_or(Span::FOREVER));
         let (tenant, gpus) = (attempt.row.spec.tenant.clone(), attempt.row.spec.gpus_total());
-        self.quota_ended(&tenant, gpus, ran);
+        let milli = gpu_share::milli(1, attempt.row.spec.requirements.gpu_share);
+        self.quota_ended(&tenant, gpus, ran.scale(milli, 1_000));
     }
 }

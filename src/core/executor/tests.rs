@@ -55,6 +55,7 @@ fn second_claim(birth: Birth) -> Claim {
         priority: 50,
         image: false,
         max_runtime: None,
+        gpu_share: None,
     }
 }
 

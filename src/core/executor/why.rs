@@ -28,6 +28,7 @@ impl Peer {
                 owner: w.owner.clone(),
                 priority: w.claim.priority,
                 gpus: gpus_of(&w.claim),
+                gpu_share: w.claim.gpu_share,
                 granted: exec.grants.contains_key(&job),
                 age: now.since(w.arrived),
                 why: why.of(&job, w),

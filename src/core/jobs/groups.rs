@@ -413,6 +413,7 @@ impl Peer {
             priority: spec.priority,
             image: spec.image.is_some() || spec.run == starling_model::spec::Run::Image,
             max_runtime: spec.max_runtime,
+            gpu_share: None,
         };
         let terms = Terms {
             preemptible: spec.may_be_preempted(),
@@ -422,6 +423,7 @@ impl Peer {
             gathers: true,
             lean: false,
             needs,
+            gpu_share: None,
         };
         self.send(cluster.clone(), Message::ClaimWith { claim: Box::new(claim), terms }, false);
     }

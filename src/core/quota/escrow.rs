@@ -91,6 +91,7 @@ impl TenantRoom {
     /// What a claim would take.
     pub fn amount(&self, claim: &Claim) -> Amount {
         Amount::of(claim.nodes, &claim.resources, claim.max_runtime.filter(|_| self.hours))
+            .shared(claim.gpu_share)
     }
 }
 
@@ -184,7 +185,8 @@ impl Peer {
         let card = self.tenants.limited(&spec.tenant)?;
         let hours = card.limits.gpu_ms.is_some();
         let tenant = &spec.tenant;
-        let amount = Amount::of(spec.nodes, &spec.resources, spec.max_runtime.filter(|_| hours));
+        let amount = Amount::of(spec.nodes, &spec.resources, spec.max_runtime.filter(|_| hours))
+            .shared(spec.requirements.gpu_share);
         if amount.is_zero() {
             return None;
         }

@@ -557,6 +557,7 @@ fn a_claim_of_a_stale_owner_is_passed_over() {
         priority: 50,
         image: false,
         max_runtime: None,
+        gpu_share: None,
     };
     let newer = Message::Claim(Box::new(claim.clone()));
     mesh.input(&name("b"), Input::Message { from: name("a"), message: newer });

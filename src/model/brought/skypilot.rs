@@ -199,7 +199,8 @@ pub(super) fn task(
         volume_paths: &files.volume_paths,
     };
     for choice in &mut choices {
-        let gpus = choice["resources"]["gpus"].as_u64().unwrap_or(0);
+        // SkyPilot's variables count a share as one GPU.
+        let gpus = choice["resources"]["gpus"].as_f64().map_or(0, |gpus| gpus.ceil() as u64);
         choice["run"] = json!(scripts.command(&setting, gpus));
         // A new attempt would not find what the last one wrote to its buckets.
         if !buckets.is_empty() {

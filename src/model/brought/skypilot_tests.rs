@@ -87,6 +87,10 @@ fn what_a_task_wishes_of_machines() {
             "{text}"
         );
     }
+    assert_eq!(
+        ["T4:0.5", "T4:1.5"].map(|gpus| of(&format!("{{accelerators: {gpus}}}")).gpus_milli()),
+        [500, 2_000]
+    );
     let spec = of("{infra: aws/us-east-1, cpus: 4, memory: 16GB, image_id: \"docker:repo/x:1\"}");
     assert_eq!(
         (spec.placement.regions, spec.image.as_deref()),

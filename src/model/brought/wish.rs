@@ -6,6 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::{Keys, Note, Refuse, Said, Table, child, instance_types, items, quantity, text};
 use crate::gpu;
+use crate::gpu_share::{self, GpuShare};
 use crate::input::{Field, Value};
 
 /// The most combinations of resources that a task may allow.
@@ -50,7 +51,7 @@ struct Wish {
 /// The part of a wish for which a job has no alternatives.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Fixed {
-    gpus: u64,
+    milli_gpus: u64,
     milli_cpus: Option<u64>,
     memory: Option<Memory>,
     labels: BTreeMap<String, String>,
@@ -68,7 +69,7 @@ enum Memory {
     PerCpu(u64),
 }
 
-/// A wish, and the accelerators of which it takes any one, each as its model and count.
+/// A wish, and the accelerators of which it takes any one, each as its model and its thousandths of a GPU.
 #[derive(Clone, Default)]
 struct Candidate {
     wish: Wish,
@@ -99,6 +100,11 @@ pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said
             choices.push(wish.clone());
         }
     }
+    // A task with a fraction still runs in a mesh that offers no shares.
+    let is_share = |choice: &&Wish| GpuShare::from_milli(choice.fixed.milli_gpus).is_some();
+    let whole =
+        |choice: &Wish| Wish { fixed: Fixed { milli_gpus: 1_000, ..choice.fixed.clone() }, ..choice.clone() };
+    let fallbacks: Vec<Wish> = choices.iter().filter(is_share).map(whole).collect();
     let mut refuse = |want: String| {
         said.add(crate::input::Mistake { key: "resources".into(), line, value: None, want });
     };
@@ -131,14 +137,14 @@ pub(super) fn resources(field: Option<Field>, line: Option<u32>, said: &mut Said
         let what = "is not given: it gets 1 core a node, where SkyPilot would give it a whole machine";
         said.tell_of("resources.cpus", line, what);
     }
-    choices.iter().map(Wish::keys).collect()
+    choices.iter().chain(&fallbacks).map(Wish::keys).collect()
 }
 
 impl Candidate {
     fn wishes(&self) -> Vec<Wish> {
         let with = |(model, gpus): &(String, u64)| Wish {
             models: vec![model.clone()],
-            fixed: Fixed { gpus: *gpus, ..self.wish.fixed.clone() },
+            fixed: Fixed { milli_gpus: *gpus, ..self.wish.fixed.clone() },
             ..self.wish.clone()
         };
         if self.accelerators.is_empty() {
@@ -194,13 +200,18 @@ impl Wish {
                 .div_ceil(1_000_000),
         });
         let list = |names: &[String]| (!names.is_empty()).then(|| json!(names));
+        let share = GpuShare::from_milli(fixed.milli_gpus);
+        let gpus = share.map_or_else(|| json!(fixed.milli_gpus / 1_000), |share| json!(share));
         let resources = [
-            ("gpus", (fixed.gpus > 0).then(|| json!(fixed.gpus))),
-            ("gpu", list(&self.models).filter(|_| fixed.gpus > 0)),
+            ("gpus", (fixed.milli_gpus > 0).then_some(gpus)),
+            ("gpu", list(&self.models).filter(|_| fixed.milli_gpus > 0)),
             ("cpus", fixed.milli_cpus.map(|milli| json!(format!("{milli}m")))),
             ("memory", mebibytes.map(|n| json!(format!("{n}MiB")))),
         ];
-        let price = fixed.milli_cost.and_then(|cost| cost.checked_div(fixed.gpus));
+        let price = fixed
+            .milli_cost
+            .and_then(|cost| (cost * 1_000).checked_div(fixed.milli_gpus))
+            .map(|milli| milli.min(1_000_000));
         let placement = [
             ("regions", list(&self.regions)),
             ("zones", list(&self.zones)),
@@ -266,7 +277,7 @@ fn candidate(mut keys: Keys, mut found: Candidate, said: &mut Said) -> Candidate
             instance => {
                 let (gpus, cpus) = instance.map_or((None, None), |instance| (instance.gpus, instance.cpus));
                 if accelerators.is_empty() {
-                    accelerators.extend(gpus.map(|(model, count)| (model.to_owned(), count)));
+                    accelerators.extend(gpus.map(|(model, count)| (model.to_owned(), count * 1_000)));
                 }
                 wish.fixed.milli_cpus = wish.fixed.milli_cpus.or(cpus.map(|cpus| cpus * 1_000));
                 said.tell(
@@ -433,10 +444,17 @@ fn accelerator(word: &str, field: &Field, said: &mut Said) -> Option<(String, u6
             if gpu::vendor(&name).is_none() {
                 said.tell(field, "is no model that is known here: it is compared as it is written");
             }
-            if milli % 1_000 != 0 {
-                said.tell(field, "is rounded up, because jobs get whole GPUs");
+            if GpuShare::from_milli(milli).is_some() {
+                said.tell(
+                    field,
+                    "is a share of a GPU; if no cluster offers such a share, the task gets a whole GPU",
+                );
+                return Some((name, milli));
             }
-            return Some((name, milli.div_ceil(1_000)));
+            if milli % 1_000 != 0 {
+                said.tell(field, format!("is rounded up, because a fraction must be {}", gpu_share::RULE));
+            }
+            return Some((name, milli.div_ceil(1_000).saturating_mul(1_000)));
         }
         (Err(why), Some(_)) if !is_size => why.to_string(),
         _ => "write MODEL:COUNT; GPUs cannot be chosen by their maker or memory".to_owned(),

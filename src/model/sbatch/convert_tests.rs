@@ -187,7 +187,13 @@ fn site(backend: &str, groups: &[(u32, u64, u32)]) -> Site {
         declared: false,
     };
     let name = PeerName::new(backend).expect("a name");
-    Site { name, backend: backend.into(), nodes: groups.iter().map(group).collect(), slurm: None }
+    Site {
+        name,
+        backend: backend.into(),
+        nodes: groups.iter().map(group).collect(),
+        slurm: None,
+        gpu_sharing: Default::default(),
+    }
 }
 
 #[test]
@@ -219,6 +225,25 @@ fn a_script_gets_the_fewest_nodes_that_hold_it_and_whole_ones_if_it_asks() {
     let notes = Flexible::of(&job).expect("it is flexible").fit(&mut job, &both[1..]);
     assert!(notes[0].contains("--nodes"), "{notes:?}");
     assert!(Flexible::of(&with("-N 2").document).is_none());
+}
+
+#[test]
+fn shards_are_counted_as_the_share_that_they_are_worth() {
+    let gpu_sharing = [("H100".to_owned(), crate::gpu_share::Sharing::Parts(8))].into();
+    let sites = [Site { gpu_sharing, ..site("slurm", &[(4, 8, 4)]) }];
+    for (options, sites, milli) in [
+        ("--gres=shard:2", &sites[..], 250),
+        ("--gres=shard:h100:1", &sites, 125),
+        ("--gres=shard:l4:1", &sites, 0),
+        ("--gres=shard:9", &sites, 0),
+        ("--gres=shard:2", &[], 0),
+    ] {
+        let mut made = with(options);
+        let notes = Flexible::of(&made.document).expect("it is flexible").fit(&mut made.document, sites);
+        let spec = parsed(&made).spec;
+        assert_eq!((spec.gpus_milli(), is_on_slurm(&spec)), (milli, true), "{options}");
+        assert_eq!(notes[0].contains("is not counted"), milli == 0, "{notes:?}");
+    }
 }
 
 #[test]

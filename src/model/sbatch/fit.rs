@@ -8,6 +8,7 @@ use starling_base::PeerName;
 use super::convert::{keep_on_slurm, on_several_nodes};
 use super::resources::{Request, Share};
 use super::{Directive, Script, directives, last};
+use crate::gpu_share::{GpuShare, Sharing, SharingByModel, WHOLE};
 use crate::partitions::{Needs, SlurmReport};
 use crate::spec::Run;
 use crate::{NodeCapacity, gpu};
@@ -23,6 +24,8 @@ pub struct Site {
     pub nodes: Vec<NodeCapacity>,
     /// Its partitions and features, if it is a Slurm cluster.
     pub slurm: Option<SlurmReport>,
+    /// The GPU models of which it offers shares.
+    pub gpu_sharing: SharingByModel,
 }
 
 impl Site {
@@ -70,7 +73,8 @@ impl Flexible {
         // A job file that gives such a script resources of its own keeps them.
         let is_as_converted =
             job["resources"] == request.resources(request.share(least)) && job["nodes"] == least;
-        let is_open = least < request.most_nodes || request.exclusive || request.all_memory;
+        let is_open =
+            least < request.most_nodes || request.exclusive || request.all_memory || request.shards.is_some();
         (is_as_converted && is_open).then(|| Self {
             all,
             request,
@@ -130,8 +134,39 @@ impl Flexible {
         }
         job["nodes"] = json!(nodes);
         job["resources"] = request.resources(share);
+        if let Some(((count, kind), d)) = request.shards.as_ref().zip(last(&all, "gres"))
+            && nodes == 1
+            && share.gpus == 0
+        {
+            notes.push(d.says(&shards_as_share(job, *count, kind, &eligible)));
+        }
         notes
     }
+}
+
+/// Makes the job ask for the share of a GPU that its shards are worth. Returns the end of a note.
+///
+/// A shard has no size of its own, so the job gets the largest that it has at any of these Slurm clusters.
+fn shards_as_share(job: &mut Value, count: u32, kind: &str, sites: &[&Site]) -> String {
+    let models = sites.iter().filter(|site| site.is_slurm()).flat_map(|site| &site.gpu_sharing);
+    let sizes = models.filter_map(|(model, how)| match how {
+        Sharing::Parts(parts) if kind.is_empty() || gpu::matches(kind, model) => Some(u64::from(*parts)),
+        _ => None,
+    });
+    let share = |parts: u64| {
+        let milli = (u64::from(count) * u64::from(WHOLE)).checked_div(parts)?;
+        Some((GpuShare::from_milli(milli)?, parts))
+    };
+    let Some((share, parts)) = sizes.filter_map(share).max() else {
+        return " is not counted, because it is not a share of one GPU at any Slurm cluster of the mesh; to run \
+                elsewhere, write a job file with a share such as `gpus: 0.25`"
+            .into();
+    };
+    job["resources"]["gpus"] = json!(share);
+    if !kind.is_empty() {
+        job["resources"]["gpu"] = json!([kind]);
+    }
+    format!(" is counted as {share} of a GPU, because a GPU has {parts} shards")
 }
 
 /// Enlarges the share to a whole node, and keeps the job where it gets one. Returns the end of a note.

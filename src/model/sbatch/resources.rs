@@ -23,6 +23,8 @@ pub(super) struct Request {
     pub all_memory: bool,
     /// The options that name resources which only Slurm counts.
     pub uncounted: Vec<Directive>,
+    /// The shards of a GPU that `--gres` asks for on each node, if it names nothing else, and their type.
+    pub shards: Option<(u32, String)>,
     pub cpus_per_task: Option<u64>,
     tasks: Option<u64>,
     tasks_per_node: Option<u64>,
@@ -124,6 +126,10 @@ impl Request {
                 ("cpu", cpus) if d.name != "gres" => self.cpus_per_task = Some(count(cpus)?),
                 _ => has_others = true,
             }
+        }
+        if d.name == "gres" && !value.contains(',') {
+            self.shards =
+                gres::shards_of(&value).filter(|(_, count)| *count > 0).map(|(kind, count)| (count, kind));
         }
         if has_others {
             self.uncounted.push(d.clone());

@@ -57,7 +57,11 @@ fn group(item: Field, m: &mut Mistakes) -> Option<Group> {
         fields.missing(m, "name", "is missing: a name for this group");
     }
     let nodes = fields.take("nodes", m).and_then(|f| f.whole32(m, 1..=limits::NODES_MAX)).unwrap_or(1);
-    let resources = fields.take("resources", m).map_or_else(parts::no_resources, |f| parts::resources(f, m));
+    let (resources, share) =
+        fields.take("resources", m).map_or_else(|| (parts::no_resources(), None), |f| parts::resources(f, m));
+    if let Some((_, field)) = share {
+        field.wrong(m, "groups take whole GPUs: write a whole number");
+    }
     fields.finish(m, GROUPS, &[("count", "write nodes"), ("gpus", "write resources: {gpus: 8}")]);
     Some(Group { name: name?, nodes, resources })
 }

@@ -24,7 +24,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let tenant = fields.take("tenant", m).and_then(|f| named(f, m));
     let priority = fields.take("priority", m).and_then(|f| priority(f, m));
     let groups = super::groups::groups(&mut fields, m);
-    let resources = resources(&mut fields, m);
+    let (resources, share) = resources(&mut fields, m);
     let nodes = fields.take("nodes", m).and_then(|f| f.whole32(m, 1..=limits::NODES_MAX));
     let image = fields.take("image", m).and_then(|f| image(f, m));
     let mut run = run(&mut fields, m);
@@ -76,6 +76,15 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let gpus = resources.gpus > 0 || groups.list.iter().any(|group| group.resources.gpus > 0);
     let mut requirements = super::requirements::read(&mut fields, gpus, nodes.unwrap_or(1), m);
     requirements.mounts = mounts.unwrap_or_default();
+    if let Some((share, field)) = share {
+        requirements.gpu_share = Some(share);
+        if nodes.is_some_and(|nodes| nodes > 1) {
+            field.wrong(
+                m,
+                "a share of a GPU is only for a job with one node: remove nodes, or ask for whole GPUs",
+            );
+        }
+    }
     fields.finish(m, JOB, FAMILIAR_JOB);
 
     let name = name.unwrap_or_else(|| "job".into());
@@ -144,7 +153,7 @@ fn priority(field: Field, m: &mut Mistakes) -> Option<u8> {
     None
 }
 
-fn resources(fields: &mut Fields, m: &mut Mistakes) -> crate::Resources {
+fn resources(fields: &mut Fields, m: &mut Mistakes) -> (crate::Resources, parts::AskedShare) {
     let ours = fields.take("resources", m);
     let request = fields.take("gpu", m);
     if let (Some(_), Some(field)) = (&ours, &request) {
@@ -153,7 +162,7 @@ fn resources(fields: &mut Fields, m: &mut Mistakes) -> crate::Resources {
     match (ours, request) {
         (Some(field), _) => parts::resources(field, m),
         (None, Some(field)) => parts::request_gpu(field, m),
-        (None, None) => parts::no_resources(),
+        (None, None) => (parts::no_resources(), None),
     }
 }
 

@@ -9,6 +9,7 @@ use super::keys::{
 };
 use super::later;
 use crate::gpu;
+use crate::gpu_share::{self, GpuShare};
 use crate::input::fill::{cpus, labels, memory, span, span_want};
 use crate::input::{Field, Fields, Mistakes, Value, words};
 use crate::spec::{OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits};
@@ -32,11 +33,14 @@ pub fn no_resources() -> Resources {
     Resources { cpus: MilliCpu(1_000), ..Resources::default() }
 }
 
-/// `resources`.
-pub fn resources(field: Field, m: &mut Mistakes) -> Resources {
-    let mut out = no_resources();
-    let Some(mut fields) = Fields::of(field, m) else { return out };
-    let count = fields.take("gpus", m).and_then(|f| gpus(f, m));
+/// A share of a GPU, with its field for the mistakes that only the rest of the job reveals.
+pub type AskedShare = Option<(GpuShare, Field)>;
+
+/// `resources`. A share of a GPU counts as one GPU in them.
+pub fn resources(field: Field, m: &mut Mistakes) -> (Resources, AskedShare) {
+    let (mut out, mut share) = (no_resources(), None);
+    let Some(mut fields) = Fields::of(field, m) else { return (out, None) };
+    let count = fields.take("gpus", m).and_then(|f| gpus(f, &mut share, m));
     let list = fields.take("gpu", m);
     if let Some((n, model)) = &count {
         out.gpus = *n;
@@ -59,19 +63,19 @@ pub fn resources(field: Field, m: &mut Mistakes) -> Resources {
         out.memory = memory;
     }
     fields.finish(m, RESOURCES, FAMILIAR_RESOURCES);
-    out
+    (out, share)
 }
 
 /// The job request's `gpu: {count, model}`.
-pub fn request_gpu(field: Field, m: &mut Mistakes) -> Resources {
-    let mut out = no_resources();
+pub fn request_gpu(field: Field, m: &mut Mistakes) -> (Resources, AskedShare) {
+    let (mut out, mut share) = (no_resources(), None);
     if !matches!(field.node.value, Value::Map(_)) {
         field.wrong(m, "must be {count, model} here; else write resources: {gpus: 1, gpu: …}");
-        return out;
+        return (out, None);
     }
-    let Some(mut fields) = Fields::of(field, m) else { return out };
+    let Some(mut fields) = Fields::of(field, m) else { return (out, None) };
     out.gpus = 1;
-    if let Some(n) = fields.take("count", m).and_then(|f| f.whole32(m, 0..=limits::GPUS_PER_NODE_MAX)) {
+    if let Some(n) = fields.take("count", m).and_then(|f| gpu_count(f, &mut share, m)) {
         out.gpus = n;
     }
     if let Some(field) = fields.take("model", m) {
@@ -82,11 +86,30 @@ pub fn request_gpu(field: Field, m: &mut Mistakes) -> Resources {
         }
     }
     fields.finish(m, SEED_GPU, &[]);
-    out
+    (out, share)
 }
 
-/// `8`, `A100-80G:8` or `A100-80G`.
-fn gpus(field: Field, m: &mut Mistakes) -> Option<(u32, Option<String>)> {
+fn not_a_count() -> String {
+    format!("must be a whole number from 0 to {}, or {}", limits::GPUS_PER_NODE_MAX, gpu_share::RULE)
+}
+
+/// `8` or `0.25`.
+fn gpu_count(field: Field, share: &mut AskedShare, m: &mut Mistakes) -> Option<u32> {
+    match field.node.value {
+        Value::Float(number) if number.fract() != 0.0 => {
+            let Ok(part) = GpuShare::try_from(number) else {
+                field.wrong(m, not_a_count());
+                return None;
+            };
+            *share = Some((part, field));
+            Some(1)
+        }
+        _ => field.whole32(m, 0..=limits::GPUS_PER_NODE_MAX),
+    }
+}
+
+/// `8`, `0.25`, `A100-80G:8`, `A100-80G:0.25` or `A100-80G`.
+fn gpus(field: Field, share: &mut AskedShare, m: &mut Mistakes) -> Option<(u32, Option<String>)> {
     let max = limits::GPUS_PER_NODE_MAX;
     let Value::Text(text) = &field.node.value else {
         if matches!(field.node.value, Value::Map(_) | Value::List(_)) {
@@ -99,14 +122,23 @@ fn gpus(field: Field, m: &mut Mistakes) -> Option<(u32, Option<String>)> {
             );
             return None;
         }
-        return field.whole32(m, 0..=max).map(|n| (n, None));
+        return gpu_count(field, share, m).map(|n| (n, None));
     };
     let (model, count) = text.rsplit_once(':').unwrap_or((text, "1"));
-    let count = count.trim().parse::<u32>().ok().filter(|n| (1..=max).contains(n));
+    let (part, has_fraction) = (count.parse::<GpuShare>().ok(), count.contains('.'));
+    let count = count.trim().parse::<u32>().ok().filter(|n| (1..=max).contains(n)).or(part.map(|_| 1));
     // A number in quotes is no model.
-    let model = gpu::canonical(model).ok().filter(|name| !name.chars().all(|c| c.is_ascii_digit()));
+    let model =
+        gpu::canonical(model).ok().filter(|name| !name.chars().all(|c| c.is_ascii_digit() || c == '.'));
     match (count, model) {
-        (Some(count), Some(model)) => Some((count, Some(model))),
+        (Some(count), Some(model)) => {
+            *share = part.map(|part| (part, field));
+            Some((count, Some(model)))
+        }
+        (None, Some(_)) if has_fraction => {
+            field.wrong(m, format!("the count {}", not_a_count()));
+            None
+        }
         _ => {
             field.wrong(m, format!("must be a whole number from 0 to {max} (no quotes), or MODEL:COUNT such as \"A100-80G:8\""));
             None

@@ -29,7 +29,11 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         put("priority", json!(spec.priority));
     }
     if spec.groups.list.is_empty() {
-        put("resources", resources(&spec.resources));
+        let mut each = resources(&spec.resources);
+        if let Some(share) = spec.requirements.gpu_share {
+            each["gpus"] = json!(share);
+        }
+        put("resources", each);
         if spec.nodes != 1 {
             put("nodes", json!(spec.nodes));
         }

@@ -27,6 +27,7 @@ pub(super) fn read(fields: &mut Fields, gpus: bool, nodes: u32, m: &mut Mistakes
         entry_point: fields.take("entry_point", m).and_then(|f| entry_point(f, has_run, m)),
         kubernetes: fields.take("kubernetes", m).and_then(|f| PodRequest::read(f, nodes, m)).map(Box::new),
         mounts: Vec::new(),
+        gpu_share: None,
     }
 }
 

@@ -58,7 +58,7 @@ fn mounts() -> Value {
 
 fn resources() -> Value {
     mapping(json!({
-        "gpus": amount("GPUs of each node, or MODEL:COUNT"),
+        "gpus": amount("GPUs of each node, a share of one GPU from 0.01 to 0.999, or MODEL:COUNT"),
         "gpu": list("acceptable GPU models, in order of preference"),
         "cpus": amount("cores of each node: 4, 0.5, 500m"),
         "memory": text("memory of each node: 64G"),
@@ -154,7 +154,7 @@ pub fn schema() -> Value {
         ("job_id", text("name and idempotency key")),
         ("task_type", text("given to the job as TASK_TYPE")),
         ("communication_mode", words("as communication", &modes)),
-        ("gpu", mapping(json!({ "count": count("GPUs of each node", 0, limits::GPUS_PER_NODE_MAX), "model": list("acceptable GPU models") }))),
+        ("gpu", mapping(json!({ "count": { "type": "number", "minimum": 0, "maximum": limits::GPUS_PER_NODE_MAX, "description": "GPUs of each node, or a share of one GPU" }, "model": list("acceptable GPU models") }))),
         ("dataset", data("as data")),
         ("checkpoint_path", checkpoint("as checkpoint")),
         ("max_runtime_seconds", json!({ "type": "integer", "minimum": 1, "description": "as max_runtime" })),

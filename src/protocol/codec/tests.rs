@@ -56,6 +56,7 @@ fn messages() -> Vec<Message> {
             priority: 50,
             image: false,
             max_runtime: Some(Span::secs(1)),
+            gpu_share: None,
         })),
         Message::Withdraw { job: JobId([9; 20]), epoch: Epoch(1) },
         Message::Grant {
@@ -78,6 +79,7 @@ fn messages() -> Vec<Message> {
                 priority: 50,
                 image: false,
                 max_runtime: Some(Span::secs(1)),
+                gpu_share: None,
             }),
             terms: Terms {
                 preemptible: true,
@@ -87,6 +89,7 @@ fn messages() -> Vec<Message> {
                 lean: false,
                 card: None,
                 needs: None,
+                gpu_share: None,
             },
         },
         Message::ClaimStateWith {
@@ -335,4 +338,26 @@ proptest! {
         let _ = decode::<JobRecord>(&bytes, 4096);
         let _ = decode::<Flash>(&bytes, 4096);
     }
+}
+
+#[test]
+fn gpu_shares_keep_their_format() {
+    fn same<T: serde::Serialize + DeserializeOwned>(fields: serde_json::Value) {
+        let read: T = serde_json::from_value(fields.clone()).expect("reads");
+        let written = serde_json::to_value(read).expect("writes");
+        fields
+            .as_object()
+            .expect("fields")
+            .iter()
+            .for_each(|(name, value)| assert_eq!(&written[name], value));
+    }
+    use serde_json::json;
+    same::<Terms>(json!({ "gpu_share": 0.25 }));
+    same::<starling_model::report::Terms>(
+        json!({ "gpu_sharing": { "L4": { "parts": 4 }, "T4-SHARED": { "slice": 250 } } }),
+    );
+    let mut queue = json!(QueueReport::default());
+    queue["gpus_shared"] = json!({ "L4": { "free": 900, "largest": 500 } });
+    queue["gpus_named"] = json!({ "L4": 3 });
+    same::<QueueReport>(queue);
 }

@@ -243,6 +243,8 @@ fn check_capacity(c: &CapacityReport) -> Result<(), String> {
     at_most("allowed tenants", terms.tenants.0.iter().flatten().count() as u64, 1_024)?;
     terms.tenants.0.iter().flatten().try_for_each(|tenant| plain("tenant", tenant))?;
     at_most("volumes", terms.volumes.len().max(terms.volume_tenants.len()) as u64, 256)?;
+    at_most("gpu_sharing", terms.gpu_sharing.len() as u64, 256)?;
+    terms.gpu_sharing.keys().try_for_each(|model| plain("gpu model", model))?;
     at_most("drivers", terms.drivers.len() as u64, 256)?;
     let mut names = terms.volumes.iter().chain(terms.drivers.keys()).chain(&terms.node_address);
     names.try_for_each(|name| plain("volume, GPU model or node address", name))?;
@@ -295,6 +297,8 @@ fn check_queue(q: &QueueReport) -> Result<(), String> {
         plain("gpu model", model)?;
         at_most("gpus_total", n.into(), COUNT_MAX)?;
     }
+    at_most("GPU models", q.gpus_shared.len().max(q.gpus_named.len()) as u64, 300)?;
+    q.gpus_shared.keys().chain(q.gpus_named.keys()).try_for_each(|model| plain("gpu model", model))?;
     at_most("waits", q.waits.len() as u64, 300)?;
     q.waits.keys().try_for_each(|model| plain("gpu model", model))?;
     for (model, left) in &q.gpus_left {

@@ -180,6 +180,8 @@ impl Picture {
                     reserved: old.reserved,
                     reserved_more: old.reserved_more,
                     keeps: old.keeps,
+                    gpus_shared: old.gpus_shared,
+                    gpus_named: old.gpus_named,
                     ..queue.clone()
                 });
                 if facet.write().is_err() {

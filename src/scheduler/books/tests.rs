@@ -89,7 +89,7 @@ fn the_index_follows_every_change() {
 
 #[test]
 fn what_others_hold_is_not_free_and_ours_moves_aside() {
-    let held = |gpus| Held { node: 0, gpus, cpus: MilliCpu(1_000), memory: Bytes(0) };
+    let held = |gpus| Held { node: 0, gpus, cpus: MilliCpu(1_000), memory: Bytes(0), shares: (0, 0) };
     let mut books = Books::new(&[group(1, 4, "H100")]);
     let one = books.need(&need(1));
     books.hold(&held(3));
@@ -134,12 +134,50 @@ fn a_withheld_gpu_is_given_to_nobody_until_it_is_both_released_and_unused() {
     let (first, second) = (share(&[1]), share(&[2]));
     books.take(&first, &one);
     books.take(&second, &one);
-    books.withhold(&share(&[0, 1, 2]), first.iter().chain(&second));
+    books.withhold(&share(&[0, 1, 2]));
     books.give(&first, &one);
     assert_eq!((fits(&books, 1, &need(1)), books.free_milli()), (Some(share(&[3])), 1_000));
-    books.withhold(&share(&[0]), second.iter());
+    books.withhold(&share(&[0]));
     assert_eq!((fits(&books, 1, &need(2)), books.free_milli()), (Some(share(&[1, 3])), 2_000));
     books.give(&second, &one);
-    books.withhold(&[], std::iter::empty());
+    books.withhold(&[]);
     assert_eq!(fits(&books, 1, &need(4)), Some(share(&[0, 1, 2, 3])));
+}
+
+#[test]
+fn shares_fill_one_gpu_and_come_back_whole_after_it_was_withheld() {
+    let mut books = Books::new(&[group(1, 2, "H100")]);
+    let quarter =
+        books.need_of(&Resources { gpu: vec!["H100".into()], ..need(1) }, GpuShare::from_milli(250));
+    let first = [NodeShare { node: 0, gpus: vec![0] }];
+    for _ in 0..3 {
+        assert_eq!(books.fit(1, &quarter).expect("room"), first);
+        books.take(&first, &quarter);
+    }
+    let mut report = QueueReport::default();
+    books.report(&mut report);
+    assert_eq!(
+        (report.gpus_free["H100"], report.gpus_shared["H100"].largest, report.gpus_named["H100"]),
+        (1, 250, 1)
+    );
+    books.withhold(&first);
+    books.give(&first, &quarter);
+    assert_eq!(books.nodes()[0].gpus, [0, 1_000]);
+    books.withhold(&[]);
+    assert_eq!(books.nodes()[0].gpus, [500, 1_000]);
+}
+
+#[test]
+fn a_shared_cluster_has_its_own_units_and_counts_each_machine_once() {
+    let groups = [group(1, 2, "H100"), group(1, 4, "L40S")];
+    let mut books = Books::new(&groups);
+    books.describe([("L40S".to_owned(), gpu_share::Sharing::Parts(4))].into(), &[1]);
+    let mut books = books.renewed(&groups);
+    let tenth = books.need_of(&need(1), GpuShare::from_milli(100));
+    assert_eq!((tenth.pools, tenth.milli), (vec![2], 250));
+    books.hold(&Held { node: 1, gpus: 1, cpus: MilliCpu(0), memory: Bytes(0), shares: (2, 1_000) });
+    assert_eq!(books.nodes()[1].gpus, [1_000, 500, 500, 0]);
+    let mut report = QueueReport::default();
+    books.report(&mut report);
+    assert_eq!((report.cpus_free, books.totals().memory), (groups[0].cpus, groups[0].memory.0));
 }

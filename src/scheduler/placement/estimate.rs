@@ -246,7 +246,7 @@ pub(super) fn run_hours(spec: &JobSpec) -> f64 {
 
 /// What a run costs at a cluster beside egress: money, and energy in kWh. `watts` is of the model it would get.
 pub(super) fn run_cost(spec: &JobSpec, capacity: &CapacityReport, watts: u32) -> (f64, f64) {
-    let gpu_hours = run_hours(spec) * spec.gpus_total() as f64;
+    let gpu_hours = run_hours(spec) * spec.gpus_milli() as f64 / 1e3;
     let kwh = gpu_hours * f64::from(watts) / 1e3 * f64::from(capacity.pue_milli) / 1e3;
     let usd = gpu_hours * capacity.price_milli as f64 / 1e3 + kwh * capacity.terms.tariff_milli as f64 / 1e3;
     (usd, kwh)

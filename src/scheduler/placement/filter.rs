@@ -1,10 +1,12 @@
 //! Finds every reason against running a job at a cluster, hard reasons first. Hard reasons change only with the cluster's
 //! properties (capacity, terms, data). Temporary ("passing") reasons change with its current activity.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use starling_base::{Instant, Span, WallTime};
 use starling_model::files::FilesSpec;
+use starling_model::gpu_share::{self, WHOLE};
 use starling_model::partitions::{Needs, NodeSet};
 use starling_model::report::Liveness;
 use starling_model::spec::{JobSpec, Run};
@@ -21,6 +23,34 @@ pub(super) type Sink<'a> = &'a mut dyn FnMut(Reason) -> bool;
 
 /// Which of the mesh's GPU models will do, by their number: compared once per class of jobs, not once per cluster.
 pub(super) struct Does<'a>(pub &'a [bool]);
+
+/// The models that will do at one cluster. For a share of a GPU, those depend on what the cluster offers.
+pub(super) fn models_at<'a>(
+    spec: &JobSpec,
+    site: &Site,
+    does: &'a [bool],
+    names: &[String],
+) -> Cow<'a, [bool]> {
+    match offer(spec, site) {
+        Some(offer) => names.iter().map(|name| offer.models.contains(&name.as_str())).collect(),
+        None => does.into(),
+    }
+}
+
+fn offer<'a>(spec: &JobSpec, site: &'a Site) -> Option<gpu_share::Offer<'a>> {
+    let share = spec.requirements.gpu_share?;
+    Some(gpu_share::offer(share, &spec.resources.gpu, &site.report()?.capacity.as_ref()?.terms.gpu_sharing))
+}
+
+/// Whether the job's share fits on a GPU that other shares already use.
+pub(super) fn fits_on_shared_gpu(spec: &JobSpec, site: &Site) -> bool {
+    let Some((offer, queue)) = offer(spec, site).zip(site.report().and_then(|r| r.queue.as_ref())) else {
+        return false;
+    };
+    let has_room =
+        |model: &&str| queue.gpus_shared.get(*model).is_some_and(|free| free.largest >= offer.milli);
+    offer.milli < WHOLE && offer.models.iter().any(has_room)
+}
 
 impl Does<'_> {
     fn shape(&self, spec: &JobSpec, shape: &Shape) -> bool {
@@ -116,13 +146,15 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
         no(Reason::NoImages)?;
     }
     let accepts = |model: &str| names.iter().zip(does.0).any(|(name, does)| *does && name == model);
+    let mut lacks_share = false;
     for unmet in super::requirements::unmet(spec, capacity, accepts) {
+        lacks_share |= matches!(unmet, super::Unmet::GpuShare { .. });
         no(Reason::Requirement(unmet))?;
     }
     if let Some(most) = wish.price_max_milli.filter(|most| capacity.price_milli > *most) {
         no(Reason::Price { most, have: capacity.price_milli })?;
     }
-    if let Some(reason) = room(spec, site, does, names) {
+    if let Some(reason) = room(spec, site, does, names).filter(|_| !lacks_share) {
         no(reason)?;
     }
     Some(())
@@ -235,7 +267,8 @@ pub(super) fn passing(
     }
     let (free, reserved) = free_for(spec, site, does, wall);
     let room = does.room(site, spec.resources.gpus, free).1.saturating_sub(taken);
-    let (wanted, free) = (spec.gpus_total(), free.saturating_sub(taken));
+    let wanted = if fits_on_shared_gpu(spec, site) { 0 } else { spec.gpus_total() };
+    let free = free.saturating_sub(taken);
     let kept = if spec.priority < queue.buffer_priority { u64::from(queue.gpus_buffer) } else { 0 };
     if wanted > 0 && wanted <= free && wanted > free.saturating_sub(kept) {
         return Some(Reason::GpusKept { wanted, free, kept, priority: queue.buffer_priority });
@@ -245,7 +278,10 @@ pub(super) fn passing(
         if let Some(reason) = reserved.filter(|_| wanted <= free.saturating_add(idle.sum())) {
             return Some(reason);
         }
-        return Some(Reason::GpusBusy { wanted, free, queued: queue.queued });
+        return Some(match spec.requirements.gpu_share {
+            Some(wanted) => Reason::ShareBusy { wanted, queued: queue.queued },
+            None => Reason::GpusBusy { wanted, free, queued: queue.queued },
+        });
     }
     if wanted > room {
         return Some(Reason::GpusApart { nodes: spec.nodes, each: spec.resources.gpus, free });

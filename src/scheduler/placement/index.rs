@@ -46,6 +46,8 @@ struct Row {
     /// Of the free ones such as a node of the job can be made of: on nodes in use, and in all.
     left: u64,
     room: u64,
+    /// The job's share fits on a GPU that is already in use, so it needs no free one.
+    on_shared_gpu: bool,
     /// GPUs that others wait for.
     queued: u64,
     /// Hours that a small job would wait, as the cluster says.
@@ -336,10 +338,11 @@ impl Index {
         self.expire(now);
         let id = self.class(spec);
         let Some(class) = self.classes.get_mut(&id) else { return Vec::new() };
-        let does = Does(&class.does);
         let mut out = Vec::with_capacity(self.sites.len());
         for (i, site) in self.sites.iter().enumerate() {
             let (mut reasons, goods) = (Vec::new(), &class.goods[i]);
+            let models = filter::models_at(spec, site, &class.does, &self.models.0);
+            let does = Does(&models);
             filter::hard(spec, site, &does, &self.models.0, &mut |reason| {
                 reasons.push(reason);
                 true
@@ -447,6 +450,7 @@ fn make_row(
     wall: WallTime,
 ) -> Row {
     let mut row = Row { fixed: site.fixed, fluid: site.fluid, ..Row::default() };
+    let does = &*filter::models_at(spec, site, does, names);
     let models = Does(does);
     row.never = goods.absent.as_ref().is_some_and(|reason| !reason.passing());
     filter::hard(spec, site, &models, names, &mut |reason| {
@@ -468,6 +472,10 @@ fn make_row(
     } && goods.absent.is_none();
     (row.free, row.total) = (filter::free_for(spec, site, &models, wall).0, models.sum(&site.gpus_total));
     (row.left, row.room) = models.room(site, spec.resources.gpus, row.free);
+    row.on_shared_gpu = filter::fits_on_shared_gpu(spec, site);
+    if row.on_shared_gpu {
+        row.left = row.left.max(1);
+    }
     if spec.placement.policy == Policy::Spread {
         // It wants the emptiest cluster, not the best filled one.
         row.left = 0;
@@ -510,7 +518,7 @@ fn measure(
 ) -> Measure {
     let free = row.free.saturating_sub(taken);
     let fits = row.open
-        && row.room.saturating_sub(taken) >= wanted
+        && (row.on_shared_gpu || row.room.saturating_sub(taken) >= wanted)
         && now.since(row.heard) <= REPORT_AGE_MAX
         && told.is_none_or(|h| h <= 0.0);
     let wait = match told {
@@ -620,7 +628,7 @@ fn hash(spec: &JobSpec) -> u64 {
         h = (h ^ 0xff).wrapping_mul(0x0000_0100_0000_01b3);
     };
     let r = &spec.resources;
-    for n in [u64::from(r.gpus), r.cpus.0, r.memory.0, u64::from(spec.nodes)] {
+    for n in [spec.gpus_milli(), r.cpus.0, r.memory.0, u64::from(spec.nodes)] {
         eat(&n.to_le_bytes());
     }
     eat(&[spec.placement.policy as u8, u8::from(spec.may_be_preempted())]);

@@ -250,6 +250,13 @@ pub enum Reason {
     },
     /// It lacks a volume or a driver version that the job requires.
     Requirement(super::Unmet),
+    /// No GPU that will do has enough free for the job's share.
+    ShareBusy {
+        /// The share.
+        wanted: starling_model::gpu_share::GpuShare,
+        /// Jobs that wait there.
+        queued: u32,
+    },
 }
 
 impl Reason {
@@ -287,6 +294,7 @@ impl Reason {
             Self::Closed { .. } => "closed",
             Self::Stale { .. } => "stale",
             Self::GpusBusy { .. } => "gpus-busy",
+            Self::ShareBusy { .. } => "share-busy",
             Self::GpusApart { .. } => "gpus-apart",
             Self::GpusKept { .. } => "gpus-kept",
             Self::CpusBusy { .. } => "cpus-busy",
@@ -440,6 +448,7 @@ impl fmt::Display for Reason {
             Self::GpusBusy { wanted, free, queued } => {
                 write!(f, "{free} of {wanted} GPUs wanted are free; {queued} jobs wait there")
             }
+            Self::ShareBusy { wanted, queued } => write!(f, "no GPU has {wanted} free; {queued} jobs wait there"),
             Self::GpusApart { nodes, each, free } => {
                 write!(f, "{free} GPUs are free, but not {each} together on {nodes} of its nodes")
             }

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use starling_model::drivers::Version;
+use starling_model::gpu_share::{self, GpuShare, SharingByModel};
 use starling_model::pod::Access;
 use starling_model::report::CapacityReport;
 use starling_model::spec::JobSpec;
@@ -39,6 +40,13 @@ pub enum Unmet {
         /// The line of the configuration that would allow it.
         wanted: String,
     },
+    /// It offers no share of an acceptable GPU that is large enough.
+    GpuShare {
+        /// The job's share.
+        wanted: GpuShare,
+        /// The shares that it offers.
+        have: SharingByModel,
+    },
 }
 
 impl Unmet {
@@ -49,6 +57,7 @@ impl Unmet {
             Self::Driver { cuda: true, .. } => "cuda",
             Self::Kubernetes => "kubernetes",
             Self::PodAccess { .. } => "pod-access",
+            Self::GpuShare { .. } => "gpu-share",
         }
     }
 }
@@ -59,6 +68,19 @@ impl fmt::Display for Unmet {
             Self::Volume { wanted, have } => {
                 let have = super::reason::some(have);
                 write!(f, "does not offer the volume {wanted} to this tenant; it offers {have}")
+            }
+            Self::GpuShare { wanted, have } if have.is_empty() => {
+                write!(
+                    f,
+                    "offers no shares of GPUs, and the job asks for {wanted}; ask for gpus: 1 to run there"
+                )
+            }
+            Self::GpuShare { wanted, have } => {
+                write!(
+                    f,
+                    "offers no share of {wanted} of an acceptable GPU; it offers {}",
+                    gpu_share::describe(have)
+                )
             }
             Self::Kubernetes => f.write_str("is no Kubernetes cluster, which the job's pod needs"),
             Self::PodAccess { wanted } => {
@@ -88,6 +110,11 @@ pub(super) fn unmet(spec: &JobSpec, capacity: &CapacityReport, accepts: impl Fn(
     let missing = needs.volumes.iter().filter(|name| !offered.contains(name));
     let mut found: Vec<Unmet> =
         missing.map(|name| Unmet::Volume { wanted: name.clone(), have: offered.clone() }).collect();
+    if let Some(wanted) = needs.gpu_share
+        && !terms.gpu_sharing.keys().any(|model| accepts(model))
+    {
+        found.push(Unmet::GpuShare { wanted, have: terms.gpu_sharing.clone() });
+    }
     match &needs.kubernetes {
         Some(request) if capacity.backend == "kubernetes" => {
             let allowed =

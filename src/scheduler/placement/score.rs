@@ -17,7 +17,7 @@ pub const KW_PER_GPU: f64 = 0.5;
 
 /// The job's GPUs, for bringing money and energy to hours; one for a job without.
 pub(super) fn gpus(spec: &JobSpec) -> f64 {
-    spec.gpus_total().max(1) as f64
+    starling_model::gpu_share::amount(spec.gpus_total().max(1), spec.requirements.gpu_share)
 }
 
 /// The terms of a score, unweighted, in the order of [`Term::ALL`].

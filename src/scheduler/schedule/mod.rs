@@ -41,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Instant, Span};
 use starling_model::Resources;
+use starling_model::gpu_share::{GpuShare, SharingByModel};
 use starling_model::report::NodeCapacity;
 use starling_model::topology::Topology;
 
@@ -308,6 +309,11 @@ impl<K: Copy + Ord> Scheduler<K> {
             if let Some(at) = placed.get(key).filter(|at| at.len() == r.shares.len()) {
                 r.shares.iter_mut().zip(at).for_each(|(share, node)| share.node = *node);
             }
+            // After a restart, the cluster's units were not known when the attempt was recovered.
+            let share = r.request.need.share.zip(r.shares.first());
+            if let Some(milli) = share.and_then(|(share, at)| books.occupied_by(share, at.node)) {
+                r.request.need.milli = milli;
+            }
             books.retake(&mut r.shares, &r.request.need);
         }
         self.books = books;
@@ -319,7 +325,7 @@ impl<K: Copy + Ord> Scheduler<K> {
 
     /// Keeps exactly these GPUs from new requests. Those that hold one of them keep it.
     pub fn withhold_gpus(&mut self, gpus: &[NodeShare]) {
-        self.books.withhold(gpus, self.running.values().flat_map(|r| &r.shares));
+        self.books.withhold(gpus);
         self.misses.clear();
         self.reservations.clear();
         self.changes += 1;
@@ -328,6 +334,14 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// What one rank needs, in the books' terms.
     pub fn need(&self, resources: &Resources) -> Need {
         self.books.need(resources)
+    }
+    /// The same for a job that may ask for only a share of its GPU.
+    pub fn need_of(&self, resources: &Resources, share: Option<GpuShare>) -> Need {
+        self.books.need_of(resources, share)
+    }
+    /// See [`Books::describe`].
+    pub fn describe(&mut self, sharing: SharingByModel, repeats: &[u32]) {
+        self.books.describe(sharing, repeats);
     }
     /// What is free.
     pub fn books(&self) -> &Books {

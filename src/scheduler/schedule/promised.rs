@@ -144,7 +144,11 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// GPUs of a promise that its tenant's attempts and grants hold, and those that nobody holds.
     pub fn use_of(&self, promise: &Promise) -> (u32, Vec<NodeShare>) {
         let own = self.running.values().filter(|r| r.request.tenant == promise.tenant);
-        let used: usize = own.flat_map(|r| &r.shares).map(|share| promise.has(share)).sum();
+        // Several attempts may have a part of the same GPU.
+        let held: BTreeSet<(u32, &[u32])> =
+            own.flat_map(|r| &r.shares).map(|s| (s.node, &s.gpus[..])).collect();
+        let used: usize =
+            held.into_iter().map(|(node, gpus)| promise.has(&NodeShare { node, gpus: gpus.into() })).sum();
         let free = |s: &NodeShare| {
             let node = self.books.nodes().get(s.node as usize);
             let free = |g: &&u32| node.is_some_and(|n| n.gpus.get(**g as usize) == Some(&WHOLE));

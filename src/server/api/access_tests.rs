@@ -211,6 +211,7 @@ fn claim((job, tenant): (JobId, &str)) -> ClaimView {
         owner: name("b"),
         priority: 50,
         gpus: 1,
+        gpu_share: None,
         granted: false,
         age: Span::secs(1),
         why: String::new(),

@@ -366,6 +366,7 @@ async fn who_is_ahead(api: &Api, job: JobId, why: &mut WhyDocument) {
                 job: c.job,
                 priority: c.priority,
                 gpus: c.gpus,
+                gpu_share: c.gpu_share,
                 age_ms: c.age.as_millis(),
             })
             .collect();

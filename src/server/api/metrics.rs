@@ -200,6 +200,17 @@ fn cluster(out: &mut Encoder<'_>, report: &Report) -> fmt::Result {
                 .map(|(state, n)| ([("model", model.as_str()), ("state", state)], n))
         });
         out.gauges("gpus", "GPUs of this cluster by model and state (used, reserved or free).", gpus)?;
+        let free = queue.gpus_total.keys().map(|model| {
+            (
+                [("model", model.as_str())],
+                queue.gpus_shared.get(model).map_or(0.0, |gpus| gpus.free as f64 / 1e3),
+            )
+        });
+        out.gauges(
+            "gpu_shares_free",
+            "What is free on GPUs that shares use in part, in GPUs by model.",
+            free,
+        )?;
         out.gauge("running", "Attempts running on this cluster.", queue.running)?;
         out.gauge("queued", "Placement requests waiting at this cluster.", queue.queued)?;
         out.gauge("queued_gpus", "GPUs that the waiting placement requests need.", queue.queued_gpus)?;

@@ -346,6 +346,7 @@ fn attempt(job: JobId, phase: &str) -> AttemptView {
         name: "train".into(),
         tenant: "default".into(),
         gpus: 8,
+        gpu_share: None,
         phase: phase.into(),
         age: starling_base::Span::ZERO,
         staging: None,

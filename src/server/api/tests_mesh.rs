@@ -217,6 +217,7 @@ fn claim(n: u16) -> ClaimView {
         owner: name("a"),
         priority: 50,
         gpus: 8,
+        gpu_share: None,
         granted: false,
         age: Span::secs(n.into()),
         why: "3 of 8 GPUs wanted are free".into(),

@@ -92,7 +92,7 @@ async fn observe(
     let candidates: Vec<(PeerName, bool)> = able.map(|c| (c.cluster, c.fits_now)).collect();
     let holding =
         jobs.values().filter(|job| job.cluster.is_some() && !matches!(job.state, JobState::Ended(_)));
-    let own = job.gpus_total().saturating_mul(holding.count() as u64);
+    let own = job.gpus_milli().saturating_mul(holding.count() as u64).div_ceil(1_000);
     let guarantee = guarantee(api, job, own).await?;
     // The reports are read last, because the calls above may have waited for a peer that is down.
     let reports = super::reports(api, name);

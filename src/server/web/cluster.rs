@@ -8,6 +8,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use starling_base::Bytes;
 use starling_client::documents::{ClusterDocument, HistoryEntry};
+use starling_model::gpu_share;
 use starling_protocol::api::{InspectReport, Look};
 
 use super::html::{self, Gpus, UNKNOWN, ago, and_more, brief, cell, cut, panel, percent, remark};
@@ -178,6 +179,7 @@ fn details(c: &ClusterDocument) -> Markup {
                 @if c.declared { ", with virtual nodes" }
             }
             dt { "Container runtime" } dd { (c.container_runtime.as_deref().unwrap_or("none")) }
+            @if let Some(text) = c.gpu_sharing_text() { dt { "GPU shares" } dd { (text) } }
             @if !c.drivers.is_empty() { dt { "Drivers" } dd { (starling_model::drivers::describe(&c.drivers)) } }
             @if !c.volumes.is_empty() { dt { "Volumes" } dd { (c.volumes.join(", ")) } }
             dt { "Price" } dd { (format!("{:.2} USD per GPU hour, PUE {:.2}", c.price_usd, c.pue)) }
@@ -296,7 +298,7 @@ fn attempts(report: &InspectReport) -> Markup {
                 td { (cut(&a.name, 48)) }
                 td.tight { (cut(&a.tenant, 24)) }
                 td.tight { span.state.(class) { (a.phase) } }
-                (cell(a.gpus))
+                (html::gpus_cell(gpu_share::milli(a.gpus, a.gpu_share)))
                 td.n { (a.epoch.0) }
                 td.n { (brief(a.age.as_millis())) }
             }
@@ -327,7 +329,7 @@ fn queue(report: &InspectReport) -> Markup {
             tr data-key={ "q-" (c.job) } data-href={ "/jobs/" (c.job) } {
                 td.n { (c.place.unwrap_or(place as u64 + 1)) }
                 td.tight { (html::job_link(c.job)) }
-                (cell(c.gpus))
+                (html::gpus_cell(gpu_share::milli(c.gpus, c.gpu_share)))
                 td.n { (c.priority) }
                 td.tight.opt { (c.owner.as_str()) }
                 td.n { (brief(c.age.as_millis())) }
@@ -358,13 +360,13 @@ fn tenants(report: &InspectReport) -> Markup {
     for a in &report.attempts {
         let sum = tenants.entry(&a.tenant).or_default();
         sum.0 += 1;
-        sum.1 += a.gpus;
+        sum.1 += gpu_share::milli(a.gpus, a.gpu_share);
     }
     let mut order: Vec<_> = tenants.into_iter().collect();
     order.sort_by(|a, b| b.1.1.cmp(&a.1.1).then(a.0.cmp(b.0)));
     let rows = html! {
         @for (tenant, (jobs, gpus)) in order.iter().take(ROWS_MAX) {
-            tr { th scope="row" { (html::tenant_link(tenant)) } (cell(*jobs)) (cell(*gpus)) }
+            tr { th scope="row" { (html::tenant_link(tenant)) } (cell(*jobs)) (html::gpus_cell(*gpus)) }
         }
     };
     let columns = [("Tenant", ""), ("Jobs", "n"), ("GPUs", "n")];

@@ -107,6 +107,17 @@ pub fn count(n: u64, what: &str) -> String {
     format!("{} {what}{}", number(n), if n == 1 { "" } else { "s" })
 }
 
+/// Thousandths of a GPU as GPUs, such as `8` or `0.25`.
+pub fn gpus(milli: u64) -> String {
+    let decimals = format!(".{:03}", milli % 1_000);
+    number(milli / 1_000) + decimals.trim_end_matches('0').trim_end_matches('.')
+}
+
+/// A table cell with thousandths of a GPU.
+pub fn gpus_cell(milli: u64) -> Markup {
+    html! { td.n.zero[milli == 0] { (gpus(milli)) } }
+}
+
 /// A table cell with a number. Zero is dimmed.
 pub fn cell(n: u64) -> Markup {
     html! { td.n.zero[n == 0] { (number(n)) } }
@@ -320,6 +331,7 @@ mod tests {
     fn numbers_are_for_people() {
         assert_eq!(number(1_234_567), "1\u{202f}234\u{202f}567");
         assert_eq!(number(999), "999");
+        assert_eq!([0, 50, 10_000, 10_250].map(gpus), ["0", "0.05", "10", "10.25"]);
         assert_eq!(exact(3_720_000), "1 h 02 min");
         assert_eq!(exact(187_000), "3 min 07 s");
         assert_eq!(clock(0), "1970-01-01 00:00:00 UTC");

@@ -215,7 +215,7 @@ fn details(record: &JobRecord, job: &JobDocument) -> Markup {
             dt { "Priority" } dd { (job.priority) }
             dt { "Resources" }
             dd {
-                (count(job.nodes.into(), "node")) ", " (count(job.gpus, "GPU"))
+                (count(job.nodes.into(), "node")) ", " (job.gpu_share.map_or_else(|| count(job.gpus, "GPU"), |share| format!("{share} of a GPU")))
                 @if !job.gpu.is_empty() { " (" (job.gpu.join(" or ")) ")" }
             }
             dt { "Submitted" } dd { (time(job.submitted_at_ms)) }

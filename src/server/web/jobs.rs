@@ -104,7 +104,7 @@ fn sort(jobs: &mut [&JobDocument], by: &str) {
             "cluster" => last_cluster(a).cmp(last_cluster(b)),
             "tenant" => a.tenant.cmp(&b.tenant),
             "user" => a.submitted_by.cmp(&b.submitted_by),
-            "gpus" => a.gpus.cmp(&b.gpus),
+            "gpus" => a.gpu_amount().total_cmp(&b.gpu_amount()),
             "tries" => a.epoch.cmp(&b.epoch),
             _ => b.submitted_at_ms.cmp(&a.submitted_at_ms),
         };
@@ -244,7 +244,7 @@ fn table(query: &JobsQuery, shown: &[&JobDocument]) -> Markup {
                         td.n { (html::lasting(now.saturating_sub(job.submitted_at_ms))) }
                         td.tight.opt { (cut(&job.tenant, 24)) }
                         td.tight.opt { (cut(job.submitted_by.as_deref().unwrap_or(html::UNKNOWN), 24)) }
-                        td.n.opt { (number(job.gpus)) }
+                        td.n.opt { (job.gpu_share.map_or_else(|| number(job.gpus), |share| share.to_string())) }
                         td.n.opt { (job.epoch) }
                         td.why { (cut(&job.summary(), 140)) }
                     }

@@ -95,7 +95,7 @@ fn print_of(view: &View) -> u64 {
     for member in view.members.values() {
         (&member.peer, member.liveness.as_str(), member.draining).hash(&mut hash);
         if let Some(queue) = member.report.as_ref().and_then(|r| r.queue.as_ref()) {
-            (&queue.gpus_free, &queue.gpus_total, &queue.gpus_reserved).hash(&mut hash);
+            (&queue.gpus_free, &queue.gpus_total, &queue.gpus_reserved, &queue.gpus_shared).hash(&mut hash);
             (queue.running, queue.queued, &queue.closed).hash(&mut hash);
         }
     }

@@ -76,8 +76,8 @@ fn row(name: &str, quota: Option<&TenantDocument>, usage: &TenantUsage, jobs: Op
     html! {
         tr data-key={ "t-" (name) } data-href={ "/tenants/" (escape(name)) } {
             th.tight scope="row" { (html::tenant_link(name)) }
-            td.opt { (gauge(running.gpus as f64, gpus.map(|n| n as f64))) }
-            (cell(running.gpus))
+            td.opt { (gauge(running.gpus_milli as f64 / 1e3, gpus.map(|n| n as f64))) }
+            (html::gpus_cell(running.gpus_milli))
             td.n.zero[gpus.is_none()] { (gpus.map_or_else(|| NO_LIMIT.into(), number)) }
             td.n.opt { (number(running.attempts)) }
             td.n.opt { (pending(name, jobs)) }
@@ -162,7 +162,12 @@ fn tiles(name: &str, quota: Option<&TenantDocument>, usage: &TenantUsage, jobs: 
     let (gpus, storage) = limits(quota);
     let jobs_in = |state: &str| format!("/jobs?tenant={}&state={state}", escape(name));
     let tiles = [
-        (jobs_in("running"), number(usage.running().gpus), gpus.map(number), "GPUs in use".to_owned()),
+        (
+            jobs_in("running"),
+            html::gpus(usage.running().gpus_milli),
+            gpus.map(number),
+            "GPUs in use".to_owned(),
+        ),
         (jobs_in("running"), number(usage.running().attempts), None, "jobs running".into()),
         (jobs_in("pending"), pending(name, jobs), None, "jobs pending".into()),
         (
@@ -199,9 +204,9 @@ fn resources(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
             }
         }
     };
-    let (whole, bytes) = (|n: f64| number(n as u64), |n: f64| Bytes(n as u64).to_string());
+    let bytes = |n: f64| Bytes(n as u64).to_string();
     let rows = html! {
-        (line("GPUs", Some(usage.running().gpus as f64), gpus.map(|n| n as f64), whole))
+        (line("GPUs", Some(usage.running().gpus_milli as f64 / 1e3), gpus.map(|n| n as f64), |n| html::gpus((n * 1e3).round() as u64)))
         @if let Some((quota, limits)) = quota.zip(limits) {
             (line("GPU-hours", Some(quota.spent_gpu_hours), limits.gpu_hours, tenths))
             (line("CPUs", reported(|used| used.cpus), limits.cpus, tenths))
@@ -237,7 +242,7 @@ fn clusters(quota: Option<&TenantDocument>, usage: &TenantUsage) -> Markup {
             @let waits = reports.iter().find(|report| report.cluster == *name).and_then(|report| report.waits.as_ref());
             tr data-key={ "c-" (name.as_str()) } {
                 th.tight scope="row" { (html::cluster_link(name)) }
-                (cell(running.attempts)) (cell(running.gpus))
+                (cell(running.attempts)) (html::gpus_cell(running.gpus_milli))
                 td.soft { @if let Some(why) = waits { (cut(&html::sentence(why), 200)) } @else { "no" } }
             }
         }

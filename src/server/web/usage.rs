@@ -22,7 +22,8 @@ const ASKED_AT_ONCE: usize = 64;
 #[derive(Clone, Copy, Default)]
 pub struct Running {
     pub attempts: u64,
-    pub gpus: u64,
+    /// Thousandths of a GPU.
+    pub gpus_milli: u64,
 }
 
 /// What one tenant uses.
@@ -38,7 +39,7 @@ impl TenantUsage {
     pub fn running(&self) -> Running {
         let add = |sum: Running, at: &Running| Running {
             attempts: sum.attempts + at.attempts,
-            gpus: sum.gpus.saturating_add(at.gpus),
+            gpus_milli: sum.gpus_milli.saturating_add(at.gpus_milli),
         };
         self.clusters.values().fold(Running::default(), add)
     }
@@ -100,7 +101,8 @@ async fn count(api: &Api) -> Usage {
         for attempt in report.attempts {
             let at =
                 usage.tenants.entry(attempt.tenant).or_default().clusters.entry(peer.clone()).or_default();
-            *at = Running { attempts: at.attempts + 1, gpus: at.gpus.saturating_add(attempt.gpus) };
+            let milli = starling_model::gpu_share::milli(attempt.gpus, attempt.gpu_share);
+            *at = Running { attempts: at.attempts + 1, gpus_milli: at.gpus_milli.saturating_add(milli) };
         }
     }
     usage.unanswered.sort();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use starling_base::{JobId, PeerName, Span};
+use starling_model::gpu_share::{self, GpuShare, SharingByModel};
 use starling_model::report::{Liveness, View};
 use starling_model::{JobSpec, QueueReport, gpu};
 
@@ -73,7 +74,8 @@ pub struct Room {
 
 /// How many replicas fit into a tenant's guaranteed GPUs, beside the GPUs that its other jobs hold.
 pub fn covered(guaranteed: u64, held_by_other_jobs: u64, job: &JobSpec) -> Option<u32> {
-    let replicas = guaranteed.saturating_sub(held_by_other_jobs).checked_div(job.gpus_total());
+    let replicas =
+        guaranteed.saturating_sub(held_by_other_jobs).saturating_mul(1_000).checked_div(job.gpus_milli());
     replicas.filter(|_| guaranteed > 0).map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
@@ -100,8 +102,11 @@ impl Cluster {
                 }
             }
             let queue = member.report.as_ref().and_then(|report| report.queue.as_ref());
-            let room =
-                |at: usize| queue.map(|q| Room::of(q, job, candidates[at].1, guaranteed)).unwrap_or_default();
+            let capacity = member.report.as_ref().and_then(|report| report.capacity.as_ref());
+            let room = |at: usize| match queue.zip(capacity) {
+                Some((q, c)) => Room::of(q, &c.terms.gpu_sharing, job, candidates[at].1, guaranteed),
+                None => Room::default(),
+            };
             let alive = member.liveness == Liveness::Alive;
             clusters.push(Self {
                 name: member.peer.clone(),
@@ -117,8 +122,26 @@ impl Cluster {
     }
 }
 
+/// How many such shares certainly fit on a cluster's free and partly used GPUs.
+fn shares_free(queue: &QueueReport, sharing: &SharingByModel, share: GpuShare, wanted: &[String]) -> u64 {
+    let offer = gpu_share::offer(share, wanted, sharing);
+    let on_one = |free: u16| u64::from(free / offer.milli.max(1));
+    let of = |model: &&str| {
+        let whole = u64::from(queue.gpus_free.get(*model).copied().unwrap_or(0));
+        whole * on_one(gpu_share::WHOLE)
+            + queue.gpus_shared.get(*model).map_or(0, |gpus| on_one(gpus.largest))
+    };
+    offer.models.iter().map(of).sum()
+}
+
 impl Room {
-    fn of(queue: &QueueReport, job: &JobSpec, fits_now: bool, guaranteed: bool) -> Self {
+    fn of(
+        queue: &QueueReport,
+        sharing: &SharingByModel,
+        job: &JobSpec,
+        fits_now: bool,
+        guaranteed: bool,
+    ) -> Self {
         if queue.closed.is_some() {
             return Self::default();
         }
@@ -126,8 +149,12 @@ impl Room {
         let takes =
             |model: &str| each.gpu.is_empty() || each.gpu.iter().any(|wanted| gpu::matches(wanted, model));
         let idle = queue.gpus_free.iter().filter(|(model, _)| takes(model)).map(|(_, n)| u64::from(*n)).sum();
+        let gpus = match job.requirements.gpu_share {
+            Some(share) => (shares_free(queue, sharing, share, &each.gpu), 1),
+            None => (idle, job.gpus_total()),
+        };
         let fitting = [
-            (idle, job.gpus_total()),
+            gpus,
             (queue.cpus_free.0, each.cpus.0.saturating_mul(nodes)),
             (queue.memory_free.0, each.memory.0.saturating_mul(nodes)),
         ];
@@ -135,7 +162,11 @@ impl Room {
         // A tenant with a guarantee takes its GPUs back whatever the priorities.
         let victims =
             queue.gpus_reclaimable.iter().filter(|(priority, _)| guaranteed || **priority < job.priority);
-        let reclaimable = victims.map(|(_, n)| u64::from(*n)).sum::<u64>().checked_div(job.gpus_total());
+        let reclaimable = victims
+            .map(|(_, n)| u64::from(*n))
+            .sum::<u64>()
+            .saturating_mul(1_000)
+            .checked_div(job.gpus_milli());
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         Self {
             free: if fits_now { narrow(free.max(1)) } else { 0 },
@@ -192,6 +223,19 @@ mod tests {
     }
 
     #[test]
+    fn replicas_with_a_share_fit_several_to_a_gpu() {
+        let job = parse_spec(b"run: x\nresources: {gpus: 0.3, cpus: 1m}").unwrap().spec;
+        let queue = QueueReport {
+            gpus_free: [("L4".into(), 2), ("H100".into(), 8)].into(),
+            gpus_shared: [("L4".into(), gpu_share::SharedGpus { free: 700, largest: 700 })].into(),
+            cpus_free: starling_base::MilliCpu(1_000),
+            ..QueueReport::default()
+        };
+        let sharing = [("L4".to_owned(), gpu_share::Sharing::local("L4"))].into();
+        assert_eq!((Room::of(&queue, &sharing, &job, true, false).free, covered(4, 1, &job)), (8, Some(10)));
+    }
+
+    #[test]
     fn room_counts_whole_replicas_on_the_right_gpus() {
         let job = parse_spec(b"run: x\nresources: {gpus: 2, gpu: H100}").unwrap().spec;
         let queue = QueueReport {
@@ -200,9 +244,25 @@ mod tests {
             gpus_reclaimable: [(25, 4), (50, 6)].into(),
             ..QueueReport::default()
         };
-        assert_eq!(Room::of(&queue, &job, true, false), Room { free: 3, reclaimable: 2 });
-        assert_eq!(Room::of(&queue, &job, false, true), Room { free: 0, reclaimable: 5 });
-        assert_eq!(Room::of(&QueueReport { cpus_free: MilliCpu(2_000), ..queue }, &job, true, false).free, 2);
+        assert_eq!(
+            Room::of(&queue, &SharingByModel::new(), &job, true, false),
+            Room { free: 3, reclaimable: 2 }
+        );
+        assert_eq!(
+            Room::of(&queue, &SharingByModel::new(), &job, false, true),
+            Room { free: 0, reclaimable: 5 }
+        );
+        assert_eq!(
+            Room::of(
+                &QueueReport { cpus_free: MilliCpu(2_000), ..queue },
+                &SharingByModel::new(),
+                &job,
+                true,
+                false
+            )
+            .free,
+            2
+        );
         assert_eq!([covered(9, 2, &job), covered(2, 8, &job), covered(0, 0, &job)], [Some(3), Some(0), None]);
     }
 }

@@ -276,6 +276,7 @@ impl Peer {
                 priority: spec.priority,
                 image: spec.image.is_some() || spec.run == Run::Image,
                 max_runtime: spec.max_runtime,
+                gpu_share: spec.requirements.gpu_share,
             };
             if !spec.datasets().is_empty()
                 && !self.view.members.get(&cluster).is_some_and(|m| m.serves_data())
@@ -284,8 +285,8 @@ impl Peer {
                 continue;
             }
             let speaks = self.speaks_terms(&cluster);
-            if !speaks && self.card_of(&spec.tenant).is_some() {
-                // It could not be told of the tenant's limits.
+            if !speaks && (self.card_of(&spec.tenant).is_some() || claim.gpu_share.is_some()) {
+                // It could not be told of the tenant's limits, or of the share.
                 continue;
             }
             let message = match speaks {
@@ -299,6 +300,7 @@ impl Peer {
                         card: self.card_of(&spec.tenant),
                         gathers: false,
                         needs: Needs::of(spec),
+                        gpu_share: spec.requirements.gpu_share,
                         lean: firm.as_ref() != Some(&cluster),
                     },
                 },

@@ -53,6 +53,7 @@ fn who_is_no_longer_found_has_no_old_place() {
             priority: 90,
             image: false,
             max_runtime: hour,
+            gpu_share: None,
         };
         let message = Message::ClaimWith { claim: Box::new(claim), terms: Terms::default() };
         let now = mesh.time();

@@ -171,6 +171,7 @@ fn reasons_are_told_of_those_that_wait() {
             priority: 50,
             image: false,
             max_runtime: None,
+            gpu_share: None,
         };
         let message = Message::ClaimWith { claim: Box::new(claim), terms: Terms::default() };
         core.core.step(now, Input::Message { from: name("a"), message });
