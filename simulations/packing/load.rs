@@ -6,8 +6,9 @@ use std::path::Path;
 use starling_base::Rng;
 use starling_base::decode::decode_lossy;
 use starling_base::units::{Bytes, MilliCpu};
-use starling_model::NodeCapacity;
+use starling_model::gpu_share::{self, GpuShare};
 use starling_model::input::table::{self, Row};
+use starling_model::{NodeCapacity, Resources};
 use starling_scheduler::books::{Books, Need, WHOLE};
 
 /// Rows of one table that are read.
@@ -22,11 +23,11 @@ pub struct Node {
     pub memory: u64,
 }
 
-/// One pod: so many GPUs, so much of each.
+/// One pod, as a job would ask for it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pod {
     pub gpus: u32,
-    pub milli: u16,
+    pub share: Option<GpuShare>,
     pub cpus: u64,
     pub memory: u64,
     /// Models that will do; none: any.
@@ -36,29 +37,36 @@ pub struct Pod {
 impl Pod {
     /// Thousandths of a GPU in all.
     pub fn asks(&self) -> u64 {
-        u64::from(self.gpus) * u64::from(self.milli)
+        gpu_share::milli(self.gpus.into(), self.share)
+    }
+
+    pub fn resources(&self) -> Resources {
+        Resources {
+            gpus: self.gpus,
+            gpu: self.models.clone(),
+            cpus: MilliCpu(self.cpus),
+            memory: Bytes(self.memory),
+        }
     }
 
     /// In the terms of some books.
     pub fn need(&self, books: &Books) -> Need {
-        let does = |at: &u16| {
-            let model = books.pools().get(usize::from(*at)).and_then(|m| m.as_ref());
-            self.gpus > 0 && model.is_some_and(|m| self.models.is_empty() || self.models.contains(m))
-        };
-        Need {
-            pools: (0..books.pools().len() as u16).filter(does).collect(),
-            gpus: self.gpus,
-            milli: self.milli,
-            cpus: self.cpus,
-            memory: self.memory,
-            ..Need::default()
+        books.need_of(&self.resources(), self.share)
+    }
+}
+
+/// Makes a third of the pods with GPUs name one of these models, each model equally often.
+pub fn name_models(pods: &mut [Pod], models: &[String], rng: &mut Rng) {
+    for pod in pods.iter_mut().filter(|pod| pod.gpus > 0) {
+        if rng.below(3) == 0 {
+            pod.models = rng.pick(models).cloned().into_iter().collect();
         }
     }
 }
 
-/// Books of these nodes, each on its own so that its index is the list's.
-pub fn books(nodes: &[Node]) -> Books {
-    let groups: Vec<NodeCapacity> = nodes
+/// These nodes, each in a group of its own so that its index is the list's.
+pub fn groups(nodes: &[Node]) -> Vec<NodeCapacity> {
+    nodes
         .iter()
         .enumerate()
         .map(|(i, n)| NodeCapacity {
@@ -71,8 +79,7 @@ pub fn books(nodes: &[Node]) -> Books {
             memory: Bytes(n.memory),
             declared: true,
         })
-        .collect();
-    Books::new(&groups)
+        .collect()
 }
 
 struct Table {
@@ -141,9 +148,11 @@ pub fn pods(path: &Path) -> Result<(Vec<Pod>, usize), String> {
             None => u64::from(WHOLE),
         };
         let of = spec.and_then(|at| row.get(at)).unwrap_or_default();
+        // A share that no job could ask for leaves its row out.
+        let is_whole = gpus == 0 || milli == u64::from(WHOLE);
         Some(Pod {
             gpus,
-            milli: if gpus == 0 { WHOLE } else { u16::try_from(milli).ok().filter(|m| *m > 0)? },
+            share: if is_whole { None } else { Some(GpuShare::from_milli(milli).filter(|_| gpus == 1)?) },
             cpus: number(row, cpu)?,
             memory: number(row, memory)? << 20,
             models: of.split('|').map(str::trim).filter(|m| !m.is_empty()).map(str::to_owned).collect(),
@@ -207,7 +216,13 @@ pub fn generated(nodes: usize, rng: &mut Rng) -> (Vec<Node>, Vec<Pod>) {
     let nodes: Vec<Node> = (0..nodes).map(|_| node(rng)).collect();
     let pod = |rng: &mut Rng| {
         let (gpus, milli, cores, gib, _) = *drawn(&ASKS, |k| k.4, rng);
-        Pod { gpus, milli, cpus: cores * 100, memory: gib * GIB, models: Vec::new() }
+        Pod {
+            gpus,
+            share: GpuShare::from_milli(milli.into()),
+            cpus: cores * 100,
+            memory: gib * GIB,
+            models: Vec::new(),
+        }
     };
     let count = nodes.len() * 6;
     (nodes, (0..count).map(|_| pod(rng)).collect())

@@ -16,6 +16,7 @@ const FROM: f64 = 0.8;
 fn colour(way: Way) -> &'static str {
     match way {
         Way::Starling => "#d1495b",
+        Way::Placed => "#00798c",
         Way::Central => "#222222",
         Way::Learned => "#30638e",
         Way::Fullest => "#edae49",

@@ -4,12 +4,14 @@
 //! table and the same job always give the same allocation ("share"). `schedule::nodes` chooses which of the free nodes a
 //! job gets. GPUs are counted in thousandths so that several jobs can each hold a part of one.
 
+mod report;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu};
 use starling_model::gpu_share::{self, GpuShare, SharingByModel};
-use starling_model::report::{CapacityReport, NodeCapacity, QueueReport};
+use starling_model::report::NodeCapacity;
 use starling_model::{Resources, gpu};
 
 use super::schedule::nodes::{Choice, fit};
@@ -45,7 +47,11 @@ impl NodeState {
     }
     /// One rank could start here.
     pub fn fits(&self, need: &Need) -> bool {
-        need.takes(self.pool) && self.cpus >= need.cpus && self.memory >= need.memory && self.has_gpus(need)
+        need.takes(self.pool) && self.has_room(need)
+    }
+    /// One rank could start here, whatever the model.
+    pub fn has_room(&self, need: &Need) -> bool {
+        self.cpus >= need.cpus && self.memory >= need.memory && self.has_gpus(need)
     }
     /// Whether enough of the node's GPUs have the requested share free.
     pub fn has_gpus(&self, need: &Need) -> bool {
@@ -123,14 +129,22 @@ pub struct Books {
     withheld: BTreeMap<(u32, u32), u16>,
     /// The models of which jobs can get a share.
     sharing: SharingByModel,
-    /// The thousandths of each pool's GPUs that are held by jobs which named their models.
-    named: BTreeMap<u16, u64>,
+    /// By pool.
+    uses: Vec<PoolUse>,
     /// The nodes whose CPUs and memory are those of another node, and so are left out of totals.
     repeats: BTreeSet<u32>,
 }
 
-/// Different counts of free GPUs on nodes in use that are told.
-const LEFT_MAX: usize = 64;
+/// The GPUs of one model, in thousandths.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PoolUse {
+    /// All of them.
+    pub total: u64,
+    /// What is free.
+    pub free: u64,
+    /// What is held by jobs that named their models.
+    pub named: u64,
+}
 
 /// All that the cluster has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -174,13 +188,15 @@ impl Books {
     }
 
     fn with_pools(groups: &[NodeCapacity], pools: Vec<Option<String>>) -> Self {
-        let mut books = Books { index: vec![BTreeMap::new(); pools.len()], pools, ..Books::default() };
+        let uses = vec![PoolUse::default(); pools.len()];
+        let mut books = Books { index: vec![BTreeMap::new(); pools.len()], uses, pools, ..Books::default() };
         for group in groups {
             let pool = match books.pools.iter().position(|p| *p == group.gpu_model) {
                 Some(at) => at,
                 None => {
                     books.pools.push(group.gpu_model.clone());
                     books.index.push(BTreeMap::new());
+                    books.uses.push(PoolUse::default());
                     books.pools.len() - 1
                 }
             };
@@ -201,6 +217,8 @@ impl Books {
                 };
                 books.totals.milli += node.milli();
                 books.free_milli += node.milli();
+                books.uses[pool as usize].total += node.milli();
+                books.uses[pool as usize].free += node.milli();
                 books.totals.cpus = books.totals.cpus.saturating_add(node.cpus);
                 books.totals.memory = books.totals.memory.saturating_add(node.memory);
                 let at = books.nodes.len() as u32;
@@ -263,6 +281,10 @@ impl Books {
     /// The pools' models; the first is "no GPU".
     pub fn pools(&self) -> &[Option<String>] {
         &self.pools
+    }
+    /// How each pool's GPUs are used.
+    pub fn uses(&self) -> &[PoolUse] {
+        &self.uses
     }
     /// The node groups' names.
     pub fn groups(&self) -> &[String] {
@@ -372,12 +394,10 @@ impl Books {
             swap_withheld(node);
             node.set(&share.gpus, need, taken);
             swap_withheld(node);
-            if need.named {
-                let (sum, part) = (
-                    self.named.entry(node.pool).or_default(),
-                    share.gpus.len() as u64 * u64::from(need.milli),
-                );
-                *sum = if taken { *sum + part } else { sum.saturating_sub(part) };
+            if let Some(used) = self.uses.get_mut(node.pool as usize) {
+                let named = if need.named { share.gpus.len() as u64 * u64::from(need.milli) } else { 0 };
+                used.named = if taken { used.named + named } else { used.named.saturating_sub(named) };
+                used.free = (used.free + node.milli()).saturating_sub(milli);
             }
             self.free_milli = (self.free_milli + node.milli()).saturating_sub(milli);
             let (pool, after) = (node.pool as usize, node.whole());
@@ -391,63 +411,6 @@ impl Books {
                 by_free.entry(after).or_default().insert(share.node);
             }
         }
-    }
-
-    /// GPUs of a share by the model of their nodes.
-    pub fn by_model(&self, shares: &[NodeShare], sum: &mut BTreeMap<String, u32>) {
-        for share in shares {
-            let node = self.nodes.get(share.node as usize);
-            let model = node.and_then(|n| self.pools.get(n.pool as usize)).and_then(|m| m.as_ref());
-            if let Some(model) = model.filter(|_| !share.gpus.is_empty()) {
-                let part = sum.entry(model.clone()).or_default();
-                *part = part.saturating_add(u32::try_from(share.gpus.len()).unwrap_or(u32::MAX));
-            }
-        }
-    }
-
-    /// Fills the free and total figures of a queue report.
-    pub fn report(&self, report: &mut QueueReport) {
-        report.gpus_total = self.total.clone();
-        report.gpus_left.clear();
-        report.gpus_free = self.total.keys().map(|model| (model.clone(), 0)).collect();
-        for (model, by_free) in self.pools.iter().zip(&self.index) {
-            let Some(model) = model else { continue };
-            let free: u32 = by_free.iter().map(|(free, nodes)| free * nodes.len() as u32).sum();
-            *report.gpus_free.entry(model.clone()).or_default() = free;
-            let used = |n: &&u32, free: u32| {
-                self.nodes.get(**n as usize).is_some_and(|node| node.gpus.len() > free as usize)
-            };
-            let left = by_free.iter().filter(|(free, _)| **free > 0);
-            let left =
-                left.map(|(free, nodes)| (*free, nodes.iter().filter(|n| used(n, *free)).count() as u32));
-            let left: BTreeMap<u32, u32> = left.filter(|(_, nodes)| *nodes > 0).take(LEFT_MAX).collect();
-            if !left.is_empty() {
-                report.gpus_left.insert(model.clone(), left);
-            }
-        }
-        self.report_shares(report);
-        let machines = || (0..).zip(&self.nodes).filter(|(at, _)| !self.repeats.contains(at)).map(|(_, n)| n);
-        // A report that says more than one may is not published at all.
-        let cpus = machines().fold(0, |sum: u64, n| sum.saturating_add(n.cpus));
-        let memory = machines().fold(0, |sum: u64, n| sum.saturating_add(n.memory));
-        report.cpus_free = MilliCpu(cpus).min(QueueReport::CPUS_FREE_MAX);
-        report.memory_free = Bytes(memory).min(CapacityReport::MEMORY_MAX);
-    }
-
-    /// Fills in what is free on partly used GPUs, and what is held by jobs that named their models.
-    fn report_shares(&self, report: &mut QueueReport) {
-        let model = |pool: u16| self.pools.get(pool as usize).cloned().flatten();
-        let mut shared: BTreeMap<u16, gpu_share::SharedGpus> = BTreeMap::new();
-        for node in &self.nodes {
-            for free in node.gpus.iter().filter(|free| (1..WHOLE).contains(*free)) {
-                let sum = shared.entry(node.pool).or_default();
-                (sum.free, sum.largest) = (sum.free + u64::from(*free), sum.largest.max(*free));
-            }
-        }
-        report.gpus_shared = shared.into_iter().filter_map(|(pool, sum)| Some((model(pool)?, sum))).collect();
-        let named = self.named.iter().filter(|(_, milli)| **milli > 0);
-        let whole = |milli: u64| u32::try_from(milli.div_ceil(WHOLE.into())).unwrap_or(u32::MAX);
-        report.gpus_named = named.filter_map(|(pool, milli)| Some((model(*pool)?, whole(*milli)))).collect();
     }
 }
 

@@ -13,7 +13,10 @@ mod reason;
 mod requirements;
 #[cfg(test)]
 mod requirements_tests;
+mod scarcity;
 pub mod score;
+#[cfg(test)]
+mod shares_tests;
 mod site;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,7 @@
 //! Tests the allocation table ("books"): gangs, GPU models, and the choice of node.
 
+use starling_model::report::QueueReport;
+
 use super::*;
 
 fn group(count: u32, gpus: u32, model: &str) -> NodeCapacity {

@@ -20,6 +20,7 @@ use starling_model::spec::{JobSpec, Policy, Run};
 use super::estimate::{self, CLOSED_ASSUMED, Estimate, Goods, RUN_ASSUMED, Wanted};
 use super::filter::{self, Does, REPORT_AGE_MAX};
 use super::reason::Reason;
+use super::scarcity::Scarcity;
 use super::score;
 use super::site::{Models, Site};
 use crate::books;
@@ -48,6 +49,8 @@ struct Row {
     room: u64,
     /// The job's share fits on a GPU that is already in use, so it needs no free one.
     on_shared_gpu: bool,
+    /// What scarce models add to the load if the job can start now, and if it cannot.
+    scarcity: (f64, f64),
     /// GPUs that others wait for.
     queued: u64,
     /// Hours that a small job would wait, as the cluster says.
@@ -116,6 +119,7 @@ struct Measure {
     fits: bool,
     wait: f64,
     load: f64,
+    scarcity: f64,
     score: f64,
     soonest: f64,
 }
@@ -129,6 +133,7 @@ pub struct Index {
     stamps: Vec<Stamp>,
     places: BTreeMap<PeerName, usize>,
     models: Models,
+    scarcity: Scarcity,
     /// Changes with any inventory or link.
     goods: u64,
     classes: BTreeMap<u64, Class>,
@@ -214,6 +219,14 @@ impl Index {
             self.goods += 1;
             self.classes.clear();
         }
+        let scarcity = Scarcity::of(&self.sites, self.models.0.len());
+        if scarcity != self.scarcity {
+            self.scarcity = scarcity;
+            for (site, stamp) in self.sites.iter_mut().zip(&mut self.stamps) {
+                site.fluid += 1;
+                stamp.fluid = site.fluid;
+            }
+        }
         self.view = Some(view.clone());
     }
 
@@ -274,7 +287,7 @@ impl Index {
                     &class.key,
                     &self.sites[i],
                     &class.does,
-                    &self.models.0,
+                    (&self.models.0, &self.scarcity),
                     &class.goods[i],
                     &class.weights,
                     self.told.wall,
@@ -311,7 +324,7 @@ impl Index {
         let Some(class) = self.classes.get_mut(&id) else { return false };
         let (row, stamp) = (&mut class.rows[i], &self.stamps[i]);
         if (row.fixed, row.fluid) != (stamp.fixed, stamp.fluid) {
-            let (models, wall) = (&self.models.0, self.told.wall);
+            let (models, wall) = ((&self.models.0[..], &self.scarcity), self.told.wall);
             let goods = &class.goods[i];
             *row = make_row(&class.key, &self.sites[i], &class.does, models, goods, &class.weights, wall);
         }
@@ -350,7 +363,15 @@ impl Index {
             reasons.extend(goods.absent.clone());
             let fits_ever = reasons.iter().all(Reason::passing);
             let wall = self.told.wall;
-            let row = make_row(&class.key, site, &class.does, &self.models.0, goods, &class.weights, wall);
+            let row = make_row(
+                &class.key,
+                site,
+                &class.does,
+                (&self.models.0, &self.scarcity),
+                goods,
+                &class.weights,
+                wall,
+            );
             let taken = self.stamps[i].taken;
             if fits_ever {
                 reasons.extend(filter::passing(spec, site, &does, taken, (now, wall)));
@@ -374,6 +395,7 @@ impl Index {
                     assumed: goods.assumed,
                 };
                 let mut terms = score::terms(spec, &e);
+                terms[Term::Load as usize] += m.scarcity;
                 for (term, value) in Term::ALL.iter().zip(&mut terms) {
                     *value *= class.weights.of(*term);
                 }
@@ -432,7 +454,7 @@ impl Index {
         let key = key_of(spec);
         let wall = self.told.wall;
         let row = |(site, goods): (&Site, &Goods)| {
-            make_row(&key, site, &does, &self.models.0, goods, &weights, wall)
+            make_row(&key, site, &does, (&self.models.0, &self.scarcity), goods, &weights, wall)
         };
         let rows = self.sites.iter().zip(&goods).map(row).collect();
         let (goods_seen, models_seen) = (self.goods, self.models.0.len());
@@ -444,7 +466,7 @@ fn make_row(
     spec: &JobSpec,
     site: &Site,
     does: &[bool],
-    names: &[String],
+    (names, scarcity): (&[String], &Scarcity),
     goods: &Goods,
     w: &Weights,
     wall: WallTime,
@@ -467,11 +489,17 @@ fn make_row(
     row.open = match filter::passing(spec, site, &models, 0, (report.heard_at, wall)) {
         None => true,
         // Compared anew in every decision, less what was just given out.
-        Some(Reason::GpusBusy { .. } | Reason::GpusApart { .. } | Reason::Reserved { .. }) => true,
+        Some(
+            Reason::GpusBusy { .. }
+            | Reason::ShareBusy { .. }
+            | Reason::GpusApart { .. }
+            | Reason::Reserved { .. },
+        ) => true,
         Some(_) => false,
     } && goods.absent.is_none();
     (row.free, row.total) = (filter::free_for(spec, site, &models, wall).0, models.sum(&site.gpus_total));
     (row.left, row.room) = models.room(site, spec.resources.gpus, row.free);
+    row.scarcity = scarcity.loads(spec, site, does);
     row.on_shared_gpu = filter::fits_on_shared_gpu(spec, site);
     if row.on_shared_gpu {
         row.left = row.left.max(1);
@@ -531,12 +559,14 @@ fn measure(
     let beside = wanted > 0 && row.left.saturating_sub(taken) >= wanted;
     let load =
         if row.total == 0 || beside { 0.0 } else { 1.0 - free.min(row.total) as f64 / row.total as f64 };
-    let fixed = row.base + w.of(Term::Load) * load;
+    let scarcity = if fits { row.scarcity.0 } else { row.scarcity.1 };
+    let fixed = row.base + w.of(Term::Load) * (load + scarcity);
     let start = w.of(Term::Start);
     Measure {
         fits,
         wait,
         load,
+        scarcity,
         score: fixed + w.of(Term::Wait) * wait + start * wait.max(row.floor),
         soonest: fixed + start * row.floor,
     }

@@ -39,6 +39,8 @@ pub(super) struct Site {
     /// Free GPUs and all GPUs by number of the model.
     pub gpus_free: Vec<(u16, u32)>,
     pub gpus_total: Vec<(u16, u32)>,
+    /// The GPUs that are held by jobs which named their models.
+    pub gpus_named: Vec<(u16, u32)>,
     /// Nodes in use with free GPUs: number of the model, how many are free on one, how many such nodes.
     pub gpus_left: Vec<(u16, u32, u32)>,
     /// What is reserved for whom.
@@ -62,6 +64,7 @@ impl Site {
             shapes: Vec::new(),
             gpus_free: Vec::new(),
             gpus_total: Vec::new(),
+            gpus_named: Vec::new(),
             gpus_left: Vec::new(),
             reserved: Vec::new(),
             given: Vec::new(),
@@ -152,6 +155,8 @@ impl Site {
         (self.gpus_free, self.gpus_total) = (free, total);
         self.gpus_left.clear();
         let queue = self.member.report.as_ref().and_then(|r| r.queue.as_ref());
+        self.gpus_named =
+            queue.map(|q| by_model(&q.gpus_named, &q.gpus_total, |m| models.number(m))).unwrap_or_default();
         for (model, left) in queue.iter().flat_map(|q| &q.gpus_left) {
             let Some(number) = models.number(model) else { continue };
             self.gpus_left.extend(left.iter().map(|(free, nodes)| (number, *free, *nodes)));

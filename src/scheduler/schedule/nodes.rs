@@ -3,6 +3,8 @@
 //! **Fragmentation** (after "Beware of Fragmentation", FGD, ATC 2023) is the expected amount of a node's free GPU capacity
 //! that a request drawn from the recent mix could not use, in thousandths of a GPU. A request without GPUs can use none of
 //! it. The node whose fragmentation grows least is chosen.
+//!
+//! **Scarce models** cost extra, so that a request which can run on several models leaves alone those that others have named.
 
 use std::collections::BTreeMap;
 
@@ -23,12 +25,39 @@ const TIGHT_MAX: usize = 16;
 const STEP: i128 = 40;
 /// The mix forgets half of what it saw after so many requests.
 const MIX_HALVES: u64 = 4_096;
+/// What it costs to take a GPU of a model that named requests are about to use up, as a part of that GPU lost to fragmentation.
+const SCARCITY_COST: f64 = 0.15;
+/// A model counts as no scarcer than this.
+pub(crate) const SCARCITY_MAX: f64 = 2.0;
+/// The thousandths of a GPU that are added to all demand, so that the first few requests do not make a model scarce.
+pub(crate) const DEMAND_PRIOR: f64 = 8_000.0;
 
 /// What kinds of requests came lately, and how often.
 #[derive(Debug, Clone, Default)]
 pub struct Mix {
+    /// A kind with GPUs and no pools runs on any model.
     kinds: BTreeMap<Need, u64>,
     seen: u64,
+    /// The thousandths of a GPU that were asked for in all,
+    asked: u64,
+    /// and by requests that named their models, by the pools that they accept.
+    named: BTreeMap<Vec<u16>, u64>,
+}
+
+/// Adds to an entry of a bounded table. A new entry replaces the smallest.
+fn count<K: Ord + Clone>(table: &mut BTreeMap<K, u64>, key: K, more: u64) {
+    if table.len() >= KINDS_MAX && !table.contains_key(&key) {
+        let rarest = table.iter().min_by_key(|(_, n)| **n).map(|(k, _)| k.clone());
+        rarest.and_then(|rarest| table.remove(&rarest));
+    }
+    *table.entry(key).or_default() += more;
+}
+
+fn halve<K: Ord>(table: &mut BTreeMap<K, u64>) {
+    table.retain(|_, n| {
+        *n /= 2;
+        *n > 0
+    });
 }
 
 impl Mix {
@@ -36,20 +65,57 @@ impl Mix {
     pub fn note(&mut self, need: &Need, ranks: u32) {
         let weight = u64::from(ranks.clamp(1, 64));
         self.seen += weight;
-        if self.kinds.len() >= KINDS_MAX && !self.kinds.contains_key(need) {
-            let rarest = self.kinds.iter().min_by_key(|(_, n)| **n).map(|(k, _)| k.clone());
-            if let Some(rarest) = rarest {
-                self.kinds.remove(&rarest);
+        // Sizes and models are counted apart: their combinations are too many to remember, and each is too rare to learn.
+        let size = Need { pools: Vec::new(), share: None, named: false, ..*need };
+        count(&mut self.kinds, size, weight);
+        let milli = u64::from(need.gpus) * u64::from(need.milli) * weight;
+        self.asked += milli;
+        if need.named {
+            count(&mut self.named, need.pools.clone(), milli);
+        }
+        if self.seen >= MIX_HALVES {
+            (self.seen, self.asked) = (self.seen / 2, self.asked / 2);
+            halve(&mut self.kinds);
+            halve(&mut self.named);
+        }
+    }
+
+    /// For each pool, the part of recent demand that has named it, divided by its part of the free GPUs. Above 1, the named
+    /// requests alone would use it up before the cluster is full.
+    fn scarcity(&self, books: &Books) -> Vec<f64> {
+        let uses = books.uses();
+        let total = |pool: &u16| uses.get(*pool as usize).map_or(0.0, |used| used.total as f64);
+        let mut demand = vec![0.0; uses.len()];
+        for (pools, milli) in &self.named {
+            let all = pools.iter().map(total).sum::<f64>().max(1.0);
+            for pool in pools {
+                if let Some(sum) = demand.get_mut(*pool as usize) {
+                    *sum += *milli as f64 * total(pool) / all;
+                }
             }
         }
-        *self.kinds.entry(need.clone()).or_default() += weight;
-        if self.seen >= MIX_HALVES {
-            self.seen /= 2;
-            self.kinds.retain(|_, n| {
-                *n /= 2;
-                *n > 0
-            });
+        let scale = books.free_milli() as f64 / (self.asked as f64 + DEMAND_PRIOR);
+        demand
+            .iter()
+            .zip(uses)
+            .map(|(named, used)| (named * scale / used.free.max(1) as f64).min(SCARCITY_MAX))
+            .collect()
+    }
+
+    /// What one rank costs in each pool beyond the least scarce one that it accepts, in thousandths of a GPU. It is empty
+    /// where there is nothing to choose.
+    fn scarcity_costs(&self, books: &Books, need: &Need) -> Vec<i128> {
+        if self.named.is_empty() || need.pools.len() < 2 {
+            return Vec::new();
         }
+        let scarcity = self.scarcity(books);
+        let least = need
+            .pools
+            .iter()
+            .filter_map(|pool| scarcity.get(*pool as usize))
+            .fold(SCARCITY_MAX, |a, b| a.min(*b));
+        let milli = f64::from(need.gpus) * f64::from(need.milli);
+        scarcity.iter().map(|own| ((own - least) * SCARCITY_COST * milli) as i128).collect()
     }
 
     /// A mix that is known beforehand.
@@ -69,7 +135,8 @@ impl Mix {
             return 0;
         }
         let of = |need: &Need| {
-            let usable = need.gpus > 0 && node.fits(need);
+            let has_model = need.pools.is_empty() || need.takes(node.pool);
+            let usable = need.gpus > 0 && has_model && node.has_room(need);
             if !usable {
                 return free;
             }
@@ -183,6 +250,7 @@ fn best(
     let weight = choice.mix.map_or(1, |m| i128::from(m.weight().max(1)));
     // Many nodes are alike: each kind is weighed once.
     let mut weighed: BTreeMap<(u16, Vec<u16>, u64, u64), i128> = BTreeMap::new();
+    let costs = choice.mix.map(|mix| mix.scarcity_costs(books, need)).unwrap_or_default();
     let mut compared = 0;
     for node in books.candidates(need) {
         let Some(own) = books.nodes().get(node as usize) else { continue };
@@ -205,7 +273,8 @@ fn best(
             None => 0,
         };
         // Of equals the fullest; a request without GPUs keeps off nodes that have some.
-        let step = (growth + weight * STEP / 2).div_euclid(weight * STEP);
+        let cost = costs.get(own.pool as usize).map_or(0, |cost| cost * weight);
+        let step = (growth + cost + weight * STEP / 2).div_euclid(weight * STEP);
         ties.push((step, (state.whole(), state.milli(), state.cpus), node, growth));
         compared += 1;
         if compared >= COMPARED_MAX || (choice.mix.is_none() && compared >= TIGHT_MAX && need.gpus > 0) {
@@ -277,4 +346,43 @@ fn share(state: &NodeState, need: &Need, choice: &Choice, node: u32) -> Option<R
     let gpus = topology.tightest(&free, need.gpus as usize)?;
     let spread = topology.spread(&gpus);
     Some(Rank { share: NodeShare { node, gpus }, fragments: 0, spread })
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::{Bytes, MilliCpu};
+    use starling_model::{NodeCapacity, Resources};
+
+    use super::*;
+
+    #[test]
+    fn a_request_for_any_model_leaves_the_named_one_until_the_others_are_full() {
+        let group = |model: &str, gpus| NodeCapacity {
+            name: model.into(),
+            count: 1,
+            gpu_model: Some(model.into()),
+            gpus,
+            gpu_memory: Bytes(0),
+            cpus: MilliCpu(0),
+            memory: Bytes(0),
+            declared: true,
+        };
+        let mut books = Books::new(&[group("T4", 2), group("L4", 8)]);
+        let any = books.need(&Resources { gpus: 1, ..Resources::default() });
+        let t4 = books.need(&Resources { gpus: 1, gpu: vec!["T4".into()], ..Resources::default() });
+        let mut mix = Mix::default();
+        let shares = |books: &Books, mix: &Mix| {
+            fit(books, 1, &any, &Choice { mix: Some(mix), ..Choice::default() }).expect("room").shares
+        };
+        (0..20).for_each(|_| mix.note(&any, 1));
+        assert_eq!(shares(&books, &mix)[0].node, 0, "the smaller node, while nobody names it");
+        (0..10).for_each(|_| mix.note(&t4, 1));
+        let mut nodes = Vec::new();
+        for _ in 0..10 {
+            let got = shares(&books, &mix);
+            books.take(&got, &any);
+            nodes.push(got[0].node);
+        }
+        assert_eq!((&nodes[..4], nodes[9]), (&[1; 4][..], 0));
+    }
 }

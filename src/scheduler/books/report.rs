@@ -1,0 +1,72 @@
+//! What a cluster tells the other peers about its allocation table.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Bytes, MilliCpu};
+use starling_model::gpu_share;
+use starling_model::report::{CapacityReport, QueueReport};
+
+use super::{Books, NodeShare, WHOLE};
+
+/// Different counts of free GPUs on nodes in use that are told.
+const LEFT_MAX: usize = 64;
+
+impl Books {
+    /// GPUs of a share by the model of their nodes.
+    pub fn by_model(&self, shares: &[NodeShare], sum: &mut BTreeMap<String, u32>) {
+        for share in shares {
+            let node = self.nodes.get(share.node as usize);
+            let model = node.and_then(|n| self.pools.get(n.pool as usize)).and_then(|m| m.as_ref());
+            if let Some(model) = model.filter(|_| !share.gpus.is_empty()) {
+                let part = sum.entry(model.clone()).or_default();
+                *part = part.saturating_add(u32::try_from(share.gpus.len()).unwrap_or(u32::MAX));
+            }
+        }
+    }
+
+    /// Fills the free and total figures of a queue report.
+    pub fn report(&self, report: &mut QueueReport) {
+        report.gpus_total = self.total.clone();
+        report.gpus_left.clear();
+        report.gpus_free = self.total.keys().map(|model| (model.clone(), 0)).collect();
+        for (model, by_free) in self.pools.iter().zip(&self.index) {
+            let Some(model) = model else { continue };
+            let free: u32 = by_free.iter().map(|(free, nodes)| free * nodes.len() as u32).sum();
+            *report.gpus_free.entry(model.clone()).or_default() = free;
+            let used = |n: &&u32, free: u32| {
+                self.nodes.get(**n as usize).is_some_and(|node| node.gpus.len() > free as usize)
+            };
+            let left = by_free.iter().filter(|(free, _)| **free > 0);
+            let left =
+                left.map(|(free, nodes)| (*free, nodes.iter().filter(|n| used(n, *free)).count() as u32));
+            let left: BTreeMap<u32, u32> = left.filter(|(_, nodes)| *nodes > 0).take(LEFT_MAX).collect();
+            if !left.is_empty() {
+                report.gpus_left.insert(model.clone(), left);
+            }
+        }
+        self.report_shares(report);
+        let machines = || (0..).zip(&self.nodes).filter(|(at, _)| !self.repeats.contains(at)).map(|(_, n)| n);
+        // A report that says more than one may is not published at all.
+        let cpus = machines().fold(0, |sum: u64, n| sum.saturating_add(n.cpus));
+        let memory = machines().fold(0, |sum: u64, n| sum.saturating_add(n.memory));
+        report.cpus_free = MilliCpu(cpus).min(QueueReport::CPUS_FREE_MAX);
+        report.memory_free = Bytes(memory).min(CapacityReport::MEMORY_MAX);
+    }
+
+    /// Fills in what is free on partly used GPUs, and what is held by jobs that named their models.
+    fn report_shares(&self, report: &mut QueueReport) {
+        let model = |pool: u16| self.pools.get(pool as usize).cloned().flatten();
+        let mut shared: BTreeMap<u16, gpu_share::SharedGpus> = BTreeMap::new();
+        for node in &self.nodes {
+            for free in node.gpus.iter().filter(|free| (1..WHOLE).contains(*free)) {
+                let sum = shared.entry(node.pool).or_default();
+                (sum.free, sum.largest) = (sum.free + u64::from(*free), sum.largest.max(*free));
+            }
+        }
+        report.gpus_shared = shared.into_iter().filter_map(|(pool, sum)| Some((model(pool)?, sum))).collect();
+        let named = (0..).zip(&self.uses).filter(|(_, used)| used.named > 0);
+        let whole = |milli: u64| u32::try_from(milli.div_ceil(WHOLE.into())).unwrap_or(u32::MAX);
+        report.gpus_named =
+            named.filter_map(|(pool, used)| Some((model(pool)?, whole(used.named)))).collect();
+    }
+}
