@@ -85,25 +85,26 @@ fn a_lost_cluster_is_one_incident_from_suspicion_to_recovery() {
     assert_eq!(step(&mut book, 0, &well, &[]), []);
     assert_eq!(step(&mut book, 1, &doubt, &[]), []);
     assert!(book.holds(cluster("c")), "it may be in a moment");
-    // One second of silence and back is nothing.
-    assert_eq!(step(&mut book, 2, &well, &[]), []);
+    // A restart of a few seconds is no incident.
+    assert_eq!(step(&mut book, 8, &doubt, &[]), []);
+    assert_eq!(step(&mut book, 9, &well, &[]), []);
     assert!(!book.holds(cluster("c")));
-    assert_eq!(step(&mut book, 3, &doubt, &[]), []);
-    let turns = step(&mut book, 5, &doubt, &[]);
+    assert_eq!(step(&mut book, 10, &doubt, &[]), []);
+    let turns = step(&mut book, 18, &doubt, &[]);
     let [Turn::Opened(opened)] = turns.as_slice() else { panic!("{turns:?}") };
     assert_eq!((opened.id, opened.severity), (cluster("c"), Severity::Warning));
-    assert_eq!(opened.opened, at(3).wall, "it began when it was first seen");
-    let turns = step(&mut book, 13, &gone, &[]);
+    assert_eq!(opened.opened, at(10).wall, "it began when it was first seen");
+    let turns = step(&mut book, 23, &gone, &[]);
     assert!(matches!(turns.as_slice(), [Turn::Graver(i)] if i.severity == Severity::Critical), "{turns:?}");
-    assert_eq!(step(&mut book, 14, &gone, &[]), []);
+    assert_eq!(step(&mut book, 24, &gone, &[]), []);
     // Another peer saw it a little earlier; a year is none of it.
     book.told(cluster("c"), at(1).wall);
     book.told(cluster("c"), WallTime(0));
     assert_eq!(book.get(cluster("c")).expect("open").opened, at(1).wall);
-    assert_eq!(step(&mut book, 20, &well, &[]), [], "for a while it may come back");
-    let turns = step(&mut book, 30, &well, &[]);
+    assert_eq!(step(&mut book, 30, &well, &[]), [], "for a while it may come back");
+    let turns = step(&mut book, 40, &well, &[]);
     let [Turn::Recovered(over)] = turns.as_slice() else { panic!("{turns:?}") };
-    assert_eq!((over.recovered, over.severity), (Some(at(30).wall), Severity::Critical));
+    assert_eq!((over.recovered, over.severity), (Some(at(40).wall), Severity::Critical));
     assert_eq!((book.open().count(), book.past().count()), (0, 1));
 }
 
@@ -112,11 +113,11 @@ fn who_reaches_nobody_says_that_of_itself_and_nothing_of_the_others() {
     let mut book = Book::default();
     let alone = view(&[("a", Alive), ("b", Suspect), ("c", Lost)], true);
     let before = view(&[("a", Alive), ("b", Alive), ("c", Lost)], false);
-    for second in 0..4 {
+    for second in 0..10 {
         step(&mut book, second, &before, &[]);
     }
     assert!(book.get(cluster("c")).is_some());
-    for second in 4..60 {
+    for second in 10..60 {
         step(&mut book, second, &alone, &[]);
     }
     let open: Vec<_> = book.open().map(|i| (i.kind, i.subject.as_str(), i.under)).collect();
@@ -347,7 +348,7 @@ fn one_incident_is_told_once_and_its_end_once_by_whoever() {
         assert_eq!(mark.id, cluster("e"));
         let line = ["a", "b", "c", "d"].map(name);
         assert_eq!(*order(mark.id, "ops", &line)[0], name(who), "the first in line tells");
-        assert!((60..=66).contains(when), "after notify_after: {when}");
+        assert!((66..=72).contains(when), "after notify_after: {when}");
         // And again when it happens again.
         for second in 400..600 {
             world.second(second, if second < 500 { &["e"] } else { &[] });
@@ -364,10 +365,10 @@ fn the_next_one_tells_when_the_first_dies_before_it_could() {
     // The first two die, one after the other, each just before its turn; their own losses are incidents, too.
     let mut world = World::new(2);
     for second in 0..300 {
-        if second == 61 {
+        if second == 67 {
             world.dead.insert(known(firsts[0]));
         }
-        if second == 63 {
+        if second == 69 {
             world.dead.insert(known(firsts[1]));
         }
         world.second(second, if second >= 30 { &["e"] } else { &[] });
@@ -376,7 +377,7 @@ fn the_next_one_tells_when_the_first_dies_before_it_could() {
     assert_eq!(of_e.len(), 1, "{of_e:?}");
     let (when, who, _) = of_e[0];
     assert!(*who == firsts[2] || *who == firsts[3], "{of_e:?}");
-    assert!(*when <= 61 + 2 * 15 + 4, "within a place in line for each that died: {when}");
+    assert!(*when <= 67 + 2 * 15 + 4, "within a place in line for each that died: {when}");
 }
 
 #[test]

@@ -136,7 +136,8 @@ impl AlertKind {
             Self::Contact | Self::Invariant | Self::Disk | Self::EventLog | Self::StartFailing => Span::ZERO,
             Self::RecordsStranded | Self::AttemptUnreachable => Span::secs(5),
             Self::BackendClosed | Self::GpuUnavailable | Self::ServiceHalted => Span::secs(30),
-            Self::Isolated | Self::Cluster => Span::secs(2),
+            // A peer is suspected within two seconds, and a restart should open no incident.
+            Self::Isolated | Self::Cluster => Span::secs(8),
             Self::Certificate => Span::secs(60),
             Self::Link | Self::Quota | Self::ServiceErrors => Span::secs(120),
             Self::AttemptsLost | Self::Commits | Self::ServiceReplicas => Span::secs(300),
