@@ -271,7 +271,7 @@ impl Ground {
     }
 }
 
-/// The longest time from the loss of a cluster to the first step elsewhere. Detection takes some 6 s; a slow one
+/// The longest time from the loss of a cluster to the first step elsewhere. Detection takes a second or two; a slow one
 /// must not excuse itself.
 pub fn bound(grace: Span, detection: Span) -> Span {
     let detection = detection.min(Span::secs(15));

@@ -14,6 +14,7 @@ mod loss;
 mod packets;
 #[path = "../runner.rs"]
 mod runner;
+mod suspicion;
 
 use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
@@ -37,6 +38,8 @@ macro_rules! boxed {
 
 /// The last ones leave fewer members behind.
 const SCENARIOS: &[Scenario] = &scenarios![boxed;
+    suspicion::ten_minutes_of_stalls_make_no_suspect: Long,
+    suspicion::ten_minutes_of_loss_make_no_suspect: Long,
     isolation::cut_for_half_an_hour_moves_without_overlap: Long,
     isolation::finishes_while_cut_off_and_is_run_once,
     isolation::a_blip_moves_nothing,

@@ -134,4 +134,11 @@ fn a_peer_that_stops_says_goodbye() {
     for name in ["alpha", "beta"] {
         assert_eq!(next(mesh.peer(name)), "suspect", "{name}");
     }
+    // The probes find it, and not only the timeout of its links.
+    until("a neighbour's probes have failed", || {
+        let log = |name| std::fs::read_to_string(mesh.state(name).with_extension("log")).unwrap_or_default();
+        let logs = log("alpha") + &log("beta");
+        let found = |line: &str| line.contains("does not answer probes") && line.contains("gamma");
+        if logs.lines().any(found) { Ok(()) } else { Err(logs) }
+    });
 }

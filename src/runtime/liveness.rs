@@ -1,7 +1,9 @@
 //! Alive, suspect or lost: a pure judgement over what is known of every member.
 //!
-//! Three witnesses, none of which is believed alone: the QUIC link, chitchat's phi detector, and what
-//! other members say of their links. Seeing *nobody* says something about this peer, not about all
+//! The transport's failure detector is the fast way to become suspect. The slow way, and the only way to become
+//! lost, combines the QUIC link, chitchat's phi detector, and what other members say of their links.
+//!
+//! Seeing *nobody* says something about this peer, not about all
 //! the others: then it is isolated, and nobody is called lost.
 
 use std::collections::BTreeMap;
@@ -22,7 +24,7 @@ pub struct Evidence {
     pub heard_at: Instant,
     /// Other members, themselves alive, that say they have a link to it.
     pub seen_by_others: usize,
-    /// When another member last said that it does not reach it.
+    /// Since when the failure detector suspects it.
     pub suspected_at: Option<Instant>,
     /// This peer itself was cut off until then: silence before that says nothing of the others.
     pub alone_until: Instant,
@@ -75,13 +77,12 @@ fn judge_one(now: Instant, e: &Evidence, rules: &Rules) -> Liveness {
         return Liveness::Lost;
     }
     if e.connected {
-        return Liveness::Alive;
+        return if e.suspected_at.is_some() { Liveness::Suspect } else { Liveness::Alive };
     }
     let silent = now.since(e.heard_at);
     let broken = e.disconnected_at.is_some() && silent >= rules.suspect_after;
-    // Somebody else's suspicion counts until the member is heard again.
-    let suspected = e.suspected_at.is_some_and(|at| at > e.heard_at);
-    if e.phi_alive == Some(true) && !broken && !suspected {
+    // Gossip does not end a suspicion, because a dead member's last heartbeats go on spreading for a while.
+    if e.phi_alive == Some(true) && !broken && e.suspected_at.is_none() {
         return Liveness::Alive;
     }
     let silent = silent.min(now.since(e.alone_until));
@@ -129,14 +130,23 @@ mod tests {
             ("never linked, phi goes", Evidence { phi_alive: Some(false), ..heard(4_000) }, Suspect),
             ("another one suspects it", Evidence { suspected_at: Some(at(NOW)), ..gossiped(500) }, Suspect),
             (
-                "heard after the suspicion",
+                "an old heartbeat arrives after the suspicion",
                 Evidence { suspected_at: Some(at(NOW - 700)), ..gossiped(500) },
-                Alive,
+                Suspect,
             ),
             (
-                "suspected, but linked here",
+                "its link times out after the suspicion",
+                Evidence {
+                    suspected_at: Some(at(NOW - 6_000)),
+                    disconnected_at: Some(at(NOW)),
+                    ..gossiped(0)
+                },
+                Suspect,
+            ),
+            (
+                "suspected while its link still stands",
                 Evidence { suspected_at: Some(at(NOW)), connected: true, ..heard(5) },
-                Alive,
+                Suspect,
             ),
             ("silent for long", Evidence { phi_alive: Some(false), ..heard(10_000) }, Lost),
             ("silent for long, others see it", Evidence { seen_by_others: 1, ..heard(60_000) }, Suspect),

@@ -9,6 +9,7 @@
 //!   `receive`, `inbox` (bounded way to the runtime)
 //! - services on links: `flash`, `relay`, `meter` (RTT, loss, bandwidth), `join` (strangers with a token),
 //!   `trust_channel` (renewals and rotations), `upkeep` (what happens by the clock), `counters`
+//! - failure detection: `failure` (probes of ring neighbours, and suspicions)
 //! - end to end through a relay: `envelope` (frames), `relay_tls` and `stream` (requests)
 //! - bulk data: `tcp` (TLS over TCP between members), `tunnel` (the fallback inside a link)
 #![warn(missing_docs)]
@@ -19,6 +20,7 @@ mod certs;
 mod counters;
 mod dial;
 mod envelope;
+mod failure;
 mod flash;
 mod greet;
 mod handshake;
@@ -47,6 +49,7 @@ mod upkeep;
 mod wire;
 
 pub use api::{Admission, Directory, Incoming, JoinHandler, NetConfig, NetError, RecvStream, SendStream};
+pub use failure::Suspects;
 pub use greet::REFUSES;
 pub use identity::{Identity, IdentityError, Issued};
 pub use inbox::Arrivals;

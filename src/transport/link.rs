@@ -101,6 +101,8 @@ pub(super) struct Link {
     pub knows_disks: bool,
     /// It passes a flash on to whom its origin names.
     pub passes: bool,
+    /// It understands the probes of the failure detector.
+    pub takes_probes: bool,
     /// This side called.
     pub dialled: bool,
     pub since: Instant,
@@ -150,6 +152,7 @@ impl Link {
             connection: met.connection,
             knows_disks: met.hello.extra.contains_key(super::shared::EXTRA_DISK),
             passes: met.hello.extra.contains_key(super::shared::EXTRA_PASS),
+            takes_probes: met.hello.extra.contains_key(super::failure::EXTRA_LIVENESS),
             peer: met.hello.name,
             store: met.hello.store,
             boot: met.hello.boot,

@@ -176,6 +176,7 @@ async fn read_control(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream
                 }
             }
             Control::Probed { token, bytes, micros } => meter::probed(&shared, &link, token, bytes, micros),
+            Control::Liveness(probe) => shared.detection.receive(&link.peer, probe),
             Control::Pass { frame, to } => flash::pass(&shared, &link, *frame, &to)?,
         }
     }

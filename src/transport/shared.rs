@@ -18,6 +18,7 @@ use tracing::{debug, info, warn};
 use super::api::{Admission, Directory, NetConfig, NetError};
 use super::counters::Counters;
 use super::envelope::Envelopes;
+use super::failure::{Detection, EXTRA_LIVENESS};
 use super::flash::Flashes;
 use super::identity::{Identity, Issued};
 use super::inbox::{Arrivals, Inbox};
@@ -66,6 +67,7 @@ pub(super) struct Shared {
     pub stop: CancellationToken,
     pub flashes: Mutex<Flashes>,
     pub envelopes: Mutex<Envelopes>,
+    pub detection: Detection,
     pub join: Gate,
     pub trust: TrustChannel,
     pub rng: Mutex<Rng>,
@@ -108,6 +110,7 @@ impl Shared {
             stop,
             flashes: Mutex::default(),
             envelopes: Mutex::default(),
+            detection: Detection::new(),
             join: Gate::default(),
             trust: TrustChannel::default(),
             rng: Mutex::new(Rng::new(parts.seed)),
@@ -143,7 +146,11 @@ impl Shared {
 
     fn extra(&self) -> BTreeMap<String, Vec<u8>> {
         let line = self.admission.line(self.me()).map(|line| (EXTRA_LINE.to_owned(), line));
-        [EXTRA_DISK, EXTRA_PASS].map(|key| (key.to_owned(), Vec::new())).into_iter().chain(line).collect()
+        [EXTRA_DISK, EXTRA_LIVENESS, EXTRA_PASS]
+            .map(|key| (key.to_owned(), Vec::new()))
+            .into_iter()
+            .chain(line)
+            .collect()
     }
 
     /// Whether this very start of this peer sent the hello.

@@ -87,6 +87,8 @@ pub(super) enum Control {
         /// To these.
         to: Vec<PeerName>,
     },
+    /// Between failure detectors. It is sent only to a peer whose hello says that it can read it.
+    Liveness(super::failure::Probe),
 }
 
 /// A flash on its way.

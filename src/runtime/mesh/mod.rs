@@ -27,7 +27,7 @@ pub use service_pages::ServicePages;
 use starling_base::{Instant, PeerName, Rng};
 use starling_model::report::{LinkSample, View};
 use starling_protocol::api::{Event as Note, Flash, Now};
-use starling_transport::Net;
+use starling_transport::{Net, Suspects};
 use task::Task;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -55,6 +55,12 @@ pub trait MeshLink: Send + Sync + 'static {
     fn set_members(&self, members: Vec<PeerName>);
     /// Dials a member without the usual pause, because its addresses have changed.
     fn redial(&self, _peer: &PeerName) {}
+    /// Starts the transport's failure detector, and returns whom it suspects, as that changes.
+    fn detect_failures(&self) -> watch::Receiver<Suspects> {
+        watch::Sender::default().subscribe()
+    }
+    /// Tells the failure detector that `origin` has flashed a suspicion.
+    fn note_suspicion(&self, _origin: &PeerName, _suspect: &PeerName) {}
 }
 
 impl MeshLink for Net {
@@ -72,6 +78,12 @@ impl MeshLink for Net {
     }
     fn redial(&self, peer: &PeerName) {
         Net::redial(self, peer);
+    }
+    fn detect_failures(&self) -> watch::Receiver<Suspects> {
+        Net::detect_failures(self)
+    }
+    fn note_suspicion(&self, origin: &PeerName, suspect: &PeerName) {
+        Net::note_suspicion(self, origin, suspect);
     }
 }
 
@@ -295,6 +307,7 @@ impl Mesh {
         self.gossip.make_way();
         self.notes.heard("heard.flash", origin, || match flash {
             Flash::Capacity { .. } => "capacity".into(),
+            Flash::Suspect { cluster } if cluster == origin => "alive".into(),
             Flash::Suspect { cluster } => format!("suspect {cluster}"),
             Flash::Drain { draining, .. } => format!("drain {draining}"),
             Flash::Leaving { .. } => "leaving".into(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use starling_base::{Instant, PeerName, Rng, Span};
 use starling_model::report::{LinkSample, View};
+use starling_protocol::api::Flash;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -59,6 +60,7 @@ impl Task {
         let mut members = self.parts.members.watch();
         let mut sight = self.gossip.sight();
         let mut connected = self.parts.link.watch_connected();
+        let mut suspects = self.parts.link.detect_failures();
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut links_tick = tokio::time::interval(self.config.links_every);
@@ -77,6 +79,11 @@ impl Task {
                     let now = connected.borrow_and_update().clone();
                     self.connected_changed(now);
                     self.publish_links();
+                    true
+                }
+                Ok(()) = suspects.changed() => {
+                    let now = self.now();
+                    self.picture.set_suspects(&suspects.borrow_and_update(), now);
                     true
                 }
                 () = &mut settle, if settling => {
@@ -167,6 +174,10 @@ impl Task {
             Event::Flash(origin, flash) => {
                 let now = self.now();
                 let known = self.list.member(&origin).map(|e| e.store);
+                if let (Some(_), Flash::Suspect { cluster }) = (known, &*flash) {
+                    self.parts.link.note_suspicion(&origin, cluster);
+                    return false;
+                }
                 let taken = known.is_some_and(|store| self.picture.flash(&origin, &flash, store, now));
                 if !taken {
                     self.counters.flashes_refused.fetch_add(1, Ordering::Relaxed);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use starling_base::{Instant, PeerName, Span, StoreId};
 use starling_model::report::{LinkSample, Liveness, MemberView, QueueReport, Report, View};
 use starling_protocol::api::Flash;
+use starling_transport::Suspects;
 
 use crate::gossip::{Facet, Heard, Sight};
 use crate::liveness::{Evidence, Rules, Verdict, judge};
@@ -118,9 +119,15 @@ impl Picture {
             if is && !soft.connected {
                 // Whoever opens a new link after its goodbye is back.
                 soft.left = None;
-                soft.suspected_at = None;
             }
             soft.connected = is;
+        }
+    }
+
+    /// Whom the failure detector suspects.
+    pub fn set_suspects(&mut self, suspects: &Suspects, now: Instant) {
+        for (name, soft) in &mut self.soft {
+            soft.suspected_at = suspects.contains(name).then(|| soft.suspected_at.unwrap_or(now));
         }
     }
 
@@ -193,10 +200,6 @@ impl Picture {
                 if let Some(soft) = self.soft.get_mut(origin) {
                     soft.gossiped = gossiped;
                 }
-            }
-            Flash::Suspect { cluster } if *cluster != self.me && cluster != origin => {
-                let Some(soft) = self.soft.get_mut(cluster) else { return false };
-                soft.suspected_at = Some(now);
             }
             Flash::Drain { cluster, draining } if cluster == origin => {
                 let Some(soft) = self.soft.get_mut(cluster) else { return false };
