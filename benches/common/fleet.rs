@@ -19,14 +19,23 @@ const UP_WITHIN: Duration = Duration::from_secs(60);
 const AT_ONCE: usize = 4;
 
 /// A process that is ended when this goes.
-pub struct Proc(Child);
+pub struct Proc(Child, Command);
 
 impl Proc {
     /// Starts it with everything it says in a file.
     pub fn start(mut command: Command, log: &Path) -> anyhow::Result<Self> {
         let file = std::fs::File::create(log).with_context(|| log.display().to_string())?;
-        let command = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
-        Ok(Self(command.spawn().with_context(|| format!("starting {:?}", command.get_program()))?))
+        command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+        let child = command.spawn().with_context(|| format!("starting {:?}", command.get_program()))?;
+        Ok(Self(child, command))
+    }
+
+    /// Kills it, and starts the same command again.
+    pub fn restart(&mut self) -> anyhow::Result<()> {
+        self.0.kill()?;
+        self.0.wait()?;
+        self.0 = self.1.spawn().with_context(|| format!("restarting {:?}", self.1.get_program()))?;
+        Ok(())
     }
 
     /// Its process id.
@@ -41,9 +50,13 @@ impl Proc {
 
     /// Asks it to end.
     pub fn term(&self) {
+        self.signal(rustix::process::Signal::TERM);
+    }
+
+    pub fn signal(&self, signal: rustix::process::Signal) {
         if let Some(pid) = i32::try_from(self.0.id()).ok().and_then(rustix::process::Pid::from_raw) {
             // It may have ended already: its id is ours until it is waited for.
-            let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+            let _ = rustix::process::kill_process(pid, signal);
         }
     }
 }
@@ -77,6 +90,10 @@ impl FleetPeer {
     pub fn inside(name: &str, socket: PathBuf) -> anyhow::Result<Self> {
         let client = Client::new(Target::Unix(socket.clone()), None, None)?;
         Ok(Self { name: name.into(), socket, client, process: None })
+    }
+
+    pub fn process(&mut self) -> anyhow::Result<&mut Proc> {
+        self.process.as_mut().context("the peer has no process of its own")
     }
 
     /// The id of its process, if it has one of its own.

@@ -15,7 +15,8 @@ use crate::common::{bar, boot_us, fixed_port};
 pub struct Agent {
     rpc: String,
     bind: String,
-    _process: Proc,
+    #[allow(dead_code, reason = "only benchmarks of failures use it")]
+    pub process: Proc,
 }
 
 /// Agents that agree on their members.
@@ -60,7 +61,7 @@ impl Serf {
             let log = dir.path().join(format!("s{n:02}.log"));
             let mut process = Proc::start(command, &log)?;
             wait_rpc(&rpc, &mut process, &log)?;
-            agents.push(Agent { rpc, bind, _process: process });
+            agents.push(Agent { rpc, bind, process });
             progress.inc(1);
         }
         let begun = Instant::now();
@@ -97,6 +98,27 @@ impl Agent {
         let rpc = format!("-rpc-addr={}", self.rpc);
         let out = Command::new("serf").args(["members", "-status=alive", &rpc]).output()?;
         Ok(String::from_utf8_lossy(&out.stdout).lines().count())
+    }
+
+    /// Whether this agent lists agent `n` with this status.
+    #[allow(dead_code, reason = "only benchmarks of failures use it")]
+    pub fn lists(&self, n: usize, status: &str) -> anyhow::Result<bool> {
+        let mut stream = self.rpc()?;
+        let mut ask = head("members-filtered", 1);
+        ask.push(0x82);
+        for part in ["Name", &format!("s{n:02}"), "Status", status] {
+            text(&mut ask, part);
+        }
+        stream.write_all(&ask)?;
+        let (mut stream, mut answer, mut byte) = (std::io::BufReader::new(stream), Vec::new(), [0]);
+        loop {
+            stream.read_exact(&mut byte).context("serf's RPC did not list its members")?;
+            if answer.ends_with(b"Members") {
+                // An array of one.
+                return Ok(byte[0] == 0x91);
+            }
+            answer.push(byte[0]);
+        }
     }
 
     /// A connection that is greeted.
