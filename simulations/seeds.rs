@@ -15,7 +15,7 @@ use crate::world::{Bug, FAULTS, Fixed, Outcomes, RttMatrix, Scenario, World};
 pub const USAGE: &str =
     "simulate seeds [--count N | --seeds 1e6] [--seed S] [--peers P] [--jobs J] [--rtt FILE]
                [--without FAULT,FAULT] [--bug NAME] [--limited] [--groups] [--reserved] [--five] [--files] [--checkpoints]
-               [--datasets] [--objects] [--members | --recover] [--threads T] [--trace] [--json]
+               [--datasets] [--objects] [--queue] [--members | --recover] [--threads T] [--trace] [--json]
 simulate bugs  [--count N] [--seed S] [--bug NAME] [--threads T] [--json]
 simulate model [NAME] [--bug NAME|all] [--large] [--trace] [--json]";
 
@@ -51,6 +51,7 @@ fn read(args: &[String], count: u64) -> Result<Ask, String> {
             "--files" => ask.fixed.files = true,
             "--checkpoints" => ask.fixed.checkpoints = true,
             "--objects" => ask.fixed.objects = true,
+            "--queue" => ask.fixed.queue = true,
             "--five" => ask.fixed.five = true,
             "--members" => ask.fixed.members = true,
             "--recover" => ask.fixed.recover = true,
@@ -126,6 +127,7 @@ struct Totals {
     worst: (Span, u64),
     /// The largest share of its stated bound that a seed needed.
     worst_share: f64,
+    step_work: u64,
     failing: BTreeMap<u64, Vec<String>>,
     /// Where a key ran again after its first job was forgotten.
     run_again: BTreeSet<u64>,
@@ -162,6 +164,7 @@ impl Totals {
         for (name, n) in sums {
             *self.sums.entry(name).or_default() += n;
         }
+        self.step_work = self.step_work.max(seen.step_work);
         self.simulated += seen.simulated.as_secs_f64();
         if let Some(settled) = seen.settled {
             self.worst = self.worst.max((settled, seen.seed));
@@ -187,6 +190,7 @@ impl Totals {
             "worst_settle_s": self.worst.0.as_secs_f64(),
             "worst_settle_seed": self.worst.1,
             "worst_settle_share_of_bound": self.worst_share,
+            "most_work_in_a_step": self.step_work,
             "wall_s": wall,
             "threads": threads,
         });
@@ -225,6 +229,7 @@ fn replay(fixed: &Fixed, seed: u64) -> String {
         ("--files", fixed.files),
         ("--checkpoints", fixed.checkpoints),
         ("--objects", fixed.objects),
+        ("--queue", fixed.queue),
         ("--members", fixed.members),
         ("--recover", fixed.recover),
     ];

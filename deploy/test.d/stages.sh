@@ -274,13 +274,14 @@ seeds() {
 }
 
 # all_forms FIRST COUNT: also with a limited tenant, groups over clusters, reservations, five replicas, files,
-# checkpoints, objects, membership changes, and recovery.
+# checkpoints, objects, membership changes, recovery, and a long queue.
 all_forms() {
     local form
     seeds "$1" "$2"
     for form in --limited --groups --reserved --five --files; do seeds "$1" $(($2 / 4)) "$form"; done
     for form in --checkpoints --members --recover; do seeds "$1" $(($2 / 10)) "$form"; done
     seeds "$1" $(($2 / 20)) --objects
+    seeds "$1" $(($2 / 50)) --queue
 }
 
 stage_simulation_short() { seeds 1 200; }

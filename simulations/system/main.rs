@@ -29,6 +29,7 @@ mod keys;
 mod laptop;
 mod login;
 mod logs;
+mod long_queue;
 mod mesh;
 mod object_storage;
 mod one_peer;

@@ -63,7 +63,7 @@ impl World {
             return SPEAKS;
         }
         let older = self.scenario.seed.is_multiple_of(4) && self.machines.len() >= 5 && i == 4;
-        if self.scenario.objects && !older {
+        if (self.scenario.objects || self.scenario.queue) && !older {
             return SPEAKS;
         }
         match self.scenario.files && !older {

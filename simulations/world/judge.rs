@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use starling_base::{JobId, Span};
+use starling_core::STEP_WORK_MAX;
 use starling_model::linear::Verdict;
 use starling_model::linear::job::JobHistory;
 use starling_model::{JobRecord, JobState};
@@ -54,6 +55,8 @@ pub struct Outcomes {
     pub linear_ops: usize,
     pub undecided: usize,
     pub violations: Vec<String>,
+    /// The most work that one step of a core did.
+    pub step_work: u64,
     pub trace_hash: u64,
     pub simulated: Span,
     /// From the healing until all jobs were final, and the bound that was stated for it.
@@ -69,6 +72,14 @@ impl World {
         if self.violations.len() < 50 {
             self.violations.push(what);
         }
+    }
+
+    /// No step may take longer for there being more jobs.
+    pub(super) fn check_work(&mut self, i: usize, work: u64) {
+        if work > STEP_WORK_MAX.max(self.step_work) {
+            self.violation(format!("W: a step of peer {i} visits {work} jobs; the limit is {STEP_WORK_MAX}"));
+        }
+        self.step_work = self.step_work.max(work);
     }
 
     /// What production itself counted; read before a process is gone.
@@ -255,6 +266,7 @@ impl World {
             messages: self.net.messages,
             lost: self.net.lost,
             repeated: self.net.repeated,
+            step_work: self.step_work,
             trace_hash: self.hash,
             simulated: self.t.since(starling_base::Instant(0)),
             settled: self.settled,

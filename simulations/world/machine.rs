@@ -354,7 +354,9 @@ impl World {
         let m = &mut self.machines[i];
         let now = Now { mono: m.clock(t), wall: WallTime(t.0 / 1000) };
         let Some(core) = m.core.as_mut() else { return };
+        let before = starling_core::work_done();
         let out = core.step(now, input);
+        self.check_work(i, starling_core::work_done() - before);
         self.outputs(i, out);
     }
 

@@ -154,6 +154,8 @@ pub struct World {
     healed_at: Instant,
     settled: Option<Span>,
     reading_since: Option<Instant>,
+    /// The most work that one step of a core has done.
+    step_work: u64,
     hash: u64,
 }
 
@@ -222,6 +224,7 @@ impl World {
             healed_at: Instant(0),
             settled: None,
             reading_since: None,
+            step_work: 0,
             hash: 0xcbf2_9ce4_8422_2325,
             scenario,
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use starling_base::{Rng, Span};
+use starling_core::STEP_WORK_MAX;
 
 pub use super::bugs::Bug;
 use super::membership::Plan;
@@ -51,6 +52,8 @@ pub struct Scenario {
     pub checkpoints: bool,
     /// Users race to create, change and delete named objects.
     pub objects: bool,
+    /// Many short jobs of a few kinds come at the start, so that most of them are dormant.
+    pub queue: bool,
     /// From which of its starts on a peer wants five homes for each record, not three.
     pub five_from_start: Option<u64>,
     /// How many replicas a record has otherwise.
@@ -242,6 +245,8 @@ pub struct Fixed {
     pub checkpoints: bool,
     /// Users also work on named objects.
     pub objects: bool,
+    /// The queue is long.
+    pub queue: bool,
     /// Records have five homes: from the beginning in even seeds, in odd ones raised as peers start again.
     pub five: bool,
     /// A peer joins, and members are removed.
@@ -266,6 +271,9 @@ impl Scenario {
         };
         let few = peers < 3;
         let jobs = if few { 3 + rng.below(4) } else { 6 + rng.below(10) };
+        // The longer queue has more jobs than a step may visit, so that any scan of them shows.
+        let long = seed.is_multiple_of(16) && !few;
+        let jobs = if fixed.queue { [jobs * 20, STEP_WORK_MAX + 500][usize::from(long)] } else { jobs };
         // What came later is drawn apart, so that seeds of before stay what they were.
         let mut more = Rng::new(seed ^ 0x6d6f_7265);
         let (never, retain) = (more.chance(0.35), more.chance(0.3));
@@ -293,7 +301,7 @@ impl Scenario {
             chaos_for,
             grace: grace + Span::secs(3 * big),
             renew_every: Span::secs(1) + Span::millis(400 * big),
-            work_max: Span::secs(18),
+            work_max: Span::secs(if fixed.queue { 2 } else { 18 }),
             drift_milli: if fixed.bug == Some(Bug::Drift) { 400 } else { rng.below(11) },
             faults,
             cut_for,
@@ -309,6 +317,7 @@ impl Scenario {
             datasets: fixed.datasets,
             files: fixed.files || fixed.checkpoints || fixed.datasets,
             objects: fixed.objects,
+            queue: fixed.queue,
             five_from_start: fixed.five.then_some(1 + seed % 2),
             replicas,
             plan,

@@ -116,7 +116,8 @@ impl World {
         }
         self.users.jobs = vec![UserJob::default(); self.scenario.jobs];
         for n in 0..self.scenario.jobs {
-            let when = Span::secs(3) + Span(self.rng.below(chaos.0.saturating_sub(4_000_000).max(1)));
+            let within = if self.scenario.queue { Span::secs(8) } else { chaos - Span::secs(4) };
+            let when = Span::secs(3) + Span(self.rng.below(within.0.max(1)));
             self.at(when, Event::User(Act::Submit(n)));
             for _ in 0..1 + self.rng.below(8) {
                 let read = when + Span(self.rng.below(25_000_000));

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Home, Instant, JobId, KeyId, PeerName, Span};
+use starling_base::{Home, Instant, KeyId, PeerName, Span};
 use starling_model::record::Birth;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_protocol::api::{AttemptKey, CoreConfig, Now, Output, Table, Write};
@@ -26,8 +26,6 @@ pub(crate) enum Timer {
     OpRetry(u64),
     /// An operation gives up.
     OpDeadline(u64),
-    /// The owner looks at a job.
-    Drive(JobId),
     /// The contact is renewed.
     Renew,
     /// The queue drops what expired and grants what fits; comes again by itself.

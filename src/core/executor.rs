@@ -9,6 +9,7 @@
 
 mod cluster;
 mod elsewhere;
+mod lines;
 mod prefetch;
 mod queue;
 mod quota;
@@ -16,11 +17,12 @@ mod rebind;
 mod why;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use crate::files::checkpoints::{self, Reporter};
 use serde::{Deserialize, Serialize};
 use starling_base::text::{WORDS_MAX, node_list, words};
-use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, TraceId, WallTime};
+use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, TraceId, WallTime, work};
 use starling_model::gpu_share;
 use starling_model::record::{Birth, Change, NOTE_MAX};
 use starling_model::spec::JobSpec;
@@ -38,6 +40,7 @@ use super::peer::{Peer, Timer};
 use crate::completion::Purpose;
 use crate::register::acceptor::{Value, ValueError};
 use crate::register::proposer::{OpResult, PATIENCE, Task};
+use crate::step_cost::CLAIM;
 
 /// Time between notice and kill of a drain, a cancel.
 const NOTICE: Span = Span::secs(10);
@@ -151,6 +154,10 @@ impl Waiting {
     fn key(&self, job: JobId) -> AttemptKey {
         AttemptKey { job, epoch: self.claim.epoch }
     }
+
+    fn line(&self) -> Option<lines::LineKey> {
+        self.terms.line.map(|line| (self.owner.clone(), line.id))
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -196,6 +203,15 @@ pub(super) struct Executor {
     heard: BTreeSet<(Instant, JobId)>,
     /// When each came first.
     arrived: BTreeSet<(Instant, JobId)>,
+    /// The claims that wait for datasets or an image.
+    blocked: BTreeSet<JobId>,
+    /// The claims that were told that their tenant's limits hold them back.
+    held_back: BTreeSet<JobId>,
+    /// The number of claims of each tenant.
+    tenants: BTreeMap<String, usize>,
+    lines: lines::Lines,
+    /// Blocked claims whose transfer has ended, with the reason if it failed. They are worked off in slices.
+    fetched: VecDeque<(JobId, Option<Arc<str>>)>,
     grants: BTreeMap<JobId, Granted>,
     prefetches: prefetch::Prefetches,
     /// While the cluster drains: when the replicas of services are stopped too.
@@ -270,6 +286,11 @@ impl Executor {
             claims: BTreeMap::new(),
             heard: BTreeSet::new(),
             arrived: BTreeSet::new(),
+            blocked: BTreeSet::new(),
+            held_back: BTreeSet::new(),
+            tenants: BTreeMap::new(),
+            lines: Default::default(),
+            fetched: VecDeque::new(),
             grants: BTreeMap::new(),
             prefetches: Default::default(),
             handover_until: None,
@@ -365,6 +386,10 @@ impl Executor {
     pub fn claims_count(&self) -> u64 {
         self.claims.len() as u64
     }
+    /// The dormant jobs behind the claims.
+    pub fn dormant_count(&self) -> u64 {
+        self.lines.totals().0
+    }
     /// How long the oldest of all claims has waited.
     pub fn oldest_claim(&self, now: Instant) -> Option<Span> {
         self.arrived.first().map(|(arrived, _)| now.since(*arrived))
@@ -426,7 +451,7 @@ impl Executor {
     }
     /// Claims of this tenant wait here.
     pub fn waits_for(&self, tenant: &str) -> bool {
-        self.claims.values().any(|w| w.claim.birth.tenant == tenant)
+        self.tenants.contains_key(tenant)
     }
 
     pub fn bound_to(&self, contact: &ContactId) -> bool {
@@ -472,11 +497,38 @@ impl Executor {
         Some((1 + all.count() as u64, job, first.why.clone()))
     }
 
-    fn drop_claim(&mut self, job: &JobId) -> Option<Waiting> {
+    /// Enters a claim in the tables that find claims without a scan.
+    fn put_claim(&mut self, job: JobId, waiting: Waiting) {
+        self.queued_gpus += milli_of(&waiting.claim);
+        self.heard.insert((waiting.heard, job));
+        self.arrived.insert((waiting.arrived, job));
+        self.blocked.extend(waiting.blocked.then_some(job));
+        *self.tenants.entry(waiting.claim.birth.tenant.clone()).or_default() += 1;
+        self.claims.insert(job, waiting);
+    }
+
+    /// Undoes `put_claim`.
+    fn take_claim(&mut self, job: &JobId) -> Option<Waiting> {
         let waiting = self.claims.remove(job)?;
         self.queued_gpus -= milli_of(&waiting.claim);
         self.heard.remove(&(waiting.heard, *job));
         self.arrived.remove(&(waiting.arrived, *job));
+        self.blocked.remove(job);
+        let tenant = &waiting.claim.birth.tenant;
+        match self.tenants.get_mut(tenant) {
+            Some(claims) if *claims > 1 => *claims -= 1,
+            _ => drop(self.tenants.remove(tenant)),
+        }
+        Some(waiting)
+    }
+
+    fn drop_claim(&mut self, job: &JobId) -> Option<Waiting> {
+        work::count(CLAIM);
+        let waiting = self.take_claim(job)?;
+        self.held_back.remove(job);
+        if let Some(line) = waiting.line() {
+            self.lines.leave(&line, job);
+        }
         self.sched.leave(&waiting.key(*job));
         self.prefetches.unclaim(*job);
         self.report_dirty = true;
@@ -1049,14 +1101,7 @@ impl Peer {
         if !draining {
             return;
         }
-        let waiting: Vec<(JobId, PeerName, Epoch)> =
-            self.exec.claims.iter().map(|(j, w)| (*j, w.owner.clone(), w.claim.epoch)).collect();
-        for (job, owner, epoch) in waiting {
-            self.exec.drop_claim(&job);
-            self.exec.release_grant(&job, self.now.mono);
-            let refused = Some("drains".to_owned());
-            self.send(owner, Message::ClaimState { job, epoch, ahead: 0, refused }, false);
-        }
+        self.work_off_claims();
         self.stop_for_drain(false);
         // A service cancels each replica once its successor is ready, so that no request fails.
         if self.exec.open_attempts().any(|(_, spec)| spec.requirements.replica.is_some()) {

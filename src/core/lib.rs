@@ -27,3 +27,4 @@ mod tests;
 
 pub use peer::Peer;
 pub use register::rollback_detection::outlives_quarantine;
+pub use step_cost::{STEP_WORK_MAX, work_done};

@@ -37,6 +37,7 @@ use crate::register::repair::Keeper;
 use crate::register::retention_clock::Ageing;
 use crate::register::rollback_detection::Past;
 use crate::reservations::{Gatherings, Keeping};
+use crate::step_cost::{LOOKS_PER_INPUT, LOOKS_PER_STEP};
 use crate::subsystems::Subsystems;
 
 /// One peer.
@@ -117,11 +118,11 @@ impl Peer {
             cfg,
         };
         peer.begin_life();
-        let live: Vec<JobId> =
-            peer.acceptor.jobs().filter(|r| !r.state.is_final()).map(starling_model::JobRecord::id).collect();
-        for job in live {
-            peer.drive_soon(job);
+        for record in peer.acceptor.jobs().filter(|r| r.placement.is_some() && !r.state.is_final()) {
+            peer.owner.agenda.set_running(record.id(), true);
         }
+        peer.owner.agenda.look_at_running();
+        peer.owner.agenda.load();
         // A quota's first replicas may all have left the mesh, so only its summary says where it is.
         for card in peer.tenants.cards().clone().into_values() {
             peer.learn(RecordKey::Ledger(card.id()), card.generation, card.held_by);
@@ -169,7 +170,9 @@ impl Peer {
         let inputs = inputs.into_iter();
         // Outputs are large, and copied whenever their list grows. A change has three: its row, its accept, the own answer.
         self.out.reserve(3 * inputs.size_hint().0 + 1);
+        self.owner.budget = LOOKS_PER_STEP;
         for (now, input) in inputs {
+            self.owner.budget += LOOKS_PER_INPUT;
             self.take(now, input);
         }
         self.count_commit();
@@ -203,6 +206,10 @@ impl Peer {
             }
         }
         self.run_timers();
+        while self.drive_next() {
+            self.run_timers();
+        }
+        self.resume_queue();
         self.flush_asked();
         self.flush_quota();
         self.exec.release_prefetches(&mut self.out);
@@ -211,7 +218,12 @@ impl Peer {
 
     /// When `step` wants to be called at the latest, with any input. An earlier call does no harm.
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.timers.first().map(|(at, _)| *at)
+        self.timers
+            .first()
+            .map(|(at, _)| *at)
+            .into_iter()
+            .chain(self.owner.agenda.deadline(self.now.mono))
+            .min()
     }
 
     /// The soft view it holds.
@@ -259,7 +271,6 @@ impl Peer {
             let Some((at, timer)) = self.timers.pop_first() else { break };
             match timer {
                 Timer::OpResend(_) | Timer::OpRetry(_) | Timer::OpDeadline(_) => self.on_op_timer(timer),
-                Timer::Drive(job) => self.drive(job),
                 // An older timer of a renewal that was since put elsewhere.
                 Timer::Renew if at != self.contacts.due => {}
                 Timer::Renew => self.renew(),
@@ -341,7 +352,8 @@ impl Peer {
         let pairs = || before.members.iter().zip(&self.view.members);
         let same = before.members.len() == self.view.members.len()
             && pairs().all(|(a, b)| a.0 == b.0 && a.1.liveness == b.1.liveness);
-        if !same || pairs().any(|(a, b)| a.1.disk_full() != b.1.disk_full()) {
+        let upgraded = self.owner.note_versions(&self.view);
+        if !same || upgraded || pairs().any(|(a, b)| a.1.disk_full() != b.1.disk_full()) {
             // Who acts as a job's owner may have changed.
             self.drive_all();
         }
@@ -478,13 +490,15 @@ impl Peer {
         counters.insert("disk_confirmed".into(), u64::from(self.disk_confirmed()));
         counters.insert("files_only_here".into(), self.parts.files.only_here() as u64);
         counters.insert("files_orphaned".into(), self.parts.files.orphans() as u64);
+        counters.insert("jobs_dormant".into(), self.owner.lines.dormant() as u64);
+        counters.insert("jobs_loading".into(), u64::from(self.owner.agenda.is_loading()));
         counters.insert("queue_passes".into(), self.exec.queue_passes());
         counters.insert("records_unsettled".into(), self.unsettled() as u64);
         counters.insert("register_in_flight".into(), self.proposer.in_flight() as u64);
         InspectReport {
             attempts: self.exec.attempts_view(self.now.mono),
             queue: self.queue_view(look),
-            queue_total: Some(self.exec.claims_count()),
+            queue_total: Some(self.exec.claims_count() + self.exec.dormant_count()),
             queue_oldest: self.exec.oldest_claim(self.now.mono),
             contacts: self.contacts.ages(self.now.mono),
             records,

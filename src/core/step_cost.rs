@@ -1,17 +1,37 @@
-//! Identifies steps whose cost does not depend on the number of jobs. Any other step may scan all jobs, for seconds.
+//! Bounds and counts the work of a step, and identifies the steps that concern only single jobs.
+//!
+//! Work is counted in the records, jobs and claims that a step visits. Whatever concerns many of them is done in slices,
+//! so that lease renewals and requests are served in between. The simulator checks the bound after every step.
 
-use starling_base::Instant;
+use starling_base::{Instant, work};
 use starling_protocol::ClientRequest;
 use starling_protocol::api::Input;
 use starling_protocol::message::{KeyWord, Message, RecordKey};
 
 use super::peer::{Peer, Timer};
 
+/// The most work that a step with one input may do, however many jobs wait.
+pub const STEP_WORK_MAX: u64 = 2_048;
+/// A step looks at this many jobs at most,
+pub(crate) const LOOKS_PER_STEP: usize = 128;
+/// and at this many more for each of its inputs, so that the looks keep up with what the inputs cause.
+pub(crate) const LOOKS_PER_INPUT: usize = 4;
+/// The units of work: a look at a job,
+pub(crate) const JOB: &str = "job";
+/// and a claim that is answered or dropped. The register counts "record".
+pub(crate) const CLAIM: &str = "claim";
+
+/// The work that cores have done on this thread so far.
+pub fn work_done() -> u64 {
+    ["record", JOB, CLAIM].into_iter().map(work::done).sum()
+}
+
 impl Peer {
     /// These inputs, all taken at `now`, and the timers that are due then, concern single jobs.
     pub fn is_brief(&self, now: Instant, inputs: &[Input]) -> bool {
         let mut due = self.timers.iter().take_while(|(at, _)| *at <= now);
-        due.all(|(_, timer)| *timer == Timer::Later) && inputs.iter().all(of_one_job)
+        let looks = self.owner.agenda.deadline(now).is_some_and(|at| at <= now);
+        !looks && due.all(|(_, timer)| *timer == Timer::Later) && inputs.iter().all(of_one_job)
     }
 }
 

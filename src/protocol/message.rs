@@ -402,6 +402,26 @@ pub struct Terms {
     /// The part of its GPU that the job asks for. It is sent only to clusters that report that they offer shares.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpu_share: Option<GpuShare>,
+    /// The line of equal jobs that this one stands in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub line: Option<Line>,
+}
+
+/// From this wire version on, a cluster reads [`Line`] and keeps the turn of dormant jobs.
+pub const SPEAKS_LINES: u16 = 0x530e;
+
+/// A line of equal jobs at one owner. Only its first jobs have claims; the others are dormant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Line {
+    /// The owner's name for it.
+    pub id: u64,
+    /// The number of dormant jobs.
+    pub dormant: u32,
+    /// How long the first of them has waited.
+    pub first_waited: Span,
+    /// How long the last of them has waited.
+    pub last_waited: Span,
 }
 
 /// What a cluster says of a waiting claim beside its place. Fields travel by name, as in `Terms`.
@@ -426,6 +446,9 @@ pub struct Prospects {
     /// The datasets and the image that it still waits for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub staging: Vec<starling_model::staging::Part>,
+    /// The estimated place of the last dormant job of its line.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub line_end: Option<u32>,
 }
 
 /// A value inside a positional message whose fields have names: bytes of JSON, bounded.

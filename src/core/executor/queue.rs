@@ -2,7 +2,9 @@
 //! positions, and reports its state to the other peers.
 // tidy: long because claims, grants and the report of them change in one step
 
-use starling_model::report::{Liveness, QueueReport};
+use std::cell::RefCell;
+
+use starling_model::report::{CapacityReport, Liveness, QueueReport};
 use starling_model::staging::Part;
 use starling_scheduler::schedule::Decision;
 use starling_scheduler::schedule::outlook::FRONT;
@@ -27,6 +29,9 @@ const CLAIMS_MAX: usize = 200_000;
 const GATHERED_MAX: Span = Span::secs(40);
 /// Of the jobs that wait for one transfer, so many hear each report of its progress. Others hear it when they ask.
 const PROGRESS_TOLD_MAX: usize = 16;
+/// A step drops or unblocks at most this many claims. The next slice follows after `SLICE_EVERY`.
+const SLICE: usize = 256;
+const SLICE_EVERY: Span = Span::millis(1);
 /// No age beyond this is believed.
 const WAITED_MAX: Span = Span::secs(30 * 86_400);
 
@@ -80,25 +85,30 @@ impl Peer {
         let blocked = !self.exec.grants.contains_key(&job) && self.exec.is_blocked(&job, &terms);
         let differs = |w: &Waiting| w.claim != claim || w.terms.token != terms.token || w.blocked != blocked;
         let changed = self.exec.claims.get(&job).is_none_or(differs);
-        let old = self.exec.claims.remove(&job);
+        let old = self.exec.take_claim(&job);
         if let Some(old) = &old {
-            self.exec.queued_gpus -= milli_of(&old.claim);
-            self.exec.heard.remove(&(old.heard, job));
             if old.claim.epoch != claim.epoch {
                 self.exec.sched.leave(&old.key(job));
             }
+            let stays = |line: &lines::LineKey| line.0 == from && terms.line.is_some_and(|l| l.id == line.1);
+            if let Some(line) = old.line().filter(|line| !stays(line)) {
+                self.exec.lines.leave(&line, &job);
+            }
         }
-        self.exec.queued_gpus += milli_of(&claim);
-        self.exec.heard.insert((now, job));
+        // A job that joins a line with dormant jobs was one of them, and has been in this queue since it began to wait.
+        let woke = terms.line.is_some_and(|line| self.exec.lines.head(&(from.clone(), line.id)).is_some());
+        let arrived = if woke { now - terms.waited.min(WAITED_MAX) } else { now };
+        if let Some(line) = &terms.line {
+            self.exec.report_dirty |= self.exec.lines.join(&from, job, line, &request, now);
+        }
         let (arrived, prospects, place, own_victims) = match old {
             Some(old) => (old.arrived, old.prospects, old.place, old.own_victims),
-            None => (now, Prospects::default(), None, 0),
+            None => (arrived, Prospects::default(), None, 0),
         };
-        self.exec.arrived.insert((arrived, job));
         let gathers = terms.gathers;
         let (owner, heard) = (from.clone(), now);
         let waiting = Waiting { claim, terms, owner, arrived, heard, prospects, place, own_victims, blocked };
-        self.exec.claims.insert(job, waiting);
+        self.exec.put_claim(job, waiting);
         if let Some(grant) = self.exec.grants.get_mut(&job) {
             if gathers {
                 grant.until = grant.until.max((now + self.cfg.grant_for).min(grant.since + GATHERED_MAX));
@@ -133,25 +143,47 @@ impl Peer {
 
     /// The data service says how far something that claims wait for has come.
     pub(crate) fn on_prefetched(&mut self, ticket: u64, part: Part) {
-        let Some((news, mut jobs)) = self.exec.prefetches.heard(ticket, part, &mut self.out) else { return };
-        jobs.retain(|job| self.exec.claims.get(job).is_some_and(|waiting| waiting.blocked));
-        match news {
+        let Some((news, jobs)) = self.exec.prefetches.heard(ticket, part, &mut self.out) else { return };
+        let failure = match news {
             News::Progress => {
-                jobs.into_iter().take(PROGRESS_TOLD_MAX).for_each(|job| self.tell_place(job, false))
+                let blocked = jobs.into_iter().filter(|job| self.exec.blocked.contains(job));
+                let told: Vec<JobId> = blocked.take(PROGRESS_TOLD_MAX).collect();
+                return told.into_iter().for_each(|job| self.tell_place(job, false));
             }
-            News::Done => self.unblock(&jobs),
-            News::Failed(why) => {
-                for job in jobs {
-                    let Some(Waiting { owner, claim, .. }) = self.exec.drop_claim(&job) else { continue };
-                    let refused = Some(why.clone());
-                    self.send(
-                        owner,
-                        Message::ClaimState { job, epoch: claim.epoch, ahead: 0, refused },
-                        false,
-                    );
-                }
+            News::Done => None,
+            News::Failed(why) => Some(Arc::from(why)),
+        };
+        self.exec.fetched.extend(jobs.into_iter().map(|job| (job, failure.clone())));
+        self.work_off_claims();
+    }
+
+    /// Handles one slice of the claims that a drain or the end of a transfer concerns.
+    pub(super) fn work_off_claims(&mut self) {
+        let draining = self.exec.claims.keys().take(if self.draining { SLICE } else { 0 });
+        for job in draining.copied().collect::<Vec<_>>() {
+            self.refuse_claim(job, "drains");
+            self.exec.release_grant(&job, self.now.mono);
+        }
+        let mut ready = Vec::new();
+        for (job, failure) in
+            self.exec.fetched.drain(..self.exec.fetched.len().min(SLICE)).collect::<Vec<_>>()
+        {
+            match failure {
+                _ if !self.exec.blocked.contains(&job) => {}
+                Some(why) => self.refuse_claim(job, &why),
+                None => ready.push(job),
             }
         }
+        self.unblock(&ready);
+        if !self.exec.fetched.is_empty() || (self.draining && !self.exec.claims.is_empty()) {
+            self.timer_in(SLICE_EVERY, Timer::Grants);
+        }
+    }
+
+    fn refuse_claim(&mut self, job: JobId, why: &str) {
+        let Some(Waiting { owner, claim, .. }) = self.exec.drop_claim(&job) else { return };
+        let refused = Some(why.to_owned());
+        self.send(owner, Message::ClaimState { job, epoch: claim.epoch, ahead: 0, refused }, false);
     }
 
     /// Hands those of these claims that have all they need to the scheduler. They keep their age.
@@ -166,6 +198,7 @@ impl Peer {
             };
             let (key, request) = (waiting.key(*job), self.request_of_claim(&waiting.claim, &terms));
             self.exec.claims.entry(*job).and_modify(|waiting| waiting.blocked = false);
+            self.exec.blocked.remove(job);
             self.exec.sched.join(key, request, now);
             if key.epoch.0 > 1 {
                 self.exec.sched.returns(key);
@@ -183,10 +216,9 @@ impl Peer {
     }
 
     pub(super) fn request_of_claim(&self, claim: &Claim, terms: &Terms) -> Request {
-        let waited = terms.waited.min(WAITED_MAX);
-        let at = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         // To the second: a claim that is repeated has not moved.
-        let since = at(self.now.mono.0).saturating_sub(at(waited.0)).div_euclid(1_000_000) * 1_000_000;
+        let since =
+            lines::since(self.now.mono, terms.waited.min(WAITED_MAX)).div_euclid(1_000_000) * 1_000_000;
         Request {
             // Its birth certifies it.
             tenant: claim.birth.tenant.clone(),
@@ -203,15 +235,27 @@ impl Peer {
 
     /// Tells an owner where its claim stands.
     pub(super) fn tell_place(&mut self, job: JobId, fresh: bool) {
+        work::count(CLAIM);
         self.make_places();
         self.price(job, fresh);
         let Some(waiting) = self.exec.claims.get(&job) else { return };
         let (to, epoch) = (waiting.owner.clone(), waiting.claim.epoch);
         let bound = self.exec.sched.place_at_most(waiting.claim.priority);
-        let ahead = waiting.place.unwrap_or_else(|| count32(bound));
+        let (line, of) = (waiting.line(), (waiting.claim.birth.tenant.as_str(), waiting.claim.priority));
+        let since = lines::since(waiting.heard, waiting.terms.waited);
+        // Whoever is first is in front of all dormant jobs too, since each of those is behind a claim.
+        let dormant = match waiting.place {
+            Some(0) => 0,
+            _ => self.exec.lines.ahead(line.as_ref(), of, since, 0),
+        };
+        let ahead = waiting.place.unwrap_or_else(|| count32(bound)).saturating_add(count32(dormant));
         let mut prospects = waiting.prospects.clone();
         let made = self.exec.places_of.map_or(self.now.mono, |(at, _)| at);
-        prospects.starts_in = prospects.starts_in.map(|wait| wait - self.now.mono.since(made));
+        // The estimate does not know of dormant jobs.
+        let starts_in = prospects.starts_in.filter(|_| dormant == 0);
+        prospects.starts_in = starts_in.map(|wait| wait - self.now.mono.since(made));
+        let last = line.and_then(|line| self.exec.lines.ahead_of_last(&line));
+        prospects.line_end = last.map(|dormant| count32(dormant + bound as u64 + 1));
         if waiting.own_victims > 0 {
             prospects.victims = Some(waiting.own_victims);
         }
@@ -343,7 +387,8 @@ impl Peer {
         }
         self.drop_old_claims();
         let overdue = self.exec.prefetches.expire(self.now.mono);
-        self.unblock(&overdue);
+        self.exec.fetched.extend(overdue.into_iter().map(|job| (job, None)));
+        self.work_off_claims();
         self.queue_changed();
         self.tell_first();
     }
@@ -365,6 +410,7 @@ impl Peer {
 
     /// Grants are over, or something else comes of its own.
     pub(crate) fn on_grants_timer(&mut self) {
+        self.work_off_claims();
         let released = std::mem::take(&mut self.exec.released);
         if self.drop_old_claims() || released {
             self.queue_changed();
@@ -375,7 +421,10 @@ impl Peer {
     fn drop_old_claims(&mut self) -> bool {
         let (now, claim_for) = (self.now.mono, self.cfg.pace.claim_for);
         let silent = self.exec.heard.iter().take_while(|(heard, _)| now.since(*heard) > claim_for);
-        let silent: Vec<JobId> = silent.map(|(_, job)| *job).collect();
+        let silent: Vec<JobId> = silent.map(|(_, job)| *job).take(SLICE).collect();
+        if silent.len() == SLICE {
+            self.timer_in(SLICE_EVERY, Timer::Grants);
+        }
         let mut dropped = !silent.is_empty();
         for job in silent {
             self.exec.drop_claim(&job);
@@ -400,8 +449,15 @@ impl Peer {
         self.decide(Some(key));
     }
 
+    /// Goes on granting once the rest of a line has come, or is no longer waited for.
+    pub(crate) fn resume_queue(&mut self) {
+        if self.exec.lines.resume(self.now.mono) {
+            self.queue_changed();
+        }
+    }
+
     fn decide(&mut self, one: Option<AttemptKey>) {
-        if self.closed_for().is_some() || self.contact_fresh().is_none() {
+        if self.exec.lines.is_paused() || self.closed_for().is_some() || self.contact_fresh().is_none() {
             return;
         }
         let now = self.now.mono;
@@ -409,7 +465,7 @@ impl Peer {
         self.note_elsewhere();
         self.ready_promises();
         let limits = self.quota_room();
-        let held = std::cell::RefCell::new(Vec::new());
+        let held = RefCell::new(Vec::new());
         let (sched, claims) = (&mut self.exec.sched, &self.exec.claims);
         let (view, me) = (&self.view, &self.cfg.name);
         // What a grant to an owner out of reach would hold is better given to others.
@@ -417,7 +473,7 @@ impl Peer {
             owner == me || view.members.get(owner).is_none_or(|m| m.liveness != Liveness::Lost)
         };
         // For these others are sent away, or may be in this pass: not more of them than their tenant has a share for.
-        let promises = std::cell::RefCell::new(Promises::of_pinned(&limits, sched, claims));
+        let promises = RefCell::new(Promises::of_pinned(&limits, sched, claims));
         let may = |key: &AttemptKey| {
             let Some(waiting) = claims.get(&key.job).filter(|w| reached(&w.owner)) else { return false };
             let mut promises = promises.borrow_mut();
@@ -429,10 +485,33 @@ impl Peer {
             }
             lets
         };
-        let decisions = match one {
-            Some(key) => sched.decide_one(key, now, &may),
-            None => sched.decide(now, &may),
+        // A pass ends with the last claim of a line whose dormant jobs are next.
+        let (lines, grants) = (&self.exec.lines, &self.exec.grants);
+        let (left, exhausted) = (RefCell::new(BTreeMap::new()), RefCell::new(None));
+        let last = |key: &AttemptKey| {
+            let answers = |(owner, _): &lines::LineKey| {
+                owner == me || view.members.get(owner).is_some_and(|m| m.liveness == Liveness::Alive)
+            };
+            let Some(line) = claims.get(&key.job).and_then(Waiting::line).filter(answers) else {
+                return false;
+            };
+            let Some(head) = lines.head(&line) else { return false };
+            let mut left = left.borrow_mut();
+            let waiting = || head.iter().filter(|job| !grants.contains_key(*job)).count();
+            let left: &mut usize = left.entry(line.clone()).or_insert_with(waiting);
+            *left = left.saturating_sub(1);
+            exhausted.replace((*left == 0).then_some(line));
+            *left == 0
         };
+        let decisions = match one {
+            Some(key) => sched.decide_one_until(key, now, &may, &last),
+            None => sched.decide_until(now, &may, &last),
+        };
+        if let Some(line) = exhausted.into_inner() {
+            self.count("queue_pauses");
+            let until = self.exec.lines.pause(line, now);
+            self.timers.insert((until, Timer::Grants));
+        }
         let held = held.into_inner();
         self.note_keeps();
         self.quota_holds(&limits, &held, one.is_none());
@@ -515,14 +594,20 @@ impl Peer {
         }
         self.exec.report_dirty = false;
         self.exec.reported = Some(now);
+        let (dormant, dormant_milli) = self.exec.lines.totals();
+        let milli = self.exec.queued_gpus.saturating_add(dormant_milli);
         let mut queue = QueueReport {
             running: count32(self.exec.attempts.values().filter(|a| a.phase != Phase::Closed).count()),
             queued: count32(self.exec.claims.len() - self.exec.grants.len().min(self.exec.claims.len()))
+                .saturating_add(count32(dormant))
                 .saturating_add(self.exec.waiting_below.jobs),
             closed: self.closed_for(),
-            queued_gpus: self.exec.queued_gpus.div_ceil(1_000).saturating_add(self.exec.waiting_below.gpus),
+            queued_gpus: milli.div_ceil(1_000).saturating_add(self.exec.waiting_below.gpus),
             ..QueueReport::default()
         };
+        // Other peers refuse a report with larger numbers.
+        queue.queued = queue.queued.min(count32(CapacityReport::COUNT_MAX));
+        queue.queued_gpus = queue.queued_gpus.min(1_000 * CapacityReport::COUNT_MAX);
         let sched = &self.exec.sched;
         sched.books().report(&mut queue);
         for (job, grant) in &self.exec.grants {
@@ -532,7 +617,7 @@ impl Peer {
             sched.books().by_model(held.map_or(&[], |r| &r.shares), &mut queue.gpus_reserved);
         }
         queue.waits = sched
-            .waits(now, self.exec.waiting_below.gpus)
+            .waits_with(now, self.exec.waiting_below.gpus, self.exec.lines.needs())
             .into_iter()
             .map(|(model, wait)| (model, coarse(wait)))
             .collect();
@@ -572,6 +657,6 @@ fn coarse(wait: Span) -> Span {
     Span::secs(secs / step * step)
 }
 
-fn count32(n: usize) -> u32 {
-    u32::try_from(n).unwrap_or(u32::MAX)
+fn count32(n: impl TryInto<u32>) -> u32 {
+    n.try_into().unwrap_or(u32::MAX)
 }

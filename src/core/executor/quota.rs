@@ -197,11 +197,10 @@ impl Peer {
         if !whole {
             return;
         }
-        let free = |(job, w): (&JobId, &Waiting)| {
-            let held = !w.prospects.waits.is_empty() || w.own_victims > 0;
-            (held && promises.lets(room, &w.key(*job), &w.claim)).then_some(*job)
+        let free = |job: &&JobId| {
+            self.exec.claims.get(*job).is_some_and(|w| promises.lets(room, &w.key(**job), &w.claim))
         };
-        let free: Vec<JobId> = self.exec.claims.iter().filter_map(free).collect();
+        let free: Vec<JobId> = self.exec.held_back.iter().filter(free).copied().collect();
         for job in free {
             self.say_why(job, String::new(), 0);
         }
@@ -211,6 +210,10 @@ impl Peer {
     fn say_why(&mut self, job: JobId, why: String, victims: u32) {
         let news = |w: &&mut Waiting| w.prospects.waits != why || w.own_victims != victims;
         if let Some(waiting) = self.exec.claims.get_mut(&job).filter(news) {
+            match why.is_empty() && victims == 0 {
+                true => self.exec.held_back.remove(&job),
+                false => self.exec.held_back.insert(job),
+            };
             (waiting.prospects.waits, waiting.own_victims) = (why, victims);
             self.exec.limits_said = true;
             if !self.exec.grants.contains_key(&job) {

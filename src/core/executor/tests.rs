@@ -417,7 +417,7 @@ fn a_grant_names_a_contact_that_is_renewed_and_keeps_it_for_its_placement() {
         own_victims: 0,
         blocked: false,
     };
-    peer.exec.claims.insert(key.job, waiting);
+    peer.exec.put_claim(key.job, waiting);
     peer.exec.grants.insert(key.job, Granted { epoch: Epoch(2), since, until });
     peer.out.clear();
     peer.send_grant(&key.job);

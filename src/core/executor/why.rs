@@ -18,7 +18,7 @@ impl Peer {
         let made = exec.places_of.map_or(now, |(at, _)| at);
         let mut why = Why::new(self, look);
         let granted = exec.grants.keys().copied();
-        let blocked = exec.claims.iter().filter(|(_, waiting)| waiting.blocked).map(|(job, _)| *job);
+        let blocked = exec.blocked.iter().copied();
         let order = granted.chain(exec.sched.in_order(now).map(|key| key.job)).chain(blocked);
         let known = order.filter_map(|job| Some((job, exec.claims.get(&job)?)));
         known

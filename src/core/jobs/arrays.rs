@@ -116,7 +116,12 @@ impl Peer {
             return self.drive_at(job, now + LOOK_EVERY);
         };
         let (Some(spec), Some(state)) = (&record.spec.array, &record.array) else { return };
+        let unchanged = now.since(self.owner.waits_since(&job, record, now));
         let opening = self.arrays.open.entry(job).or_default();
+        // A look at an array costs as much as many looks at plain jobs.
+        let elements = state.living().count() + (state.opened as usize).saturating_sub(opening.ids.len());
+        self.owner.budget = self.owner.budget.saturating_sub(elements / 4);
+        let mut busy = opening.changing || opening.in_flight > 0 || !opening.ended.is_empty();
         for rank in opening.ids.len() as u32..state.opened {
             opening.ids.extend(record.child_birth(rank).map(|birth| birth.id()));
         }
@@ -127,9 +132,15 @@ impl Peer {
                 break;
             }
             if opening.asked.get(&rank).is_some_and(|at| now.since(*at) < ASK_EVERY) {
+                busy = true;
                 continue;
             }
-            match opening.ids.get(rank as usize).and_then(|id| self.acceptor.job(id)) {
+            let id = opening.ids.get(rank as usize);
+            if record.cancel.is_none() && id.is_some_and(|id| self.owner.lines.of(id).is_some()) {
+                // It waits, and its record need not be read to know that.
+                continue;
+            }
+            match id.and_then(|id| self.acceptor.job(id)) {
                 // Not here: made now, or read, if others have made it.
                 None => makes.push(rank),
                 Some(child) if child.state.is_final() => reads.push(rank),
@@ -141,6 +152,7 @@ impl Peer {
         for rank in reads.iter().chain(&makes).chain(&cancels) {
             opening.asked.insert(*rank, now);
         }
+        busy |= opening.in_flight > 0 || record.cancel.is_some() || record.state != JobState::Running;
         let changing = opening.changing;
         let ended: Vec<(u32, End)> = opening.ended.iter().map(|(rank, end)| (*rank, *end)).collect();
         for rank in reads {
@@ -167,6 +179,8 @@ impl Peer {
         } else {
             None
         };
+        // An element that ends wakes its array, so one whose elements only wait or run is seldom looked at.
+        let every = if busy || to > state.opened { LOOK_EVERY } else { self.cfg.pace.idle(unchanged) };
         if let Some(change) = change.filter(|_| !changing) {
             if let Some(opening) = self.arrays.open.get_mut(&job) {
                 opening.changing = true;
@@ -174,7 +188,7 @@ impl Peer {
             let origin = Origin::Job(record.birth.clone());
             self.propose(origin, Task::Job(Change::Array(change)), Purpose::ArrayChanged(job), PATIENCE);
         }
-        self.drive_at(job, now + LOOK_EVERY);
+        self.drive_at(job, now + every);
     }
 
     /// Its jobs are records of their own, which nothing takes back: they are made and cancelled only on the word of a chosen value.

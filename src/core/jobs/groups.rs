@@ -416,6 +416,7 @@ impl Peer {
             gpu_share: None,
         };
         let terms = Terms {
+            line: None,
             preemptible: spec.may_be_preempted(),
             token: false,
             waited: Span::millis(self.now.wall.0.saturating_sub(record.submitted_at.0)),

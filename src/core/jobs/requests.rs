@@ -567,6 +567,7 @@ impl Peer {
             (None, _) if record.group_of.is_some() => record.reason.clone(),
             (Some(placement), _) => format!("runs at {} as epoch {}", placement.cluster, record.epoch),
             (None, _) => {
+                let for_capacity = record.held.is_none() && record.waits_for().next().is_none();
                 let why = match self
                     .quota_never(&record.spec)
                     .or_else(|| files::waits(&self.view, record))
@@ -578,6 +579,12 @@ impl Peer {
                     }
                     None if record.groups.is_some() => self.gathering(record),
                     None => fetching.unwrap_or_else(|| summarize(&clusters)),
+                };
+                let why = match self.owner.lines.behind(&record.id()).filter(|_| for_capacity) {
+                    Some(behind) => {
+                        format!("{why}; it is behind at least {} equal jobs", behind.awake + behind.rank)
+                    }
+                    None => why,
                 };
                 format!("pending ({}): {why}", record.reason)
             }

@@ -385,8 +385,9 @@ fn however_many_a_limit_holds_back_each_says_so() {
     solo.limit(LimitsPatch { gpus: Some(Some(4)), ..LimitsPatch::default() });
     solo.submit(FOUR);
     solo.submit("{run: x, tenant: other, resources: {gpus: 4}}");
-    for _ in 0..40 {
-        solo.submit(FOUR);
+    for n in 1..=40 {
+        // Each differs, so that none is dormant.
+        solo.submit(&FOUR.replace("gpus: 4", &format!("gpus: 4, memory: {n}MiB")));
     }
     assert_eq!(solo.running.len(), 2);
     assert!(solo.whys().iter().all(|why| why == "0 of 4 GPUs wanted are free"), "{:?}", solo.whys());

@@ -68,9 +68,10 @@ fn of_many_jobs_a_word_holds_so_many() {
     const JOBS: usize = 900;
     let mut mesh = Mesh::new(&THREE, 3);
     mesh.drop = |_, _, m| matches!(m, Message::Homes(_));
-    for _ in 0..JOBS {
-        // At one instant: no time passes.
-        mesh.submit("a");
+    for n in 0..JOBS as u64 {
+        // At one instant: no time passes. Each differs, so that none is dormant.
+        let spec = Box::new(starling_model::JobSpec { max_runtime: Some(Span::secs(60 + n)), ..spec() });
+        mesh.ask("a", ClientRequest::Submit { spec, key: None });
     }
     mesh.sent.clear();
     mesh.run(Span::secs(15));
@@ -86,7 +87,7 @@ fn of_many_jobs_a_word_holds_so_many() {
     }
     assert_eq!((told.len(), told.values().max()), (JOBS, Some(&2)), "each by both that do not own it");
     assert!(told.keys().all(of_a));
-    assert_eq!(most, HOLDS_JOBS_MAX);
+    assert!((50..=HOLDS_JOBS_MAX).contains(&most), "one message has the {most} jobs of a step");
 }
 
 /// It missed every write of the job that it owns; or it is another home that did.

@@ -20,6 +20,7 @@ use crate::Peer;
 use crate::testing::{config, name, spec};
 
 mod arrays;
+mod dormant;
 mod exports;
 mod files;
 mod grants;
@@ -62,6 +63,10 @@ struct Mesh {
     twice: fn(&Message) -> bool,
     /// Nobody has heard yet what these clusters have.
     unheard: BTreeSet<PeerName>,
+    /// This peer does nothing, and the others know it.
+    dead: Option<PeerName>,
+    /// The most work that one step has done.
+    step_work: u64,
     /// Claims sent so far.
     claims: u64,
     /// What a GPU hour costs, of those that ask for something.
@@ -108,6 +113,8 @@ impl Mesh {
             drop: |_| false,
             twice: |_| false,
             unheard: BTreeSet::new(),
+            dead: None,
+            step_work: 0,
             claims: 0,
             prices: BTreeMap::new(),
             stores: BTreeMap::new(),
@@ -180,7 +187,11 @@ impl Mesh {
                 peer: peer.clone(),
                 store,
                 witness: false,
-                liveness: if n == 0 { Liveness::Alive } else { self.others_seem },
+                liveness: match n {
+                    _ if self.dead.as_ref() == Some(peer) => Liveness::Lost,
+                    0 => Liveness::Alive,
+                    _ => self.others_seem,
+                },
                 draining: site.draining,
                 report: Some(Arc::new(report)),
             };
@@ -199,8 +210,12 @@ impl Mesh {
 
     fn input(&mut self, peer: &PeerName, input: Input) {
         let now = self.time();
-        let Some(site) = self.sites.get_mut(peer) else { return };
+        let Some(site) = self.sites.get_mut(peer).filter(|_| self.dead.as_ref() != Some(peer)) else {
+            return;
+        };
+        let before = crate::work_done();
         let out = site.core.step(now, input);
+        self.step_work = self.step_work.max(crate::work_done() - before);
         self.take(peer, out);
     }
 

@@ -179,9 +179,7 @@ fn timers_end_with_their_operation() {
     mesh.run(0, &origin, create(&first));
     mesh.run(0, &origin, Task::Settle);
     assert_eq!(timers(&mesh), 0);
-    let drives =
-        |mesh: &Mesh| mesh.peers[1].timers.iter().filter(|(_, t)| matches!(t, Timer::Drive(_))).count();
-    assert!(drives(&mesh) <= 1, "one look at the job is due");
+    assert!(mesh.peers[1].owner.agenda.scheduled() <= 1, "one look at the job is due");
     // While it waits for answers it has both.
     (mesh.cut, mesh.peers[0].proposer.fast) = (Some(0), Default::default());
     mesh.run(0, &origin, Task::Read);

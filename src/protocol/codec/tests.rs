@@ -90,6 +90,7 @@ fn messages() -> Vec<Message> {
                 card: None,
                 needs: None,
                 gpu_share: None,
+                line: None,
             },
         },
         Message::ClaimStateWith {
@@ -105,6 +106,7 @@ fn messages() -> Vec<Message> {
                 reserved: String::new(),
                 yields: false,
                 staging: vec![],
+                line_end: None,
             },
         },
     ]
@@ -360,4 +362,16 @@ fn gpu_shares_keep_their_format() {
     queue["gpus_shared"] = json!({ "L4": { "free": 900, "largest": 500 } });
     queue["gpus_named"] = json!({ "L4": 3 });
     same::<QueueReport>(queue);
+}
+
+#[test]
+fn a_line_travels_by_these_names() {
+    let line = crate::message::Line { id: 7, dormant: 2, first_waited: Span(9), last_waited: Span(3) };
+    let terms = serde_json::to_value(Terms { line: Some(line), ..Terms::default() }).expect("plain");
+    assert_eq!(
+        terms["line"],
+        serde_json::json!({"id": 7, "dormant": 2, "first_waited": 9, "last_waited": 3})
+    );
+    let prospects = serde_json::to_value(Prospects { line_end: Some(5), ..Prospects::default() });
+    assert_eq!(prospects.expect("plain")["line_end"], 5);
 }

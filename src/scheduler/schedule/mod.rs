@@ -633,6 +633,17 @@ impl<K: Copy + Ord> Scheduler<K> {
 
     /// One pass over the first in line. `may` leaves those out that must not start now (their owner is away).
     pub fn decide(&mut self, now: Instant, may: &dyn Fn(&K) -> bool) -> Vec<Decision<K>> {
+        self.decide_until(now, may, &|_| false)
+    }
+
+    /// The same, but the pass ends after a grant for which `last` is true: the caller knows of requests that are next
+    /// and have not joined yet.
+    pub fn decide_until(
+        &mut self,
+        now: Instant,
+        may: &dyn Fn(&K) -> bool,
+        last: &dyn Fn(&K) -> bool,
+    ) -> Vec<Decision<K>> {
         self.passes += 1;
         let (running, pinned) = (&self.running, self.pinned.len());
         self.pinned.retain(|_, pin| {
@@ -655,6 +666,10 @@ impl<K: Copy + Ord> Scheduler<K> {
         }
         for key in order {
             self.consider(key, &mut pass);
+            if self.running.contains_key(&key) && last(&key) {
+                // Those behind were not looked at, so what is noted of them stays.
+                return pass.out;
+            }
         }
         self.note_keeps(now);
         self.buffer_waits = pass.buffer_waits;
@@ -665,6 +680,17 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// One request more, and nothing freed: only that one can start now, unless it is above those that have a
     /// reservation.
     pub fn decide_one(&mut self, key: K, now: Instant, may: &dyn Fn(&K) -> bool) -> Vec<Decision<K>> {
+        self.decide_one_until(key, now, may, &|_| false)
+    }
+
+    /// The same, with `last` as in [`Self::decide_until`].
+    pub fn decide_one_until(
+        &mut self,
+        key: K,
+        now: Instant,
+        may: &dyn Fn(&K) -> bool,
+        last: &dyn Fn(&K) -> bool,
+    ) -> Vec<Decision<K>> {
         let Some(request) = self.waiting.get(&key).map(|w| w.request.clone()).filter(|_| may(&key)) else {
             return Vec::new();
         };
@@ -683,7 +709,7 @@ impl<K: Copy + Ord> Scheduler<K> {
                 return pass.out;
             }
         }
-        self.decide(now, may)
+        self.decide_until(now, may, last)
     }
 
     /// One like it, or a smaller one, was tried in vain, and nothing has become free since.

@@ -163,12 +163,22 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// mean runtime, spread over what there is; nothing where something is free and nobody waits. `below` are the GPUs
     /// that others wait for in the queue of the scheduler below, of whatever model.
     pub fn waits(&self, now: Instant, below: u64) -> BTreeMap<String, Span> {
+        self.waits_with(now, below, std::iter::empty())
+    }
+
+    /// The same, counting `more` ranks that wait and have not joined.
+    pub fn waits_with<'a>(
+        &'a self,
+        now: Instant,
+        below: u64,
+        more: impl Iterator<Item = (&'a Need, u64)>,
+    ) -> BTreeMap<String, Span> {
         let mut queued: Vec<f64> = vec![0.0; self.books.pools().len()];
-        for (need, ranks) in &self.queued_needs {
+        for (need, ranks) in self.queued_needs.iter().map(|(need, ranks)| (need, *ranks)).chain(more) {
             let pools = if need.gpus > 0 { need.pools.as_slice() } else { &[0] };
             for pool in pools {
                 if let Some(sum) = queued.get_mut(*pool as usize) {
-                    *sum += amount(need, 1) as f64 * *ranks as f64 / pools.len() as f64;
+                    *sum += amount(need, 1) as f64 * ranks as f64 / pools.len() as f64;
                 }
             }
         }

@@ -24,8 +24,14 @@ use super::{Api, ApiError, ApiResult, local};
 /// Links that are told of; a member has one to each other.
 const LINKS_MAX: usize = 1_000;
 /// What the core calls counters and are not: they go down, too.
-const CORE_GAUGES: [&str; 4] =
-    ["files_only_here", "files_orphaned", "records_unsettled", "register_in_flight"];
+const CORE_GAUGES: [&str; 6] = [
+    "files_only_here",
+    "files_orphaned",
+    "jobs_dormant",
+    "jobs_loading",
+    "records_unsettled",
+    "register_in_flight",
+];
 
 /// The core's counters that are exported from startup, so that alert rules see their first increase, with their help.
 const CORE_ALWAYS: [(&str, &str); 22] = [

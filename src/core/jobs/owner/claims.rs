@@ -8,10 +8,11 @@ use starling_model::spec::{JobSpec, Run};
 use starling_model::staging::{Part, PartState};
 use starling_model::{Outcome, gpu};
 use starling_protocol::api::Candidate;
-use starling_protocol::message::{Claim, Prospects, Terms};
+use starling_protocol::message::{Claim, Prospects, SPEAKS_LINES, Terms};
 use starling_protocol::prefetch::Needs;
 use starling_scheduler::placement::{Ask, Pick, Reason};
 
+use super::lines::Behind;
 use super::offers::PATIENCE_FOR_BETTER;
 use super::*;
 
@@ -55,6 +56,8 @@ pub(super) struct Laid {
     pub tries: u32,
     /// Nothing is kept free for it there: as it was sent last.
     pub lean: bool,
+    /// The dormant jobs of its line, as it was sent last.
+    pub dormant: usize,
     /// What the cluster said last of the job's chances there.
     pub prospects: Prospects,
 }
@@ -63,6 +66,14 @@ impl Laid {
     /// Whether the cluster is bringing something that the job waits for.
     pub fn is_staging(&self) -> bool {
         self.refused.is_none() && self.prospects.staging.iter().any(|part| part.state == PartState::Comes)
+    }
+
+    /// The place of a dormant job behind this claim. Other jobs are taken to be spread evenly among those of its line.
+    fn place_of(&self, behind: &Behind) -> Option<u32> {
+        let (ahead, rank) = (u64::from(self.ahead?), behind.rank as u64 + 1);
+        let end = self.prospects.line_end.map_or(0, u64::from);
+        let others = end.saturating_sub(ahead + self.dormant as u64);
+        u32::try_from(ahead + rank + others * rank / behind.dormant as u64).ok()
     }
 }
 
@@ -209,6 +220,9 @@ impl Peer {
             let waited = now.since(self.owner.waits_since(&job, record, now));
             picks = self.picks(job, record, 256, waited);
         }
+        let line = self.owner.line(&job, self.now.wall);
+        let dormant = line.map_or(0, |line| line.dormant as usize);
+        let tail = line.is_some_and(|line| self.owner.lines.tail(line.id) == Some(job));
         let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
         let dropped: Vec<PeerName> = driven
             .claims
@@ -227,7 +241,8 @@ impl Peer {
         let (mut lay, mut silent) = (Vec::new(), Vec::new());
         for cluster in wanted {
             let laid = driven.claims.get(cluster);
-            if laid.is_some_and(|l| l.refused.is_none() && now.since(l.sent_at) < l.every) {
+            let news = |l: &Laid| tail && l.tries == 0 && l.dormant != dormant;
+            if laid.is_some_and(|l| l.refused.is_none() && now.since(l.sent_at) < l.every && !news(l)) {
                 continue;
             }
             let tries = laid.filter(|l| l.refused.is_none()).map_or(0, |l| l.tries);
@@ -249,6 +264,7 @@ impl Peer {
                 refused: None,
                 tries: tries + 1,
                 lean: firm.as_ref() != Some(cluster),
+                dormant,
                 prospects,
             };
             driven.claims.insert(cluster.clone(), laid);
@@ -302,6 +318,8 @@ impl Peer {
                         needs: Needs::of(spec),
                         gpu_share: spec.requirements.gpu_share,
                         lean: firm.as_ref() != Some(&cluster),
+                        line: line
+                            .filter(|_| self.wire_of(&cluster).is_some_and(|wire| wire >= SPEAKS_LINES)),
                     },
                 },
                 false => Message::Claim(Box::new(claim)),
@@ -365,7 +383,8 @@ impl Peer {
 
     /// What clusters are bringing for a job that queues.
     pub(crate) fn prefetching(&self, job: &JobId) -> Vec<(&PeerName, &Part)> {
-        let claims = self.owner.claims(job).into_iter().flatten().filter(|(_, laid)| laid.is_staging());
+        let claims = self.owner.claims(&self.owner.spokesman(job)).into_iter().flatten();
+        let claims = claims.filter(|(_, laid)| laid.is_staging());
         let parts = claims.flat_map(|(at, laid)| laid.prospects.staging.iter().map(move |part| (at, part)));
         parts.chain(self.gangs.staging(job)).collect()
     }
@@ -373,7 +392,8 @@ impl Peer {
     /// Adds to the rows of `why` what the clusters said to this owner's claims.
     pub(crate) fn note_claims(&self, record: &JobRecord, clusters: &mut [Candidate]) {
         let none = BTreeMap::new();
-        let claims = self.owner.claims(&record.id()).unwrap_or(&none);
+        let behind = self.owner.lines.behind(&record.id());
+        let claims = self.owner.claims(&self.owner.spokesman(&record.id())).unwrap_or(&none);
         for row in clusters {
             if let Some((strikes, left)) = self.resting(&row.cluster).filter(|_| row.fits_ever) {
                 row.reasons.push(Reason::RestsAfter { strikes, left });
@@ -382,16 +402,17 @@ impl Peer {
             match &laid.refused {
                 Some((_, why)) => row.reasons.push(Reason::Refused { why: why.clone() }),
                 None => {
-                    row.claim = laid.ahead;
+                    row.claim = behind.map_or(laid.ahead, |behind| laid.place_of(&behind));
                     let staging = laid.prospects.staging.iter().map(|part| part.words(self.now.wall));
                     row.reasons.extend(staging.map(|text| Reason::Staging { text }));
-                    row.fits_now &= laid.prospects.staging.is_empty();
-                    row.reasons.push(Reason::ClaimStands { ahead: laid.ahead });
+                    row.fits_now &= laid.prospects.staging.is_empty() && behind.is_none();
+                    row.reasons.push(Reason::ClaimStands { ahead: row.claim });
                     let waits = Some(&laid.prospects.waits).filter(|waits| !waits.is_empty());
                     // There may be room, and the tenant may not have it.
                     row.fits_now &= waits.is_none();
                     row.reasons.extend(waits.map(|why| Reason::Quota { text: why.clone(), passing: true }));
-                    row.reasons.extend(laid.prospects.yields.then_some(Reason::OlderFirst));
+                    row.reasons
+                        .extend((laid.prospects.yields && behind.is_none()).then_some(Reason::OlderFirst));
                     let reserved = &laid.prospects.reserved;
                     if !reserved.is_empty() {
                         row.fits_now = false;

@@ -262,12 +262,7 @@ impl Peer {
         let (now, renewal) = (self.now.mono, (record.incarnation, record.nonce));
         if self.owner.observed.entry(id).or_insert_with(|| Observed::new(renewal, now)).learn(record, now) {
             // Every job bound there may be due now.
-            let bound = |job: &&JobId| {
-                self.acceptor.job(job).and_then(|r| r.placement.as_ref()).is_some_and(|p| p.contact == id)
-            };
-            for job in self.owner.jobs.keys().filter(bound).copied().collect::<Vec<_>>() {
-                self.drive_soon(job);
-            }
+            self.owner.agenda.look_at_running();
         }
     }
 }

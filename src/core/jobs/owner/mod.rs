@@ -3,32 +3,33 @@
 //! Any replica ("home") of a job may do this work. The order on the hash ring only says which one goes first, so that they
 //! do not race. All of the owner's state is soft and is rebuilt from the record, and every step is a compare-and-swap.
 
+mod agenda;
 mod claims;
+mod class;
 mod lease_expiry;
+mod lines;
 mod offers;
 mod primary_claim;
+mod state;
 
 use std::collections::BTreeMap;
 
 use crate::{context, files};
-use claims::{Laid, Offer, Strikes};
-use lease_expiry::Observed;
-use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
+use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, work};
 use starling_model::record::Change;
 use starling_model::trace::{self, SpanNote};
 use starling_model::{JobRecord, JobState, Placement};
 use starling_protocol::message::{Message, Origin, RecordKey};
 
 use crate::completion::Purpose;
-use crate::peer::{Peer, Timer};
+use crate::peer::Peer;
 use crate::register::acceptor::Value;
-use crate::register::anti_entropy::Agreed;
 use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
+use crate::step_cost::JOB;
+pub(crate) use state::{Driven, Idle, Owner};
 
 /// A claim is repeated this often until its cluster has answered, then ever more seldom.
 const CLAIM_EVERY: Span = Span::secs(2);
-/// So far apart are jobs looked at that new limits of their tenant wake: there may be very many.
-const WAKE_EVERY: Span = Span(100);
 /// The executor is told to look this often while the record waits for it.
 const LOOK_EVERY: Span = Span::secs(1);
 /// An acting one refreshes its hint by a read this often.
@@ -36,77 +37,6 @@ const READ_EVERY: Span = Span::secs(30);
 const READ_EVERY_PLACED: Span = Span::secs(5);
 /// A job that moves waits so long for the cluster it shall move to; then it runs anywhere.
 const MOVE_WAITS: Span = Span::secs(60);
-
-#[derive(Debug, Default)]
-pub(crate) struct Driven {
-    claims: BTreeMap<PeerName, Laid>,
-    /// Grants that wait for a better one.
-    offers: BTreeMap<PeerName, Offer>,
-    /// The one cluster that may send others away for this job, and since when it may.
-    token: Option<(PeerName, Instant)>,
-    /// The grant that is being taken.
-    placing: Option<(PeerName, Epoch)>,
-    /// Spans of the wait that the placement under way ends.
-    waited: Vec<SpanNote>,
-    freeing: bool,
-    scheduled: Option<Instant>,
-    looked_at: Option<Instant>,
-    /// When the wait for its checkpoint was last looked into.
-    chased_at: Option<Instant>,
-    pub(crate) read_at: Option<Instant>,
-    pub(crate) agreed: Agreed,
-    held_from: Option<(u64, Instant)>,
-    pub(crate) idle: Option<Idle>,
-}
-
-/// A home that does not act asks now and then whether the one that acts knows the record.
-#[derive(Debug, Clone)]
-pub(crate) struct Idle {
-    version: u64,
-    /// Since when it is this version.
-    since: Instant,
-    /// Whom it counts on, and when it asks next.
-    pub(crate) owner: Option<PeerName>,
-    due: Instant,
-    /// It has asked, and nobody said yet that they differ.
-    pub(crate) asked: bool,
-}
-
-impl Driven {
-    /// Since when the record is as it is, as far as was seen here.
-    fn since(&mut self, record: &JobRecord, now: Instant) -> Instant {
-        let from = match self.held_from {
-            Some((version, at)) if version == record.version => at,
-            _ => now,
-        };
-        self.held_from = Some((record.version, from));
-        from
-    }
-}
-
-/// Soft state of all jobs that this peer drives or might.
-#[derive(Default)]
-pub(crate) struct Owner {
-    pub(crate) jobs: BTreeMap<JobId, Box<Driven>>,
-    observed: BTreeMap<ContactId, Observed>,
-    /// Clusters that refuse or lose what they are given.
-    strikes: BTreeMap<PeerName, Strikes>,
-}
-
-impl Owner {
-    pub fn explain(&self, job: &JobId) -> String {
-        format!("driven {:?}", self.jobs.get(job))
-    }
-
-    /// Since when a job's record is as it is.
-    pub fn waits_since(&mut self, job: &JobId, record: &JobRecord, now: Instant) -> Instant {
-        self.jobs.get_mut(job).map_or(now, |driven| driven.since(record, now))
-    }
-
-    fn claims(&self, job: &JobId) -> Option<&BTreeMap<PeerName, Laid>> {
-        self.jobs.get(job).map(|d| &d.claims)
-    }
-}
 
 impl Peer {
     /// The members' order in driving a job; the first alive one acts.
@@ -141,15 +71,8 @@ impl Peer {
     }
 
     /// Other limits of a tenant may let those of its jobs begin that they had forbidden.
-    pub(crate) fn wake_tenant(&mut self, tenant: &str) {
-        let waits = |job: &&JobId| {
-            let record = self.acceptor.job(job);
-            record.is_some_and(|r| r.state == JobState::Pending && r.spec.tenant == tenant)
-        };
-        let jobs: Vec<JobId> = self.owner.jobs.keys().filter(waits).copied().collect();
-        for (n, job) in (0u64..).zip(jobs) {
-            self.drive_at(job, self.now.mono + WAKE_EVERY.scale(n, 1));
-        }
+    pub(crate) fn wake_tenant(&mut self, _tenant: &str) {
+        self.owner.agenda.look_at_waiting();
     }
 
     pub(crate) fn drive_soon(&mut self, job: JobId) {
@@ -157,20 +80,23 @@ impl Peer {
     }
 
     pub(crate) fn drive_at(&mut self, job: JobId, at: Instant) {
-        let driven = self.owner.jobs.entry(job).or_default();
-        if driven.scheduled.is_none_or(|old| at < old || old < self.now.mono) {
-            if let Some(old) = driven.scheduled.replace(at) {
-                self.timers.remove(&(old, Timer::Drive(job)));
-            }
-            self.timers.insert((at, Timer::Drive(job)));
-        }
+        self.owner.agenda.look_at(job, at);
     }
 
+    /// Has all jobs looked at that are awake, in slices. Dormant jobs follow if the head of their line leaves it.
     pub(crate) fn drive_all(&mut self) {
-        let jobs: Vec<JobId> = self.owner.jobs.keys().copied().collect();
-        for job in jobs {
-            self.drive_soon(job);
-        }
+        self.owner.agenda.look_at_running();
+        self.owner.agenda.look_at_waiting();
+    }
+
+    /// Takes the most urgent look that is due. False if there is none, or if this step has done its share.
+    pub(crate) fn drive_next(&mut self) -> bool {
+        let Some(left) = self.owner.budget.checked_sub(1) else { return false };
+        let Some(job) = self.owner.agenda.next(self.now.mono, &self.acceptor) else { return false };
+        self.owner.budget = left;
+        work::count(JOB);
+        self.drive(job);
+        true
     }
 
     /// A register of this disk took a new value (perhaps not chosen): a hint to act on.
@@ -190,23 +116,22 @@ impl Peer {
         }
     }
 
-    /// One look at one job. Anything may call it at any time.
-    pub(crate) fn drive(&mut self, job: JobId) {
-        if let Some(driven) = self.owner.jobs.get_mut(&job) {
-            if driven.scheduled.is_some_and(|at| at > self.now.mono) {
-                // An older timer of a job that was since rescheduled.
-                return;
-            }
-            driven.scheduled = None;
-        }
-        let Some(record) = self.acceptor.job_shared(&job) else {
+    /// One look at one job.
+    fn drive(&mut self, job: JobId) {
+        // The sweep finishes a move; afterwards the new generation's value is driven.
+        let live = self.acceptor.job_shared(&job).filter(|r| !r.state.is_final() && r.sealed.is_none());
+        let Some(record) = live else {
+            self.owner.leave_line(&job, self.now.mono);
             return self.drop_driven(job);
         };
-        if record.state.is_final() || record.sealed.is_some() {
-            // The sweep finishes a move; afterwards the new generation's value is driven.
+        let acts = self.acts_for(&record);
+        let line =
+            class::line_of(&record, self.owner_of(&record).as_ref(), self.lacks_code(&record).as_deref());
+        if !self.owner.line_up(job, &record, line, acts, self.now) {
             return self.drop_driven(job);
         }
-        if !self.acts_for(&record) {
+        self.owner.agenda.set_running(job, record.state != JobState::Pending);
+        if !acts {
             self.withdraw_all(job, None);
             self.drop_groups(&job);
             self.forget_gathering(&job);
@@ -283,6 +208,15 @@ impl Peer {
         self.drop_groups(&job);
         self.drop_gathering(&job);
         self.owner.jobs.remove(&job);
+        self.owner.agenda.remove(&job);
+    }
+
+    /// Why a waiting job cannot get its code, if so.
+    fn lacks_code(&self, record: &JobRecord) -> Option<String> {
+        record.spec.code().filter(|_| record.placement.is_none())?;
+        // The code of an array's job is listed in the array's record, which has the same replicas.
+        let array = record.array_of.and_then(|of| self.acceptor.job_shared(&of.parent));
+        files::waits(&self.view, array.as_deref().unwrap_or(record))
     }
 
     /// A home that missed a write acts on an old hint: read the register now and then.
@@ -346,10 +280,7 @@ impl Peer {
             return;
         }
         let never = self.quota_never(&record.spec).is_some();
-        // The code of an array's job is listed in the array's record, which has the same replicas.
-        let with_code = record.array_of.and_then(|of| self.acceptor.job(&of.parent)).unwrap_or(record);
-        let lacks_files =
-            files::waits(&self.view, with_code).or_else(|| record.checkpoint_wait(&self.view)).is_some();
+        let lacks_files = self.lacks_code(record).or_else(|| record.checkpoint_wait(&self.view)).is_some();
         let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
         if driven.placing.is_some() {
             return self.drive_at(job, now + CLAIM_EVERY);
@@ -409,6 +340,8 @@ impl Peer {
                 }
             } else {
                 self.count("placements_refused");
+                // An outdated copy would hold up its line.
+                self.heal_hint(&record);
             }
         }
         self.drive_soon(job);

@@ -31,6 +31,7 @@ impl Peer {
             return self.group_granted(from, job, epoch, held, terms);
         }
         let now = self.now.mono;
+        self.owner.offered(&job, now);
         let (contact, series, homes, incarnation) = terms;
         let certified = contact_id(&from, series, &homes) == contact;
         let record = self.acceptor.job_shared(&job);

@@ -123,6 +123,7 @@ mod tests {
             refused: None,
             tries: 1,
             lean,
+            dormant: 0,
             prospects: Default::default(),
         }
     }

@@ -11,7 +11,9 @@ fn made(mesh: &Mesh) -> u64 {
 fn places_are_made_anew_when_the_queue_has_changed_and_not_when_a_claim_is_repeated() {
     let mut mesh = Mesh::new(&[("a", 8)]);
     let runs = mesh.place("a", job(8, 50));
-    let waits: Vec<JobId> = (0..60).map(|_| mesh.submit("a", job(8, 50))).collect();
+    // Each differs, so that none is dormant.
+    let own = |n: u64| JobSpec { max_runtime: Some(Span::secs(3_600 + n)), ..job(8, 50) };
+    let waits: Vec<JobId> = (0..60).map(|n| mesh.submit("a", own(n))).collect();
     mesh.run(Span::secs(60));
     let before = made(&mesh);
     let claims = mesh.claims;

@@ -1,0 +1,150 @@
+//! Orders the owner's looks at jobs, so that a step takes only a slice of them and running jobs come first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use starling_base::{Instant, JobId};
+
+use crate::register::acceptor::Acceptor;
+
+/// A walk over jobs in the order of their ids. It holds the last one visited, and is `None` when no walk is under way.
+type Walk = Option<Option<JobId>>;
+
+/// The jobs of one urgency that are awake.
+#[derive(Debug, Default)]
+struct Tier {
+    /// When each is looked at next.
+    jobs: BTreeMap<JobId, Option<Instant>>,
+    due: BTreeSet<(Instant, JobId)>,
+    walk: Walk,
+}
+
+impl Tier {
+    fn set(&mut self, job: JobId, at: Option<Instant>) {
+        if let Some(Some(old)) = self.jobs.insert(job, at) {
+            self.due.remove(&(old, job));
+        }
+        self.due.extend(at.map(|at| (at, job)));
+    }
+
+    fn remove(&mut self, job: &JobId) -> Option<Option<Instant>> {
+        let at = self.jobs.remove(job)?;
+        if let Some(at) = at {
+            self.due.remove(&(at, *job));
+        }
+        Some(at)
+    }
+
+    fn next(&mut self, now: Instant) -> Option<JobId> {
+        if let Some(last) = self.walk {
+            let from = last.map_or(Unbounded, Excluded);
+            self.walk = self.jobs.range((from, Unbounded)).next().map(|(job, _)| Some(*job));
+        }
+        let due = || self.due.first().filter(|(at, _)| *at <= now).map(|(_, job)| *job);
+        let job = self.walk.flatten().or_else(due)?;
+        self.set(job, None);
+        Some(job)
+    }
+}
+
+/// When each job that is awake is looked at next.
+#[derive(Debug, Default)]
+pub(crate) struct Agenda {
+    running: Tier,
+    waiting: Tier,
+    /// After a start: the walk over the waiting jobs on the disk.
+    loading: Walk,
+}
+
+impl Agenda {
+    /// Schedules a look, unless an earlier one is scheduled.
+    pub fn look_at(&mut self, job: JobId, at: Instant) {
+        let tier = if self.running.jobs.contains_key(&job) { &mut self.running } else { &mut self.waiting };
+        if tier.jobs.get(&job).copied().flatten().is_none_or(|old| at < old) {
+            tier.set(job, Some(at));
+        }
+    }
+
+    /// Says whether a job is past waiting. Its next look stays when it was.
+    pub fn set_running(&mut self, job: JobId, running: bool) {
+        let (from, to) = match running {
+            true => (&mut self.waiting, &mut self.running),
+            false => (&mut self.running, &mut self.waiting),
+        };
+        match from.remove(&job) {
+            Some(at) => to.set(job, at),
+            None => _ = to.jobs.entry(job).or_default(),
+        }
+    }
+
+    pub fn remove(&mut self, job: &JobId) {
+        self.running.remove(job);
+        self.waiting.remove(job);
+    }
+
+    /// Has all running jobs looked at.
+    pub fn look_at_running(&mut self) {
+        self.running.walk = Some(None);
+    }
+
+    /// Has all waiting jobs looked at that are awake.
+    pub fn look_at_waiting(&mut self) {
+        self.waiting.walk = Some(None);
+    }
+
+    /// Has all waiting jobs on the disk looked at, whenever nothing else is due.
+    pub fn load(&mut self) {
+        self.loading = Some(None);
+    }
+
+    pub fn is_loading(&self) -> bool {
+        self.loading.is_some()
+    }
+
+    /// Takes the most urgent look that is due.
+    pub fn next(&mut self, now: Instant, acceptor: &Acceptor) -> Option<JobId> {
+        self.running.next(now).or_else(|| self.waiting.next(now)).or_else(|| {
+            self.loading = acceptor.jobs_after(self.loading?).next().map(|(job, _)| Some(job));
+            self.loading.flatten()
+        })
+    }
+
+    /// When the next look is due.
+    pub fn deadline(&self, now: Instant) -> Option<Instant> {
+        let walks = self.running.walk.or(self.waiting.walk).or(self.loading).map(|_| now);
+        let due = [&self.running, &self.waiting].map(|tier| tier.due.first().map(|(at, _)| *at));
+        due.into_iter().chain([walks]).flatten().min()
+    }
+
+    /// The number of scheduled looks.
+    #[cfg(test)]
+    pub fn scheduled(&self) -> usize {
+        self.running.due.len() + self.waiting.due.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_jobs_come_first_and_a_look_is_never_put_off() {
+        let (mut agenda, acceptor, job) = (Agenda::default(), Acceptor::default(), |n| JobId([n; 20]));
+        for n in 1..=4 {
+            agenda.look_at(job(n), Instant(n.into()));
+        }
+        agenda.look_at(job(1), Instant(50));
+        agenda.set_running(job(4), true);
+        assert_eq!(agenda.deadline(Instant(0)), Some(Instant(1)));
+        let all = |agenda: &mut Agenda, now| -> Vec<JobId> {
+            std::iter::from_fn(|| agenda.next(Instant(now), &acceptor)).collect()
+        };
+        assert_eq!(all(&mut agenda, 1), [job(1)]);
+        agenda.remove(&job(2));
+        agenda.look_at_waiting();
+        agenda.look_at_running();
+        assert_eq!(agenda.deadline(Instant(2)), Some(Instant(2)));
+        assert_eq!(all(&mut agenda, 2), [job(4), job(1), job(3)]);
+        assert_eq!(agenda.deadline(Instant(2)), None);
+    }
+}

@@ -1,0 +1,95 @@
+//! Decides which waiting jobs are interchangeable, so that only the first of them needs attention.
+
+use ring::digest;
+use serde::Serialize;
+use starling_base::{Epoch, PeerName};
+use starling_model::partitions::Needs;
+use starling_model::spec::{JobSpec, Run};
+use starling_model::{JobRecord, JobState};
+
+/// What the jobs of one line have in common.
+#[derive(Serialize)]
+enum Class<'a, R> {
+    /// They wait for these jobs to end.
+    After(Vec<&'a starling_model::array::After>),
+    /// They wait to be released.
+    Held,
+    /// They cannot get their code, for this reason.
+    Code(&'a str),
+    /// They wait for capacity, and every cluster treats them alike.
+    Capacity(R),
+}
+
+/// Names the line of a waiting job. `lacks_code` says why its code cannot be had, if so.
+///
+/// A job that has run before, or that is in the middle of something, has state of its own and stands in no line.
+///
+/// The name covers the replicas up to the owner. A change of liveness therefore changes the owner of all jobs of a line or
+/// of none, and it is enough to look at the first of them.
+pub(super) fn line_of(record: &JobRecord, owner: Option<&PeerName>, lacks_code: Option<&str>) -> Option<u64> {
+    let plain = record.state == JobState::Pending
+        && record.epoch == Epoch(0)
+        && record.cancel.is_none()
+        && record.moving.is_none()
+        && record.array.is_none()
+        && record.group_of.is_none()
+        && record.groups.as_ref().is_none_or(|groups| groups.placed.is_empty() && groups.ending.is_none())
+        && !record.is_reservation()
+        && !record.files.awaits_code();
+    if !plain {
+        return None;
+    }
+    let after: Vec<_> = record.waits_for().map(|(_, after)| after).collect();
+    let class = match lacks_code {
+        _ if !after.is_empty() => Class::After(after),
+        _ if record.held.is_some() => Class::Held,
+        Some(why) => Class::Code(why),
+        None => Class::Capacity(request(&record.spec)),
+    };
+    let homes = record.homes();
+    let passed_over = homes.iter().position(|home| Some(&home.peer) == owner).unwrap_or(homes.len());
+    let bytes = serde_json::to_vec(&(class, &homes[..passed_over], owner)).ok()?;
+    // Cryptographic, so that no tenant can put its jobs in front of another's.
+    digest::digest(&digest::SHA256, &bytes).as_ref().first_chunk().map(|head| u64::from_be_bytes(*head))
+}
+
+/// The parts of a spec that decide where and when it starts. Every field is named, so that a new one must be sorted in.
+fn request(spec: &JobSpec) -> impl Serialize + '_ {
+    let JobSpec {
+        tenant,
+        priority,
+        resources,
+        nodes,
+        run,
+        image,
+        image_digest,
+        data,
+        data_sizes,
+        communication,
+        max_runtime,
+        on_lost_contact,
+        placement,
+        groups,
+        files,
+        secrets,
+        requirements,
+        // These two count only through `may_be_preempted`.
+        checkpoint: _,
+        preemptible: _,
+        name: _,
+        env: _,
+        workdir: _,
+        retries: _,
+        array: _,
+        after: _,
+        reserve: _,
+        warn: _,
+        hold: _,
+        submitted_by: _,
+    } = spec;
+    let program = (*run == Run::Image, Needs::of(run).map(|needs| needs.script()), image, image_digest);
+    let files = files.as_ref().map(|f| (f.needs_wire_data(), &f.datasets, &f.stage, &f.restricted));
+    let size = (resources, nodes, groups, communication, max_runtime);
+    let inputs = (data, data_sizes, files, secrets.is_empty(), requirements);
+    (tenant, priority, spec.may_be_preempted(), on_lost_contact.grace, placement, size, program, inputs)
+}

@@ -1,0 +1,255 @@
+//! Keeps equal waiting jobs in lines, of which only the heads are awake.
+//!
+//! A job behind the head is dormant: it is an entry of about 100 bytes here, and has no timer and no placement request. It
+//! wakes when a job in front of it leaves the line. Each offer of capacity lengthens the head for a moment, so the head
+//! doubles with every round trip while capacity lasts. See docs/decisions/25-dormant-jobs.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_base::{Instant, JobId, Span, WallTime};
+
+/// The jobs of a line that are awake while nothing starts.
+pub(super) const HEAD: usize = 8;
+/// The same beside a cluster that does not wait for the rest of a line, and gives what the head leaves to others.
+pub(super) const HEAD_BESIDE_OLDER: usize = 256;
+/// Offers lengthen a head by at most this many jobs, which is as far as a cluster looks in one pass.
+const OFFERS_MAX: usize = 512;
+/// An offer counts half after this long.
+const OFFERS_HALVE: Span = Span::secs(1);
+/// A run of dormant jobs is split when it grows past this length.
+const RUN_MAX: usize = if cfg!(test) { 4 } else { 512 };
+
+/// A job's place in its line: the oldest is first.
+type Place = (WallTime, JobId);
+
+/// A sorted list, kept in runs so that an entry's rank is found without counting the entries.
+#[derive(Debug, Default)]
+struct Ranked {
+    runs: Vec<Vec<Place>>,
+    len: usize,
+}
+
+impl Ranked {
+    /// The run in which a place is or would be, and its position there.
+    fn find(&self, place: &Place) -> (usize, Result<usize, usize>) {
+        let run = self.runs.partition_point(|run| run.first() <= Some(place)).saturating_sub(1);
+        (run, self.runs.get(run).map_or(Err(0), |run| run.binary_search(place)))
+    }
+
+    fn insert(&mut self, place: Place) {
+        let (at, Err(position)) = self.find(&place) else { return };
+        self.len += 1;
+        let Some(run) = self.runs.get_mut(at) else { return self.runs.push(vec![place]) };
+        if run.len() == run.capacity() {
+            // Doubling would leave up to half of the memory unused.
+            run.reserve_exact(run.len() / 8 + 1);
+        }
+        run.insert(position, place);
+        if run.len() > RUN_MAX {
+            let rest = run.split_off(RUN_MAX / 2);
+            run.shrink_to_fit();
+            self.runs.insert(at + 1, rest);
+        }
+    }
+
+    fn remove(&mut self, place: &Place) {
+        let (at, Ok(position)) = self.find(place) else { return };
+        self.len -= 1;
+        self.runs[at].remove(position);
+        if self.runs[at].is_empty() {
+            self.runs.remove(at);
+        }
+    }
+
+    fn rank(&self, place: &Place) -> Option<usize> {
+        let (at, position) = self.find(place);
+        Some(position.ok()? + self.runs[..at].iter().map(Vec::len).sum::<usize>())
+    }
+
+    fn first(&self) -> Option<Place> {
+        self.runs.first()?.first().copied()
+    }
+
+    fn last(&self) -> Option<Place> {
+        self.runs.last()?.last().copied()
+    }
+}
+
+#[derive(Debug, Default)]
+struct Line {
+    awake: BTreeSet<Place>,
+    dormant: Ranked,
+    /// The length of the head while nothing starts.
+    head: usize,
+    /// Recent offers, as of this time.
+    offers: (usize, Instant),
+}
+
+impl Line {
+    fn recent_offers(&mut self, now: Instant) -> usize {
+        let (offers, at) = self.offers;
+        let halvings = now.since(at).0 / OFFERS_HALVE.0;
+        if halvings > 0 {
+            self.offers = (offers >> halvings.min(16), now);
+        }
+        self.offers.0
+    }
+
+    /// How many more jobs at this place would belong to the head.
+    fn room_at(&mut self, place: &Place, now: Instant) -> usize {
+        let head = self.head + self.recent_offers(now);
+        head.saturating_sub(self.awake.range(..place).count())
+    }
+}
+
+/// Where a dormant job stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Behind {
+    /// The last job of the head.
+    pub tail: JobId,
+    /// The length of the head.
+    pub awake: usize,
+    /// The dormant jobs in front of this one.
+    pub rank: usize,
+    /// All dormant jobs of the line.
+    pub dormant: usize,
+}
+
+/// The lines of all waiting jobs of which this peer is a replica.
+#[derive(Debug, Default)]
+pub(crate) struct Lines {
+    lines: BTreeMap<u64, Line>,
+    jobs: BTreeMap<JobId, (u64, WallTime)>,
+    dormant: usize,
+}
+
+impl Lines {
+    /// The line that a job stands in.
+    pub fn of(&self, job: &JobId) -> Option<u64> {
+        self.jobs.get(job).map(|(line, _)| *line)
+    }
+
+    /// The number of dormant jobs in all lines.
+    pub fn dormant(&self) -> usize {
+        self.dormant
+    }
+
+    /// Puts a job that is in no other line at its place in this one. True if that is in the head.
+    pub fn enter(&mut self, id: u64, place: Place, head: usize, now: Instant) -> bool {
+        self.jobs.insert(place.1, (id, place.0));
+        let line = self.lines.entry(id).or_default();
+        line.head = head;
+        self.dormant -= line.dormant.len;
+        let awake = line.dormant.first().is_none_or(|first| place <= first) && line.room_at(&place, now) > 0;
+        if awake {
+            line.dormant.remove(&place);
+            line.awake.insert(place);
+        } else {
+            line.awake.remove(&place);
+            line.dormant.insert(place);
+        }
+        self.dormant += line.dormant.len;
+        awake
+    }
+
+    /// Takes a job out of its line, and returns that line.
+    pub fn leave(&mut self, job: &JobId) -> Option<u64> {
+        let (id, since) = self.jobs.remove(job)?;
+        let line = self.lines.get_mut(&id)?;
+        if !line.awake.remove(&(since, *job)) {
+            line.dormant.remove(&(since, *job));
+            self.dormant -= 1;
+        }
+        if line.awake.is_empty() && line.dormant.len == 0 {
+            self.lines.remove(&id);
+        }
+        Some(id)
+    }
+
+    /// Notes that a cluster has offered capacity to a job of this line.
+    pub fn offered(&mut self, id: u64, now: Instant) {
+        if let Some(line) = self.lines.get_mut(&id) {
+            line.offers.0 = OFFERS_MAX.min(line.recent_offers(now) + 1);
+        }
+    }
+
+    /// Fills up a line's head, and returns the jobs that have woken.
+    pub fn refill(&mut self, id: u64, now: Instant) -> Vec<Place> {
+        let Some(line) = self.lines.get_mut(&id) else { return Vec::new() };
+        let room = line.dormant.first().map_or(0, |first| line.room_at(&first, now));
+        let woken: Vec<Place> = line.dormant.runs.iter().flatten().take(room).copied().collect();
+        for place in &woken {
+            line.dormant.remove(place);
+            line.awake.insert(*place);
+        }
+        self.dormant -= woken.len();
+        woken
+    }
+
+    /// The last job of a line's head, which tells the clusters when the line's length changes.
+    pub fn tail(&self, id: u64) -> Option<JobId> {
+        self.lines.get(&id)?.awake.last().map(|(_, job)| *job)
+    }
+
+    /// How many jobs of a line are dormant, and when the first and the last of them were submitted.
+    pub fn rest(&self, id: u64) -> Option<(usize, WallTime, WallTime)> {
+        let dormant = &self.lines.get(&id)?.dormant;
+        Some((dormant.len, dormant.first()?.0, dormant.last()?.0))
+    }
+
+    /// Where a job stands, if it is dormant.
+    pub fn behind(&self, job: &JobId) -> Option<Behind> {
+        let (id, since) = self.jobs.get(job)?;
+        let line = self.lines.get(id)?;
+        let rank = line.dormant.rank(&(*since, *job))?;
+        Some(Behind { tail: self.tail(*id)?, awake: line.awake.len(), rank, dormant: line.dormant.len })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::Rng;
+
+    use super::*;
+
+    fn place(n: u8) -> Place {
+        (WallTime(n.into()), JobId([n; 20]))
+    }
+
+    #[test]
+    fn ranks_are_those_of_a_sorted_set() {
+        let (mut ranked, mut set, mut rng) = (Ranked::default(), BTreeSet::new(), Rng::new(1));
+        for _ in 0..2_000 {
+            let one = place(rng.below(60) as u8);
+            if rng.chance(0.55) {
+                ranked.insert(one);
+                set.insert(one);
+            } else {
+                ranked.remove(&one);
+                set.remove(&one);
+            }
+            let asked = place(rng.below(60) as u8);
+            assert_eq!(ranked.rank(&asked), set.iter().position(|p| *p == asked));
+            let ends = (set.len(), set.first().copied(), set.last().copied());
+            assert_eq!((ranked.len, ranked.first(), ranked.last()), ends);
+        }
+    }
+
+    #[test]
+    fn offers_lengthen_the_head_for_a_moment() {
+        let (mut lines, now) = (Lines::default(), Instant(0));
+        let awake: Vec<bool> = (0..20).map(|n| lines.enter(7, place(n), 2, now)).collect();
+        assert_eq!((&awake[..3], lines.dormant()), (&[true, true, false][..], 18));
+        lines.offered(7, now);
+        lines.leave(&place(0).1);
+        assert_eq!(lines.refill(7, now), [place(2), place(3)]);
+        let behind = Behind { tail: place(3).1, awake: 3, rank: 6, dormant: 16 };
+        assert_eq!(lines.behind(&place(10).1), Some(behind));
+        assert!(!lines.enter(7, place(3), 2, now + Span::secs(1)), "the offer no longer counts");
+        assert_eq!(lines.rest(7), Some((17, WallTime(3), WallTime(19))));
+        for n in 0..20 {
+            lines.leave(&place(n).1);
+        }
+        assert_eq!((lines.lines.len(), lines.jobs.len(), lines.dormant()), (0, 0, 0));
+    }
+}

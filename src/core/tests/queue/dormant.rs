@@ -1,0 +1,189 @@
+//! Tests long queues, in which most jobs are dormant: what they cost, and that they still start in the right order.
+
+use super::*;
+use crate::STEP_WORK_MAX;
+
+fn three(gpus: u32) -> Mesh {
+    Mesh::new(&[("a", gpus), ("b", gpus), ("c", gpus)])
+}
+
+/// Jobs that take whole clusters, and are never preempted.
+fn occupy(mesh: &mut Mesh, gpus: u32) -> Vec<JobId> {
+    let names: Vec<PeerName> = mesh.sites.keys().cloned().collect();
+    names.iter().map(|peer| mesh.place(peer.as_str(), job(gpus, 100))).collect()
+}
+
+/// Each is a millisecond younger than the one before.
+fn submit_many(mesh: &mut Mesh, spec: &JobSpec, count: usize) -> Vec<JobId> {
+    let one = |n| {
+        mesh.now = mesh.now + Span::millis(1);
+        mesh.submit("a", JobSpec { name: format!("j{n}"), ..spec.clone() })
+    };
+    let jobs = (0..count).map(one).collect();
+    // The mesh gossips only at whole half seconds.
+    mesh.now = Instant(mesh.now.0.next_multiple_of(100_000));
+    jobs
+}
+
+fn started(mesh: &Mesh, jobs: &[JobId]) -> usize {
+    mesh.gpus.keys().filter(|key| jobs.contains(&key.job)).count()
+}
+
+fn awake(mesh: &Mesh) -> usize {
+    mesh.sites.values().map(|site| site.core.owner.jobs.len()).max().unwrap_or(0)
+}
+
+fn queued(mesh: &Mesh, peer: &str) -> (u32, u64) {
+    mesh.sites[&name(peer)].told.0.as_ref().map_or((0, 0), |queue| (queue.queued, queue.queued_gpus))
+}
+
+fn why(mesh: &mut Mesh, job: JobId) -> WhyReport {
+    match mesh.ask("a", ClientRequest::Why { job }) {
+        ClientResponse::Why(report) => *report,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn ten_times_as_many_waiting_jobs_cause_no_more_claims_and_are_all_counted() {
+    let cost = |count| {
+        let mut mesh = three(8);
+        occupy(&mut mesh, 8);
+        submit_many(&mut mesh, &job(2, 50), count);
+        mesh.run(Span::secs(60));
+        assert_eq!(queued(&mesh, "b"), (count as u32, 2 * count as u64));
+        let before = mesh.claims;
+        mesh.run(Span::secs(60));
+        (mesh.claims - before, awake(&mesh))
+    };
+    let few = cost(60);
+    assert!(few.0 > 0);
+    assert_eq!(cost(600), few);
+}
+
+#[test]
+fn freed_capacity_goes_at_once_to_dormant_jobs_of_a_higher_priority() {
+    let mut mesh = three(64);
+    let running = occupy(&mut mesh, 64);
+    let low = submit_many(&mut mesh, &job(1, 50), 60);
+    let high = submit_many(&mut mesh, &job(1, 60), 180);
+    mesh.run(Span::secs(20));
+    running.into_iter().for_each(|job| mesh.finish(job));
+    // A pause that ran out would take a second.
+    mesh.run(Span::millis(900));
+    assert_eq!((started(&mesh, &high), started(&mesh, &low)), (180, 12));
+}
+
+#[test]
+fn beside_an_older_cluster_the_heads_are_long() {
+    let mut mesh = three(32);
+    mesh.wire = RANKS_KEYS;
+    let running = occupy(&mut mesh, 32);
+    let low = submit_many(&mut mesh, &job(1, 50), 30);
+    let high = submit_many(&mut mesh, &job(1, 60), 120);
+    mesh.run(Span::secs(20));
+    running.into_iter().for_each(|job| mesh.finish(job));
+    mesh.run(Span::secs(2));
+    assert_eq!((started(&mesh, &high), started(&mesh, &low)), (96, 0));
+    mesh.wire = SPEAKS;
+    submit_many(&mut mesh, &job(1, 50), 100);
+    mesh.run(Span::secs(30));
+    assert!(awake(&mesh) <= 96 + 2 * 3 * 8, "{} are awake after the upgrade", awake(&mesh));
+}
+
+#[test]
+fn tenants_take_turns_and_each_starts_its_oldest_jobs() {
+    let mut mesh = Mesh::new(&[("a", 64)]);
+    let running = occupy(&mut mesh, 64);
+    let [first, second] = ["x", "y"].map(|tenant| {
+        let spec = JobSpec { tenant: tenant.into(), ..job(1, 50) };
+        let oldest = submit_many(&mut mesh, &spec, 40);
+        mesh.run(Span::secs(3));
+        (oldest, submit_many(&mut mesh, &spec, 100))
+    });
+    mesh.run(Span::secs(3));
+    mesh.finish(running[0]);
+    mesh.run(Span::secs(1));
+    let counts = [first.0, first.1, second.0, second.1].map(|jobs| started(&mesh, &jobs));
+    assert_eq!(counts, [32, 0, 32, 0]);
+}
+
+#[test]
+fn a_short_job_is_backfilled_past_any_number_of_large_ones() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    let limited = |gpus, secs| JobSpec { max_runtime: Some(Span::secs(secs)), ..job(gpus, 50) };
+    mesh.place("a", limited(4, 3_600));
+    submit_many(&mut mesh, &limited(8, 3_600), 700);
+    mesh.run(Span::secs(3));
+    let [long, short] = [7_200, 60].map(|secs| mesh.submit("a", limited(4, secs)));
+    mesh.run(Span::secs(2));
+    assert_eq!((started(&mesh, &[long]), started(&mesh, &[short])), (0, 1));
+}
+
+#[test]
+fn places_count_the_dormant_jobs_in_front() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    occupy(&mut mesh, 8);
+    let jobs = submit_many(&mut mesh, &job(1, 50), 100);
+    mesh.run(Span::secs(3));
+    let other = mesh.submit("a", job(2, 50));
+    mesh.run(Span::secs(25));
+    assert_eq!(why(&mut mesh, other).clusters[0].claim, Some(100));
+    let report = why(&mut mesh, jobs[50]);
+    assert!(report.summary.ends_with("it is behind at least 50 equal jobs"), "{}", report.summary);
+    // The head's jobs came within a second, so the cluster may have them in any order.
+    let place = report.clusters[0].claim.expect("a place");
+    assert!((43..=53).contains(&place), "{place}");
+    submit_many(&mut mesh, &job(1, 60), 200);
+    mesh.ask("a", ClientRequest::Cancel { job: jobs[20], by: "u".into() });
+    mesh.run(Span::secs(25));
+    assert_eq!(why(&mut mesh, other).clusters[0].claim, Some(299));
+    assert!(why(&mut mesh, jobs[50]).clusters[0].claim > Some(240));
+    assert_eq!(queued(&mesh, "a"), (300, 301));
+}
+
+#[test]
+fn held_and_dependent_jobs_are_dormant_and_wake_when_they_may_start() {
+    let mut mesh = three(64);
+    let awaited = mesh.place("a", job(1, 50));
+    let after = starling_model::array::After {
+        birth: mesh.get("a", awaited).birth,
+        on: starling_model::array::On::Any,
+    };
+    let dependent = submit_many(&mut mesh, &JobSpec { after: vec![after], ..job(1, 50) }, 100);
+    let held = submit_many(&mut mesh, &JobSpec { hold: true, ..job(1, 50) }, 100);
+    mesh.run(Span::secs(15));
+    assert!(awake(&mesh) <= 1 + 2 * 3 * 8, "{}", awake(&mesh));
+    mesh.ask("a", ClientRequest::Release { job: held[99], by: "u".into() });
+    mesh.finish(awaited);
+    mesh.run(Span::secs(10));
+    assert_eq!((started(&mesh, &dependent), started(&mesh, &held)), (100, 1));
+}
+
+#[test]
+fn the_death_of_a_peer_is_worked_off_in_slices_and_its_jobs_keep_their_order() {
+    let mut mesh = three(8);
+    let mut spec = job(8, 100);
+    spec.on_lost_contact.grace = Some(Span::secs(5));
+    let running = ["a", "b", "c"].map(|peer| mesh.place(peer, spec.clone()));
+    mesh.sites.values_mut().for_each(|site| site.core.cfg.jobs_max = 10_000);
+    let oldest = submit_many(&mut mesh, &job(1, 50), 8);
+    mesh.run(Span::secs(3));
+    let count = STEP_WORK_MAX as usize + 100;
+    submit_many(&mut mesh, &job(1, 50), count);
+    mesh.run(Span::secs(3));
+    mesh.dead = Some(name("c"));
+    mesh.run(Span::secs(10));
+    assert!(mesh.step_work <= STEP_WORK_MAX, "a step did {} units of work", mesh.step_work);
+    let states = running.map(|job| mesh.get("a", job).state);
+    assert_eq!(states, [JobState::Running, JobState::Running, JobState::Pending]);
+    assert_eq!(queued(&mesh, "a").0 as usize, count + 8);
+    mesh.finish(running[0]);
+    mesh.run(Span::secs(1));
+    assert_eq!(started(&mesh, &oldest), 8);
+    // It returns with what it knew, and takes its jobs back.
+    mesh.dead = None;
+    mesh.run(Span::secs(25));
+    assert_eq!(queued(&mesh, "a").0 as usize, count);
+    assert!(mesh.step_work <= STEP_WORK_MAX, "a step did {} units of work", mesh.step_work);
+}
