@@ -1,23 +1,15 @@
 //! Record commits (one compare-and-swap of a job's record, by the peer that made the last one) and durable submits: 3 peers,
 //! every answer after fsync at a majority of the job's homes. Beside them, in turn in the same run: puts into three nodes of
-//! Debian's `etcd` (a record's size, fsync at a majority as well), the raw group commit of one store on the same disk and,
-//! with --sbatch, held submissions to Debian's Slurm: `sbatch --hold`, and slurmrestd on connections that stay open.
+//! Debian's `etcd` (a record's size, fsync at a majority as well), and the raw group commit of one store on the same disk.
 //!
-//! Submits are measured held, as Slurm's are, and queued behind a job that holds all GPUs. Every load has servers of its
-//! own, so that none pays for what another left behind. Figures are medians over the rounds.
+//! This isolates the commit path, over Unix sockets; `compare` measures what users get. Submits are measured held, and
+//! queued behind a job that holds all GPUs. Every load has servers of its own, so that none pays for what another left
+//! behind. Figures are medians over the rounds.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod common;
 #[path = "common/etcd.rs"]
 mod etcd;
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/system/harness.rs"]
-mod harness;
-#[path = "common/held.rs"]
-mod held;
-#[allow(dead_code, reason = "shared with the tests, which use more of it")]
-#[path = "../simulations/slurm/sandbox.rs"]
-mod sandbox;
 #[path = "common/seen.rs"]
 mod seen;
 
@@ -26,14 +18,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use axum::http::{Request, header};
 use bytes::Bytes;
 use common::fleet::{BUILT, Fleet, FleetPeer, folder, post, text};
+use common::http::{Connection, Load};
 use common::{Args, Sample, bar, cores, load, print, table};
 use etcd::Etcd;
-use held::Held;
-use http_body_util::{BodyExt, Full};
-use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use starling::core::{Table, Write};
 use starling::runtime::store::Store;
@@ -43,15 +32,14 @@ const HELP: &str = "submit: rate and latency of durable submits at 3 peers
   --connections 8,64  kept open, spread over the peers
   --no-etcd         without etcd
   --seeing          instead: with and without events, audit, metrics and alerts, in turn, at peers of this process
-  --sbatch          beside a Slurm cluster that this makes; needs root and Slurm's packages
-  --only commit,etcd  of commit, etcd, held, batch, keyed, queued, sbatch, rest, raw
+  --only commit,etcd  of commit, etcd, held, batch, keyed, queued, raw
   --binary PATH     the peers, such as target/starling of deploy/build; else those built with the bench
   --seconds 4       length of each load
   --rounds 3        of each load, in turn
   --json            one JSON document";
 
 const PEERS: usize = 3;
-/// Jobs in one request: 8 connections then have as many under way as 64 `sbatch` processes.
+/// Jobs in one request: 8 connections then have as many under way as 64 that send one each.
 const BATCH: usize = 8;
 const BATCH_PATH: &str = "/v1/submissions";
 /// About a job's record.
@@ -60,32 +48,10 @@ const CONFIG: &str =
     "[[nodes]]\nname = \"n\"\ngpu = \"A100-80G\"\ngpus = 8\ncpus = 64\nmemory = \"256GiB\"\n";
 
 fn main() -> ExitCode {
-    let known = [
-        "--binary",
-        "--connections",
-        "--no-etcd",
-        "--only",
-        "--sbatch",
-        "--seeing",
-        "--seconds",
-        "--rounds",
-        "--json",
-    ];
+    let known =
+        ["--binary", "--connections", "--no-etcd", "--only", "--seeing", "--seconds", "--rounds", "--json"];
     let args = Args::read(HELP, &known);
     common::run(Duration::from_secs(1_800), bench(args))
-}
-
-/// What one kind of load did.
-#[derive(Default)]
-struct Load {
-    latency_ms: Sample,
-    seconds: f64,
-}
-
-impl Load {
-    fn rate(&self) -> f64 {
-        self.latency_ms.len() as f64 / self.seconds
-    }
 }
 
 /// What is measured.
@@ -97,23 +63,12 @@ enum Kind {
     Batch,
     Keyed,
     Queued,
-    Sbatch,
-    Rest,
     Raw,
 }
 
 impl Kind {
-    const ALL: [Self; 9] = [
-        Self::Commit,
-        Self::Etcd,
-        Self::Held,
-        Self::Batch,
-        Self::Keyed,
-        Self::Queued,
-        Self::Sbatch,
-        Self::Rest,
-        Self::Raw,
-    ];
+    const ALL: [Self; 7] =
+        [Self::Commit, Self::Etcd, Self::Held, Self::Batch, Self::Keyed, Self::Queued, Self::Raw];
 
     /// For `--only`, and for people.
     fn names(self) -> (&'static str, &'static str) {
@@ -124,8 +79,6 @@ impl Kind {
             Self::Batch => ("batch", "submit, held, 8 a request"),
             Self::Keyed => ("keyed", "submit, held, with a key"),
             Self::Queued => ("queued", "submit, queued"),
-            Self::Sbatch => ("sbatch", "sbatch --hold"),
-            Self::Rest => ("rest", "slurmrestd, held"),
             Self::Raw => ("raw", "raw store"),
         }
     }
@@ -168,14 +121,6 @@ impl Kind {
                 versions.insert(etcd.version.clone());
                 etcd_puts(&etcd, clients, span, &mut load).await?;
             }
-            Self::Sbatch | Self::Rest => {
-                let slurm = tokio::task::block_in_place(Held::start)?;
-                versions.insert(slurm.version.clone());
-                match self {
-                    Self::Sbatch => slurm.sbatch(clients, span, &mut load).await?,
-                    _ => slurm.rest(clients, span, &mut load).await?,
-                }
-            }
             Self::Raw => {
                 let disk = folder()?;
                 let (store, _) = tokio::task::block_in_place(|| Store::open(disk.path()))?;
@@ -187,16 +132,8 @@ impl Kind {
 }
 
 /// Ours, theirs, and the goal for the ratio of their rates.
-const BESIDE: [(Kind, Kind, Option<u32>); 8] = [
-    (Kind::Commit, Kind::Etcd, Some(3)),
-    (Kind::Held, Kind::Etcd, None),
-    (Kind::Held, Kind::Sbatch, Some(20)),
-    (Kind::Batch, Kind::Sbatch, Some(20)),
-    (Kind::Held, Kind::Rest, None),
-    (Kind::Batch, Kind::Rest, None),
-    (Kind::Keyed, Kind::Sbatch, None),
-    (Kind::Queued, Kind::Sbatch, None),
-];
+const BESIDE: [(Kind, Kind, Option<u32>); 2] =
+    [(Kind::Commit, Kind::Etcd, Some(3)), (Kind::Held, Kind::Etcd, None)];
 
 /// One figure of each round.
 #[derive(Default)]
@@ -214,11 +151,7 @@ fn kinds(args: &Args) -> anyhow::Result<Vec<Kind>> {
             .map(|name| kind(name).with_context(|| format!("no load {name}: see --help")))
             .collect();
     }
-    let wanted = |kind: &Kind| match kind {
-        Kind::Etcd => !args.has("--no-etcd"),
-        Kind::Sbatch | Kind::Rest => args.has("--sbatch"),
-        _ => true,
-    };
+    let wanted = |kind: &Kind| *kind != Kind::Etcd || !args.has("--no-etcd");
     Ok(Kind::ALL.into_iter().filter(wanted).collect())
 }
 
@@ -446,42 +379,9 @@ async fn ask_on(
 ) -> anyhow::Result<()> {
     let mut open = Vec::new();
     for n in 0..connections {
-        let stream = tokio::net::UnixStream::connect(&peers[n % PEERS].socket).await?;
-        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tokio::spawn(connection);
-        open.push(sender);
+        open.push(Connection::unix(&peers[n % PEERS].socket).await?);
     }
     let begun = Instant::now();
-    let tasks = open.into_iter().enumerate().map(|(n, mut sender)| {
-        let request = request.clone();
-        // A task each, as etcd's clients are.
-        tokio::spawn(async move {
-            let mut sample = Sample::default();
-            while begun.elapsed() < span {
-                let (path, body) = request(n, sample.len());
-                let batch = path == BATCH_PATH;
-                let request = Request::post(path)
-                    .header(header::HOST, "starling")
-                    .header(header::CONTENT_TYPE, "application/json")
-                    .body(Full::new(body))?;
-                let at = Instant::now();
-                sender.ready().await?;
-                let answer = sender.send_request(request).await?;
-                let status = answer.status();
-                let bytes = answer.into_body().collect().await?.to_bytes();
-                if !status.is_success() {
-                    bail!("answered {status}: {}", String::from_utf8_lossy(&bytes));
-                }
-                let waited = at.elapsed().as_secs_f64() * 1e3;
-                let done = if batch { made(&bytes)? } else { 1 };
-                (0..done).for_each(|_| sample.add(waited));
-            }
-            Ok::<_, anyhow::Error>(sample)
-        })
-    });
-    for sample in futures::future::join_all(tasks).await {
-        load.latency_ms.extend(&sample?.context("asking")?);
-    }
-    load.seconds += begun.elapsed().as_secs_f64();
-    Ok(())
+    let next = move |n, count| (begun.elapsed() < span).then(|| request(n, count));
+    load.run(open, next, |path, answer| if path == BATCH_PATH { made(answer) } else { Ok(1) }).await
 }

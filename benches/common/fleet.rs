@@ -139,10 +139,15 @@ impl Fleet {
 
     /// The same with another binary.
     pub async fn of(binary: &str, count: usize, config: &str) -> anyhow::Result<Self> {
-        let begun = Instant::now();
+        Self::each(binary, &vec![config.to_owned(); count]).await
+    }
+
+    /// Starts one peer for each configuration. One that begins with `listen` chooses the peer's address.
+    pub async fn each(binary: &str, configs: &[String]) -> anyhow::Result<Self> {
+        let (begun, count) = (Instant::now(), configs.len());
         let dir = folder()?;
         let progress = bar(count as u64 * 2, &format!("starting {count} peers"));
-        let first = start_peer(binary, dir.path(), 0, config, None).await?;
+        let first = start_peer(binary, dir.path(), 0, &configs[0], None).await?;
         progress.inc(1);
         let mut peers = vec![first];
         let root = dir.path().to_owned();
@@ -153,7 +158,7 @@ impl Fleet {
                     Client::new(Target::Unix(root.join(format!("p{:02}/api.sock", via(n)))), None, None)?;
                 let made: Value = post(&client, "/v1/tokens", Some("{}")).await?;
                 let join = format!("{}@{}", text(&made, "token")?, text(&made, "listen")?);
-                start_peer(binary, &root, n, config, Some(join)).await
+                start_peer(binary, &root, n, &configs[n], Some(join)).await
             }
         });
         let mut starts = std::pin::pin!(starts.buffered(AT_ONCE));
@@ -190,10 +195,10 @@ async fn start_peer(
     let state = root.join(&name);
     let file = root.join(format!("{name}.toml"));
     let api = if config.contains("[api]") { "" } else { "[api]\nlisten = \"off\"\n" };
-    std::fs::write(&file, format!("name = \"{name}\"\n{config}\n{api}"))?;
+    let listen = if config.starts_with("listen") { "" } else { "listen = \"127.0.0.1:0\"\n" };
+    std::fs::write(&file, format!("name = \"{name}\"\n{listen}{config}\n{api}"))?;
     let mut command = Command::new(binary);
     command.arg("up").arg("--config").arg(&file).arg("--state").arg(&state);
-    command.args(["--listen", "127.0.0.1:0"]);
     if let Some(join) = join {
         command.args(["--join", &join]);
     }

@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "each bench uses its part")]
 
 pub mod fleet;
+pub mod http;
 
 use std::future::Future;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};

@@ -1,10 +1,13 @@
-//! Two sites joined by a slow, long link, all in network namespaces of their own. This needs root, iproute2 and python3.
+//! Long links between the peers of one machine. They need root, iproute2 and python3.
 //!
-//! Each site reaches the link through a router, where `tbf` sets the rate. A queue at the sending host itself would push
-//! back on TCP, and hide the delay that a real router's queue adds.
+//! `Wan` joins two sites in network namespaces of their own. Each site reaches the link through a router, where `tbf` sets
+//! the rate. A queue at the sending host itself would push back on TCP, and hide the delay that a real router's queue adds.
+//! `Mirror` only adds delay, between any number of peers in one namespace.
+#![allow(dead_code, reason = "each bench uses its part")]
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use anyhow::{Context, ensure};
 
@@ -25,14 +28,14 @@ pub struct Link<'a> {
 
 /// Dropping it deletes the namespaces. Site N has the addresses 10.78.N.2 and 10.78.N.3.
 pub struct Wan {
-    delay: Option<Child>,
+    delay: Option<Delay>,
 }
 
 fn namespace(place: &str) -> String {
     format!("starling-bench-{}-{place}", std::process::id())
 }
 
-fn run(line: &str) -> anyhow::Result<()> {
+pub fn run(line: &str) -> anyhow::Result<()> {
     let mut words = line.split_whitespace();
     let done =
         Command::new(words.next().unwrap_or_default()).args(words).output().context(line.to_owned())?;
@@ -46,23 +49,59 @@ fn inside(place: &str, program: &str) -> Command {
     command
 }
 
+/// The script that delays packets.
+struct Delay(Child);
+
+impl Delay {
+    /// Returns once the devices exist.
+    fn start(mut python: Command, round_trip_ms: u64, devices: &[&str]) -> anyhow::Result<Self> {
+        python
+            .args(["-c", include_str!("delay.py"), &(round_trip_ms as f64 / 2.0).to_string()])
+            .args(devices);
+        let script = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut delay = Self(script.context("the link's delay needs python3")?);
+        let said = BufReader::new(delay.0.stdout.take().context("no output")?).lines().next();
+        ensure!(said.is_some(), "the link's delay needs python3 and /dev/net/tun");
+        Ok(delay)
+    }
+}
+
+impl Drop for Delay {
+    fn drop(&mut self) {
+        // Waiting closes the script's input, which ends it.
+        let _ended = self.0.wait();
+    }
+}
+
+/// What is sent to a port of `far` arrives at that port of `near` half a round trip later, and seems to come from `far`.
+/// Peers that listen on `near` and advertise `far` therefore all have the same round trip to each other.
+///
+/// It adds a device and a route, so the caller must have a network namespace of its own.
+pub struct Mirror {
+    pub near: String,
+    pub far: String,
+    _delay: Delay,
+}
+
+impl Mirror {
+    pub fn new(round_trip_ms: u64) -> anyhow::Result<Self> {
+        static NEXT: AtomicU8 = AtomicU8::new(0);
+        let n = NEXT.fetch_add(1, Ordering::Relaxed);
+        let (device, near, far) = (format!("mirror{n}"), format!("10.79.{n}.1"), format!("10.79.{n}.2"));
+        let delay = Delay::start(Command::new("python3"), round_trip_ms, &[&device])?;
+        run(&format!("ip address add {near} peer {far} dev {device}"))?;
+        run(&format!("ip link set {device} txqueuelen 10000 up"))?;
+        Ok(Self { near, far, _delay: delay })
+    }
+}
+
 impl Wan {
     pub fn new(link: &Link) -> anyhow::Result<Self> {
         let mut wan = Self { delay: None };
         for place in PLACES {
             run(&format!("ip netns add {}", namespace(place))).context("this needs root and iproute2")?;
         }
-        let mut script = inside("router0", "python3");
-        script.args([
-            "-c",
-            include_str!("delay.py"),
-            "wan0",
-            "wan1",
-            &(link.delay_ms as f64 / 2.0).to_string(),
-        ]);
-        let script = wan.delay.insert(script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-        let said = BufReader::new(script.stdout.take().context("no output")?).lines().next();
-        ensure!(said.is_some(), "the link's delay needs python3 and /dev/net/tun");
+        wan.delay = Some(Delay::start(inside("router0", "python3"), link.delay_ms, &["wan0", "wan1"])?);
         run(&format!("ip -n {} link set wan1 netns {}", namespace("router0"), namespace("router1")))?;
         let tcp = link.tcp.map(|name| format!("congctl {name}")).unwrap_or_default();
         // Two milliseconds of the rate, or a few packets.
@@ -106,8 +145,7 @@ impl Wan {
 
 impl Drop for Wan {
     fn drop(&mut self) {
-        // Waiting closes the script's input, which ends it.
-        let _ended = self.delay.as_mut().map(Child::wait);
+        self.delay = None;
         for place in PLACES {
             let _never_made = run(&format!("ip netns delete {}", namespace(place)));
         }
