@@ -1,8 +1,11 @@
-//! A bulk transfer on a slow, long link: how much of its quota or of the link it gets, and what it does to lease renewals.
+//! A bulk transfer on a slow, long link: how much of its quota or of the link it gets, and what it does to lease renewals
+//! and to an inference service.
 //!
-//! The sender is alone at one site, so each of its renewals must cross the link behind its own bytes.
+//! The sender is alone at one site, so its renewals and its replica's tokens must cross the link behind its own bytes.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
+#[path = "common/caller.rs"]
+mod caller;
 mod common;
 #[path = "common/wan.rs"]
 mod wan;
@@ -13,15 +16,17 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use caller::Caller;
 use common::fleet::{BUILT, Proc, alive, folder, post, text};
 use common::{Args, Sample, bar, cores, load, print, table};
+use hyper::Method;
 use serde_json::{Value, json};
 use starling::surface::client::{Client, Target};
 use tokio::time::sleep;
 use wan::{Link, Wan};
 
 const HELP: &str =
-    "bandwidth: a transfer and lease renewals on a shaped link (needs root, iproute2 and python3)
+    "bandwidth: a transfer, lease renewals and inference on a shaped link (needs root, iproute2, python3 and curl)
   --mbit 100       the link's rate
   --delay-ms 100   its round trip
   --queue-ms 400   how long its routers queue packets
@@ -29,7 +34,7 @@ const HELP: &str =
   --quota-mbit 60  the link quota
   --only CASE      quota or none
   --seconds 50     about how long each transfer takes
-  --idle 15        seconds of renewals without a transfer
+  --idle 15        seconds of renewals and requests without a transfer
   --log FILE       keep the sender's log of the last case, with every receipt
   --json           one JSON document";
 
@@ -72,6 +77,10 @@ async fn bench(args: Args) -> anyhow::Result<()> {
         ("p99_of_idle", "of idle"),
         ("max_ms", "max ms"),
         ("suspected", "suspected"),
+        ("idle_first_token_p99_ms", "idle first token p99 ms"),
+        ("first_token_p99_ms", "first token p99 ms"),
+        ("idle_token_gap_p99_ms", "idle token gap p99 ms"),
+        ("token_gap_p99_ms", "token gap p99 ms"),
     ];
     let cell = |value: &Value| match value {
         Value::Null => "-".to_owned(),
@@ -130,21 +139,45 @@ fn sample(values: &[f64]) -> Sample {
     sample
 }
 
+/// Starts a service at the sender, and returns its address at the receiver and its key.
+async fn serve(receiver: &Client) -> anyhow::Result<(String, String)> {
+    let service = json!({
+        "name": "chat", "run": r#"exec "$STARLING_BIN" work serve --token-ms 25"#,
+        "placement": {"clusters": ["sender"]}, "service": {"ready": "/health"},
+        "on_lost_contact": {"grace": "30s"},
+    });
+    post(receiver, "/v1/services", Some(&service.to_string())).await?;
+    let (key, begun) = (post(receiver, "/v1/services/chat/keys", Some("{}")).await?, Instant::now());
+    loop {
+        let service: Value = receiver.get("/v1/services/chat").await?;
+        if service["ready"] == 1 {
+            return Ok((text(&service, "url")?.into(), text(&key, "key")?.into()));
+        }
+        ensure!(begun.elapsed() < PATIENCE, "the service has not started: {service}");
+        sleep(POLL).await;
+    }
+}
+
 /// Runs one job at the sender, whose outputs must then get their second copy at the receiver.
 async fn measure(args: &Args, link: &Link<'_>, quota: Option<u64>) -> anyhow::Result<Value> {
     let (wan, dir, seconds) = (Wan::new(link)?, folder()?, args.number("--seconds", 50));
     let limit = quota.map_or_else(|| "unlimited".into(), |mbit| format!("{mbit}Mbit"));
     let config = format!(
         "[api]\nlisten = \"off\"\n[timing]\nrenew_every = \"250ms\"\n[data]\noutput_bytes = \"1TiB\"\n\
-         [bandwidth]\nlink = \"{limit}\"\n"
+         [bandwidth]\nlink = \"{limit}\"\n[ingress]\nlisten = \"127.0.0.1:0\"\n"
     );
     let receipts = if args.has("--log") { ",starling_runtime::data=trace" } else { "" };
     let (clients, _peers) =
         start(&wan, dir.path(), &config, &format!("warn,starling_node::data_work=trace{receipts}")).await?;
-    // The lease moves to its three replicas first.
+    let (url, key) = serve(&clients[1]).await?;
+    let call = || Caller::start(wan.command(1, "curl"), &url, &key);
+    // The lease moves to its three replicas first, and the peers connect for the service.
+    let caller = call();
     sleep(Duration::from_secs(5)).await;
-    let settled = renewals(dir.path())?.len();
+    caller.finish()?;
+    let (settled, caller) = (renewals(dir.path())?.len(), call());
     sleep(Duration::from_secs(args.number("--idle", 15))).await;
+    let idle_calls = caller.finish()?;
     let idle = sample(&renewals(dir.path())?[settled..]);
     ensure!(idle.median() >= link.delay_ms as f64, "renewals do not cross the link: {} ms", idle.median());
 
@@ -155,7 +188,7 @@ async fn measure(args: &Args, link: &Link<'_>, quota: Option<u64>) -> anyhow::Re
     });
     let id = text(&post(&clients[0], "/v1/jobs", Some(&job.to_string())).await?, "id")?.to_owned();
     let (progress, submitted) = (bar(bytes, &format!("quota {limit}")), Instant::now());
-    let (mut begun, mut suspected) = (None, BTreeSet::new());
+    let (mut begun, mut suspected, caller) = (None, BTreeSet::new(), call());
     let took = loop {
         let list: Value = clients[1].get("/v1/local/transfers").await?;
         match (list["transfers"].get(0), begun) {
@@ -175,6 +208,7 @@ async fn measure(args: &Args, link: &Link<'_>, quota: Option<u64>) -> anyhow::Re
         sleep(POLL).await;
     };
     progress.finish_and_clear();
+    let calls = caller.finish()?;
     let busy = sample(&renewals(dir.path())?[begun.map_or(0, |(_, first)| first)..]);
     let job: Value = clients[0].get(&format!("/v1/jobs/{id}/wait?timeout=10s")).await?;
     ensure!(job["job"]["files"]["outputs_state"] == "stored", "the outputs did not arrive: {job}");
@@ -186,11 +220,20 @@ async fn measure(args: &Args, link: &Link<'_>, quota: Option<u64>) -> anyhow::Re
     if let Some(file) = args.text("--log") {
         std::fs::copy(dir.path().join("sender.log"), file)?;
     }
+    // Otherwise the replica outlives its peer by the grace period.
+    let _: Value = clients[1].send(Method::DELETE, "/v1/services/chat", None).await?;
+    while clients[1].get::<Value>("/v1/services/chat").await.is_ok() {
+        sleep(POLL).await;
+    }
+    let p99 = |values: &[f64]| sample(values).quantile(0.99);
     let mbit = bytes as f64 / 125_000.0 / took.as_secs_f64();
     Ok(json!({
         "quota_mbit": quota, "mbit": mbit, "of_quota": quota.map(|quota| mbit / quota as f64),
         "of_link": mbit / link.mbit as f64, "measured_mbit": measured.map(|bps| bps / 1e6),
         "renewals": busy.len(), "idle_p99_ms": idle.quantile(0.99), "p99_ms": busy.quantile(0.99),
         "p99_of_idle": busy.quantile(0.99) / idle.quantile(0.99), "max_ms": busy.max(), "suspected": suspected.len(),
+        "requests": calls.first_token.len(),
+        "idle_first_token_p99_ms": p99(&idle_calls.first_token), "first_token_p99_ms": p99(&calls.first_token),
+        "idle_token_gap_p99_ms": p99(&idle_calls.gaps), "token_gap_p99_ms": p99(&calls.gaps),
     }))
 }

@@ -46,6 +46,10 @@ mod sandbox;
 mod secret_jobs;
 mod secrets;
 mod shares;
+#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
+#[path = "../system/service_calls.rs"]
+mod service_calls;
+mod services;
 mod sites;
 mod speed;
 mod tenants;
@@ -94,6 +98,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::a_pod_finds_its_mounts,
     files::the_outputs_of_a_failed_gang_are_merged,
     secrets::pods_get_their_secrets_and_kubernetes_never_sees_them,
+    services::a_service_is_updated_under_load_and_outlives_its_peer,
     manifests::pods_get_what_the_operator_allows_and_nothing_else,
     shares::a_share_takes_one_time_slice,
     topology::gangs_keep_to_one_rack_and_groups_find_each_other,

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use super::harness::until;
 use super::peers::{Peer, slurm};
 use super::sandbox::{Cluster, Munge};
+use super::service_calls::INGRESS;
 
 /// Nodes of each cluster.
 pub const NODES: u16 = 3;
@@ -69,7 +70,7 @@ impl Ground {
             let beta = Peer::start(&folder, "beta", &slurm(&self.b.conf(), ""), Some(&alpha));
             let local =
                 "[[nodes]]\nname = \"pool\"\ngpu = \"A100-80G\"\ngpus = 2\ncpus = 4\nmemory = \"8G\"\n";
-            let loc = Peer::start(&folder, "loc", local, Some(&alpha));
+            let loc = Peer::start(&folder, "loc", &format!("{local}{INGRESS}"), Some(&alpha));
             for peer in [&alpha, &beta, &loc] {
                 until("all agree", || {
                     for name in ["alpha", "beta", "loc"] {

@@ -38,6 +38,10 @@ mod scripts;
 mod secret_jobs;
 mod secrets;
 mod shares;
+#[allow(dead_code, reason = "shared with the system tests, which use more of it")]
+#[path = "../system/service_calls.rs"]
+mod service_calls;
+mod services;
 mod shims;
 mod site;
 #[path = "../kubernetes/speed.rs"]
@@ -95,6 +99,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     files::an_sbatch_script_runs_in_place_where_its_folder_is_and_in_a_copy_elsewhere,
     secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
     shares::shares_run_as_shards_beside_those_of_other_users,
+    services::a_service_is_updated_under_load_and_outlives_its_peer,
     topology::gangs_keep_to_one_switch_and_groups_find_each_other,
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,

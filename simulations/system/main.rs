@@ -53,6 +53,8 @@ mod scraped;
 mod secret_jobs;
 mod secrets;
 mod seeing;
+#[allow(dead_code, reason = "shared with the tests of the other backends")]
+mod service_calls;
 mod services;
 mod skypilot;
 mod slurm_shims;

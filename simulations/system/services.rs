@@ -1,80 +1,15 @@
 //! Inference services on real peers, with `starling work serve` as the model server.
 
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use serde_json::Value;
-use starling::surface::fleet::serve::{Served, complete};
-
-use super::harness::{Out, cli, command, get, in_state, job_state, submit, until};
+use super::harness::{cli, get, in_state, job_state, submit, until};
 use super::mesh::{Mesh, Plan};
-
-const SERVE: &str = r#"exec "$STARLING_BIN" work serve --token-ms 20"#;
+use super::service_calls::*;
 
 fn with_ingress(name: &'static str) -> Plan {
-    Plan { tables: "[ingress]\nlisten = \"127.0.0.1:0\"\n".into(), ..Plan::new(name) }
+    Plan { tables: INGRESS.into(), ..Plan::new(name) }
 }
 
 fn mesh() -> Mesh {
     Mesh::start(["alpha", "beta", "gamma"].map(with_ingress))
-}
-
-/// Applies the service `chat` from a folder whose `start.sh` has this script.
-fn apply(state: &Path, folder: &Path, script: &str, keys: &str) -> Out {
-    std::fs::write(folder.join("start.sh"), script).expect("written");
-    let file = format!("name: chat\nworkdir: .\nresources: {{gpus: 1}}\nrun: exec sh start.sh\n{keys}\n");
-    std::fs::write(folder.join("chat.yaml"), file).expect("written");
-    let mut command = command();
-    command.current_dir(folder).arg("--state").arg(state).args(["--json", "service", "apply", "chat.yaml"]);
-    let done = command.output().expect("it runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Out { code: done.status.code().unwrap_or(-1), out: text(&done.stdout), err: text(&done.stderr) }
-}
-
-fn wait_for(state: &Path, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
-    until(what, || {
-        let service = get(state, "/v1/services/chat")?;
-        if holds(&service) { Ok(service) } else { Err(service.to_string()) }
-    })
-}
-
-/// Waits until the service has exactly this many replicas, all ready and of this revision.
-fn serves(state: &Path, revision: u32, count: usize) -> Value {
-    wait_for(state, &format!("revision {revision} serves"), |service| {
-        let replicas = service["plan"]["replicas"].as_array().cloned().unwrap_or_default();
-        let good = |replica: &Value| replica["revision"] == revision && replica["state"] == "ready";
-        service["ready"] == count && replicas.len() == count && replicas.iter().all(good)
-    })
-}
-
-fn call(url: &str, key: &str, tokens: u64) -> Result<Served, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(complete(url, key, tokens))
-}
-
-/// Runs `work` while callers send one request after another, and returns all their results.
-fn under_load(url: &str, key: &str, callers: usize, work: impl FnOnce()) -> Vec<Result<Served, String>> {
-    let done = AtomicBool::new(false);
-    let caller = || {
-        let mut results = vec![call(url, key, 40)];
-        while !done.load(Ordering::Relaxed) {
-            results.push(call(url, key, 40));
-        }
-        results.push(call(url, key, 1));
-        results
-    };
-    std::thread::scope(|scope| {
-        let callers: Vec<_> = (0..callers).map(|_| scope.spawn(caller)).collect();
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-        done.store(true, Ordering::Relaxed);
-        outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        callers.into_iter().flat_map(|caller| caller.join().expect("it ends")).collect()
-    })
-}
-
-fn address_and_key(state: &Path) -> (String, String) {
-    let key = cli(state, &["service", "key", "chat"]).ok().out.trim().to_owned();
-    (get(state, "/v1/services/chat").expect("it exists")["url"].as_str().expect("an address").into(), key)
 }
 
 #[test]
@@ -228,6 +163,42 @@ fn weights_are_fetched_where_the_next_replica_would_start() {
         });
     });
     serves(alpha, 1, 1);
+}
+
+#[test]
+fn the_weights_of_a_service_without_replicas_are_not_removed() {
+    let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
+    let alpha = mesh.state("alpha");
+    std::fs::write(folder.path().join("model"), "weights").expect("written");
+    cli(alpha, &["data", "put", "weights", folder.path().to_str().expect("a path"), "--copies", "1"]).ok();
+    let keys = "data: [weights]\nservice: {ready: /health, replicas: {min: 0, max: 1}}";
+    apply(alpha, folder.path(), SERVE, keys).ok();
+    let refused = cli(alpha, &["data", "rm", "weights"]);
+    assert!(refused.code == 5 && refused.err.contains("revision 1 of service chat uses"), "{refused:?}");
+    cli(alpha, &["service", "delete", "chat", "--wait"]).ok();
+    cli(alpha, &["data", "rm", "weights"]).ok();
+}
+
+#[test]
+fn requests_pass_a_transfer_that_has_used_up_the_links_quota() {
+    for tcp in [true, false] {
+        let tables = format!("{INGRESS}[data]\ntcp = {tcp}\n[bandwidth]\nlink = \"1Mbit\"\n");
+        let mesh =
+            Mesh::start(["alpha", "beta"].map(|name| Plan { tables: tables.clone(), ..Plan::new(name) }));
+        let (alpha, folder) = (mesh.state("alpha"), tempfile::tempdir().expect("a folder"));
+        apply(alpha, folder.path(), SERVE, "placement: {clusters: [beta]}\nservice: {ready: /health}").ok();
+        serves(alpha, 1, 1);
+        // At that rate, these outputs take far longer than any request may.
+        submit(alpha, "placement: {clusters: [beta]}\noutputs: [out]\nrun: head -c 30M /dev/urandom >out");
+        let is_held = || {
+            let list = get(alpha, "/v1/transfers")?;
+            if list["transfers"][0]["limited_by"] == "link_quota" { Ok(()) } else { Err(list.to_string()) }
+        };
+        until("the outputs are held back", is_held);
+        let (url, key) = address_and_key(alpha);
+        assert_eq!(call(&url, &key, 20).expect("served").cluster, "beta");
+        until("the outputs are still held back", is_held);
+    }
 }
 
 #[test]

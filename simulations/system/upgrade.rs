@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
+use super::service_calls::{INGRESS, SERVE, address_and_key, apply, serves, under_load};
 
 const PEERS: [&str; 3] = ["alpha", "beta", "gamma"];
 
@@ -178,6 +179,31 @@ fn a_running_mesh_is_upgraded_peer_by_peer() {
     }
     work.runs.sort();
     assert_eq!(work.ran(), work.runs, "every program runs exactly once");
+}
+
+#[test]
+fn a_service_runs_on_the_upgraded_peers_of_a_mixed_mesh() {
+    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
+        println!(
+            "not tried: services beside the release: set STARLING_PREVIOUS to the output of deploy/build-baseline"
+        );
+        return;
+    };
+    let upgraded = |name| Plan { tables: INGRESS.into(), ..Plan::new(name) };
+    let mut mesh =
+        Mesh::start([upgraded("alpha"), upgraded("beta"), Plan { binary: release, ..Plan::new("gamma") }]);
+    let (alpha, folder) = (mesh.state("alpha").to_owned(), tempfile::tempdir().expect("a folder"));
+    let refused =
+        apply(&alpha, folder.path(), SERVE, "placement: {clusters: [gamma]}\nservice: {ready: /health}");
+    assert!(refused.code != 0 && format!("{refused:?}").contains("version"), "{refused:?}");
+
+    apply(&alpha, folder.path(), SERVE, "service: {ready: /health, replicas: 3}").ok();
+    serves(&alpha, 1, 3);
+    let (url, key) = address_and_key(&alpha);
+    succeeded(&alpha, &submit(mesh.state("gamma"), "{run: 'true', placement: {clusters: [gamma]}}"));
+    let results = under_load(&url, &key, 2, || switch(&mut mesh, "gamma", Stop::Clean, Path::new(STARLING)));
+    assert!(results.iter().all(|by| by.as_ref().is_ok_and(|by| by.cluster != "gamma")), "{results:?}");
+    serves(mesh.state("gamma"), 1, 3);
 }
 
 /// Runs a job at `to` for `from`, and reads its live log there. That takes frames and a request between the two.

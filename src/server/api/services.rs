@@ -8,10 +8,10 @@ use axum::http::StatusCode;
 use ring::rand::{SecureRandom, SystemRandom};
 use starling_base::PeerName;
 use starling_client::documents::*;
+use starling_model::JobSpec;
 use starling_model::files::{Restriction, Role};
 use starling_model::object::{Draft, Edit, Kind, Object, TreeEdit};
 use starling_model::spec_input::SpecErrors;
-use starling_model::{JobSpec, requirements};
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_serving::file::GRACE_DEFAULT;
 use starling_serving::{Applied, Service, ServiceFile};
@@ -144,10 +144,9 @@ async fn require_a_cluster(api: &Api, job: &JobSpec) -> ApiResult<()> {
     let message = match why.refused {
         Some(refusal) => refusal,
         None if why.clusters.iter().any(|c| c.fits_ever && upgraded(&c.cluster)) => return Ok(()),
-        None => format!(
-            "no cluster that could run a replica is known to speak wire version {:#x}",
-            requirements::WIRE_REQUIREMENTS
-        ),
+        None => "every cluster that could run a replica has a version of Starling without services, \
+                 or has not reported its version yet"
+            .into(),
     };
     let hint = "`starling clusters` shows what each cluster has, and which version it runs";
     Err(error(StatusCode::UNPROCESSABLE_ENTITY, "fits_nowhere", message, hint))

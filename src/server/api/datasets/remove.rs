@@ -1,4 +1,4 @@
-//! Removes a dataset or one of its versions, unless unfinished jobs use it.
+//! Removes a dataset or one of its versions, unless services or unfinished jobs use it.
 
 use axum::Json;
 use axum::extract::State;
@@ -6,9 +6,10 @@ use serde::Deserialize;
 use starling_client::documents::{DatasetDocument, DatasetRemoval, DatasetUseDocument, JobDocument};
 use starling_model::JobState;
 use starling_model::dataset::Dataset;
-use starling_model::files::StageMode;
+use starling_model::files::{DatasetUse, StageMode};
 use starling_model::object::{Edit, Object, TreeEdit};
 use starling_protocol::api::JobFilter;
+use starling_serving::{Revision, Service};
 
 use super::{existing, no_dataset, no_version, refused, require_control};
 use crate::api::input::{NoBody, Q, Segment};
@@ -68,10 +69,11 @@ pub async fn remove(
 
 async fn require_unused(api: &Api, dataset: &Object<Dataset>, numbers: &[u64]) -> ApiResult<()> {
     let loses_latest = dataset.latest().is_some_and(|latest| numbers.contains(&latest));
-    let needs = |used: &DatasetUseDocument| {
-        let follows = used.stage == StageMode::Follow;
-        used.name == dataset.name && (numbers.contains(&used.version) || (follows && loses_latest))
+    let is_lost = |name: &str, version: u64, stage: StageMode| {
+        name == dataset.name && (numbers.contains(&version) || (stage == StageMode::Follow && loses_latest))
     };
+    require_no_service(api, &dataset.name, |used| is_lost(&used.name, used.version, used.stage)).await?;
+    let needs = |used: &DatasetUseDocument| is_lost(&used.name, used.version, used.stage);
     let uses = |job: &&JobDocument| job.files.iter().flat_map(|files| &files.datasets).any(needs);
     let states = [JobState::Pending, JobState::Placed, JobState::Running].into();
     let mut filter = JobFilter { states, limit: PAGE, ..JobFilter::default() };
@@ -105,4 +107,25 @@ async fn require_unused(api: &Api, dataset: &Object<Dataset>, numbers: &[u64]) -
         let Some(next) = list.next else { return Ok(()) };
         filter.before = Some(resolve::place(&next)?);
     }
+}
+
+/// A service needs its weights even while it has no replica, and an earlier revision needs them for a rollback.
+async fn require_no_service(api: &Api, dataset: &str, needs: impl Fn(&DatasetUse) -> bool) -> ApiResult<()> {
+    let listing = objects::list::<Service>(&*api.handle).await?;
+    for service in listing.objects.iter().filter(|service| !service.body.deleting) {
+        let uses = |revision: &&Revision| revision.job.datasets().iter().any(&needs);
+        let Some(revision) = service.body.revisions.iter().rfind(uses) else { continue };
+        let user = match api.sees_shared(&service.tenant) {
+            true => format!("revision {} of service {}", revision.number, service.name),
+            false => "a service of another tenant".into(),
+        };
+        let hint = "delete the service first, or add --force if that revision need not start again";
+        return Err(refused(format!("{user} uses dataset {dataset}"), hint));
+    }
+    if !listing.complete || !listing.unreadable.is_empty() {
+        let message =
+            format!("it is unknown whether services use dataset {dataset}: some peers did not answer");
+        return Err(refused(message, "try again when they are back, or add --force"));
+    }
+    Ok(())
 }
