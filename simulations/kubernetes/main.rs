@@ -45,11 +45,11 @@ mod sandbox;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
-mod shares;
 #[allow(dead_code, reason = "shared with the system tests, which use more of it")]
 #[path = "../system/service_calls.rs"]
 mod service_calls;
 mod services;
+mod shares;
 mod sites;
 mod speed;
 mod tenants;

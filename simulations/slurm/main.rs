@@ -37,11 +37,11 @@ mod scripts;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
-mod shares;
 #[allow(dead_code, reason = "shared with the system tests, which use more of it")]
 #[path = "../system/service_calls.rs"]
 mod service_calls;
 mod services;
+mod shares;
 mod shims;
 mod site;
 #[path = "../kubernetes/speed.rs"]

@@ -21,6 +21,8 @@ fn updates_and_rollbacks_fail_no_request_and_a_broken_update_halts() {
     assert_eq!(change(SERVE), "created");
     serves(alpha, 1, 2);
     assert_eq!(change(SERVE), "unchanged");
+    let patient = keys.replace("slots: 4", "slots: 4, queue_timeout: 1m");
+    assert_eq!(apply(beta, folder.path(), SERVE, &patient).ok().json()["change"], "reconfigured");
     let (url, key) = address_and_key(alpha);
     assert!(call(&url, "stsk-wrong", 1).is_err_and(|why| why.contains("401")));
     until("the log is there", || {
@@ -219,6 +221,23 @@ fn a_file_that_cannot_serve_is_refused_with_its_cause() {
     let submitted = cli(alpha, &["submit", folder.path().join("chat.yaml").to_str().expect("a path")]);
     assert!(submitted.code == 2 && submitted.err.contains("starling service apply"), "{submitted:?}");
     assert_eq!(cli(alpha, &["service", "status", "chat"]).code, 3);
+}
+
+#[test]
+fn a_service_that_does_not_start_says_why() {
+    let (mesh, folder) = (Mesh::start([Plan::new("alpha")]), tempfile::tempdir().expect("a folder"));
+    let (alpha, file) = (mesh.state("alpha"), folder.path().join("chat.yaml"));
+    for (script, cause) in [("exec sleep 600", "does not listen on"), (SERVE, "answered with status 404")] {
+        apply(alpha, folder.path(), script, "service: {ready: /nothing}").ok();
+        wait_for(alpha, cause, |service| service["plan"]["replicas"].to_string().contains(cause));
+    }
+    apply(alpha, folder.path(), "echo out of memory; exit 3", "service: {ready: /health}").ok();
+    let waited = cli(alpha, &["service", "apply", file.to_str().expect("a path"), "--wait"]);
+    assert!(waited.code == 1 && waited.out.contains("failed in a row"), "{waited:?}");
+    until("the log of a failed replica is shown", || {
+        let logs = cli(alpha, &["service", "logs", "chat"]);
+        if logs.out.contains("out of memory") { Ok(()) } else { Err(format!("{logs:?}")) }
+    });
 }
 
 #[test]

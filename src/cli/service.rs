@@ -13,6 +13,7 @@ use starling_client::documents::{
 };
 use starling_host::say;
 use starling_model::spec_input::with_keys;
+use starling_serving::planner::FAILED_STARTS_MAX;
 
 use super::args::{LogsArgs, SubmitArgs, variable};
 use super::upload::{Uploader, invalid};
@@ -94,7 +95,7 @@ pub struct ApplyArgs {
     /// Set an environment variable, overriding the file; NAME alone passes on your current value (repeatable)
     #[arg(long = "env", short, value_name = "NAME[=VALUE]", value_parser = variable)]
     env: Vec<(String, String)>,
-    /// Wait until the new revision serves; exit with 1 if its update is halted
+    /// Wait until the new revision serves; exit with 1 if its replicas keep failing
     #[arg(long)]
     wait: bool,
 }
@@ -173,7 +174,7 @@ async fn apply(asking: &Asking, ApplyArgs { file, name, tenant, env, wait }: App
     }
     // Applying a file twice changes nothing, so both steps may be repeated at another peer.
     let applying = asking.at_one_peer(async |one| {
-        let ready = Uploader::for_services(one).ready(draft.clone()).await?;
+        let ready = Uploader::for_service(one, &file).ready(draft.clone()).await?;
         let body = Some(("application/yaml", ready.document));
         Ok(one.client.json::<ServiceApplied>(Method::POST, "/v1/services", body, &[], APPLY_WITHIN).await?)
     });
@@ -214,19 +215,42 @@ async fn settled(
                 format!("somebody has changed service {name} to revision {}", service.revision),
                 exit::JOB_FAILED,
             ),
+            ServiceState::Ready if service.ready == 0 => (
+                format!(
+                    "service {name} is at revision {revision}, which is untried until a request starts a replica"
+                ),
+                exit::OK,
+            ),
             ServiceState::Ready => (format!("service {name} serves revision {revision}"), exit::OK),
             ServiceState::Deleting => (format!("service {name} is being deleted"), exit::JOB_FAILED),
             ServiceState::Halted => {
                 let why = plain(service.halted.as_deref().unwrap_or_default());
                 (format!("the update of service {name} was halted: {why}"), exit::JOB_FAILED)
             }
-            ServiceState::Starting | ServiceState::Updating => {
-                service = poll(asking, &service, &mut shown).await?;
-                continue;
-            }
+            ServiceState::Starting | ServiceState::Updating => match keeps_failing(&service) {
+                Some(text) => (text, exit::JOB_FAILED),
+                None => {
+                    service = poll(asking, &service, &mut shown).await?;
+                    continue;
+                }
+            },
         };
         return Ok((service, text + "\n", code));
     }
+}
+
+/// A first revision never halts, because there is nothing to fall back on. Waiting for it ends where an update would.
+fn keeps_failing(service: &ServiceDocument) -> Option<String> {
+    let (name, failure) = (&service.name, service.plan.as_ref()?.last_failure.as_ref()?);
+    let is_first = service.state == ServiceState::Starting && service.ready == 0;
+    (is_first && failure.revision == service.revision && failure.in_a_row >= FAILED_STARTS_MAX).then(|| {
+        format!(
+            "{} replicas of service {name} failed in a row, and it keeps trying; the last one: {}\n\
+             see `starling service logs {name}`, and apply a corrected file",
+            failure.in_a_row,
+            plain(&failure.why)
+        )
+    })
 }
 
 /// Shows the service's progress if it has changed, and reads the service again after a pause.
@@ -260,16 +284,21 @@ async fn delete(asking: &Asking, name: &str, wait: bool) -> CommandResult {
     }
 }
 
-/// The job of the replica with this number, or of the newest that has started.
+/// The job of the replica with this number, or of the newest that has started, which may have failed since.
 fn job_of(service: &ServiceDocument, number: Option<u64>) -> Result<String, Failure> {
-    let replicas = service.plan.iter().flat_map(|plan| &plan.replicas);
-    let wanted =
-        replicas.filter(|replica| number.map_or(replica.state != "waiting", |n| n == replica.number));
-    let name = &service.name;
-    wanted.filter_map(|replica| replica.job).next_back().map(|job| job.to_string()).ok_or_else(|| {
-        Failure::usage(
-            format!("service {name} has no such replica at the moment"),
-            format!("replicas are jobs named {name}-NUMBER, so `starling logs {name}-1` also reads one that has ended"),
-        )
-    })
+    let (name, plan) = (&service.name, service.plan.as_ref());
+    let listed = plan.iter().flat_map(|plan| &plan.replicas);
+    let started = listed.filter(|replica| number.is_some() || replica.state != "waiting");
+    let failed =
+        plan.and_then(|plan| plan.last_failure.as_ref()).map(|failure| (failure.replica, failure.job));
+    let jobs = started.map(|replica| (replica.number, replica.job)).chain(failed);
+    let wanted = jobs.filter(|(own, job)| job.is_some() && number.is_none_or(|number| number == *own)).max();
+    match (wanted, number) {
+        (Some((_, Some(job))), _) => Ok(job.to_string()),
+        (_, Some(number)) => Ok(format!("{name}-{number}")),
+        _ => Err(Failure::usage(
+            format!("no replica of service {name} has started"),
+            format!("see `starling service status {name}`; --replica N also reads a replica that has ended"),
+        )),
+    }
 }

@@ -26,9 +26,10 @@ pub fn list(style: Style, list: &ServiceList) -> String {
             places.join(", "),
         ]);
     }
-    let mut text = match list.services.is_empty() {
-        true => "no services; create one with `starling service apply FILE`\n".to_owned(),
-        false => table.render(),
+    let mut text = match (list.services.is_empty(), list.complete) {
+        (true, true) => "no services; create one with `starling service apply FILE`\n".to_owned(),
+        (true, false) => String::new(),
+        (false, _) => table.render(),
     };
     if !list.complete {
         text +=
@@ -115,7 +116,7 @@ fn traffic(style: Style, clusters: &[ServiceClusterDocument]) -> String {
     table.render()
 }
 
-/// How many replicas of each revision are in each state, and the newest one's note.
+/// How many replicas of each revision are in each state, the newest one's note, and the last failure.
 pub fn progress(service: &ServiceDocument) -> String {
     let replicas = || service.plan.iter().flat_map(|plan| &plan.replicas);
     let mut counts = std::collections::BTreeMap::<(u32, &str), usize>::new();
@@ -124,5 +125,10 @@ pub fn progress(service: &ServiceDocument) -> String {
         |((revision, state), number)| format!("{} of revision {revision} {state}", count(number, "replica"));
     let parts: Vec<String> = counts.into_iter().map(part).collect();
     let note = replicas().filter_map(|replica| replica.note.as_ref()).next_back();
-    plain(&(parts.join(", ") + &note.map(|note| format!(": {note}")).unwrap_or_default()))
+    let failure = service.plan.as_ref().and_then(|plan| plan.last_failure.as_ref());
+    let failure = failure.filter(|failure| failure.revision == service.revision && failure.in_a_row > 0);
+    let now = parts.join(", ") + &note.map(|note| format!(": {note}")).unwrap_or_default();
+    let before = failure.map(|failure| format!("replica {} failed: {}", failure.replica, failure.why));
+    let parts: Vec<String> = [now].into_iter().chain(before).filter(|part| !part.is_empty()).collect();
+    plain(&parts.join("; "))
 }

@@ -93,8 +93,8 @@ type Destination = (PathBuf, Reason, [String; 2], Vec<(PathBuf, PathBuf)>);
 pub struct Uploader<'a> {
     asking: &'a Asking,
     dry_run: bool,
-    /// Its drafts are the files of services.
-    service: bool,
+    /// The service file that its draft comes from, if it is a service's.
+    service: Option<&'a Path>,
     /// None stands for an optional upload that failed.
     done: BTreeMap<Destination, Option<Uploaded>>,
 }
@@ -102,12 +102,12 @@ pub struct Uploader<'a> {
 impl<'a> Uploader<'a> {
     /// In a dry run, folders are read and described but not sent.
     pub fn new(asking: &'a Asking, dry_run: bool) -> Self {
-        Self { asking, dry_run, service: false, done: BTreeMap::new() }
+        Self { asking, dry_run, service: None, done: BTreeMap::new() }
     }
 
-    /// An uploader for the folders of services.
-    pub fn for_services(asking: &'a Asking) -> Self {
-        Self { service: true, ..Self::new(asking, false) }
+    /// An uploader for the folder of the service in this file.
+    pub fn for_service(asking: &'a Asking, file: &'a Path) -> Self {
+        Self { service: Some(file), ..Self::new(asking, false) }
     }
 
     /// Uploads the draft's folder and returns the job to submit.
@@ -119,8 +119,8 @@ impl<'a> Uploader<'a> {
         };
         let Some((folder, reason)) = draft.folder else { return Ok(as_is(draft.document)) };
         let spec = match self.service {
-            true => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
-            false => parse_before_upload(&draft.document).map_err(invalid)?.spec,
+            Some(_) => ServiceFile::parse_before_upload(&draft.document).map_err(invalid)?.job,
+            None => parse_before_upload(&draft.document).map_err(invalid)?.spec,
         };
         let destination = (folder, reason, limits_of(&spec.placement), draft.parts);
         if !self.done.contains_key(&destination) {
@@ -167,7 +167,9 @@ impl<'a> Uploader<'a> {
         let limits = Limits { bytes: bytes_max, files: files_max };
         let (implicit, skypilot_rules) =
             (*reason == Reason::Implicit, *reason == Reason::Task || !parts.is_empty());
-        let options = UploadOptions { implicit, limits, skypilot_rules, ..UploadOptions::default() };
+        let service_file = self.service.and_then(|file| file.canonicalize().ok());
+        let options =
+            UploadOptions { implicit, limits, skypilot_rules, service_file, ..UploadOptions::default() };
         let (path, listed) = (folder.clone(), parts.clone());
         let read = move |meter| match listed.is_empty() {
             true => starling_data::scan_upload(&path, &options, meter),

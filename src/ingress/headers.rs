@@ -1,7 +1,7 @@
 //! The headers that the ingress reads, adds and removes.
 
 use hyper::HeaderMap;
-use hyper::header::{AUTHORIZATION, CONNECTION, HeaderName};
+use hyper::header::{AUTHORIZATION, CONNECTION, HeaderName, LOCATION};
 
 /// The code of an error that the ingress made, as opposed to a replica.
 pub const ERROR: HeaderName = HeaderName::from_static("starling-error");
@@ -56,5 +56,17 @@ pub fn strip(headers: &mut HeaderMap) {
     let names: Vec<HeaderName> = headers.keys().filter(is_private).cloned().chain(listed).collect();
     for name in names {
         headers.remove(name);
+    }
+}
+
+/// Points a replica's redirect to one of its own paths at the service. The replica knows neither its prefix nor its host.
+pub fn relocate(headers: &mut HeaderMap, service: &str) {
+    let Some(target) = headers.get(LOCATION).and_then(|value| value.to_str().ok()) else { return };
+    let path = target.strip_prefix("http://localhost").unwrap_or(target);
+    if path.starts_with('/')
+        && !path.starts_with("//")
+        && let Ok(value) = format!("/{service}{path}").parse()
+    {
+        headers.insert(LOCATION, value);
     }
 }

@@ -46,9 +46,12 @@ impl Problem {
                 (413, "body_too_large", "The request's body is larger than the service's `max_body`.")
             }
             Self::Upgrade => (501, "upgrade_not_supported", "WebSocket connections are not forwarded."),
-            Self::ReplicaFailed => {
-                (502, "replica_failed", "The replica gave no valid response. It may have begun the request.")
-            }
+            Self::ReplicaFailed => (
+                502,
+                "replica_failed",
+                "The replica closed the connection, or its response was invalid or had over 4 KiB of headers. \
+                 It may have begun the request.",
+            ),
             Self::ClusterLost => (
                 502,
                 "cluster_lost",

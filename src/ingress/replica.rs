@@ -9,7 +9,7 @@ use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response};
 use starling_base::Span;
 use starling_protocol::api::AttemptKey;
-use starling_serving::{Check, Probe, ReplicaState, Settings, Ticket};
+use starling_serving::{Check, Miss, Probe, ReplicaState, Settings, Ticket};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -77,6 +77,7 @@ impl Registry {
             let member = Member {
                 local: local.clone(),
                 probe: Probe::new(now()),
+                miss: None,
                 settings,
                 draining: waiting.draining,
             };
@@ -101,7 +102,8 @@ impl Registry {
         let (local, mut state) = (&registered.local, registered.served.as_ref()?.state());
         let member = state.member(local)?;
         member.draining = true;
-        let limit = member.settings.drain;
+        // A failed replica would only keep its callers waiting.
+        let limit = if member.probe.failure().is_some() { Span::ZERO } else { member.settings.drain };
         state.replica_changed(local.replica.number);
         local.streams.close();
         Some((local.streams.clone(), limit))
@@ -149,19 +151,25 @@ async fn probe(shared: Arc<Shared>, served: Arc<Served>, local: Arc<Local>) {
         sleep_until(deadline(at)).await;
         local.pool.close_expired();
         let path = settings.live.as_ref().filter(|_| check == Check::Live).unwrap_or(&settings.ready);
-        let ok = timeout(settings.probe_timeout.to_std(), ask(&local.pool, path)).await == Ok(Some(true));
-        judge(&shared, &served, &local, |member| member.probe.observe(now(), ok, &settings));
+        let answer = timeout(settings.probe_timeout.to_std(), ask(&local.pool, path)).await;
+        let miss = answer.unwrap_or(Err(Miss::NoAnswer)).err();
+        judge(&shared, &served, &local, |member| {
+            if check == Check::Ready {
+                member.miss = miss;
+            }
+            member.probe.observe(now(), miss.is_none(), &settings)
+        });
     }
 }
 
 /// Asks on a new connection, because a replica that accepts none is of no use. Only the status counts.
-async fn ask(pool: &Pool, path: &str) -> Option<bool> {
-    let request = Request::get(path).header(HOST, LOCALHOST).body(Full::new(Bytes::new())).ok()?;
-    let mut connection = pool.open().await.ok()?;
-    let response = connection.send(request).await.ok()?;
-    let ok = response.status().is_success();
+async fn ask(pool: &Pool, path: &str) -> Result<(), Miss> {
+    let request = Request::get(path).header(HOST, LOCALHOST).body(Full::new(Bytes::new()));
+    let mut connection = pool.open().await.map_err(|_| Miss::NoConnection)?;
+    let response = connection.send(request.map_err(|_| Miss::NoAnswer)?).await.map_err(|_| Miss::NoAnswer)?;
+    let status = response.status();
     connection.discard(response.into_body()).await;
-    Some(ok)
+    if status.is_success() { Ok(()) } else { Err(Miss::Status(status.as_u16())) }
 }
 
 /// One taken slot, which is released when this is dropped.
@@ -231,6 +239,9 @@ pub async fn forward(
             Ok(Ok((connection, response))) if !response.status().is_informational() => {
                 let (mut head, body) = response.into_parts();
                 headers::strip(&mut head.headers);
+                if head.status.is_redirection() {
+                    headers::relocate(&mut head.headers, &served.name);
+                }
                 head.headers.insert(headers::REPLICA, local.replica.number.into());
                 let reply = Reply::from_replica(body, head.status, due, connection, slot);
                 return Ok(Some(Response::from_parts(head, reply)));

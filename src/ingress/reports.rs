@@ -20,6 +20,8 @@ const PAGE_BYTES: usize = 16_384;
 const PAGES_MAX: usize = 8;
 /// As many replicas as certainly fit into a page.
 const REPLICAS_LISTED_MAX: usize = 140;
+/// Only this many replicas say how their probe failed, so that the largest report still fits into a page.
+const MISSES_MAX: usize = 8;
 /// The round trip that is assumed for a cluster without a direct link.
 const RELAYED_RTT: Span = Span::millis(250);
 
@@ -98,6 +100,7 @@ fn write(mut reports: Vec<(String, ServiceReport)>) -> (Vec<String>, usize) {
     let (mut pages, mut left_out) = (Vec::<String>::new(), 0);
     for (name, mut report) in reports {
         report.replicas.truncate(REPLICAS_LISTED_MAX);
+        report.replicas.iter_mut().filter(|r| r.miss.is_some()).skip(MISSES_MAX).for_each(|r| r.miss = None);
         let text = serde_json::to_string(&Reports::from([(name, report)])).unwrap_or_default();
         if let Some(page) = pages.iter_mut().find(|page| page.len() + text.len() <= PAGE_BYTES) {
             // Joins two JSON objects.
@@ -150,15 +153,20 @@ pub async fn publish(shared: Arc<Shared>) {
 
 #[cfg(test)]
 mod tests {
-    use starling_serving::{ReplicaReport, ReplicaState};
+    use starling_serving::{Miss, ReplicaReport, ReplicaState};
 
     use super::*;
 
     #[test]
     fn pages_fit_into_gossip_and_keep_the_busy_services() {
         let job = crate::tests::attempt(1).job;
-        let replica =
-            ReplicaReport { number: 99_999_999, revision: 99_999, job, state: ReplicaState::Draining };
+        let replica = ReplicaReport {
+            number: 99_999_999,
+            revision: 99_999,
+            job,
+            state: ReplicaState::Draining,
+            miss: Some(Miss::NoConnection),
+        };
         let large = ServiceReport { replicas: vec![replica; 300], slots: 9, ..ServiceReport::default() };
         let mut reports: Vec<_> =
             (0..2_000).map(|n| (format!("idle-{n}"), ServiceReport::default())).collect();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use starling_base::PeerName;
 use starling_serving::router::Offer;
-use starling_serving::{Load, Meter, Probe, ReplicaReport, ReplicaState, Router};
+use starling_serving::{Load, Meter, Miss, Probe, ReplicaReport, ReplicaState, Router};
 use starling_serving::{Service, ServiceReport, Settings, Slots};
 use tokio::sync::Notify;
 
@@ -41,6 +41,8 @@ pub struct State {
 pub struct Member {
     pub local: Arc<Local>,
     pub probe: Probe,
+    /// How its last readiness probe failed.
+    pub miss: Option<Miss>,
     /// Those of its revision, which the service may drop before the replica ends.
     pub settings: Arc<Settings>,
     pub draining: bool,
@@ -103,6 +105,7 @@ impl Served {
                 revision: replica.revision,
                 job: replica.attempt.job,
                 state: member.state(),
+                miss: member.miss.filter(|_| member.state() != ReplicaState::Ready),
             }
         };
         let replicas = state.replicas.values().map(describe).collect();

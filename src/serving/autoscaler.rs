@@ -46,6 +46,8 @@ pub struct Autoscaler {
     last_heard: BTreeMap<PeerName, (Instant, f64)>,
     /// The counts of the last `shrink_after` that no later one has reached. The first is the largest.
     peaks: VecDeque<(Instant, u32)>,
+    /// When it took over, and how many of the replicas that it found then are left.
+    found: Option<(Instant, u32)>,
     burst_until: Instant,
 }
 
@@ -57,9 +59,9 @@ impl Autoscaler {
         let unknown = self.note(now, window, samples);
         let each = f64::from(settings.slots) * f64::from(scaling.utilization_milli) / 1e3;
         let count = |slots: f64| ((slots / each).ceil() as u32).min(scaling.max);
-        if self.peaks.is_empty() {
-            self.peaks.push_back((now, have));
-        }
+        // What it found is never replaced, because some of it may be a surplus that its predecessor is still stopping.
+        let (since, found) = self.found.get_or_insert((now, have));
+        *found = if now.since(*since) < scaling.shrink_after { have.min(*found) } else { 0 };
         let before = self.peak().clamp(scaling.min, scaling.max);
 
         let (steady, recent) = (self.mean(now, window), self.mean(now, BURST_WINDOW));
@@ -92,8 +94,9 @@ impl Autoscaler {
         } else if wanted == kept {
             format!("; {wanted} are kept, because the demand at a silent cluster is unknown.")
         } else {
-            let left =
-                self.peaks.front().map_or(Span::ZERO, |(at, _)| (*at + scaling.shrink_after).since(now));
+            let peaks = self.peaks.front().into_iter().chain(&self.found);
+            let since = peaks.filter(|(_, count)| *count >= wanted).map(|(at, _)| *at).max().unwrap_or(now);
+            let left = (since + scaling.shrink_after).since(now);
             format!("; {wanted} are kept for another {left}, in case demand returns.")
         };
         let needs = regions.into_iter().map(|(region, slots)| (region, slots / each)).collect();
@@ -101,7 +104,7 @@ impl Autoscaler {
     }
 
     fn peak(&self) -> u32 {
-        self.peaks.front().map_or(0, |(_, peak)| *peak)
+        self.peaks.front().into_iter().chain(&self.found).map(|(_, count)| *count).max().unwrap_or(0)
     }
 
     /// Stores the samples, and returns the last demand of the clusters that are silent.
@@ -208,7 +211,9 @@ mod tests {
     #[test]
     fn a_new_autoscaler_keeps_what_it_finds() {
         let mut rig = Rig::new(1, 9);
-        assert_eq!(rig.run(300, Some(0.0), None).wanted, 9);
+        assert_eq!(rig.run(200, Some(0.0), None).wanted, 9);
+        rig.have = 8;
+        assert_eq!(rig.run(100, Some(0.0), None).wanted, 8);
         assert_eq!(rig.run(1, Some(0.0), None).wanted, 1);
     }
 }

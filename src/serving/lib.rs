@@ -21,7 +21,7 @@ pub use file::ServiceFile;
 pub use meter::Meter;
 pub use planner::{Action, Observed, Plan, Planner};
 pub use probe::{Check, Probe};
-pub use report::{Load, ReplicaReport, ReplicaState, ServiceReport};
+pub use report::{Load, Miss, ReplicaReport, ReplicaState, ServiceReport};
 pub use router::Router;
 pub use service::{Applied, Class, Key, Place, Replica, Revision, Service};
 pub use settings::{Scaling, Settings};

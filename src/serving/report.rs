@@ -35,6 +35,31 @@ pub struct ReplicaReport {
     pub job: JobId,
     /// Its state.
     pub state: ReplicaState,
+    /// How its last probe failed, if it did and the replica is not ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub miss: Option<Miss>,
+}
+
+/// How a probe failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Miss {
+    /// No connection to the replica's port was accepted.
+    NoConnection,
+    /// The answer was late, or was not HTTP.
+    NoAnswer,
+    /// The answer had this status.
+    Status(u16),
+}
+
+impl std::fmt::Display for Miss {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::NoConnection => f.write_str("its program does not listen on 127.0.0.1:$PORT"),
+            Self::NoAnswer => f.write_str("its probe gets no HTTP answer within probe_timeout"),
+            Self::Status(status) => write!(f, "its probe is answered with status {status}"),
+        }
+    }
 }
 
 /// The requests that entered the mesh at one peer, wherever they were served. Rates cover the last ten seconds.

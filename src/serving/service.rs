@@ -258,8 +258,8 @@ impl Service {
             return Err(format!("the service has no revision {number}; it keeps {}", kept.join(", ")));
         };
         let revision = self.revisions.remove(at);
-        // A revision that has never served is on trial like a new one.
-        (self.updating, self.failed_starts, self.halted) = (!revision.complete, 0, None);
+        // Even a revision that has served is on trial, because its secrets or weights may be gone by now.
+        (self.updating, self.failed_starts, self.halted) = (true, 0, None);
         self.revisions.push(revision);
         Ok(number)
     }

@@ -62,6 +62,7 @@ fn only_a_change_to_the_replicas_makes_a_revision() {
     assert_eq!(apply(&mut service, "v2", "slots: 5"), Ok(Applied::Updating));
     assert_eq!(apply(&mut service, "v1", "slots: 4"), Ok(Applied::Updating));
     assert_eq!(numbers(&service), [2, 3, 1]);
+    assert_eq!(apply(&mut service, "v1", "slots: 4, drain: 5m"), Ok(Applied::Updating));
 }
 
 #[test]
@@ -76,7 +77,7 @@ fn a_halted_update_serves_the_fallback_until_it_is_applied_again_or_rolled_back(
     assert_eq!(apply(&mut service, "v3", ""), Ok(Applied::Updating));
     assert_eq!(service.target().number, 3);
     assert!(service.rollback(Some(9)).unwrap_err().contains("it keeps 1, 2, 3"));
-    assert_eq!((service.rollback(None), service.target().number, service.updating), (Ok(1), 1, false));
+    assert_eq!((service.rollback(None), service.target().number, service.updating), (Ok(1), 1, true));
 }
 
 #[test]

@@ -163,9 +163,10 @@ impl Settings {
     }
 
     /// Whether a running replica can take on the other settings without being replaced. A new path or a new number of
-    /// slots may be wrong for the program, so it is tried on one new replica first.
+    /// slots may be wrong for the program, so it is tried on one new replica first. `drain` is part of a replica's job.
     pub fn same_for_replicas(&self, other: &Self) -> bool {
-        (&self.ready, &self.live, self.slots) == (&other.ready, &other.live, other.slots)
+        (&self.ready, &self.live, self.slots, self.drain)
+            == (&other.ready, &other.live, other.slots, other.drain)
     }
 }
 

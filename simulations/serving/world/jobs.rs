@@ -319,6 +319,7 @@ impl World<'_> {
             revision: process.revision,
             job: job_id(*number),
             state: process.state(),
+            miss: None,
         };
         ServiceReport {
             replicas: here.replicas.iter().map(replica).collect(),

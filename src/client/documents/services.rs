@@ -75,6 +75,24 @@ pub struct ServicePlanDocument {
     pub reasons: Vec<String>,
     /// Its replicas, the oldest first.
     pub replicas: Vec<ReplicaDocument>,
+    /// The last replica that failed before or soon after it became ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_failure: Option<FailedStartDocument>,
+}
+
+/// A replica that failed to start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct FailedStartDocument {
+    /// Its number.
+    pub replica: u64,
+    /// The revision that it ran.
+    pub revision: u32,
+    /// Its job, unless that was refused.
+    pub job: Option<JobId>,
+    /// Why it failed.
+    pub why: String,
+    /// How many starts have failed in a row. It is 0 once a replica has stayed up, or another revision is wanted.
+    pub in_a_row: u32,
 }
 
 /// A replica of a service.

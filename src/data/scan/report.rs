@@ -51,6 +51,8 @@ pub enum SkipReason {
     Changing,
     /// The limit was reached.
     OverLimit,
+    /// It is the file of the service that is being applied.
+    ServiceFile,
 }
 
 impl SkipReason {
@@ -71,6 +73,7 @@ impl fmt::Display for SkipReason {
             Self::Secret => "it may hold credentials",
             Self::Special => "it is a socket, FIFO or device",
             Self::Generated => "it is a cache, a virtual environment or an unfinished download",
+            Self::ServiceFile => "it is the service's own file",
             Self::Missing => "it does not exist",
             Self::Outside => "it is outside the working folder",
             Self::Unreadable => "it cannot be read",

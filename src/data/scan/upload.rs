@@ -29,11 +29,19 @@ pub struct UploadOptions {
     pub home: Option<PathBuf>,
     /// As with SkyPilot, ignore files above the folder do not apply, and a `.skyignore` in it replaces `.gitignore`.
     pub skypilot_rules: bool,
+    /// The real path of a service's file. It is left out, so that a change to its settings alone does not change the code.
+    pub service_file: Option<PathBuf>,
 }
 
 impl Default for UploadOptions {
     fn default() -> Self {
-        Self { implicit: false, limits: Limits::default(), home: std::env::home_dir(), skypilot_rules: false }
+        Self {
+            implicit: false,
+            limits: Limits::default(),
+            home: std::env::home_dir(),
+            skypilot_rules: false,
+            service_file: None,
+        }
     }
 }
 
@@ -46,7 +54,7 @@ pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Pro
     check_root(root.path(), options)?;
     let ignores =
         if options.skypilot_rules { Ignores::of_skypilot(root.path()) } else { Ignores::above(root.path())? };
-    let mut filter = UploadFilter { ignores, implicit: options.implicit };
+    let mut filter = UploadFilter { ignores, options };
     let mut walk = Walk::new(root, options.limits);
     walk.descend(Path::new(""), &mut filter)?;
     let size = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size()));
@@ -84,21 +92,23 @@ fn check_root(root: &Path, options: &UploadOptions) -> Result<()> {
     Ok(())
 }
 
-struct UploadFilter {
+struct UploadFilter<'a> {
     ignores: Ignores,
-    implicit: bool,
+    options: &'a UploadOptions,
 }
 
-impl Filter for UploadFilter {
+impl Filter for UploadFilter<'_> {
     fn enter(&mut self, folder: &Path) -> Result<()> {
         self.ignores.enter(folder)
     }
 
-    fn skip(&self, _: &Path, name: &OsStr, is_folder: bool) -> Option<SkipReason> {
+    fn skip(&self, folder: &Path, name: &OsStr, is_folder: bool) -> Option<SkipReason> {
         if name == ".git" {
             return Some(SkipReason::Git);
+        } else if self.options.service_file.as_ref().is_some_and(|file| *file == folder.join(name)) {
+            return Some(SkipReason::ServiceFile);
         }
-        let secret = || (self.implicit && is_secret(name)).then_some(SkipReason::Secret);
+        let secret = || (self.options.implicit && is_secret(name)).then_some(SkipReason::Secret);
         self.ignores.reason(name, is_folder).or_else(secret)
     }
 

@@ -49,6 +49,16 @@ async fn a_drain_waits_for_streams_and_new_requests_go_elsewhere() {
 }
 
 #[tokio::test]
+async fn a_failed_replica_is_not_drained() {
+    let (peer, mut stub) = single("dead_after: 1s, drain: 1h").await;
+    let mut caller = peer.ask("").await;
+    let _hanging = stub.stream_to(&mut caller).await;
+    lock(&stub.port.failing).insert("/health");
+    until(|| peer.state(1) == Some(ReplicaState::Failed)).await;
+    tokio::time::timeout(PATIENCE, peer.ingress.drain(attempt(1))).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_drain_has_a_limit_and_the_end_of_a_replica_aborts_its_requests() {
     both_ways("slots: 2, drain: 10ms", &config(), async |entry, back, stub| {
         let (mut streaming, mut waiting) = (entry.ask("").await, entry.send("").await);

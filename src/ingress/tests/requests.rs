@@ -70,6 +70,25 @@ async fn every_framing_of_a_response_is_passed_on() {
 }
 
 #[tokio::test]
+async fn a_redirect_to_the_replicas_own_path_stays_within_the_service() {
+    let (peer, mut stub) = single("").await;
+    for (sent, seen) in [
+        ("http://localhost/docs/?a=b", "/chat/docs/?a=b"),
+        ("/docs/", "/chat/docs/"),
+        ("//example.org/a", "//example.org/a"),
+        ("http://localhost.example.org/a", "http://localhost.example.org/a"),
+    ] {
+        let mut caller = peer.ask("").await;
+        let response = format!(
+            "HTTP/1.1 307 Moved\r\nlocation: {sent}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+        );
+        stub.request().await.1.write(&response).await;
+        let head = caller.read_to("\r\n\r\n").await;
+        assert!(head.contains(&format!("location: {seen}\r\n")), "{head}");
+    }
+}
+
+#[tokio::test]
 async fn a_connection_to_a_replica_is_used_again() {
     let (peer, mut stub) = single("slots: 1").await;
     let mut caller = peer.ask("first").await;

@@ -247,7 +247,12 @@ pub async fn revoke_key(
         parts.map_err(|e| ApiError::BadRequest(format!("path: {}", e.body_text())))?;
     let revoke = |service: &mut Service| match service.revoke_key(&key) {
         true => Ok(()),
-        false => Err(ApiError::NotFound(format!("key named {key:.64} in service {name}"))),
+        false => Err(error(
+            StatusCode::NOT_FOUND,
+            "not_found",
+            format!("service {name} has no key named {key:.64}"),
+            "`starling service status NAME` lists its keys",
+        )),
     };
     Ok(Json(describe(&api, &change(&api, &name, revoke).await?).await))
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde::Serialize;
 use starling_base::{PeerName, Span};
 use starling_client::documents::{
-    ReplicaDocument, RevisionDocument, ServiceClusterDocument, ServiceDocument, ServiceList,
-    ServicePlanDocument, ServiceState,
+    FailedStartDocument, ReplicaDocument, RevisionDocument, ServiceClusterDocument, ServiceDocument,
+    ServiceList, ServicePlanDocument, ServiceState,
 };
 use starling_model::object::{Kind, Object};
 use starling_model::tenant::Limits;
 use starling_protocol::{ClientRequest, ClientResponse};
-use starling_serving::planner::{ReplicaStatus, Status};
+use starling_serving::planner::{FailedStart, ReplicaStatus, Status};
 use starling_serving::{Revision, Service, ServiceReport};
 
 use super::controller_of;
@@ -115,7 +115,8 @@ async fn ask_controller(api: &Api, name: &str) -> Option<ServicePlanDocument> {
 /// The plan without the names of other tenants, which the reason why a job waits may have.
 pub(crate) fn redacted(api: &Api, mut plan: ServicePlanDocument) -> ServicePlanDocument {
     let notes = plan.replicas.iter_mut().filter_map(|replica| replica.note.as_mut());
-    notes.chain(&mut plan.reasons).for_each(|text| api.redact(text));
+    let failure = plan.last_failure.iter_mut().map(|failure| &mut failure.why);
+    notes.chain(failure).chain(&mut plan.reasons).for_each(|text| api.redact(text));
     plan
 }
 
@@ -129,7 +130,15 @@ pub(super) fn plan(controller: &PeerName, status: Status) -> ServicePlanDocument
         cluster: replica.cluster,
         note: replica.note,
     };
+    let failure = |FailedStart { replica, revision, job, why }| FailedStartDocument {
+        replica,
+        revision,
+        job,
+        why,
+        in_a_row: status.failures,
+    };
     ServicePlanDocument {
+        last_failure: status.last_failure.map(failure),
         controller: controller.clone(),
         wanted: status.wanted,
         reasons: status.reasons,

@@ -11,7 +11,7 @@ use starling_model::report::View;
 use starling_model::spec::PlacementSpec;
 use starling_model::spec::limits::LIST_MAX;
 use starling_model::staging::{Part, PartState};
-use starling_model::{JobRecord, JobSpec, JobState as Recorded};
+use starling_model::{JobRecord, JobSpec, JobState as Recorded, Outcome};
 use starling_protocol::api::ClientError;
 use starling_protocol::{ClientRequest, ClientResponse};
 use starling_serving::planner::{Job, JobState};
@@ -69,10 +69,15 @@ async fn is_fetching(api: &Api, record: &JobRecord) -> bool {
 }
 
 fn of_record(record: &JobRecord) -> Job {
+    let not_started = record.attempts.last().and_then(|attempt| match &attempt.outcome {
+        Some(Outcome::NotStarted(why)) => Some(why),
+        _ => None,
+    });
     let state = match record.state {
         state if state.is_final() => JobState::Ended(record.reason.clone()),
         _ if record.cancel.is_some() => JobState::Cancelling,
         Recorded::Running => JobState::Running,
+        _ if not_started.is_some() => JobState::NotStarted(not_started.cloned().unwrap_or_default()),
         Recorded::Pending if !record.files.awaits_code() => JobState::Waiting(record.reason.clone()),
         _ => JobState::Preparing,
     };

@@ -25,6 +25,9 @@ use self::round::Round;
 use crate::autoscaler::Autoscaler;
 use crate::service::{Class, Place, Service};
 
+/// This many failed starts in a row halt an update.
+pub const FAILED_STARTS_MAX: u32 = 3;
+
 /// Something for the controller to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
@@ -62,6 +65,23 @@ pub struct Status {
     pub reasons: Vec<String>,
     /// Its replicas.
     pub replicas: Vec<ReplicaStatus>,
+    /// How many starts have failed in a row.
+    pub failures: u32,
+    /// The last start that failed, even if a later one has succeeded.
+    pub last_failure: Option<FailedStart>,
+}
+
+/// A replica that failed before or soon after it became ready.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedStart {
+    /// Its number.
+    pub replica: u64,
+    /// The number of its revision.
+    pub revision: u32,
+    /// Its job.
+    pub job: Option<JobId>,
+    /// Why it failed.
+    pub why: String,
 }
 
 /// The state of one replica.
@@ -92,9 +112,9 @@ pub struct Planner {
     target: u32,
     /// Places at which a replica failed or did not start, and until when they are passed over.
     avoided: BTreeMap<Place, Instant>,
-    /// Failed starts in a row, the last one's reason, and when the next start is allowed.
+    /// Failed starts in a row, the last one, and when the next start is allowed.
     failures: u32,
-    last_failure: String,
+    last_failure: Option<FailedStart>,
     start_at: Instant,
     /// Replicas that have stayed up long enough to end a series of failures.
     proven: BTreeSet<u64>,
@@ -106,6 +126,13 @@ pub struct Planner {
 }
 
 impl Planner {
+    fn last_failure(&self) -> String {
+        self.last_failure
+            .as_ref()
+            .map(|last| format!("replica {}: {}", last.replica, last.why))
+            .unwrap_or_default()
+    }
+
     /// Decides what to do now.
     pub fn step(&mut self, now: Instant, service: &Service, observed: &Observed) -> Plan {
         let seen = survey::survey(now, service, observed, &mut self.replicas);

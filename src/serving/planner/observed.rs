@@ -38,6 +38,8 @@ pub enum JobState {
     Waiting(String),
     /// It waits for its weights or its image, or it is placed and does not run yet.
     Preparing,
+    /// A cluster could not start its program. As a job, it would be tried again.
+    NotStarted(String),
     /// Its program runs.
     Running,
     /// Its record holds a cancellation, and it has not ended yet.

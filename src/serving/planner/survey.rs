@@ -112,7 +112,7 @@ pub(super) fn survey(
     let mut reported = BTreeMap::new();
     for cluster in &observed.clusters {
         for replica in cluster.report.iter().flat_map(|report| &report.replicas) {
-            reported.insert((replica.number, replica.job), (&cluster.name, replica.state));
+            reported.insert((replica.number, replica.job), (&cluster.name, replica));
         }
     }
     let alive = |name: &PeerName| observed.clusters.iter().any(|c| c.name == *name && c.report.is_some());
@@ -146,22 +146,26 @@ pub(super) fn survey(
         let timeout = service.revision(replica.revision).map_or(Span::FOREVER, |r| r.settings.start_timeout);
         let overdue = memory.unreported_since.is_some_and(|since| now.since(since) > timeout + LOST_AFTER);
 
-        let (phase, note) = match (state, report.map(|(_, state)| *state)) {
+        let miss = report.and_then(|(_, report)| report.miss).map(|miss| miss.to_string());
+        let (phase, note) = match (state, report.map(|(_, report)| report.state)) {
             (Some(JobState::Ended(why)), _) => (Phase::Ended, Some(why.as_str())),
             _ if replica.stopping => (Phase::Stopping, None),
             (Some(JobState::Cancelling), _) | (_, Some(ReplicaState::Draining)) => (Phase::Stopping, None),
+            (Some(JobState::NotStarted(why)), _) => (Phase::Failed, Some(why.as_str())),
             (_, Some(ReplicaState::Failed)) if memory.first_ready.is_some() => {
                 (Phase::Failed, Some("it stopped answering its probes or its requests"))
             }
-            (_, Some(ReplicaState::Failed)) => (Phase::Failed, Some("it did not pass its readiness probe")),
+            (_, Some(ReplicaState::Failed)) => {
+                (Phase::Failed, miss.as_deref().or(Some("it did not pass its readiness probe")))
+            }
             (_, Some(ReplicaState::Ready)) => (Phase::Ready, None),
-            (_, Some(ReplicaState::Unready)) => (Phase::Unready, None),
+            (_, Some(ReplicaState::Unready)) => (Phase::Unready, miss.as_deref()),
             _ if silent_for.is_some_and(|span| span >= LOST_AFTER) => (Phase::Lost, None),
             _ if silent => (Phase::Silent, None),
             _ if overdue => (Phase::Failed, Some("its job runs, but its cluster does not report it")),
             (Some(JobState::Waiting(why)), _) => (Phase::Waiting, Some(why.as_str())),
             (None, None) => (Phase::Waiting, Some("its job is being created")),
-            _ => (Phase::Starting, None),
+            _ => (Phase::Starting, miss.as_deref()),
         };
         let changed = phase != memory.phase;
         if changed {

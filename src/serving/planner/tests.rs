@@ -55,7 +55,7 @@ impl Rig {
     }
 
     fn report(&mut self, cluster: &str, number: u64, job: JobId) {
-        let report = ReplicaReport { number, revision: 1, job, state: ReplicaState::Ready };
+        let report = ReplicaReport { number, revision: 1, job, state: ReplicaState::Ready, miss: None };
         self.cluster(cluster).report.as_mut().unwrap().replicas.push(report);
     }
 
@@ -233,4 +233,25 @@ fn the_largest_service_fits_its_object() {
     rig.step(1);
     let bytes = crate::service::stored_bytes(&rig.service);
     assert!((39 * 1024..41 * 1024).contains(&bytes), "{bytes}");
+}
+
+#[test]
+fn a_rollback_whose_replicas_cannot_start_is_halted() {
+    let mut rig = Rig::new("");
+    apply(&mut rig.service, "v2", "").unwrap();
+    rig.service.revisions[0].complete = true;
+    rig.step(0);
+    let serving = rig.service.replicas.iter().find(|replica| replica.revision == 2).unwrap().number;
+    rig.ready(serving);
+    rig.step(1);
+    rig.step(100);
+    rig.service.rollback(Some(1)).unwrap();
+    for _ in 0..FAILED_STARTS_MAX {
+        assert_eq!(rig.service.halted, None);
+        rig.step(100);
+        rig.job(rig.service.next_replica - 1, JobState::NotStarted("no secret OLD".into()));
+        assert_eq!(rig.step(1).status.last_failure.unwrap().why, "no secret OLD");
+    }
+    assert!(rig.service.halted.as_ref().is_some_and(|why| why.contains("no secret OLD")));
+    assert_eq!((rig.service.target().number, rig.service.replica(serving).unwrap().stopping), (2, false));
 }

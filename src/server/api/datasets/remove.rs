@@ -4,12 +4,12 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use starling_client::documents::{DatasetDocument, DatasetRemoval, DatasetUseDocument, JobDocument};
-use starling_model::JobState;
 use starling_model::dataset::Dataset;
-use starling_model::files::{DatasetUse, StageMode};
+use starling_model::files::StageMode;
 use starling_model::object::{Edit, Object, TreeEdit};
+use starling_model::{JobSpec, JobState};
 use starling_protocol::api::JobFilter;
-use starling_serving::{Revision, Service};
+use starling_serving::Service;
 
 use super::{existing, no_dataset, no_version, refused, require_control};
 use crate::api::input::{NoBody, Q, Segment};
@@ -72,7 +72,10 @@ async fn require_unused(api: &Api, dataset: &Object<Dataset>, numbers: &[u64]) -
     let is_lost = |name: &str, version: u64, stage: StageMode| {
         name == dataset.name && (numbers.contains(&version) || (stage == StageMode::Follow && loses_latest))
     };
-    require_no_service(api, &dataset.name, |used| is_lost(&used.name, used.version, used.stage)).await?;
+    let loses = |job: &JobSpec| {
+        job.datasets().iter().any(|used| is_lost(&used.name, used.version, job.stage_of(used)))
+    };
+    require_no_service(api, &dataset.name, loses).await?;
     let needs = |used: &DatasetUseDocument| is_lost(&used.name, used.version, used.stage);
     let uses = |job: &&JobDocument| job.files.iter().flat_map(|files| &files.datasets).any(needs);
     let states = [JobState::Pending, JobState::Placed, JobState::Running].into();
@@ -110,11 +113,12 @@ async fn require_unused(api: &Api, dataset: &Object<Dataset>, numbers: &[u64]) -
 }
 
 /// A service needs its weights even while it has no replica, and an earlier revision needs them for a rollback.
-async fn require_no_service(api: &Api, dataset: &str, needs: impl Fn(&DatasetUse) -> bool) -> ApiResult<()> {
+async fn require_no_service(api: &Api, dataset: &str, needs: impl Fn(&JobSpec) -> bool) -> ApiResult<()> {
     let listing = objects::list::<Service>(&*api.handle).await?;
     for service in listing.objects.iter().filter(|service| !service.body.deleting) {
-        let uses = |revision: &&Revision| revision.job.datasets().iter().any(&needs);
-        let Some(revision) = service.body.revisions.iter().rfind(uses) else { continue };
+        let Some(revision) = service.body.revisions.iter().rfind(|revision| needs(&revision.job)) else {
+            continue;
+        };
         let user = match api.sees_shared(&service.tenant) {
             true => format!("revision {} of service {}", revision.number, service.name),
             false => "a service of another tenant".into(),

@@ -8,12 +8,9 @@ use starling_base::Instant;
 use super::layout::Layout;
 use super::observed::Observed;
 use super::survey::{Phase, Seen};
-use super::{Plan, Planner, ReplicaStatus, Status};
+use super::{FAILED_STARTS_MAX, Plan, Planner, ReplicaStatus, Status};
 use crate::autoscaler::Scale;
 use crate::service::{Class, Place, Revision, Service};
-
-/// This many failed starts in a row halt an update.
-const FAILED_STARTS_MAX: u32 = 3;
 
 type Filter<'a> = dyn Fn(&Seen) -> bool + 'a;
 
@@ -85,7 +82,14 @@ impl<'a> Round<'a> {
             write: (self.next != *self.stored).then_some(self.next),
             events: self.events,
             prefetch: self.planner.prefetching.keys().cloned().collect(),
-            status: Status { wanted, ready, reasons: self.reasons, replicas },
+            status: Status {
+                wanted,
+                ready,
+                reasons: self.reasons,
+                replicas,
+                failures: self.planner.failures,
+                last_failure: self.planner.last_failure.clone(),
+            },
         }
     }
 

@@ -130,7 +130,7 @@ impl Round<'_> {
             if self.now < self.planner.start_at
                 || (failures >= FAILED_STARTS_MAX && self.seen.iter().any(trying))
             {
-                let last = &self.planner.last_failure;
+                let last = self.planner.last_failure();
                 self.reasons
                     .push(format!("Starts are slowed down, because {failures} failed in a row ({last})."));
                 return;

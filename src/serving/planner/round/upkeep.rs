@@ -3,6 +3,7 @@
 use starling_base::Span;
 
 use super::{FAILED_STARTS_MAX, Round, at};
+use crate::planner::FailedStart;
 use crate::planner::observed::JobState;
 use crate::planner::survey::{LOST_AFTER, Phase, Seen};
 use crate::service::{Class, Place};
@@ -41,8 +42,12 @@ impl Round<'_> {
             }
             self.next.failed_starts +=
                 u32::from(self.next.updating && seen.revision == self.next.current().number);
-            planner.last_failure =
-                format!("replica {}: {}", seen.number, seen.note.as_deref().unwrap_or("it ended"));
+            planner.last_failure = Some(FailedStart {
+                replica: seen.number,
+                revision: seen.revision,
+                job: replica.job.or_else(|| self.observed.jobs.get(&seen.number)?.id),
+                why: seen.note.clone().unwrap_or_else(|| "it ended".into()),
+            });
             if seen.changed {
                 planner.start_at = now + Span::secs(1 << planner.failures.min(6)).min(BACK_OFF_MAX);
                 (planner.failures, planner.moving) = (planner.failures.saturating_add(1), None);
@@ -90,7 +95,8 @@ impl Round<'_> {
         };
         if self.next.updating && halts {
             revision.complete = false;
-            let why = format!("{FAILED_STARTS_MAX} replicas failed to start ({})", self.planner.last_failure);
+            let why =
+                format!("{FAILED_STARTS_MAX} replicas failed to start ({})", self.planner.last_failure());
             self.events.push(format!("The update to revision {current} is halted: {why}."));
             (self.next.updating, self.next.failed_starts, self.next.halted) = (false, 0, Some(why));
         } else if alone {
