@@ -157,7 +157,9 @@ impl Fleet {
                 let client =
                     Client::new(Target::Unix(root.join(format!("p{:02}/api.sock", via(n)))), None, None)?;
                 let made: Value = post(&client, "/v1/tokens", Some("{}")).await?;
-                let join = format!("{}@{}", text(&made, "token")?, text(&made, "listen")?);
+                // `join` has the advertised address, which may lie behind a delay. Older peers give only `listen`.
+                let listen = format!("{}@{}", text(&made, "token")?, text(&made, "listen")?);
+                let join = text(&made, "join").map_or(listen, str::to_owned);
                 start_peer(binary, &root, n, &configs[n], Some(join)).await
             }
         });
