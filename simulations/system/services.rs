@@ -231,7 +231,8 @@ fn a_service_that_does_not_start_says_why() {
         apply(alpha, folder.path(), script, "service: {ready: /nothing}").ok();
         wait_for(alpha, cause, |service| service["plan"]["replicas"].to_string().contains(cause));
     }
-    apply(alpha, folder.path(), "echo out of memory; exit 3", "service: {ready: /health}").ok();
+    std::fs::write(&file, "name: chat\nrun: echo out of memory; exit 3\nservice: {ready: /health}")
+        .expect("written");
     let waited = cli(alpha, &["service", "apply", file.to_str().expect("a path"), "--wait"]);
     assert!(waited.code == 1 && waited.out.contains("failed in a row"), "{waited:?}");
     until("the log of a failed replica is shown", || {
