@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// The crates that do no I/O. Cargo keeps imports going one way.
 const PURE: [&str; 7] = ["base", "model", "scheduler", "protocol", "alerts", "serving", "core"];
 /// Source files with an `impl Peer` block. New subsystems borrow a `Context` instead, so this only shrinks.
-const IMPL_PEER_FILES: usize = 35;
+const IMPL_PEER_FILES: usize = 24;
 const LINES_MAX: usize = 500;
 /// The words of a file that is longer, in front of its reason.
 const EXCUSE: &str = "// tidy: long because ";
@@ -198,6 +198,45 @@ fn no_new_file_extends_peer() {
     );
 }
 
+/// The paths that follow `crate::` in a file, up to the end of a `use` list or of the path.
+fn crate_paths(code: &str) -> impl Iterator<Item = String> + '_ {
+    code.split("crate::").skip(1).map(|rest| {
+        let path: String = rest.chars().take_while(|c| c.is_alphanumeric() || "_:".contains(*c)).collect();
+        match rest[path.len()..].strip_prefix('{') {
+            Some(list) => format!("{path}{{{}}}", list.split('}').next().unwrap_or_default()),
+            None => path,
+        }
+    })
+}
+
+/// Each of these folders of the core may import itself, `members` and what is listed.
+#[test]
+fn subsystems_import_only_what_is_below_them() {
+    let layers: [(&str, &[&str]); 4] = [
+        ("register", &["context::Scope", "context::Timer"]),
+        ("idempotency", &["register", "context::Timer"]),
+        ("quota", &["register", "context", "completion::Purpose", "lease::Contacts"]),
+        ("reservations", &["register", "context", "completion::Purpose"]),
+    ];
+    let (sources, mut wrong) = (sources(), Vec::new());
+    for (folder, below) in layers {
+        let inside = |s: &&Source| s.path.starts_with(&format!("core/{folder}/")) && !is_test(&s.path);
+        assert!(sources.iter().any(|s| inside(&s)), "src/core/{folder} has moved");
+        for source in sources.iter().filter(inside) {
+            let allowed = |path: &str| [folder, "members"].iter().chain(below).any(|ok| path.starts_with(ok));
+            let upward = crate_paths(&source.code).filter(|path| !allowed(path));
+            wrong.extend(upward.map(|path| format!("src/{}: crate::{path}", source.path)));
+            // `super` must not lead out of the folder either.
+            let depth = source.path.matches('/').count() - usize::from(source.path.ends_with("/mod.rs"));
+            let escapes = "super::".repeat(depth);
+            wrong.extend(
+                lines_with(&source.code, &escapes).map(|l| format!("src/{}:{l}: {escapes}", source.path)),
+            );
+        }
+    }
+    report("connect subsystems in src/core/wiring instead", wrong);
+}
+
 #[test]
 fn every_file_says_what_it_is() {
     let silent = |s: &&Source| !s.text.starts_with("//! ");
@@ -249,5 +288,7 @@ fn the_walk_sees_what_it_should() {
     assert!(["crate::app", "crate::surface", "crate::data"].iter().all(|hidden| !code.contains(hidden)));
     assert_eq!(lines_with(&code, ".unwrap()").count(), 0);
     assert_eq!(lines_with("a\nb.unwrap()", ".unwrap()").collect::<Vec<_>>(), [2]);
+    let paths: Vec<String> = crate_paths("use crate::{a, b::C}; use crate::d::{E}; crate::f::g(h)").collect();
+    assert_eq!(paths, ["{a, b::C}", "d::{E}", "f::g"]);
     assert!(is_test("surface/api/tests_mesh.rs") && is_test("core/tests/x.rs") && !is_test("core/peer.rs"));
 }

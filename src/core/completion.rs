@@ -10,6 +10,7 @@ use crate::context::Context;
 use crate::objects::{ObjectPurpose, Objects};
 use crate::quota::TenantPurpose;
 use crate::register::proposer::OpResult;
+use crate::register::{Requester, Role, Upkeep};
 use crate::reservations::ReservePurpose;
 
 /// Where an operation's result goes.
@@ -61,6 +62,8 @@ pub enum Purpose {
         incarnation: u64,
         /// When the first request left.
         sent_at: Instant,
+        /// No renewal of it has counted since this start.
+        first: bool,
     },
     /// This cluster claims the next incarnation.
     ContactClaim {
@@ -77,12 +80,8 @@ pub enum Purpose {
     Started(AttemptKey),
     /// The executor says how the attempt ended.
     Close(AttemptKey),
-    /// The sweep moves a record to other homes.
-    MoveHomes(JobId),
-    /// The sweep puts a final value on all homes, to forget it then.
-    ForgetSettled(JobId),
-    /// All homes were told to forget it.
-    Forgotten(JobId),
+    /// The register repairs or garbage-collects a record.
+    Upkeep(Upkeep),
     /// The owner reads a job that another waits for.
     After {
         /// Which waits.
@@ -129,6 +128,26 @@ pub enum Purpose {
     },
 }
 
+impl From<Upkeep> for Purpose {
+    fn from(upkeep: Upkeep) -> Self {
+        Self::Upkeep(upkeep)
+    }
+}
+
+impl Requester for Purpose {
+    fn role(&self) -> Role {
+        match self {
+            Self::Submit { .. } => Role::Submit,
+            Self::Client { .. } => Role::Client,
+            Self::Files(_) => Role::Files,
+            Self::Upkeep(Upkeep::Move(_)) => Role::Move,
+            Self::Renew { first, .. } => Role::Lease { first: *first },
+            Self::ContactClaim { .. } => Role::Lease { first: false },
+            _ => Role::Other,
+        }
+    }
+}
+
 impl Peer {
     /// Calls the objects' subsystem, and then wakes the holders of the objects that it has news of.
     pub(super) fn with_objects(&mut self, call: impl FnOnce(&mut Objects, &mut Context)) {
@@ -155,7 +174,7 @@ impl Peer {
             Purpose::Observe(contact) => self.observe_result(contact, result),
             Purpose::TakeOver(contact, job) => self.took_over(contact, job, result),
             Purpose::ContactCreate(record) => self.contact_created(*record, result),
-            Purpose::Renew { contact, incarnation, sent_at } => {
+            Purpose::Renew { contact, incarnation, sent_at, .. } => {
                 self.renewed(contact, incarnation, sent_at, result)
             }
             Purpose::ContactClaim { contact, sent_at } => self.contact_claimed(contact, sent_at, result),
@@ -163,9 +182,7 @@ impl Peer {
             Purpose::Rebind(key, to) => self.rebound(key, to, result),
             Purpose::Started(key) => self.started_recorded(key, result),
             Purpose::Close(key) => self.closed_recorded(key, result),
-            Purpose::MoveHomes(job) => self.homes_moved(job, result),
-            Purpose::ForgetSettled(job) => self.forget_settled(job, result),
-            Purpose::Forgotten(job) => self.job_forgotten(job, &result),
+            Purpose::Upkeep(upkeep) => self.upkeep_done(upkeep, result),
             Purpose::After { job, which } => self.after_read(job, which, result),
             Purpose::ArrayChild { job, rank } => self.child_asked(job, rank, result),
             Purpose::ArrayCancel { token, rank } => {

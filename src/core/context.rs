@@ -1,21 +1,23 @@
 //! The small part of a peer that its subsystems may use.
 //!
 //! A subsystem is a struct with its own state, whose methods take `cx: &mut Context`. It cannot reach other subsystems.
-//! It asks for register operations with [`Context::propose`]; the peer starts them once the method has returned, and
-//! routes each result back by its [`Purpose`]. `register::deferred_replication` is the smallest example.
+//! It asks for register operations and other [`Effect`]s, which the peer carries out once the method has returned. Each
+//! result is routed back by its [`Purpose`]. `jobs::array_cancel` is a small example.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 
-use starling_base::{Home, Instant, KeyId, PeerName, Span};
+use starling_base::{Home, Instant, JobId, KeyId, PeerName, Rng, Span};
 use starling_model::record::Birth;
-use starling_model::report::{Liveness, MemberView, View};
-use starling_protocol::api::{AttemptKey, CoreConfig, Now, Output, Table, Write};
+use starling_model::report::View;
+use starling_protocol::api::{AttemptKey, ClientResponse, CoreConfig, Event, Now, Output, Table, Write};
 use starling_protocol::message::{Message, Origin, RecordKey};
 use starling_protocol::ring::Ring;
 
 use crate::completion::Purpose;
+use crate::members::Members;
 use crate::register::acceptor::Acceptor;
-use crate::register::proposer::{Proposer, Task};
+use crate::register::proposer::Task;
 
 /// What wakes the core.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,8 +54,32 @@ pub(crate) enum Timer {
     Handover,
 }
 
-/// What a subsystem borrows for the time of one call.
-pub(crate) struct Context<'a> {
+/// What a subsystem asks of the rest of the peer.
+#[allow(clippy::large_enum_variant, reason = "a call has few effects, and most are proposals")]
+pub(crate) enum Effect {
+    /// Start a register operation.
+    Propose(Origin, Task, Purpose),
+    /// A record has moved to this generation and these replicas.
+    Learn(RecordKey, u32, Vec<Home>),
+    /// The owner looks at a job no later than this.
+    DriveAt(JobId, Instant),
+    /// The owner looks at the waiting jobs of a tenant whose limits have changed.
+    WakeTenant(String),
+    /// This cluster may begin to offer capacity.
+    ClusterOpened,
+    /// This cluster's report is out of date.
+    ReportChanged,
+    /// Attempts may be able to move to the newest lease.
+    Rebind,
+    /// The queue may have room for more.
+    QueueChanged,
+}
+
+/// What a subsystem above the register borrows for the time of one call.
+pub(crate) type Context<'a> = Scope<'a, &'a Acceptor, Effect>;
+
+/// A context, with access `A` to the records on this disk and with effects `E`. The register has its own of both.
+pub(crate) struct Scope<'a, A, E> {
     pub cfg: &'a CoreConfig,
     pub now: Now,
     pub view: &'a View,
@@ -61,21 +87,57 @@ pub(crate) struct Context<'a> {
     pub staying: &'a View,
     pub ring: &'a Ring,
     pub disk_full: bool,
-    pub acceptor: &'a Acceptor,
-    pub proposer: &'a Proposer,
+    /// Whether this disk was known not to be an old backup when the call began.
+    pub disk_confirmed: bool,
+    pub acceptor: A,
+    pub rng: &'a mut Rng,
     pub out: &'a mut Vec<Output>,
     pub timers: &'a mut BTreeSet<(Instant, Timer)>,
     pub counters: &'a mut BTreeMap<&'static str, u64>,
-    /// The register operations that the peer starts after the call.
-    pub proposals: Vec<(Origin, Task, Purpose)>,
-    /// Newer generations of records and their replicas, which the peer notes before it starts those operations.
-    pub moves: Vec<(RecordKey, u32, Vec<Home>)>,
+    /// The peer carries these out in order after the call.
+    pub effects: Vec<E>,
 }
 
 impl Context<'_> {
     /// Asks for an operation on a job's record.
     pub fn propose(&mut self, birth: &Birth, task: Task, purpose: Purpose) {
-        self.proposals.push((Origin::Job(birth.clone()), task, purpose));
+        self.propose_on(Origin::Job(birth.clone()), task, purpose);
+    }
+
+    /// Asks for an operation on any record.
+    pub fn propose_on(&mut self, origin: Origin, task: Task, purpose: Purpose) {
+        self.effects.push(Effect::Propose(origin, task, purpose));
+    }
+
+    pub fn drive_at(&mut self, job: JobId, at: Instant) {
+        self.effects.push(Effect::DriveAt(job, at));
+    }
+}
+
+impl<'a, A: Deref<Target = Acceptor>, E> Scope<'a, A, E> {
+    pub fn members(&self) -> Members<'a> {
+        let Self { cfg, now, view, staying, ring, disk_full, .. } = *self;
+        Members { cfg, now, view, staying, ring, disk_full }
+    }
+
+    pub fn life(&self) -> u64 {
+        life(self.cfg)
+    }
+
+    pub fn write(&mut self, write: Write) {
+        self.out.push(Output::Write(write));
+    }
+
+    /// Answers a user's request.
+    pub fn reply(&mut self, token: u64, response: ClientResponse) {
+        self.out.push(Output::Reply { token, response });
+    }
+
+    /// Emits an event, with the job's tenant and trace if this disk has its record.
+    pub fn event(&mut self, kind: &str, job: Option<JobId>, text: String) {
+        let record = job.and_then(|job| self.acceptor.job(&job));
+        let (tenant, trace) = record.map(|record| (record.spec.tenant.clone(), record.trace)).unzip();
+        self.out.push(Output::Event(Event { tenant, trace, ..Event::new(kind, job, text) }));
     }
 
     /// Sends a message. A `durable` one leaves only after the writes before it are on disk.
@@ -98,22 +160,12 @@ impl Context<'_> {
 
     /// Whether this is the peer's own name and disk.
     pub fn is_me(&self, home: &Home) -> bool {
-        home.peer == self.cfg.name && home.store == self.cfg.store
+        self.members().is_me(home)
     }
 }
 
-/// Whether the home's peer looks alive and still has that disk.
-pub(crate) fn home_alive(cfg: &CoreConfig, view: &View, home: &Home) -> bool {
-    if home.peer == cfg.name {
-        return home.store == cfg.store;
-    }
-    view.members.get(&home.peer).is_some_and(|m| m.store == home.store && m.liveness == Liveness::Alive)
-}
-
-/// Whether the home has said that its disk has no room for records. `disk_full` is this peer's own state.
-pub(crate) fn home_full(cfg: &CoreConfig, view: &View, disk_full: bool, home: &Home) -> bool {
-    match home.peer == cfg.name {
-        true => disk_full,
-        false => view.members.get(&home.peer).is_some_and(MemberView::disk_full),
-    }
+/// Names this run of the peer in ballots and nonces: its disk, then the number of its start.
+pub(crate) fn life(cfg: &CoreConfig) -> u64 {
+    let store = cfg.store.0.first_chunk::<4>().copied().unwrap_or_default();
+    u64::from(u32::from_be_bytes(store)) << 32 | (cfg.boot & u64::from(u32::MAX))
 }

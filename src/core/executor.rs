@@ -676,7 +676,7 @@ impl Peer {
         let spec = &record.spec;
         let held = self.exec.grants.get(&key.job).is_some_and(|g| g.epoch == key.epoch);
         self.exec.drop_claim(&key.job);
-        self.note_promises();
+        self.with_keeping(crate::reservations::Keeping::note_promises);
         let request = self.exec.request_of(spec, &record.birth, self.now.mono);
         let shares = match held {
             true => self.exec.sched.running().get(&key).map(|r| r.shares.clone()),
@@ -704,7 +704,7 @@ impl Peer {
         } else if shares.is_none() {
             Some("its capacity was given to other jobs".into())
         } else {
-            self.quota_refuses(&key, spec, binding)
+            self.parts.quota.refuses(&self.exec, &key, spec, binding)
         };
         let shares = shares.filter(|_| held || refusal.is_none()).unwrap_or_default();
         let row = Row {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, ContactId, Home, Instant, Span};
 use starling_model::record::{ContactChange, ContactRecord, contact_id};
 use starling_model::report::{ContactReport, Liveness};
-use starling_protocol::api::{Output, Table, Write};
+use starling_protocol::api::{CoreConfig, Output, Table, Write};
 use starling_protocol::message::Origin;
 
 use super::peer::{Peer, Timer};
@@ -74,6 +74,16 @@ impl Contacts {
     pub fn newest(&self) -> Option<&MyContact> {
         self.mine.last()
     }
+    /// The newest contact, if its last renewal is recent enough to begin an attempt under it.
+    pub fn fresh(&self, cfg: &CoreConfig, now: Instant) -> Option<&MyContact> {
+        let limit = cfg.renew_every.scale(2, 1) + Span::secs(1);
+        self.newest().filter(|c| c.renewed.is_some_and(|at| now.since(at) <= limit))
+    }
+    /// A nonce that this peer has never used.
+    pub fn nonce(&mut self, cfg: &CoreConfig) -> (u64, u64) {
+        self.counter += 1;
+        (crate::context::life(cfg), self.counter)
+    }
     /// The contact that a grant names: the newest that an attempt could begin under. It is kept until then.
     pub fn offer(&mut self, until: Instant) -> Option<&MyContact> {
         let contact = self.mine.iter_mut().rfind(|c| c.renewed.is_some())?;
@@ -101,13 +111,11 @@ impl Peer {
 
     /// The newest contact if its last renewal is fresh enough to begin an attempt under it.
     pub(super) fn contact_fresh(&self) -> Option<&MyContact> {
-        let limit = self.cfg.renew_every.scale(2, 1) + Span::secs(1);
-        self.contacts.newest().filter(|c| c.renewed.is_some_and(|at| self.now.mono.since(at) <= limit))
+        self.contacts.fresh(&self.cfg, self.now.mono)
     }
 
     pub(super) fn fresh_nonce(&mut self) -> (u64, u64) {
-        self.contacts.counter += 1;
-        (self.life(), self.contacts.counter)
+        self.contacts.nonce(&self.cfg)
     }
 
     fn contacts_write(&mut self) {
@@ -148,13 +156,13 @@ impl Peer {
         let (sent_at, me) = (self.now.mono, self.cfg.name.clone());
         let Some(contact) = self.contacts.get_mut(&id) else { return };
         contact.busy = true;
-        let incarnation = contact.incarnation;
+        let (incarnation, first) = (contact.incarnation, contact.renewed.is_none());
         let origin = Origin::Contact(me, contact.series, contact.homes.clone());
         let change = ContactChange::Renew { incarnation, nonce };
         self.propose(
             origin,
             Task::Contact(change),
-            Purpose::Renew { contact: id, incarnation, sent_at },
+            Purpose::Renew { contact: id, incarnation, sent_at, first },
             patience,
         );
     }

@@ -13,6 +13,7 @@ mod idempotency;
 mod invariant_monitor;
 pub mod jobs;
 mod lease;
+mod members;
 mod objects;
 pub mod peer;
 pub mod quota;
@@ -24,6 +25,7 @@ mod subsystems;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod wiring;
 
 pub use peer::Peer;
 pub use register::rollback_detection::outlives_quarantine;

@@ -4,39 +4,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use crate::context::Timer;
-use crate::context::{self, Context};
 use starling_base::{Home, Instant, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::policy::Policies;
 use starling_model::report::View;
 use starling_model::trace::SpanNote;
 use starling_protocol::api::{
-    BackendCommand, CoreConfig, DiskImage, Durations, Event, Flash, Input, InspectReport, Look, Now, Output,
-    Table, Write,
+    BackendCommand, CoreConfig, DiskImage, Event, Flash, Input, InspectReport, Look, Now, Output, Table,
+    Write,
 };
 use starling_protocol::data::DataEvent;
-use starling_protocol::message::{Message, Prospects, RecordKey, SPEAKS_TERMS, Terms};
+use starling_protocol::message::{Message, Prospects, RecordKey, Terms};
 use starling_protocol::objects::ObjectMessage;
 use starling_protocol::ring::Ring;
 use starling_scheduler::placement::Index;
 
 use super::executor::Executor;
-use crate::idempotency::Keys;
-use crate::invariant_monitor::Watch;
 use crate::jobs::arrays::Arrays;
 use crate::jobs::groups::Gangs;
 use crate::jobs::owner::Owner;
+use crate::jobs::owner::agreement::Agreeing;
 use crate::jobs::requests::Clients;
 use crate::lease::Contacts;
 use crate::objects::Objects;
-use crate::quota::Tenants;
 use crate::register::acceptor::{Acceptor, ValueError};
-use crate::register::anti_entropy::Agreeing;
-use crate::register::proposer::{PATIENCE, Proposer};
-use crate::register::recovery;
-use crate::register::repair::Keeper;
-use crate::register::retention_clock::Ageing;
-use crate::register::rollback_detection::Past;
-use crate::reservations::{Gatherings, Keeping};
 use crate::step_cost::{LOOKS_PER_INPUT, LOOKS_PER_STEP};
 use crate::subsystems::Subsystems;
 
@@ -48,32 +38,22 @@ pub struct Peer {
     pub(super) out: Vec<Output>,
     pub(super) timers: BTreeSet<(Instant, Timer)>,
     pub(super) acceptor: Acceptor,
-    pub(super) proposer: Proposer,
     pub(super) parts: Subsystems,
     pub(super) owner: Owner,
     pub(super) agreeing: Agreeing,
     pub(super) exec: Executor,
     pub(super) contacts: Contacts,
     pub(super) clients: Clients,
-    pub(super) keys: Keys,
-    pub(super) keeper: Keeper,
-    pub(super) ageing: Ageing,
-    pub(super) past: Past,
-    pub(super) tenants: Tenants,
     pub(super) arrays: Arrays,
     pub(super) gangs: Gangs,
-    pub(super) keeping: Keeping,
-    pub(super) gatherings: Gatherings,
     pub(super) view: Arc<View>,
     /// The view without the members that are being removed. Replica sets are formed from it.
     pub(super) staying: Arc<View>,
     pub(super) ring: Ring,
     pub(super) disk_full: bool,
     pub(super) draining: bool,
-    pub(super) watch: Watch,
     pub(super) placer: Index,
-    counters: BTreeMap<&'static str, u64>,
-    pub(super) commits: Durations,
+    pub(super) counters: BTreeMap<&'static str, u64>,
 }
 
 impl Peer {
@@ -85,36 +65,26 @@ impl Peer {
         let mut rng = Rng::new(cfg.seed);
         let nonce = rng.u64();
         let mut peer = Peer {
-            past: Past::recover(&cfg, rows(Table::Meta), nonce)?,
             rng,
             now,
             out: Vec::new(),
             timers: BTreeSet::new(),
             acceptor: Acceptor::recover(rows(Table::Acceptors))?,
-            proposer: Proposer::default(),
-            parts: Subsystems::recover(rows(Table::Meta), now.mono, nonce)?,
+            parts: Subsystems::recover(&cfg, rows(Table::Meta), now, nonce)?,
             owner: Owner::default(),
             agreeing: Agreeing::default(),
             exec: Executor::recover(&cfg, rows(Table::Attempts), rows(Table::Meta), now)?,
             contacts: Contacts::recover(rows(Table::Meta))?,
             clients: Clients::default(),
-            keys: Keys::recover(rows(Table::Meta), now.mono)?,
-            keeper: Keeper::default(),
-            ageing: Ageing::recover(disk, now),
-            tenants: Tenants::recover(rows(Table::Meta))?,
             arrays: Arrays::default(),
             gangs: Gangs::default(),
-            keeping: Keeping::recover(rows(Table::Meta), now.mono)?,
-            gatherings: Gatherings::default(),
             view: Arc::default(),
             staying: Arc::default(),
             ring: Ring::default(),
             disk_full: false,
             draining: false,
-            watch: Watch::default(),
             placer: Index::new(cfg.policies.clone()),
             counters: BTreeMap::new(),
-            commits: Durations::default(),
             cfg,
         };
         peer.begin_life();
@@ -124,7 +94,7 @@ impl Peer {
         peer.owner.agenda.look_at_running();
         peer.owner.agenda.load();
         // A quota's first replicas may all have left the mesh, so only its summary says where it is.
-        for card in peer.tenants.cards().clone().into_values() {
+        for card in peer.parts.quota.cards().clone().into_values() {
             peer.learn(RecordKey::Ledger(card.id()), card.generation, card.held_by);
         }
         for card in peer.parts.objects.cards().cloned().collect::<Vec<_>>() {
@@ -136,9 +106,9 @@ impl Peer {
         peer.timers.insert((now.mono + peer.cfg.pace.sweep_every, Timer::Sweep));
         peer.timers.insert((now.mono, Timer::Past));
         peer.restart_attempts();
-        peer.note_untold();
-        peer.out.extend(peer.past.found_out());
-        peer.count_commit();
+        peer.with(|parts, cx| parts.quota.note_untold(cx));
+        peer.out.extend(peer.parts.register.past.found_out());
+        peer.parts.register.past.count_commit(&mut peer.out);
         let out = std::mem::take(&mut peer.out);
         Ok((peer, out))
     }
@@ -149,15 +119,9 @@ impl Peer {
     fn begin_life(&mut self) {
         // Below 2^52, so that every JSON reader keeps them exact.
         let mut base = || self.rng.u64() >> 12;
-        (self.proposer.counter, self.contacts.counter) = (base(), base());
+        (self.parts.register.proposer.counter, self.contacts.counter) = (base(), base());
         // Sequences of one life share their upper half: what an acceptor has forgotten is kept as a floor per life.
         self.clients.counter = base() >> 32 << 32;
-    }
-
-    /// Names this life of the peer in ballots and nonces: its disk, then the boot of it.
-    pub(super) fn life(&self) -> u64 {
-        let store = self.cfg.store.0.first_chunk::<4>().copied().unwrap_or_default();
-        u64::from(u32::from_be_bytes(store)) << 32 | (self.cfg.boot & u64::from(u32::MAX))
     }
 
     /// One step. What is to be done comes in order; what is `durable` only after the writes before it.
@@ -175,7 +139,7 @@ impl Peer {
             self.owner.budget += LOOKS_PER_INPUT;
             self.take(now, input);
         }
-        self.count_commit();
+        self.parts.register.past.count_commit(&mut self.out);
         std::mem::take(&mut self.out)
     }
 
@@ -243,7 +207,12 @@ impl Peer {
 
     /// All that this peer holds of one job beside its record, for a person who looks for a cause.
     pub fn explain(&self, job: &JobId) -> String {
-        format!("{} {} {}", self.owner.explain(job), self.exec.explain(job), self.proposer.explain(job))
+        format!(
+            "{} {} {}",
+            self.owner.explain(job),
+            self.exec.explain(job),
+            self.parts.register.proposer.explain(job)
+        )
     }
 
     /// The trees that the data service must keep. It reads this once after a start, and follows `DataCommand`s from then on.
@@ -270,7 +239,9 @@ impl Peer {
             }
             let Some((at, timer)) = self.timers.pop_first() else { break };
             match timer {
-                Timer::OpResend(_) | Timer::OpRetry(_) | Timer::OpDeadline(_) => self.on_op_timer(timer),
+                Timer::OpResend(_) | Timer::OpRetry(_) | Timer::OpDeadline(_) => {
+                    self.with_register(|register| register.on_op_timer(timer))
+                }
                 // An older timer of a renewal that was since put elsewhere.
                 Timer::Renew if at != self.contacts.due => {}
                 Timer::Renew => self.renew(),
@@ -278,13 +249,16 @@ impl Peer {
                 Timer::Grants => self.on_grants_timer(),
                 Timer::Locate(id) => self.on_locate_timer(id),
                 Timer::ArrayCancel(token) => self.with(|parts, cx| parts.array_cancels.on_timer(cx, token)),
-                Timer::Key(key) => self.on_key_timer(key),
+                Timer::Key(key) => {
+                    let decided = self.with_keys(|keys, cx| keys.on_key_timer(cx, key));
+                    self.resume_submits(decided);
+                }
                 Timer::Attempt(key) => self.attempt_again(key),
                 Timer::Handover => self.on_handover_timer(),
                 Timer::Sweep => self.sweep(),
                 Timer::Past => self.on_past_timer(),
                 Timer::Objects => self.with_objects(Objects::on_timer),
-                Timer::Later => self.with(|parts, cx| parts.deferred.flush(cx)),
+                Timer::Later => self.with_register(|register| register.flush_deferred()),
             }
         }
     }
@@ -292,15 +266,16 @@ impl Peer {
     fn on_message(&mut self, from: PeerName, message: Message) {
         match message {
             Message::Register(request) => self.on_register(from, request),
-            Message::Answer(answer) if recovery::is_answer(&answer) => self.on_survey_answer(from, answer),
             Message::Answer(answer) => self.on_answer(from, answer),
             Message::Locate { job } => {
-                let answer = self.locate_answer(job);
+                let answer = self.with_register(|register| register.locate_answer(job));
                 self.send(from, answer, false);
             }
             Message::Held { birth, generation, homes } => {
                 let job = birth.id();
-                self.on_held(RecordKey::Job(job), generation, homes.clone());
+                self.with_register(|register| {
+                    register.on_held(RecordKey::Job(job), generation, homes.clone())
+                });
                 self.on_located(from, job, Some((birth, generation, homes)));
             }
             Message::Located { job, birth } => {
@@ -319,11 +294,14 @@ impl Peer {
                 self.on_claim_state(&from, job, epoch, ahead, refused, prospects);
             }
             Message::Look { birth } => self.on_look(birth),
-            Message::Disk(word) => self.on_disk_word(from, word),
-            Message::Tenants(cards) => self.on_tenants(&from, &cards),
-            Message::TenantsWord(word) => self.on_tenants_word(from, word),
+            Message::Disk(word) => self.with_register(|register| register.on_disk_word(from, word)),
+            Message::Tenants(cards) => self.with(|parts, cx| parts.quota.on_tenants(cx, &from, &cards)),
+            Message::TenantsWord(word) => self.with(|parts, cx| parts.quota.on_tenants_word(cx, from, word)),
             Message::Reserve(word) => self.on_reserve_word(from, word),
-            Message::Key(word) => self.on_key_word(from, word),
+            Message::Key(word) => {
+                let decided = self.with_keys(|keys, cx| keys.on_key_word(cx, from, word));
+                self.resume_submits(decided);
+            }
             Message::Homes(word) => self.on_homes_word(&from, word),
             Message::Files(hint) => self.with(|parts, cx| parts.files.on_hint(cx, hint)),
             // A disk that may be an old backup must not vote, nor vouch for its catalog.
@@ -338,12 +316,12 @@ impl Peer {
     fn on_view(&mut self, view: Arc<View>) {
         self.ring.update(&view);
         let before = std::mem::replace(&mut self.view, view);
-        self.staying = self.parts.leaving.staying(&self.view);
+        self.staying = self.parts.register.absences.leaving.staying(&self.view);
         self.exec.elsewhere_due = true;
-        self.note_away();
-        self.note_disks(&before);
-        self.confirm_disk();
-        self.ask_tenants();
+        self.with_register(|register| register.note_away());
+        self.with_keys(|keys, cx| keys.disks.note_disks(cx, &before));
+        self.with_register(|register| register.confirm_disk());
+        self.with(|parts, cx| parts.quota.ask_members(cx));
         for member in self.view.members.values() {
             if let Some(contact) = member.report.as_ref().and_then(|r| r.contact.as_ref()) {
                 self.owner.observe(contact.contact, (contact.incarnation, contact.nonce), self.now.mono);
@@ -359,7 +337,7 @@ impl Peer {
         }
         if !same {
             self.contacts_follow_members();
-            self.forget_disks_of_removed();
+            self.with_register(|register| register.forget_disks_of_removed());
         }
         self.clients_retry_locates();
     }
@@ -383,50 +361,6 @@ impl Peer {
                 self.drive_soon(*job);
             }
         }
-    }
-
-    fn locate_answer(&self, job: JobId) -> Message {
-        let key = RecordKey::Job(job);
-        let origin = self.acceptor.slot(&key).map(|slot| slot.origin.clone());
-        match (origin, self.acceptor.held_at(&key)) {
-            (Some(starling_protocol::message::Origin::Job(birth)), Some((generation, homes)))
-                if generation > 0 =>
-            {
-                Message::Held { birth, generation, homes }
-            }
-            (Some(starling_protocol::message::Origin::Job(birth)), _) => {
-                Message::Located { job, birth: Some(birth) }
-            }
-            _ => Message::Located { job, birth: None },
-        }
-    }
-
-    /// Lends the context to a subsystem, and then starts the register operations that it asked for.
-    pub(super) fn with<T>(&mut self, call: impl FnOnce(&mut Subsystems, &mut Context) -> T) -> T {
-        let mut cx = Context {
-            cfg: &self.cfg,
-            now: self.now,
-            view: &self.view,
-            staying: &self.staying,
-            ring: &self.ring,
-            disk_full: self.disk_full,
-            acceptor: &self.acceptor,
-            proposer: &self.proposer,
-            out: &mut self.out,
-            timers: &mut self.timers,
-            counters: &mut self.counters,
-            proposals: Vec::new(),
-            moves: Vec::new(),
-        };
-        let result = call(&mut self.parts, &mut cx);
-        let Context { proposals, moves, .. } = cx;
-        for (key, generation, homes) in moves {
-            self.learn(key, generation, homes);
-        }
-        for (origin, task, purpose) in proposals {
-            self.propose(origin, task, purpose, PATIENCE);
-        }
-        result
     }
 
     // Small helpers of all parts.
@@ -469,18 +403,17 @@ impl Peer {
     }
     /// It reads `ClaimWith` and what came with it. A peer that says nothing of itself yet may not.
     pub(super) fn speaks_terms(&self, to: &PeerName) -> bool {
-        *to == self.cfg.name || self.wire_of(to).is_some_and(|wire| wire >= SPEAKS_TERMS)
+        self.members().speaks_terms(to)
     }
 
     /// The newest messages that a member says it reads; none where it was not heard yet.
     pub(super) fn wire_of(&self, member: &PeerName) -> Option<u16> {
-        let report = self.view.members.get(member)?.report.as_ref()?;
-        report.build.as_ref().map(|build| build.wire)
+        self.members().wire_of(member)
     }
 
     /// This home is there: its peer looks alive, and has the disk that the record was born on.
     pub(super) fn home_alive(&self, home: &Home) -> bool {
-        context::home_alive(&self.cfg, &self.view, home)
+        self.members().home_alive(home)
     }
 
     pub(super) fn inspect(&self, look: Look) -> InspectReport {
@@ -493,8 +426,8 @@ impl Peer {
         counters.insert("jobs_dormant".into(), self.owner.lines.dormant() as u64);
         counters.insert("jobs_loading".into(), u64::from(self.owner.agenda.is_loading()));
         counters.insert("queue_passes".into(), self.exec.queue_passes());
-        counters.insert("records_unsettled".into(), self.unsettled() as u64);
-        counters.insert("register_in_flight".into(), self.proposer.in_flight() as u64);
+        counters.insert("records_unsettled".into(), self.parts.register.keeper.unsettled() as u64);
+        counters.insert("register_in_flight".into(), self.parts.register.proposer.in_flight() as u64);
         InspectReport {
             attempts: self.exec.attempts_view(self.now.mono),
             queue: self.queue_view(look),
@@ -504,7 +437,7 @@ impl Peer {
             records,
             records_live,
             counters,
-            commits: self.commits,
+            commits: self.parts.register.commits,
             lease_left: self.lease_left(),
         }
     }

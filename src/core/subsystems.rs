@@ -2,35 +2,46 @@
 
 use std::collections::BTreeMap;
 
-use starling_base::Instant;
+use starling_protocol::api::{CoreConfig, Now};
 use starling_protocol::value::ValueError;
 
+use crate::completion::Purpose;
 use crate::files::Files;
+use crate::idempotency::Keys;
 use crate::jobs::array_cancel::ArrayCancels;
 use crate::objects::Objects;
-use crate::register::deferred_replication::Deferred;
-use crate::register::leaving::Leaving;
-use crate::register::recovery::Recovery;
+use crate::quota::Quota;
+use crate::register::Register;
+use crate::reservations::{Gatherings, Keeping};
 
 pub(crate) struct Subsystems {
-    pub deferred: Deferred,
+    pub register: Register<Purpose>,
+    pub keys: Keys,
+    pub quota: Quota,
+    pub keeping: Keeping,
+    pub gatherings: Gatherings,
     pub files: Files,
-    pub leaving: Leaving,
     pub objects: Objects,
-    pub recovery: Recovery,
     pub array_cancels: ArrayCancels,
 }
 
 impl Subsystems {
     /// Reads their rows of the meta table. `seed` differs at each start.
-    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, now: Instant, seed: u64) -> Result<Self, ValueError> {
+    pub fn recover(
+        cfg: &CoreConfig,
+        meta: &BTreeMap<Vec<u8>, Vec<u8>>,
+        now: Now,
+        seed: u64,
+    ) -> Result<Self, ValueError> {
         Ok(Self {
-            array_cancels: ArrayCancels::default(),
-            deferred: Deferred::default(),
+            register: Register::recover(cfg, meta, now, seed)?,
+            keys: Keys::recover(meta, now.mono)?,
+            quota: Quota::recover(meta)?,
+            keeping: Keeping::recover(meta, now.mono)?,
+            gatherings: Gatherings::default(),
             files: Files::recover(meta)?,
-            leaving: Leaving::recover(meta, now)?,
             objects: Objects::recover(meta, seed)?,
-            recovery: Recovery::default(),
+            array_cancels: ArrayCancels::default(),
         })
     }
 }

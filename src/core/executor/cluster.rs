@@ -35,7 +35,7 @@ impl Peer {
                     attempt.row.shares.clone_from(&held.shares);
                 }
             }
-            self.repin_promises();
+            self.with_keeping(crate::reservations::Keeping::repin);
         }
         self.queue_changed();
     }

@@ -46,7 +46,7 @@ impl Peer {
     pub(crate) fn on_claim(&mut self, from: PeerName, mut claim: Claim, mut terms: Terms) {
         claim.gpu_share = terms.gpu_share;
         if let Some(card) = terms.card.take() {
-            self.learn_card(&card);
+            self.with(|parts, cx| parts.quota.learn_card(cx, &card));
         }
         let job = claim.birth.id();
         let key = AttemptKey { job, epoch: claim.epoch };
@@ -264,7 +264,8 @@ impl Peer {
         }
         prospects.staging = self.exec.prefetches.missing(&job);
         prospects.yields = self.exec.sched.yields(&AttemptKey { job, epoch });
-        prospects.reserved = self.reserved_against(&AttemptKey { job, epoch });
+        prospects.reserved =
+            self.parts.keeping.reserved_against(self.now.mono, &self.exec.sched, &AttemptKey { job, epoch });
         let message = match self.speaks_terms(&to) {
             true => Message::ClaimStateWith { job, epoch, ahead, refused: None, prospects },
             false => Message::ClaimState { job, epoch, ahead, refused: None },
@@ -359,7 +360,7 @@ impl Peer {
             _ if self.exec.closed_below.is_some() => self.exec.closed_below.clone(),
             (_, true, _) => Some("disk nearly full".into()),
             (.., false) => Some("is stopping attempts that were started before its disk was replaced".into()),
-            _ => self.tenants_unheard(),
+            _ => self.parts.quota.unloaded(),
         }
     }
 
@@ -380,7 +381,7 @@ impl Peer {
 
     pub(crate) fn on_queue_timer(&mut self) {
         self.timer_in(self.cfg.pace.queue_every, Timer::Queue);
-        self.tend_shares();
+        self.parts.quota.tend_shares();
         self.tend_reservations();
         if let Some(row) = self.exec.usage_row(self.now.mono, self.now.wall) {
             self.write(Write { table: Table::Meta, key: USAGE_KEY.to_vec(), value: Some(row) });
@@ -463,7 +464,7 @@ impl Peer {
         let now = self.now.mono;
         self.note_standings();
         self.note_elsewhere();
-        self.ready_promises();
+        self.with_keeping(crate::reservations::Keeping::ready_promises);
         let limits = self.quota_room();
         let held = RefCell::new(Vec::new());
         let (sched, claims) = (&mut self.exec.sched, &self.exec.claims);
@@ -631,7 +632,7 @@ impl Peer {
         queue.gpus_reclaimable = whole.filter(|(_, gpus)| *gpus > 0).collect();
         let (kept, priority) = sched.buffer();
         (queue.gpus_buffer, queue.buffer_priority) = (kept, if kept > 0 { priority } else { 0 });
-        self.report_reserved(&mut queue);
+        self.parts.keeping.report(self.now.mono, &self.exec.sched, &mut queue);
         self.report_keeps(&mut queue);
         let contact = self.contact_report();
         let due = self

@@ -128,7 +128,7 @@ impl Peer {
     /// Tells the queue who has less than its guaranteed share, and what others have borrowed here; and the tenants'
     /// weights. Before every pass: what was granted or has gone counts at once.
     pub(super) fn note_standings(&mut self) {
-        let limited: Vec<String> = self.limited_tenants();
+        let limited: Vec<String> = self.parts.quota.limited_tenants();
         let mut standings = Standings::default();
         for tenant in limited {
             let standing = self.standing(&tenant);
@@ -161,8 +161,8 @@ impl Peer {
         }
         let promises = Promises::of_pinned(room, &self.exec.sched, &self.exec.claims);
         if whole {
-            self.quota_forget_wants();
-            promises.of.iter().for_each(|(tenant, amount)| self.quota_pins(tenant, *amount));
+            self.parts.quota.forget_wants();
+            promises.of.iter().for_each(|(tenant, amount)| self.parts.quota.pin(tenant, *amount));
         }
         for key in held.iter().take(HELD_MAX) {
             let Some(waiting) = self.exec.claims.get(&key.job) else { continue };
@@ -177,7 +177,7 @@ impl Peer {
             };
             let fits = self.exec.sched.fit_now(&request, self.now.mono).is_some() || sends();
             // More was refused by the ledger: what is left is to send its own lower ones away.
-            let short = self.quota_short(&tenant);
+            let short = self.parts.quota.was_refused(&tenant);
             let victims = self.exec.own_victims(&tenant, *of, amount, request.priority).filter(|_| short);
             let leave = |victims: &Vec<AttemptKey>| {
                 let held = victims.iter().filter_map(|key| self.exec.sched.running().get(key));
@@ -188,7 +188,8 @@ impl Peer {
                 continue;
             }
             let count = victims.as_ref().map_or(0, |v| u32::try_from(v.len()).unwrap_or(u32::MAX));
-            let why = self.quota_wants(&tenant, of.used.plus(promises.of(&tenant)), amount);
+            let why =
+                self.parts.quota.want_more(&self.exec, &tenant, of.used.plus(promises.of(&tenant)), amount);
             self.say_why(key.job, why, count);
             if let Some(victims) = victims.filter(|v| !v.is_empty() && request.token) {
                 self.preempt(*key, victims);
@@ -251,6 +252,6 @@ impl Peer {
         let ran = ran.min(attempt.row.spec.max_runtime.unwrap_or(Span::FOREVER));
         let (tenant, gpus) = (attempt.row.spec.tenant.clone(), attempt.row.spec.gpus_total());
         let milli = gpu_share::milli(1, attempt.row.spec.requirements.gpu_share);
-        self.quota_ended(&tenant, gpus, ran.scale(milli, 1_000));
+        self.with(|parts, cx| parts.quota.attempt_ended(cx, &tenant, gpus, ran.scale(milli, 1_000)));
     }
 }

@@ -108,16 +108,16 @@ impl<'a> Why<'a> {
         let key = w.key(*job);
         let lets = self.limits.lets(&w.claim);
         let Some(stand) = sched.stand(&key, now, &mut self.looked) else {
-            return if lets { String::new() } else { peer.quota_says(&w.claim.birth.tenant) };
+            return if lets { String::new() } else { peer.parts.quota.why_waits(&w.claim.birth.tenant) };
         };
         match stand {
             Stand::Sends(1) => "1 attempt is being preempted for it".into(),
             Stand::Sends(n) => format!("{n} attempts are being preempted for it"),
             Stand::Lacks(lack) if sched.yields(&key) => format!("{lack}; {}", Reason::OlderFirst),
             Stand::Lacks(lack) => lack.to_string(),
-            Stand::Promised(id) => peer.reserved_says(&id),
+            Stand::Promised(id) => peer.parts.keeping.reserved_says(&id),
             // A pass asks for more only for the first that are held back.
-            _ if !lets => peer.quota_says(&w.claim.birth.tenant),
+            _ if !lets => peer.parts.quota.why_waits(&w.claim.birth.tenant),
             Stand::Buffer => peer.buffer_words(),
             Stand::BehindBuffer(first) => {
                 format!("there is room, kept for {} ahead of it; {}", first.job.short(), peer.buffer_words())

@@ -18,7 +18,7 @@ use starling_protocol::value::ValueError;
 use super::pins::{Pins, Presence};
 use super::{FilesPurpose, Subject, rows};
 use crate::completion::Purpose;
-use crate::context::{Context, home_alive};
+use crate::context::Context;
 use crate::register::proposer::{OpResult, Task};
 
 const ROW_PREFIX: &[u8] = b"pins/";
@@ -225,7 +225,7 @@ impl Holder {
             Owner::Job(_) => Task::Job(Change::Files(change)),
             Owner::Object(_) => Task::Object(ObjectChange::Files(change)),
         });
-        cx.proposals.push((followed.row.owner.origin(), task, Purpose::Files(FilesPurpose::Hold(key))));
+        cx.propose_on(followed.row.owner.origin(), task, Purpose::Files(FilesPurpose::Hold(key)));
     }
 
     pub fn on_result(&mut self, cx: &mut Context, pins: &mut Pins, key: RecordKey, result: &OpResult) {
@@ -305,7 +305,7 @@ impl Holder {
             return None;
         }
         let leads = |stored: &&StoredTree| {
-            stored.holders().find(|home| home_alive(cx.cfg, cx.view, home)).is_some_and(|home| cx.is_me(home))
+            stored.holders().find(|home| cx.members().home_alive(home)).is_some_and(|home| cx.is_me(home))
         };
         let (stored, plan) = record
             .files()

@@ -37,6 +37,8 @@ pub(crate) use subject::Subject;
 
 use crate::completion::Purpose;
 use crate::context::Context;
+pub(crate) use crate::members::cannot_read;
+use crate::members::older_majority;
 use crate::register::proposer::{OpResult, Task};
 
 /// The most peers that are asked for a tree which the record does not say they have.
@@ -301,20 +303,6 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
         record.files.add(Role::Code, code, &plan);
     }
     Ok(RECORD_ROOM_BYTES + record.spec.checkpointing().map_or(0, Checkpointing::room))
-}
-
-/// The names of the replicas that cannot read this job's record, if the others are not a majority.
-pub(crate) fn older_majority(view: &View, homes: &[Home], spec: &starling_model::JobSpec) -> Option<String> {
-    let older: Vec<&str> =
-        homes.iter().filter(|h| cannot_read(view, &h.peer, spec)).map(|h| h.peer.as_str()).collect();
-    (!older.is_empty() && 2 * older.len() >= homes.len()).then(|| older.join(", "))
-}
-
-/// Whether a member is known to run a version that cannot read this job's record.
-pub(crate) fn cannot_read(view: &View, peer: &PeerName, spec: &starling_model::JobSpec) -> bool {
-    // Most jobs have none of these, and are spared the look-up.
-    (spec.files.is_some() || !spec.secrets.is_empty() || !spec.requirements.is_empty())
-        && view.members.get(peer).is_some_and(|member| member.cannot_read(spec))
 }
 
 /// Whether a member is known to run a version without files.

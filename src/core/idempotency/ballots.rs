@@ -13,7 +13,8 @@ use starling_model::JobRecord;
 use starling_protocol::api::{Table, Write};
 use starling_protocol::message::{KeyKnown, KeyWord, Message, RANKS_KEYS};
 
-use crate::peer::Peer;
+use super::Keys;
+use crate::register::Cx;
 use crate::register::acceptor::ValueError;
 use crate::register::rows::read_named;
 
@@ -121,29 +122,30 @@ impl Ranking {
     }
 }
 
-impl Peer {
+impl Keys {
     /// Goes on with the ranking of a key. Words go out at its beginning, and then only `again`, by the clock: two that outbid
     /// each other take turns.
     pub(crate) fn rank_key(
         &mut self,
+        cx: &mut Cx,
         key: KeyId,
         ranking: &mut Ranking,
         silent: &[PeerName],
         again: bool,
     ) -> Ranked {
-        let me = self.cfg.name.clone();
-        if let Some(own) = self.keys.promises.by_key.get(&key)
+        let me = cx.cfg.name.clone();
+        if let Some(own) = self.promises.by_key.get(&key)
             && (own.to != me || ranking.round.is_none())
         {
             ranking.above(own.rank);
         }
-        let homes = self.ring.steady_homes(&self.view, key.ring_key(), self.cfg.replicas).unwrap_or_default();
+        let homes = cx.ring.steady_homes(cx.view, key.ring_key(), cx.cfg.replicas).unwrap_or_default();
         // A lost disk is silent too: what it minted, or was promised for, may still be under way.
-        if silent.is_empty() && !ranking.needed && self.doubted(&homes).is_empty() {
+        if silent.is_empty() && !ranking.needed && self.disks.doubted(cx.members(), &homes).is_empty() {
             return Ranked::Mint(0);
         }
         let is_older =
-            |peer: &PeerName| *peer != me && self.wire_of(peer).is_some_and(|wire| wire < RANKS_KEYS);
+            |peer: &PeerName| *peer != me && cx.members().wire_of(peer).is_some_and(|wire| wire < RANKS_KEYS);
         let (older, there): (Vec<PeerName>, Vec<PeerName>) =
             homes.iter().map(|h| h.peer.clone()).filter(|p| !silent.contains(p)).partition(is_older);
         // Homes of the version before promise nothing; but what the others have promised already must be passed.
@@ -151,7 +153,7 @@ impl Peer {
             return Ranked::Mint(0);
         }
         ranking.needed = true;
-        let (first, since) = (ranking.since.is_none(), *ranking.since.get_or_insert(self.now.mono));
+        let (first, since) = (ranking.since.is_none(), *ranking.since.get_or_insert(cx.now.mono));
         let stale = ranking.round.as_ref().is_none_or(|r| r.rank <= ranking.taken || r.homes != homes);
         if stale && (first || again) {
             let highest = ranking.round.as_ref().map_or(0, |round| round.rank).max(ranking.taken);
@@ -166,23 +168,23 @@ impl Peer {
             {
                 if peer != me {
                     let word = KeyWord::Prepare { key, rank: round.rank, homes: homes.clone() };
-                    self.send(peer, Message::Key(word), false);
-                } else if self.disk_confirmed() && self.promise_rank(key, round.rank, &me) {
+                    cx.send(peer, Message::Key(word), false);
+                } else if cx.disk_confirmed && self.promise_rank(cx, key, round.rank, &me) {
                     // On disk before any home hears of the job, as its row is.
                     round.promised.insert(peer);
                 }
             }
         }
-        round.doubted.extend(self.doubted(&homes));
+        round.doubted.extend(self.disks.doubted(cx.members(), &homes));
         // A new disk's word counts where nobody is left who could have chosen a job with the old one.
         let all = homes.iter().all(|home| round.promised.contains(&home.peer));
         let sure = round.promised.difference(&round.doubted).count();
         if round.homes == homes && round.rank > ranking.taken && (all || sure > homes.len() / 2) {
-            self.count("keys_ranked");
+            cx.count("keys_ranked");
             return Ranked::Mint(round.rank);
         }
         let waits = there.iter().any(|peer| !round.promised.contains(peer)) || round.rank <= ranking.taken;
-        if waits && self.now.mono.since(since) < PATIENCE {
+        if waits && cx.now.mono.since(since) < PATIENCE {
             return Ranked::Wait;
         }
         let mut missing: Vec<PeerName> = homes.into_iter().map(|home| home.peer).collect();
@@ -190,10 +192,10 @@ impl Peer {
         Ranked::Undecided(missing)
     }
 
-    fn promise_rank(&mut self, key: KeyId, rank: u32, to: &PeerName) -> bool {
-        let Some(writes) = self.keys.promises.give(key, rank, to) else { return false };
+    fn promise_rank(&mut self, cx: &mut Cx, key: KeyId, rank: u32, to: &PeerName) -> bool {
+        let Some(writes) = self.promises.give(key, rank, to) else { return false };
         for write in writes {
-            self.write(write);
+            cx.write(write);
         }
         true
     }
@@ -201,15 +203,16 @@ impl Peer {
     /// What a home that knows no job of the key answers; after its writes.
     pub(crate) fn on_key_prepare(
         &mut self,
+        cx: &mut Cx,
         from: &PeerName,
         key: KeyId,
         rank: u32,
         homes: &[Home],
     ) -> KeyWord {
-        if self.promise_rank(key, rank, from) {
-            return KeyWord::Promise { key, rank, doubted: self.doubted(homes) };
+        if self.promise_rank(cx, key, rank, from) {
+            return KeyWord::Promise { key, rank, doubted: self.disks.doubted(cx.members(), homes) };
         }
-        KeyWord::Told { key, number: 0, knows: KeyKnown::Promised { rank: self.keys.promises.rank(&key) } }
+        KeyWord::Told { key, number: 0, knows: KeyKnown::Promised { rank: self.promises.rank(&key) } }
     }
 }
 

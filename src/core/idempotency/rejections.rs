@@ -8,16 +8,17 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Home, Instant, JobId, PeerName, Span, WallTime};
+use starling_base::{Instant, JobId, PeerName, Span, WallTime};
 use starling_model::JobRecord;
 use starling_protocol::api::{Table, Write};
 use starling_protocol::message::{
     AnswerBody, Ballot, Origin, RANKS_KEYS, RecordKey, RegisterBody, RegisterRequest,
 };
 
-use crate::peer::Peer;
+use super::Keys;
 use crate::register::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room, Value, ValueError};
 use crate::register::rows::read_named;
+use crate::register::{Cx, Notice};
 
 const PREFIX: &str = "refused/";
 /// Refusals kept; the oldest goes first. Each takes two peers that mint one key and do not hear each other.
@@ -91,10 +92,11 @@ fn outranks(high: &JobRecord, low: &JobRecord) -> bool {
         && ours.iter().all(|home| theirs.iter().any(|other| other.peer == home.peer))
 }
 
-impl Peer {
+impl Keys {
     /// The acceptor has refused an accept for its key's sake. What is answered, and what must be on disk before.
     fn refuse_for_key(
         &mut self,
+        cx: &mut Cx,
         from: &PeerName,
         request: &RegisterRequest,
         mut refused: Handled,
@@ -105,86 +107,90 @@ impl Peer {
             return refused;
         };
         let Ok(Value::Job(record)) = Value::decode(&request.key, value) else { return refused };
-        let outranked = self.keys.refused.jobs.get(&job).is_some_and(|refusal| refusal.outranked)
-            || self.acceptor.rivals(&record, &self.keys).any(|other| outranks(other, &record));
+        let outranked = self.refused.jobs.get(&job).is_some_and(|refusal| refusal.outranked)
+            || cx
+                .acceptor
+                .rivals(&record)
+                .chain(self.moved_rival(&record))
+                .any(|other| outranks(other, &record));
         // Not together with the lost disk's last answer: that would be a majority of which the other job's homes know nothing.
-        let let_in = self.keys.refused.after_loss.get(&job);
+        let let_in = self.refused.after_loss.get(&job);
         if outranked {
-            refused = self.refuse_for_good(from);
+            refused = self.refuse_for_good(cx, from);
         } else if let Some(promised) = let_in.filter(|promised| *promised > ballot).cloned() {
             // A refusal would have this proposer drop what the other one is about to get chosen.
             refused.answer = AnswerBody::Higher { promised };
             return refused;
         } else if let_in == Some(ballot)
-            && origin.as_ref().is_some_and(|origin| self.home_lost(origin))
-            && let Some(held) = self.hold_refused(request, None)
+            && origin.as_ref().is_some_and(|origin| cx.members().home_lost(origin))
+            && let Some(held) = self.hold_refused(cx, request, None)
         {
             return held;
         }
-        let (now, new) = (self.now, !self.keys.refused.jobs.contains_key(&job));
-        let refusal = self.keys.refused.entry(job, now.wall, &mut refused.writes);
-        let dropped = self.acceptor.drop_empty(&request.key);
+        let (now, new) = (cx.now, !self.refused.jobs.contains_key(&job));
+        let refusal = self.refused.entry(job, now.wall, &mut refused.writes);
+        let dropped = cx.acceptor.drop_empty(&request.key);
         if outranked != std::mem::replace(&mut refusal.outranked, outranked) || new || dropped.is_some() {
             let (promised, write) = dropped.unzip();
             refusal.promised = promised.unwrap_or_default().max(refusal.promised.clone());
             refused.writes.extend(write.into_iter().chain([row(&job, Some(refusal))]));
         }
-        let looks =
-            *from != self.cfg.name && refusal.looked.is_none_or(|at| now.mono.since(at) >= LOOK_EVERY);
+        let looks = *from != cx.cfg.name && refusal.looked.is_none_or(|at| now.mono.since(at) >= LOOK_EVERY);
         // At the first refusal its minter is still at it.
         if let (true, false, Some(Origin::Job(birth))) = (looks, new, origin) {
             refusal.looked = Some(now.mono);
-            self.on_look(birth.clone());
+            cx.effects.push(Notice::Contested(birth.clone()));
         }
         refused
     }
 
     /// The version before knows only the plain refusal, and would keep its job for ever.
-    fn refuse_for_good(&self, to: &PeerName) -> Handled {
-        let older = *to != self.cfg.name && self.wire_of(to).is_some_and(|wire| wire < RANKS_KEYS);
+    fn refuse_for_good(&self, cx: &Cx, to: &PeerName) -> Handled {
+        let older = *to != cx.cfg.name && cx.members().wire_of(to).is_some_and(|wire| wire < RANKS_KEYS);
         Handled::refused(if older { KEY_TAKEN } else { KEY_OUTRANKED })
     }
 
     /// This home gives up a job that has lost its key.
-    pub(crate) fn drop_refused(&mut self, job: &JobId) {
-        let promised = self.acceptor.slot(&RecordKey::Job(*job)).map(|slot| slot.promised.clone());
-        let mut writes = self.acceptor.forget(job);
+    pub(crate) fn drop_refused(&mut self, cx: &mut Cx, job: &JobId) {
+        let promised = cx.acceptor.slot(&RecordKey::Job(*job)).map(|slot| slot.promised.clone());
+        let mut writes = cx.acceptor.forget(job);
         if let Some(promised) = promised {
-            let refusal = self.keys.refused.entry(*job, self.now.wall, &mut writes);
+            let refusal = self.refused.entry(*job, cx.now.wall, &mut writes);
             (refusal.outranked, refusal.dropped) = (true, true);
             refusal.promised = promised.max(refusal.promised.clone());
             writes.push(row(job, Some(refusal)));
         }
         for write in writes {
-            self.write(write);
+            cx.write(write);
         }
     }
 
     /// What the acceptor has answered, with what keys add to it.
     pub(crate) fn mind_keys(
         &mut self,
+        cx: &mut Cx,
         from: &PeerName,
         request: &RegisterRequest,
         handled: Handled,
     ) -> Handled {
         let RecordKey::Job(job) = &request.key else { return handled };
         if handled.key_taken() {
-            return self.refuse_for_key(from, request, handled);
+            return self.refuse_for_key(cx, from, request, handled);
         }
         // Its tombstone must not be taken for that of a job that ran: the key would stand for it all day.
         if handled.answer == AnswerBody::Forgotten
             && matches!(request.body, RegisterBody::Prepare { .. })
-            && self.keys.refused.was_dropped(&request.key)
+            && self.refused.was_dropped(&request.key)
         {
-            return self.refuse_for_good(from);
+            return self.refuse_for_good(cx, from);
         }
         let register = &request.key;
         if let AnswerBody::Promise { ballot, accepted: None } = &handled.answer
-            && self.acceptor.slot(register).is_some_and(|slot| self.home_lost(&slot.origin))
+            && cx.acceptor.slot(register).is_some_and(|slot| cx.members().home_lost(&slot.origin))
             // It may be a late copy, of a ballot that the lost disk has accepted.
-            && self.keys.disks.losses_are_old(self.now.mono, self.cfg.rho_milli)
+            && self.disks.losses_are_old(cx.now.mono, cx.cfg.rho_milli)
         {
-            let after_loss = &mut self.keys.refused.after_loss;
+            let after_loss = &mut self.refused.after_loss;
             if after_loss.len() >= KEPT_MAX {
                 after_loss.pop_first();
             }
@@ -193,44 +199,30 @@ impl Peer {
         handled
     }
 
-    /// The home's disk is not its member's any more.
-    pub(crate) fn disk_gone(&self, home: &Home) -> bool {
-        if home.peer == self.cfg.name {
-            return home.store != self.cfg.store;
-        }
-        !self.view.members.is_empty()
-            && self.view.members.get(&home.peer).is_none_or(|member| member.store != home.store)
-    }
-
-    /// A disk of this record's first homes is gone. It may have been the one that made a majority of it, and a job that was
-    /// answered for must not be lost: what it shares its key with does not keep it out any more.
-    pub(crate) fn home_lost(&self, origin: &Origin) -> bool {
-        origin.homes().iter().any(|home| self.disk_gone(home))
-    }
-
     /// Accepts what was refused for its key; not below what was promised meanwhile.
     pub(crate) fn hold_refused(
         &mut self,
+        cx: &mut Cx,
         request: &RegisterRequest,
         value: Option<Value>,
     ) -> Option<Handled> {
         let (RecordKey::Job(job), RegisterBody::Accept { ballot, .. }) = (request.key, &request.body) else {
             return None;
         };
-        if self.keys.refused.jobs.get(&job).is_some_and(|refusal| *ballot < refusal.promised) {
+        if self.refused.jobs.get(&job).is_some_and(|refusal| *ballot < refusal.promised) {
             return None;
         }
-        let room = Room { disk_full: self.disk_full, jobs_max: self.cfg.jobs_max };
+        let room = Room { disk_full: cx.disk_full, jobs_max: cx.cfg.jobs_max };
         // Of five homes the others may have let in what this one has dropped, once a disk was lost.
-        if self.keys.refused.was_dropped(&request.key)
-            && let Some(write) = self.acceptor.unbury(&job)
+        if self.refused.was_dropped(&request.key)
+            && let Some(write) = cx.acceptor.unbury(&job)
         {
-            self.write(write);
+            cx.write(write);
         }
-        let mut held = self.acceptor.hold_chosen((&self.cfg.name, self.cfg.store), request, value, room);
+        let mut held = cx.acceptor.hold_chosen((&cx.cfg.name, cx.cfg.store), request, value, room);
         if held.accepted {
-            self.count("keys_held_twice");
-            held.writes.extend(self.keys.refused.jobs.remove(&job).map(|_| row(&job, None)));
+            cx.count("keys_held_twice");
+            held.writes.extend(self.refused.jobs.remove(&job).map(|_| row(&job, None)));
         }
         Some(held)
     }

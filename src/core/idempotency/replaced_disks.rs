@@ -12,7 +12,9 @@ use starling_model::report::{MemberView, View};
 use starling_protocol::api::{Table, Write};
 use starling_protocol::message::{KeyWord, Message, RANKS_KEYS};
 
-use crate::peer::Peer;
+use super::Keys;
+use crate::members::Members;
+use crate::register::Cx;
 use crate::register::acceptor::ValueError;
 use crate::register::proposer::PATIENCE;
 use crate::register::rows::read_named;
@@ -68,102 +70,98 @@ impl NewDisks {
     pub fn losses_are_old(&self, now: Instant, rho_milli: u64) -> bool {
         now.since(self.last_loss) >= Leeway { rho_milli, margin: SAFETY }.outlast(PATIENCE)
     }
-}
 
-impl Peer {
     /// Those of these homes whose disks may not hold what their peers once did.
-    pub(crate) fn doubted(&self, homes: &[Home]) -> Vec<PeerName> {
-        let sure = |home: &Home| match home.peer == self.cfg.name {
-            true => home.store == self.cfg.store,
-            false => {
-                self.keys.disks.known.get(&home.peer).is_some_and(|d| d.store == home.store && !d.doubted)
-            }
+    pub(crate) fn doubted(&self, members: Members, homes: &[Home]) -> Vec<PeerName> {
+        let sure = |home: &Home| match home.peer == members.cfg.name {
+            true => home.store == members.cfg.store,
+            false => self.known.get(&home.peer).is_some_and(|d| d.store == home.store && !d.doubted),
         };
         homes.iter().filter(|home| !sure(home)).map(|home| home.peer.clone()).collect()
     }
 
     /// Follows the members' disks; called with every view.
-    pub(crate) fn note_disks(&mut self, before: &View) {
-        let view = self.view.clone();
+    pub(crate) fn note_disks(&mut self, cx: &mut Cx, before: &View) {
+        let view = cx.view;
         let stays = |old: &MemberView| view.members.get(&old.peer).is_some_and(|now| now.store == old.store);
         if before.members.is_empty() || !before.members.values().all(stays) {
-            self.keys.disks.last_loss = self.now.mono;
+            self.last_loss = cx.now.mono;
         }
         for member in view.members.values() {
-            let known = self.keys.disks.known.get(&member.peer).map(|disk| disk.store);
-            if known != Some(member.store) && member.peer != self.cfg.name {
-                self.set_disk(&member.peer, Some(Disk { store: member.store, doubted: known.is_some() }));
+            let known = self.known.get(&member.peer).map(|disk| disk.store);
+            if known != Some(member.store) && member.peer != cx.cfg.name {
+                self.set_disk(cx, &member.peer, Some(Disk { store: member.store, doubted: known.is_some() }));
             }
         }
-        if !view.members.is_empty() && self.keys.disks.known.len() > view.members.len() + REMOVED_MAX {
-            let removed = self.keys.disks.known.keys().filter(|peer| !view.members.contains_key(*peer));
+        if !view.members.is_empty() && self.known.len() > view.members.len() + REMOVED_MAX {
+            let removed = self.known.keys().filter(|peer| !view.members.contains_key(*peer));
             for peer in removed.cloned().collect::<Vec<_>>() {
-                self.set_disk(&peer, None);
+                self.set_disk(cx, &peer, None);
             }
         }
     }
 
-    fn set_disk(&mut self, peer: &PeerName, disk: Option<Disk>) {
-        let disks = &mut self.keys.disks;
-        disks.known.remove(peer);
-        disks.mending.remove(peer);
-        disks.known.extend(disk.map(|disk| (peer.clone(), disk)));
-        disks.mending.extend(disk.filter(|d| d.doubted).map(|_| (peer.clone(), Mending::new(self.now.mono))));
+    fn set_disk(&mut self, cx: &mut Cx, peer: &PeerName, disk: Option<Disk>) {
+        self.known.remove(peer);
+        self.mending.remove(peer);
+        self.known.extend(disk.map(|disk| (peer.clone(), disk)));
+        self.mending.extend(disk.filter(|d| d.doubted).map(|_| (peer.clone(), Mending::new(cx.now.mono))));
         let value = disk.map(|disk| serde_json::to_vec(&disk).expect("a disk has only plain fields"));
-        self.write(Write { table: Table::Meta, key: format!("{PREFIX}{peer}").into_bytes(), value });
+        cx.write(Write { table: Table::Meta, key: format!("{PREFIX}{peer}").into_bytes(), value });
     }
 
     /// Asks those who may still hold something of an old disk; called every few seconds.
-    pub(crate) fn ask_about_disks(&mut self) {
-        let now = self.now.mono;
-        let due = self.keys.disks.mending.iter().filter(|(_, mending)| mending.ask_at <= now);
+    pub(crate) fn ask_about_disks(&mut self, cx: &mut Cx) {
+        let now = cx.now.mono;
+        let due = self.mending.iter().filter(|(_, mending)| mending.ask_at <= now);
         for peer in due.map(|(peer, _)| peer.clone()).collect::<Vec<_>>() {
-            let Some(store) = self.keys.disks.known.get(&peer).map(|disk| disk.store) else { continue };
-            let open = self.not_clear(&peer);
-            if let Some(mending) = self.keys.disks.mending.get_mut(&peer) {
+            let Some(store) = self.known.get(&peer).map(|disk| disk.store) else { continue };
+            let open = self.not_clear(cx, &peer);
+            if let Some(mending) = self.mending.get_mut(&peer) {
                 mending.ask_at = now + ASK_EVERY;
             }
-            if open.is_empty() && !self.view.members.is_empty() {
-                self.set_disk(&peer, Some(Disk { store, doubted: false }));
+            if open.is_empty() && !cx.view.members.is_empty() {
+                self.set_disk(cx, &peer, Some(Disk { store, doubted: false }));
             }
             for member in open {
-                if self.wire_of(&member).is_some_and(|wire| wire >= RANKS_KEYS) {
+                if cx.members().wire_of(&member).is_some_and(|wire| wire >= RANKS_KEYS) {
                     let disk = Home { peer: peer.clone(), store };
-                    self.send(member, Message::Key(KeyWord::AskMended { disk }), false);
+                    cx.send(member, Message::Key(KeyWord::AskMended { disk }), false);
                 }
             }
         }
     }
 
     /// One of an older version cannot say it: the doubt stays until it is upgraded.
-    fn not_clear(&self, peer: &PeerName) -> Vec<PeerName> {
-        let Some(mending) = self.keys.disks.mending.get(peer) else { return Vec::new() };
-        let others = self.view.members.keys().filter(|m| *m != peer && **m != self.cfg.name);
+    fn not_clear(&self, cx: &Cx, peer: &PeerName) -> Vec<PeerName> {
+        let Some(mending) = self.mending.get(peer) else { return Vec::new() };
+        let others = cx.view.members.keys().filter(|m| *m != peer && **m != cx.cfg.name);
         others.filter(|m| !mending.clear.contains(*m)).cloned().collect()
     }
 
-    /// Answers only once no job with a key here has the asker and an older disk of that member among its homes; nor had both, and
-    /// left the asker, who may never have heard of it.
-    pub(crate) fn on_ask_mended(&mut self, from: PeerName, disk: Home) {
-        let old = |home: &Home| home.peer == disk.peer && home.store != disk.store;
-        let asker = |home: &Home| home.peer == from;
-        let left = self.acceptor.jobs().any(|record| {
-            let homes = if record.homes().iter().any(asker) { record.homes() } else { &record.birth.homes };
-            self.key_holds(record) && homes.iter().any(old) && homes.iter().any(asker)
-        });
-        if !left {
-            self.send(from, Message::Key(KeyWord::Mended { disk }), true);
+    pub(crate) fn on_mended(&mut self, cx: &mut Cx, from: PeerName, disk: &Home) {
+        if self.known.get(&disk.peer).is_some_and(|known| known.store == disk.store)
+            && let Some(mending) = self.mending.get_mut(&disk.peer)
+            && mending.clear.insert(from)
+            && self.not_clear(cx, &disk.peer).is_empty()
+        {
+            self.set_disk(cx, &disk.peer, Some(Disk { store: disk.store, doubted: false }));
         }
     }
+}
 
-    pub(crate) fn on_mended(&mut self, from: PeerName, disk: &Home) {
-        let disks = &mut self.keys.disks;
-        if disks.known.get(&disk.peer).is_some_and(|known| known.store == disk.store)
-            && let Some(mending) = disks.mending.get_mut(&disk.peer)
-            && mending.clear.insert(from)
-            && self.not_clear(&disk.peer).is_empty()
-        {
-            self.set_disk(&disk.peer, Some(Disk { store: disk.store, doubted: false }));
+impl Keys {
+    /// Answers only once no job with a key here has the asker and an older disk of that member among its homes; nor had both, and
+    /// left the asker, who may never have heard of it.
+    pub(crate) fn on_ask_mended(&mut self, cx: &mut Cx, from: PeerName, disk: Home) {
+        let old = |home: &Home| home.peer == disk.peer && home.store != disk.store;
+        let asker = |home: &Home| home.peer == from;
+        let left = cx.acceptor.jobs().any(|record| {
+            let homes = if record.homes().iter().any(asker) { record.homes() } else { &record.birth.homes };
+            self.key_holds(cx, record) && homes.iter().any(old) && homes.iter().any(asker)
+        });
+        if !left {
+            cx.send(from, Message::Key(KeyWord::Mended { disk }), true);
         }
     }
 }

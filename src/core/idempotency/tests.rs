@@ -3,12 +3,17 @@
 use std::collections::BTreeSet;
 
 use starling_base::Rng;
+use starling_model::report::Liveness;
 use starling_model::reserve::{At, ReserveSpec};
+use starling_protocol::api::ClientError;
 use starling_protocol::api::{ClientRequest, ClientResponse, Input};
+use starling_protocol::message::{ASKS_KEYS, KeyWord, Message};
 use starling_protocol::message::{Ballot, Origin, RecordKey, RegisterBody, RegisterRequest, SPEAKS_RESERVE};
 
 use super::super::testing::{name, spec};
+use super::inquiry::WAITING_MAX;
 use super::*;
+use crate::Peer;
 use crate::register::acceptor::{Room, Value};
 use crate::tests::replicas::Mesh;
 
@@ -249,7 +254,7 @@ fn a_key_whose_homes_have_no_room_gets_no_others() {
     let mut mesh = Mesh::new(FIVE, 3);
     let homes = homes_of(&mesh, "k");
     mesh.tell_full(&homes[0]);
-    let proposed = mesh.peers[&name(&homes[2])].homes_of_key(&key_id("default", "k"));
+    let proposed = homes_of_key(mesh.peers[&name(&homes[2])].members(), &key_id("default", "k"));
     assert_eq!(proposed.as_deref().map(names), Ok(homes.clone()));
     mesh.tell_full(&homes[1]);
     let refused = ClientResponse::Error(ClientError::NoHomes { alive: 1, needed: 2 });
@@ -408,16 +413,16 @@ fn a_new_key_looks_at_few_others_and_old_ones_go_all_the_same() {
     let core = mesh.peers.get_mut(&name("a")).expect("a peer");
     let mut record = core.hint(&job).expect("a home").clone();
     let before = starling_base::work::done("key looked at");
-    (0..500).for_each(|n| core.remember_key(&format!("old{n}"), &record));
+    (0..500).for_each(|n| core.with_keys(|keys, cx| keys.remember_key(cx, &format!("old{n}"), &record)));
     assert!(starling_base::work::done("key looked at") - before <= 500 * SAMPLED as u64);
-    assert_eq!(core.keys.rows.len(), 501);
+    assert_eq!(core.parts.keys.rows.len(), 501);
     core.now = Now {
         mono: core.now.mono + Span::millis(2 * KEPT_MS),
         wall: WallTime(core.now.wall.0 + 2 * KEPT_MS),
     };
     record.submitted_at = core.now.wall;
-    (0..200).for_each(|n| core.remember_key(&format!("new{n}"), &record));
-    assert_eq!(core.keys.rows.len(), 200);
+    (0..200).for_each(|n| core.with_keys(|keys, cx| keys.remember_key(cx, &format!("new{n}"), &record)));
+    assert_eq!(core.parts.keys.rows.len(), 200);
 }
 
 /// The smallest id used to go, so that most new keys were gone with the next one.
@@ -430,10 +435,14 @@ fn of_too_many_keys_old_ones_go() {
     let all = 5 * ROWS_MAX;
     for n in 0..all {
         record.submitted_at.0 += 1;
-        core.remember_key(&format!("k{n}"), &record);
+        core.with_keys(|keys, cx| keys.remember_key(cx, &format!("k{n}"), &record));
     }
-    assert_eq!(core.keys.rows.len(), ROWS_MAX);
+    assert_eq!(core.parts.keys.rows.len(), ROWS_MAX);
     assert!(
-        (all - ROWS_MAX / 10..all).all(|n| core.keys.rows.contains_key(&key_id("default", &format!("k{n}"))))
+        (all - ROWS_MAX / 10..all).all(|n| core
+            .parts
+            .keys
+            .rows
+            .contains_key(&key_id("default", &format!("k{n}"))))
     );
 }

@@ -1,10 +1,13 @@
 //! Tests that each invariant check in production detects a violation.
 
+use std::collections::BTreeMap;
+
 use starling_base::{BoundedVec, Epoch, Home, Instant, JobId, StoreId, TraceId, WallTime};
 use starling_model::record::{Birth, Checkpoint, ContactRecord, contact_id};
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{CoreConfig, DiskImage, Now};
-use starling_protocol::message::{Ballot, Origin};
+use starling_protocol::message::{Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
+use starling_protocol::value::Value;
 
 use super::*;
 use crate::testing::{config, name, spec};
@@ -36,7 +39,7 @@ fn chosen_values_are_held_against_the_last_ones() {
     let mut chosen = |change: &dyn Fn(&mut JobRecord)| {
         let mut next = first.clone();
         change(&mut next);
-        peer.watch_chosen(&key, &Value::job(next));
+        peer.with_register(|register| register.watch_chosen(&key, &Value::job(next)));
         counted(&peer)
     };
     let checkpoint = |epoch| Some(Checkpoint { epoch: Epoch(epoch), uri: "x".into() });
@@ -71,10 +74,10 @@ fn contacts_are_held_against_the_last_ones() {
     };
     let key = RecordKey::Contact(contact_id(&name("a"), 1, &homes()));
     for good in [contact(1, (1, 1)), contact(1, (1, 2)), contact(2, (1, 1))] {
-        peer.watch_chosen(&key, &Value::Contact(Box::new(good)));
+        peer.with_register(|register| register.watch_chosen(&key, &Value::Contact(Box::new(good))));
     }
     assert_eq!(counted(&peer), []);
-    peer.watch_chosen(&key, &Value::Contact(Box::new(contact(1, (9, 9)))));
+    peer.with_register(|register| register.watch_chosen(&key, &Value::Contact(Box::new(contact(1, (9, 9))))));
     assert_eq!(counted(&peer), [("invariant_I1_violated", 1)]);
 }
 

@@ -229,7 +229,7 @@ impl Peer {
             self.give_back(job, "");
             return self.drive_at(job, now + self.cfg.pace.idle(now.since(from)));
         }
-        if let Some(why) = self.quota_never(&record.spec) {
+        if let Some(why) = self.parts.quota.never_fits(&record.spec) {
             if self.gangs.jobs.get(&job).is_some_and(|gang| gang.gather.is_some()) {
                 self.give_back(job, "");
             }
@@ -420,7 +420,7 @@ impl Peer {
             preemptible: spec.may_be_preempted(),
             token: false,
             waited: Span::millis(self.now.wall.0.saturating_sub(record.submitted_at.0)),
-            card: self.card_of(&spec.tenant),
+            card: self.parts.quota.card_of(&spec.tenant),
             gathers: true,
             lean: false,
             needs,

@@ -11,7 +11,7 @@ use starling_model::record::{Birth, CancelIntent, Change, Checkpoint, MoveIntent
 use starling_model::report::Liveness;
 use starling_model::spec::JobSpec;
 use starling_model::staging::{Part, Staging};
-use starling_model::trace::{self, SpanNote, TraceParent};
+use starling_model::trace::{self, SpanNote};
 use starling_model::{JobRecord, JobState, Outcome};
 use starling_protocol::api::{Candidate, ClientError, ClientRequest, ClientResponse, Output, WhyReport};
 use starling_protocol::diagnosis::Diagnosis;
@@ -20,9 +20,11 @@ use starling_scheduler::placement;
 use starling_scheduler::placement::groups::GroupPlan;
 
 use crate::completion::Purpose;
+use crate::idempotency::{Submit, homes_of_key};
 use crate::peer::{Peer, Timer};
 use crate::register::acceptor::{Value, ValueError};
 use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
+use crate::reservations;
 
 /// A search asks the ring's first members, then everybody, then gives up.
 const LOCATE_WIDEN: Span = Span::millis(300);
@@ -32,16 +34,6 @@ const LOCATE_FIRST: usize = 5;
 const UNTOLD_MAX: usize = 4_096;
 /// Bytes of a key.
 pub const KEY_BYTES_MAX: usize = 256;
-
-/// A job to take.
-pub(crate) struct Submit {
-    pub token: u64,
-    pub spec: JobSpec,
-    pub key: Option<String>,
-    pub parent: Option<TraceParent>,
-    /// When the request came.
-    pub received: WallTime,
-}
 
 struct Locate {
     token: u64,
@@ -86,15 +78,21 @@ impl Peer {
                 let report = self.why_spec(&spec);
                 self.reply(token, ClientResponse::Why(Box::new(report)));
             }
-            ClientRequest::TenantSet { tenant, patch } => self.tenant_set(token, tenant, patch),
-            ClientRequest::TenantGet { tenant } => self.tenant_get(token, tenant),
+            ClientRequest::TenantSet { tenant, patch } => {
+                self.with(|parts, cx| parts.quota.tenant_set(cx, token, tenant, patch))
+            }
+            ClientRequest::TenantGet { tenant } => {
+                self.with(|parts, cx| parts.quota.tenant_get(cx, token, tenant))
+            }
             ClientRequest::Tenants => {
-                let tenants = self.tenants_known();
+                let tenants = self.parts.quota.reports(&self.exec);
                 self.reply(token, ClientResponse::Tenants(tenants));
             }
-            ClientRequest::TenantReclaim { tenant, cluster } => self.tenant_reclaim(token, tenant, &cluster),
+            ClientRequest::TenantReclaim { tenant, cluster } => {
+                self.with(|parts, cx| parts.quota.tenant_reclaim(cx, token, tenant, &cluster))
+            }
             ClientRequest::Diagnose => {
-                let tenants = self.tenants_known();
+                let tenants = self.parts.quota.reports(&self.exec);
                 let quotas = tenants.iter().map(|tenant| &tenant.card);
                 let mut found = Diagnosis::of(&self.cfg.name, &self.view, self.acceptor.jobs(), quotas);
                 found.add_objects(&self.view, self.parts.objects.cards());
@@ -130,8 +128,9 @@ impl Peer {
         let Some(key) = submit.key.as_ref().map(|key| key_id(&submit.spec.tenant, key)) else {
             return self.mint(submit, None, 0);
         };
-        let Some((record, same)) = self.key_known(&key, &submit.spec) else {
-            return self.ask_for_key(key, submit);
+        let Some((record, same)) = self.with_keys(|keys, cx| keys.key_known(cx, &key, &submit.spec)) else {
+            let decided = self.with_keys(|keys, cx| keys.ask_for_key(cx, key, submit));
+            return self.resume_submits(decided);
         };
         let (token, job) = (submit.token, record.id());
         if !same {
@@ -141,7 +140,7 @@ impl Peer {
         let begun = (submit.received.min(self.now.wall), self.now.wall);
         let origin = Origin::Job(record.birth.clone());
         // With a disk lost its homes let it past other jobs of its key, since it may have been chosen: not if none of them has it.
-        let task = match record.generation == 0 && self.home_lost(&origin) {
+        let task = match record.generation == 0 && self.members().home_lost(&origin) {
             true => Task::Settle,
             false => Task::Create(Box::new(Value::job(record)), Fresh::No),
         };
@@ -159,7 +158,7 @@ impl Peer {
         let sequence = self.clients.counter;
         // Who holds a job with a key can be told from the key, so that it can be told whether they all may be silent.
         let homes = match &key_id {
-            Some(key) => self.homes_of_key(key),
+            Some(key) => homes_of_key(self.members(), key),
             None => {
                 let ring_key = Birth::ring_key(&spec.tenant, &self.cfg.name, sequence);
                 self.ring.homes(&self.staying, ring_key, self.cfg.replicas, None)
@@ -200,7 +199,7 @@ impl Peer {
         };
         let (job, origin) = (record.id(), Origin::Job(record.birth.clone()));
         let fresh = if let Some(key) = key {
-            self.remember_key(&key, &record);
+            self.with_keys(|keys, cx| keys.remember_key(cx, &key, &record));
             if self.clients.untold.len() >= UNTOLD_MAX {
                 self.clients.untold.pop_first();
             }
@@ -211,9 +210,11 @@ impl Peer {
         };
         let task = Task::Create(Box::new(value.clone()), fresh);
         let purpose = Purpose::Submit { token, job, begun, existed: false };
-        let mut op = self.operation(RecordKey::Job(job), origin, task, purpose, PATIENCE);
-        op.proposed = Some((value, bytes));
-        self.op_enqueue(op);
+        self.with_register(|register| {
+            let mut op = register.operation(RecordKey::Job(job), origin, task, purpose, PATIENCE);
+            op.proposed = Some((value, bytes));
+            register.op_enqueue(op);
+        });
     }
 
     /// A job that fits nowhere ever is refused at once; one that fits nowhere now waits.
@@ -226,8 +227,8 @@ impl Peer {
             return Err(ClientError::TooMany(self.cfg.jobs_max));
         }
         if spec.reserve.is_some() {
-            self.can_reserve(spec)?;
-        } else if let Some(why) = self.quota_never(spec) {
+            reservations::can_reserve(self.members(), spec, self.parts.quota.gpus_at_once(&spec.tenant))?;
+        } else if let Some(why) = self.parts.quota.never_fits(spec) {
             return Err(ClientError::OverQuota(why));
         }
         self.placer.update(&self.view);
@@ -270,7 +271,7 @@ impl Peer {
                     let text = format!("{} taken by {me}", record.spec.name);
                     self.event_with("job.submitted", Some(job), text, spans);
                 }
-                self.move_on(job, &record);
+                self.with_register(|register| register.move_on(job, &record));
                 if record.files.awaits_code() {
                     self.with(|_, cx| files::hint_holders(cx, &record, false));
                 }
@@ -441,7 +442,9 @@ impl Peer {
             _ => Task::Read,
         };
         let purpose = Purpose::Client { token, job, request: Box::new(request), begun: self.now.wall };
-        self.propose_known(RecordKey::Job(job), Origin::Job(birth), task, purpose, PATIENCE);
+        self.with_register(|register| {
+            register.propose_known(RecordKey::Job(job), Origin::Job(birth), task, purpose, PATIENCE)
+        });
     }
 
     pub(crate) fn client_done(
@@ -507,7 +510,7 @@ impl Peer {
         let job = record.id();
         // A cancel may be its end.
         self.event_with(kind, Some(job), record.reason.clone(), trace::whole(record).into_iter().collect());
-        self.tell_parts(record);
+        self.with(|_, cx| reservations::tell_parts(cx, record));
         if let Some(placement) = &record.placement {
             self.send(placement.cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
         }
@@ -569,7 +572,9 @@ impl Peer {
             (None, _) => {
                 let for_capacity = record.held.is_none() && record.waits_for().next().is_none();
                 let why = match self
-                    .quota_never(&record.spec)
+                    .parts
+                    .quota
+                    .never_fits(&record.spec)
                     .or_else(|| files::waits(&self.view, record))
                     .or_else(|| files::checkpoints::waits(&self.view, &self.acceptor, record))
                 {

@@ -10,7 +10,7 @@ use starling_protocol::objects::{Entry, NameStep, ObjectCard, Vote};
 use starling_protocol::value::ValueError;
 
 use super::hash;
-use crate::context::Context;
+use crate::context::{Context, Effect};
 use crate::files::rows;
 
 const ROW_PREFIX: &[u8] = b"object/";
@@ -101,7 +101,11 @@ impl Catalog {
             }
         };
         if news {
-            cx.moves.push((RecordKey::Object(card.origin.id()), card.generation, card.homes.clone()));
+            cx.effects.push(Effect::Learn(
+                RecordKey::Object(card.origin.id()),
+                card.generation,
+                card.homes.clone(),
+            ));
             self.store(cx, Entry::Card(card.clone()));
         }
         news

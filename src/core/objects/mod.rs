@@ -378,13 +378,13 @@ fn new_origin(cx: &Context, name: &ObjectName) -> Result<ObjectOrigin, ObjectErr
 fn propose(cx: &mut Context, origin: &ObjectOrigin, request: Request) {
     let task = request.write.clone().map_or(Task::Read, |write| Task::Object(ObjectChange::Write(write)));
     let purpose = Purpose::Object(ObjectPurpose::Request(Box::new(origin.clone()), request));
-    cx.proposals.push((Origin::Object(origin.clone()), task, purpose));
+    cx.propose_on(Origin::Object(origin.clone()), task, purpose);
 }
 
 /// Creates an object's register unless it exists. Everybody proposes the same first value, so there is no race to lose.
 fn create_blank(cx: &mut Context, origin: &ObjectOrigin, purpose: Purpose) {
     let blank = Value::Object(Box::new(ObjectRecord::blank(origin.clone())));
-    cx.proposals.push((Origin::Object(origin.clone()), Task::Create(Box::new(blank), Fresh::No), purpose));
+    cx.propose_on(Origin::Object(origin.clone()), Task::Create(Box::new(blank), Fresh::No), purpose);
 }
 
 fn reply(cx: &mut Context, token: u64, answer: Result<ObjectResponse, ObjectError>) {

@@ -37,7 +37,7 @@ impl Upkeep {
     fn start(&mut self, cx: &mut Context, origin: &ObjectOrigin, task: Task) {
         if self.0.len() < IN_FLIGHT_MAX && self.0.insert(origin.id()) {
             let purpose = Purpose::Object(ObjectPurpose::Upkeep(Box::new(origin.clone())));
-            cx.proposals.push((Origin::Object(origin.clone()), task, purpose));
+            cx.propose_on(Origin::Object(origin.clone()), task, purpose);
         }
     }
 

@@ -39,93 +39,92 @@ impl Told {
     }
 }
 
-impl Peer {
+impl Quota {
     /// Why nothing is given out here yet.
-    pub(crate) fn tenants_unheard(&self) -> Option<String> {
-        self.tenants.told.untold.then(|| "has not loaded the tenants' quotas yet".to_owned())
+    pub(crate) fn unloaded(&self) -> Option<String> {
+        self.told.untold.then(|| "has not loaded the tenants' quotas yet".to_owned())
     }
 
     /// At the begin of a life: what is not known must stay so over a crash.
-    pub(crate) fn note_untold(&mut self) {
-        if self.tenants.told.untold {
-            self.write(Write { table: Table::Meta, key: UNTOLD_KEY.to_vec(), value: Some(Vec::new()) });
+    pub(crate) fn note_untold(&mut self, cx: &mut Context) {
+        if self.told.untold {
+            cx.write(Write { table: Table::Meta, key: UNTOLD_KEY.to_vec(), value: Some(Vec::new()) });
         }
     }
 
     /// Asks whoever has not answered, and looks whether enough have.
-    pub(crate) fn ask_tenants(&mut self) {
-        if !self.tenants.told.untold || !self.view.members.contains_key(&self.cfg.name) {
+    pub(crate) fn ask_members(&mut self, cx: &mut Context) {
+        if !self.told.untold || !cx.view.members.contains_key(&cx.cfg.name) {
             return;
         }
-        let now = self.now.mono;
-        let others = self.view.members.keys().filter(|p| **p != self.cfg.name);
-        let wire = |p: &PeerName| self.wire_of(p);
+        let now = cx.now.mono;
+        let others = cx.view.members.keys().filter(|p| **p != cx.cfg.name);
+        let wire = |p: &PeerName| cx.members().wire_of(p);
         let (mut silent, mut said, mut older) = (Vec::new(), 1, 0);
         for peer in others {
             match wire(peer) {
                 // One of an older build knows no such question.
                 Some(wire) if wire < ASKS_TENANTS => older += 1,
-                _ if self.tenants.told.said.contains(peer) => said += 1,
+                _ if self.told.said.contains(peer) => said += 1,
                 Some(_) => silent.push(peer.clone()),
                 None => {}
             }
         }
-        let members = self.view.members.len();
+        let members = cx.view.members.len();
         // Older ones count only where whoever could know better has had the time to say so.
         let asked_long = |peer: &PeerName| {
-            self.tenants.told.asked.get(peer).is_some_and(|(first, _)| now.since(*first) >= PATIENCE)
+            self.told.asked.get(peer).is_some_and(|(first, _)| now.since(*first) >= PATIENCE)
         };
         if 2 * said > members || (2 * (said + older) > members && silent.iter().all(asked_long)) {
-            return self.tenants_told();
+            return self.tenants_told(cx);
         }
         for peer in silent {
-            let asked = self.tenants.told.asked.get(&peer).copied();
+            let asked = self.told.asked.get(&peer).copied();
             if asked.is_none_or(|(_, last)| now.since(last) >= ASK_EVERY) {
                 let first = asked.map_or(now, |(first, _)| first);
-                self.tenants.told.asked.insert(peer.clone(), (first, now));
-                self.send(peer, Message::TenantsWord(TenantsWord::Ask { after: None }), false);
+                self.told.asked.insert(peer.clone(), (first, now));
+                cx.send(peer, Message::TenantsWord(TenantsWord::Ask { after: None }), false);
             }
         }
     }
 
-    pub(crate) fn on_tenants_word(&mut self, from: PeerName, word: TenantsWord) {
+    pub(crate) fn on_tenants_word(&mut self, cx: &mut Context, from: PeerName, word: TenantsWord) {
         match word {
             TenantsWord::Ask { after } => {
                 let begin = after.map_or(Unbounded, Excluded);
-                let mut rest =
-                    self.tenants.cards.range::<String, _>((begin, Unbounded)).map(|(_, card)| card);
+                let mut rest = self.cards.range::<String, _>((begin, Unbounded)).map(|(_, card)| card);
                 let cards: Vec<Card> = rest.by_ref().take(CARDS_MAX).cloned().collect();
                 let more = rest.next().is_some();
-                let told = !self.tenants.told.untold;
-                self.send(from, Message::TenantsWord(TenantsWord::Tell { cards, more, told }), false);
+                let told = !self.told.untold;
+                cx.send(from, Message::TenantsWord(TenantsWord::Tell { cards, more, told }), false);
             }
             TenantsWord::Tell { cards, more, told } => {
-                self.on_tenants(&from, &cards);
+                self.on_tenants(cx, &from, &cards);
                 // Only who was asked may open this cluster.
-                let Some((first, _)) = self.tenants.told.asked.get(&from).copied() else { return };
-                if !self.tenants.told.untold {
+                let Some((first, _)) = self.told.asked.get(&from).copied() else { return };
+                if !self.told.untold {
                     return;
                 }
                 match (more, cards.last()) {
                     (true, Some(last)) => {
                         let after = Some(last.tenant.clone());
-                        self.tenants.told.asked.insert(from.clone(), (first, self.now.mono));
-                        self.send(from, Message::TenantsWord(TenantsWord::Ask { after }), false);
+                        self.told.asked.insert(from.clone(), (first, cx.now.mono));
+                        cx.send(from, Message::TenantsWord(TenantsWord::Ask { after }), false);
                     }
-                    _ if told => self.tenants_told(),
+                    _ if told => self.tenants_told(cx),
                     _ => {
-                        self.tenants.told.said.insert(from);
-                        self.ask_tenants();
+                        self.told.said.insert(from);
+                        self.ask_members(cx);
                     }
                 }
             }
         }
     }
 
-    fn tenants_told(&mut self) {
-        self.tenants.told = Told::default();
-        self.write(Write { table: Table::Meta, key: UNTOLD_KEY.to_vec(), value: None });
-        self.cluster_opened();
+    fn tenants_told(&mut self, cx: &mut Context) {
+        self.told = Told::default();
+        cx.write(Write { table: Table::Meta, key: UNTOLD_KEY.to_vec(), value: None });
+        cx.effects.push(Effect::ClusterOpened);
     }
 }
 
@@ -133,10 +132,11 @@ impl Peer {
 mod tests {
     use starling_base::StoreId;
     use starling_model::report::{BuildReport, Liveness, MemberView, Report, View};
-    use starling_protocol::api::{DiskImage, Now};
+    use starling_protocol::api::{DiskImage, Now, Output};
     use starling_protocol::message::SPEAKS;
 
     use super::*;
+    use crate::Peer;
     use crate::testing::{config, name};
 
     fn member(peer: &str, wire: Option<u16>) -> (PeerName, MemberView) {
@@ -186,7 +186,7 @@ mod tests {
         let others = ["b", "c", "d", "e"].into_iter().zip(wires).map(|(peer, wire)| member(peer, *wire));
         let members = others.chain([member("a", Some(SPEAKS))]).collect();
         peer.view = std::sync::Arc::new(View { members, isolated: false });
-        peer.ask_tenants();
+        peer.with(|parts, cx| parts.quota.ask_members(cx));
         peer
     }
 
@@ -200,18 +200,20 @@ mod tests {
     #[test]
     fn one_that_was_told_is_enough_and_one_that_was_not_is_not() {
         let mut peer = begun(&[Some(SPEAKS); 4]);
-        assert!(peer.tenants_unheard().is_some_and(|why| why.contains("quotas")));
+        assert!(peer.parts.quota.unloaded().is_some_and(|why| why.contains("quotas")));
         assert_eq!(asked(&mut peer), 4);
         let tell = |told, more, cards| TenantsWord::Tell { cards, more, told };
-        peer.on_tenants_word(name("b"), tell(false, false, vec![]));
-        peer.on_tenants_word(name("b"), tell(false, false, vec![]));
-        assert!(peer.tenants_unheard().is_some(), "two of five, and one of them twice");
+        peer.with(|parts, cx| parts.quota.on_tenants_word(cx, name("b"), tell(false, false, vec![])));
+        peer.with(|parts, cx| parts.quota.on_tenants_word(cx, name("b"), tell(false, false, vec![])));
+        assert!(peer.parts.quota.unloaded().is_some(), "two of five, and one of them twice");
         let first = card("t1");
-        peer.on_tenants_word(name("c"), tell(true, true, vec![first]));
-        assert!(peer.tenants_unheard().is_some(), "there is more to come");
+        peer.with(|parts, cx| parts.quota.on_tenants_word(cx, name("c"), tell(true, true, vec![first])));
+        assert!(peer.parts.quota.unloaded().is_some(), "there is more to come");
         assert_eq!(asked(&mut peer), 1, "the next page");
-        peer.on_tenants_word(name("c"), tell(true, false, vec![card("t2")]));
-        assert_eq!(peer.tenants_unheard(), None);
+        peer.with(|parts, cx| {
+            parts.quota.on_tenants_word(cx, name("c"), tell(true, false, vec![card("t2")]))
+        });
+        assert_eq!(peer.parts.quota.unloaded(), None);
         assert!(peer.knows_tenant("t1") && peer.knows_tenant("t2"));
     }
 
@@ -220,16 +222,16 @@ mod tests {
         let mut peer = begun(&[Some(SPEAKS); 4]);
         for from in ["b", "c"] {
             let word = TenantsWord::Tell { cards: vec![], more: false, told: false };
-            peer.on_tenants_word(name(from), word);
+            peer.with(|parts, cx| parts.quota.on_tenants_word(cx, name(from), word));
         }
-        assert_eq!(peer.tenants_unheard(), None);
-        assert_eq!(begun(&[]).tenants_unheard(), None, "alone");
+        assert_eq!(peer.parts.quota.unloaded(), None);
+        assert_eq!(begun(&[]).parts.quota.unloaded(), None, "alone");
         assert_eq!(
-            begun(&[Some(ASKS_TENANTS - 1); 2]).tenants_unheard(),
+            begun(&[Some(ASKS_TENANTS - 1); 2]).parts.quota.unloaded(),
             None,
             "older builds know no answer"
         );
-        assert!(begun(&[None, None]).tenants_unheard().is_some(), "who has not been heard yet may know");
+        assert!(begun(&[None, None]).parts.quota.unloaded().is_some(), "who has not been heard yet may know");
     }
 
     #[test]
@@ -249,34 +251,37 @@ mod tests {
             ..config("a", StoreId([1; 16]))
         };
         let (peer, _) = Peer::recover(cfg, &DiskImage::default(), Now::default()).expect("empty");
-        assert!(peer.tenants_unheard().is_some());
+        assert!(peer.parts.quota.unloaded().is_some());
     }
 
     #[test]
     fn older_builds_do_not_outvote_one_that_knows() {
         let old = Some(ASKS_TENANTS - 1);
         let mut peer = begun(&[old, old, old, Some(SPEAKS)]);
-        assert!(peer.tenants_unheard().is_some(), "four of five count, and one may know");
+        assert!(peer.parts.quota.unloaded().is_some(), "four of five count, and one may know");
         assert_eq!(asked(&mut peer), 1);
         peer.now.mono = peer.now.mono + PATIENCE;
-        peer.ask_tenants();
-        assert_eq!(peer.tenants_unheard(), None, "it had its time");
+        peer.with(|parts, cx| parts.quota.ask_members(cx));
+        assert_eq!(peer.parts.quota.unloaded(), None, "it had its time");
         let mut peer = begun(&[old, old, old, Some(SPEAKS)]);
-        peer.on_tenants_word(
-            name("e"),
-            TenantsWord::Tell { cards: vec![card("t")], more: false, told: true },
-        );
-        assert!(peer.tenants_unheard().is_none() && peer.knows_tenant("t"));
+        peer.with(|parts, cx| {
+            parts.quota.on_tenants_word(
+                cx,
+                name("e"),
+                TenantsWord::Tell { cards: vec![card("t")], more: false, told: true },
+            )
+        });
+        assert!(peer.parts.quota.unloaded().is_none() && peer.knows_tenant("t"));
     }
 
     #[test]
     fn nobody_opens_it_unasked() {
         let mut peer = begun(&[None, None, Some(SPEAKS), Some(SPEAKS)]);
         let word = || TenantsWord::Tell { cards: vec![], more: false, told: true };
-        peer.on_tenants_word(name("b"), word());
-        assert!(peer.tenants_unheard().is_some());
-        peer.on_tenants_word(name("d"), word());
-        assert_eq!(peer.tenants_unheard(), None);
+        peer.with(|parts, cx| parts.quota.on_tenants_word(cx, name("b"), word()));
+        assert!(peer.parts.quota.unloaded().is_some());
+        peer.with(|parts, cx| parts.quota.on_tenants_word(cx, name("d"), word()));
+        assert_eq!(peer.parts.quota.unloaded(), None);
     }
 
     #[test]
@@ -284,12 +289,12 @@ mod tests {
         let mut peer = begun(&[]);
         let names: Vec<String> = (0..CARDS_MAX + 3).map(|n| format!("t{n:03}")).collect();
         for tenant in &names {
-            peer.learn_card(&card(tenant));
+            peer.with(|parts, cx| parts.quota.learn_card(cx, &card(tenant)));
         }
         let (mut after, mut heard) = (None, Vec::new());
         loop {
             peer.out.clear();
-            peer.on_tenants_word(name("b"), TenantsWord::Ask { after });
+            peer.with(|parts, cx| parts.quota.on_tenants_word(cx, name("b"), TenantsWord::Ask { after }));
             let Some(Output::Send {
                 message: Message::TenantsWord(TenantsWord::Tell { cards, more, told }),
                 ..

@@ -1,8 +1,10 @@
 //! A cluster's escrow share of a tenant's quota: spending it, and resizing it at the quota record.
 
 use starling_model::tenant::{BINDINGS_MAX, Binding, Escrow, LedgerRecord};
+use starling_protocol::api::{AttemptKey, CoreConfig};
 
 use super::*;
+use crate::register::leaving::Leaving;
 
 /// What is idle of a share for this long goes back.
 const IDLE_FOR: Span = Span::secs(10);
@@ -12,6 +14,26 @@ const TELL_EVERY: Span = Span::secs(30);
 const LOOK_EVERY: Span = Span::secs(10);
 /// After a refusal it asks again, ever more seldom up to this.
 const AGAIN_MAX: u64 = 16;
+
+/// What tenants use at this cluster.
+pub(crate) trait Usage {
+    /// What a tenant's attempts and grants hold, except one. GPU time counts only with `hours`.
+    fn used_by(&self, tenant: &str, hours: bool, but: Option<&AttemptKey>) -> Amount;
+    fn gpus_free(&self) -> u64;
+    /// The lease terms that a tenant's attempts are bound to, or may be soon.
+    fn bound_by(&self, tenant: &str) -> BTreeSet<(ContactId, u64)>;
+    /// Whether a claim of the tenant is in the queue.
+    fn waits_for(&self, tenant: &str) -> bool;
+}
+
+/// What the size of a tenant's share depends on.
+pub(crate) struct Cluster<'a> {
+    pub usage: &'a dyn Usage,
+    pub contacts: &'a mut Contacts,
+    pub leaving: &'a Leaving,
+    /// The GPUs that are reserved for the tenant and idle.
+    pub reserved: u64,
+}
 
 /// Durable.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,31 +136,33 @@ fn ids(bindings: &[Binding]) -> Vec<(ContactId, u64)> {
     bindings.iter().map(|b| (b.contact, b.incarnation)).collect()
 }
 
-impl Peer {
+impl Quota {
     // Hooks of the executor.
 
     /// What limited tenants may still take here: for one pass over the queue.
-    pub(crate) fn quota_room(&self) -> Room {
-        let newest = self.contacts.newest().map(|c| (c.id, c.incarnation));
-        let limited = self.tenants.cards.values().filter(|card| !card.removed);
+    pub(crate) fn room(&self, usage: &dyn Usage, newest: Option<(ContactId, u64)>) -> Room {
+        let limited = self.cards.values().filter(|card| !card.removed);
         let room = |card: &Card| {
             let hours = card.limits.gpu_ms.is_some();
-            let row = self.tenants.spenders.get(&card.tenant).map(|s| &s.row);
+            let row = self.spenders.get(&card.tenant).map(|s| &s.row);
             let row = row.filter(|row| row.ledger == card.id() && !row.over);
             let open = row.filter(|row| newest.is_some_and(|b| row.escrow.bound.contains(&b)));
             let share = open.map_or(Amount::ZERO, |row| row.escrow.share);
-            (
-                card.tenant.clone(),
-                TenantRoom { hours, used: self.exec.used_by(&card.tenant, hours, None), share },
-            )
+            (card.tenant.clone(), TenantRoom { hours, used: usage.used_by(&card.tenant, hours, None), share })
         };
         Room(limited.map(room).collect())
     }
 
     /// The waiting claims of a tenant that were held back want so much more here. Why they wait, in words.
-    pub(crate) fn quota_wants(&mut self, tenant: &str, used: Amount, more: Amount) -> String {
-        let free = self.exec.gpus_free();
-        let Some(spender) = self.tenants.spenders.get_mut(tenant) else { return String::new() };
+    pub(crate) fn want_more(
+        &mut self,
+        usage: &dyn Usage,
+        tenant: &str,
+        used: Amount,
+        more: Amount,
+    ) -> String {
+        let free = usage.gpus_free();
+        let Some(spender) = self.spenders.get_mut(tenant) else { return String::new() };
         let together = spender.refusals == 0 && !spender.row.over;
         spender.want = Some(match spender.want {
             None => used.plus(more),
@@ -148,12 +172,12 @@ impl Peer {
             }
             Some(want) => want,
         });
-        self.quota_says(tenant)
+        self.why_waits(tenant)
     }
 
     /// Why a claim of this tenant that its limits hold back waits, in words.
-    pub(crate) fn quota_says(&self, tenant: &str) -> String {
-        match self.tenants.spenders.get(tenant).map(|s| (s.why.as_ref(), s.want)) {
+    pub(crate) fn why_waits(&self, tenant: &str) -> String {
+        match self.spenders.get(tenant).map(|s| (s.why.as_ref(), s.want)) {
             Some((Some(why), _)) => format!("tenant {tenant}: {why}"),
             Some((None, Some(_))) => format!("is requesting a share of tenant {tenant}'s quota"),
             // Nothing is asked for yet: others that are held back come first.
@@ -162,27 +186,28 @@ impl Peer {
     }
 
     /// A waiting claim of this tenant has others sent away: its part of the share is kept for it.
-    pub(crate) fn quota_pins(&mut self, tenant: &str, more: Amount) {
-        if let Some(spender) = self.tenants.spenders.get_mut(tenant) {
+    pub(crate) fn pin(&mut self, tenant: &str, more: Amount) {
+        if let Some(spender) = self.spenders.get_mut(tenant) {
             spender.pins = spender.pins.plus(more);
         }
     }
 
     /// A whole pass finds out anew what waiting claims want.
-    pub(crate) fn quota_forget_wants(&mut self) {
-        for spender in self.tenants.spenders.values_mut() {
+    pub(crate) fn forget_wants(&mut self) {
+        for spender in self.spenders.values_mut() {
             (spender.want, spender.pins) = (None, Amount::ZERO);
         }
     }
 
     /// Why an attempt of this spec may not begin under this binding; its own grant no longer counts.
-    pub(crate) fn quota_refuses(
+    pub(crate) fn refuses(
         &self,
-        key: &starling_protocol::api::AttemptKey,
+        usage: &dyn Usage,
+        key: &AttemptKey,
         spec: &JobSpec,
         binding: (ContactId, u64),
     ) -> Option<String> {
-        let card = self.tenants.limited(&spec.tenant)?;
+        let card = self.limited(&spec.tenant)?;
         let hours = card.limits.gpu_ms.is_some();
         let tenant = &spec.tenant;
         let amount = Amount::of(spec.nodes, &spec.resources, spec.max_runtime.filter(|_| hours))
@@ -190,50 +215,49 @@ impl Peer {
         if amount.is_zero() {
             return None;
         }
-        let row = self.tenants.spenders.get(tenant).map(|s| &s.row);
+        let row = self.spenders.get(tenant).map(|s| &s.row);
         let row = row.filter(|row| row.ledger == card.id());
         let Some(row) = row else { return Some(format!("holds no share of tenant {tenant}'s quota")) };
         let grace = spec.on_lost_contact.grace.unwrap_or(Span::FOREVER);
         if row.grace.is_some_and(|most| grace > most) {
             return Some(format!("the job's grace period is longer than tenant {tenant}'s quota allows"));
         }
-        let then = self.exec.used_by(tenant, hours, Some(key)).plus(amount);
+        let then = usage.used_by(tenant, hours, Some(key)).plus(amount);
         (!row.escrow.covers(&then, binding))
             .then(|| format!("its share of tenant {tenant}'s quota went to another cluster"))
     }
 
     /// A living attempt of this tenant may move its binding there: the ledger says so already.
-    pub(crate) fn quota_follows(&self, tenant: &str, to: (ContactId, u64)) -> bool {
-        let limited = self.tenants.limited(tenant).is_some();
-        !limited || self.tenants.spenders.get(tenant).is_some_and(|s| s.row.escrow.bound.contains(&to))
+    pub(crate) fn may_follow(&self, tenant: &str, to: (ContactId, u64)) -> bool {
+        let limited = self.limited(tenant).is_some();
+        !limited || self.spenders.get(tenant).is_some_and(|s| s.row.escrow.bound.contains(&to))
     }
 
     /// An attempt has ended that used its GPUs for so long.
-    pub(crate) fn quota_ended(&mut self, tenant: &str, gpus: u64, ran: Span) {
+    pub(crate) fn attempt_ended(&mut self, cx: &mut Context, tenant: &str, gpus: u64, ran: Span) {
         let gpu_ms = gpus.saturating_mul(ran.as_millis());
-        if gpu_ms == 0 || self.tenants.limited(tenant).is_none() {
+        if gpu_ms == 0 || self.limited(tenant).is_none() {
             return;
         }
-        if let Some(spender) = self.tenants.spenders.get_mut(tenant) {
+        if let Some(spender) = self.spenders.get_mut(tenant) {
             spender.row.escrow.spend(gpu_ms);
-            self.save_spender(tenant);
+            self.save_spender(cx, tenant);
         }
     }
 
     /// What a tenant uses here and what its share is, where it is limited: for the eye on the invariants.
-    pub(crate) fn spending_of(&self, key: starling_protocol::api::AttemptKey) -> Option<(Amount, Escrow)> {
-        let tenant = self.exec.tenant_of(&key)?;
-        let card = self.tenants.limited(tenant)?;
-        let used = self.exec.used_by(tenant, card.limits.gpu_ms.is_some(), None);
-        let escrow = self.tenants.spenders.get(tenant).map(|s| s.row.escrow.clone());
+    pub(crate) fn spending_of(&self, usage: &dyn Usage, tenant: &str) -> Option<(Amount, Escrow)> {
+        let card = self.limited(tenant)?;
+        let used = usage.used_by(tenant, card.limits.gpu_ms.is_some(), None);
+        let escrow = self.spenders.get(tenant).map(|s| s.row.escrow.clone());
         Some((used, escrow.unwrap_or_default()))
     }
 
     /// Where a tenant stands here: input for the order of the queue and for preemption.
-    pub fn standing(&self, tenant: &str) -> Standing {
-        let here = self.exec.used_by(tenant, false, None).gpus;
-        let card = self.tenants.limited(tenant);
-        let me = Home { peer: self.cfg.name.clone(), store: self.cfg.store };
+    pub fn standing(&self, cfg: &CoreConfig, usage: &dyn Usage, tenant: &str) -> Standing {
+        let here = usage.used_by(tenant, false, None).gpus;
+        let card = self.limited(tenant);
+        let me = Home { peer: cfg.name.clone(), store: cfg.store };
         // What this cluster holds of the ledger and does not use is nothing that anybody has yet.
         let elsewhere = |ledger: &LedgerRecord| {
             let own = ledger.share(&me).map_or(0u64, |share| share.held.gpus);
@@ -241,81 +265,74 @@ impl Peer {
         };
         Standing {
             here,
-            held: self.tenants.seen.get(tenant).map_or(0, elsewhere).saturating_add(here),
+            held: self.seen.get(tenant).map_or(0, elsewhere).saturating_add(here),
             guaranteed: card.map_or(0, |c| c.limits.guaranteed),
             weight: card.map_or(1, |c| c.limits.weight),
         }
     }
 
     /// The ledger has refused more of it to this cluster.
-    pub(crate) fn quota_short(&self, tenant: &str) -> bool {
-        self.tenants.spenders.get(tenant).is_some_and(|s| s.refusals > 0)
+    pub(crate) fn was_refused(&self, tenant: &str) -> bool {
+        self.spenders.get(tenant).is_some_and(|s| s.refusals > 0)
     }
 
     /// Tenants that have limits, as far as this cluster knows.
     pub(crate) fn limited_tenants(&self) -> Vec<String> {
-        self.tenants.cards.values().filter(|card| !card.removed).map(|card| card.tenant.clone()).collect()
+        self.cards.values().filter(|card| !card.removed).map(|card| card.tenant.clone()).collect()
     }
 
-    /// This cluster knows that the tenant is limited: it keeps to its share.
-    pub fn knows_tenant(&self, tenant: &str) -> bool {
-        self.tenants.limited(tenant).is_some()
-    }
-
-    pub(super) fn spend_report(&self, tenant: &str) -> SpendReport {
-        let hours = self.tenants.limited(tenant).is_some_and(|c| c.limits.gpu_ms.is_some());
-        let used = self.exec.used_by(tenant, hours, None);
-        let Some(spender) = self.tenants.spenders.get(tenant) else {
+    pub(crate) fn spend_report(&self, usage: &dyn Usage, tenant: &str) -> SpendReport {
+        let hours = self.limited(tenant).is_some_and(|c| c.limits.gpu_ms.is_some());
+        let used = usage.used_by(tenant, hours, None);
+        let Some(spender) = self.spenders.get(tenant) else {
             return SpendReport { used, ..SpendReport::default() };
         };
         let Escrow { share, spent, .. } = spender.row.escrow;
         SpendReport { share, used, spent, waits: spender.why.clone() }
     }
 
-    fn save_spender(&mut self, tenant: &str) {
-        let Some(spender) = self.tenants.spenders.get(tenant) else { return };
+    fn save_spender(&mut self, cx: &mut Context, tenant: &str) {
+        let Some(spender) = self.spenders.get(tenant) else { return };
         let row = serde_json::to_vec(&spender.row).expect("a row has only plain fields");
         let key = format!("{SHARE_KEY}{tenant}").into_bytes();
-        self.write(Write { table: Table::Meta, key, value: Some(row) });
+        cx.write(Write { table: Table::Meta, key, value: Some(row) });
     }
 
     // The share.
 
     /// All spenders are looked over at the end of this step; called about every second.
     pub(crate) fn tend_shares(&mut self) {
-        self.tenants.tend = true;
+        self.tend = true;
     }
 
-    /// Moves shares that should be moved. Called at the end of every step.
-    pub(crate) fn flush_quota(&mut self) {
-        if self.tenants.spenders.is_empty() {
-            return;
+    /// The tenants whose shares may have to be resized now.
+    pub(crate) fn shares_due(&mut self) -> Vec<String> {
+        if self.spenders.is_empty() {
+            return Vec::new();
         }
-        let all = std::mem::take(&mut self.tenants.tend);
+        let all = std::mem::take(&mut self.tend);
         let due = |s: &Spender| s.sent.is_none() && (all || s.want.is_some());
-        let due: Vec<String> =
-            self.tenants.spenders.iter().filter(|(_, s)| due(s)).map(|(t, _)| t.clone()).collect();
-        for tenant in due {
-            self.move_share(&tenant);
-        }
+        self.spenders.iter().filter(|(_, s)| due(s)).map(|(tenant, _)| tenant.clone()).collect()
     }
 
-    fn move_share(&mut self, tenant: &str) {
-        let now = self.now.mono;
-        let Some(card) = self.tenants.cards.get(tenant).cloned() else { return };
-        let used = self.exec.used_by(tenant, card.limits.gpu_ms.is_some(), None);
-        let newest = self.contact_fresh().and_then(|c| {
+    /// Resizes this cluster's share of a tenant's quota, if there is a reason to.
+    pub(crate) fn move_share(&mut self, cx: &mut Context, cluster: Cluster, tenant: &str) {
+        let Cluster { usage, contacts, leaving, reserved } = cluster;
+        let now = cx.now.mono;
+        let Some(card) = self.cards.get(tenant).cloned() else { return };
+        let used = usage.used_by(tenant, card.limits.gpu_ms.is_some(), None);
+        let newest = contacts.fresh(cx.cfg, now).and_then(|c| {
             let homes = BoundedVec::try_from(c.homes.clone()).ok()?;
             Some(Binding { contact: c.id, series: c.series, homes, incarnation: c.incarnation })
         });
-        let followed = self.exec.bound_by(tenant);
+        let followed = usage.bound_by(tenant);
         // What is reserved for it is covered while its time is, used or not.
-        let reserved = Amount { gpus: self.reserved_idle(tenant), ..Amount::ZERO };
-        let me = self.cfg.name.clone();
-        let said = self.tenants.spenders.get(tenant).is_some_and(|s| s.why.is_some());
+        let reserved = Amount { gpus: reserved, ..Amount::ZERO };
+        let me = cx.cfg.name.clone();
+        let said = self.spenders.get(tenant).is_some_and(|s| s.why.is_some());
         // What was said to those that waited is over with the last of them.
-        let over = said && !self.exec.waits_for(tenant);
-        let Some(spender) = self.tenants.spenders.get_mut(tenant) else { return };
+        let over = said && !usage.waits_for(tenant);
+        let Some(spender) = self.spenders.get_mut(tenant) else { return };
         if over {
             (spender.refusals, spender.why) = (0, None);
         }
@@ -333,7 +350,7 @@ impl Peer {
         };
         let keep = if card.removed { keep } else { keep.max(used.plus(reserved)) };
         // A cluster that is being removed gives its share back at once.
-        let leaves = self.parts.leaving.contains(&me);
+        let leaves = leaving.contains(&me);
         let keep = if leaves { Amount::ZERO } else { keep };
         let needed = used.plus(spender.pins).max(keep);
         let adopts = (!card.removed && spender.row.era != card.era).then_some(card.era);
@@ -346,7 +363,7 @@ impl Peer {
         let outdated = |b: &Binding| {
             newest.as_ref().is_some_and(|newest| newest != b)
                 && !followed.contains(&(b.contact, b.incarnation))
-                && b.homes.iter().any(|home| self.parts.leaving.contains(&home.peer))
+                && b.homes.iter().any(|home| leaving.contains(&home.peer))
         };
         let rebinds = (newest.as_ref().is_some_and(new) || spender.row.bindings.iter().any(outdated))
             && !share.is_zero();
@@ -372,7 +389,7 @@ impl Peer {
                 if looks {
                     spender.looked_at = now;
                     let purpose = Purpose::Tenant(TenantPurpose::Look);
-                    self.propose(card.origin(), Task::Read, purpose, PATIENCE);
+                    cx.propose_on(card.origin(), Task::Read, purpose);
                 }
                 return;
             }
@@ -381,7 +398,7 @@ impl Peer {
         let known = |id: &(ContactId, u64)| {
             let kept = spender.row.bindings.iter().find(|b| (b.contact, b.incarnation) == *id).cloned();
             kept.or_else(|| {
-                let c = self.contacts.get(&id.0)?;
+                let c = contacts.get(&id.0)?;
                 let homes = BoundedVec::try_from(c.homes.clone()).ok()?;
                 Some(Binding { contact: c.id, series: c.series, homes, incarnation: id.1 })
             })
@@ -402,23 +419,29 @@ impl Peer {
         spender.row.escrow.leaves(held, &ids(&bindings));
         let spent = spender.row.escrow.spent;
         spender.told_at = now;
-        let nonce = self.fresh_nonce();
-        let home = Home { peer: me, store: self.cfg.store };
+        let nonce = contacts.nonce(cx.cfg);
+        let home = Home { peer: me, store: cx.cfg.store };
         let change = LedgerChange::Share { home, held, spent, bindings: bindings.clone(), adopts, nonce };
-        if let Some(spender) = self.tenants.spenders.get_mut(tenant) {
+        if let Some(spender) = self.spenders.get_mut(tenant) {
             spender.sent = Some(Sent { nonce, held, bindings, spent, adopts, asks });
         }
         // On disk before the change leaves: after a crash it must not be spent again.
-        self.save_spender(tenant);
+        self.save_spender(cx, tenant);
         let purpose = Purpose::Tenant(TenantPurpose::Share(tenant.to_owned(), nonce));
-        self.propose(card.origin(), Task::Ledger(change), purpose, PATIENCE);
+        cx.propose_on(card.origin(), Task::Ledger(change), purpose);
     }
 
-    pub(super) fn share_moved(&mut self, tenant: &str, nonce: (u64, u64), result: OpResult) {
-        let now = self.now.mono;
-        let jitter = Span(self.rng.below(500_000));
-        let me = Home { peer: self.cfg.name.clone(), store: self.cfg.store };
-        let Some(spender) = self.tenants.spenders.get_mut(tenant) else { return };
+    pub(crate) fn share_moved(
+        &mut self,
+        cx: &mut Context,
+        tenant: &str,
+        nonce: (u64, u64),
+        result: OpResult,
+    ) {
+        let now = cx.now.mono;
+        let jitter = Span(cx.rng.below(500_000));
+        let me = Home { peer: cx.cfg.name.clone(), store: cx.cfg.store };
+        let Some(spender) = self.spenders.get_mut(tenant) else { return };
         let Some(sent) = spender.sent.take_if(|sent| sent.nonce == nonce) else { return };
         match result {
             OpResult::Value { value: Value::Ledger(ledger), refused: None }
@@ -434,7 +457,7 @@ impl Peer {
                 if sent.asks {
                     (spender.refusals, spender.why) = (0, None);
                 }
-                self.count("shares_moved");
+                cx.count("shares_moved");
             }
             OpResult::Value { value: Value::Ledger(ledger), refused: Some(why) } => {
                 spender.row.escrow.at_most(ledger.share(&me));
@@ -443,18 +466,17 @@ impl Peer {
                 let wait = (1u64 << spender.refusals.min(5)).min(AGAIN_MAX);
                 spender.again_at = now + Span::secs(wait) + jitter;
                 spender.why = Some(why.to_string());
-                self.count("shares_refused");
+                cx.count("shares_refused");
             }
             _ => {
                 spender.again_at = now + Span::secs(1) + jitter;
                 spender.unsure = true;
                 spender.why = Some("the quota record cannot be reached".into());
-                self.count("shares_unknown");
+                cx.count("shares_unknown");
             }
         }
-        self.save_spender(tenant);
-        self.tenants.tend = true;
-        self.rebind_attempts();
-        self.queue_changed();
+        self.save_spender(cx, tenant);
+        self.tend = true;
+        cx.effects.extend([Effect::Rebind, Effect::QueueChanged]);
     }
 }

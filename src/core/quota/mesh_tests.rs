@@ -21,7 +21,7 @@ fn homes(mesh: &Mesh) -> Vec<PeerName> {
 }
 
 fn knows(mesh: &Mesh, peer: &PeerName, gpus: u64) -> bool {
-    let card = mesh.peers[peer].tenants.limited("t");
+    let card = mesh.peers[peer].parts.quota.limited("t");
     card.is_some_and(|card| card.limits.gpus == Some(gpus))
 }
 

@@ -21,21 +21,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bootstrap::Told;
 use escrow::Spender;
-pub(super) use escrow::{Room, TenantRoom};
+pub(super) use escrow::{Cluster, Room, TenantRoom, Usage};
 use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, ContactId, Home, Instant, LedgerId, PeerName, Span};
 use starling_model::spec::JobSpec;
 use starling_model::tenant::{
     Amount, LEDGERS_MAX, LedgerChange, LedgerRecord, Limits, LimitsPatch, ring_key,
 };
-use starling_protocol::api::{ClientError, ClientResponse, Output, Table, Write};
+use starling_protocol::api::{ClientError, ClientResponse, Table, Write};
 use starling_protocol::message::{Claim, Message, Origin, RecordKey};
 pub use starling_protocol::tenants::{Card, SpendReport, TenantReport};
 
-use super::peer::Peer;
 use crate::completion::Purpose;
+use crate::context::{Context, Effect};
+use crate::lease::Contacts;
 use crate::register::acceptor::{Value, ValueError};
-use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
+use crate::register::proposer::{Fresh, OpResult, Task};
 
 /// Cards in one message.
 const CARDS_MAX: usize = 16;
@@ -87,7 +88,7 @@ pub enum TenantPurpose {
 
 /// All that this peer knows of tenants.
 #[derive(Default)]
-pub(super) struct Tenants {
+pub(crate) struct Quota {
     cards: BTreeMap<String, Card>,
     spenders: BTreeMap<String, Spender>,
     /// Ledgers as they were last seen to be chosen.
@@ -104,9 +105,9 @@ pub(super) struct Tenants {
 const CARD_KEY: &str = "card/";
 const SHARE_KEY: &str = "share/";
 
-impl Tenants {
+impl Quota {
     pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Self, ValueError> {
-        let mut tenants = Tenants { told: Told::recover(meta), ..Tenants::default() };
+        let mut tenants = Self { told: Told::recover(meta), ..Self::default() };
         let malformed = |e: serde_json::Error| ValueError::Malformed(e.to_string());
         for (key, row) in meta {
             let Ok(key) = std::str::from_utf8(key) else { continue };
@@ -131,26 +132,24 @@ impl Tenants {
     }
 
     /// A tenant's card, where it has limits.
-    fn limited(&self, tenant: &str) -> Option<&Card> {
+    pub fn limited(&self, tenant: &str) -> Option<&Card> {
         self.cards.get(tenant).filter(|card| !card.removed)
     }
-}
 
-impl Peer {
     // Cards.
 
     /// Takes a card in; true where it says something new. Of two ledgers for one tenant, begun by peers that did not
     /// know of each other, all peers take the same one.
-    pub(super) fn learn_card(&mut self, card: &Card) -> bool {
+    pub(crate) fn learn_card(&mut self, cx: &mut Context, card: &Card) -> bool {
         if !card.sound() {
-            self.count("cards_ignored");
+            cx.count("cards_ignored");
             return false;
         }
-        let known = self.tenants.cards.get(&card.tenant);
+        let known = self.cards.get(&card.tenant);
         let mut next = card.clone();
         match known {
-            None if self.tenants.cards.len() >= LEDGERS_MAX => {
-                self.count("cards_ignored");
+            None if self.cards.len() >= LEDGERS_MAX => {
+                cx.count("cards_ignored");
                 return false;
             }
             None => {}
@@ -163,7 +162,7 @@ impl Peer {
                     card.tenant,
                     card.id()
                 );
-                self.event("tenant.conflict", None, text);
+                cx.event("tenant.conflict", None, text);
             }
             Some(known) => {
                 if known.limits_version > card.limits_version {
@@ -179,160 +178,175 @@ impl Peer {
             }
         }
         let key = RecordKey::Ledger(next.id());
-        self.learn(key, next.generation, next.held_by.clone());
+        cx.effects.push(Effect::Learn(key, next.generation, next.held_by.clone()));
         let row = serde_json::to_vec(&next).expect("a card has only plain fields");
         let meta = format!("{CARD_KEY}{}", next.tenant).into_bytes();
-        self.write(Write { table: Table::Meta, key: meta, value: Some(row) });
-        if !self.cfg.nodes.is_empty() {
-            let spender = self.tenants.spenders.entry(next.tenant.clone()).or_default();
+        cx.write(Write { table: Table::Meta, key: meta, value: Some(row) });
+        if !cx.cfg.nodes.is_empty() {
+            let spender = self.spenders.entry(next.tenant.clone()).or_default();
             let ceiling = |card: &Card| if card.removed { [None; 4] } else { card.limits.ceiling() };
-            let before = self.tenants.cards.get(&next.tenant).map_or([None; 4], ceiling);
+            let before = self.cards.get(&next.tenant).map_or([None; 4], ceiling);
             let lower =
                 |(new, old): (Option<u64>, Option<u64>)| new.unwrap_or(u64::MAX) < old.unwrap_or(u64::MAX);
             if ceiling(&next).into_iter().zip(before).any(lower) {
                 spender.lowered();
             }
-            self.tenants.tend = true;
+            self.tend = true;
         }
         let tenant = next.tenant.clone();
         let terms = |card: &Card| (card.limits.clone(), card.removed);
-        let before = self.tenants.cards.get(&tenant).map(terms);
+        let before = self.cards.get(&tenant).map(terms);
         let others = before != Some(terms(&next));
-        self.tenants.cards.insert(tenant.clone(), next);
+        self.cards.insert(tenant.clone(), next);
         if others {
-            self.wake_tenant(&tenant);
+            cx.effects.push(Effect::WakeTenant(tenant));
         }
         true
     }
 
     /// An operation of this peer has seen that this value is chosen.
-    pub(super) fn note_ledger(&mut self, value: &Value) {
-        let Value::Ledger(ledger) = value else { return };
+    pub(crate) fn on_chosen(&mut self, cx: &mut Context, ledger: &LedgerRecord) {
         let card = Card::of(ledger);
-        self.tenants.seen.insert(ledger.tenant.clone(), (**ledger).clone());
-        if self.learn_card(&card) {
-            self.announce(vec![card]);
+        self.seen.insert(ledger.tenant.clone(), ledger.clone());
+        if self.learn_card(cx, &card) {
+            self.announce(cx, vec![card]);
         }
     }
 
-    fn announce(&mut self, cards: Vec<Card>) {
+    fn announce(&mut self, cx: &mut Context, cards: Vec<Card>) {
         let others =
-            self.view.members.keys().filter(|name| **name != self.cfg.name && self.speaks_terms(name));
+            cx.view.members.keys().filter(|name| **name != cx.cfg.name && cx.members().speaks_terms(name));
         let others: Vec<PeerName> = others.cloned().collect();
         for chunk in cards.chunks(CARDS_MAX) {
             for peer in &others {
-                self.send(peer.clone(), Message::Tenants(chunk.to_vec()), false);
+                cx.send(peer.clone(), Message::Tenants(chunk.to_vec()), false);
             }
         }
     }
 
     /// Whoever says what is old is told what is newer: a home that missed a change would go on saying it.
-    pub(super) fn on_tenants(&mut self, from: &PeerName, cards: &[Card]) {
+    pub(crate) fn on_tenants(&mut self, cx: &mut Context, from: &PeerName, cards: &[Card]) {
         let mut newer = Vec::new();
         for card in cards.iter().take(CARDS_MAX) {
-            self.learn_card(card);
-            let known = self.tenants.cards.get(&card.tenant);
+            self.learn_card(cx, card);
+            let known = self.cards.get(&card.tenant);
             newer.extend(known.filter(|known| known.id() != card.id() || known.is_newer(card)).cloned());
         }
-        if !newer.is_empty() && *from != self.cfg.name {
-            self.send(from.clone(), Message::Tenants(newer), false);
+        if !newer.is_empty() && *from != cx.cfg.name {
+            cx.send(from.clone(), Message::Tenants(newer), false);
         }
     }
 
     // Hooks of the owner.
 
     /// What an owner tells a cluster of a tenant's ledger with a claim.
-    pub(super) fn card_of(&self, tenant: &str) -> Option<Box<Card>> {
-        self.tenants.cards.get(tenant).cloned().map(Box::new)
+    pub(crate) fn card_of(&self, tenant: &str) -> Option<Box<Card>> {
+        self.cards.get(tenant).cloned().map(Box::new)
     }
 
     /// Why a job can never run under its tenant's limits.
-    pub(super) fn quota_never(&self, spec: &JobSpec) -> Option<String> {
-        let card = self.tenants.limited(&spec.tenant)?;
+    pub(crate) fn never_fits(&self, spec: &JobSpec) -> Option<String> {
+        let card = self.limited(&spec.tenant)?;
         card.limits.never_fits(spec).map(|why| format!("tenant {} {why}", spec.tenant))
     }
 
     /// GPUs that a tenant may use at once, where that is limited.
-    pub(super) fn gpus_at_once(&self, tenant: &str) -> Option<u64> {
-        self.tenants.limited(tenant)?.limits.ceiling()[0]
+    pub(crate) fn gpus_at_once(&self, tenant: &str) -> Option<u64> {
+        self.limited(tenant)?.limits.ceiling()[0]
     }
 
     // An operator.
 
     /// Sets, or with no patch ends, a tenant's limits.
-    pub(super) fn tenant_set(&mut self, token: u64, tenant: String, patch: Option<Box<LimitsPatch>>) {
-        let known = self.tenants.cards.get(&tenant).map(Card::origin);
+    pub(crate) fn tenant_set(
+        &mut self,
+        cx: &mut Context,
+        token: u64,
+        tenant: String,
+        patch: Option<Box<LimitsPatch>>,
+    ) {
+        let known = self.cards.get(&tenant).map(Card::origin);
         let purpose = |patch| Purpose::Tenant(TenantPurpose::Begin { token, patch });
         if let Some(origin) = known {
-            return self.propose(origin, Task::Read, purpose(patch), PATIENCE);
+            return cx.propose_on(origin, Task::Read, purpose(patch));
         }
         if patch.is_none() {
-            return self.tenant_error(token, ClientError::NoSuchTenant(tenant));
+            return refuse(cx, token, ClientError::NoSuchTenant(tenant));
         }
-        if self.disk_full {
-            return self.tenant_error(token, ClientError::DiskFull);
+        if cx.disk_full {
+            return refuse(cx, token, ClientError::DiskFull);
         }
         // The same homes for everybody with the same member list, whoever is alive: two operators who begin one
         // tenant's ledger at once meet in one register.
-        let order = self.ring.order(ring_key(&tenant));
-        let size = self.ring.set_size(self.staying.members.len(), self.cfg.replicas);
-        let members = order.iter().filter_map(|name| self.staying.members.get(name)).take(size);
+        let order = cx.ring.order(ring_key(&tenant));
+        let size = cx.ring.set_size(cx.staying.members.len(), cx.cfg.replicas);
+        let members = order.iter().filter_map(|name| cx.staying.members.get(name)).take(size);
         let homes: Vec<Home> = members.map(|m| Home { peer: m.peer.clone(), store: m.store }).collect();
-        let alive = homes.iter().filter(|h| self.home_alive(h)).count();
+        let alive = homes.iter().filter(|h| cx.members().home_alive(h)).count();
         if homes.is_empty() || alive <= homes.len() / 2 {
             let needed = homes.len() / 2 + 1;
-            return self.tenant_error(token, ClientError::NoHomes { alive, needed });
+            return refuse(cx, token, ClientError::NoHomes { alive, needed });
         }
         let Ok(set) = BoundedVec::try_from(homes.clone()) else { return };
         let value = Value::Ledger(Box::new(LedgerRecord::new(&tenant, set)));
         let origin = Origin::Ledger(tenant, homes);
-        self.propose(origin, Task::Create(Box::new(value), Fresh::No), purpose(patch), PATIENCE);
+        cx.propose_on(origin, Task::Create(Box::new(value), Fresh::No), purpose(patch));
     }
 
-    pub(super) fn tenant_get(&mut self, token: u64, tenant: String) {
-        let Some(card) = self.tenants.cards.get(&tenant) else {
-            return self.tenant_error(token, ClientError::NoSuchTenant(tenant));
+    pub(crate) fn tenant_get(&mut self, cx: &mut Context, token: u64, tenant: String) {
+        let Some(card) = self.cards.get(&tenant) else {
+            return refuse(cx, token, ClientError::NoSuchTenant(tenant));
         };
         let origin = card.origin();
         let purpose = Purpose::Tenant(TenantPurpose::Answer { token, tenant });
-        self.propose(origin, Task::Read, purpose, PATIENCE);
+        cx.propose_on(origin, Task::Read, purpose);
     }
 
     /// Every tenant that has a ledger, as this peer knows it.
-    pub(super) fn tenants_known(&self) -> Vec<TenantReport> {
+    pub(crate) fn reports(&self, usage: &dyn Usage) -> Vec<TenantReport> {
         let report = |card: &Card| TenantReport {
             card: card.clone(),
-            ledger: self.tenants.seen.get(&card.tenant).cloned(),
-            here: self.spend_report(&card.tenant),
+            ledger: self.seen.get(&card.tenant).cloned(),
+            here: self.spend_report(usage, &card.tenant),
         };
-        self.tenants.cards.values().map(report).collect()
+        self.cards.values().map(report).collect()
     }
 
     /// An operator's word that a cluster is gone for good, and what ran there has stopped.
-    pub(super) fn tenant_reclaim(&mut self, token: u64, tenant: String, cluster: &PeerName) {
-        let Some(card) = self.tenants.cards.get(&tenant) else {
-            return self.tenant_error(token, ClientError::NoSuchTenant(tenant));
+    pub(crate) fn tenant_reclaim(
+        &mut self,
+        cx: &mut Context,
+        token: u64,
+        tenant: String,
+        cluster: &PeerName,
+    ) {
+        let Some(card) = self.cards.get(&tenant) else {
+            return refuse(cx, token, ClientError::NoSuchTenant(tenant));
         };
-        let shares = self.tenants.seen.get(&tenant).into_iter().flat_map(|ledger| ledger.shares.iter());
+        let shares = self.seen.get(&tenant).into_iter().flat_map(|ledger| ledger.shares.iter());
         // Of a cluster that came back with a new disk the old one's is meant: the new one spends its own.
-        let present = self.view.members.get(cluster).map(|member| member.store);
+        let present = cx.view.members.get(cluster).map(|member| member.store);
         let share = shares.filter(|s| s.home.peer == *cluster).min_by_key(|s| Some(s.home.store) == present);
         let Some(share) = share else {
-            return self.tenant_error(token, ClientError::NoShare(tenant, cluster.clone()));
+            return refuse(cx, token, ClientError::NoShare(tenant, cluster.clone()));
         };
         let change = LedgerChange::Reclaim { home: share.home.clone(), nonce: share.nonce };
         let origin = card.origin();
         let purpose = Purpose::Tenant(TenantPurpose::Answer { token, tenant });
-        self.propose(origin, Task::Ledger(change), purpose, PATIENCE);
+        cx.propose_on(origin, Task::Ledger(change), purpose);
     }
 
-    fn tenant_error(&mut self, token: u64, error: ClientError) {
-        self.out.push(Output::Reply { token, response: ClientResponse::Error(error) });
-    }
-
-    fn tenant_begun(&mut self, token: u64, patch: Option<Box<LimitsPatch>>, result: OpResult) {
+    fn tenant_begun(
+        &mut self,
+        cx: &mut Context,
+        usage: &dyn Usage,
+        contacts: &mut Contacts,
+        token: u64,
+        patch: Option<Box<LimitsPatch>>,
+        result: OpResult,
+    ) {
         let OpResult::Value { value: Value::Ledger(ledger), .. } = result else {
-            return self.tenant_answer(token, String::new(), result);
+            return self.tenant_answer(cx, usage, token, String::new(), result);
         };
         let patch = patch.as_deref();
         let mut limits = Limits::default();
@@ -344,18 +358,25 @@ impl Peer {
             removed: patch.is_none(),
             reset_hours: patch.is_some_and(|p| p.reset_hours),
             expect: ledger.limits_version,
-            nonce: self.fresh_nonce(),
+            nonce: contacts.nonce(cx.cfg),
         };
         let (tenant, origin) = (ledger.tenant.clone(), Card::of(&ledger).origin());
         let purpose = Purpose::Tenant(TenantPurpose::Answer { token, tenant });
-        self.propose(origin, Task::Ledger(change), purpose, PATIENCE);
+        cx.propose_on(origin, Task::Ledger(change), purpose);
     }
 
-    fn tenant_answer(&mut self, token: u64, tenant: String, result: OpResult) {
+    fn tenant_answer(
+        &mut self,
+        cx: &mut Context,
+        usage: &dyn Usage,
+        token: u64,
+        tenant: String,
+        result: OpResult,
+    ) {
         let response = match result {
             OpResult::Value { refused: Some(why), .. } => ClientResponse::Error(ClientError::Refused(why)),
             OpResult::Value { value: Value::Ledger(ledger), .. } => {
-                let (card, here) = (Card::of(&ledger), self.spend_report(&tenant));
+                let (card, here) = (Card::of(&ledger), self.spend_report(usage, &tenant));
                 let report = TenantReport { card, ledger: Some(*ledger), here };
                 ClientResponse::Tenant(Box::new(report))
             }
@@ -365,18 +386,31 @@ impl Peer {
             OpResult::Rejected(why) => ClientResponse::Error(ClientError::Undecided { of: tenant, why }),
             _ => ClientResponse::Error(ClientError::NoSuchTenant(tenant)),
         };
-        self.out.push(Output::Reply { token, response });
+        cx.reply(token, response);
     }
 
-    pub(super) fn tenant_done(&mut self, purpose: TenantPurpose, result: OpResult) {
+    pub(crate) fn on_result(
+        &mut self,
+        cx: &mut Context,
+        usage: &dyn Usage,
+        contacts: &mut Contacts,
+        purpose: TenantPurpose,
+        result: OpResult,
+    ) {
         match purpose {
-            TenantPurpose::Begin { token, patch } => self.tenant_begun(token, patch, result),
-            TenantPurpose::Answer { token, tenant } => self.tenant_answer(token, tenant, result),
-            TenantPurpose::Share(tenant, nonce) => self.share_moved(&tenant, nonce, result),
+            TenantPurpose::Begin { token, patch } => {
+                self.tenant_begun(cx, usage, contacts, token, patch, result)
+            }
+            TenantPurpose::Answer { token, tenant } => self.tenant_answer(cx, usage, token, tenant, result),
+            TenantPurpose::Share(tenant, nonce) => self.share_moved(cx, &tenant, nonce, result),
             TenantPurpose::Tend(ledger) => {
-                self.tenants.busy.remove(&ledger);
+                self.busy.remove(&ledger);
             }
             TenantPurpose::Look => {}
         }
     }
+}
+
+fn refuse(cx: &mut Context, token: u64, error: ClientError) {
+    cx.reply(token, ClientResponse::Error(error));
 }

@@ -10,7 +10,10 @@ use starling_protocol::api::{
 };
 
 use super::*;
+use crate::Peer;
+use crate::register::proposer::PATIENCE;
 use crate::testing;
+use starling_protocol::api::Output;
 
 pub(crate) struct Solo {
     pub peer: Peer,
@@ -164,7 +167,7 @@ fn a_cluster_runs_no_more_of_a_tenant_than_its_limit() {
     assert_eq!(solo.running.len(), 2, "one of each tenant");
     assert_eq!(solo.ledger().total().gpus, 4);
     // Why the second waits can be read.
-    let waits = solo.peer.tenants_known().remove(0).here.waits.expect("asked in vain");
+    let waits = solo.peer.parts.quota.reports(&solo.peer.exec).remove(0).here.waits.expect("asked in vain");
     assert!(waits.contains("0 of 4 GPUs are left"), "{waits}");
     solo.end_one();
     solo.pass(20);
@@ -174,7 +177,7 @@ fn a_cluster_runs_no_more_of_a_tenant_than_its_limit() {
     solo.end_one();
     solo.pass(30);
     assert_eq!(solo.ledger().total().gpus, 0);
-    assert_eq!(solo.peer.tenants_known().remove(0).here.waits, None, "nobody waits");
+    assert_eq!(solo.peer.parts.quota.reports(&solo.peer.exec).remove(0).here.waits, None, "nobody waits");
     assert_eq!(solo.broken(), Vec::<&&str>::new());
 }
 
@@ -257,7 +260,7 @@ fn gpu_hours_run_out() {
     solo.submit(FOUR);
     solo.submit(FOUR);
     solo.pass(1800);
-    let seen = solo.peer.tenants_known().remove(0);
+    let seen = solo.peer.parts.quota.reports(&solo.peer.exec).remove(0);
     assert_eq!(solo.running.len(), 1, "four of seven GPU-hours are held for the first: {:?}", seen.here);
     solo.end_one();
     // It ran for half an hour: two GPU-hours are used, five are left.
@@ -304,20 +307,23 @@ fn peers_agree_on_one_of_two_ledgers_and_keep_the_newest_limits() {
     let (first, second) = (card(1, 1, 4), card(2, 1, 5));
     let (low, high) = if first.id() < second.id() { (first, second) } else { (second, first) };
     for (a, b) in [(&low, &high), (&high, &low)] {
-        solo.peer.learn_card(a);
-        solo.peer.learn_card(b);
-        assert_eq!(solo.peer.tenants.cards["t"].id(), low.id());
+        solo.peer.with(|parts, cx| parts.quota.learn_card(cx, a));
+        solo.peer.with(|parts, cx| parts.quota.learn_card(cx, b));
+        assert_eq!(solo.peer.parts.quota.cards["t"].id(), low.id());
     }
     let newer =
         Card { limits_version: 3, limits: Limits { gpus: Some(9), ..Limits::default() }, ..low.clone() };
-    assert!(solo.peer.learn_card(&newer) && !solo.peer.learn_card(&low));
-    assert_eq!(solo.peer.tenants.cards["t"].limits.gpus, Some(9));
+    assert!(
+        solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &newer))
+            && !solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &low))
+    );
+    assert_eq!(solo.peer.parts.quota.cards["t"].limits.gpus, Some(9));
     let moved = Card { generation: 2, held_by: home(7), ..low };
-    assert!(solo.peer.learn_card(&moved));
-    let known = &solo.peer.tenants.cards["t"];
+    assert!(solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &moved)));
+    let known = &solo.peer.parts.quota.cards["t"];
     assert_eq!((known.limits.gpus, known.held_by.clone()), (Some(9), home(7)));
     let absurd = Card { limits: Limits { weight: 0, ..Limits::default() }, ..card(3, 9, 1) };
-    assert!(!solo.peer.learn_card(&absurd));
+    assert!(!solo.peer.with(|parts, cx| parts.quota.learn_card(cx, &absurd)));
 }
 
 /// Two GPUs in the ledger for this disk of a peer.
@@ -334,7 +340,7 @@ fn share(solo: &mut Solo, peer: &str, disk: u8) {
     let nonce = solo.peer.fresh_nonce();
     let bindings = vec![binding];
     let change = LedgerChange::Share { home, held, spent: 0, bindings, adopts: None, nonce };
-    let origin = solo.peer.tenants.cards["t"].origin();
+    let origin = solo.peer.parts.quota.cards["t"].origin();
     solo.peer.propose(origin, Task::Ledger(change), Purpose::Nothing, PATIENCE);
     solo.pass(1);
 }
@@ -347,7 +353,7 @@ fn of_a_cluster_with_a_new_disk_an_operator_reclaims_the_old_ones_share() {
     share(&mut solo, "a", 1);
     let disks = |solo: &mut Solo| solo.ledger().shares.iter().map(|s| s.home.store.0[0]).collect::<Vec<_>>();
     assert_eq!(disks(&mut solo), [1, 2]);
-    solo.peer.tenant_reclaim(9, "t".into(), &testing::name("a"));
+    solo.peer.with(|parts, cx| parts.quota.tenant_reclaim(cx, 9, "t".into(), &testing::name("a")));
     solo.pass(1);
     assert!(!disks(&mut solo).contains(&2));
 }
@@ -362,7 +368,7 @@ fn what_only_the_ledger_counts_goes_back_while_more_is_wanted() {
     solo.submit(FOUR);
     share(&mut solo, "a", 1);
     assert_eq!(solo.ledger().total().gpus, 4);
-    solo.peer.tenants.spenders.get_mut("t").expect("of the tenant").unsure = true;
+    solo.peer.parts.quota.spenders.get_mut("t").expect("of the tenant").unsure = true;
     solo.pass(30);
     assert_eq!((solo.ledger().total().gpus, solo.running.len()), (2, 0));
 }

@@ -22,7 +22,6 @@ pub use starling_protocol::value::{Encoded, Value, ValueError};
 use super::incremental_decode::reread;
 use super::index::ByTime;
 use super::rows::{FLOOR_TAG, TOMBSTONE_TAG, decode_row, encode_row, key_bytes, tombstone_key};
-use crate::idempotency::Keys;
 
 /// What this disk holds of one register.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +46,17 @@ pub const DISK_FULL: &str = "disk nearly full";
 pub const KEY_TAKEN: &str = "another job has its key";
 /// The same where that job proves that this one was never chosen: no lost disk changes this answer.
 pub const KEY_OUTRANKED: &str = "a job of higher rank has its key";
+
+/// An idempotency key is kept for so many milliseconds by the time of day.
+pub(crate) const KEY_KEPT_MS: u64 = 24 * 3600 * 1000;
+
+/// Says whether a new job must be refused for its key, although no job on this disk has that key.
+type Barred<'a> = &'a dyn Fn(&RecordKey, &JobRecord) -> bool;
+
+/// Whether two jobs with the same key exclude each other. A key that has expired may be used again.
+pub(crate) fn are_rivals(a: &JobRecord, b: &JobRecord) -> bool {
+    a.birth != b.birth && a.submitted_at.0.abs_diff(b.submitted_at.0) <= KEY_KEPT_MS
+}
 
 /// What is left of a record that was kept long enough: a late "create" cannot revive it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -343,21 +353,7 @@ impl Acceptor {
         request: &RegisterRequest,
         room: Room,
     ) -> Handled {
-        self.handle_read(me, from, request, None, room, &Keys::default())
-    }
-
-    /// The same with the value that the request asks to accept, where it need not be read from its bytes: that of this
-    /// peer's own proposal; and with the keys of records that have left this disk.
-    pub(crate) fn handle_read(
-        &mut self,
-        me: (&PeerName, StoreId),
-        from: &PeerName,
-        request: &RegisterRequest,
-        own: Option<Value>,
-        room: Room,
-        keys: &Keys,
-    ) -> Handled {
-        self.answer(me, from, request, own, room, Some(keys))
+        self.answer(me, from, request, None, room, Some(&|_, _| false))
     }
 
     /// Accepts a job although another one has its key here. Either this peer has just seen a majority of the homes choose it:
@@ -373,15 +369,15 @@ impl Acceptor {
         self.answer(me, me.0, request, value, room, None)
     }
 
-    /// Without `keys`, no job is refused for its key.
-    fn answer(
+    /// `own` is the request's value, if it is at hand. Without `barred`, no job is refused for its key.
+    pub(super) fn answer(
         &mut self,
         me: (&PeerName, StoreId),
         from: &PeerName,
         request: &RegisterRequest,
         own: Option<Value>,
         room: Room,
-        keys: Option<&Keys>,
+        barred: Option<Barred>,
     ) -> Handled {
         let store = me.1;
         let plain = |answer| Handled { answer, writes: Vec::new(), accepted: false };
@@ -438,7 +434,7 @@ impl Acceptor {
             }
             RegisterBody::Accept { ballot, value, next, origin } => {
                 let Some(read) = decoded else { return plain(AnswerBody::Unknown) };
-                if keys.is_some_and(|keys| self.key_taken(&request.key, &read, keys)) {
+                if barred.is_some_and(|barred| self.key_taken(&request.key, &read, barred)) {
                     return Handled::refused(KEY_TAKEN);
                 }
                 if let Err(refusal) = self.begin(me, from, request, (origin.as_ref(), Some(&read)), room) {
@@ -461,27 +457,17 @@ impl Acceptor {
 
     /// A home takes one job of a key: of two that were minted under it by peers that did not hear of each other at most one
     /// can be chosen, as their homes are the same. What a majority has chosen moves on to later generations all the same.
-    fn key_taken(&self, register: &RecordKey, value: &Value, keys: &Keys) -> bool {
+    fn key_taken(&self, register: &RecordKey, value: &Value, barred: Barred) -> bool {
         let Value::Job(record) = value else { return false };
         if record.generation > 0 || self.slots.get(register).is_some_and(|slot| slot.value.is_some()) {
             return false;
         }
-        keys.refused.contains(register)
-            || keys.promises.bar(record)
-            || self.rivals(record, keys).next().is_some()
+        barred(register, record) || self.rivals(record).next().is_some()
     }
 
-    /// Other jobs of this one's key that this disk holds or held. A key that is over may come again.
-    pub(crate) fn rivals<'a>(
-        &'a self,
-        record: &'a JobRecord,
-        keys: &'a Keys,
-    ) -> impl Iterator<Item = &'a JobRecord> {
-        let known = record.key.iter().flat_map(|key| self.all_of_key(key).chain(keys.moved(key)));
-        known.filter(|other| {
-            other.birth != record.birth
-                && other.submitted_at.0.abs_diff(record.submitted_at.0) <= crate::idempotency::KEPT_MS
-        })
+    /// The other jobs on this disk that have this one's key.
+    pub(crate) fn rivals<'a>(&'a self, record: &'a JobRecord) -> impl Iterator<Item = &'a JobRecord> {
+        record.key.iter().flat_map(|key| self.all_of_key(key)).filter(|other| are_rivals(other, record))
     }
 
     /// A register that was only asked about, and whose value is refused: it would stay empty, and be counted, for ever.

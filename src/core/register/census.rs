@@ -16,12 +16,12 @@ use starling_protocol::objects::ObjectCard;
 use starling_protocol::tenants::Card;
 use starling_protocol::value::Value;
 
-use super::acceptor::Slot;
+use super::Register;
+use super::acceptor::{Acceptor, Slot};
 use super::leaving::without;
-use super::proposer::Task;
+use super::proposer::{Proposer, Task};
 use super::recovery::Candidate;
-use crate::context::Context;
-use crate::objects::Objects;
+use crate::members::Members;
 
 /// The most candidates, and the most changes, that one request yields. The next request finds the rest.
 const CANDIDATES_MAX: usize = 4_096;
@@ -55,49 +55,80 @@ pub(crate) struct Findings {
     pub sets: BTreeMap<Vec<Home>, u64>,
 }
 
-struct Counter<'a> {
-    cx: &'a Context<'a>,
+/// The quotas and objects that this peer knows of, whether or not it is their replica.
+pub(crate) struct Known<'a> {
+    pub quotas: Vec<&'a Card>,
+    pub objects: Vec<&'a ObjectCard>,
+    /// The first replicas of the objects that are being created.
+    pub unborn: Vec<&'a [Home]>,
+}
+
+struct Counter<'a, P> {
+    members: Members<'a>,
+    acceptor: &'a Acceptor,
+    proposer: &'a Proposer<P>,
     request: &'a CensusRequest,
     /// The view without the named members.
     rest: View,
     found: Findings,
 }
 
-/// Takes the census of the records on this disk, of the quotas and objects that it knows, and of the operations under way.
-pub(crate) fn count<'a>(
-    cx: &'a Context<'a>,
-    request: &'a CensusRequest,
-    cards: &BTreeMap<String, Card>,
-    objects: &Objects,
-) -> Findings {
-    let rest = without(cx.view, |peer| request.without.contains(peer));
-    let mut counter = Counter { cx, request, rest, found: Findings::default() };
-    let wanted = |tenant: &String| request.quota.as_ref().is_none_or(|only| only == tenant);
-    for (key, slot) in cx.acceptor.slots() {
-        match &slot.value {
-            Some(Value::Job(record)) if request.quota.is_none() => counter.job(*key, slot, record),
-            Some(Value::Ledger(ledger)) if wanted(&ledger.tenant) => counter.ledger(*key, slot, ledger),
-            Some(Value::Object(record)) if request.quota.is_none() => counter.object(*key, slot, record),
-            _ => {}
+impl<P> Register<P> {
+    /// Takes the census of the records on this disk, of the known quotas and objects, and of the operations under way.
+    pub fn census<'a>(
+        &'a self,
+        members: Members,
+        acceptor: &Acceptor,
+        request: &CensusRequest,
+        known: Known<'a>,
+    ) -> Findings {
+        let rest = without(members.view, |peer| request.without.contains(peer));
+        let mut counter = Counter {
+            members,
+            acceptor,
+            proposer: &self.proposer,
+            request,
+            rest,
+            found: Findings::default(),
+        };
+        let wanted = |tenant: &String| request.quota.as_ref().is_none_or(|only| only == tenant);
+        for (key, slot) in acceptor.slots() {
+            match &slot.value {
+                Some(Value::Job(record)) if request.quota.is_none() => counter.job(*key, slot, record),
+                Some(Value::Ledger(ledger)) if wanted(&ledger.tenant) => counter.ledger(*key, slot, ledger),
+                Some(Value::Object(record)) if request.quota.is_none() => counter.object(*key, slot, record),
+                _ => {}
+            }
         }
+        known
+            .objects
+            .into_iter()
+            .filter(|_| request.quota.is_none())
+            .for_each(|card| counter.object_card(card));
+        known.quotas.into_iter().filter(|card| wanted(&card.tenant)).for_each(|card| counter.card(card));
+        // A record that is being created or moved may not be on any disk yet.
+        let targets = self.proposer.targets().chain(known.unborn);
+        let under_way = targets.filter(|homes| counter.names(homes)).count() as u64;
+        let mut found = counter.found;
+        found.census.records = found.sets.values().sum::<u64>().max(under_way);
+        found.census.members = members.view.members.keys().cloned().collect();
+        found.census.replicas = members.cfg.replicas;
+        let rest = without(members.staying, |peer| request.without.contains(peer));
+        let movable = |homes: &[Home]| {
+            members.view.has_majority(homes) && self.absences.next_homes(members, &rest, homes, 0).is_some()
+        };
+        let named = |homes: &[Home]| homes.iter().any(|home| request.without.contains(&home.peer));
+        found.census.immovable =
+            found.sets.iter().filter(|(homes, _)| named(homes) && !movable(homes)).map(|(_, n)| n).sum();
+        found
     }
-    objects.cards().filter(|_| request.quota.is_none()).for_each(|card| counter.object_card(card));
-    cards.values().filter(|card| wanted(&card.tenant)).for_each(|card| counter.card(card));
-    // A record that is being created or moved may not be on any disk yet.
-    let targets = cx.proposer.targets().chain(objects.unborn());
-    let under_way = targets.filter(|homes| counter.names(homes)).count() as u64;
-    let mut found = counter.found;
-    found.census.records = found.sets.values().sum::<u64>().max(under_way);
-    found.census.members = cx.view.members.keys().cloned().collect();
-    found.census.replicas = cx.cfg.replicas;
-    found
 }
 
-impl Counter<'_> {
+impl<P> Counter<'_, P> {
     fn names(&self, homes: &[Home]) -> bool {
         // A peer that has just started, or has not heard of a join, may hold replicas of a member that it does not know.
         let current =
-            |home: &Home| self.cx.view.members.get(&home.peer).is_none_or(|m| m.store == home.store);
+            |home: &Home| self.members.view.members.get(&home.peer).is_none_or(|m| m.store == home.store);
         homes.iter().any(|home| self.request.without.contains(&home.peer) && current(home))
     }
 
@@ -156,7 +187,7 @@ impl Counter<'_> {
             self.list(|| describe_job("lease", record));
             self.change(
                 &slot.origin,
-                Task::Job(Change::Recover { epoch: record.epoch, at: self.cx.now.wall }),
+                Task::Job(Change::Recover { epoch: record.epoch, at: self.members.now.wall }),
             );
         }
         let needs_lease = placement.is_some_and(|placement| self.endangers(&placement.contact_homes));
@@ -203,8 +234,8 @@ impl Counter<'_> {
             self.found.census.rebuilding += u64::from(stranded(&self.rest, homes));
         }
         // One replica of the parent is enough to look after them, and only one may rebuild them from nothing.
-        let first = parent.homes().iter().find(|home| self.cx.view.is_live(home));
-        if first.is_none_or(|home| !self.cx.is_me(home)) || stranded(&self.rest, parent.homes()) {
+        let first = parent.homes().iter().find(|home| self.members.view.is_live(home));
+        if first.is_none_or(|home| !self.members.is_me(home)) || stranded(&self.rest, parent.homes()) {
             return;
         }
         let ranks: Vec<u32> = match (&parent.array, &parent.groups) {
@@ -215,10 +246,10 @@ impl Counter<'_> {
         for (rank, birth) in ranks.into_iter().filter_map(|rank| Some((rank, parent.child_birth(rank)?))) {
             let (id, origin) = (birth.id(), Origin::Job(birth));
             let key = RecordKey::Job(id);
-            if self.cx.acceptor.job(&id).is_some() || self.cx.acceptor.forgotten(&id) {
+            if self.acceptor.job(&id).is_some() || self.acceptor.forgotten(&id) {
                 continue;
             }
-            let (generation, homes) = self.cx.proposer.place_of(self.cx.acceptor, &key, &origin);
+            let (generation, homes) = self.proposer.place_of(self.acceptor, &key, &origin);
             self.found.census.leases += u64::from(generation == 0 && self.names(&homes));
             if stranded(&self.rest, &homes) {
                 let seed = || parent.child(rank).or_else(|| parent.group(rank)).map(Value::job);
@@ -281,14 +312,14 @@ impl Counter<'_> {
     /// An object of which no replica survives is rebuilt as deleted, so that its name can be used again.
     fn object_card(&mut self, card: &ObjectCard) {
         let (origin, key) = (Origin::Object(card.origin.clone()), RecordKey::Object(card.origin.id()));
-        let (generation, homes) = self.cx.proposer.place_of(self.cx.acceptor, &key, &origin);
-        let held = self.cx.acceptor.slot(&key).is_some_and(|slot| slot.value.is_some());
+        let (generation, homes) = self.proposer.place_of(self.acceptor, &key, &origin);
+        let held = self.acceptor.slot(&key).is_some_and(|slot| slot.value.is_some());
         if held || !stranded(&self.rest, &homes) {
             return;
         }
         self.list(|| describe_object(&card.origin.name, ""));
         let first = self.rest.members.values().find(|member| member.keeps_objects() != Some(false));
-        if first.is_some_and(|member| member.peer == self.cx.cfg.name) {
+        if first.is_some_and(|member| member.peer == self.members.cfg.name) {
             let lost = ObjectRecord::lost(card.origin.clone(), generation, card.version, card.revision);
             self.candidate(|| {
                 Some(Candidate { key, origin, generation, seed: Some(Value::Object(Box::new(lost))) })
@@ -299,13 +330,13 @@ impl Counter<'_> {
     /// Every peer has a summary of each quota, so a quota can be rebuilt even if no replica survives.
     fn card(&mut self, card: &Card) {
         let (origin, key) = (card.origin(), RecordKey::Ledger(card.id()));
-        let (generation, homes) = self.cx.proposer.place_of(self.cx.acceptor, &key, &origin);
-        let held = self.cx.acceptor.slot(&key).is_some_and(|slot| slot.value.is_some());
+        let (generation, homes) = self.proposer.place_of(self.acceptor, &key, &origin);
+        let held = self.acceptor.slot(&key).is_some_and(|slot| slot.value.is_some());
         if held || !stranded(&self.rest, &homes) {
             return;
         }
         self.list(|| describe_quota(&card.tenant));
-        if self.rest.members.keys().next() == Some(&self.cx.cfg.name) {
+        if self.rest.members.keys().next() == Some(&self.members.cfg.name) {
             self.candidate(|| {
                 let ledger = LedgerRecord::new(&card.tenant, card.homes.clone().try_into().ok()?);
                 Some(Candidate { key, origin, generation, seed: Some(Value::Ledger(Box::new(ledger))) })

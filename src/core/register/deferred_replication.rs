@@ -12,8 +12,10 @@ use starling_model::record::Change;
 use starling_protocol::message::{Message, RecordKey, RegisterBody, RegisterRequest};
 use starling_protocol::value::Value;
 
-use super::proposer::{Fresh, Op, Phase, Task};
-use crate::context::{Context, Timer, home_alive, home_full};
+use super::operation::{Fresh, Op, Phase, Task};
+use super::{Handler, Requester};
+use crate::context::Timer;
+use crate::members::Members;
 
 /// Others are told so much later at most. A job that starts at once has been placed and begun by then: one word for three.
 pub(crate) const WAITS: Span = Span::millis(50);
@@ -33,7 +35,7 @@ pub(crate) fn rests(record: &JobRecord) -> bool {
 
 /// Homes of this operation that need not hear of it at once. None where one of its homes is missing or full, or where
 /// somebody waits for all of them.
-pub(crate) fn spare_homes(cx: &Context, op: &Op) -> Vec<PeerName> {
+pub(crate) fn spare_homes<P>(members: Members, op: &Op<P>) -> Vec<PeerName> {
     let plain = match op.task {
         // Whoever moves a record wants its old homes to know.
         Task::Job(Change::Seal { .. }) => false,
@@ -41,8 +43,7 @@ pub(crate) fn spare_homes(cx: &Context, op: &Op) -> Vec<PeerName> {
         _ => false,
     };
     let first = op.phase == Phase::Accepting && op.resends == 0 && op.conflicts == 0 && !op.installs;
-    let ready =
-        |home: &Home| home_alive(cx.cfg, cx.view, home) && !home_full(cx.cfg, cx.view, cx.disk_full, home);
+    let ready = |home: &Home| members.home_alive(home) && !members.home_full(home);
     if !(plain && first && op.homes.len() >= 3 && op.homes.iter().all(ready)) {
         return Vec::new();
     }
@@ -59,8 +60,8 @@ pub(crate) fn spare_homes(cx: &Context, op: &Op) -> Vec<PeerName> {
         _ => true,
     };
     let owner = op.homes.first().map(|home| &home.peer);
-    let acts = |peer: &PeerName| *peer == cx.cfg.name || urgent && [placed, owner].contains(&Some(peer));
-    let me = cx.view.members.get(&cx.cfg.name).and_then(|me| me.report.as_ref());
+    let acts = |peer: &PeerName| *peer == members.cfg.name || urgent && [placed, owner].contains(&Some(peer));
+    let me = members.view.members.get(&members.cfg.name).and_then(|me| me.report.as_ref());
     let rtt = |peer: &PeerName| {
         let link = me.and_then(|me| me.links.iter().find(|link| link.to == *peer));
         link.map_or(u64::MAX, |link| link.rtt_us)
@@ -71,43 +72,43 @@ pub(crate) fn spare_homes(cx: &Context, op: &Op) -> Vec<PeerName> {
     spare.into_iter().skip(op.majority().saturating_sub(told.len())).cloned().collect()
 }
 
-impl Deferred {
+impl<P: Requester> Handler<'_, P> {
     /// Defers an accept. It replaces an older one for the same replica and record.
-    pub fn defer(&mut self, cx: &mut Context, to: PeerName, request: RegisterRequest) {
-        if self.0.is_empty() {
-            cx.timer_in(WAITS, Timer::Later);
+    pub fn defer(&mut self, to: PeerName, request: RegisterRequest) {
+        if self.deferred.0.is_empty() {
+            self.cx.timer_in(WAITS, Timer::Later);
         }
-        if self.0.insert((to, request.key), request).is_some() {
-            cx.count("spare_homes_spared");
+        if self.deferred.0.insert((to, request.key), request).is_some() {
+            self.cx.count("spare_homes_spared");
         }
-        if self.0.len() >= WORDS_MAX {
-            self.flush(cx);
+        if self.deferred.0.len() >= WORDS_MAX {
+            self.flush_deferred();
         }
     }
 
     /// Call this before sending a request at once. The deferred accept goes first, unless the request supersedes it.
-    pub fn overtake(&mut self, cx: &mut Context, to: &PeerName, request: &RegisterRequest) {
-        if self.0.is_empty() {
+    pub fn overtake(&mut self, to: &PeerName, request: &RegisterRequest) {
+        if self.deferred.0.is_empty() {
             return;
         }
-        let deferred = self.0.remove(&(to.clone(), request.key));
+        let deferred = self.deferred.0.remove(&(to.clone(), request.key));
         if let Some(deferred) = deferred.filter(|_| !matches!(request.body, RegisterBody::Accept { .. })) {
-            send(cx, to.clone(), deferred);
+            self.send_deferred(to.clone(), deferred);
         }
     }
 
     /// Sends everything that was deferred.
-    pub fn flush(&mut self, cx: &mut Context) {
-        for ((to, _), request) in std::mem::take(&mut self.0) {
-            send(cx, to, request);
+    pub fn flush_deferred(&mut self) {
+        for ((to, _), request) in std::mem::take(&mut self.deferred.0) {
+            self.send_deferred(to, request);
         }
     }
-}
 
-fn send(cx: &mut Context, to: PeerName, mut request: RegisterRequest) {
-    if !cx.proposer.active.contains_key(&request.op) {
-        request.op = NO_ANSWER;
+    fn send_deferred(&mut self, to: PeerName, mut request: RegisterRequest) {
+        if !self.proposer.active.contains_key(&request.op) {
+            request.op = NO_ANSWER;
+        }
+        // It waits for this disk's writes, because some changes must be stored here before others hear of them.
+        self.cx.send(to, Message::Register(request), true);
     }
-    // It waits for this disk's writes, because some changes must be stored here before others hear of them.
-    cx.send(to, Message::Register(request), true);
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use starling_base::{Instant, PeerName, Span};
 use starling_model::report::View;
 
+use super::Cx;
 use super::acceptor::ValueError;
 use super::rows::read_named;
-use crate::context::Context;
 
 const PREFIX: &str = "leaving/";
 const EXPIRES_AFTER: Span = Span::secs(60);
@@ -41,7 +41,7 @@ impl Leaving {
     }
 
     /// Marks these members, unless nobody would stay. Returns whether a mark is new.
-    pub fn mark(&mut self, cx: &mut Context, peers: &BTreeSet<PeerName>) -> bool {
+    pub fn mark(&mut self, cx: &mut Cx, peers: &BTreeSet<PeerName>) -> bool {
         if cx.view.members.keys().all(|peer| peers.contains(peer) || self.contains(peer)) {
             return false;
         }
@@ -57,7 +57,7 @@ impl Leaving {
     }
 
     /// Drops the marks that have expired or whose member is gone. Returns whether there were any.
-    pub fn expire(&mut self, cx: &mut Context) -> bool {
+    pub fn expire(&mut self, cx: &mut Cx) -> bool {
         let before = self.0.len();
         self.0.retain(|peer, (_, last)| {
             let removed = !cx.view.members.is_empty() && !cx.view.members.contains_key(peer);

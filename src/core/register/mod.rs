@@ -1,17 +1,208 @@
 //! The replicated register that holds each record. It follows CASPaxos: every record has its own small replica set
 //! (its "homes") and changes only by compare-and-swap at a majority.
+//!
+//! The register imports nothing that is built on it. Its callers name their operations with a [`Requester`], and learn what
+//! happened from [`Notice`]s and [`Finished`] operations after each call. Idempotency keys take part through [`KeyRules`].
 
+pub(crate) mod absences;
 pub mod acceptor;
-pub(crate) mod anti_entropy;
 pub(crate) mod census;
 pub(crate) mod deferred_replication;
 pub(crate) mod incremental_decode;
 pub(crate) mod index;
 pub(crate) mod leaving;
+mod monitor;
+mod operation;
 pub(crate) mod proposer;
-pub(crate) mod reconfigure;
+mod quorum;
+mod rebuild;
+mod reconfigure;
 pub(crate) mod recovery;
-pub(crate) mod repair;
-pub(crate) mod retention_clock;
+mod repair;
+mod replica;
+mod retention_clock;
 pub(crate) mod rollback_detection;
 pub(crate) mod rows;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use absences::Absences;
+use acceptor::{Acceptor, Handled, Value, ValueError};
+use deferred_replication::Deferred;
+use monitor::Watch;
+use proposer::{OpResult, Proposer};
+use recovery::Recovery;
+use repair::Keeper;
+use retention_clock::Ageing;
+use rollback_detection::Past;
+use starling_base::{JobId, PeerName};
+use starling_model::JobRecord;
+use starling_model::record::Birth;
+use starling_protocol::api::{CoreConfig, Durations, Now};
+use starling_protocol::message::{RecordKey, RegisterRequest};
+
+use crate::context::Scope;
+use crate::members::Members;
+
+/// The register's context. Unlike other subsystems, it may change the records on this disk.
+pub(crate) type Cx<'a> = Scope<'a, &'a mut Acceptor, Notice>;
+
+/// Something that the register's callers may want to act on.
+pub(crate) enum Notice {
+    /// This disk has accepted a value, which may not be chosen.
+    Accepted(RecordKey),
+    /// Others keep sending a job that this disk refuses for its key. It may have been chosen without this disk.
+    Contested(Birth),
+    /// A job's record has moved to other homes.
+    Moved(JobId),
+    /// A job that must move exists on this disk alone, so it has to be created first.
+    Unborn(JobId),
+}
+
+/// An operation that has ended.
+pub(crate) struct Finished<P> {
+    pub key: RecordKey,
+    pub purpose: P,
+    pub result: OpResult,
+    /// The homes that are known to have accepted the value.
+    pub holders: BTreeSet<PeerName>,
+    /// It had its turn, so the caller must call `next_in_line` once it has dealt with the result.
+    pub began: bool,
+}
+
+/// Why the register itself started an operation. The result goes to `Handler::on_upkeep_done`.
+#[derive(Debug, Clone, Copy)]
+pub enum Upkeep {
+    /// Nobody waits for the result.
+    Background,
+    /// Finds out whether this disk's copy is out of date.
+    Refresh,
+    /// Moves a record to other homes.
+    Move(JobId),
+    /// Points an array's next jobs at its present homes.
+    Rehome(JobId),
+    /// Puts a final value on all homes, so that they can forget it.
+    Settle(JobId),
+    /// Tells all homes to forget a record.
+    Forget(JobId),
+}
+
+/// The kinds of operation that the proposer treats differently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// Creates a job for a user.
+    Submit,
+    /// Any other request of a user.
+    Client,
+    /// Its result may make a holder delete files.
+    Files,
+    /// Moves a record.
+    Move,
+    /// Keeps a lease alive. `first` marks the first renewal of a lease since this peer started.
+    Lease {
+        first: bool,
+    },
+    Other,
+}
+
+/// Says who waits for an operation. The register hands it back with the result.
+pub(crate) trait Requester: From<Upkeep> {
+    fn role(&self) -> Role;
+}
+
+/// What idempotency keys add to the rules of a replica.
+pub(crate) trait KeyRules {
+    /// Whether a new job must be refused for its key, although no job on this disk has that key.
+    fn bars(&self, register: &RecordKey, record: &JobRecord) -> bool;
+    /// Amends the acceptor's answer to a request.
+    fn amend(&mut self, cx: &mut Cx, from: &PeerName, request: &RegisterRequest, handled: Handled)
+    -> Handled;
+    /// Whether this disk held the job and gave it up for its key.
+    fn was_dropped(&self, register: &RecordKey) -> bool;
+    /// Accepts a job that was refused for its key, unless a higher ballot was promised meanwhile.
+    fn accept_anyway(&mut self, cx: &mut Cx, request: &RegisterRequest, value: Value) -> Option<Handled>;
+    /// A record has moved away from this disk.
+    fn on_left(&mut self, cx: &mut Cx, record: &JobRecord);
+    /// The job's key no longer stands for it. With `lost`, the job can never be chosen and is dropped too.
+    fn abandon(&mut self, cx: &mut Cx, job: &JobId, birth: &Birth, lost: bool);
+}
+
+/// The register's state, apart from the records themselves, which are in the [`Acceptor`].
+pub(crate) struct Register<P> {
+    pub proposer: Proposer<P>,
+    pub absences: Absences,
+    pub keeper: Keeper,
+    pub past: Past,
+    /// How long changes took.
+    pub commits: Durations,
+    deferred: Deferred,
+    recovery: Recovery,
+    ageing: Ageing,
+    watch: Watch,
+}
+
+/// The register at work: its state and its context, borrowed for one call.
+pub(crate) struct Handler<'a, P> {
+    cx: Cx<'a>,
+    members: Members<'a>,
+    keys: &'a mut dyn KeyRules,
+    proposer: &'a mut Proposer<P>,
+    absences: &'a mut Absences,
+    keeper: &'a mut Keeper,
+    past: &'a mut Past,
+    commits: &'a mut Durations,
+    deferred: &'a mut Deferred,
+    recovery: &'a mut Recovery,
+    ageing: &'a mut Ageing,
+    watch: &'a mut Watch,
+    finished: Vec<Finished<P>>,
+}
+
+impl<P: Requester> Register<P> {
+    /// Reads its rows of the meta table. `nonce` differs at each start.
+    pub fn recover(
+        cfg: &CoreConfig,
+        meta: &BTreeMap<Vec<u8>, Vec<u8>>,
+        now: Now,
+        nonce: u64,
+    ) -> Result<Self, ValueError> {
+        Ok(Self {
+            proposer: Proposer::default(),
+            absences: Absences::recover(meta, now.mono)?,
+            keeper: Keeper::default(),
+            past: Past::recover(cfg, meta, nonce)?,
+            commits: Durations::default(),
+            deferred: Deferred::default(),
+            recovery: Recovery::default(),
+            ageing: Ageing::recover(meta, now),
+            watch: Watch::default(),
+        })
+    }
+
+    pub fn handler<'a>(&'a mut self, cx: Cx<'a>, keys: &'a mut dyn KeyRules) -> Handler<'a, P> {
+        let Self { proposer, absences, keeper, past, commits, deferred, recovery, ageing, watch } = self;
+        let (members, finished) = (cx.members(), Vec::new());
+        Handler {
+            cx,
+            members,
+            keys,
+            proposer,
+            absences,
+            keeper,
+            past,
+            commits,
+            deferred,
+            recovery,
+            ageing,
+            watch,
+            finished,
+        }
+    }
+}
+
+impl<P> Handler<'_, P> {
+    /// Ends the call. The caller deals with the notices first.
+    pub fn into_news(self) -> (Vec<Notice>, Vec<Finished<P>>) {
+        (self.cx.effects, self.finished)
+    }
+}

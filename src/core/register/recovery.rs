@@ -15,8 +15,8 @@ use starling_protocol::message::{
 };
 use starling_protocol::value::Value;
 
+use super::Cx;
 use super::census::{on_member, stranded};
-use crate::context::Context;
 
 /// Operation numbers of proposers stay far below this.
 const FIRST_OP: u64 = 1 << 63;
@@ -67,6 +67,7 @@ pub(crate) struct Recovery {
     queue: VecDeque<Candidate>,
     active: BTreeMap<u64, Survey>,
     counter: u64,
+    floor: u64,
 }
 
 /// Whether this answer belongs to a survey.
@@ -80,15 +81,21 @@ pub(crate) fn is_prepare(request: &RegisterRequest) -> bool {
 }
 
 impl Recovery {
+    /// Numbers the next rounds above the proposer's operations.
+    pub fn after(&mut self, operations: u64) -> &mut Self {
+        self.floor = operations;
+        self
+    }
+
     /// Replaces the queue. Surveys that are under way go on.
-    pub fn start(&mut self, cx: &mut Context, candidates: Vec<Candidate>) {
+    pub fn start(&mut self, cx: &mut Cx, candidates: Vec<Candidate>) {
         let active: BTreeSet<RecordKey> = self.active.values().map(|survey| survey.candidate.key).collect();
         self.queue = candidates.into_iter().filter(|candidate| !active.contains(&candidate.key)).collect();
         self.fill(cx);
     }
 
     /// Repeats unanswered requests, and gives up old surveys.
-    pub fn tick(&mut self, cx: &mut Context) {
+    pub fn tick(&mut self, cx: &mut Cx) {
         for (op, survey) in std::mem::take(&mut self.active) {
             match survey.outbid {
                 _ if cx.now.mono >= survey.deadline => {}
@@ -99,7 +106,7 @@ impl Recovery {
         self.fill(cx);
     }
 
-    fn fill(&mut self, cx: &mut Context) {
+    fn fill(&mut self, cx: &mut Cx) {
         while self.active.len() < IN_FLIGHT_MAX
             && let Some(candidate) = self.queue.pop_front()
         {
@@ -117,16 +124,16 @@ impl Recovery {
     }
 
     /// Starts a round: a read, or a prepare above the given round.
-    fn round(&mut self, cx: &mut Context, mut survey: Survey, above: Option<u64>) {
+    fn round(&mut self, cx: &mut Cx, mut survey: Survey, above: Option<u64>) {
         // The proposer's counter starts at a random place, so answers to an earlier run of this peer match nothing.
-        self.counter = self.counter.max(cx.proposer.counter) + 1;
+        self.counter = self.counter.max(self.floor) + 1;
         let proposer = format!("{BALLOT_PREFIX}{}", cx.cfg.name).into();
         survey.ballot = above.map(|round| Ballot { round: round + 1, proposer, boot: self.counter });
         (survey.answered, survey.newest, survey.outbid) = (BTreeSet::new(), None, None);
         self.ask(cx, FIRST_OP | self.counter, survey);
     }
 
-    fn ask(&mut self, cx: &mut Context, op: u64, survey: Survey) {
+    fn ask(&mut self, cx: &mut Cx, op: u64, survey: Survey) {
         let Candidate { key, generation, .. } = survey.candidate;
         let prepare = |ballot| RegisterBody::Prepare { ballot, origin: None };
         let body = survey.ballot.clone().map_or(RegisterBody::Read, prepare);
@@ -141,7 +148,7 @@ impl Recovery {
     /// Takes a member's answer. The peer must carry out a verdict in the same step.
     pub fn on_answer(
         &mut self,
-        cx: &mut Context,
+        cx: &mut Cx,
         from: PeerName,
         answer: RegisterAnswer,
     ) -> Option<(Candidate, Verdict)> {
@@ -163,7 +170,7 @@ impl Recovery {
     }
 
     /// Every member has answered this round.
-    fn conclude(&mut self, cx: &mut Context, survey: Survey) -> Option<(Candidate, Verdict)> {
+    fn conclude(&mut self, cx: &mut Cx, survey: Survey) -> Option<(Candidate, Verdict)> {
         let Candidate { key, generation, ref seed, .. } = survey.candidate;
         let own = cx.acceptor.slot(&key);
         let holds = own.is_some_and(|slot| slot.generation == generation && slot.value.is_some());
@@ -204,7 +211,7 @@ impl Survey {
     }
 
     /// Notes one answer, and returns a verdict if that alone decides.
-    fn note(&mut self, cx: &Context, from: Home, body: AnswerBody) -> Option<Verdict> {
+    fn note(&mut self, cx: &Cx, from: Home, body: AnswerBody) -> Option<Verdict> {
         match body {
             AnswerBody::Forgotten => return Some(Verdict::Forget),
             // A member that is among the newer replicas has a copy. A mere pointer to lost replicas leads nowhere.

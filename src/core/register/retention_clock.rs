@@ -1,7 +1,9 @@
 //! The clock by which finished records age. It follows jumps of the wall clock slowly (docs/decisions/08-retention.md).
 
+use std::collections::BTreeMap;
+
 use starling_base::{Instant, Span, WallTime};
-use starling_protocol::api::{DiskImage, Now, Table, Write};
+use starling_protocol::api::{Now, Table, Write};
 
 const KEY: &[u8] = b"aged";
 /// A restart sets it back by at most this, which only keeps records longer.
@@ -17,8 +19,8 @@ pub(crate) struct Ageing {
 
 impl Ageing {
     /// From its row; without one that reads, the wall clock is believed.
-    pub fn recover(disk: &DiskImage, now: Now) -> Self {
-        let row = disk.tables.get(&Table::Meta).and_then(|rows| rows.get(KEY)?[..].try_into().ok());
+    pub fn recover(meta: &BTreeMap<Vec<u8>, Vec<u8>>, now: Now) -> Self {
+        let row = meta.get(KEY).and_then(|row| row[..].try_into().ok());
         let noted = row.map(|bytes| WallTime(u64::from_be_bytes(bytes)));
         Self { believed: noted.unwrap_or(now.wall), at: now.mono, noted }
     }

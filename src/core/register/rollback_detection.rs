@@ -15,7 +15,8 @@ use starling_protocol::api::{CoreConfig, Output, Table, Write};
 use starling_protocol::message::{DiskLife, DiskWord, Message, SeenDisk};
 
 use super::acceptor::ValueError;
-use crate::peer::{Peer, Timer};
+use super::{Handler, Requester};
+use crate::context::Timer;
 
 /// Others are asked again this often while the peer waits for them; after that with the marks, until each has answered once.
 const ASK_EVERY: Span = Span::millis(400);
@@ -77,6 +78,21 @@ impl Past {
         Ok(Self { life, mark, confirmed: cfg.first_boot, over, others, ..Self::default() })
     }
 
+    /// Whether the others have confirmed that this disk has lost nothing.
+    pub fn confirmed(&self) -> bool {
+        self.confirmed && self.over.is_none()
+    }
+
+    /// At the end of each step: its writes are one commit more. What is only seen of others is none, or marks would cause marks.
+    pub fn count_commit(&mut self, out: &mut Vec<Output>) {
+        let seen = |write: &Write| write.table == Table::Meta && write.key.starts_with(SEEN_PREFIX);
+        if out.iter().any(|o| matches!(o, Output::Write(write) if !seen(write))) {
+            self.mark += 1;
+            let value = Some(self.mark.to_be_bytes().to_vec());
+            out.push(Output::Write(Write { table: Table::Meta, key: MARK_KEY.to_vec(), value }));
+        }
+    }
+
     /// An earlier start found it out, and ended before the store was put aside.
     pub fn found_out(&self) -> Option<Output> {
         self.over.clone().map(|why| Output::Quarantine { why })
@@ -95,49 +111,34 @@ fn contradicts(life: &DiskLife, seen: &SeenDisk) -> Option<String> {
     grown.then(|| format!("it was seen with {} commits, and holds {}", seen.mark, life.start))
 }
 
-impl Peer {
-    /// False until the others have confirmed that this disk has lost nothing: until then the peer answers for
-    /// nothing and proposes nothing.
-    pub fn disk_confirmed(&self) -> bool {
-        self.past.confirmed && self.past.over.is_none()
-    }
-
-    /// At the end of each step: its writes are one commit more. What is only seen of others is none, or marks would cause marks.
-    pub(crate) fn count_commit(&mut self) {
-        let seen = |write: &Write| write.table == Table::Meta && write.key.starts_with(SEEN_PREFIX);
-        if self.out.iter().any(|o| matches!(o, Output::Write(write) if !seen(write))) {
-            self.past.mark += 1;
-            let value = Some(self.past.mark.to_be_bytes().to_vec());
-            self.write(Write { table: Table::Meta, key: MARK_KEY.to_vec(), value });
-        }
-    }
-
+impl<P: Requester> Handler<'_, P> {
     /// Asks who has not answered yet, and tells what has grown.
-    pub(crate) fn on_past_timer(&mut self) {
-        self.confirm_disk();
-        self.ask_tenants();
-        let settled = self.disk_confirmed();
-        self.timer_in(if settled { self.cfg.pace.marks_every } else { ASK_EVERY }, Timer::Past);
+    pub(crate) fn exchange_marks(&mut self) {
+        let settled = self.past.confirmed();
+        self.cx.timer_in(if settled { self.cx.cfg.pace.marks_every } else { ASK_EVERY }, Timer::Past);
         if self.past.over.is_some() {
             return;
         }
         let life = self.past.life;
-        if !self.cfg.first_boot {
+        if !self.cx.cfg.first_boot {
             for peer in self.silent_members(settled) {
-                self.send(peer, Message::Disk(DiskWord::Ask { life }), false);
+                self.cx.send(peer, Message::Disk(DiskWord::Ask { life }), false);
             }
         }
         if settled {
             self.tell_mark();
-            self.ask_about_disks();
         }
     }
 
     /// Those who have waited longest are told first: in a small mesh each of them every few seconds.
     fn tell_mark(&mut self) {
         let (life, mark) = (self.past.life, self.past.mark);
-        let others =
-            self.view.members.values().filter(|m| m.peer != self.cfg.name && m.liveness != Liveness::Lost);
+        let others = self
+            .cx
+            .view
+            .members
+            .values()
+            .filter(|m| m.peer != self.cx.cfg.name && m.liveness != Liveness::Lost);
         let told = |p: &PeerName| self.past.told.get(p).copied().unwrap_or_default();
         let mut due: Vec<(u64, PeerName)> = others.map(|m| (told(&m.peer), m.peer.clone())).collect();
         due.retain(|(told, _)| *told < mark);
@@ -145,38 +146,39 @@ impl Peer {
         for (_, peer) in due.into_iter().take(TOLD) {
             self.past.told.insert(peer.clone(), mark);
             // After the writes that it counts.
-            self.send(peer, Message::Disk(DiskWord::Mark { life, mark }), true);
+            self.cx.send(peer, Message::Disk(DiskWord::Mark { life, mark }), true);
         }
     }
 
     /// Members that have not said what they saw: all that may be there, or only those that are.
     fn silent_members(&self, alive_only: bool) -> Vec<PeerName> {
         let asks = |l: Liveness| l == Liveness::Alive || (!alive_only && l == Liveness::Suspect);
-        let members = self.view.members.values().filter(|m| m.peer != self.cfg.name && asks(m.liveness));
+        let members =
+            self.cx.view.members.values().filter(|m| m.peer != self.cx.cfg.name && asks(m.liveness));
         members.filter(|m| !self.past.answered.contains(&m.peer)).map(|m| m.peer.clone()).collect()
     }
 
     /// Looks whether enough have answered.
     pub(crate) fn confirm_disk(&mut self) {
-        if self.past.confirmed || self.past.over.is_some() || self.view.members.is_empty() {
+        if self.past.confirmed || self.past.over.is_some() || self.cx.view.members.is_empty() {
             return;
         }
-        let (answered, members) = (self.past.answered.len(), self.view.members.len());
-        let alone = self.view.members.keys().all(|p| *p == self.cfg.name);
+        let (answered, members) = (self.past.answered.len(), self.cx.view.members.len());
+        let alone = self.cx.view.members.keys().all(|p| *p == self.cx.cfg.name);
         // With this peer they are most of the mesh: a side that is cut off decides little anyway.
         let most = answered > 0 && 2 * (answered + 1) > members;
         if most && self.past.most_since.is_none() {
-            self.past.most_since = Some(self.now.mono);
+            self.past.most_since = Some(self.cx.now.mono);
         }
-        let waited = self.past.most_since.is_some_and(|at| self.now.mono.since(at) >= PATIENCE);
+        let waited = self.past.most_since.is_some_and(|at| self.cx.now.mono.since(at) >= PATIENCE);
         let all = self.silent_members(false).is_empty();
         if !(alone || (most && (all || waited))) {
             return;
         }
         self.past.confirmed = true;
         if !(alone || all) {
-            let text = format!("not all members have said what they saw of disk {}", self.cfg.store);
-            self.event("disk.unconfirmed", None, text);
+            let text = format!("not all members have said what they saw of disk {}", self.cx.cfg.store);
+            self.cx.event("disk.unconfirmed", None, text);
         }
         self.resume_operations();
     }
@@ -187,12 +189,16 @@ impl Peer {
                 let before = self.remember_disk(&from, &life, mark.max(life.start));
                 if before.as_ref().is_some_and(|seen| contradicts(&life, seen).is_some()) {
                     // It began without asking us: it may still be stopped.
-                    self.send(from, Message::Disk(DiskWord::Seen { nonce: life.nonce, seen: before }), false);
+                    self.cx.send(
+                        from,
+                        Message::Disk(DiskWord::Seen { nonce: life.nonce, seen: before }),
+                        false,
+                    );
                 }
             }
             DiskWord::Ask { life } => {
                 let before = self.remember_disk(&from, &life, life.start);
-                self.send(from, Message::Disk(DiskWord::Seen { nonce: life.nonce, seen: before }), true);
+                self.cx.send(from, Message::Disk(DiskWord::Seen { nonce: life.nonce, seen: before }), true);
             }
             DiskWord::Seen { nonce, seen } => {
                 if nonce != self.past.life.nonce || self.past.over.is_some() {
@@ -208,16 +214,16 @@ impl Peer {
     }
 
     fn quarantine(&mut self, by: &PeerName, why: &str) {
-        let why = format!("disk {} is an older copy: {why} ({by} says)", self.cfg.store);
-        self.count("disk_rolled_back");
-        self.event("disk.rolled_back", None, why.clone());
-        self.write(Write {
+        let why = format!("disk {} is an older copy: {why} ({by} says)", self.cx.cfg.store);
+        self.cx.count("disk_rolled_back");
+        self.cx.event("disk.rolled_back", None, why.clone());
+        self.cx.write(Write {
             table: Table::Meta,
             key: OVER_KEY.to_vec(),
             value: Some(why.clone().into_bytes()),
         });
         self.past.over = Some(why.clone());
-        self.out.push(Output::Quarantine { why });
+        self.cx.out.push(Output::Quarantine { why });
     }
 
     /// Keeps the newest of what was seen; gives what it was before, unless that was of this very life.
@@ -229,7 +235,7 @@ impl Peer {
             // What contradicts it, or an older life that speaks late.
             Some(seen) => seen.boot > new.boot || contradicts(life, &seen).is_some(),
             // Of a disk that is not the one heard of so far, only what the member list names is remembered.
-            None => self.view.members.get(from).is_none_or(|m| {
+            None => self.cx.view.members.get(from).is_none_or(|m| {
                 m.store != life.store && self.past.others.get(from).is_some_and(|r| r.store == m.store)
             }),
         };
@@ -244,7 +250,7 @@ impl Peer {
     fn note_disk(&mut self, peer: &PeerName, seen: Option<Remembered>) {
         let value = seen.as_ref().map(|seen| serde_json::to_vec(seen).expect("it has only plain fields"));
         let key = [SEEN_PREFIX, peer.as_str().as_bytes()].concat();
-        self.write(Write { table: Table::Meta, key, value });
+        self.cx.write(Write { table: Table::Meta, key, value });
         match seen {
             Some(seen) => self.past.others.insert(peer.clone(), seen),
             None => self.past.others.remove(peer),
@@ -253,7 +259,8 @@ impl Peer {
 
     /// Nothing is kept of who is no member any more.
     pub(crate) fn forget_disks_of_removed(&mut self) {
-        let removed = |p: &&PeerName| !self.view.members.is_empty() && !self.view.members.contains_key(*p);
+        let removed =
+            |p: &&PeerName| !self.cx.view.members.is_empty() && !self.cx.view.members.contains_key(*p);
         for peer in self.past.others.keys().filter(removed).cloned().collect::<Vec<_>>() {
             self.note_disk(&peer, None);
         }
@@ -272,6 +279,7 @@ mod tests {
     use starling_protocol::{DiskImage, Input, Now};
 
     use super::*;
+    use crate::Peer;
     use crate::testing::{config, name};
 
     const STORE: StoreId = StoreId([1; 16]);
@@ -324,7 +332,7 @@ mod tests {
     }
 
     fn life(core: &Peer) -> DiskLife {
-        core.past.life
+        core.parts.register.past.life
     }
 
     #[test]
@@ -404,14 +412,14 @@ mod tests {
         assert_eq!(told, Some(Some(SeenDisk { boot: 3, nonce: 9, mark: 70 })));
         // Nor does the copy's own word replace it.
         says(&mut b, at(32), "a", DiskWord::Mark { life: copy, mark: 500 });
-        assert_eq!(b.past.others[&name("a")].seen.mark, 70);
+        assert_eq!(b.parts.register.past.others[&name("a")].seen.mark, 70);
     }
 
     /// Two simulated jobs ran twice: the one witness that answered had crashed with a later start, or a higher mark, in memory.
     #[test]
     fn every_mark_is_written_down_at_once_and_causes_no_other() {
         let mut b = started("b", 1, 0, &["a", "b"]);
-        let own = b.past.mark;
+        let own = b.parts.register.past.mark;
         let mut noted = |ms, boot, mark| {
             let life = DiskLife { store: STORE, boot, nonce: boot, start: mark };
             let out = says(&mut b, at(ms), "a", DiskWord::Mark { life, mark });
@@ -419,7 +427,7 @@ mod tests {
         };
         assert!(noted(10, 1, 29) && noted(20, 1, 38) && noted(30, 2, 43));
         assert!(!noted(40, 2, 43), "nothing new");
-        assert_eq!(b.past.mark, own);
+        assert_eq!(b.parts.register.past.mark, own);
     }
 
     #[test]

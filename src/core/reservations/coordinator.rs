@@ -15,7 +15,7 @@ use starling_scheduler::books::fits_empty;
 use super::*;
 use crate::completion::Purpose;
 use crate::register::acceptor::Value;
-use crate::register::proposer::{PATIENCE, Task};
+use crate::register::proposer::Task;
 
 /// A cluster is asked this often until it holds,
 const ASK_EVERY: Span = Span::secs(2);
@@ -60,10 +60,10 @@ struct Gathering {
 #[derive(Default)]
 pub(crate) struct Gatherings(BTreeMap<JobId, Gathering>);
 
-impl Peer {
+impl Gatherings {
     /// One look at a reservation.
-    pub(crate) fn drive_reservation(&mut self, job: JobId, record: &JobRecord) {
-        let (now, wall) = (self.now.mono, self.now.wall);
+    pub(crate) fn drive(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let (now, wall) = (cx.now.mono, cx.now.wall);
         let (Some(state), Some(reserve), Some(asked)) =
             (&record.reserve, &record.spec.reserve, record.asked())
         else {
@@ -79,18 +79,19 @@ impl Peer {
             busy: false,
             looked: None,
         };
-        let g = self.gatherings.0.entry(job).or_insert(fresh);
+        let g = self.0.entry(job).or_insert(fresh);
         if g.busy {
-            return self.drive_at(job, now + ASK_EVERY);
+            return cx.drive_at(job, now + ASK_EVERY);
         }
         if record.state == JobState::Running {
-            return self.follow_reservation(job, record);
+            return self.follow_reservation(cx, job, record);
         }
         if g.round != state.round {
             (g.round, g.asks) = (state.round, BTreeMap::new());
         }
         if asked.until <= wall {
             return self.refuse_reservation(
+                cx,
                 job,
                 record,
                 "its period ended before it could be confirmed".into(),
@@ -104,49 +105,49 @@ impl Peer {
             Some(names) => {
                 if names.iter().any(|n| g.out.contains_key(n)) {
                     let why = reasons(g);
-                    return self.refuse_reservation(job, record, why);
+                    return self.refuse_reservation(cx, job, record, why);
                 }
                 g.targets.extend(names);
             }
             None if g.targets.len() < wanted => {
                 let taken: BTreeSet<PeerName> = g.targets.iter().chain(g.out.keys()).cloned().collect();
                 let missing = wanted - g.targets.len();
-                let more = self.clusters_for(&asked, &taken, missing);
-                let Some(g) = self.gatherings.0.get_mut(&job) else { return };
+                let more = self.clusters_for(cx, &asked, &taken, missing);
+                let Some(g) = self.0.get_mut(&job) else { return };
                 if g.targets.len() + more.len() < wanted {
                     let n = g.targets.len() + more.len();
                     let why = match wanted {
                         1 => format!("no cluster can keep it; {}", reasons(g)),
                         _ => format!("only {n} of {wanted} clusters can keep it; {}", reasons(g)),
                     };
-                    return self.refuse_reservation(job, record, why);
+                    return self.refuse_reservation(cx, job, record, why);
                 }
                 g.targets.extend(more);
-                self.in_order(job);
+                self.in_order(cx, job);
             }
             None => {}
         }
-        self.ask_clusters(job, record, asked);
+        self.ask_clusters(cx, job, record, asked);
     }
 
     /// What is held behind a cluster that is still to be asked is let go: nobody waits with something in its hands that comes later
     /// in the order.
-    fn in_order(&mut self, job: JobId) {
-        let Some(g) = self.gatherings.0.get_mut(&job) else { return };
+    fn in_order(&mut self, cx: &mut Context, job: JobId) {
+        let Some(g) = self.0.get_mut(&job) else { return };
         let first = g.targets.iter().find(|t| g.asks.get(*t).is_none_or(|a| a.held.is_none())).cloned();
         let Some(first) = first else { return };
         let behind: Vec<PeerName> = g.asks.keys().filter(|t| **t > first).cloned().collect();
         for cluster in behind {
-            if let Some(g) = self.gatherings.0.get_mut(&job) {
+            if let Some(g) = self.0.get_mut(&job) {
                 g.asks.remove(&cluster);
             }
-            self.send(cluster, Message::Reserve(ReserveWord::Drop { id: job }), false);
+            cx.send(cluster, Message::Reserve(ReserveWord::Drop { id: job }), false);
         }
     }
 
-    fn ask_clusters(&mut self, job: JobId, record: &JobRecord, asked: Asked) {
-        let now = self.now.mono;
-        let Some(g) = self.gatherings.0.get_mut(&job) else { return };
+    fn ask_clusters(&mut self, cx: &mut Context, job: JobId, record: &JobRecord, asked: Asked) {
+        let now = cx.now.mono;
+        let Some(g) = self.0.get_mut(&job) else { return };
         let (mut send, mut silent) = (Vec::new(), None);
         let mut all = true;
         for cluster in &g.targets {
@@ -168,12 +169,12 @@ impl Peer {
             }
         }
         if let Some(cluster) = silent {
-            return self.out_of(job, cluster, format!("does not answer ({TRIES_MAX} times asked)"), None);
+            return self.out_of(cx, job, cluster, format!("does not answer ({TRIES_MAX} times asked)"), None);
         }
         if all {
             let clusters: Vec<PeerName> = g.targets.iter().cloned().collect();
             let round = g.round;
-            return self.change_reservation(job, record, ReserveChange::Confirm { round, clusters });
+            return self.change_reservation(cx, job, record, ReserveChange::Confirm { round, clusters });
         }
         if now.since(g.since) >= GIVE_UP {
             let waits = g.asks.iter().filter_map(|(c, a)| Some(format!("{c}: {}", a.waits.as_ref()?)));
@@ -185,47 +186,55 @@ impl Peer {
                     waits.join("; ")
                 ),
             };
-            return self.refuse_reservation(job, record, why);
+            return self.refuse_reservation(cx, job, record, why);
         }
         let round = g.round;
         for cluster in send {
             let word = ReserveWord::Hold { birth: record.birth.clone(), asked: asked.clone(), round };
-            self.send(cluster, Message::Reserve(word), false);
+            cx.send(cluster, Message::Reserve(word), false);
         }
-        self.drive_at(job, now + ASK_EVERY);
+        cx.drive_at(job, now + ASK_EVERY);
     }
 
     /// A cluster cannot keep its part.
-    fn out_of(&mut self, job: JobId, cluster: PeerName, why: String, next: Option<WallTime>) {
-        let Some(g) = self.gatherings.0.get_mut(&job) else { return };
+    fn out_of(
+        &mut self,
+        cx: &mut Context,
+        job: JobId,
+        cluster: PeerName,
+        why: String,
+        next: Option<WallTime>,
+    ) {
+        let Some(g) = self.0.get_mut(&job) else { return };
         g.targets.remove(&cluster);
         g.asks.remove(&cluster);
         g.next = [g.next, next].into_iter().flatten().min();
         g.out.insert(cluster, why);
-        self.drive_soon(job);
+        cx.drive_at(job, cx.now.mono);
     }
 
-    pub(super) fn on_held_word(&mut self, from: &PeerName, id: JobId, round: u64) {
-        let now = self.now.mono;
-        let Some(g) = self.gatherings.0.get_mut(&id).filter(|g| g.round == round) else { return };
+    pub(crate) fn on_held(&mut self, cx: &mut Context, from: &PeerName, id: JobId, round: u64) {
+        let now = cx.now.mono;
+        let Some(g) = self.0.get_mut(&id).filter(|g| g.round == round) else { return };
         let Some(ask) = g.asks.get_mut(from) else { return };
         let news = ask.held.is_none();
         (ask.held, ask.waits) = (Some(now), None);
         // Asked anew after a while, not at once.
         ask.tries = 1;
         if news {
-            self.drive_soon(id);
+            cx.drive_at(id, cx.now.mono);
         }
     }
 
-    pub(super) fn on_not(
+    pub(crate) fn on_not(
         &mut self,
+        cx: &mut Context,
         from: &PeerName,
         id: JobId,
         round: u64,
         (mut why, next, later): (String, Option<WallTime>, bool),
     ) {
-        let Some(g) = self.gatherings.0.get_mut(&id).filter(|g| g.round == round) else { return };
+        let Some(g) = self.0.get_mut(&id).filter(|g| g.round == round) else { return };
         let Some(ask) = g.asks.get_mut(from) else { return };
         let mut end = why.len().min(WHY_BYTES_MAX);
         while !why.is_char_boundary(end) {
@@ -236,103 +245,105 @@ impl Peer {
             (ask.held, ask.tries, ask.waits) = (None, 1, Some(why));
             return;
         }
-        self.out_of(id, from.clone(), why, next);
+        self.out_of(cx, id, from.clone(), why, next);
     }
 
-    fn change_reservation(&mut self, job: JobId, record: &JobRecord, change: ReserveChange) {
-        if let Some(g) = self.gatherings.0.get_mut(&job) {
+    fn change_reservation(
+        &mut self,
+        cx: &mut Context,
+        job: JobId,
+        record: &JobRecord,
+        change: ReserveChange,
+    ) {
+        if let Some(g) = self.0.get_mut(&job) {
             g.busy = true;
         }
         let origin = Origin::Job(record.birth.clone());
         let purpose = Purpose::Reserve(ReservePurpose::Changed(job));
-        self.propose(origin, Task::Job(Change::Reserve(change)), purpose, PATIENCE);
-        self.drive_at(job, self.now.mono + ASK_EVERY);
+        cx.propose_on(origin, Task::Job(Change::Reserve(change)), purpose);
+        cx.drive_at(job, cx.now.mono + ASK_EVERY);
     }
 
-    fn refuse_reservation(&mut self, job: JobId, record: &JobRecord, mut why: String) {
-        let Some(g) = self.gatherings.0.get(&job) else { return };
+    fn refuse_reservation(&mut self, cx: &mut Context, job: JobId, record: &JobRecord, mut why: String) {
+        let Some(g) = self.0.get(&job) else { return };
         if let Some(next) = g.next {
             why += &format!("; it could be kept from {} on", to_rfc3339(next));
         }
-        let (round, at) = (g.round, self.now.wall);
-        self.change_reservation(job, record, ReserveChange::Refuse { round, why, at });
+        let (round, at) = (g.round, cx.now.wall);
+        self.change_reservation(cx, job, record, ReserveChange::Refuse { round, why, at });
     }
 
-    pub(super) fn reservation_changed(&mut self, job: JobId, result: OpResult) {
-        if let Some(g) = self.gatherings.0.get_mut(&job) {
+    pub(crate) fn on_result(&mut self, cx: &mut Context, job: JobId, result: OpResult) {
+        if let Some(g) = self.0.get_mut(&job) {
             g.busy = false;
         }
         let OpResult::Value { value: Value::Job(record), refused } = result else {
-            return self.drive_at(job, self.now.mono + ASK_EVERY);
+            return cx.drive_at(job, cx.now.mono + ASK_EVERY);
         };
-        // This home may have missed what others did.
-        self.heal_hint(&record);
         if refused.is_none() {
             let kind = match record.state {
                 JobState::Running => "reservation.confirmed",
                 JobState::Failed => "reservation.refused",
                 _ => "reservation.ended",
             };
-            self.event(kind, Some(job), record.reason.clone());
-            self.tell_parts(&record);
+            cx.event(kind, Some(job), record.reason.clone());
+            tell_parts(cx, &record);
         }
         if record.state.is_final() {
-            self.drop_gathering(&job);
+            self.release(cx, &job);
         }
-        self.drive_at(job, self.now.mono + if refused.is_none() { Span::ZERO } else { ASK_EVERY });
-    }
-
-    /// Whoever keeps a part shall look at the record.
-    pub(crate) fn tell_parts(&mut self, record: &JobRecord) {
-        let parts: Vec<PeerName> = record.parts().iter().map(|part| part.cluster.clone()).collect();
-        for cluster in parts {
-            self.send(cluster, Message::Look { birth: record.birth.clone() }, false);
-        }
+        cx.drive_at(job, cx.now.mono + if refused.is_none() { Span::ZERO } else { ASK_EVERY });
     }
 
     /// A confirmed one: its end, and clusters that do not say that they keep it.
-    fn follow_reservation(&mut self, job: JobId, record: &JobRecord) {
-        let (now, wall) = (self.now.mono, self.now.wall);
+    fn follow_reservation(&mut self, cx: &mut Context, job: JobId, record: &JobRecord) {
+        let (now, wall) = (cx.now.mono, cx.now.wall);
         let Some(asked) = record.asked() else { return };
         if asked.until <= wall {
-            return self.change_reservation(job, record, ReserveChange::End { at: wall });
+            return self.change_reservation(cx, job, record, ReserveChange::End { at: wall });
         }
         let silent = |cluster: &PeerName| {
-            let member = self.view.members.get(cluster);
+            let member = cx.view.members.get(cluster);
             let queue = member.and_then(|m| m.report.as_ref()?.queue.as_ref());
             let says = |r: &starling_model::report::ReservedReport| r.id == job && r.confirmed;
             queue.is_none_or(|q| q.reserved_more == 0 && !q.reserved.iter().any(says))
         };
         let silent: Vec<PeerName> =
             record.parts().iter().map(|part| part.cluster.clone()).filter(silent).collect();
-        let Some(g) = self.gatherings.0.get_mut(&job) else { return };
+        let Some(g) = self.0.get_mut(&job) else { return };
         if !silent.is_empty() && g.looked.is_none_or(|at| now.since(at) >= LOOK_EVERY) {
             g.looked = Some(now);
             for cluster in &silent {
-                self.send(cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
+                cx.send(cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
             }
         }
         let idle = if silent.is_empty() { Span::secs(30) } else { LOOK_EVERY };
         let ends = now + Span::millis(asked.until.0.saturating_sub(wall.0) + 1);
-        self.drive_at(job, ends.min(now + idle));
+        cx.drive_at(job, ends.min(now + idle));
     }
 
     /// This peer drives it no longer; clusters keep what they hold until the record says what becomes of it.
-    pub(crate) fn forget_gathering(&mut self, job: &JobId) {
-        self.gatherings.0.remove(job);
+    pub(crate) fn forget(&mut self, job: &JobId) {
+        self.0.remove(job);
     }
 
     /// It has ended, or nobody asks any more: what is held need not wait until its time is up.
-    pub(crate) fn drop_gathering(&mut self, job: &JobId) {
-        let Some(g) = self.gatherings.0.remove(job) else { return };
+    pub(crate) fn release(&mut self, cx: &mut Context, job: &JobId) {
+        let Some(g) = self.0.remove(job) else { return };
         for cluster in g.asks.into_keys() {
-            self.send(cluster, Message::Reserve(ReserveWord::Drop { id: *job }), false);
+            cx.send(cluster, Message::Reserve(ReserveWord::Drop { id: *job }), false);
         }
     }
 
     /// The best clusters for a part, beside these: those with the most room as far as is known here.
-    fn clusters_for(&self, asked: &Asked, but: &BTreeSet<PeerName>, most: usize) -> Vec<PeerName> {
-        let soon = asked.from.0 <= self.now.wall.0.saturating_add(3_600_000);
+    fn clusters_for(
+        &self,
+        cx: &Context,
+        asked: &Asked,
+        but: &BTreeSet<PeerName>,
+        most: usize,
+    ) -> Vec<PeerName> {
+        let soon = asked.from.0 <= cx.now.wall.0.saturating_add(3_600_000);
         let room = |m: &MemberView| {
             let report = m.report.as_ref()?;
             let (capacity, queue) = (report.capacity.as_ref()?, report.queue.as_ref()?);
@@ -347,7 +358,7 @@ impl Peer {
             let kept: u64 = queue.reserved.iter().filter(meets).map(|r| u64::from(r.gpus)).sum();
             Some(all.saturating_sub(kept))
         };
-        let mut rooms: Vec<(std::cmp::Reverse<u64>, PeerName)> = self
+        let mut rooms: Vec<(std::cmp::Reverse<u64>, PeerName)> = cx
             .view
             .members
             .values()
@@ -371,5 +382,13 @@ fn reasons(g: &Gathering) -> String {
                 false => format!("{} did not answer in time", silent.join(", ")),
             }
         }
+    }
+}
+
+/// Whoever keeps a part shall look at the record.
+pub(crate) fn tell_parts(cx: &mut Context, record: &JobRecord) {
+    let parts: Vec<PeerName> = record.parts().iter().map(|part| part.cluster.clone()).collect();
+    for cluster in parts {
+        cx.send(cluster, Message::Look { birth: record.birth.clone() }, false);
     }
 }

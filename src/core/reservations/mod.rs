@@ -7,9 +7,10 @@
 
 mod coordinator;
 mod participant;
+mod promises;
 
-pub(super) use coordinator::Gatherings;
-pub(super) use participant::Keeping;
+pub(super) use coordinator::{Gatherings, tell_parts};
+pub(super) use participant::{Admission, Keeping, Queue};
 use starling_base::{JobId, PeerName, WallTime};
 use starling_model::record::Birth;
 use starling_model::reserve::{Asked, At};
@@ -18,7 +19,8 @@ use starling_protocol::api::ClientError;
 use starling_protocol::message::SPEAKS_RESERVE;
 pub use starling_protocol::reservations::ReserveWord;
 
-use super::peer::Peer;
+use crate::context::Context;
+use crate::members::Members;
 use crate::register::proposer::OpResult;
 
 /// Why a reservation's record was asked.
@@ -30,45 +32,37 @@ pub enum ReservePurpose {
     Seen(JobId),
 }
 
-impl Peer {
-    pub(super) fn reserve_done(&mut self, purpose: ReservePurpose, result: OpResult) {
-        match purpose {
-            ReservePurpose::Changed(job) => self.reservation_changed(job, result),
-            ReservePurpose::Seen(job) => self.reservation_read(job, result),
-        }
-    }
-
-    /// It reads words about reservations.
-    fn reads_reservations(&self, peer: &PeerName) -> bool {
-        *peer == self.cfg.name || self.wire_of(peer).is_some_and(|wire| wire >= SPEAKS_RESERVE)
-    }
-
-    /// Why a reservation cannot be taken; nothing is stored then.
-    pub(super) fn can_reserve(&mut self, spec: &JobSpec) -> Result<(), ClientError> {
-        let Some(reserve) = &spec.reserve else { return Ok(()) };
-        let refuse = |why: String| Err(ClientError::NoReservation(why));
-        let older: Vec<&str> =
-            self.view.members.keys().filter(|p| !self.reads_reservations(p)).map(PeerName::as_str).collect();
-        if !older.is_empty() {
-            return refuse(format!(
-                "{} run a version without reservations, or have not reported their version: upgrade them \
+/// Why a reservation cannot be taken; nothing is stored then. `gpus_max` is its tenant's limit.
+pub(super) fn can_reserve(
+    members: Members,
+    spec: &JobSpec,
+    gpus_max: Option<u64>,
+) -> Result<(), ClientError> {
+    let Some(reserve) = &spec.reserve else { return Ok(()) };
+    let refuse = |why: String| Err(ClientError::NoReservation(why));
+    let reads = |peer: &PeerName| {
+        *peer == members.cfg.name || members.wire_of(peer).is_some_and(|wire| wire >= SPEAKS_RESERVE)
+    };
+    let older: Vec<&str> = members.view.members.keys().filter(|p| !reads(p)).map(PeerName::as_str).collect();
+    if !older.is_empty() {
+        return refuse(format!(
+            "{} run a version without reservations, or have not reported their version: upgrade them \
                  first",
-                older.join(", ")
-            ));
-        }
-        if let At::Named(names) = &reserve.at {
-            let unknown = names.iter().find(|n| self.view.members.get(*n).is_none_or(|m| m.witness));
-            if let Some(name) = unknown {
-                return refuse(format!("{name} is not a cluster of this mesh"));
-            }
-        }
-        let all = u64::from(spec.nodes).saturating_mul(reserve.at.count() as u64);
-        if let Some(most) = self.gpus_at_once(&spec.tenant).filter(|most| all > *most) {
-            let tenant = &spec.tenant;
-            return Err(ClientError::OverQuota(format!(
-                "tenant {tenant} may use {most} GPUs at most, the reservation asks for {all}"
-            )));
-        }
-        Ok(())
+            older.join(", ")
+        ));
     }
+    if let At::Named(names) = &reserve.at {
+        let unknown = names.iter().find(|n| members.view.members.get(*n).is_none_or(|m| m.witness));
+        if let Some(name) = unknown {
+            return refuse(format!("{name} is not a cluster of this mesh"));
+        }
+    }
+    let all = u64::from(spec.nodes).saturating_mul(reserve.at.count() as u64);
+    if let Some(most) = gpus_max.filter(|most| all > *most) {
+        let tenant = &spec.tenant;
+        return Err(ClientError::OverQuota(format!(
+            "tenant {tenant} may use {most} GPUs at most, the reservation asks for {all}"
+        )));
+    }
+    Ok(())
 }

@@ -147,7 +147,7 @@ fn an_end_that_only_the_acting_home_took_is_settled() {
         mesh.peers.iter().map(|p| p.hint(&job).is_some_and(|r| r.state.is_final())).collect()
     };
     assert_eq!(ended(&mesh), [true, false, false]);
-    (mesh.cut, mesh.peers[0].proposer) = (None, Default::default());
+    (mesh.cut, mesh.peers[0].parts.register.proposer) = (None, Default::default());
     mesh.tell(1, 0, Message::Look { birth: first.birth.clone() });
     // It has forgotten which rounds there were: refused once, it tries again a moment later.
     let now = Now { mono: Instant(1_000_000), wall: WallTime(1) };
@@ -164,7 +164,7 @@ fn what_was_never_created_is_missing() {
     mesh.run(0, &origin, Task::Read);
     mesh.run(1, &origin, Task::Settle);
     assert!((0..3).all(|i| mesh.peers[i].acceptor.slot(&key).is_none()));
-    assert!(mesh.peers.iter().all(|p| p.proposer.in_flight() == 0));
+    assert!(mesh.peers.iter().all(|p| p.parts.register.proposer.in_flight() == 0));
 }
 
 /// A timer that outlived its operation would wake the peer for nothing, thousands of times a second under load.
@@ -181,7 +181,7 @@ fn timers_end_with_their_operation() {
     assert_eq!(timers(&mesh), 0);
     assert!(mesh.peers[1].owner.agenda.scheduled() <= 1, "one look at the job is due");
     // While it waits for answers it has both.
-    (mesh.cut, mesh.peers[0].proposer.fast) = (Some(0), Default::default());
+    (mesh.cut, mesh.peers[0].parts.register.proposer.fast) = (Some(0), Default::default());
     mesh.run(0, &origin, Task::Read);
     assert_eq!(timers(&mesh), 2);
 }

@@ -283,7 +283,7 @@ fn a_try_that_was_given_up_and_chosen_all_the_same_is_found_again() {
     let (mut mesh, key) = a_minted_for_others();
     mesh.drop = |_, _, _| false;
     let (job, _) = submit(&mut mesh, "a", &key);
-    mesh.peers.get_mut(&name("e")).expect("it runs").keys.given_up.insert(job);
+    mesh.peers.get_mut(&name("e")).expect("it runs").parts.keys.given_up.insert(job);
     let told = mesh.ask("e", request(&key));
     assert!(matches!(told, ClientResponse::Error(ClientError::KeyUndecided(_))), "{told:?}");
     assert_eq!(submit(&mut mesh, "e", &key), (job, true));
@@ -327,7 +327,7 @@ fn a_home_takes_back_what_it_dropped_once_that_is_chosen() {
     mesh.run(Span::secs(1));
     let birth = mesh.get("a", job).expect("taken").birth;
     let owner = mesh.peers.get_mut(&birth.homes[0].peer).expect("it runs");
-    owner.lost_its_key(&job, &birth);
+    owner.with_keys(|keys, cx| keys.abandon(cx, &job, &birth, true));
     assert!(owner.acceptor.forgotten(&job));
     mesh.run(Span::secs(60));
     assert!(mesh.peers[&birth.homes[0].peer].acceptor.job(&job).is_some());
@@ -448,7 +448,10 @@ fn a_home_that_a_job_left_unseen_goes_on_doubting() {
     assert_eq!(mesh.get(&homes[0], job).expect("taken").generation, 2);
     let doubts = |peer: &str| {
         let core = &mesh.peers[&name(peer)];
-        core.doubted(&core.homes_of_key(&key_id("default", "k")).expect("homes"))
+        core.parts
+            .keys
+            .disks
+            .doubted(core.members(), &homes_of_key(core.members(), &key_id("default", "k")).expect("homes"))
     };
     assert_eq!([doubts(&homes[0]), doubts(&homes[1])], [vec![], vec![name(&homes[2])]]);
 }

@@ -301,7 +301,7 @@ impl Peer {
                 continue;
             }
             let speaks = self.speaks_terms(&cluster);
-            if !speaks && (self.card_of(&spec.tenant).is_some() || claim.gpu_share.is_some()) {
+            if !speaks && (self.parts.quota.card_of(&spec.tenant).is_some() || claim.gpu_share.is_some()) {
                 // It could not be told of the tenant's limits, or of the share.
                 continue;
             }
@@ -313,7 +313,7 @@ impl Peer {
                         token: token.as_ref() == Some(&cluster),
                         // Between peers whose clocks differ this is off by as much: it only orders a tenant's own jobs.
                         waited: Span::millis(self.now.wall.0.saturating_sub(record.submitted_at.0)),
-                        card: self.card_of(&spec.tenant),
+                        card: self.parts.quota.card_of(&spec.tenant),
                         gathers: false,
                         needs: Needs::of(spec),
                         gpu_share: spec.requirements.gpu_share,

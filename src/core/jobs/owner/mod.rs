@@ -4,6 +4,7 @@
 //! do not race. All of the owner's state is soft and is rebuilt from the record, and every step is a compare-and-swap.
 
 mod agenda;
+pub(crate) mod agreement;
 mod claims;
 mod class;
 mod lease_expiry;
@@ -14,7 +15,7 @@ mod state;
 
 use std::collections::BTreeMap;
 
-use crate::{context, files};
+use crate::files;
 use starling_base::{ContactId, Epoch, Home, Instant, JobId, PeerName, Span, work};
 use starling_model::record::Change;
 use starling_model::trace::{self, SpanNote};
@@ -41,33 +42,12 @@ const MOVE_WAITS: Span = Span::secs(60);
 impl Peer {
     /// The members' order in driving a job; the first alive one acts.
     pub(crate) fn acts_for(&self, record: &JobRecord) -> bool {
-        !(self.view.isolated && record.homes().len() > 1)
-            && self.owner_of(record).is_some_and(|o| o == self.cfg.name)
-    }
-
-    pub(crate) fn acts_for_homes(&self, homes: &[Home]) -> bool {
-        if self.view.isolated && homes.len() > 1 {
-            return false;
-        }
-        self.acting(homes.iter()).is_some_and(|h| h.peer == self.cfg.name)
+        self.members().acts_for(record)
     }
 
     /// Who acts as the job's owner, seen from here.
     pub(crate) fn owner_of(&self, record: &JobRecord) -> Option<PeerName> {
-        // A replica of an older version cannot read the record of a job with files or secrets, so it does not hold it.
-        let reads = |home: &&Home| !files::cannot_read(&self.view, &home.peer, &record.spec);
-        self.acting(record.homes().iter().filter(reads)).map(|h| h.peer.clone())
-    }
-
-    /// The first that is alive and, where one has, that has room on its disk: one without may never have taken the record.
-    fn acting<'h>(&self, homes: impl Iterator<Item = &'h Home> + Clone) -> Option<&'h Home> {
-        let mut alive = homes.filter(|h| self.home_alive(h));
-        alive.clone().find(|h| !self.home_full(h)).or_else(|| alive.next())
-    }
-
-    /// Its disk has no room for records, as far as it said.
-    pub(crate) fn home_full(&self, home: &Home) -> bool {
-        context::home_full(&self.cfg, &self.view, self.disk_full, home)
+        self.members().owner_of(record)
     }
 
     /// Other limits of a tenant may let those of its jobs begin that they had forbidden.
@@ -134,13 +114,15 @@ impl Peer {
         if !acts {
             self.withdraw_all(job, None);
             self.drop_groups(&job);
-            self.forget_gathering(&job);
+            self.parts.gatherings.forget(&job);
             return self.idle(job, &record);
         }
         self.drive_checkpoint(job, &record);
         match record.placement.clone() {
             None if record.files.awaits_code() => self.drive_upload(job, &record),
-            None if record.is_reservation() => self.drive_reservation(job, &record),
+            None if record.is_reservation() => {
+                self.with(|parts, cx| parts.gatherings.drive(cx, job, &record))
+            }
             None if record.array.is_some() => self.drive_array(job, &record),
             None if record.groups.is_some() => self.drive_groups(job, &record),
             // What happens to a group is decided by its job's owner.
@@ -206,7 +188,7 @@ impl Peer {
         self.withdraw_all(job, None);
         self.drop_array(&job);
         self.drop_groups(&job);
-        self.drop_gathering(&job);
+        self.with(|parts, cx| parts.gatherings.release(cx, &job));
         self.owner.jobs.remove(&job);
         self.owner.agenda.remove(&job);
     }
@@ -279,7 +261,7 @@ impl Peer {
         if !self.after_met(job, record) {
             return;
         }
-        let never = self.quota_never(&record.spec).is_some();
+        let never = self.parts.quota.never_fits(&record.spec).is_some();
         let lacks_files = self.lacks_code(record).or_else(|| record.checkpoint_wait(&self.view)).is_some();
         let Some(driven) = self.owner.jobs.get_mut(&job) else { return };
         if driven.placing.is_some() {

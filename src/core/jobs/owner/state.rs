@@ -9,10 +9,10 @@ use starling_model::trace::SpanNote;
 use starling_protocol::message::{Line, SPEAKS_LINES};
 
 use super::agenda::Agenda;
+use super::agreement::Agreed;
 use super::claims::{Laid, Offer, Strikes};
 use super::lease_expiry::Observed;
 use super::lines::{HEAD, HEAD_BESIDE_OLDER, Lines};
-use crate::register::anti_entropy::Agreed;
 
 /// Clusters hear within this time that a line has grown or shrunk.
 const LENGTH_TOLD_AFTER: Span = Span::millis(500);

@@ -131,7 +131,7 @@ impl Peer {
         };
         for (place, home) in record.homes().iter().enumerate() {
             let silent = spoke & (1 << place) == 0 && home.peer != self.cfg.name;
-            if silent && self.home_alive(home) && !self.home_full(home) {
+            if silent && self.home_alive(home) && !self.members().home_full(home) {
                 self.send(home.peer.clone(), Message::Look { birth: record.birth.clone() }, false);
             }
         }

@@ -1,0 +1,355 @@
+//! The proposer counts the homes' answers, and takes an operation to its next phase once a majority agrees.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Home, PeerName, Span};
+use starling_model::record::Change;
+use starling_protocol::message::{
+    AnswerBody, Ballot, RecordKey, RegisterAnswer, RegisterBody, RegisterRequest,
+};
+use starling_protocol::value::{Encoded, Value};
+
+use super::acceptor::{KEY_OUTRANKED, KEY_TAKEN};
+use super::operation::{Fresh, Op, OpResult, Phase, Task, apply, reflected};
+use super::proposer::{FAST_MAX, Fast, RESEND_FIRST};
+use super::{Handler, Notice, Requester, Role};
+use crate::context::Timer;
+
+/// No honest ballot is higher.
+const ROUND_MAX: u64 = 1 << 48;
+
+impl<P: Requester> Handler<'_, P> {
+    /// An acceptor's answer for an operation of ours.
+    pub(crate) fn on_answer(&mut self, from: PeerName, answer: RegisterAnswer) {
+        let Some(mut op) = self.proposer.active.remove(&answer.op) else { return };
+        let speaks = op.homes.iter().any(|h| h.peer == from && h.store == answer.store);
+        let other_disk = answer.body == AnswerBody::Unknown && op.homes.iter().any(|h| h.peer == from);
+        // After a sleep answers come before the timers; `new_disks` relies on the deadline.
+        let late = matches!(op.key, RecordKey::Job(_)) && self.cx.now.mono > op.deadline;
+        if op.key != answer.key || !(speaks || other_disk) || late {
+            self.cx.count("answers_ignored");
+            self.proposer.active.insert(op.id, op);
+            return;
+        }
+        match answer.body {
+            AnswerBody::Promise { ballot, accepted }
+                if op.phase == Phase::Preparing && ballot == op.ballot =>
+            {
+                op.unknown.remove(&from);
+                op.promises.insert(from, accepted);
+            }
+            AnswerBody::Accepted { ballot } if op.phase == Phase::Accepting && ballot == op.ballot => {
+                op.accepts.insert(from);
+            }
+            AnswerBody::Accepted { .. } if op.unknown.remove(&from) => {
+                // It was given the record by a repair: what it was asked before is asked again.
+                return self.op_send(op);
+            }
+            AnswerBody::State { accepted } if op.phase == Phase::Reading => {
+                if let Some((ballot, _)) = accepted.as_ref().filter(|(ballot, _)| ballot.round < ROUND_MAX) {
+                    // So that a change after this read begins above that ballot and its fast right, and is not turned away.
+                    self.proposer.round_max = self.proposer.round_max.max(ballot.round + 1);
+                }
+                op.unknown.remove(&from);
+                op.states.insert(from, accepted);
+            }
+            // One home is one answer: the same request may come to it twice, and find more the second time.
+            AnswerBody::Unknown
+                if speaks && !op.states.contains_key(&from) && !op.promises.contains_key(&from) =>
+            {
+                op.unknown.insert(from);
+            }
+            AnswerBody::Unknown if speaks => {}
+            AnswerBody::Unknown => {
+                op.gone.insert(from);
+            }
+            AnswerBody::Forgotten => {
+                op.forgotten.insert(from);
+            }
+            AnswerBody::Moved { generation, homes }
+                if generation > op.generation
+                    && self.proposer.learn(answer.key, generation, homes.clone()) =>
+            {
+                return self.op_restart(op);
+            }
+            // After a lost disk it is let in, but only under a ballot that was prepared since.
+            AnswerBody::Refused { why }
+                if op.fast && why == KEY_TAKEN && self.members.home_lost(&op.origin) =>
+            {
+                return self.op_prepare(op);
+            }
+            AnswerBody::Refused { why } if op.phase != Phase::Reading => {
+                op.refusals.insert(from, why);
+            }
+            AnswerBody::Higher { promised } => {
+                if promised.round > ROUND_MAX {
+                    // No mesh gets there; one home that lies must not spoil the ballots of all other records.
+                    self.cx.count("absurd_ballots");
+                    self.proposer.active.insert(op.id, op);
+                    return;
+                }
+                self.proposer.round_max = self.proposer.round_max.max(promised.round);
+                if promised > op.ballot && matches!(op.phase, Phase::Preparing | Phase::Accepting) {
+                    return self.op_conflict(op);
+                }
+            }
+            _ => {}
+        }
+        self.op_advance(op);
+    }
+
+    /// Somebody proposes higher: wait a moment, at random, and prepare anew.
+    fn op_conflict(&mut self, mut op: Op<P>) {
+        self.cx.count("register_conflicts");
+        if op.fast {
+            // Only the fast right was lost: no reason to wait.
+            return self.op_prepare(op);
+        }
+        op.conflicts += 1;
+        op.phase = Phase::BackOff;
+        let ceiling = 8_000u64 << op.conflicts.min(7);
+        let least = if op.gives_way() { RESEND_FIRST.0 } else { 2_000 };
+        let wait = Span(least + self.cx.rng.below(ceiling));
+        self.cx.timers.insert((self.cx.now.mono + wait, Timer::OpRetry(op.id)));
+        self.proposer.active.insert(op.id, op);
+    }
+
+    pub(super) fn op_advance(&mut self, mut op: Op<P>) {
+        let majority = op.majority();
+        let homes = op.homes.len();
+        if op.phase == Phase::Forgetting {
+            if op.forgotten.union(&op.unknown).count() + usize::from(self.is_home(&op)) >= homes {
+                return self.op_end(op, OpResult::Forgotten);
+            }
+            if let Some(why) = op.refusals.values().next().cloned() {
+                return self.op_end(op, OpResult::Rejected(why));
+            }
+            self.proposer.active.insert(op.id, op);
+            return;
+        }
+        // One home forgets only when all of them held the final value: each may, then. Also where a home's disk was lost
+        // meanwhile, so that this one would move an ended record for ever. One that has not ended is no such: "forgotten"
+        // may be the word of a floor, which says nothing of this very record. (A read goes on needing most: it must not
+        // be told "forgotten", and the next reader the record.)
+        let settles = match &op.task {
+            Task::SettleAll => true,
+            Task::Job(Change::Seal { .. }) => self.moves_an_ended_job(&op),
+            // This home missed the rest of the move, and of the record's life.
+            Task::Settle => op.purpose.role() == Role::Move && self.moves_an_ended_job(&op),
+            _ => false,
+        };
+        // A tombstone says that it has ended, whatever is held here. With lost disks or removed members no majority will ever say so.
+        let lacks = |home: &&Home| {
+            op.forgotten.contains(&home.peer) || op.gone.contains(&home.peer) || self.members.disk_gone(home)
+        };
+        let buried = !op.sent_origin
+            && op.purpose.role() != Role::Client
+            && op.homes.iter().filter(lacks).count() >= majority;
+        if op.forgotten.len() >= if settles || buried { 1 } else { majority } {
+            // A retention floor is no proof that the record has ended, and a holder deletes files on that proof alone.
+            let unproven = op.sent_origin && op.purpose.role() == Role::Files;
+            let doubt = OpResult::Timeout { answered: 0, needed: majority };
+            return self.op_end(op, if unproven { doubt } else { OpResult::Forgotten });
+        }
+        if op.generation > 0 {
+            self.op_repair(&mut op);
+        } else if op.unknown.len() >= majority && op.phase != Phase::Accepting {
+            return self.op_end(op, OpResult::Missing);
+        }
+        if op.refusals.len() > homes - majority {
+            // That its key is taken says something for good only where all of them say it.
+            let other = op.refusals.values().find(|why| !for_its_key(why));
+            let why = other.map_or(KEY_TAKEN, String::as_str).to_owned();
+            return self.op_end(op, OpResult::Rejected(why));
+        }
+        let outranked = |home: &Home| op.refusals.get(&home.peer).is_some_and(|why| why == KEY_OUTRANKED);
+        if op.homes.iter().any(outranked)
+            && op.homes.iter().filter(|home| outranked(home) || self.members.disk_gone(home)).count()
+                > homes - majority
+        {
+            return self.op_end(op, OpResult::Rejected(KEY_TAKEN.into()));
+        }
+        let enough = if matches!(op.task, Task::SettleAll) { homes } else { majority };
+        match op.phase {
+            Phase::Reading => self.op_read_advance(op),
+            Phase::Preparing if op.promises.len() >= majority => self.op_promised(op),
+            // Some hold it, the others have missed its creation, and no more are there to ask: with its certified
+            // origin those begin it now. Their disks have held nothing of it, so their promise is as good as any.
+            Phase::Preparing
+                if op.generation == 0
+                    && !op.begins
+                    && !op.promises.is_empty()
+                    && op.promises.len() + op.unknown.len() >= majority =>
+            {
+                op.begins = true;
+                op.unknown.clear();
+                self.op_send(op);
+            }
+            Phase::Accepting
+                if op.accepts.len() >= enough || (op.installs && op.accepts.len() >= majority) =>
+            {
+                self.op_chosen(op);
+            }
+            _ => {
+                self.proposer.active.insert(op.id, op);
+            }
+        }
+    }
+
+    fn is_home(&self, op: &Op<P>) -> bool {
+        op.homes.iter().any(|h| h.peer == self.cx.cfg.name)
+    }
+
+    fn op_read_advance(&mut self, op: Op<P>) {
+        let majority = op.majority();
+        let without = op.unknown.len() + op.gone.len() + op.forgotten.len();
+        let silent = op.homes.len().saturating_sub(op.states.len() + without);
+        let mut best: BTreeMap<&Ballot, usize> = BTreeMap::new();
+        for (ballot, _) in op.states.values().flatten() {
+            *best.entry(ballot).or_default() += 1;
+        }
+        let agreed = best.iter().find(|(_, n)| **n >= majority).map(|(ballot, _)| (*ballot).clone());
+        let most = best.values().copied().max().unwrap_or(0);
+        let empty = op.unknown.len() + op.states.values().filter(|s| s.is_none()).count();
+        if let Some(ballot) = agreed {
+            let bytes = op.states.values().flatten().find(|(b, _)| *b == ballot).map(|(_, v)| v.clone());
+            let read = bytes.and_then(|b| Value::decode(&op.key, &b).ok());
+            return match read {
+                Some(value) if reflected(&op.task, &value) => self.op_value(op, value, None),
+                Some(value) => match apply(&op.task, &value).and_then(Result::err) {
+                    None => self.op_prepare(op),
+                    refused => self.op_value(op, value, refused),
+                },
+                None => self.op_end(op, OpResult::Rejected("unreadable record".into())),
+            };
+        }
+        if empty >= majority && op.generation == 0 {
+            return self.op_end(op, OpResult::Missing);
+        }
+        if op.states.len() + op.unknown.len() >= majority && most + silent < majority {
+            // No ballot can reach a majority any more: settle the newest by writing it back.
+            return self.op_prepare(op);
+        }
+        self.proposer.active.insert(op.id, op);
+    }
+
+    /// A majority promised: apply the change to the newest accepted value.
+    fn op_promised(&mut self, mut op: Op<P>) {
+        let newest = op.promises.values().flatten().max_by(|a, b| a.0.cmp(&b.0)).cloned();
+        let settled = newest.as_ref().is_some_and(|(ballot, _)| {
+            op.promises.values().filter(|p| p.as_ref().is_some_and(|(b, _)| b == ballot)).count()
+                >= op.majority()
+        });
+        let Some((_, bytes)) = newest else {
+            return match op.task.clone() {
+                // As in `submit`: its homes would let it past another job of its key.
+                Task::Create(_, Fresh::Keyed | Fresh::No)
+                    if op.purpose.role() == Role::Submit && self.members.home_lost(&op.origin) =>
+                {
+                    self.op_end(op, OpResult::Missing);
+                }
+                Task::Create(value, _) => match value.encode() {
+                    Ok(bytes) => {
+                        op.proposed = Some((*value, bytes));
+                        self.op_accept(op);
+                    }
+                    Err(why) => self.op_end(op, OpResult::Rejected(why.to_string())),
+                },
+                _ => self.op_end(op, OpResult::Missing),
+            };
+        };
+        let Ok(value) = Value::decode(&op.key, &bytes) else {
+            return self.op_end(op, OpResult::Rejected("unreadable record".into()));
+        };
+        let change = if reflected(&op.task, &value) { None } else { apply(&op.task, &value) };
+        match change {
+            Some(Ok(next)) => match next.encode() {
+                Ok(bytes) => {
+                    op.proposed = Some((next, bytes));
+                    self.op_accept(op);
+                }
+                Err(why) => self.op_end(op, OpResult::Rejected(why.to_string())),
+            },
+            other => {
+                op.refused = other.and_then(Result::err);
+                if settled && !matches!(op.task, Task::Settle | Task::SettleAll) {
+                    let refused = op.refused.take();
+                    return self.op_value(op, value, refused);
+                }
+                op.proposed = Some((value, bytes));
+                self.op_accept(op);
+            }
+        }
+    }
+
+    fn op_chosen(&mut self, mut op: Op<P>) {
+        self.cx.count(if op.fast { "register_fast_commits" } else { "register_commits" });
+        self.commits.add(self.cx.now.mono.since(op.begun));
+        let refused = op.refused.take();
+        let Some((value, bytes)) = op.proposed.take() else {
+            return self.op_end(op, OpResult::Rejected("nothing was proposed".into()));
+        };
+        if op.refusals.get(&self.cx.cfg.name).is_some_and(|why| for_its_key(why))
+            || self.keys.was_dropped(&op.key)
+        {
+            self.hold_chosen(&op, &value, bytes);
+        }
+        let generation = op.generation;
+        if let Some(next) = op.next.take().filter(|_| !op.installs) {
+            if self.proposer.fast.len() >= FAST_MAX {
+                self.proposer.fast.pop_first();
+            }
+            if !value.ends() {
+                let holds =
+                    |nth| op.homes.get(nth).is_some_and(|home: &Home| op.accepts.contains(&home.peer));
+                let fast = Fast {
+                    ballot: next,
+                    value: value.clone(),
+                    generation,
+                    holders: std::array::from_fn(holds),
+                };
+                self.proposer.fast.insert(op.key, fast);
+            }
+        }
+        if op.installs {
+            self.cx.count("homes_moved");
+            self.tell_old_homes(&value, &std::mem::take(&mut op.before));
+            return match op.task {
+                // A majority of the new homes has begun; nothing is left to do for these.
+                Task::Read | Task::Settle => self.op_value(op, value, None),
+                _ => self.op_prepare(op),
+            };
+        }
+        self.op_value(op, value, refused)
+    }
+
+    /// The home here refused it for its key's sake; the others have chosen it all the same.
+    fn hold_chosen(&mut self, op: &Op<P>, value: &Value, bytes: Encoded) {
+        let (ballot, next, origin) = (op.ballot.clone(), op.next.clone(), Some(op.origin.clone()));
+        let body = RegisterBody::Accept { ballot, value: bytes, next, origin };
+        let (generation, store) = (op.generation, self.cx.cfg.store);
+        let request = RegisterRequest { op: op.id, key: op.key, generation, store, body };
+        let Some(handled) = self.keys.accept_anyway(&mut self.cx, &request, value.clone()) else { return };
+        for write in handled.writes {
+            self.cx.write(write);
+        }
+        if handled.accepted {
+            self.cx.effects.push(Notice::Accepted(op.key));
+        }
+    }
+
+    /// By the value that is being installed, else by what this home holds: an end is never taken back.
+    fn moves_an_ended_job(&self, op: &Op<P>) -> bool {
+        match (&op.proposed, op.key) {
+            (Some((Value::Job(record), _)), _) if op.installs => record.state.is_final(),
+            (_, RecordKey::Job(job)) => {
+                self.cx.acceptor.job(&job).is_some_and(|record| record.state.is_final())
+            }
+            _ => false,
+        }
+    }
+}
+
+fn for_its_key(why: &str) -> bool {
+    why == KEY_TAKEN || why == KEY_OUTRANKED
+}

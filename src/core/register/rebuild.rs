@@ -1,0 +1,103 @@
+//! Runs the surveys of `recovery`, and carries out their verdicts on this disk.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Home, PeerName};
+use starling_protocol::message::{Origin, RecordKey, RegisterAnswer};
+use starling_protocol::tenants::Card;
+use starling_protocol::value::Value;
+
+use super::proposer::{PATIENCE, Task};
+use super::recovery::{Candidate, Verdict};
+use super::{Handler, Notice, Requester, Upkeep, census};
+
+impl<P: Requester> Handler<'_, P> {
+    pub(crate) fn start_surveys(&mut self, candidates: Vec<Candidate>) {
+        self.recovery.after(self.proposer.counter).start(&mut self.cx, candidates);
+    }
+
+    pub(crate) fn resend_surveys(&mut self) {
+        self.recovery.after(self.proposer.counter).tick(&mut self.cx);
+    }
+
+    /// Takes a member's answer. `quotas` are the summaries that this peer knows, which may be newer than a surviving copy.
+    pub(crate) fn on_survey_answer(
+        &mut self,
+        from: PeerName,
+        answer: RegisterAnswer,
+        quotas: &BTreeMap<String, Card>,
+    ) {
+        let decided = self.recovery.after(self.proposer.counter).on_answer(&mut self.cx, from, answer);
+        let Some((Candidate { key, origin, .. }, verdict)) = decided else { return };
+        match (verdict, key) {
+            (Verdict::Rebuild(copy, generation), _) => self.rebuild(key, origin, copy, generation, quotas),
+            (Verdict::Follow(generation, homes), _) => {
+                // The read replaces this disk's old copy. It must wait if the newer generation is stranded too.
+                if !census::stranded(self.cx.view, &homes) && self.proposer.learn(key, generation, homes) {
+                    self.propose(origin, Task::Settle, Upkeep::Background.into(), PATIENCE);
+                }
+            }
+            (Verdict::Forget, RecordKey::Job(job)) => {
+                self.cx.acceptor.forget(&job).into_iter().for_each(|write| self.cx.write(write));
+            }
+            (Verdict::Forget, _) => {}
+        }
+    }
+
+    fn rebuild(
+        &mut self,
+        key: RecordKey,
+        origin: Origin,
+        copy: Value,
+        generation: u32,
+        quotas: &BTreeMap<String, Card>,
+    ) {
+        let me = Home { peer: self.cx.cfg.name.clone(), store: self.cx.cfg.store };
+        let what = match &copy {
+            Value::Object(copy) => copy.origin.name.to_string(),
+            Value::Job(_) => "the record".into(),
+            _ => "a quota".into(),
+        };
+        let (job, value) = match copy {
+            Value::Job(copy) => {
+                let mut record = copy.recovered(generation, &me, self.cx.now.wall);
+                // This disk may have jobs of an array that its copy of the array has not opened yet.
+                let exists = |rank: &u32| {
+                    let id = copy.child_birth(*rank).map(|birth| birth.id());
+                    id.is_some_and(|id| {
+                        self.cx.acceptor.slot(&RecordKey::Job(id)).is_some()
+                            || self.cx.acceptor.forgotten(&id)
+                    })
+                };
+                if let Some(array) = &mut record.array {
+                    array.opened =
+                        (array.opened..copy.children()).rfind(exists).map_or(array.opened, |rank| rank + 1);
+                }
+                (Some(record.id()), Value::job(record))
+            }
+            Value::Ledger(mut copy) => {
+                let card = quotas.get(&copy.tenant).filter(|card| card.id() == copy.id());
+                if let Some(card) = card.filter(|card| card.limits_version > copy.limits_version) {
+                    (copy.limits, copy.limits_version) = (card.limits.clone(), card.limits_version);
+                    (copy.removed, copy.era) = (card.removed, card.era);
+                }
+                let ledger = copy.recovered(generation, &me, |home| self.members.disk_gone(home));
+                (None, Value::Ledger(Box::new(ledger)))
+            }
+            Value::Object(copy) => (None, Value::Object(Box::new(copy.recovered(generation, &me)))),
+            Value::Contact(_) => return,
+        };
+        let text = match self.cx.acceptor.rebuild(origin.clone(), value) {
+            Ok(write) => {
+                self.cx.write(write);
+                self.proposer.fast.remove(&key);
+                self.cx.effects.push(Notice::Accepted(key));
+                // The read announces a quota or an object to the other peers.
+                self.propose(origin, Task::Read, Upkeep::Background.into(), PATIENCE);
+                format!("{what} was rebuilt from a surviving copy")
+            }
+            Err(why) => format!("the record cannot be rebuilt: {why}"),
+        };
+        self.cx.event("record.recovered", job, text);
+    }
+}

@@ -1,0 +1,51 @@
+//! This peer's part as a replica: it puts each request to the acceptor, and sends the answer after the writes.
+
+use starling_base::PeerName;
+use starling_protocol::api::Output;
+use starling_protocol::message::{Message, RegisterAnswer, RegisterRequest};
+use starling_protocol::value::Value;
+
+use super::acceptor::{Handled, Room};
+use super::deferred_replication::NO_ANSWER;
+use super::{Handler, Notice, Requester};
+
+impl<P: Requester> Handler<'_, P> {
+    /// Handles one request and returns the answer to send, if any. `value` saves decoding this peer's own proposal.
+    pub(crate) fn answer(
+        &mut self,
+        from: &PeerName,
+        request: RegisterRequest,
+        value: Option<Value>,
+    ) -> Option<Output> {
+        if !self.past.confirmed() {
+            self.cx.count("asked_before_confirmed");
+            return None;
+        }
+        let cfg = self.cx.cfg;
+        let room = Room { disk_full: self.cx.disk_full, jobs_max: cfg.jobs_max };
+        self.watch_accept(&request);
+        let handled = match self.too_young(&request) {
+            true => Handled::refused("it ended a short while ago by the clock here"),
+            false => {
+                let barred = |register: &_, record: &_| self.keys.bars(register, record);
+                self.cx.acceptor.answer((&cfg.name, cfg.store), from, &request, value, room, Some(&barred))
+            }
+        };
+        let handled = self.keys.amend(&mut self.cx, from, &request, handled);
+        for write in handled.writes {
+            self.cx.write(write);
+        }
+        if handled.accepted {
+            self.cx.effects.push(Notice::Accepted(request.key));
+            if *from != cfg.name {
+                self.proposer.fast.remove(&request.key);
+            }
+        }
+        let answer =
+            RegisterAnswer { op: request.op, key: request.key, store: cfg.store, body: handled.answer };
+        // Every answer speaks of what this disk holds, so it waits for the writes before it even when it
+        // writes nothing itself: a repeated accept, or a read, may find a value that is not synced yet.
+        let message = (answer.op != NO_ANSWER).then_some(Message::Answer(answer))?;
+        Some(Output::Send { to: from.clone(), message, durable: true })
+    }
+}

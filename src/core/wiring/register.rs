@@ -1,0 +1,220 @@
+//! Connects the register and the idempotency keys to the subsystems above them.
+
+use starling_base::{Home, PeerName, Span};
+use starling_protocol::census::{Census, CensusAction, CensusRequest};
+use starling_protocol::message::{Message, Origin, RecordKey, RegisterAnswer, RegisterRequest};
+use starling_protocol::value::Value;
+
+use super::scope;
+use crate::completion::Purpose;
+use crate::context::Timer;
+use crate::files;
+use crate::idempotency::{Decided, Keys};
+use crate::objects::{self, Objects};
+use crate::peer::Peer;
+use crate::register::census::Known;
+use crate::register::deferred_replication::rests;
+use crate::register::proposer::{OpResult, PATIENCE, Task};
+use crate::register::{Cx, Finished, Handler, Notice, Upkeep, leaving, recovery};
+
+impl Peer {
+    /// Calls the register, and then passes on its notices and the results of the operations that ended.
+    pub(crate) fn with_register<T>(&mut self, call: impl FnOnce(&mut Handler<Purpose>) -> T) -> T {
+        let cx = scope!(self, &mut self.acceptor);
+        let mut handler = self.parts.register.handler(cx, &mut self.parts.keys);
+        let result = call(&mut handler);
+        let (notices, finished) = handler.into_news();
+        notices.into_iter().for_each(|notice| self.on_notice(notice));
+        finished.into_iter().for_each(|finished| self.on_finished(finished));
+        result
+    }
+
+    pub(crate) fn with_keys<T>(&mut self, call: impl FnOnce(&mut Keys, &mut Cx) -> T) -> T {
+        let mut cx = scope!(self, &mut self.acceptor);
+        let result = call(&mut self.parts.keys, &mut cx);
+        cx.effects.into_iter().for_each(|notice| self.on_notice(notice));
+        result
+    }
+
+    /// Starts an operation on a record, or queues it behind the one that is under way.
+    pub(crate) fn propose(&mut self, origin: Origin, task: Task, purpose: Purpose, patience: Span) {
+        self.with_register(|register| register.propose(origin, task, purpose, patience));
+    }
+
+    /// Notes that a record has moved to these homes.
+    pub(crate) fn learn(&mut self, key: RecordKey, generation: u32, homes: Vec<Home>) {
+        self.parts.register.proposer.learn(key, generation, homes);
+    }
+
+    /// False until the others have confirmed that this disk has lost nothing: until then the peer answers for
+    /// nothing and proposes nothing.
+    pub fn disk_confirmed(&self) -> bool {
+        self.parts.register.past.confirmed()
+    }
+
+    fn on_notice(&mut self, notice: Notice) {
+        match notice {
+            Notice::Accepted(key) => self.on_accepted(&key),
+            Notice::Contested(birth) => self.on_look(birth),
+            Notice::Moved(job) => self.drive_soon(job),
+            Notice::Unborn(job) => self.unsettled_read(job, OpResult::Missing),
+        }
+    }
+
+    fn on_finished(&mut self, Finished { key, purpose, result, holders, began }: Finished<Purpose>) {
+        if let OpResult::Value { value, .. } = &result {
+            match value {
+                Value::Ledger(ledger) => self.with(|parts, cx| parts.quota.on_chosen(cx, ledger)),
+                Value::Object(record) => self.with_objects(|objects, cx| objects.on_chosen(cx, record)),
+                // The owner of a new job acts on its accept. It is told to look only if it may lack it, as that costs a read.
+                Value::Job(record) if matches!(purpose, Purpose::Submit { .. }) && !rests(record) => {
+                    let unaware = |owner: &PeerName| *owner != self.cfg.name && !holders.contains(owner);
+                    if let Some(owner) = self.members().owner_of(record).filter(unaware) {
+                        self.send(owner, Message::Look { birth: record.birth.clone() }, false);
+                    }
+                }
+                Value::Job(_) | Value::Contact(_) => {}
+            }
+        }
+        self.op_done(purpose, result);
+        if began {
+            self.with_register(|register| register.next_in_line(key));
+        }
+    }
+
+    /// An operation that the register started by itself has ended.
+    pub(crate) fn upkeep_done(&mut self, upkeep: Upkeep, result: OpResult) {
+        match (upkeep, &result) {
+            (Upkeep::Refresh, _) => return self.owner_read(result),
+            (Upkeep::Rehome(job), _) => return self.array_changed(job, result),
+            (Upkeep::Settle(_), OpResult::Value { value: Value::Job(record), .. })
+                if record.state.is_final() =>
+            {
+                self.with(|_, cx| files::hint_holders(cx, record, true));
+            }
+            _ => {}
+        }
+        self.with_register(|register| register.on_upkeep_done(upkeep, result));
+    }
+
+    pub(crate) fn on_register(&mut self, from: PeerName, request: RegisterRequest) {
+        if let RecordKey::Job(job) = request.key
+            && recovery::is_prepare(&request)
+            && self.exec.runs(&job)
+        {
+            // The recovered record will not know this attempt, so the answer waits until it has ended.
+            return self.supersede(job);
+        }
+        if let Some(answer) = self.with_register(|register| register.answer(&from, request, None)) {
+            self.out.push(answer);
+        }
+    }
+
+    pub(crate) fn on_answer(&mut self, from: PeerName, answer: RegisterAnswer) {
+        if recovery::is_answer(&answer) {
+            let quotas = self.parts.quota.cards().clone();
+            return self.with_register(|register| register.on_survey_answer(from, answer, &quotas));
+        }
+        self.sight_answer(&from, &answer);
+        self.with_register(|register| register.on_answer(from, answer));
+    }
+
+    /// The question about an idempotency key is over, so the submits that waited for it go on.
+    pub(crate) fn resume_submits(&mut self, decided: Option<Decided>) {
+        let Some(Decided { key, waiting, rank, moved }) = decided else { return };
+        if let Some((job, generation, homes)) = moved {
+            self.learn(RecordKey::Job(job), generation, homes);
+        }
+        for submit in waiting {
+            // The first submit that can be taken creates the job. The others are told of it.
+            match rank.filter(|_| !self.with_keys(|keys, cx| keys.knows(cx, &key))) {
+                Some(rank) => self.mint(submit, Some(key), rank),
+                None => self.submit(submit),
+            }
+        }
+    }
+
+    pub(crate) fn on_past_timer(&mut self) {
+        self.with_register(|register| register.confirm_disk());
+        self.with(|parts, cx| parts.quota.ask_members(cx));
+        self.with_register(|register| register.exchange_marks());
+        if self.disk_confirmed() {
+            self.with_keys(|keys, cx| keys.disks.ask_about_disks(cx));
+        }
+    }
+
+    /// The periodic upkeep of all kinds of records.
+    pub(crate) fn sweep(&mut self) {
+        self.timer_in(self.cfg.pace.sweep_every, Timer::Sweep);
+        if self.with_register(|register| register.expire_removals()) {
+            self.staying = self.parts.register.absences.leaving.staying(&self.view);
+        }
+        self.with_register(|register| register.resend_surveys());
+        self.tend_ledgers();
+        self.tend_objects();
+        let leaving = self.parts.register.absences.departing(self.members());
+        self.with(|parts, cx| parts.files.tick(cx, leaving));
+        for record in self.with_register(|register| register.sweep()) {
+            self.with(|_, cx| files::chase_outputs(cx, &record));
+        }
+    }
+
+    /// Does the objects' periodic work, and moves those whose replicas should change.
+    fn tend_objects(&mut self) {
+        self.with_objects(Objects::tick);
+        let (members, absences, mut due) = (self.members(), &self.parts.register.absences, Vec::new());
+        for record in self.acceptor.objects() {
+            let (homes, sealed) = (record.homes(), record.sealed.is_some());
+            let view = objects::replica_view(&self.staying, homes);
+            let next =
+                absences.better_homes_in(members, &view, homes, objects::ring_key(&record.origin.name));
+            if sealed || next.is_some() {
+                let urgent = sealed || absences.overdue(members, homes);
+                due.push((record.clone(), next.filter(|_| !sealed), urgent));
+            }
+        }
+        self.parts.register.keeper.count_objects(due.len());
+        for (record, next, urgent) in due {
+            self.with_objects(|objects, cx| objects.relocate(cx, &record, next, urgent));
+        }
+    }
+
+    /// Takes an operator's census, after starting the evacuation or recovery that it asks for.
+    pub(crate) fn census(&mut self, request: &CensusRequest) -> Census {
+        if request.action == CensusAction::Evacuate
+            && self.with_register(|register| register.mark_for_removal(&request.without))
+        {
+            self.staying = self.parts.register.absences.leaving.staying(&self.view);
+            self.contacts_follow_members();
+        }
+        let known = Known {
+            quotas: self.parts.quota.cards().values().collect(),
+            objects: self.parts.objects.cards().collect(),
+            unborn: self.parts.objects.unborn().collect(),
+        };
+        let found = self.parts.register.census(self.members(), &self.acceptor, request, known);
+        let mut census = found.census;
+        if request.without.contains(&self.cfg.name) {
+            census.attempts = self.exec.attempts_count() + self.parts.files.collecting() as u64;
+        } else {
+            let rest = leaving::without(&self.staying, |peer| request.without.contains(peer));
+            let named = |homes: &[Home]| homes.iter().any(|home| request.without.contains(&home.peer));
+            let newest = self.contacts.newest().map(|lease| lease.id);
+            for lease in self.contacts.mine.iter().filter(|lease| named(&lease.homes)) {
+                let bound = self.exec.bound_to(&lease.id);
+                census.leases += u64::from(bound || Some(lease.id) == newest);
+                census.endangered += u64::from(bound && !rest.has_majority(&lease.homes));
+            }
+        }
+        // Another member's operation may still count the answers that a disk gave just before it was removed.
+        let quiet = self.view.members.len() == 1
+            || self.parts.keys.disks.losses_are_old(self.now.mono, self.cfg.rho_milli);
+        if request.action == CensusAction::Recover && request.without.is_empty() && quiet {
+            self.with_register(|register| register.start_surveys(found.candidates));
+            for (origin, task) in found.changes {
+                self.propose(origin, task, Purpose::Nothing, PATIENCE);
+            }
+        }
+        census
+    }
+}

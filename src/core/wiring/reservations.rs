@@ -1,0 +1,86 @@
+//! Connects the reservations to this cluster's queue and to the quotas.
+
+use starling_base::PeerName;
+use starling_model::JobRecord;
+use starling_protocol::value::Value;
+
+use crate::context::Context;
+use crate::peer::Peer;
+use crate::register::proposer::OpResult;
+use crate::reservations::{Admission, Keeping, Queue, ReservePurpose, ReserveWord};
+
+impl Peer {
+    /// Calls this cluster's side of the reservations with its queue.
+    pub(crate) fn with_keeping<T>(
+        &mut self,
+        call: impl FnOnce(&mut Keeping, &mut Context, &mut Queue) -> T,
+    ) -> T {
+        self.with_cluster(|parts, cx, exec, _| call(&mut parts.keeping, cx, exec.scheduler_mut()))
+    }
+
+    fn admission(&self, tenant: &str) -> Admission {
+        Admission {
+            closed: self.closed_for().is_some(),
+            refusal: self.closed_to(tenant),
+            gpus_max: self.parts.quota.gpus_at_once(tenant),
+        }
+    }
+
+    pub(crate) fn on_reserve_word(&mut self, from: PeerName, word: ReserveWord) {
+        match word {
+            ReserveWord::Hold { birth, asked, round } => {
+                let admission = self.admission(&birth.tenant);
+                self.with_keeping(|keeping, cx, queue| {
+                    keeping.on_hold(cx, queue, &admission, from, (birth, asked, round));
+                });
+            }
+            ReserveWord::Held { id, round } => {
+                self.with(|parts, cx| parts.gatherings.on_held(cx, &from, id, round));
+            }
+            ReserveWord::Not { id, round, why, next, later } => {
+                self.with(|parts, cx| parts.gatherings.on_not(cx, &from, id, round, (why, next, later)));
+            }
+            ReserveWord::Drop { id } => self.with(|parts, cx| parts.keeping.on_drop(cx, &id)),
+        }
+    }
+
+    pub(crate) fn reserve_done(&mut self, purpose: ReservePurpose, result: OpResult) {
+        match purpose {
+            ReservePurpose::Changed(job) => {
+                if let OpResult::Value { value: Value::Job(record), .. } = &result {
+                    // This home may have missed what others did.
+                    self.heal_hint(record);
+                }
+                self.with(|parts, cx| parts.gatherings.on_result(cx, job, result));
+            }
+            ReservePurpose::Seen(job) => {
+                if let Some(record) = self.with(|parts, cx| parts.keeping.on_result(cx, job, result)) {
+                    self.reservation_seen(&record);
+                }
+            }
+        }
+    }
+
+    /// Follows what a majority holds of a reservation.
+    pub(crate) fn reservation_seen(&mut self, record: &JobRecord) {
+        let admission = self.admission(&record.birth.tenant);
+        self.with_keeping(|keeping, cx, queue| keeping.on_record(cx, queue, &admission, record));
+    }
+
+    /// Called about every second.
+    pub(crate) fn tend_reservations(&mut self) {
+        if self.parts.keeping.is_empty() {
+            return;
+        }
+        let due = self.with(|parts, cx| parts.keeping.due(cx));
+        for (id, why) in &due.over {
+            self.with(|parts, cx| parts.keeping.let_go(cx, id, why));
+        }
+        self.with(|parts, cx| parts.keeping.ask_records(cx, due));
+        self.with_keeping(Keeping::repin);
+        // Also where nothing new may start here: what is promised is promised.
+        for (id, victims) in self.exec.scheduler_mut().clear_promised(self.now.mono) {
+            self.send_away(victims, &format!("stopped for reservation {id}"));
+        }
+    }
+}
