@@ -42,6 +42,7 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 8] = [
             "records_forgotten",
             "records_unsettled",
             "register_in_flight",
+            "replicas_differed",
             "reservations_held",
             "shares_moved",
             "shares_reclaimed",

@@ -52,6 +52,8 @@ pub(crate) enum Timer {
     Objects,
     /// A drained cluster stops the replicas that their services have not replaced.
     Handover,
+    /// A long listing of jobs goes on.
+    Listings,
 }
 
 /// What a subsystem asks of the rest of the peer.

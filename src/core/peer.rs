@@ -60,6 +60,17 @@ impl Peer {
     /// A peer as its disk left it. Attempts that were admitted are taken up again when the backend has
     /// said which it still has (`BackendEvent::Adopted`).
     pub fn recover(cfg: CoreConfig, disk: &DiskImage, now: Now) -> Result<(Peer, Vec<Output>), ValueError> {
+        let records = disk.tables.get(&Table::Acceptors).map(Acceptor::recover).transpose()?;
+        Self::recover_with(cfg, disk, records.unwrap_or_default(), now)
+    }
+
+    /// Like `recover`, with the records loaded already. The image's acceptor table is not read.
+    pub fn recover_with(
+        cfg: CoreConfig,
+        disk: &DiskImage,
+        acceptor: Acceptor,
+        now: Now,
+    ) -> Result<(Peer, Vec<Output>), ValueError> {
         let none = BTreeMap::new();
         let rows = |table| disk.tables.get(&table).unwrap_or(&none);
         let mut rng = Rng::new(cfg.seed);
@@ -69,7 +80,7 @@ impl Peer {
             now,
             out: Vec::new(),
             timers: BTreeSet::new(),
-            acceptor: Acceptor::recover(rows(Table::Acceptors))?,
+            acceptor,
             parts: Subsystems::recover(&cfg, rows(Table::Meta), now, nonce)?,
             owner: Owner::default(),
             agreeing: Agreeing::default(),
@@ -88,9 +99,7 @@ impl Peer {
             cfg,
         };
         peer.begin_life();
-        for record in peer.acceptor.jobs().filter(|r| r.placement.is_some() && !r.state.is_final()) {
-            peer.owner.agenda.set_running(record.id(), true);
-        }
+        peer.acceptor.placed().for_each(|job| peer.owner.agenda.set_running(job, true));
         peer.owner.agenda.look_at_running();
         peer.owner.agenda.load();
         // A quota's first replicas may all have left the mesh, so only its summary says where it is.
@@ -178,6 +187,7 @@ impl Peer {
         self.flush_quota();
         self.exec.release_prefetches(&mut self.out);
         self.flush_report();
+        self.acceptor.trim();
     }
 
     /// When `step` wants to be called at the latest, with any input. An earlier call does no harm.
@@ -258,6 +268,7 @@ impl Peer {
                 Timer::Sweep => self.sweep(),
                 Timer::Past => self.on_past_timer(),
                 Timer::Objects => self.with_objects(Objects::on_timer),
+                Timer::Listings => self.with_register(|register| register.on_listings_timer()),
                 Timer::Later => self.with_register(|register| register.flush_deferred()),
             }
         }
@@ -302,7 +313,7 @@ impl Peer {
                 let decided = self.with_keys(|keys, cx| keys.on_key_word(cx, from, word));
                 self.resume_submits(decided);
             }
-            Message::Homes(word) => self.on_homes_word(&from, word),
+            Message::Homes(word) => self.on_replica_word(&from, word),
             Message::Files(hint) => self.with(|parts, cx| parts.files.on_hint(cx, hint)),
             // A disk that may be an old backup must not vote, nor vouch for its catalog.
             Message::Object(_) if !self.disk_confirmed() => {}

@@ -8,6 +8,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod group_commit;
+pub mod load;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

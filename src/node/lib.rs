@@ -102,7 +102,7 @@ pub async fn begin_new_disk(settings: &Settings, why: &str) -> Result<(), UpErro
 
 /// Starts a peer. Returns when it serves.
 pub async fn up(settings: Settings) -> Result<Running, UpError> {
-    let opened = open::open(&settings).await?;
+    let (opened, records) = open::open(&settings).await?;
     let has_attempts = opened.image.tables.get(&Table::Attempts).is_some_and(|rows| !rows.is_empty());
     whereabouts::keep(&settings, has_attempts).map_err(OpenError::Whereabouts)?;
     let drain_file = DecisionFile::<node::Drain>::new(&settings.state, "drain");
@@ -193,7 +193,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         pace: Pace::default(),
         seed,
     };
-    let mut core = Peer::recover(core_config, &opened.image, now())?;
+    let mut core = Peer::recover_with(core_config, &opened.image, records?, now())?;
+    drop(opened.image);
     if drain.draining {
         // This is the core's first input, so it offers no capacity before it.
         let outputs = core.0.step(now(), Input::Drain(true));

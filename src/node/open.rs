@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use ring::rand::SecureRandom;
 use starling_base::PeerName;
 use starling_base::address::AddressError;
+use starling_core::register::acceptor::{Acceptor, ValueError};
+use starling_driver::load::{self, Loaded};
 use starling_protocol::{DiskImage, Table, Write};
 use starling_runtime::members::{Candidate, DurableKv, Members, MembersError};
 use starling_runtime::mesh::Roster;
@@ -159,7 +161,8 @@ pub fn seed() -> Result<u64, OpenError> {
 }
 
 /// Opens or makes a state folder, joining a mesh on the way where that is wished.
-pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
+/// The acceptor's rows are returned apart, and are left out of the image.
+pub async fn open(settings: &Settings) -> Result<(Opened, Result<Acceptor, ValueError>), OpenError> {
     let state = settings.state.clone();
     let (folder, lifetime) = (settings.identity(), settings.certificate_lifetime);
     let plan = match Identity::open(&folder, lifetime) {
@@ -170,7 +173,7 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
         // Reported below, unless the store has a better explanation.
         Err(_) => None,
     };
-    let (store, image) = tokio::task::spawn_blocking(move || Store::open(&state))
+    let Loaded { store, image, records } = tokio::task::spawn_blocking(move || load::open(&state))
         .await
         .map_err(|e| OpenError::Rows(e.to_string()))??;
     let mut has_users = false;
@@ -235,7 +238,7 @@ pub async fn open(settings: &Settings) -> Result<Opened, OpenError> {
     let generation = members.list().entry(identity.name()).map_or(1, |e| e.generation);
     let boot = boot_number(identity.name(), generation, store.boot())?;
     let disk_note = replaced.and_then(|note| note.for_people(&settings.state));
-    Ok(Opened { store, image, kv, identity, members, roster, listen, boot, disk_note })
+    Ok((Opened { store, image, kv, identity, members, roster, listen, boot, disk_note }, records))
 }
 
 /// Puts this peer's own line on the list: as the first member of a new mesh, or with new addresses. Returns the addresses,
@@ -356,7 +359,7 @@ mod tests {
     async fn keys_whose_store_is_gone_start_no_mesh_of_their_own() {
         let folder = tempfile::tempdir().expect("a folder");
         let settings = Settings::new(folder.path().to_owned());
-        let opened = open(&settings).await.expect("a first start");
+        let (opened, _) = open(&settings).await.expect("a first start");
         let name = opened.identity.name().clone();
         drop(opened);
         drop(open(&settings).await.expect("a second start"));

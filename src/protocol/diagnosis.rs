@@ -60,7 +60,13 @@ impl Diagnosis {
             return found;
         }
         for record in jobs {
-            found.add_job(me, view, record);
+            found.add_jobs(
+                view,
+                record.homes(),
+                record.state.is_final(),
+                std::iter::once_with(|| record.id()),
+            );
+            found.add_failing(me, view, record, 1);
         }
         for card in quotas {
             found.records += 1;
@@ -89,29 +95,51 @@ impl Diagnosis {
         self.stranded_unfinished + self.stranded_finished + named as u64
     }
 
-    fn add_job(&mut self, me: &PeerName, view: &View, record: &JobRecord) {
-        self.records += 1;
-        let homes = record.homes();
-        match (view.has_majority(homes), record.state.is_final()) {
-            (true, true) => {}
+    /// Adds jobs that have the same replicas, and that have all ended or all not.
+    pub fn add_jobs(
+        &mut self,
+        view: &View,
+        homes: &[Home],
+        finished: bool,
+        jobs: impl ExactSizeIterator<Item = JobId>,
+    ) {
+        let count = jobs.len() as u64;
+        if view.members.is_empty() {
+            return;
+        }
+        self.records += count;
+        match (view.has_majority(homes), finished) {
+            (true, true) => return,
             (true, false) => {
-                for peer in unavailable(view, homes) {
-                    *self.degraded.entry(peer.clone()).or_default() += 1;
-                }
-                let is_first = || homes.iter().find(|home| view.is_live(home)).is_some_and(|h| h.peer == *me);
-                if let Some(error) = repeated_start_error(record).filter(|_| is_first()) {
-                    self.failing_starts += 1;
-                    self.failing_example.get_or_insert_with(|| (record.id(), error));
-                }
+                return unavailable(view, homes)
+                    .for_each(|peer| *self.degraded.entry(peer.clone()).or_default() += count);
             }
-            (false, finished) => {
-                self.missing.extend(unavailable(view, homes).cloned());
-                self.stranded_finished += u64::from(finished);
-                self.stranded_unfinished += u64::from(!finished);
-                if !finished && self.stranded_examples.len() < EXAMPLES_MAX {
-                    self.stranded_examples.push(record.id());
-                }
+            (false, true) => self.stranded_finished += count,
+            (false, false) => {
+                self.stranded_unfinished += count;
+                self.stranded_examples
+                    .extend(jobs.take(EXAMPLES_MAX.saturating_sub(self.stranded_examples.len())));
             }
+        }
+        self.missing.extend(unavailable(view, homes).cloned());
+    }
+
+    /// Whether the job's newest attempts all failed to start.
+    pub fn fails_to_start(record: &JobRecord) -> bool {
+        repeated_start_error(record).is_some()
+    }
+
+    /// Counts so many jobs like this one, if it keeps failing to start and peer `me` is the one to report that.
+    pub fn add_failing(&mut self, me: &PeerName, view: &View, example: &JobRecord, count: u64) {
+        let homes = example.homes();
+        let is_first = homes.iter().find(|home| view.is_live(home)).is_some_and(|home| home.peer == *me);
+        if is_first
+            && view.has_majority(homes)
+            && !example.state.is_final()
+            && let Some(error) = repeated_start_error(example)
+        {
+            self.failing_starts += count;
+            self.failing_example.get_or_insert_with(|| (example.id(), error));
         }
     }
 }

@@ -36,6 +36,8 @@ pub const ASKS_KEYS: u16 = 0x5307;
 pub const AGREES: u16 = 0x5308;
 /// From here on a home promises a rank for a key, and says whether a lost disk is mended.
 pub const RANKS_KEYS: u16 = 0x5309;
+/// From here on replicas compare hash trees of their waiting jobs.
+pub const COMPARES_TREES: u16 = 0x530e;
 
 /// Jobs in one anti-entropy message: hashing that many records takes about a millisecond.
 pub const HOLDS_JOBS_MAX: usize = 256;
@@ -236,6 +238,14 @@ pub enum HomesWord {
     Differs {
         /// Which.
         jobs: BoundedVec<JobId, HOLDS_JOBS_MAX>,
+    },
+    /// One level of the hash tree over the waiting jobs that the sender shares with the receiver. The first 6 bits of a
+    /// job's id choose its branch and the next 6 its leaf. A node is the XOR of its jobs' digests, as `Holds` has them.
+    Digests {
+        /// The branch whose leaves these are. Without one they are the branches, and each that differs is answered.
+        branch: Option<u8>,
+        /// The 64 nodes, in order.
+        digests: BoundedVec<u64, 64>,
     },
 }
 

@@ -168,6 +168,34 @@ impl Value {
         Ok(bytes.into())
     }
 
+    /// Reads a job's value without checking its id or keeping the nested fields of later versions. That is faster than
+    /// `decode`, but the result must never be written back.
+    pub fn known_fields_of_job(bytes: &[u8]) -> Result<JobRecord, ValueError> {
+        match bytes.split_first() {
+            _ if bytes.len() > RECORD_BYTES_MAX => Err(ValueError::TooLarge(bytes.len())),
+            Some((
+                &(VALUE_VERSION
+                | VALUE_VERSION_MOVED
+                | VALUE_VERSION_ARRAY
+                | VALUE_VERSION_GROUPS
+                | VALUE_VERSION_RESERVE
+                | VALUE_VERSION_HOLD
+                | VALUE_VERSION_FILES
+                | VALUE_VERSION_BORN_AT
+                | VALUE_VERSION_DATA
+                | VALUE_VERSION_SECRETS
+                | VALUE_VERSION_REQUIREMENTS),
+                rest,
+            )) => {
+                // Checked as a whole, not each of its hundred names and texts.
+                let text = std::str::from_utf8(rest).map_err(|e| ValueError::Malformed(e.to_string()))?;
+                serde_json::from_str(text).map_err(|e| ValueError::Malformed(e.to_string()))
+            }
+            Some((version, _)) => Err(ValueError::Version(*version)),
+            None => Err(ValueError::Malformed("empty".into())),
+        }
+    }
+
     /// Reads bytes and checks that they are what the key certifies.
     pub fn decode(key: &RecordKey, bytes: &[u8]) -> Result<Value, ValueError> {
         if bytes.len() > RECORD_BYTES_MAX {
@@ -175,26 +203,8 @@ impl Value {
         }
         let malformed = |e: serde_json::Error| ValueError::Malformed(e.to_string());
         match (bytes.split_first(), key) {
-            (
-                Some((
-                    &(VALUE_VERSION
-                    | VALUE_VERSION_MOVED
-                    | VALUE_VERSION_ARRAY
-                    | VALUE_VERSION_GROUPS
-                    | VALUE_VERSION_RESERVE
-                    | VALUE_VERSION_HOLD
-                    | VALUE_VERSION_FILES
-                    | VALUE_VERSION_BORN_AT
-                    | VALUE_VERSION_DATA
-                    | VALUE_VERSION_SECRETS
-                    | VALUE_VERSION_REQUIREMENTS),
-                    rest,
-                )),
-                RecordKey::Job(id),
-            ) => {
-                // Checked as a whole, not each of its hundred names and texts.
-                let text = std::str::from_utf8(rest).map_err(|e| ValueError::Malformed(e.to_string()))?;
-                let mut record: JobRecord = serde_json::from_str(text).map_err(malformed)?;
+            (Some((_, rest)), RecordKey::Job(id)) => {
+                let mut record = Self::known_fields_of_job(bytes)?;
                 if record.id() != *id {
                     return Err(ValueError::NotCertified);
                 }

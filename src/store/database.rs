@@ -1,6 +1,6 @@
 //! The database behind the write-ahead log. A peer reads it at startup, and checkpoints apply many commits to it at once.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
 use std::path::Path;
 
@@ -48,12 +48,26 @@ const OPENING: &str = "store opening";
 /// Opens the database, carries into it what the log holds beyond it, and counts one boot; all durable. `logged`: the
 /// folder says that there is a log.
 pub(super) fn open(dir: &Path, logged: bool) -> Result<(Database, Found), StoreError> {
+    open_with(dir, logged, None)
+}
+
+/// Takes the key and the value of each row of the acceptor's table.
+pub(super) type Sink<'a> = &'a mut (dyn FnMut(Vec<u8>, Vec<u8>) + Send);
+
+/// Like `open`. With a sink, the acceptor's rows go there instead of into the image.
+pub(super) fn open_with(
+    dir: &Path,
+    logged: bool,
+    records: Option<Sink>,
+) -> Result<(Database, Found), StoreError> {
     // redb may panic on a damaged page before it comes to its checksum. A thread of its own, so that its panics alone are kept
     // from standard error: the error says what there is to say.
     quiet_panics();
     std::thread::scope(|scope| {
         let work = || {
-            let opened = std::panic::catch_unwind(|| open_unguarded(dir, logged));
+            let opened = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                open_unguarded(dir, logged, records)
+            }));
             opened.unwrap_or_else(|panic| Err(StoreError::Corrupt(words_of(&*panic).into())))
         };
         let thread = std::thread::Builder::new().name(OPENING.into()).spawn_scoped(scope, work);
@@ -80,7 +94,7 @@ fn quiet_panics() {
     });
 }
 
-fn open_unguarded(dir: &Path, logged: bool) -> Result<(Database, Found), StoreError> {
+fn open_unguarded(dir: &Path, logged: bool, records: Option<Sink>) -> Result<(Database, Found), StoreError> {
     let held = |path: std::path::PathBuf| fs::metadata(path).is_ok_and(|m| m.len() > 0);
     if logged && !held(dir.join(FILE)) {
         return Err(StoreError::Corrupt("store.redb is missing".into()));
@@ -121,7 +135,7 @@ fn open_unguarded(dir: &Path, logged: bool) -> Result<(Database, Found), StoreEr
         note(transaction, "id", &id.0)?;
         note(transaction, "boot", &boot.to_be_bytes())
     })?;
-    let image = read_all(&database)?;
+    let image = read_all(&database, records)?;
     Ok((database, Found { id, boot, commits, image }))
 }
 
@@ -265,30 +279,40 @@ pub(super) fn header(database: &Database) -> Result<BTreeMap<String, Vec<u8>>, S
     Ok(rows)
 }
 
-fn read_all(database: &Database) -> Result<DiskImage, StoreError> {
-    let transaction = database.begin_read().map_err(|e| StoreError::redb("reading the store", e))?;
+fn read_all(database: &Database, mut records: Option<Sink>) -> Result<DiskImage, StoreError> {
     let mut image = DiskImage::default();
+    let mut take = |table, key, value| match &mut records {
+        Some(sink) if table == Table::Acceptors => sink(key, value),
+        _ => _ = image.tables.entry(table).or_default().insert(key, value),
+    };
+    // Packed rows hide those in the tables.
+    let mut packed: HashMap<Table, HashSet<Vec<u8>>> = HashMap::new();
+    for shard in 0..packs::SHARDS {
+        for ((table, key), value) in packs::read(database, shard)? {
+            packed.entry(table).or_default().insert(key.clone());
+            value.into_iter().for_each(|value| take(table, key.clone(), value));
+        }
+    }
+    let transaction = database.begin_read().map_err(|e| StoreError::redb("reading the store", e))?;
+    let mut present = Vec::new();
     for kind in Table::ALL {
+        let hidden = packed.remove(&kind);
+        present.extend(hidden.as_ref().map(|_| kind));
         let table = match transaction.open_table(definition(kind)) {
             Ok(table) => table,
             Err(redb::TableError::TableDoesNotExist(_)) => continue,
             Err(e) => return Err(StoreError::redb("opening a table", e)),
         };
-        let mut rows = BTreeMap::new();
+        present.push(kind);
         for row in table.iter().map_err(|e| StoreError::redb("reading a table", e))? {
             let (key, value) = row.map_err(|e| StoreError::redb("reading a row", e))?;
-            rows.insert(key.value().to_vec(), value.value().to_vec());
+            if hidden.as_ref().is_none_or(|hidden| !hidden.contains(key.value())) {
+                take(kind, key.value().to_vec(), value.value().to_vec());
+            }
         }
-        image.tables.insert(kind, rows);
     }
-    for shard in 0..packs::SHARDS {
-        for ((table, key), value) in packs::read(database, shard)? {
-            let rows = image.tables.entry(table).or_default();
-            match value {
-                Some(value) => rows.insert(key, value),
-                None => rows.remove(&key),
-            };
-        }
+    for kind in present {
+        image.tables.entry(kind).or_default();
     }
     Ok(image)
 }

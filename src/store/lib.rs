@@ -95,6 +95,19 @@ impl Store {
 
     /// Opens the state folder, makes it where it is not there, and reads all rows. Counts one boot, durably.
     pub fn open(dir: &Path) -> Result<(Self, DiskImage), StoreError> {
+        Self::open_with(dir, None)
+    }
+
+    /// Like `open`, but passes each row of the acceptor's table to `records` as key and value, once and in no particular
+    /// order, instead of keeping it in the image.
+    pub fn open_streaming(
+        dir: &Path,
+        records: &mut (dyn FnMut(Vec<u8>, Vec<u8>) + Send),
+    ) -> Result<(Self, DiskImage), StoreError> {
+        Self::open_with(dir, Some(records))
+    }
+
+    fn open_with(dir: &Path, records: Option<database::Sink>) -> Result<(Self, DiskImage), StoreError> {
         private::make(dir).map_err(|e| StoreError::Folder { dir: dir.into(), text: e.to_string().into() })?;
         let lock = lock(dir)?;
         close_to_others(dir)?;
@@ -102,7 +115,7 @@ impl Store {
         if finish_replacing(dir, format)?.is_some() {
             format = FORMAT_PLAIN;
         }
-        let (database, found) = database::open(dir, format == FORMAT_LOG)?;
+        let (database, found) = database::open_with(dir, format == FORMAT_LOG, records)?;
         sync_dir(dir)?;
         if format == FORMAT_LOG {
             // All of it is in the database now: as long as the log is begun anew, nobody misses it.

@@ -32,6 +32,24 @@ fn format(database: &Database) -> u64 {
 }
 
 #[test]
+fn streaming_passes_each_newest_record_once_and_keeps_the_other_tables() {
+    let dir = tempfile::tempdir().expect("temp folder");
+    let (database, _) = database::open(dir.path(), false).expect("opens");
+    let (mut rng, mut model) = (Rng::new(2), Model::new());
+    for flood in [false, true, true] {
+        database::checkpoint(&database, &changes(&mut rng, &mut model), 0, flood).expect("written");
+    }
+    drop(database);
+    let mut expected = database::open(dir.path(), false).expect("opens").1.image.tables;
+    let mut streamed = Vec::new();
+    let mut sink = |key, row| streamed.push((key, row));
+    let image = database::open_with(dir.path(), false, Some(&mut sink)).expect("opens").1.image;
+    streamed.sort();
+    let records = std::mem::take(expected.get_mut(&Table::Acceptors).expect("the table"));
+    assert!(!records.is_empty() && streamed == Vec::from_iter(records) && image.tables == expected);
+}
+
+#[test]
 fn floods_merges_and_unpacking_that_breaks_off_leave_the_newest_of_every_row() {
     let dir = tempfile::tempdir().expect("temp folder");
     let (database, _) = database::open(dir.path(), false).expect("opens");

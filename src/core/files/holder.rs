@@ -4,6 +4,7 @@
 //! has dropped its number, or when the record has a tombstone. Silence and timeouts prove nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, Instant, PeerName, Span, StoreId, TreeId};
@@ -26,6 +27,8 @@ const ROW_PREFIX: &[u8] = b"pins/";
 const IN_FLIGHT_MAX: usize = 32;
 /// The most records that wait for their first read. More hints are ignored; their senders repeat them.
 const HINTED_MAX: usize = 4_096;
+/// The most records that one tick looks at after a change among the members. None of them is decoded.
+const REVIEWED_MAX: usize = 4_096;
 /// A record with unfinished copies is read again after this long. The pause doubles up to the second value.
 const BUSY_PAUSE: (Span, Span) = (Span::secs(1), Span::secs(60));
 /// The same for a record that needs nothing. These reads only make up for lost hints. A short retention shortens the first.
@@ -85,6 +88,16 @@ struct Followed {
 /// What matters about a member for repairs: its disk, whether it is being replaced, and whether it takes new copies.
 type Standing = (StoreId, bool, bool);
 
+/// A round over the records after a change among the members. Another change extends it to a full round again.
+#[derive(Debug, Default)]
+struct Review {
+    /// The members that came, went or are being replaced.
+    moved: BTreeSet<PeerName>,
+    cursor: Option<RecordKey>,
+    /// How many records are still to be looked at.
+    left: usize,
+}
+
 /// The records that list this disk, or may.
 #[derive(Debug, Default)]
 pub(super) struct Holder {
@@ -101,6 +114,7 @@ pub(super) struct Holder {
     members: BTreeMap<PeerName, Standing>,
     /// The members that were alive at the last tick.
     alive: BTreeSet<PeerName>,
+    review: Review,
 }
 
 impl Holder {
@@ -120,6 +134,8 @@ impl Holder {
         let followed =
             Followed { row, partners, short: false, due: Some(due), again: false, pause, reminded: None };
         self.records.insert(key, followed);
+        // A new record may take an old one's turn in the review.
+        self.review.left += usize::from(self.review.left > 0);
         self.queue.insert((due, key));
     }
 
@@ -180,19 +196,36 @@ impl Holder {
         };
         let members: BTreeMap<PeerName, Standing> = cx.view.members.values().map(standing).collect();
         let before = std::mem::replace(&mut self.members, members);
-        let mut concerned = Vec::new();
-        if before != self.members {
-            let place = |of: &BTreeMap<PeerName, Standing>, peer| of.get(peer).map(|s| (s.0, s.1));
-            let moved = |peer| place(&before, peer) != place(&self.members, peer);
-            let me = moved(&cx.cfg.name);
-            let records = self.records.iter().filter(|(_, f)| me || f.short || f.partners.iter().any(moved));
-            concerned.extend(records.map(|(key, _)| *key));
-        }
         // A member that returns by way of being suspected can take a copy only once it is alive.
         let alive = cx.view.members.values().filter(|m| m.liveness == Liveness::Alive);
         let were_alive = std::mem::replace(&mut self.alive, alive.map(|m| m.peer.clone()).collect());
-        if !self.alive.is_subset(&were_alive) {
-            concerned.extend(self.records.iter().filter(|(_, followed)| followed.short).map(|(key, _)| *key));
+        if before != self.members || !self.alive.is_subset(&were_alive) {
+            let place = |of: &BTreeMap<PeerName, Standing>, peer| of.get(peer).map(|s| (s.0, s.1));
+            let moved = before
+                .keys()
+                .chain(self.members.keys())
+                .filter(|peer| place(&before, *peer) != place(&self.members, *peer));
+            self.review.moved.extend(moved.cloned());
+            self.review.left = self.records.len();
+        }
+        self.continue_review(cx);
+    }
+
+    /// Wakes those of the next records that a change among the members concerns.
+    fn continue_review(&mut self, cx: &mut Context) {
+        let Review { moved, cursor, left } = &mut self.review;
+        let all = moved.contains(&cx.cfg.name);
+        let from = cursor.map_or(Unbounded, Excluded);
+        let slice = self.records.range((from, Unbounded)).chain(&self.records).take(REVIEWED_MAX.min(*left));
+        let mut concerned = Vec::new();
+        for (key, followed) in slice {
+            *cursor = Some(*key);
+            concerned
+                .extend((all || followed.short || !followed.partners.is_disjoint(moved)).then_some(*key));
+        }
+        *left = left.saturating_sub(REVIEWED_MAX);
+        if *left == 0 {
+            moved.clear();
         }
         self.wake(cx, concerned);
     }

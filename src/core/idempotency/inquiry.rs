@@ -63,9 +63,10 @@ pub(super) struct Asking {
     passed_over: BTreeSet<JobId>,
 }
 
-fn tell_of(record: &JobRecord) -> KeyKnown {
-    match Value::job(record.clone()).encode() {
-        Ok(value) => KeyKnown::Job { job: record.id(), value },
+fn tell_of(record: JobRecord) -> KeyKnown {
+    let job = record.id();
+    match Value::job(record).encode() {
+        Ok(value) => KeyKnown::Job { job, value },
         // It was encoded before.
         Err(_) => KeyKnown::Asks,
     }

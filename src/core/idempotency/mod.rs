@@ -23,14 +23,15 @@ use ring::digest;
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, Instant, JobId, KeyId, PeerName, Span, WallTime};
 use starling_model::JobRecord;
-use starling_model::record::{Birth, key_id};
+use starling_model::record::key_id;
 use starling_model::spec::JobSpec;
 use starling_model::trace::TraceParent;
-use starling_protocol::api::{Now, Table, Write};
+use starling_protocol::api::Now;
 use starling_protocol::message::{RecordKey, RegisterRequest};
 
 use crate::members::Members;
 use crate::register::acceptor::{Handled, KEY_KEPT_MS as KEPT_MS, Value, ValueError, are_rivals};
+use crate::register::packing::{Packed, Packer};
 use crate::register::{Cx, KeyRules};
 
 /// A key is also kept this long by the monotonic clock,
@@ -52,24 +53,40 @@ pub(crate) struct Submit {
     pub received: WallTime,
 }
 
-/// What a key stands for.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct KeyRow {
+/// What a key stands for, as the disk has it.
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredKey {
     record: JobRecord,
     spec_hash: [u8; 32],
     at: WallTime,
+}
+
+/// The same in memory, where it is compressed.
+#[derive(Debug)]
+struct KeyRow {
+    stored: Packed,
+    job: JobId,
+    /// The job has left its first homes.
+    moved: bool,
+    at: WallTime,
     /// In memory since then.
-    #[serde(skip)]
     since: Instant,
     /// Its row's key on disk.
-    #[serde(skip)]
     row: Vec<u8>,
+}
+
+impl KeyRow {
+    fn read(&self) -> StoredKey {
+        serde_json::from_slice(&self.stored.unpack()).expect("the row was a stored key when it was packed")
+    }
 }
 
 /// Keys known here, and those that are asked for.
 #[derive(Default)]
 pub(crate) struct Keys {
     rows: BTreeMap<KeyId, Box<KeyRow>>,
+    by_job: BTreeSet<(JobId, KeyId)>,
+    packer: Packer,
     asking: BTreeMap<KeyId, Asking>,
     refused: Refusals,
     promises: Promises,
@@ -119,27 +136,72 @@ impl Keys {
                 Some((tenant, name)) => key_id(tenant, name),
                 None => rest.parse().map_err(|_| ValueError::Malformed(format!("the id of key {rest}")))?,
             };
-            let mut row: KeyRow =
+            let stored: StoredKey =
                 serde_json::from_slice(bytes).map_err(|e| ValueError::Malformed(e.to_string()))?;
-            (row.since, row.row) = (now, key.clone());
-            keys.rows.insert(id, Box::new(row));
+            keys.insert_row(id, key.clone(), &stored.record, bytes, now);
         }
         Ok(keys)
     }
 
+    fn insert_row(&mut self, id: KeyId, row: Vec<u8>, record: &JobRecord, stored: &[u8], since: Instant) {
+        let (job, moved, at) = (record.id(), record.generation > 0, record.submitted_at);
+        let new = KeyRow { stored: self.packer.pack(stored), job, moved, at, since, row };
+        if let Some(old) = self.rows.insert(id, Box::new(new)) {
+            self.by_job.remove(&(old.job, id));
+        }
+        self.by_job.insert((job, id));
+    }
+
+    fn remove_row(&mut self, cx: &mut Cx, id: KeyId) {
+        if let Some(row) = self.rows.remove(&id) {
+            self.by_job.remove(&(row.job, id));
+            cx.write_meta(row.row, None);
+        }
+    }
+
+    /// The job of a key that has moved from its first homes. Only what was chosen moves.
+    fn moved(&self, key: &KeyId) -> Option<JobRecord> {
+        self.rows.get(key).filter(|row| row.moved).map(|row| row.read().record)
+    }
+
     /// Another job with this one's key, which has moved away from this disk.
-    fn moved_rival(&self, record: &JobRecord) -> Option<&JobRecord> {
+    fn moved_rival(&self, record: &JobRecord) -> Option<JobRecord> {
         self.moved(&record.key?).filter(|other| are_rivals(other, record))
+    }
+
+    /// The job of a key, as far as is known here, and whether this spec is the one that it was given with.
+    pub fn key_known(&self, cx: &Cx, key: &KeyId, spec: &JobSpec) -> Option<(JobRecord, bool)> {
+        let record = self.record_of_key(cx, key)?;
+        // The specs are compared too: a later version hashes one with more fields.
+        let row = self.rows.get(key).filter(|row| row.job == record.id());
+        let same = same_asked(&record, spec, cx.now.wall)
+            || row.is_some_and(|row| row.read().spec_hash == spec_hash(spec));
+        Some((record, same))
+    }
+
+    fn record_of_key(&self, cx: &Cx, key: &KeyId) -> Option<JobRecord> {
+        let row = self.rows.get(key).filter(|row| !is_over(cx.now, row.at, row.since));
+        row.map(|row| row.read().record).or_else(|| self.held_of_key(cx, key))
+    }
+
+    /// The job that this disk has accepted as a home. A mere row may be of a try that came to nothing.
+    fn held_of_key(&self, cx: &Cx, key: &KeyId) -> Option<JobRecord> {
+        cx.acceptor
+            .of_key(key)
+            .cloned()
+            .into_iter()
+            .chain(self.moved(key))
+            .find(|record| self.key_holds(cx, record))
+    }
+
+    /// The job has a key, and that is not over.
+    fn key_holds(&self, cx: &Cx, record: &JobRecord) -> bool {
+        record.key.is_some() && !is_over(cx.now, record.submitted_at, self.started)
     }
 
     /// Whether this peer knows a job with this key.
     pub fn knows(&self, cx: &Cx, key: &KeyId) -> bool {
         self.record_of_key(cx, key).is_some()
-    }
-
-    /// The job of a key that has moved from its first homes. Only what was chosen moves.
-    pub fn moved(&self, key: &KeyId) -> Option<&JobRecord> {
-        self.rows.get(key).map(|row| &row.record).filter(|record| record.generation > 0)
     }
 }
 
@@ -151,30 +213,6 @@ fn is_over(now: Now, at: WallTime, since: Instant) -> bool {
 }
 
 impl Keys {
-    /// The job of a key, as far as is known here, and whether this spec is the one that it was given with.
-    pub(crate) fn key_known(&self, cx: &Cx, key: &KeyId, spec: &JobSpec) -> Option<(JobRecord, bool)> {
-        let record = self.record_of_key(cx, key)?.clone();
-        // The specs are compared too: a later version hashes one with more fields.
-        let hash = self.rows.get(key).filter(|row| row.record.birth == record.birth).map(|r| r.spec_hash);
-        let same = hash.is_some_and(|hash| hash == spec_hash(spec)) || same_asked(&record, spec, cx.now.wall);
-        Some((record, same))
-    }
-
-    fn record_of_key<'a>(&'a self, cx: &'a Cx, key: &KeyId) -> Option<&'a JobRecord> {
-        let row = self.rows.get(key).filter(|row| !is_over(cx.now, row.at, row.since));
-        row.map(|row| &row.record).or_else(|| self.held_of_key(cx, key))
-    }
-
-    /// The job that this disk has accepted as a home. A mere row may be of a try that came to nothing.
-    fn held_of_key<'a>(&'a self, cx: &'a Cx, key: &KeyId) -> Option<&'a JobRecord> {
-        cx.acceptor.of_key(key).into_iter().chain(self.moved(key)).find(|record| self.key_holds(cx, record))
-    }
-
-    /// The job has a key, and that is not over.
-    pub(crate) fn key_holds(&self, cx: &Cx, record: &JobRecord) -> bool {
-        record.key.is_some() && !is_over(cx.now, record.submitted_at, self.started)
-    }
-
     /// Notes what a key stands for from now on; on disk before any home hears of the job.
     pub(crate) fn remember_key(&mut self, cx: &mut Cx, key: &str, record: &JobRecord) {
         let tenant = &record.spec.tenant;
@@ -186,10 +224,10 @@ impl Keys {
         let Some(id) = record.key.filter(|_| self.key_holds(cx, record)) else {
             return;
         };
-        let came_again =
-            |other: &JobRecord| other.submitted_at.0.saturating_sub(record.submitted_at.0) > KEPT_MS;
         let known = self.rows.get(&id);
-        if !known.is_some_and(|known| came_again(&known.record)) {
+        let came_again =
+            known.is_some_and(|known| known.at.0.saturating_sub(record.submitted_at.0) > KEPT_MS);
+        if !came_again {
             let row = known.map_or_else(|| left_row_key(&id), |known| known.row.clone());
             self.keep_key(cx, id, row, record);
         }
@@ -205,27 +243,23 @@ impl Keys {
             sample.filter(|_| rows.len() >= ROWS_MAX).min_by_key(|(_, row)| row.at).map(|(id, _)| *id);
         let renamed = rows.get(&id).filter(|known| known.row != row).map(|_| id);
         let gone: Vec<KeyId> = over.chain(excess).chain(renamed).collect();
-        for row in gone.iter().filter_map(|id| self.rows.remove(id)).collect::<Vec<_>>() {
-            cx.write(Write { table: Table::Meta, key: row.row, value: None });
-        }
-        let (spec_hash, at) = (spec_hash(&record.spec), record.submitted_at);
-        let known = KeyRow { record: record.clone(), spec_hash, at, since: now.mono, row };
-        let bytes = serde_json::to_vec(&known).expect("a key row has only plain fields");
-        cx.write(Write { table: Table::Meta, key: known.row.clone(), value: Some(bytes) });
-        self.rows.insert(id, Box::new(known));
+        gone.into_iter().for_each(|id| self.remove_row(cx, id));
+        let stored =
+            StoredKey { record: record.clone(), spec_hash: spec_hash(&record.spec), at: record.submitted_at };
+        let bytes = serde_json::to_vec(&stored).expect("a key row has only plain fields");
+        self.insert_row(id, row.clone(), record, &bytes, now.mono);
+        cx.write_meta(row, Some(bytes));
     }
 
     /// The key does not stand for this job any more.
-    pub(crate) fn give_up_try(&mut self, cx: &mut Cx, job: &JobId, birth: &Birth) {
+    pub(crate) fn give_up_try(&mut self, cx: &mut Cx, job: &JobId) {
         if self.given_up.len() >= GIVEN_UP_MAX {
             self.given_up.pop_first();
         }
         self.given_up.insert(*job);
-        let rows = self.rows.iter().filter(|(_, row)| row.record.birth == *birth);
-        for id in rows.map(|(id, _)| *id).collect::<Vec<_>>() {
-            if let Some(row) = self.rows.remove(&id) {
-                cx.write(Write { table: Table::Meta, key: row.row, value: None });
-            }
+        let keys = self.by_job.range((*job, KeyId::default())..).take_while(|(of, _)| of == job);
+        for id in keys.map(|(_, id)| *id).collect::<Vec<_>>() {
+            self.remove_row(cx, id);
         }
     }
 }
@@ -270,8 +304,8 @@ impl KeyRules for Keys {
         self.remember_left(cx, record);
     }
 
-    fn abandon(&mut self, cx: &mut Cx, job: &JobId, birth: &Birth, lost: bool) {
-        self.give_up_try(cx, job, birth);
+    fn abandon(&mut self, cx: &mut Cx, job: &JobId, lost: bool) {
+        self.give_up_try(cx, job);
         if lost {
             cx.count("keys_lost");
             self.drop_refused(cx, job);

@@ -111,7 +111,7 @@ impl Keys {
             || cx
                 .acceptor
                 .rivals(&record)
-                .chain(self.moved_rival(&record))
+                .chain(&self.moved_rival(&record))
                 .any(|other| outranks(other, &record));
         // Not together with the lost disk's last answer: that would be a majority of which the other job's homes know nothing.
         let let_in = self.refused.after_loss.get(&job);

@@ -12,7 +12,7 @@ use starling_model::report::{MemberView, View};
 use starling_protocol::api::{Table, Write};
 use starling_protocol::message::{KeyWord, Message, RANKS_KEYS};
 
-use super::Keys;
+use super::{Keys, is_over};
 use crate::members::Members;
 use crate::register::Cx;
 use crate::register::acceptor::ValueError;
@@ -22,7 +22,7 @@ use crate::register::rows::read_named;
 const PREFIX: &str = "disk/";
 /// Members are first asked this long after the change: whoever still counted the old disk's answers has given up by then.
 const ASK_AFTER: Span = Span::secs(30);
-/// Then this often; each question is a walk over the records there.
+/// Then this often.
 const ASK_EVERY: Span = Span::secs(10);
 /// Beyond an operation's patience and the drift of clocks.
 const SAFETY: Span = Span::secs(1);
@@ -156,9 +156,10 @@ impl Keys {
     pub(crate) fn on_ask_mended(&mut self, cx: &mut Cx, from: PeerName, disk: Home) {
         let old = |home: &Home| home.peer == disk.peer && home.store != disk.store;
         let asker = |home: &Home| home.peer == from;
-        let left = cx.acceptor.jobs().any(|record| {
-            let homes = if record.homes().iter().any(asker) { record.homes() } else { &record.birth.homes };
-            self.key_holds(cx, record) && homes.iter().any(old) && homes.iter().any(asker)
+        let left = cx.acceptor.index().all_groups().any(|(set, ties, group)| {
+            let Some(first) = &ties.keyed_at else { return false };
+            let homes = if set.homes.iter().any(asker) { &set.homes[..] } else { first };
+            !is_over(cx.now, group.newest, self.started) && homes.iter().any(old) && homes.iter().any(asker)
         });
         if !left {
             cx.send(from, Message::Key(KeyWord::Mended { disk }), true);

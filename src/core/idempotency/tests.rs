@@ -303,10 +303,8 @@ fn forward_pointers_go_when_their_records_are_forgotten() {
     mesh.run(Span::secs(31));
     let jobs: Vec<JobId> = keys.iter().map(|key| submit(&mut mesh, "a", key).0).collect();
     mesh.run(Span::secs(2));
-    let pointers = |mesh: &Mesh| {
-        let all = mesh.peers[&name("e")].acceptor.pointers_after(None);
-        all.filter_map(|(job, origin)| origin.and(Some(job))).collect::<Vec<_>>()
-    };
+    let pointers =
+        |mesh: &Mesh| mesh.peers[&name("e")].acceptor.index().pointers.iter().copied().collect::<Vec<_>>();
     assert_eq!(pointers(&mesh).len(), jobs.len());
     for core in mesh.peers.values_mut() {
         core.cfg.retain = Span::secs(5);

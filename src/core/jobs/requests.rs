@@ -23,6 +23,7 @@ use crate::completion::Purpose;
 use crate::idempotency::{Submit, homes_of_key};
 use crate::peer::{Peer, Timer};
 use crate::register::acceptor::{Value, ValueError};
+use crate::register::census;
 use crate::register::proposer::{Fresh, OpResult, PATIENCE, Task};
 use crate::reservations;
 
@@ -70,10 +71,7 @@ impl Peer {
             ClientRequest::SubmitUnder { spec, key, parent, received } => {
                 self.submit(Submit { token, spec: *spec, key, parent, received });
             }
-            ClientRequest::Local { filter } => {
-                let jobs = self.acceptor.scan(&filter).into_iter().cloned().collect();
-                self.reply(token, ClientResponse::Jobs(jobs));
-            }
+            ClientRequest::Local { filter } => self.with_register(|register| register.list(token, filter)),
             ClientRequest::WhySpec { spec } => {
                 let report = self.why_spec(&spec);
                 self.reply(token, ClientResponse::Why(Box::new(report)));
@@ -94,7 +92,8 @@ impl Peer {
             ClientRequest::Diagnose => {
                 let tenants = self.parts.quota.reports(&self.exec);
                 let quotas = tenants.iter().map(|tenant| &tenant.card);
-                let mut found = Diagnosis::of(&self.cfg.name, &self.view, self.acceptor.jobs(), quotas);
+                let mut found = Diagnosis::of(&self.cfg.name, &self.view, std::iter::empty(), quotas);
+                census::diagnose_jobs(self.members(), &self.acceptor, &mut found);
                 found.add_objects(&self.view, self.parts.objects.cards());
                 found.backend_closed = self.exec.closed_below.clone().filter(|_| !self.draining);
                 found.unreachable = self.exec.unreachable();

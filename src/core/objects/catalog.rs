@@ -61,6 +61,12 @@ impl Catalog {
         self.entries.values()
     }
 
+    /// The entries after a name, in order.
+    pub fn entries_after(&self, name: Option<&ObjectName>) -> impl Iterator<Item = &Entry> + use<'_> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        self.entries.range((name.map_or(Unbounded, Excluded), Unbounded)).map(|(_, entry)| entry)
+    }
+
     pub fn cards(&self) -> impl Iterator<Item = &ObjectCard> {
         self.entries().filter_map(|entry| if let Entry::Card(card) = entry { Some(card) } else { None })
     }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use catalog::Catalog;
 use naming::{Found, Search};
 use ring::digest;
-use starling_base::{Home, Instant, PeerName, Rng, Span};
+use starling_base::{Home, Instant, ObjectId, PeerName, Rng, Span};
 use starling_model::object::{
     Content, ObjectChange, ObjectName, ObjectOrigin, ObjectRecord, ObjectWrite, TreeEdit,
 };
@@ -38,6 +38,8 @@ use crate::register::proposer::{Fresh, OpResult, Task};
 const SEARCHES_MAX: usize = 1_024;
 /// How often the catalog is compared with one other member's, and with the records on this disk.
 const COMPARE_EVERY: Span = Span::secs(5);
+/// The most records, and the most entries, in one comparison.
+const COMPARED_MAX: usize = 512;
 /// Holders that have not confirmed are reminded in one comparison out of this many.
 const REMIND_ONE_IN: u64 = 6;
 
@@ -66,6 +68,8 @@ pub(crate) struct Objects {
     searches: Vec<Search>,
     upkeep: Upkeep,
     compare_at: Instant,
+    /// The last record and the last entry of the catalog that were compared, unless their round is over.
+    compared: (Option<ObjectId>, Option<ObjectName>),
     /// Its own stream, so that objects do not change the core's other random choices.
     rng: Rng,
     /// The records whose cards changed during this call. Their holders on this disk must read them.
@@ -80,6 +84,7 @@ impl Objects {
             searches: Vec::new(),
             upkeep: Upkeep::default(),
             compare_at: Instant(0),
+            compared: (None, None),
             rng: Rng::new(seed),
             changed: Vec::new(),
         })
@@ -277,30 +282,36 @@ impl Objects {
         }
         self.compare_at = cx.now.mono + COMPARE_EVERY;
         // A register is created only after its origin was chosen, so a replica can make up for a lost card.
-        for record in cx.acceptor.objects() {
+        let records: Vec<_> = cx.acceptor.objects_after(self.compared.0).take(COMPARED_MAX).collect();
+        self.compared.0 = records.get(COMPARED_MAX - 1).map(|(id, _)| *id);
+        for (_, record) in records {
             if self.catalog.card(&record.origin.name).is_none() {
                 self.on_chosen(cx, &ObjectRecord::blank(record.origin.clone()));
             }
         }
         let remind = self.rng.below(REMIND_ONE_IN) == 0;
-        self.catalog.cards().for_each(|card| self.upkeep.compare(cx, card, remind));
+        let entries: Vec<&Entry> =
+            self.catalog.entries_after(self.compared.1.as_ref()).take(COMPARED_MAX).collect();
+        self.compared.1 = entries.get(COMPARED_MAX - 1).map(|entry| entry.name().clone());
+        let mut undecided = None;
+        for entry in entries {
+            match entry {
+                Entry::Card(card) => self.upkeep.compare(cx, card, remind),
+                Entry::Vote(name, vote)
+                    if undecided.is_none() && self.searches.iter().all(|search| search.name != *name) =>
+                {
+                    undecided = vote.accepted.clone();
+                }
+                Entry::Vote(..) => {}
+            }
+        }
         let other = |m: &&MemberView| m.peer != cx.cfg.name && m.liveness == Liveness::Alive;
         let others: Vec<&MemberView> = cx.view.members.values().filter(other).collect();
         if self.catalog.digest() != 0 && !others.is_empty() {
             let partner = others[self.rng.below(others.len() as u64) as usize];
             send(cx, &partner.peer, ObjectMessage::Digest(self.catalog.digest()));
         }
-        self.finish_creation(cx);
-    }
-
-    /// Decides a name whose creator gave up half way, while the replicas that it proposed still exist.
-    fn finish_creation(&mut self, cx: &mut Context) {
-        let undecided = self.catalog.entries().find_map(|entry| match entry {
-            Entry::Vote(name, vote) if self.searches.iter().all(|search| search.name != *name) => {
-                vote.accepted.clone()
-            }
-            _ => None,
-        });
+        // Decides a name whose creator gave up half way, while the replicas that it proposed still exist.
         if let Some((_, origin)) = undecided {
             self.searches.push(Search::new(cx, origin.name.clone(), None, Some(origin)));
             self.on_timer(cx);

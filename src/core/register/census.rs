@@ -1,22 +1,25 @@
 //! Counts what on this disk depends on certain members, and finds the stranded records. It changes nothing.
 //!
-//! Each count is one pass over the records, and is made only on an operator's request.
+//! Jobs are counted by the groups of the acceptor's index, and only those that are listed or changed are decoded.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::Home;
+use starling_base::{Home, JobId, PeerName};
 use starling_model::object::{Keeping, ObjectName, ObjectRecord};
 use starling_model::record::Change;
 use starling_model::report::{MemberView, View};
+use starling_model::spec::PlacementSpec;
 use starling_model::tenant::{LedgerChange, LedgerRecord};
-use starling_model::{JobRecord, Placement, files};
+use starling_model::{JobRecord, files};
 use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, NAMED_MAX, StrandedRecord};
+use starling_protocol::diagnosis::Diagnosis;
 use starling_protocol::message::{Origin, RecordKey};
 use starling_protocol::objects::ObjectCard;
 use starling_protocol::tenants::Card;
 use starling_protocol::value::Value;
 
 use super::Register;
+use super::acceptor::index::{ReplicaSet, Ties};
 use super::acceptor::{Acceptor, Slot};
 use super::leaving::without;
 use super::proposer::{Proposer, Task};
@@ -38,10 +41,10 @@ pub(crate) fn stranded(view: &View, homes: &[Home]) -> bool {
 }
 
 /// Whether the attempt's cluster is gone, and nobody can revoke its lease.
-fn lease_stranded(view: &View, placement: &Placement) -> bool {
-    let replaced = |home: &Home| home.peer == placement.cluster && !on_member(view, home);
-    let gone = !view.members.contains_key(&placement.cluster) || placement.contact_homes.iter().any(replaced);
-    gone && stranded(view, &placement.contact_homes)
+fn lease_stranded(view: &View, cluster: &PeerName, lease_homes: &[Home]) -> bool {
+    let replaced = |home: &Home| home.peer == *cluster && !on_member(view, home);
+    let gone = !view.members.contains_key(cluster) || lease_homes.iter().any(replaced);
+    gone && stranded(view, lease_homes)
 }
 
 /// The census, and the work that a recovery would do.
@@ -49,6 +52,8 @@ fn lease_stranded(view: &View, placement: &Placement) -> bool {
 pub(crate) struct Findings {
     pub census: Census,
     pub candidates: Vec<Candidate>,
+    /// More candidates, which are decoded when their turn comes.
+    pub stranded_jobs: Vec<JobId>,
     /// Ordinary changes to records that have their majority but rely on a stranded lease.
     pub changes: Vec<(Origin, Task)>,
     /// The distinct replica sets that include a named member, with the number of records of each.
@@ -92,9 +97,11 @@ impl<P> Register<P> {
             found: Findings::default(),
         };
         let wanted = |tenant: &String| request.quota.as_ref().is_none_or(|only| only == tenant);
-        for (key, slot) in acceptor.slots() {
+        if request.quota.is_none() {
+            acceptor.index().all_groups().for_each(|(set, ties, group)| counter.jobs(set, ties, &group.jobs));
+        }
+        for (key, slot) in acceptor.other_slots() {
             match &slot.value {
-                Some(Value::Job(record)) if request.quota.is_none() => counter.job(*key, slot, record),
                 Some(Value::Ledger(ledger)) if wanted(&ledger.tenant) => counter.ledger(*key, slot, ledger),
                 Some(Value::Object(record)) if request.quota.is_none() => counter.object(*key, slot, record),
                 _ => {}
@@ -133,9 +140,9 @@ impl<P> Counter<'_, P> {
     }
 
     /// Whether these replicas need a named member for their live majority.
-    fn endangers(&mut self, homes: &[Home]) -> bool {
+    fn endangers(&mut self, homes: &[Home], records: u64) -> bool {
         let endangered = self.names(homes) && !self.rest.has_majority(homes);
-        self.found.census.endangered += u64::from(endangered);
+        self.found.census.endangered += if endangered { records } else { 0 };
         endangered
     }
 
@@ -161,70 +168,81 @@ impl<P> Counter<'_, P> {
         }
     }
 
-    /// Counts a record by its replicas. Returns whether it is stranded.
-    fn replicas(&mut self, key: RecordKey, slot: &Slot, sealed: Option<&[Home]>) -> bool {
-        let homes = slot.homes();
+    /// Counts so many records by their replicas. Returns whether they are stranded.
+    fn count_set(&mut self, homes: &[Home], sealed: Option<&[Home]>, records: u64) -> bool {
         if self.names(homes) || sealed.is_some_and(|next| self.names(next)) {
-            *self.found.sets.entry(homes.to_vec()).or_default() += 1;
+            *self.found.sets.entry(homes.to_vec()).or_default() += records;
         }
-        self.endangers(homes);
+        self.endangers(homes, records);
         // The next set of a single replica or a pair may have no member in common with it.
         let moves_nowhere = homes.len() <= 2 && sealed.is_some_and(|next| stranded(&self.rest, next));
-        let stranded = stranded(&self.rest, homes) || moves_nowhere;
+        stranded(&self.rest, homes) || moves_nowhere
+    }
+
+    /// Counts a quota or an object by its replicas. Returns whether it is stranded.
+    fn replicas(&mut self, key: RecordKey, slot: &Slot, sealed: Option<&[Home]>) -> bool {
+        let stranded = self.count_set(slot.homes(), sealed, 1);
         if stranded {
-            let generation = slot.generation;
-            self.candidate(|| Some(Candidate { key, origin: slot.origin.clone(), generation, seed: None }));
+            self.candidate(|| Some(Candidate::held(key, slot)));
         }
         stranded
     }
 
-    fn job(&mut self, key: RecordKey, slot: &Slot, record: &JobRecord) {
-        let placement = record.placement.as_ref();
-        if self.replicas(key, slot, record.sealed.as_deref()) {
-            let kind = if record.array.is_some() { "array" } else { "job" };
-            self.list(|| describe_job(if record.is_reservation() { "reservation" } else { kind }, record));
-        } else if placement.is_some_and(|placement| lease_stranded(&self.rest, placement)) {
-            self.list(|| describe_job("lease", record));
-            self.change(
-                &slot.origin,
-                Task::Job(Change::Recover { epoch: record.epoch, at: self.members.now.wall }),
-            );
+    fn jobs(&mut self, set: &ReplicaSet, ties: &Ties, jobs: &BTreeSet<JobId>) {
+        let (count, acceptor) = (jobs.len() as u64, self.acceptor);
+        let records = || jobs.iter().filter_map(|job| acceptor.job(job));
+        if self.count_set(&set.homes, set.sealed.as_deref(), count) {
+            let Findings { census, stranded_jobs, .. } = &mut self.found;
+            (census.stranded, census.rebuilding) = (census.stranded + count, census.rebuilding + count);
+            stranded_jobs.extend(jobs.iter().take(CANDIDATES_MAX - stranded_jobs.len()));
+            let room = self.request.list.min(LISTED_MAX).saturating_sub(census.listed.len());
+            census.listed.extend(records().take(room).map(|record| {
+                let kind = if record.array.is_some() { "array" } else { "job" };
+                describe_job(if record.is_reservation() { "reservation" } else { kind }, record)
+            }));
+        } else if ties
+            .lease
+            .as_ref()
+            .is_some_and(|(cluster, homes)| lease_stranded(&self.rest, cluster, homes))
+        {
+            for record in records() {
+                self.list(|| describe_job("lease", record));
+                let change = Change::Recover { epoch: record.epoch, at: self.members.now.wall };
+                self.change(&Origin::Job(record.birth.clone()), Task::Job(change));
+            }
         }
-        let needs_lease = placement.is_some_and(|placement| self.endangers(&placement.contact_homes));
-        self.found.census.leases += u64::from(needs_lease);
-        if self.only_they_have_files(record) {
-            self.files(record);
+        if ties.lease.as_ref().is_some_and(|(_, homes)| self.endangers(homes, count)) {
+            self.found.census.leases += count;
         }
-        if !record.state.is_final() && record.children() > 0 {
-            self.children(record);
+        let collects = ties.collector.as_ref().is_some_and(|cluster| self.request.without.contains(cluster));
+        if collects || ties.holders.iter().any(|holders| self.only_they_have(holders)) {
+            self.files(ties, jobs);
+        }
+        if ties.parent {
+            records().for_each(|record| self.children(record));
         }
     }
 
-    fn files(&mut self, record: &JobRecord) {
-        let barred = |member| files::holders::may_store(member, &record.spec.placement) == Some(false);
-        let confined = self.rest.members.values().all(barred);
+    fn files(&mut self, ties: &Ties, jobs: &BTreeSet<JobId>) {
+        let (regions, compliance) = ties.confined_to.clone();
+        let placement = PlacementSpec { regions, compliance, ..PlacementSpec::default() };
+        let confined =
+            self.rest.members.values().all(|m| files::holders::may_store(m, &placement) == Some(false));
         let census = &mut self.found.census;
         if confined && census.files_confined == 0 {
             census.files_of.clear();
             census.objects_of.clear();
         }
-        if (confined || census.files_confined == 0) && census.files_of.len() < NAMED_MAX {
-            census.files_of.insert(record.id());
+        if confined || census.files_confined == 0 {
+            census.files_of.extend(jobs.iter().take(NAMED_MAX.saturating_sub(census.files_of.len())));
         }
-        census.files += 1;
-        census.files_confined += u64::from(confined);
+        census.files += jobs.len() as u64;
+        census.files_confined += if confined { jobs.len() as u64 } else { 0 };
     }
 
-    fn only_they_have(&self, tree: &files::StoredTree) -> bool {
-        tree.holders().any(|home| self.names(std::slice::from_ref(home)))
-            && !tree.holders().any(|home| on_member(&self.rest, home))
-    }
-
-    fn only_they_have_files(&self, record: &JobRecord) -> bool {
-        let needed = |tree: &&files::StoredTree| tree.role != files::Role::Code || !record.state.is_final();
-        let collects = record.files.collecting.and_then(|epoch| record.cluster_of(epoch));
-        record.files.trees.iter().filter(needed).any(|tree| self.only_they_have(tree))
-            || collects.is_some_and(|cluster| self.request.without.contains(cluster))
+    /// Whether a tree with these holders would be lost with the named members.
+    fn only_they_have(&self, holders: &[Home]) -> bool {
+        self.names(holders) && !holders.iter().any(|home| on_member(&self.rest, home))
     }
 
     /// The jobs of an array and the groups of a job are created at replicas that their parent's record names.
@@ -262,7 +280,7 @@ impl<P> Counter<'_, P> {
         let mut stuck = self.replicas(key, slot, ledger.sealed.as_deref());
         let whole = !stuck;
         for share in ledger.shares.iter().filter(|share| !share.held.is_zero()) {
-            let needs_lease = share.bindings.iter().any(|binding| self.endangers(&binding.homes));
+            let needs_lease = share.bindings.iter().any(|binding| self.endangers(&binding.homes, 1));
             self.found.census.leases +=
                 u64::from(needs_lease || self.names(std::slice::from_ref(&share.home)));
             let irrevocable = share.bindings.iter().any(|binding| stranded(&self.rest, &binding.homes));
@@ -284,7 +302,9 @@ impl<P> Counter<'_, P> {
                 describe_object(name, record.content.as_ref().map_or("", |content| &content.tenant))
             });
         }
-        let at_risk: Vec<_> = record.files.trees.iter().filter(|tree| self.only_they_have(tree)).collect();
+        let only_theirs =
+            |tree: &&files::StoredTree| self.only_they_have(&tree.holders().cloned().collect::<Vec<_>>());
+        let at_risk: Vec<_> = record.files.trees.iter().filter(only_theirs).collect();
         let Some(content) = record.content.as_ref().filter(|_| !at_risk.is_empty()) else { return };
         let barred = |m: &MemberView| {
             files::holders::may_store(m, &content.restriction.placement()) == Some(false)
@@ -341,6 +361,18 @@ impl<P> Counter<'_, P> {
                 let ledger = LedgerRecord::new(&card.tenant, card.homes.clone().try_into().ok()?);
                 Some(Candidate { key, origin, generation, seed: Some(Value::Ledger(Box::new(ledger))) })
             });
+        }
+    }
+}
+
+/// Checks the jobs on this disk against the view.
+pub(crate) fn diagnose_jobs(members: Members, acceptor: &Acceptor, found: &mut Diagnosis) {
+    for (set, ties, group) in acceptor.index().all_groups() {
+        found.add_jobs(members.view, &set.homes, ties.ended, group.jobs.iter().copied());
+        if let Some(example) =
+            group.jobs.first().filter(|_| ties.fails_to_start).and_then(|job| acceptor.job(job))
+        {
+            found.add_failing(&members.cfg.name, members.view, example, group.jobs.len() as u64);
         }
     }
 }

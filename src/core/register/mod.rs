@@ -6,13 +6,15 @@
 
 pub(crate) mod absences;
 pub mod acceptor;
+mod anti_entropy;
 pub(crate) mod census;
 pub(crate) mod deferred_replication;
 pub(crate) mod incremental_decode;
-pub(crate) mod index;
 pub(crate) mod leaving;
+mod listings;
 mod monitor;
 mod operation;
+pub(crate) mod packing;
 pub(crate) mod proposer;
 mod quorum;
 mod rebuild;
@@ -20,6 +22,7 @@ mod reconfigure;
 pub(crate) mod recovery;
 mod repair;
 mod replica;
+mod retention;
 mod retention_clock;
 pub(crate) mod rollback_detection;
 pub(crate) mod rows;
@@ -28,11 +31,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use absences::Absences;
 use acceptor::{Acceptor, Handled, Value, ValueError};
+use anti_entropy::AntiEntropy;
 use deferred_replication::Deferred;
+use listings::Listings;
 use monitor::Watch;
 use proposer::{OpResult, Proposer};
 use recovery::Recovery;
 use repair::Keeper;
+use retention::Retention;
 use retention_clock::Ageing;
 use rollback_detection::Past;
 use starling_base::{JobId, PeerName};
@@ -43,6 +49,9 @@ use starling_protocol::message::{RecordKey, RegisterRequest};
 
 use crate::context::Scope;
 use crate::members::Members;
+
+/// The most records that one kind of upkeep decodes in a step. Longer work goes on in later steps.
+pub(crate) const SLICE: usize = 128;
 
 /// The register's context. Unlike other subsystems, it may change the records on this disk.
 pub(crate) type Cx<'a> = Scope<'a, &'a mut Acceptor, Notice>;
@@ -77,6 +86,8 @@ pub enum Upkeep {
     Background,
     /// Finds out whether this disk's copy is out of date.
     Refresh,
+    /// Finds out whether a job that this disk holds was ever created.
+    Confirm(JobId),
     /// Moves a record to other homes.
     Move(JobId),
     /// Points an array's next jobs at its present homes.
@@ -124,7 +135,7 @@ pub(crate) trait KeyRules {
     /// A record has moved away from this disk.
     fn on_left(&mut self, cx: &mut Cx, record: &JobRecord);
     /// The job's key no longer stands for it. With `lost`, the job can never be chosen and is dropped too.
-    fn abandon(&mut self, cx: &mut Cx, job: &JobId, birth: &Birth, lost: bool);
+    fn abandon(&mut self, cx: &mut Cx, job: &JobId, lost: bool);
 }
 
 /// The register's state, apart from the records themselves, which are in the [`Acceptor`].
@@ -137,7 +148,9 @@ pub(crate) struct Register<P> {
     pub commits: Durations,
     deferred: Deferred,
     recovery: Recovery,
-    ageing: Ageing,
+    retention: Retention,
+    anti_entropy: AntiEntropy,
+    listings: Listings,
     watch: Watch,
 }
 
@@ -153,7 +166,9 @@ pub(crate) struct Handler<'a, P> {
     commits: &'a mut Durations,
     deferred: &'a mut Deferred,
     recovery: &'a mut Recovery,
-    ageing: &'a mut Ageing,
+    retention: &'a mut Retention,
+    anti_entropy: &'a mut AntiEntropy,
+    listings: &'a mut Listings,
     watch: &'a mut Watch,
     finished: Vec<Finished<P>>,
 }
@@ -174,13 +189,27 @@ impl<P: Requester> Register<P> {
             commits: Durations::default(),
             deferred: Deferred::default(),
             recovery: Recovery::default(),
-            ageing: Ageing::recover(meta, now),
+            retention: Retention::new(Ageing::recover(meta, now)),
+            anti_entropy: AntiEntropy::default(),
+            listings: Listings::default(),
             watch: Watch::default(),
         })
     }
 
     pub fn handler<'a>(&'a mut self, cx: Cx<'a>, keys: &'a mut dyn KeyRules) -> Handler<'a, P> {
-        let Self { proposer, absences, keeper, past, commits, deferred, recovery, ageing, watch } = self;
+        let Self {
+            proposer,
+            absences,
+            keeper,
+            past,
+            commits,
+            deferred,
+            recovery,
+            retention,
+            anti_entropy,
+            listings,
+            watch,
+        } = self;
         let (members, finished) = (cx.members(), Vec::new());
         Handler {
             cx,
@@ -193,7 +222,9 @@ impl<P: Requester> Register<P> {
             commits,
             deferred,
             recovery,
-            ageing,
+            retention,
+            anti_entropy,
+            listings,
             watch,
             finished,
         }

@@ -40,6 +40,8 @@ pub(crate) struct Proposer<P> {
     pub(crate) active: BTreeMap<u64, Op<P>>,
     lines: BTreeMap<RecordKey, VecDeque<Op<P>>>,
     pub(crate) fast: BTreeMap<RecordKey, Fast>,
+    /// The jobs without a placement that earned a fast right, oldest first.
+    fast_waiting: VecDeque<RecordKey>,
     /// Home sets of records that have moved, as far as this peer was told.
     pub(crate) moved: BTreeMap<RecordKey, (u32, Vec<Home>)>,
 }
@@ -51,7 +53,9 @@ const MOVED_MAX: usize = 65_536;
 /// An operation that hears no majority asks everybody who holds the record at this resend.
 pub(crate) const SEARCH_AT: u32 = 2;
 /// Fast rights kept; beyond it the oldest keys pay one more round.
-pub(super) const FAST_MAX: usize = 65_536;
+const FAST_MAX: usize = 65_536;
+/// Of these, the rights for jobs without a placement. Each holds a decoded record, and a job that waits long can spare a round.
+const FAST_WAITING_MAX: usize = 1_024;
 /// Operations waiting in one register's line.
 const LINE_MAX: usize = 256;
 /// First resend; doubles up to `RESEND_MAX`.
@@ -60,8 +64,8 @@ const RESEND_MAX: Span = Span::secs(4);
 
 impl<P> Default for Proposer<P> {
     fn default() -> Self {
-        let (active, lines, fast, moved) = Default::default();
-        Self { counter: 0, round_max: 0, active, lines, fast, moved }
+        let (active, lines, fast, fast_waiting, moved) = Default::default();
+        Self { counter: 0, round_max: 0, active, lines, fast, fast_waiting, moved }
     }
 }
 
@@ -107,6 +111,22 @@ impl<P> Proposer<P> {
             .flatten()
             .fold((0, origin.homes()), |a, b| if b.0 > a.0 { b } else { a });
         (newest.0, newest.1.to_vec())
+    }
+
+    /// Keeps the right to change a record without a prepare.
+    pub(super) fn keep_fast(&mut self, key: RecordKey, fast: Fast) {
+        let waits = |fast: &Fast| matches!(&fast.value, Value::Job(record) if record.placement.is_none());
+        if self.fast_waiting.len() >= FAST_WAITING_MAX
+            && let Some(oldest) = self.fast_waiting.pop_front()
+            && self.fast.get(&oldest).is_some_and(waits)
+        {
+            self.fast.remove(&oldest);
+        }
+        if self.fast.len() >= FAST_MAX {
+            self.fast.pop_first();
+        }
+        self.fast_waiting.extend(waits(&fast).then_some(key));
+        self.fast.insert(key, fast);
     }
 
     /// Operations under way.
@@ -400,19 +420,16 @@ impl<P: Requester> Handler<'_, P> {
                 self.cx.write(write);
             }
         }
-        if let (OpResult::Rejected(why), RecordKey::Job(job), Origin::Job(birth)) =
-            (&result, &key, &op.origin)
+        if let (OpResult::Rejected(why), RecordKey::Job(job)) = (&result, &key)
             && why == KEY_TAKEN
         {
             // A later ballot may count on this home, and be let in where this one was refused.
             let later = |promised: &Ballot| *promised > op.ballot && Some(promised) != op.next.as_ref();
             let lost = !self.cx.acceptor.slot(&key).is_some_and(|slot| later(&slot.promised));
-            self.keys.abandon(&mut self.cx, job, birth, lost);
+            self.keys.abandon(&mut self.cx, job, lost);
         }
-        if let (OpResult::Missing, Role::Submit, RecordKey::Job(job), Origin::Job(birth)) =
-            (&result, op.purpose.role(), &key, &op.origin)
-        {
-            self.keys.abandon(&mut self.cx, job, birth, false);
+        if let (OpResult::Missing, Role::Submit, RecordKey::Job(job)) = (&result, op.purpose.role(), &key) {
+            self.keys.abandon(&mut self.cx, job, false);
         }
         self.finished.push(Finished { key, purpose: op.purpose, result, holders: op.accepts, began: true });
     }

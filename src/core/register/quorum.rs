@@ -11,7 +11,7 @@ use starling_protocol::value::{Encoded, Value};
 
 use super::acceptor::{KEY_OUTRANKED, KEY_TAKEN};
 use super::operation::{Fresh, Op, OpResult, Phase, Task, apply, reflected};
-use super::proposer::{FAST_MAX, Fast, RESEND_FIRST};
+use super::proposer::{Fast, RESEND_FIRST};
 use super::{Handler, Notice, Requester, Role};
 use crate::context::Timer;
 
@@ -295,21 +295,10 @@ impl<P: Requester> Handler<'_, P> {
             self.hold_chosen(&op, &value, bytes);
         }
         let generation = op.generation;
-        if let Some(next) = op.next.take().filter(|_| !op.installs) {
-            if self.proposer.fast.len() >= FAST_MAX {
-                self.proposer.fast.pop_first();
-            }
-            if !value.ends() {
-                let holds =
-                    |nth| op.homes.get(nth).is_some_and(|home: &Home| op.accepts.contains(&home.peer));
-                let fast = Fast {
-                    ballot: next,
-                    value: value.clone(),
-                    generation,
-                    holders: std::array::from_fn(holds),
-                };
-                self.proposer.fast.insert(op.key, fast);
-            }
+        if let Some(ballot) = op.next.take().filter(|_| !op.installs && !value.ends()) {
+            let holds = |nth| op.homes.get(nth).is_some_and(|home: &Home| op.accepts.contains(&home.peer));
+            let fast = Fast { ballot, value: value.clone(), generation, holders: std::array::from_fn(holds) };
+            self.proposer.keep_fast(op.key, fast);
         }
         if op.installs {
             self.cx.count("homes_moved");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use starling_base::{Home, PeerName};
+use starling_base::{Home, JobId, PeerName};
 use starling_protocol::message::{Origin, RecordKey, RegisterAnswer};
 use starling_protocol::tenants::Card;
 use starling_protocol::value::Value;
@@ -12,8 +12,8 @@ use super::recovery::{Candidate, Verdict};
 use super::{Handler, Notice, Requester, Upkeep, census};
 
 impl<P: Requester> Handler<'_, P> {
-    pub(crate) fn start_surveys(&mut self, candidates: Vec<Candidate>) {
-        self.recovery.after(self.proposer.counter).start(&mut self.cx, candidates);
+    pub(crate) fn start_surveys(&mut self, candidates: Vec<Candidate>, jobs: Vec<JobId>) {
+        self.recovery.after(self.proposer.counter).start(&mut self.cx, candidates, jobs);
     }
 
     pub(crate) fn resend_surveys(&mut self) {

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use starling_base::{Home, Instant, PeerName, Span};
+use starling_base::{Home, Instant, JobId, PeerName, Span};
 use starling_model::recovery::next_generation;
 use starling_model::report::MemberView;
 use starling_protocol::message::{
@@ -16,6 +16,7 @@ use starling_protocol::message::{
 use starling_protocol::value::Value;
 
 use super::Cx;
+use super::acceptor::Slot;
 use super::census::{on_member, stranded};
 
 /// Operation numbers of proposers stay far below this.
@@ -36,6 +37,13 @@ pub(crate) struct Candidate {
     pub generation: u32,
     /// What to rebuild it from if no member has a copy: the summary of a quota or object, or an array's description of its job.
     pub seed: Option<Value>,
+}
+
+impl Candidate {
+    /// A record of which this disk has a copy.
+    pub fn held(key: RecordKey, slot: &Slot) -> Self {
+        Self { key, origin: slot.origin.clone(), generation: slot.generation, seed: None }
+    }
 }
 
 /// What the peer does about a candidate.
@@ -65,6 +73,8 @@ struct Survey {
 #[derive(Default)]
 pub(crate) struct Recovery {
     queue: VecDeque<Candidate>,
+    /// The jobs on this disk that follow the queue.
+    jobs: Vec<JobId>,
     active: BTreeMap<u64, Survey>,
     counter: u64,
     floor: u64,
@@ -88,9 +98,10 @@ impl Recovery {
     }
 
     /// Replaces the queue. Surveys that are under way go on.
-    pub fn start(&mut self, cx: &mut Cx, candidates: Vec<Candidate>) {
+    pub fn start(&mut self, cx: &mut Cx, candidates: Vec<Candidate>, jobs: Vec<JobId>) {
         let active: BTreeSet<RecordKey> = self.active.values().map(|survey| survey.candidate.key).collect();
         self.queue = candidates.into_iter().filter(|candidate| !active.contains(&candidate.key)).collect();
+        self.jobs = jobs.into_iter().filter(|job| !active.contains(&RecordKey::Job(*job))).collect();
         self.fill(cx);
     }
 
@@ -106,9 +117,22 @@ impl Recovery {
         self.fill(cx);
     }
 
+    fn next_candidate(&mut self, cx: &Cx) -> Option<Candidate> {
+        let mut jobs = std::iter::from_fn(|| self.jobs.pop().map(RecordKey::Job));
+        // A job may have been rebuilt, or have moved, since the census.
+        let stuck = |slot: &&Slot| {
+            let sealed = slot.value.as_ref().map(Value::sealed);
+            sealed.is_some_and(|next| {
+                stranded(cx.view, slot.homes()) || next.is_some_and(|next| stranded(cx.view, next))
+            })
+        };
+        let held = |key| Some(Candidate::held(key, cx.acceptor.slot(&key).filter(stuck)?));
+        self.queue.pop_front().or_else(|| jobs.find_map(held))
+    }
+
     fn fill(&mut self, cx: &mut Cx) {
         while self.active.len() < IN_FLIGHT_MAX
-            && let Some(candidate) = self.queue.pop_front()
+            && let Some(candidate) = self.next_candidate(cx)
         {
             let survey = Survey {
                 generation_max: candidate.generation,

@@ -65,6 +65,23 @@ pub(crate) fn encode_row(key: &RecordKey, slot: &Slot) -> Write {
 }
 
 pub(crate) fn decode_row(row: &[u8]) -> Result<Slot, ValueError> {
+    decode_with(row, |key, _, value| Value::decode(key, value)).map(|(_, slot)| slot)
+}
+
+/// Checks a row as `decode_row` does, and also returns its key. A job's value lacks the fields of later versions, so it
+/// serves only to index the row.
+pub(crate) fn inspect_row(row: &[u8]) -> Result<(RecordKey, Slot), ValueError> {
+    decode_with(row, |key, origin, value| {
+        let Origin::Job(birth) = origin else { return Value::decode(key, value) };
+        let record = Value::known_fields_of_job(value)?;
+        if record.birth == *birth { Ok(Value::job(record)) } else { Err(ValueError::NotCertified) }
+    })
+}
+
+fn decode_with(
+    row: &[u8],
+    decode: impl Fn(&RecordKey, &Origin, &[u8]) -> Result<Value, ValueError>,
+) -> Result<(RecordKey, Slot), ValueError> {
     let short = || ValueError::Malformed("row is cut short".into());
     let (&version, rest) = row.split_first().ok_or_else(short)?;
     if version != ROW_VERSION {
@@ -77,12 +94,12 @@ pub(crate) fn decode_row(row: &[u8]) -> Result<Slot, ValueError> {
     let (accepted, read) = match head.accepted {
         None => (None, None),
         Some(ballot) => {
-            let read = Value::decode(&key, value)?;
+            let read = decode(&key, &head.origin, value)?;
             (Some((ballot, value.into())), Some(read))
         }
     };
     let Head { origin, promised, generation, pointer, .. } = head;
-    Ok(Slot { origin: origin.into_owned(), generation, pointer, promised, accepted, value: read })
+    Ok((key, Slot { origin: origin.into_owned(), generation, pointer, promised, accepted, value: read }))
 }
 
 /// The peer's own rows under one prefix: the rest of each key names what the row is about.

@@ -78,7 +78,7 @@ fn of_many_jobs_a_word_holds_so_many() {
     let of_a = |job: &JobId| mesh.peers[&name("a")].acceptor.job(job).is_some();
     let mut told = std::collections::BTreeMap::<JobId, usize>::new();
     let mut most = 0;
-    for word in words(&mesh.sent) {
+    for word in words(&mesh.sent).into_iter().filter(|word| !matches!(word, HomesWord::Digests { .. })) {
         let HomesWord::Holds { jobs } = word else { panic!("{word:?}") };
         most = most.max(jobs.len());
         for (job, _) in jobs.iter() {
@@ -106,9 +106,7 @@ fn a_home_that_holds_nothing_or_something_else_is_mended() {
         mesh.drop = |_, _, _| false;
         mesh.sent.clear();
         mesh.run(Span::secs(25));
-        let known = mesh.peers[&name("c")].hint(&job).is_some();
-        // A home that nobody counts on learns of it with the next write.
-        assert_eq!(known, behind == 0, "place {behind}");
+        assert!(mesh.peers[&name("c")].hint(&job).is_some(), "place {behind}");
     }
     // An end that one home alone missed, which does not own the job: the owner differs, and both read.
     let mut mesh = Mesh::new(&THREE, 3);

@@ -1,6 +1,7 @@
 //! Tests that drive whole cores, alone or in a small mesh.
 
 pub(crate) mod anti_entropy;
+mod at_rest;
 pub(crate) mod deferred_replication;
 pub(crate) mod queue;
 pub(crate) mod register;

@@ -2,7 +2,7 @@
 
 use starling_base::{Home, PeerName, Span};
 use starling_protocol::census::{Census, CensusAction, CensusRequest};
-use starling_protocol::message::{Message, Origin, RecordKey, RegisterAnswer, RegisterRequest};
+use starling_protocol::message::{HomesWord, Message, Origin, RecordKey, RegisterAnswer, RegisterRequest};
 use starling_protocol::value::Value;
 
 use super::scope;
@@ -15,7 +15,7 @@ use crate::peer::Peer;
 use crate::register::census::Known;
 use crate::register::deferred_replication::rests;
 use crate::register::proposer::{OpResult, PATIENCE, Task};
-use crate::register::{Cx, Finished, Handler, Notice, Upkeep, leaving, recovery};
+use crate::register::{Cx, Finished, Handler, Notice, SLICE, Upkeep, leaving, recovery};
 
 impl Peer {
     /// Calls the register, and then passes on its notices and the results of the operations that ended.
@@ -86,6 +86,7 @@ impl Peer {
     pub(crate) fn upkeep_done(&mut self, upkeep: Upkeep, result: OpResult) {
         match (upkeep, &result) {
             (Upkeep::Refresh, _) => return self.owner_read(result),
+            (Upkeep::Confirm(job), _) => return self.unsettled_read(job, result),
             (Upkeep::Rehome(job), _) => return self.array_changed(job, result),
             (Upkeep::Settle(_), OpResult::Value { value: Value::Job(record), .. })
                 if record.state.is_final() =>
@@ -117,6 +118,17 @@ impl Peer {
         }
         self.sight_answer(&from, &answer);
         self.with_register(|register| register.on_answer(from, answer));
+    }
+
+    pub(crate) fn on_replica_word(&mut self, from: &PeerName, word: HomesWord) {
+        match &word {
+            HomesWord::Digests { branch, digests } => {
+                self.with_register(|register| register.on_digests(from, *branch, digests))
+            }
+            HomesWord::Differs { jobs } => self.with_register(|register| register.on_differs(from, jobs)),
+            HomesWord::Holds { .. } => {}
+        }
+        self.on_homes_word(from, word);
     }
 
     /// The question about an idempotency key is over, so the submits that waited for it go on.
@@ -163,7 +175,10 @@ impl Peer {
     fn tend_objects(&mut self) {
         self.with_objects(Objects::tick);
         let (members, absences, mut due) = (self.members(), &self.parts.register.absences, Vec::new());
-        for record in self.acceptor.objects() {
+        let slice: Vec<_> =
+            self.acceptor.objects_after(self.parts.register.keeper.objects_cursor).take(SLICE).collect();
+        let cursor = slice.get(SLICE - 1).map(|(id, _)| *id);
+        for (_, record) in slice {
             let (homes, sealed) = (record.homes(), record.sealed.is_some());
             let view = objects::replica_view(&self.staying, homes);
             let next =
@@ -173,7 +188,7 @@ impl Peer {
                 due.push((record.clone(), next.filter(|_| !sealed), urgent));
             }
         }
-        self.parts.register.keeper.count_objects(due.len());
+        self.parts.register.keeper.count_objects(due.len(), cursor);
         for (record, next, urgent) in due {
             self.with_objects(|objects, cx| objects.relocate(cx, &record, next, urgent));
         }
@@ -210,7 +225,7 @@ impl Peer {
         let quiet = self.view.members.len() == 1
             || self.parts.keys.disks.losses_are_old(self.now.mono, self.cfg.rho_milli);
         if request.action == CensusAction::Recover && request.without.is_empty() && quiet {
-            self.with_register(|register| register.start_surveys(found.candidates));
+            self.with_register(|register| register.start_surveys(found.candidates, found.stranded_jobs));
             for (origin, task) in found.changes {
                 self.propose(origin, task, Purpose::Nothing, PATIENCE);
             }

@@ -251,6 +251,13 @@ fn golden_bytes() {
             Message::Homes(HomesWord::Differs { jobs: vec![JobId([9; 20])].try_into().expect("fits") }),
             "1101010909090909090909090909090909090909090909",
         ),
+        (
+            Message::Homes(HomesWord::Digests {
+                branch: Some(5),
+                digests: vec![0, 0x0102_0304_0506_0708].try_into().expect("fits"),
+            }),
+            "110201050200fd0807060504030201",
+        ),
     ] {
         assert_eq!(HEXLOWER.encode(&encode(&message).expect("writes")), bytes, "{message:?}");
     }

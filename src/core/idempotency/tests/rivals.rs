@@ -327,7 +327,7 @@ fn a_home_takes_back_what_it_dropped_once_that_is_chosen() {
     mesh.run(Span::secs(1));
     let birth = mesh.get("a", job).expect("taken").birth;
     let owner = mesh.peers.get_mut(&birth.homes[0].peer).expect("it runs");
-    owner.with_keys(|keys, cx| keys.abandon(cx, &job, &birth, true));
+    owner.with_keys(|keys, cx| keys.abandon(cx, &job, true));
     assert!(owner.acceptor.forgotten(&job));
     mesh.run(Span::secs(60));
     assert!(mesh.peers[&birth.homes[0].peer].acceptor.job(&job).is_some());

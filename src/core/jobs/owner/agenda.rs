@@ -104,7 +104,7 @@ impl Agenda {
     /// Takes the most urgent look that is due.
     pub fn next(&mut self, now: Instant, acceptor: &Acceptor) -> Option<JobId> {
         self.running.next(now).or_else(|| self.waiting.next(now)).or_else(|| {
-            self.loading = acceptor.jobs_after(self.loading?).next().map(|(job, _)| Some(job));
+            self.loading = acceptor.waiting_after(self.loading?).next().map(Some);
             self.loading.flatten()
         })
     }

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use ring::digest;
 use starling_base::{BoundedVec, Instant, JobId, PeerName};
 use starling_model::JobRecord;
 use starling_protocol::message::{AGREES, HOLDS_JOBS_MAX, HomesWord, Message, RecordKey};
 
 use crate::jobs::owner::Driven;
 use crate::peer::Peer;
+use crate::register::acceptor::index::value_digest;
 
 /// A home that has said nothing of a job while the others agreed so often may not know it.
 const SILENT_FOR: u8 = 3;
@@ -55,8 +55,7 @@ impl Peer {
     /// What this disk holds of a job, in few bytes.
     fn digest_of(&self, job: &JobId) -> Option<u64> {
         let (_, value) = self.acceptor.slot(&RecordKey::Job(*job))?.accepted.as_ref()?;
-        let hash = digest::digest(&digest::SHA256, value);
-        hash.as_ref().first_chunk().map(|head| u64::from_be_bytes(*head))
+        Some(value_digest(value))
     }
 
     /// Asks the owner along with others of this step. False where it has to be read instead: the owner does not read this
@@ -87,6 +86,7 @@ impl Peer {
     pub(crate) fn on_homes_word(&mut self, from: &PeerName, word: HomesWord) {
         match word {
             HomesWord::Holds { jobs } => self.on_holds(from, &jobs),
+            HomesWord::Digests { .. } => {}
             HomesWord::Differs { jobs } => {
                 for job in jobs.iter() {
                     self.on_differs(from, *job);

@@ -1,0 +1,240 @@
+//! Indexes over the jobs on this disk. They answer what upkeep, the census and listings ask without decoding a record.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use ring::digest;
+use starling_base::{Home, JobId, KeyId, PeerName, WallTime};
+use starling_model::JobRecord;
+use starling_model::files::Role;
+use starling_protocol::diagnosis::Diagnosis;
+
+use super::Slot;
+use super::listing::{Listed, Shelves};
+
+/// The hash tree over waiting jobs has this many branches, and each branch has this many leaves.
+pub(crate) const FANOUT: usize = 64;
+
+/// A replica set, and whether its jobs are on their way to another one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReplicaSet {
+    pub homes: Arc<[Home]>,
+    pub sealed: Option<Vec<Home>>,
+}
+
+/// What else ties a job to certain members. Jobs that agree in this and in their replica set are counted together.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ties {
+    pub ended: bool,
+    /// The cluster of its attempt, and the replicas of that cluster's lease.
+    pub lease: Option<(PeerName, Vec<Home>)>,
+    /// The confirmed holders of each tree that is still needed.
+    pub holders: Vec<Vec<Home>>,
+    /// The cluster that has yet to store its outputs.
+    pub collector: Option<PeerName>,
+    /// The regions and compliance domains that its files must stay in.
+    pub confined_to: (Vec<String>, Vec<String>),
+    /// If it has an idempotency key, the homes that it was created at.
+    pub keyed_at: Option<Vec<Home>>,
+    pub fails_to_start: bool,
+    /// It is an array or a job whose groups have been placed, and has not ended.
+    pub parent: bool,
+    /// Where an array creates its next jobs, if that is not at its own homes.
+    pub children_at: Option<Vec<Home>>,
+}
+
+/// The jobs with the same replica set and ties.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Group {
+    pub jobs: BTreeSet<JobId>,
+    /// None of them was submitted later.
+    pub newest: WallTime,
+}
+
+/// All that the indexes need to know of a job's slot.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outline {
+    /// The record has moved away.
+    Pointer,
+    /// The slot holds only a promise.
+    Empty,
+    Job(Box<JobOutline>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct JobOutline {
+    set: ReplicaSet,
+    ties: Ties,
+    listed: Listed,
+    key: Option<KeyId>,
+    ended_at: Option<WallTime>,
+    copying_outputs: bool,
+    /// The digest of the accepted value, if the job has neither ended nor a placement.
+    waiting: Option<u64>,
+}
+
+impl Outline {
+    pub fn of(slot: &Slot) -> Self {
+        let (Some(record), Some((_, bytes))) = (slot.job(), &slot.accepted) else {
+            return if slot.pointer.is_some() { Self::Pointer } else { Self::Empty };
+        };
+        let ended = record.state.is_final();
+        Self::Job(Box::new(JobOutline {
+            set: ReplicaSet {
+                homes: record.homes().into(),
+                sealed: record.sealed.as_deref().map(<[Home]>::to_vec),
+            },
+            ties: Ties::of(record),
+            listed: Listed::of(record),
+            key: record.key,
+            ended_at: record.finished_at.filter(|_| ended),
+            copying_outputs: record.files.copying_outputs(),
+            waiting: (!ended && record.placement.is_none()).then(|| value_digest(bytes)),
+        }))
+    }
+}
+
+impl Ties {
+    fn of(record: &JobRecord) -> Self {
+        let (ended, placement) = (record.state.is_final(), &record.spec.placement);
+        let needed = record.files.trees.iter().filter(|tree| tree.role != Role::Code || !ended);
+        let mut holders: Vec<Vec<Home>> = needed.map(|tree| tree.holders().cloned().collect()).collect();
+        holders.sort();
+        holders.dedup();
+        let collector = record.files.collecting.and_then(|epoch| record.cluster_of(epoch)).cloned();
+        let has_files = !holders.is_empty() || collector.is_some();
+        Self {
+            ended,
+            lease: record.placement.as_ref().map(|p| (p.cluster.clone(), p.contact_homes.to_vec())),
+            holders,
+            collector,
+            confined_to: match has_files {
+                true => (placement.regions.clone(), placement.compliance.clone()),
+                false => Default::default(),
+            },
+            keyed_at: record.key.map(|_| record.birth.homes.to_vec()),
+            fails_to_start: !ended && Diagnosis::fails_to_start(record),
+            parent: !ended
+                && (record.array.is_some()
+                    || record.groups.as_ref().is_some_and(|groups| !groups.placed.is_empty())),
+            children_at: record
+                .next_children_homes()
+                .filter(|at| *at != record.homes())
+                .map(<[Home]>::to_vec),
+        }
+    }
+}
+
+/// The first 8 bytes of a value's SHA-256, as replicas compare it.
+pub(crate) fn value_digest(value: &[u8]) -> u64 {
+    u64::from_be_bytes(
+        digest::digest(&digest::SHA256, value).as_ref().first_chunk().copied().unwrap_or_default(),
+    )
+}
+
+/// A job's leaf in the hash tree: the first 12 bits of its id.
+pub(crate) fn leaf_of(id: &JobId) -> usize {
+    usize::from(id.0[0]) << 4 | usize::from(id.0[1] >> 4)
+}
+
+/// The hash tree over the waiting jobs that have one disk among their homes. A node is the XOR of the digests below it.
+#[derive(Debug, Clone)]
+pub(crate) struct HashTree {
+    pub root: u64,
+    pub leaves: Vec<u64>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Index {
+    /// The jobs held, and those of them that have not ended. An empty slot counts for both.
+    pub counts: (usize, usize),
+    pub groups: BTreeMap<ReplicaSet, BTreeMap<Ties, Group>>,
+    pub(super) shelves: Shelves,
+    pub by_key: BTreeSet<(KeyId, JobId)>,
+    pub ended: BTreeSet<(WallTime, JobId)>,
+    pub placed: BTreeSet<JobId>,
+    /// The digest and the homes of each job that has neither ended nor a placement.
+    pub waiting: BTreeMap<JobId, (u64, Arc<[Home]>)>,
+    pub trees: BTreeMap<Home, HashTree>,
+    pub copying_outputs: BTreeSet<JobId>,
+    /// The arrays that create their next jobs at other homes than their own, by those homes.
+    pub children_at: BTreeMap<Vec<Home>, BTreeSet<JobId>>,
+    pub pointers: BTreeSet<JobId>,
+}
+
+/// Adds to a set or removes from it.
+fn toggle<T: Ord>(set: &mut BTreeSet<T>, item: Option<T>, add: bool) {
+    match item {
+        Some(item) if add => set.insert(item),
+        Some(item) => set.remove(&item),
+        None => false,
+    };
+}
+
+impl Index {
+    pub(super) fn replace(&mut self, id: JobId, before: Option<Outline>, after: Option<Outline>) {
+        if before != after {
+            before.into_iter().for_each(|outline| self.change(id, outline, false));
+            after.into_iter().for_each(|outline| self.change(id, outline, true));
+        }
+    }
+
+    /// Adds a slot to every index that it belongs in, or removes it.
+    fn change(&mut self, id: JobId, outline: Outline, add: bool) {
+        let (step, (held, live)) = (if add { 1 } else { -1 }, &mut self.counts);
+        if outline == Outline::Pointer {
+            return toggle(&mut self.pointers, Some(id), add);
+        }
+        *held = held.saturating_add_signed(step);
+        if !matches!(&outline, Outline::Job(job) if job.ties.ended) {
+            *live = live.saturating_add_signed(step);
+        }
+        let Outline::Job(job) = outline else { return };
+        let JobOutline { mut set, ties, listed, key, ended_at, copying_outputs, waiting } = *job;
+        toggle(&mut self.by_key, key.map(|key| (key, id)), add);
+        toggle(&mut self.ended, ended_at.map(|at| (at, id)), add);
+        toggle(&mut self.placed, ties.lease.as_ref().map(|_| id), add);
+        toggle(&mut self.copying_outputs, copying_outputs.then_some(id), add);
+        if let Some(homes) = &ties.children_at {
+            toggle(self.children_at.entry(homes.clone()).or_default(), Some(id), add);
+            self.children_at.retain(|_, arrays| !arrays.is_empty());
+        }
+        if let Some((known, _)) = self.groups.get_key_value(&set) {
+            // The jobs of a set share one copy of its homes.
+            set.homes = known.homes.clone();
+        }
+        if let Some(digest) = waiting {
+            for home in set.homes.iter() {
+                let new = || HashTree { root: 0, leaves: vec![0; FANOUT * FANOUT] };
+                let tree = self.trees.entry(home.clone()).or_insert_with(new);
+                tree.root ^= digest;
+                tree.leaves[leaf_of(&id)] ^= digest;
+            }
+            match add {
+                true => self.waiting.insert(id, (digest, set.homes.clone())),
+                false => self.waiting.remove(&id),
+            };
+        }
+        if add {
+            let group = self.groups.entry(set).or_default().entry(ties).or_default();
+            group.jobs.insert(id);
+            group.newest = group.newest.max(listed.submitted_at);
+            return self.shelves.add(id, listed);
+        }
+        self.shelves.remove(id, &listed);
+        let Some(groups) = self.groups.get_mut(&set) else { return };
+        if groups.get_mut(&ties).is_some_and(|group| group.jobs.remove(&id) && group.jobs.is_empty()) {
+            groups.remove(&ties);
+        }
+        if groups.is_empty() {
+            self.groups.remove(&set);
+        }
+    }
+
+    /// Every group, with what its jobs have in common.
+    pub fn all_groups(&self) -> impl Iterator<Item = (&ReplicaSet, &Ties, &Group)> {
+        self.groups
+            .iter()
+            .flat_map(|(set, groups)| groups.iter().map(move |(ties, group)| (set, ties, group)))
+    }
+}

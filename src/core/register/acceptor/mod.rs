@@ -1,0 +1,319 @@
+//! The Paxos acceptor: the promises and accepted values on this peer's disk.
+//!
+//! An answer that changes state is sent only after its row is on disk. "I do not know this record" is a distinct answer and
+//! never means "the record is empty". The acceptor creates a register's slot only from a certified `Origin`, which proves
+//! that the register exists and names its replicas.
+
+pub(crate) mod index;
+mod listing;
+mod load;
+mod rules;
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use index::Index;
+pub use load::{DecodedRow, RowDecoder};
+use serde::{Deserialize, Serialize};
+use starling_base::{Home, JobId, KeyId, LedgerId, ObjectId, PeerName};
+use starling_model::JobRecord;
+use starling_model::object::ObjectRecord;
+use starling_model::tenant::LedgerRecord;
+use starling_protocol::api::{Table, Write};
+use starling_protocol::message::{AnswerBody, Ballot, Origin, RecordKey};
+pub use starling_protocol::value::{Encoded, Value, ValueError};
+use table::SlotTable;
+
+use super::rows::{FLOOR_TAG, encode_row, key_bytes, tombstone_key};
+
+/// What this disk holds of one register.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Slot {
+    /// Who may answer for it.
+    pub origin: Origin,
+    /// The newest generation that this disk knows.
+    pub generation: u32,
+    /// Set on a forward pointer: this disk holds no value any more, and these hold that generation.
+    pub pointer: Option<Vec<Home>>,
+    /// Nothing below is accepted or promised any more.
+    pub promised: Ballot,
+    /// The newest accepted ballot and value.
+    pub accepted: Option<(Ballot, Encoded)>,
+    /// The accepted value, read.
+    pub value: Option<Value>,
+}
+
+/// Why a nearly full disk takes no new record, word for word: the proposer tells it apart by this.
+pub const DISK_FULL: &str = "disk nearly full";
+/// Why a home takes no second job under one idempotency key, word for word as well.
+pub const KEY_TAKEN: &str = "another job has its key";
+/// The same where that job proves that this one was never chosen: no lost disk changes this answer.
+pub const KEY_OUTRANKED: &str = "a job of higher rank has its key";
+
+/// An idempotency key is kept for so many milliseconds by the time of day.
+pub(crate) const KEY_KEPT_MS: u64 = 24 * 3600 * 1000;
+
+/// Whether two jobs with the same key exclude each other. A key that has expired may be used again.
+pub(crate) fn are_rivals(a: &JobRecord, b: &JobRecord) -> bool {
+    a.birth != b.birth && a.submitted_at.0.abs_diff(b.submitted_at.0) <= KEY_KEPT_MS
+}
+
+/// What is left of a record that was kept long enough: a late "create" cannot revive it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Tombstone {
+    minter: PeerName,
+    sequence: u64,
+}
+
+/// All that this disk holds as an acceptor.
+#[derive(Debug, Clone, Default)]
+pub struct Acceptor {
+    slots: SlotTable,
+    tombstones: BTreeMap<JobId, Tombstone>,
+    /// The same by age: sequences of one minter grow.
+    by_minter: BTreeSet<(PeerName, u64, JobId)>,
+    /// Per life of a minter (the upper half of its sequences): an unknown job below it was forgotten.
+    floors: BTreeMap<(PeerName, u32), u64>,
+}
+
+/// Tombstones kept; older ones melt into their minter's floor.
+pub const TOMBSTONES_MAX: usize = if cfg!(test) { 64 } else { 100_000 };
+
+/// What came of a request.
+pub struct Handled {
+    /// For the proposer.
+    pub answer: AnswerBody,
+    /// To be on disk before it leaves.
+    pub writes: Vec<Write>,
+    /// A value was accepted.
+    pub accepted: bool,
+}
+
+impl Handled {
+    /// Not done, and why.
+    pub fn refused(why: &str) -> Self {
+        Self { answer: AnswerBody::Refused { why: why.into() }, writes: Vec::new(), accepted: false }
+    }
+
+    /// Not done, as another job has its key.
+    pub fn key_taken(&self) -> bool {
+        matches!(&self.answer, AnswerBody::Refused { why } if why == KEY_TAKEN)
+    }
+}
+
+/// What bounds the acceptor when a new register is to begin.
+#[derive(Debug, Clone, Copy)]
+pub struct Room {
+    /// The disk is nearly full.
+    pub disk_full: bool,
+    /// Most jobs held.
+    pub jobs_max: usize,
+}
+
+impl Acceptor {
+    /// One register.
+    pub fn slot(&self, key: &RecordKey) -> Option<&Slot> {
+        self.slots.get(key)
+    }
+
+    /// The registers of leases, quotas and objects.
+    pub(crate) fn other_slots(&self) -> impl Iterator<Item = (&RecordKey, &Slot)> {
+        self.slots.others.iter().map(|(key, slot)| (key, slot.as_ref()))
+    }
+
+    pub(crate) fn index(&self) -> &Index {
+        &self.slots.index
+    }
+
+    /// Compresses the records that have not been used lately. Call it after every step.
+    pub(crate) fn trim(&mut self) {
+        self.slots.trim();
+    }
+
+    /// Frees the hash trees of the disks that no longer share a waiting job with this one.
+    pub(crate) fn drop_empty_trees(&mut self) {
+        self.slots.index.trees.retain(|_, tree| tree.root != 0);
+    }
+
+    /// Starts a recovered generation, of which this disk is the only replica, with this value.
+    pub(crate) fn rebuild(&mut self, origin: Origin, value: Value) -> Result<Write, ValueError> {
+        let (key, generation, promised) = (origin.key(), value.generation(), Ballot::install());
+        let accepted = Some((promised.clone(), value.encode()?));
+        let slot = Slot { origin, generation, pointer: None, promised, accepted, value: Some(value) };
+        let write = encode_row(&key, &slot);
+        self.slots.put(key, Some(slot));
+        Ok(write)
+    }
+
+    /// The last accepted value of a job: a hint, since it may not be chosen.
+    pub fn job(&self, id: &JobId) -> Option<&JobRecord> {
+        self.slot(&RecordKey::Job(*id))?.job().map(Arc::as_ref)
+    }
+
+    /// The same, to be kept.
+    pub fn job_shared(&self, id: &JobId) -> Option<Arc<JobRecord>> {
+        self.slot(&RecordKey::Job(*id))?.job().cloned()
+    }
+
+    /// All jobs with their last accepted values. Each is decoded as it is reached, which is too slow for a step of the core.
+    pub fn jobs(&self) -> impl DoubleEndedIterator<Item = &JobRecord> {
+        self.slots.job_ids(Unbounded).filter_map(|id| self.job(&id))
+    }
+
+    /// The same after one id, in order.
+    pub fn jobs_after(&self, cursor: Option<JobId>) -> impl Iterator<Item = (JobId, &JobRecord)> {
+        self.slots.job_ids(cursor.map_or(Unbounded, Excluded)).filter_map(|id| Some((id, self.job(&id)?)))
+    }
+
+    /// The jobs after one id that have neither ended nor a placement, in order. Nothing is decoded.
+    pub fn waiting_after(&self, cursor: Option<JobId>) -> impl Iterator<Item = JobId> {
+        self.index().waiting.range((cursor.map_or(Unbounded, Excluded), Unbounded)).map(|(id, _)| *id)
+    }
+
+    /// The jobs that have a placement. Nothing is decoded.
+    pub fn placed(&self) -> impl Iterator<Item = JobId> {
+        self.index().placed.iter().copied()
+    }
+
+    /// The newest job of an idempotency key, as this disk accepted it last. A key may come again once it is over.
+    pub fn of_key(&self, key: &KeyId) -> Option<&JobRecord> {
+        self.all_of_key(key).max_by_key(|record| (record.submitted_at, record.id()))
+    }
+
+    /// All jobs of a key that this disk holds.
+    fn all_of_key(&self, key: &KeyId) -> impl Iterator<Item = &JobRecord> {
+        let of_key = (*key, JobId([0; 20]))..=(*key, JobId([0xff; 20]));
+        self.index().by_key.range(of_key).filter_map(|(_, id)| self.job(id))
+    }
+
+    /// All ledgers with their last accepted values.
+    pub fn ledgers(&self) -> impl Iterator<Item = (LedgerId, &LedgerRecord)> {
+        let ledgers = RecordKey::Ledger(LedgerId::default())..RecordKey::Object(ObjectId::default());
+        self.slots.others.range(ledgers).filter_map(|(key, slot)| match (key, &slot.value) {
+            (RecordKey::Ledger(id), Some(Value::Ledger(record))) => Some((*id, &**record)),
+            _ => None,
+        })
+    }
+
+    /// The last accepted values of all objects.
+    pub fn objects(&self) -> impl Iterator<Item = &ObjectRecord> {
+        self.objects_after(None).map(|(_, record)| record)
+    }
+
+    /// The same after one id, in order.
+    pub(crate) fn objects_after(
+        &self,
+        cursor: Option<ObjectId>,
+    ) -> impl Iterator<Item = (ObjectId, &ObjectRecord)> {
+        let first = RecordKey::Object(cursor.unwrap_or_default());
+        self.slots.others.range(first..).filter_map(move |(key, slot)| match (key, &slot.value) {
+            (RecordKey::Object(id), Some(Value::Object(record))) if Some(*id) != cursor => {
+                Some((*id, &**record))
+            }
+            _ => None,
+        })
+    }
+
+    /// Jobs held, and those of them that are not final.
+    pub fn counts(&self) -> (usize, usize) {
+        self.index().counts
+    }
+
+    /// True if the record was here and was forgotten.
+    pub fn forgotten(&self, id: &JobId) -> bool {
+        self.tombstones.contains_key(id)
+    }
+
+    /// Where this disk thinks a register is held now: generation and homes.
+    pub fn held_at(&self, key: &RecordKey) -> Option<(u32, Vec<Home>)> {
+        let slot = self.slots.get(key)?;
+        Some((slot.generation, slot.homes().to_vec()))
+    }
+
+    /// The record has moved to homes that this disk is not among: only a forward pointer stays.
+    pub fn point(&mut self, key: &RecordKey, generation: u32, homes: &[Home]) -> Option<Write> {
+        let slot = self.slots.get(key).filter(|slot| slot.generation < generation)?;
+        let slot = Slot {
+            origin: slot.origin.clone(),
+            generation,
+            pointer: Some(homes.to_vec()),
+            promised: Ballot::default(),
+            accepted: None,
+            value: None,
+        };
+        let write = encode_row(key, &slot);
+        self.slots.put(*key, Some(slot));
+        Some(write)
+    }
+
+    /// Buries a record that a majority has forgotten already, with what melts into the floors.
+    pub fn forget(&mut self, id: &JobId) -> Vec<Write> {
+        let key = RecordKey::Job(*id);
+        let Some(Origin::Job(birth)) = self.slots.get(&key).map(|slot| slot.origin.clone()) else {
+            return Vec::new();
+        };
+        self.slots.put(key, None);
+        let mut writes = vec![Write { table: Table::Acceptors, key: key_bytes(&key), value: None }];
+        let tombstone = Tombstone { minter: birth.minter, sequence: birth.sequence };
+        let bytes = serde_json::to_vec(&tombstone).expect("a tombstone has only plain fields");
+        writes.push(Write { table: Table::Acceptors, key: tombstone_key(id), value: Some(bytes) });
+        self.bury(*id, tombstone);
+        while self.tombstones.len() > TOMBSTONES_MAX {
+            writes.extend(self.melt());
+        }
+        writes
+    }
+
+    /// Takes a tombstone back.
+    pub(crate) fn unbury(&mut self, id: &JobId) -> Option<Write> {
+        let tombstone = self.tombstones.remove(id)?;
+        self.by_minter.remove(&(tombstone.minter, tombstone.sequence, *id));
+        Some(Write { table: Table::Acceptors, key: tombstone_key(id), value: None })
+    }
+
+    fn bury(&mut self, id: JobId, tombstone: Tombstone) {
+        self.by_minter.insert((tombstone.minter.clone(), tombstone.sequence, id));
+        self.tombstones.insert(id, tombstone);
+    }
+
+    /// Drops the oldest tombstone of the first minter; what its minter made before it stays refused.
+    fn melt(&mut self) -> Vec<Write> {
+        let Some((minter, sequence, id)) = self.by_minter.pop_first() else { return Vec::new() };
+        self.tombstones.remove(&id);
+        let life = life(sequence);
+        let floor = self.floors.entry((minter.clone(), life)).or_default();
+        *floor = (*floor).max(sequence.saturating_add(1));
+        let value = Some(serde_json::to_vec(floor).expect("a number"));
+        let key = [&[FLOOR_TAG], minter.as_str().as_bytes(), &life.to_be_bytes()].concat();
+        vec![
+            Write { table: Table::Acceptors, key, value },
+            Write { table: Table::Acceptors, key: tombstone_key(&id), value: None },
+        ]
+    }
+}
+
+impl Slot {
+    /// The accepted value, if it is a job's.
+    pub(crate) fn job(&self) -> Option<&Arc<JobRecord>> {
+        if let Some(Value::Job(record)) = &self.value { Some(record) } else { None }
+    }
+
+    /// Who holds the generation that this disk knows.
+    pub(crate) fn homes(&self) -> &[Home] {
+        match (&self.pointer, &self.value) {
+            (Some(homes), _) => homes,
+            (None, Some(value)) if self.generation > 0 => value.homes(),
+            _ => self.origin.homes(),
+        }
+    }
+}
+
+/// The life of the minter that gave a sequence out.
+fn life(sequence: u64) -> u32 {
+    u32::try_from(sequence >> 32).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,284 @@
+//! The acceptor's rules: what it answers to each request, and which rows must be on disk before the answer leaves.
+
+use starling_base::{Home, PeerName, StoreId};
+use starling_model::JobRecord;
+use starling_model::object::NAMES_MAX;
+use starling_model::record::RECORD_BYTES_MAX;
+use starling_model::tenant::LEDGERS_MAX;
+use starling_protocol::api::{Table, Write};
+use starling_protocol::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
+
+use super::{Acceptor, DISK_FULL, Encoded, Handled, KEY_TAKEN, Room, Slot, Value, are_rivals, life};
+use crate::register::incremental_decode::reread;
+use crate::register::rows::{encode_row, key_bytes};
+
+/// Says whether a new job must be refused for its key, although no job on this disk has that key.
+type Barred<'a> = &'a dyn Fn(&RecordKey, &JobRecord) -> bool;
+
+impl Acceptor {
+    /// Answers one request of a member for this peer's disk.
+    pub fn handle(
+        &mut self,
+        me: (&PeerName, StoreId),
+        from: &PeerName,
+        request: &RegisterRequest,
+        room: Room,
+    ) -> Handled {
+        self.answer(me, from, request, None, room, Some(&|_, _| false))
+    }
+
+    /// Accepts a job although another one has its key here. Either this peer has just seen a majority of the homes choose it:
+    /// two of one key may have been chosen by other homes each, and whoever does not hold a record cannot act for it. Or a
+    /// disk of its homes is lost, and without this one it may have no majority ever again.
+    pub fn hold_chosen(
+        &mut self,
+        me: (&PeerName, StoreId),
+        request: &RegisterRequest,
+        value: Option<Value>,
+        room: Room,
+    ) -> Handled {
+        self.answer(me, me.0, request, value, room, None)
+    }
+
+    /// `own` is the request's value, if it is at hand. Without `barred`, no job is refused for its key.
+    pub(crate) fn answer(
+        &mut self,
+        me: (&PeerName, StoreId),
+        from: &PeerName,
+        request: &RegisterRequest,
+        own: Option<Value>,
+        room: Room,
+        barred: Option<Barred>,
+    ) -> Handled {
+        let store = me.1;
+        let plain = |answer| Handled { answer, writes: Vec::new(), accepted: false };
+        if request.store != store {
+            // Asked as another disk.
+            return plain(AnswerBody::Unknown);
+        }
+        if let RecordKey::Job(id) = &request.key
+            && self.tombstones.contains_key(id)
+        {
+            return plain(AnswerBody::Forgotten);
+        }
+        let mut decoded = None;
+        if let RegisterBody::Accept { value, .. } = &request.body {
+            let known = own.or_else(|| self.slots.get(&request.key)?.reread(value));
+            debug_assert!(known.is_none() || known == Value::decode(&request.key, value).ok());
+            match known.map_or_else(|| Value::decode(&request.key, value), Ok) {
+                Ok(read) if read.generation() == request.generation => decoded = Some(read),
+                Ok(_) => {
+                    return plain(AnswerBody::Refused { why: "the value is of another generation".into() });
+                }
+                Err(why) => return plain(AnswerBody::Refused { why: why.to_string() }),
+            }
+        }
+        if let Some(slot) = self.slots.get(&request.key) {
+            if slot.generation > request.generation {
+                let (generation, homes) = (slot.generation, slot.homes().to_vec());
+                return plain(AnswerBody::Moved { generation, homes });
+            }
+            if slot.generation < request.generation && decoded.is_none() {
+                // That generation has not begun here.
+                return plain(AnswerBody::Unknown);
+            }
+        }
+        match &request.body {
+            RegisterBody::Read => match self.slots.get(&request.key) {
+                Some(slot) if slot.pointer.is_none() => {
+                    plain(AnswerBody::State { accepted: slot.accepted.clone() })
+                }
+                _ => plain(AnswerBody::Unknown),
+            },
+            RegisterBody::Prepare { ballot, origin } => {
+                if let Err(refusal) = self.begin(me, from, request, (origin.as_ref(), None), room) {
+                    return plain(refusal);
+                }
+                let slot = self.slots.get(&request.key).filter(|slot| slot.pointer.is_none());
+                if let Some(slot) = slot.filter(|slot| *ballot <= slot.promised) {
+                    return plain(AnswerBody::Higher { promised: slot.promised.clone() });
+                }
+                let slot = if slot.is_some() { self.slots.promise(&request.key, ballot) } else { None };
+                let Some(slot) = slot else { return plain(AnswerBody::Unknown) };
+                let answer = AnswerBody::Promise { ballot: ballot.clone(), accepted: slot.accepted.clone() };
+                Handled { answer, writes: vec![encode_row(&request.key, slot)], accepted: false }
+            }
+            RegisterBody::Accept { ballot, value, next, origin } => {
+                let Some(read) = decoded else { return plain(AnswerBody::Unknown) };
+                if barred.is_some_and(|barred| self.key_taken(&request.key, &read, barred)) {
+                    return Handled::refused(KEY_TAKEN);
+                }
+                if let Err(refusal) = self.begin(me, from, request, (origin.as_ref(), Some(&read)), room) {
+                    return plain(refusal);
+                }
+                self.accept(&request.key, ballot, value, read, next.as_ref())
+            }
+            RegisterBody::Forget => match (&request.key, self.slot(&request.key)) {
+                (RecordKey::Job(id), Some(Slot { value: Some(Value::Job(record)), .. }))
+                    if record.state.is_final() =>
+                {
+                    let writes = self.forget(id);
+                    Handled { answer: AnswerBody::Forgotten, writes, accepted: false }
+                }
+                (_, None) => plain(AnswerBody::Unknown),
+                _ => plain(AnswerBody::Refused { why: "the record is not final here".into() }),
+            },
+        }
+    }
+
+    /// A home takes one job of a key: of two that were minted under it by peers that did not hear of each other at most one
+    /// can be chosen, as their homes are the same. What a majority has chosen moves on to later generations all the same.
+    fn key_taken(&self, register: &RecordKey, value: &Value, barred: Barred) -> bool {
+        let Value::Job(record) = value else { return false };
+        if record.generation > 0 || self.slots.get(register).is_some_and(|slot| slot.value.is_some()) {
+            return false;
+        }
+        barred(register, record) || self.rivals(record).next().is_some()
+    }
+
+    /// The other jobs on this disk that have this one's key.
+    pub(crate) fn rivals<'a>(&'a self, record: &'a JobRecord) -> impl Iterator<Item = &'a JobRecord> {
+        record.key.iter().flat_map(|key| self.all_of_key(key)).filter(|other| are_rivals(other, record))
+    }
+
+    /// A register that was only asked about, and whose value is refused: it would stay empty, and be counted, for ever.
+    /// Returns what it had promised.
+    pub(crate) fn drop_empty(&mut self, register: &RecordKey) -> Option<(Ballot, Write)> {
+        let empty = self.slot(register).filter(|slot| slot.accepted.is_none() && slot.pointer.is_none());
+        let promised = empty?.promised.clone();
+        self.slots.put(*register, None);
+        Some((promised, Write { table: Table::Acceptors, key: key_bytes(register), value: None }))
+    }
+
+    fn accept(
+        &mut self,
+        key: &RecordKey,
+        ballot: &Ballot,
+        bytes: &Encoded,
+        read: Value,
+        next: Option<&Ballot>,
+    ) -> Handled {
+        let plain = |answer| Handled { answer, writes: Vec::new(), accepted: false };
+        let Some(slot) = self.slots.get(key) else { return plain(AnswerBody::Unknown) };
+        // The same accept may come twice; after it the promise stands higher (`next`), and the answer
+        // is still yes. A ballot below the promise that was not accepted is refused.
+        if slot.accepted.as_ref().is_some_and(|(b, v)| b == ballot && v == bytes) {
+            return plain(AnswerBody::Accepted { ballot: ballot.clone() });
+        }
+        let stale = slot.accepted.as_ref().is_some_and(|(b, _)| b >= ballot);
+        if *ballot < slot.promised || stale {
+            return plain(AnswerBody::Higher { promised: slot.promised.clone() });
+        }
+        let promise =
+            next.filter(|n| n.proposer == ballot.proposer && n.boot == ballot.boot).unwrap_or(ballot);
+        let slot = Slot {
+            origin: slot.origin.clone(),
+            generation: slot.generation,
+            pointer: slot.pointer.clone(),
+            promised: promise.max(ballot).clone(),
+            accepted: Some((ballot.clone(), bytes.clone())),
+            value: Some(read),
+        };
+        let writes = vec![encode_row(key, &slot)];
+        self.slots.put(*key, Some(slot));
+        Handled { answer: AnswerBody::Accepted { ballot: ballot.clone() }, writes, accepted: true }
+    }
+
+    /// Begins a register where it does not exist yet and may: at its certified birth, or, in a later
+    /// generation, with a value of it (`first`). That value is the one chosen at the end of the generation
+    /// before, or was proposed after a majority of this one had begun: the proposer sees to that.
+    fn begin(
+        &mut self,
+        me: (&PeerName, StoreId),
+        from: &PeerName,
+        request: &RegisterRequest,
+        (origin, first): (Option<&Origin>, Option<&Value>),
+        room: Room,
+    ) -> Result<(), AnswerBody> {
+        let (key, generation) = (&request.key, request.generation);
+        let held = self.slots.get(key);
+        if held.is_some_and(|slot| slot.generation == generation && slot.pointer.is_none()) {
+            return Ok(());
+        }
+        let Some(origin) = origin else { return Err(AnswerBody::Unknown) };
+        let refuse = |why: &str| Err(AnswerBody::Refused { why: why.into() });
+        let certified = match (origin, first) {
+            // The value's birth was checked against the key when it was read.
+            (Origin::Job(birth), Some(Value::Job(record))) => *birth == record.birth,
+            _ => origin.key() == *key,
+        };
+        if !certified {
+            return refuse("the id does not certify this origin");
+        }
+        let homes = match (generation, first) {
+            (0, _) => origin.homes(),
+            (_, Some(value)) => value.homes(),
+            (_, None) => return Err(AnswerBody::Unknown),
+        };
+        let distinct =
+            homes.iter().enumerate().all(|(i, h)| homes[..i].iter().all(|other| other.peer != h.peer));
+        if homes.is_empty()
+            || homes.len() > 5
+            || !distinct
+            || !homes.iter().any(|h| h.peer == *me.0 && h.store == me.1)
+        {
+            return refuse("this disk is not in the record's home set");
+        }
+        if held.is_some_and(|slot| !slot.hands_over_to(from, homes)) {
+            return refuse("this disk knows of no move to these homes");
+        }
+        if matches!(origin, Origin::Ledger(..)) && held.is_none() && self.ledgers().count() >= LEDGERS_MAX {
+            return refuse("holds as many ledgers as it may");
+        }
+        if matches!(origin, Origin::Object(_)) && held.is_none() && self.objects().count() >= 2 * NAMES_MAX {
+            return refuse("holds as many objects as it may");
+        }
+        if let Origin::Job(birth) = origin {
+            if held.is_none()
+                && self
+                    .floors
+                    .get(&(birth.minter.clone(), life(birth.sequence)))
+                    .is_some_and(|floor| birth.sequence < *floor)
+            {
+                return Err(AnswerBody::Forgotten);
+            }
+            if room.disk_full {
+                return refuse(DISK_FULL);
+            }
+            // A record that this disk holds already takes no more room in its next generation.
+            if held.is_none_or(|slot| slot.pointer.is_some()) && self.counts().0 >= room.jobs_max {
+                return refuse("holds as many jobs as it may (limits.jobs)");
+            }
+        }
+        let slot = Slot {
+            origin: origin.clone(),
+            generation,
+            pointer: None,
+            promised: Ballot::default(),
+            accepted: None,
+            value: None,
+        };
+        self.slots.put(*key, Some(slot));
+        Ok(())
+    }
+}
+
+impl Slot {
+    /// The value of these bytes, where they differ little from those accepted here.
+    fn reread(&self, bytes: &[u8]) -> Option<Value> {
+        match (&self.value, &self.accepted) {
+            (Some(Value::Job(known)), Some((_, old))) if bytes.len() <= RECORD_BYTES_MAX => {
+                reread(known, old, bytes).map(Value::job)
+            }
+            _ => None,
+        }
+    }
+
+    /// A member that is no home of a record must not end its generation by a word: either this disk has
+    /// accepted the seal, or one of the present homes says so. A forward pointer has no value to protect, and the record
+    /// may have moved many times since.
+    fn hands_over_to(&self, from: &PeerName, next: &[Home]) -> bool {
+        let sealed = self.value.as_ref().and_then(Value::sealed) == Some(next);
+        sealed || self.pointer.is_some() || self.homes().iter().any(|h| h.peer == *from)
+    }
+}
