@@ -147,6 +147,7 @@ impl Totals {
             ("executions", seen.executions as u64),
             ("jobs_with_groups", seen.grouped as u64),
             ("jobs_spread_over_clusters", seen.spread as u64),
+            ("preempted_for_groups", seen.preempted_for_groups as u64),
             ("jobs_at_five_homes", seen.at_five_homes as u64),
             ("reservations_kept", seen.reserved as u64),
             ("keys_run_twice_after_forgetting", seen.twice_forgotten as u64),

@@ -85,10 +85,11 @@ fn a_tenants_limit_holds_under_every_fault() {
 /// Jobs with groups: all of one epoch or none, in any weather, and all of them end.
 #[test]
 fn groups_hold_under_every_fault() {
-    let (mut grouped, mut spread, mut moved, mut faults) = (0, 0, 0, 0);
+    let (mut grouped, mut spread, mut moved, mut faults, mut preempted) = (0, 0, 0, 0, 0);
     for seed in 400..=440 {
         let outcome = run(seed, &Fixed { groups: true, ..Fixed::default() });
         holds(&outcome);
+        preempted += outcome.preempted_for_groups;
         (grouped, spread) = (grouped + outcome.grouped, spread + outcome.spread);
         (moved, faults) = (moved + outcome.moved, faults + outcome.faults.values().sum::<u64>());
     }
@@ -96,6 +97,23 @@ fn groups_hold_under_every_fault() {
         grouped > 100 && spread > 40 && moved > 30 && faults > 200,
         "{grouped} {spread} {moved} {faults}"
     );
+    assert!(preempted > 0, "{preempted}");
+}
+
+/// Two clusters are too few for these jobs, so the urgent ones preempt. Without faults, the judge requires them to start.
+#[test]
+fn groups_preempt_with_and_without_faults() {
+    let (mut stormy, mut calm) = (0, 0);
+    for seed in 400..=411 {
+        let fixed = Fixed { groups: true, peers: Some(2), jobs: Some(16), ..Fixed::default() };
+        let drawn = Scenario::draw(seed, &fixed);
+        for (faults, preempted) in [(drawn.faults, &mut stormy), (Faults::NONE, &mut calm)] {
+            let outcome = World::new(Scenario { faults, ..drawn.clone() }).run();
+            holds(&outcome);
+            *preempted += outcome.preempted_for_groups;
+        }
+    }
+    assert!(stormy > 2 && calm > 2, "{stormy} {calm}");
 }
 
 /// Files: confirmed copies exist, lost ones are replaced, and nothing is kept that no record lists.

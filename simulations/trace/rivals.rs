@@ -295,6 +295,7 @@ impl Sim<'_> {
             max_runtime: wanted.limit,
             preemptible: false,
             token: false,
+            earmark: false,
             lean: self.rival == Rival::Rules && self.firm.at(job) != Some(site),
             since: wanted.at.0 as i64,
         }

@@ -28,6 +28,8 @@ pub struct Outcomes {
     /// Jobs with groups that ran, and those of which groups ran in several clusters.
     pub grouped: usize,
     pub spread: usize,
+    /// Attempts that were preempted for jobs with groups.
+    pub preempted_for_groups: usize,
     /// Jobs whose record had five homes in the end.
     pub at_five_homes: usize,
     /// Reservations that some cluster kept, and how often a look at one found an attempt of its tenant inside.
@@ -280,12 +282,14 @@ impl World {
             copies_deleted: self.files.deleted,
             object_writes: self.objects.writes,
             object_conflicts: self.objects.conflicts,
+            preempted_for_groups: self.preemptions.len(),
             twice_forgotten: self.users.twice_forgotten,
             ..Outcomes::default()
         };
         (0..self.machines.len()).for_each(|i| self.count_violations(i));
         self.judge_files();
         self.judge_membership();
+        self.judge_preemptions();
         self.unsettled_objects().into_iter().for_each(|wrong| self.violation(wrong));
         let jobs = std::mem::take(&mut self.users.jobs);
         for (n, job) in jobs.into_iter().enumerate() {

@@ -378,6 +378,9 @@ impl World {
                 }
                 Output::Send { durable: false, to, message } => self.post(i, &to, message),
                 Output::Event(event) => {
+                    if event.kind == "attempt.preempted" {
+                        self.note_preemption(&event.text);
+                    }
                     self.note(|w| {
                         format!("{}: {} {:?} {}", w.machines[i].name, event.kind, event.job, event.text)
                     });

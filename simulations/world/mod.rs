@@ -18,6 +18,7 @@ mod membership;
 mod nemesis;
 mod network;
 mod objects;
+mod preemption;
 mod reserved;
 mod scenario;
 mod shapes;
@@ -147,6 +148,7 @@ pub struct World {
     checkpoints: checkpoints::CheckpointsSeen,
     membership: membership::Membership,
     objects: objects::Objects,
+    preemptions: Vec<preemption::Preemption>,
     ledger: Vec<Execution>,
     violations: Vec<String>,
     faults: BTreeMap<&'static str, u64>,
@@ -217,6 +219,7 @@ impl World {
             checkpoints: checkpoints::CheckpointsSeen::default(),
             membership: membership::Membership::default(),
             objects: objects::Objects::default(),
+            preemptions: Vec::new(),
             ledger: Vec::new(),
             violations: Vec::new(),
             faults: BTreeMap::new(),

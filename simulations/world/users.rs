@@ -284,6 +284,7 @@ impl World {
             };
             *spec = shapes::with_groups(*spec, sizes[shape.below(4) as usize]);
         }
+        self.urgency(&mut spec, n);
         self.reserving_shape(&mut spec, &mut shape);
         if !self.upload(i, &mut spec, &mut shape) {
             return self.at(Span::secs(1), Event::User(Act::Submit(n)));

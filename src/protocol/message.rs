@@ -400,6 +400,9 @@ pub struct Terms {
     /// Several clusters are gathered for one job: while this claim is repeated its grant is kept, for a time.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub gathers: bool,
+    /// If the claim could be met by preemption, the cluster holds that capacity, and preempts only once `token` is set.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub earmark: bool,
     /// To be granted when it fits, and nothing is kept free for it meanwhile: another claim of the job has that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lean: bool,
@@ -453,6 +456,9 @@ pub struct Prospects {
     /// It is first in line, and nodes are held for jobs that wait longer elsewhere.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub yields: bool,
+    /// The cluster holds capacity for it that preemption can free. See `Terms::earmark`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub earmarked: bool,
     /// The datasets and the image that it still waits for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub staging: Vec<starling_model::staging::Part>,

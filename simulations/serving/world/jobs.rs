@@ -300,6 +300,7 @@ impl World<'_> {
             max_runtime: None,
             preemptible,
             token: true,
+            earmark: false,
             lean: false,
             since: since.0 as i64,
         }

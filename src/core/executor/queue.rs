@@ -27,6 +27,8 @@ const PRICED_MAX: usize = 8;
 const CLAIMS_MAX: usize = 200_000;
 /// A grant for one of several groups is kept no longer than this while the others are gathered.
 const GATHERED_MAX: Span = Span::secs(40);
+/// The same while other groups preempt. It covers the longest notice that a cluster may configure.
+const PREEMPTING_MAX: Span = Span::secs(70 * 60);
 /// Of the jobs that wait for one transfer, so many hear each report of its progress. Others hear it when they ask.
 const PROGRESS_TOLD_MAX: usize = 16;
 /// A step drops or unblocks at most this many claims. The next slice follows after `SLICE_EVERY`.
@@ -105,13 +107,13 @@ impl Peer {
             Some(old) => (old.arrived, old.prospects, old.place, old.own_victims),
             None => (arrived, Prospects::default(), None, 0),
         };
-        let gathers = terms.gathers;
+        let gathers = terms.gathers.then_some(if terms.token { PREEMPTING_MAX } else { GATHERED_MAX });
         let (owner, heard) = (from.clone(), now);
         let waiting = Waiting { claim, terms, owner, arrived, heard, prospects, place, own_victims, blocked };
         self.exec.put_claim(job, waiting);
         if let Some(grant) = self.exec.grants.get_mut(&job) {
-            if gathers {
-                grant.until = grant.until.max((now + self.cfg.grant_for).min(grant.since + GATHERED_MAX));
+            if let Some(most) = gathers {
+                grant.until = grant.until.max((now + self.cfg.grant_for).min(grant.since + most));
                 self.timers.insert((grant.until, Timer::Grants));
             }
             return self.send_grant(&job);
@@ -228,6 +230,7 @@ impl Peer {
             max_runtime: claim.max_runtime,
             preemptible: terms.preemptible,
             token: terms.token,
+            earmark: terms.earmark,
             lean: terms.lean,
             since,
         }
@@ -264,6 +267,7 @@ impl Peer {
         }
         prospects.staging = self.exec.prefetches.missing(&job);
         prospects.yields = self.exec.sched.yields(&AttemptKey { job, epoch });
+        prospects.earmarked = self.exec.sched.is_earmarked(&AttemptKey { job, epoch }, self.now.mono);
         prospects.reserved =
             self.parts.keeping.reserved_against(self.now.mono, &self.exec.sched, &AttemptKey { job, epoch });
         let message = match self.speaks_terms(&to) {

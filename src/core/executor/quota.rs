@@ -173,7 +173,7 @@ impl Peer {
             // It would start, also once those are gone whom it may send away.
             let sends = || {
                 let victims = self.exec.sched.victims_of(key, self.now.mono);
-                request.token && victims.is_some_and(|n| n > 0)
+                (request.token || request.earmark) && victims.is_some_and(|n| n > 0)
             };
             let fits = self.exec.sched.fit_now(&request, self.now.mono).is_some() || sends();
             // More was refused by the ledger: what is left is to send its own lower ones away.

@@ -113,6 +113,10 @@ impl<'a> Why<'a> {
         match stand {
             Stand::Sends(1) => "1 attempt is being preempted for it".into(),
             Stand::Sends(n) => format!("{n} attempts are being preempted for it"),
+            Stand::Earmarked(true) => "it waits for preempted attempts to stop".into(),
+            Stand::Earmarked(false) => {
+                "it will preempt once the other groups of its job have capacity".into()
+            }
             Stand::Lacks(lack) if sched.yields(&key) => format!("{lack}; {}", Reason::OlderFirst),
             Stand::Lacks(lack) => lack.to_string(),
             Stand::Promised(id) => peer.parts.keeping.reserved_says(&id),

@@ -86,6 +86,7 @@ fn messages() -> Vec<Message> {
                 token: false,
                 waited: Span::secs(2),
                 gathers: false,
+                earmark: false,
                 lean: false,
                 card: None,
                 needs: None,
@@ -105,11 +106,21 @@ fn messages() -> Vec<Message> {
                 waits: String::new(),
                 reserved: String::new(),
                 yields: false,
+                earmarked: false,
                 staging: vec![],
                 line_end: None,
             },
         },
     ]
+}
+
+#[test]
+fn earmarks_keep_their_format() {
+    let terms = serde_json::to_string(&Terms { earmark: true, ..Terms::default() }).expect("writes");
+    assert_eq!(terms, r#"{"preemptible":false,"token":false,"waited":0,"earmark":true}"#);
+    let answer =
+        serde_json::to_string(&Prospects { earmarked: true, ..Prospects::default() }).expect("writes");
+    assert_eq!(answer, r#"{"starts_in":null,"front":[],"victims":null,"earmarked":true}"#);
 }
 
 #[test]

@@ -4,255 +4,35 @@
 //! fit and their communication costs least. For each pair in different clusters, the cost counts the fraction of the link
 //! that their traffic takes and the round-trip time in seconds. Overloading a link is allowed but costs a hundred times as
 //! much, so it is chosen only when nothing else fits, and the plan reports it.
-//!
-//! Small problems are solved exactly by branch and bound. Larger ones use local search: several greedy plans are improved
-//! by moving one group or swapping two until neither helps. Both methods keep the first of equally good plans, so equal
-//! input gives an equal plan.
+
+mod solver;
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, PeerName, Span};
 use starling_model::report::Liveness;
 use starling_model::spec::{Communication, JobSpec};
 
+pub use self::solver::{EXACT_MAX, Link, Plan, Problem};
 use super::estimate;
 use super::filter::{self, Does};
 use super::index::Index;
 use super::site::{Shape, Site};
 use crate::books;
 
-/// Exact up to so many combinations.
-pub const EXACT_MAX: u64 = 200_000;
-/// Rounds of improvement per start.
-const ROUNDS_MAX: usize = 64;
-/// Greedy starts.
-const STARTS_MAX: usize = 16;
-/// What overload of a link costs beside its use.
-const OVERLOAD: f64 = 100.0;
 /// The cost of a busy cluster, which is taken to mean an hour of waiting.
 const BUSY: f64 = 10.0;
 
-/// One link between two clusters, both directions alike.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Link {
-    /// Bits per second that it carries.
-    pub bps: f64,
-    /// Round trip in seconds.
-    pub rtt_s: f64,
-}
-
-/// Groups, clusters, and what they are to each other.
-pub struct Problem<'a> {
-    /// How many groups.
-    pub groups: usize,
-    /// How many clusters.
-    pub sites: usize,
-    /// Pairs of groups and bytes per second between them.
-    pub traffic: &'a [(usize, usize, f64)],
-    /// All groups stay together.
-    pub together: bool,
-    /// What a group costs at a cluster by itself.
-    pub cost: &'a dyn Fn(usize, usize) -> f64,
-    /// The link between two different clusters.
-    pub link: &'a dyn Fn(usize, usize) -> Link,
-    /// These groups fit into this cluster together.
-    pub room: &'a dyn Fn(usize, &[usize]) -> bool,
-}
-
-/// A cluster for each group.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Plan {
-    /// The cluster of each group.
-    pub sites: Vec<usize>,
-    /// Its cost: of the groups by themselves and of their traffic.
-    pub cost: f64,
-    /// No other plan costs less.
-    pub exact: bool,
-}
-
-impl Problem<'_> {
-    /// What traffic takes of a link, overload included.
-    fn share(&self, a: usize, b: usize, rate: f64) -> f64 {
-        if a == b || rate <= 0.0 {
-            return 0.0;
-        }
-        let share = rate * 8.0 / (self.link)(a, b).bps.max(1.0);
-        share + if share > 1.0 { OVERLOAD * share } else { 0.0 }
-    }
-
-    /// The same and the round trip.
-    fn pair(&self, a: usize, b: usize, rate: f64) -> f64 {
-        let apart = a != b && rate > 0.0;
-        self.share(a, b, rate) + if apart { (self.link)(a, b).rtt_s } else { 0.0 }
-    }
-
-    /// What the traffic of a whole plan costs, the traffic between the same two clusters counted together.
-    fn traffic_cost(&self, sites: &[usize]) -> f64 {
-        let mut by_link: std::collections::BTreeMap<(usize, usize), f64> = std::collections::BTreeMap::new();
-        for (a, b, rate) in self.traffic {
-            let (x, y) = (sites[*a].min(sites[*b]), sites[*a].max(sites[*b]));
-            if x != y {
-                *by_link.entry((x, y)).or_default() += rate;
-            }
-        }
-        by_link.into_iter().map(|((a, b), rate)| self.pair(a, b, rate)).sum()
-    }
-
-    fn total(&self, sites: &[usize]) -> f64 {
-        let alone: f64 = sites.iter().enumerate().map(|(g, s)| (self.cost)(g, *s)).sum();
-        alone + self.traffic_cost(sites)
-    }
-
-    fn fits(&self, sites: &[usize]) -> bool {
-        let mut used: Vec<usize> = sites.to_vec();
-        used.sort_unstable();
-        used.dedup();
-        used.iter().all(|s| (self.room)(*s, &on(sites, *s)))
-    }
-
-    /// The best plan found, none where the groups do not fit.
-    pub fn solve(&self) -> Option<Plan> {
-        if self.groups == 0 || self.sites == 0 {
-            return None;
-        }
-        let single = self.single();
-        if self.together {
-            return single.map(|p| Plan { exact: true, ..p });
-        }
-        let combinations = (self.sites as u64).checked_pow(self.groups as u32);
-        if combinations.is_some_and(|n| n <= EXACT_MAX) { self.exact(single) } else { self.search(single) }
-    }
-
-    /// All groups in one cluster.
-    fn single(&self) -> Option<Plan> {
-        let all: Vec<usize> = (0..self.groups).collect();
-        let plans = (0..self.sites).filter(|s| (self.room)(*s, &all)).map(|s| {
-            let sites = vec![s; self.groups];
-            Plan { cost: self.total(&sites), sites, exact: false }
-        });
-        plans.min_by(|a, b| a.cost.total_cmp(&b.cost))
-    }
-
-    fn exact(&self, first: Option<Plan>) -> Option<Plan> {
-        let mut best = first;
-        let mut sites = Vec::with_capacity(self.groups);
-        self.branch(&mut sites, 0.0, &mut best);
-        best.map(|p| Plan { exact: true, ..p })
-    }
-
-    /// `alone` is what the groups so far cost by themselves. What their traffic takes of links, pair by pair, is a lower
-    /// bound of what it takes together; more groups only add to it.
-    fn branch(&self, sites: &mut Vec<usize>, alone: f64, best: &mut Option<Plan>) {
-        let g = sites.len();
-        if g == self.groups {
-            let cost = alone + self.traffic_cost(sites);
-            if best.as_ref().is_none_or(|b| cost < b.cost) {
-                *best = Some(Plan { sites: sites.clone(), cost, exact: true });
-            }
-            return;
-        }
-        for site in 0..self.sites {
-            sites.push(site);
-            let cost = alone + (self.cost)(g, site);
-            let placed = self.traffic.iter().filter(|(a, b, _)| *a <= g && *b <= g);
-            let bound: f64 =
-                cost + placed.map(|(a, b, rate)| self.share(sites[*a], sites[*b], *rate)).sum::<f64>();
-            if best.as_ref().is_none_or(|b| bound < b.cost) && (self.room)(site, &on(sites, site)) {
-                self.branch(sites, cost, best);
-            }
-            sites.pop();
-        }
-    }
-
-    fn search(&self, first: Option<Plan>) -> Option<Plan> {
-        let mut best = first.map(|p| self.improve(p.sites));
-        // Each start puts the group with the most traffic at another cluster, the cheapest first.
-        let order = self.by_traffic();
-        let mut starts: Vec<usize> = (0..self.sites).collect();
-        starts.sort_by(|a, b| (self.cost)(order[0], *a).total_cmp(&(self.cost)(order[0], *b)).then(a.cmp(b)));
-        for start in starts.into_iter().take(STARTS_MAX) {
-            let Some(plan) = self.greedy(&order, start).map(|sites| self.improve(sites)) else { continue };
-            if best.as_ref().is_none_or(|b| plan.cost < b.cost) {
-                best = Some(plan);
-            }
-        }
-        best
-    }
-
-    fn by_traffic(&self) -> Vec<usize> {
-        let mut sum = vec![0.0; self.groups];
-        for (a, b, rate) in self.traffic {
-            sum[*a] += rate;
-            sum[*b] += rate;
-        }
-        let mut order: Vec<usize> = (0..self.groups).collect();
-        order.sort_by(|a, b| sum[*b].total_cmp(&sum[*a]).then(a.cmp(b)));
-        order
-    }
-
-    fn greedy(&self, order: &[usize], start: usize) -> Option<Vec<usize>> {
-        let mut placed: Vec<Option<usize>> = vec![None; self.groups];
-        for (i, g) in order.iter().enumerate() {
-            let fits = |site: usize| {
-                let mut there: Vec<usize> =
-                    placed.iter().enumerate().filter(|(_, s)| **s == Some(site)).map(|(g, _)| g).collect();
-                there.push(*g);
-                there.sort_unstable();
-                (self.room)(site, &there)
-            };
-            let cost = |site: usize| {
-                let traffic = self.traffic.iter().filter_map(|(a, b, rate)| {
-                    let other = if a == g {
-                        placed[*b]
-                    } else if b == g {
-                        placed[*a]
-                    } else {
-                        None
-                    };
-                    other.map(|other| self.pair(site, other, *rate))
-                });
-                (self.cost)(*g, site) + traffic.sum::<f64>()
-            };
-            let sites: Vec<usize> = if i == 0 { vec![start] } else { (0..self.sites).collect() };
-            let best = sites.into_iter().filter(|s| fits(*s)).min_by(|a, b| cost(*a).total_cmp(&cost(*b)));
-            placed[*g] = Some(best?);
-        }
-        placed.into_iter().collect()
-    }
-
-    fn improve(&self, mut sites: Vec<usize>) -> Plan {
-        let mut cost = self.total(&sites);
-        for _ in 0..ROUNDS_MAX {
-            let mut better: Option<(f64, Vec<usize>)> = None;
-            let mut offer = |trial: Vec<usize>, this: &Self| {
-                let c = this.total(&trial);
-                if c + 1e-12 < better.as_ref().map_or(cost, |b| b.0) && this.fits(&trial) {
-                    better = Some((c, trial));
-                }
-            };
-            for g in 0..self.groups {
-                for site in (0..self.sites).filter(|s| *s != sites[g]) {
-                    let mut trial = sites.clone();
-                    trial[g] = site;
-                    offer(trial, self);
-                }
-                for other in g + 1..self.groups {
-                    let mut trial = sites.clone();
-                    trial.swap(g, other);
-                    offer(trial, self);
-                }
-            }
-            match better {
-                Some((c, trial)) => (cost, sites) = (c, trial),
-                None => break,
-            }
-        }
-        Plan { sites, cost, exact: false }
-    }
-}
-
-/// The groups at one cluster.
-fn on(sites: &[usize], site: usize) -> Vec<usize> {
-    sites.iter().enumerate().filter(|(_, s)| **s == site).map(|(g, _)| g).collect()
+/// What counts as room at a cluster.
+#[derive(Clone, Copy)]
+enum Room<'a> {
+    /// All that it has.
+    Empty,
+    /// What is free.
+    Free,
+    /// What is free, and what the job could preempt unless the cluster is one of these.
+    Preemptible(&'a BTreeSet<PeerName>),
 }
 
 /// A plan for a job's groups, in names and figures.
@@ -316,10 +96,26 @@ fn packs(needs: &[(&JobSpec, Vec<bool>)], groups: &[usize], shapes: &[Shape]) ->
     true
 }
 
+/// Whether the cluster takes claims, as far as is known.
+fn is_open(site: &Site, now: Instant) -> bool {
+    let fresh = site.report().is_some_and(|r| {
+        now.since(r.heard_at) <= filter::REPORT_AGE_MAX
+            && r.queue.as_ref().is_some_and(|queue| queue.closed.is_none())
+    });
+    fresh && !site.member.draining && site.member.liveness == Liveness::Alive
+}
+
+/// The GPUs that the job's priority could preempt at a cluster.
+fn preemptible(site: &Site, spec: &JobSpec) -> u64 {
+    let queue = site.report().and_then(|report| report.queue.as_ref());
+    let lower = queue.into_iter().flat_map(|queue| queue.gpus_reclaimable.range(..spec.priority));
+    lower.map(|(_, gpus)| u64::from(*gpus)).sum()
+}
+
 impl Index {
     /// Where the groups of a job would go, by what the clusters have when they are empty, those with free GPUs first.
     pub fn plan_groups(&self, spec: &JobSpec) -> GroupPlan {
-        self.plan_among(spec, &|_| true, false)
+        self.plan_among(spec, &|_| true, Room::Empty)
     }
 
     /// Where they may be claimed now: only at clusters that take claims as far as is known, and that `may` lets through.
@@ -330,23 +126,31 @@ impl Index {
         may: &dyn Fn(&PeerName) -> bool,
         now: Instant,
     ) -> (GroupPlan, bool) {
-        let open = |site: &Site| {
-            let fresh = site.report().is_some_and(|r| {
-                now.since(r.heard_at) <= filter::REPORT_AGE_MAX
-                    && r.queue.as_ref().is_some_and(|queue| queue.closed.is_none())
-            });
-            let member = &site.member;
-            fresh && !member.draining && member.liveness == Liveness::Alive && may(&member.peer)
-        };
-        let tight = self.plan_among(spec, &open, true);
+        let open = |site: &Site| is_open(site, now) && may(&site.member.peer);
+        let tight = self.plan_among(spec, &open, Room::Free);
         match tight.why_not {
             None => (tight, true),
-            Some(_) => (self.plan_among(spec, &open, false), false),
+            Some(_) => (self.plan_among(spec, &open, Room::Empty), false),
         }
     }
 
-    /// `tight`: only what is free counts as room.
-    fn plan_among(&self, spec: &JobSpec, open: &dyn Fn(&Site) -> bool, tight: bool) -> GroupPlan {
+    /// A plan that also counts the GPUs of preemptible attempts of a lower priority as room, except at the `stalled` clusters.
+    /// Reports do not say which models and nodes those are, so only the clusters can confirm the plan.
+    pub fn plan_groups_preempting(
+        &self,
+        spec: &JobSpec,
+        may: &dyn Fn(&PeerName) -> bool,
+        stalled: &BTreeSet<PeerName>,
+        now: Instant,
+    ) -> Option<GroupPlan> {
+        let open = |site: &Site| is_open(site, now) && may(&site.member.peer);
+        // A plan is costly, and most jobs can preempt nothing.
+        self.sites().iter().find(|site| preemptible(site, spec) > 0)?;
+        Some(self.plan_among(spec, &open, Room::Preemptible(stalled))).filter(|plan| plan.why_not.is_none())
+    }
+
+    fn plan_among(&self, spec: &JobSpec, open: &dyn Fn(&Site) -> bool, counts: Room) -> GroupPlan {
+        let tight = !matches!(counts, Room::Empty);
         let groups = &spec.groups.list;
         let of = |g: &starling_model::spec::Group| JobSpec {
             nodes: g.nodes,
@@ -393,9 +197,16 @@ impl Index {
         // Of one model's free GPUs each group may take its part, and all together no more than there are.
         let free = |s: usize, there: &[usize]| {
             let sum = |of: &[(u16, u32)]| of.iter().map(|(_, n)| u64::from(*n)).sum::<u64>();
-            let each = |g: &usize| Does(&needs[*g].1).sum(&sites[s].gpus_free) >= needs[*g].0.gpus_total();
+            let more = match counts {
+                Room::Preemptible(stalled) if !stalled.contains(&sites[s].member.peer) => {
+                    preemptible(sites[s], spec)
+                }
+                _ => 0,
+            };
+            let each =
+                |g: &usize| Does(&needs[*g].1).sum(&sites[s].gpus_free) + more >= needs[*g].0.gpus_total();
             let all: u64 = there.iter().map(|g| needs[*g].0.gpus_total()).sum();
-            all <= sum(&sites[s].gpus_free).saturating_sub(sites[s].taken) && there.iter().all(each)
+            all <= sum(&sites[s].gpus_free).saturating_sub(sites[s].taken) + more && there.iter().all(each)
         };
         // The same question comes up in very many plans.
         let known = std::cell::RefCell::new(std::collections::BTreeMap::<(usize, u64), bool>::new());

@@ -11,6 +11,7 @@
 //! | `nodes` | which nodes and GPUs: least fragmentation, tightest set |
 //! | `backfill` | the reservation of what does not fit, and what may run before it |
 //! | `preempt` | victims |
+//! | `earmark` | preemption in two phases, for jobs that need several clusters |
 //! | `promised` | capacity that is promised to a tenant for a time |
 //! | `outlook` | places and start estimates |
 //! | `elsewhere` | what other clusters keep for whom |
@@ -24,6 +25,7 @@
 // tidy: long because one pass decides over one state: what waits, what runs and what is held
 
 pub mod backfill;
+mod earmark;
 pub mod elsewhere;
 #[cfg(test)]
 mod elsewhere_tests;
@@ -37,6 +39,7 @@ pub mod stand;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Instant, Span};
@@ -46,6 +49,7 @@ use starling_model::report::NodeCapacity;
 use starling_model::topology::Topology;
 
 use self::backfill::{Kept, Reservation, reserve};
+use self::earmark::Earmark;
 use self::elsewhere::{Elsewhere, Since};
 use self::fair::{Accounts, Tenant};
 use self::nodes::{Choice, Fit, Mix, fit};
@@ -126,6 +130,8 @@ pub struct Request {
     pub preemptible: bool,
     /// May send others away: its owner gave this cluster, and no other, the token.
     pub token: bool,
+    /// It is one part of a job that needs several clusters. Capacity that it can preempt is earmarked before it has the token.
+    pub earmark: bool,
     /// It is granted when it fits, and gets no reservation: it may have one at another cluster. While it is the first that
     /// does not fit, nobody behind it gets one here either.
     pub lean: bool,
@@ -243,6 +249,8 @@ pub struct Scheduler<K> {
     reservations: Vec<Reservation<K>>,
     /// Requests whose victims are on their way out: first of their class until then.
     pinned: BTreeMap<K, Pin<K>>,
+    /// The oldest first.
+    earmarks: Vec<Earmark<K>>,
     mix: Mix,
     mean: MeanRuntime,
     standings: Standings<K>,
@@ -281,6 +289,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             running: BTreeMap::new(),
             reservations: Vec::new(),
             pinned: BTreeMap::new(),
+            earmarks: Vec::new(),
             mix: Mix::default(),
             mean: MeanRuntime::default(),
             standings: Standings::default(),
@@ -301,6 +310,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// Other nodes, of which others hold a part. What runs here keeps what it holds, on the nodes where it is said
     /// to be placed.
     pub fn renew(&mut self, nodes: &[NodeCapacity], others: &[Held], placed: &BTreeMap<K, Vec<u32>>) {
+        self.empty_earmarks();
         let mut books = self.books.renewed(nodes);
         let of = |group: &String| self.config.topologies.get(group).cloned().unwrap_or_default();
         self.topologies = books.groups().iter().map(of).collect();
@@ -317,6 +327,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             books.retake(&mut r.shares, &r.request.need);
         }
         self.books = books;
+        self.refill_earmarks();
         self.misses.clear();
         self.reservations.clear();
         self.changes += 1;
@@ -325,7 +336,9 @@ impl<K: Copy + Ord> Scheduler<K> {
 
     /// Keeps exactly these GPUs from new requests. Those that hold one of them keep it.
     pub fn withhold_gpus(&mut self, gpus: &[NodeShare]) {
+        self.empty_earmarks();
         self.books.withhold(gpus);
+        self.refill_earmarks();
         self.misses.clear();
         self.reservations.clear();
         self.changes += 1;
@@ -380,6 +393,7 @@ impl<K: Copy + Ord> Scheduler<K> {
     pub fn in_front(&self, key: &K) -> bool {
         self.reservations.iter().any(|r| r.key == *key)
             || self.pinned.contains_key(key)
+            || self.has_earmark(key)
             || self.heads.contains(key)
             || self.buffer_waits.is_some_and(|(k, _)| k == *key)
     }
@@ -388,9 +402,9 @@ impl<K: Copy + Ord> Scheduler<K> {
         let need = self.waiting.get(key).map(|w| &w.request.need);
         need.is_some_and(|need| self.may_reserve(need, &Pass::default()))
     }
-    /// Waiting requests for which others were sent away.
+    /// Waiting requests for which others were sent away, or are earmarked to be.
     pub fn pinned(&self) -> impl Iterator<Item = &K> {
-        self.pinned.keys()
+        self.pinned.keys().chain(self.earmarks.iter().map(|e| &e.key))
     }
     /// Tenants' usage.
     pub fn accounts(&self) -> &Accounts {
@@ -490,7 +504,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         let wants = u64::from(request.need.gpus) * u64::from(request.ranks);
         let owns = self.standings.owns.get(&request.tenant).copied()?;
         // For others of this tenant somebody is on his way out already.
-        let pinned = self.pinned.keys().filter(|other| *other != key).filter_map(|k| self.waiting.get(k));
+        let pinned = self.pinned().filter(|other| *other != key).filter_map(|k| self.waiting.get(k));
         let of = pinned.map(|w| &w.request).filter(|r| r.tenant == request.tenant);
         let taken: u64 = of.map(|r| u64::from(r.need.gpus) * u64::from(r.ranks)).sum();
         (wants > 0 && owns >= wants.saturating_add(taken)).then_some(&self.standings)
@@ -554,6 +568,8 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// It waits no longer.
     pub fn leave(&mut self, key: &K) -> bool {
         self.pinned.remove(key);
+        self.drop_earmark(key);
+        self.refill_earmarks();
         let left = self.unqueue(key).is_some();
         if left && self.reservations.iter().any(|r| r.key == *key) {
             self.reservations.clear();
@@ -577,7 +593,9 @@ impl<K: Copy + Ord> Scheduler<K> {
     pub fn start(&mut self, key: K, request: Request, shares: Vec<NodeShare>, now: Instant) {
         self.leave(&key);
         self.end(&key, now);
+        self.empty_earmarks();
         self.books.take(&shares, &request.need);
+        self.refill_earmarks();
         let tenant = self.accounts.name(&request.tenant, now);
         let share = self.share_of(&request);
         self.accounts.hold(tenant, share, now);
@@ -613,6 +631,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         let r = self.running.remove(key)?;
         self.changes += 1;
         self.books.give(&r.shares, &r.request.need);
+        self.refill_earmarks();
         self.misses.clear();
         self.accounts.hold(r.tenant, -r.share, now);
         self.accounts.leave(r.tenant);
@@ -661,6 +680,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         self.reservations.clear();
         self.yielding.clear();
         self.note_idle(now);
+        self.tend_earmarks(may, &mut pass);
         for key in self.entitled(now, may) {
             self.grant_inside(key, &mut pass);
         }
@@ -702,7 +722,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         if self.grant_inside(key, &mut pass) {
             return pass.out;
         }
-        if !above && !request.token {
+        if !above && !request.token && !request.earmark {
             self.consider(key, &mut pass);
             let decided = !pass.out.is_empty();
             if decided || !first || !room {
@@ -728,6 +748,9 @@ impl<K: Copy + Ord> Scheduler<K> {
     fn consider(&mut self, key: K, pass: &mut Pass<K>) {
         let now = pass.now;
         let Some(waiting) = self.waiting.get(&key) else { return };
+        if self.has_earmark(&key) || pass.earmarked == Some(waiting.tenant) {
+            return;
+        }
         // Most of those looked at are like one that did not fit: seen without a copy.
         if self.missed(&waiting.request) && (pass.joined || !self.may_reserve(&waiting.request.need, pass)) {
             return;
@@ -809,6 +832,7 @@ impl<K: Copy + Ord> Scheduler<K> {
         let ends = request.max_runtime.map(|run| pass.now + SLACK + run);
         self.unqueue(&key);
         self.pinned.remove(&key);
+        self.drop_earmark(&key);
         self.reservations.retain(|r| r.key != key);
         self.books.take(&shares, &request.need);
         self.note_grant(&shares, &request.need, &mut pass.beside);
@@ -838,9 +862,14 @@ impl<K: Copy + Ord> Scheduler<K> {
     fn wait_for(&mut self, key: K, request: &Request, pass: &mut Pass<K>) {
         let now = pass.now;
         let mut found = self.reserve(key, request, now);
-        let soon = |r: &Reservation<K>| r.at.is_some_and(|at| at <= now + self.config.notice);
-        let may = self.config.preemption && request.token && !self.pinned.contains_key(&key);
-        if may && pass.preempts < PREEMPTS_MAX && !found.as_ref().is_some_and(soon) {
+        let soon = found.as_ref().and_then(|r| r.at).is_some_and(|at| at <= now + self.config.notice);
+        let needed = !soon || request.token || !self.earmarks.is_empty();
+        if self.config.preemption && request.earmark && needed && self.earmark(key, request, pass) {
+            return;
+        }
+        let may =
+            self.config.preemption && request.token && !request.earmark && !self.pinned.contains_key(&key);
+        if may && pass.preempts < PREEMPTS_MAX && !soon {
             pass.preempts += 1;
             let victims = self.victims_for(&key, request, now);
             if let Some(victims) = victims.filter(|v| !v.is_empty()) {
@@ -886,12 +915,22 @@ impl<K: Copy + Ord> Scheduler<K> {
 
     fn victims_for(&self, key: &K, request: &Request, now: Instant) -> Option<Vec<K>> {
         let asked = (request.priority, request.ranks, &request.need);
-        let loans = self.loans_for(key, request);
+        let mut loans = self.loans_for(key, request).map(Cow::Borrowed);
+        for (_, r) in self.earmarked_victims() {
+            if let Some(left) = loans.as_mut().and_then(|l| l.to_mut().borrowed.get_mut(&r.request.tenant)) {
+                *left = left.saturating_sub(r.request.gpus());
+            }
+        }
         let bits = self.conflicts(request, now);
-        let withhold = |books: &mut Books, gone: &dyn Fn(&K) -> bool| self.withhold(books, bits, gone);
+        let withhold = |books: &mut Books, gone: &dyn Fn(&K) -> bool| {
+            self.deduct_earmarks(books, request.earmark);
+            self.withhold(books, bits, gone);
+        };
         let barred = |r: &Running| self.pinned_by(bits, r);
         let promised = preempt::Promised { withhold: &withhold, barred: &barred };
-        preempt::victims(&self.books, self.running.iter(), asked, loans, &promised, now)
+        let earmarked: BTreeSet<&K> = self.earmarked_victims().map(|(key, _)| key).collect();
+        let running = self.running.iter().filter(|(key, _)| !earmarked.contains(key));
+        preempt::victims(&self.books, running, asked, loans.as_deref(), &promised, now)
     }
 
     /// How many attempts this request would have to send away here, none where that would not help. For its
@@ -913,6 +952,8 @@ struct Pass<K> {
     /// What is free beside promises, by which.
     beside: BTreeMap<u64, Books>,
     preempts: usize,
+    /// The tenant that got an earmark. Its other requests wait for the next pass, in which its quota counts the earmark.
+    earmarked: Option<Tenant>,
     /// This one, of this priority, waits until enough is free beside the buffer.
     buffer_waits: Option<(K, u8)>,
     /// Those in front for which nothing is kept here, and their needs.
@@ -928,6 +969,7 @@ impl<K> Default for Pass<K> {
             barred: BTreeSet::new(),
             beside: BTreeMap::new(),
             preempts: 0,
+            earmarked: None,
             buffer_waits: None,
             lean: Vec::new(),
         }

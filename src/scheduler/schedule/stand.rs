@@ -31,6 +31,8 @@ pub enum Stand<K> {
     BehindBuffer(K),
     /// Nothing here holds it back.
     Fits,
+    /// Capacity that other attempts still use is earmarked for it. True if they have been told to stop.
+    Earmarked(bool),
 }
 
 /// What is not free.
@@ -77,6 +79,9 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// None where nothing waits under this key, or where too many kinds were looked at before.
     pub fn stand(&self, key: &K, now: Instant, looked: &mut Looked) -> Option<Stand<K>> {
         let request = &self.waiting.get(key)?.request;
+        if self.has_earmark(key) {
+            return Some(Stand::Earmarked(request.token));
+        }
         if let Some(pin) = self.pinned.get(key) {
             let going = pin.victims.iter().filter(|v| self.running.contains_key(v)).count();
             if going > 0 {

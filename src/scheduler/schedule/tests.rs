@@ -37,6 +37,7 @@ pub(super) fn ask(s: &S, ranks: u32, gpus: u32, run: Option<u64>) -> Request {
         max_runtime: run.map(Span::secs),
         preemptible: false,
         token: false,
+        earmark: false,
         lean: false,
         since: 0,
     }
@@ -49,7 +50,7 @@ pub(super) fn granted(decisions: &[Decision<u32>]) -> Vec<u32> {
     };
     decisions.iter().filter_map(key).collect()
 }
-fn sent_away(decisions: &[Decision<u32>]) -> Vec<u32> {
+pub(super) fn sent_away(decisions: &[Decision<u32>]) -> Vec<u32> {
     let victims = |d: &Decision<u32>| match d {
         Decision::Preempt { victims, .. } => victims.clone(),
         _ => vec![],

@@ -315,6 +315,7 @@ impl Peer {
                         waited: Span::millis(self.now.wall.0.saturating_sub(record.submitted_at.0)),
                         card: self.parts.quota.card_of(&spec.tenant),
                         gathers: false,
+                        earmark: false,
                         needs: Needs::of(spec),
                         gpu_share: spec.requirements.gpu_share,
                         lean: firm.as_ref() != Some(&cluster),

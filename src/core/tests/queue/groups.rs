@@ -258,3 +258,109 @@ fn what_can_never_be_together_is_refused_and_older_peers_get_no_group() {
     let owners: BTreeSet<String> = mesh.parts(&groups).into_iter().map(|(peer, _)| peer).collect();
     assert!(owners.len() <= 1, "only where the owner itself is: {owners:?}");
 }
+
+fn urgent(groups: &[u32]) -> JobSpec {
+    JobSpec { priority: 80, ..gang(groups) }
+}
+
+impl Mesh {
+    fn stopped(&self) -> BTreeSet<JobId> {
+        self.stops.iter().map(|key| key.job).collect()
+    }
+
+    /// What the peers say of a job. Only its owner knows about the gathering.
+    fn summaries(&mut self, job: JobId) -> String {
+        let peers: Vec<String> = self.sites.keys().map(PeerName::to_string).collect();
+        let summary = |peer: &String| match self.ask(peer, ClientRequest::Why { job }) {
+            ClientResponse::Why(why) => why.summary,
+            other => panic!("{other:?}"),
+        };
+        peers.iter().map(summary).collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// The first cluster by name is full of jobs that must stay, so the plan has to avoid it.
+#[test]
+fn groups_preempt_where_they_may() {
+    let mut mesh = Mesh::new(&[("a", 4), ("b", 4), ("c", 4)]);
+    mesh.place("a", job(4, 50));
+    let low = ["b", "c"].map(|peer| mesh.place(peer, job(4, 20)));
+    let id = mesh.submit("a", urgent(&[4, 2, 2]));
+    mesh.run(Span::secs(8));
+    let groups = mesh.groups("a", id);
+    assert_eq!(mesh.parts(&groups).len(), 3);
+    assert_eq!(mesh.stopped(), low.into());
+    assert!(mesh.sites.values().all(|s| s.peak <= 4));
+}
+
+#[test]
+fn nobody_is_preempted_until_every_group_can_start() {
+    let mut mesh = Mesh::new(&[("a", 4), ("b", 4)]);
+    let low = mesh.place("a", job(4, 20));
+    let stays = mesh.place("b", job(4, 50));
+    let id = mesh.submit("a", urgent(&[4, 4]));
+    mesh.run(Span::secs(5));
+    let why = mesh.summaries(id);
+    assert!(why.contains("at a can preempt once all groups have capacity"), "{why}");
+    mesh.run(Span::secs(100));
+    assert!(mesh.stops.is_empty(), "{:?}", mesh.stops);
+    mesh.finish(stays);
+    mesh.run(Span::secs(60));
+    let groups = mesh.groups("a", id);
+    assert_eq!((mesh.parts(&groups).len(), mesh.stopped()), (2, [low].into()));
+}
+
+/// Either group alone would fit in place of the victim.
+#[test]
+fn two_groups_in_one_cluster_do_not_count_on_the_same_gpus() {
+    let mut mesh = Mesh::new(&[("a", 8)]);
+    mesh.place("a", job(4, 20));
+    mesh.place("a", job(4, 50));
+    mesh.submit("a", urgent(&[4, 4]));
+    mesh.run(Span::secs(100));
+    assert!(mesh.stops.is_empty(), "{:?}", mesh.stops);
+}
+
+/// The victim takes longer to stop than grants are otherwise kept, and another job waits for the free cluster.
+#[test]
+fn grants_are_kept_while_victims_stop() {
+    let mut mesh = Mesh::new(&[("a", 4), ("b", 4)]);
+    mesh.exit = Span::secs(90);
+    let low = mesh.place("b", job(4, 20));
+    let id = mesh.submit("a", urgent(&[4, 4]));
+    mesh.run(Span::secs(3));
+    mesh.submit("a", JobSpec { preemptible: Some(false), ..job(4, 90) });
+    mesh.run(Span::secs(60));
+    let why = mesh.summaries(id);
+    assert!(why.contains("at b waits for preempted jobs to stop"), "{why}");
+    mesh.run(Span::secs(35));
+    let groups = mesh.groups("a", id);
+    assert_eq!((mesh.parts(&groups).len(), mesh.stopped()), (2, [low].into()));
+}
+
+#[test]
+fn of_two_urgent_jobs_with_groups_one_gets_all_the_victims() {
+    let mut mesh = Mesh::new(&[("a", 4), ("b", 4)]);
+    let low = ["a", "b"].map(|peer| mesh.place(peer, job(4, 20)));
+    let ids = ["a", "b"].map(|peer| mesh.submit(peer, urgent(&[4, 4])));
+    mesh.run(Span::secs(10));
+    let mut parts = ids.map(|id| {
+        let groups = mesh.groups("a", id);
+        mesh.parts(&groups).len()
+    });
+    parts.sort_unstable();
+    assert_eq!((parts, mesh.stopped()), ([0, 2], low.into()));
+}
+
+#[test]
+fn groups_do_not_preempt_at_older_peers() {
+    let mut mesh = Mesh::new(&[("a", 4), ("b", 4)]);
+    for peer in ["a", "b"] {
+        mesh.place(peer, job(4, 20));
+    }
+    mesh.wire = starling_model::requirements::WIRE_REQUIREMENTS - 1;
+    mesh.run(Span::secs(1));
+    mesh.submit("a", urgent(&[4, 4]));
+    mesh.run(Span::secs(40));
+    assert!(mesh.stops.is_empty(), "{:?}", mesh.stops);
+}

@@ -1,0 +1,71 @@
+//! Decides what the record of a placed group needs next: to be created, begun, halted or only read again.
+
+use std::sync::Arc;
+
+use starling_base::{Instant, JobId, Span, WallTime};
+use starling_model::groups::{GroupsChange, PlacedGroup};
+use starling_model::{JobRecord, JobState, Outcome};
+
+/// A group's record is read again after this at first, while it shall change,
+pub(super) const ASK_EVERY: Span = Span::secs(1);
+/// and this often while nothing is expected of it.
+pub(super) const ASK_IDLE: Span = Span::secs(20);
+
+/// What the owner knows of one group's record.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Child {
+    pub id: JobId,
+    /// As a quorum held it.
+    pub seen: Option<Arc<JobRecord>>,
+    pub asked: Option<Instant>,
+    pub busy: bool,
+}
+
+/// What to do about a group.
+pub(super) enum Step {
+    /// Propose this change, or else read the record, but no more often than this.
+    Ask(Option<GroupsChange>, Span),
+    /// Its attempt of the job's epoch has ended.
+    Ended(Outcome),
+}
+
+impl Child {
+    /// Whether its program runs under the job's epoch.
+    pub fn runs(&self, job: &JobRecord) -> bool {
+        let runs = |seen: &JobRecord| seen.placement.is_some() && seen.state == JobState::Running;
+        self.seen.as_ref().is_some_and(|seen| seen.epoch == job.epoch && runs(seen))
+    }
+
+    pub fn step(&self, job: &JobRecord, placed: &PlacedGroup, at: WallTime) -> Step {
+        let (epoch, halt) = (job.epoch, job.groups_halt());
+        let stop = || {
+            let why = match &job.cancel {
+                Some(cancel) => format!("its job was cancelled by {}", cancel.by),
+                None => "another group of its job has ended".to_owned(),
+            };
+            Some(GroupsChange::Halt { epoch, why, at })
+        };
+        match &self.seen {
+            None => Step::Ask(None, ASK_EVERY),
+            Some(seen) if seen.epoch < epoch && halt => Step::Ask(stop(), ASK_EVERY),
+            Some(seen) if seen.epoch < epoch => {
+                let all = job.groups.iter().flat_map(|state| &state.placed);
+                let clusters = all.map(|p| p.placement.cluster.clone()).collect();
+                let placement = placed.placement.clone();
+                Step::Ask(Some(GroupsChange::Begin { epoch, placement, clusters }), Span::ZERO)
+            }
+            Some(seen) if seen.epoch > epoch => Step::Ask(None, ASK_EVERY),
+            Some(seen) if seen.placement.is_some() => match halt && !seen.halted() {
+                true => Step::Ask(stop(), Span::ZERO),
+                false if halt || seen.state == JobState::Placed => Step::Ask(None, ASK_EVERY.scale(3, 1)),
+                false => Step::Ask(None, ASK_IDLE),
+            },
+            Some(seen) => {
+                let outcome =
+                    seen.attempts.iter().rfind(|a| a.epoch == epoch).and_then(|a| a.outcome.clone());
+                // Kept no longer than its end is asked for: an attempt that nobody knows of was stopped.
+                Step::Ended(outcome.unwrap_or_else(|| Outcome::Stopped("is not known any more".into())))
+            }
+        }
+    }
+}

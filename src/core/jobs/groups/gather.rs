@@ -1,0 +1,250 @@
+//! The state of one attempt to gather capacity for all groups of a job, and what to do next.
+//!
+//! The owner sends placement requests ("claims") in an order that all jobs share: by cluster name, then by the group's
+//! position in the job. A later cluster is asked only while all earlier ones hold capacity for the job. This prevents
+//! deadlock: if two jobs each want half of two clusters, one gets the first cluster and the other waits for it while holding
+//! nothing. The owner keeps what is held by repeating its claims, for at most `GATHER_MAX`.
+//!
+//! **Staging.** If the job needs datasets or an image, all planned clusters first bring them at once and offer nothing.
+//! Otherwise the first group's GPUs would be held while the last group's data is still on its way.
+//!
+//! **Preemption.** A cluster that has no room, but could make it, earmarks capacity and stops nobody. An earmark counts as
+//! held. Only when every group has a grant or an earmark do the claims carry the preemption token.
+
+use std::collections::BTreeMap;
+
+use starling_base::{BoundedVec, ContactId, Epoch, Home, Instant, PeerName, Span};
+use starling_model::staging::Part;
+use starling_model::{JobRecord, JobSpec};
+use starling_protocol::message::{Claim, Prospects, Terms};
+use starling_protocol::prefetch::Needs;
+
+/// A claim is repeated this often until it is granted,
+pub(super) const CLAIM_EVERY: Span = Span::secs(2);
+/// and a grant is kept by repeating it after this part of its time.
+const KEEP_PART: u64 = 3;
+/// Claims without an answer count as refused after so many.
+pub(super) const TRIES_MAX: u32 = 3;
+/// Grants are kept no longer than this while others are waited for; then all are given back.
+const GATHER_MAX: Span = Span::secs(30);
+/// An earmark is believed for this long after the cluster last confirmed it.
+const EARMARK_FOR: Span = Span::secs(5);
+
+/// What a grant binds to: contact, series, homes, incarnation.
+pub(super) type GrantTerms = (ContactId, u64, BoundedVec<Home, 5>, u64);
+
+/// The claim of one group.
+#[derive(Debug, Clone)]
+pub(super) struct Asked {
+    pub cluster: PeerName,
+    sent_at: Instant,
+    tries: u32,
+    ahead: Option<u32>,
+    pub granted: Option<(Instant, GrantTerms)>,
+    /// Until when the cluster's earmark is believed.
+    earmarked: Option<Instant>,
+    keep_at: Instant,
+    /// The last claim asked only for the group's data.
+    stages: bool,
+    /// What the cluster is still bringing for the group.
+    pub staging: Vec<Part>,
+}
+
+impl Asked {
+    fn is_held(&self) -> bool {
+        self.granted.is_some() || self.earmarked.is_some()
+    }
+
+    /// The cluster offers capacity for the time `held`.
+    pub fn grant(&mut self, terms: GrantTerms, held: Span, now: Instant) {
+        (self.granted, self.earmarked) = (Some((now + held, terms)), None);
+        (self.tries, self.ahead) = (0, Some(0));
+        self.staging.clear();
+        self.keep_at = now + Span(held.0 / KEEP_PART);
+    }
+
+    /// The cluster queues the claim. Returns whether that lets the gathering go on.
+    pub fn wait(&mut self, ahead: u32, prospects: &Prospects, now: Instant) -> bool {
+        let (was_staged, was_held) = (self.is_staged(), self.is_held());
+        (self.ahead, self.tries, self.granted) = (Some(ahead), 0, None);
+        self.earmarked = prospects.earmarked.then_some(now + EARMARK_FOR);
+        self.staging.clone_from(&prospects.staging);
+        (self.stages && !was_staged && self.is_staged()) || (!was_held && self.is_held())
+    }
+
+    fn is_staged(&self) -> bool {
+        self.ahead.is_some() && self.staging.is_empty()
+    }
+}
+
+/// Claims for one epoch.
+#[derive(Debug, Clone)]
+pub(super) struct Gather {
+    pub epoch: Epoch,
+    /// Groups in the order in which they are asked for, and where.
+    pub order: Vec<(PeerName, u32)>,
+    pub asked: BTreeMap<u32, Asked>,
+    /// Since when capacity is held while some group has none.
+    holds: Option<Instant>,
+    since: Instant,
+    /// The claims name what to bring, which all of their clusters understand.
+    prefetches: bool,
+    /// Some cluster is still bringing it, so no grant is asked for.
+    staging: bool,
+    /// All of the clusters understand earmarks, and keep their grants while victims elsewhere stop.
+    earmarks: bool,
+    /// The claims carry the preemption token.
+    preempts: bool,
+}
+
+/// What a gathering needs next.
+pub(super) enum Next {
+    /// Every group has a grant.
+    Place,
+    /// Every group has a grant or an earmark, and nobody has been preempted yet.
+    Preempt,
+    /// This cluster has kept the job waiting for too long. `held` says whether others held capacity meanwhile.
+    TimedOut { cluster: PeerName, held: bool },
+    /// This cluster does not answer.
+    Silent(PeerName),
+    /// Send these claims, and look again at that time.
+    Claim(Vec<(PeerName, u32)>, Instant),
+}
+
+impl Gather {
+    pub fn new(
+        epoch: Epoch,
+        order: Vec<(PeerName, u32)>,
+        staging: bool,
+        earmarks: bool,
+        now: Instant,
+    ) -> Self {
+        let (asked, prefetches) = (BTreeMap::new(), staging);
+        Self { epoch, order, asked, holds: None, since: now, prefetches, staging, earmarks, preempts: false }
+    }
+
+    /// From now on the claims carry the token. All are sent again at once.
+    pub fn preempt(&mut self, now: Instant) {
+        self.preempts = true;
+        for asked in self.asked.values_mut() {
+            (asked.tries, asked.keep_at) = (0, now);
+        }
+    }
+
+    pub fn next(&mut self, now: Instant) -> Next {
+        for asked in self.asked.values_mut() {
+            asked.granted.take_if(|(until, _)| *until <= now);
+            asked.earmarked.take_if(|until| *until <= now);
+        }
+        if self.staging {
+            let ready = self.asked.values().filter(|a| a.is_staged()).count();
+            (self.staging, self.since) = (ready < self.order.len(), now);
+            if !self.staging {
+                self.asked.values_mut().for_each(|asked| asked.tries = 0);
+            }
+        }
+        let has = |group: &u32, what: fn(&Asked) -> bool| self.asked.get(group).is_some_and(what);
+        if self.order.iter().all(|(_, group)| has(group, |a| a.granted.is_some())) {
+            return Next::Place;
+        }
+        let Some(first) = self.order.iter().position(|(_, group)| !has(group, Asked::is_held)) else {
+            // The victims' notice may be longer than `GATHER_MAX`. The clusters limit that wait.
+            (self.holds, self.since) = (None, now);
+            return if self.preempts { self.claims(self.order.len(), now) } else { Next::Preempt };
+        };
+        let held = self.asked.values().any(Asked::is_held);
+        self.holds = if held { self.holds.or(Some(now)) } else { None };
+        if now.since(self.holds.unwrap_or(self.since)) >= GATHER_MAX {
+            return Next::TimedOut { cluster: self.order[first].0.clone(), held };
+        }
+        self.claims(if self.staging || self.preempts { self.order.len() } else { first + 1 }, now)
+    }
+
+    /// Those of the first `count` claims that are due.
+    fn claims(&mut self, count: usize, now: Instant) -> Next {
+        let (mut send, mut due) = (Vec::new(), now + CLAIM_EVERY);
+        for (cluster, group) in self.order[..count].iter().cloned() {
+            let asked = self.asked.entry(group).or_insert_with(|| Asked {
+                cluster: cluster.clone(),
+                sent_at: Instant(0),
+                tries: 0,
+                ahead: None,
+                granted: None,
+                earmarked: None,
+                keep_at: now,
+                stages: false,
+                staging: Vec::new(),
+            });
+            let next = match &asked.granted {
+                Some(_) => asked.keep_at,
+                None if asked.tries == 0 => now,
+                None => asked.sent_at + CLAIM_EVERY,
+            };
+            if next > now {
+                due = due.min(next);
+                continue;
+            }
+            if asked.tries >= TRIES_MAX {
+                return Next::Silent(cluster);
+            }
+            (asked.sent_at, asked.tries, asked.keep_at) = (now, asked.tries + 1, now + CLAIM_EVERY);
+            asked.stages = self.staging;
+            send.push((cluster, group));
+        }
+        Next::Claim(send, due)
+    }
+
+    /// The claim for a group, and the terms that follow from the job and the gathering.
+    pub fn claim(&self, record: &JobRecord, group: u32) -> Option<(Claim, Terms)> {
+        let child = record.group(group)?;
+        let spec = &child.spec;
+        let needs = self.prefetches.then(|| {
+            let mut by_group = self.order.clone();
+            by_group.sort_by_key(|(_, group)| *group);
+            let clusters: Vec<PeerName> = by_group.into_iter().map(|(cluster, _)| cluster).collect();
+            let mut own = JobSpec::clone(spec);
+            own.keep_shards_of(group as usize, &clusters);
+            Box::new(Needs { only: self.staging, ..*Needs::of(&own).unwrap_or_default() })
+        });
+        let claim = Claim {
+            birth: child.birth.clone(),
+            epoch: self.epoch,
+            nodes: spec.nodes,
+            resources: spec.resources.clone(),
+            priority: spec.priority,
+            image: spec.image.is_some() || spec.run == starling_model::spec::Run::Image,
+            max_runtime: spec.max_runtime,
+            gpu_share: None,
+        };
+        let terms = Terms {
+            preemptible: spec.may_be_preempted(),
+            token: self.preempts,
+            gathers: true,
+            earmark: self.earmarks,
+            needs,
+            ..Terms::default()
+        };
+        Some((claim, terms))
+    }
+
+    /// Where each group stands, in words.
+    pub fn describe(&self, spec: &JobSpec) -> String {
+        let name = |group: u32| spec.groups.list.get(group as usize).map_or("", |g| g.name.as_str());
+        let one = |(cluster, group): &(PeerName, u32)| {
+            let how = match self.asked.get(group) {
+                None => "is next".to_owned(),
+                Some(asked) if asked.granted.is_some() => "is held".to_owned(),
+                Some(Asked { earmarked: Some(_), .. }) => match self.preempts {
+                    true => "waits for preempted jobs to stop".to_owned(),
+                    false => "can preempt once all groups have capacity".to_owned(),
+                },
+                Some(asked) if !asked.staging.is_empty() => format!("waits for {}", asked.staging[0].name),
+                Some(Asked { ahead: Some(_), .. }) if self.staging => "has its data".to_owned(),
+                Some(Asked { ahead: Some(n), .. }) => format!("waits with {n} ahead"),
+                Some(_) => "is asked for".to_owned(),
+            };
+            format!("{} at {cluster} {how}", name(*group))
+        };
+        self.order.iter().map(one).collect::<Vec<_>>().join(", ")
+    }
+}
