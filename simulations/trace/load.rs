@@ -155,9 +155,32 @@ pub fn read(jobs: &Path, nodes: &Path, months: &Months) -> Result<Trace, String>
     Ok(Trace { sites, jobs: found, left_out, load_found: 0.0 })
 }
 
+/// The sizes of generated jobs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Sizes {
+    /// 88 % want one GPU, and 1 % want two nodes.
+    #[default]
+    Small,
+    /// 11 % want several nodes, up to 16.
+    Gangs,
+}
+
+impl Sizes {
+    /// The GPUs of a job, for a number below 1,000.
+    fn gpus(self, draw: u64) -> u32 {
+        let below: &[(u64, u32)] = match self {
+            Self::Small => &[(881, 1), (921, 2), (961, 4), (991, 8), (1_000, 16)],
+            Self::Gangs => {
+                &[(600, 1), (690, 2), (770, 4), (890, 8), (950, 16), (980, 32), (994, 64), (1_000, 128)]
+            }
+        };
+        below.iter().find(|(end, _)| draw < *end).map_or(1, |(_, gpus)| *gpus)
+    }
+}
+
 /// A trace as real ones are: most jobs want one GPU and run for minutes, some for days; users come by day and
-/// in bursts; clusters are used very unevenly. `scale` is the size of the world: 1 is 20 nodes and 3,000 jobs.
-pub fn generate(seed: u64, jobs: usize, nodes: &[u32]) -> Trace {
+/// in bursts; clusters are used very unevenly.
+pub fn generate(seed: u64, jobs: usize, nodes: &[u32], sizes: Sizes) -> Trace {
     let mut rng = Rng::new(seed ^ 0x7072_6163_6500);
     let sites: Vec<Site> = nodes
         .iter()
@@ -193,13 +216,7 @@ pub fn generate(seed: u64, jobs: usize, nodes: &[u32]) -> Trace {
                 (left_in_burst, burst_home) = (5 + rng.below(60), home);
             }
         }
-        let wanted = match rng.below(1000) {
-            0..=880 => 1,
-            881..=920 => 2,
-            921..=960 => 4,
-            961..=990 => 8,
-            _ => 16,
-        };
+        let wanted = sizes.gpus(rng.below(1000));
         let runs = (1_400.0 * (1.8 * normal(&mut rng)).exp()).clamp(1.0, 400_000.0);
         let (nodes, gpus) = gang(wanted);
         let job = Job {
@@ -210,7 +227,8 @@ pub fn generate(seed: u64, jobs: usize, nodes: &[u32]) -> Trace {
             limit: None,
             home,
         };
-        if sites[home].fits(&job) {
+        // Users of small clusters submit wide gangs too, or there would be far fewer of them.
+        if sites[home].fits(&job) || (sizes == Sizes::Gangs && sites.iter().any(|site| site.fits(&job))) {
             out.push(job);
         }
     }

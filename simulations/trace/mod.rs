@@ -11,6 +11,7 @@ pub mod rivals;
 mod shapes;
 #[cfg(test)]
 mod tests;
+mod whole;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,7 +27,7 @@ use crate::world::RttMatrix;
 
 pub const USAGE: &str =
     "simulate trace [--jobs FILE --nodes FILE] [--months 10,11|all] [--rtt FILE] [--load 0.9] [--scale nodes|arrivals]
-               [--clusters N]
+               [--clusters N] [--mix small|gangs]
                [--limit N] [--limits none|classes] [--only NAME,NAME] [--seed S] [--seeds N] [--replicas 1|3|5] [--claims N]
                [--jitter 60] [--svg FILE] [--waits FILE] [--trace] [--json]";
 
@@ -69,6 +70,7 @@ struct Ask {
     json: bool,
     limits: load::Limits,
     scale: load::Scale,
+    sizes: load::Sizes,
 }
 
 fn read(args: &[String]) -> Result<Ask, String> {
@@ -92,6 +94,7 @@ fn read(args: &[String]) -> Result<Ask, String> {
         json: false,
         limits: load::Limits::None,
         scale: load::Scale::Nodes,
+        sizes: load::Sizes::Small,
     };
     let mut args = args.iter();
     while let Some(name) = args.next() {
@@ -127,6 +130,13 @@ fn read(args: &[String]) -> Result<Ask, String> {
                     _ => return Err("--scale is nodes or arrivals".into()),
                 }
             }
+            "--mix" => {
+                ask.sizes = match text.as_str() {
+                    "small" => load::Sizes::Small,
+                    "gangs" => load::Sizes::Gangs,
+                    _ => return Err("--mix is small or gangs".into()),
+                }
+            }
             "--limits" => {
                 ask.limits = match text.as_str() {
                     "none" => load::Limits::None,
@@ -156,17 +166,29 @@ fn read(args: &[String]) -> Result<Ask, String> {
     if ask.jobs.is_some() != ask.nodes.is_some() {
         return Err("--jobs and --nodes go together: where jobs came from, and what was there".into());
     }
+    if ask.jobs.is_some() && ask.sizes != load::Sizes::Small {
+        return Err("--mix is for generated traces: leave out --jobs and --nodes".into());
+    }
     Ok(ask)
 }
 
 /// Nodes of the clusters that are generated where no trace is given.
 const GENERATED: [u32; 8] = [16, 8, 8, 4, 4, 2, 2, 2];
 const GENERATED_JOBS: usize = 5_000;
+/// The same for the gang-heavy mix.
+const GANGS: [u32; 8] = [32, 24, 16, 16, 12, 8, 8, 4];
+const GANGS_JOBS: usize = 20_000;
 
 fn trace_for(ask: &Ask, seed: u64) -> Result<Trace, String> {
     let mut trace = match (&ask.jobs, &ask.nodes) {
         (Some(jobs), Some(nodes)) => load::read(jobs, nodes, &ask.months)?,
-        _ => load::generate(seed, ask.limit.unwrap_or(GENERATED_JOBS), &GENERATED),
+        _ => {
+            let (jobs, nodes) = match ask.sizes {
+                load::Sizes::Small => (GENERATED_JOBS, GENERATED),
+                load::Sizes::Gangs => (GANGS_JOBS, GANGS),
+            };
+            load::generate(seed, ask.limit.unwrap_or(jobs), &nodes, ask.sizes)
+        }
     };
     if let Some(limit) = ask.limit {
         trace.limit(limit);
@@ -254,16 +276,21 @@ pub fn command(args: &[String]) -> Result<ExitCode, String> {
                 times.lines(name, &trace, out).map_err(|e| format!("--waits: {e}"))?;
             }
             let row = Row::new(name, &trace, &times)?;
-            eprintln!("  {:<9} {:.1} s, {} events", row.scheduler, row.wall, row.events);
+            eprintln!("  {:<13} {:.1} s, {} events", row.scheduler, row.wall, row.events);
             rows.push(row);
         }
         last = Some(trace);
     }
     let trace = last.ok_or("no seed")?;
-    let central = per.iter().find(|rows| rows.first().is_some_and(|r| r.scheduler == "central"));
+    let of = |name: &str| {
+        per.iter()
+            .find(|rows| rows.first().is_some_and(|r| r.scheduler == name))
+            .map_or(&[][..], Vec::as_slice)
+    };
     let mean = |rows: &Vec<Row>| {
         let mut mean = Row::mean(rows)?;
-        mean.beside(rows, central.map_or(&[], Vec::as_slice));
+        mean.beside(rows, of("central"));
+        mean.draws_whole = result::ratios(rows, of("central-whole"));
         Some(mean)
     };
     let mut rows: Vec<Row> = per.iter().filter_map(mean).collect();
@@ -288,12 +315,27 @@ fn about(trace: &Trace, load: f64) -> String {
     text
 }
 
+/// The mean wait of each size of job.
+fn by_size(rows: &[Row]) -> Table {
+    let mut table = Table::new();
+    table.load_preset(UTF8_HORIZONTAL_ONLY);
+    table.set_header(["mean wait by GPUs"].into_iter().chain(result::SIZES.map(|(_, name)| name)));
+    for column in table.column_iter_mut().skip(1) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    for row in rows {
+        let waits = row.waits_by_size().map(|wait| wait.map_or_else(|| "-".to_owned(), words));
+        table.add_row([row.scheduler.to_owned()].into_iter().chain(waits));
+    }
+    table
+}
+
 fn show(ask: &Ask, trace: &Trace, rows: &[Row]) -> Result<(), String> {
     let find = |name: &str| rows.iter().find(|r| r.scheduler == name);
-    let (central, isolated) = (find("central"), find("isolated"));
+    let (central, whole, isolated) = (find("central"), find("central-whole"), find("isolated"));
     if ask.json {
         for row in rows {
-            let mut row = row.json(central, isolated, trace, ask.load);
+            let mut row = row.json([central, whole, isolated], trace, ask.load);
             row["jitter_s"] = ask.jitter.into();
             println!("{row}");
         }
@@ -304,10 +346,12 @@ fn show(ask: &Ask, trace: &Trace, rows: &[Row]) -> Result<(), String> {
             "scheduler",
             "completion",
             "of central's",
+            "of whole's",
             "wait",
             "median",
             "p99",
             "of central's",
+            "of whole's",
             "longest",
         ]);
         for column in table.column_iter_mut().skip(1) {
@@ -322,14 +366,16 @@ fn show(ask: &Ask, trace: &Trace, rows: &[Row]) -> Result<(), String> {
                 words(row.completion),
                 of(row.completion, central.map(|c| c.completion))
                     + &row.range().map_or_else(String::new, |(a, b)| format!(" ({a:.3} to {b:.3})")),
+                of(row.completion, whole.map(|c| c.completion)),
                 words(row.wait),
                 words(row.wait_p50),
                 words(row.wait_p99),
                 of(row.wait_p99, central.map(|c| c.wait_p99)),
+                of(row.wait_p99, whole.map(|c| c.wait_p99)),
                 words(row.wait_max),
             ]);
         }
-        println!("{table}");
+        println!("{table}\n{}", by_size(rows));
     }
     if let Some(path) = &ask.svg {
         std::fs::write(path, picture::draw(rows, &about(trace, ask.load)))

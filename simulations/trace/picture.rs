@@ -30,6 +30,7 @@ fn colour(scheduler: &str) -> &'static str {
     match scheduler {
         "starling" => "#d1495b",
         "central" => "#222222",
+        "central-whole" => "#3f8f4f",
         "siblings" => "#30638e",
         "early" => "#edae49",
         "sparrow" => "#00798c",
@@ -106,7 +107,7 @@ pub fn draw(rows: &[Row], about: &str) -> String {
     for (n, row) in rows.iter().enumerate() {
         let (colour, at) = (colour(row.scheduler), TOP + 10.0 + 22.0 * n as f64);
         let wide = if row.scheduler == "starling" { 2.5 } else { 1.5 };
-        let dashes = if row.scheduler == "central" { " stroke-dasharray=\"5 3\"" } else { "" };
+        let dashes = if row.scheduler.starts_with("central") { " stroke-dasharray=\"5 3\"" } else { "" };
         let beside = central.map_or(String::new(), |c| format!(" {:.3}", row.completion / c.completion));
         let _ = writeln!(
             out,

@@ -53,6 +53,15 @@ impl Times {
     }
 }
 
+/// Classes of jobs: the most GPUs in each, and its name.
+pub const SIZES: [(u64, &str); 5] =
+    [(1, "1"), (8, "2 to 8"), (32, "9 to 32"), (96, "33 to 96"), (u64::MAX, "over 96")];
+
+/// Completion and p99 wait as a share of another scheduler's, seed by seed.
+pub fn ratios(own: &[Row], other: &[Row]) -> Vec<(f64, f64)> {
+    own.iter().zip(other).map(|(r, c)| (r.completion / c.completion, r.wait_p99 / c.wait_p99)).collect()
+}
+
 /// Sums of one scheduler over one or more seeds.
 #[derive(Debug, Clone)]
 pub struct Row {
@@ -72,6 +81,10 @@ pub struct Row {
     pub waits: Vec<f64>,
     /// Of each seed: completion and p99 wait as a share of the central scheduler's.
     pub draws: Vec<(f64, f64)>,
+    /// The same for `central-whole`.
+    pub draws_whole: Vec<(f64, f64)>,
+    /// For each of `SIZES`: the jobs, and the sum of their waits.
+    by_size: [(usize, f64); SIZES.len()],
 }
 
 fn at(sorted: &[f64], q: f64) -> f64 {
@@ -84,6 +97,7 @@ impl Row {
     pub fn new(scheduler: &'static str, trace: &Trace, times: &Times) -> Result<Self, String> {
         let mut waits = Vec::with_capacity(trace.jobs.len());
         let (mut completion, mut makespan) = (0.0, 0.0f64);
+        let mut by_size = [(0, 0.0); SIZES.len()];
         for (n, job) in trace.jobs.iter().enumerate() {
             let (Some(started), Some(ended)) = (times.started[n], times.ended[n]) else {
                 return Err(format!("{scheduler}: job {n} ({job:?}) did not end"));
@@ -92,6 +106,8 @@ impl Row {
                 return Err(format!("{scheduler}: job {n} ran from {started:?} to {ended:?}, wants {job:?}"));
             }
             waits.push(started.since(job.at).as_secs_f64());
+            let size = &mut by_size[SIZES.partition_point(|(most, _)| *most < job.gpus_total())];
+            *size = (size.0 + 1, size.1 + started.since(job.at).as_secs_f64());
             completion += ended.since(job.at).as_secs_f64();
             makespan = makespan.max(ended.since(Instant(0)).as_secs_f64());
         }
@@ -112,6 +128,8 @@ impl Row {
             wall: times.wall,
             waits,
             draws: Vec::new(),
+            draws_whole: Vec::new(),
+            by_size,
         })
     }
 
@@ -128,13 +146,22 @@ impl Row {
         out.wait_max = mean(|r| r.wait_max);
         out.makespan = mean(|r| r.makespan);
         out.wall = mean(|r| r.wall);
+        for row in &rows[1..] {
+            for (sum, size) in out.by_size.iter_mut().zip(row.by_size) {
+                *sum = (sum.0 + size.0, sum.1 + size.1);
+            }
+        }
         Some(out)
+    }
+
+    /// The mean wait of each of `SIZES`, if there are such jobs.
+    pub fn waits_by_size(&self) -> [Option<f64>; SIZES.len()] {
+        self.by_size.map(|(jobs, sum)| (jobs > 0).then(|| sum / jobs as f64))
     }
 
     /// Notes how it stood beside the central scheduler with each seed.
     pub fn beside(&mut self, own: &[Row], central: &[Row]) {
-        let ratios = |(r, c): (&Row, &Row)| (r.completion / c.completion, r.wait_p99 / c.wait_p99);
-        self.draws = own.iter().zip(central).map(ratios).collect();
+        self.draws = ratios(own, central);
     }
 
     /// The least and the largest share of the central scheduler's completion, where there is more than one seed.
@@ -144,14 +171,21 @@ impl Row {
         (self.draws.len() > 1).then_some(ends)
     }
 
-    pub fn json(&self, central: Option<&Row>, isolated: Option<&Row>, of: &Trace, load: f64) -> Value {
+    pub fn json(&self, [central, whole, isolated]: [Option<&Row>; 3], of: &Trace, load: f64) -> Value {
         let ratio = |a: f64, b: f64| if b > 0.0 { json!(a / b) } else { Value::Null };
+        let sizes = SIZES.iter().zip(self.waits_by_size());
+        let by_size: Value = sizes.map(|((_, name), wait)| (*name, json!(wait))).collect();
         json!({
             "scheduler": self.scheduler,
             "completion_vs_central": central.map(|c| ratio(self.completion, c.completion)),
             "wait_p99_vs_central": central.map(|c| ratio(self.wait_p99, c.wait_p99)),
             "completion_vs_central_by_seed": self.draws.iter().map(|d| d.0).collect::<Vec<_>>(),
             "wait_p99_vs_central_by_seed": self.draws.iter().map(|d| d.1).collect::<Vec<_>>(),
+            "completion_vs_central_whole": whole.map(|c| ratio(self.completion, c.completion)),
+            "wait_p99_vs_central_whole": whole.map(|c| ratio(self.wait_p99, c.wait_p99)),
+            "completion_vs_central_whole_by_seed": self.draws_whole.iter().map(|d| d.0).collect::<Vec<_>>(),
+            "wait_p99_vs_central_whole_by_seed": self.draws_whole.iter().map(|d| d.1).collect::<Vec<_>>(),
+            "mean_wait_s_by_gpus": by_size,
             "isolated_completion_vs_this": isolated.map(|i| ratio(i.completion, self.completion)),
             "mean_completion_s": self.completion,
             "mean_wait_s": self.wait,

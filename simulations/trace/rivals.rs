@@ -21,6 +21,8 @@ use super::{Net, shapes};
 pub enum Rival {
     /// One queue and one set of books over all nodes of all clusters, no delay. Its gangs may even span clusters.
     Central,
+    /// The same, but each gang stays within one cluster. See `whole`.
+    CentralWhole,
     /// Every job stays in its own cluster.
     Isolated,
     /// Sent to any cluster that could ever run it.
@@ -37,8 +39,15 @@ pub enum Rival {
 }
 
 impl Rival {
-    pub const ALL: [Rival; 6] =
-        [Self::Central, Self::Isolated, Self::Random, Self::Early, Self::Sparrow, Self::Siblings];
+    pub const ALL: [Rival; 7] = [
+        Self::Central,
+        Self::CentralWhole,
+        Self::Isolated,
+        Self::Random,
+        Self::Early,
+        Self::Sparrow,
+        Self::Siblings,
+    ];
     /// A job waits at several places at once.
     fn several(self) -> bool {
         matches!(self, Self::Sparrow | Self::Siblings | Self::Rules)
@@ -46,6 +55,7 @@ impl Rival {
     pub fn name(self) -> &'static str {
         match self {
             Self::Central => "central",
+            Self::CentralWhole => "central-whole",
             Self::Isolated => "isolated",
             Self::Random => "random",
             Self::Early => "early",
@@ -113,6 +123,9 @@ pub(super) struct Sim<'a> {
 }
 
 pub fn run(trace: &Trace, net: &Net, rival: Rival, seed: u64) -> Times {
+    if rival == Rival::CentralWhole {
+        return super::whole::run(trace);
+    }
     let scheduler = |nodes: Vec<NodeCapacity>| Scheduler::new(&nodes, Config::default());
     let places = match rival {
         Rival::Central => vec![scheduler(trace.sites.iter().flat_map(shapes::nodes).collect())],
@@ -211,7 +224,7 @@ impl Sim<'_> {
         let fitting: Vec<usize> =
             (0..self.trace.sites.len()).filter(|&i| self.trace.sites[i].fits(&wanted)).collect();
         let to = match self.rival {
-            Rival::Central => return self.joins(job, 0),
+            Rival::Central | Rival::CentralWhole => return self.joins(job, 0),
             // What its own cluster could never run goes where it can: nobody would leave it.
             Rival::Isolated if fitting.contains(&wanted.home) => vec![wanted.home],
             Rival::Isolated | Rival::Random => self.rng.pick(&fitting).copied().into_iter().collect(),
@@ -286,19 +299,8 @@ impl Sim<'_> {
     }
 
     pub(super) fn request(&self, job: usize, site: usize) -> Request {
-        let wanted = &self.trace.jobs[job];
-        Request {
-            tenant: "default".into(),
-            priority: 50,
-            ranks: wanted.nodes,
-            need: self.places[site].need(&shapes::need(wanted)),
-            max_runtime: wanted.limit,
-            preemptible: false,
-            token: false,
-            earmark: false,
-            lean: self.rival == Rival::Rules && self.firm.at(job) != Some(site),
-            since: wanted.at.0 as i64,
-        }
+        let lean = self.rival == Rival::Rules && self.firm.at(job) != Some(site);
+        Request { lean, ..shapes::request(&self.trace.jobs[job], &self.places[site]) }
     }
 
     fn pass(&mut self, site: usize) {

@@ -12,6 +12,7 @@ use starling_model::spec::JobSpec;
 use starling_model::spec_input::parse_spec;
 use starling_model::{NodeCapacity, Report, Resources};
 use starling_protocol::message::SPEAKS;
+use starling_scheduler::schedule::{Request, Scheduler};
 
 use super::load::{Job, Site};
 
@@ -44,6 +45,21 @@ pub fn nodes(site: &Site) -> Vec<NodeCapacity> {
 
 pub fn need(job: &Job) -> Resources {
     Resources { gpus: job.gpus, gpu: vec![], cpus: MilliCpu(1000), memory: Bytes(0) }
+}
+
+pub fn request(job: &Job, at: &Scheduler<usize>) -> Request {
+    Request {
+        tenant: "default".into(),
+        priority: 50,
+        ranks: job.nodes,
+        need: at.need(&need(job)),
+        max_runtime: job.limit,
+        preemptible: false,
+        token: false,
+        earmark: false,
+        lean: false,
+        since: job.at.0 as i64,
+    }
 }
 
 /// Jobs differ in a few fields; the rest is what a job file says that says nothing.

@@ -2,7 +2,7 @@
 
 use starling_base::{Rng, Span};
 
-use super::load::{Scale, Site, gang, generate, read};
+use super::load::{Limits, Scale, Site, Sizes, gang, generate, read};
 use super::mesh::Setting;
 use super::result::Row;
 use super::rivals::Rival;
@@ -16,7 +16,7 @@ fn setting(seed: u64) -> Setting {
 /// Starling keeps up with a scheduler that knows everything at once; without the mesh users wait.
 #[test]
 fn a_small_trace_is_placed_as_well_as_from_a_centre() {
-    let mut trace = generate(3, 500, &[4, 3, 2, 2, 1, 1]);
+    let mut trace = generate(3, 500, &[4, 3, 2, 2, 1, 1], Sizes::Small);
     trace.scale(0.85, Scale::Arrivals).expect("jobs");
     let net = Net::new(RttMatrix::generated(&mut Rng::new(3), 6), 6);
     let row = |who| one(&trace, &net, who, setting(3)).expect("all jobs end");
@@ -46,7 +46,7 @@ fn a_small_trace_is_placed_as_well_as_from_a_centre() {
 /// Another seed is another draw of nearly the same arrivals; what it came to is told seed by seed.
 #[test]
 fn arrivals_are_moved_a_little_by_each_seed_otherwise() {
-    let plain = generate(3, 200, &[4, 2]);
+    let plain = generate(3, 200, &[4, 2], Sizes::Small);
     let moved = |seed, most| {
         let mut trace = plain.clone();
         trace.jitter(seed, Span::secs(most));
@@ -114,7 +114,7 @@ fn tables_are_read_by_the_names_of_their_columns() {
 
 #[test]
 fn clusters_are_cut_into_whole_nodes_and_every_job_still_fits() {
-    let mut trace = generate(1, 300, &[16, 8, 3, 1]);
+    let mut trace = generate(1, 300, &[16, 8, 3, 1], Sizes::Small);
     let before = trace.sites.iter().map(|s| s.nodes).sum::<u32>();
     trace.cut(10).expect("28 nodes");
     assert_eq!(trace.sites.len(), 10);
@@ -124,7 +124,7 @@ fn clusters_are_cut_into_whole_nodes_and_every_job_still_fits() {
     assert!(trace.jobs.iter().all(|j| trace.sites[j.home].fits(j)));
     assert!(trace.cut(29).is_err());
     // Fewer nodes instead: the load comes out as asked, and every cluster keeps one.
-    let mut fewer = generate(1, 300, &[16, 8, 3, 1]);
+    let mut fewer = generate(1, 300, &[16, 8, 3, 1], Sizes::Small);
     fewer.scale(0.9, Scale::Arrivals).expect("jobs");
     let before = fewer.sites.iter().map(|s| s.nodes).sum::<u32>();
     let came = fewer.jobs.last().expect("jobs").at;
@@ -134,4 +134,40 @@ fn clusters_are_cut_into_whole_nodes_and_every_job_still_fits() {
     let apart = fewer.jobs.last().expect("jobs").at.0 as f64 / came.0 as f64;
     assert!((0.97..1.03).contains(&apart), "they come when they came: {apart}");
     assert_eq!((gang(1), gang(8), gang(12), gang(32)), ((1, 1), (1, 8), (2, 6), (4, 8)));
+}
+
+/// Its only handicap is the clusters' borders, so without any it is the central scheduler.
+#[test]
+fn in_one_cluster_central_whole_does_as_well_as_central() {
+    for limits in [Limits::None, Limits::Classes] {
+        let mut trace = generate(5, 1_000, &[32], Sizes::Gangs);
+        trace.state_limits(limits);
+        trace.scale(0.9, Scale::Arrivals).expect("jobs");
+        let net = Net::new(RttMatrix::generated(&mut Rng::new(5), 1), 1);
+        let row = |who| one(&trace, &net, Some(who), setting(5)).expect("all jobs end");
+        let (central, whole) = (row(Rival::Central), row(Rival::CentralWhole));
+        assert!(central.wait > 60.0, "nobody waits: nothing is compared");
+        assert!(
+            whole.completion <= 1.02 * central.completion,
+            "{} of {}",
+            whole.completion,
+            central.completion
+        );
+    }
+}
+
+#[test]
+fn central_whole_keeps_each_gang_in_one_cluster() {
+    let mut trace = generate(5, 2_000, &[16, 8, 4, 4], Sizes::Gangs);
+    trace.scale(0.9, Scale::Arrivals).expect("jobs");
+    let gangs = trace.jobs.iter().filter(|job| job.nodes > 1).count();
+    assert!((180..260).contains(&gangs) && trace.jobs.iter().any(|job| job.gpus_total() > 96), "{gangs}");
+    let times = super::whole::run(&trace);
+    for (n, site) in times.site.iter().enumerate() {
+        let runs = |k: &usize| {
+            times.site[*k] == *site && (times.started[*k]..times.ended[*k]).contains(&times.started[n])
+        };
+        let used: u64 = (0..trace.jobs.len()).filter(runs).map(|k| trace.jobs[k].gpus_total()).sum();
+        assert!(used > 0 && used <= trace.sites[*site].gpus_total(), "job {n} makes it {used} GPUs");
+    }
 }

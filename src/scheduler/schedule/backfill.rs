@@ -34,6 +34,17 @@ pub struct Reservation<K> {
     pub(super) future: Books,
 }
 
+impl<K> Reservation<K> {
+    /// What a job that does not end in time may take.
+    pub fn future(&self) -> &Books {
+        &self.future
+    }
+    /// Notes that such a job has taken these shares.
+    pub fn take(&mut self, shares: &[NodeShare], need: &Need) {
+        self.future.take(shares, need);
+    }
+}
+
 /// Takes what is promised at a time from books in which some are let go.
 pub type WithholdAt<'a, K> = dyn Fn(&mut Books, Instant, &dyn Fn(&K) -> bool) + 'a;
 

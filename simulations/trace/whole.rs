@@ -1,0 +1,153 @@
+//! `central-whole`: one queue that sees all clusters without delay, and keeps each gang within one cluster.
+//!
+//! It follows the rules of `central`, with production's node selection and backfill. A job takes the best nodes of any
+//! cluster. The first job that fits nowhere gets a reservation at the cluster that comes free first, which is chosen anew
+//! whenever a job ends.
+
+use std::collections::BTreeSet;
+
+use starling_base::{Instant, Span};
+use starling_scheduler::books::{Books, NodeShare};
+use starling_scheduler::schedule::backfill::{Reservation, reserve};
+use starling_scheduler::schedule::nodes::{Choice, Mix, fit};
+use starling_scheduler::schedule::{Config, Request, Scheduler};
+
+use super::agenda::Agenda;
+use super::load::Trace;
+use super::result::Times;
+use super::shapes;
+
+/// What production allows between a grant and its start.
+const SLACK: Span = Span::secs(10);
+
+enum Event {
+    Arrives(usize),
+    Ends(usize),
+}
+
+struct Whole<'a> {
+    trace: &'a Trace,
+    now: Instant,
+    agenda: Agenda<Event>,
+    /// Each cluster's books and running jobs. Their queues stay empty.
+    sites: Vec<Scheduler<usize>>,
+    /// Jobs are numbered in the order of their arrival.
+    waiting: BTreeSet<usize>,
+    mix: Mix,
+    times: Times,
+}
+
+pub fn run(trace: &Trace) -> Times {
+    let sites = trace.sites.iter().map(|site| Scheduler::new(&shapes::nodes(site), Config::default()));
+    let mut sim = Whole {
+        trace,
+        now: Instant(0),
+        agenda: Agenda::new(),
+        sites: sites.collect(),
+        waiting: BTreeSet::new(),
+        mix: Mix::default(),
+        times: Times::new(trace.jobs.len()),
+    };
+    for (n, job) in trace.jobs.iter().enumerate() {
+        sim.agenda.put(job.at, Event::Arrives(n));
+    }
+    while let Some((at, event)) = sim.agenda.next() {
+        sim.now = at;
+        match event {
+            Event::Arrives(job) => {
+                let request = sim.request(job, 0);
+                sim.mix.note(&request.need, request.ranks);
+                sim.waiting.insert(job);
+            }
+            Event::Ends(job) => {
+                sim.times.ended[job] = Some(at);
+                sim.sites[sim.times.site[job]].end(&job, at);
+            }
+        }
+        sim.pass();
+    }
+    sim.times.events = sim.agenda.count();
+    sim.times
+}
+
+impl Whole<'_> {
+    fn request(&self, job: usize, site: usize) -> Request {
+        shapes::request(&self.trace.jobs[job], &self.sites[site])
+    }
+
+    fn pass(&mut self) {
+        let config = self.sites[0].config();
+        let starve_after = config.starve_after;
+        let mut held: Option<(usize, Reservation<usize>)> = None;
+        let (mut first, mut failed) = (true, BTreeSet::new());
+        for n in self.waiting.iter().copied().take(config.depth).collect::<Vec<_>>() {
+            let job = self.trace.jobs[n];
+            let known_start = held.as_ref().and_then(|(_, r)| r.at);
+            let in_time = job.limit.zip(known_start).is_some_and(|(run, at)| self.now + SLACK + run <= at);
+            let kind = (job.nodes, job.gpus, in_time);
+            if failed.contains(&kind) {
+                continue;
+            }
+            let barring = held.as_mut().filter(|_| !in_time);
+            let Some((site, shares)) = self.place(n, barring.as_ref().map(|(site, r)| (*site, r.future())))
+            else {
+                failed.insert(kind);
+                if std::mem::take(&mut first) {
+                    held =
+                        self.reserve(n).filter(|(_, r)| r.binding || self.now.since(job.at) >= starve_after);
+                }
+                continue;
+            };
+            let request = self.request(n, site);
+            if let Some((_, reservation)) = barring.filter(|(at, _)| *at == site) {
+                reservation.take(&shares, &request.need);
+            }
+            self.waiting.remove(&n);
+            self.sites[site].start(n, request, shares, self.now);
+            self.sites[site].begins(&n, self.now);
+            (self.times.started[n], self.times.site[n]) = (Some(self.now), site);
+            self.agenda.put(self.now + job.runs, Event::Ends(n));
+        }
+    }
+
+    /// The nodes with the least fragmentation, then the fullest, then those of the smallest cluster.
+    fn place(&self, job: usize, held: Option<(usize, &Books)>) -> Option<(usize, Vec<NodeShare>)> {
+        let wanted = self.trace.jobs[job].gpus_total() * 1_000;
+        let at = |site: usize| {
+            let books = Some(self.sites[site].books()).filter(|books| books.free_milli() >= wanted)?;
+            let request = self.request(job, site);
+            let also: Vec<&Books> =
+                held.filter(|(at, _)| *at == site).map(|(_, books)| books).into_iter().collect();
+            let choice = Choice { mix: Some(&self.mix), topologies: &[], also: &also };
+            let found = fit(books, request.ranks, &request.need, &choice)?;
+            let free = books.nodes()[found.shares[0].node as usize].whole();
+            // As within a cluster, fragmentation counts in steps of 0.04 GPUs.
+            Some((((found.fragments + 20).div_euclid(40), free, books.totals().milli), site, found.shares))
+        };
+        (0..self.sites.len())
+            .filter_map(at)
+            .min_by_key(|(rank, ..)| *rank)
+            .map(|(_, site, shares)| (site, shares))
+    }
+
+    /// The reservation that one table of all nodes would give: attempts are released by their ends, or else the oldest
+    /// first, until the job fits somewhere.
+    fn reserve(&self, job: usize) -> Option<(usize, Reservation<usize>)> {
+        let at = |site: usize| {
+            let (scheduler, request) = (&self.sites[site], self.request(job, site));
+            let asked = (job, request.priority, request.ranks, &request.need);
+            let running = scheduler.running().iter();
+            let found =
+                reserve(scheduler.books(), running.clone(), asked, None, &Choice::default(), self.now)?;
+            let overlaps = |a: &NodeShare| {
+                found.shares.iter().any(|b| a.node == b.node && a.gpus.iter().any(|gpu| b.gpus.contains(gpu)))
+            };
+            let awaited = running.filter(|(_, r)| r.shares.iter().any(overlaps));
+            let last = awaited.map(|(_, r)| (r.ends.unwrap_or(Instant(u64::MAX)), r.request.since)).max();
+            Some((last, site, found))
+        };
+        let fitting =
+            (0..self.sites.len()).filter(|&site| self.trace.sites[site].fits(&self.trace.jobs[job]));
+        fitting.filter_map(at).min_by_key(|(last, ..)| *last).map(|(_, site, found)| (site, found))
+    }
+}
