@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::Span;
+use starling_scheduler::schedule::drain;
 use starling_scheduler::schedule::elsewhere::{Elsewhere, Keep};
 
 use super::load::Site;
@@ -41,6 +42,7 @@ impl Firm {
 
 impl Sim<'_> {
     /// As `core/jobs/owner/primary_claim.rs` chooses: the fewest ahead, of equals the largest; it moves where less than half as many are ahead.
+    /// Where the job is first in line, the drain costs decide.
     /// Here all answers are there at once, and nobody is sent away: so without that rule's moves to a larger cluster while the
     /// answers are still coming, and without the preemption token.
     /// Returns the clusters that have something to look at.
@@ -57,7 +59,14 @@ impl Sim<'_> {
             let ranked = self.stands[job].iter().filter_map(|&s| Some((ahead(job, s)?, size(s), s)));
             let Some((n, _, best)) = ranked.min() else { continue };
             let stays = now.filter(|&s| ahead(job, s).is_some_and(|mine| n >= mine.div_ceil(2)));
-            if stays.is_none() && now != Some(best) {
+            let cost = |site: usize| self.places[site].drain_cost(&job, self.now);
+            let cheapest = self.stands[job].iter().filter_map(|&s| Some((cost(s)?, s))).min();
+            let best = match (cheapest, now.and_then(cost)) {
+                (Some((least, _)), Some(here)) if !drain::is_worth_moving(here, least) => continue,
+                (Some((_, site)), here) if here.is_some() || stays.is_none() => site,
+                _ => stays.unwrap_or(best),
+            };
+            if now != Some(best) {
                 moves.push((job, now, best));
             }
         }

@@ -1,14 +1,15 @@
 //! `central-whole`: one queue that sees all clusters without delay, and keeps each gang within one cluster.
 //!
 //! It follows the rules of `central`, with production's node selection and backfill. A job takes the best nodes of any
-//! cluster. The first job that fits nowhere gets a reservation at the cluster that comes free first, which is chosen anew
-//! whenever a job ends.
+//! cluster. The first job that fits nowhere gets a reservation at the cluster with the earliest known start, or else
+//! the lowest drain cost. That choice is made anew at every arrival and every end.
 
 use std::collections::BTreeSet;
 
 use starling_base::{Instant, Span};
 use starling_scheduler::books::{Books, NodeShare};
-use starling_scheduler::schedule::backfill::{Reservation, reserve};
+use starling_scheduler::schedule::backfill::{Reservation, reserve_by_cost};
+use starling_scheduler::schedule::drain::{self, Costs, Hold};
 use starling_scheduler::schedule::nodes::{Choice, Mix, fit};
 use starling_scheduler::schedule::{Config, Request, Scheduler};
 
@@ -34,6 +35,10 @@ struct Whole<'a> {
     /// Jobs are numbered in the order of their arrival.
     waiting: BTreeSet<usize>,
     mix: Mix,
+    /// The job for which nodes are held, their cluster, and the nodes.
+    hold: Option<(usize, usize, Hold)>,
+    /// The last reservation at each cluster, with its job and the cluster's count of changes.
+    known: Vec<Option<(usize, u64, Reservation<usize>)>>,
     times: Times,
 }
 
@@ -46,6 +51,8 @@ pub fn run(trace: &Trace) -> Times {
         sites: sites.collect(),
         waiting: BTreeSet::new(),
         mix: Mix::default(),
+        hold: None,
+        known: vec![None; trace.sites.len()],
         times: Times::new(trace.jobs.len()),
     };
     for (n, job) in trace.jobs.iter().enumerate() {
@@ -93,8 +100,7 @@ impl Whole<'_> {
             else {
                 failed.insert(kind);
                 if std::mem::take(&mut first) {
-                    held =
-                        self.reserve(n).filter(|(_, r)| r.binding || self.now.since(job.at) >= starve_after);
+                    held = self.reserve(n, self.now.since(job.at) >= starve_after);
                 }
                 continue;
             };
@@ -130,24 +136,35 @@ impl Whole<'_> {
             .map(|(_, site, shares)| (site, shares))
     }
 
-    /// The reservation that one table of all nodes would give: attempts are released by their ends, or else the oldest
-    /// first, until the job fits somewhere.
-    fn reserve(&self, job: usize) -> Option<(usize, Reservation<usize>)> {
-        let at = |site: usize| {
-            let (scheduler, request) = (&self.sites[site], self.request(job, site));
-            let asked = (job, request.priority, request.ranks, &request.need);
-            let running = scheduler.running().iter();
-            let found =
-                reserve(scheduler.books(), running.clone(), asked, None, &Choice::default(), self.now)?;
-            let overlaps = |a: &NodeShare| {
-                found.shares.iter().any(|b| a.node == b.node && a.gpus.iter().any(|gpu| b.gpus.contains(gpu)))
-            };
-            let awaited = running.filter(|(_, r)| r.shares.iter().any(overlaps));
-            let last = awaited.map(|(_, r)| (r.ends.unwrap_or(Instant(u64::MAX)), r.request.since)).max();
-            Some((last, site, found))
+    /// Chooses the cluster at which the job waits. Nodes with no known end are held only once the job `starves`.
+    fn reserve(&mut self, job: usize, starves: bool) -> Option<(usize, Reservation<usize>)> {
+        let (now, before) = (self.now, self.hold.take().filter(|(of, ..)| *of == job));
+        let hold_at = |site: usize| before.as_ref().filter(|(_, at, _)| *at == site).map(|(.., hold)| hold);
+        let mut options = Vec::new();
+        for site in (0..self.sites.len()).filter(|&site| self.trace.sites[site].fits(&self.trace.jobs[job])) {
+            let scheduler = &self.sites[site];
+            let costs = Costs::new(scheduler.running().values(), hold_at(site), now);
+            if self.known[site]
+                .as_ref()
+                .is_none_or(|(of, changes, _)| (*of, *changes) != (job, scheduler.changes()))
+            {
+                let request = self.request(job, site);
+                let asked = (job, request.priority, request.ranks, &request.need);
+                let (books, running) = (scheduler.books(), scheduler.running().iter());
+                let found =
+                    reserve_by_cost(books, running, asked, None, &Choice::default(), Some(&costs), now);
+                self.known[site] = found.map(|found| (job, scheduler.changes(), found));
+            }
+            let Some((.., found)) = &self.known[site] else { continue };
+            options.push((found.at.unwrap_or(Instant(u64::MAX)), costs.total(found), site));
+        }
+        let best = *options.iter().min()?;
+        let stays = |(at, cost, site): &&(Instant, Span, usize)| {
+            hold_at(*site).is_some() && *at == best.0 && !drain::is_worth_moving(*cost, best.1)
         };
-        let fitting =
-            (0..self.sites.len()).filter(|&site| self.trace.sites[site].fits(&self.trace.jobs[job]));
-        fitting.filter_map(at).min_by_key(|(last, ..)| *last).map(|(_, site, found)| (site, found))
+        let (.., site) = *options.iter().find(stays).unwrap_or(&best);
+        let (.., found) = self.known[site].clone().filter(|(.., found)| found.binding || starves)?;
+        self.hold = Some((job, site, Hold::new(&found, hold_at(site), now)));
+        Some((site, found))
     }
 }

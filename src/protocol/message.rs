@@ -459,6 +459,9 @@ pub struct Prospects {
     /// The cluster holds capacity for it that preemption can free. See `Terms::earmark`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub earmarked: bool,
+    /// If it is first in line and has no known start: how costly it is to drain nodes for it here. Lower is better.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_cost: Option<Span>,
     /// The datasets and the image that it still waits for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub staging: Vec<starling_model::staging::Part>,

@@ -20,6 +20,7 @@ mod shares_tests;
 mod site;
 #[cfg(test)]
 mod tests;
+mod wide_gangs;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -268,6 +268,7 @@ impl Peer {
         prospects.staging = self.exec.prefetches.missing(&job);
         prospects.yields = self.exec.sched.yields(&AttemptKey { job, epoch });
         prospects.earmarked = self.exec.sched.is_earmarked(&AttemptKey { job, epoch }, self.now.mono);
+        prospects.drain_cost = self.exec.sched.drain_cost(&AttemptKey { job, epoch }, self.now.mono);
         prospects.reserved =
             self.parts.keeping.reserved_against(self.now.mono, &self.exec.sched, &AttemptKey { job, epoch });
         let message = match self.speaks_terms(&to) {

@@ -107,6 +107,7 @@ fn messages() -> Vec<Message> {
                 reserved: String::new(),
                 yields: false,
                 earmarked: false,
+                drain_cost: None,
                 staging: vec![],
                 line_end: None,
             },
@@ -121,6 +122,13 @@ fn earmarks_keep_their_format() {
     let answer =
         serde_json::to_string(&Prospects { earmarked: true, ..Prospects::default() }).expect("writes");
     assert_eq!(answer, r#"{"starts_in":null,"front":[],"victims":null,"earmarked":true}"#);
+}
+
+#[test]
+fn a_drain_cost_keeps_its_format() {
+    let answer = Prospects { drain_cost: Some(Span::secs(1)), ..Prospects::default() };
+    let text = serde_json::to_string(&answer).expect("writes");
+    assert_eq!(text, r#"{"starts_in":null,"front":[],"victims":null,"drain_cost":1000000}"#);
 }
 
 #[test]

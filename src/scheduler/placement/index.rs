@@ -23,6 +23,7 @@ use super::reason::Reason;
 use super::scarcity::Scarcity;
 use super::score;
 use super::site::{Models, Site};
+use super::wide_gangs::{self, WidestGang};
 use crate::books;
 
 /// Classes of jobs that are kept; the one used longest ago goes.
@@ -119,7 +120,8 @@ struct Measure {
     fits: bool,
     wait: f64,
     load: f64,
-    scarcity: f64,
+    /// The `load` term of the score, which also steers by scarce models and wide gangs.
+    load_term: f64,
     score: f64,
     soonest: f64,
 }
@@ -134,6 +136,7 @@ pub struct Index {
     places: BTreeMap<PeerName, usize>,
     models: Models,
     scarcity: Scarcity,
+    widest: WidestGang,
     /// Changes with any inventory or link.
     goods: u64,
     classes: BTreeMap<u64, Class>,
@@ -227,6 +230,7 @@ impl Index {
                 stamp.fluid = site.fluid;
             }
         }
+        self.widest.update(&self.sites);
         self.view = Some(view.clone());
     }
 
@@ -271,7 +275,7 @@ impl Index {
         let id = self.class(spec);
         let Some(class) = self.classes.get_mut(&id) else { return Vec::new() };
         let transfers = !spec.datasets().is_empty() || spec.image.is_some();
-        let wanted = spec.gpus_total();
+        let gpus = (spec.gpus_total(), self.widest.gpus_for(spec));
         let waited = ask.waited.as_secs_f64() / 3_600.0;
         let told: Vec<(usize, f64)> = ask
             .told
@@ -300,7 +304,7 @@ impl Index {
                 // An idle cluster's queue report does not change while it fetches, but the cluster is still heard from.
                 row.heard = report.heard_at;
             }
-            let m = measure(row, &class.weights, wanted, stamp.taken, ask.now, waited, told_of(i));
+            let m = measure(row, &class.weights, gpus, stamp.taken, ask.now, waited, told_of(i));
             let entry = (!m.fits, m.score, mix(ask.salt, i as u64), i, m.soonest);
             let before = |a: &(bool, f64, u64, usize, f64)| {
                 a.1 < entry.1 || a.1 == entry.1 && (a.0, a.2) <= (entry.0, entry.2)
@@ -376,8 +380,15 @@ impl Index {
             if fits_ever {
                 reasons.extend(filter::passing(spec, site, &does, taken, (now, wall)));
             }
-            let m =
-                measure(&row, &class.weights, spec.gpus_total(), taken, now, 0.0, told(&site.member.peer));
+            let m = measure(
+                &row,
+                &class.weights,
+                (spec.gpus_total(), self.widest.gpus_for(spec)),
+                taken,
+                now,
+                0.0,
+                told(&site.member.peer),
+            );
             let figures = fits_ever.then(|| {
                 let hours = |h: f64| estimate::span(h * 3_600.0);
                 let e = Estimate {
@@ -395,7 +406,7 @@ impl Index {
                     assumed: goods.assumed,
                 };
                 let mut terms = score::terms(spec, &e);
-                terms[Term::Load as usize] += m.scarcity;
+                terms[Term::Load as usize] = m.load_term;
                 for (term, value) in Term::ALL.iter().zip(&mut terms) {
                     *value *= class.weights.of(*term);
                 }
@@ -538,7 +549,7 @@ fn make_row(
 fn measure(
     row: &Row,
     w: &Weights,
-    wanted: u64,
+    (wanted, widest): (u64, u64),
     taken: u64,
     now: Instant,
     waited: f64,
@@ -560,13 +571,15 @@ fn measure(
     let load =
         if row.total == 0 || beside { 0.0 } else { 1.0 - free.min(row.total) as f64 / row.total as f64 };
     let scarcity = if fits { row.scarcity.0 } else { row.scarcity.1 };
-    let fixed = row.base + w.of(Term::Load) * (load + scarcity);
+    let load_term =
+        scarcity + if widest > 0 { wide_gangs::load(row.total, widest, fits, beside) } else { load };
+    let fixed = row.base + w.of(Term::Load) * load_term;
     let start = w.of(Term::Start);
     Measure {
         fits,
         wait,
         load,
-        scarcity,
+        load_term,
         score: fixed + w.of(Term::Wait) * wait + start * wait.max(row.floor),
         soonest: fixed + start * row.floor,
     }

@@ -6,14 +6,14 @@
 //! *then*, after the request has taken its share.
 //!
 //! An attempt without a `max_runtime` is never expected to end. A request that waits for such an attempt gets nodes but no
-//! start time. After `starve_after` those nodes are held for it, starting with those of the oldest attempts, while other
-//! nodes stay in use.
+//! start time. After `starve_after` those nodes are held for it, while other nodes stay in use. `drain` chooses them.
 
 use std::collections::BTreeSet;
 
 use starling_base::Instant;
 
 use super::Running;
+use super::drain::Costs;
 use super::nodes::{Choice, fit};
 use crate::books::{Books, Need, NodeShare, NodeState};
 
@@ -59,20 +59,36 @@ pub struct Kept<'a, K> {
 /// An attempt that will have ended, or a moment at which less is promised: when, since when it waited, which.
 type End<'r, K> = (Instant, i64, Option<(&'r K, &'r Running)>);
 
-/// Finds it. None where it would not fit with everything let go.
+/// Finds it, waiting for the oldest of the attempts with no known end. None where it would not fit with everything let go.
 pub fn reserve<'r, K: Copy + Ord + 'r>(
+    books: &Books,
+    running: impl Iterator<Item = (&'r K, &'r Running)>,
+    asked: (K, u8, u32, &Need),
+    kept: Option<&Kept<K>>,
+    choice: &Choice,
+    now: Instant,
+) -> Option<Reservation<K>> {
+    reserve_by_cost(books, running, asked, kept, choice, None, now)
+}
+
+/// The same, but if `costs` are given they decide which attempts with no known end to wait for.
+pub fn reserve_by_cost<'r, K: Copy + Ord + 'r>(
     books: &Books,
     running: impl Iterator<Item = (&'r K, &'r Running)>,
     (key, priority, ranks, need): (K, u8, u32, &Need),
     kept: Option<&Kept<K>>,
     choice: &Choice,
+    costs: Option<&Costs>,
     now: Instant,
 ) -> Option<Reservation<K>> {
     let mut ends: Vec<End<K>> = running
         .map(|(key, r)| (r.ends.unwrap_or(Instant(u64::MAX)), r.request.since, Some((key, r))))
         .chain(kept.iter().flat_map(|k| &k.moments).map(|at| (*at, i64::MIN, None)))
         .collect();
-    ends.sort_by_key(|(end, since, one)| (*end, *since, one.map(|(key, _)| *key)));
+    let rank = |r: &Running| costs.filter(|_| r.ends.is_none()).map(|costs| costs.rank(r));
+    ends.sort_by_cached_key(|(end, since, one)| {
+        (*end, one.and_then(|(_, r)| rank(r)), *since, one.map(|(key, _)| *key))
+    });
     let after = |n: usize| {
         let mut then = books.clone();
         for (_, r) in ends[..n].iter().filter_map(|(.., one)| *one) {

@@ -5,10 +5,9 @@
 //! at its head, but every cluster would do it for its own head at the same time. So each cluster reports what it holds, and
 //! holds nodes only for the few oldest jobs in the mesh. docs/decisions/13-backfill-reservations.md has the reasons and the measurement.
 
-use std::collections::BTreeMap;
-
 use starling_base::{Instant, Span};
 
+use super::drain::Hold;
 use super::{Request, Scheduler};
 
 /// What is kept longer than this no longer counts against others: it may never come.
@@ -44,9 +43,6 @@ impl<K> Default for Elsewhere<K> {
     }
 }
 
-/// Since when something is kept here without a known end, by whom.
-pub(super) type Since<K> = BTreeMap<K, Instant>;
-
 impl<K: Copy + Ord> Scheduler<K> {
     /// What others keep, from now on. True if that is news. It changes nobody's place, nor a start that can be known.
     pub fn set_elsewhere(&mut self, elsewhere: Elsewhere<K>) -> bool {
@@ -78,13 +74,12 @@ impl<K: Copy + Ord> Scheduler<K> {
     /// Notes for whom nodes are held since when.
     pub(super) fn note_keeps(&mut self, now: Instant) {
         let held = self.reservations.iter().filter(|r| r.binding && r.at.is_none());
-        let since = held.map(|r| (r.key, self.kept.get(&r.key).copied().unwrap_or(now)));
-        self.kept = since.collect();
+        self.kept = held.map(|r| (r.key, Hold::new(r, self.kept.get(&r.key), now))).collect();
     }
 
     /// For whom nodes are held without a known end, and not for so long that others need not mind any more.
     pub fn keeps(&self, now: Instant) -> impl Iterator<Item = (&K, &Request)> {
-        let counts = self.kept.iter().filter(move |(_, since)| now.since(**since) < COUNTS_FOR);
+        let counts = self.kept.iter().filter(move |(_, hold)| now.since(hold.since) < COUNTS_FOR);
         counts.filter_map(|(key, _)| Some((key, &self.waiting.get(key)?.request)))
     }
 

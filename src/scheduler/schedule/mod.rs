@@ -10,6 +10,7 @@
 //! | `fair` | what tenants used, decaying, by weight |
 //! | `nodes` | which nodes and GPUs: least fragmentation, tightest set |
 //! | `backfill` | the reservation of what does not fit, and what may run before it |
+//! | `drain` | which nodes are emptied when no end is known, and what that costs |
 //! | `preempt` | victims |
 //! | `earmark` | preemption in two phases, for jobs that need several clusters |
 //! | `promised` | capacity that is promised to a tenant for a time |
@@ -25,6 +26,7 @@
 // tidy: long because one pass decides over one state: what waits, what runs and what is held
 
 pub mod backfill;
+pub mod drain;
 mod earmark;
 pub mod elsewhere;
 #[cfg(test)]
@@ -48,9 +50,10 @@ use starling_model::gpu_share::{GpuShare, SharingByModel};
 use starling_model::report::NodeCapacity;
 use starling_model::topology::Topology;
 
-use self::backfill::{Kept, Reservation, reserve};
+use self::backfill::{Kept, Reservation, reserve_by_cost};
+use self::drain::{Costs, Hold};
 use self::earmark::Earmark;
-use self::elsewhere::{Elsewhere, Since};
+use self::elsewhere::Elsewhere;
 use self::fair::{Accounts, Tenant};
 use self::nodes::{Choice, Fit, Mix, fit};
 use self::order::Queue;
@@ -262,7 +265,8 @@ pub struct Scheduler<K> {
     queued_needs: BTreeMap<Need, u64>,
     promised: Promised,
     elsewhere: Elsewhere<K>,
-    kept: Since<K>,
+    /// The nodes that are held for requests with no known start.
+    kept: BTreeMap<K, Hold>,
     yielding: BTreeSet<K>,
     /// Whose place in front is taken, as of the last pass, though nothing is kept for them.
     heads: Vec<K>,
@@ -298,7 +302,7 @@ impl<K: Copy + Ord> Scheduler<K> {
             queued_needs: BTreeMap::new(),
             promised: Promised::default(),
             elsewhere: Elsewhere::default(),
-            kept: Since::new(),
+            kept: BTreeMap::new(),
             yielding: BTreeSet::new(),
             heads: Vec::new(),
             buffer_waits: None,
@@ -910,7 +914,9 @@ impl<K: Copy + Ord> Scheduler<K> {
         };
         let kept = Kept { moments: self.promise_ends(now), withhold: &withhold };
         let kept = (!self.promises().is_empty()).then_some(kept);
-        reserve(&self.books, self.running.iter(), asked, kept.as_ref(), &choice, now)
+        // A request for one GPU takes the first that comes free, wherever that is.
+        let costs = (request.gpus() > 1).then(|| Costs::new(self.running.values(), self.kept.get(&key), now));
+        reserve_by_cost(&self.books, self.running.iter(), asked, kept.as_ref(), &choice, costs.as_ref(), now)
     }
 
     fn victims_for(&self, key: &K, request: &Request, now: Instant) -> Option<Vec<K>> {

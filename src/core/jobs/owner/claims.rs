@@ -357,6 +357,7 @@ impl Peer {
         let Some(laid) = driven.claims.get_mut(from).filter(|l| l.epoch == epoch) else { return };
         // It has moved up to where nodes could be held for it.
         let first = laid.lean && ahead == 0 && laid.ahead.is_some_and(|before| before > 0);
+        let first = first || prospects.drain_cost.is_some();
         (laid.ahead, laid.tries) = (Some(ahead), 0);
         // Somebody could be sent away for it: who may do so is looked at once all have answered.
         let victims = prospects.victims.is_some_and(|n| n > 0);

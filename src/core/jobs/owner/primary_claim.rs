@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use starling_base::{Instant, PeerName, Span, WallTime};
 use starling_scheduler::placement::Pick;
+use starling_scheduler::schedule::drain;
 
 use super::Driven;
 use super::claims::{Laid, TAKE_SLACK};
@@ -19,6 +20,7 @@ const SETTLES_AFTER_MS: u64 = 30_000;
 /// the one that has the preemption token, else the one with the fewest jobs ahead: only for the first in line anything is kept.
 /// Of equals it is the largest (`sizes`, in GPUs that would do): of many nodes the few that are wanted empty soonest.
 /// It moves where less than half as many are ahead, and at first to a larger cluster where no more are.
+/// Among clusters where the job is first in line and has no known start, the lowest drain cost decides instead.
 pub(super) fn choose(
     driven: &mut Driven,
     wanted: &[PeerName],
@@ -33,8 +35,8 @@ pub(super) fn choose(
     let mine = wanted.iter().find(|c| laid(c).is_some_and(|l| !l.lean));
     let answered = wanted.iter().filter_map(|c| Some((ahead(&c)?, Reverse(size(c)), c)));
     let best = answered.min_by_key(|(n, size, _)| (*n, *size)).map(|(n, _, c)| (n, c));
-    let chosen = match (token, mine, best) {
-        (Some(token), ..) => Some(token),
+    let chosen = match (token.or(mine.and_then(|mine| by_drain_cost(claims, wanted, mine))), mine, best) {
+        (Some(chosen), ..) => Some(chosen),
         (_, Some(mine), Some((n, best))) => {
             let before = ahead(&mine);
             let young = laid(&mine).is_some_and(|l| now.0.saturating_sub(l.since.0) < SETTLES_AFTER_MS);
@@ -48,6 +50,21 @@ pub(super) fn choose(
         }
     };
     announce(driven, chosen.cloned())
+}
+
+/// The cluster where nodes should be drained, if the clusters' costs decide that.
+fn by_drain_cost<'a>(
+    claims: &BTreeMap<PeerName, Laid>,
+    wanted: &'a [PeerName],
+    mine: &'a PeerName,
+) -> Option<&'a PeerName> {
+    let cost = |c: &PeerName| claims.get(c).filter(|l| l.refused.is_none())?.prospects.drain_cost;
+    let (least, cheapest) = wanted.iter().filter_map(|c| Some((cost(c)?, c))).min()?;
+    if let Some(here) = cost(mine) {
+        return Some(if drain::is_worth_moving(here, least) { cheapest } else { mine });
+    }
+    let laid = claims.get(mine)?;
+    (laid.ahead? > 0 && laid.prospects.starts_in.is_none()).then_some(cheapest)
 }
 
 /// The primary claim of a job that waits for datasets. Only that claim fetches them, so it goes to the cluster with the best
@@ -159,6 +176,26 @@ mod tests {
         }
         assert_eq!(choose(&mut driven, &wanted, &same, old), Some(name("c")));
     }
+
+    #[test]
+    fn it_moves_to_where_draining_is_clearly_cheaper() {
+        let wanted: Vec<PeerName> = ["a", "b", "c"].map(name).into();
+        let sizes: BTreeMap<PeerName, u64> = [(name("b"), 64)].into();
+        for (ahead, mine, expected, why) in [
+            (0, Some(100), "c", "much cheaper"),
+            (0, Some(70), "a", "a little cheaper, and a larger cluster does not count"),
+            (3, None, "c", "others are ahead"),
+        ] {
+            let mut driven = Driven::default();
+            for (cluster, ahead, cost) in [("a", ahead, mine), ("b", 0, Some(90)), ("c", 0, Some(60))] {
+                let mut claim = laid(cluster != "a", Some(ahead));
+                claim.prospects.drain_cost = cost.map(Span::secs);
+                driven.claims.insert(name(cluster), claim);
+            }
+            assert_eq!(choose(&mut driven, &wanted, &sizes, WallTime(0)), Some(name(expected)), "{why}");
+        }
+    }
+
     #[test]
     fn of_equals_the_largest_keeps_and_a_claim_that_has_settled_stays() {
         let wanted: Vec<PeerName> = ["a", "b", "c"].map(name).into();
