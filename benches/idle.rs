@@ -24,6 +24,7 @@ use starling::runtime::PeerHandle;
 
 const HELP: &str = "idle: CPU, memory and traffic of a quiet peer
   --peers 16,64,100   sizes of the mesh, all in this process
+  --binary PATH       run each peer as a process of this program instead
   --settle 10         seconds between the mesh's agreement and the measurement
   --seconds 20        of measurement
   --counters          what all peers counted until then, per peer
@@ -36,8 +37,17 @@ const HELP: &str = "idle: CPU, memory and traffic of a quiet peer
 const FORM_MAX: Duration = Duration::from_secs(150);
 
 fn main() -> ExitCode {
-    let known =
-        ["--peers", "--settle", "--seconds", "--counters", "--seeing", "--rounds", "--waiting", "--json"];
+    let known = [
+        "--peers",
+        "--binary",
+        "--settle",
+        "--seconds",
+        "--counters",
+        "--seeing",
+        "--rounds",
+        "--waiting",
+        "--json",
+    ];
     let args = Args::read(HELP, &known);
     common::run(Duration::from_secs(580), bench(args))
 }
@@ -66,10 +76,11 @@ async fn bench(args: Args) -> anyhow::Result<()> {
     }
     let mut results = Vec::new();
     for count in args.numbers("--peers", &[16, 64, 100]) {
-        results.push(
-            size(count, args.number("--settle", 10), args.number("--seconds", 20), args.has("--counters"))
-                .await?,
-        );
+        let (settle, seconds) = (args.number("--settle", 10), args.number("--seconds", 20));
+        results.push(match args.text("--binary") {
+            Some(binary) => processes(binary, count, settle, seconds).await?,
+            None => size(count, settle, seconds, args.has("--counters")).await?,
+        });
     }
     let rows: Vec<Vec<String>> = results
         .iter()
@@ -182,6 +193,64 @@ async fn size(count: usize, settle: u64, seconds: u64, counters: bool) -> anyhow
     mesh.end().await;
     progress.finish_and_clear();
     Ok(result)
+}
+
+/// The same for a mesh of processes. Their memory is counted proportionally, because they share the program's pages.
+async fn processes(binary: &str, count: usize, settle: u64, seconds: u64) -> anyhow::Result<Idle> {
+    let fleet = fleet::Fleet::of(binary, count, "").await?;
+    let progress = bar(1, &format!("{count} quiet peers"));
+    let ids: Vec<u32> = fleet.peers.iter().filter_map(fleet::FleetPeer::process_id).collect();
+    let cpu_ms = || ids.iter().map(|id| cpu_ms_of(*id)).sum::<anyhow::Result<f64>>();
+    tokio::time::sleep(Duration::from_secs(settle)).await;
+    // Reading the metrics costs CPU time, so it stays outside that measurement.
+    let (wire_at, wire) = (Instant::now(), fleet_traffic(&fleet).await?);
+    let (cpu, at) = (cpu_ms()?, Instant::now());
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    let cpu_ms_per_s = (cpu_ms()? - cpu) / at.elapsed().as_secs_f64() / count as f64;
+    let (per_peer, now) = (wire_at.elapsed().as_secs_f64() * count as f64, fleet_traffic(&fleet).await?);
+    let kb = |id: &u32| {
+        let text = std::fs::read_to_string(format!("/proc/{id}/smaps_rollup"))?;
+        field(&text, "Pss:")
+    };
+    progress.finish_and_clear();
+    Ok(Idle {
+        count,
+        formed: fleet.formed.as_secs_f64(),
+        cpu_ms_per_s,
+        rss_mb: ids.iter().map(kb).sum::<anyhow::Result<f64>>()? * 1.024e-3 / count as f64,
+        bytes_per_s: (now.0 - wire.0) / per_peer,
+        frames_per_s: (now.1 - wire.1) / per_peer,
+        load: load(),
+    })
+}
+
+/// The number after this name at the start of a line.
+fn field(text: &str, name: &str) -> anyhow::Result<f64> {
+    let number = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+    Ok(number.with_context(|| format!("no {name}"))?.parse()?)
+}
+
+/// User and system time of another process, including its threads that have ended.
+fn cpu_ms_of(id: u32) -> anyhow::Result<f64> {
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat"))?;
+    let fields = stat.rsplit_once(')').context("no process name")?.1.split_whitespace();
+    let ticks = fields.skip(11).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()?;
+    Ok(ticks * 1e3 / rustix::param::clock_ticks_per_second() as f64)
+}
+
+async fn fleet_traffic(fleet: &fleet::Fleet) -> anyhow::Result<(f64, f64)> {
+    let mut sums = (0.0, 0.0);
+    for peer in &fleet.peers {
+        let within = Duration::from_secs(10);
+        let mut answer = peer.client.open(axum::http::Method::GET, "/metrics", None, &[], within).await?;
+        let mut text = String::new();
+        while let Some(chunk) = answer.chunk().await? {
+            text.push_str(&String::from_utf8_lossy(&chunk));
+        }
+        sums.0 += field(&text, "starling_net_bytes_out_total")?;
+        sums.1 += field(&text, "starling_net_frames_out_total")?;
+    }
+    Ok(sums)
 }
 
 /// After what people may see was ended or begun anew, before it is measured.

@@ -183,6 +183,9 @@ fn links_text(style: Style, list: &LinkList) -> String {
         return "no links have been measured yet\n".into();
     }
     let names: BTreeSet<&PeerName> = list.links.iter().flat_map(|l| [&l.from, &l.to]).collect();
+    if starling_model::regions::is_large(names.len()) {
+        return link_rows(style, list);
+    }
     let by_pair: BTreeMap<_, _> = list.links.iter().map(|l| ((&l.from, &l.to), l)).collect();
     let headings: Vec<&str> =
         std::iter::once("RTT, BANDWIDTH").chain(names.iter().map(|n| n.as_str())).collect();
@@ -199,6 +202,17 @@ fn links_text(style: Style, list: &LinkList) -> String {
     }
     let legend = "Each row was measured by that peer. A percentage is packet loss; a relayed link goes through another peer.\n";
     table.render() + &style.dim(legend.trim_end()) + "\n"
+}
+
+/// A matrix of a large mesh would be nearly empty, and far wider than a screen.
+fn link_rows(style: Style, list: &LinkList) -> String {
+    let mut table = Table::new(style, &["FROM", "TO", "RTT, BANDWIDTH"]);
+    for link in &list.links {
+        let figures = if link.direct { style.heat(heat(link), &link_text(link)) } else { "relayed".into() };
+        table.row([link.from.to_string(), link.to.to_string(), figures]);
+    }
+    let legend = "A large mesh connects on demand. Clusters in other regions report one link to each region, and any that are broken or lossy.";
+    table.render() + &style.dim(legend) + "\n"
 }
 
 /// From 0 (1 ms or less, no loss) to 1 (300 ms, or 5 % loss).

@@ -31,6 +31,8 @@ type Reports = BTreeMap<String, ServiceReport>;
 #[derive(Default)]
 pub struct Clusters {
     view: Arc<View>,
+    /// In a large mesh, the typical round trip to each region. It is worked out when a service first needs it.
+    region_rtts: std::sync::OnceLock<BTreeMap<String, Span>>,
     pub reports: BTreeMap<PeerName, Reports>,
 }
 
@@ -39,6 +41,18 @@ impl Clusters {
         self.reports
             .retain(|peer, _| view.members.contains_key(peer) || !self.view.members.contains_key(peer));
         self.view = view;
+        self.region_rtts.take();
+    }
+
+    /// The round trip to a cluster that this peer has had no reason to connect to.
+    fn typical_rtt(&self, me: &PeerName, peer: &PeerName) -> Option<Span> {
+        let region = |peer| self.view.members.get(peer)?.region();
+        let rtts = self.region_rtts.get_or_init(|| {
+            let links = starling_model::regions::RegionLinks::of(self.view.members.values());
+            let from_here = region(me).into_iter().flat_map(|own| links.from(own));
+            from_here.map(|(region, link)| (region.to_owned(), Span(link.rtt_us))).collect()
+        });
+        rtts.get(region(peer)?).copied()
     }
 
     fn capacity(&self, peer: &PeerName) -> Option<&CapacityReport> {
@@ -60,11 +74,15 @@ impl Clusters {
             let is_alive =
                 self.view.members.get(peer).is_some_and(|member| member.liveness == Liveness::Alive);
             if is_alive && self.allows(service, peer) {
-                let link = links.into_iter().flatten().find(|link| link.to == *peer && link.direct);
+                let link = links.into_iter().flatten().find(|link| link.to == *peer);
+                let rtt = match link {
+                    Some(link) => link.direct.then_some(Span(link.rtt_us)),
+                    None => self.typical_rtt(me, peer),
+                };
                 offers.push(Offer {
                     cluster: peer.clone(),
                     same_region: region(peer) == region(me),
-                    rtt: link.map_or(RELAYED_RTT, |link| Span(link.rtt_us)),
+                    rtt: rtt.unwrap_or(RELAYED_RTT),
                     free: report.free,
                 });
             }

@@ -33,6 +33,7 @@ pub mod pod;
 pub mod policy;
 pub mod record;
 pub mod recovery;
+pub mod regions;
 pub mod replay_trace;
 pub mod replica;
 pub mod report;

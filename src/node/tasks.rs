@@ -51,7 +51,9 @@ impl MeshOutlet {
         let mut last = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |old: &ContactReport| ContactReport { nonce: contact.nonce, ..old.clone() } == *contact;
         let idle = queue.running == 0 && queue.queued == 0;
-        if idle && last.as_ref().is_some_and(|(old, at)| same(old) && now.since(*at) < IDLE_CONTACT_EVERY) {
+        // In a large mesh a report stays current without being repeated.
+        let recent = |at: Instant| self.mesh.is_sparse() || now.since(at) < IDLE_CONTACT_EVERY;
+        if idle && last.as_ref().is_some_and(|(old, at)| same(old) && recent(*at)) {
             return false;
         }
         *last = Some((contact.clone(), now));

@@ -22,9 +22,12 @@ impl Ring {
         if self.members.iter().eq(view.members.keys()) {
             return;
         }
-        self.members = view.members.keys().cloned().collect();
-        self.points.clear();
-        for member in &self.members {
+        // Only new members are hashed: while a large mesh forms, the list changes all the time.
+        let before = std::mem::replace(&mut self.members, view.members.keys().cloned().collect());
+        if !before.is_subset(&self.members) {
+            self.points.retain(|_, member| self.members.contains(member));
+        }
+        for member in self.members.difference(&before) {
             for i in 0..POINTS {
                 let text = format!("{member}/{i}");
                 let hash = digest::digest(&digest::SHA256, text.as_bytes());

@@ -58,6 +58,8 @@ pub struct NetConfig {
     pub inbox_bytes: usize,
     /// How often certificates and links are looked after.
     pub upkeep_every: Span,
+    /// In a large mesh, a link is closed if it was hardly used in a period of this length.
+    pub unused_after: Span,
 }
 
 impl NetConfig {
@@ -82,6 +84,7 @@ impl NetConfig {
             outbox_bytes: 4 << 20,
             inbox_bytes: 32 << 20,
             upkeep_every: Span::secs(1),
+            unused_after: Span::secs(30),
         }
     }
 }

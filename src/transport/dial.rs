@@ -1,4 +1,4 @@
-//! Keeps a link to every member: calls those that have none, with growing pauses.
+//! Dials the members that should have a link and have none, with growing pauses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,6 +18,8 @@ use super::wire::Hello;
 
 /// Addresses tried in one dial.
 const ADDRESSES_MAX: usize = 32;
+/// Dials on demand at once. A command that asks every member of a large mesh waits for all of them.
+const DEMANDED_MAX: usize = 64;
 
 /// Runs until the peer stops.
 pub(super) async fn keep_links(shared: Arc<Shared>) {
@@ -25,10 +27,15 @@ pub(super) async fn keep_links(shared: Arc<Shared>) {
     // hundred dead ones do not hold up the one that lives.
     let fresh = Arc::new(Semaphore::new(shared.config.dials_max.max(1)));
     let again = Arc::new(Semaphore::new(shared.config.dials_max.max(1) * 4));
+    let demanded = Arc::new(Semaphore::new(DEMANDED_MAX));
     loop {
         let (due, next) = shared.pool.due();
         for due in due {
-            let slots = if due.again { again.clone() } else { fresh.clone() };
+            let slots = match due {
+                Due { again: true, .. } => again.clone(),
+                Due { demanded: true, .. } => demanded.clone(),
+                Due { .. } => fresh.clone(),
+            };
             shared.tracker.spawn(one(shared.clone(), due, slots));
         }
         let next = next.unwrap_or_else(|| Instant::now() + Duration::from_secs(3_600));

@@ -5,6 +5,8 @@
 //! both sides until they have been silent for long enough). A detour carries the flash in a signed envelope, so a
 //! flash costs one message per peer, and a signature only for each peer that is not linked.
 //!
+//! In a large mesh a peer is linked to few others, and `flood` carries the flash to the rest.
+//!
 //! Members of an older version cannot sign or verify. Their flashes, and flashes for them, are passed on unsigned.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +21,9 @@ use tokio::time::Instant;
 use super::api::Incoming;
 use super::inbox::Room;
 use super::link::{Item, Lane, Link};
-use super::relay;
 use super::shared::{Shared, lock};
 use super::wire::{Control, FlashFrame, FrameError};
+use super::{flood, relay};
 
 /// Flashes of one origin that may overtake each other.
 const WINDOW: u64 = 1_024;
@@ -35,13 +37,15 @@ const DETOURS_MAX: usize = 16;
 /// Peers that are asked to tell one.
 const RELAYS_ASKED: usize = 2;
 /// Largest flash.
-const FLASH_BYTES_MAX: usize = 64 * 1024;
+pub(super) const FLASH_BYTES_MAX: usize = 64 * 1024;
 
 /// What was sent and heard.
 #[derive(Debug, Default)]
 pub(super) struct Flashes {
     sequence: u64,
     heard: BTreeMap<PeerName, Heard>,
+    /// A flash that came straight from its origin must still be passed on when its signed copy comes.
+    flooded: BTreeMap<PeerName, Heard>,
 }
 
 /// A sliding window over the sequence numbers of one origin's boot.
@@ -53,17 +57,20 @@ pub(super) struct Heard {
 }
 
 impl Heard {
+    fn has(&self, incarnation: u64, sequence: u64) -> bool {
+        let seen = sequence.saturating_add(WINDOW) <= self.top || self.seen.contains(&sequence);
+        incarnation < self.incarnation || (incarnation == self.incarnation && seen)
+    }
+
     /// True the first time.
     pub fn first(&mut self, incarnation: u64, sequence: u64) -> bool {
-        if incarnation < self.incarnation {
+        if self.has(incarnation, sequence) {
             return false;
         }
         if incarnation > self.incarnation {
             *self = Self { incarnation, ..Self::default() };
         }
-        if sequence.saturating_add(WINDOW) <= self.top || !self.seen.insert(sequence) {
-            return false;
-        }
+        self.seen.insert(sequence);
         self.top = self.top.max(sequence);
         self.seen = self.seen.split_off(&self.top.saturating_sub(WINDOW - 1));
         true
@@ -74,8 +81,16 @@ impl Flashes {
     fn first(&mut self, frame: &FlashFrame) -> bool {
         self.heard.entry(frame.origin.clone()).or_default().first(frame.incarnation, frame.sequence)
     }
+    pub fn was_flooded(&self, frame: &FlashFrame) -> bool {
+        self.flooded.get(&frame.origin).is_some_and(|heard| heard.has(frame.incarnation, frame.sequence))
+    }
+    /// True the first time.
+    pub fn note_flooded(&mut self, frame: &FlashFrame) -> bool {
+        self.flooded.entry(frame.origin.clone()).or_default().first(frame.incarnation, frame.sequence)
+    }
     /// Forgets origins that are gone.
     pub fn retain(&mut self, keep: impl Fn(&PeerName) -> bool) {
+        self.flooded.retain(|origin, _| keep(origin));
         self.heard.retain(|origin, _| keep(origin));
     }
 }
@@ -102,6 +117,13 @@ pub(super) fn frame(shared: &Shared, flash: Flash) -> FlashFrame {
 pub(super) fn send(shared: &Arc<Shared>, flash: Flash) {
     let frame = frame(shared, flash);
     let links = shared.pool.links();
+    if shared.pool.routes().is_some() {
+        // Free GPUs change all the time, and matter most to the peers that work with this cluster.
+        if !matches!(frame.flash, Flash::Capacity { .. }) {
+            flood::start(shared, &frame);
+        }
+        return push(shared, &frame, &links);
+    }
     let before: Vec<u64> = links.iter().map(|link| link.acks()).collect();
     push(shared, &frame, &links);
     let mut linked: BTreeSet<&PeerName> = links.iter().map(|link| &link.peer).collect();
@@ -222,7 +244,7 @@ pub(super) async fn receive(
     let now = shared.clock_ms();
     let age = link.their_clock_ms(now).saturating_sub(frame.stamp_ms);
     let Some(left) = time_left(shared, &frame, age) else { return Ok(()) };
-    if direct {
+    if direct && shared.pool.routes().is_none() {
         (frame.hops, frame.stamp_ms, frame.left_ms) = (1, now, left);
         let mut onward = onward(shared, link);
         onward.retain(|to| shared.admission.is_older(&link.peer) || shared.admission.is_older(&to.peer));
@@ -257,7 +279,7 @@ pub(super) async fn receive_sealed(
 }
 
 /// How many more milliseconds a flash is of use; none if it is too old, or was heard before.
-fn time_left(shared: &Shared, frame: &FlashFrame, age: u64) -> Option<u64> {
+pub(super) fn time_left(shared: &Shared, frame: &FlashFrame, age: u64) -> Option<u64> {
     let left = frame.left_ms.min(shared.config.flash_ttl.as_millis());
     if age >= left {
         shared.counters.flash_expired.add(1);

@@ -10,6 +10,7 @@
 //! - services on links: `flash`, `relay`, `meter` (RTT, loss, bandwidth), `join` (strangers with a token),
 //!   `trust_channel` (renewals and rotations), `upkeep` (what happens by the clock), `counters`
 //! - failure detection: `failure` (probes of ring neighbours, and suspicions)
+//! - large meshes: `on_demand` (links that come and go with their use), `flood` (a flash over several hops)
 //! - end to end through a relay: `envelope` (frames), `relay_tls` and `stream` (requests)
 //! - bulk data: `tcp` (TLS over TCP between members), `tunnel` (the fallback inside a link)
 #![warn(missing_docs)]
@@ -22,6 +23,7 @@ mod dial;
 mod envelope;
 mod failure;
 mod flash;
+mod flood;
 mod greet;
 mod handshake;
 pub mod identity;
@@ -31,6 +33,7 @@ pub mod keys;
 mod link;
 mod meter;
 mod net;
+mod on_demand;
 mod pool;
 mod receive;
 mod relay;
@@ -56,6 +59,7 @@ pub use inbox::Arrivals;
 pub use join::{join_call, join_call_expecting, join_call_from};
 pub use keys::PublicKey;
 pub use net::Net;
+pub use on_demand::{Routes, Way};
 pub use pool::{OTHER_DISK, STARTED_SINCE};
 pub use root::{NewRoot, Root};
 pub use tcp::{MemberStream, carries_services};

@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::on_demand::Usage;
 use super::shared::{Shared, lock};
 use super::wire::{FrameError, Hello};
 
@@ -37,6 +38,8 @@ pub(super) mod close {
     pub const EXPIRED: u32 = 5;
     /// It is not the peer that was called.
     pub const MISDIALLED: u32 = 6;
+    /// Neither end uses it. This is no failure.
+    pub const IDLE: u32 = 7;
 }
 
 /// Core messages written as one frame, at most.
@@ -103,6 +106,9 @@ pub(super) struct Link {
     pub passes: bool,
     /// It understands the probes of the failure detector.
     pub takes_probes: bool,
+    /// It connects on demand in a large mesh.
+    pub on_demand: bool,
+    pub usage: Usage,
     /// This side called.
     pub dialled: bool,
     pub since: Instant,
@@ -153,6 +159,8 @@ impl Link {
             knows_disks: met.hello.extra.contains_key(super::shared::EXTRA_DISK),
             passes: met.hello.extra.contains_key(super::shared::EXTRA_PASS),
             takes_probes: met.hello.extra.contains_key(super::failure::EXTRA_LIVENESS),
+            on_demand: met.hello.extra.contains_key(super::shared::EXTRA_ON_DEMAND),
+            usage: Usage::new(shared.clock_ms()),
             peer: met.hello.name,
             store: met.hello.store,
             boot: met.hello.boot,
@@ -177,6 +185,11 @@ impl Link {
     /// It still stands, as far as this side knows.
     pub fn alive(&self) -> bool {
         self.connection.close_reason().is_none() && !self.stop.is_cancelled()
+    }
+
+    /// It stands, and is not about to be closed for lack of use.
+    pub fn usable(&self) -> bool {
+        !self.usage.is_released() && self.alive()
     }
 
     /// Ends it, saying why.
@@ -207,6 +220,12 @@ impl Link {
         let bytes: usize = items.iter().map(|item| item.bytes.len()).sum();
         if !self.alive() {
             return false;
+        }
+        if matches!(lane, Lane::Core | Lane::Relay) {
+            self.usage.sending(shared.clock_ms());
+        }
+        if lane == Lane::Core {
+            self.usage.count();
         }
         let start = {
             let mut queue = lock(&self.lanes[lane as usize]);

@@ -22,6 +22,8 @@ const PROBE_BYTES: std::ops::RangeInclusive<u64> = 256 * 1024..=4 * 1024 * 1024;
 const PROBE_SHORT: Duration = Duration::from_millis(100);
 /// Links that are probed in `probe_every`, at most about.
 const LINKS_PROBED: u64 = 16;
+/// Links come and go in a large mesh, so probes are spaced as if a peer had at least this many.
+const LINKS_ASSUMED: usize = 64;
 /// A probe that takes longer is given up.
 const PROBE_DEADLINE: Duration = Duration::from_secs(30);
 /// Only transfers of at least this size say something about the link.
@@ -93,6 +95,19 @@ impl Meter {
             bandwidth_at: self.bandwidth.map(|(_, at)| at),
             at: self.at?,
             direct,
+        })
+    }
+
+    /// The sample of a peer that cannot be dialled. Its round trip is zero if it was never linked.
+    pub fn broken(&self, to: &PeerName, now: WallTime) -> LinkSample {
+        self.sample(to, false).unwrap_or_else(|| LinkSample {
+            to: to.clone(),
+            rtt_us: 0,
+            loss_ppm: 0,
+            bandwidth_bps: None,
+            bandwidth_at: None,
+            at: now,
+            direct: false,
         })
     }
 
@@ -171,14 +186,16 @@ pub(super) async fn probe_next(shared: &Arc<Shared>) {
     }
     let now = Instant::now();
     // In a larger mesh each link is probed less often: what a peer sends for it does not grow with the mesh.
-    let members = (shared.pool.members().len() as u64).max(LINKS_PROBED);
+    let linked = shared.pool.routes().map(|_| shared.pool.connected().len().max(LINKS_ASSUMED));
+    let members = (linked.unwrap_or_else(|| shared.pool.members().len()) as u64).max(LINKS_PROBED);
     let every = shared.config.probe_every.scale(members, LINKS_PROBED);
     let first = every.scale(members, LINKS_PROBED * 10).min(every);
     let due = shared.pool.meters(|_, meter, link| {
+        let link = link?;
         // The first one a little later than the link, at its own time, so that a start is no storm.
         let wait = first.scale(lock(&shared.rng).below(1_000), 1_000).to_std();
         let at = *meter.probe_after.get_or_insert(now + wait);
-        link.filter(|link| at <= now && link.alive()).cloned()
+        (at <= now && link.usable()).then(|| link.clone())
     });
     let Some(link) = due.into_iter().flatten().next() else { return };
     let size = shared.pool.meter(&link.peer, |meter| {

@@ -24,8 +24,9 @@ use super::api::{
 use super::identity::{Identity, Issued};
 use super::inbox::Arrivals;
 use super::link::{BATCH_BYTES_MAX, Item, Lane, close};
+use super::on_demand::{Routes, USES_MIN};
 use super::shared::{EXTRA_LINE, Parts, Shared, lock};
-use super::{certs, dial, flash, greet, relay, tls, upkeep};
+use super::{certs, dial, flash, greet, on_demand, relay, stream, tls, upkeep};
 
 /// Room in a frame for a relay's head and an envelope.
 const RELAY_ROOM: usize = 1_024;
@@ -179,10 +180,14 @@ impl Net {
         if self.shared.stop.is_cancelled() {
             return Err(NetError::Stopping);
         }
+        on_demand::connect(&self.shared, to, allowed).await;
         if let Some(link) = self.shared.pool.link(to) {
-            let limit = self.shared.config.hello_timeout;
+            let (limit, hold) = (self.shared.config.hello_timeout, link.usage.hold(self.shared.clock_ms()));
             match timeout(limit.to_std(), relay::open_direct(&link, &head)).await {
-                Ok(Ok((send, recv))) => return Ok((send.into(), recv.into(), None)),
+                Ok(Ok(streams)) => {
+                    let (send, recv) = stream::holding(hold, streams);
+                    return Ok((send, recv, None));
+                }
                 // The link stands and its peer takes no more: a detour would only hide that.
                 Err(_late) if link.alive() => return Err(NetError::Timeout(limit)),
                 Ok(Err(_)) | Err(_) => {}
@@ -191,15 +196,21 @@ impl Net {
         relay::open(&self.shared, to, &head, allowed).await
     }
 
-    /// What is measured on the way to every peer that was ever linked.
+    /// What is measured on the way to every peer that was ever linked, by name. In a large mesh most links end because
+    /// nothing uses them, so there it lists the links that stand and the peers that are dialled in vain.
     pub fn links(&self) -> Vec<LinkSample> {
         let now = WallTime(certs::now());
+        let failing: Option<BTreeSet<PeerName>> =
+            self.shared.pool.routes().map(|_| self.troubles().into_iter().map(|(peer, _)| peer).collect());
         let samples = self.shared.pool.meters(|peer, meter, link| {
             let link = link.filter(|link| link.alive());
             if let Some(link) = link {
                 meter.read(link, now);
             }
-            meter.sample(peer, link.is_some())
+            match &failing {
+                Some(failing) if link.is_none() => failing.contains(peer).then(|| meter.broken(peer, now)),
+                _ => meter.sample(peer, link.is_some()),
+            }
         });
         samples.into_iter().flatten().collect()
     }
@@ -247,6 +258,31 @@ impl Net {
                 link.close(close::REFUSED, &why);
             }
         }
+    }
+
+    /// Keeps links only to the neighbours in `routes`, and makes the others on demand. With none, dials every member.
+    pub fn set_routes(&self, routes: Option<Arc<Routes>>) {
+        self.shared.pool.set_routes(routes);
+    }
+
+    /// Whether the link to this member is kept even if nothing uses it. In a small mesh all are.
+    pub fn is_neighbour(&self, peer: &PeerName) -> bool {
+        self.shared.pool.is_neighbour(peer)
+    }
+
+    /// Whether there is a way to this member along the kept links of a large mesh.
+    pub fn has_route(&self, peer: &PeerName) -> bool {
+        self.shared.pool.routes().is_some_and(|routes| routes.ways.contains_key(peer))
+    }
+
+    /// Dials a member of a large mesh now, as a request would.
+    pub fn connect(&self, peer: &PeerName) {
+        self.shared.pool.demand(peer, USES_MIN, self.shared.config.hello_timeout);
+    }
+
+    /// The linked peers whose version needs a link to every member.
+    pub fn older_links(&self) -> BTreeSet<PeerName> {
+        self.shared.pool.links().iter().filter(|link| !link.on_demand).map(|link| link.peer.clone()).collect()
     }
 
     /// Dials a member again without the usual pause, unless it is connected.

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use starling_base::{PeerName, StoreId};
+use arc_swap::{ArcSwap, ArcSwapOption};
+use starling_base::{PeerName, Span, StoreId};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::link::Link;
 use super::meter::Meter;
+use super::on_demand::{Routes, USES_MIN};
 use super::shared::lock;
 use super::wire::Hello;
 
@@ -42,6 +43,14 @@ struct Dial {
     failures: u32,
     not_before: Option<Instant>,
     trouble: Option<String>,
+    /// In a large mesh: how much was sent or received without a link, and when that count ends.
+    demand: Option<(u32, Instant)>,
+}
+
+impl Dial {
+    fn is_demanded(&self, now: Instant) -> bool {
+        self.demand.is_some_and(|(uses, until)| uses >= USES_MIN && now < until)
+    }
 }
 
 impl Slot {
@@ -74,6 +83,8 @@ pub(super) struct Due {
     pub peer: PeerName,
     /// It failed before.
     pub again: bool,
+    /// Traffic waits for it.
+    pub demanded: bool,
 }
 
 /// The table.
@@ -82,6 +93,8 @@ pub(super) struct Pool {
     me: PeerName,
     slots: Mutex<BTreeMap<PeerName, Slot>>,
     members: ArcSwap<BTreeSet<PeerName>>,
+    /// None while every member is dialled.
+    routes: ArcSwapOption<Routes>,
     blocked: Mutex<BTreeSet<PeerName>>,
     connected: watch::Sender<Names>,
     /// Something about dials changed.
@@ -94,6 +107,7 @@ impl Pool {
             me,
             slots: Mutex::default(),
             members: ArcSwap::default(),
+            routes: ArcSwapOption::empty(),
             blocked: Mutex::default(),
             connected: watch::Sender::default(),
             wake: Notify::new(),
@@ -102,12 +116,12 @@ impl Pool {
 
     /// The link to use for a peer.
     pub fn link(&self, peer: &PeerName) -> Option<Arc<Link>> {
-        lock(&self.slots).get(peer)?.links.iter().find(|link| link.alive()).cloned()
+        lock(&self.slots).get(peer)?.links.iter().find(|link| link.usable()).cloned()
     }
     /// The link to use, for every peer that has one.
     pub fn links(&self) -> Vec<Arc<Link>> {
         let slots = lock(&self.slots);
-        slots.values().filter_map(|slot| slot.links.iter().find(|link| link.alive()).cloned()).collect()
+        slots.values().filter_map(|slot| slot.links.iter().find(|link| link.usable()).cloned()).collect()
     }
     /// Those on their way out too.
     pub fn all_links(&self) -> Vec<Arc<Link>> {
@@ -118,9 +132,49 @@ impl Pool {
         let first = slots.get(&link.peer).and_then(|slot| slot.links.first());
         first.is_some_and(|first| Arc::ptr_eq(first, link))
     }
-    /// Peers that have said, over a direct link, that they reach this one.
+    /// Linked peers that have said that they reach this one, or that it names as its neighbours.
     pub fn relays_to(&self, peer: &PeerName) -> Vec<Arc<Link>> {
-        self.links().into_iter().filter(|link| lock(&link.reach).contains(peer)).collect()
+        let routes = self.routes();
+        let named =
+            routes.as_ref().and_then(|routes| routes.ways.get(peer)).map_or(&[][..], |way| &way.relays);
+        let relays = |link: &Arc<Link>| named.contains(&link.peer) || lock(&link.reach).contains(peer);
+        self.links().into_iter().filter(relays).collect()
+    }
+
+    pub fn routes(&self) -> Option<Arc<Routes>> {
+        self.routes.load_full()
+    }
+    pub fn set_routes(&self, routes: Option<Arc<Routes>>) {
+        let before = self.routes.swap(routes.clone());
+        if before.as_ref().map(|routes| &routes.keep) != routes.as_ref().map(|routes| &routes.keep) {
+            self.wake.notify_one();
+        }
+    }
+    /// Whether the link to this peer is kept even if nothing uses it. In a small mesh all are.
+    pub fn is_neighbour(&self, peer: &PeerName) -> bool {
+        self.routes.load().as_ref().is_none_or(|routes| routes.keep.contains(peer))
+    }
+    /// Counts traffic that found no link. Enough of it within `period` has the peer dialled.
+    pub fn demand(&self, peer: &PeerName, uses: u32, period: Span) {
+        let (now, mut slots) = (Instant::now(), lock(&self.slots));
+        let Some(Slot { dial, .. }) = slots.get_mut(peer) else { return };
+        let was_demanded = dial.is_demanded(now);
+        let counted = dial.demand.filter(|(_, until)| now < *until);
+        let (before, until) = counted.unwrap_or((0, now + period.to_std()));
+        dial.demand = Some((before.saturating_add(uses), until));
+        if !was_demanded && dial.is_demanded(now) {
+            dial.demand = Some((USES_MIN, now + period.to_std()));
+            dial.not_before = dial.not_before.filter(|_| dial.failures > 0);
+            self.wake.notify_one();
+        }
+    }
+    /// Whether a peer cannot be dialled, as far as the last attempt showed.
+    pub fn is_failing(&self, peer: &PeerName) -> bool {
+        let failed = |slot: &Slot| slot.dial.failures > 0 && slot.dial.trouble.is_some();
+        self.blocked(peer) || lock(&self.slots).get(peer).is_none_or(failed)
+    }
+    fn is_wanted(&self, peer: &PeerName, slot: &Slot, now: Instant) -> bool {
+        slot.dial.is_demanded(now) || self.is_neighbour(peer)
     }
 
     pub fn members(&self) -> Names {
@@ -196,7 +250,7 @@ impl Pool {
             taken.loser = first.cloned();
             slot.links.insert(0, link.clone());
         }
-        slot.dial.trouble = None;
+        (slot.dial.trouble, slot.dial.demand) = (None, None);
         self.publish(&slots);
         Ok(taken)
     }
@@ -226,6 +280,9 @@ impl Pool {
                 let paused = short.then(|| Instant::now() + pause(slot.dial.failures));
                 slot.dial.not_before = paused.max(self.first_dial(&link.peer, stagger));
                 slot.dial.trouble = why;
+                if link.usage.is_released() {
+                    (slot.dial.failures, slot.dial.not_before, slot.dial.trouble) = (0, None, None);
+                }
             }
         }
         self.publish(&slots);
@@ -250,19 +307,21 @@ impl Pool {
         let (now, members) = (Instant::now(), self.members());
         let (mut due, mut next) = (Vec::new(), None::<Instant>);
         for (peer, slot) in lock(&self.slots).iter_mut() {
-            if !slot.links.is_empty() || slot.dial.busy || !members.contains(peer) || self.blocked(peer) {
+            let idle = slot.links.is_empty() && !slot.dial.busy;
+            if !idle || !self.is_wanted(peer, slot, now) || !members.contains(peer) || self.blocked(peer) {
                 continue;
             }
             match slot.dial.not_before.filter(|at| *at > now) {
                 Some(at) => next = Some(next.map_or(at, |next| next.min(at))),
                 None => {
                     slot.dial.busy = true;
-                    due.push((slot.dial.failures, peer.clone()));
+                    due.push((slot.dial.failures, peer.clone(), slot.dial.is_demanded(now)));
                 }
             }
         }
         due.sort();
-        (due.into_iter().map(|(failures, peer)| Due { peer, again: failures > 0 }).collect(), next)
+        let call = |(failures, peer, demanded)| Due { peer, again: failures > 0, demanded };
+        (due.into_iter().map(call).collect(), next)
     }
 
     /// A dial is over. A failed one is tried again after a growing pause.
@@ -293,10 +352,12 @@ impl Pool {
         lock(&self.slots).get(peer).and_then(|slot| slot.dial.trouble.clone())
     }
 
-    /// Why the last dial failed, for every member that has no link.
+    /// Why the last dial failed, for every member that should have a link and has none.
     pub fn troubles(&self) -> Vec<(PeerName, String)> {
-        let slots = lock(&self.slots);
-        let failed = slots.iter().filter(|(_, slot)| slot.links.is_empty());
+        let (now, slots) = (Instant::now(), lock(&self.slots));
+        let failed = slots.iter().filter(|(peer, slot)| {
+            slot.links.is_empty() && slot.dial.trouble.is_some() && self.is_wanted(peer, slot, now)
+        });
         failed.filter_map(|(peer, slot)| Some((peer.clone(), slot.dial.trouble.clone()?))).collect()
     }
 }

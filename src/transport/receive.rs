@@ -16,7 +16,7 @@ use super::inbox::Room;
 use super::link::{Link, close};
 use super::shared::{Shared, lock};
 use super::wire::{self, CONTROL_BYTES_MAX, Control, FrameError};
-use super::{dial, flash, meter, relay};
+use super::{dial, flash, flood, meter, on_demand, relay, stream};
 
 /// A frame that takes longer than this to arrive is given up.
 const STREAM_DEADLINE: Duration = Duration::from_secs(30);
@@ -93,6 +93,9 @@ async fn on_uni(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream) -> R
     let Some((kind, payload, room)) = done? else { return Ok(()) };
     shared.counters.frames_in.add(1);
     shared.counters.bytes_in.add(payload.len() as u64);
+    if kind == Kind::Core {
+        link.usage.count();
+    }
     match kind {
         Kind::Flash => flash::receive(&shared, &link, &payload, room).await,
         Kind::Relay => relay::receive(&shared, &link, payload, room).await,
@@ -146,8 +149,8 @@ async fn on_bi(
     if kind == Kind::RelayRequest {
         return relay::receive_request(&shared, &link, head.into(), room, send, recv).await;
     }
-    let item =
-        Incoming::Request { from: link.peer.clone(), via: None, head, send: send.into(), recv: recv.into() };
+    let (send, recv) = stream::holding(link.usage.hold(shared.clock_ms()), (send, recv));
+    let item = Incoming::Request { from: link.peer.clone(), via: None, head, send, recv };
     shared.inbox.put(item, room).await;
     Ok(())
 }
@@ -178,6 +181,9 @@ async fn read_control(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream
             Control::Probed { token, bytes, micros } => meter::probed(&shared, &link, token, bytes, micros),
             Control::Liveness(probe) => shared.detection.receive(&link.peer, probe),
             Control::Pass { frame, to } => flash::pass(&shared, &link, *frame, &to)?,
+            Control::Flood(flood) => flood::receive(&shared, &link, flood)?,
+            Control::Release => on_demand::on_release(&shared, &link),
+            Control::Stay => on_demand::on_stay(&link),
         }
     }
 }

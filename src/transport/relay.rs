@@ -3,7 +3,7 @@
 //! A relay is not trusted. Frames travel in signed envelopes (`envelope`), and requests in TLS (`relay_tls`). Both fit
 //! into the frames that older relays pass on. Members of an older version know neither, so their messages travel plain,
 //! and only through relays that hold the CA key and could pose as any member anyway.
-//! What was passed on once is never passed on again.
+//! What was passed on once is never passed on again, except for envelopes that are routed through a large mesh.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +19,15 @@ use super::api::{self, HEAD_BYTES_MAX, Incoming, NetError};
 use super::envelope::{self, Opened, Rejected};
 use super::inbox::Room;
 use super::link::{Item, Lane, Link, close};
+use super::on_demand::USES_MIN;
 use super::shared::{Shared, lock};
 use super::wire::{self, FrameError, RelayHead};
-use super::{flash, receive, relay_tls, tunnel};
+use super::{flash, receive, relay_tls, stream, tunnel};
 
 /// Relays tried for one request.
 const RELAYS_TRIED_MAX: usize = 3;
+/// Ends a routed frame that circles while peers disagree about the routes. A thousand peers are about five hops apart.
+const HOPS_MAX: u8 = 16;
 /// The relay's word that the far side has the request.
 const ACCEPTED: u8 = b'+';
 /// In the place of a request's kind: a TLS session follows. Every version passes this byte on unread.
@@ -50,12 +53,24 @@ fn relays(shared: &Shared, to: &PeerName, plain: bool) -> Vec<Arc<Link>> {
 /// Queues a frame for a peer that is not linked; false when nobody reaches it.
 pub(super) fn send(shared: &Arc<Shared>, to: &PeerName, kind: Kind, payload: &[u8]) -> bool {
     let plain = shared.admission.is_older(to);
+    if kind == Kind::Core {
+        shared.pool.demand(to, 1, shared.config.unused_after);
+    }
+    if let Some(next) = next_hop(shared, to).filter(|_| !plain) {
+        let head = RelayHead::Routed { from: shared.me().clone(), to: to.clone(), hops_left: HOPS_MAX };
+        return push(shared, &next, &head, &envelope::seal(shared, to, kind, payload));
+    }
     let relays = relays(shared, to, plain);
     match relays.first() {
         None => false,
         Some(relay) if plain => push(shared, relay, &RelayHead::To(to.clone(), kind as u8), payload),
         Some(_) => send_sealed(shared, &relays[..1], to, kind, payload),
     }
+}
+
+/// The neighbour through which a member of a large mesh is reached.
+fn next_hop(shared: &Shared, to: &PeerName) -> Option<Arc<Link>> {
+    shared.pool.link(&shared.pool.routes()?.ways.get(to)?.next).filter(|link| link.on_demand)
 }
 
 /// Queues one envelope at each of these relays.
@@ -111,6 +126,23 @@ pub(super) async fn receive(
             }
             Ok(())
         }
+        (RelayHead::Routed { from, to, .. }, inner) if to == *shared.me() => {
+            if from != to && envelope::is_one(Kind::Gossip, &inner) {
+                receive_sealed(shared, link, from, &inner, room).await;
+            }
+            Ok(())
+        }
+        (RelayHead::Routed { from, to, hops_left }, inner) => {
+            let direct = shared.pool.link(&to).filter(|link| link.on_demand);
+            let next = direct.or_else(|| next_hop(shared, &to)).filter(|_| hops_left > 0);
+            let head = RelayHead::Routed { from, to, hops_left: hops_left.min(HOPS_MAX).saturating_sub(1) };
+            if next.is_some_and(|next| push(shared, &next, &head, &inner)) {
+                shared.counters.relayed_frames.add(1);
+            } else {
+                shared.counters.shed_relay.add(1);
+            }
+            Ok(())
+        }
     }
 }
 
@@ -120,6 +152,10 @@ async fn receive_sealed(shared: &Shared, relay: &Link, origin: PeerName, bytes: 
             flash::receive_sealed(shared, relay, &origin, &payload, delay_ms, room).await
         }
         Ok(Opened { kind, payload, .. }) => {
+            if kind == Kind::Core {
+                // This peer may be able to dial an origin that cannot dial it.
+                shared.pool.demand(&origin, 1, shared.config.unused_after);
+            }
             receive::deliver(shared, kind, payload, room, origin.clone(), Some(relay.peer.clone())).await
         }
         Err(Rejected::Repeated) => return shared.counters.relay_repeated.add(1),
@@ -161,6 +197,7 @@ pub(super) async fn open(
         return Err(NetError::NoAllowedRelay(to.clone(), names.join(" or ")));
     }
     for relay in inside.into_iter().take(RELAYS_TRIED_MAX) {
+        let hold = relay.usage.hold(shared.clock_ms());
         let attempt = async {
             // Of a request in TLS, the relay learns only whether it is bulk data or inference, which must not delay the rest.
             let priority = tunnel::low_priority(head);
@@ -181,7 +218,10 @@ pub(super) async fn open(
                 .map_err(|e| FrameError::Broken(e.to_string()))
         };
         match timeout(shared.config.hello_timeout.to_std(), attempt).await {
-            Ok(Ok((send, recv))) => return Ok((send, recv, Some(relay.peer.clone()))),
+            Ok(Ok(streams)) => {
+                let (send, recv) = stream::holding(hold, streams);
+                return Ok((send, recv, Some(relay.peer.clone())));
+            }
             other => debug!(peer = %to, relay = %relay.peer, ?other, "a relay did not get through"),
         }
     }
@@ -212,7 +252,9 @@ pub(super) async fn receive_request(
     if head.len() > HEAD_BYTES_MAX {
         return Err(codec::CodecError::TooLarge { got: head.len(), max: HEAD_BYTES_MAX }.into());
     }
+    let hold = link.usage.hold(shared.clock_ms());
     match relay {
+        RelayHead::Routed { .. } => Err(codec::CodecError::Malformed("a routed request".into()).into()),
         RelayHead::From(origin, kind) => {
             if origin == *shared.me() || !shared.pool.members().contains(&origin) {
                 return Ok(());
@@ -230,7 +272,8 @@ pub(super) async fn receive_request(
             };
             match accepted {
                 Ok((head, room, send, recv)) => {
-                    let via = Some(link.peer.clone());
+                    shared.pool.demand(&origin, USES_MIN, shared.config.unused_after);
+                    let (via, (send, recv)) = (Some(link.peer.clone()), stream::holding(hold, (send, recv)));
                     shared.inbox.put(Incoming::Request { from: origin, via, head, send, recv }, room).await;
                 }
                 Err(error) => refuse(shared, link, &origin, &error),
@@ -241,6 +284,7 @@ pub(super) async fn receive_request(
             drop(room);
             let far = shared.pool.link(&to).filter(|_| !shared.pool.blocked(&to));
             let (Some(far), Ok(_slot)) = (far, shared.relays.try_acquire()) else { return Ok(()) };
+            let _far_hold = far.usage.hold(shared.clock_ms());
             // A far side that breaks is not the caller's fault: its stream just ends.
             let onward = RelayHead::From(link.peer.clone(), kind);
             let Ok((far_send, far_recv)) = open_with(&far, &onward, &head).await else { return Ok(()) };

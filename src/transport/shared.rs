@@ -40,6 +40,8 @@ pub(super) const EXTRA_DISK: &str = "disk";
 pub(super) const EXTRA_LINE: &str = "line";
 /// In the hello's extra: this peer passes a flash on to whom its origin names.
 pub(super) const EXTRA_PASS: &str = "pass";
+/// In the hello's extra: this peer connects on demand in a large mesh, and routes and floods for others.
+pub(super) const EXTRA_ON_DEMAND: &str = "on demand";
 /// What the hello's signature is for.
 const HELLO_CONTEXT: &str = "hello";
 /// After a rotation, a member's link stands this long while the member fetches a certificate of the new root.
@@ -146,7 +148,7 @@ impl Shared {
 
     fn extra(&self) -> BTreeMap<String, Vec<u8>> {
         let line = self.admission.line(self.me()).map(|line| (EXTRA_LINE.to_owned(), line));
-        [EXTRA_DISK, EXTRA_LIVENESS, EXTRA_PASS]
+        [EXTRA_DISK, EXTRA_LIVENESS, EXTRA_PASS, EXTRA_ON_DEMAND]
             .map(|key| (key.to_owned(), Vec::new()))
             .into_iter()
             .chain(line)

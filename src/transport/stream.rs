@@ -9,12 +9,14 @@ use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf, duplex};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::on_demand::Hold;
+
 /// Bytes that wait between a TLS session and its user, in each direction.
 const PIPE_BYTES: usize = 64 << 10;
 
 /// The sending direction of a request. Dropping it ends the stream after what was written.
 #[derive(Debug)]
-pub struct SendStream(Sending);
+pub struct SendStream(Sending, Option<Hold>);
 
 #[derive(Debug)]
 enum Sending {
@@ -24,7 +26,7 @@ enum Sending {
 
 /// The receiving direction of a request. A stream that was cut short ends with an error.
 #[derive(Debug)]
-pub struct RecvStream(Receiving);
+pub struct RecvStream(Receiving, Option<Hold>);
 
 #[derive(Debug)]
 enum Receiving {
@@ -34,14 +36,24 @@ enum Receiving {
 
 impl From<quinn::SendStream> for SendStream {
     fn from(stream: quinn::SendStream) -> Self {
-        Self(Sending::Quic(stream))
+        Self(Sending::Quic(stream), None)
     }
 }
 
 impl From<quinn::RecvStream> for RecvStream {
     fn from(stream: quinn::RecvStream) -> Self {
-        Self(Receiving::Quic(stream))
+        Self(Receiving::Quic(stream), None)
     }
+}
+
+/// The two directions of a request, which keep their link open for as long as either exists.
+pub(super) fn holding(
+    hold: Hold,
+    (send, recv): (impl Into<SendStream>, impl Into<RecvStream>),
+) -> (SendStream, RecvStream) {
+    let (mut send, mut recv) = (send.into(), recv.into());
+    (send.1, recv.1) = (Some(hold.clone()), Some(hold));
+    (send, recv)
 }
 
 /// The two directions of a session, and the work that moves their bytes until both have ended.
@@ -64,7 +76,7 @@ pub(super) fn pipe(
     let work = async move {
         tokio::join!(outgoing, incoming);
     };
-    (SendStream(Sending::Piped(send)), RecvStream(recv), work)
+    (SendStream(Sending::Piped(send), None), RecvStream(recv, None), work)
 }
 
 impl SendStream {

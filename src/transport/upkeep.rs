@@ -11,7 +11,7 @@ use tracing::warn;
 use super::link::close;
 use super::shared::{Shared, lock};
 use super::wire::Control;
-use super::{certs, meter};
+use super::{certs, meter, on_demand};
 
 /// Losses within this time are told together.
 const REACH_PAUSE: Duration = Duration::from_millis(50);
@@ -37,6 +37,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let now = WallTime(certs::now());
         renew(&shared, now, &mut renew_after).await;
         shared.review_links();
+        on_demand::release_unused(&shared);
         for link in shared.pool.all_links().into_iter().filter(|link| link.expired(now.0)) {
             warn!(peer = %link.peer, "closed the connection to a peer whose certificate has expired");
             link.close(close::EXPIRED, "the certificate has expired");
@@ -109,6 +110,9 @@ pub(super) async fn tell_reach(shared: Arc<Shared>) {
         (told, before) = (Instant::now(), now.clone());
         for link in shared.pool.all_links() {
             let before = std::mem::replace(&mut *lock(&link.told), now.clone());
+            if Arc::ptr_eq(&before, &now) {
+                continue;
+            }
             let add: Vec<_> = now.difference(&before).cloned().collect();
             let drop: Vec<_> = before.difference(&now).cloned().collect();
             if !add.is_empty() || !drop.is_empty() {

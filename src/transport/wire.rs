@@ -89,6 +89,24 @@ pub(super) enum Control {
     },
     /// Between failure detectors. It is sent only to a peer whose hello says that it can read it.
     Liveness(super::failure::Probe),
+    /// A flash in a large mesh. This and the next two go only to a peer whose hello says that it connects on demand.
+    Flood(Flood),
+    /// The sender no longer uses this link, and asks the receiver to close it.
+    Release,
+    /// The answer of a receiver that still needs the link.
+    Stay,
+}
+
+/// A flash that every peer passes on to its neighbours.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Flood {
+    /// The encoded [`FlashFrame`], as its origin signed it.
+    pub body: Vec<u8>,
+    pub signature: Vec<u8>,
+    /// The clock of the peer that hands it over, when it did.
+    pub stamp_ms: u64,
+    /// It is worthless this long after that.
+    pub left_ms: u64,
 }
 
 /// A flash on its way.
@@ -117,6 +135,14 @@ pub(super) enum RelayHead {
     To(PeerName, u8),
     /// From the relay: it came from this peer.
     From(PeerName, u8),
+    /// In a large mesh: a signed envelope that travels from neighbour to neighbour. Only for a peer whose hello says
+    /// that it connects on demand.
+    Routed {
+        from: PeerName,
+        to: PeerName,
+        /// How many more times it may be passed on.
+        hops_left: u8,
+    },
 }
 
 /// Why a frame could not be read.
@@ -222,6 +248,20 @@ pub(super) fn split_relay(bytes: Bytes) -> Result<(RelayHead, Bytes), CodecError
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Older peers close a link on a variant that they do not know, so the old ones must keep their numbers.
+    #[test]
+    fn the_frames_of_large_meshes_keep_their_bytes() {
+        let [a, b] = ["a", "b"].map(|name| PeerName::new(name).expect("a name"));
+        let control = |control: Control| codec::encode(&control).expect("writes");
+        let flood = Flood { body: vec![7], signature: vec![8, 9], stamp_ms: 1, left_ms: 2 };
+        assert_eq!(control(Control::Reach { full: true, add: vec![], drop: vec![] }), [0, 1, 0, 0]);
+        assert_eq!(control(Control::Flood(flood)), [5, 1, 7, 2, 8, 9, 1, 2]);
+        assert_eq!([control(Control::Release), control(Control::Stay)], [[6], [7]]);
+        let head = |head: RelayHead| codec::encode(&head).expect("writes");
+        assert_eq!(head(RelayHead::From(a.clone(), 4)), [1, 1, b'a', 4]);
+        assert_eq!(head(RelayHead::Routed { from: a, to: b, hops_left: 9 }), [2, 1, b'a', 1, b'b', 9]);
+    }
 
     #[test]
     fn relayed_payloads_come_apart() {

@@ -63,7 +63,7 @@ pub(crate) fn spare_homes<P>(members: Members, op: &Op<P>) -> Vec<PeerName> {
     let acts = |peer: &PeerName| *peer == members.cfg.name || urgent && [placed, owner].contains(&Some(peer));
     let me = members.view.members.get(&members.cfg.name).and_then(|me| me.report.as_ref());
     let rtt = |peer: &PeerName| {
-        let link = me.and_then(|me| me.links.iter().find(|link| link.to == *peer));
+        let link = me.and_then(|me| me.links.iter().find(|link| link.to == *peer && link.is_measured()));
         link.map_or(u64::MAX, |link| link.rtt_us)
     };
     let (told, mut spare): (Vec<_>, Vec<_>) = op.homes.iter().map(|h| &h.peer).partition(|peer| acts(peer));

@@ -43,9 +43,12 @@ pub fn dataset_sources(
     let own = view.members.get(me).and_then(|member| member.report.as_deref());
     let region = |member: &MemberView| Some(member.report.as_ref()?.capacity.as_ref()?.region.clone());
     let here = view.members.get(me).and_then(region);
+    let by_region = crate::regions::RegionLinks::of(view.members.values());
     let distance = |member: &&MemberView| {
         let link = own.and_then(|report| report.links.iter().find(|link| link.to == member.peer));
-        (member.liveness, region(member) != here, link.map_or(u64::MAX, |link| link.rtt_us))
+        let typical = || Some(by_region.between(view.members.get(me)?, member)?.rtt_us);
+        let rtt = link.filter(|link| link.is_measured()).map(|link| link.rtt_us).or_else(typical);
+        (member.liveness, region(member) != here, rtt.unwrap_or(u64::MAX))
     };
     let allowed = |member: &&MemberView| holders::may_store(member, within) != Some(false);
     let mut known: Vec<&MemberView> =

@@ -355,14 +355,26 @@ fn parse<T: DeserializeOwned>(key: &str, text: &str) -> Result<T, FacetError> {
     serde_json::from_str(text).map_err(|e| FacetError::Malformed(key.into(), e.to_string()))
 }
 
+fn link_item(l: &LinkSample) -> String {
+    json(&(&l.to, l.rtt_us, l.loss_ppm, l.bandwidth_bps, l.bandwidth_at, l.at, l.direct))
+}
+
+/// As many links as fit into one page, the troubled ones first.
+pub(super) fn one_link_page(links: &[LinkSample]) -> String {
+    let (troubled, sound): (Vec<_>, Vec<_>) = links.iter().partition(|link| link.is_troubled());
+    let mut bytes = 0;
+    let items = troubled.into_iter().chain(sound).map(link_item).take_while(|item| {
+        bytes += item.len() + 1;
+        bytes <= LINK_PAGE_BYTES
+    });
+    format!("[{}]", items.collect::<Vec<_>>().join(","))
+}
+
 /// Links in pages, so that what travels is the page in which a link has changed: the name at its other end says in
 /// which one it is, whoever else comes or goes. A few links are one page.
 fn link_pages(links: &[LinkSample]) -> Result<Vec<(String, String)>, FacetError> {
     Facet::Links(links.to_vec()).check().map_err(|what| FacetError::Absurd("links".into(), what))?;
-    let items: Vec<String> = links
-        .iter()
-        .map(|l| json(&(&l.to, l.rtt_us, l.loss_ppm, l.bandwidth_bps, l.bandwidth_at, l.at, l.direct)))
-        .collect();
+    let items: Vec<String> = links.iter().map(link_item).collect();
     let add = |page: &mut String, item: &str| {
         page.push_str(if page.is_empty() { "[" } else { "," });
         page.push_str(item);

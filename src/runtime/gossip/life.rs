@@ -20,6 +20,8 @@ use super::{GossipConfig, GossipParts, Shared, Sight, Sighting, envelope};
 
 /// Screened messages that may wait for chitchat.
 const SCREENED_MAX: usize = 16;
+/// How long the last sight is kept after a pause begins.
+const HANDOVER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// What one gossip works on, over all lives of its chitchat.
 pub(super) struct Loop {
@@ -40,6 +42,7 @@ pub(super) struct Loop {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Cancelled,
+    Paused,
     Died,
 }
 
@@ -50,10 +53,17 @@ impl Loop {
         mut inbox: mpsc::Receiver<(PeerName, bool, Bytes)>,
         cancel: CancellationToken,
     ) {
+        let mut paused = self.shared.paused.subscribe();
         // Lives inside one boot get generations of their own.
         for life in 0..u64::from(u16::MAX) {
-            if self.live(life, &mut inbox, &cancel).await == End::Cancelled {
+            if cancel.run_until_cancelled(self.rest(&mut paused)).await.is_none() {
                 return;
+            }
+            self.shared.generation.fetch_add(life.min(1), Ordering::Relaxed);
+            match self.live(&mut inbox, &cancel).await {
+                End::Cancelled => return,
+                End::Paused => continue,
+                End::Died => {}
             }
             self.shared.restarts.fetch_add(1, Ordering::Relaxed);
             tracing::error!(life, "the gossip task ended unexpectedly and is being restarted");
@@ -65,14 +75,24 @@ impl Loop {
         }
     }
 
+    /// Waits while gossip is paused. What chitchat saw last counts until the overlay has had time to take over.
+    async fn rest(&mut self, paused: &mut watch::Receiver<bool>) {
+        if tokio::time::timeout(HANDOVER, paused.wait_for(|paused| !paused)).await.is_ok() {
+            return;
+        }
+        self.sight.send_replace(Arc::default());
+        self.shared.beats.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        let _never_closed = paused.wait_for(|paused| !paused).await;
+    }
+
     async fn live(
         &mut self,
-        life: u64,
         inbox: &mut mpsc::Receiver<(PeerName, bool, Bytes)>,
         cancel: &CancellationToken,
     ) -> End {
         let addr = pseudo_addr(self.config.me.as_str());
-        let id = ChitchatId::new(self.config.me.as_str(), self.config.boot << 16 | life, addr);
+        let id =
+            ChitchatId::new(self.config.me.as_str(), self.shared.generation.load(Ordering::Relaxed), addr);
         let (to_chitchat, received) = mpsc::channel(SCREENED_MAX);
         let transport = LinkTransport {
             link: self.parts.link.clone(),
@@ -109,10 +129,13 @@ impl Loop {
         let mut ticks: u64 = 0;
         let shared = self.shared.clone();
         let mut members = self.parts.members.clone();
+        let mut paused = shared.paused.subscribe();
+        paused.mark_changed();
         loop {
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return End::Cancelled,
+                Ok(()) = paused.changed() => if *paused.borrow() { return End::Paused },
                 _ = &mut ended => return End::Died,
                 () = shared.dirty.notified() => self.set_dirty(handle, id).await,
                 Ok(()) = members.changed() => {

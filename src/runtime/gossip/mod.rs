@@ -3,10 +3,13 @@
 //! What chitchat does: spread small signed texts (facets) of every member to every member, and guess
 //! from heartbeats who is alive. What it does not do here: decide who is a member, dial, or be
 //! believed. See `screen` for what it is kept from, `facet` for what travels, `socket` for the pace.
+//!
+//! chitchat's messages name every member, so a large mesh pauses it and uses `overlay` instead.
 
 pub mod envelope;
 pub mod facet;
 mod life;
+pub mod overlay;
 pub mod screen;
 pub mod socket;
 
@@ -117,6 +120,9 @@ struct Shared {
     dropped: Mutex<(Dropped, BTreeMap<&'static str, u64>)>,
     shed_received: AtomicU64,
     restarts: AtomicU64,
+    /// The boot number times 65,536, plus the lives of chitchat in this boot. The overlay signs with it too.
+    generation: AtomicU64,
+    paused: watch::Sender<bool>,
     /// Time from learning that a member has newer gossip state until receiving that state.
     lag: Histogram,
     /// Of each other member: when its heartbeat moved last, and seconds between its heartbeats on average.
@@ -159,6 +165,8 @@ impl Gossip {
             dropped: Mutex::default(),
             shed_received: AtomicU64::new(0),
             restarts: AtomicU64::new(0),
+            generation: AtomicU64::new(config.boot << 16),
+            paused: watch::Sender::new(false),
             lag: Histogram::new([0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0, 4.0, 10.0, 60.0]),
             beats: Mutex::default(),
         });
@@ -212,11 +220,45 @@ impl Gossip {
 
     /// Takes a message that arrived; `direct` if it came over the sender's own link. False if it was shed.
     pub fn receive(&self, from: PeerName, direct: bool, bytes: Bytes) -> bool {
+        if *self.shared.paused.borrow() {
+            return false;
+        }
         let taken = self.received.try_send((from, direct, bytes)).is_ok();
         if !taken {
             self.shared.shed_received.fetch_add(1, Ordering::Relaxed);
         }
         taken
+    }
+
+    /// Stops chitchat, or starts it again in a new generation.
+    pub(crate) fn pause(&self, paused: bool) {
+        self.shared.paused.send_replace(paused);
+    }
+
+    /// The generation in which this peer signs what it says.
+    pub(crate) fn generation(&self) -> u64 {
+        self.shared.generation.load(Ordering::Relaxed)
+    }
+
+    /// Moves past a generation of this boot that an earlier run has used. A running chitchat finds that out itself.
+    pub(crate) fn leave_generation(&self, used: u64) {
+        if *self.shared.paused.borrow() && used.saturating_add(1) >> 16 == self.generation() >> 16 {
+            self.shared.generation.fetch_max(used + 1, Ordering::Relaxed);
+        }
+    }
+
+    /// Visits every key that this peer has published, with its text.
+    pub(crate) fn each_own(&self, mut visit: impl FnMut(&str, &str)) {
+        let own = self.shared.own.lock().unwrap_or_else(PoisonError::into_inner);
+        own.0.iter().for_each(|(key, text)| visit(key, text));
+    }
+
+    /// Counts a message of the overlay.
+    pub(crate) fn count_sent(&self, bytes: usize, handed_over: bool) {
+        let sent = &self.shared.sent;
+        sent.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        let counter = if handed_over { &sent.messages } else { &sent.shed };
+        counter.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Who was seen, as it changes.

@@ -6,6 +6,7 @@ use ring::digest::{SHA256, digest};
 use starling_base::PeerName;
 
 use super::entry::{Entry, SignedEntry};
+use super::service::{DIGEST_BYTES_MAX, DIGEST_ENTRY_BYTES};
 
 /// Names a mesh may have, removed ones included: none is admitted beyond.
 pub const MEMBERS_MAX: usize = 1_000;
@@ -89,9 +90,25 @@ impl MemberList {
         self.lines.get(name)
     }
 
+    /// Whether it holds exactly these lines already, which nobody need have verified.
+    pub(crate) fn holds_all(&self, lines: &[SignedEntry]) -> bool {
+        let held = |line: &SignedEntry| self.line(&line.claimed_name()?);
+        lines.iter().all(|line| held(line).is_some_and(|held| held.body() == line.body()))
+    }
+
     /// Names held, removed ones included.
     pub fn len(&self) -> usize {
         self.lines.len()
+    }
+
+    /// The bytes that the members take in one of chitchat's digests.
+    pub(super) fn digest_bytes(&self) -> usize {
+        self.members().map(|entry| entry.name.as_str().len() + DIGEST_ENTRY_BYTES).sum()
+    }
+
+    /// Whether chitchat, which is the only gossip of older versions, can carry this many members.
+    pub(crate) fn fits_older_peers(&self) -> bool {
+        self.digest_bytes() <= DIGEST_BYTES_MAX
     }
 
     /// Nothing is held.

@@ -41,7 +41,7 @@ pub enum MembersError {
     Full(usize),
     /// Gossip could not carry one more.
     #[error(
-        "the mesh is full: its members' names would take {0} bytes in a gossip message, and the limit is {1}. Use a shorter name, or remove a member"
+        "the mesh is too large for its older peers: the members' names would take {0} bytes in a gossip message, and their limit is {1}. Upgrade every peer, use a shorter name, or remove a member"
     )]
     DigestFull(usize, usize),
     /// The text is not a signed entry.

@@ -1,6 +1,7 @@
 //! The list in a running peer: on disk before anybody sees it, and watched by those who act on it.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -61,6 +62,8 @@ pub struct Members {
     /// Serialises changes, so that the disk and the watched value never disagree.
     change: Mutex<()>,
     list: watch::Sender<Arc<MemberList>>,
+    /// A member's version has no gossip for large meshes.
+    has_older: AtomicBool,
 }
 
 impl Members {
@@ -90,7 +93,13 @@ impl Members {
             kv,
             change: Mutex::new(()),
             list: watch::Sender::new(Arc::new(list)),
+            has_older: AtomicBool::new(false),
         })
+    }
+
+    /// While there are older members, admission stops before the list outgrows their gossip.
+    pub(crate) fn set_has_older(&self, has_older: bool) {
+        self.has_older.store(has_older, Ordering::Relaxed);
     }
 
     /// The store that holds the list.
@@ -147,9 +156,8 @@ impl Members {
         if list.len() >= MEMBERS_MAX && list.entry(&wanted.name).is_none() {
             return Err(MembersError::Full(MEMBERS_MAX));
         }
-        let cost = |name: &PeerName| name.as_str().len() + DIGEST_ENTRY_BYTES;
-        let digest = list.members().map(|e| cost(&e.name)).sum::<usize>() + cost(&wanted.name);
-        if digest > DIGEST_BYTES_MAX {
+        let digest = list.digest_bytes() + wanted.name.as_str().len() + DIGEST_ENTRY_BYTES;
+        if digest > DIGEST_BYTES_MAX && self.has_older.load(Ordering::Relaxed) {
             return Err(MembersError::DigestFull(digest, DIGEST_BYTES_MAX));
         }
         Ok(())
@@ -410,6 +418,7 @@ pub(crate) mod tests {
         let forged = theirs.admit(candidate("b", 1), &stranger).expect("signed by another CA");
         let offer = members.offer(vec![forged]).expect("a store");
         assert_eq!((offer.taken.len(), offer.refused), (0, 1));
+        members.set_has_older(true);
         let mut admitted = 0;
         let full = loop {
             match members.admit(candidate(&format!("{admitted:0>63}"), 1), &ca) {
@@ -419,5 +428,10 @@ pub(crate) mod tests {
         };
         assert!(matches!(full, MembersError::DigestFull(..)), "{full}");
         assert_eq!(admitted, DIGEST_BYTES_MAX / (63 + DIGEST_ENTRY_BYTES));
+        members.set_has_older(false);
+        for n in admitted..MEMBERS_MAX {
+            members.admit(candidate(&format!("{n:0>63}"), 1), &ca).expect("only older peers need a digest");
+        }
+        assert!(matches!(members.admit(candidate("last", 1), &ca), Err(MembersError::Full(1_000))));
     }
 }

@@ -112,7 +112,8 @@ impl AddressBook {
             let (mut names, mut due) = (BTreeSet::new(), BTreeSet::new());
             for member in members.members() {
                 for address in self.addresses(&member.name).into_iter().filter(|a| a.socket().is_none()) {
-                    if refresh || (member.name != *me && !connected.contains(&member.name)) {
+                    let missed = !connected.contains(&member.name) && link.is_neighbour(&member.name);
+                    if refresh || (member.name != *me && missed) {
                         due.insert(address.clone());
                     }
                     names.insert(address);

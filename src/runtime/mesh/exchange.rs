@@ -40,6 +40,13 @@ pub enum Exchange {
         /// The sender has more.
         more: bool,
     },
+    /// The hash of the sender's list, which neighbours in a large mesh compare. Older peers ignore it.
+    Hash {
+        /// See `MemberList::hash`.
+        hash: String,
+        /// It answers a hash that differed, and is not answered itself.
+        reply: bool,
+    },
 }
 
 /// What the gossip lane carries.
@@ -201,6 +208,12 @@ mod tests {
         assert_eq!(Exchange::answer(&theirs, &marks), Some(vec![]), "nothing to send");
         assert_eq!(Exchange::answer(&mine, "AAAA"), None, "three bytes are no mark");
         assert_eq!(Exchange::answer(&mine, "!"), None);
+    }
+
+    #[test]
+    fn a_hash_keeps_its_format() {
+        let hash = Exchange::Hash { hash: "ab".into(), reply: true };
+        assert_eq!(hash.write(), &b"\x01{\"hash\":{\"hash\":\"ab\",\"reply\":true}}"[..]);
     }
 
     #[test]

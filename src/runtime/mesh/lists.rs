@@ -22,6 +22,9 @@ const SAY_EVERY: Span = Span::millis(50);
 /// A hash older than this peer's own list says little about whether the other one has caught up; later it does.
 const SETTLED_AFTER: Span = Span::secs(2);
 
+/// In a large mesh, how often a peer compares its list with a neighbour's. It does so faster after a change.
+const COMPARE_EVERY: Span = Span::secs(5);
+
 /// So many of the first peers that it is linked to are asked by a peer that starts: until then nobody could push to it.
 const GREETED_MAX: usize = 4;
 
@@ -45,6 +48,7 @@ pub(super) struct Lists {
     said: Option<(String, Instant)>,
     asked_at: Option<Instant>,
     asked: u64,
+    compared_at: Instant,
     /// Newly linked peers that were asked what this one lacks.
     greeted: usize,
     /// Names whose newest line came from another peer, which has pushed it to all that it is linked to.
@@ -71,12 +75,16 @@ impl Task {
         let heard = std::mem::take(&mut self.lists.heard);
         let theirs = |line: &SignedEntry| line.entry().is_some_and(|e| heard.contains(&e.name));
         let (theirs, own): (Vec<_>, Vec<_>) = new.into_iter().partition(theirs);
-        let mut linked: Vec<PeerName> = self.connected.iter().cloned().collect();
-        self.push_lines(own, &linked);
-        self.rng.shuffle(&mut linked);
-        linked.truncate(PASS_ON);
+        self.push_lines(own, &self.connected.iter().cloned().collect::<Vec<_>>());
+        let mut linked = self.neighbours();
+        // The author of a line in a sparse mesh has told only a few, so the line is flooded.
+        if !self.is_sparse() {
+            self.rng.shuffle(&mut linked);
+            linked.truncate(PASS_ON);
+        }
         self.push_lines(theirs, &linked);
         self.picture.set_members(&self.list, now);
+        self.resize();
         let others = self.list.members().map(|e| e.name.clone()).filter(|name| *name != self.me);
         self.parts.link.set_members(others.collect());
         (self.lists.hash, self.lists.changed_at) = (self.list.hash(), now);
@@ -94,6 +102,34 @@ impl Task {
         if self.lists.greeted < GREETED_MAX || self.list.entry(peer).is_none() {
             self.lists.greeted += 1;
             self.parts.link.send_gossip(peer, Exchange::beyond(&self.list).write());
+        }
+    }
+
+    fn tell_hash(&self, peer: &PeerName, reply: bool) {
+        self.parts.link.send_gossip(peer, Exchange::Hash { hash: self.lists.hash.clone(), reply }.write());
+    }
+
+    /// Asks a neighbour whose list differs for what this one lacks, and lets it do the same.
+    pub(super) fn compare(&mut self, peer: &PeerName, hash: &str, reply: bool) {
+        if hash == self.lists.hash {
+            return;
+        }
+        self.counters.pulls.fetch_add(1, Ordering::Relaxed);
+        self.parts.link.send_gossip(peer, Exchange::beyond(&self.list).write());
+        if !reply {
+            self.tell_hash(peer, true);
+        }
+    }
+
+    fn compare_with_neighbour(&mut self, now: Instant) {
+        let every = now.since(self.lists.changed_at).clamp(ASK_EVERY.scale(2, 1), COMPARE_EVERY);
+        if now.since(self.lists.compared_at) >= every {
+            self.lists.compared_at = now;
+            // Any connected peer will do, and one with an old list may be nobody's neighbour.
+            let connected: Vec<PeerName> = self.connected.iter().cloned().collect();
+            if let Some(peer) = self.rng.pick(&connected) {
+                self.tell_hash(peer, false);
+            }
         }
     }
 
@@ -157,13 +193,17 @@ impl Task {
     /// Asks one of the peers whose list differs for what this one lacks.
     pub(super) fn ask(&mut self) {
         let now = self.now();
+        if self.is_sparse() {
+            self.compare_with_neighbour(now);
+        }
         let lists = &self.lists;
         if lists.asked_at.is_some_and(|at| now.since(at) < ASK_EVERY) {
             return;
         }
         let settled = now.since(lists.changed_at) >= SETTLED_AFTER + self.per_member(SAY_EVERY).scale(2, 1);
         let since = if settled { Instant::default() } else { lists.changed_at };
-        let mut differing = self.picture.differing(&lists.hash, since);
+        let mut differing =
+            if self.is_sparse() { Vec::new() } else { self.picture.differing(&lists.hash, since) };
         // The gossip of a peer that is on no list here is not heard, and the question that greeted it may have been lost.
         differing.extend(self.connected.iter().filter(|peer| self.list.entry(peer).is_none()).cloned());
         let Some(peer) = self.rng.pick(&differing) else { return };

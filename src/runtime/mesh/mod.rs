@@ -6,6 +6,7 @@
 
 mod addresses;
 mod exchange;
+mod large;
 mod lists;
 mod reconnect;
 mod roster;
@@ -14,7 +15,7 @@ mod task;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -25,9 +26,10 @@ pub use reconnect::{ReconnectError, reconnect, reconnect_at_start};
 pub use roster::Roster;
 pub use service_pages::ServicePages;
 use starling_base::{Instant, PeerName, Rng};
+use starling_model::regions::FULL_MESH_MAX;
 use starling_model::report::{LinkSample, View};
 use starling_protocol::api::{Event as Note, Flash, Now};
-use starling_transport::{Net, Suspects};
+use starling_transport::{Net, Routes, Suspects};
 use task::Task;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -36,7 +38,7 @@ use view::Picture;
 
 use crate::directory::Directory;
 use crate::directory::replication::{self, Replicator};
-use crate::gossip::{Facet, FacetError, FacetSigner, Gossip, GossipConfig, GossipLink, GossipParts};
+use crate::gossip::{Facet, FacetError, FacetSigner, Gossip, GossipConfig, GossipLink, GossipParts, overlay};
 use crate::liveness::Rules;
 use crate::members::Members;
 
@@ -51,6 +53,22 @@ pub trait MeshLink: Send + Sync + 'static {
     fn watch_connected(&self) -> watch::Receiver<Arc<BTreeSet<PeerName>>>;
     /// Measured links.
     fn links(&self) -> Vec<LinkSample>;
+    /// Keeps links only to these neighbours and makes others on demand. With none, every member is dialled.
+    fn set_routes(&self, _routes: Option<Arc<Routes>>) {}
+    /// Whether the link to this member is kept even if nothing uses it.
+    fn is_neighbour(&self, _peer: &PeerName) -> bool {
+        true
+    }
+    /// Dials a member that is no neighbour.
+    fn connect(&self, _peer: &PeerName) {}
+    /// The members that are dialled in vain.
+    fn failing(&self) -> BTreeSet<PeerName> {
+        BTreeSet::new()
+    }
+    /// The linked peers whose version needs a link to every member.
+    fn older_links(&self) -> BTreeSet<PeerName> {
+        BTreeSet::new()
+    }
     /// Whom to keep links to; links that admission no longer allows are closed.
     fn set_members(&self, members: Vec<PeerName>);
     /// Dials a member without the usual pause, because its addresses have changed.
@@ -72,6 +90,21 @@ impl MeshLink for Net {
     }
     fn links(&self) -> Vec<LinkSample> {
         Net::links(self)
+    }
+    fn set_routes(&self, routes: Option<Arc<Routes>>) {
+        Net::set_routes(self, routes);
+    }
+    fn is_neighbour(&self, peer: &PeerName) -> bool {
+        Net::is_neighbour(self, peer)
+    }
+    fn connect(&self, peer: &PeerName) {
+        Net::connect(self, peer);
+    }
+    fn failing(&self) -> BTreeSet<PeerName> {
+        self.troubles().into_iter().map(|(peer, _)| peer).collect()
+    }
+    fn older_links(&self) -> BTreeSet<PeerName> {
+        Net::older_links(self)
     }
     fn set_members(&self, members: Vec<PeerName>) {
         Net::set_members(self, members);
@@ -105,12 +138,19 @@ pub struct MeshConfig {
     pub rules: Rules,
     /// Links are gossiped at most this often, and at least ten times less often.
     pub links_every: Duration,
+    /// A mesh of more members is large. All members must agree on it, so only tests change it.
+    pub full_mesh_max: usize,
 }
 
 impl MeshConfig {
     /// Production's values.
     pub fn new(gossip: GossipConfig) -> Self {
-        Self { gossip, rules: Rules::default(), links_every: Duration::from_secs(5) }
+        Self {
+            gossip,
+            rules: Rules::default(),
+            links_every: Duration::from_secs(5),
+            full_mesh_max: FULL_MESH_MAX,
+        }
     }
 }
 
@@ -131,6 +171,7 @@ pub struct MeshParts {
 enum Event {
     Exchange(PeerName, Exchange),
     Flash(PeerName, Box<Flash>),
+    Overlay(PeerName, Bytes),
     Own(Box<Facet>),
 }
 
@@ -148,6 +189,7 @@ pub struct Mesh {
     service_pages: watch::Receiver<ServicePages>,
     members: Arc<Members>,
     counters: Arc<Counters>,
+    sparse: Arc<AtomicBool>,
     notes: Notes,
     directory: watch::Sender<Option<Arc<Directory>>>,
     directory_messages: mpsc::Sender<(PeerName, Bytes)>,
@@ -180,6 +222,8 @@ struct Counters {
     lines_refused: AtomicU64,
     pulls: AtomicU64,
     flashes_refused: AtomicU64,
+    /// See [`overlay::Overlay::counts`].
+    overlay: [AtomicU64; 3],
 }
 
 impl Mesh {
@@ -227,6 +271,7 @@ impl Mesh {
             view,
             members: parts.members.clone(),
             counters: counters.clone(),
+            sparse: Arc::default(),
             notes: Notes { to: Arc::default(), now: parts.now.clone() },
         };
         let (own, link, roster) = (me.clone(), parts.link.clone(), parts.roster.clone());
@@ -247,6 +292,8 @@ impl Mesh {
             counters,
             notes: mesh.notes.clone(),
             connected: Arc::default(),
+            large: None,
+            sparse: mesh.sparse.clone(),
             lists: Default::default(),
             shown_at: Instant::default(),
             links: (Vec::new(), Instant::default()),
@@ -263,6 +310,11 @@ impl Mesh {
     /// What the members say of their inference services, as it changes.
     pub fn service_pages(&self) -> watch::Receiver<ServicePages> {
         self.service_pages.clone()
+    }
+
+    /// Whether the mesh is large enough to connect on demand, and has no older peer that prevents it.
+    pub fn is_sparse(&self) -> bool {
+        self.sparse.load(Ordering::Relaxed)
     }
 
     /// The member list.
@@ -286,6 +338,9 @@ impl Mesh {
     pub fn receive(&self, from: PeerName, via: Option<&PeerName>, bytes: Bytes) -> bool {
         if bytes.first() == Some(&replication::FIRST_BYTE) {
             return self.directory_messages.try_send((from, bytes)).is_ok();
+        }
+        if bytes.first() == Some(&overlay::FIRST_BYTE) {
+            return via.is_none() && self.event(Event::Overlay(from, bytes));
         }
         match Frame::read(bytes) {
             Some(Frame::Gossip(bytes)) => self.gossip.receive(from, via.is_none(), bytes),
@@ -351,6 +406,9 @@ impl Mesh {
             ("mesh_member_lines_refused", &c.lines_refused),
             ("mesh_member_pulls", &c.pulls),
             ("mesh_flashes_refused", &c.flashes_refused),
+            ("gossip_states_taken", &c.overlay[0]),
+            ("gossip_states_invalid", &c.overlay[1]),
+            ("gossip_states_absurd", &c.overlay[2]),
         ];
         let mut all = self.gossip.counters();
         all.extend(own.map(|(name, counter)| (name, counter.load(Ordering::Relaxed))));

@@ -46,6 +46,7 @@ pub async fn reconnect(
     });
     stored.await.unwrap_or_else(|e| Err(e.to_string())).map_err(ReconnectError::Store)?;
     net.redial(&peer);
+    net.connect(&peer);
     let mut connected = net.watch_connected();
     let linked = tokio::time::timeout(CONNECT_TIMEOUT, connected.wait_for(|now| now.contains(&peer)));
     if linked.await.is_ok_and(|seen| seen.is_ok()) {
@@ -60,7 +61,8 @@ pub async fn reconnect_at_start(net: Net, roster: Arc<Roster>, address: Address)
     let me = net.identity().name().clone();
     let missing = || {
         let connected = net.connected();
-        roster.members().list().members().any(|m| m.name != me && !connected.contains(&m.name))
+        let is_missing = |name: &PeerName| *name != me && !connected.contains(name) && !net.has_route(name);
+        roster.members().list().members().any(|member| is_missing(&member.name))
     };
     // The usual dials cover an address that is known already, as it is right after the first join.
     let known =

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use starling_base::{Instant, PeerName, Rng, Span};
@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::exchange::Exchange;
+use super::large::Large;
 use super::lists::{Lists, Offered};
 use super::view::Picture;
 use super::{Counters, Event, MeshConfig, MeshParts, Notes, ServicePages};
@@ -20,11 +21,16 @@ use crate::members::MemberList;
 
 /// Between looks at the clock, and the shortest time between two views for gossip's sake.
 const TICK: Duration = Duration::from_millis(100);
+/// A sparse mesh has no heartbeats to watch, and what is urgent does not wait for a tick.
+const SPARSE_TICK: Duration = Duration::from_millis(500);
 /// In a mesh of more members that time grows by a tick for each so many.
 const MEMBERS_PER_TICK: usize = 16;
 /// What is urgent is shown this much later: several flashes cost one view, and where many peers share few cores all
 /// have heard of something before the first of them works on what follows from it. The hint itself does not wait.
 const SETTLE: Duration = Duration::from_millis(20);
+/// In a large mesh, even urgent views are this far apart for each member, up to the limit.
+const VIEW_PER_MEMBER: Span = Span::millis(3);
+const VIEW_PAUSE_MAX: Span = Span::millis(500);
 /// Events taken in one turn.
 const BURST_MAX: usize = 64;
 
@@ -43,6 +49,8 @@ pub(super) struct Task {
     pub(super) counters: Arc<Counters>,
     pub(super) notes: Notes,
     pub(super) connected: Arc<BTreeSet<PeerName>>,
+    pub(super) large: Option<Large>,
+    pub(super) sparse: Arc<AtomicBool>,
     pub(super) lists: Lists,
     /// Links as last published, and when.
     pub(super) links: (Vec<LinkSample>, Instant),
@@ -70,8 +78,16 @@ impl Task {
         let settle = tokio::time::sleep(Duration::ZERO);
         tokio::pin!(settle);
         let mut settling = true;
+        let wake = tokio::time::sleep(Duration::ZERO);
+        tokio::pin!(wake);
+        let mut wake_at = None;
         loop {
-            let urgent = tokio::select! {
+            let poll_at = self.large.as_ref().map(|large| large.poll_at);
+            if let Some(at) = poll_at.filter(|_| poll_at != wake_at) {
+                wake.as_mut().reset(tokio::time::Instant::now() + at.since(self.now()).to_std());
+            }
+            wake_at = poll_at;
+            let mut urgent = tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
                 Ok(()) = members.changed() => { self.members_changed(); true }
@@ -107,8 +123,12 @@ impl Task {
                     self.picture.set_sight(now);
                     false
                 }
+                () = &mut wake, if wake_at.is_some() => { wake_at = None; false }
                 _ = links_tick.tick() => { self.publish_links(); false }
                 _ = tick.tick() => {
+                    if self.is_sparse() {
+                        tick.reset_after(SPARSE_TICK);
+                    }
                     self.say_hash();
                     self.ask();
                     if self.view_due() {
@@ -117,9 +137,18 @@ impl Task {
                     false
                 }
             };
+            if self.large.as_ref().is_some_and(|large| large.poll_at <= self.now()) {
+                urgent |= self.poll_overlay();
+            }
             if urgent && !settling {
                 settling = true;
-                settle.as_mut().reset(tokio::time::Instant::now() + SETTLE);
+                // Each view costs everybody who reads it in proportion to the size of the mesh.
+                let pause = VIEW_PER_MEMBER.scale(self.list.len() as u64, 1);
+                let pause =
+                    if self.is_sparse() { (self.shown_at + pause).since(self.now()) } else { Span::ZERO };
+                settle
+                    .as_mut()
+                    .reset(tokio::time::Instant::now() + SETTLE.max(pause.min(VIEW_PAUSE_MAX).to_std()));
             }
         }
     }
@@ -151,6 +180,7 @@ impl Task {
             self.greet(peer);
         }
         self.gossip.hurry();
+        self.overlay_links_changed();
     }
 
     /// True if the view should be shown soon.
@@ -165,6 +195,18 @@ impl Task {
                 for page in Exchange::answer(&self.list, &marks).unwrap_or_default() {
                     self.parts.link.send_gossip(&from, page.write());
                 }
+                false
+            }
+            Event::Exchange(from, Exchange::Hash { hash, reply }) => {
+                self.compare(&from, &hash, reply);
+                false
+            }
+            Event::Overlay(from, bytes) => {
+                self.overlay_receive(&from, &bytes);
+                false
+            }
+            // Most lines come from several neighbours.
+            Event::Exchange(_, Exchange::Lines { lines, more: false }) if self.list.holds_all(&lines) => {
                 false
             }
             Event::Exchange(from, Exchange::Lines { lines, more }) => {
@@ -185,13 +227,14 @@ impl Task {
                 taken
             }
             Event::Own(facet) => {
+                self.overlay_publish(&facet);
                 self.hear(vec![Heard { peer: self.me.clone(), generation: 0, facet: *facet }]);
                 false
             }
         }
     }
 
-    fn note(&self, news: &[Heard]) {
+    pub(super) fn note(&self, news: &[Heard]) {
         for heard in news {
             if let Facet::Queue(queue) = &heard.facet {
                 self.notes.heard("heard.gossip", &heard.peer, || {
@@ -201,7 +244,7 @@ impl Task {
         }
     }
 
-    fn hear(&mut self, news: Vec<Heard>) {
+    pub(super) fn hear(&mut self, news: Vec<Heard>) {
         let now = self.now();
         for heard in news {
             if let Some(store) = self.list.member(&heard.peer).map(|e| e.store) {
@@ -224,7 +267,8 @@ impl Task {
         let said = &self.links.0;
         // What others say of their links decides whether a silent member is lost: a link that ended is news.
         let ended = said.iter().any(|l| l.direct && !self.connected.contains(&l.to));
-        let wait = if ended { self.config.links_every.into() } else { pause };
+        // The overlay has its own pace.
+        let wait = if ended || self.is_sparse() { self.config.links_every.into() } else { pause };
         if !said.is_empty() && now < self.links.1 + wait {
             return;
         }
@@ -240,6 +284,9 @@ impl Task {
             return;
         }
         let facet = Facet::Links(links.clone());
+        if self.is_sparse() {
+            self.overlay_publish(&facet);
+        }
         match self.gossip.publish(&facet) {
             Ok(()) => self.hear(vec![Heard { peer: self.me.clone(), generation: 0, facet }]),
             Err(e) => tracing::warn!("cannot publish this peer's link measurements: {e}"),

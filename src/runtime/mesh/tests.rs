@@ -1,6 +1,9 @@
 //! Meshes of real endpoints on loopback, in one process.
 #![allow(clippy::disallowed_methods, reason = "these tests run in real time")]
 
+#[path = "large_tests.rs"]
+mod large;
+
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -110,7 +113,11 @@ impl Node {
         let mut gossip = GossipConfig::new(identity.mesh(), name.clone(), boot, name.as_str().len() as u64);
         (gossip.fast, gossip.slow) = (Duration::from_millis(100), Duration::from_millis(400));
         let rules = Rules { suspect_after: Span::millis(500), lost_after: Span::secs(4) };
-        let config = MeshConfig { rules, links_every: Duration::from_millis(500), ..MeshConfig::new(gossip) };
+        let mut config =
+            MeshConfig { rules, links_every: Duration::from_millis(500), ..MeshConfig::new(gossip) };
+        if name.as_str().starts_with(large::PREFIX) {
+            config.full_mesh_max = large::FULL_MESH_MAX;
+        }
         let parts = MeshParts {
             link: Arc::new(net.clone()),
             signer: identity.clone(),

@@ -64,6 +64,8 @@ pub struct Picture {
     rules: Rules,
     soft: BTreeMap<PeerName, Soft>,
     sight: Arc<Sight>,
+    /// Whom the overlay of a large mesh reaches.
+    reached: Arc<Sight>,
     /// When this peer last found itself isolated.
     alone_at: Instant,
     /// As last shown; a view is large, and is only built anew when this or what was said changed.
@@ -79,6 +81,7 @@ impl Picture {
             rules,
             soft: BTreeMap::new(),
             sight: Default::default(),
+            reached: Default::default(),
             alone_at: Instant::default(),
             verdict: Verdict::default(),
             changed: true,
@@ -98,7 +101,33 @@ impl Picture {
 
     /// What gossip sees.
     pub fn set_sight(&mut self, sight: Arc<Sight>) {
-        for (name, seen) in sight.iter() {
+        self.note_returns(&sight);
+        self.sight = sight;
+    }
+
+    /// Whom the overlay of a large mesh reaches.
+    pub fn set_reached(&mut self, reached: Arc<Sight>) {
+        self.note_returns(&reached);
+        self.reached = reached;
+    }
+
+    fn is_reached(&self, name: &PeerName) -> bool {
+        self.reached.get(name).is_some_and(|seen| seen.phi_alive)
+    }
+
+    /// Marks the reports of this peer and of those that the overlay reaches as current.
+    pub fn confirm_reports(&mut self, now: Instant) {
+        for (name, soft) in &mut self.soft {
+            let current = *name == self.me || self.reached.get(name).is_some_and(|seen| seen.phi_alive);
+            if let Some(report) = soft.parts.as_mut().filter(|_| current) {
+                Arc::make_mut(report).heard_at = now;
+                self.changed = true;
+            }
+        }
+    }
+
+    fn note_returns(&mut self, sight: &Sight) {
+        for (name, seen) in sight {
             // A newer incarnation takes back the goodbye of the old one.
             if let Some(soft) =
                 self.soft.get_mut(name).filter(|s| s.left.is_some_and(|g| seen.generation > g))
@@ -106,7 +135,6 @@ impl Picture {
                 soft.left = None;
             }
         }
-        self.sight = sight;
     }
 
     /// Which links stand.
@@ -156,7 +184,10 @@ impl Picture {
             Facet::Contact(v) => report.contact = Some(v),
             Facet::Health(v) => report.health = Some(v),
             Facet::Build(v) => report.build = Some(v),
-            Facet::Links(v) => report.links = v,
+            Facet::Links(v) => {
+                soft.links.clear();
+                report.links = v;
+            }
             Facet::LinksPage(page, v) => {
                 soft.links.insert(page, v);
                 // While a growing mesh makes more pages of its links, one may stand in two of them for a moment.
@@ -223,7 +254,9 @@ impl Picture {
     }
 
     fn judge(&self, now: Instant) -> Verdict {
-        let phi = |name: &PeerName| self.sight.get(name).map(|s| s.phi_alive);
+        let phi = |name: &PeerName| {
+            self.is_reached(name).then_some(true).or(self.sight.get(name).map(|s| s.phi_alive))
+        };
         let alive = |name: &PeerName, s: &Soft| s.connected || phi(name) == Some(true);
         // Only of those whom neither link nor gossip shows alive: all links of all peers are many.
         let missing = |name: &PeerName| self.soft.get(name).is_some_and(|s| !alive(name, s));
@@ -237,7 +270,10 @@ impl Picture {
         }
         let evidence = |name: &PeerName, s: &Soft| {
             let beat = self.sight.get(name).map(|s| s.heartbeat_at);
-            let heard_at = [beat, s.disconnected_at].into_iter().flatten().max().unwrap_or(s.first_known);
+            // The overlay has no heartbeats: a member counts as heard for as long as a path leads to it.
+            let reached = self.reached.get(name).map(|s| if s.phi_alive { now } else { s.heartbeat_at });
+            let heard_at =
+                [beat, reached, s.disconnected_at].into_iter().flatten().max().unwrap_or(s.first_known);
             Evidence {
                 connected: s.connected,
                 disconnected_at: s.disconnected_at,

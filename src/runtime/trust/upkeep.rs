@@ -52,7 +52,9 @@ impl Trust {
     /// Whether there is a link to a member, or a neighbour that has one.
     pub(super) fn reaches(&self, peer: &PeerName) -> bool {
         let net = &self.parts.net;
-        net.watch_connected().borrow().contains(peer) || !net.reached_through(peer).is_empty()
+        net.watch_connected().borrow().contains(peer)
+            || net.has_route(peer)
+            || !net.reached_through(peer).is_empty()
     }
 
     /// A few other members with or without the CA key, at random, but those that can be reached first.

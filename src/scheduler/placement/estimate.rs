@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, PeerName, Span};
 use starling_model::files::StageMode;
 use starling_model::gpu;
+use starling_model::regions::RegionLinks;
 use starling_model::report::{CapacityReport, Inventory, Liveness};
 use starling_model::spec::JobSpec;
 
@@ -133,11 +134,13 @@ fn one_wanted(
             holders.push(i);
         }
     }
+    let by_region = std::cell::LazyCell::new(|| RegionLinks::of(sites.iter().map(|site| &site.member)));
     let bandwidth = |from: usize| {
-        let mut to = vec![0u64; sites.len()];
+        let typical = |site| by_region.between(&sites.get(from)?.member, site)?.bandwidth_bps;
+        let mut to: Vec<u64> = sites.iter().map(|site| typical(&site.member).unwrap_or(0)).collect();
         for link in sites.get(from).and_then(Site::report).into_iter().flat_map(|r| &r.links) {
             if let Some(slot) = place(&link.to).and_then(|i| to.get_mut(i)) {
-                *slot = link.bandwidth_bps.unwrap_or(0);
+                *slot = link.bandwidth_bps.unwrap_or(*slot);
             }
         }
         (from, to)

@@ -193,7 +193,11 @@ impl Index {
             let price = price as f64 / 1e3 * spec.gpus_total() as f64 * 1e-6;
             price + BUSY * transfers[g][s] + if free >= spec.gpus_total() { 0.0 } else { BUSY }
         };
-        let link = |a: usize, b: usize| self.link(sites[a], sites[b]);
+        let by_region =
+            starling_model::regions::RegionLinks::of(self.sites().iter().map(|site| &site.member));
+        let link = |a: usize, b: usize| {
+            self.link(sites[a], sites[b], by_region.between(&sites[a].member, &sites[b].member))
+        };
         // Of one model's free GPUs each group may take its part, and all together no more than there are.
         let free = |s: usize, there: &[usize]| {
             let sum = |of: &[(u16, u32)]| of.iter().map(|(_, n)| u64::from(*n)).sum::<u64>();
@@ -287,15 +291,18 @@ impl Index {
         (0..groups).map(|group| sites.iter().map(|site| hours(group, site)).collect()).collect()
     }
 
-    /// The link between two clusters as either end measured it; an unknown one is slow and far.
-    fn link(&self, a: &Site, b: &Site) -> Link {
+    /// The link between two clusters as either end measured it, or else the typical one between their regions. An
+    /// unknown one is slow and far.
+    fn link(&self, a: &Site, b: &Site, typical: Option<starling_model::regions::RegionLink>) -> Link {
         let seen = |x: &Site, y: &Site| {
-            x.report().and_then(|r| r.links.iter().find(|l| l.to == y.member.peer).cloned())
+            x.report()
+                .and_then(|r| r.links.iter().find(|l| l.to == y.member.peer && l.is_measured()).cloned())
         };
         let samples = [seen(a, b), seen(b, a)];
         let known = || samples.iter().flatten();
-        let bps = known().filter_map(|l| l.bandwidth_bps).min().unwrap_or(estimate::BANDWIDTH_ASSUMED);
-        let rtt = known().map(|l| l.rtt_us).max().unwrap_or(200_000);
+        let bps = known().filter_map(|l| l.bandwidth_bps).min().or(typical.and_then(|l| l.bandwidth_bps));
+        let bps = bps.unwrap_or(estimate::BANDWIDTH_ASSUMED);
+        let rtt = known().map(|l| l.rtt_us).max().or(typical.map(|l| l.rtt_us)).unwrap_or(200_000);
         Link { bps: bps as f64, rtt_s: rtt as f64 / 1e6 }
     }
 }

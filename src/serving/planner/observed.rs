@@ -94,14 +94,18 @@ impl Cluster {
         let region_of =
             |peer: &PeerName| Some(&view.members.get(peer)?.report.as_ref()?.capacity.as_ref()?.region);
         let rank = |peer: &PeerName| candidates.iter().position(|(candidate, _)| candidate == peer);
+        let by_region = starling_model::regions::RegionLinks::of(view.members.values());
         let mut clusters = Vec::new();
         for member in view.members.values() {
             let mut rtt: BTreeMap<String, Span> = BTreeMap::new();
-            for link in member.report.iter().flat_map(|report| &report.links) {
+            for link in member.report.iter().flat_map(|report| &report.links).filter(|l| l.is_measured()) {
                 if let Some(region) = region_of(&link.to) {
                     let shortest = rtt.entry(region.clone()).or_insert(Span::FOREVER);
                     *shortest = Span(link.rtt_us).min(*shortest);
                 }
+            }
+            for (region, typical) in member.region().into_iter().flat_map(|own| by_region.from(own)) {
+                rtt.entry(region.to_owned()).or_insert(Span(typical.rtt_us));
             }
             let queue = member.report.as_ref().and_then(|report| report.queue.as_ref());
             let capacity = member.report.as_ref().and_then(|report| report.capacity.as_ref());

@@ -2,6 +2,7 @@
 
 mod links;
 mod mesh;
+mod on_demand;
 mod relays;
 mod strangers;
 

@@ -201,8 +201,10 @@ impl Peer {
         let (now, period) = (self.now.mono, self.cfg.renew_every);
         let alive = self.view.members.get(&placement.cluster).is_some_and(|m| m.liveness == Liveness::Alive);
         let seen = self.owner.observed.get_mut(&placement.contact);
-        let Some(seen) = seen.filter(|seen| !alive || now.since(seen.first_seen) >= period.scale(3, 2))
-        else {
+        // A large mesh gossips renewals less often than they happen.
+        let overdue =
+            (period + starling_model::regions::summary_interval(self.view.members.len())).scale(3, 2);
+        let Some(seen) = seen.filter(|seen| !alive || now.since(seen.first_seen) >= overdue) else {
             return now + period.scale(2, 1);
         };
         if let Some(due) = seen.read_at.map(|at| at + period).filter(|due| *due > now) {

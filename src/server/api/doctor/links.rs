@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::PeerName;
 use starling_client::documents::{Finding, LinkDocument, PeerDocument, Weight};
+use starling_model::regions::{self, FULL_MESH_MAX};
 
 use super::peers::Answer;
 use super::{few, finding, ok};
@@ -23,12 +24,14 @@ pub(super) struct Network {
     pub running: BTreeSet<PeerName>,
     /// Those of them that started a moment ago.
     pub starting: BTreeSet<PeerName>,
+    /// Most pairs of a large mesh have no link because they need none.
+    pub is_large: bool,
 }
 
 impl Network {
     pub fn of(me: &PeerDocument, answers: &[Answer], members: usize) -> Self {
-        let settle = SETTLE_MS * (members as u64).max(SMALL_MESH) / SMALL_MESH;
-        let mut network = Self::default();
+        let settle = SETTLE_MS * (members.min(FULL_MESH_MAX) as u64).max(SMALL_MESH) / SMALL_MESH;
+        let mut network = Self { is_large: regions::is_large(members), ..Self::default() };
         for peer in answers.iter().filter_map(|answer| answer.document.as_ref()).chain([me]) {
             network.running.insert(peer.name.clone());
             if peer.now_ms.is_some_and(|now| now.saturating_sub(peer.started_at_ms) < settle) {
@@ -43,6 +46,8 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
     // A link that has not changed is seldom gossiped again, so its age says nothing about it.
     let direct: BTreeMap<(&PeerName, &PeerName), f64> =
         links.iter().filter(|link| link.direct).map(|link| ((&link.from, &link.to), link.loss)).collect();
+    let broken: BTreeSet<(&PeerName, &PeerName)> =
+        links.iter().filter(|link| !link.direct).map(|link| (&link.from, &link.to)).collect();
     let (mut one_way, mut relayed, mut lossy, mut unmeasured) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for a in &network.running {
@@ -50,6 +55,7 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
             let settled = !network.starting.contains(a) && !network.starting.contains(b);
             match (direct.contains_key(&(a, b)), direct.contains_key(&(b, a))) {
                 (true, true) => {}
+                _ if network.is_large && !broken.contains(&(a, b)) && !broken.contains(&(b, a)) => {}
                 _ if !settled => unmeasured.push(format!("{a} and {b}")),
                 (true, false) => one_way.push(format!("{a} to {b}")),
                 (false, true) => one_way.push(format!("{b} to {a}")),
@@ -89,11 +95,45 @@ pub(super) fn check(network: &Network, links: &[LinkDocument]) -> Vec<Finding> {
     let mut found: Vec<Finding> = present
         .map(|(pairs, weight, what, todo)| finding(weight, "links", format!("{what}: {}", few(pairs)), todo))
         .collect();
-    if found.is_empty() {
+    if found.is_empty() && network.is_large {
+        let count = network.running.len();
+        found.push(ok(
+            "links",
+            format!("the {count} responding peers connect on demand, and none reports a broken link"),
+        ));
+    } else if found.is_empty() {
         found.push(ok(
             "links",
             format!("the {} responding peer(s) are all linked directly", network.running.len()),
         ));
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn in_a_large_mesh_only_a_link_that_was_tried_can_be_missing() {
+        let [a, b, c] = ["a", "b", "c"].map(|name| PeerName::new(name).expect("a name"));
+        let link = |from: &PeerName, to: &PeerName, direct| LinkDocument {
+            from: from.clone(),
+            to: to.clone(),
+            rtt_ms: 1.0,
+            loss: 0.0,
+            bandwidth_bps: None,
+            bandwidth_age_ms: None,
+            age_ms: 0,
+            direct,
+        };
+        let running = BTreeSet::from([a.clone(), b.clone(), c.clone()]);
+        let mut network = Network { running, is_large: true, ..Network::default() };
+        let says = |network: &Network, links: &[LinkDocument]| format!("{:?}", check(network, links));
+        assert!(says(&network, &[link(&a, &b, true)]).contains("connect on demand"));
+        let broken = says(&network, &[link(&a, &b, true), link(&c, &a, false)]);
+        assert!(broken.contains("no direct link: a and c") && !broken.contains("b and c"), "{broken}");
+        network.is_large = false;
+        assert!(says(&network, &[link(&a, &b, true)]).contains("b and c"));
+    }
 }

@@ -1,0 +1,166 @@
+//! Connections in a large mesh: a few are kept, and the others are made when they are used and closed when they are not.
+//!
+//! A frame for a peer without a link never waits for a dial. It travels along the kept links in a signed envelope, and
+//! the peer is dialled once there have been several such frames. A request needs a stream, so it dials at once.
+//!
+//! Closing a link takes both ends. One stops using it and sends `Release`; the other closes it, or answers `Stay` if it
+//! still needs it. Neither can therefore have anything in flight when the link closes.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use starling_base::{PeerName, Span};
+use tokio::time::{Instant, timeout};
+
+use super::link::{Link, close};
+use super::shared::{Shared, lock};
+use super::wire::Control;
+
+/// A link is worth having if it carries this many frames in `NetConfig::unused_after`. A request counts as this many.
+pub(super) const USES_MIN: u32 = 6;
+/// A request waits this long for a direct link before it looks for a relay.
+const DIRECT_WAIT: Duration = Duration::from_secs(1);
+/// A waiting request checks this often whether its dials have failed.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// Neighbours of an unreachable peer that are dialled as relays for one request.
+const RELAYS_DIALLED: usize = 3;
+
+/// Which links to keep in a large mesh, and how to reach everybody else.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Routes {
+    /// The neighbours, which are dialled whether or not anything is sent to them.
+    pub keep: BTreeSet<PeerName>,
+    /// The way to each member that can be reached along kept links.
+    pub ways: HashMap<PeerName, Way>,
+}
+
+/// How one member is reached without a link to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Way {
+    /// The neighbour of this peer with which the shortest path begins.
+    pub next: PeerName,
+    /// The member's own neighbours, any of which can relay a request to it.
+    pub relays: Arc<[PeerName]>,
+}
+
+/// Keeps a link open while a stream uses it.
+#[derive(Debug, Clone)]
+pub(super) struct Hold {
+    _streams: Arc<()>,
+}
+
+/// How much one link is used.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    uses: AtomicU32,
+    /// When the count began, and when something last left on the link, by `Shared::clock_ms`.
+    counted_since_ms: AtomicU64,
+    sent_ms: AtomicU64,
+    streams: Arc<()>,
+    released: AtomicBool,
+}
+
+impl Usage {
+    pub fn new(now_ms: u64) -> Self {
+        Self { counted_since_ms: now_ms.into(), ..Self::default() }
+    }
+
+    /// Counts a frame of the core, in either direction.
+    pub fn count(&self) {
+        self.uses.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Notes that something which must not be lost is leaving.
+    pub fn sending(&self, now_ms: u64) {
+        self.sent_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    /// Counts a request, and keeps the link open until the result is dropped.
+    pub fn hold(&self, now_ms: u64) -> Hold {
+        self.uses.fetch_max(USES_MIN, Ordering::Relaxed);
+        self.sending(now_ms);
+        Hold { _streams: self.streams.clone() }
+    }
+
+    /// Whether this side has offered to close the link, and so must not use it.
+    pub fn is_released(&self) -> bool {
+        self.released.load(Ordering::Relaxed)
+    }
+
+    fn has_streams(&self) -> bool {
+        Arc::strong_count(&self.streams) > 1
+    }
+}
+
+fn is_needed(shared: &Shared, link: &Link) -> bool {
+    let since_sent = shared.clock_ms().saturating_sub(link.usage.sent_ms.load(Ordering::Relaxed));
+    shared.pool.is_neighbour(&link.peer)
+        || link.usage.has_streams()
+        || Span::millis(since_sent) < shared.config.linger
+}
+
+/// Offers to close the links that were hardly used in the last period.
+pub(super) fn release_unused(shared: &Arc<Shared>) {
+    if shared.pool.routes().is_none() {
+        return;
+    }
+    let now = shared.clock_ms();
+    for link in shared.pool.links().into_iter().filter(|link| link.on_demand) {
+        let usage = &link.usage;
+        if usage.has_streams() {
+            // The end of a stream may still be on its way when its user lets go of it.
+            drop(usage.hold(now));
+        }
+        let period = Span::millis(now.saturating_sub(usage.counted_since_ms.load(Ordering::Relaxed)));
+        if period < shared.config.unused_after {
+            continue;
+        }
+        usage.counted_since_ms.store(now, Ordering::Relaxed);
+        if usage.uses.swap(0, Ordering::Relaxed) < USES_MIN && !is_needed(shared, &link) {
+            usage.released.store(true, Ordering::Relaxed);
+            shared.control(&link, &Control::Release);
+        }
+    }
+}
+
+/// The other end no longer uses the link.
+pub(super) fn on_release(shared: &Arc<Shared>, link: &Arc<Link>) {
+    if is_needed(shared, link) {
+        shared.control(link, &Control::Stay);
+    } else {
+        link.usage.released.store(true, Ordering::Relaxed);
+        link.close(close::IDLE, "unused");
+    }
+}
+
+/// The other end still needs the link.
+pub(super) fn on_stay(link: &Link) {
+    link.usage.released.store(false, Ordering::Relaxed);
+}
+
+/// Dials a peer for a request. If that fails, dials a few of its neighbours that are `allowed` to relay.
+pub(super) async fn connect(shared: &Shared, to: &PeerName, allowed: &(dyn Fn(&PeerName) -> bool + Sync)) {
+    let pool = &shared.pool;
+    let Some(routes) = pool.routes().filter(|_| pool.link(to).is_none()) else { return };
+    pool.demand(to, USES_MIN, shared.config.unused_after);
+    wait(shared, DIRECT_WAIT, || pool.link(to).is_some() || pool.is_failing(to)).await;
+    let has_way = || pool.link(to).is_some() || pool.relays_to(to).iter().any(|link| allowed(&link.peer));
+    let Some(way) = routes.ways.get(to).filter(|_| !has_way()) else { return };
+    let mut relays: Vec<&PeerName> =
+        way.relays.iter().filter(|relay| *relay != shared.me() && allowed(relay)).collect();
+    lock(&shared.rng).shuffle(&mut relays);
+    relays.sort_by_cached_key(|relay| pool.is_failing(relay));
+    relays.truncate(RELAYS_DIALLED);
+    relays.iter().for_each(|relay| pool.demand(relay, USES_MIN, shared.config.unused_after));
+    let hopeless = || pool.is_failing(to) && relays.iter().all(|relay| pool.is_failing(relay));
+    wait(shared, shared.config.hello_timeout.to_std(), || has_way() || hopeless()).await;
+}
+
+async fn wait(shared: &Shared, limit: Duration, done: impl Fn() -> bool) {
+    let (deadline, mut connected) = (Instant::now() + limit, shared.pool.watch());
+    while !done() && Instant::now() < deadline && !shared.stop.is_cancelled() {
+        let _either = timeout(CHECK_EVERY, connected.changed()).await;
+    }
+}
