@@ -271,9 +271,7 @@ impl Scenario {
         };
         let few = peers < 3;
         let jobs = if few { 3 + rng.below(4) } else { 6 + rng.below(10) };
-        // The longer queue has more jobs than a step may visit, so that any scan of them shows.
-        let long = seed.is_multiple_of(16) && !few;
-        let jobs = if fixed.queue { [jobs * 20, STEP_WORK_MAX + 500][usize::from(long)] } else { jobs };
+        let jobs = if fixed.queue { jobs * 20 } else { jobs };
         // What came later is drawn apart, so that seeds of before stay what they were.
         let mut more = Rng::new(seed ^ 0x6d6f_7265);
         let (never, retain) = (more.chance(0.35), more.chance(0.3));
@@ -325,7 +323,20 @@ impl Scenario {
             rtt: fixed.rtt.clone(),
             trace: fixed.trace,
         };
+        if fixed.queue && seed.is_multiple_of(16) && plan.is_none() && fixed.bug.is_none() {
+            return drawn.with_longest_queue(fixed);
+        }
         fixed.bug.map_or(drawn.clone(), |bug| drawn.with_chance_for(bug))
+    }
+
+    /// Three peers each hold more jobs than a step may visit, so that any scan of them shows. Faults are few, so that
+    /// most submits succeed.
+    fn with_longest_queue(self, fixed: &Fixed) -> Self {
+        let mut faults = Faults { crash: Span::secs(20), partition: Span::secs(30), ..Faults::NONE };
+        fixed.without.iter().for_each(|name| _ = faults.without(name));
+        let jobs = fixed.jobs.unwrap_or(STEP_WORK_MAX as usize * 3 / 2);
+        let (peers, chaos_for, work_max) = (fixed.peers.unwrap_or(3), Span::secs(60), Span::millis(600));
+        Self { peers, jobs, faults, chaos_for, work_max, never_of: 0, ..self }
     }
 
     /// A bug is looked for where it can show: the faults that it needs are on, the rest is as drawn.

@@ -134,8 +134,8 @@ impl Lines {
         self.dormant
     }
 
-    /// Puts a job that is in no other line at its place in this one. True if that is in the head.
-    pub fn enter(&mut self, id: u64, place: Place, head: usize, now: Instant) -> bool {
+    /// Puts a job that is in no other line at its place in this one.
+    pub fn enter(&mut self, id: u64, place: Place, head: usize, now: Instant) {
         self.jobs.insert(place.1, (id, place.0));
         let line = self.lines.entry(id).or_default();
         line.head = head;
@@ -149,7 +149,6 @@ impl Lines {
             line.dormant.insert(place);
         }
         self.dormant += line.dormant.len;
-        awake
     }
 
     /// Takes a job out of its line, and returns that line.
@@ -238,14 +237,15 @@ mod tests {
     #[test]
     fn offers_lengthen_the_head_for_a_moment() {
         let (mut lines, now) = (Lines::default(), Instant(0));
-        let awake: Vec<bool> = (0..20).map(|n| lines.enter(7, place(n), 2, now)).collect();
-        assert_eq!((&awake[..3], lines.dormant()), (&[true, true, false][..], 18));
+        (0..20).for_each(|n| lines.enter(7, place(n), 2, now));
+        assert_eq!((lines.tail(7), lines.dormant()), (Some(place(1).1), 18));
         lines.offered(7, now);
         lines.leave(&place(0).1);
         assert_eq!(lines.refill(7, now), [place(2), place(3)]);
         let behind = Behind { tail: place(3).1, awake: 3, rank: 6, dormant: 16 };
         assert_eq!(lines.behind(&place(10).1), Some(behind));
-        assert!(!lines.enter(7, place(3), 2, now + Span::secs(1)), "the offer no longer counts");
+        // The offer no longer counts.
+        lines.enter(7, place(3), 2, now + Span::secs(1));
         assert_eq!(lines.rest(7), Some((17, WallTime(3), WallTime(19))));
         for n in 0..20 {
             lines.leave(&place(n).1);

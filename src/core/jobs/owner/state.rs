@@ -115,9 +115,12 @@ impl Owner {
         let starts =
             before == Some(id) && driven.is_some_and(|d| d.placing.is_some() || !d.offers.is_empty());
         let head = if acts && self.beside_older { HEAD_BESIDE_OLDER } else { HEAD };
-        let awake = starts || self.lines.enter(id, (record.submitted_at, job), head, now.mono);
+        if !starts {
+            self.lines.enter(id, (record.submitted_at, job), head, now.mono);
+        }
+        // If the head has grown, this wakes the job again that was just put behind it.
         self.refill(id, now.mono);
-        if !awake {
+        if self.lines.behind(&job).is_some() {
             return false;
         }
         let driven = self.jobs.entry(job).or_default();
@@ -181,5 +184,30 @@ impl Owner {
 
     pub(super) fn claims(&self, job: &JobId) -> Option<&BTreeMap<PeerName, Laid>> {
         self.jobs.get(job).map(|d| &d.claims)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::{BoundedVec, Home, StoreId, TraceId};
+    use starling_model::record::Birth;
+
+    use super::*;
+    use crate::testing::{name, spec};
+
+    /// It once counted as awake in its line and as dormant for the owner, so that nobody ever looked at it.
+    #[test]
+    fn a_job_that_comes_while_the_head_grows_is_awake() {
+        let mut owner = Owner::default();
+        let mut line_up = |sequence, beside_older| {
+            let homes =
+                BoundedVec::try_from(vec![Home { peer: name("a"), store: StoreId([1; 16]) }]).expect("one");
+            let birth = Birth { tenant: "t".into(), minter: name("a"), sequence, homes };
+            let record = JobRecord::new(birth, spec(), TraceId::default(), WallTime(sequence));
+            owner.beside_older = beside_older;
+            owner.line_up(record.id(), &record, Some(1), true, Now::default())
+        };
+        assert_eq!((0..10).filter(|n| line_up(*n, false)).count(), HEAD);
+        assert!(line_up(10, true));
     }
 }
