@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quinn::{ReadExactError, ReadToEndError, RecvStream, SendStream};
+use quinn::{ReadExactError, RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use starling_base::{PeerName, StoreId};
 use starling_protocol::api::Flash;
@@ -212,11 +212,13 @@ pub(super) async fn read_payload(
 
 /// Reads a payload that must be the last of its stream.
 pub(super) async fn read_last(recv: &mut RecvStream, length: usize) -> Result<Vec<u8>, FrameError> {
-    match recv.read_to_end(length).await {
-        Ok(bytes) if bytes.len() == length => Ok(bytes),
-        Ok(_) => Err(CodecError::Short.into()),
-        Err(ReadToEndError::TooLong) => Err(CodecError::Trailing(1).into()),
-        Err(ReadToEndError::Read(e)) => Err(FrameError::Broken(e.to_string())),
+    // Not quinn's `read_to_end`, which reads out of order. After the header was read in order, that returns the header
+    // again if its packet has arrived twice.
+    let payload = read_payload(recv, length, length).await?;
+    match recv.read(&mut [0]).await {
+        Ok(None) => Ok(payload),
+        Ok(Some(_)) => Err(CodecError::Trailing(1).into()),
+        Err(e) => Err(FrameError::Broken(e.to_string())),
     }
 }
 

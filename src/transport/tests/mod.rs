@@ -4,6 +4,7 @@ mod links;
 mod mesh;
 mod on_demand;
 mod relays;
+mod reordering;
 mod strangers;
 
 use std::collections::{BTreeMap, BTreeSet};
