@@ -49,7 +49,13 @@ pub fn victims<'r, K: Copy + Ord + 'r>(
     let mut may: Vec<(&K, &Running)> = Vec::new();
     let mut stopping: Vec<&Running> = Vec::new();
     let mut gone: BTreeSet<K> = BTreeSet::new();
+    // What a quota counts, in thousandths of a GPU.
+    let gpus = |r: &Running| starling_model::gpu_share::milli(r.request.gpus(), r.request.need.share);
+    let mut held: BTreeMap<&str, u64> = BTreeMap::new();
     for (key, r) in running {
+        if loans.is_some() {
+            *held.entry(&r.request.tenant).or_default() += gpus(r);
+        }
         if r.stopping {
             gone.insert(*key);
             stopping.push(r);
@@ -67,12 +73,13 @@ pub fn victims<'r, K: Copy + Ord + 'r>(
     (promised.withhold)(&mut base, &|key| gone.contains(key));
     may.sort_by_key(|(key, r)| (r.request.priority, Reverse(r.started), **key));
     // Nobody falls below what is his own.
-    let gpus = |r: &Running| u64::from(r.request.need.gpus) * u64::from(r.request.ranks);
     let mut left: BTreeMap<&str, u64> = BTreeMap::new();
     for (tenant, all) in loans.iter().flat_map(|l| &l.borrowed) {
         // What goes already counts as taken back.
         let goes = stopping.iter().filter(|r| r.request.tenant == *tenant).map(|r| gpus(r)).sum();
-        left.insert(tenant, all.saturating_sub(goes));
+        // What was borrowed is rounded up to whole GPUs.
+        let rounding = held.get(tenant.as_str()).map_or(0, |milli| milli.next_multiple_of(1_000) - milli);
+        left.insert(tenant, all.saturating_mul(1_000).saturating_sub(rounding).saturating_sub(goes));
     }
     may.retain(|(key, r)| {
         if !lent(key) || lower(r) {

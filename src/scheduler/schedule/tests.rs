@@ -430,6 +430,25 @@ fn a_part_is_kept_for_what_comes_back_and_for_the_urgent() {
 
 /// A tenant below its guaranteed share takes back what another has borrowed, whatever the priority, and no more.
 #[test]
+fn a_gpu_that_shares_have_borrowed_is_taken_back_from_all_of_them() {
+    let victims = |quarters: u32| {
+        let mut s = S::new(&nodes(1, 2), Config::default());
+        for key in 1..=quarters {
+            let mut request = Request { tenant: "rich".into(), ..ask(&s, 1, 1, None) };
+            request.need =
+                s.need_of(&Resources { gpus: 1, ..Resources::default() }, GpuShare::from_milli(250));
+            let shares = s.fit_now(&request, at(0)).expect("room");
+            s.start(key, request, shares, at(u64::from(key)));
+        }
+        let (owns, borrowed) = ([("poor".to_owned(), 1)].into(), [("rich".to_owned(), 1)].into());
+        s.set_standings(Standings { owns, borrowed, loans: (1..=quarters).collect() });
+        s.join(99, Request { tenant: "poor".into(), token: true, ..ask(&s, 1, 1, None) }, at(10));
+        sent_away(&s.decide(at(10), &all)).len()
+    };
+    assert_eq!([victims(8), victims(5)], [4, 1]);
+}
+
+#[test]
 fn what_was_borrowed_is_taken_back_and_no_more() {
     let mut s = S::new(&nodes(1, 8), Config::default());
     for key in 1..=4 {
