@@ -35,11 +35,13 @@ pub fn shares_run_as_shards_beside_those_of_other_users(ground: &mut Ground) {
     free(0, 0.25);
 
     let script = folder.join("shard.sh");
-    let text =
-        "#!/bin/sh\n#SBATCH --gres=shard:1\necho share $STARLING_GPU_SHARE of GPU $CUDA_VISIBLE_DEVICES\n";
+    let text = format!(
+        "#!/bin/sh\n#SBATCH --gres=shard:1 --chdir={}\necho share $STARLING_GPU_SHARE of GPU $CUDA_VISIBLE_DEVICES\n",
+        folder.display()
+    );
     std::fs::write(&script, text).expect("written");
-    let (script, workdir) = (script.display().to_string(), format!("--chdir={}", folder.display()));
-    let id = cli(state, &["sbatch", "--parsable", &workdir, &script]).ok().out.trim().to_owned();
+    let taken = cli(state, &["submit", "--json", &script.display().to_string()]).ok().json();
+    let id = taken["id"].as_str().expect("an id").to_owned();
     assert_eq!(succeeded(state, &id)["gpu_share"], 0.25);
     let logs = cli(state, &["logs", &id]).ok().out;
     assert!(logs.contains("share 0.25 of GPU 3"), "{logs}");

@@ -319,6 +319,10 @@ fn picks(state: &NodeState, need: &Need) -> Vec<Vec<u32>> {
     for g in fitting(need.milli) {
         sizes.entry(state.gpus[g as usize]).or_insert(g);
     }
+    // A mix without requests for whole GPUs sees no harm in breaking one, but such a request may come at any time.
+    if sizes.len() > 1 {
+        sizes.remove(&WHOLE);
+    }
     sizes.into_values().map(|g| vec![g]).collect()
 }
 
@@ -355,9 +359,8 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_request_for_any_model_leaves_the_named_one_until_the_others_are_full() {
-        let group = |model: &str, gpus| NodeCapacity {
+    fn group(model: &str, gpus: u32) -> NodeCapacity {
+        NodeCapacity {
             name: model.into(),
             count: 1,
             gpu_model: Some(model.into()),
@@ -366,7 +369,24 @@ mod tests {
             cpus: MilliCpu(0),
             memory: Bytes(0),
             declared: true,
-        };
+        }
+    }
+
+    #[test]
+    fn a_share_joins_another_rather_than_break_a_whole_gpu() {
+        let (mut books, mut mix) = (Books::new(&[group("L4", 2)]), Mix::default());
+        for share in ["0.5", "0.25"] {
+            let need = books.need_of(&Resources { gpus: 1, ..Resources::default() }, share.parse().ok());
+            mix.note(&need, 1);
+            let found =
+                fit(&books, 1, &need, &Choice { mix: Some(&mix), ..Choice::default() }).expect("room");
+            books.take(&found.shares, &need);
+        }
+        assert_eq!(books.nodes()[0].gpus, [250, WHOLE]);
+    }
+
+    #[test]
+    fn a_request_for_any_model_leaves_the_named_one_until_the_others_are_full() {
         let mut books = Books::new(&[group("T4", 2), group("L4", 8)]);
         let any = books.need(&Resources { gpus: 1, ..Resources::default() });
         let t4 = books.need(&Resources { gpus: 1, gpu: vec!["T4".into()], ..Resources::default() });
