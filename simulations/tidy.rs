@@ -191,7 +191,9 @@ fn cargo_test_covers_every_member() {
 
 #[test]
 fn no_new_file_extends_peer() {
-    let files = sources().iter().filter(|s| !is_test(&s.path) && s.code.contains("impl Peer {")).count();
+    let extends =
+        |s: &&Source| member(&s.path) == "core" && !is_test(&s.path) && s.code.contains("impl Peer {");
+    let files = sources().iter().filter(extends).count();
     assert_eq!(
         files, IMPL_PEER_FILES,
         "give a new subsystem a `Context`; lower the number when one is converted"
