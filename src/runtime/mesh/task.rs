@@ -274,6 +274,10 @@ impl Task {
         }
         let again = pause.scale(10, 1).as_millis();
         let mut links = self.parts.link.links();
+        if self.is_sparse() {
+            // Everybody dials a dead member now and then, which is no news.
+            links.retain(|link| link.direct || self.picture.is_reached(&link.to));
+        }
         for link in &mut links {
             let old = said.binary_search_by(|old| old.to.cmp(&link.to)).ok().map(|at| &said[at]);
             if let Some(old) = old.filter(|o| !matters(o, link) && link.at.0.saturating_sub(o.at.0) < again) {

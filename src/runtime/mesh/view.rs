@@ -111,7 +111,8 @@ impl Picture {
         self.reached = reached;
     }
 
-    fn is_reached(&self, name: &PeerName) -> bool {
+    /// Whether the overlay of a large mesh has a path to this member.
+    pub fn is_reached(&self, name: &PeerName) -> bool {
         self.reached.get(name).is_some_and(|seen| seen.phi_alive)
     }
 

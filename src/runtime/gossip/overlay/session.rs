@@ -14,7 +14,7 @@ use crate::members::MEMBERS_MAX;
 
 /// The least time between two messages with offers, and between two full messages.
 const PACE: Span = Span::millis(200);
-/// A quiet neighbour gets a message this often, and one that has not answered yet more often.
+/// A quiet neighbour gets a message this often, and one that has not answered yet after pauses that double up to it.
 const KEEP_ALIVE: Span = Span::secs(10);
 const GREET_EVERY: Span = Span::secs(1);
 /// A request is given up after this much silence, and the neighbour is then not asked for a while.
@@ -76,6 +76,7 @@ pub(super) struct Session {
     offer_at: Instant,
     answer_at: Instant,
     keep_alive_at: Instant,
+    greeting_pause: Span,
 }
 
 impl Session {
@@ -224,7 +225,8 @@ impl Session {
         }
         let covers = (std::mem::replace(&mut self.offered, upto), upto);
         self.offer_at = now + PACE;
-        self.keep_alive_at = now + if self.is_confirmed() { KEEP_ALIVE } else { GREET_EVERY };
+        self.greeting_pause = self.greeting_pause.scale(2, 1).clamp(GREET_EVERY, KEEP_ALIVE);
+        self.keep_alive_at = now + if self.is_confirmed() { KEEP_ALIVE } else { self.greeting_pause };
         Some(Message {
             session: self.id,
             keep: self.chosen,
