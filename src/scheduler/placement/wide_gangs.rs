@@ -85,7 +85,10 @@ mod tests {
             for member in &mut members {
                 let report = Arc::make_mut(member.report.as_mut().expect("a report"));
                 report.heard_at = now;
-                report.queue.as_mut().expect("a queue").keeps = held.map(keep).into_iter().collect();
+                let queue = report.queue.as_mut().expect("a queue");
+                // The index notes a report's age only when its queue changes.
+                queue.running = days as u32;
+                queue.keeps = held.map(keep).into_iter().collect();
             }
             let members = members.into_iter().map(|m| (m.peer.clone(), m)).collect();
             index.update(&Arc::new(View { members, isolated: false }));
