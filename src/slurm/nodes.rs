@@ -403,8 +403,10 @@ impl NodeMap {
         for &at in self.index.values().flatten() {
             let Some(used) = self.slots.get(at as usize).and_then(|slot| slot.used) else { continue };
             let sum = held.entry(at).or_default();
-            sum.add(used);
-            sum.subtract(self.listed.get(&at).copied().unwrap_or_default());
+            let listed = self.listed.get(&at).copied().unwrap_or_default();
+            // Slurm 22.05 shows no shard of a GPU as used once one of the jobs on it has ended.
+            sum.add(Usage { shards: used.shards.max(listed.shards), ..used });
+            sum.subtract(listed);
         }
         let shares =
             |at: u32, shards: u32| self.slots.get(at as usize).map_or((0, 0), |slot| slot.shares(shards));
