@@ -81,6 +81,9 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 8] = [
             "sent_bytes",
             "sent_messages",
             "sent_shed",
+            "states_absurd",
+            "states_invalid",
+            "states_taken",
         ],
     ),
     ("traffic of the member list", "starling_mesh_", &["member_lines_taken", "member_pulls"]),
@@ -122,12 +125,13 @@ fn not_shown() -> BTreeSet<String> {
 }
 
 /// Single figures that the page and the command line show. A new one goes on the dashboard or in here.
-const MEANT: [&str; 6] = [
+const MEANT: [&str; 7] = [
     "starling_attempts",
     "starling_certificate_age_seconds",
     "starling_claims",
     "starling_closed",
     "starling_draining",
+    "starling_gpu_shares_free",
     "starling_link_age_seconds",
 ];
 
