@@ -530,10 +530,11 @@ fn of_two_first_in_line_at_two_clusters_nodes_are_held_for_the_older() {
     assert_eq!(mesh.get("b", first).state, JobState::Running);
     mesh.finish(small);
     mesh.run(Span::secs(25));
-    assert_eq!(told(&mesh, "b"), [(second, 6, models)]);
+    // The attempt at a is the younger one, so its node is the cheaper one to drain.
+    assert_eq!((told(&mesh, "a"), told(&mesh, "b")), (vec![(second, 6, models)], vec![]));
     let late = mesh.submit("a", job(2, 50));
     mesh.run(Span::secs(25));
-    assert_ne!(mesh.get("a", late).state, JobState::Running, "kept for the one that waits");
+    assert_eq!(mesh.get("a", late).placement.map(|p| p.cluster), Some(name("b")), "nothing is held there");
 }
 
 /// Peers of the version before read the plain claim only: everything works, without tokens.

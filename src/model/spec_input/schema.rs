@@ -154,7 +154,7 @@ pub fn schema() -> Value {
         ("job_id", text("name and idempotency key")),
         ("task_type", text("given to the job as TASK_TYPE")),
         ("communication_mode", words("as communication", &modes)),
-        ("gpu", mapping(json!({ "count": { "type": "number", "minimum": 0, "maximum": limits::GPUS_PER_NODE_MAX, "description": "GPUs of each node, or a share of one GPU" }, "model": list("acceptable GPU models") }))),
+        ("gpu", mapping(json!({ "count": { "type": ["integer", "number"], "minimum": 0, "maximum": limits::GPUS_PER_NODE_MAX, "description": "GPUs of each node, or a share of one GPU" }, "model": list("acceptable GPU models") }))),
         ("dataset", data("as data")),
         ("checkpoint_path", checkpoint("as checkpoint")),
         ("max_runtime_seconds", json!({ "type": "integer", "minimum": 1, "description": "as max_runtime" })),
