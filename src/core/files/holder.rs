@@ -359,10 +359,13 @@ impl Holder {
         let mine: Vec<&StoredTree> = record.files().trees.iter().filter(holds).collect();
         let copies = || mine.iter().flat_map(|stored| &stored.copies);
         followed.partners = copies().map(|copy| copy.holder.peer.clone()).collect();
+        // An isolated peer repairs nothing, so copies at removed members and replaced disks may still be listed.
+        let stays = |home: &&Home| {
+            !self.leaving.contains(&home.peer)
+                && cx.view.members.get(&home.peer).is_some_and(|m| m.store == home.store)
+        };
         followed.short = mine.iter().any(|stored| {
-            stored.holders().filter(|home| !self.leaving.contains(&home.peer)).count()
-                < usize::from(stored.target)
-                || record.awaits_pin(stored)
+            stored.holders().filter(stays).count() < usize::from(stored.target) || record.awaits_pin(stored)
         });
         self.orphans.remove(&key);
         let elsewhere = |home: &Home| {
