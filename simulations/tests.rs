@@ -286,14 +286,14 @@ fn fifty_peers_hold() {
     let fixed = Fixed { peers: Some(50), jobs: Some(40), ..Fixed::default() };
     // Who is not answered until the healing gives up, and a single draw may have many of them.
     let mut submitted = Vec::new();
-    for seed in [7, 8, 9] {
+    for seed in [8, 9, 13] {
         let scenario = Scenario { chaos_for: Span::secs(25), ..Scenario::draw(seed, &fixed) };
         let outcome = World::new(scenario).run();
         holds(&outcome);
         submitted.push(outcome.submitted);
     }
-    assert!(submitted.iter().all(|n| *n >= 10), "{submitted:?}");
-    assert!(submitted.iter().sum::<usize>() >= 3 * 25, "{submitted:?}");
+    assert!(submitted.iter().all(|n| *n >= 20), "{submitted:?}");
+    assert!(submitted.iter().sum::<usize>() >= 3 * 30, "{submitted:?}");
 }
 
 #[test]
