@@ -4,11 +4,13 @@
 //! final name never holds a partial file.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures::{Stream, TryStreamExt};
 use rustix::fs::{FileType, Stat};
+use starling_host::FileLock;
 
 use crate::assembly::Assembly;
 use crate::error::{Error, ErrorKind, Result, blocking, lock};
@@ -35,6 +37,7 @@ struct State {
     target: Folder,
     steps: Vec<Step>,
     durable: bool,
+    _lock: FileLock,
 }
 
 /// A tree on its way into a folder.
@@ -55,9 +58,11 @@ impl Checkout {
                 let message = format!("another process is writing the same files to {path:?}. Wait for it");
                 return Err(Error::new(ErrorKind::Busy, message));
             }
+            let locked = staging.as_fd().try_clone_to_owned().map_err(|e| Error::io("lock", &path, e))?;
+            let lock = FileLock(locked.into());
             let assembly = Assembly::begin(manifest, staging, !fresh, durable, |at| steps[at] == Step::Keep)?;
             target.require_space(assembly.unwritten())?;
-            Ok(Self(Arc::new(Mutex::new(State { assembly, target, steps, durable }))))
+            Ok(Self(Arc::new(Mutex::new(State { assembly, target, steps, durable, _lock: lock }))))
         })
         .await
     }
@@ -82,7 +87,7 @@ impl Checkout {
     /// Moves the files into place. Nothing may be missing.
     pub async fn finish(self) -> Result<()> {
         blocking(move || {
-            let State { assembly, target, steps, durable } = &mut *lock(&self.0);
+            let State { assembly, target, steps, durable, .. } = &mut *lock(&self.0);
             assembly.sync()?;
             let moving = assembly.manifest.entries().zip(&*steps).filter(|(_, step)| **step == Step::Move);
             let mut parents = std::collections::BTreeSet::from([PathBuf::new()]);

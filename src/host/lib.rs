@@ -3,11 +3,14 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 pub mod clock;
+mod file_lock;
 pub mod log_files;
 pub mod network;
 pub mod private;
 pub mod processes;
 pub mod shared_folder;
+
+pub use file_lock::FileLock;
 
 /// Prints a line on standard error and ignores failure. `eprintln!` panics on a full disk or a closed pipe, and a
 /// guard must outlive both.

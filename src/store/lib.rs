@@ -19,7 +19,7 @@ mod packs;
 #[cfg(test)]
 mod tests;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{Read, Seek, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub use log::LogImage;
 pub use metrics::StoreMetrics;
 use rustix::fs::{FlockOperation, flock};
 use starling_base::{Bytes, StoreId};
-use starling_host::private;
+use starling_host::{FileLock, private};
 use starling_protocol::{DiskImage, Write};
 use tokio::sync::mpsc;
 
@@ -324,8 +324,8 @@ fn close_to_others(dir: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Held as long as the file is open: by the store's thread.
-fn lock(dir: &Path) -> Result<File, StoreError> {
+/// Locks the state folder. The store's thread holds the lock until it ends.
+fn lock(dir: &Path) -> Result<FileLock, StoreError> {
     let path = dir.join("lock");
     let mut file =
         private::options().create(true).truncate(false).read(true).write(true).open(&path).map_err(|e| {
@@ -348,7 +348,7 @@ fn lock(dir: &Path) -> Result<File, StoreError> {
     // The pid is for people only: a disk that is too full for it is not refused here.
     let _ =
         file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{}", std::process::id()));
-    Ok(file)
+    Ok(FileLock(file))
 }
 
 /// The format number lies in a file of its own, since opening a database may already write to it.

@@ -40,6 +40,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
 use starling_base::TreeId;
+use starling_host::FileLock;
 
 pub use self::collect::Collected;
 pub use self::hold::Hold;
@@ -120,7 +121,7 @@ struct Shared {
     folder: PathBuf,
     config: StoreConfig,
     key: Option<Key>,
-    _lock: File,
+    _lock: FileLock,
     /// Held while trees are sampled or a large manifest is read, so that neither is done twice at once.
     sampling: Mutex<()>,
     loading: Mutex<()>,
@@ -213,7 +214,7 @@ impl Store {
             folder,
             config,
             key,
-            _lock: guard,
+            _lock: FileLock(guard),
             sampling: Mutex::default(),
             loading: Mutex::default(),
             sessions: Mutex::default(),

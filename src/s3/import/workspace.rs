@@ -24,6 +24,7 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use starling_base::TreeId;
 use starling_data::{Error, ErrorKind, Result};
+use starling_host::FileLock;
 
 use crate::transfer::blocking;
 
@@ -71,7 +72,7 @@ fn disk_error(error: io::Error) -> Error {
 #[derive(Clone)]
 pub(super) struct Workspace {
     folder: PathBuf,
-    lock: Arc<File>,
+    lock: Arc<FileLock>,
 }
 
 impl Workspace {
@@ -87,7 +88,7 @@ impl Workspace {
     fn lock(folder: PathBuf) -> io::Result<Option<Self>> {
         let lock = File::open(&folder)?;
         match lock.try_lock() {
-            Ok(()) => Ok(Some(Self { folder, lock: Arc::new(lock) })),
+            Ok(()) => Ok(Some(Self { folder, lock: Arc::new(FileLock(lock)) })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -258,7 +259,7 @@ fn remove_folder(folder: &Path) -> io::Result<()> {
 pub(super) struct Download {
     path: PathBuf,
     len: u64,
-    lock: Arc<File>,
+    lock: Arc<FileLock>,
 }
 
 impl Download {
