@@ -1,6 +1,7 @@
 //! What a cluster gossips about itself, in facets, so that only what changed travels.
 
 mod inventory;
+mod totals;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use starling_base::{
 };
 
 pub use self::inventory::{Inventory, Item};
+pub use self::totals::NodeTotals;
 use super::partitions::SlurmReport;
 
 /// One node, or several alike.
@@ -139,6 +141,9 @@ pub struct Terms {
     /// The tenants whose jobs may run there.
     #[serde(skip_serializing_if = "crate::access::AllowedTenants::is_all")]
     pub tenants: crate::access::AllowedTenants,
+    /// What the groups of nodes list more than once, because some machines have several kinds of GPUs.
+    #[serde(skip_serializing_if = "NodeTotals::is_empty")]
+    pub repeated: NodeTotals,
     /// The names of the volumes that jobs may ask for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,

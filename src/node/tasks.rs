@@ -10,7 +10,7 @@ use starling_driver::{BackendWork, CoreHandle, Outlet};
 use starling_ingress::Ingress;
 use starling_model::drivers::{self, Drivers, Versions};
 use starling_model::report::{
-    CapacityReport, ContactReport, HealthReport, Inventory, Item, QueueReport, View,
+    CapacityReport, ContactReport, HealthReport, Inventory, Item, NodeTotals, QueueReport, View,
 };
 use starling_protocol::api::{Event, Flash, NodesNews};
 use starling_protocol::{BackendCommand, BackendEvent, Input, Message, codec};
@@ -126,9 +126,11 @@ impl BackendEvents {
             }
             if let BackendEvent::Cluster(state) = &event
                 && !state.nodes.is_empty()
-                && (&state.nodes, &state.gpu_sharing)
-                    != (&self.capacity.nodes, &self.capacity.terms.gpu_sharing)
+                && let repeated = NodeTotals::repeated(&state.nodes, &state.repeats)
+                && (&state.nodes, &state.gpu_sharing, repeated)
+                    != (&self.capacity.nodes, &self.capacity.terms.gpu_sharing, self.capacity.terms.repeated)
             {
+                self.capacity.terms.repeated = repeated;
                 self.capacity.terms.gpu_sharing.clone_from(&state.gpu_sharing);
                 self.capacity.nodes.clone_from(&state.nodes);
                 self.report_capacity();

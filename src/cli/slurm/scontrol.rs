@@ -6,7 +6,7 @@ use starling_client::client::escape;
 use starling_client::documents::{ClusterDocument, ClusterList, JobDocument};
 use starling_host::say;
 use starling_model::array::INDICES_MAX;
-use starling_model::report::NodeCapacity;
+use starling_model::report::NodeTotals;
 
 use super::args::ScontrolArgs;
 use super::fields::{Field, Row};
@@ -140,15 +140,32 @@ fn job_lines(row: &Row) -> Vec<String> {
 }
 
 fn partition_lines(cluster: &ClusterDocument) -> Vec<String> {
-    let total = |each: fn(&NodeCapacity) -> u64| -> u64 {
-        cluster.nodes.iter().map(|group| each(group) * u64::from(group.count)).sum()
-    };
-    let (nodes, cpus) = (total(|_| 1), total(|group| group.cpus.0 / 1_000));
-    let (memory, gpus) = (total(|group| group.memory.0 >> 20), total(|group| group.gpus.into()));
+    let NodeTotals { nodes, gpus, cpus, memory } = NodeTotals::of(&cluster.nodes, cluster.nodes_repeated);
+    let (cpus, memory) = (cpus.0 / 1_000, memory.0 >> 20);
     let state = if sinfo::is_up(cluster) { "UP" } else { "DOWN" };
     vec![
         format!("PartitionName={}", cluster.name),
         format!("State={state} TotalCPUs={cpus} TotalNodes={nodes}"),
         format!("TRES=cpu={cpus},mem={memory}M,node={nodes},gres/gpu={gpus}"),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_model::NodeCapacity;
+    use starling_runtime::PeerHandle;
+    use starling_server::fake::{Fake, name};
+
+    use super::*;
+
+    #[test]
+    fn a_node_with_two_kinds_of_gpus_counts_once() {
+        let mut cluster = ClusterDocument::new(&Fake::new("a").view().members[&name("a")], None);
+        // Three machines have 8 GPUs, 8 CPUs and 64 GiB each, and two of them also have 7 MIG instances.
+        let whole = NodeCapacity { count: 3, ..cluster.nodes[0].clone() };
+        cluster.nodes = vec![NodeCapacity { count: 2, gpus: 7, ..whole.clone() }, whole];
+        cluster.nodes_repeated = NodeTotals::repeated(&cluster.nodes, &[2, 3]);
+        let expected = ["State=UP TotalCPUs=24 TotalNodes=3", "TRES=cpu=24,mem=196608M,node=3,gres/gpu=38"];
+        assert_eq!(partition_lines(&cluster)[1..], expected);
+    }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::PeerName;
 use starling_model::QueueReport;
 use starling_model::partitions::SlurmReport;
-use starling_model::report::{MemberView, NodeCapacity, NodesOut};
+use starling_model::report::{MemberView, NodeCapacity, NodeTotals, NodesOut};
 
 /// The number of GPUs of one model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -103,6 +103,9 @@ pub struct ClusterDocument {
     pub age_ms: Option<u64>,
     /// The groups of identical nodes.
     pub nodes: Vec<NodeCapacity>,
+    /// What `nodes` lists more than once, because a machine appears there once for each kind of GPU that it has.
+    #[serde(default, skip_serializing_if = "NodeTotals::is_empty")]
+    pub nodes_repeated: NodeTotals,
     /// The nodes that accept no jobs, with the reasons. A long list is cut short.
     #[serde(default, skip_serializing_if = "NodesOut::is_empty")]
     pub nodes_out: NodesOut,
@@ -164,6 +167,7 @@ impl ClusterDocument {
             version: report.and_then(|r| r.build.as_ref()).map(|b| b.version.clone()),
             age_ms,
             nodes: capacity.map(|c| c.nodes.clone()).unwrap_or_default(),
+            nodes_repeated: capacity.map(|c| c.terms.repeated).unwrap_or_default(),
             nodes_out: capacity.map(|c| c.nodes_out.clone()).unwrap_or_default(),
             slurm: capacity.and_then(|c| c.slurm.clone()),
         }
