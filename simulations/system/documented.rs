@@ -107,6 +107,8 @@ fn services(a: &mut Asker, mesh: &Mesh) {
         controller.map(str::to_owned).ok_or_else(|| service.to_string())
     });
     a.ask(mesh, &controller, Method::GET, "/v1/local/services/chat", Value::Null).expect("a plan");
+    a.get(mesh, "/v1/services/chat/file");
+    a.post(mesh, "/v1/services/chat/check", json!({"file": file("sleep 600").to_string()}));
     a.post(mesh, "/v1/services", file("sleep 600"));
     a.post(mesh, "/v1/services/chat/rollback", json!({}));
     a.post(mesh, "/v1/services/chat/keys", json!({"name": "web"}));
@@ -114,6 +116,15 @@ fn services(a: &mut Asker, mesh: &Mesh) {
     for path in ["/v1/services/chat/keys/web", "/v1/services/chat"] {
         a.ask(mesh, "alpha", Method::DELETE, path, Value::Null).expect(path);
     }
+}
+
+fn applying(a: &mut Asker, mesh: &Mesh) {
+    a.ask(mesh, "alpha", Method::PUT, "/v1/apply-locks/run", json!({})).expect("locked");
+    for quotas in [json!([{"team": "pooled", "accelerator": 50}]), json!([])] {
+        a.ask(mesh, "alpha", Method::PUT, "/v1/pool", json!({"name": "all", "quotas": quotas})).expect("set");
+        a.get(mesh, "/v1/pool");
+    }
+    a.ask(mesh, "alpha", Method::DELETE, "/v1/apply-locks/run", Value::Null).expect("released");
 }
 
 fn users(a: &mut Asker, mesh: &Mesh) {
@@ -151,6 +162,7 @@ fn every_answer_is_as_the_document_says() {
     a.get(&mesh, "/v1/uploads");
     datasets(&mut a, &mesh);
     services(&mut a, &mesh);
+    applying(&mut a, &mesh);
     a.ask(&mesh, "alpha", Method::PUT, "/v1/secrets/TOKEN", json!({"value": "x"})).expect("set");
     a.get(&mesh, "/v1/secrets?tenant=default");
     a.post(&mesh, "/v1/secret-key", Value::Null);

@@ -4,6 +4,7 @@
 
 mod addresses;
 mod alerts;
+mod apply;
 mod as_user;
 mod audit;
 mod bad_input;

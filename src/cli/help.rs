@@ -136,6 +136,8 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling tenant remove vision",
             "starling tenant reclaim vision oslo --yes",
         ]),
+        ("apply", &["starling apply -f mesh/ --dry-run", "starling apply -f mesh/"]),
+        ("export", &["starling export > mesh.yaml", "starling export --kind Tenant,User"]),
         ("peer", &["starling peer"]),
         ("doctor", &["starling doctor"]),
         ("incidents", &["starling incidents --past"]),

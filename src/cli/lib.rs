@@ -4,6 +4,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod alternatives;
+mod apply;
 mod args;
 mod audit;
 mod audit_search;
@@ -268,6 +269,8 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         }
         Command::Secret(command) => secret::secret(asking, command).await,
         Command::Service(command) => service::service(asking, command).await,
+        Command::Apply(args) => apply::apply(asking, args).await,
+        Command::Export(args) => apply::export(asking, args).await,
         Command::Image(command) => image::image(asking, command).await,
         Command::Tenant(args) => tenants::tenant(asking, args).await,
         Command::Reserve(args) => reserve::reserve(asking, args).await,

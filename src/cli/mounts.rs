@@ -25,14 +25,14 @@ pub async fn resolve(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result
     let mut mounts = job.spec.requirements.mounts.clone();
     for (index, mount) in mounts.iter().enumerate() {
         let Some(path) = &mount.upload else { continue };
-        let source = expand_home(path);
+        let source = draft.base.join(expand_home(path));
         // Before an import, which can take hours.
         if !source.exists() {
             let text =
                 format!("there is no file or folder {source:?}, which the job wants at {}", plain(&mount.at));
             return Err(Failure::usage(
                 text,
-                "a relative path starts at the folder in which you run this command",
+                "a relative path starts at the folder in which you run this command, or for `starling apply` at that of the file",
             ));
         }
         draft.parts.push((mount.path_in_code(index).into(), source));

@@ -104,31 +104,40 @@ fn body(args: &ReserveArgs) -> Value {
 
 /// `starling reserve …`
 pub async fn reserve(asking: &Asking, args: ReserveArgs) -> CommandResult {
-    let payload = body(&args).to_string().into_bytes();
-    let headers: Vec<_> = args.key.iter().map(|key| ("idempotency-key", key.clone())).collect();
-    let sent = Some(("application/json", payload));
-    let taken: SubmitDocument =
-        asking.client.json(Method::POST, "/v1/reservations", sent, &headers, ANSWER_WITHIN).await?;
-    let path = format!("/v1/reservations/{}", taken.id);
-    let asked = tokio::time::Instant::now();
-    let found = loop {
-        let document: ReservationDocument = asking
-            .client
-            .get(&path)
-            .await
-            .map_err(|e| super::Failure::from(e).after(&taken.id.to_string()))?;
-        let waits = document.state == JobState::Pending && !args.no_wait;
-        if !waits || asked.elapsed() >= ANSWERED_WITHIN {
-            break document;
-        }
-        tokio::time::sleep(ASK_EVERY).await;
-    };
+    let found = request(asking, &body(&args), args.key.clone(), !args.no_wait).await?;
     let code = match found.state {
         JobState::Failed | JobState::Cancelled => exit::REFUSED,
         JobState::Pending if !args.no_wait => exit::UNKNOWN,
         _ => exit::OK,
     };
     Ok(Reply::new(&found, shown(asking.style, &found)).with_code(code))
+}
+
+/// Requests a reservation. With `wait`, it returns once the clusters have confirmed or refused it, or should have.
+pub async fn request(
+    asking: &Asking,
+    body: &Value,
+    key: Option<String>,
+    wait: bool,
+) -> Result<ReservationDocument, super::Failure> {
+    let headers = Vec::from_iter(key.map(|key| ("idempotency-key", key)));
+    let sent = Some(("application/json", body.to_string().into_bytes()));
+    let taken: SubmitDocument =
+        asking.client.json(Method::POST, "/v1/reservations", sent, &headers, ANSWER_WITHIN).await?;
+    let path = format!("/v1/reservations/{}", taken.id);
+    let asked = tokio::time::Instant::now();
+    loop {
+        let document: ReservationDocument = asking
+            .client
+            .get(&path)
+            .await
+            .map_err(|e| super::Failure::from(e).after(&taken.id.to_string()))?;
+        let waits = document.state == JobState::Pending && wait;
+        if !waits || asked.elapsed() >= ANSWERED_WITHIN {
+            return Ok(document);
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
 }
 
 /// `starling reservations [ID]`

@@ -1,22 +1,23 @@
 //! `starling service`: applies, shows, rolls back and deletes inference services, and manages their keys.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use axum::http::Method;
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use starling_client::client::escape;
+use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{
     ServiceApplied, ServiceChange, ServiceDocument, ServiceKeyDocument, ServiceList, ServiceState,
 };
 use starling_host::say;
 use starling_model::spec_input::with_keys;
+use starling_serving::file::hint_for_service;
 use starling_serving::planner::FAILED_STARTS_MAX;
 
 use super::args::{LogsArgs, SubmitArgs, variable};
-use super::upload::{Uploader, invalid};
+use super::upload::{Draft, Uploader, invalid};
 use super::{Asking, CommandResult, Failure, Reply, exit, job_file, logs, plain, service_text};
 
 /// An apply may wait for a majority, for a registry and for the copies of its code.
@@ -102,7 +103,7 @@ pub struct ApplyArgs {
 
 pub async fn service(asking: &Asking, command: ServiceCommand) -> CommandResult {
     match command {
-        ServiceCommand::Apply(args) => apply(asking, args).await,
+        ServiceCommand::Apply(args) => apply(asking, args).await.map_err(about_a_service),
         ServiceCommand::List => {
             let list: ServiceList = asking.client.get("/v1/services").await?;
             let code = if list.complete { exit::OK } else { exit::PARTIAL };
@@ -166,20 +167,36 @@ pub async fn status(asking: &Asking, name: &str) -> CommandResult {
     Ok(Reply::new(&service, service_text::status(asking.style, &service)))
 }
 
+/// The same failure, with a hint that fits a service file.
+pub fn about_a_service(mut failure: Failure) -> Failure {
+    match &mut failure {
+        Failure::Usage(_, hint) | Failure::Lines(_, hint, _) => *hint = hint_for_service(hint),
+        Failure::Client(ClientFailure::Api(_, body)) => body.hint = hint_for_service(&body.hint),
+        _ => {}
+    }
+    failure
+}
+
+/// Uploads the folder of the service in this file, applies the service, and prints the peer's warnings.
+pub async fn send(asking: &Asking, file: &Path, draft: Draft) -> Result<ServiceApplied, Failure> {
+    // Applying a file twice changes nothing, so both steps may be repeated at another peer.
+    let applying = asking.at_one_peer(async |one| {
+        let ready = Uploader::for_service(one, file, false).ready(draft.clone()).await?;
+        let body = Some(("application/yaml", ready.document));
+        Ok(one.client.json::<ServiceApplied>(Method::POST, "/v1/services", body, &[], APPLY_WITHIN).await?)
+    });
+    let (_, applied) = applying.await?;
+    applied.warnings.iter().for_each(|warning| say!("starling: warning: {}", plain(warning)));
+    Ok(applied)
+}
+
 async fn apply(asking: &Asking, ApplyArgs { file, name, tenant, env, wait }: ApplyArgs) -> CommandResult {
     let mut draft =
         job_file::load(asking, &file, &SubmitArgs { env, tenant, ..SubmitArgs::default() }).await?;
     if let Some(name) = name {
         draft.document = with_keys(&draft.document, &json!({ "name": name })).map_err(invalid)?.into_bytes();
     }
-    // Applying a file twice changes nothing, so both steps may be repeated at another peer.
-    let applying = asking.at_one_peer(async |one| {
-        let ready = Uploader::for_service(one, &file).ready(draft.clone()).await?;
-        let body = Some(("application/yaml", ready.document));
-        Ok(one.client.json::<ServiceApplied>(Method::POST, "/v1/services", body, &[], APPLY_WITHIN).await?)
-    });
-    let (_, mut applied) = applying.await?;
-    applied.warnings.iter().for_each(|warning| say!("starling: warning: {}", plain(warning)));
+    let mut applied = send(asking, &file, draft).await?;
     let ServiceDocument { name, revision, keys, .. } = &applied.service;
     let mut text = match applied.change {
         ServiceChange::Created => format!("created service {name}\n"),

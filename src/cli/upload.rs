@@ -47,6 +47,8 @@ pub struct Draft {
     pub parts: Vec<(PathBuf, PathBuf)>,
     /// The keys that another choice of resources would give the job, best first.
     pub alternatives: Vec<serde_json::Value>,
+    /// The folder at which the relative sources of its mounts start. Empty means the current one.
+    pub base: PathBuf,
 }
 
 impl Draft {
@@ -106,8 +108,8 @@ impl<'a> Uploader<'a> {
     }
 
     /// An uploader for the folder of the service in this file.
-    pub fn for_service(asking: &'a Asking, file: &'a Path) -> Self {
-        Self { service: Some(file), ..Self::new(asking, false) }
+    pub fn for_service(asking: &'a Asking, file: &'a Path, dry_run: bool) -> Self {
+        Self { service: Some(file), ..Self::new(asking, dry_run) }
     }
 
     /// Uploads the draft's folder and returns the job to submit.
@@ -177,8 +179,12 @@ impl<'a> Uploader<'a> {
         };
         let scan = scan(read, "workdir must name a folder on this machine").await?;
         let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
-        let shown = announce(if self.dry_run { "would upload" } else { "uploading" }, folder, &scan);
-        parts.iter().skip(1).for_each(|(_, source)| say!("  including {source:?}"));
+        let mut shown = folder.display().to_string();
+        // A service's folder is read to find out whether it has changed, and mostly it has not.
+        if !(self.dry_run && self.service.is_some()) {
+            shown = announce(if self.dry_run { "would upload" } else { "uploading" }, folder, &scan);
+            parts.iter().skip(1).for_each(|(_, source)| say!("  including {source:?}"));
+        }
         let sent_bytes =
             if self.dry_run { 0 } else { send(self.asking, "/v1/uploads", &headers, &scan).await? };
         let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());

@@ -3,6 +3,7 @@
 
 // tidy: long because it is a list of documents, each of them short
 
+mod apply;
 mod audit;
 mod checkpoints;
 mod datasets;
@@ -11,6 +12,7 @@ mod files;
 mod images;
 mod incidents;
 mod mesh;
+mod pool;
 mod queue;
 mod recovery;
 mod reservations;
@@ -26,6 +28,7 @@ mod users;
 
 use std::collections::BTreeMap;
 
+pub use apply::*;
 pub use audit::{AuditPage, PeerAuditEntry};
 pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
 pub use datasets::*;
@@ -34,6 +37,7 @@ pub use files::*;
 pub use images::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
 pub use incidents::*;
 pub use mesh::*;
+pub use pool::*;
 pub use queue::*;
 pub use recovery::*;
 pub use reservations::*;

@@ -144,7 +144,7 @@ impl Started {
     }
 }
 
-/// Runs this peer's share of the services' controllers. `listening` is where the ingress takes requests.
+/// Runs this peer's share of the controllers of services and of the resource pool. `listening` is where the ingress takes requests.
 pub(super) fn control(
     settings: &Settings,
     node: &Arc<Node>,
@@ -153,7 +153,11 @@ pub(super) fn control(
 ) -> impl Future<Output = ()> + use<> {
     let (ingress, url) = (node.ingress().clone(), listening.map(|address| url(settings, address)));
     let traffic = services::Traffic { reports: Box::new(move |name| ingress.reports(name)), url };
-    services::control(node.clone(), watched, traffic)
+    let pool = starling_server::pool::control(node.clone());
+    let services = services::control(node.clone(), watched, traffic);
+    async move {
+        tokio::join!(services, pool);
+    }
 }
 
 /// What callers use to reach a listener at this address.

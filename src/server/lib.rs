@@ -9,6 +9,7 @@ pub mod incidents;
 pub mod measure;
 pub mod objects;
 pub mod otlp;
+pub mod pool;
 pub mod seams;
 pub mod secrets;
 pub mod serve;

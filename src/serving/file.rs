@@ -3,10 +3,12 @@
 use starling_base::Span;
 use starling_model::JobSpec;
 use starling_model::input::{Field, Mistake, Mistakes, Value};
-use starling_model::spec_input::{Document, SpecDefaults, SpecErrors};
+use starling_model::spec_input::{Document, SpecDefaults, SpecErrors, quoted, render_spec};
 
 use crate::settings::Settings;
 
+/// The `kind` that a service file may have.
+pub const KIND: &str = "InferenceService";
 /// The longest name. It is a segment of every URL, and part of each replica's name and idempotency key.
 pub const NAME_BYTES_MAX: usize = 63;
 /// How long a cut-off cluster's replicas go on serving, unless the file or the tenant's quota says otherwise.
@@ -58,6 +60,9 @@ impl ServiceFile {
             }
         };
         sections.for_each(|field| field.wrong(&mut m, "written twice: keep one"));
+        for field in document.take("kind") {
+            field.word(&mut m, &[(KIND, ())]);
+        }
         for (key, why) in NOT_FOR_SERVICES {
             document.take(key).iter().for_each(|field| field.wrong(&mut m, *why));
         }
@@ -86,6 +91,23 @@ impl ServiceFile {
             _ => Err(SpecErrors::Mistakes(m.into_vec())),
         }
     }
+}
+
+/// Writes a service as a file that reads back to the same job and settings.
+pub fn render(job: &JobSpec, settings: &Settings) -> String {
+    let mut text = format!("kind: {KIND}\n{}", render_spec(&job.as_submitted()));
+    // The defaults of these two depend on who applies the file.
+    for (key, value) in [("tenant", quoted(&job.tenant)), ("priority", job.priority.to_string())] {
+        if !text.contains(&format!("\n{key}: ")) {
+            text += &format!("{key}: {value}\n");
+        }
+    }
+    text + &settings.render()
+}
+
+/// A hint about a job file, made to name the page for service files instead.
+pub fn hint_for_service(hint: &str) -> String {
+    hint.replace("docs/reference/spec.md", "docs/reference/service.md")
 }
 
 fn missing(key: &str, want: &str) -> Mistake {
@@ -142,6 +164,8 @@ mod tests {
             max_body: Bytes::mib(1),
         };
         assert_eq!(file.settings, expected);
+        let again = ServiceFile::parse(render(&file.job, &file.settings).as_bytes(), Span::ZERO).unwrap();
+        assert_eq!((&again.job, &again.settings, again.names_priority), (&file.job, &expected, true));
         assert_eq!((file.job.name.as_str(), file.job.on_lost_contact.grace), ("chat", Some(GRACE_DEFAULT)));
     }
 

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Span};
 use starling_model::input::{Field, Fields, Key, Mistakes, Value, words};
+use starling_model::spec_input::quoted;
 
 /// The most replicas that a service may ask for.
 pub const REPLICAS_MAX: u32 = 128;
@@ -160,6 +161,42 @@ impl Settings {
         settings.replicas = fields.take("replicas", m).and_then(|f| scaling(f, m)).unwrap_or_default();
         fields.finish(m, KEYS, FAMILIAR);
         ready.map(|_| settings)
+    }
+
+    /// Writes the mapping as YAML, without the keys that have their defaults.
+    pub(crate) fn render(&self) -> String {
+        let defaults = Self::new("").values();
+        let values = self.values().into_iter().filter(|value| !defaults.contains(value));
+        values.fold("service:\n".to_owned(), |text, (key, value)| format!("{text}  {key}: {value}\n"))
+    }
+
+    fn values(&self) -> [(&'static str, String); KEYS.len()] {
+        let span = words::span_text;
+        let Scaling { min, max, utilization_milli, shrink_after } = self.replicas;
+        let default = Scaling::default();
+        let mut replicas = format!("min: {min}, max: {max}");
+        if utilization_milli != default.utilization_milli {
+            replicas += &format!(", utilization: {}", f64::from(utilization_milli) / 1e3);
+        }
+        if shrink_after != default.shrink_after {
+            replicas += &format!(", shrink_after: {}", span(shrink_after));
+        }
+        [
+            ("ready", quoted(&self.ready)),
+            ("live", self.live.as_deref().map(quoted).unwrap_or_default()),
+            ("slots", self.slots.to_string()),
+            ("replicas", format!("{{{replicas}}}")),
+            ("start_timeout", span(self.start_timeout)),
+            ("probe_interval", span(self.probe_interval)),
+            ("probe_timeout", span(self.probe_timeout)),
+            ("dead_after", span(self.dead_after)),
+            ("drain", span(self.drain)),
+            ("queue", self.queue.to_string()),
+            ("queue_timeout", span(self.queue_timeout)),
+            ("first_byte_timeout", span(self.first_byte_timeout)),
+            ("idle_timeout", span(self.idle_timeout)),
+            ("max_body", words::size_text(self.max_body)),
+        ]
     }
 
     /// Whether a running replica can take on the other settings without being replaced. A new path or a new number of

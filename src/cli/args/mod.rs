@@ -169,6 +169,10 @@ pub enum Command {
     /// Pull container images to clusters ahead of their jobs
     #[command(subcommand)]
     Image(crate::image::ImageCommand),
+    /// Create or update tenants, users, datasets, reservations and services from YAML files
+    Apply(crate::apply::ApplyArgs),
+    /// Print the tenants, users, datasets, reservations and services as YAML that apply accepts
+    Export(crate::apply::ExportArgs),
     /// Manage tenants' quotas across all clusters
     #[command(subcommand)]
     Tenant(super::tenants::TenantCommand),
@@ -230,6 +234,7 @@ impl Command {
                 | Trace(_)
                 | Events(_)
                 | Reservations(_)
+                | Export(_)
                 | Service(
                     crate::service::ServiceCommand::List | crate::service::ServiceCommand::Status { .. }
                 )

@@ -1,7 +1,7 @@
 //! `starling data`: stores datasets in the mesh, lists them, downloads them and removes them.
 
 mod copies;
-mod put;
+pub(crate) mod put;
 pub(crate) mod wait;
 
 use std::path::PathBuf;

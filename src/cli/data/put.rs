@@ -7,7 +7,7 @@ use serde_json::json;
 use starling_base::Bytes;
 use starling_client::documents::{PutDocument, PutRequest, PutState, UploadLimitsDocument, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
-use starling_data::{Limits, Progress};
+use starling_data::{Limits, Progress, Scan};
 use starling_host::say;
 use starling_model::files::Tree;
 use starling_model::input::words;
@@ -20,25 +20,25 @@ use crate::{Asking, CommandResult, Failure, Reply, plain, progress, upload};
 pub struct PutArgs {
     /// Name of the dataset
     #[arg(value_parser = name)]
-    name: String,
+    pub(crate) name: String,
     /// Folder on this machine, or s3://BUCKET/PREFIX, which the peer reads
     #[arg(value_name = "DIR|s3://…")]
-    source: PathBuf,
+    pub(crate) source: PathBuf,
     /// Register a folder on the peer's machine without copying it; it must be under data.in_place_roots
     #[arg(long)]
     pub(crate) in_place: bool,
     /// Tenant whose storage quota a new dataset uses
     #[arg(long)]
-    tenant: Option<String>,
+    pub(crate) tenant: Option<String>,
     /// Never let a new dataset, or what its jobs write, leave these regions (repeatable)
     #[arg(long, value_delimiter = ',')]
-    region: Vec<String>,
+    pub(crate) region: Vec<String>,
     /// Never let a new dataset, or what its jobs write, leave this compliance domain (repeatable)
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',')]
-    compliance: Vec<String>,
+    pub(crate) compliance: Vec<String>,
     /// Number of clusters that keep a copy of this and later versions (default: 2)
     #[arg(long, value_name = "N", conflicts_with = "in_place")]
-    copies: Option<u8>,
+    pub(crate) copies: Option<u8>,
 }
 
 fn name(text: &str) -> Result<String, String> {
@@ -48,7 +48,7 @@ fn name(text: &str) -> Result<String, String> {
     }
 }
 
-pub(super) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
+pub(crate) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
     let PutArgs { name, source, in_place, tenant, region: regions, compliance, copies } = args;
     let mut request = PutRequest { tenant, regions, compliance, copies, ..PutRequest::default() };
     let mut sent_bytes = None;
@@ -95,7 +95,7 @@ pub(crate) async fn import(
 ) -> Result<Option<Bytes>, Failure> {
     let one = Asking { client: asking.client.pinned().await?, ..asking.clone() };
     if dry_run {
-        post::<UploadLimitsDocument>(&one, &format!("{}/check", path(name)), request).await?;
+        check(&one, name, request).await?;
         return Ok(None);
     }
     let started = post(&one, &format!("{}/versions", path(name)), request).await?;
@@ -104,16 +104,23 @@ pub(crate) async fn import(
     Ok(done.version.map(|version| Bytes(version.bytes)))
 }
 
-/// Uploads the folder and names it in the request. Returns the bytes that were sent.
-async fn send_folder(
+/// Asks whether the peer would accept a put, and for its limits.
+pub(crate) async fn check(
+    asking: &Asking,
+    name: &str,
+    request: &PutRequest,
+) -> Result<UploadLimitsDocument, Failure> {
+    Ok(post(asking, &format!("{}/check", path(name)), request).await?)
+}
+
+/// Reads the folder and names it in the request.
+pub(crate) async fn read_folder(
     asking: &Asking,
     name: &str,
     folder: &Path,
     request: &mut PutRequest,
-) -> Result<u64, Failure> {
-    // The peer is asked before the folder is read and again before it is sent, because each can take hours.
-    let check = format!("{}/check", path(name));
-    let UploadLimitsDocument { bytes_max, files_max } = post(asking, &check, request).await?;
+) -> Result<Scan, Failure> {
+    let UploadLimitsDocument { bytes_max, files_max } = check(asking, name, request).await?;
     let (owned, limits) = (folder.to_owned(), Limits { bytes: bytes_max, files: files_max });
     let hint = "give a folder on this machine, or an s3:// address";
     let scan = upload::scan(move |meter| starling_data::scan_folder(&owned, limits, meter), hint).await?;
@@ -125,7 +132,19 @@ async fn send_folder(
         ));
     }
     request.tree = Some(Tree { id: scan.id(), files, bytes: Bytes(bytes) });
-    post::<UploadLimitsDocument>(asking, &check, request).await?;
+    Ok(scan)
+}
+
+/// Uploads the folder and names it in the request. Returns the bytes that were sent.
+async fn send_folder(
+    asking: &Asking,
+    name: &str,
+    folder: &Path,
+    request: &mut PutRequest,
+) -> Result<u64, Failure> {
+    // The peer is asked before the folder is read and again before it is sent, because each can take hours.
+    let scan = read_folder(asking, name, folder, request).await?;
+    check(asking, name, request).await?;
     upload::announce("uploading", folder, &scan);
     let mut headers =
         vec![(REGIONS_HEADER, request.regions.join(",")), (COMPLIANCE_HEADER, request.compliance.join(","))];

@@ -20,7 +20,7 @@ use std::fmt;
 
 use serde_json::Value as Json;
 
-use super::input::{Field, Mistake, Mistakes, Node, Value, from_json, from_yaml};
+use super::input::{Field, Mistake, Mistakes, Node, Value, documents, from_json, from_yaml};
 use super::spec::limits::DOCUMENT_BYTES_MAX;
 use super::spec_input::{SpecErrors, job_before_upload};
 
@@ -130,27 +130,14 @@ fn trees(text: &str) -> Option<Vec<(Option<Kind>, Node)>> {
     {
         return Some(vec![(kind(&node), node)]);
     }
-    // `---` at the start of a line ends a document, whatever stands before it.
-    let mut parts: Vec<(usize, Vec<&str>)> = vec![(0, Vec::new())];
-    for (at, line) in text.lines().enumerate() {
-        let marker =
-            line.strip_prefix("---").is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']));
-        if marker {
-            parts.push((at, Vec::new()));
-        }
-        if let Some((_, lines)) = parts.last_mut() {
-            lines.push(line);
-        }
-    }
-    let blank = |l: &&str| matches!(l.trim(), "" | "---") || l.trim_start().starts_with('#');
-    parts.retain(|(_, lines)| !lines.iter().all(blank));
+    let parts = documents(text);
     if parts.len() > DOCUMENTS_MAX {
         return None;
     }
     let mut found = Vec::new();
-    for (before, lines) in parts {
+    for (before, text) in parts {
         // Empty lines in front keep the numbers.
-        let node = from_yaml(&("\n".repeat(before) + &lines.join("\n") + "\n")).ok()?;
+        let node = from_yaml(&("\n".repeat(before) + &text)).ok()?;
         found.push((kind(&node), node));
     }
     Some(found)

@@ -48,6 +48,8 @@ impl Document {
 /// Reads the job of a job file, or of a service's file, as if its files had been uploaded.
 pub fn job_before_upload(bytes: &[u8]) -> Result<ParsedSpec, SpecErrors> {
     let mut document = Document::read_before_upload(bytes)?;
-    document.take("service");
+    if !document.take("service").is_empty() {
+        document.take("kind");
+    }
     document.into_job(&SpecDefaults::default())
 }

@@ -19,6 +19,13 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let mut fields = Fields::of(root, m)?;
     later::refuse_all(&mut fields, JOB, m);
 
+    // The `kind` of a Kubernetes manifest is explained together with its `apiVersion`.
+    if !fields.has("apiVersion")
+        && let Some(kind) = fields.take("kind", m)
+    {
+        let want = "must be TrainingJob in a job file; other kinds are for `starling apply -f FILE`";
+        kind.read(m, want, |text| (text == "TrainingJob").then_some(()));
+    }
     let job_id = fields.has("job_id");
     let name = either(&mut fields, "name", "job_id", m).and_then(|f| named(f, m));
     let tenant = fields.take("tenant", m).and_then(|f| named(f, m));

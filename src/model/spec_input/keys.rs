@@ -19,6 +19,7 @@ pub(super) const MOUNTS: &[Key] =
 
 /// Keys of the document.
 pub const JOB: &[Key] = &[
+    ready("kind"),
     ready("name"),
     ready("tenant"),
     ready("priority"),
@@ -177,7 +178,6 @@ pub(super) const FAMILIAR_JOB: &[Familiar] = &[
     ("max_price", "write placement: {price_max: …}"),
     ("grace", "write on_lost_contact: {grace: 2m}"),
     ("type", "remove it: every document is one job"),
-    ("kind", "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/how-to/import-jobs.md"),
     (
         "apiversion",
         "Kubernetes Jobs are read by `starling submit`, not by the API: see docs/how-to/import-jobs.md",

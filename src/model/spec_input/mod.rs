@@ -36,7 +36,7 @@ pub use keys::{
 };
 pub(crate) use parts::is_set_by_peer;
 pub use preview::{Preview, without_credentials};
-pub use render::render_spec;
+pub use render::{quoted, render_spec};
 pub use schema::schema;
 use serde::{Deserialize, Serialize};
 pub use setup::split_setup;

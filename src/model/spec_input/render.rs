@@ -210,8 +210,8 @@ fn scalar(value: &Value) -> String {
     }
 }
 
-/// Plain where no YAML reader could take it for anything but this text.
-pub(super) fn quoted(text: &str) -> String {
+/// A text as YAML, with quotes unless no reader could take it for anything else.
+pub fn quoted(text: &str) -> String {
     let safe = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "_./-".contains(c))
         && !["true", "false", "null", "yes", "no", "on", "off", "y", "n"]

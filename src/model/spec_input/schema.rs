@@ -95,6 +95,7 @@ fn checkpoint(what: &str) -> Value {
 pub fn schema() -> Value {
     let modes = ["sync", "async", "none"];
     let mut properties: Map<String, Value> = [
+        ("kind", words("marks the document as a job", &["TrainingJob"])),
         ("name", text("name for people")),
         ("tenant", text("the tenant that the job is charged to")),
         ("priority", json!({ "type": ["integer", "string"], "description": "0 to 100, or low, normal, high" })),

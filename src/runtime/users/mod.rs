@@ -192,13 +192,19 @@ pub fn tokens(lines: &Lines, name: &str, now: WallTime) -> Result<Vec<TokenInfo>
     Ok(valid)
 }
 
-/// Adds a user. It is a member unless the rights name another role.
-pub fn add(edit: &mut Edit<'_>, name: &str, rights: Rights) -> Result<()> {
+/// Says why a text cannot be a user's name.
+pub fn check_name(name: &str) -> Result<()> {
     if !is_name(name) || name.starts_with(PREFIX) {
         return Err(DirectoryError::Invalid(format!(
             "a user's name has up to {NAME_BYTES_MAX} lower-case letters, digits, dots, dashes and underscores. It starts with a letter or a digit, and not with {PREFIX}"
         )));
     }
+    Ok(())
+}
+
+/// Adds a user. It is a member unless the rights name another role.
+pub fn add(edit: &mut Edit<'_>, name: &str, rights: Rights) -> Result<()> {
+    check_name(name)?;
     if entry(edit, name).is_ok() {
         return Err(DirectoryError::Conflict(format!(
             "the user {name} exists already. Change it with `starling user set {name}`"

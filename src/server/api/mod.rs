@@ -4,6 +4,7 @@
 //! from it. Handlers see the peer only through `PeerHandle`.
 
 mod access;
+mod apply_lock;
 pub(crate) mod audit;
 mod batch;
 mod census;
@@ -38,6 +39,7 @@ pub(crate) mod resolve;
 mod routes;
 mod scope;
 mod secrets;
+mod service_files;
 pub(crate) mod services;
 mod shapes;
 mod sso;

@@ -214,6 +214,9 @@ fn variable(path: &str, name: &'static str) -> Parameter {
             (Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,62}", "chat"), "A service's name.")
         }
         ("services", "key") => (Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,31}", "key-1"), "A key's name."),
+        ("apply-locks", "id") => {
+            (Pattern("[A-Za-z0-9][A-Za-z0-9._-]{0,62}", "run-7"), "Any id that no other run has.")
+        }
         ("puts", "id") => (Pattern("[0-9]{1,20}-[0-9]{1,20}", "1-7"), "A put's id."),
         ("users", "name") => (Pattern("[a-z0-9][a-z0-9._-]{0,62}", "ada"), "A user's name."),
         ("users", "id") => (Pattern("[0-9a-f]{16}", "9f86d081884c7d65"), "A token's id."),

@@ -6,14 +6,14 @@ use axum::Json;
 use axum::extract::{self, State};
 use axum::http::StatusCode;
 use ring::rand::{SecureRandom, SystemRandom};
-use starling_base::PeerName;
+use starling_base::{PeerName, Span};
 use starling_client::documents::*;
 use starling_model::JobSpec;
 use starling_model::files::{Restriction, Role};
 use starling_model::object::{Draft, Edit, Kind, Object, TreeEdit};
 use starling_model::spec_input::SpecErrors;
 use starling_protocol::{ClientRequest, ClientResponse};
-use starling_serving::file::GRACE_DEFAULT;
+use starling_serving::file::{GRACE_DEFAULT, hint_for_service};
 use starling_serving::{Applied, Service, ServiceFile};
 use tokio::time::Instant;
 
@@ -34,16 +34,36 @@ fn no_service(name: &str) -> ApiError {
     error(StatusCode::NOT_FOUND, "not_found", format!("no service {name:.128}"), hint)
 }
 
-fn refused(why: String) -> ApiError {
+pub(super) fn refused(why: String) -> ApiError {
     error(StatusCode::CONFLICT, "refused", why, "see `starling service status NAME`")
 }
 
 /// Another tenant's service is answered like one that does not exist.
-fn visible<'o>(api: &Api, name: &str, found: Option<&'o Object<Service>>) -> ApiResult<&'o Object<Service>> {
+pub(super) fn visible<'o>(
+    api: &Api,
+    name: &str,
+    found: Option<&'o Object<Service>>,
+) -> ApiResult<&'o Object<Service>> {
     let object = found.filter(|object| api.sees_shared(&object.tenant)).ok_or_else(|| no_service(name))?;
     audit::concerns(&object.tenant);
     object.body.validate().map_err(refused)?;
     Ok(object)
+}
+
+/// The service that has a name which the caller wants to use.
+pub(super) fn own<'o>(api: &Api, object: &'o Object<Service>) -> ApiResult<&'o Service> {
+    let name = &object.name;
+    if !api.sees_shared(&object.tenant) {
+        return Err(refused(format!("another tenant has a service named {name}: use another name")));
+    }
+    Ok(&visible(api, name, Some(object))?.body)
+}
+
+/// The same error, with a hint that fits a service file.
+pub(super) fn about_a_service(error: ApiError) -> ApiError {
+    let (status, mut body) = error.into_body();
+    body.hint = hint_for_service(&body.hint);
+    ApiError::Passed(status, body)
 }
 
 /// Changes a service that the caller controls, and returns it as it is afterwards.
@@ -83,7 +103,8 @@ pub async fn plan(State(api): State<Api>, name: Segment) -> ApiResult<Json<Servi
 
 /// `POST /v1/services`
 pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<ServiceApplied>> {
-    let (ServiceFile { job, settings, .. }, mut warnings) = Box::pin(read(&api, &body.0)).await?;
+    let (ServiceFile { job, settings, .. }, mut warnings) =
+        Box::pin(read(&api, &body.0)).await.map_err(about_a_service)?;
     let source = upload::source_of_code(&api, &job).await?;
     let (name, now, mut change) = (job.name.clone(), wall_now(), ServiceChange::Created);
     let edit = |current: Option<&Object<Service>>| {
@@ -92,10 +113,7 @@ pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Serv
             let service = Service::new(job.clone(), settings.clone(), now).map_err(refused)?;
             return Ok(Edit::Put(draft(None, service, source.as_ref())));
         };
-        if !api.sees_shared(&object.tenant) {
-            return Err(refused(format!("another tenant has a service named {name}: use another name")));
-        }
-        let mut service = visible(&api, &name, current)?.body.clone();
+        let mut service = own(&api, object)?.clone();
         change = match service.apply(job.clone(), settings.clone(), now).map_err(refused)? {
             Applied::Unchanged => ServiceChange::Unchanged,
             Applied::Reconfigured => ServiceChange::Reconfigured,
@@ -115,6 +133,15 @@ pub async fn apply(State(api): State<Api>, body: Bounded) -> ApiResult<Json<Serv
 
 /// Reads a service file, and checks and resolves its job as a submit would. Also returns warnings.
 async fn read(api: &Api, body: &[u8]) -> ApiResult<(ServiceFile, Vec<String>)> {
+    let mut file = admit(api, body, None).await?;
+    Named::default().resolve(api, &mut file.job).await?;
+    let warnings = jobs::settle(api, &mut file.job).await?;
+    require_a_cluster(api, &file.job, false).await?;
+    Ok((file, warnings))
+}
+
+/// Reads a service file with the defaults of its caller and its tenant, and fails unless the caller may apply it.
+pub(super) async fn admit(api: &Api, body: &[u8], new_quota: Option<NewQuota>) -> ApiResult<ServiceFile> {
     let invalid = |errors: SpecErrors| match errors.mistakes() {
         [] => ApiError::InvalidSpec(vec![errors.to_string()]),
         list => ApiError::InvalidSpec(list.iter().map(ToString::to_string).collect()),
@@ -122,28 +149,29 @@ async fn read(api: &Api, body: &[u8]) -> ApiResult<(ServiceFile, Vec<String>)> {
     let mut file = ServiceFile::parse(body, GRACE_DEFAULT).map_err(invalid)?;
     let tenant = api.tenant_for(file.names_tenant.then_some(file.job.tenant.as_str()))?;
     audit::object(&file.job.name);
-    if let Some(longest) = documents::limits(api, &tenant).await?.and_then(|limits| limits.grace) {
+    let longest = match new_quota {
+        Some(quota) => quota.grace_ms.map(Span::millis),
+        None => documents::limits(api, &tenant).await?.and_then(|limits| limits.grace),
+    };
+    if let Some(longest) = longest {
         file = ServiceFile::parse(body, longest.min(GRACE_DEFAULT)).map_err(invalid)?;
     }
-    let named = Named::default();
     jobs::admit(api, &mut file.job, file.names_tenant, file.names_priority)?;
-    named.resolve(api, &mut file.job).await?;
-    let warnings = jobs::settle(api, &mut file.job).await?;
-    require_a_cluster(api, &file.job).await?;
-    Ok((file, warnings))
+    Ok(file)
 }
 
 /// Refuses a service whose replicas could run nowhere.
-async fn require_a_cluster(api: &Api, job: &JobSpec) -> ApiResult<()> {
+pub(super) async fn require_a_cluster(api: &Api, job: &JobSpec, ignore_quota: bool) -> ApiResult<()> {
     let ClientResponse::Why(why) = api.call(ClientRequest::WhySpec { spec: Box::new(job.clone()) }).await?
     else {
         return Err(ApiError::Internal("why"));
     };
-    let (why, view) = (WhyDocument::from(*why), api.handle.view());
+    let view = api.handle.view();
     let upgraded = |peer: &PeerName| view.members.get(peer).is_some_and(|m| !m.predates_requirements());
+    let fits = why.clusters.iter().any(|c| c.fits_ever && upgraded(&c.cluster));
     let message = match why.refused {
+        _ if fits && (ignore_quota || why.refused.is_none()) => return Ok(()),
         Some(refusal) => refusal,
-        None if why.clusters.iter().any(|c| c.fits_ever && upgraded(&c.cluster)) => return Ok(()),
         None => "every cluster that could run a replica has a version of Starling without services, \
                  or has not reported its version yet"
             .into(),

@@ -238,6 +238,8 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "POST" "/v1/services/{name}/rollback" takes of::<RollbackBody>, gives 200 of::<ServiceDocument>;
     "POST" "/v1/services/{name}/keys" takes of::<ServiceKeyBody>, gives 200 of::<ServiceKeyDocument>;
     "DELETE" "/v1/services/{name}/keys/{key}" gives 200 of::<ServiceDocument>;
+    "GET" "/v1/services/{name}/file" gives 200 of::<ServiceFileDocument>;
+    "POST" "/v1/services/{name}/check" takes of::<ServiceCheckBody>, gives 200 of::<ServiceComparison>; fails 422;
     "GET" "/v1/local/services/{name}" gives 200 of::<ServicePlanDocument>;
     "GET" "/v1/clusters" gives 200 of::<ClusterList>;
     "GET" "/v1/clusters/{name}" gives 200 either::<ClusterDocument, StatusReport>;
@@ -256,6 +258,10 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "PUT" "/v1/tenants/{name}" takes of::<tenants::LimitsPatchBody>, gives 200 of::<TenantDocument>; fails 422;
     "DELETE" "/v1/tenants/{name}" gives 200 of::<TenantDocument>;
     "POST" "/v1/tenants/{name}/reclaim" takes of::<tenants::ReclaimBody>, gives 200 of::<TenantDocument>;
+    "GET" "/v1/pool" gives 200 of::<PoolDocument>; fails 422;
+    "PUT" "/v1/pool" takes of::<ResourcePool>, gives 200 of::<PoolDocument>; fails 422;
+    "PUT" "/v1/apply-locks/{id}" takes of::<ApplyLockBody>, gives 200 of::<ApplyLockDocument>; fails 422;
+    "DELETE" "/v1/apply-locks/{id}" gives 200 of::<ApplyLockDocument>;
     "GET" "/v1/reservations" gives 200 of::<ReservationList>;
     "POST" "/v1/reservations" takes of::<reservations::Body>, gives 201 of::<SubmitDocument>; fails 404 422;
     "GET" "/v1/reservations/{id}" gives 200 of::<ReservationDocument>;

@@ -20,12 +20,13 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use super::datasets::quota as storage;
 use super::input::{Bounded, NoBody, Segment};
 use super::{Api, ApiError, ApiResult, recovery, resolve};
+use crate::pool;
 
 /// Clusters asked at once, and how long each may take.
 const ASKED_AT_ONCE: usize = 16;
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
-async fn known(api: &Api) -> ApiResult<Vec<TenantReport>> {
+pub(crate) async fn known(api: &Api) -> ApiResult<Vec<TenantReport>> {
     match api.call(ClientRequest::Tenants).await? {
         ClientResponse::Tenants(list) => Ok(list),
         _ => Err(ApiError::Internal("tenants")),
@@ -123,6 +124,7 @@ async fn with_clusters(api: &Api, tenant: String) -> ApiResult<TenantDocument> {
 pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
     let mut body: Map<String, Value> = body.json()?;
+    pool::require_unmanaged(&api, &tenant, |limit| body.contains_key(limit)).await?;
     // The storage quota is an object of its own, which peers without datasets never see.
     let read = |value: Value| lifted(&value, |value| spelled::<Bytes>("storage", value));
     let limit = body.remove("storage").map(read).transpose()?.flatten();
@@ -140,7 +142,11 @@ pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiR
     }
 }
 
-async fn change(api: &Api, tenant: String, patch: Option<Box<LimitsPatch>>) -> ApiResult<TenantDocument> {
+pub(crate) async fn change(
+    api: &Api,
+    tenant: String,
+    patch: Option<Box<LimitsPatch>>,
+) -> ApiResult<TenantDocument> {
     if let Some(report) = known(api).await?.iter().find(|report| report.card.tenant == tenant) {
         recovery::rebuild_quota(api, &report.card).await?;
     }
@@ -150,6 +156,7 @@ async fn change(api: &Api, tenant: String, patch: Option<Box<LimitsPatch>>) -> A
 /// `DELETE /v1/tenants/{name}`: nothing is limited any more.
 pub async fn remove(State(api): State<Api>, tenant: Segment, _: NoBody) -> ApiResult<Json<TenantDocument>> {
     let tenant = named(&tenant)?;
+    pool::require_unmanaged(&api, &tenant, |_| true).await?;
     if !storage::is_known(&api, &tenant).await {
         return change(&api, tenant, None).await.map(Json);
     }

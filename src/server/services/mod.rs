@@ -55,8 +55,8 @@ fn reports(api: &Api, name: &str) -> Reports {
     reports
 }
 
-/// The member that controls a service, by rendezvous hashing among the live ones.
-fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> {
+/// The member that controls a service, or something else with a name, by rendezvous hashing among the live ones.
+pub(crate) fn controller_of<'v>(view: &'v View, service: &str) -> Option<&'v PeerName> {
     let able = view.members.values().filter(|member| {
         member.liveness == Liveness::Alive && member.report.is_some() && !member.predates_requirements()
     });

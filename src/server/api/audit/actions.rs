@@ -43,6 +43,7 @@ pub(super) const ACTIONS: &[(&str, &str, &str)] = &[
     ("PUT", "/v1/tenants/{name}", "quota.set"),
     ("DELETE", "/v1/tenants/{name}", "quota.remove"),
     ("POST", "/v1/tenants/{name}/reclaim", "quota.reclaim"),
+    ("PUT", "/v1/pool", "pool.set"),
     ("POST", "/v1/drain", "cluster.drain"),
     ("POST", "/v1/undrain", "cluster.undrain"),
     ("POST", "/v1/trust/rotate", "trust.rotate"),
@@ -67,7 +68,13 @@ pub(super) const ACTIONS: &[(&str, &str, &str)] = &[
 ];
 
 /// These are not GET routes, but they change nothing or are steps of a call that is recorded itself.
-pub(super) const UNRECORDED: &[&str] = &["/v1/datasets/{name}/check", "/v1/local/census", "/v1/sso/start"];
+pub(super) const UNRECORDED: &[&str] = &[
+    "/v1/apply-locks/{id}",
+    "/v1/datasets/{name}/check",
+    "/v1/services/{name}/check",
+    "/v1/local/census",
+    "/v1/sso/start",
+];
 /// The actions of calls that are refused before their caller is known.
 pub(super) const NO_CREDENTIALS: &str = "auth.missing";
 pub(super) const BAD_CREDENTIALS: &str = "auth.fail";
