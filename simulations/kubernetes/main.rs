@@ -10,6 +10,8 @@ mod backend;
 mod checkpoints;
 mod cluster;
 mod containers;
+#[path = "../system/cordoned.rs"]
+mod cordoned;
 mod datasets;
 mod deploy;
 mod fake;
@@ -26,6 +28,7 @@ mod load;
 mod lost;
 mod manifests;
 mod mesh;
+mod nodes;
 #[path = "../system/project.rs"]
 mod project;
 mod proxy;
@@ -101,6 +104,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     services::a_service_is_updated_under_load_and_outlives_its_peer,
     manifests::pods_get_what_the_operator_allows_and_nothing_else,
     shares::a_share_takes_one_time_slice,
+    nodes::jobs_leave_cordoned_nodes_and_their_pods_send_samples,
     topology::gangs_keep_to_one_rack_and_groups_find_each_other,
     files::a_pod_keeps_its_outputs_until_its_peer_is_back,
     files::outputs_that_went_with_their_pod_are_reported_and_nothing_runs_again,

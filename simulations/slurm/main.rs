@@ -8,6 +8,8 @@
 mod absence;
 mod backend;
 mod checkpoints;
+#[path = "../system/cordoned.rs"]
+mod cordoned;
 mod datasets;
 mod faults;
 mod files;
@@ -17,6 +19,7 @@ mod ground;
 mod harness;
 mod images;
 mod mesh;
+mod nodes;
 mod peers;
 #[path = "../system/project.rs"]
 mod project;
@@ -100,6 +103,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     secrets::a_gang_gets_its_secrets_and_slurm_never_sees_them,
     shares::shares_run_as_shards_beside_those_of_other_users,
     services::a_service_is_updated_under_load_and_outlives_its_peer,
+    nodes::jobs_leave_cordoned_nodes_and_a_failing_node_is_cordoned,
     topology::gangs_keep_to_one_switch_and_groups_find_each_other,
     checkpoints::progress_follows_a_job_to_and_from_slurm,
     checkpoints::the_nodes_of_a_gang_save_together,

@@ -197,7 +197,7 @@ fn every_answer_is_as_the_document_says() {
     }
     let waits = a.id(&mesh, json!({"run": "true", "after": [{"job": big, "on": "any"}]}));
     for id in [&quick, &failed, &moved, &there, &array, &groups, &big, &waits] {
-        for part in ["", "/why", "/record", "/trace", "/resolve"] {
+        for part in ["", "/why", "/record", "/trace", "/resolve", "/samples"] {
             a.get(&mesh, &format!("/v1/jobs/{id}{part}"));
         }
         a.get(&mesh, &format!("/v1/jobs/{id}/wait?timeout=1ms"));
@@ -265,6 +265,10 @@ fn every_answer_is_as_the_document_says() {
     for path in ["/v1/drain?cluster=beta", "/v1/undrain?cluster=beta"] {
         a.post(&mesh, path, Value::Null);
     }
+    for path in ["/v1/cordon?cluster=beta", "/v1/uncordon?cluster=beta"] {
+        a.post(&mesh, path, json!({"node": "pool"}));
+    }
+    a.get(&mesh, &format!("/v1/local/jobs/{moved}/samples?epoch=1"));
     mesh.peer_mut("gamma").kill();
     let lost = until("gamma's loss is an incident", || {
         let list = a.get(&mesh, "/v1/incidents");
@@ -290,6 +294,8 @@ fn every_answer_is_as_the_document_says() {
         "/v1/clusters/alpha",
         "/v1/clusters/alpha?report=true",
         "/v1/links",
+        "/v1/nodes",
+        "/v1/local/nodes",
         "/v1/transfers",
         "/v1/local/transfers",
         "/v1/view",

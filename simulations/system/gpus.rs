@@ -26,16 +26,17 @@ fn program(path: PathBuf, text: &str) -> PathBuf {
 }
 
 /// See nvml.c for the letters.
-fn set_gpus(folder: &Path, letters: &str) {
+pub fn set_gpus(folder: &Path, letters: &str) {
     fs::write(folder.join("state.new"), letters).expect("written");
     fs::rename(folder.join("state.new"), folder.join("state")).expect("renamed");
 }
 
 /// A peer whose own `CUDA_VISIBLE_DEVICES` is `visible`.
-fn peer(folder: &Path, letters: &str, visible: &str, tables: &str) -> Mesh {
+pub fn peer(folder: &Path, letters: &str, visible: &str, tables: &str) -> Mesh {
     fs::write(folder.join("nvml.c"), include_str!("nvml.c")).expect("written");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o", "libnvidia-ml.so.1", "nvml.c"]).current_dir(folder);
+    cc.arg(format!("-DSTATE_FILE=\"{}/state\"", folder.display()));
     assert!(cc.status().expect("Rust links with cc").success());
     set_gpus(folder, letters);
     let here = folder.display();
@@ -62,7 +63,7 @@ fn output(state: &Path, id: &str) -> String {
 }
 
 /// Waits until exactly these GPUs are unavailable, for reasons that contain these words.
-fn unavailable(state: &Path, expected: &[(&str, &str)]) {
+pub fn unavailable(state: &Path, expected: &[(&str, &str)]) {
     until("the GPUs' health is known", || {
         let cluster = get(state, "/v1/clusters/alpha")?;
         let out = cluster["nodes_out"]["nodes"].as_array().cloned().unwrap_or_default();

@@ -1,12 +1,18 @@
 /* A stand-in for NVIDIA's management library, with four GPUs. Every call reads the file that NVML_STATE names, which has
    one letter for each GPU:
      . healthy    L fallen off the bus    E uncorrected memory errors    B filled by another program
-     U no memory query    M in MIG mode, with two instances */
+     U no memory query    M in MIG mode, with two instances
+     I idle    X has reported Xid 79    A has reported Xid 13, a program's own fault
+   A supervisor does not inherit the variable, so it reads the file that the macro STATE_FILE names. */
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 
-enum { OK = 0, NOT_SUPPORTED = 3, NOT_FOUND = 6, LOST = 15 };
+#ifndef STATE_FILE
+#define STATE_FILE "/dev/null"
+#endif
+
+enum { OK = 0, NOT_SUPPORTED = 3, NOT_FOUND = 6, TIMEOUT = 10, LOST = 15 };
 
 /* A handle is 1 + the GPU's index + 16 * (1 + the instance's index). */
 static int gpu(void *handle) { return (uintptr_t)handle % 16 - 1; }
@@ -14,7 +20,7 @@ static int instance(void *handle) { return (uintptr_t)handle / 16; }
 
 static char state(void *handle) {
     char letters[8] = "....";
-    FILE *file = fopen(getenv("NVML_STATE"), "r");
+    FILE *file = fopen(getenv("NVML_STATE") ? getenv("NVML_STATE") : STATE_FILE, "r");
     if (file) {
         if (!fgets(letters, sizeof letters, file)) letters[0] = '.';
         fclose(file);
@@ -54,6 +60,31 @@ int nvmlDeviceGetMemoryInfo_v2(void *handle, struct memory *memory) {
 int nvmlDeviceGetTotalEccErrors(void *handle, int type, int counter, unsigned long long *count) {
     *count = type == 1 && counter == 0 && state(handle) == 'E';
     return OK;
+}
+
+int nvmlDeviceGetUtilizationRates(void *handle, unsigned *percent) {
+    percent[0] = percent[1] = state(handle) == 'I' ? 0 : 90;
+    return OK;
+}
+
+int nvmlDeviceGetPowerUsage(void *handle, unsigned *milliwatts) {
+    *milliwatts = state(handle) == 'I' ? 60000 : 300000;
+    return OK;
+}
+
+/* A set watches one GPU, and has one event each time that its letter becomes X or A. */
+struct set { void *handle; char seen; };
+struct event { void *handle; unsigned long long type, data; };
+
+int nvmlEventSetCreate(struct set **set) { *set = calloc(1, sizeof **set); return OK; }
+int nvmlEventSetFree(struct set *set) { free(set); return OK; }
+int nvmlDeviceRegisterEvents(void *handle, unsigned long long types, struct set *set) { (void)types; set->handle = handle; return OK; }
+
+int nvmlEventSetWait_v2(struct set *set, struct event *event, unsigned milliseconds) {
+    (void)milliseconds;
+    char before = set->seen, now = set->seen = state(set->handle);
+    *event = (struct event){ set->handle, 8, now == 'X' ? 79 : 13 };
+    return now != before && (now == 'X' || now == 'A') ? OK : TIMEOUT;
 }
 
 int nvmlDeviceGetMigMode(void *handle, unsigned *current, unsigned *pending) {

@@ -11,7 +11,7 @@ use super::harness::*;
 use super::mesh::{Mesh, Plan};
 
 /// Families that no dashboard and no rule shows, name by name, and why not. A new one goes on the dashboard or in here.
-const NOT_SHOWN: [(&str, &str, &[&str]); 8] = [
+const NOT_SHOWN: [(&str, &str, &[&str]); 9] = [
     (
         "ordinary work of the core; what is refused or fails is shown",
         "starling_core_",
@@ -112,6 +112,20 @@ const NOT_SHOWN: [(&str, &str, &[&str]); 8] = [
         "batches and rows: the time of a commit is shown",
         "starling_store_",
         &["commit_batches", "commits", "writes"],
+    ),
+    (
+        "the pages of jobs chart them, and bad nodes are incidents",
+        "starling_",
+        &[
+            "job_cpu_cores",
+            "job_gpu_memory_bytes",
+            "job_gpu_power_watts",
+            "job_gpu_utilization_ratio",
+            "job_idle",
+            "job_memory_bytes",
+            "job_metric",
+            "nodes",
+        ],
     ),
     ("up{} says it", "starling_", &["up_seconds"]),
     ("the log's size is bounded", "starling_", &["event_log_lines"]),

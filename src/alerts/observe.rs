@@ -65,6 +65,12 @@ fn said<'a>(name: &'a PeerName, member: &'a MemberView) -> impl Iterator<Item = 
         AlertKind::Quota => Some(a.clone()),
         // Another peer has taken over the services of one that is not alive.
         kind if is_about_service(kind) => (member.liveness == Liveness::Alive).then(|| a.clone()),
+        AlertKind::JobIdle => (member.liveness == Liveness::Alive).then(|| a.clone()),
+        AlertKind::NodeFailed | AlertKind::NodeDegraded
+            if a.subject.split('/').next() == Some(name.as_str()) =>
+        {
+            Some(a.clone())
+        }
         _ => Some(Alert { subject: name.to_string(), ..a.clone() }),
     })
 }

@@ -180,6 +180,8 @@ impl Ear {
             | BackendEvent::Adopted { .. }
             | BackendEvent::Nodes(_)
             | BackendEvent::GpusWithheld(_)
+            | BackendEvent::NodesRestricted { .. }
+            | BackendEvent::Evict { .. }
             | BackendEvent::Cluster(_) => None,
         };
         if let Some(at) = self.held.iter().position(|e| about(e) == Some(key)) {

@@ -26,6 +26,7 @@ use crate::gpus::access::Assignment;
 use crate::isolation::{ContainerMounts, Isolation, view};
 use crate::job_files::datasets::node_cache::PLAN_VARIABLE;
 use crate::local::LocalConfig;
+use crate::sampling::Sampling;
 
 /// What of the peer's own environment a job may see.
 const INHERITED: [&str; 7] = ["PATH", "HOME", "LANG", "USER", "TMPDIR", "TZ", "LD_LIBRARY_PATH"];
@@ -118,6 +119,19 @@ pub(crate) fn isolated_guard_spec(
         remote: None,
         secrets: spec.secrets.clone(),
         replica: spec.requirements.replica.is_some(),
+        sampling: sampling(command, host.config, devices.unwrap_or_default()),
+    })
+}
+
+/// One guard samples the GPUs of all ranks. Declared GPUs have nothing to sample.
+fn sampling(command: &StartCommand, config: &LocalConfig, real: &[Device]) -> Option<Sampling> {
+    let slots = command.shares.iter().flat_map(|share| &share.gpus);
+    let devices: Vec<String> =
+        slots.filter_map(|slot| Some(real.get(*slot as usize)?.identity()?.to_owned())).collect();
+    Some(Sampling {
+        gpus: devices.len() as u32,
+        devices,
+        ..Sampling::of(config.sample_every, &command.spec)?
     })
 }
 

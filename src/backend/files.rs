@@ -130,6 +130,9 @@ pub struct GuardSpec {
     /// The attempt is a replica of a service: each rank gets a port, and the peer connects to that of rank 0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replica: bool,
+    /// What it samples. An older guard ignores this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sampling: Option<crate::sampling::Sampling>,
 }
 
 impl GuardSpec {

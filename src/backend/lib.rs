@@ -23,6 +23,7 @@ pub mod local;
 pub mod other_user;
 pub mod pull;
 pub mod replica;
+pub mod sampling;
 pub mod secrets;
 
 use std::collections::BTreeMap;
@@ -33,7 +34,9 @@ use starling_base::{ContactId, Instant};
 use starling_data::Hold;
 use starling_model::NodeCapacity;
 use starling_model::files::DatasetUse;
+use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::report::Item;
+use starling_model::samples::Samples;
 use starling_model::topology::Topology;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
@@ -93,6 +96,23 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Mean use of the GPUs in thousandths; none where it cannot be measured. Takes a moment.
     async fn gpu_use_milli(&self) -> Option<u32> {
+        None
+    }
+
+    /// Every node, including those that take no jobs, as of the backend's last look.
+    fn nodes(&self) -> Vec<NodeStatus> {
+        Vec::new()
+    }
+
+    /// Keeps new attempts off these nodes, and tells the core. Called before `discover`, and after `adopt` at each change.
+    fn restrict(&self, _restrictions: &Restrictions) {}
+
+    /// Forgets the faults that the backend has remembered of a node's GPUs. Blocks.
+    fn repaired(&self, _node: &str) {}
+
+    /// What an attempt's guards have sampled. It is complete once the attempt has ended, and stays as long as its logs.
+    /// Blocks.
+    fn samples(&self, _key: AttemptKey) -> Option<Samples> {
         None
     }
 

@@ -11,6 +11,7 @@ use crate::args::TokenCommand;
 use crate::data::DataCommand;
 use crate::login::contexts::{self, Context};
 use crate::login::provider;
+use crate::nodes::NodeCommand;
 use crate::trust::TrustCommand;
 use crate::{Asking, Command, CommandResult, Failure, Global, Style, perform, state_folder};
 
@@ -93,6 +94,11 @@ async fn keep_track(name: &str, context: &Context, client: &Client) {
 fn check_one_peer(client: &Client, command: &Command) -> Result<(), Failure> {
     let hint = match command {
         Command::Drain(args) | Command::Undrain(args) if args.cluster.is_none() => "name the cluster",
+        Command::Node(NodeCommand::Cordon { target, .. } | NodeCommand::Uncordon(target))
+            if target.cluster().is_none() =>
+        {
+            "name the node as CLUSTER/NODE"
+        }
         Command::Data(DataCommand::Put(args)) if args.in_place => {
             "name the peer that has the folder with --peer"
         }

@@ -127,6 +127,11 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling trust accept FINGERPRINT",
         ]),
         ("recover", &["starling recover", "starling recover --yes"]),
+        ("node", &[
+            "starling node list",
+            "starling node cordon oslo/gpu-17 --reason fans",
+            "starling node uncordon oslo/gpu-17",
+        ]),
         ("drain", &["starling drain oslo"]),
         ("undrain", &["starling undrain oslo"]),
         ("tenant", &[

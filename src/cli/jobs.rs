@@ -151,7 +151,9 @@ fn last_cluster(job: &JobDocument) -> String {
 /// `starling job ID`
 pub async fn show(asking: &Asking, id: &str) -> CommandResult {
     let job: JobDocument = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?;
-    Ok(Reply::new(&job, job_text(asking, &job)))
+    let usage = super::samples::fetch(asking, &job).await;
+    let more = usage.as_ref().map(|usage| super::samples::text(asking.style, usage)).unwrap_or_default();
+    Ok(Reply::new(&super::samples::SampledJob { job: &job, usage }, job_text(asking, &job) + &more))
 }
 
 fn job_text(asking: &Asking, job: &JobDocument) -> String {

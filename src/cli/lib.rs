@@ -30,12 +30,14 @@ mod membership;
 mod mesh;
 mod mounts;
 mod names;
+mod nodes;
 mod operator;
 mod output;
 mod page;
 mod progress;
 mod reserve;
 mod run_document;
+mod samples;
 mod sbatch;
 mod secret;
 mod service;
@@ -276,6 +278,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Reserve(args) => reserve::reserve(asking, args).await,
         Command::Reservations(args) => reserve::reservations(asking, args).await,
         Command::Unreserve(args) => reserve::unreserve(asking, &args.id).await,
+        Command::Node(command) => nodes::node(asking, command).await,
         Command::Drain(args) => mesh::drain(asking, args.cluster, true).await,
         Command::Undrain(args) => mesh::drain(asking, args.cluster, false).await,
         Command::Slurm(command) => slurm::perform(asking, command).await,

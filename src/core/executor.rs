@@ -14,6 +14,7 @@ mod prefetch;
 mod queue;
 mod quota;
 mod rebind;
+mod restrictions;
 mod why;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -356,7 +357,7 @@ impl Executor {
             tenant: birth.tenant.clone(),
             priority: spec.priority,
             ranks: spec.nodes,
-            need: self.sched.need_of(&spec.resources, spec.requirements.gpu_share),
+            need: self.need_of(&spec.resources, spec.requirements.gpu_share, spec.is_sync_gang()),
             max_runtime: spec.max_runtime,
             preemptible: spec.may_be_preempted(),
             token: false,
@@ -840,6 +841,11 @@ impl Peer {
                 self.exec.report_dirty = true;
                 self.queue_changed();
             }
+            BackendEvent::NodesRestricted { cordoned, degraded } => {
+                self.restrict_nodes(&cordoned, &degraded);
+                self.queue_changed();
+            }
+            BackendEvent::Evict { key, why } => self.evict(key, &why),
             // It is in the report, which is not made here.
             BackendEvent::Nodes(_) => {}
             BackendEvent::Adopted { running } => {

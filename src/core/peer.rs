@@ -237,6 +237,14 @@ impl Peer {
         self.exec.open_attempts()
     }
 
+    /// The nodes and GPUs that an attempt at this cluster holds.
+    pub fn shares_of(
+        &self,
+        key: &starling_protocol::api::AttemptKey,
+    ) -> &[starling_protocol::api::NodeShare] {
+        self.exec.scheduler().running().get(key).map_or(&[], |running| &running.shares)
+    }
+
     /// Named counters since this start, for the surface and the simulator.
     pub fn counters(&self) -> &BTreeMap<&'static str, u64> {
         &self.counters

@@ -169,7 +169,7 @@ fn annotate_files(volume: &mut Value, metadata: &mut Value) {
 }
 
 /// A node must match one of the pod's terms so far, and one of the job's.
-fn require_nodes(pod: &mut Value, terms: &Value) {
+pub(super) fn require_nodes(pod: &mut Value, terms: &Value) {
     let before = pod.pointer(NODE_TERMS).cloned().unwrap_or_else(|| json!([{}]));
     let both = |ours: &Value, theirs: &Value| {
         let mut term = ours.clone();

@@ -10,7 +10,7 @@
 //! names the pods allowed to run. Every call may block briefly on the disk.
 // tidy: long because every command and every voice changes the same entry of one book
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
@@ -160,6 +160,7 @@ pub struct Keeper {
     /// Output being read, by attempt and pod.
     reading: Mutex<BTreeMap<(AttemptKey, String), bool>>,
     map: Mutex<NodeMap>,
+    pub(super) health: Mutex<super::health::Health>,
     /// What the cluster has for gangs and queues.
     pub(super) features: Mutex<Features>,
     line: Mutex<Option<LineFile>>,
@@ -199,6 +200,7 @@ impl Keeper {
             closing: Mutex::default(),
             reading: Mutex::default(),
             map: Mutex::default(),
+            health: Mutex::default(),
             features: Mutex::default(),
             line: Mutex::default(),
             seen: Mutex::default(),
@@ -275,6 +277,11 @@ impl Keeper {
             What::Ask | What::Begin | What::Secrets(_) | What::Addresses(_) | What::Tunnel => {}
             What::Outputs(report) => answer.may = Some(self.outputs_reported(key, index, &guard, report)),
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
+            What::Samples(text) => {
+                if self.has_right(key, index, &guard) {
+                    self.keep_samples(key, (index, &guard), &text);
+                }
+            }
             What::Started(started) => {
                 if index == 0 && self.has_right(key, index, &guard) {
                     self.started(key, started.at);
@@ -377,6 +384,10 @@ impl Keeper {
         if let Err(error) = self.dir(key).write_started(&starling_backend::files::Started { at, nodes: None })
         {
             tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot record that an attempt started");
+        }
+        let nodes: BTreeSet<&str> = live.pods.values().filter_map(|pod| pod.node.as_deref()).collect();
+        if !nodes.is_empty() {
+            self.out.say(BackendEvent::Where { key, nodes: Vec::from_iter(nodes).join(",") });
         }
         self.out.say(BackendEvent::Started { key, at });
     }

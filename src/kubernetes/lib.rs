@@ -23,6 +23,7 @@ pub mod feed;
 mod follow;
 mod gpu_versions;
 mod gpus;
+mod health;
 mod inbox;
 mod job_pod;
 mod keeper;
@@ -31,6 +32,7 @@ mod lost;
 mod make;
 mod manifest;
 pub mod names;
+mod node_rules;
 pub mod nodes;
 pub mod objects;
 mod partial;
@@ -67,6 +69,8 @@ use starling_model::NodeCapacity;
 use starling_model::check::{Check, Verdict};
 use starling_model::config::{KubernetesTenant, KubernetesVolume};
 use starling_model::files::DatasetUse;
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::samples::Samples;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::{broadcast, mpsc};
@@ -75,7 +79,7 @@ use tokio_util::task::TaskTracker;
 
 use self::api::{Access, Api, ApiError};
 use self::keeper::Keeper;
-use self::nodes::{NodeMap, Rules};
+use self::nodes::Rules;
 use self::objects::Node;
 pub use self::template::PodTemplate;
 
@@ -150,6 +154,8 @@ pub struct KubernetesConfig {
     pub logs: LogLimits,
     /// Ended and forgotten attempts whose logs are kept.
     pub attempts_kept: usize,
+    /// The time between two samples of an attempt. None means that attempts are not sampled.
+    pub sample_every: Option<Span>,
 }
 
 impl KubernetesConfig {
@@ -190,6 +196,7 @@ impl KubernetesConfig {
             datasets: BTreeMap::new(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,
+            sample_every: None,
         }
     }
     fn attempts(&self) -> PathBuf {
@@ -296,7 +303,7 @@ impl Backend for KubernetesBackend {
         let nodes = match api.list::<Node>("/api/v1/nodes", "").await {
             Ok((nodes, _)) if !nodes.is_empty() => {
                 let devices = dra::discover(&api, &config.rules).await;
-                let map = NodeMap::with_devices(&nodes, &config.rules, devices);
+                let map = self.keeper.map_nodes(&nodes, devices);
                 for (name, state) in map.left_out.iter().take(20) {
                     notes.push(format!("node {name} is left out: {state}"));
                 }
@@ -388,6 +395,18 @@ impl Backend for KubernetesBackend {
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.keeper.logs(key)
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        self.keeper.node_statuses()
+    }
+
+    fn restrict(&self, restrictions: &Restrictions) {
+        starling_backend::hold::open(&self.keeper.health).restrictions.clone_from(restrictions);
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        self.keeper.samples(key)
     }
 
     async fn connect(&self, key: AttemptKey) -> std::io::Result<starling_backend::replica::Stream> {

@@ -207,7 +207,7 @@ pub fn prepare(
         transfers: transfers.clone(),
         namespace: config.namespace_of(&spec.tenant).cloned(),
         models: whole.needs.models.clone(),
-        together: spec.nodes > 1 && spec.communication == starling_model::spec::Communication::Sync,
+        together: spec.is_sync_gang(),
         claim: whole.needs.claim.clone(),
         named: !request.hosts.is_empty(),
         success: request.success,
@@ -325,6 +325,7 @@ impl Whole<'_> {
             echo: true,
             secrets: spec.secrets.clone(),
             replica: spec.requirements.replica.is_some(),
+            sampling: starling_backend::sampling::Sampling::of(self.config.sample_every, spec),
             remote: Some(Remote {
                 part: if spec.nodes > 1 { "node-0".into() } else { String::new() },
                 secret: self.secret.clone(),

@@ -16,6 +16,8 @@ use starling_protocol::api::{AttemptKey, ClusterState, Held};
 use super::dra::{Holder, Offer, Offers};
 use super::gpus::{self, Kind, is_gpu};
 pub use super::load::Load;
+use super::node_rules::closed;
+pub use super::node_rules::{Rules, toleration};
 use super::objects::{Node, milli, units};
 
 /// Memory is counted in whole steps, so that nodes that are alike are seen to be.
@@ -24,17 +26,6 @@ const MEMORY_STEP: u64 = 256 << 20;
 const IMMINENT_MAX: usize = 1_000;
 /// Images passed on.
 const IMAGES_MAX: usize = 200;
-
-/// What may be told about nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rules {
-    /// Only nodes with these labels.
-    pub selector: BTreeMap<String, String>,
-    /// Taints that our pods tolerate: `key`, `key=value`, each with `:effect` or without.
-    pub tolerations: Vec<String>,
-    /// Models of product labels or resources that do not say enough.
-    pub gpu_names: BTreeMap<String, String>,
-}
 
 /// How a model is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +50,8 @@ pub struct NodeMap {
     /// The slots of each node.
     index: BTreeMap<String, Vec<usize>>,
     slots: Vec<Slot>,
+    /// The slots that take no `sync` gangs.
+    degraded: Vec<u32>,
 }
 
 /// A node as the core sees it.
@@ -134,47 +127,15 @@ impl Free {
     }
 }
 
-/// A toleration of ours, as it is written in a pod.
-pub fn toleration(text: &str) -> serde_json::Value {
-    let (pair, effect) = text.rsplit_once(':').unwrap_or((text, ""));
-    let mut made = match pair.split_once('=') {
-        Some((key, value)) => serde_json::json!({ "key": key, "operator": "Equal", "value": value }),
-        None => serde_json::json!({ "key": pair, "operator": "Exists" }),
-    };
-    if !effect.is_empty() {
-        made["effect"] = effect.into();
-    }
-    made
-}
-
-/// Why no pod of ours may go to a node; none where it may.
-fn closed(node: &Node, rules: &Rules) -> Option<String> {
-    if node.spec.unschedulable {
-        return Some("cordoned".into());
-    }
-    let ready = node.status.conditions.iter().find(|c| c.kind == "Ready");
-    match ready {
-        Some(c) if c.status == "True" => {}
-        Some(c) => return Some(format!("not ready: {}", c.reason)),
-        None => return Some("not ready: it has never reported being ready".into()),
-    }
-    let tolerated = |key: &str, value: &str, effect: &str| {
-        is_gpu(key)
-            || rules.tolerations.iter().any(|t| {
-                let (pair, e) = t.rsplit_once(':').unwrap_or((t, ""));
-                (e.is_empty() || e == effect)
-                    && pair.split_once('=').map_or(pair == key, |(k, v)| k == key && v == value)
-            })
-    };
-    let hard = node.spec.taints.iter().filter(|t| t.effect != "PreferNoSchedule");
-    let taint = hard.filter(|t| !tolerated(&t.key, &t.value, &t.effect)).map(|t| &t.key).next();
-    taint.map(|key| format!("taint {key}"))
-}
-
 impl NodeMap {
     /// Whether jobs may run on this node.
     pub fn uses(&self, node: &str) -> bool {
         self.index.contains_key(node)
+    }
+
+    pub(super) fn set_degraded(&mut self, nodes: &BTreeSet<String>) {
+        self.degraded =
+            nodes.iter().filter_map(|node| self.index.get(node)).flatten().map(|at| narrow(*at)).collect();
     }
 
     /// Of the nodes that our pods may go to.
@@ -192,8 +153,8 @@ impl NodeMap {
         let mut map = Self::default();
         let mut alike: BTreeMap<(Option<String>, u64, u64, u64), Vec<Slot>> = BTreeMap::new();
         for node in nodes {
-            let (name, labels) = (&node.metadata.name, &node.metadata.labels);
-            if rules.selector.iter().any(|(k, v)| labels.get(k) != Some(v)) {
+            let name = &node.metadata.name;
+            if !rules.selects(node) {
                 continue;
             }
             if let Some(why) = closed(node, rules) {
@@ -366,6 +327,7 @@ impl NodeMap {
                 .flat_map(|slots| slots.iter().skip(1))
                 .map(|at| narrow(*at))
                 .collect(),
+            degraded: self.degraded.clone(),
             ..ClusterState::default()
         }
     }

@@ -18,7 +18,7 @@ use super::ends::{Made, Sight};
 use super::feed::{Feed, Mirror, jittered};
 use super::follow::{Follower, Source};
 use super::keeper::{Act, Keeper, Seen};
-use super::nodes::{Load, NodeMap};
+use super::nodes::Load;
 use super::objects::{Event, Job, Meta, Node, Pod};
 use super::pods::{PodView, Trouble};
 use super::secret_name::{secret_of, set_secret};
@@ -238,6 +238,8 @@ impl Watch {
                 racks::tightest(self.nodes.read().values(), label, &room, kept.parts),
             );
         }
+        let restrictions = starling_backend::hold::open(&self.keeper.health).restrictions.clone();
+        super::health::avoid(template, &restrictions.avoided(kept.together));
         admission::adapt(&self.api, &self.namespace(key)?, template, self.keeper.config.default_memory).await;
         if let Some(text) = manifest::warnings(&template["spec"]).filter(|_| !kept.guarded) {
             // No guard writes them to the job's log.
@@ -402,7 +404,7 @@ impl Watch {
         let (map, news) = {
             let rules = &self.keeper.config.rules;
             let (devices, nodes) = (self.devices.offers(rules), self.nodes.read());
-            let map = NodeMap::with_devices(nodes.values(), rules, devices);
+            let map = self.keeper.map_nodes(nodes.values(), devices);
             let news = NodesNews {
                 images: super::nodes::images(nodes.values(), &map),
                 out: map.out(),

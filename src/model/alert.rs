@@ -60,6 +60,14 @@ pub enum AlertKind {
     ServiceHalted,
     /// Too many of a service's requests fail or are rejected.
     ServiceErrors,
+    /// A node is bad or down, and needs repair.
+    NodeFailed,
+    /// A node's network is too poor for `sync` gangs.
+    NodeDegraded,
+    /// The operator's health command gives no result.
+    HealthCheck,
+    /// A job holds GPUs that it does not use.
+    JobIdle,
     /// Of a newer version.
     #[serde(other)]
     Other,
@@ -67,7 +75,7 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All that this version knows, the gravest first.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 28] = [
         Self::Isolated,
         Self::Cluster,
         Self::RecordsStranded,
@@ -77,7 +85,10 @@ impl AlertKind {
         Self::AttemptsLost,
         Self::BackendClosed,
         Self::StartFailing,
+        Self::NodeFailed,
         Self::GpuUnavailable,
+        Self::NodeDegraded,
+        Self::HealthCheck,
         Self::AttemptUnreachable,
         Self::ServiceReplicas,
         Self::ServiceErrors,
@@ -92,6 +103,7 @@ impl AlertKind {
         Self::StartSlow,
         Self::EventLog,
         Self::GpusIdle,
+        Self::JobIdle,
     ];
 
     /// As in JSON.
@@ -121,6 +133,10 @@ impl AlertKind {
             Self::ServiceReplicas => "service-replicas",
             Self::ServiceHalted => "service-halted",
             Self::ServiceErrors => "service-errors",
+            Self::NodeFailed => "node-failed",
+            Self::NodeDegraded => "node-degraded",
+            Self::HealthCheck => "health-check",
+            Self::JobIdle => "job-idle",
             Self::Other => "other",
         }
     }
@@ -134,6 +150,9 @@ impl AlertKind {
     pub fn holds(self) -> Span {
         match self {
             Self::Contact | Self::Invariant | Self::Disk | Self::EventLog | Self::StartFailing => Span::ZERO,
+            // The evidence for these has taken its time already.
+            Self::NodeFailed | Self::JobIdle => Span::ZERO,
+            Self::NodeDegraded | Self::HealthCheck => Span::secs(120),
             Self::RecordsStranded | Self::AttemptUnreachable => Span::secs(5),
             Self::BackendClosed | Self::GpuUnavailable | Self::ServiceHalted => Span::secs(30),
             // A peer is suspected within two seconds, and a restart should open no incident.
@@ -210,6 +229,18 @@ impl AlertKind {
             }
             Self::EventLog => "Check whether the disk that holds the state folder is full or too slow.",
             Self::GpusIdle => "Run `starling why ID` for a job that waits there to see what it lacks.",
+            Self::NodeFailed => {
+                "`starling node list` shows the evidence. Repair the node. It returns after a passing health check, or with `starling node uncordon NODE`."
+            }
+            Self::NodeDegraded => {
+                "Check that node's network. `starling node list` shows the evidence. Until it is repaired, `sync` gangs avoid the node."
+            }
+            Self::HealthCheck => {
+                "Run the command in `health.command` by hand, with STARLING_NODE set. Until it gives a result, nodes keep their last state."
+            }
+            Self::JobIdle => {
+                "`starling job ID` shows what the job uses. Ask for fewer GPUs, or end the job with `starling cancel ID`."
+            }
             Self::Other => "",
         }
     }

@@ -7,6 +7,7 @@ mod alerts;
 mod bandwidth;
 mod data;
 mod economy;
+mod health;
 mod ingress;
 mod isolation;
 mod keys;
@@ -30,6 +31,7 @@ use std::path::PathBuf;
 pub use alerts::{AlertsConfig, NoticeFormat, NotifierConfig, Through};
 pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
+pub use health::{HealthConfig, SamplingConfig};
 pub use ingress::IngressConfig;
 pub use isolation::{IsolationConfig, IsolationMethod, IsolationMode};
 pub use keys::SECTIONS;
@@ -118,6 +120,10 @@ pub struct Config {
     pub bandwidth: BandwidthConfig,
     /// Where requests for inference services are taken.
     pub ingress: IngressConfig,
+    /// How bad nodes are found.
+    pub health: HealthConfig,
+    /// How attempts are measured.
+    pub sampling: SamplingConfig,
     /// How the queue is ordered.
     pub schedule: ScheduleConfig,
     /// How often and how long.
@@ -387,6 +393,8 @@ impl Default for Config {
             node_cache: NodeCacheConfig::default(),
             bandwidth: BandwidthConfig::default(),
             ingress: IngressConfig::default(),
+            health: HealthConfig::default(),
+            sampling: SamplingConfig::default(),
             schedule: ScheduleConfig::default(),
             timing: TimingConfig {
                 renew_every: Span::secs(5),
@@ -427,7 +435,12 @@ impl Config {
     /// commands are given, and the keys of object stores.
     pub fn without_secrets(&self) -> Config {
         let s3 = self.s3.iter().map(S3Config::without_secrets).collect();
-        Config { alerts: self.alerts.without_secrets(), s3, ..self.clone() }
+        Config {
+            alerts: self.alerts.without_secrets(),
+            health: self.health.without_secrets(),
+            s3,
+            ..self.clone()
+        }
     }
 
     /// Writes the whole configuration, defaults included; `check` of it gives the same one.

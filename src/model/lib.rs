@@ -25,6 +25,7 @@ pub mod isolation;
 pub mod later;
 pub mod linear;
 pub mod mounts;
+pub mod node_health;
 pub mod object;
 #[cfg(test)]
 mod pages_tests;
@@ -41,6 +42,7 @@ pub mod report_json;
 pub mod requirements;
 pub mod reserve;
 pub mod restarts;
+pub mod samples;
 pub mod sbatch;
 pub mod secret;
 pub mod spec;

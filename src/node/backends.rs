@@ -97,6 +97,7 @@ fn local(
     config.datasets = places(settings);
     config.dataset_bytes = datasets.iter().map(|item| (item.name.clone(), item.size)).collect();
     config.canonical_gpu = |name: &str, memory: Bytes| gpu::canonical_measured(name, memory).ok();
+    config.sample_every = settings.sampling.every;
     Ok(Arc::new(LocalBackend::new(config)?))
 }
 
@@ -124,6 +125,7 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
     config.logs = settings.logs;
     config.attempts_kept = settings.attempts_kept;
+    config.sample_every = settings.sampling.every;
     Ok(Arc::new(SlurmBackend::new(config)?))
 }
 
@@ -176,6 +178,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
     (config.notice, config.leeway) = (settings.notice, settings.leeway_for_nodes());
     config.logs = settings.logs;
     config.attempts_kept = settings.attempts_kept;
+    config.sample_every = settings.sampling.every;
     Ok(Arc::new(KubernetesBackend::new(config)?))
 }
 

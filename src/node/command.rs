@@ -315,6 +315,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.s3.clone_from(&config.s3);
     settings.bandwidth.clone_from(&config.bandwidth);
     settings.ingress.clone_from(&config.ingress);
+    (settings.health, settings.sampling) = (config.health.clone(), config.sampling);
     settings.datasets.clone_from(&config.datasets);
     settings.node_cache.clone_from(&config.node_cache);
     settings.images.clone_from(&config.images);

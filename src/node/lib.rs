@@ -13,6 +13,7 @@ mod datasets;
 mod error;
 mod export;
 mod group_addresses;
+mod health;
 mod images;
 mod ingress;
 #[cfg(test)]
@@ -23,6 +24,7 @@ mod node;
 mod open;
 mod quarantine;
 mod replicas;
+mod running;
 mod secrets;
 mod seeing;
 mod settings;
@@ -43,19 +45,17 @@ pub use open::{OpenError, Opened, Wish};
 use seeing::Seeing;
 pub use settings::{OnShutdown, Settings};
 use starling_backend::Backend;
-use starling_base::{Span, WallTime};
 use starling_core::Peer;
 use starling_driver::DriverParts;
 use starling_host::clock;
 use starling_model::drivers;
-use starling_model::report::{BuildReport, CapacityReport, Inventory, Liveness, NodesOut, Terms};
+use starling_model::report::{BuildReport, CapacityReport, Inventory, NodesOut, Terms};
 use starling_protocol::api::Pace;
 use starling_protocol::message::SPEAKS;
 use starling_protocol::{CoreConfig, Input, Now, Table};
 use starling_runtime::data::DataThreads;
 use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::{Facet, GossipConfig};
-use starling_runtime::handle::PeerHandle;
 use starling_runtime::keyring::Keyring;
 use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts, reconnect_at_start};
 use starling_runtime::reactor::Reactor;
@@ -157,6 +157,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let backend = backends::make(&settings, &name, &identity.mesh().to_string(), &datasets)
         .map_err(|e| UpError::Backend(kind, e))?;
     users::tell_backend(&directory, &backend, &tracker, &cancel);
+    let monitor = health::Monitor::load(&settings, &name, backend.clone()).map_err(UpError::Decision)?;
     let found = backend.discover().await.map_err(|e| UpError::Backend(kind, e))?;
     for note in &found.notes {
         tracing::info!("{note}");
@@ -203,7 +204,10 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     }
     let pinned = core.0.pinned_trees();
     let replicas = replicas::Replicas::new(serving.ingress.clone(), backend.clone());
-    core.0.open_attempts().for_each(|(key, job)| replicas.note(key, job));
+    for (key, job) in core.0.open_attempts() {
+        replicas.note(key, job);
+        monitor.note(key, job, core.0.shares_of(&key));
+    }
     let (backend_work, work) = mpsc::channel(4_096);
     let outlet =
         Arc::new(tasks::MeshOutlet { net: net.clone(), mesh: mesh.clone(), contact: Default::default() });
@@ -249,8 +253,12 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         replicas.clone(),
         cancel.clone(),
     );
-    let worker = data_work.clone();
-    tracker.spawn(tasks::backend_work(move |work| worker.clone().carry_out(work), work, adoption));
+    let (worker, watcher) = (data_work.clone(), monitor.clone());
+    let carry_out = move |work| {
+        watcher.see(&work);
+        worker.clone().carry_out(work)
+    };
+    tracker.spawn(tasks::backend_work(carry_out, work, adoption));
     let (events, backend_events) = mpsc::channel(4_096);
     tracker.spawn(tasks::views(core.clone(), mesh.view(), cancel.clone()));
     let mut labels = settings.labels.clone();
@@ -308,6 +316,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         images: held,
         versions,
         replicas,
+        monitor: monitor.clone(),
     };
     tracker.spawn(events_on.run(backend_events, cancel.clone()));
 
@@ -338,6 +347,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         roster: opened.roster.clone(),
         started_at: clock::wall(),
         settings: settings.compared(),
+        monitor: monitor.clone(),
         drain_file,
         drain,
     }));
@@ -380,6 +390,10 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     tracker.spawn(health.run(cancel.clone()));
     // Adoption ends before users are served: what ran before is accounted for first.
     backend.adopt(events).await.map_err(|e| UpError::Backend(kind, e))?;
+    if !settings.witness {
+        monitor.review(node.core()).await;
+        tracker.spawn(cancel.clone().run_until_cancelled_owned(monitor.run(node.core().clone())));
+    }
     let (ingress_threads, ingress) = serving.serve(&settings, &node)?;
     let controllers = ingress::control(&settings, &node, watched, ingress);
     tracker.spawn(cancel.clone().run_until_cancelled_owned(controllers));
@@ -422,79 +436,4 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         _data_threads: data_threads,
         _reactor: reactor,
     })
-}
-
-impl Running {
-    /// Begins, or ends, all that is watched, counted and written down for people: only to measure what it costs.
-    pub fn see(&mut self, on: bool) {
-        if on { self.seeing.begin(&self.cancel) } else { self.seeing.end() }
-    }
-
-    /// Runs until `stop` resolves or the disk fails, then ends in bounded time: hands its attempts back
-    /// where the settings say so, tells the others, and closes everything.
-    pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), UpError> {
-        let mut failed = tokio::select! { biased;
-            failure = &mut self.failure => Some(failure),
-            () = stop => None,
-        };
-        if failed.is_none() {
-            let hand_back = async {
-                if self.settings.on_shutdown == OnShutdown::Move && self.others_alive() {
-                    self.hand_back().await;
-                }
-            };
-            tokio::join!(hand_back, self.node.ingress().stop(self.settings.shutdown_deadline.to_std()));
-            failed = futures::FutureExt::now_or_never(&mut self.failure);
-        }
-        if let Some(error) = failed {
-            self.close().await;
-            return Err(match error {
-                Ok(StoreError::RolledBack(why)) => UpError::RolledBack(why.to_string()),
-                Ok(error) => UpError::Store(error),
-                Err(_) => UpError::Core,
-            });
-        }
-        self.node.say_goodbye();
-        self.close().await;
-        Ok(())
-    }
-
-    fn others_alive(&self) -> bool {
-        let me = self.node.about().name;
-        self.node.view().members.values().any(|m| m.peer != me && m.liveness == Liveness::Alive && !m.witness)
-    }
-
-    /// Drains and waits until no attempt is left here and their ends are in the records.
-    async fn hand_back(&self) {
-        let begun = clock::now();
-        self.node.core().input(Input::Drain(true)).await;
-        // The core would wait for their successors, but nobody can reach them once this peer is gone.
-        self.data_work.stop_replicas(self.settings.shutdown_deadline).await;
-        while clock::now().since(begun) < self.settings.shutdown_deadline {
-            if self.node.attempts().await == Some(0) {
-                return;
-            }
-            tokio::time::sleep(Span::millis(50).to_std()).await;
-        }
-        tracing::warn!(
-            "some jobs had not stopped by the shutdown deadline; they keep running under their supervisors (guards)"
-        );
-    }
-
-    async fn close(self) {
-        self.api_cancel.cancel();
-        self.api_tasks.close();
-        let bound = Span::secs(5).to_std();
-        let _late = tokio::time::timeout(bound, self.api_tasks.wait()).await;
-        self.node.net().shutdown(Span::secs(2)).await;
-        self.cancel.cancel();
-        self.backend.shutdown().await;
-        self.tracker.close();
-        let _late = tokio::time::timeout(bound, self.tracker.wait()).await;
-    }
-
-    /// When its certificate ends, for the log.
-    pub fn certificate_until(&self) -> WallTime {
-        self.node.about().certificate.1
-    }
 }

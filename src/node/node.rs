@@ -16,10 +16,12 @@ use starling_base::address::Address;
 use starling_base::{PeerName, Span, WallTime};
 use starling_driver::CoreHandle;
 use starling_ingress::Ingress;
-use starling_model::alert::AlertsReport;
+use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
 use starling_model::flow::{Class, Flow};
+use starling_model::node_health::{NodeChange, NodeRefusal, NodeReport};
 use starling_model::report::View;
+use starling_model::samples::{SampledAttempt, Samples};
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event, Flash, Look};
 use starling_protocol::{ClientRequest, ClientResponse, Input, codec};
@@ -74,6 +76,7 @@ pub(super) struct NodeParts {
     pub roster: Arc<Roster>,
     pub started_at: WallTime,
     pub settings: PeerSettings,
+    pub monitor: Arc<crate::health::Monitor>,
     pub drain_file: DecisionFile<Drain>,
     /// What that file held at the start.
     pub drain: Drain,
@@ -288,6 +291,26 @@ impl PeerHandle for Node {
                 "the decision was not applied, because it could not be saved to {error}"
             ))
         })
+    }
+
+    fn nodes(&self) -> Vec<NodeReport> {
+        self.parts.monitor.nodes()
+    }
+
+    async fn change_node(&self, node: &str, change: NodeChange) -> Result<NodeReport, NodeRefusal> {
+        self.parts.monitor.change(&self.parts.core, node, change).await
+    }
+
+    fn health_alerts(&self) -> Vec<Alert> {
+        self.parts.monitor.alerts()
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        self.parts.backend.samples(key)
+    }
+
+    fn sampled_attempts(&self) -> Vec<SampledAttempt> {
+        self.parts.monitor.sampled_attempts()
     }
 
     fn spec_defaults(&self) -> SpecDefaults {

@@ -109,6 +109,10 @@ pub struct Settings {
     pub bandwidth: BandwidthConfig,
     /// Where requests for inference services are taken.
     pub ingress: IngressConfig,
+    /// How bad nodes are found.
+    pub health: starling_model::config::HealthConfig,
+    /// How attempts are measured.
+    pub sampling: starling_model::config::SamplingConfig,
     /// Logs kept.
     pub logs: LogLimits,
     /// Ended attempts whose logs are kept.
@@ -197,6 +201,8 @@ impl Settings {
             node_cache: Default::default(),
             bandwidth: BandwidthConfig::default(),
             ingress: IngressConfig::default(),
+            health: Default::default(),
+            sampling: Default::default(),
             logs: LogLimits::default(),
             attempts_kept: 1_000,
             grace: Span::secs(120),

@@ -109,6 +109,7 @@ pub struct BackendEvents {
     /// The driver versions that the backend has found, and those that the configuration names.
     pub versions: (Drivers, Versions),
     pub replicas: Arc<super::replicas::Replicas>,
+    pub monitor: Arc<super::health::Monitor>,
 }
 
 impl BackendEvents {
@@ -118,8 +119,9 @@ impl BackendEvents {
                 () = cancel.cancelled() => return,
                 event = events.recv() => event,
             };
-            let Some(event) = event else { return };
+            let Some(mut event) = event else { return };
             self.replicas.hear(&event);
+            self.monitor.hear(&mut event).await;
             if let BackendEvent::Nodes(news) = event {
                 self.nodes(*news);
                 continue;

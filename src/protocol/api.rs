@@ -483,6 +483,20 @@ pub enum BackendEvent {
     Nodes(Box<NodesNews>),
     /// All GPUs that no new attempt may get, for example because they have failed. Only the local backend sends this.
     GpusWithheld(Vec<NodeShare>),
+    /// All nodes that some or all new attempts must avoid, by their position. Only the local backend sends this.
+    NodesRestricted {
+        /// The nodes that take no attempts.
+        cordoned: Vec<u32>,
+        /// The nodes that take no `sync` gangs.
+        degraded: Vec<u32>,
+    },
+    /// The attempt must leave its node or GPU. It gets the notice of a preemption, and its job runs again.
+    Evict {
+        /// Which.
+        key: AttemptKey,
+        /// The reason that its record gives.
+        why: String,
+    },
     /// After a restart: the attempts that the backend still has, running or with a kept result. What
     /// is not in it and was started before is `Unknown` until the backend says.
     Adopted {
@@ -521,6 +535,8 @@ pub struct ClusterState {
     pub gpu_sharing: starling_model::gpu_share::SharingByModel,
     /// The nodes that stand for a further kind of GPU in a machine whose CPUs and memory another node has already.
     pub repeats: Vec<u32>,
+    /// The nodes that take no `sync` gangs.
+    pub degraded: Vec<u32>,
 }
 
 /// What waits for resources in a scheduler's own queue, and is not of this peer.

@@ -418,6 +418,9 @@ pub struct Terms {
     /// The line of equal jobs that this one stands in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<Line>,
+    /// The job has several nodes that do not wait for each other, so a degraded network will do.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub loose: bool,
 }
 
 /// From this wire version on, a cluster reads [`Line`] and keeps the turn of dormant jobs.

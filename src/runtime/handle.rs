@@ -10,10 +10,12 @@ use futures::Stream;
 use serde::{Deserialize, Serialize};
 use starling_base::address::Address;
 use starling_base::{PeerName, Span, StoreId, WallTime};
-use starling_model::alert::AlertsReport;
+use starling_model::alert::{Alert, AlertsReport};
 use starling_model::files::DatasetUse;
 use starling_model::flow::Flow;
+use starling_model::node_health::{NodeChange, NodeRefusal, NodeReport};
 use starling_model::report::View;
+use starling_model::samples::{SampledAttempt, Samples};
 use starling_model::spec_input::SpecDefaults;
 use starling_protocol::api::{AttemptKey, Event};
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -209,6 +211,26 @@ pub trait PeerHandle: Send + Sync + 'static {
     /// Takes no new attempts (true) or takes them again. Running attempts are stopped with notice and
     /// run again elsewhere.
     async fn drain(&self, draining: bool) -> Result<(), CallError>;
+    /// The nodes of this cluster, with their health.
+    fn nodes(&self) -> Vec<NodeReport> {
+        Vec::new()
+    }
+    /// Saves and applies an operator's decision about a node of this cluster.
+    async fn change_node(&self, _node: &str, _change: NodeChange) -> Result<NodeReport, NodeRefusal> {
+        Err(NodeRefusal::Unknown)
+    }
+    /// The alerts about this cluster's nodes, and about its jobs that hold GPUs idle.
+    fn health_alerts(&self) -> Vec<Alert> {
+        Vec::new()
+    }
+    /// The samples of an attempt at this cluster. Blocks.
+    fn samples(&self, _key: AttemptKey) -> Option<Samples> {
+        None
+    }
+    /// The newest samples of the attempts that run at this cluster.
+    fn sampled_attempts(&self) -> Vec<SampledAttempt> {
+        Vec::new()
+    }
     /// What a job gets that does not say.
     fn spec_defaults(&self) -> SpecDefaults {
         SpecDefaults::default()

@@ -5,6 +5,7 @@
 //! job gets. GPUs are counted in thousandths so that several jobs can each hold a part of one.
 
 mod report;
+mod restrictions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +15,7 @@ use starling_model::gpu_share::{self, GpuShare, SharingByModel};
 use starling_model::report::NodeCapacity;
 use starling_model::{Resources, gpu};
 
+pub use self::restrictions::Admits;
 use super::schedule::nodes::{Choice, fit};
 
 /// Most nodes that are expanded; a larger cluster is refused by the configuration.
@@ -34,6 +36,8 @@ pub struct NodeState {
     pub cpus: u64,
     /// Free bytes.
     pub memory: u64,
+    /// The requests that it takes.
+    pub admits: Admits,
 }
 
 impl NodeState {
@@ -47,7 +51,7 @@ impl NodeState {
     }
     /// One rank could start here.
     pub fn fits(&self, need: &Need) -> bool {
-        need.takes(self.pool) && self.has_room(need)
+        need.takes(self.pool) && self.admits.allows(need) && self.has_room(need)
     }
     /// One rank could start here, whatever the model.
     pub fn has_room(&self, need: &Need) -> bool {
@@ -103,6 +107,8 @@ pub struct Need {
     pub share: Option<GpuShare>,
     /// The job named the GPU models that it accepts.
     pub named: bool,
+    /// It must keep off nodes with a degraded network.
+    pub avoids_degraded: bool,
 }
 
 impl Need {
@@ -133,6 +139,10 @@ pub struct Books {
     uses: Vec<PoolUse>,
     /// The nodes whose CPUs and memory are those of another node, and so are left out of totals.
     repeats: BTreeSet<u32>,
+    /// The nodes that take no requests.
+    cordoned: BTreeSet<u32>,
+    /// The nodes that take no `sync` gangs.
+    degraded: BTreeSet<u32>,
 }
 
 /// The GPUs of one model, in thousandths.
@@ -214,6 +224,7 @@ impl Books {
                     gpus: vec![WHOLE; group.gpus as usize],
                     cpus: group.cpus.0,
                     memory: group.memory.0,
+                    admits: Admits::All,
                 };
                 books.totals.milli += node.milli();
                 books.free_milli += node.milli();
@@ -247,6 +258,7 @@ impl Books {
             memory: resources.memory.0,
             share: None,
             named: resources.gpus > 0 && !resources.gpu.is_empty(),
+            avoids_degraded: false,
         }
     }
 

@@ -66,6 +66,8 @@ pub struct SlurmConfig {
     pub apptainer: Option<PathBuf>,
     /// The registries that speak HTTP without TLS.
     pub plain_http: Vec<String>,
+    /// The time between two samples of an attempt. None means that attempts are not sampled.
+    pub sample_every: Option<Span>,
 }
 
 impl SlurmConfig {
@@ -101,6 +103,7 @@ impl SlurmConfig {
             attempts_kept: 1_000,
             apptainer: None,
             plain_http: Vec::new(),
+            sample_every: None,
         }
     }
     pub(super) fn attempts(&self) -> PathBuf {

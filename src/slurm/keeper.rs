@@ -9,6 +9,7 @@
 
 mod cancels;
 mod folders;
+mod health;
 mod real_users;
 mod waits;
 
@@ -216,6 +217,7 @@ impl Keeper {
             | What::Files(_)
             | What::Secrets(_)
             | What::Addresses(_)
+            | What::Samples(_)
             | What::Tunnel => {}
             What::Started(started) if part.is_empty() || part == "node-0" => {
                 self.started(key, &part, started);

@@ -22,6 +22,7 @@ mod document;
 pub mod driver;
 mod gpu_versions;
 mod gres;
+mod health;
 mod isolation;
 mod keeper;
 pub mod nodes;
@@ -55,6 +56,8 @@ use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_host::clock;
 use starling_model::NodeCapacity;
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::samples::Samples;
 use starling_protocol::api::{AttemptKey, ClusterState, NodesNews};
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::{Semaphore, broadcast, mpsc};
@@ -257,6 +260,18 @@ impl Backend for SlurmBackend {
 
     fn logs(&self, key: AttemptKey) -> Option<Vec<PathBuf>> {
         self.keeper.logs(key)
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        self.keeper.node_statuses()
+    }
+
+    fn restrict(&self, restrictions: &Restrictions) {
+        starling_backend::hold::open(&self.keeper.seldom.restrictions).clone_from(restrictions);
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        self.keeper.samples(key)
     }
 
     fn job_user(&self, spec: &starling_model::JobSpec) -> Option<u32> {

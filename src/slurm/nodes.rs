@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_base::{Bytes, MilliCpu};
+use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::partitions::{NodeOf, SlurmReport};
 use starling_model::report::{CapacityReport, NodesOut};
 use starling_model::{NodeCapacity, gpu};
@@ -22,7 +23,7 @@ pub struct NodeMap {
     /// Slurm's GPU type of each canonical model, for `--gres`.
     pub types: BTreeMap<String, String>,
     /// The positions of each offered node's slots.
-    index: BTreeMap<String, Vec<u32>>,
+    pub(super) index: BTreeMap<String, Vec<u32>>,
     /// The offered slots in the core's order, followed by all others.
     pub(super) slots: Arc<Vec<Slot>>,
     pub(super) site: Arc<Site>,
@@ -38,6 +39,9 @@ pub struct NodeMap {
     partitions: Vec<String>,
     /// Slurm named nodes at all.
     known: bool,
+    pub(super) restrictions: Restrictions,
+    /// The nodes of the partitions that are used.
+    pub(super) statuses: Arc<[NodeStatus]>,
 }
 
 /// A node with its GPUs of one GRES type. The core knows one model per node, so a node with several types counts as
@@ -427,6 +431,7 @@ impl NodeMap {
             waiting,
             gpu_sharing: self.sharing(),
             repeats: self.index.values().flat_map(|slots| slots.iter().skip(1)).copied().collect(),
+            degraded: self.degraded(),
         }
     }
 

@@ -37,8 +37,8 @@ impl Watch {
         let mut queue = Waiting::default();
         let (mut no_jobs, mut no_nodes) = (Doubt::default(), Doubt::default());
         loop {
-            let nodes_due =
-                failures == 0 && (round.is_multiple_of(NODES_EVERY) || long_list_pause > interval);
+            let is_stale = long_list_pause > interval || self.keeper.has_new_restrictions();
+            let nodes_due = failures == 0 && (round.is_multiple_of(NODES_EVERY) || is_stale);
             let polled = tokio::select! { biased;
                 () = self.stop.cancelled() => return,
                 polled = self.poll(nodes_due, nodes_due && round.is_multiple_of(QUEUE_EVERY)) => polled,

@@ -14,6 +14,7 @@ use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, 
 use starling_backend::isolation::view;
 use starling_backend::job_files::datasets::node_cache;
 use starling_backend::other_user;
+use starling_backend::sampling::Sampling;
 use starling_base::{Instant, Span};
 use starling_model::JobSpec;
 use starling_model::sbatch::{self, Directive};
@@ -145,7 +146,7 @@ pub fn prepare(
         first.ranks.iter_mut().for_each(|rank| drop(node_cache::take_plan(rank)));
     }
     if parts > 0 {
-        (first.first_rank, first.replica) = (parts, false);
+        (first.first_rank, first.replica, first.sampling) = (parts, false, None);
         // The guard of each node fetches them itself.
         first.secrets.clear();
         first.notice_signal = Some(NO_NOTICE);
@@ -272,6 +273,7 @@ impl Whole<'_> {
             echo: false,
             secrets: spec.secrets.clone(),
             replica: spec.requirements.replica.is_some(),
+            sampling: Sampling::of(self.config.sample_every, spec),
             remote: Some(Remote {
                 part: part.to_owned(),
                 secret: self.secret.to_owned(),

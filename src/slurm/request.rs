@@ -107,6 +107,9 @@ pub(super) fn for_grant(
         // Otherwise Slurm offers the job to every cluster of the federation.
         options.set("clusters", name.clone());
     }
+    if let Some(nodes) = map.excluded(spec, options.get("exclude")) {
+        options.set("exclude", nodes);
+    }
     let in_script = |names: &[&str]| directives.iter().any(|d| names.contains(&d.name.as_str()));
     let (gpu_share, mut grant) =
         (spec.requirements.gpu_share, Grant { spec, map, nodes: BTreeSet::new(), time: None });

@@ -46,6 +46,8 @@ pub(super) fn body(version: u32, job: &Submission) -> Option<Value> {
             "gres" if version >= FIELDS_FROM => ("tres_per_node", json!(gres_list(value, ':'))),
             "nodelist" if version >= FIELDS_FROM => ("required_nodes", json!(parse::hosts(value))),
             "nodelist" => ("nodelist", json!(value)),
+            "exclude" if version >= FIELDS_FROM => ("excluded_nodes", json!(parse::hosts(value))),
+            "exclude" => ("exclude_nodes", json!(value)),
             "clusters" if version >= FIELDS_FROM => ("clusters", json!(value)),
             "gres" => ("gres", json!(value)),
             "time" => ("time_limit", number(sbatch::seconds(value)?.div_ceil(60))),

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use starling_backend::hold::open;
 use starling_base::{Instant, Span};
 use starling_host::clock;
+use starling_model::node_health::Restrictions;
 
 use super::SlurmConfig;
 use super::driver::{Driver, NativeNode};
@@ -22,6 +23,8 @@ pub(super) struct Seldom {
     /// The partitions that are shown to this user; an empty list where all are hidden.
     shown: Mutex<Slow<Vec<String>>>,
     site: Mutex<Slow<Site>>,
+    /// The nodes that the next map must keep jobs off.
+    pub restrictions: Mutex<Restrictions>,
 }
 
 /// When it was asked, and what was said last.
@@ -82,7 +85,11 @@ impl Seldom {
         }
         let shown = open(&self.shown).said.clone();
         let site = open(&self.site).said.clone().unwrap_or_default();
-        NodeMap::of_site(nodes, &partitions, &config.gpu_names, shown.as_deref(), site)
+        let restrictions = open(&self.restrictions).clone();
+        let marked = super::health::cordoned(nodes, &restrictions);
+        let mut map = NodeMap::of_site(&marked, &partitions, &config.gpu_names, shown.as_deref(), site);
+        map.set_health(nodes, &partitions, restrictions);
+        map
     }
 
     /// It was asked long ago.

@@ -9,6 +9,7 @@ use starling_base::Bytes;
 use starling_model::drivers::Version;
 use starling_model::gpu::Vendor;
 
+use super::meter::Reading;
 use super::{Device, name_with_memory};
 
 const NODES: &str = "sys/class/kfd/kfd/topology/nodes";
@@ -50,14 +51,13 @@ pub(super) fn list(root: &Path) -> Result<Vec<Device>, String> {
         }
         let pci = root.join("sys/class/drm").join(&render).join("device");
         let memory = memory(&node);
-        let has_errors = property(&text(&pci.join("ras/umc_err_count")), "ue:").is_some_and(|n| n > 0);
         devices.push(Device {
             uuid: Some(number("unique_id")).filter(|id| *id != 0).map(|id| format!("GPU-{id:016x}")),
             name: Some(name(root, &pci, number("device_id"), memory)),
             memory,
             memory_used: Bytes(text(&pci.join("mem_info_vram_used")).trim().parse().unwrap_or(0)),
             file: Some(file),
-            fault: has_errors.then(|| "it has had uncorrected memory errors".to_owned()),
+            fault: fault(&pci),
             ..Device::numbered(Vendor::Amd, devices.len() as u32)
         });
     }
@@ -68,6 +68,27 @@ pub(super) fn list(root: &Path) -> Result<Vec<Device>, String> {
             path.display()
         )),
         _ => Ok(devices),
+    }
+}
+
+fn fault(pci: &Path) -> Option<String> {
+    let errors = property(&text(&pci.join("ras/umc_err_count")), "ue:")?;
+    (errors > 0).then(|| "it has had uncorrected memory errors".to_owned())
+}
+
+/// What a GPU does now.
+pub(super) fn read(root: &Path, device: &Device) -> Reading {
+    let render = device.file.as_deref().and_then(Path::file_name).unwrap_or_default();
+    let pci = root.join("sys/class/drm").join(render).join("device");
+    let number = |file: PathBuf| text(&file).trim().parse::<u64>().ok().map(|number| number as f64);
+    let sensors = fs::read_dir(pci.join("hwmon")).into_iter().flatten().flatten();
+    let mut files =
+        sensors.flat_map(|sensor| ["power1_average", "power1_input"].map(|name| sensor.path().join(name)));
+    Reading {
+        utilization: number(pci.join("gpu_busy_percent")).map(|percent| percent / 100.0),
+        memory_bytes: number(pci.join("mem_info_vram_used")),
+        watts: files.find_map(number).map(|microwatts| microwatts / 1e6),
+        fault: fault(&pci),
     }
 }
 
@@ -119,6 +140,19 @@ fn name(root: &Path, pci: &Path, id: u64, memory: Bytes) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reading_comes_from_sysfs() {
+        let root = tempfile::tempdir().expect("a folder");
+        let pci = root.path().join("sys/class/drm/renderD128/device");
+        fs::create_dir_all(pci.join("hwmon/hwmon3")).expect("a folder");
+        for (file, text) in [("gpu_busy_percent", "50\n"), ("hwmon/hwmon3/power1_input", "450000000\n")] {
+            fs::write(pci.join(file), text).expect("written");
+        }
+        let device = Device { file: Some("/dev/dri/renderD128".into()), ..Device::numbered(Vendor::Amd, 0) };
+        let expected = Reading { utilization: Some(0.5), watts: Some(450.0), ..Reading::default() };
+        assert_eq!(read(root.path(), &device), expected);
+    }
 
     fn write(path: PathBuf, text: &str) {
         fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");

@@ -3,7 +3,9 @@
 pub mod access;
 mod amd;
 mod ascend;
+pub mod meter;
 pub mod nvidia;
+pub mod xid;
 
 use std::path::{Path, PathBuf};
 

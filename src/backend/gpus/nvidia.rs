@@ -14,7 +14,8 @@ use starling_model::drivers::{Version, Versions};
 use starling_model::gpu::Vendor;
 use starling_model::topology::{FAR, NUMA, NVLINK, PCIE, Topology};
 
-use super::Device;
+use super::meter::Reading;
+use super::{Device, xid};
 
 /// This folder exists while the driver is loaded.
 const DRIVER: &str = "/proc/driver/nvidia";
@@ -70,10 +71,32 @@ fn optional<T>(answer: Result<T, NvmlError>) -> Result<Option<T>, NvmlError> {
     }
 }
 
-/// The GPU itself, or its instances if it is in MIG mode.
-fn read_gpu(handle: &Handle<'_>, index: u32) -> Result<Vec<Device>, NvmlError> {
+/// The hardware fault of a GPU that still answers.
+fn fault(handle: &Handle<'static>, index: u32) -> Result<Option<String>, NvmlError> {
     let errors = optional(handle.total_ecc_errors(MemoryError::Uncorrected, EccCounter::Volatile))?;
-    let fault = errors.filter(|n| *n > 0).map(|_| "it has had uncorrected memory errors and needs a reset");
+    let memory = errors.filter(|n| *n > 0).map(|_| "it has had uncorrected memory errors and needs a reset");
+    Ok(xid::fault(handle, index).or(memory.map(str::to_owned)))
+}
+
+/// What a GPU does now. NVML has no figures for a MIG instance's use and power, so only its parent's faults are read.
+pub(super) fn read(device: &Device) -> Reading {
+    let Ok(nvml) = nvml() else { return Reading::default() };
+    let read = || -> Result<Reading, NvmlError> {
+        let handle = nvml.device_by_index(device.index)?;
+        let mut reading = Reading { fault: fault(&handle, device.index)?, ..Reading::default() };
+        if !device.is_mig {
+            reading.utilization = handle.utilization_rates().ok().map(|rates| f64::from(rates.gpu) / 100.0);
+            reading.memory_bytes = handle.memory_info().ok().map(|memory| memory.used as f64);
+            reading.watts = handle.power_usage().ok().map(|milliwatts| f64::from(milliwatts) / 1e3);
+        }
+        Ok(reading)
+    };
+    read().unwrap_or_else(|error| Reading { fault: Some(error.to_string()), ..Reading::default() })
+}
+
+/// The GPU itself, or its instances if it is in MIG mode.
+fn read_gpu(handle: &Handle<'static>, index: u32) -> Result<Vec<Device>, NvmlError> {
+    let fault = fault(handle, index)?;
     let read = |handle: &Handle<'_>, is_mig: bool| -> Result<Device, NvmlError> {
         let memory = optional(handle.memory_info())?;
         Ok(Device {
@@ -82,7 +105,7 @@ fn read_gpu(handle: &Handle<'_>, index: u32) -> Result<Vec<Device>, NvmlError> {
             memory: Bytes(memory.as_ref().map_or(0, |m| m.total)),
             memory_used: Bytes(memory.as_ref().map_or(0, |m| m.used)),
             is_mig,
-            fault: fault.map(str::to_owned),
+            fault: fault.clone(),
             ..Device::numbered(Vendor::Nvidia, index)
         })
     };

@@ -12,6 +12,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use starling_host::log_files::{self, Position, part};
 
 use super::mask::{Masker, Patterns};
+use super::sampler::Listener;
 
 /// Read at once; other streams get their turn in between.
 const CHUNK: usize = 64 << 10;
@@ -193,6 +194,8 @@ pub struct Stream {
     pub file: RotatingFile,
     /// A file of the job's own that gets the same output.
     copy: Option<File>,
+    /// Looks for the metrics that the job reports.
+    listener: Option<Listener>,
 }
 
 impl Stream {
@@ -206,12 +209,18 @@ impl Stream {
             ready: Vec::new(),
             file,
             copy: None,
+            listener: None,
         })
     }
 
     /// Writes everything to this file too.
     pub(super) fn copying(self, copy: Option<File>) -> Self {
         Self { copy, ..self }
+    }
+
+    /// Shows everything to this listener, after masking.
+    pub(super) fn heard_by(self, listener: Option<Listener>) -> Self {
+        Self { listener, ..self }
     }
 
     /// Masks these patterns in everything that it copies.
@@ -250,6 +259,8 @@ impl Stream {
     pub fn finish(&mut self, seconds: i64) {
         while self.file.echo.is_none_or(|to| has_room(to, seconds)) {
             if !self.copy_piece() && !self.release_held() {
+                // The last line may lack its end.
+                self.listener.iter_mut().for_each(|listener| listener.hear(b"\n"));
                 return;
             }
         }
@@ -298,6 +309,7 @@ impl Stream {
     }
 
     fn write(&mut self, bytes: &[u8]) {
+        self.listener.iter_mut().for_each(|listener| listener.hear(bytes));
         if let Some(Err(error)) = self.copy.as_mut().map(|copy| copy.write_all(bytes)) {
             // A file that ends early is better than one with a gap.
             self.copy = None;

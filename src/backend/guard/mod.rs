@@ -18,6 +18,7 @@ mod pod;
 mod rank;
 pub(crate) mod reaper;
 pub mod remote;
+mod sampler;
 mod secrets;
 mod signals;
 mod transfer;
@@ -43,6 +44,7 @@ use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
 pub use self::pod::{HOSTS_FILE, HOSTS_VARIABLE, WARNINGS_VARIABLE, spec_text as pod_spec_text};
 use self::remote::{Asker, What};
+use self::sampler::Sampler;
 use self::signals::Signals;
 use self::watchdog::{Tree, Watchdog, set_timer};
 use super::cgroup::Cgroup;
@@ -130,6 +132,10 @@ fn guard(dir: AttemptDir) -> std::io::Result<ExitCode> {
     let mut guard = Guard::new(dir, spec, lock)?;
     let outcome = guard.fetch_files().err().unwrap_or_else(|| guard.run());
     let code = if scheduled { code_of(&outcome) } else { 0 };
+    if let Some(sampler) = guard.sampler.take() {
+        let has_failed = matches!(outcome, Outcome::Exited(1..) | Outcome::Signaled(_));
+        sampler.finish(has_failed, outcome != Outcome::Stopped(LOST_CONTACT.into()));
+    }
     if let Some(ended) = guard.close(outcome) {
         guard.send_files(&ended);
     }
@@ -190,6 +196,7 @@ struct Guard {
     secrets: starling_model::secret::SecretValues,
     /// What is masked in the output of a job with secrets.
     masked: Option<std::sync::Arc<mask::Patterns>>,
+    sampler: Option<Sampler>,
     _lock: Option<File>,
 }
 
@@ -230,6 +237,7 @@ impl Guard {
             others_save_until: None,
             secrets: Default::default(),
             masked: None,
+            sampler: None,
             _lock: lock,
         };
         Ok(guard)
@@ -316,6 +324,8 @@ impl Guard {
             self.watchdog =
                 Some(watchdog.map_err(|e| format!("the supervisor cannot start its watchdog thread: {e}"))?);
         }
+        // No thread can be started after the sandbox.
+        self.sampler = Sampler::new(&self.spec, &self.dir);
         self.sandbox.start()?;
         let latest = self.deadline.map_or(clock::now() + EXEC_TIME_MAX, |d| d.kill_at());
         let mut output = self.open_output_files(latest.min(clock::now() + EXEC_TIME_MAX));
@@ -348,8 +358,9 @@ impl Guard {
             let err = stream(rank.stderr, "err", rustix::stdio::stderr());
             let err = err.map_err(|e| format!("the job's standard error cannot be read: {e}"))?;
             let [out_file, err_file] = std::mem::take(&mut output.files);
-            let streams = [out.copying(out_file), err.copying(err_file)]
-                .map(|stream| stream.masking(self.masked.clone()));
+            let streams = [out.copying(out_file), err.copying(err_file)].map(|stream| {
+                stream.masking(self.masked.clone()).heard_by(self.sampler.as_ref().map(Sampler::listener))
+            });
             self.ranks.push(Rank { pid: rank.pid, status: None, streams });
         }
         let at = clock::wall();
@@ -360,6 +371,7 @@ impl Guard {
             logs::note(&format!("{} could not be marked as started: {error}", self.spec.key));
         }
         self.tell(What::Started(started));
+        self.sampler.iter().for_each(Sampler::begin);
         Ok(())
     }
 

@@ -56,6 +56,8 @@ pub enum What {
     Addresses(Option<String>),
     /// This connection is to become a [tunnel](crate::replica::tunnel). The answer has `certificate`.
     Tunnel,
+    /// Its samples so far, as JSON. Only a guard that shares no folder with its peer sends them.
+    Samples(String),
 }
 
 /// One line of a guard.

@@ -28,16 +28,23 @@ pub struct Slots {
     devices: Mutex<Vec<Device>>,
     /// The slots of each attempt that this process has started. An entry outlives its attempt by one check.
     assigned: Mutex<BTreeMap<AttemptKey, Vec<u32>>>,
+    /// The slots that the driver has reported a fault of, or no longer lists.
+    failed: Mutex<BTreeMap<u32, String>>,
 }
 
 impl Slots {
     pub fn new(model: Option<String>, devices: Vec<Device>) -> Self {
-        Self { model, devices: Mutex::new(devices), assigned: Mutex::default() }
+        Self { model, devices: Mutex::new(devices), assigned: Mutex::default(), failed: Mutex::default() }
     }
 
     /// The devices as of the last check.
     pub fn devices(&self) -> Vec<Device> {
         open(&self.devices).clone()
+    }
+
+    /// The GPUs that their attempts must leave, with the reason.
+    pub fn failed(&self) -> BTreeMap<u32, String> {
+        open(&self.failed).clone()
     }
 
     /// Notes that an attempt is about to use its GPUs.
@@ -58,16 +65,22 @@ impl Slots {
         drop(assigned);
         let mut devices = open(&self.devices);
         let before = devices.clone();
+        let mut failed = BTreeMap::new();
         for (slot, device) in (0..).zip(devices.iter_mut()) {
             match listed.as_deref().map_err(String::clone).and_then(|listed| find(device, &before, listed)) {
                 Ok(found) => *device = found,
                 Err(why) => device.fault = Some(why),
+            }
+            // A driver that does not answer says nothing about the jobs that run.
+            if let Some(why) = device.fault.as_ref().filter(|_| listed.is_ok()) {
+                failed.insert(slot, format!("{}: {why}", device.label()));
             }
             let is_filled = device.memory.0 > 0 && device.memory_used.0 > device.memory.0 / 2;
             if is_filled && all_known && !ours.contains(&slot) && device.fault.is_none() {
                 device.fault = Some("another program uses more than half of its memory".into());
             }
         }
+        *open(&self.failed) = failed;
     }
 }
 
@@ -144,10 +157,12 @@ mod tests {
         let slots = Slots::new(None, vec![gpu(0, "a"), lost(1), gpu(2, "c")]);
         assert_eq!(check(&slots, &[lost(0), lost(1), gpu(2, "c")], &[]), ["-", "-", "2"]);
         assert_eq!(slots.devices()[0].fault.as_deref(), Some("lost"));
+        assert_eq!(slots.failed().into_values().collect::<Vec<_>>(), ["GPU 0: lost", "GPU 1: lost"]);
         assert_eq!(check(&slots, &[gpu(0, "a"), gpu(1, "c")], &[]), ["0", "-", "1"], "renumbered");
         assert_eq!(check(&slots, &[gpu(0, "a"), gpu(1, "b"), gpu(2, "c")], &[]), ["0", "1", "2"]);
         slots.update(&Err("no answer".into()), &[]);
         assert!(slots.devices().iter().all(|device| device.fault.as_deref() == Some("no answer")));
+        assert!(slots.failed().is_empty(), "no job is moved for that");
     }
 
     #[test]

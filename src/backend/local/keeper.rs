@@ -17,6 +17,7 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Notify;
 
 use super::health::Slots;
+use super::nodes::Nodes;
 use super::{LocalConfig, discovery, orphan, parse_key_of};
 use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
@@ -54,6 +55,7 @@ pub struct Keeper {
     runtime: OnceLock<Option<PathBuf>>,
     /// Unset if the GPUs are only declared.
     pub(super) slots: OnceLock<Slots>,
+    pub(super) nodes: Nodes,
     topologies: OnceLock<BTreeMap<String, Topology>>,
 }
 
@@ -88,6 +90,7 @@ impl Keeper {
             leases: Mutex::new(Some(BTreeSet::new())),
             runtime: OnceLock::new(),
             slots: OnceLock::new(),
+            nodes: Nodes::default(),
             topologies: OnceLock::new(),
         })
     }
@@ -154,6 +157,7 @@ impl Keeper {
             nodes.clear();
             found.warnings.push(why);
         }
+        self.nodes.discovered(&nodes);
         let name = runtime.and_then(|r| Some(r.file_name()?.to_string_lossy().into_owned()));
         let (notes, warnings) = (found.notes, found.warnings);
         Discovery { nodes, container_runtime: name, images: Vec::new(), notes, warnings }
@@ -190,6 +194,7 @@ impl Keeper {
         *open(&self.forgotten) = forgotten.into_iter().map(|(_, key)| key).collect();
         self.drop_old_leases(&running)?;
         self.say(BackendEvent::Adopted { running: running.iter().map(|(key, _)| *key).collect() });
+        self.nodes.first_event().into_iter().for_each(|event| self.say(event));
         for key in running.into_iter().map(|(key, _)| key).chain(orphans) {
             open(&self.live).insert(key, Live::default());
             self.check(key);
@@ -257,6 +262,9 @@ impl Keeper {
         let key = start.key;
         let _held = self.hold(key);
         let dir = self.dir(key);
+        if let Some(why) = self.nodes.refusal(&start.shares).filter(|_| dir.is_absent()) {
+            return self.close_unstarted(key, Outcome::Refused(why));
+        }
         match self.prepare(start, &dir) {
             Ok(true) => {}
             Ok(false) => return,

@@ -7,6 +7,7 @@
 pub mod discovery;
 mod health;
 mod keeper;
+mod nodes;
 mod orphan;
 mod watch;
 
@@ -17,6 +18,8 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use starling_base::{Bytes, ContactId, Instant, PeerName, Span};
 use starling_model::NodeCapacity;
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::samples::Samples;
 use starling_protocol::api::AttemptKey;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::mpsc;
@@ -79,6 +82,8 @@ pub struct LocalConfig {
     pub isolation: Policy,
     /// Names GPUs.
     pub canonical_gpu: CanonicalGpu,
+    /// The time between two samples of an attempt. None means that attempts are not sampled.
+    pub sample_every: Option<Span>,
 }
 
 impl LocalConfig {
@@ -98,6 +103,7 @@ impl LocalConfig {
             dataset_bytes: BTreeMap::new(),
             isolation: Policy::default(),
             canonical_gpu: |name, _| Some(name.to_owned()),
+            sample_every: None,
         }
     }
     fn attempts(&self) -> PathBuf {
@@ -227,6 +233,26 @@ impl Backend for LocalBackend {
 
     async fn gpu_use_milli(&self) -> Option<u32> {
         tokio::task::spawn_blocking(discovery::gpu_use_milli).await.ok().flatten()
+    }
+
+    fn nodes(&self) -> Vec<NodeStatus> {
+        let mut nodes = self.keeper.nodes.statuses();
+        if let Some((node, slots)) = nodes.first_mut().zip(self.keeper.slots.get()) {
+            node.failed_gpus = slots.failed();
+        }
+        nodes
+    }
+
+    fn restrict(&self, restrictions: &Restrictions) {
+        self.keeper.nodes.restrict(restrictions).into_iter().for_each(|event| self.keeper.say(event));
+    }
+
+    fn repaired(&self, _node: &str) {
+        crate::gpus::xid::forget();
+    }
+
+    fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        crate::sampling::read([self.keeper.dir(key).file(crate::sampling::FILE)])
     }
 
     async fn shutdown(&self) {

@@ -182,6 +182,9 @@ pub enum Command {
     Reservations(super::reserve::ReservationsArgs),
     /// Cancel a reservation
     Unreserve(super::reserve::UnreserveArgs),
+    /// List the nodes with their health, or take one out of the pool
+    #[command(subcommand)]
+    Node(crate::nodes::NodeCommand),
     /// Stop placing jobs on a cluster, and move its running jobs elsewhere
     Drain(ClusterArg),
     /// Let a drained cluster accept jobs again

@@ -65,7 +65,9 @@ impl Peer {
         }
         let unsaid =
             (!ended.is_empty()).then(|| "is still recording the end of an earlier attempt".to_owned());
-        let refused = unsaid.or_else(|| self.refuses(&claim));
+        let refused = unsaid
+            .or_else(|| self.refuses(&claim))
+            .or_else(|| self.exec.too_few_nodes(&self.cfg.nodes, &claim, &terms));
         if let Some(why) = refused {
             self.exec.drop_claim(&job);
             let state = Message::ClaimState { job, epoch: claim.epoch, ahead: 0, refused: Some(why) };
@@ -226,7 +228,7 @@ impl Peer {
             tenant: claim.birth.tenant.clone(),
             priority: claim.priority.min(100),
             ranks: claim.nodes,
-            need: self.exec.sched.need_of(&claim.resources, claim.gpu_share),
+            need: self.exec.need_of(&claim.resources, claim.gpu_share, claim.nodes > 1 && !terms.loose),
             max_runtime: claim.max_runtime,
             preemptible: terms.preemptible,
             token: terms.token,
@@ -363,6 +365,7 @@ impl Peer {
             // Other peers learn of a drain from this text, so no other reason may hide it.
             (true, ..) => Some("drains".into()),
             _ if self.exec.closed_below.is_some() => self.exec.closed_below.clone(),
+            _ if self.exec.sched.books().is_all_cordoned() => Some("all of its nodes are cordoned".into()),
             (_, true, _) => Some("disk nearly full".into()),
             (.., false) => Some("is stopping attempts that were started before its disk was replaced".into()),
             _ => self.parts.quota.unloaded(),

@@ -38,6 +38,8 @@ pub(super) const TOP: &[Key] = &[
     key("data"),
     key("bandwidth"),
     key("ingress"),
+    key("health"),
+    key("sampling"),
     key("schedule"),
     key("timing"),
     key("alerts"),
@@ -113,6 +115,17 @@ pub(super) const DATA: &[Key] = &[
     key("udp_rate"),
     key("key_file"),
 ];
+pub(super) const HEALTH: &[Key] = &[
+    key("command"),
+    key("every"),
+    key("timeout"),
+    key("max_share"),
+    key("failed_jobs"),
+    key("return_after"),
+    key("conditions"),
+    key("network_conditions"),
+];
+pub(super) const SAMPLING: &[Key] = &[key("every"), key("idle_after")];
 pub(super) const INGRESS: &[Key] =
     &[key("listen"), key("certificate"), key("key"), key("connections"), key("buffer_bytes")];
 pub(super) const BANDWIDTH: &[Key] =
@@ -292,6 +305,8 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("data", DATA),
     ("bandwidth", BANDWIDTH),
     ("ingress", INGRESS),
+    ("health", HEALTH),
+    ("sampling", SAMPLING),
     ("schedule", SCHEDULE),
     ("timing", TIMING),
     ("alerts", ALERTS),

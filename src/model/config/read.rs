@@ -260,6 +260,12 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     if let Some(table) = table(fields, "data", m) {
         data::read(&mut config.data, table, m);
     }
+    if let Some(table) = table(fields, "health", m) {
+        super::health::read_health(&mut config.health, table, m);
+    }
+    if let Some(table) = table(fields, "sampling", m) {
+        super::health::read_sampling(&mut config.sampling, table, m);
+    }
     if let Some(table) = table(fields, "ingress", m) {
         super::ingress::read(&mut config.ingress, &mut config.listen_hosts, table, m);
     }

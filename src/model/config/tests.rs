@@ -69,6 +69,15 @@ upload_bytes = "5GiB"
 output_files = 7
 cache_bytes = 0
 tcp = false
+[health]
+command = "ssh $STARLING_NODE nhc"
+max_share = 0.1
+failed_jobs = 0
+conditions = []
+network_conditions = "example.com/LinkFlapping"
+[sampling]
+every = "never"
+idle_after = "2h"
 [ingress]
 listen = "0.0.0.0"
 certificate = "/etc/tls/chain.pem"
@@ -223,6 +232,8 @@ fn wrong_values_are_refused_by_name() {
     wrong("[registries.mirrors]\n\"docker.io\" = \"http://cache\"", &["without http://"]);
     wrong("[data]\nupload_files = 0", &["data.upload_files"]);
     wrong("[data]\nudp_rate = \"1KiB\"", &["from 64KiB"]);
+    wrong("[health]\nfailed_jobs = 1\nmax_share = 2", &["health.failed_jobs", "health.max_share"]);
+    wrong("[sampling]\nevery = \"1ms\"", &["sampling.every"]);
     wrong("[ingress]\nkey = \"/k.pem\"", &["ingress.certificate"]);
     wrong("[bandwidth]\nlink = 100", &["bandwidth.link", "800Mbit"]);
     wrong("[bandwidth.links]\nOslo = \"1MiB\"", &["the peer's name"]);

@@ -14,13 +14,13 @@ fn text(value: impl Into<String>) -> Value {
 fn whole(n: impl TryInto<i64>) -> Value {
     Value::Integer(n.try_into().unwrap_or(i64::MAX))
 }
-fn milli(n: impl Into<u64>) -> Value {
+pub(super) fn milli(n: impl Into<u64>) -> Value {
     Value::Float(n.into() as f64 / 1e3)
 }
-fn span_or_never(span: Option<Span>) -> Value {
+pub(super) fn span_or_never(span: Option<Span>) -> Value {
     text(span.map_or_else(|| "never".to_owned(), span_text))
 }
-fn table<const N: usize>(pairs: [(&str, Option<Value>); N]) -> Table {
+pub(super) fn table<const N: usize>(pairs: [(&str, Option<Value>); N]) -> Table {
     pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }
 
@@ -108,6 +108,8 @@ pub(super) fn write(c: &Config) -> String {
         ("isolation", Some(Value::Table(super::isolation::write(&c.isolation)))),
         ("node_cache", Some(Value::Table(node_cache(c)))),
         ("data", Some(Value::Table(data(c)))),
+        ("health", Some(Value::Table(super::health::write_health(&c.health)))),
+        ("sampling", Some(Value::Table(super::health::write_sampling(&c.sampling)))),
         ("ingress", Some(Value::Table(super::ingress::write(&c.ingress)))),
         ("bandwidth", Some(Value::Table(super::bandwidth::write(&c.bandwidth)))),
         ("schedule", Some(Value::Table(schedule::write(&c.schedule)))),

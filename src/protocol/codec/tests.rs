@@ -88,6 +88,7 @@ fn messages() -> Vec<Message> {
                 gathers: false,
                 earmark: false,
                 lean: false,
+                loose: false,
                 card: None,
                 needs: None,
                 gpu_share: None,
@@ -122,6 +123,12 @@ fn earmarks_keep_their_format() {
     let answer =
         serde_json::to_string(&Prospects { earmarked: true, ..Prospects::default() }).expect("writes");
     assert_eq!(answer, r#"{"starts_in":null,"front":[],"victims":null,"earmarked":true}"#);
+}
+
+#[test]
+fn a_loose_gang_keeps_its_format() {
+    let terms = serde_json::to_string(&Terms { loose: true, ..Terms::default() }).expect("writes");
+    assert_eq!(terms, r#"{"preemptible":false,"token":false,"waited":0,"loose":true}"#);
 }
 
 #[test]

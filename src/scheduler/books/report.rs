@@ -32,7 +32,7 @@ impl Books {
         for (model, by_free) in self.pools.iter().zip(&self.index) {
             let Some(model) = model else { continue };
             let free: u32 = by_free.iter().map(|(free, nodes)| free * nodes.len() as u32).sum();
-            *report.gpus_free.entry(model.clone()).or_default() = free;
+            *report.gpus_free.entry(model.clone()).or_default() = free - self.cordoned_free_gpus(model);
             let used = |n: &&u32, free: u32| {
                 self.nodes.get(**n as usize).is_some_and(|node| node.gpus.len() > free as usize)
             };

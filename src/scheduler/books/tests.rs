@@ -183,3 +183,25 @@ fn a_shared_cluster_has_its_own_units_and_counts_each_machine_once() {
     books.report(&mut report);
     assert_eq!((report.cpus_free, books.totals().memory), (groups[0].cpus, groups[0].memory.0));
 }
+
+#[test]
+fn a_cordoned_node_takes_nothing_and_a_degraded_one_no_sync_gang() {
+    let groups = [group(2, 4, "H100"), group(2, 4, "H100")];
+    let mut books = Books::new(&groups);
+    books.restrict(&[0, 9], &[0, 2]);
+    let nodes = |books: &Books, ranks, need: &Need| {
+        books.fit(ranks, need).map(|shares| shares.iter().map(|share| share.node).collect::<Vec<_>>())
+    };
+    let whole = books.need(&need(4));
+    let gang = Need { avoids_degraded: true, ..whole.clone() };
+    assert_eq!(nodes(&books, 3, &whole), Some(vec![1, 2, 3]));
+    assert_eq!((nodes(&books, 2, &gang), nodes(&books, 3, &gang)), (Some(vec![1, 3]), None));
+    assert_eq!(nodes(&books, 1, &books.need(&need(0))), Some(vec![1]));
+    let counts = |is_gang| books.usable(&groups, is_gang).map(|rest| [rest[0].count, rest[1].count]);
+    assert_eq!((counts(false), counts(true)), (Some([1, 2]), Some([1, 1])));
+    let mut report = starling_model::QueueReport::default();
+    books.report(&mut report);
+    assert_eq!((report.gpus_free["H100"], books.is_all_cordoned()), (12, false));
+    books.restrict(&[], &[]);
+    assert_eq!((nodes(&books, 4, &gang).is_some(), books.usable(&groups, true)), (true, None));
+}

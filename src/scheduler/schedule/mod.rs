@@ -340,8 +340,17 @@ impl<K: Copy + Ord> Scheduler<K> {
 
     /// Keeps exactly these GPUs from new requests. Those that hold one of them keep it.
     pub fn withhold_gpus(&mut self, gpus: &[NodeShare]) {
+        self.change_books(|books| books.withhold(gpus));
+    }
+
+    /// See [`Books::restrict`].
+    pub fn restrict(&mut self, cordoned: &[u32], degraded: &[u32]) {
+        self.change_books(|books| books.restrict(cordoned, degraded));
+    }
+
+    fn change_books(&mut self, change: impl FnOnce(&mut Books)) {
         self.empty_earmarks();
-        self.books.withhold(gpus);
+        change(&mut self.books);
         self.refill_earmarks();
         self.misses.clear();
         self.reservations.clear();

@@ -66,7 +66,7 @@ impl Mix {
         let weight = u64::from(ranks.clamp(1, 64));
         self.seen += weight;
         // Sizes and models are counted apart: their combinations are too many to remember, and each is too rare to learn.
-        let size = Need { pools: Vec::new(), share: None, named: false, ..*need };
+        let size = Need { pools: Vec::new(), share: None, named: false, avoids_degraded: false, ..*need };
         count(&mut self.kinds, size, weight);
         let milli = u64::from(need.gpus) * u64::from(need.milli) * weight;
         self.asked += milli;

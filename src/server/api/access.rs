@@ -13,7 +13,7 @@ use super::permission::Permission;
 use super::{Api, ApiError, ApiResult};
 
 /// Events of these kinds are about peers and clusters, and name no tenant's job or data.
-const MESH_EVENTS: [&str; 6] = ["peer.", "contact.", "cluster.", "disk.", "placement.", "log."];
+const MESH_EVENTS: [&str; 7] = ["peer.", "node.", "contact.", "cluster.", "disk.", "placement.", "log."];
 
 /// Who a request is made for.
 #[derive(Debug, Clone)]

@@ -37,6 +37,7 @@ const POLICY: [(Least, &str); 5] = [
          /v1/local/history /v1/local/touched /v1/local/jobs /v1/local/jobs/{id}/why /v1/local/jobs/{id}/logs
          /v1/local/tenants /v1/local/transfers /v1/local/inspect
          /v1/services /v1/services/{name} /v1/local/services/{name} /v1/services/{name}/file /v1/pool
+         /v1/nodes /v1/local/nodes /v1/jobs/{id}/samples /v1/local/jobs/{id}/samples
          / /jobs /jobs/{id} /my-jobs /services /services/{name}
          /tenants /tenants/{name} /datasets /datasets/{name} /clusters /clusters/{name}
          /links /transfers /ring /events /page/live
@@ -56,7 +57,7 @@ const POLICY: [(Least, &str); 5] = [
     ),
     (
         Least::ClusterAdministrator,
-        "POST /v1/drain /v1/undrain /v1/join/{address} /v1/api-token/rotate /v1/trust/accept
+        "POST /v1/drain /v1/undrain /v1/cordon /v1/uncordon /v1/join/{address} /v1/api-token/rotate /v1/trust/accept
          GET /v1/audit /v1/audit/verify /v1/local/config /v1/doctor /v1/trust",
     ),
     (
@@ -353,7 +354,7 @@ async fn a_job_that_waits_for_a_reservation_does_not_reveal_its_tenant() {
     let event = Arc::new(event);
     log.event(event.clone(), WallTime(2_000));
 
-    let parts = ["", "/record", "/why", "/trace"].map(|part| format!("/v1/jobs/{job}{part}"));
+    let parts = ["", "/record", "/why", "/trace", "/samples"].map(|part| format!("/v1/jobs/{job}{part}"));
     let lists = ["/v1/jobs", "/v1/clusters/a/queue", "/v1/history", "/v1/events"];
     for path in parts.iter().map(String::as_str).chain(lists) {
         for (role, wanted) in [(Role::Viewer, "another tenant from"), (Role::Admin, "tenant speech from")] {

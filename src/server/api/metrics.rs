@@ -1,6 +1,6 @@
 //! Serves `GET /metrics` in the OpenMetrics text format, and `GET /healthz`.
 //!
-//! Every metric has bounded cardinality: at most one series per member, route, service or kind.
+//! Every metric has bounded cardinality: at most one series per member, route, service, kind or running job.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -116,6 +116,7 @@ impl Collector for Scrape {
         events(out, api)?;
         incidents(out, api)?;
         services(out, api)?;
+        super::metrics_health::encode(out, api)?;
         trace_export(out, api)
     }
 }

@@ -155,6 +155,10 @@ pub(super) const TOUCHED: &[Parameter] = &[
     ("cluster", Required(&PEER), "The lost cluster."),
     ("since", COUNT, "Only jobs lost there at or after this time, in milliseconds since 1970."),
 ];
+pub(super) const NODES: &[Parameter] = &[("cluster", PEER, "Only this cluster's nodes.")];
+pub(super) const SAMPLES: &[Parameter] =
+    &[("epoch", COUNT, "The attempt. The default is the newest that has run.")];
+pub(super) const LOCAL_SAMPLES: &[Parameter] = &[("epoch", Required(&COUNT), "The attempt.")];
 pub(super) const CLUSTER: &[Parameter] = &[("cluster", PEER, "The cluster. The default is this peer's.")];
 const PATIENCE: Parameter = (
     "wait",

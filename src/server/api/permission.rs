@@ -156,7 +156,7 @@ async fn identify(State(gate): State<Gate>, mut request: Request, next: Next) ->
 
 async fn enforce(State(gate): State<Gate>, request: Request, next: Next) -> Response {
     let api = request.extensions().get::<Api>().ok_or(ApiError::Unauthorized);
-    let allowed = api.and_then(|api| match (gate.needs(&request)?, drained_cluster(&request)) {
+    let allowed = api.and_then(|api| match (gate.needs(&request)?, governed_cluster(&request)) {
         (Permission::AdministerCluster, Some(cluster)) => api.require_government(&cluster),
         (permission, _) => api.require(permission),
     });
@@ -166,8 +166,10 @@ async fn enforce(State(gate): State<Gate>, request: Request, next: Next) -> Resp
     }
 }
 
-/// The cluster that a drain or undrain names. Every other call is about the peer that answers it.
-fn drained_cluster(request: &Request) -> Option<PeerName> {
-    let query = request.uri().query().filter(|_| matches!(request.uri().path(), "/v1/drain" | "/v1/undrain"));
+/// The cluster that a drain, a cordon or the end of one names. Every other call is about the peer that answers it.
+fn governed_cluster(request: &Request) -> Option<PeerName> {
+    let query = request.uri().query().filter(|_| {
+        matches!(request.uri().path(), "/v1/drain" | "/v1/undrain" | "/v1/cordon" | "/v1/uncordon")
+    });
     PeerName::new(query?.strip_prefix("cluster=")?).ok()
 }

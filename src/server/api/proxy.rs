@@ -87,6 +87,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/local/jobs"),
     ("GET", "/v1/local/jobs/{}/why"),
     ("GET", "/v1/local/jobs/{}/logs"),
+    ("GET", "/v1/local/jobs/{}/samples"),
+    ("GET", "/v1/local/nodes"),
     ("GET", "/v1/local/services/{}"),
     ("GET", "/v1/local/tenants"),
     ("GET", "/v1/local/touched"),
@@ -102,6 +104,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("POST", "/v1/local/images/prefetch"),
     ("POST", "/v1/drain"),
     ("POST", "/v1/undrain"),
+    ("POST", "/v1/cordon"),
+    ("POST", "/v1/uncordon"),
 ];
 
 fn allowed(method: &str, uri: &str) -> bool {

@@ -200,6 +200,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/jobs/{id}/why" gives 200 of::<WhyDocument>;
     "GET" "/v1/jobs/{id}/record" gives 200 of::<JobRecord>;
     "GET" "/v1/jobs/{id}/logs" gives 200 text;
+    "GET" "/v1/jobs/{id}/samples" gives 200 of::<SamplesDocument>;
     "GET" "/v1/jobs/{id}/wait" gives 200 of::<WaitDocument>;
     "GET" "/v1/jobs/{id}/outputs" gives 200 of::<OutputList>;
     "GET" "/v1/jobs/{id}/output" gives 200 binary;
@@ -294,6 +295,10 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "DELETE" "/v1/sso/suspended/{name}" gives 200 of::<SsoDocument>;
     "POST" "/v1/drain" gives 200 of::<DrainDocument>; fails 404;
     "POST" "/v1/undrain" gives 200 of::<DrainDocument>; fails 404;
+    "GET" "/v1/nodes" gives 200 of::<NodeList>; fails 404;
+    "GET" "/v1/local/nodes" gives 200 of::<NodeList>;
+    "POST" "/v1/cordon" takes of::<CordonBody>, gives 200 of::<NodeDocument>; fails 404 409;
+    "POST" "/v1/uncordon" takes of::<UncordonBody>, gives 200 of::<NodeDocument>; fails 404 409;
     "GET" "/v1/events" gives 200 events; fails 404 409;
     "GET" "/v1/history" gives 200 of::<HistoryList>; fails 404 409;
     "GET" "/v1/local/history" gives 200 of::<HistoryList>; fails 404 409;
@@ -310,6 +315,7 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/local/jobs" gives 200 of::<JobList>;
     "GET" "/v1/local/jobs/{id}/why" gives 200 of::<WhyDocument>;
     "GET" "/v1/local/jobs/{id}/logs" gives 200 text;
+    "GET" "/v1/local/jobs/{id}/samples" gives 200 of::<SamplesDocument>;
     "GET" "/v1/local/tenants" gives 200 of::<tenants::LocalTenants>;
     "GET" "/v1/local/transfers" gives 200 of::<TransferList>;
     "GET" "/v1/local/inspect" gives 200 of::<InspectDocument>;

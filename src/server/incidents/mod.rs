@@ -168,7 +168,9 @@ impl Desk {
 pub(crate) fn sees_alert(api: &Api, kind: AlertKind, subject: &str) -> bool {
     match kind {
         AlertKind::Quota => api.sees_shared(subject),
-        kind if is_about_service(kind) => api.sees_shared(subject.split('/').next().unwrap_or_default()),
+        kind if is_about_service(kind) || kind == AlertKind::JobIdle => {
+            api.sees_shared(subject.split('/').next().unwrap_or_default())
+        }
         AlertKind::StartFailing | AlertKind::AttemptUnreachable | AlertKind::Invariant | AlertKind::Other => {
             api.principal().sees_all() || api.own_cluster().is_some_and(|own| own.as_str() == subject)
         }

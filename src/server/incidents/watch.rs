@@ -49,6 +49,8 @@ struct Watch {
     circumstances: Circumstances,
     measured: Measured,
     own: Vec<Alert>,
+    /// Those of `own` that come from the facts, and so are renewed seldom.
+    from_facts: Vec<Alert>,
     links: Vec<Seen>,
     facts_at: Option<Instant>,
     links_at: Option<Instant>,
@@ -71,6 +73,7 @@ pub async fn watch(handle: Arc<dyn PeerHandle>, watched: Watched, setup: Setup, 
         circumstances: Circumstances::default(),
         measured: Measured::default(),
         own: Vec::new(),
+        from_facts: Vec::new(),
         links: Vec::new(),
         facts_at: None,
         links_at: None,
@@ -123,10 +126,12 @@ impl Watch {
         if changed || due(self.facts_at, FACTS_EVERY) {
             self.facts_at = Some(at.mono).filter(|_| !changed);
             let facts = self.measured.facts(&self.api).await;
-            self.own = of_self(&self.me, &facts, &self.rules);
-            self.own.extend(of_services(&self.api.desk.services(), &self.rules));
-            self.own.truncate(AlertsReport::OWN_MAX);
+            self.from_facts = of_self(&self.me, &facts, &self.rules);
+            self.from_facts.extend(of_services(&self.api.desk.services(), &self.rules));
         }
+        self.own = [self.from_facts.clone(), self.api.handle.health_alerts()].concat();
+        self.own.sort_by_key(|alert| std::cmp::Reverse(alert.severity));
+        self.own.truncate(AlertsReport::OWN_MAX);
         if due(self.links_at, LINKS_EVERY) {
             self.links_at = Some(at.mono);
             self.links = of_links(&view, &self.rules);

@@ -17,7 +17,7 @@ use super::layout::{Page, answer, is_deceptive};
 use super::notices::{fetched_now, isolated};
 use super::waterfall::waterfall;
 use crate::api::input::Segment;
-use crate::api::{Api, ApiError, jobs, resolve, trace};
+use crate::api::{Api, ApiError, jobs, resolve, samples, trace};
 
 /// Events that the page shows and makes its trace of.
 const EVENTS_MAX: usize = 200;
@@ -36,11 +36,13 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Respo
         };
         let files = super::files::files(&api, &record, &job).await;
         let trace = trace::of(&api, &record, EVENTS_MAX).await;
+        let sampled = samples::newest(&api, &record).await;
         let body = html! {
             (isolated(&api))
             (heading(&api, &record, &job, why.as_ref()))
             @if let Some(staging) = &job.staging { (preparation(staging)) }
             (timeline(&job))
+            @if let Some(sampled) = &sampled { (super::samples::charts(sampled)) }
             (super::datasets::of_job(&job))
             (files)
             div.pair.wide { (logs(&job)) (details(&record, &job)) }

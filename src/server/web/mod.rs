@@ -8,6 +8,7 @@
 //! `Api` sees. `session.js` signs in.
 
 pub mod certificate;
+pub mod chart;
 mod cluster;
 mod datasets;
 mod events;
@@ -25,6 +26,7 @@ mod memory;
 mod notices;
 mod overview;
 mod ring;
+mod samples;
 mod services;
 mod tenants;
 mod transfers;

@@ -221,6 +221,7 @@ impl Gather {
             token: self.preempts,
             gathers: true,
             earmark: self.earmarks,
+            loose: spec.nodes > 1 && !spec.is_sync_gang(),
             needs,
             ..Terms::default()
         };

@@ -316,6 +316,7 @@ impl Peer {
                         card: self.parts.quota.card_of(&spec.tenant),
                         gathers: false,
                         earmark: false,
+                        loose: spec.nodes > 1 && !spec.is_sync_gang(),
                         needs: Needs::of(spec),
                         gpu_share: spec.requirements.gpu_share,
                         lean: firm.as_ref() != Some(&cluster),

@@ -46,6 +46,8 @@ pub(super) const ACTIONS: &[(&str, &str, &str)] = &[
     ("PUT", "/v1/pool", "pool.set"),
     ("POST", "/v1/drain", "cluster.drain"),
     ("POST", "/v1/undrain", "cluster.undrain"),
+    ("POST", "/v1/cordon", "node.cordon"),
+    ("POST", "/v1/uncordon", "node.uncordon"),
     ("POST", "/v1/trust/rotate", "trust.rotate"),
     ("POST", "/v1/trust/accept", "trust.accept"),
     ("POST", "/v1/tokens", "member.invite"),

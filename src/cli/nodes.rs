@@ -1,0 +1,137 @@
+//! `starling node`: lists the nodes of clusters with their health, and takes them out of the pool or puts them back.
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use starling_base::PeerName;
+use starling_client::documents::{NodeDocument, NodeList, wall_now};
+use starling_model::node_health::{NodeHealth, NodeReport};
+
+use super::output::{Style, Table, brief, count, incomplete, plain};
+use super::{Asking, CommandResult, Reply};
+
+/// `starling node`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum NodeCommand {
+    /// List the nodes, with those that need attention first
+    #[command(visible_alias = "ls")]
+    List {
+        /// Only this cluster's nodes
+        #[arg(long)]
+        cluster: Option<PeerName>,
+    },
+    /// Stop placing jobs on a node, and move its running jobs from their checkpoints
+    Cordon {
+        /// The node
+        #[command(flatten)]
+        target: Target,
+        /// Why, for `starling node list` and the jobs that are moved
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+        /// Only mark its network as degraded: it keeps its jobs, and new sync gangs avoid it
+        #[arg(long)]
+        network: bool,
+    },
+    /// Let a node take all jobs again, and forget the faults of its GPUs
+    Uncordon(Target),
+}
+
+/// One node.
+#[derive(Debug, Clone, Args)]
+pub struct Target {
+    /// The node, as NODE or CLUSTER/NODE
+    #[arg(value_parser = qualified)]
+    node: (Option<PeerName>, String),
+    /// Its cluster (default: that of the peer that you are connected to)
+    #[arg(long)]
+    cluster: Option<PeerName>,
+}
+
+fn qualified(text: &str) -> Result<(Option<PeerName>, String), String> {
+    match text.split_once('/') {
+        Some((cluster, node)) => Ok((Some(PeerName::new(cluster).map_err(|e| e.to_string())?), node.into())),
+        None => Ok((None, text.into())),
+    }
+}
+
+impl Target {
+    /// The cluster, if the command names one.
+    pub fn cluster(&self) -> Option<&PeerName> {
+        self.node.0.as_ref().or(self.cluster.as_ref())
+    }
+}
+
+fn query(cluster: Option<&PeerName>) -> String {
+    cluster.map_or_else(String::new, |cluster| format!("?cluster={cluster}"))
+}
+
+/// `starling node`
+pub async fn node(asking: &Asking, command: NodeCommand) -> CommandResult {
+    let (verb, body, target) = match command {
+        NodeCommand::List { cluster } => {
+            let list: NodeList = asking.client.get(&format!("/v1/nodes{}", query(cluster.as_ref()))).await?;
+            return Ok(Reply::new(&list, table(asking.style, &list)));
+        }
+        NodeCommand::Cordon { target, reason, network } => {
+            ("cordon", json!({ "node": target.node.1, "reason": reason, "network": network }), target)
+        }
+        NodeCommand::Uncordon(target) => ("uncordon", json!({ "node": target.node.1 }), target),
+    };
+    if target.cluster.as_ref().is_some_and(|flag| Some(flag) != target.cluster()) {
+        return Err(super::Failure::usage(
+            "the node and --cluster name different clusters",
+            "leave out one of them",
+        ));
+    }
+    let (path, body) = (format!("/v1/{verb}{}", query(target.cluster())), body.to_string().into_bytes());
+    let done: NodeDocument =
+        asking.client.send(Method::POST, &path, Some(("application/json", body))).await?;
+    let reason = plain(done.node.reason.as_deref().unwrap_or("it has left the cluster"));
+    let effect = match done.node.state {
+        NodeHealth::Cordoned => {
+            format!(
+                "is cordoned: it takes no new jobs, and {} will be moved",
+                count(done.node.attempts, "running job")
+            )
+        }
+        NodeHealth::Ready => "takes jobs again".into(),
+        NodeHealth::Degraded => format!("takes all jobs but sync gangs: {reason}"),
+        NodeHealth::Suspect => format!("is uncordoned, but may soon be cordoned again: {reason}"),
+        NodeHealth::Down | NodeHealth::Unavailable => format!("is not cordoned, but takes no jobs: {reason}"),
+    };
+    Ok(Reply::new(&done, format!("{}/{} {effect}\n", done.cluster, plain(&done.node.name))))
+}
+
+fn table(style: Style, list: &NodeList) -> String {
+    let mut table = Table::new(style, &["CLUSTER", "NODE", "STATE", "GPUS", "JOBS", "SINCE", "WHY"]);
+    for NodeDocument { cluster, node } in &list.nodes {
+        let NodeReport { reason, failed_gpus, check_problem, .. } = node;
+        let why: Vec<String> =
+            reason.iter().chain(failed_gpus).chain(check_problem).map(|text| plain(text)).collect();
+        let like = match node.state {
+            NodeHealth::Ready => "alive",
+            NodeHealth::Cordoned | NodeHealth::Down => "lost",
+            _ => "suspect",
+        };
+        table.row([
+            cluster.to_string(),
+            plain(&node.name),
+            style.state_as(like, node.state.as_str()),
+            match failed_gpus.len() {
+                0 => node.gpus.to_string(),
+                failed => format!("{} ({failed} failed)", node.gpus),
+            },
+            node.attempts.to_string(),
+            node.since_ms.map_or_else(|| "-".into(), |since| brief(wall_now().0.saturating_sub(since))),
+            if why.is_empty() { "-".into() } else { why.join("; ") },
+        ]);
+    }
+    let mut text = if list.nodes.is_empty() { "no nodes\n".into() } else { table.render() };
+    if list.more > 0 {
+        text.push_str(&format!("and {} more; name a cluster with --cluster\n", list.more));
+    }
+    if !list.unanswered.is_empty() {
+        text.push_str(&format!("{}\n", incomplete(&list.unanswered)));
+    }
+    text
+}

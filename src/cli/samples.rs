@@ -1,0 +1,54 @@
+//! The part of `starling job ID` that shows what the job's newest attempt uses and reports.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use starling_client::documents::{JobDocument, SamplesDocument};
+use starling_model::samples::{self, RESOURCES};
+
+use super::Asking;
+use super::output::{Style, count, plain};
+
+/// The job is shown without its samples if its cluster does not answer by then.
+const WITHIN: Duration = Duration::from_secs(2);
+
+/// What `starling job ID --json` prints.
+#[derive(Serialize)]
+pub struct SampledJob<'a> {
+    #[serde(flatten)]
+    pub job: &'a JobDocument,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage: Option<SamplesDocument>,
+}
+
+/// The samples of the newest attempt that has run, if there are any. An older peer has none.
+pub async fn fetch(asking: &Asking, job: &JobDocument) -> Option<SamplesDocument> {
+    job.attempts.iter().find(|attempt| attempt.started_at_ms.is_some())?;
+    let path = format!("/v1/jobs/{}/samples", job.id);
+    let document: SamplesDocument =
+        tokio::time::timeout(WITHIN, asking.client.get(&path)).await.ok()?.ok()?;
+    document.samples.is_some().then_some(document)
+}
+
+pub fn text(style: Style, document: &SamplesDocument) -> String {
+    let Some(all) = &document.samples else { return String::new() };
+    let measured = |(resource, title): &(&str, &'static str)| {
+        Some((*title, samples::summary(resource, all.resources.get(*resource)?)))
+    };
+    let mut rows: Vec<(&str, String)> = RESOURCES.iter().filter_map(measured).collect();
+    rows.extend(all.energy_joules.map(|joules| ("GPU energy", samples::energy(joules))));
+    let reported: Vec<String> =
+        all.metrics.iter().map(|(name, series)| format!("{name}={}", samples::number(series.last))).collect();
+    rows.extend((!reported.is_empty()).then(|| ("Reported", reported.join(" "))));
+    rows.extend(
+        all.ignored_why
+            .iter()
+            .map(|why| ("Ignored", format!("{}; the last: {why}", count(all.ignored, "reported value")))),
+    );
+    rows.extend(all.gpu_fault.iter().map(|fault| ("GPU fault", fault.why.clone())));
+    rows.extend(document.idle.iter().map(|notice| ("Notice", notice.clone())));
+    let lines = rows
+        .iter()
+        .map(|(title, value)| format!("{} {}\n", style.dim(&format!("{title:<11}")), plain(value)));
+    format!("\nLast samples of attempt {}:\n{}", document.epoch, lines.collect::<String>())
+}

@@ -1,0 +1,61 @@
+//! The documents about the health of nodes, and about what attempts really use.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use starling_base::PeerName;
+use starling_model::node_health::NodeReport;
+use starling_model::samples::Samples;
+
+/// One node of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NodeDocument {
+    /// Its cluster.
+    pub cluster: PeerName,
+    /// Its name and health.
+    #[serde(flatten)]
+    pub node: NodeReport,
+}
+
+/// Nodes by cluster, with those that need attention first.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct NodeList {
+    /// The nodes.
+    pub nodes: Vec<NodeDocument>,
+    /// How many more there are. The limit leaves out healthy nodes first.
+    pub more: u64,
+    /// The clusters that did not answer.
+    pub unanswered: Vec<PeerName>,
+}
+
+/// What to cordon.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CordonBody {
+    /// The node's name.
+    pub node: String,
+    /// Why, in at most 300 bytes.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Only mark its network as degraded, so that it takes all jobs but `sync` gangs.
+    #[serde(default)]
+    pub network: bool,
+}
+
+/// What to uncordon.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UncordonBody {
+    /// The node's name.
+    pub node: String,
+}
+
+/// What one attempt has used, and the metrics that it has reported.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct SamplesDocument {
+    /// The attempt's number, or 0 if the job has not run.
+    pub epoch: u64,
+    /// They are null before the first sample, and once the attempt's cluster has deleted them.
+    pub samples: Option<Samples>,
+    /// A notice for the job's owner, while it holds GPUs idle.
+    pub idle: Option<String>,
+}

@@ -1,0 +1,176 @@
+//! Keeps pods off cordoned nodes, reports the nodes' conditions, and stores the samples that guards send.
+//!
+//! The peer may only read nodes, so it cannot cordon one for everybody. It keeps its own pods off it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use serde_json::{Value, json};
+use starling_backend::files::write_json_unsynced;
+use starling_backend::hold::open;
+use starling_backend::sampling;
+use starling_model::node_health::{NodeStatus, Restrictions};
+use starling_model::samples::Samples;
+use starling_protocol::api::AttemptKey;
+
+use super::dra::Offers;
+use super::keeper::Keeper;
+use super::node_rules::{Rules, closed};
+use super::nodes::NodeMap;
+use super::objects::Node;
+use super::{gpus, job_pod};
+
+/// The folder in an attempt's own that has one file of samples for each rank.
+const SAMPLES: &str = "samples";
+
+/// What the keeper knows of the nodes' health.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    pub restrictions: Restrictions,
+    /// The nodes as of the last map.
+    statuses: Vec<NodeStatus>,
+}
+
+fn status(node: &Node, rules: &Rules, restrictions: &Restrictions) -> NodeStatus {
+    let holding = node.status.conditions.iter().filter(|condition| condition.status == "True");
+    let conditions: BTreeMap<String, String> = holding.map(|c| (c.kind.clone(), c.message.clone())).collect();
+    NodeStatus {
+        name: node.metadata.name.clone(),
+        gpus: gpus::offered(node, rules).into_iter().fold(0, |sum, (_, count)| count.saturating_add(sum)),
+        unavailable: closed(node, rules),
+        // A node that somebody has cordoned may be off on purpose.
+        is_down: !conditions.contains_key("Ready") && !node.spec.unschedulable,
+        is_cordoned: restrictions.cordoned.contains_key(&node.metadata.name),
+        conditions,
+        ..NodeStatus::default()
+    }
+}
+
+/// Keeps the pods of a template off these nodes.
+pub(super) fn avoid(template: &mut Value, nodes: &BTreeSet<&str>) {
+    // A test of a field takes only one value.
+    let test = |name: &&str| json!({ "key": "metadata.name", "operator": "NotIn", "values": [name] });
+    if !nodes.is_empty() {
+        let tests: Vec<Value> = nodes.iter().map(test).collect();
+        job_pod::require_nodes(&mut template["spec"], &json!([{ "matchFields": tests }]));
+    }
+}
+
+impl Keeper {
+    /// The map of the nodes that jobs may use, without the cordoned ones.
+    pub(super) fn map_nodes<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a Node>,
+        devices: Offers,
+    ) -> NodeMap {
+        let (rules, restrictions) = (&self.config.rules, open(&self.health).restrictions.clone());
+        let nodes: Vec<&Node> = nodes.into_iter().filter(|node| rules.selects(node)).collect();
+        let cordon = |node: &Node| restrictions.cordoned.get(&node.metadata.name);
+        let mut map = NodeMap::with_devices(
+            nodes.iter().copied().filter(|node| cordon(node).is_none()),
+            rules,
+            devices,
+        );
+        let cordoned = nodes
+            .iter()
+            .filter_map(|node| Some((node.metadata.name.clone(), format!("cordoned: {}", cordon(node)?))));
+        map.left_out.extend(cordoned);
+        map.set_degraded(&restrictions.degraded);
+        open(&self.health).statuses = nodes.iter().map(|node| status(node, rules, &restrictions)).collect();
+        map
+    }
+
+    pub(super) fn node_statuses(&self) -> Vec<NodeStatus> {
+        let mut nodes = open(&self.health).statuses.clone();
+        let mut attempts: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
+        for (key, live) in open(&self.live).iter() {
+            for node in live.pods.values().filter(|pod| !pod.over).filter_map(|pod| pod.node.clone()) {
+                attempts.entry(node).or_default().insert((key.job, key.epoch));
+            }
+        }
+        nodes
+            .iter_mut()
+            .for_each(|node| node.attempts.extend(attempts.remove(&node.name).unwrap_or_default()));
+        nodes
+    }
+
+    /// Stores what the guard in this pod has sampled, unless it breaks a limit.
+    pub(super) fn keep_samples(&self, key: AttemptKey, (rank, pod): (u32, &str), text: &str) {
+        let Some(mut samples) = serde_json::from_str(text).ok().filter(Samples::is_sound) else { return };
+        if let Some(fault) = &mut samples.gpu_fault {
+            fault.node = open(&self.live).get(&key).and_then(|live| live.pods.get(pod)?.node.clone());
+        }
+        let folder = self.dir(key).file(SAMPLES);
+        // It exists from the second time on.
+        let _ = fs::create_dir(&folder);
+        if let Err(error) = write_json_unsynced(&folder.join(format!("{rank:04}.json")), &samples) {
+            tracing::debug!(%key, %error, "an attempt's samples could not be stored");
+        }
+    }
+
+    pub(super) fn samples(&self, key: AttemptKey) -> Option<Samples> {
+        let files = fs::read_dir(self.dir(key).file(SAMPLES)).ok()?.flatten().map(|entry| entry.path());
+        let finished = files.filter(|file| file.extension().is_some_and(|ending| ending == "json"));
+        sampling::read(finished.collect::<BTreeSet<_>>())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::PeerName;
+
+    use super::*;
+    use crate::KubernetesConfig;
+
+    #[test]
+    fn cordoned_nodes_are_left_out_and_conditions_are_reported() {
+        let node = |(name, ready, deadlock): (&str, &str, &str)| -> Node {
+            let conditions = json!([
+                { "type": "Ready", "status": ready },
+                { "type": "KernelDeadlock", "status": deadlock, "message": "task blocked" },
+            ]);
+            let node = json!({ "metadata": { "name": name }, "status": { "conditions": conditions } });
+            serde_json::from_value(node).expect("a node")
+        };
+        let nodes = [
+            ("a", "True", "True"),
+            ("b", "True", "False"),
+            ("c", "True", "False"),
+            ("d", "Unknown", "False"),
+        ]
+        .map(node);
+        let folder = tempfile::tempdir().expect("a folder");
+        let config =
+            KubernetesConfig::new(folder.path().into(), PeerName::new("here").expect("a name"), "m".into());
+        let keeper = Keeper::new(config).expect("a keeper");
+        open(&keeper.health).restrictions =
+            Restrictions { cordoned: [("a".into(), "fan".into())].into(), degraded: ["c".into()].into() };
+        let map = keeper.map_nodes(&nodes, Offers::new());
+        assert_eq!((map.uses("a"), map.state([], |_, _| false).degraded), (false, vec![1]));
+        assert_eq!(map.out().nodes[0].why, "cordoned: fan");
+        let seen = keeper.node_statuses();
+        assert_eq!(
+            (seen[0].is_cordoned, seen[0].conditions["KernelDeadlock"].as_str()),
+            (true, "task blocked")
+        );
+        assert_eq!((seen[1].conditions.len(), seen[1].is_down, seen[3].is_down), (1, false, true));
+    }
+
+    #[test]
+    fn every_term_of_a_pods_affinity_avoids_the_nodes() {
+        let mut template = json!({ "spec": {} });
+        avoid(&mut template, &BTreeSet::new());
+        assert_eq!(template, json!({ "spec": {} }));
+        job_pod::require_nodes(
+            &mut template["spec"],
+            &json!([{ "matchExpressions": [1] }, { "matchExpressions": [2] }]),
+        );
+        avoid(&mut template, &["a", "b"].into());
+        let terms = template["spec"].pointer(starling_model::pod::NODE_TERMS).expect("terms");
+        assert_eq!(
+            (&terms[1]["matchExpressions"], &terms[1]["matchFields"][1]["values"]),
+            (&json!([2]), &json!(["b"]))
+        );
+        assert_eq!(terms[0]["matchFields"], terms[1]["matchFields"]);
+    }
+}

@@ -1,0 +1,157 @@
+//! Follows this cluster's attempts: which nodes they are on, and which of them must leave.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use starling_model::JobSpec;
+use starling_model::node_health::{NODE_FAILURE, NodeCause, NodeStatus};
+use starling_model::samples::SampledAttempt;
+use starling_model::spec::Run;
+use starling_protocol::api::{AttemptKey, NodeShare};
+
+use super::tracker::Decisions;
+
+/// An attempt that has not ended.
+#[derive(Debug)]
+pub struct Attempt {
+    pub tenant: String,
+    /// Its job's name and submitter, for notices.
+    pub title: String,
+    /// The same for jobs that run the same program.
+    pub workload: u64,
+    pub has_gpus: bool,
+    pub is_gang: bool,
+    /// A service's replica holds its GPUs for requests to come, so it is never idle.
+    pub is_replica: bool,
+    pub shares: Vec<NodeShare>,
+    /// The nodes on which it has been seen.
+    pub nodes: BTreeSet<String>,
+    pub has_started: bool,
+    /// Why it was told to leave.
+    pub evicted: Option<String>,
+    /// Its GPU fault has been counted.
+    pub has_fault: bool,
+    pub sampled: Option<SampledAttempt>,
+}
+
+impl Attempt {
+    pub fn new(spec: &JobSpec, shares: &[NodeShare]) -> Self {
+        let mut workload = DefaultHasher::new();
+        (&spec.tenant, &spec.image).hash(&mut workload);
+        match &spec.run {
+            Run::Script(script) => script.hash(&mut workload),
+            // A sweep runs one program with many arguments. The second word is often the interpreter's script.
+            Run::Argv(words) => words
+                .iter()
+                .filter(|word| !word.starts_with('-'))
+                .take(2)
+                .for_each(|word| word.hash(&mut workload)),
+            Run::Image => {}
+        }
+        let user = spec.submitted_by.as_ref().map(|user| format!(" of {user}")).unwrap_or_default();
+        Self {
+            tenant: spec.tenant.clone(),
+            title: format!("{:.40}{user:.50}", spec.name),
+            workload: workload.finish(),
+            has_gpus: spec.resources.gpus > 0,
+            is_gang: spec.nodes > 1,
+            is_replica: spec.requirements.replica.is_some(),
+            shares: shares.to_vec(),
+            nodes: BTreeSet::new(),
+            has_started: false,
+            evicted: None,
+            has_fault: false,
+            sampled: None,
+        }
+    }
+
+    /// Its shares with their nodes, where Starling assigns those itself.
+    pub fn assigned<'a>(
+        &'a self,
+        nodes: &'a [NodeStatus],
+    ) -> impl Iterator<Item = (&'a NodeShare, &'a NodeStatus)> {
+        let node = |share: &NodeShare| {
+            nodes.get(share.node as usize).filter(|node| node.position == Some(share.node))
+        };
+        self.shares.iter().filter_map(move |share| Some((share, node(share)?)))
+    }
+
+    /// The outcome's text if one of its GPUs on a bare machine has failed.
+    pub fn failed_gpu(&self, nodes: &[NodeStatus]) -> Option<String> {
+        let mut faults = self
+            .assigned(nodes)
+            .flat_map(|(share, node)| share.gpus.iter().filter_map(|gpu| node.failed_gpus.get(gpu)));
+        faults.next().map(|why| format!("{NODE_FAILURE}: {why}"))
+    }
+}
+
+pub type Attempts = BTreeMap<AttemptKey, Attempt>;
+
+/// Completes what the nodes say about their attempts, and what the attempts know about their nodes.
+pub fn locate(attempts: &mut Attempts, nodes: &mut [NodeStatus]) {
+    for (key, attempt) in attempts.iter() {
+        let positions: BTreeSet<u32> = attempt.assigned(nodes).map(|(share, _)| share.node).collect();
+        positions.into_iter().for_each(|at| nodes[at as usize].attempts.push((key.job, key.epoch)));
+    }
+    for node in nodes {
+        for &(job, epoch) in &node.attempts {
+            if let Some(attempt) = attempts.get_mut(&AttemptKey { job, epoch }) {
+                attempt.nodes.insert(node.name.clone());
+            }
+        }
+    }
+}
+
+/// Marks the attempts that must leave and have not been told yet, and returns them with the reason.
+pub fn evictions(
+    attempts: &mut Attempts,
+    nodes: &[NodeStatus],
+    decisions: &Decisions,
+) -> Vec<(AttemptKey, String)> {
+    let mut leaving: BTreeMap<AttemptKey, String> = BTreeMap::new();
+    // The lease decides when the attempts of a node that is down have ended.
+    for node in nodes.iter().filter(|node| node.is_cordoned && !node.is_down) {
+        let Some(mark) = decisions.cordoned.get(&node.name) else { continue };
+        let why = match mark.cause {
+            NodeCause::Operator => format!("node {} was cordoned: {}", node.name, mark.reason),
+            _ => format!("{NODE_FAILURE} of {}: {}", node.name, mark.reason),
+        };
+        leaving.extend(node.attempts.iter().map(|&(job, epoch)| (AttemptKey { job, epoch }, why.clone())));
+    }
+    let untold = attempts.iter_mut().filter(|(_, attempt)| attempt.evicted.is_none());
+    let evict = |(key, attempt): (&AttemptKey, &mut Attempt)| {
+        attempt.evicted = leaving.remove(key).or_else(|| attempt.failed_gpu(nodes));
+        Some((*key, attempt.evicted.clone()?))
+    };
+    untold.filter_map(evict).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_backend::conformance::{key, script};
+    use starling_base::WallTime;
+    use starling_model::node_health::NodeChange;
+
+    use super::*;
+
+    #[test]
+    fn attempts_leave_a_failed_gpu_at_once_and_a_cordoned_node_when_the_backend_has_applied_that() {
+        let on = |node, gpu| Attempt::new(&script("true"), &[NodeShare { node, gpus: vec![gpu] }]);
+        let mut attempts: Attempts = [(key(1), on(0, 0)), (key(2), on(0, 1)), (key(3), on(1, 1))].into();
+        let node =
+            |at: u32| NodeStatus { name: format!("n{at}"), position: Some(at), ..NodeStatus::default() };
+        let (mut nodes, mut decisions) = ([node(0), node(1)], Decisions::default());
+        nodes[0].failed_gpus.insert(1, "GPU 1: lost".into());
+        decisions.change("n1", &NodeChange::Cordon("fans".into()), WallTime(0));
+        locate(&mut attempts, &mut nodes);
+        assert_eq!(
+            evictions(&mut attempts, &nodes, &decisions),
+            [(key(2), "node failure: GPU 1: lost".into())]
+        );
+        nodes[1].is_cordoned = true;
+        assert_eq!(
+            evictions(&mut attempts, &nodes, &decisions),
+            [(key(3), "node n1 was cordoned: fans".into())]
+        );
+    }
+}

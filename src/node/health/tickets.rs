@@ -1,0 +1,99 @@
+//! Turns the state of nodes and idle jobs into alerts. The incident of a bad node is its repair ticket.
+
+use starling_base::text::words;
+use starling_base::{PeerName, Span, WallTime};
+use starling_model::alert::{Alert, AlertKind, AlertsReport, Severity};
+use starling_model::node_health::{NodeCause, NodeHealth, NodeReport};
+use starling_model::samples::SampledAttempt;
+
+/// A node that joins or restarts is down for a while.
+const DOWN_AFTER: Span = Span::secs(300);
+/// A peer gossips only a few alerts. Further nodes share one ticket, and further idle jobs have only their events.
+const TICKETS_MAX: usize = 5;
+const IDLE_MAX: usize = 3;
+
+fn alert(kind: AlertKind, subject: &str, severity: Severity, text: &str) -> Alert {
+    Alert {
+        kind,
+        subject: words(subject, AlertsReport::NAME_MAX),
+        severity,
+        text: words(text, AlertsReport::TEXT_MAX),
+    }
+}
+
+pub fn of_nodes(cluster: &PeerName, nodes: &[NodeReport], now: WallTime) -> Vec<Alert> {
+    let ticket = |node: &NodeReport| {
+        let has_lasted =
+            node.since_ms.is_some_and(|since| now.0.saturating_sub(since) >= DOWN_AFTER.as_millis());
+        let (kind, state) = match node.state {
+            _ if node.cause == Some(NodeCause::Operator) => return None,
+            NodeHealth::Cordoned => (AlertKind::NodeFailed, "is cordoned"),
+            NodeHealth::Down if has_lasted => (AlertKind::NodeFailed, "is down"),
+            NodeHealth::Suspect => (AlertKind::NodeFailed, "seems bad, but no more nodes may be cordoned"),
+            NodeHealth::Degraded => (AlertKind::NodeDegraded, "takes no sync gangs"),
+            _ => return None,
+        };
+        let text = format!(
+            "node {} at {cluster} {state}: {}",
+            node.name,
+            node.reason.as_deref().unwrap_or_default()
+        );
+        // Those that Starling has taken out come first, and of them the oldest, so that a ticket stays open.
+        let order = (node.state, node.since_ms);
+        Some((order, alert(kind, &format!("{cluster}/{}", node.name), Severity::Warning, &text)))
+    };
+    let mut tickets: Vec<_> = nodes.iter().filter_map(ticket).collect();
+    tickets.sort_by_key(|(order, _)| *order);
+    let more = tickets.len().saturating_sub(TICKETS_MAX);
+    let mut alerts: Vec<Alert> = tickets.into_iter().take(TICKETS_MAX).map(|(_, alert)| alert).collect();
+    if more > 0 {
+        let text = format!("{more} more node(s) at {cluster} are bad, down or degraded");
+        alerts.push(alert(AlertKind::NodeFailed, cluster.as_str(), Severity::Warning, &text));
+    }
+    let mut unchecked = nodes.iter().filter_map(|node| Some((&node.name, node.check_problem.as_ref()?)));
+    if let Some((name, problem)) = unchecked.next() {
+        let text =
+            format!("{} node(s) at {cluster} cannot be checked. {name}: {problem}", 1 + unchecked.count());
+        alerts.push(alert(AlertKind::HealthCheck, cluster.as_str(), Severity::Warning, &text));
+    }
+    alerts
+}
+
+pub fn of_idle_jobs<'a>(attempts: impl Iterator<Item = &'a SampledAttempt>) -> Vec<Alert> {
+    let idle = |attempt: &SampledAttempt| {
+        let subject = format!("{}/{}", attempt.tenant, attempt.job.short());
+        Some(alert(AlertKind::JobIdle, &subject, Severity::Info, attempt.idle.as_ref()?))
+    };
+    attempts.filter_map(idle).take(IDLE_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bad_nodes_get_tickets_up_to_a_limit() {
+        let node = |name: &str, state, cause, since_ms| NodeReport {
+            name: name.into(),
+            state,
+            cause,
+            reason: Some("fan".into()),
+            since_ms: Some(since_ms),
+            gpus: 8,
+            failed_gpus: Vec::new(),
+            attempts: 0,
+            check_problem: None,
+        };
+        let mut nodes = vec![
+            node("wanted", NodeHealth::Cordoned, Some(NodeCause::Operator), 0),
+            node("booting", NodeHealth::Down, None, 500_000),
+            node("bad", NodeHealth::Cordoned, Some(NodeCause::Check), 500_000),
+        ];
+        nodes.extend((0..6).map(|n| node(&format!("d{n}"), NodeHealth::Down, None, 9 - n)));
+        let alerts = of_nodes(&PeerName::new("a").expect("a name"), &nodes, WallTime(600_000));
+        let subjects: Vec<&str> = alerts.iter().map(|alert| alert.subject.as_str()).collect();
+        assert_eq!(subjects, ["a/bad", "a/d5", "a/d4", "a/d3", "a/d2", "a"]);
+        assert_eq!(alerts[0].text, "node bad at a is cordoned: fan");
+        assert!(alerts[5].text.starts_with("2 more"));
+    }
+}

@@ -1,0 +1,71 @@
+//! Keeps requests off cordoned nodes, and `sync` gangs off nodes whose network is degraded.
+
+use starling_model::report::NodeCapacity;
+
+use super::{Books, Need};
+
+/// The requests that a node takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Admits {
+    /// All of them.
+    All,
+    /// Those that can do with a degraded network.
+    NoSyncGangs,
+    /// None, because it is cordoned.
+    Nothing,
+}
+
+impl Admits {
+    pub(super) fn allows(self, need: &Need) -> bool {
+        self == Self::All || (self == Self::NoSyncGangs && !need.avoids_degraded)
+    }
+}
+
+impl Books {
+    /// Restricts exactly these nodes, until the books are renewed. What runs on them keeps its place.
+    pub fn restrict(&mut self, cordoned: &[u32], degraded: &[u32]) {
+        let exists = |at: &u32| (*at as usize) < self.nodes.len();
+        self.cordoned = cordoned.iter().copied().filter(exists).collect();
+        self.degraded = degraded.iter().copied().filter(exists).collect();
+        for (at, node) in (0..).zip(&mut self.nodes) {
+            node.admits = match (self.cordoned.contains(&at), self.degraded.contains(&at)) {
+                (true, _) => Admits::Nothing,
+                (false, true) => Admits::NoSyncGangs,
+                (false, false) => Admits::All,
+            };
+        }
+    }
+
+    /// Whether any node's network is degraded.
+    pub fn has_degraded(&self) -> bool {
+        !self.degraded.is_empty()
+    }
+
+    /// Whether there are nodes, and none of them takes anything.
+    pub fn is_all_cordoned(&self) -> bool {
+        !self.nodes.is_empty() && self.cordoned.len() == self.nodes.len()
+    }
+
+    /// The books' groups without the nodes that a job must avoid, or none if it need not avoid any.
+    pub fn usable(&self, groups: &[NodeCapacity], is_sync_gang: bool) -> Option<Vec<NodeCapacity>> {
+        let avoided = match is_sync_gang {
+            true => &self.cordoned | &self.degraded,
+            false => self.cordoned.clone(),
+        };
+        let mut first = 0_u32;
+        let rest = |group: &NodeCapacity| {
+            let positions = first..first.saturating_add(group.count);
+            first = positions.end;
+            NodeCapacity { count: group.count - avoided.range(positions).count() as u32, ..group.clone() }
+        };
+        (!avoided.is_empty()).then(|| groups.iter().map(rest).collect())
+    }
+
+    /// The GPUs of a model that nobody holds, but that nobody can get either.
+    pub(super) fn cordoned_free_gpus(&self, model: &str) -> u32 {
+        let nodes = self.cordoned.iter().filter_map(|at| self.nodes.get(*at as usize));
+        let has_model =
+            |pool: u16| self.pools.get(pool as usize).is_some_and(|own| own.as_deref() == Some(model));
+        nodes.filter(|node| has_model(node.pool)).map(|node| node.whole()).sum()
+    }
+}

@@ -1,0 +1,139 @@
+//! Lists the nodes of clusters with their health, and cordons them.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use futures::StreamExt;
+use serde::Deserialize;
+use starling_base::PeerName;
+use starling_client::documents::{CordonBody, NodeDocument, NodeList, UncordonBody};
+use starling_model::node_health::{NodeChange, NodeRefusal, REASON_MAX};
+use starling_model::report::Liveness;
+use starling_runtime::CallError;
+use tokio::time::{Instant, timeout_at};
+
+use super::input::{self, Bounded, Q};
+use super::{Api, ApiError, ApiResult, audit, resolve};
+
+const LISTED_MAX: usize = 5_000;
+/// A peer that has not answered by then is named in `unanswered`.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+const ASKED_AT_ONCE: usize = 64;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterQuery {
+    cluster: Option<String>,
+}
+
+impl ClusterQuery {
+    fn cluster(&self) -> ApiResult<Option<PeerName>> {
+        self.cluster.as_deref().map(input::peer).transpose()
+    }
+}
+
+/// `GET /v1/local/nodes`
+pub async fn local(State(api): State<Api>) -> Json<NodeList> {
+    let nodes = api.handle.nodes().into_iter().map(|node| NodeDocument { cluster: api.name.clone(), node });
+    Json(ordered(NodeList { nodes: nodes.collect(), ..NodeList::default() }))
+}
+
+/// `GET /v1/nodes`
+pub async fn list(State(api): State<Api>, Q(query): Q<ClusterQuery>) -> ApiResult<Json<NodeList>> {
+    let members = api.handle.members().into_iter().filter(|member| !member.removed);
+    let mut clusters: Vec<PeerName> = members.map(|member| member.name).collect();
+    if let Some(named) = query.cluster()? {
+        if named != api.name && !clusters.contains(&named) {
+            return Err(CallError::NoSuchPeer(named).into());
+        }
+        clusters = vec![named];
+    }
+    let deadline = Instant::now() + ANSWERS_WITHIN;
+    let mut answers = futures::stream::iter(clusters)
+        .map(|cluster| {
+            let api = api.clone();
+            async move { (timeout_at(deadline, ask(api, &cluster)).await.ok().flatten(), cluster) }
+        })
+        .buffer_unordered(ASKED_AT_ONCE);
+    let mut list = NodeList::default();
+    while let Some((answer, cluster)) = answers.next().await {
+        match answer {
+            Some(theirs) => {
+                list.nodes.extend(theirs.nodes);
+                list.more = list.more.saturating_add(theirs.more);
+            }
+            None => list.unanswered.push(cluster),
+        }
+    }
+    list.unanswered.sort();
+    Ok(Json(ordered(list)))
+}
+
+async fn ask(api: Api, cluster: &PeerName) -> Option<NodeList> {
+    if *cluster == api.name {
+        return Some(local(State(api)).await.0);
+    }
+    api.handle.view().members.get(cluster).filter(|member| member.liveness != Liveness::Lost)?;
+    serde_json::from_slice(&resolve::ask(&api, cluster, "GET", "/v1/local/nodes".into()).await.ok()?).ok()
+}
+
+fn ordered(mut list: NodeList) -> NodeList {
+    list.nodes.sort_by_key(|listed| listed.node.state);
+    list.more = list.more.saturating_add(list.nodes.len().saturating_sub(LISTED_MAX) as u64);
+    list.nodes.truncate(LISTED_MAX);
+    list.nodes.sort_by(|a, b| a.cluster.cmp(&b.cluster));
+    list
+}
+
+/// `POST /v1/cordon`
+pub async fn cordon(
+    State(api): State<Api>,
+    Q(query): Q<ClusterQuery>,
+    body: Bounded,
+) -> ApiResult<Json<NodeDocument>> {
+    let CordonBody { node, reason, network } = body.json()?;
+    let reason = reason.filter(|reason| !reason.trim().is_empty());
+    if reason.as_ref().is_some_and(|reason| reason.len() > REASON_MAX) {
+        return Err(ApiError::BadRequest(format!("reason must be at most {REASON_MAX} bytes long")));
+    }
+    let reason = reason.unwrap_or_else(|| "no reason was given".into());
+    let wanted = if network { NodeChange::Degrade(reason) } else { NodeChange::Cordon(reason) };
+    change(&api, &query, ("/v1/cordon", &body), &node, wanted).await
+}
+
+/// `POST /v1/uncordon`
+pub async fn uncordon(
+    State(api): State<Api>,
+    Q(query): Q<ClusterQuery>,
+    body: Bounded,
+) -> ApiResult<Json<NodeDocument>> {
+    let UncordonBody { node } = body.json()?;
+    change(&api, &query, ("/v1/uncordon", &body), &node, NodeChange::Uncordon).await
+}
+
+async fn change(
+    api: &Api,
+    query: &ClusterQuery,
+    (path, body): (&str, &Bounded),
+    node: &str,
+    change: NodeChange,
+) -> ApiResult<Json<NodeDocument>> {
+    let cluster = query.cluster()?.unwrap_or_else(|| api.name.clone());
+    audit::object(&format!("{cluster}/{node:.253}"));
+    api.require_government(&cluster)?;
+    if cluster != api.name {
+        let answer =
+            resolve::read_answer(api.forward(&cluster, "POST", path.into(), body.0.to_vec()).await?).await?;
+        return serde_json::from_slice(&answer).map(Json).map_err(|_| ApiError::Internal("cordon"));
+    }
+    match api.handle.change_node(node, change).await {
+        Ok(node) => Ok(Json(NodeDocument { cluster, node })),
+        Err(NodeRefusal::Unknown) => Err(ApiError::NotFound(format!(
+            "node {node:.100} at {cluster}; `starling node list` shows the names"
+        ))),
+        Err(NodeRefusal::NotSaved(why)) => {
+            Err(ApiError::Conflict(format!("the decision was not applied, because {why}")))
+        }
+    }
+}

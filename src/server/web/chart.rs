@@ -1,0 +1,180 @@
+//! Draws charts over time as inline SVG. The labels are HTML, so they keep their size when the chart is stretched.
+
+use maud::{Markup, html};
+
+use super::html::{clock, cut, remark, tenths};
+
+/// The stylesheet has this many colours, and later series share the last one.
+pub const COLOURS: usize = 9;
+const WIDTH: f64 = 1_000.0;
+const HEIGHT: f64 = 100.0;
+
+/// One named sequence of values.
+#[derive(Debug, Clone, Default)]
+pub struct Series {
+    /// Its name in the legend, which is shown if there are several series.
+    pub name: String,
+    /// Milliseconds since 1970 and the value then, oldest first. Values that are not finite are left out.
+    pub points: Vec<(u64, f64)>,
+}
+
+impl Series {
+    fn finite(&self) -> impl Iterator<Item = (u64, f64)> + '_ {
+        self.points.iter().copied().filter(|(_, value)| value.is_finite())
+    }
+}
+
+struct Axes {
+    time: (u64, u64),
+    value: (f64, f64),
+}
+
+impl Axes {
+    /// Axes that hold zero and all points, or none if there are no points. Each point lasts `width_ms`.
+    fn around(points: impl Iterator<Item = (u64, f64)>, width_ms: u64) -> Option<Self> {
+        let (mut time, mut low, mut high) = (None::<(u64, u64)>, 0.0_f64, 0.0_f64);
+        for (at, value) in points {
+            time = Some(time.map_or((at, at), |(first, last)| (first.min(at), last.max(at))));
+            (low, high) = (low.min(value), high.max(value));
+        }
+        let (first, last) = time?;
+        let high = if low == high { 1.0 } else { round_up(high) };
+        Some(Self { time: (first, last.saturating_add(width_ms)), value: (0.0 - round_up(-low), high) })
+    }
+
+    fn x(&self, at: u64) -> f64 {
+        WIDTH * at.saturating_sub(self.time.0) as f64 / (self.time.1 - self.time.0).max(1) as f64
+    }
+
+    fn y(&self, value: f64) -> f64 {
+        // Halved first, so that the difference of two huge values is still finite.
+        HEIGHT * ((self.value.1 / 2.0 - value / 2.0) / (self.value.1 / 2.0 - self.value.0 / 2.0))
+    }
+}
+
+/// The next round number, whose half is round too.
+fn round_up(value: f64) -> f64 {
+    if value <= 0.0 {
+        return 0.0;
+    }
+    let unit = 10_f64.powf(value.log10().floor());
+    let round = [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0].map(|factor| factor * unit);
+    round.into_iter().find(|round| *round >= value && round.is_finite()).unwrap_or(value)
+}
+
+/// A value with about three significant digits, and its unit.
+fn label(value: f64, unit: &str) -> String {
+    let number = match value.abs() {
+        size if size >= 1e9 || (size > 0.0 && size < 1e-3) => format!("{value:.1e}"),
+        size if size >= 100.0 || size == 0.0 => format!("{value:.0}"),
+        size => {
+            let decimals = (2.0 - size.log10().floor()) as usize;
+            format!("{value:.decimals$}").trim_end_matches('0').trim_end_matches('.').to_owned()
+        }
+    };
+    format!("{number} {unit}").trim_end().to_owned()
+}
+
+/// A line for each series. `title` is read out by screen readers, and `unit` follows the values, as in `250 W`.
+pub fn lines(title: &str, unit: &str, series: &[Series]) -> Markup {
+    let Some(axes) = Axes::around(series.iter().flat_map(Series::finite), 0) else { return empty() };
+    let marks = html! {
+        @for (n, one) in series.iter().enumerate() {
+            @let points: Vec<String> =
+                one.finite().map(|(at, value)| format!("{:.1},{:.1}", axes.x(at), axes.y(value))).collect();
+            // The first point is repeated, so that a single one shows as a dot.
+            @if let Some(first) = points.first() {
+                polyline class={ "a" (n.min(COLOURS - 1)) } points={ (first) " " (points.join(" ")) } fill="none"
+                    stroke-width="2" stroke-linejoin="round" stroke-linecap="round" vector-effect="non-scaling-stroke" {}
+            }
+        }
+    };
+    frame(title, unit, &axes, series, marks)
+}
+
+/// A bar from each point's time to `step_ms` later, with the series stacked. Negative values count as zero.
+pub fn stacked_bars(title: &str, unit: &str, step_ms: u64, series: &[Series]) -> Markup {
+    let (mut tops, mut bars) = (std::collections::BTreeMap::<u64, f64>::new(), Vec::new());
+    for (n, one) in series.iter().enumerate() {
+        for (at, value) in one.finite() {
+            let top = tops.entry(at).or_default();
+            if value > 0.0 {
+                *top += value;
+                bars.push((n, at, value, *top));
+            }
+        }
+    }
+    let Some(axes) = Axes::around(tops.into_iter(), step_ms) else { return empty() };
+    let width = 0.9 * axes.x(axes.time.0.saturating_add(step_ms));
+    let marks = html! {
+        @for (n, at, value, top) in bars {
+            rect class={ "b" (n.min(COLOURS - 1)) } x=(tenths(axes.x(at))) y=(tenths(axes.y(top)))
+                width=(tenths(width)) height=(tenths(axes.y(top - value) - axes.y(top))) {
+                title { (cut(&series[n].name, 48)) ": " (label(value, unit)) " from " (clock(at)) }
+            }
+        }
+    };
+    frame(title, unit, &axes, series, marks)
+}
+
+fn empty() -> Markup {
+    remark("There is nothing to show yet.")
+}
+
+fn frame(title: &str, unit: &str, axes: &Axes, series: &[Series], marks: Markup) -> Markup {
+    let ((first, last), (low, high)) = (axes.time, axes.value);
+    html! {
+        div.plot {
+            div.y aria-hidden="true" {
+                @for value in [high, high / 2.0 + low / 2.0, low] { span { (label(value, unit)) } }
+            }
+            svg viewBox="0 0 1000 100" preserveAspectRatio="none" overflow="visible" role="img"
+                aria-label={ (title) ", on a scale from " (label(low, unit)) " to " (label(high, unit)) } {
+                @for y in ["0", "50"] { line x1="0" y1=(y) x2="1000" y2=(y) {} }
+                (marks)
+            }
+            div.x { span { (clock(first)) } span { (clock(last)) } }
+        }
+        @if series.len() > 1 {
+            p.key {
+                @for (n, one) in series.iter().enumerate() {
+                    span {
+                        svg viewBox="0 0 10 10" aria-hidden="true" {
+                            rect class={ "b" (n.min(COLOURS - 1)) } width="10" height="10" rx="2" {}
+                        }
+                        (cut(&one.name, 48))
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn series(name: &str, points: &[(u64, f64)]) -> Series {
+        Series { name: name.into(), points: points.to_vec() }
+    }
+
+    #[test]
+    fn lines_are_scaled_to_round_values_and_names_stay_text() {
+        let both = [series("<b>", &[(0, 0.0), (5, f64::NAN), (10, 150.0)]), series("b", &[(5, 75.0)])];
+        let chart = lines("Power", "W", &both).0;
+        assert!(chart.contains(r#"points="0.0,100.0 0.0,100.0 1000.0,25.0""#), "{chart}");
+        assert!(chart.contains("from 0 W to 200 W") && chart.contains("&lt;b&gt;"), "{chart}");
+        let extreme = lines("Loss", "", &[series("a", &[(0, f64::MIN), (1, f64::MAX)])]).0;
+        assert!(!extreme.contains("NaN") && !extreme.contains("inf"), "{extreme}");
+        assert_eq!(lines("Loss", "", &[]).0, empty().0);
+        assert_eq!([0.025, 2.5, 10.0, 1e-5].map(|value| label(value, "")), ["0.025", "2.5", "10", "1.0e-5"]);
+    }
+
+    #[test]
+    fn bars_are_stacked() {
+        let both = [series("a", &[(0, 1.0), (10, 0.0)]), series("b", &[(0, 3.0)])];
+        let chart = stacked_bars("GPUs", "", 10, &both).0;
+        assert!(chart.contains(r#"class="b0" x="0.0" y="75.0" width="450.0" height="25.0""#), "{chart}");
+        assert!(chart.contains(r#"class="b1" x="0.0" y="0.0" width="450.0" height="75.0""#), "{chart}");
+    }
+}
