@@ -197,6 +197,9 @@ fn views(scene: &Scene) {
     browser.click("nav a[href='/events']");
     browser.until("events", "document.querySelectorAll('main tbody tr').length > 1");
     scene.looks_right("events");
+    browser.click("nav a[href='/usage']");
+    browser.until("usage is charted", "document.querySelectorAll('.plot rect.b0').length > 0");
+    scene.looks_right("usage");
     browser.click("nav a[href='/']");
     browser.until(
         "GPUs in use",

@@ -307,6 +307,8 @@ fn every_answer_is_as_the_document_says() {
         "/v1/audit/verify",
         "/v1/audit/search?action=job&limit=1",
         "/v1/local/audit",
+        "/v1/usage?step=1d",
+        "/v1/local/usage?step=1d",
         "/v1/incidents",
         "/v1/silences",
         "/v1/local/config",

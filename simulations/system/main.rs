@@ -69,5 +69,6 @@ mod trace;
 mod trust;
 mod tutorials;
 mod upgrade;
+mod usage;
 mod user_files;
 mod users;

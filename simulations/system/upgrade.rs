@@ -201,6 +201,15 @@ fn a_service_runs_on_the_upgraded_peers_of_a_mixed_mesh() {
     serves(&alpha, 1, 3);
     let (url, key) = address_and_key(&alpha);
     succeeded(&alpha, &submit(mesh.state("gamma"), "{run: 'true', placement: {clusters: [gamma]}}"));
+    // The release records no usage, but still answers for its events.
+    let usage = cli(&alpha, &["--json", "usage", "--by", "kind"]).json();
+    assert!(
+        usage["unanswered"] == json!(["gamma"]) && usage["gaps"].to_string().contains("older"),
+        "{usage:#}"
+    );
+    let kinds = usage["rows"].as_array().expect("rows");
+    assert!(kinds.iter().any(|row| row["group"]["kind"] == "inference"), "{usage:#}");
+    assert_eq!(run(&alpha, "events --since 1h")["unanswered"], json!([]));
     let results = under_load(&url, &key, 2, || switch(&mut mesh, "gamma", Stop::Clean, Path::new(STARLING)));
     assert!(results.iter().all(|by| by.as_ref().is_ok_and(|by| by.cluster != "gamma")), "{results:?}");
     serves(mesh.state("gamma"), 1, 3);

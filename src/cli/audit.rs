@@ -14,8 +14,11 @@ use super::{Asking, CommandResult, Failure, Reply, exit};
 /// `starling events --past`
 pub async fn history(asking: &Asking, args: EventsArgs) -> CommandResult {
     let mut path = format!("/v1/history?limit={}", args.count.unwrap_or(200).clamp(1, 10_000));
-    if let Some(since) = args.since {
-        path.push_str(&format!("&since_ms={}", wall_now().0.saturating_sub(since.as_millis())));
+    for (name, age) in [("since_ms", args.since), ("until_ms", args.until)] {
+        if let Some(age) = age {
+            // The API takes zero for no time at all.
+            path.push_str(&format!("&{name}={}", wall_now().0.saturating_sub(age.as_millis()).max(1)));
+        }
     }
     for (name, value) in [("job", &args.job), ("kind", &args.kind), ("tenant", &args.tenant)] {
         if let Some(value) = value {
@@ -103,7 +106,7 @@ fn verdict_text(verdict: &Verdict) -> String {
     match &verdict.broken {
         None if verdict.first > 1 => {
             format!(
-                "{} entries are intact, starting at entry {} (older ones were rotated out); {head}\n",
+                "{} entries are intact, starting at entry {} (older ones were deleted, or are in object storage); {head}\n",
                 verdict.entries, verdict.first
             )
         }

@@ -128,7 +128,7 @@ fn cells(found: &PeerAuditEntry) -> [String; 12] {
 
 /// One line of RFC 4180. A spreadsheet runs a cell that starts like a formula even if it is quoted, so such a cell gets
 /// an apostrophe in front.
-fn csv_row(cells: &[String]) -> String {
+pub(super) fn csv_row(cells: &[String]) -> String {
     let quoted = |cell: &String| {
         let text = plain(cell).replace('"', "\"\"");
         let formula = text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);

@@ -82,6 +82,11 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("links", &["starling links"]),
         ("transfers", &["starling transfers", "starling transfers --json"]),
         ("events", &["starling events --kind job.", "starling events --job train --past"]),
+        ("usage", &[
+            "starling usage --since 30d --by tenant",
+            "starling usage --since 2026-06-01 --until 2026-07-01 --by tenant,model --csv",
+            "starling usage --since 7d --step 1d",
+        ]),
         ("reserve", &["starling reserve --tenant vision --gpus 8 --gpu H100 --for 4h"]),
         ("reservations", &["starling reservations --all"]),
         ("unreserve", &["starling unreserve p5xw2d7c"]),

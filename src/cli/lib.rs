@@ -52,6 +52,7 @@ mod trace;
 mod transfers;
 mod trust;
 mod upload;
+mod usage;
 mod users;
 mod watch;
 mod why;
@@ -255,10 +256,13 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Incidents(args) => incidents::incidents(asking, args).await,
         Command::Silence(args) => incidents::silence(asking, args).await,
         Command::SupportBundle(args) => bundle::bundle(asking, args).await,
-        Command::Events(args) if args.past || args.since.is_some() || args.tenant.is_some() => {
+        Command::Events(args)
+            if args.past || args.since.or(args.until).is_some() || args.tenant.is_some() =>
+        {
             audit::history(asking, args).await
         }
         Command::Events(args) => logs::while_read(events::events(asking, args)).await,
+        Command::Usage(args) => usage::usage(asking, args).await,
         Command::Audit(args) => audit::audit(asking, args).await,
         Command::Token(args) => mesh::token(asking, args).await,
         Command::User(command) => users::user(asking, command).await,

@@ -25,6 +25,7 @@ mod tenants;
 mod trace;
 mod transfers;
 mod trust;
+mod usage;
 mod users;
 
 use std::collections::BTreeMap;
@@ -59,6 +60,7 @@ pub use tenants::*;
 pub use trace::*;
 pub use transfers::*;
 pub use trust::{TrustDocument, TrustedMember};
+pub use usage::*;
 pub use users::*;
 
 /// The response to a submission.

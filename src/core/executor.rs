@@ -15,6 +15,7 @@ mod queue;
 mod quota;
 mod rebind;
 mod restrictions;
+mod usage;
 mod why;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -94,13 +95,16 @@ struct Trail {
     placed_at: WallTime,
     /// Where it ran before, and when that ended.
     from: Option<(PeerName, WallTime)>,
+    /// For the usage history, which stores it once the attempt has started.
+    #[serde(skip)]
+    submitted_at: Option<WallTime>,
 }
 
 impl Trail {
     fn of(record: &JobRecord, placement: &Placement) -> Self {
         let before = record.attempts.iter().rev().find(|a| a.epoch < record.epoch && a.started_at.is_some());
         let from = before.and_then(|a| Some((a.cluster.clone(), a.ended_at?)));
-        Self { trace: record.trace, placed_at: placement.at, from }
+        Self { trace: record.trace, placed_at: placement.at, from, submitted_at: Some(record.submitted_at) }
     }
 }
 
@@ -886,6 +890,7 @@ impl Peer {
                 self.exec.sched.begins(&key, self.now.mono - ran);
                 let spans = self.started_spans(&key, at);
                 self.event_with("attempt.started", Some(key.job), format!("epoch {} runs", key.epoch), spans);
+                self.exec.attach_usage(key, &mut self.out);
                 self.attempt_again(key);
             }
             BackendEvent::Where { key, nodes } => {
@@ -948,6 +953,7 @@ impl Peer {
         self.quota_counts(&key);
         let spans = self.ended_spans(&key);
         self.event_with("attempt.ended", Some(key.job), text, spans);
+        self.exec.attach_usage(key, &mut self.out);
         self.save(key);
         self.attempt_again(key);
         self.queue_changed();

@@ -245,6 +245,11 @@ impl Peer {
         self.exec.scheduler().running().get(key).map_or(&[], |running| &running.shares)
     }
 
+    /// Every attempt at this cluster, for the usage history. It reads this once after a start, and follows events from then on.
+    pub fn attempts_usage(&self) -> Vec<starling_protocol::usage::AttemptUsage> {
+        self.exec.usage_of_all()
+    }
+
     /// Named counters since this start, for the surface and the simulator.
     pub fn counters(&self) -> &BTreeMap<&'static str, u64> {
         &self.counters

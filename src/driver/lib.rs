@@ -49,6 +49,8 @@ pub trait Outlet: Send + Sync + 'static {
     fn flash(&self, flash: Flash);
     /// What this cluster says of itself.
     fn report(&self, queue: QueueReport, contact: Option<ContactReport>);
+    /// An attempt has started or ended. This must not wait.
+    fn usage(&self, _attempt: starling_protocol::usage::AttemptUsage) {}
 }
 
 /// For the backend, in order.
@@ -381,7 +383,10 @@ impl Driver {
         }
     }
 
-    fn event(&self, event: Event) {
+    fn event(&self, mut event: Event) {
+        if let Some(attempt) = event.usage.take() {
+            self.outlet.usage(*attempt);
+        }
         // A job's lines all carry its trace.
         match (&event.job, &event.trace) {
             _ if event.kind == starling_model::invariants::EVENT => {

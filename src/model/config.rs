@@ -8,6 +8,7 @@ mod bandwidth;
 mod data;
 mod economy;
 mod health;
+mod history;
 mod ingress;
 mod isolation;
 mod keys;
@@ -32,6 +33,7 @@ pub use alerts::{AlertsConfig, NoticeFormat, NotifierConfig, Through};
 pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
 pub use health::{HealthConfig, SamplingConfig};
+pub use history::HistoryConfig;
 pub use ingress::IngressConfig;
 pub use isolation::{IsolationConfig, IsolationMethod, IsolationMode};
 pub use keys::SECTIONS;
@@ -118,6 +120,8 @@ pub struct Config {
     pub node_cache: NodeCacheConfig,
     /// Quotas on the files that travel between peers.
     pub bandwidth: BandwidthConfig,
+    /// How events, the audit log and usage age.
+    pub history: HistoryConfig,
     /// Where requests for inference services are taken.
     pub ingress: IngressConfig,
     /// How bad nodes are found.
@@ -392,6 +396,7 @@ impl Default for Config {
             data: DataConfig::default(),
             node_cache: NodeCacheConfig::default(),
             bandwidth: BandwidthConfig::default(),
+            history: HistoryConfig::default(),
             ingress: IngressConfig::default(),
             health: HealthConfig::default(),
             sampling: SamplingConfig::default(),

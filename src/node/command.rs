@@ -314,6 +314,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     settings.terms.pod_access = config.kubernetes.reported_rules();
     settings.s3.clone_from(&config.s3);
     settings.bandwidth.clone_from(&config.bandwidth);
+    settings.history.clone_from(&config.history);
     settings.ingress.clone_from(&config.ingress);
     (settings.health, settings.sampling) = (config.health.clone(), config.sampling);
     settings.datasets.clone_from(&config.datasets);

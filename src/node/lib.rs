@@ -14,6 +14,7 @@ mod error;
 mod export;
 mod group_addresses;
 mod health;
+mod history;
 mod images;
 mod ingress;
 #[cfg(test)]
@@ -54,7 +55,6 @@ use starling_protocol::api::Pace;
 use starling_protocol::message::SPEAKS;
 use starling_protocol::{CoreConfig, Input, Now, Table};
 use starling_runtime::data::DataThreads;
-use starling_runtime::eventlog::EventLog;
 use starling_runtime::gossip::{Facet, GossipConfig};
 use starling_runtime::keyring::Keyring;
 use starling_runtime::mesh::{Mesh, MeshConfig, MeshParts, reconnect_at_start};
@@ -209,8 +209,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         monitor.note(key, job, core.0.shares_of(&key));
     }
     let (backend_work, work) = mpsc::channel(4_096);
-    let outlet =
-        Arc::new(tasks::MeshOutlet { net: net.clone(), mesh: mesh.clone(), contact: Default::default() });
+    let history = history::History::open(&settings, core.0.attempts_usage())?;
+    let outlet = Arc::new(tasks::MeshOutlet::new(net.clone(), mesh.clone(), history.usage.clone()));
     let parts = DriverParts {
         core,
         name: name.clone(),
@@ -312,7 +312,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     let events_on = tasks::BackendEvents {
         core: core.clone(),
         mesh: mesh.clone(),
-        capacity,
+        capacity: capacity.clone(),
         images: held,
         versions,
         replicas,
@@ -320,8 +320,6 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     };
     tracker.spawn(events_on.run(backend_events, cancel.clone()));
 
-    let log = EventLog::open(&settings.state)
-        .map_err(|e| UpError::Log(settings.state.join("events").display().to_string(), e))?;
     let tcp = api_listeners::Tcp::bind(&settings).await?;
     let (api, api_tls) = tcp.addresses();
     let node = Arc::new(Node::new(node::NodeParts {
@@ -341,7 +339,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         ingress: serving.ingress.clone(),
         s3,
         datasets: data_work.datasets(),
-        log: log.clone(),
+        log: history.events.clone(),
+        usage: history.usage.clone(),
         api,
         api_tls,
         roster: opened.roster.clone(),
@@ -358,7 +357,8 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     // A lease that is renewed seldom is not overdue between two renewals.
     alerts.contact_age = alerts.contact_age.max(settings.renew_every.scale(2, 1));
     let people = (alerts, settings.state.clone());
-    let mut seeing = Seeing::new(node.clone(), log, people, tracker.clone());
+    let mut seeing = Seeing::new(node.clone(), history.events.clone(), people, tracker.clone());
+    tracker.spawn(history.start(&node, capacity, backend.clone(), cancel.clone())?);
     if !settings.unwatched {
         seeing.begin(&cancel);
     }

@@ -71,6 +71,7 @@ pub(super) struct NodeParts {
     pub s3: starling_s3::S3,
     pub datasets: Arc<starling_backend::job_files::datasets::Datasets>,
     pub log: EventLog,
+    pub usage: starling_runtime::usage::UsageLog,
     pub api: Option<SocketAddr>,
     pub api_tls: Option<SocketAddr>,
     pub roster: Arc<Roster>,
@@ -356,6 +357,10 @@ impl PeerHandle for Node {
     fn log(&self) -> Option<EventLog> {
         let seen = self.seen.load(std::sync::atomic::Ordering::Relaxed);
         seen.then(|| self.parts.log.clone())
+    }
+
+    fn usage(&self) -> Option<starling_runtime::usage::UsageLog> {
+        Some(self.parts.usage.clone())
     }
 
     fn keyring(&self) -> Option<Arc<starling_runtime::keyring::Keyring>> {

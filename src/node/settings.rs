@@ -107,6 +107,8 @@ pub struct Settings {
     pub node_cache: starling_model::config::NodeCacheConfig,
     /// Quotas on the files that travel between peers.
     pub bandwidth: BandwidthConfig,
+    /// How events, the audit log and usage age.
+    pub history: starling_model::config::HistoryConfig,
     /// Where requests for inference services are taken.
     pub ingress: IngressConfig,
     /// How bad nodes are found.
@@ -200,6 +202,7 @@ impl Settings {
             data: DataConfig::default(),
             node_cache: Default::default(),
             bandwidth: BandwidthConfig::default(),
+            history: Default::default(),
             ingress: IngressConfig::default(),
             health: Default::default(),
             sampling: Default::default(),

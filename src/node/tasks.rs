@@ -20,6 +20,7 @@ use starling_runtime::gossip::Facet;
 use starling_runtime::handle::ProxyRequest;
 use starling_runtime::keyring::{self, Keyring};
 use starling_runtime::mesh::Mesh;
+use starling_runtime::usage::UsageLog;
 use starling_server::api::serve_proxy_from;
 use starling_store::Store;
 use starling_transport::{Arrivals, Incoming, Net, SERVICES_HEAD, SendStream};
@@ -31,18 +32,23 @@ use tokio_util::task::TaskTracker;
 
 use super::node::{PROXY_HEAD_BYTES_MAX, ProxyHead};
 
-/// The core's way out: the transport and gossip.
+/// The core's way out: the transport, gossip and the usage log.
 pub struct MeshOutlet {
-    pub net: Net,
-    pub mesh: Mesh,
+    net: Net,
+    mesh: Mesh,
+    usage: UsageLog,
     /// The contact as last published, and when.
-    pub contact: Mutex<Option<(ContactReport, Instant)>>,
+    contact: Mutex<Option<(ContactReport, Instant)>>,
 }
 
 /// How often a cluster at which nothing runs says that it has renewed its contact. Its report is that old at most.
 const IDLE_CONTACT_EVERY: Span = Span::secs(20);
 
 impl MeshOutlet {
+    pub fn new(net: Net, mesh: Mesh, usage: UsageLog) -> Self {
+        Self { net, mesh, usage, contact: Mutex::default() }
+    }
+
     /// A renewal changes the nonce every few seconds, and everybody checks a signature for it. It is told while
     /// something is bound to the contact; else nobody waits for it, and whoever times an old nonce hears that it
     /// is old when it reads the record.
@@ -68,6 +74,9 @@ impl Outlet for MeshOutlet {
     }
     fn flash(&self, flash: Flash) {
         self.net.flash(flash);
+    }
+    fn usage(&self, attempt: starling_protocol::usage::AttemptUsage) {
+        self.usage.note(attempt);
     }
     fn report(&self, queue: QueueReport, contact: Option<ContactReport>) {
         let contact = contact.filter(|contact| self.tells(&queue, contact));

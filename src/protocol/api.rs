@@ -323,6 +323,9 @@ pub struct Event {
     pub spans: Vec<SpanNote>,
     /// One sentence.
     pub text: String,
+    /// The attempt that started or ended, for the usage history. The driver takes it out.
+    #[serde(skip)]
+    pub usage: Option<Box<crate::usage::AttemptUsage>>,
 }
 
 impl Event {
@@ -336,6 +339,7 @@ impl Event {
             took: None,
             spans: Vec::new(),
             text: secrets::scrub(text.as_ref(), &[]),
+            usage: None,
         }
     }
 }

@@ -19,6 +19,7 @@ pub mod prefetch;
 pub mod reservations;
 pub mod ring;
 pub mod tenants;
+pub mod usage;
 pub mod value;
 
 pub use api::{

@@ -267,6 +267,10 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn log(&self) -> Option<EventLog> {
         None
     }
+    /// This cluster's usage history, if it keeps one.
+    fn usage(&self) -> Option<crate::usage::UsageLog> {
+        None
+    }
     /// Its store of files and its transfers; none where it has no data service.
     fn data(&self) -> Option<crate::data::DataService> {
         None

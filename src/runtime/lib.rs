@@ -14,6 +14,7 @@ pub mod mesh;
 pub mod reactor;
 pub mod tokens;
 pub mod trust;
+pub mod usage;
 pub mod users;
 
 pub use handle::{

@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use object_store::ObjectStoreExt;
 use starling_data::{Error, ErrorKind, Hold, Limits, Progress, Result, Store};
 use starling_http::Proxies;
 use starling_model::config::S3Config;
@@ -114,6 +115,20 @@ impl S3 {
     /// are needed to leave `keep` complete ones.
     pub async fn prune(&self, job_folder: &S3Address, listed: &[CheckpointId], keep: usize) -> Result<()> {
         prune::prune(&self.open(job_folder).await?, job_folder, listed, keep).await
+    }
+
+    /// Writes one small object for the peer itself, so the store's `tenants` do not apply.
+    pub async fn put(&self, to: &S3Address, content: Vec<u8>) -> Result<()> {
+        let bucket = self.open(to).await?;
+        let put = bucket.client.put(&bucket.key(&to.key)?, content.into()).await;
+        put.map(drop).map_err(|error| bucket.failed("write", &to.key, &error))
+    }
+
+    /// Reads an object that [`Self::put`] wrote, up to `bytes_max`.
+    pub async fn get(&self, from: &S3Address, bytes_max: u64) -> Result<Vec<u8>> {
+        let bucket = self.open(from).await?;
+        let content = bucket.client.get_range(&bucket.key(&from.key)?, 0..bytes_max).await;
+        content.map(Vec::from).map_err(|error| bucket.failed("read", &from.key, &error))
     }
 
     /// Deletes the downloads of imports that nobody has resumed for a day. Blocks.

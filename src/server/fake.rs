@@ -62,6 +62,7 @@ pub struct State {
     /// It measures its links to all others.
     pub measures: bool,
     pub log: Option<starling_runtime::eventlog::EventLog>,
+    pub usage: Option<starling_runtime::usage::UsageLog>,
     /// What its census counts.
     pub census: Census,
     pub objects: BTreeMap<ObjectName, ObjectRecord>,
@@ -466,6 +467,9 @@ impl PeerHandle for Fake {
     }
     fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.events.subscribe()
+    }
+    fn usage(&self) -> Option<starling_runtime::usage::UsageLog> {
+        self.state.lock().expect("state").usage.clone()
     }
     fn log(&self) -> Option<starling_runtime::eventlog::EventLog> {
         self.state.lock().expect("state").log.clone()

@@ -66,6 +66,9 @@ pub struct EventsArgs {
     /// List the past events of this period, such as 2h
     #[arg(long, value_name = "TIME")]
     pub since: Option<Span>,
+    /// List the past events that are older than this, such as 60d
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<Span>,
     /// List the past events of this tenant's jobs
     #[arg(long, conflicts_with = "count")]
     pub tenant: Option<String>,

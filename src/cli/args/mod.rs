@@ -138,6 +138,8 @@ pub enum Command {
     Events(EventsArgs),
     /// Search the mesh's audit logs, or show or verify this peer's
     Audit(AuditArgs),
+    /// Show the GPU-hours, waiting, cost and energy of a period
+    Usage(crate::usage::UsageArgs),
     /// Sign in to a mesh, and save a context for later commands
     Login(crate::login::LoginArgs),
     /// Delete the saved token of a context

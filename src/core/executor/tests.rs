@@ -86,7 +86,7 @@ fn how_far_it_has_come_is_bounded_shown_while_it_starts_and_in_its_spans() {
     use starling_model::staging::{Part, PartKind, PartState, Staging};
     let (mut peer, key, _) = peer();
     let attempt = peer.exec.attempts.get_mut(&key).expect("its row");
-    let trail = Trail { trace: TraceId([5; 16]), placed_at: WallTime(1_000), from: None };
+    let trail = Trail { trace: TraceId([5; 16]), placed_at: WallTime(1_000), from: None, submitted_at: None };
     (attempt.phase, attempt.handed) = (Phase::Starting, Some(WallTime(2_000)));
     (attempt.row.closed, attempt.row.trail) = (None, Some(trail));
     let image = |state, done: u64| Part {

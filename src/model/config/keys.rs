@@ -37,6 +37,7 @@ pub(super) const TOP: &[Key] = &[
     key("node_cache"),
     key("data"),
     key("bandwidth"),
+    key("history"),
     key("ingress"),
     key("health"),
     key("sampling"),
@@ -128,6 +129,8 @@ pub(super) const HEALTH: &[Key] = &[
 pub(super) const SAMPLING: &[Key] = &[key("every"), key("idle_after")];
 pub(super) const INGRESS: &[Key] =
     &[key("listen"), key("certificate"), key("key"), key("connections"), key("buffer_bytes")];
+pub(super) const HISTORY: &[Key] =
+    &[key("fine"), key("keep"), key("bytes"), key("archive"), key("archive_after")];
 pub(super) const BANDWIDTH: &[Key] =
     &[key("total"), key("link"), key("tenant"), key("links"), key("tenants")];
 pub(super) const SCHEDULE: &[Key] = &[
@@ -304,6 +307,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("node_cache", NODE_CACHE),
     ("data", DATA),
     ("bandwidth", BANDWIDTH),
+    ("history", HISTORY),
     ("ingress", INGRESS),
     ("health", HEALTH),
     ("sampling", SAMPLING),

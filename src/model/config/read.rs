@@ -309,6 +309,9 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
         super::kubernetes::read(&mut config.kubernetes, &mut config.listen_hosts, t, m);
     }
     set(&mut config.s3, fields.take("s3", m).map(|f| super::s3::read(f, m)));
+    if let Some(t) = table(fields, "history", m) {
+        super::history::read(&mut config.history, &config.s3, t, m);
+    }
     if let Some(mut t) = table(fields, "trace", m) {
         let collector = |t: &str| {
             let rest = t.strip_prefix("http://").or_else(|| t.strip_prefix("https://"));

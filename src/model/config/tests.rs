@@ -84,6 +84,10 @@ certificate = "/etc/tls/chain.pem"
 key = "/etc/tls/key.pem"
 connections = 100
 buffer_bytes = "1GiB"
+[history]
+fine = "1d"
+keep = "800d"
+bytes = "2GiB"
 [bandwidth]
 link = "800Mbit"
 tenant = "10MiB/s"
@@ -237,6 +241,8 @@ fn wrong_values_are_refused_by_name() {
     wrong("[ingress]\nkey = \"/k.pem\"", &["ingress.certificate"]);
     wrong("[bandwidth]\nlink = 100", &["bandwidth.link", "800Mbit"]);
     wrong("[bandwidth.links]\nOslo = \"1MiB\"", &["the peer's name"]);
+    wrong("[history]\narchive = \"s3://logs/starling\"", &["history.archive", "[[s3]] section"]);
+    wrong("[history]\nbytes = \"1KiB\"", &["at least 16MiB"]);
     wrong("[limits]\njobs = 0", &["limits.jobs"]);
     wrong("[limits]\nretain = \"0s\"", &["limits.retain"]);
     wrong("[limits]\nretain_jobs = 0", &["limits.retain_jobs"]);

@@ -112,6 +112,7 @@ pub(super) fn write(c: &Config) -> String {
         ("sampling", Some(Value::Table(super::health::write_sampling(&c.sampling)))),
         ("ingress", Some(Value::Table(super::ingress::write(&c.ingress)))),
         ("bandwidth", Some(Value::Table(super::bandwidth::write(&c.bandwidth)))),
+        ("history", Some(Value::Table(super::history::write(&c.history)))),
         ("schedule", Some(Value::Table(schedule::write(&c.schedule)))),
         ("timing", Some(Value::Table(timing(c)))),
         ("alerts", Some(Value::Table(alerts::write(&c.alerts)))),

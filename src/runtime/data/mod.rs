@@ -259,6 +259,11 @@ impl DataService {
         (self.0.routes.may_relay)(relay, flow)
     }
 
+    /// The bytes sent for each tenant to each peer since the last call.
+    pub fn take_sent(&self) -> std::collections::HashMap<(String, PeerName), u64> {
+        self.0.routes.bandwidth.take_sent()
+    }
+
     /// The running transfers that this peer has started.
     pub fn transfers(&self) -> Vec<TransferReport> {
         self.0.routes.transfers.list(self.0.routes.net.identity().name(), |tree| self.progress(tree))

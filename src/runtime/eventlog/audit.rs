@@ -10,13 +10,14 @@ use std::path::Path;
 use ring::digest;
 pub use starling_protocol::history::{AuditEntry, AuditNote, Verdict};
 
-use super::lines::{self, Lines};
+use super::archive::{Archive, Coarse, Segment, Tier};
+use super::lines::{self, Lines, number};
 
 /// Bytes of one file of the audit.
 const FILE_BYTES: u64 = 4 << 20;
-/// Files kept; an entry has some 450 bytes, so this is more than 500,000 of them.
+/// Files that are not compressed; an entry has some 450 bytes, so this is more than 500,000 of them.
 const FILES: usize = 64;
-const PREFIX: &str = "audit";
+pub(super) const PREFIX: &str = "audit";
 /// What the first entry names as the one before.
 const NOTHING: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
@@ -24,9 +25,15 @@ fn hash(json: &str) -> String {
     data_encoding::HEXLOWER.encode(digest::digest(&digest::SHA256, json.as_bytes()).as_ref())
 }
 
+/// An aged file keeps every byte, because the chain covers them all.
+fn coarsen(content: Vec<u8>) -> io::Result<Coarse> {
+    let first = String::from_utf8_lossy(&content).lines().next().and_then(|line| number(line, "\"seq\":"));
+    Ok(Coarse { first: first.unwrap_or(0), ..Coarse::of_lines(content) })
+}
+
 /// Writes the chain.
 pub struct Audit {
-    lines: Lines,
+    pub(super) lines: Lines,
     seq: u64,
     head: String,
 }
@@ -34,7 +41,7 @@ pub struct Audit {
 impl Audit {
     /// Goes on where the newest whole line ended.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        let lines = Lines::open(dir, PREFIX, FILE_BYTES, FILES)?.synced();
+        let lines = Lines::open(dir, PREFIX, FILE_BYTES, FILES)?.synced().archived(coarsen);
         let (mut seq, mut head) = (0, NOTHING.to_owned());
         lines::newest_first(dir, PREFIX, |line| {
             if let Some((hash, entry)) = parse(line) {
@@ -83,13 +90,17 @@ fn parse(line: &str) -> Option<(&str, AuditEntry)> {
     Some((hash, serde_json::from_str(json).ok()?))
 }
 
-/// The newest entries, newest first.
+/// The newest entries on this disk, newest first.
 pub fn newest(dir: &Path, limit: usize) -> io::Result<Vec<AuditEntry>> {
     let mut found = Vec::new();
-    lines::newest_first(dir, PREFIX, |line| {
-        found.extend(parse(line).map(|(_, entry)| entry));
-        found.len() < limit
-    })?;
+    Archive::new(dir).newest_first(
+        PREFIX,
+        |segment| segment.tier != Tier::Remote,
+        |line| {
+            found.extend(parse(line).map(|(_, entry)| entry));
+            found.len() < limit
+        },
+    )?;
     Ok(found)
 }
 
@@ -112,7 +123,7 @@ pub struct AuditFilter {
 
 /// The newest entries that match and that `keep` accepts, newest first. `keep` may change an entry.
 pub fn search(
-    dir: &Path,
+    archive: &Archive,
     filter: &AuditFilter,
     mut keep: impl FnMut(&mut AuditNote) -> bool,
 ) -> io::Result<Vec<AuditEntry>> {
@@ -121,9 +132,11 @@ pub fn search(
     let texts = [who, tenant, object].into_iter().filter(|text| !text.contains(['"', '\\']));
     let texts: Vec<&str> = texts.map(String::as_str).filter(|text| !text.is_empty()).collect();
     let mut found = Vec::new();
-    lines::newest_first(dir, PREFIX, |line| {
+    let wanted =
+        |segment: &Segment| segment.overlaps(during) && before_seq.is_none_or(|end| segment.first < end);
+    archive.newest_first(PREFIX, wanted, |line| {
         let may_match = number(line, "\"seq\":").is_some_and(|seq| before_seq.is_none_or(|end| seq < end))
-            && number(line, "\"at_ms\":").is_some_and(|at| during.contains(&at))
+            && lines::time_of(line).is_some_and(|at| during.contains(&at))
             && texts.iter().all(|text| line.contains(text));
         if may_match
             && let Some((_, mut entry)) = parse(line)
@@ -139,19 +152,19 @@ pub fn search(
     Ok(found)
 }
 
-/// The number after a key that comes before any text of a caller in the line.
-fn number(line: &str, key: &str) -> Option<u64> {
-    line.split_once(key)?.1.split_once(',')?.0.parse().ok()
-}
-
-/// Reads everything, oldest first, and checks each link. The folder is `events` in a state folder.
+/// Reads everything on this disk, oldest first, and checks each link. The folder is `events` in a state folder.
 pub fn verify(dir: &Path) -> io::Result<Verdict> {
-    Ok(read_chain(dir, None)?.0)
+    verify_with(dir, None)
 }
 
 /// The same where a peer runs: `newest` is what it wrote last, or more has come since.
 pub fn verify_with(dir: &Path, newest: Option<&(u64, String)>) -> io::Result<Verdict> {
-    let (mut verdict, found) = read_chain(dir, newest)?;
+    verify_archive(&Archive::new(dir), newest)
+}
+
+/// The same, including the files in object storage if the archive is connected to it.
+pub(super) fn verify_archive(archive: &Archive, newest: Option<&(u64, String)>) -> io::Result<Verdict> {
+    let (mut verdict, found) = read_chain(archive, newest)?;
     if let Some((seq, _)) = newest.filter(|_| !found && verdict.broken.is_none()) {
         let end = verdict.head.as_ref().map_or(0, |(seq, _)| *seq);
         verdict.broken = Some(if end < *seq {
@@ -164,12 +177,20 @@ pub fn verify_with(dir: &Path, newest: Option<&(u64, String)>) -> io::Result<Ver
 }
 
 /// Also whether this entry is there.
-fn read_chain(dir: &Path, wanted: Option<&(u64, String)>) -> io::Result<(Verdict, bool)> {
+fn read_chain(archive: &Archive, wanted: Option<&(u64, String)>) -> io::Result<(Verdict, bool)> {
     let mut verdict = Verdict::default();
     let mut found = false;
     let mut before: Option<(u64, String)> = None;
-    for (_, path) in lines::files(dir, PREFIX)? {
-        let bytes = std::fs::read(&path)?;
+    let segments = archive.segments(PREFIX)?;
+    let unreachable = segments.iter().rposition(|s| s.tier == Tier::Remote && !archive.is_connected());
+    for segment in &segments[unreachable.map_or(0, |last| last + 1)..] {
+        let (path, bytes) = match archive.read(PREFIX, segment) {
+            Ok(read) => (&segment.path, read.unwrap_or_default().0),
+            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) => {
+                return Ok((Verdict { broken: Some(error.to_string()), head: before, ..verdict }, found));
+            }
+            Err(error) => return Err(error),
+        };
         for (at, raw) in bytes.split_inclusive(|b| *b == b'\n').enumerate() {
             let place = || format!("{}, line {}", path.display(), at + 1);
             match link(raw, before.as_ref()) {

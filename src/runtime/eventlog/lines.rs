@@ -1,15 +1,20 @@
-//! Lines in files that rotate: `PREFIX-00000001.jsonl`, and so on; the oldest go first.
+//! Lines in files that rotate: `PREFIX-00000001.jsonl`, and so on. The oldest are compressed or deleted.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+use starling_base::{Span, WallTime};
 use starling_host::private;
+
+use super::archive::{self, Coarsen};
 
 /// Bytes gathered before they go to the file.
 const BUFFER: usize = 64 * 1024;
 /// Bytes that wait at most while the disk refuses them.
 const WAITING_MAX: usize = 16 * BUFFER;
+/// Files that one call compresses. Lines wait meanwhile, so a backlog is worked off in parts.
+const COMPRESSED_AT_ONCE: usize = 4;
 
 /// Appends lines.
 pub struct Lines {
@@ -23,6 +28,25 @@ pub struct Lines {
     buffer: Vec<u8>,
     /// Whoever writes them waits for the disk, too.
     synced: bool,
+    /// Without it, old files are deleted.
+    coarsen: Option<Coarsen>,
+    /// Files from this number on are not compressed.
+    fine_from: u64,
+}
+
+/// The lines that have ended. One that has not is being written.
+pub(crate) fn whole(text: &str) -> std::str::Lines<'_> {
+    text.rfind('\n').map_or("", |end| &text[..end]).lines()
+}
+
+/// The number after a key that comes before any text of a caller in the line.
+pub(super) fn number(line: &str, key: &str) -> Option<u64> {
+    line.split_once(key)?.1.split_once(',')?.0.parse().ok()
+}
+
+/// A line's time, without parsing all of it.
+pub(crate) fn time_of(line: &str) -> Option<u64> {
+    number(line, "\"at_ms\":")
 }
 
 /// The files of a prefix, oldest first, with their numbers.
@@ -51,9 +75,7 @@ pub fn newest_first(dir: &Path, prefix: &str, mut take: impl FnMut(&str) -> bool
             Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
             Err(e) => return Err(e),
         };
-        // A line that does not end yet is being written.
-        let whole = text.rfind('\n').map_or("", |end| &text[..end]);
-        for line in whole.lines().rev() {
+        for line in whole(&text).rev() {
             if !take(line) {
                 return Ok(());
             }
@@ -66,7 +88,10 @@ impl Lines {
     /// Opens the newest file, or the first. Mode 0600, the folder 0700: names of jobs are nobody else's business.
     pub fn open(dir: &Path, prefix: &'static str, file_bytes: u64, files_max: usize) -> io::Result<Self> {
         private::folder(dir)?;
-        let number = files(dir, prefix)?.last().map_or(1, |(number, _)| *number);
+        let number = match files(dir, prefix)?.last() {
+            Some((number, _)) => *number,
+            None => archive::aged(dir, prefix)?.last().map_or(1, |newest| newest.number + 1),
+        };
         let (file, length) = open(dir, prefix, number)?;
         Ok(Self {
             dir: dir.into(),
@@ -78,12 +103,68 @@ impl Lines {
             length,
             buffer: Vec::new(),
             synced: false,
+            coarsen: None,
+            fine_from: u64::MAX,
         })
     }
 
     /// Lines of a file that is full are on the disk before the next one begins.
     pub fn synced(self) -> Self {
         Self { synced: true, ..self }
+    }
+
+    /// Old files move to the archive in this form, instead of being deleted.
+    pub(crate) fn archived(self, coarsen: Coarsen) -> Self {
+        Self { coarsen: Some(coarsen), ..self }
+    }
+
+    /// Keeps the files from this number on out of the archive.
+    pub(crate) fn keep_fine_from(&mut self, number: u64) {
+        self.fine_from = number;
+    }
+
+    /// The newest file's number, and the bytes that have been handed to it.
+    pub(crate) fn position(&self) -> (u64, u64) {
+        (self.number, self.length)
+    }
+
+    /// Begins a new file if the first line of this one has a quarter of the age `fine`, so that a quiet log ages too.
+    pub(crate) fn rotate_if_old(&mut self, now: WallTime, fine: Span) -> io::Result<bool> {
+        let mut start = Vec::new();
+        File::open(path(&self.dir, self.prefix, self.number))?.take(1_024).read_to_end(&mut start)?;
+        let first = time_of(&String::from_utf8_lossy(&start));
+        let is_old = first.is_some_and(|at_ms| now.0.saturating_sub(at_ms) > fine.as_millis() / 4);
+        if is_old {
+            self.rotate()?;
+        }
+        Ok(is_old)
+    }
+
+    /// Compresses the files whose last line is older than `fine`.
+    pub(crate) fn compress_old(&mut self, now: WallTime, fine: Span) -> io::Result<()> {
+        for (number, path) in files(&self.dir, self.prefix)?.into_iter().take(COMPRESSED_AT_ONCE) {
+            if !self.may_compress(number) {
+                break;
+            }
+            let last = whole(&String::from_utf8_lossy(&fs::read(&path)?)).rev().find_map(time_of);
+            if last.is_some_and(|at_ms| now.0.saturating_sub(at_ms) <= fine.as_millis()) {
+                break;
+            }
+            self.retire(number, &path)?;
+        }
+        Ok(())
+    }
+
+    /// The newest line stays in a fine file, where the audit log finds the head of its chain.
+    fn may_compress(&self, number: u64) -> bool {
+        number < self.fine_from && number + u64::from(self.length == 0) < self.number
+    }
+
+    fn retire(&self, number: u64, path: &Path) -> io::Result<()> {
+        match self.coarsen {
+            Some(coarsen) => archive::compress(&self.dir, self.prefix, number, path, coarsen),
+            None => fs::remove_file(path),
+        }
     }
 
     /// Adds one line; line breaks in it become spaces. What the disk refuses waits here, up to a limit: a line that is
@@ -146,16 +227,25 @@ impl Lines {
         self.number += 1;
         let all = files(&self.dir, self.prefix)?;
         let excess = all.len().saturating_sub(self.files);
-        for (_, path) in all.into_iter().take(excess) {
-            fs::remove_file(path)?;
+        for (number, path) in all.into_iter().take(excess.min(COMPRESSED_AT_ONCE)) {
+            // The file stays, and the next rotation tries again.
+            if (self.coarsen.is_none() || self.may_compress(number))
+                && let Err(error) = self.retire(number, &path)
+            {
+                tracing::warn!(%error, "cannot archive {}", path.display());
+            }
         }
         Ok(())
     }
 }
 
+fn path(dir: &Path, prefix: &str, number: u64) -> PathBuf {
+    dir.join(format!("{prefix}-{number:08}.jsonl"))
+}
+
 /// Opens one file for appending and cuts off what a crash left of a last line.
 fn open(dir: &Path, prefix: &str, number: u64) -> io::Result<(File, u64)> {
-    let path = dir.join(format!("{prefix}-{number:08}.jsonl"));
+    let path = path(dir, prefix, number);
     let mut file = private::options().read(true).write(true).create(true).truncate(false).open(path)?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;

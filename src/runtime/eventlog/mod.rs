@@ -1,6 +1,6 @@
 //! What a peer writes down for people: events, and who changed what (the audit).
 //!
-//! Both are lines in files that rotate, oldest away first, so that they are bounded. They are written by one thread of
+//! Both are lines in files that rotate, and whose oldest go to the `archive`. They are written by one thread of
 //! their own behind a bounded channel: a slow disk costs lines (which is said in the log), never a commit. Events reach
 //! the disk when the system writes them; audit entries are synced within a quarter of a second, together, so that they cost
 //! commits nothing: a machine that loses power may lose those of that time.
@@ -9,8 +9,9 @@
     reason = "how long an entry has waited for the disk, which no decision rests on"
 )]
 
+pub mod archive;
 pub mod audit;
-mod lines;
+pub(crate) mod lines;
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,15 +19,19 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use archive::{Archive, Coarse, Segment, Tier};
 pub use audit::{AuditEntry, AuditNote, Verdict};
 pub use lines::Lines;
-use starling_base::{Epoch, JobId, WallTime};
+use starling_base::{Epoch, JobId, Span, WallTime};
 use starling_protocol::api::Event;
 pub use starling_protocol::history::Entry;
 
+const EVENTS: &str = "events";
+/// The names of the files of the event log and of the audit log.
+pub const LOGS: [&str; 2] = [EVENTS, audit::PREFIX];
 /// Bytes of one file of events.
 const FILE_BYTES: u64 = 1 << 20;
-/// Files of events, and of audit entries.
+/// Files of events that are not compressed.
 const FILES: usize = 32;
 /// Entries that may wait for the disk.
 const WAITING_MAX: usize = 4_096;
@@ -56,6 +61,21 @@ pub struct HistoryFilter {
     pub tenant: Option<String>,
     /// At most so many, the newest.
     pub limit: usize,
+    /// Also search the compressed files of the period, which may take long.
+    pub archives: bool,
+}
+
+/// Aged events lose the spans of their traces, which are most of their bytes.
+fn coarsen(content: Vec<u8>) -> std::io::Result<Coarse> {
+    let mut kept = String::with_capacity(content.len());
+    for line in lines::whole(&String::from_utf8_lossy(&content)) {
+        // A quote inside a value is escaped, so these are keys.
+        match (line.split_once(r#","spans":["#), line.rfind(r#"],"text":""#)) {
+            (Some((head, _)), Some(end)) => kept.extend([head, &line[end + 1..], "\n"]),
+            _ => kept.extend([line, "\n"]),
+        }
+    }
+    Ok(Coarse::of_lines(kept.into_bytes()))
 }
 
 impl HistoryFilter {
@@ -72,6 +92,7 @@ impl HistoryFilter {
 enum Work {
     Event(Arc<Event>, WallTime),
     Audit(AuditNote),
+    Age(WallTime, Span),
     Flush(tokio::sync::oneshot::Sender<()>),
     Head(tokio::sync::oneshot::Sender<std::io::Result<Option<(u64, String)>>>),
 }
@@ -85,7 +106,7 @@ pub struct EventLog {
     work: SyncSender<Work>,
     /// Who brings events, to be asked for those that he has not brought yet.
     feeder: Arc<Mutex<Option<Feeder>>>,
-    dir: Arc<std::path::PathBuf>,
+    archive: Arc<Archive>,
     dropped: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
     /// Audit entries that were dropped, and that the audit log does not mention yet.
@@ -96,13 +117,13 @@ impl EventLog {
     /// Opens the log below a state folder and starts its thread. A torn last line of an earlier life is cut off.
     pub fn open(state: &Path) -> std::io::Result<Self> {
         let dir = state.join("events");
-        let events = Lines::open(&dir, "events", FILE_BYTES, FILES)?;
+        let events = Lines::open(&dir, EVENTS, FILE_BYTES, FILES)?.archived(coarsen);
         let audit = audit::Audit::open(&dir)?;
         let (work, waiting) = sync_channel(WAITING_MAX);
         let log = Self {
             work,
             feeder: Arc::default(),
-            dir: Arc::new(dir),
+            archive: Arc::new(Archive::new(&dir)),
             dropped: Arc::default(),
             written: Arc::default(),
             audit_lost: Arc::default(),
@@ -131,6 +152,16 @@ impl EventLog {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             self.audit_lost.fetch_add(matches!(work, Work::Audit(_)).into(), Ordering::Relaxed);
         }
+    }
+
+    /// The files of its logs.
+    pub fn archive(&self) -> &Arc<Archive> {
+        &self.archive
+    }
+
+    /// Has the files compressed that are older than `fine`, unless the disk is too far behind.
+    pub fn age(&self, now: WallTime, fine: Span) {
+        let _ = self.work.try_send(Work::Age(now, fine));
     }
 
     /// Takes an event; drops it where the disk is too far behind.
@@ -210,14 +241,18 @@ impl EventLog {
         keep: impl Fn(&Entry) -> bool + Send + 'static,
     ) -> std::io::Result<Vec<Entry>> {
         self.flushed().await;
-        let dir = self.dir.clone();
+        let archive = self.archive.clone();
         let read = move || -> std::io::Result<Vec<Entry>> {
             let mut found = Vec::new();
             let limit = filter.limit.min(QUERY_MAX);
             // Most lines are of others: they are told by their text, before they are read.
             let job = filter.job.map(|job| job.to_string()).unwrap_or_default();
-            lines::newest_first(&dir, "events", |line| {
-                if !line.contains(&job) || !line.contains(&filter.kind) {
+            let period = filter.since_ms..if filter.until_ms == 0 { u64::MAX } else { filter.until_ms };
+            let wanted =
+                |file: &Segment| file.tier == Tier::Fine || (filter.archives && file.overlaps(&period));
+            archive.newest_first(EVENTS, wanted, |line| {
+                let outside = filter.archives && lines::time_of(line).is_some_and(|at| !period.contains(&at));
+                if outside || !line.contains(&job) || !line.contains(&filter.kind) {
                     return true;
                 }
                 let Ok(entry) = serde_json::from_str::<Entry>(line) else { return true };
@@ -238,8 +273,8 @@ impl EventLog {
     /// The newest audit entries, newest first.
     pub async fn audit_entries(&self, limit: usize) -> std::io::Result<Vec<AuditEntry>> {
         self.flushed().await;
-        let dir = self.dir.clone();
-        let read = move || audit::newest(&dir, limit.min(QUERY_MAX));
+        let archive = self.archive.clone();
+        let read = move || audit::newest(archive.dir(), limit.min(QUERY_MAX));
         tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
     }
 
@@ -250,8 +285,8 @@ impl EventLog {
         keep: impl FnMut(&mut AuditNote) -> bool + Send + 'static,
     ) -> std::io::Result<Vec<AuditEntry>> {
         self.flushed().await;
-        let dir = self.dir.clone();
-        tokio::task::spawn_blocking(move || audit::search(&dir, &filter, keep))
+        let archive = self.archive.clone();
+        tokio::task::spawn_blocking(move || audit::search(&archive, &filter, keep))
             .await
             .map_err(std::io::Error::other)?
     }
@@ -259,11 +294,11 @@ impl EventLog {
     /// Reads the whole audit and checks its chain, and that it goes to the newest entry that this peer wrote.
     pub async fn audit_verify(&self) -> std::io::Result<Verdict> {
         let (tell, told) = tokio::sync::oneshot::channel();
-        let (dir, work) = (self.dir.clone(), self.work.clone());
+        let (archive, work) = (self.archive.clone(), self.work.clone());
         let sent = tokio::task::spawn_blocking(move || work.send(Work::Head(tell)).is_ok()).await;
         let newest = if sent.unwrap_or(false) { told.await.ok() } else { None };
         let newest = newest.ok_or_else(|| std::io::Error::other("the event log has stopped"))??;
-        tokio::task::spawn_blocking(move || audit::verify_with(&dir, newest.as_ref()))
+        tokio::task::spawn_blocking(move || audit::verify_archive(&archive, newest.as_ref()))
             .await
             .map_err(std::io::Error::other)?
     }
@@ -323,6 +358,15 @@ impl Writer {
                     self.audit_lost.fetch_add(lost, Ordering::Relaxed);
                     error
                 })
+            }
+            Work::Age(now, fine) => {
+                for lines in [&mut self.events, &mut self.audit.lines] {
+                    let rotated = lines.flush().and_then(|()| lines.rotate_if_old(now, fine));
+                    if let Err(error) = rotated.and_then(|_| lines.compress_old(now, fine)) {
+                        tracing::warn!(%error, "cannot compress the old files of a log");
+                    }
+                }
+                return;
             }
             Work::Head(tell) => {
                 let newest = self.flush().map(|()| self.audit.head());
@@ -384,5 +428,7 @@ impl Writer {
     }
 }
 
+#[cfg(test)]
+mod archive_tests;
 #[cfg(test)]
 mod tests;

@@ -41,6 +41,7 @@ const POLICY: [(Least, &str); 5] = [
          / /jobs /jobs/{id} /my-jobs /services /services/{name}
          /tenants /tenants/{name} /datasets /datasets/{name} /clusters /clusters/{name}
          /links /transfers /ring /events /page/live
+         /usage /v1/usage /v1/local/usage
          POST /v1/jobs/{id}/trees/{tree}/{action} /v1/datasets/{name}/trees/{tree}/{action}",
     ),
     (

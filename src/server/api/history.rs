@@ -9,6 +9,7 @@ use serde::Deserialize;
 use starling_base::{JobId, PeerName, Span};
 use starling_client::documents::{HistoryEntry, HistoryList, wall_now};
 use starling_model::report::Liveness;
+use starling_model::requirements::WIRE_REQUIREMENTS;
 use starling_runtime::eventlog::{EventLog, HistoryFilter, QUERY_MAX};
 
 use super::input::{Q, span};
@@ -19,6 +20,8 @@ const LIST_DEFAULT: usize = 200;
 const SINCE_MAX: Span = Span::secs(10 * 366 * 86_400);
 /// A peer that has not answered by then is named in `unanswered`.
 const PEER_ANSWERS_WITHIN: Duration = Duration::from_secs(4);
+/// The same for a search of the archives.
+const ARCHIVES_ANSWER_WITHIN: Duration = Duration::from_secs(12);
 const ASKED_AT_ONCE: usize = 16;
 
 /// The query of both.
@@ -32,6 +35,7 @@ pub struct HistoryQuery {
     job: Option<String>,
     tenant: Option<String>,
     limit: Option<usize>,
+    archives: Option<bool>,
 }
 
 impl HistoryQuery {
@@ -53,9 +57,11 @@ impl HistoryQuery {
             None => self.since_ms.unwrap_or(0),
         };
         let tenant = Some(tenant).filter(|t| !t.is_empty());
+        let until_ms = self.until_ms.unwrap_or(0);
         Ok(HistoryFilter {
             since_ms,
-            until_ms: self.until_ms.unwrap_or(0),
+            until_ms,
+            archives: self.archives.unwrap_or(since_ms > 0 || until_ms > 0),
             kind: self.kind,
             job,
             tenant,
@@ -144,14 +150,19 @@ pub async fn everywhere(api: &Api, filter: HistoryFilter) -> ApiResult<HistoryLi
     if let Some(tenant) = &filter.tenant {
         uri.push_str(&format!("&tenant={}", escape(tenant)));
     }
-    let limit = filter.limit;
+    let (limit, archives) = (filter.limit, filter.archives);
+    let within = if archives { ARCHIVES_ANSWER_WITHIN } else { PEER_ANSWERS_WITHIN };
     let mut events = here(api, filter).await?;
     let mut answers = futures::stream::iter(asked)
         .map(|peer| {
-            let (api, uri) = (api.clone(), uri.clone());
+            let (api, mut uri) = (api.clone(), uri.clone());
+            // An older peer has no archives, and refuses the parameter.
+            let build = view.members.get(&peer).and_then(|member| member.report.as_ref()?.build.as_ref());
+            if build.is_some_and(|build| build.wire >= WIRE_REQUIREMENTS) {
+                uri.push_str(&format!("&archives={archives}"));
+            }
             async move {
-                let answer =
-                    tokio::time::timeout(PEER_ANSWERS_WITHIN, resolve::ask(&api, &peer, "GET", uri)).await;
+                let answer = tokio::time::timeout(within, resolve::ask(&api, &peer, "GET", uri)).await;
                 let list = answer
                     .ok()
                     .and_then(Result::ok)

@@ -51,6 +51,7 @@ pub(crate) mod trace;
 pub(crate) mod transfers;
 mod trust;
 mod unreachable;
+pub(crate) mod usage;
 pub(crate) mod users;
 
 #[cfg(test)]

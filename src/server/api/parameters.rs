@@ -109,7 +109,7 @@ pub(super) const LOGS: &[Parameter] = &logs(COUNT);
 pub(super) const LOCAL_LOGS: &[Parameter] = &logs(Required(&COUNT));
 
 const KIND: &str = "Only events whose kind starts with this text, such as `job.`.";
-const fn history(job: Kind) -> [Parameter; 7] {
+const fn history(job: Kind) -> [Parameter; 8] {
     [
         (
             "since",
@@ -122,12 +122,27 @@ const fn history(job: Kind) -> [Parameter; 7] {
         ("job", job, "Only events about this job."),
         ("tenant", Text(128), "Only events about this tenant's jobs."),
         ("limit", LIMIT, "The most events to return. The default is 200."),
+        ("archives", Flag, "Also search the archives. This is the default if a period is given."),
     ]
 }
 pub(super) const HISTORY: &[Parameter] = &history(JOB);
 pub(super) const LOCAL_HISTORY: &[Parameter] = &history(FULL_ID);
 pub(super) const EVENTS: &[Parameter] =
     &[("job", JOB, "Only events about this job."), ("kind", Text(128), KIND)];
+pub(super) const USAGE: &[Parameter] = &[
+    ("since", TIME, "The start of the period. An age or a date is accepted too. The default is `30d`."),
+    ("until", TIME, "The end of the period. The default is now."),
+    (
+        "by",
+        Pattern(
+            "(tenant|user|cluster|model|kind|priority)(,(tenant|user|cluster|model|kind|priority)){0,5}",
+            "tenant,model",
+        ),
+        "What to group by, separated by commas. The default is `tenant`.",
+    ),
+    ("tenant", Text(128), "Only this tenant's usage."),
+    ("step", Pattern("[1-9][0-9]{0,2}[hd]", "1d"), "Add series with a value for each step of this length."),
+];
 pub(super) const AUDIT: &[Parameter] = &[("limit", LIMIT, "The most entries to return. The default is 200.")];
 pub(super) const AUDIT_SEARCH: &[Parameter] = &[
     ("user", Text(256), "Only this caller's entries."),

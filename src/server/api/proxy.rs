@@ -96,6 +96,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/local/inspect"),
     ("GET", "/v1/local/history"),
     ("GET", "/v1/local/audit"),
+    ("GET", "/v1/local/usage"),
     ("GET", "/v1/local/trees/{}"),
     ("POST", "/v1/local/prefetch"),
     ("GET", "/v1/peer"),

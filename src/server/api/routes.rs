@@ -158,6 +158,8 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/events" View "Stream this peer's events as server-sent events" EVENTS, "text/event-stream", get(events::events)),
     route!("GET" "/v1/history" View "List the recorded events of all reachable peers, newest first" HISTORY, JSON, get(history::history)),
     route!("GET" "/v1/local/history" View "List the events that this peer recorded" LOCAL_HISTORY, JSON, get(history::local_history)),
+    route!("GET" "/v1/usage" View "Sum up the usage and cost of the whole mesh in a period" USAGE, JSON, get(super::usage::get)),
+    route!("GET" "/v1/local/usage" View "Get this cluster's usage in the form that other peers add up" USAGE, JSON, get(super::usage::local)),
     route!("GET" "/v1/audit" AdministerCluster "List this peer's audit log, newest first" AUDIT, JSON, get(super::audit::search::list)),
     route!("GET" "/v1/audit/search" Use "Search the audit logs of the whole mesh, newest first" AUDIT_SEARCH, JSON, get(super::audit::search::search)),
     route!("GET" "/v1/local/audit" Use "Search this peer's audit log" AUDIT_SEARCH, JSON, get(super::audit::search::local)),

@@ -302,6 +302,8 @@ pub(super) const SHAPES: &[Shape] = shapes! {
     "GET" "/v1/events" gives 200 events; fails 404 409;
     "GET" "/v1/history" gives 200 of::<HistoryList>; fails 404 409;
     "GET" "/v1/local/history" gives 200 of::<HistoryList>; fails 404 409;
+    "GET" "/v1/usage" gives 200 of::<UsageDocument>;
+    "GET" "/v1/local/usage" gives 200 object; fails 404 409;
     "GET" "/v1/audit" gives 200 of::<AuditList>; fails 404 409;
     "GET" "/v1/audit/search" gives 200 of::<AuditPage>; fails 404 409;
     "GET" "/v1/local/audit" gives 200 of::<AuditPage>; fails 404 409;

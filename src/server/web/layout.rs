@@ -152,6 +152,7 @@ fn dialogs() -> Markup {
         ("g m", "Go to my jobs"),
         ("g s", "Go to services"),
         ("g n", "Go to tenants"),
+        ("g u", "Go to usage"),
         ("g d", "Go to datasets"),
         ("g c", "Go to clusters"),
         ("g l", "Go to links"),

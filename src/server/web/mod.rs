@@ -31,6 +31,7 @@ mod services;
 mod tenants;
 mod transfers;
 mod usage;
+mod usage_history;
 mod waterfall;
 
 #[cfg(test)]
@@ -61,12 +62,13 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const MY_JOBS: &str = "/my-jobs";
 
 /// Views in the order of the menu: address, name.
-const VIEWS: [(&str, &str); 11] = [
+const VIEWS: [(&str, &str); 12] = [
     ("/", "Overview"),
     ("/jobs", "Jobs"),
     (MY_JOBS, "My jobs"),
     ("/services", "Services"),
     ("/tenants", "Tenants"),
+    ("/usage", "Usage"),
     ("/datasets", "Datasets"),
     ("/clusters", "Clusters"),
     ("/links", "Links"),
@@ -86,6 +88,7 @@ pub(crate) fn routes() -> Routes {
         .get("/services/{name}", Permission::View, services::service)
         .get("/tenants", Permission::View, tenants::tenants)
         .get("/tenants/{name}", Permission::View, tenants::tenant)
+        .get("/usage", Permission::View, usage_history::usage)
         .get("/datasets", Permission::View, datasets::datasets)
         .get("/datasets/{name}", Permission::View, datasets::dataset)
         .get("/clusters", Permission::View, cluster::clusters)

@@ -319,7 +319,7 @@
     if (button) { button.textContent = { system: "auto", dark: "dark", light: "light" }[now]; button.setAttribute("aria-label", `Change the colour theme (now: ${now})`); }
   }
 
-  const GO = { o: "/", j: "/jobs", m: "/my-jobs", s: "/services", n: "/tenants", d: "/datasets", l: "/links", t: "/transfers", r: "/ring", e: "/events", c: "/clusters" };
+  const GO = { o: "/", j: "/jobs", m: "/my-jobs", s: "/services", n: "/tenants", u: "/usage", d: "/datasets", l: "/links", t: "/transfers", r: "/ring", e: "/events", c: "/clusters" };
   let waiting = "";
   document.addEventListener("keydown", (e) => {
     if (e.ctrlKey || e.metaKey || e.altKey || /^(INPUT|SELECT|TEXTAREA)$/.test(e.target.nodeName)) {

@@ -59,6 +59,19 @@ struct State {
     /// When the timer next dispatches.
     due: Option<Duration>,
     links: HashMap<PeerName, Link>,
+    /// The bytes sent for each tenant to each peer that `take_sent` has not returned yet.
+    sent: HashMap<(String, PeerName), u64>,
+}
+
+impl State {
+    fn count_sent(&mut self, connection: &Connection) {
+        let mut status = lock(&connection.status);
+        if status.sent > status.counted {
+            let key = (status.tenant.clone(), connection.peer.clone());
+            *self.sent.entry(key).or_default() += status.sent - status.counted;
+            status.counted = status.sent;
+        }
+    }
 }
 
 #[derive(Default)]
@@ -138,6 +151,14 @@ impl Bandwidth {
             .collect()
     }
 
+    /// The bytes sent for each tenant to each peer since the last call.
+    pub fn take_sent(&self) -> HashMap<(String, PeerName), u64> {
+        let mut state = lock(&self.state);
+        let open: Vec<Arc<Connection>> = state.connections.values().cloned().collect();
+        open.iter().for_each(|connection| state.count_sent(connection));
+        std::mem::take(&mut state.sent)
+    }
+
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -169,7 +190,9 @@ impl Bandwidth {
 
     fn remove(&self, id: u64, unused: [(Direction, u64); 2]) {
         let mut state = lock(&self.state);
-        state.connections.remove(&id);
+        if let Some(connection) = state.connections.remove(&id) {
+            state.count_sent(&connection);
+        }
         for (direction, unused) in unused {
             state.wakers.remove(&(id, direction));
             state.shaper.remove(self.now(), (id, direction), unused);

@@ -45,6 +45,8 @@ pub struct Status {
     pub closed: bool,
     /// Every further read and write fails.
     pub cut: bool,
+    /// The part of `sent` that is counted as egress.
+    pub(super) counted: u64,
     pub(super) class: Class,
     pub(super) tenant: String,
     pub(super) their_quotas: Quotas,
@@ -60,6 +62,7 @@ impl Connection {
             limited_by: None,
             closed: false,
             cut: false,
+            counted: 0,
             class,
             tenant,
             their_quotas: Quotas::default(),

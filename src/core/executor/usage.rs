@@ -1,0 +1,44 @@
+//! Describes this cluster's attempts for the usage history, which is kept outside the core.
+
+use starling_protocol::api::{AttemptKey, Output};
+use starling_protocol::usage::AttemptUsage;
+
+use super::{Attempt, Executor};
+
+impl Executor {
+    /// Every attempt that is here, including ended ones whose records do not know that yet.
+    pub fn usage_of_all(&self) -> Vec<AttemptUsage> {
+        self.attempts.iter().map(|(key, attempt)| self.usage_of(*key, attempt)).collect()
+    }
+
+    /// Adds an attempt's description to the event that was just emitted about it.
+    pub(super) fn attach_usage(&self, key: AttemptKey, out: &mut [Output]) {
+        if let (Some(Output::Event(event)), Some(attempt)) = (out.last_mut(), self.attempts.get(&key)) {
+            event.usage = Some(Box::new(self.usage_of(key, attempt)));
+        }
+    }
+
+    fn usage_of(&self, key: AttemptKey, attempt: &Attempt) -> AttemptUsage {
+        let (row, books) = (&attempt.row, self.sched.books());
+        let (spec, trail, closed) = (&row.spec, row.trail.as_ref(), row.closed.as_ref());
+        let node = row.shares.first().and_then(|share| books.nodes().get(share.node as usize));
+        let model = node.and_then(|node| books.pools().get(usize::from(node.pool))?.clone());
+        let ended_before = trail.and_then(|trail| trail.from.as_ref()).map(|(_, at)| *at);
+        // The groups of a job run as jobs of their own, and the first one stands for all.
+        let leads = spec.env.get("STARLING_GROUP_INDEX").is_none_or(|index| index == "0");
+        AttemptUsage {
+            key,
+            tenant: spec.tenant.clone(),
+            user: spec.submitted_by.clone(),
+            model: model.filter(|_| spec.gpus_total() > 0),
+            gpus_milli: spec.gpus_milli(),
+            inference: spec.requirements.replica.is_some(),
+            priority: spec.priority,
+            first: leads && ended_before.is_none(),
+            queued_at: ended_before.or(trail.and_then(|trail| trail.submitted_at)),
+            placed_at: trail.map(|trail| trail.placed_at),
+            started_at: closed.and_then(|closed| closed.started_at).or(attempt.started_at),
+            end: closed.map(|closed| (closed.outcome.clone(), closed.at)),
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The `[history]` section: how a peer's events, audit log and usage age.
+
+use starling_base::{Bytes, Span};
+use toml::{Table, Value};
+
+use super::S3Config;
+use super::keys::HISTORY;
+use super::read::set;
+use crate::files::S3Address;
+use crate::input::fill::span;
+use crate::input::{Fields, Mistakes, words};
+
+const DAY: u64 = 86_400;
+
+/// How long each tier of the history lasts. Ages count from a file's newest entry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HistoryConfig {
+    /// Files older than this are made coarser and compressed.
+    pub fine: Span,
+    /// Files older than this are deleted.
+    pub keep: Span,
+    /// The most that the compressed files of each of the three logs may take on the peer's disk.
+    pub bytes: Bytes,
+    /// Where compressed files move to.
+    pub archive: Option<S3Address>,
+    /// The age at which they move there.
+    pub archive_after: Span,
+}
+
+impl Default for HistoryConfig {
+    fn default() -> Self {
+        Self {
+            fine: Span::secs(30 * DAY),
+            keep: Span::secs(400 * DAY),
+            bytes: Bytes::gib(1),
+            archive: None,
+            archive_after: Span::secs(90 * DAY),
+        }
+    }
+}
+
+pub(super) fn read(config: &mut HistoryConfig, stores: &[S3Config], mut t: Fields, m: &mut Mistakes) {
+    let ages = [
+        ("fine", &mut config.fine),
+        ("keep", &mut config.keep),
+        ("archive_after", &mut config.archive_after),
+    ];
+    for (key, age) in ages {
+        set(age, t.take(key, m).and_then(|f| span(f, m, Span::secs(1), Span::secs(3_650 * DAY))));
+    }
+    let size = |text: &str| text.parse::<Bytes>().ok().filter(|bytes| *bytes >= Bytes::mib(16));
+    set(
+        &mut config.bytes,
+        t.take("bytes", m).and_then(|f| f.read(m, "must be a size of at least 16MiB", size)),
+    );
+    let want = "must be an address such as s3://bucket/prefix, in a bucket that an [[s3]] section lists";
+    let is_stored = |to: &S3Address| stores.iter().any(|store| store.scope.has(&to.bucket));
+    config.archive =
+        t.take("archive", m).and_then(|f| f.read(m, want, |text| text.parse().ok().filter(is_stored)));
+    t.finish(m, HISTORY, &[]);
+}
+
+pub(super) fn write(config: &HistoryConfig) -> Table {
+    let pairs = [
+        ("fine", Some(words::span_text(config.fine))),
+        ("keep", Some(words::span_text(config.keep))),
+        ("bytes", Some(words::size_text(config.bytes))),
+        ("archive", config.archive.as_ref().map(S3Address::to_string)),
+        ("archive_after", Some(words::span_text(config.archive_after))),
+    ];
+    pairs.into_iter().filter_map(|(key, text)| Some((key.to_owned(), Value::String(text?)))).collect()
+}

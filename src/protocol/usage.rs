@@ -1,0 +1,35 @@
+//! What the core tells the usage history about an attempt at its cluster.
+
+use starling_base::WallTime;
+use starling_model::Outcome;
+
+use crate::api::AttemptKey;
+
+/// An attempt as it is known now. The same attempt may be told many times.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AttemptUsage {
+    /// Which attempt.
+    pub key: AttemptKey,
+    /// Its tenant.
+    pub tenant: String,
+    /// Who submitted its job, if that is known.
+    pub user: Option<String>,
+    /// The model of its GPUs, if it has any.
+    pub model: Option<String>,
+    /// The thousandths of a GPU that it holds on all of its nodes.
+    pub gpus_milli: u64,
+    /// Whether it is a replica of a service.
+    pub inference: bool,
+    /// Its job's priority.
+    pub priority: u8,
+    /// Whether its job is counted with it. This is so for one attempt of each job that runs.
+    pub first: bool,
+    /// When it began to wait.
+    pub queued_at: Option<WallTime>,
+    /// When it was placed here.
+    pub placed_at: Option<WallTime>,
+    /// When its program started.
+    pub started_at: Option<WallTime>,
+    /// How and when it ended.
+    pub end: Option<(Outcome, WallTime)>,
+}

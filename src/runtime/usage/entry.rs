@@ -1,0 +1,124 @@
+//! The lines of the usage log. Lines only ever add to each other, so their order does not matter to a query.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Epoch, JobId};
+use starling_model::{Outcome, node_health};
+
+/// What usage is booked to, apart from the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Account {
+    pub tenant: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub user: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub model: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub inference: bool,
+    /// None for egress, which is booked to a tenant and not to a job.
+    pub priority: Option<u8>,
+}
+
+/// One line. Each kind begins with `at_ms`, the latest time that it is about.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Entry {
+    Run(Run),
+    Egress { at_ms: u64, tenant: String, bytes: u64, usd_micro: u64 },
+    Capacity(Capacity),
+    Gap(Gap),
+}
+
+/// A stretch of an attempt within one hour. It is empty if it only says that the attempt started or is still open.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Run {
+    pub at_ms: u64,
+    pub from_ms: u64,
+    pub job: JobId,
+    pub epoch: Epoch,
+    pub account: Account,
+    pub gpus_milli: u64,
+    pub usd_micro: u64,
+    /// With the cluster's PUE.
+    pub joules: u64,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub measured: bool,
+    /// How long the attempt has run by `at_ms`.
+    pub ran_ms: u64,
+    /// The energy of its GPUs by then, without the PUE.
+    pub gpu_joules: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<Start>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<Ending>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct Start {
+    pub waited_ms: u64,
+    /// The job is counted with this attempt.
+    pub first: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Ending {
+    Succeeded,
+    Failed,
+    Preempted,
+    /// Its node, its cluster or the scheduler below ended it.
+    Lost,
+    /// It was cancelled or moved, or nobody knows.
+    #[serde(other)]
+    Other,
+}
+
+impl Ending {
+    /// A stop has only its text to say why. Slurm and Kubernetes name preemption in theirs as Starling does.
+    pub fn of(outcome: &Outcome) -> Self {
+        match outcome {
+            Outcome::Exited(0) => Self::Succeeded,
+            Outcome::Exited(_) | Outcome::Signaled(_) | Outcome::TimedOut => Self::Failed,
+            _ if node_health::is_node_failure(outcome) => Self::Lost,
+            Outcome::Stopped(why) if why.contains(" was cordoned: ") => Self::Other,
+            Outcome::Stopped(why) if matches!(why.as_str(), "drain" | "superseded") => Self::Other,
+            Outcome::Stopped(why)
+                if why.to_lowercase().contains("preempt") || why.contains("reservation") =>
+            {
+                Self::Preempted
+            }
+            Outcome::Stopped(_) | Outcome::Lost => Self::Lost,
+            Outcome::Cancelled | Outcome::NotStarted(_) | Outcome::Refused(_) => Self::Other,
+        }
+    }
+}
+
+/// The GPUs of each model that the cluster had for a while.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Capacity {
+    pub at_ms: u64,
+    pub from_ms: u64,
+    pub gpus: BTreeMap<String, u64>,
+}
+
+/// Says what is missing or inexact in a period.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Gap {
+    pub at_ms: u64,
+    pub from_ms: u64,
+    pub text: String,
+}
+
+impl Entry {
+    /// The first and the last time that it is about.
+    pub fn during(&self) -> (u64, u64) {
+        match self {
+            Self::Run(Run { from_ms, at_ms, .. })
+            | Self::Capacity(Capacity { from_ms, at_ms, .. })
+            | Self::Gap(Gap { from_ms, at_ms, .. }) => (*from_ms, *at_ms),
+            Self::Egress { at_ms, .. } => (*at_ms, *at_ms),
+        }
+    }
+}
