@@ -76,6 +76,36 @@ pub fn unavailable(state: &Path, expected: &[(&str, &str)]) {
 }
 
 #[test]
+fn power_caps_follow_their_schedule_and_a_refusal_is_reported() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut mesh = peer(folder.path(), "R...", "0,1", "[[energy.power_caps]]\nwatts = 50\n");
+    let state = &mesh.state("alpha").to_owned();
+    let energy = |text: &str| {
+        until(text, || {
+            let out = cli(state, &["clusters", "alpha"]).out;
+            if out.contains(text) { Ok(()) } else { Err(out) }
+        });
+    };
+    let limits = || {
+        [0, 1, 2]
+            .map(|n| fs::read_to_string(folder.path().join(format!("state.limit{n}"))).unwrap_or_default())
+    };
+    energy("GPU 0 lets only root set it");
+    set_gpus(folder.path(), "....");
+    energy("capped at 50 W");
+    assert_eq!(limits(), ["100000", "100000", ""], "the least that they allow, and only the peer's own");
+
+    let hour = starling::surface::documents::wall_now().0 / 3_600_000;
+    let later = format!("from = \"{}:00\"\nto = \"{}:00\"\nwatts", (hour + 6) % 24, (hour + 7) % 24);
+    mesh.peer_mut("alpha").kill();
+    mesh.peer_mut("alpha").replan(|plan| plan.tables = plan.tables.replace("watts", &later));
+    mesh.peer_mut("alpha").restart();
+    until("the default is back", || {
+        if limits() == ["400000", "400000", ""] { Ok(()) } else { Err(limits().join(" ")) }
+    });
+}
+
+#[test]
 fn shares_use_one_gpu_and_one_gpu_of_a_quota_across_a_restart() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut mesh = peer(folder.path(), "..", "0,1", "");

@@ -38,6 +38,7 @@ mod object_storage;
 mod one_peer;
 mod operations;
 mod peer_image;
+mod planning;
 mod podman;
 mod preempt;
 mod project;

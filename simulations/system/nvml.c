@@ -98,3 +98,32 @@ int nvmlDeviceGetMigDeviceHandleByIndex(void *handle, unsigned index, void **fou
     *found = (void *)((uintptr_t)handle + 16 * (index + 1));
     return index == 0 || index == 2 ? OK : NOT_FOUND;
 }
+
+/* GPU N's power limit is the number in the file "NVML_STATE.limitN", if there is one. A GPU with the letter R refuses a new one. */
+static FILE *limit_file(void *handle, const char *mode) {
+    char path[4096];
+    snprintf(path, sizeof path, "%s.limit%d", getenv("NVML_STATE"), gpu(handle));
+    return fopen(path, mode);
+}
+
+int nvmlDeviceGetPowerManagementDefaultLimit(void *handle, unsigned *limit) { (void)handle; *limit = 400000; return OK; }
+
+int nvmlDeviceGetPowerManagementLimitConstraints(void *handle, unsigned *least, unsigned *most) {
+    *least = 100000;
+    return nvmlDeviceGetPowerManagementDefaultLimit(handle, most);
+}
+
+int nvmlDeviceGetPowerManagementLimit(void *handle, unsigned *limit) {
+    FILE *file = limit_file(handle, "r");
+    if (!file || fscanf(file, "%u", limit) != 1) *limit = 400000;
+    if (file) fclose(file);
+    return OK;
+}
+
+int nvmlDeviceSetPowerManagementLimit(void *handle, unsigned limit) {
+    FILE *file = state(handle) == 'R' ? NULL : limit_file(handle, "w");
+    if (!file) return 4; /* NVML_ERROR_NO_PERMISSION */
+    fprintf(file, "%u", limit);
+    fclose(file);
+    return OK;
+}

@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "shared by the tests and the command, which read different parts of it")]
 
 pub mod agenda;
+pub mod energy;
 mod firm;
 pub mod load;
 pub mod mesh;

@@ -74,7 +74,11 @@ impl World {
                         spool.last,
                         tree_of(key.job, CheckpointId { epoch: key.epoch, sequence: spool.last }),
                     );
-                    spool.unlisted.push_back(Snapshot { sequence, tree, taken: Taken { at, committed } });
+                    spool.unlisted.push_back(Snapshot {
+                        sequence,
+                        tree,
+                        taken: Taken { at, committed, took_ms: 0 },
+                    });
                     spool.committed = if committed { sequence } else { spool.committed };
                     trees.made.insert(tree.id);
                 }

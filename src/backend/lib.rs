@@ -30,6 +30,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+pub use gpus::power::set_cap as set_power_cap;
 use starling_base::{ContactId, Instant};
 use starling_data::Hold;
 use starling_model::NodeCapacity;

@@ -79,6 +79,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
         ("top", &["starling top", "starling top --view jobs --once"]),
         ("page", &["starling page"]),
         ("view", &["starling view"]),
+        ("plan", &["starling plan --weeks 8", "starling plan sacct.txt --capacity A100=256 --time-zone UTC"]),
         ("links", &["starling links"]),
         ("transfers", &["starling transfers", "starling transfers --json"]),
         ("events", &["starling events --kind job.", "starling events --job train --past"]),

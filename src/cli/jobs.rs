@@ -216,6 +216,14 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
     rows.extend(
         job.checkpoint.as_ref().map(|c| ("checkpoint", format!("{} (attempt {})", plain(&c.uri), c.epoch))),
     );
+    if let Some(spec) = &job.spec {
+        let start_by =
+            spec.requirements.start_by.map(|by| by.time(starling_base::WallTime(job.submitted_at_ms)));
+        rows.extend(start_by.map(|at| ("start by", starling_model::timestamp::to_rfc3339(at))));
+        let every =
+            spec.checkpoint.as_ref().and_then(|c| c.every).filter(|_| spec.requirements.checkpoint_auto);
+        rows.extend(every.map(|every| ("every", format!("{every} between checkpoints (auto)"))));
+    }
     if let Some(checkpoints) = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()) {
         let lines = checkpoints.lines(age).into_iter().chain(checkpoints.remarks().cloned());
         rows.extend(

@@ -34,6 +34,7 @@ mod nodes;
 mod operator;
 mod output;
 mod page;
+mod plan;
 mod progress;
 mod reserve;
 mod run_document;
@@ -81,6 +82,7 @@ use serde::Serialize;
 use serde_json::Value;
 use starling_client::client::Client;
 use starling_host::{GuardEntry, say};
+use starling_runtime::time_zone::TimeZone;
 
 /// What the commands need from the binary. Each runs to its end and says how the process ends; none has
 /// an async runtime around it.
@@ -179,6 +181,9 @@ pub fn run(
             show(&global, audit::verify_files(&state_folder(global.state.as_deref())))
         }
         Command::Config(ConfigCommand::Check { file }) => show(&global, config_check(&file)),
+        Command::Plan(ref args @ plan::PlanArgs { file: Some(ref file), .. }) => {
+            show(&global, plan::of_file(Style::new(global.color), file, args))
+        }
         Command::Completions(args) => show(&global, Ok(help::completions(args.shell))),
         Command::Man(args) => show(&global, help::write_man_pages(&args.dir)),
         Command::Slurm(command) => match slurm::perform_locally(&command) {
@@ -250,6 +255,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Links => mesh::links(asking).await,
         Command::Transfers => transfers::transfers(asking).await,
         Command::View(_) => mesh::view(asking).await,
+        Command::Plan(args) => plan::of_mesh(asking, &args).await,
         Command::Peer => mesh::peer(asking).await,
         Command::Page => page::page(asking).await,
         Command::Doctor => mesh::doctor(asking).await,
@@ -322,10 +328,15 @@ fn config_check(file: &Path) -> CommandResult {
         let hint = if is_there { "" } else { "check the path of the configuration file" };
         Failure::usage(format!("{}: {e}", file.display()), hint)
     })?;
-    match starling_model::config::Config::check(&text) {
+    let checked = match starling_model::config::Config::check(&text) {
+        Ok(config) => {
+            TimeZone::find(&config.energy.time_zone).map_err(|why| vec![format!("energy.time_zone: {why}")])
+        }
+        Err(mistakes) => Err(mistakes.iter().map(ToString::to_string).collect()),
+    };
+    match checked {
         Ok(_) => Ok(Reply::new(&serde_json::json!({ "ok": true, "mistakes": [] }), "ok\n".into())),
         Err(mistakes) => {
-            let mistakes: Vec<String> = mistakes.iter().map(ToString::to_string).collect();
             let text: String = mistakes.iter().map(|m| format!("{}: {m}\n", file.display())).collect();
             Ok(Reply::new(&serde_json::json!({ "ok": false, "mistakes": mistakes }), text)
                 .with_code(exit::USAGE))

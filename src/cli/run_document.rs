@@ -28,6 +28,7 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "hold", args.hold.then_some(Value::Bool(true)));
     put(&mut job, "image", args.image.clone().map(Value::from));
     put(&mut job, "max_runtime", args.max_runtime.clone().map(Value::from));
+    put(&mut job, "start_by", args.start_by.clone().map(Value::from));
     put(&mut job, "retries", args.retries.map(Value::from));
     let mut checkpoint = Map::new();
     put(&mut checkpoint, "path", args.checkpoint.clone().map(Value::from));

@@ -5,8 +5,10 @@
 
 mod apply;
 mod audit;
+mod checkpoint_advice;
 mod checkpoints;
 mod datasets;
+mod energy;
 mod exports;
 mod files;
 mod images;
@@ -34,6 +36,7 @@ pub use apply::*;
 pub use audit::{AuditPage, PeerAuditEntry};
 pub use checkpoints::{CheckpointsDocument, KeptCheckpoint};
 pub use datasets::*;
+pub use energy::EnergyDocument;
 pub use exports::{ExportDocument, ExportState};
 pub use files::*;
 pub use images::{ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument};
@@ -514,6 +517,9 @@ pub struct EstimateDocument {
     pub egress_usd: f64,
     /// The energy in kilowatt-hours.
     pub kwh: f64,
+    /// The emissions in kilograms of CO2; null if the cluster gives no carbon intensity.
+    #[serde(default)]
+    pub carbon_kg: Option<f64>,
     /// The fraction of the cluster's GPUs that are in use, from 0 to 1.
     pub load: f64,
     /// True if a link that carries the data was never measured, so 1 Gbit/s is assumed.
@@ -533,6 +539,7 @@ impl From<Estimate> for EstimateDocument {
             usd: e.usd,
             egress_usd: e.egress_usd,
             kwh: e.kwh,
+            carbon_kg: e.carbon_kg,
             load: e.load,
             assumed: e.assumed,
         }

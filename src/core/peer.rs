@@ -102,6 +102,7 @@ impl Peer {
         peer.acceptor.placed().for_each(|job| peer.owner.agenda.set_running(job, true));
         peer.owner.agenda.look_at_running();
         peer.owner.agenda.load();
+        peer.owner.started = now;
         // A quota's first replicas may all have left the mesh, so only its summary says where it is.
         for card in peer.parts.quota.cards().clone().into_values() {
             peer.learn(RecordKey::Ledger(card.id()), card.generation, card.held_by);
@@ -359,6 +360,9 @@ impl Peer {
             // Who acts as a job's owner may have changed.
             self.drive_all();
         }
+        if self.owner.deferrals.are_outdated(&self.view) {
+            self.owner.agenda.look_at_waiting();
+        }
         if !same {
             self.contacts_follow_members();
             self.with_register(|register| register.forget_disks_of_removed());
@@ -412,9 +416,14 @@ impl Peer {
         let (tenant, trace) = known.or_else(|| self.exec.of_trace(&job?)).unzip();
         let took = match (kind, record) {
             ("job.placed", Some(record)) => {
-                // Of a job that ran before: since that ended.
-                let from =
-                    record.attempts.iter().rev().find_map(|a| a.ended_at).unwrap_or(record.submitted_at);
+                // Of a job that ran before: since that ended. A wait that `start_by` allows is no delay.
+                let submitted = record.submitted_at;
+                let due = record
+                    .spec
+                    .requirements
+                    .start_by
+                    .map_or(submitted, |by| by.time(submitted).max(submitted));
+                let from = record.attempts.iter().rev().find_map(|a| a.ended_at).unwrap_or(due);
                 Some(Span::millis(self.now.wall.0.saturating_sub(from.0)))
             }
             ("attempt.started", _) => job.and_then(|job| self.exec.age_of(&job, self.now.mono)),

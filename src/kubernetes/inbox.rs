@@ -202,7 +202,12 @@ mod tests {
 
     fn part(rank: usize, sequence: u64, committed: bool) -> SnapshotPart {
         let tree = format!("{rank:032x}{sequence:032x}").parse().expect("a tree's name");
-        SnapshotPart { sequence, tree, taken: Taken { at: WallTime(0), committed }, whole_folder: true }
+        SnapshotPart {
+            sequence,
+            tree,
+            taken: Taken { at: WallTime(0), committed, took_ms: 0 },
+            whole_folder: true,
+        }
     }
 
     /// Offers a part, and sends it if the peer asks for it.

@@ -225,7 +225,8 @@ impl Keeper {
         }
         let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
         let at = parts.iter().map(|part| part.taken.at).max().unwrap_or_default();
-        let taken = Taken { at, committed: parts.iter().all(|part| part.taken.committed) };
+        let took_ms = parts.iter().map(|part| part.taken.took_ms).max().unwrap_or(0);
+        let taken = Taken { at, committed: parts.iter().all(|part| part.taken.committed), took_ms };
         Ok((Snapshot { sequence: parts[0].sequence, tree, taken }, hold))
     }
 }

@@ -116,7 +116,7 @@ impl Desk {
     }
 
     fn offer(&self, pod: &Pod, guard: &str, sequence: u64, scan: &Scan) -> Verdict {
-        let taken = Taken { at: clock::wall(), committed: true };
+        let taken = Taken { at: clock::wall(), committed: true, took_ms: 0 };
         let offer = Some(SnapshotPart { sequence, tree: scan.id(), taken, whole_folder: true });
         self.keeper
             .files_reported(pod.key, (0, guard), &TransferReport { offer, ..Default::default() })

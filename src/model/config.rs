@@ -7,6 +7,7 @@ mod alerts;
 mod bandwidth;
 mod data;
 mod economy;
+mod energy;
 mod health;
 mod history;
 mod ingress;
@@ -32,6 +33,7 @@ use std::path::PathBuf;
 pub use alerts::{AlertsConfig, NoticeFormat, NotifierConfig, Through};
 pub use bandwidth::BandwidthConfig;
 pub use data::DataConfig;
+pub use energy::{EnergyConfig, RatePeriod};
 pub use health::{HealthConfig, SamplingConfig};
 pub use history::HistoryConfig;
 pub use ingress::IngressConfig;
@@ -91,6 +93,8 @@ pub struct Config {
     pub pue_milli: u32,
     /// Compliance domains, power and egress prices.
     pub terms: Terms,
+    /// Electricity rates by time of day, and GPU power caps.
+    pub energy: EnergyConfig,
     /// The driver and CUDA versions of GPU nodes for which the backend finds none. Default none.
     pub versions: crate::drivers::Versions,
     /// Datasets that this cluster holds, at most 4,096. Default none.
@@ -373,6 +377,7 @@ impl Default for Config {
             price_milli: 0,
             pue_milli: 1_000,
             terms: Terms::default(),
+            energy: EnergyConfig::default(),
             versions: Default::default(),
             datasets: Vec::new(),
             images: Vec::new(),

@@ -179,7 +179,7 @@ fn columns(table: &Table<'_>) -> Result<[usize; 4], TraceError> {
 
 /// A spreadsheet may export dates as days since 1900. Read as seconds, they would run 86,400 times too fast. They show
 /// in their narrow range and their long fractions.
-fn refuse_day_numbers(table: &Table<'_>, column: usize) -> Result<(), TraceError> {
+pub fn refuse_day_numbers(table: &Table<'_>, column: usize) -> Result<(), TraceError> {
     let mut example = None;
     for row in table.rows().flatten() {
         let text = row.get(column).unwrap_or_default().replace(',', ".");

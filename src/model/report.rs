@@ -162,6 +162,9 @@ pub struct Terms {
     /// The GPU models of which jobs can get a share, and how.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub gpu_sharing: crate::gpu_share::SharingByModel,
+    /// Its electricity rates by time, which replace `tariff_milli`, and its power cap.
+    #[serde(skip_serializing_if = "crate::energy::EnergyReport::is_empty")]
+    pub energy: crate::energy::EnergyReport,
 }
 
 /// Facet `queue`: what is free and what waits. Changes often.

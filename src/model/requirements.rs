@@ -54,6 +54,12 @@ pub struct Requirements {
     /// The part of its one GPU that the job asks for. Without it, the job gets whole GPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gpu_share: Option<crate::gpu_share::GpuShare>,
+    /// The time until which the job may wait for cheaper or cleaner electricity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_by: Option<crate::energy::StartBy>,
+    /// The job file says `every: auto`. The accepting peer fills in `checkpoint.every`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub checkpoint_auto: bool,
 }
 
 impl Requirements {

@@ -37,6 +37,36 @@ pub fn parse(text: &str) -> Option<WallTime> {
     Some(WallTime(u64::try_from(seconds).ok()? * 1_000 + millis))
 }
 
+/// Gives the seconds by which local clocks are ahead of UTC at a time.
+pub type OffsetAt<'a> = &'a dyn Fn(WallTime) -> i32;
+
+/// Whether a time that [`parse`] reads ends in `Z` or an offset.
+pub fn has_offset(text: &str) -> bool {
+    text.trim().get(11..).is_some_and(|clock| clock.contains(['Z', 'z', '+', '-']))
+}
+
+/// Like [`parse`], but the seconds may be left out, and a time without an offset is local. Returns the first and the last
+/// moment that the text can mean. They differ only in the hour that repeats when clocks go back.
+pub fn parse_local(text: &str, offset_at: OffsetAt<'_>) -> Option<[WallTime; 2]> {
+    const DAY_MS: u64 = 86_400_000;
+    let text = text.trim();
+    let with_seconds =
+        || text.split_at_checked(16).and_then(|(head, rest)| parse(&format!("{head}:00{rest}")));
+    let written = parse(text).or_else(with_seconds)?;
+    if has_offset(text) {
+        return Some([written; 2]);
+    }
+    let [before, after] = [written.0.saturating_sub(DAY_MS), written.0 + DAY_MS].map(|near| {
+        let offset = offset_at(WallTime(near));
+        let at = WallTime(written.0.saturating_add_signed(-1_000 * i64::from(offset)));
+        (at, offset_at(at) == offset)
+    });
+    Some(match (before, after) {
+        ((first, true), (last, true)) => [first, last],
+        (_, (at, true)) | ((at, _), _) => [at; 2],
+    })
+}
+
 fn digits(text: &str) -> Option<u32> {
     text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse().ok())?
 }

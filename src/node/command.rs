@@ -239,6 +239,8 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
     let given_state = args.state.clone().or_else(|| config.state.clone());
     let mut settings = Settings::new(state_folder(given_state.as_deref()));
     take_config(&mut settings, &config, args.config.is_some());
+    settings.time_zone = starling_runtime::time_zone::TimeZone::find(&config.energy.time_zone)
+        .map_err(|why| format!("starling: energy.time_zone: {why}\n"))?;
     let trace = &config.trace;
     settings.otlp =
         Endpoint::find(trace.otlp.as_deref(), trace.ca.as_deref(), |name| std::env::var(name).ok())
@@ -306,6 +308,7 @@ fn take_config(settings: &mut Settings, config: &Config, from_file: bool) {
     (settings.price_milli, settings.pue_milli) = (config.price_milli, config.pue_milli);
     settings.nodes.clone_from(&config.nodes);
     settings.terms.clone_from(&config.terms);
+    settings.energy.clone_from(&config.energy);
     settings.versions.clone_from(&config.versions);
     for (name, volume) in config.kubernetes.volumes.iter().filter(|(_, volume)| !volume.tenants.is_empty()) {
         let tenants = starling_model::access::AllowedTenants(Some(volume.tenants.iter().cloned().collect()));

@@ -10,6 +10,7 @@ mod data_service;
 mod data_work;
 mod dataset_lookup;
 mod datasets;
+mod energy;
 mod error;
 mod export;
 mod group_addresses;
@@ -270,6 +271,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         (drivers::by_model(own.map(|model| (model, backend.versions()))), settings.versions.clone());
     let drivers = drivers::reported(&nodes, &versions.0, &versions.1);
     let gpu_sharing = backends::gpu_sharing(backend.kind(), &nodes);
+    let energy = energy::start(&settings, &core, &cancel);
     let capacity = CapacityReport {
         backend: backend.kind().into(),
         region: settings.region.clone(),
@@ -284,6 +286,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
             volumes: backend.volumes(),
             drivers,
             gpu_sharing,
+            energy: energy.borrow().clone(),
             ..settings.terms.clone()
         },
         nodes_out: NodesOut::default(),
@@ -318,7 +321,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         replicas,
         monitor: monitor.clone(),
     };
-    tracker.spawn(events_on.run(backend_events, cancel.clone()));
+    tracker.spawn(events_on.run(backend_events, energy, cancel.clone()));
 
     let tcp = api_listeners::Tcp::bind(&settings).await?;
     let (api, api_tls) = tcp.addresses();

@@ -59,6 +59,10 @@ pub struct Settings {
     pub pue_milli: u32,
     /// Compliance domains, power and egress prices.
     pub terms: Terms,
+    /// Electricity rates by time of day, and GPU power caps.
+    pub energy: starling_model::config::EnergyConfig,
+    /// The time zone that `energy` names.
+    pub time_zone: starling_runtime::time_zone::TimeZone,
     /// The driver and CUDA versions of GPU nodes for which the backend finds none.
     pub versions: starling_model::drivers::Versions,
     /// Its object stores.
@@ -178,6 +182,8 @@ impl Settings {
             price_milli: 0,
             pue_milli: 1_000,
             terms: Terms::default(),
+            energy: Default::default(),
+            time_zone: Default::default(),
             versions: Default::default(),
             s3: Vec::new(),
             datasets: Vec::new(),

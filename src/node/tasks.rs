@@ -9,6 +9,7 @@ use starling_base::{Bytes, Instant, PeerName, Span};
 use starling_driver::{BackendWork, CoreHandle, Outlet};
 use starling_ingress::Ingress;
 use starling_model::drivers::{self, Drivers, Versions};
+use starling_model::energy::EnergyReport;
 use starling_model::report::{
     CapacityReport, ContactReport, HealthReport, Inventory, Item, NodeTotals, QueueReport, View,
 };
@@ -122,10 +123,20 @@ pub struct BackendEvents {
 }
 
 impl BackendEvents {
-    pub async fn run(mut self, mut events: mpsc::Receiver<BackendEvent>, cancel: CancellationToken) {
+    pub async fn run(
+        mut self,
+        mut events: mpsc::Receiver<BackendEvent>,
+        mut energy: watch::Receiver<EnergyReport>,
+        cancel: CancellationToken,
+    ) {
         loop {
             let event = tokio::select! { biased;
                 () = cancel.cancelled() => return,
+                Ok(()) = energy.changed() => {
+                    self.capacity.terms.energy = energy.borrow_and_update().clone();
+                    self.report_capacity();
+                    continue;
+                }
                 event = events.recv() => event,
             };
             let Some(mut event) = event else { return };

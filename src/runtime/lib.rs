@@ -12,6 +12,7 @@ pub mod liveness;
 pub mod members;
 pub mod mesh;
 pub mod reactor;
+pub mod time_zone;
 pub mod tokens;
 pub mod trust;
 pub mod usage;

@@ -5,6 +5,8 @@
 //!   and kWh, and `score` weighs them.
 //! - `index` caches these results between decisions. `groups` places task groups using the matrix of links.
 
+#[cfg(test)]
+mod energy_tests;
 pub mod estimate;
 mod filter;
 pub mod groups;
@@ -27,6 +29,7 @@ use std::sync::Arc;
 
 pub use estimate::Estimate;
 pub use filter::REPORT_AGE_MAX;
+pub use index::deferral::{Deferrable, Deferral, Deferrals, START_MARGIN};
 pub use index::{Ask, Explained, Index, Pick};
 pub use reason::{Reason, reserved_words};
 pub use requirements::Unmet;

@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use starling_base::Span;
 use starling_data::Error;
+use starling_host::clock;
 
 use crate::copy::{self, PARTIAL, Survey};
 use crate::dir::Dir;
@@ -77,13 +78,14 @@ impl Watcher {
             return spool.set(PROPOSED, &survey.fingerprint).map(|()| false);
         }
         let _lock = spool.lock()?;
+        let began = clock::now();
         // A commit may have held the lock meanwhile.
         if self.spool.unsaved(&spool, settings)?.is_none_or(|(_, now)| now != survey)
             || copy::copy(&folder, &self.spool.folder(), &spool, settings.limits)? != survey
         {
             return Ok(false);
         }
-        queue::push(&spool, &spool.at(PARTIAL), queue::next_sequence(&spool), false)?;
+        queue::push(&spool, &spool.at(PARTIAL), queue::next_sequence(&spool), false, began)?;
         spool.set(SAVED, &survey.fingerprint).map(|()| true)
     }
 }
@@ -136,11 +138,12 @@ impl Spool {
         let spool = self.open(SPOOL)?;
         let settings = settings(&spool)?;
         let Some((folder, survey)) = self.unsaved(&spool, settings)? else { return Ok(()) };
+        let began = clock::now();
         copy::prepare_in_place(&folder, &self.folder(), &survey)?;
         let sequence = match settings.lockstep {
             true => barrier::rounds(&spool).saturating_mul(2).saturating_add(1),
             false => queue::next_sequence(&spool),
         };
-        queue::push(&spool, &self.folder(), sequence, false)
+        queue::push(&spool, &self.folder(), sequence, false, began)
     }
 }

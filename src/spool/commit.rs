@@ -55,13 +55,14 @@ impl Spool {
         let spool = self.open(SPOOL).map_err(not_taken)?;
         let _lock = spool.lock().map_err(not_taken)?;
         let round = Round::join(self, commit).map_err(not_taken)?;
-        let (mut renamed, mut other) = (false, None);
+        let (mut renamed, mut other, mut began) = (false, None, clock::now());
         let prepared = round.gather().and_then(|()| {
             let mut prepare = || {
                 let settings = settings(&spool)?;
                 if settings.lockstep {
                     queue::wait_for_room(&spool, commit.patience)?;
                 }
+                began = clock::now();
                 other = self.other_folder(commit.folder)?;
                 let survey = match &other {
                     Some(folder) => take(folder, &spool, settings.limits, &mut renamed)?,
@@ -88,7 +89,7 @@ impl Spool {
                         spool.set(&queue::other_folder(committed.sequence), &true)?;
                     }
                 }
-                queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true)
+                queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true, began)
             };
             let queued = publish().map(|()| committed).map_err(not_taken);
             round.confirm(&queued);

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! ROOT/job/checkpoint/                  CHECKPOINT_PATH
-//! ROOT/job/spool/snapshot-7-KIND-TIME/  a complete snapshot; it gets this name by a rename
+//! ROOT/job/spool/snapshot-7-KIND-TIME/  a complete snapshot; it gets this name by a rename. TIME includes how long it took
 //! ROOT/job/spool/cache/                 hard links to the last snapshot's files, so unchanged ones are not copied again
 //! ROOT/job/spool/NAME                   small values, such as counters
 //! ROOT/claimed/snapshot-…/              snapshots that are being stored

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use starling_base::text::words;
-use starling_base::{Span, WallTime};
+use starling_base::{Instant, Span, WallTime};
 use starling_data::{Error, ErrorKind, Limits, Scan, SkipReason, scan_folder};
 use starling_host::clock;
 use starling_model::files::Taken;
@@ -57,7 +57,9 @@ impl Spooled {
 }
 
 fn name(sequence: u64, taken: Taken) -> String {
-    format!("snapshot-{sequence}-{}-{}", if taken.committed { "committed" } else { "automatic" }, taken.at.0)
+    let kind = if taken.committed { "committed" } else { "automatic" };
+    let took = if taken.took_ms > 0 { format!("-{}", taken.took_ms) } else { String::new() };
+    format!("snapshot-{sequence}-{kind}-{}{took}", taken.at.0)
 }
 
 /// The value that marks a snapshot as not being of the checkpoint folder.
@@ -68,7 +70,8 @@ pub(crate) fn other_folder(sequence: u64) -> String {
 fn parse(text: &str) -> Option<(u64, Taken)> {
     let mut parts = text.split('-').skip(1);
     let (sequence, committed) = (parts.next()?.parse().ok()?, parts.next()? == "committed");
-    let taken = Taken { committed, at: WallTime(parts.next()?.parse().ok()?) };
+    let at = WallTime(parts.next()?.parse().ok()?);
+    let taken = Taken { committed, at, took_ms: parts.next().unwrap_or("0").parse().ok()? };
     (name(sequence, taken) == text).then_some((sequence, taken))
 }
 
@@ -96,9 +99,17 @@ pub(crate) fn next_sequence(spool: &Dir) -> u64 {
 }
 
 /// Moves a synced folder into the queue, and drops the snapshots that it makes needless. The caller holds the lock.
-pub(crate) fn push(spool: &Dir, folder: &Path, sequence: u64, committed: bool) -> io::Result<()> {
+/// `began` is when the work on this snapshot began.
+pub(crate) fn push(
+    spool: &Dir,
+    folder: &Path,
+    sequence: u64,
+    committed: bool,
+    began: Instant,
+) -> io::Result<()> {
+    let took_ms = u32::try_from(clock::now().since(began).as_millis().max(1)).unwrap_or(u32::MAX);
     spool.set(SEQUENCE, &sequence)?;
-    fs::rename(folder, spool.at(name(sequence, Taken { at: clock::wall(), committed })))?;
+    fs::rename(folder, spool.at(name(sequence, Taken { at: clock::wall(), committed, took_ms })))?;
     if committed {
         spool.set(LAST_COMMIT, &sequence)?;
     }

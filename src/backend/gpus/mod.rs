@@ -5,6 +5,7 @@ mod amd;
 mod ascend;
 pub mod meter;
 pub mod nvidia;
+pub mod power;
 pub mod xid;
 
 use std::path::{Path, PathBuf};

@@ -23,7 +23,7 @@ const DRIVER: &str = "/proc/driver/nvidia";
 const STATIC: bool = cfg!(target_feature = "crt-static");
 
 /// Loaded once: it takes a while, and stays valid.
-fn nvml() -> &'static Result<Nvml, String> {
+pub(super) fn nvml() -> &'static Result<Nvml, String> {
     static NVML: OnceLock<Result<Nvml, String>> = OnceLock::new();
     NVML.get_or_init(|| Nvml::init().map_err(|e| e.to_string()))
 }

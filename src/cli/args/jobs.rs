@@ -150,6 +150,9 @@ pub struct RunArgs {
     /// Time limit for each attempt, such as 2h
     #[arg(long, value_name = "TIME")]
     pub max_runtime: Option<String>,
+    /// Let the job wait for cheaper or cleaner electricity, for a duration such as 12h or until a time
+    #[arg(long, value_name = "TIME")]
+    pub start_by: Option<String>,
     /// How often to retry the job if it fails
     #[arg(long, value_name = "N")]
     pub retries: Option<u32>,

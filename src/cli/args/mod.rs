@@ -122,6 +122,8 @@ pub enum Command {
     Transfers,
     /// Show capacity by pool, region and cluster
     View(ViewArgs),
+    /// Forecast GPU demand and recommend quotas, from the history of this mesh or of another site
+    Plan(crate::plan::PlanArgs),
     /// Show the status of the peer that you are connected to
     Peer,
     /// Check the peer and the mesh for problems, and suggest fixes
@@ -236,6 +238,7 @@ impl Command {
                 | Wait(_)
                 | Watch(_)
                 | Why(_)
+                | Plan(_)
                 | Trace(_)
                 | Events(_)
                 | Reservations(_)

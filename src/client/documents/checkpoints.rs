@@ -28,6 +28,9 @@ pub struct KeptCheckpoint {
     pub taken_at_ms: u64,
     /// True if the job committed it, and false if Starling took it by itself.
     pub committed: bool,
+    /// How long the snapshot took, in milliseconds; null if that was not measured.
+    #[serde(default)]
+    pub took_ms: Option<u32>,
     /// Its files and their copies.
     pub stored: StoredDocument,
 }
@@ -40,6 +43,7 @@ impl CheckpointsDocument {
             name: id.to_string(),
             taken_at_ms: stored.taken.map_or(0, |taken| taken.at.0),
             committed: stored.committed(),
+            took_ms: stored.taken.map(|taken| taken.took_ms).filter(|ms| *ms > 0),
             stored: StoredDocument::new(stored),
         });
         let state = &record.files.checkpointing;

@@ -48,6 +48,9 @@ pub struct ClusterDocument {
     pub price_usd: f64,
     /// The power usage effectiveness.
     pub pue: f64,
+    /// The electricity rates and the power cap; null if the cluster gives none.
+    #[serde(default)]
+    pub energy: Option<super::EnergyDocument>,
     /// The container runtime, such as `podman` or `docker`; null if there is none.
     pub container_runtime: Option<String>,
     /// The oldest driver and CUDA versions among the nodes of each GPU model, as far as they are known.
@@ -142,6 +145,7 @@ impl ClusterDocument {
             allowed_tenants: capacity.and_then(|c| c.terms.tenants.0.clone()).map(Vec::from_iter),
             price_usd: capacity.map_or(0.0, |c| c.price_milli as f64 / 1e3),
             pue: capacity.map_or(0.0, |c| f64::from(c.pue_milli) / 1e3),
+            energy: capacity.and_then(|c| super::EnergyDocument::of(&c.terms, super::wall_now())),
             container_runtime: capacity.and_then(|c| c.container_runtime.clone()),
             drivers: capacity.map(|c| c.terms.drivers.clone()).unwrap_or_default(),
             volumes: capacity.map(|c| c.terms.volumes.clone()).unwrap_or_default(),

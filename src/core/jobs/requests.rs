@@ -569,13 +569,16 @@ impl Peer {
             (None, _) if record.group_of.is_some() => record.reason.clone(),
             (Some(placement), _) => format!("runs at {} as epoch {}", placement.cluster, record.epoch),
             (None, _) => {
-                let for_capacity = record.held.is_none() && record.waits_for().next().is_none();
+                let deferred = self.owner.deferral_text(record);
+                let for_capacity =
+                    deferred.is_none() && record.held.is_none() && record.waits_for().next().is_none();
                 let why = match self
                     .parts
                     .quota
                     .never_fits(&record.spec)
                     .or_else(|| files::waits(&self.view, record))
                     .or_else(|| files::checkpoints::waits(&self.view, &self.acceptor, record))
+                    .or(deferred)
                 {
                     Some(never) => never,
                     None if record.held.is_some() => {

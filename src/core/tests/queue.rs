@@ -20,6 +20,7 @@ use crate::Peer;
 use crate::testing::{config, name, spec};
 
 mod arrays;
+mod deferral;
 mod dormant;
 mod exports;
 mod files;
@@ -71,6 +72,8 @@ struct Mesh {
     claims: u64,
     /// What a GPU hour costs, of those that ask for something.
     prices: BTreeMap<PeerName, u64>,
+    /// The electricity rates of every cluster.
+    energy: starling_model::energy::EnergyReport,
     /// The object stores of those that have some.
     stores: BTreeMap<PeerName, Vec<starling_model::files::StoreScope>>,
     /// Commands for the data services that no test has answered yet.
@@ -117,6 +120,7 @@ impl Mesh {
             step_work: 0,
             claims: 0,
             prices: BTreeMap::new(),
+            energy: Default::default(),
             stores: BTreeMap::new(),
             data: Vec::new(),
         };
@@ -167,6 +171,7 @@ impl Mesh {
                     nodes: site.nodes.clone(),
                     container_runtime: None,
                     terms: starling_model::report::Terms {
+                        energy: self.energy.clone(),
                         stores: self.stores.get(peer).cloned().unwrap_or_default(),
                         ..Default::default()
                     },

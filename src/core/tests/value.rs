@@ -110,7 +110,8 @@ fn a_value_of_version_9_is_read_and_written_as_it_was() {
         starling_model::spec_input::parse_spec(b"{run: x, checkpoint: {copies: 3}}").expect("a spec").spec;
     record.spec = Arc::new(spec);
     let tree = Tree { id: TreeId::from_bytes([7; 32]), files: 2, bytes: Bytes(10) };
-    let snapshot = Snapshot { sequence: 4, tree, taken: Taken { at: WallTime(5), committed: true } };
+    let snapshot =
+        Snapshot { sequence: 4, tree, taken: Taken { at: WallTime(5), committed: true, took_ms: 0 } };
     let plan = Plan { add: record.homes()[..2].to_vec(), drop: Vec::new(), wanted: 2 };
     let record =
         after(&record, &[place(1), CheckpointChange::Add { epoch: Epoch(1), snapshot, plan }.into()]);

@@ -18,6 +18,7 @@ pub(super) const TOP: &[Key] = &[
     key("price_per_gpu_hour"),
     key("pue"),
     key("tariff_per_kwh"),
+    key("energy"),
     key("egress_per_gb"),
     key("egress_to"),
     key("compliance"),
@@ -81,6 +82,17 @@ pub(super) const PLACEMENT: &[Key] =
     &[key("balanced"), key("data-first"), key("cheapest"), key("fastest"), key("spread"), key("green")];
 pub(super) const WEIGHTS: &[Key] =
     &[key("start"), key("wait"), key("data"), key("cost"), key("energy"), key("load")];
+pub(super) const ENERGY: &[Key] = &[
+    key("time_zone"),
+    key("carbon_per_kwh"),
+    key("file"),
+    key("stale_after"),
+    key("rates"),
+    key("power_caps"),
+];
+pub(super) const ENERGY_RATES: &[Key] =
+    &[key("days"), key("from"), key("to"), key("price_per_kwh"), key("carbon_per_kwh")];
+pub(super) const ENERGY_POWER_CAPS: &[Key] = &[key("days"), key("from"), key("to"), key("watts")];
 pub(super) const LIMITS: &[Key] = &[
     key("jobs"),
     key("claims"),
@@ -303,6 +315,9 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("registries", REGISTRIES),
     ("placement", PLACEMENT),
     ("weights", WEIGHTS),
+    ("energy", ENERGY),
+    ("energy.rates", ENERGY_RATES),
+    ("energy.power_caps", ENERGY_POWER_CAPS),
     ("limits", LIMITS),
     ("node_cache", NODE_CACHE),
     ("data", DATA),

@@ -229,7 +229,13 @@ pub(super) fn table(fields: &mut Fields, key: &str, m: &mut Mistakes) -> Option<
 }
 
 /// A duration, or `word` for none.
-fn span_or(field: Field, word: &str, m: &mut Mistakes, low: Span, high: Span) -> Option<Option<Span>> {
+pub(super) fn span_or(
+    field: Field,
+    word: &str,
+    m: &mut Mistakes,
+    low: Span,
+    high: Span,
+) -> Option<Option<Span>> {
     if matches!(&field.node.value, Value::Text(t) if t == word) {
         return Some(None);
     }
@@ -247,6 +253,9 @@ fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {
     }
     if let Some(table) = table(fields, "registries", m) {
         super::registries::read(&mut config.registries, table, m);
+    }
+    if let Some(table) = table(fields, "energy", m) {
+        super::energy::read(config, table, m);
     }
     if let Some(table) = table(fields, "limits", m) {
         limits(config, table, m);

@@ -104,6 +104,7 @@ pub(super) fn write(c: &Config) -> String {
             ]))),
         ),
         ("registries", Some(Value::Table(super::registries::write(&c.registries)))),
+        ("energy", Some(Value::Table(super::energy::write(&c.energy)))),
         ("limits", Some(Value::Table(limits(c)))),
         ("isolation", Some(Value::Table(super::isolation::write(&c.isolation)))),
         ("node_cache", Some(Value::Table(node_cache(c)))),

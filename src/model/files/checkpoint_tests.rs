@@ -23,7 +23,7 @@ fn id(epoch: u64, sequence: u64) -> CheckpointId {
 }
 
 fn add(epoch: u64, sequence: u64, committed: bool) -> FilesChange {
-    let snapshot = Snapshot { sequence, tree: TREE, taken: Taken { at: WallTime(5), committed } };
+    let snapshot = Snapshot { sequence, tree: TREE, taken: Taken { at: WallTime(5), committed, took_ms: 0 } };
     FilesChange::Checkpoint(CheckpointChange::Add { epoch: Epoch(epoch), snapshot, plan: plan(&["a", "b"]) })
 }
 

@@ -130,7 +130,7 @@ impl Numbers {
         match (with_mark(cell, '.'), with_mark(cell, ','), self.mark) {
             (Some(_), Some(comma), Some(',')) => Ok(Some(comma)),
             (Some(point), Some(comma), None)
-                if point != comma && !(self.expects_point && cell.contains('.')) =>
+                if point != comma && !point.is_nan() && !(self.expects_point && cell.contains('.')) =>
             {
                 Err(format!(
                     "{cell} may mean {point} or {comma}; export the table with commas between cells, a decimal \

@@ -14,26 +14,27 @@ use crate::spec::CheckpointSpec;
 const WANT: &str =
     "must be auto, or an absolute path or a URI such as s3://bucket/run that every cluster can reach";
 
-/// Reads the key. If the mesh is to keep the checkpoints, the path is empty and `files` says how.
+/// Reads the key. If the mesh is to keep the checkpoints, the path is empty and `files` says how. The flag says
+/// whether `every` is `auto`.
 pub(super) fn read(
     fields: &mut Fields,
     files: &mut Option<FilesSpec>,
     m: &mut Mistakes,
-) -> Option<CheckpointSpec> {
+) -> Option<(CheckpointSpec, bool)> {
     let ours = fields.take("checkpoint", m);
     let request = fields.take("checkpoint_path", m);
     if let (Some(_), Some(field)) = (&ours, &request) {
         field.wrong(m, "says the same as checkpoint: keep one of them");
     }
     let field = ours.or(request)?;
-    let (spec, kept) = match field.node.value {
+    let (spec, kept, auto) = match field.node.value {
         Value::Map(_) => mapping(Fields::of(field, m)?, m)?,
-        _ => (CheckpointSpec { path: path(field, m)?, every: None }, Checkpointing::default()),
+        _ => (CheckpointSpec { path: path(field, m)?, every: None }, Checkpointing::default(), false),
     };
     if spec.path.is_empty() {
         files.get_or_insert_default().checkpoints = Some(kept);
     }
-    Some(spec)
+    Some((spec, auto))
 }
 
 fn path(field: Field, m: &mut Mistakes) -> Option<String> {
@@ -43,9 +44,11 @@ fn path(field: Field, m: &mut Mistakes) -> Option<String> {
     })
 }
 
-fn mapping(mut fields: Fields, m: &mut Mistakes) -> Option<(CheckpointSpec, Checkpointing)> {
+fn mapping(mut fields: Fields, m: &mut Mistakes) -> Option<(CheckpointSpec, Checkpointing, bool)> {
     let path = fields.take("path", m).map_or(Some(String::new()), |field| path(field, m));
-    let every = fields.take("every", m).and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
+    let mut every = fields.take("every", m);
+    let auto = every.take_if(|f| matches!(&f.node.value, Value::Text(text) if text == "auto")).is_some();
+    let every = every.and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
     let own_path = path.as_ref().is_some_and(|path| !path.is_empty());
     let mut managed = |key: &str, m: &mut Mistakes| {
         let field = fields.take(key, m)?;
@@ -64,7 +67,7 @@ fn mapping(mut fields: Fields, m: &mut Mistakes) -> Option<(CheckpointSpec, Chec
         to: managed("to", m).and_then(|field| super::files::export_target(field, m)),
     };
     fields.finish(m, CHECKPOINT, FAMILIAR_CHECKPOINT);
-    Some((CheckpointSpec { path: path?, every }, kept))
+    Some((CheckpointSpec { path: path?, every }, kept, auto))
 }
 
 /// The value of the key for a spec.
@@ -77,7 +80,9 @@ pub(super) fn value(spec: &JobSpec) -> Option<serde_json::Value> {
     if let Some(to) = spec.checkpointing().and_then(|kept| kept.to.as_ref()) {
         value["to"] = json!(to);
     }
-    if let Some(every) = checkpoint.every {
+    if spec.requirements.checkpoint_auto {
+        value["every"] = json!("auto");
+    } else if let Some(every) = checkpoint.every {
         value["every"] = json!(words::span_text(every));
     }
     Some(value)

@@ -58,7 +58,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     if !data.stage.is_empty() {
         files.get_or_insert_default().stage = data.stage;
     }
-    let checkpoint = super::checkpoint::read(&mut fields, &mut files, m);
+    let (checkpoint, auto) = super::checkpoint::read(&mut fields, &mut files, m).unzip();
     let communication = either(&mut fields, "communication", "communication_mode", m).and_then(|f| {
         let modes =
             [("sync", Communication::Sync), ("async", Communication::Async), ("none", Communication::None)];
@@ -83,6 +83,9 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let gpus = resources.gpus > 0 || groups.list.iter().any(|group| group.resources.gpus > 0);
     let mut requirements = super::requirements::read(&mut fields, gpus, nodes.unwrap_or(1), m);
     requirements.mounts = mounts.unwrap_or_default();
+    requirements.checkpoint_auto = auto.unwrap_or(false);
+    requirements.start_by =
+        fields.take("start_by", m).and_then(|f| super::requirements::start_by(f, &groups, array.as_ref(), m));
     if let Some((share, field)) = share {
         requirements.gpu_share = Some(share);
         if nodes.is_some_and(|nodes| nodes > 1) {

@@ -43,6 +43,7 @@ pub const JOB: &[Key] = &[
     ready("preemptible"),
     ready("warn"),
     ready("hold"),
+    ready("start_by"),
     ready("volumes"),
     ready("mounts"),
     ready("shm_size"),

@@ -1,14 +1,17 @@
-//! `volumes`, `shm_size`, `min_driver` and `min_cuda`.
+//! `volumes`, `shm_size`, `min_driver`, `min_cuda` and `start_by`.
 
 use serde_json::{Value, json};
 use starling_base::Bytes;
 
+use crate::array::ArraySpec;
 use crate::drivers::Version;
+use crate::energy::StartBy;
 use crate::image::EntryPoint;
 use crate::input::{Field, Fields, Mistakes, fill, words};
 use crate::pod::PodRequest;
 use crate::pod::shape::{self, Shape};
 use crate::requirements::{Requirements, VOLUME_NAME, VOLUMES_MAX, is_volume_name};
+use crate::spec::Groups;
 
 /// `gpus` says whether any node of the job has a GPU.
 pub(super) fn read(fields: &mut Fields, gpus: bool, nodes: u32, m: &mut Mistakes) -> Requirements {
@@ -28,7 +31,28 @@ pub(super) fn read(fields: &mut Fields, gpus: bool, nodes: u32, m: &mut Mistakes
         kubernetes: fields.take("kubernetes", m).and_then(|f| PodRequest::read(f, nodes, m)).map(Box::new),
         mounts: Vec::new(),
         gpu_share: None,
+        start_by: None,
+        checkpoint_auto: false,
     }
+}
+
+pub(super) fn start_by(
+    field: Field,
+    groups: &Groups,
+    array: Option<&ArraySpec>,
+    m: &mut Mistakes,
+) -> Option<StartBy> {
+    if !groups.list.is_empty() {
+        field.wrong(m, "a job with groups cannot wait for a better hour: remove this");
+    }
+    // Its later jobs would be late by as long as the first ones have waited.
+    if array.is_some_and(|array| array.len() > array.at_once) {
+        field.wrong(
+            m,
+            "applies only to an array that queues all of its jobs at once: at most 1000, without %",
+        );
+    }
+    field.read(m, StartBy::WANT, StartBy::parse)
 }
 
 fn entry_point(field: Field, has_run: bool, m: &mut Mistakes) -> Option<EntryPoint> {
@@ -63,6 +87,7 @@ pub(super) fn render(needs: &Requirements) -> impl Iterator<Item = (String, Valu
         ("min_driver", needs.min_driver.as_ref().map(|version| json!(version))),
         ("min_cuda", needs.min_cuda.as_ref().map(|version| json!(version))),
         ("entry_point", needs.entry_point.as_ref().map(|entry| json!(entry))),
+        ("start_by", needs.start_by.map(|by| json!(by.text()))),
         ("kubernetes", needs.kubernetes.as_ref().map(|request| json!(request))),
     ];
     keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))

@@ -83,7 +83,7 @@ fn checkpoint(what: &str) -> Value {
         what,
         json!({
             "path": text("a path or URI that the job manages itself; without it, Starling keeps the checkpoints"),
-            "every": text("how often the job writes a checkpoint"),
+            "every": text("how often the job writes a checkpoint, or auto"),
             "copies": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINT_COPIES_MAX, "description": "how many clusters store each checkpoint" },
             "keep": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINTS_KEPT_MAX, "description": "how many durable checkpoints are kept" },
             "to": text("an s3:// address to which checkpoints are also written"),
@@ -124,6 +124,7 @@ pub fn schema() -> Value {
         ("checkpoint", checkpoint("auto, or where the job writes its checkpoints")),
         ("communication", words("how the job's nodes communicate", &modes)),
         ("max_runtime", text("longest run of one attempt: 2h")),
+        ("start_by", text("how long the job may wait for cheaper or cleaner electricity: 12h, or a time with its offset")),
         ("retries", count("how often a failed attempt is tried again", 0, limits::RETRIES_MAX)),
         ("on_lost_contact", mapping(json!({
             "grace": text("how long an attempt may run after its cluster last renewed its lease, or never"),

@@ -220,6 +220,13 @@ fn capacity(all: &CapacityReport) -> String {
             }
             text = json(&less);
         }
+        while text.len() > VALUE_BYTES_MAX && less.terms.energy.steps.len() > 1 {
+            let energy = &mut less.terms.energy;
+            let half = energy.steps.len() / 2;
+            energy.until = energy.time_of(&energy.steps[half]);
+            energy.steps.truncate(half);
+            text = json(&less);
+        }
     }
     text
 }
@@ -254,6 +261,8 @@ fn check_capacity(c: &CapacityReport) -> Result<(), String> {
             store.buckets.iter().chain(&store.regions).chain(&store.compliance).chain(&store.tenants);
         names.try_for_each(|name| plain("object store", name))?;
     }
+    terms.energy.check()?;
+    terms.energy.problems.iter().try_for_each(|problem| plain("energy problem", problem))?;
     at_most("tariff_milli", terms.tariff_milli, 1_000_000_000)?;
     at_most("egress_milli", terms.egress_milli, 1_000_000_000)?;
     for (region, milli) in &terms.egress_to_milli {

@@ -59,10 +59,6 @@ pub struct Ledger {
     unsynced: bool,
 }
 
-fn usd_per_kwh(site: &CapacityReport, _from_ms: u64, _to_ms: u64) -> f64 {
-    site.terms.tariff_milli as f64 / 1e3
-}
-
 fn gpus_of(site: &CapacityReport) -> BTreeMap<String, u64> {
     let mut gpus = BTreeMap::new();
     for node in &site.nodes {
@@ -91,7 +87,7 @@ fn stretches(site: &CapacityReport, last: &Run, to_ms: u64, metered: Option<f64>
         let seconds = (at_ms - from_ms) as f64 / 1e3;
         let joules = watts * seconds * f64::from(site.pue_milli) / 1e3;
         let usd = gpus * seconds / 3_600.0 * site.price_milli as f64 / 1e3
-            + joules / JOULES_PER_KWH * usd_per_kwh(site, from_ms, at_ms);
+            + joules / JOULES_PER_KWH * site.terms.mean_rates(WallTime(from_ms), WallTime(at_ms)).usd_per_kwh;
         runs.push(Run {
             at_ms,
             from_ms,

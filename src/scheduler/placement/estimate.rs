@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, PeerName, Span};
+use starling_model::energy::Rates;
 use starling_model::files::StageMode;
 use starling_model::gpu;
 use starling_model::regions::RegionLinks;
@@ -45,6 +46,9 @@ pub struct Estimate {
     pub egress_usd: f64,
     /// Energy.
     pub kwh: f64,
+    /// The emissions in kilograms of CO2, if the cluster gives its carbon intensity.
+    #[serde(default)]
+    pub carbon_kg: Option<f64>,
     /// Share of the cluster's GPUs that are taken, 0 to 1.
     pub load: f64,
     /// A link that carries the data was never measured: 1 Gbit/s is taken for it.
@@ -242,16 +246,21 @@ pub(super) fn span(seconds: f64) -> Span {
     if us.is_finite() { Span(us as u64) } else { Span::FOREVER }
 }
 
-/// Hours of a run: what the job says at most, or an hour.
+/// The expected run: what the job says at most, or an hour.
+pub(super) fn run_span(spec: &JobSpec) -> Span {
+    spec.max_runtime.unwrap_or(RUN_ASSUMED)
+}
+
+/// The same in hours.
 pub(super) fn run_hours(spec: &JobSpec) -> f64 {
-    spec.max_runtime.unwrap_or(RUN_ASSUMED).as_secs_f64() / 3_600.0
+    run_span(spec).as_secs_f64() / 3_600.0
 }
 
 /// What a run costs at a cluster beside egress: money, and energy in kWh. `watts` is of the model it would get.
-pub(super) fn run_cost(spec: &JobSpec, capacity: &CapacityReport, watts: u32) -> (f64, f64) {
+pub(super) fn run_cost(spec: &JobSpec, capacity: &CapacityReport, watts: u32, rates: Rates) -> (f64, f64) {
     let gpu_hours = run_hours(spec) * spec.gpus_milli() as f64 / 1e3;
     let kwh = gpu_hours * f64::from(watts) / 1e3 * f64::from(capacity.pue_milli) / 1e3;
-    let usd = gpu_hours * capacity.price_milli as f64 / 1e3 + kwh * capacity.terms.tariff_milli as f64 / 1e3;
+    let usd = gpu_hours * capacity.price_milli as f64 / 1e3 + kwh * rates.usd_per_kwh;
     (usd, kwh)
 }
 

@@ -7,10 +7,13 @@
 
 // tidy: long because what is kept of a row and when it is made anew must agree
 
+pub(super) mod deferral;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_base::{Instant, Now, PeerName, Span, WallTime};
+use starling_model::energy::Rates;
 use starling_model::files::FilesSpec;
 use starling_model::partitions::Needs;
 use starling_model::policy::{Policies, Term, Weights};
@@ -64,6 +67,14 @@ struct Row {
     base: f64,
     usd: f64,
     kwh: f64,
+    /// The mean rates of electricity over a run that starts now.
+    rates: Rates,
+}
+
+impl Row {
+    fn carbon_kg(&self) -> Option<f64> {
+        self.rates.carbon_per_kwh.map(|grams| self.kwh * grams / 1e3)
+    }
 }
 
 /// What is fast to read about a site in every decision.
@@ -185,6 +196,14 @@ impl Index {
 
     /// What time of day it is.
     pub fn tell_time(&mut self, now: Now) {
+        if now.wall.0 / 60_000 != self.told.wall.0 / 60_000 {
+            // A run that starts now has other mean rates than one that started a minute ago.
+            let sites = self.sites.iter_mut().zip(&mut self.stamps);
+            for (site, stamp) in sites.filter(|(site, _)| deferral::energy(&site.member).is_some()) {
+                site.fluid += 1;
+                stamp.fluid = site.fluid;
+            }
+        }
         self.told = now;
     }
 
@@ -402,6 +421,7 @@ impl Index {
                     usd: row.usd,
                     egress_usd: goods.egress_usd,
                     kwh: row.kwh,
+                    carbon_kg: row.carbon_kg(),
                     load: m.load,
                     assumed: goods.assumed,
                 };
@@ -426,6 +446,19 @@ impl Index {
                 .then(a.cluster.cmp(&b.cluster))
         });
         out
+    }
+
+    /// The class of a job, with all of its rows up to date.
+    fn current_class(&mut self, spec: &JobSpec) -> u64 {
+        let id = self.class(spec);
+        let Some(class) = self.classes.get_mut(&id) else { return id };
+        let (models, wall) = ((&self.models.0[..], &self.scarcity), self.told.wall);
+        for ((row, site), goods) in class.rows.iter_mut().zip(&self.sites).zip(&class.goods) {
+            if (row.fixed, row.fluid) != (site.fixed, site.fluid) {
+                *row = make_row(&class.key, site, &class.does, models, goods, &class.weights, wall);
+            }
+        }
+        id
     }
 
     /// The class of a job, made or renewed where it must be.
@@ -536,11 +569,13 @@ fn make_row(
     row.usd = goods.egress_usd;
     if let Some(capacity) = &report.capacity {
         let watts = estimate::watts(site, |m| does.get(usize::from(m)).copied().unwrap_or(false), names);
-        let (usd, kwh) = estimate::run_cost(spec, capacity, watts);
+        let end = WallTime(wall.0.saturating_add(estimate::run_span(spec).as_millis()));
+        row.rates = capacity.terms.mean_rates(wall, end);
+        let (usd, kwh) = estimate::run_cost(spec, capacity, watts, row.rates);
         (row.usd, row.kwh) = (row.usd + usd, kwh);
     }
-    let e =
-        Estimate { data: goods.data, image: goods.image, usd: row.usd, kwh: row.kwh, ..Estimate::default() };
+    let (usd, kwh, carbon_kg) = (row.usd, row.kwh, row.carbon_kg());
+    let e = Estimate { data: goods.data, image: goods.image, usd, kwh, carbon_kg, ..Estimate::default() };
     row.base = score::weigh(w, &score::terms(spec, &e));
     row
 }

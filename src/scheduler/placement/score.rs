@@ -3,8 +3,9 @@
 //! The unit is hours of the job. Time counts directly. Money is divided by the hourly cost of the job's GPUs at a typical
 //! price, and energy by their power draw. So a dollar matters less to a gang of 512 GPUs than to a single GPU, while an
 //! hour of waiting matters equally to both. Scores are absolute: a cluster's score does not change when another cluster
-//! joins or leaves.
+//! joins or leaves. Where a cluster gives its carbon intensity, its energy counts in proportion to that.
 
+use starling_model::energy::CARBON_ASSUMED;
 use starling_model::policy::{Term, Weights};
 use starling_model::spec::JobSpec;
 
@@ -28,7 +29,7 @@ pub fn terms(spec: &JobSpec, e: &Estimate) -> [f64; 6] {
         hours(e.wait),
         hours(e.data) + hours(e.image),
         e.usd / (USD_PER_GPU_HOUR * gpus(spec)),
-        e.kwh / (KW_PER_GPU * gpus(spec)),
+        e.carbon_kg.map_or(e.kwh, |kg| kg * 1e3 / CARBON_ASSUMED) / (KW_PER_GPU * gpus(spec)),
         e.load,
     ]
 }

@@ -73,6 +73,7 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.extend(peers::check(&me, answers, wall_now().0));
     findings.extend(transfers::check(tcp, &network));
     findings.push(versions(&clusters));
+    findings.extend(clusters.iter().flat_map(energy));
     findings.extend(users::check(&*api.handle));
     findings.extend(view.members.values().filter_map(|member| closed(member, &me.name, diagnosis.as_ref())));
     findings.push(disk(&api.handle.metrics()));
@@ -88,6 +89,12 @@ pub async fn doctor(State(api): State<Api>) -> ApiResult<Json<DoctorDocument>> {
     findings.push(compare::ports(&api.handle.members(), &me.name, &me.listen, alive).await);
     findings.sort_by_key(|f| std::cmp::Reverse(f.weight));
     Ok(Json(DoctorDocument { peer: me.name, at_ms: wall_now().0, findings }))
+}
+
+fn energy(cluster: &ClusterDocument) -> impl Iterator<Item = Finding> {
+    let todo = "Check the `[energy]` section of that peer's configuration, and the program that writes its file of rates.";
+    let problems = cluster.energy.iter().flat_map(|energy| &energy.problems);
+    problems.map(move |problem| finding(Weight::Warn, "energy", format!("{}: {problem}", cluster.name), todo))
 }
 
 fn of_backend(check: Check) -> Finding {

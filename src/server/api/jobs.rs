@@ -84,16 +84,20 @@ pub(super) struct Named {
     parents: Mutex<BTreeMap<String, Arc<OnceCell<Parent>>>>,
     datasets: super::datasets::submit::Lookups,
     secrets: super::secrets::Checks,
+    intervals: super::checkpoint_interval::Lookups,
 }
 
 impl Named {
-    /// Looks up a job's datasets, and checks its secrets.
+    /// Looks up a job's datasets and its checkpoint interval, and checks its secrets.
     pub(super) async fn resolve(&self, api: &Api, spec: &mut JobSpec) -> ApiResult<()> {
         if !spec.data.is_empty() {
             Box::pin(self.datasets.resolve(api, spec)).await?;
         }
         if !spec.secrets.is_empty() {
             Box::pin(self.secrets.check(api, spec)).await?;
+        }
+        if spec.requirements.checkpoint_auto {
+            Box::pin(self.intervals.resolve(api, spec)).await;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ mod apply_lock;
 pub(crate) mod audit;
 mod batch;
 mod census;
+mod checkpoint_interval;
 pub(crate) mod datasets;
 mod doctor;
 mod endpoints;

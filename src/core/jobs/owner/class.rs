@@ -2,10 +2,11 @@
 
 use ring::digest;
 use serde::Serialize;
-use starling_base::{Epoch, PeerName};
+use starling_base::{Epoch, PeerName, WallTime};
 use starling_model::partitions::Needs;
-use starling_model::spec::{JobSpec, Run};
+use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::{JobRecord, JobState};
+use starling_scheduler::placement::Deferral;
 
 /// What the jobs of one line have in common.
 #[derive(Serialize)]
@@ -18,6 +19,8 @@ enum Class<'a, R> {
     Code(&'a str),
     /// They wait for capacity, and every cluster treats them alike.
     Capacity(R),
+    /// They wait until this time for these rates of this cluster, which has room for jobs of this size.
+    Deferred(WallTime, u64, &'a PeerName, &'a Resources, u32),
 }
 
 /// Names the line of a waiting job. `lacks_code` says why its code cannot be had, if so.
@@ -26,8 +29,34 @@ enum Class<'a, R> {
 ///
 /// The name covers the replicas up to the owner. A change of liveness therefore changes the owner of all jobs of a line or
 /// of none, and it is enough to look at the first of them.
-pub(super) fn line_of(record: &JobRecord, owner: Option<&PeerName>, lacks_code: Option<&str>) -> Option<u64> {
-    let plain = record.state == JobState::Pending
+pub(super) fn line_of(
+    record: &JobRecord,
+    owner: Option<&PeerName>,
+    lacks_code: Option<&str>,
+    deferral: Option<&Deferral>,
+) -> Option<u64> {
+    if !is_plain(record) {
+        return None;
+    }
+    let after: Vec<_> = record.waits_for().map(|(_, after)| after).collect();
+    let spec = &record.spec;
+    let class = match (deferral, lacks_code) {
+        _ if !after.is_empty() => Class::After(after),
+        _ if record.held.is_some() => Class::Held,
+        (Some(d), _) => Class::Deferred(d.until, d.rates, &d.cluster, &spec.resources, spec.nodes),
+        (None, Some(why)) => Class::Code(why),
+        (None, None) => Class::Capacity(request(spec)),
+    };
+    let homes = record.homes();
+    let passed_over = homes.iter().position(|home| Some(&home.peer) == owner).unwrap_or(homes.len());
+    let bytes = serde_json::to_vec(&(class, &homes[..passed_over], owner)).ok()?;
+    // Cryptographic, so that no tenant can put its jobs in front of another's.
+    digest::digest(&digest::SHA256, &bytes).as_ref().first_chunk().map(|head| u64::from_be_bytes(*head))
+}
+
+/// Whether a job waits for its first attempt, and is not in the middle of anything.
+pub(super) fn is_plain(record: &JobRecord) -> bool {
+    record.state == JobState::Pending
         && record.epoch == Epoch(0)
         && record.cancel.is_none()
         && record.moving.is_none()
@@ -35,22 +64,7 @@ pub(super) fn line_of(record: &JobRecord, owner: Option<&PeerName>, lacks_code: 
         && record.group_of.is_none()
         && record.groups.as_ref().is_none_or(|groups| groups.placed.is_empty() && groups.ending.is_none())
         && !record.is_reservation()
-        && !record.files.awaits_code();
-    if !plain {
-        return None;
-    }
-    let after: Vec<_> = record.waits_for().map(|(_, after)| after).collect();
-    let class = match lacks_code {
-        _ if !after.is_empty() => Class::After(after),
-        _ if record.held.is_some() => Class::Held,
-        Some(why) => Class::Code(why),
-        None => Class::Capacity(request(&record.spec)),
-    };
-    let homes = record.homes();
-    let passed_over = homes.iter().position(|home| Some(&home.peer) == owner).unwrap_or(homes.len());
-    let bytes = serde_json::to_vec(&(class, &homes[..passed_over], owner)).ok()?;
-    // Cryptographic, so that no tenant can put its jobs in front of another's.
-    digest::digest(&digest::SHA256, &bytes).as_ref().first_chunk().map(|head| u64::from_be_bytes(*head))
+        && !record.files.awaits_code()
 }
 
 /// The parts of a spec that decide where and when it starts. Every field is named, so that a new one must be sorted in.

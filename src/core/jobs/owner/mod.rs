@@ -7,6 +7,7 @@ mod agenda;
 pub(crate) mod agreement;
 mod claims;
 mod class;
+mod deferral;
 mod lease_expiry;
 mod lines;
 mod offers;
@@ -101,16 +102,26 @@ impl Peer {
         // The sweep finishes a move; afterwards the new generation's value is driven.
         let live = self.acceptor.job_shared(&job).filter(|r| !r.state.is_final() && r.sealed.is_none());
         let Some(record) = live else {
+            self.owner.deferrals.remove(&job);
             self.owner.leave_line(&job, self.now.mono);
             return self.drop_driven(job);
         };
         let acts = self.acts_for(&record);
-        let line =
-            class::line_of(&record, self.owner_of(&record).as_ref(), self.lacks_code(&record).as_deref());
+        let deferral = record.spec.requirements.start_by.and_then(|_| {
+            self.placer.update(&self.view);
+            let quota = self.parts.quota.gpus_at_once(&record.spec.tenant);
+            self.owner.defer(&mut self.placer, &record, self.view.members.len(), quota)
+        });
+        let (owner, lacks_code) = (self.owner_of(&record), self.lacks_code(&record));
+        let line = class::line_of(&record, owner.as_ref(), lacks_code.as_deref(), deferral.as_ref());
         if !self.owner.line_up(job, &record, line, acts, self.now) {
             return self.drop_driven(job);
         }
         self.owner.agenda.set_running(job, record.state != JobState::Pending);
+        if let Some(deferral) = deferral {
+            self.withdraw_all(job, None);
+            return self.drive_at(job, deferral::next_look(&deferral, self.now));
+        }
         if !acts {
             self.withdraw_all(job, None);
             self.drop_groups(&job);
@@ -260,6 +271,9 @@ impl Peer {
         let now = self.now.mono;
         if !self.after_met(job, record) {
             return;
+        }
+        if self.owner.awaits_reports(record, &self.view, self.now) {
+            return self.drive_at(job, now + CLAIM_EVERY);
         }
         let never = self.parts.quota.never_fits(&record.spec).is_some();
         let lacks_files = self.lacks_code(record).or_else(|| record.checkpoint_wait(&self.view)).is_some();

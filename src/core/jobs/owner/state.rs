@@ -7,6 +7,7 @@ use starling_model::JobRecord;
 use starling_model::report::{Liveness, View};
 use starling_model::trace::SpanNote;
 use starling_protocol::message::{Line, SPEAKS_LINES};
+use starling_scheduler::placement::Deferrals;
 
 use super::agenda::Agenda;
 use super::agreement::Agreed;
@@ -72,6 +73,10 @@ pub(crate) struct Owner {
     pub(crate) jobs: BTreeMap<JobId, Box<Driven>>,
     pub(crate) agenda: Agenda,
     pub(crate) lines: Lines,
+    /// The jobs that wait for cheaper or cleaner electricity.
+    pub(crate) deferrals: Deferrals,
+    /// When this peer started.
+    pub(crate) started: Now,
     /// How many more looks at jobs this step may take.
     pub(crate) budget: usize,
     /// Some cluster runs a version that does not know of dormant jobs.

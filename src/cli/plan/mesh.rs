@@ -1,0 +1,86 @@
+//! Reads the history that the mesh has recorded.
+
+use starling_base::{Span, WallTime};
+use starling_client::documents::{JobDocument, JobList, UsageDocument, UsageQuery, UsageRow, wall_now};
+use starling_model::timestamp::to_rfc3339;
+
+use super::PlanArgs;
+use super::history::{DAY_MS, HOUR_MS, History, Load, Profile};
+use crate::{Asking, Failure};
+
+pub async fn read(asking: &Asking, args: &PlanArgs) -> Result<History, Failure> {
+    let (since, until) = args.period(wall_now())?;
+    let since = since.unwrap_or(WallTime(until.0.saturating_sub(90 * DAY_MS)));
+    let query = |by: &str| UsageQuery {
+        since: to_rfc3339(since),
+        until: args.until.as_ref().map_or_else(String::new, |_| to_rfc3339(until)),
+        by: by.into(),
+        tenant: args.tenant.clone().unwrap_or_default(),
+        step: "1h".into(),
+    };
+    let ([models, tenants, loads], client) =
+        (["model", "tenant", "kind,priority"].map(query), &asking.client);
+    let (models, tenants, loads, jobs) = tokio::try_join!(
+        client.usage(&models),
+        client.usage(&tenants),
+        client.usage(&loads),
+        client.get::<JobList>("/v1/jobs?limit=500")
+    )?;
+    let of_tenant = |job: &&JobDocument| args.tenant.as_ref().is_none_or(|tenant| job.tenant == *tenant);
+    let cost = JobDocument::checkpoint_cost(jobs.jobs.iter().filter(of_tenant));
+    Ok(history(&models, &tenants, &loads, cost))
+}
+
+/// The three documents cover the same period.
+fn history(
+    models: &UsageDocument,
+    tenants: &UsageDocument,
+    loads: &UsageDocument,
+    cost: Option<Span>,
+) -> History {
+    let skipped = models.recorded_from_ms.saturating_sub(models.since_ms) / HOUR_MS;
+    let from = WallTime(models.since_ms + skipped * HOUR_MS);
+    let mut history = History { from, until: WallTime(models.until_ms).max(from), ..History::default() };
+    let hours = history.hours();
+    let series = |all: &[f64]| -> Vec<f64> {
+        all.iter().copied().skip(skipped as usize).chain(std::iter::repeat(0.0)).take(hours).collect()
+    };
+    let group = |row: &UsageRow, name: &str| row.group.get(name).cloned().unwrap_or_default();
+    let load = |row: &UsageRow| {
+        let profile = Profile {
+            kind: group(row, "kind"),
+            priority: group(row, "priority"),
+            jobs: Some(row.jobs),
+            median_run_ms: (row.run.count > 0).then_some(row.run.p50_ms),
+            p95_run_ms: (row.run.count > 0).then_some(row.run.p95_ms),
+            mean_wait_ms: (row.wait.count > 0).then_some(row.wait.mean_ms),
+            ..Profile::default()
+        };
+        Load {
+            profile: profile.with_gpus(row.average_gpus, row.peak_gpus),
+            hourly: series(&row.gpu_hours_series),
+        }
+    };
+    let used = |row: &&UsageRow| row.peak_gpus > 0.0 || row.gpu_hours > 0.0;
+    history.loads = loads.rows.iter().filter(used).map(load).collect();
+    history.tenants = tenants.rows.iter().filter(used).map(|row| (group(row, "tenant"), load(row))).collect();
+    history.models = models
+        .rows
+        .iter()
+        .filter(used)
+        .map(|row| (group(row, "model"), series(&row.gpu_hours_series)))
+        .collect();
+    history.activity = (vec![0.0; hours], 1.0);
+    for (model, gpus) in &models.capacity {
+        history.activity.0.iter_mut().zip(series(gpus)).for_each(|(sum, gpus)| *sum += gpus);
+        // The last hour is incomplete, and a peer may have been restarting.
+        let latest = gpus.iter().rev().take(24).copied().fold(0.0, f64::max).ceil();
+        history.capacity.extend((latest > 0.0).then(|| (model.clone(), latest)));
+    }
+    (history.failures, history.checkpoint_cost) = (Some(models.node_failures()), cost);
+    history.warnings.extend(
+        models.unanswered.iter().map(|name| format!("{name} did not answer, so its history is missing")),
+    );
+    history.warnings.extend(models.gaps.iter().map(|gap| format!("{}: {}", gap.cluster, gap.text)));
+    history
+}

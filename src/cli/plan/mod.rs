@@ -1,0 +1,165 @@
+//! `starling plan`: turns the mesh's history, or another site's, into a baseline, a forecast and recommendations.
+
+mod advice;
+mod forecast;
+mod history;
+mod import;
+mod mesh;
+#[cfg(test)]
+mod tests;
+mod text;
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde::Serialize;
+use starling_base::{Span, WallTime};
+use starling_client::documents::wall_now;
+use starling_model::{gpu, timestamp};
+use starling_runtime::time_zone::TimeZone;
+
+use self::advice::Recommendation;
+use self::forecast::Forecast;
+use self::history::{ANY_MODEL, History, Profile};
+use crate::{Asking, CommandResult, Failure, Reply, Style};
+
+/// `starling plan`.
+#[derive(Debug, Clone, Args)]
+pub struct PlanArgs {
+    /// A CSV trace or the output of `sacct -P`, for which no peer is needed (default: the mesh's own history)
+    pub file: Option<PathBuf>,
+    /// Start of the history: a date, or a duration before its end (default: 90d, or the whole file)
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<String>,
+    /// End of the history, as a date (default: now, or the file's last start)
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<String>,
+    /// How many weeks to forecast
+    #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=26))]
+    pub weeks: u8,
+    /// GPUs that the site has, as MODEL=COUNT, or as COUNT if the history names no models (repeatable)
+    #[arg(long, value_name = "[MODEL=]COUNT", value_parser = capacity)]
+    pub capacity: Vec<(String, u32)>,
+    /// Only this tenant's jobs
+    #[arg(long, value_name = "NAME")]
+    pub tenant: Option<String>,
+    /// Time zone of the days, and of times without an offset, such as Europe/Berlin
+    #[arg(long, default_value = "UTC", value_name = "ZONE", value_parser = TimeZone::find)]
+    pub time_zone: TimeZone,
+    /// How long a job stops for a checkpoint, such as 45s (default: as measured by the mesh, or else 30s)
+    #[arg(long, value_name = "TIME")]
+    pub checkpoint_cost: Option<Span>,
+}
+
+fn capacity(text: &str) -> Result<(String, u32), String> {
+    let (model, count) = match text.rsplit_once(['=', ':']) {
+        Some((ANY_MODEL, count)) => (ANY_MODEL.to_owned(), count),
+        Some((model, count)) => (gpu::canonical(model).map_err(|error| error.to_string())?, count),
+        None => (ANY_MODEL.to_owned(), text),
+    };
+    let count = count.trim().parse().ok().filter(|count| *count > 0);
+    Ok((model, count.ok_or("expected a number of GPUs, such as H100=64 or 64")?))
+}
+
+impl PlanArgs {
+    /// The period that was asked for, in a history that ends at `end`.
+    fn period(&self, end: WallTime) -> Result<(Option<WallTime>, WallTime), Failure> {
+        let date = |text: &str| {
+            let read = |text: &str| timestamp::parse_local(text, &|at| self.time_zone.offset_at(at));
+            read(text).or_else(|| read(&format!("{text} 00:00"))).map(|[first, _]| first)
+        };
+        let wrong = |flag: &str, text: &str, or: &str| {
+            let hint = format!("give a date such as 2030-06-01 or 2030-06-01T08:00:00Z{or}");
+            Failure::usage(format!("--{flag}: {text:?} is not a time"), hint)
+        };
+        let until = self.until.as_deref().map(|text| date(text).ok_or_else(|| wrong("until", text, "")));
+        let until = until.transpose()?.map_or(end, |until| until.min(end));
+        let since = self.since.as_deref().map(|text| {
+            let before = |span: Span| WallTime(until.0.saturating_sub(span.as_millis()));
+            let since = text.parse().ok().map(before).or_else(|| date(text));
+            since.ok_or_else(|| wrong("since", text, ", or a duration such as 90d"))
+        });
+        Ok((since.transpose()?, until))
+    }
+}
+
+/// What `starling plan` prints.
+#[derive(Debug, Serialize)]
+struct Plan {
+    from_ms: u64,
+    until_ms: u64,
+    baseline: Vec<Profile>,
+    forecasts: Vec<Forecast>,
+    recommendations: Vec<Recommendation>,
+    /// What is missing from the history, or was left out.
+    warnings: Vec<String>,
+}
+
+impl Plan {
+    fn of(mut history: History, args: &PlanArgs) -> Result<Self, Failure> {
+        if history.models.is_empty() {
+            let hint = "check --since, --until and --tenant, or give a trace of another site";
+            let notes: String = history.warnings.iter().map(|warning| format!("; {warning}")).collect();
+            return Err(Failure::usage(format!("no job used a GPU in this period{notes}"), hint));
+        }
+        for (given, count) in &args.capacity {
+            let models: Vec<&str> = history.models.keys().map(String::as_str).collect();
+            let is_meant = |model: &&&str| {
+                given == ANY_MODEL || gpu::matches(given, model) || gpu::matches(model, given)
+            };
+            let exact = models.iter().find(|model| **model == given.as_str());
+            let meant: Vec<&&str> =
+                exact.map_or_else(|| models.iter().filter(is_meant).collect(), |model| vec![model]);
+            let [model] = meant[..] else {
+                let hint = format!("name one of its models, as in --capacity {}={count}", models[0]);
+                let text =
+                    format!("--capacity must name one model, and the history has {}", models.join(", "));
+                return Err(Failure::usage(text, hint));
+            };
+            history.capacity.insert((*model).to_owned(), f64::from(*count));
+        }
+        history.checkpoint_cost = args.checkpoint_cost.or(history.checkpoint_cost);
+        let days = history.days(&args.time_zone);
+        let forecast = |(model, hourly): (&String, &Vec<f64>)| {
+            Forecast::of(model, &days, &days.means(hourly), args.weeks.into())
+        };
+        let forecasts: Vec<Forecast> = history.models.iter().filter_map(forecast).collect();
+        let recommendations = advice::recommend(&history, &days, &forecasts);
+        let mut warnings = history.warnings;
+        warnings.extend(days.gap_warning());
+        if forecasts.is_empty() {
+            warnings.push("there is no forecast, because it needs at least 7 whole days of history".into());
+        }
+        Ok(Self {
+            from_ms: history.from.0,
+            until_ms: history.until.0,
+            baseline: history.loads.into_iter().map(|load| load.profile).collect(),
+            forecasts,
+            recommendations,
+            warnings,
+        })
+    }
+
+    fn reply(&self, style: Style) -> Reply {
+        Reply::new(self, text::render(self, style))
+    }
+}
+
+/// Plans from the mesh's own history.
+pub(crate) async fn of_mesh(asking: &Asking, args: &PlanArgs) -> CommandResult {
+    let history = crate::progress::announced("reading the history", mesh::read(asking, args)).await?;
+    Ok(Plan::of(history, args)?.reply(asking.style))
+}
+
+/// Plans from a file.
+pub(crate) fn of_file(style: Style, path: &std::path::Path, args: &PlanArgs) -> CommandResult {
+    let wrong = |why: String| {
+        let hint = "give a CSV trace, or the output of `sacct -aXP -S now-90days -o \
+                    JobID,Submit,Start,ElapsedRaw,AllocTRES,Account,Partition,QOS,State`";
+        Failure::usage(format!("{}: {why}", path.display()), hint)
+    };
+    let text = import::read_text(path).map_err(wrong)?;
+    let trace = import::parse(&text, &args.time_zone, wall_now()).map_err(wrong)?;
+    let (since, until) = args.period(trace.end)?;
+    Ok(Plan::of(History::of_trace(trace, since, until, args.tenant.as_deref()), args)?.reply(style))
+}

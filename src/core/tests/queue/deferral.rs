@@ -1,0 +1,81 @@
+//! Tests jobs that wait for cheaper electricity: that they cost nothing meanwhile, and start when they should.
+
+use starling_model::energy::{EnergyReport, StartBy, Step};
+
+use super::*;
+
+/// Electricity gets cheaper at this second.
+fn cheaper_at(second: u32) -> EnergyReport {
+    let steps = vec![Step(0, 300, None), Step(second, 100, None)];
+    EnergyReport { until: WallTime(86_400_000), steps, ..EnergyReport::default() }
+}
+
+fn three(second: u32) -> Mesh {
+    let mut mesh = Mesh::new(&[("a", 64), ("b", 64), ("c", 64)]);
+    mesh.energy = cheaper_at(second);
+    mesh.tell_views();
+    mesh
+}
+
+/// The jobs differ in their limits, so that only their waiting puts them in one line.
+fn submit_patient(mesh: &mut Mesh, count: u64) -> Vec<JobId> {
+    let one = |n| {
+        let mut spec = JobSpec { max_runtime: Some(Span::secs(60 + n)), ..job(1, 50) };
+        spec.requirements.start_by = Some(StartBy::Within(Span::secs(7_200)));
+        mesh.now = mesh.now + Span::millis(1);
+        mesh.submit("a", spec)
+    };
+    let jobs = (0..count).map(one).collect();
+    // The mesh gossips only at whole half seconds.
+    mesh.now = Instant(mesh.now.0.next_multiple_of(100_000));
+    jobs
+}
+
+#[test]
+fn deferred_jobs_are_dormant_and_start_when_the_price_falls() {
+    let mut mesh = three(240);
+    let jobs = submit_patient(&mut mesh, 100);
+    mesh.run(Span::secs(10));
+    mesh.drop = |message| {
+        assert!(!format!("{message:?}").contains("Job("), "{message:?}");
+        false
+    };
+    mesh.run(Span::secs(220));
+    assert_eq!((mesh.claims, mesh.gpus.len()), (0, 0));
+    assert!(mesh.sites.values().all(|site| site.core.owner.jobs.len() < 50));
+    mesh.drop = |_| false;
+    let ClientResponse::Why(why) = mesh.ask("a", ClientRequest::Why { job: jobs[99] }) else {
+        panic!("no answer")
+    };
+    assert!(why.summary.contains("waits until 1970-01-01T00:04:00Z"), "{}", why.summary);
+    mesh.run(Span::secs(10));
+    assert_eq!(mesh.gpus.len(), 100);
+    assert!(
+        mesh.sites.values().all(|site| jobs.iter().all(|job| site.core.owner.deferrals.of(job).is_none()))
+    );
+}
+
+#[test]
+fn deferred_jobs_follow_new_rates_and_outlive_their_coordinator() {
+    let mut mesh = three(3_600);
+    submit_patient(&mut mesh, 40);
+    mesh.dead = Some(name("a"));
+    mesh.energy = cheaper_at(60);
+    mesh.run(Span::secs(50));
+    assert_eq!(mesh.gpus.len(), 0);
+    mesh.run(Span::secs(15));
+    assert_eq!(mesh.gpus.len(), 40);
+}
+
+#[test]
+fn deferred_jobs_start_before_the_clusters_are_full() {
+    let mut mesh = three(3_600);
+    let jobs = submit_patient(&mut mesh, 3);
+    for peer in ["a", "b", "c"] {
+        mesh.run(Span::secs(2));
+        assert!(mesh.gpus.keys().all(|key| !jobs.contains(&key.job)));
+        mesh.place(peer, job(60, 50));
+    }
+    mesh.run(Span::secs(2));
+    assert_eq!(mesh.gpus.len(), 6);
+}

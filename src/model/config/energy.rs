@@ -1,0 +1,158 @@
+//! The `[energy]` section: electricity rates by time of day, and GPU power caps.
+
+use std::path::PathBuf;
+
+use starling_base::Span;
+use toml::{Table, Value};
+
+use super::keys::{ENERGY, ENERGY_POWER_CAPS, ENERGY_RATES};
+use super::read::{path, set, span_or};
+use super::{BackendKind, Config};
+use crate::energy::{CARBON_MAX, Hours, PRICE_MILLI_MAX};
+use crate::input::{Field, Fields, Mistakes, words};
+
+const PERIODS_MAX: usize = 256;
+const FAMILIAR_PERIOD: &[(&str, &str)] = &[
+    ("price", "write price_per_kwh"),
+    ("carbon", "write carbon_per_kwh"),
+    ("start", "write from"),
+    ("end", "write to"),
+    ("until", "write to"),
+];
+
+/// A cluster's electricity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnergyConfig {
+    /// The time zone of all times without an offset. Default `UTC`.
+    pub time_zone: String,
+    /// The grams of CO2 per kWh at times for which neither `file` nor `rates` gives any.
+    pub carbon_per_kwh: Option<u32>,
+    /// A CSV file of rates that another program updates.
+    pub file: Option<PathBuf>,
+    /// A file with times of day is stale if it has not been written for this long. Default 2 days.
+    pub stale_after: Option<Span>,
+    /// The rates by time of day. The first period that gives a value counts.
+    pub rates: Vec<RatePeriod>,
+    /// The watts to which each GPU is limited, by time of day. The first period counts.
+    pub power_caps: Vec<(Hours, u32)>,
+}
+
+/// The rates during some hours of the week.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RatePeriod {
+    /// When they apply.
+    pub hours: Hours,
+    /// Thousandths of a USD per kWh.
+    pub price_milli: Option<u64>,
+    /// Grams of CO2 per kWh.
+    pub carbon_per_kwh: Option<u32>,
+}
+
+impl Default for EnergyConfig {
+    fn default() -> Self {
+        Self {
+            time_zone: "UTC".into(),
+            carbon_per_kwh: None,
+            file: None,
+            stale_after: Some(Span::secs(2 * 86_400)),
+            rates: Vec::new(),
+            power_caps: Vec::new(),
+        }
+    }
+}
+
+pub(super) fn read(config: &mut Config, mut t: Fields, m: &mut Mistakes) {
+    let energy = &mut config.energy;
+    let zone =
+        |text: &str| ((1..=64).contains(&text.len()) && words::printable(text)).then(|| text.to_owned());
+    let want = "must be a time zone such as Europe/Berlin";
+    set(&mut energy.time_zone, t.take("time_zone", m).and_then(|f| f.read(m, want, zone)));
+    energy.carbon_per_kwh = carbon(&mut t, m);
+    energy.file = t.take("file", m).and_then(|f| path(f, m));
+    let (low, high) = (Span::secs(60), Span::secs(366 * 86_400));
+    set(&mut energy.stale_after, t.take("stale_after", m).and_then(|f| span_or(f, "never", m, low, high)));
+    let rates = t.take("rates", m).and_then(|f| f.items(m, PERIODS_MAX)).unwrap_or_default();
+    energy.rates = rates.into_iter().filter_map(|item| rate(item, m)).collect();
+    if let Some(field) = t.take("power_caps", m) {
+        if config.backend != BackendKind::Local {
+            field.wrong(m, "needs the local backend: limit the power of other clusters with their own tools");
+        }
+        let caps = field.items(m, PERIODS_MAX).unwrap_or_default();
+        energy.power_caps = caps.into_iter().filter_map(|item| power_cap(item, m)).collect();
+    }
+    let familiar = [("timezone", "write time_zone"), ("price_per_kwh", "write tariff_per_kwh at the top")];
+    t.finish(m, ENERGY, &familiar);
+}
+
+fn carbon(t: &mut Fields, m: &mut Mistakes) -> Option<u32> {
+    let milli = t.take("carbon_per_kwh", m)?.milli(m, 0..=u64::from(CARBON_MAX) * 1_000)?;
+    u32::try_from((milli + 500) / 1_000).ok()
+}
+
+fn hours(t: &mut Fields, m: &mut Mistakes) -> Hours {
+    let mut hours = Hours::ALWAYS;
+    let want = "must be a time of day in quotes, such as \"08:00\"";
+    set(&mut hours.from, t.take("from", m).and_then(|f| f.read(m, want, Hours::parse_minute)));
+    set(&mut hours.to, t.take("to", m).and_then(|f| f.read(m, want, Hours::parse_minute)));
+    let days = t.take("days", m).map(|f| f.one_or_many(m, 7)).unwrap_or_default().into_iter();
+    let days = days.filter_map(|f| f.read(m, "must be days such as mon-fri or sat,sun", Hours::parse_days));
+    set(&mut hours.days, days.reduce(|all, more| all | more));
+    hours
+}
+
+fn rate(item: Field, m: &mut Mistakes) -> Option<RatePeriod> {
+    let mut t = Fields::of(item, m)?;
+    let hours = hours(&mut t, m);
+    let most = u64::from(PRICE_MILLI_MAX.unsigned_abs());
+    let price_milli = t.take("price_per_kwh", m).and_then(|f| f.milli(m, 0..=most));
+    let carbon_per_kwh = carbon(&mut t, m);
+    if !t.had("price_per_kwh") && !t.had("carbon_per_kwh") {
+        t.missing(m, "price_per_kwh", "is missing: give it, or carbon_per_kwh, or both");
+    }
+    t.finish(m, ENERGY_RATES, FAMILIAR_PERIOD);
+    Some(RatePeriod { hours, price_milli, carbon_per_kwh })
+}
+
+fn power_cap(item: Field, m: &mut Mistakes) -> Option<(Hours, u32)> {
+    let mut t = Fields::of(item, m)?;
+    let hours = hours(&mut t, m);
+    let watts = t.take("watts", m).and_then(|f| f.whole32(m, 1..=10_000));
+    if !t.had("watts") {
+        t.missing(m, "watts", "is missing: the most power that each GPU may draw");
+    }
+    t.finish(m, ENERGY_POWER_CAPS, &FAMILIAR_PERIOD[2..]);
+    Some((hours, watts?))
+}
+
+pub(super) fn write(config: &EnergyConfig) -> Table {
+    let table = |pairs: Vec<(&str, Option<Value>)>| -> Table {
+        pairs.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
+    };
+    let period = |hours: &Hours, mut pairs: Vec<(&'static str, Option<Value>)>| {
+        let time = |minute: u16| Some(format!("{:02}:{:02}", minute / 60, minute % 60).into());
+        pairs.extend([
+            ("days", Some(hours.days_text().into())),
+            ("from", time(hours.from)),
+            ("to", time(hours.to)),
+        ]);
+        Value::Table(table(pairs))
+    };
+    let rates = config.rates.iter().map(|rate| {
+        let price = rate.price_milli.map(|milli| Value::Float(milli as f64 / 1e3));
+        period(
+            &rate.hours,
+            vec![("price_per_kwh", price), ("carbon_per_kwh", rate.carbon_per_kwh.map(Value::from))],
+        )
+    });
+    let caps =
+        config.power_caps.iter().map(|(hours, watts)| period(hours, vec![("watts", Some((*watts).into()))]));
+    let list = |items: Vec<Value>| (!items.is_empty()).then_some(Value::Array(items));
+    table(vec![
+        ("time_zone", Some(config.time_zone.clone().into())),
+        ("carbon_per_kwh", config.carbon_per_kwh.map(Value::from)),
+        ("file", config.file.as_ref().map(|file| file.to_string_lossy().into_owned().into())),
+        ("stale_after", Some(config.stale_after.map_or_else(|| "never".into(), words::span_text).into())),
+        ("rates", list(rates.collect())),
+        ("power_caps", list(caps.collect())),
+    ])
+}

@@ -1,0 +1,249 @@
+//! Decides whether a job with `start_by` waits for cheaper or cleaner electricity, and until when.
+//!
+//! Nothing is reserved for a job that waits. So it waits only while its cluster has room for it and to spare, and only so
+//! long that the other jobs that wait for that cluster could all run before it. Otherwise it joins the queues at once.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use starling_base::{JobId, PeerName, Span, WallTime};
+use starling_model::energy::{CARBON_ASSUMED, EnergyReport, Rates};
+use starling_model::policy::{Term, Weights};
+use starling_model::report::{MemberView, View};
+use starling_model::spec::JobSpec;
+
+use super::{Index, Row, Site, estimate, score};
+
+/// A job is released this long before its `start_by`, for placing and starting it.
+pub const START_MARGIN: Span = Span::secs(900);
+/// A job begins to wait only if that lowers the price or the emissions of its electricity by this share.
+const SAVING_MIN: f64 = 0.01;
+/// Start times that depend on the job are rounded down to this, so that many jobs share them.
+const GRID_MS: u64 = 900_000;
+/// A policy that weighs energy but not money still prefers the cheaper of two equally clean hours.
+const PRICE_TIE_BREAK: f64 = 1e-3;
+/// Scores that differ by less are equal.
+const EPSILON: f64 = 1e-9;
+
+/// A job that could start now.
+#[derive(Debug, Clone, Copy)]
+pub struct Deferrable<'a> {
+    /// Its id.
+    pub id: JobId,
+    /// Its spec.
+    pub spec: &'a JobSpec,
+    /// When it was submitted.
+    pub submitted_at: WallTime,
+    /// The most GPUs that its tenant may use at once.
+    pub quota: Option<u64>,
+    /// How many deferred jobs the mesh is taken to have for each one that this peer knows.
+    pub scale: f64,
+}
+
+/// The decision that a job waits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Deferral {
+    /// The cluster whose rates it waits for. When its time comes, it is placed like any other job.
+    pub cluster: PeerName,
+    /// When it is released.
+    pub until: WallTime,
+    /// A hash of the rates from which this follows.
+    pub rates: u64,
+}
+
+/// GPUs, and their number times the expected run.
+#[derive(Debug, Clone, Copy, Default)]
+struct Demand {
+    gpus: u64,
+    gpu_seconds: u64,
+}
+
+/// The jobs that wait for one cluster, and what their decisions assume.
+#[derive(Debug, Default)]
+struct Assumed {
+    demand: Demand,
+    /// At least this many GPUs are unused.
+    unused: u64,
+    rates: u64,
+}
+
+/// The deferred jobs that a peer knows.
+#[derive(Debug, Default)]
+pub struct Deferrals {
+    jobs: BTreeMap<JobId, (Deferral, Demand)>,
+    clusters: BTreeMap<PeerName, Assumed>,
+}
+
+impl Deferrals {
+    /// What was last decided for a job, if it waits.
+    pub fn of(&self, job: &JobId) -> Option<&Deferral> {
+        self.jobs.get(job).map(|(deferral, _)| deferral)
+    }
+
+    /// Forgets a job. True if it was waiting.
+    pub fn remove(&mut self, job: &JobId) -> bool {
+        let Some((deferral, demand)) = self.jobs.remove(job) else { return false };
+        if let Some(assumed) = self.clusters.get_mut(&deferral.cluster) {
+            assumed.demand.gpus -= demand.gpus;
+            assumed.demand.gpu_seconds -= demand.gpu_seconds;
+            if assumed.demand.gpus == 0 {
+                self.clusters.remove(&deferral.cluster);
+            }
+        }
+        true
+    }
+
+    /// Whether a cluster has filled up or changed its rates, so that the jobs must be decided again. It looks at no job.
+    pub fn are_outdated(&mut self, view: &View) -> bool {
+        let mut outdated = false;
+        for (cluster, assumed) in &mut self.clusters {
+            let member = view.members.get(cluster);
+            let rates = member.and_then(energy).map_or(0, hash);
+            if member.map_or(0, unused) < assumed.unused || rates != assumed.rates {
+                (assumed.unused, assumed.rates, outdated) = (0, rates, true);
+            }
+        }
+        outdated
+    }
+
+    /// Decides for a job, by the index's view and time. None means that it should start as soon as it can.
+    pub fn decide(&mut self, index: &mut Index, job: &Deferrable<'_>) -> Option<Deferral> {
+        let was_waiting = self.remove(&job.id);
+        let (spec, now) = (job.spec, index.told.wall);
+        let start_by = spec.requirements.start_by?.time(job.submitted_at);
+        let gpus = spec.gpus_total();
+        if gpus == 0 || !index.sites.iter().any(|site| energy(&site.member).is_some()) {
+            return None;
+        }
+        index.expire(index.told.mono);
+        let class = index.current_class(spec);
+        let class = index.classes.get(&class)?;
+        let run = estimate::run_span(spec);
+        let mut best: Option<(f64, WallTime, &Site, u64)> = None;
+        for (row, site) in class.rows.iter().zip(&index.sites) {
+            let queue = site.report().and_then(|report| report.queue.as_ref());
+            let buffer =
+                queue.filter(|q| spec.priority < q.buffer_priority).map_or(0, |q| q.gpus_buffer.into());
+            let room = row.room.saturating_sub(site.taken).saturating_sub(row.queued).saturating_sub(buffer);
+            if row.never || row.shut || !row.open || room < gpus {
+                continue;
+            }
+            let spare = room.checked_sub(row.total.min(gpus + row.total / 10));
+            let others = self.clusters.get(&site.member.peer).map(|assumed| assumed.demand);
+            let usable = job.quota.map_or(room, |quota| quota.min(room));
+            let lead = START_MARGIN
+                + estimate::span(2.0 * row.floor * 3_600.0)
+                + backlog(others.unwrap_or_default(), job, usable);
+            let latest = spare.map_or(now, |_| WallTime(start_by.0.saturating_sub(lead.as_millis())));
+            let scoring = Scoring::new(spec, row, &class.weights);
+            let saving_min = if was_waiting { 0.0 } else { SAVING_MIN };
+            let (score, at) = match energy(&site.member) {
+                Some(report) => scoring.best_start(report, (now, latest), run, saving_min),
+                None => (scoring.of(row.rates), now),
+            };
+            let better = |(least, first, ..): (f64, WallTime, &Site, u64)| {
+                score < least - EPSILON || (score <= least + EPSILON && at < first)
+            };
+            if best.is_none_or(better) {
+                best = Some((score, at, site, spare.unwrap_or(0)));
+            }
+        }
+        let (_, until, site, spare) = best.filter(|(_, at, ..)| *at > now)?;
+        let deferral =
+            Deferral { cluster: site.member.peer.clone(), until, rates: hash(energy(&site.member)?) };
+        let demand = Demand { gpus, gpu_seconds: gpus * (run.as_millis() / 1_000) };
+        let new = || Assumed { rates: deferral.rates, ..Assumed::default() };
+        let assumed = self.clusters.entry(deferral.cluster.clone()).or_insert_with(new);
+        assumed.demand.gpus += demand.gpus;
+        assumed.demand.gpu_seconds += demand.gpu_seconds;
+        // The backlog takes longer in less room, so the job is decided again well before it no longer fits.
+        assumed.unused = assumed.unused.max(unused(&site.member).saturating_sub(spare / 2));
+        self.jobs.insert(job.id, (deferral.clone(), demand));
+        Some(deferral)
+    }
+}
+
+/// How long a job would queue if the others were released just before it.
+fn backlog(others: Demand, job: &Deferrable<'_>, room: u64) -> Span {
+    let gpus = job.spec.gpus_total();
+    if others.gpus as f64 * job.scale + gpus as f64 <= room as f64 {
+        return Span::ZERO;
+    }
+    // While it cannot start, more than `room - gpus` GPUs work on the others.
+    estimate::span(others.gpu_seconds as f64 * job.scale / (room.saturating_sub(gpus) + 1) as f64)
+}
+
+/// A cluster's rates, unless they are fixed.
+pub(super) fn energy(member: &MemberView) -> Option<&EnergyReport> {
+    let report = &member.report.as_ref()?.capacity.as_ref()?.terms.energy;
+    (!report.steps.is_empty()).then_some(report)
+}
+
+fn hash(report: &EnergyReport) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (report.from, &report.steps).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The free GPUs of a cluster that no queued job asks for.
+fn unused(member: &MemberView) -> u64 {
+    let queue = member.report.as_ref().and_then(|report| report.queue.as_ref());
+    let Some(queue) = queue.filter(|queue| queue.closed.is_none() && !member.draining) else { return 0 };
+    queue.gpus_free.values().map(|free| u64::from(*free)).sum::<u64>().saturating_sub(queue.queued_gpus)
+}
+
+/// A job's score at one cluster as a function of the rates, without the terms that depend on the queue.
+struct Scoring {
+    rest: f64,
+    per_usd: f64,
+    per_gram: f64,
+}
+
+impl Scoring {
+    fn new(spec: &JobSpec, row: &Row, weights: &Weights) -> Self {
+        let (cost, energy) = (weights.of(Term::Cost), weights.of(Term::Energy));
+        let kwh = row.kwh / score::gpus(spec);
+        let per_usd = kwh / score::USD_PER_GPU_HOUR;
+        let per_gram = energy * kwh / score::KW_PER_GPU / CARBON_ASSUMED;
+        let electricity = Self { rest: 0.0, per_usd: cost * per_usd, per_gram }.of(row.rates);
+        Self { rest: row.base - electricity, per_usd: cost.max(energy * PRICE_TIE_BREAK) * per_usd, per_gram }
+    }
+
+    fn of(&self, rates: Rates) -> f64 {
+        let carbon = rates.carbon_per_kwh.unwrap_or(CARBON_ASSUMED);
+        self.rest + self.per_usd * rates.usd_per_kwh + self.per_gram * carbon
+    }
+
+    /// The least score of a run that starts between two times, and the earliest start that has it.
+    fn best_start(
+        &self,
+        report: &EnergyReport,
+        (now, latest): (WallTime, WallTime),
+        run: Span,
+        saving_min: f64,
+    ) -> (f64, WallTime) {
+        let Some(curve) = report.curve() else { return (f64::MAX, now) };
+        let rates = |start: u64| curve.mean(WallTime(start), WallTime(start.saturating_add(run.as_millis())));
+        // The mean is linear in the start time, except where the run's start or end meets a step.
+        let steps = report.steps.iter().map(|step| report.time_of(step).0);
+        let ends = steps.clone().map(|step| step.saturating_sub(run.as_millis()));
+        let latest = latest.min(report.until).0;
+        let rounded = ends.chain([latest]).map(|start| start / GRID_MS * GRID_MS);
+        let mut starts: Vec<u64> = steps.chain(rounded).filter(|at| *at > now.0 && *at <= latest).collect();
+        starts.sort_unstable();
+        let at_once = rates(now.0);
+        let saves =
+            |weight: f64, before: f64, after: f64| weight > 0.0 && before - after > saving_min * before.abs();
+        let mut best = (self.of(at_once), now);
+        for start in starts {
+            let later = rates(start);
+            let carbon = [at_once, later].map(|rates| rates.carbon_per_kwh.unwrap_or(CARBON_ASSUMED));
+            let is_worth = saves(self.per_usd, at_once.usd_per_kwh, later.usd_per_kwh)
+                || saves(self.per_gram, carbon[0], carbon[1]);
+            if is_worth && self.of(later) < best.0 - EPSILON {
+                best = (self.of(later), WallTime(start));
+            }
+        }
+        best
+    }
+}
