@@ -23,7 +23,7 @@ use starling_model::spec::{JobSpec, Policy, Run};
 use super::estimate::{self, CLOSED_ASSUMED, Estimate, Goods, RUN_ASSUMED, Wanted};
 use super::filter::{self, Does, REPORT_AGE_MAX};
 use super::reason::Reason;
-use super::scarcity::Scarcity;
+use super::scarcity::{Scarcity, load_without_gpus};
 use super::score;
 use super::site::{Models, Site};
 use super::wide_gangs::{self, WidestGang};
@@ -55,6 +55,8 @@ struct Row {
     on_shared_gpu: bool,
     /// What scarce models add to the load if the job can start now, and if it cannot.
     scarcity: (f64, f64),
+    /// The `load` term of a job without GPUs.
+    load_without_gpus: Option<f64>,
     /// GPUs that others wait for.
     queued: u64,
     /// Hours that a small job would wait, as the cluster says.
@@ -293,7 +295,6 @@ impl Index {
         self.expire(ask.now);
         let id = self.class(spec);
         let Some(class) = self.classes.get_mut(&id) else { return Vec::new() };
-        let transfers = !spec.datasets().is_empty() || spec.image.is_some();
         let gpus = (spec.gpus_total(), self.widest.gpus_for(spec));
         let waited = ask.waited.as_secs_f64() / 3_600.0;
         let told: Vec<(usize, f64)> = ask
@@ -319,8 +320,8 @@ impl Index {
             if row.never || row.shut {
                 continue;
             }
-            if transfers && let Some(report) = self.sites[i].report() {
-                // An idle cluster's queue report does not change while it fetches, but the cluster is still heard from.
+            if let Some(report) = self.sites[i].report() {
+                // An idle cluster's queue report does not change, but the cluster is still heard from.
                 row.heard = report.heard_at;
             }
             let m = measure(row, &class.weights, gpus, stamp.taken, ask.now, waited, told_of(i));
@@ -544,6 +545,7 @@ fn make_row(
     (row.free, row.total) = (filter::free_for(spec, site, &models, wall).0, models.sum(&site.gpus_total));
     (row.left, row.room) = models.room(site, spec.resources.gpus, row.free);
     row.scarcity = scarcity.loads(spec, site, does);
+    row.load_without_gpus = load_without_gpus(spec, site);
     row.on_shared_gpu = filter::fits_on_shared_gpu(spec, site);
     if row.on_shared_gpu {
         row.left = row.left.max(1);
@@ -606,8 +608,9 @@ fn measure(
     let load =
         if row.total == 0 || beside { 0.0 } else { 1.0 - free.min(row.total) as f64 / row.total as f64 };
     let scarcity = if fits { row.scarcity.0 } else { row.scarcity.1 };
+    let plain = row.load_without_gpus.unwrap_or(load);
     let load_term =
-        scarcity + if widest > 0 { wide_gangs::load(row.total, widest, fits, beside) } else { load };
+        scarcity + if widest > 0 { wide_gangs::load(row.total, widest, fits, beside) } else { plain };
     let fixed = row.base + w.of(Term::Load) * load_term;
     let start = w.of(Term::Start);
     Measure {

@@ -1,4 +1,4 @@
-//! Finds the GPU models that jobs name more than the mesh has to spare, so that jobs with a choice go elsewhere.
+//! Steers jobs away from what others will need: the GPU models that jobs name, and the CPUs beside idle GPUs.
 
 use starling_model::spec::{JobSpec, Policy};
 
@@ -10,6 +10,21 @@ const STEP: f64 = 0.25;
 /// What a scarcity of 1 adds to a cluster's load. With the default weights, that is enough for a coordinator to await the
 /// answer of a better cluster.
 const LOAD: f64 = 3.0;
+/// The thousandths of a core that a job is expected to need beside each GPU.
+const CPUS_PER_GPU: f64 = 8_000.0;
+
+/// The load of a cluster for a job without GPUs, from 0 to 1: it is high if idle GPUs will need the CPUs that are free.
+///
+/// The part of the GPUs in use would be a poor measure. Such jobs do not raise it, so they would all go to the cluster with
+/// the most idle GPUs, and leave those without CPUs.
+pub(super) fn load_without_gpus(spec: &JobSpec, site: &Site) -> Option<f64> {
+    if spec.gpus_total() > 0 || spec.placement.policy == Policy::Spread {
+        return None;
+    }
+    let cpus_free = site.report()?.queue.as_ref()?.cpus_free.0 as f64;
+    let needed = site.gpus_free.iter().map(|(_, gpus)| f64::from(*gpus)).sum::<f64>() * CPUS_PER_GPU;
+    Some(needed / (needed + cpus_free).max(1.0))
+}
 
 /// The scarcity of each model, by its number: the part of the used GPUs that jobs hold of it by name, divided by its part of
 /// all GPUs. Above 1, those jobs alone would use it up before the mesh is full.

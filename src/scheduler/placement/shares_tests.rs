@@ -56,3 +56,13 @@ fn a_job_with_a_choice_avoids_the_named_model_but_does_not_wait_for_that() {
     };
     assert_eq!([first(0, 24), first(4, 24), first(4, 0)], ["t4", "l4", "t4"]);
 }
+
+#[test]
+fn a_job_without_gpus_leaves_the_cpus_that_idle_gpus_need() {
+    let of = |name, gpus_free, cores: u64| {
+        with(cluster(name, vec![node("H100", 8, 1)], gpus_free), |queue| queue.cpus_free.0 = cores * 1_000)
+    };
+    let members = vec![of("a", 8, 10), of("b", 8, 60), of("c", 1, 60)];
+    let order: Vec<String> = rows(&job(""), members).iter().map(|row| row.cluster.to_string()).collect();
+    assert_eq!(order, ["c", "b", "a"]);
+}
