@@ -12,8 +12,8 @@ use super::peer::{Peer, Timer};
 
 /// The most work that a step with one input may do, however many jobs wait.
 pub const STEP_WORK_MAX: u64 = 2_048;
-/// A step looks at this many jobs at most,
-pub(crate) const LOOKS_PER_STEP: usize = 128;
+/// A step looks at this many jobs at most, because a request waits for a dozen steps,
+pub(crate) const LOOKS_PER_STEP: usize = 24;
 /// and at this many more for each of its inputs, so that the looks keep up with what the inputs cause.
 pub(crate) const LOOKS_PER_INPUT: usize = 4;
 /// The units of work: a look at a job,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use starling_base::{Instant, PeerName, Span};
 use starling_model::object::ObjectName;
+use starling_model::regions::is_large;
 use starling_protocol::objects::{Entry, ObjectMessage};
 
 use super::catalog::Catalog;
@@ -17,6 +18,10 @@ use crate::context::Context;
 const LOADED_KEY: &[u8] = b"objects/loaded";
 /// The pause before a loading disk repeats its unanswered requests.
 const ASK_EVERY: Span = Span::millis(500);
+/// In a large mesh, each round of requests goes to one member in this many.
+const ROUNDS: usize = 12;
+/// A large mesh is not asked while it grows, because every new member would void the answers.
+const STABLE_AFTER: Span = Span::secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Sync {
@@ -29,7 +34,9 @@ pub(super) struct Sync {
     answers: BTreeMap<PeerName, bool>,
     /// The member list under which they did.
     members: u64,
-    asked_at: Option<Instant>,
+    ask_at: Instant,
+    /// In a large mesh, the last member that was asked.
+    asked: Option<PeerName>,
 }
 
 /// A page of another member's catalog, without its cards.
@@ -70,15 +77,25 @@ impl Sync {
             return;
         }
         let Some(members) = members_hash(cx) else { return };
+        let size = cx.view.members.len();
         if members != self.members {
-            *self = Self { wanted: true, members, ..Self::default() };
+            let ask_at = cx.now.mono + if is_large(size) { STABLE_AFTER } else { Span::ZERO };
+            *self = Self { wanted: true, members, ask_at, ..Self::default() };
         }
-        let awaited = self.awaited(cx);
+        let mut awaited = self.awaited(cx);
         if awaited.is_empty() || self.answers.values().filter(|loaded| **loaded).count() > awaited.len() {
             self.loaded = true;
             cx.write_meta(LOADED_KEY.to_vec(), Some(Vec::new()));
-        } else if self.asked_at.is_none_or(|at| cx.now.mono.since(at) >= ASK_EVERY) {
-            self.asked_at = Some(cx.now.mono);
+        } else if cx.now.mono >= self.ask_at {
+            self.ask_at = cx.now.mono + ASK_EVERY;
+            if is_large(size) {
+                // Members take turns, starting after this one, so that many new peers do not ask the same few.
+                let last = self.asked.as_ref().unwrap_or(&cx.cfg.name);
+                let next = awaited.partition_point(|peer| peer <= last);
+                awaited.rotate_left(next);
+                awaited.truncate(size.div_ceil(ROUNDS));
+                self.asked = awaited.last().cloned();
+            }
             awaited.iter().for_each(|peer| self.fetch(cx, peer));
         }
     }
@@ -113,5 +130,37 @@ impl Sync {
             self.cursors.insert(from.clone(), next);
             self.fetch(cx, &from);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use starling_protocol::api::Output;
+
+    use super::*;
+    use crate::Peer;
+    use crate::tests::members::among;
+
+    /// Ticks after a pause, and returns the members that were asked.
+    fn asked(peer: &mut Peer, sync: &mut Sync, pause: Span) -> Vec<PeerName> {
+        peer.now.mono = peer.now.mono + pause;
+        peer.with(|_, cx| sync.want(cx));
+        let to = |output| if let Output::Send { to, .. } = output { Some(to) } else { None };
+        std::mem::take(&mut peer.out).into_iter().filter_map(to).collect()
+    }
+
+    /// Asking everybody after every change of the member list overloaded a mesh that was growing to 100 peers.
+    #[test]
+    fn a_large_mesh_is_asked_in_turns_once_it_has_stopped_growing() {
+        let mut sync = Sync::default();
+        assert_eq!(asked(&mut among(20), &mut sync, Span::ZERO).len(), 19);
+        let mut peer = among(97);
+        assert_eq!(asked(&mut peer, &mut sync, Span::ZERO), []);
+        assert_eq!(asked(&mut peer, &mut sync, STABLE_AFTER - ASK_EVERY), []);
+        let rounds: Vec<_> = (0..ROUNDS).map(|_| asked(&mut peer, &mut sync, ASK_EVERY)).collect();
+        assert!(rounds.iter().all(|round| round.len() == 9));
+        assert_eq!(rounds.iter().flatten().collect::<BTreeSet<_>>().len(), 96);
     }
 }

@@ -8,6 +8,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
+use starling_model::regions::is_large;
 use starling_protocol::message::{ASKS_TENANTS, TenantsWord};
 
 use super::*;
@@ -17,6 +18,8 @@ use crate::register::rollback_detection::MARK_KEY;
 const UNTOLD_KEY: &[u8] = b"tenants/untold";
 /// Nobody is asked more often.
 const ASK_EVERY: Span = Span::secs(1);
+/// In a large mesh, at most this many requests are open. One answer is usually enough.
+const OPEN_MAX: usize = 3;
 /// Whoever does not answer within this is not waited for where most members are of older builds.
 const PATIENCE: Span = Span::secs(3);
 
@@ -78,6 +81,13 @@ impl Quota {
         if 2 * said > members || (2 * (said + older) > members && silent.iter().all(asked_long)) {
             return self.tenants_told(cx);
         }
+        if is_large(members) {
+            // Those not asked for the longest come first, and among them the names after this peer's.
+            let last = |peer: &PeerName| self.told.asked.get(peer).map(|(_, last)| *last);
+            let open = silent.iter().filter_map(last).filter(|at| now.since(*at) < ASK_EVERY).count();
+            silent.sort_by_cached_key(|peer| (last(peer), *peer < cx.cfg.name));
+            silent.truncate(OPEN_MAX.saturating_sub(open));
+        }
         for peer in silent {
             let asked = self.told.asked.get(&peer).copied();
             if asked.is_none_or(|(_, last)| now.since(last) >= ASK_EVERY) {
@@ -131,36 +141,14 @@ impl Quota {
 #[cfg(test)]
 mod tests {
     use starling_base::StoreId;
-    use starling_model::report::{BuildReport, Liveness, MemberView, Report, View};
+    use starling_model::report::View;
     use starling_protocol::api::{DiskImage, Now, Output};
     use starling_protocol::message::SPEAKS;
 
     use super::*;
     use crate::Peer;
     use crate::testing::{config, name};
-
-    fn member(peer: &str, wire: Option<u16>) -> (PeerName, MemberView) {
-        let (peer, store) = (name(peer), StoreId([1; 16]));
-        let build = wire.map(|wire| BuildReport { version: String::new(), wire });
-        let report = Report {
-            peer: peer.clone(),
-            store,
-            capacity: None,
-            queue: None,
-            contact: None,
-            health: None,
-            build,
-            links: vec![],
-            data: None,
-            images: None,
-            alerts: None,
-            heard_at: Instant(0),
-        };
-        let (liveness, report) = (Liveness::Alive, Some(std::sync::Arc::new(report)));
-        let member =
-            MemberView { peer: peer.clone(), store, witness: false, liveness, draining: false, report };
-        (peer, member)
-    }
+    use crate::tests::members::member;
 
     fn card(tenant: &str) -> Card {
         let homes = vec![Home { peer: name("b"), store: StoreId([2; 16]) }];
@@ -215,6 +203,20 @@ mod tests {
         });
         assert_eq!(peer.parts.quota.unloaded(), None);
         assert!(peer.knows_tenant("t1") && peer.knows_tenant("t2"));
+    }
+
+    #[test]
+    fn a_large_mesh_is_asked_a_few_members_at_a_time() {
+        let mut peer = crate::tests::members::among(100);
+        let mut all = BTreeSet::new();
+        for round in 1..=33 {
+            peer.with(|parts, cx| parts.quota.ask_members(cx));
+            peer.with(|parts, cx| parts.quota.ask_members(cx));
+            assert_eq!(asked(&mut peer), OPEN_MAX);
+            all.extend(peer.parts.quota.told.asked.keys().cloned());
+            assert_eq!(all.len(), round * OPEN_MAX);
+            peer.now.mono = peer.now.mono + ASK_EVERY;
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, PeerName, Span, StoreId};
+use starling_model::regions::summary_interval;
 use starling_model::report::Liveness;
 use starling_protocol::api::{CoreConfig, Output, Table, Write};
 use starling_protocol::message::{DiskLife, DiskWord, Message, SeenDisk};
@@ -115,7 +116,9 @@ impl<P: Requester> Handler<'_, P> {
     /// Asks who has not answered yet, and tells what has grown.
     pub(crate) fn exchange_marks(&mut self) {
         let settled = self.past.confirmed();
-        self.cx.timer_in(if settled { self.cx.cfg.pace.marks_every } else { ASK_EVERY }, Timer::Past);
+        // A large mesh that restarts as a whole would be flooded by everybody's repeated questions to everybody.
+        let again = ASK_EVERY.max(summary_interval(self.cx.view.members.len()).scale(1, 4));
+        self.cx.timer_in(if settled { self.cx.cfg.pace.marks_every } else { again }, Timer::Past);
         if self.past.over.is_some() {
             return;
         }

@@ -3,6 +3,7 @@
 pub(crate) mod anti_entropy;
 mod at_rest;
 pub(crate) mod deferred_replication;
+pub(crate) mod members;
 pub(crate) mod queue;
 pub(crate) mod register;
 pub(crate) mod replicas;
