@@ -18,6 +18,8 @@ const REACH_PAUSE: Duration = Duration::from_millis(50);
 /// What is gained is told at most this often for each neighbour: everybody is told, and in a mesh that forms each
 /// peer gains all others one by one.
 const GAIN_PAUSE: Duration = Duration::from_millis(20);
+/// In a large mesh links come and go all the time, and relays are also known from gossip, so all changes wait this long.
+const LARGE_PAUSE: Duration = Duration::from_secs(2);
 /// Links that have not been told are looked for this often.
 const REACH_AGAIN: Duration = Duration::from_millis(500);
 /// A renewal that failed is tried again after this.
@@ -104,7 +106,8 @@ pub(super) async fn tell_reach(shared: Arc<Shared>) {
         }
         let now = connected.borrow_and_update().clone();
         let pause = GAIN_PAUSE.saturating_mul(u32::try_from(now.len()).unwrap_or(u32::MAX));
-        if before.is_subset(&now) && told.elapsed() < pause {
+        let is_large = shared.pool.routes().is_some();
+        if (before.is_subset(&now) && told.elapsed() < pause) || (is_large && told.elapsed() < LARGE_PAUSE) {
             continue;
         }
         (told, before) = (Instant::now(), now.clone());

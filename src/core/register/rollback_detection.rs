@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, PeerName, Span, StoreId};
-use starling_model::regions::summary_interval;
+use starling_model::regions::{is_large, summary_interval};
 use starling_model::report::Liveness;
 use starling_protocol::api::{CoreConfig, Output, Table, Write};
 use starling_protocol::message::{DiskLife, DiskWord, Message, SeenDisk};
@@ -21,7 +21,7 @@ use crate::context::Timer;
 
 /// Others are asked again this often while the peer waits for them; after that with the marks, until each has answered once.
 const ASK_EVERY: Span = Span::millis(400);
-/// A mark is told to so many others at once.
+/// A mark is told to this many others at once. In a large mesh it is one, because each message crosses several links.
 const TOLD: usize = 4;
 /// Once most of the mesh has answered, the others are waited for so long. What they say later still counts.
 const PATIENCE: Span = Span::secs(5);
@@ -146,7 +146,8 @@ impl<P: Requester> Handler<'_, P> {
         let mut due: Vec<(u64, PeerName)> = others.map(|m| (told(&m.peer), m.peer.clone())).collect();
         due.retain(|(told, _)| *told < mark);
         due.sort_unstable();
-        for (_, peer) in due.into_iter().take(TOLD) {
+        let count = if is_large(self.cx.view.members.len()) { 1 } else { TOLD };
+        for (_, peer) in due.into_iter().take(count) {
             self.past.told.insert(peer.clone(), mark);
             // After the writes that it counts.
             self.cx.send(peer, Message::Disk(DiskWord::Mark { life, mark }), true);

@@ -14,6 +14,8 @@ use crate::members::MEMBERS_MAX;
 
 /// The least time between two messages with offers, and between two full messages.
 const PACE: Span = Span::millis(200);
+/// While changes keep coming, the pause between offers doubles up to this. A message costs more than the offers in it.
+const BUSY_PACE: Span = Span::millis(800);
 /// A quiet neighbour gets a message this often, and one that has not answered yet after pauses that double up to it.
 const KEEP_ALIVE: Span = Span::secs(10);
 const GREET_EVERY: Span = Span::secs(1);
@@ -66,6 +68,8 @@ pub(super) struct Session {
     missed: bool,
     /// Its offers that are newer than what is held.
     offers: BTreeMap<StateId, Stamp>,
+    /// The newest edition of each state that it has offered, and so need not be offered in return.
+    holds: BTreeMap<StateId, Stamp>,
     asked: BTreeSet<StateId>,
     /// When the open request is given up or, without one, the earliest time of the next.
     ask_at: Instant,
@@ -74,6 +78,7 @@ pub(super) struct Session {
     sending: Option<Delta>,
     receiving: Option<Delta>,
     offer_at: Instant,
+    offer_pause: Span,
     answer_at: Instant,
     keep_alive_at: Instant,
     greeting_pause: Span,
@@ -136,6 +141,9 @@ impl Session {
             self.heard = self.heard.max(message.covers.1);
         }
         for (id, stamp) in message.offers {
+            if states.members.contains_key(&id.0) && self.holds.len() < OFFERED_MAX {
+                self.holds.insert(id.clone(), stamp);
+            }
             // An origin that is not on the member list yet may be on it in a moment.
             if states.stamp(&id).is_none_or(|held| held < stamp) && self.offers.len() < OFFERED_MAX {
                 self.offers.insert(id, stamp);
@@ -206,14 +214,15 @@ impl Session {
         if !must && (now < self.offer_at || !self.has_offers(states)) {
             return None;
         }
-        let (mut offers, mut upto) = (Vec::new(), self.offered);
-        for (position, id, from) in states.changed_after(self.offered).take_while(|_| self.is_confirmed()) {
+        let (mut offers, mut upto, confirmed) = (Vec::new(), self.offered, self.is_confirmed());
+        for (position, id, from) in states.changed_after(self.offered).take_while(|_| confirmed) {
             if offers.len() >= OFFERS_MAX {
                 break;
             }
             upto = position;
             // A neighbour that has restarted needs even the states that came from it.
-            let has_it = from == Some(to) && position > self.began;
+            let has_it = (from == Some(to) && position > self.began)
+                || self.holds.remove(id).is_some_and(|held| Some(held) == states.stamp(id));
             if !has_it && (id.1 == Scope::Summary || self.same_region) {
                 offers.extend(states.stamp(id).map(|stamp| (id.clone(), stamp)));
             }
@@ -224,7 +233,11 @@ impl Session {
             return None;
         }
         let covers = (std::mem::replace(&mut self.offered, upto), upto);
-        self.offer_at = now + PACE;
+        if !offers.is_empty() {
+            let busy = now < self.offer_at + PACE;
+            self.offer_pause = if busy { self.offer_pause.scale(2, 1).clamp(PACE, BUSY_PACE) } else { PACE };
+        }
+        self.offer_at = self.offer_at.max(now + if offers.is_empty() { PACE } else { self.offer_pause });
         self.greeting_pause = self.greeting_pause.scale(2, 1).clamp(GREET_EVERY, KEEP_ALIVE);
         self.keep_alive_at = now + if self.is_confirmed() { KEEP_ALIVE } else { self.greeting_pause };
         Some(Message {
