@@ -6,6 +6,7 @@ use starling_protocol::message::{ASKS_KEYS, HOLDS_JOBS_MAX, HomesWord, Message, 
 use starling_protocol::{ClientRequest, Input};
 
 use super::replicas::Mesh;
+use crate::step_cost::LOOKS_PER_STEP;
 use crate::testing::{name, spec};
 
 const THREE: [&str; 3] = ["a", "b", "c"];
@@ -87,7 +88,7 @@ fn of_many_jobs_a_word_holds_so_many() {
     }
     assert_eq!((told.len(), told.values().max()), (JOBS, Some(&2)), "each by both that do not own it");
     assert!(told.keys().all(of_a));
-    assert!((50..=HOLDS_JOBS_MAX).contains(&most), "one message has the {most} jobs of a step");
+    assert!((LOOKS_PER_STEP..=HOLDS_JOBS_MAX).contains(&most), "one message has the {most} jobs of a step");
 }
 
 /// It missed every write of the job that it owns; or it is another home that did.
