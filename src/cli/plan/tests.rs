@@ -65,7 +65,7 @@ fn last_week_is_used_and_named_where_the_model_is_no_better() {
         (&json!("last-week"), &json!(0.0))
     );
     assert!(
-        reply.text.contains("the model was no better") && reply.text.contains("--capacity H100"),
+        reply.text.contains("the model was not clearly better") && reply.text.contains("--capacity H100"),
         "{}",
         reply.text
     );

@@ -65,7 +65,7 @@ fn method(forecast: &Forecast) -> String {
             "on this history, the forecast was off by {model:.1} GPUs on average, and \"the same as last week\" by {naive:.1}."
         ),
         Method::LastWeek => format!(
-            "this is the same as last week, because the model was no better on this history: it was off by {model:.1} GPUs \
+            "this is the same as last week, because the model was not clearly better on this history: it was off by {model:.1} GPUs \
              on average, against {naive:.1}."
         ),
     }
