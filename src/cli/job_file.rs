@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use starling_base::decode;
 use starling_host::say;
 use starling_model::brought;
-use starling_model::input::{Mistake, pasted, show};
+use starling_model::input::{self, Mistake, pasted, show};
 use starling_model::sbatch::CommandLine;
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
-use starling_model::spec_input::{folder_to_upload, with_env, without_credentials};
+use starling_model::spec_input::{Document, folder_to_upload, with_env, without_credentials};
 
 use super::args::SubmitArgs;
 use super::upload::{self, Draft, Reason};
@@ -135,12 +135,22 @@ fn draft(file: &Path, text: &str, no_upload: bool, env: &BTreeMap<String, String
             let draft = converted(file, &made.document, lines(&made.notes), reason);
             Ok(Draft { alternatives: made.alternatives, ..draft })
         }
+        Some(Err(_)) if is_training_job(text) => Err(Failure::usage(
+            format!("{}: a TrainingJob has no apiVersion, metadata or spec", file.display()),
+            "write the keys of a job file beside kind; see docs/reference/spec.md",
+        )),
         Some(Err(why)) => {
             say_notes(file, &lines(&why.notes));
             Err(refused(file, lines(&why.lines)))
         }
         None => native(file, text, no_upload),
     }
+}
+
+/// With an `apiVersion`, Starling's own kind looks like a Kubernetes manifest.
+fn is_training_job(text: &str) -> bool {
+    let kind = Document::read(text.as_bytes()).ok().and_then(|document| document.get("kind"));
+    kind.is_some_and(|kind| matches!(kind.node.value, input::Value::Text(kind) if kind == "TrainingJob"))
 }
 
 /// A job file in Starling's own format.

@@ -7,7 +7,7 @@ use starling_client::documents::{PutRequest, WhoAmI};
 use starling_host::say;
 use starling_model::JobSpec;
 use starling_model::mounts::{Mount, WRITABLE_IMPORT_MAX};
-use starling_model::spec_input::{job_before_upload, with_keys};
+use starling_model::spec_input::{Document, job_before_upload, with_keys};
 
 use super::upload::{self, Draft, Reason};
 use super::{Asking, Failure, data, plain};
@@ -23,8 +23,10 @@ pub async fn resolve(asking: &Asking, mut draft: Draft, dry_run: bool) -> Result
     // The peer reports the mistakes of a file that does not parse.
     let Ok(job) = job_before_upload(&draft.document) else { return Ok(draft) };
     let mut mounts = job.spec.requirements.mounts.clone();
+    // A file that names its code, as an exported one does, has the uploads in that code already.
+    let has_code = Document::read(&draft.document).is_ok_and(|document| document.get("code").is_some());
     for (index, mount) in mounts.iter().enumerate() {
-        let Some(path) = &mount.upload else { continue };
+        let Some(path) = mount.upload.as_ref().filter(|_| !has_code) else { continue };
         let source = draft.base.join(expand_home(path));
         // Before an import, which can take hours.
         if !source.exists() {

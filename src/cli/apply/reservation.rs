@@ -213,10 +213,7 @@ async fn check(
     };
     let able = clusters.iter().filter(is_able).count();
     if able < wanted.at.count() {
-        let message = format!(
-            "only {able} of the {} clusters that it needs have that many such GPUs",
-            wanted.at.count()
-        );
+        let message = format!("too few clusters have {} such GPUs", wanted.gpus);
         return Err(Failure::usage(message, "`starling clusters` shows the names and the GPUs"));
     }
     Ok(())

@@ -150,6 +150,7 @@ async fn submit_takes_a_training_job_and_service_errors_name_their_own_page() {
     let peer = peer(Fake::new("a"));
     let files = folder(&[
         ("job", "kind: TrainingJob\nrun: x"),
+        ("manifest", "apiVersion: v1\nkind: TrainingJob\nspec: {run: x}"),
         ("tenant", "kind: Tenant\nname: a"),
         ("service", "kind: InferenceService\nname: a\nrun: x\nservice: {slots: 0}"),
         ("uploading", "name: a\nworkdir: .\nrun: x\nservice: {slots: 0}"),
@@ -158,6 +159,8 @@ async fn submit_takes_a_training_job_and_service_errors_name_their_own_page() {
     peer.does(&["submit", &path("job")]).await.expect("a job");
     let error = peer.does(&["submit", &path("tenant")]).await.err().expect("no job").document().error;
     assert!(error.details.concat().contains("starling apply -f"), "{error:?}");
+    let failure = peer.does(&["submit", &path("manifest")]).await.err().expect("no job");
+    assert!(failure.to_string().contains("a TrainingJob has no apiVersion"), "{failure}");
     for name in ["service", "uploading"] {
         let error = peer.does(&["service", "apply", &path(name)]).await.err().expect("bad").document().error;
         assert!(error.hint.contains("docs/reference/service.md"), "{error:?}");
@@ -169,5 +172,18 @@ async fn submit_takes_a_training_job_and_service_errors_name_their_own_page() {
     assert!(
         Failure::from(answer.expect_err("bad")).document().error.hint.contains("docs/reference/service.md")
     );
+    peer.end().await;
+}
+
+#[tokio::test]
+async fn an_exported_service_needs_none_of_the_files_that_were_uploaded_for_it() {
+    let (peer, style) = (peer(Fake::new("a")), crate::Style { colour: false });
+    let asking = Asking { client: peer.client(), style, json: false, token: None, secret: None };
+    let text = "kind: InferenceService\nrun: x\nservice: {ready: /}\nmounts: [{at: a, upload: absent}]\n";
+    let resolve =
+        |text: String| crate::mounts::resolve(&asking, crate::upload::Draft::new(text.into_bytes()), true);
+    assert!(resolve(text.into()).await.is_err());
+    let exported = resolve(format!("{text}code: {{tree: {}, files: 1, bytes: 1}}", "ab".repeat(32))).await;
+    assert!(exported.expect("nothing is read").folder.is_none());
     peer.end().await;
 }
