@@ -9,7 +9,7 @@ use starling::model::timestamp::to_rfc3339;
 use starling::surface::documents::wall_now;
 
 use super::harness::{Out, cli, get, until};
-use super::mesh::{Mesh, Plan};
+use super::mesh::{Mesh, PeerProcess, Plan};
 
 fn apply(state: &Path, path: &Path, flags: &[&str]) -> Out {
     cli(state, &[&["--json", "apply", "-f", path.to_str().expect("a path")], flags].concat())
@@ -95,18 +95,18 @@ fn files_are_applied_once_exported_without_credentials_and_the_pool_follows_the_
     let reserved = get(alpha, "/v1/reservations?state=running").expect("a list")["reservations"].take();
     assert_eq!((&reserved[0]["gpus"], &reserved[1]), (&json!(3), &Value::Null));
 
-    // Neither a newer version of the weights nor a smaller pool makes an export out of date.
+    // Neither a newer version of the weights nor a larger pool makes an export out of date.
     write("weights/model", "3");
     cli(alpha, &["data", "put", "weights", folder.join("weights").to_str().expect("a path")]).ok();
     let exported = cli(alpha, &["export"]).ok().out;
     assert!(exported.contains("accelerator: 60%") && !exported.contains("hf_0123"), "{exported}");
     let file = mesh.folder.path().join("export.yaml");
     fs::write(&file, &exported).expect("written");
-    for (command, expected) in [("drain", json!([9, 8, 70])), ("undrain", json!([14, 12, 105]))] {
-        cli(alpha, &[command, "gamma"]).ok();
-        until("the quota follows", || {
-            quota(beta, "training")?.eq(&expected).then_some(()).ok_or_else(String::new)
-        });
-        assert_eq!(changed(apply(beta, &file, &[])), [""; 0], "{exported}");
-    }
+    let plan = Plan { gpus: 8, ..Plan::new("delta") };
+    let _delta = PeerProcess::start(mesh.folder.path(), plan, Some(&mesh.peer("alpha").token()));
+    until("the quota follows", || {
+        let now = quota(beta, "training")?;
+        if now == json!([19, 16, 140]) { Ok(()) } else { Err(now.to_string()) }
+    });
+    assert_eq!(changed(apply(beta, &file, &[])), [""; 0], "{exported}");
 }

@@ -46,12 +46,18 @@ impl Kind for Stored {
     }
 }
 
-/// The members that are meant to run jobs, each with its capacity unless it is missing.
+/// The members that are meant to run jobs, each with its capacity unless it is missing. A drained cluster counts as
+/// missing, because a peer may drain only to restart.
 fn clusters(view: &View) -> impl Iterator<Item = (&PeerName, Option<&CapacityReport>)> {
     fn capacity(member: &MemberView) -> Option<&CapacityReport> {
-        member.report.as_ref().filter(|_| member.liveness != Liveness::Lost)?.capacity.as_ref()
+        member
+            .report
+            .as_ref()
+            .filter(|_| member.liveness != Liveness::Lost && !member.draining)?
+            .capacity
+            .as_ref()
     }
-    view.members.values().filter(|m| !m.witness && !m.draining).map(|m| (&m.peer, capacity(m)))
+    view.members.values().filter(|m| !m.witness).map(|m| (&m.peer, capacity(m)))
 }
 
 fn measure(view: &View) -> PoolSize {
@@ -182,7 +188,9 @@ impl Controller {
         if std::mem::replace(&mut self.version, object.version) != object.version {
             return Ok(());
         }
-        if let Some(size) = size.filter(|size| *size != object.body.size) {
+        // With quotas of no GPUs at all, jobs would be refused instead of waiting for a cluster to return.
+        let old = object.body.size;
+        if let Some(size) = size.filter(|size| *size != old && (size.gpus > 0 || old.gpus == 0)) {
             let mut draft = object.edit();
             draft.body.size = size;
             object = objects::replace(&*api.handle, &object, draft).await?;
@@ -226,7 +234,8 @@ mod tests {
         let expected = Limits { gpus: Some(29), guaranteed: 24, memory: Some(550), ..rest.clone() };
         assert_eq!(quota(100, rest.clone()), expected);
         assert_eq!([0, 2].map(|gpus| quota(gpus, rest.clone()).gpus), [Some(0), Some(1)]);
-        assert_eq!(quota(10, Limits { keep: [(name("a"), 5)].into(), ..rest }).gpus, Some(5));
+        let keeping = quota(10, Limits { keep: [(name("a"), 5)].into(), borrow: Some(1), ..rest });
+        assert_eq!((keeping.gpus, keeping.guaranteed, keeping.mistake()), (Some(5), 4, None));
     }
 
     #[tokio::test]

@@ -98,6 +98,11 @@ impl Dataset {
         yaml.0
     }
 
+    /// The folder that it uploads, as its file writes it.
+    pub fn folder(&self) -> Option<PathBuf> {
+        if let Some(Source::Folder(path)) = &self.source { Some(path.clone()) } else { None }
+    }
+
     fn is_in_place(&self) -> bool {
         matches!(self.source, Some(Source::InPlace(_)))
     }
@@ -115,7 +120,10 @@ impl Source {
     fn is_newest_of(&self, dataset: &DatasetDocument, content: Option<TreeId>) -> bool {
         let Some(version) = dataset.version(None) else { return false };
         let named = PathBuf::from(text::words(&self.text(), SOURCE_BYTES_MAX));
-        let same_name = version.source.as_ref().is_some_and(|source| Path::new(source) == named);
+        // A peer records the real path of a folder, which can be found out here only if this is the peer's machine.
+        let real = if let Self::InPlace(path) = self { path.canonicalize().ok() } else { None };
+        let recorded = version.source.as_ref().map(PathBuf::from);
+        let same_name = recorded.is_some_and(|source| source == named || Some(source) == real);
         version.in_place == matches!(self, Self::InPlace(_))
             && content.map_or(same_name, |tree| tree == version.tree)
     }

@@ -44,7 +44,9 @@ pub async fn export(asking: &Asking, args: ExportArgs) -> CommandResult {
         }
         let mut exported = of_kind(asking, kind).await?;
         if exported.partial {
-            say!("starling: warning: some objects of kind {kind} cannot be read now, and are missing");
+            say!(
+                "starling: warning: some objects of kind {kind} may be missing, because peers do not answer"
+            );
             complete = false;
         }
         // A stable order keeps the differences between two exports small.
@@ -87,7 +89,7 @@ async fn of_kind(asking: &Asking, kind: &str) -> Result<Exported, Failure> {
             found
                 .objects
                 .extend(list.reservations.iter().map(|one| (one.name.clone(), Reservation::of(one).yaml())));
-            found.partial = list.truncated;
+            found.partial = list.truncated || !list.unanswered.is_empty();
             if !list.unanswered.is_empty() {
                 say!("starling: reservations: {}", incomplete(&list.unanswered));
             }

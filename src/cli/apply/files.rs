@@ -1,6 +1,6 @@
 //! Finds the files of an apply, and reads every object in them before anything is sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -64,6 +64,16 @@ impl Declared {
         format!("{}: line {}", self.file.display(), self.line)
     }
 
+    /// The real path of the folder with its code or data, if it has one.
+    fn uploaded_folder(&self) -> Option<PathBuf> {
+        let written = match &self.object {
+            Object::Dataset(dataset) => dataset.folder(),
+            Object::Service(service) => service.folder(),
+            _ => None,
+        };
+        self.folder().join(written?).canonicalize().ok()
+    }
+
     /// The folder at which its relative paths start.
     pub fn folder(&self) -> &Path {
         self.file.parent().unwrap_or(Path::new(""))
@@ -72,14 +82,22 @@ impl Declared {
 
 /// The objects in these files and folders, in the order in which they are applied. It names all mistakes at once.
 pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure> {
-    let (mut files, mut objects, mut mistakes) = (Vec::new(), Vec::new(), Vec::new());
-    for path in paths {
-        match path != Path::new("-") && path.is_dir() {
-            true => find(path, recursive, &mut files)?,
-            false => files.push(path.clone()),
+    let (mut objects, mut mistakes, mut uploaded) = (Vec::new(), Vec::new(), BTreeSet::new());
+    // A folder's files come before its subfolders, so that it is known which of those hold code or data.
+    let (mut queue, mut seen) = (VecDeque::from(paths.to_vec()), 0);
+    while let Some(file) = queue.pop_front() {
+        seen += 1;
+        if seen > FILES_MAX {
+            return Err(Failure::usage(
+                format!("there are more than {FILES_MAX} files"),
+                "name a smaller folder",
+            ));
+        } else if file != Path::new("-") && file.is_dir() {
+            if paths.contains(&file) || !file.canonicalize().is_ok_and(|real| uploaded.contains(&real)) {
+                queue.extend(entries(&file, recursive)?);
+            }
+            continue;
         }
-    }
-    for file in files {
         let text = match file == Path::new("-") {
             true => decode::read(std::io::stdin().lock(), FILE_BYTES_MAX),
             false => fs::File::open(&file).and_then(|input| decode::read(input, FILE_BYTES_MAX)),
@@ -87,7 +105,11 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
         let text = text.map_err(|error| mistakes.push(format!("{}: {error}", file.display())));
         for (before, text) in documents(&text.unwrap_or_default()) {
             match object(&text, before) {
-                Ok(object) => objects.push(Declared { object, file: file.clone(), line: before + 1 }),
+                Ok(object) => {
+                    let declared = Declared { object, file: file.clone(), line: before + 1 };
+                    uploaded.extend(declared.uploaded_folder());
+                    objects.push(declared);
+                }
                 Err(found) => mistakes.extend(found.iter().map(|one| format!("{}: {one}", file.display()))),
             }
             if objects.len() + mistakes.len() > OBJECTS_MAX {
@@ -111,32 +133,21 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
     Ok(objects)
 }
 
-/// Adds a folder's files in the order of their names. Hidden files and links to folders are left out.
-fn find(folder: &Path, recursive: bool, files: &mut Vec<PathBuf>) -> Result<(), Failure> {
+/// A folder's files in the order of their names, and then its subfolders. Hidden ones and links to folders are left out.
+fn entries(folder: &Path, recursive: bool) -> Result<Vec<PathBuf>, Failure> {
     let entries = fs::read_dir(folder).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
     let mut entries = entries.map_err(|error| {
         Failure::usage(format!("{}: {error}", folder.display()), "check the folder's permissions")
     })?;
-    entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
-    entries.sort_by_key(fs::DirEntry::file_name);
-    for entry in entries {
-        let path = entry.path();
+    let is_folder = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
+    let is_yaml = |path: PathBuf| {
         let ending = path.extension().unwrap_or_default();
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            if recursive {
-                find(&path, recursive, files)?;
-            }
-        } else if ["yaml", "yml", "json"].iter().any(|known| ending.eq_ignore_ascii_case(known)) {
-            files.push(path);
-        }
-        if files.len() > FILES_MAX {
-            return Err(Failure::usage(
-                format!("there are more than {FILES_MAX} files"),
-                "name a smaller folder",
-            ));
-        }
-    }
-    Ok(())
+        ["yaml", "yml", "json"].iter().any(|known| ending.eq_ignore_ascii_case(known))
+    };
+    entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    entries.retain(|entry| if is_folder(entry) { recursive } else { is_yaml(entry.path()) });
+    entries.sort_by_key(|entry| (is_folder(entry), entry.file_name()));
+    Ok(entries.iter().map(fs::DirEntry::path).collect())
 }
 
 /// Reservations may share a name, and a mesh has only one pool whatever its name.

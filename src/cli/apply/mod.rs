@@ -25,7 +25,7 @@ use axum::http::Method;
 use clap::Args;
 pub use export::{ExportArgs, export};
 use serde_json::{Value, json};
-use starling_client::documents::APPLY_LOCK_MS;
+use starling_client::documents::{APPLY_LOCK_MS, ServiceChange};
 use starling_host::say;
 
 use self::files::Declared;
@@ -39,7 +39,7 @@ pub struct ApplyArgs {
     /// A YAML file, or a folder of them; - reads standard input (repeatable)
     #[arg(long = "file", short, value_name = "PATH", required = true)]
     files: Vec<PathBuf>,
-    /// Also read the files in subfolders
+    /// Also read the files in subfolders, except those that objects upload
     #[arg(long, short = 'R')]
     recursive: bool,
     /// Check the files and show the difference, but change nothing
@@ -128,7 +128,8 @@ async fn take(lock: &Lock<'_>, index: usize, step: Step) -> Result<bool, Failure
             reservation::replace(asking, &body, format!("apply-{}-{index}", lock.id), replaces).await?;
         }
         Step::Service(file, draft) => {
-            crate::service::send(asking, &file, draft).await.map_err(crate::service::about_a_service)?;
+            let applied = crate::service::send(asking, &file, draft).await;
+            return Ok(applied.map_err(crate::service::about_a_service)?.change != ServiceChange::Unchanged);
         }
     }
     Ok(true)

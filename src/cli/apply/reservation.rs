@@ -158,6 +158,15 @@ pub async fn plan(
         notes.extend(is_over.then(|| "its time is over, so it can be removed from the file".to_owned()));
         return Ok(Change::default().with_notes(notes));
     }
+    // A record is on two of its three replicas at least, so one silent peer cannot hide it.
+    if list.truncated || list.unanswered.len() > 1 {
+        let message = "it may exist already, because the list of reservations is incomplete".to_owned();
+        return Err(refusal(
+            message,
+            "look at `starling reservations`, and try again when the peers are back",
+            Vec::new(),
+        ));
+    }
     notes.extend((!list.unanswered.is_empty()).then(|| incomplete(&list.unanswered)));
     notes.extend(
         replaced.iter().map(|old| format!("{} is cancelled once this one is confirmed", old.id.short())),

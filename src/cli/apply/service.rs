@@ -1,5 +1,7 @@
 //! The kind `InferenceService`, which is a service file. The peer compares it with the service, because it knows the defaults.
 
+use std::path::PathBuf;
+
 use axum::http::Method;
 use serde_json::json;
 use starling_client::documents::{
@@ -52,6 +54,13 @@ pub fn read(text: &str, m: &mut Mistakes) -> Option<Service> {
     None
 }
 
+impl Service {
+    /// The folder that it uploads, as its file writes it.
+    pub fn folder(&self) -> Option<PathBuf> {
+        folder_to_upload(self.text.as_bytes()).map(PathBuf::from)
+    }
+}
+
 pub async fn plan(planner: &Planner<'_>, wanted: &Service, declared: &Declared) -> Result<Change, Failure> {
     let planned = match &wanted.job {
         Some(job) => Box::pin(compare(planner, wanted, job, declared)).await,
@@ -81,7 +90,7 @@ async fn compare(
     declared: &Declared,
 ) -> Result<Change, Failure> {
     let (asking, base) = (planner.asking, declared.folder().to_owned());
-    let folder = folder_to_upload(wanted.text.as_bytes()).map(|folder| (base.join(folder), Reason::Named));
+    let folder = wanted.folder().map(|folder| (base.join(folder), Reason::Named));
     let draft = Draft { folder, base, ..Draft::new(wanted.text.clone().into_bytes()) };
     let ready = Uploader::for_service(asking, &declared.file, true).ready(draft.clone()).await?;
     let used = |name: &&String| {

@@ -187,3 +187,15 @@ async fn an_exported_service_needs_none_of_the_files_that_were_uploaded_for_it()
     assert!(exported.expect("nothing is read").folder.is_none());
     peer.end().await;
 }
+
+#[test]
+fn subfolders_are_read_on_request_unless_an_object_uploads_them() {
+    let root = folder(&[("z.yaml", "kind: Dataset\nname: a\nsource: ./model")]);
+    for (name, file, text) in [("model", "config.json", "{}"), ("users", "ada.yaml", "kind: User\nname: ada")]
+    {
+        let inside = root.path().join(name);
+        std::fs::create_dir(&inside).and_then(|()| std::fs::write(inside.join(file), text)).expect("written");
+    }
+    let found = |recursive| files::read(&[root.path().into()], recursive).expect("no mistake").len();
+    assert_eq!([false, true].map(found), [1, 2]);
+}

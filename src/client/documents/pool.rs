@@ -115,10 +115,14 @@ impl ResourcePool {
     /// The change that gives a team its part of a pool of this size. `current` is the rest of its quota.
     pub fn patch(&self, quota: &TeamQuota, size: PoolSize, current: &Limits) -> LimitsPatch {
         // A small team in a small pool can still run something, and a quota cannot be less than what clusters keep of it.
-        let least = |percent: f64| u64::from(percent > 0.0).min(size.gpus).max(current.keep.values().sum());
+        let kept: u64 = current.keep.values().sum();
+        let least = |percent: f64| u64::from(percent > 0.0).min(size.gpus).max(kept);
+        let least_guaranteed = current.borrow.map_or(0, |borrow| kept.saturating_sub(borrow));
         LimitsPatch {
             gpus: quota.accelerator.map(|percent| Some(part(size.gpus, percent, 1.0).max(least(percent)))),
-            guaranteed: quota.accelerator.map(|percent| part(size.gpus, percent, 1.0 - self.buffer_ratio)),
+            guaranteed: quota
+                .accelerator
+                .map(|percent| part(size.gpus, percent, 1.0 - self.buffer_ratio).max(least_guaranteed)),
             cpus: quota.cpu.map(|percent| Some(part(size.cpus_milli, percent, 1.0))),
             memory: quota.memory.map(|percent| Some(part(size.memory_bytes, percent, 1.0))),
             ..LimitsPatch::default()

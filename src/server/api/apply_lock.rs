@@ -11,7 +11,7 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use starling_base::WallTime;
 use starling_client::documents::{APPLY_LOCK_MS, ApplyLockBody, ApplyLockDocument, wall_now};
-use starling_model::access::Principal;
+use starling_model::access::{Principal, Role};
 use starling_model::input::words;
 use starling_model::object::{Draft, Edit, Kind, Object};
 use starling_model::timestamp::to_rfc3339;
@@ -36,6 +36,7 @@ struct Holder {
     user: String,
     /// None stands for all tenants.
     tenants: Option<BTreeSet<String>>,
+    admin: bool,
     since: WallTime,
     renewed: WallTime,
 }
@@ -47,7 +48,14 @@ impl Kind for Lock {
 impl Holder {
     fn new(id: &str, who: &Principal, now: WallTime) -> Self {
         let tenants = (!who.sees_all()).then(|| who.tenants.clone());
-        Self { id: id.into(), user: who.name.clone(), tenants, since: now, renewed: now }
+        Self {
+            id: id.into(),
+            user: who.name.clone(),
+            tenants,
+            admin: who.role == Role::Admin,
+            since: now,
+            renewed: now,
+        }
     }
 
     fn is(&self, other: &Self) -> bool {
@@ -74,10 +82,12 @@ impl Lock {
             own.renewed = new.renewed;
             return Ok(());
         } else if renew {
-            return refused("this run's lock has expired, and another run of apply has begun since".into());
+            return refused("another run of apply has taken over this run's lock".into());
         }
         // The difference counts in both directions, so that a clock that was set back does not prolong a lock.
         self.holders.retain(|holder| holder.renewed.0.abs_diff(new.renewed.0) < APPLY_LOCK_MS);
+        // A member's long upload must not hold up an administrator. That run stops before its next change.
+        self.holders.retain(|holder| holder.admin || !new.admin);
         if let Some(other) = self.holders.iter().find(|holder| holder.excludes(&new)) {
             let (user, since) = (&other.user, to_rfc3339(other.since));
             return refused(format!("{user} has been applying files since {since}, so nothing was changed"));
@@ -126,8 +136,6 @@ pub async fn release(State(api): State<Api>, id: Segment, _: NoBody) -> ApiResul
 
 #[cfg(test)]
 mod tests {
-    use starling_model::access::Role;
-
     use super::*;
 
     fn holder(user: &str, tenant: &str, at: u64) -> Holder {
@@ -148,8 +156,14 @@ mod tests {
             let refusal = lock.take(rival, false).expect_err("it is held").to_string();
             assert!(refusal.starts_with("ada has been applying files since 1970"), "{refusal}");
         }
-        let stored = r#"{"id":"1","user":"ada","tenants":["vision"],"since":0,"renewed":0}"#;
+        let stored = r#"{"id":"1","user":"ada","tenants":["vision"],"admin":false,"since":0,"renewed":0}"#;
         assert_eq!(serde_json::to_string(&lock.holders[0]).expect("JSON"), stored);
+
+        let admin = |user: &str| Holder::new("1", &Principal::administrator(user), WallTime(3));
+        lock.take(admin("root"), false).expect("members give way");
+        assert!(
+            lock.take(holder("ada", "vision", 4), true).is_err() && lock.take(admin("other"), false).is_err()
+        );
     }
 
     #[test]

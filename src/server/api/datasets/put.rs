@@ -353,7 +353,12 @@ async fn add_version(api: &Api, name: &str, request: &PutRequest, tree: Tree) ->
     loop {
         let (current, draft) = admit(api, name, request).await?;
         let draft = match step(api, name, current.as_ref(), draft, request, tree)? {
-            Step::Unchanged(number) => return Ok((number, false)),
+            Step::Unchanged(number) => {
+                if let Some((dataset, address)) = current.as_ref().zip(request.s3.as_ref()) {
+                    note_source(api, dataset, number, address).await?;
+                }
+                return Ok((number, false));
+            }
             Step::Add(draft) => draft,
         };
         let number = draft.body.last;
@@ -371,6 +376,22 @@ async fn add_version(api: &Api, name: &str, request: &PutRequest, tree: Tree) ->
             Err(lost) if lost.code() == "conflict" && tries < TRIES_MAX => {}
             result => return result.map(|_| (number, true)),
         }
+    }
+}
+
+/// Records the address at which a version's content was found last, so that `starling apply` need not read it again.
+async fn note_source(api: &Api, dataset: &Object<Dataset>, number: u64, address: &str) -> ApiResult<()> {
+    let mut draft = dataset.edit();
+    for version in draft.body.versions.iter_mut().filter(|version| version.number == number) {
+        version.source = Some(starling_base::text::words(address, SOURCE_BYTES_MAX));
+    }
+    if draft.body == dataset.body {
+        return Ok(());
+    }
+    match objects::replace(&*api.handle, dataset, draft).await {
+        // Another put has come between, and its source is the newer one.
+        Err(lost) if lost.code() == "conflict" => Ok(()),
+        result => result.map(drop),
     }
 }
 
