@@ -18,8 +18,10 @@ use crate::eventlog::archive::{Archive, Segment, Tier};
 
 /// The most groups that one query may have.
 pub const GROUPS_MAX: usize = 10_000;
-/// Changes of level that are held in memory before they are sampled, which takes about 64 MB.
-const CHANGES_MAX: usize = 4_000_000;
+/// Changes of level that are held in memory before they are sampled, which takes about 100 MB.
+const CHANGES_MAX: usize = 6_000_000;
+/// Parsing takes most of a query's time, and object storage answers slowly.
+const READ_AT_ONCE: usize = 8;
 const SAMPLES_MIN: usize = 16;
 const GAPS_MAX: usize = 20;
 
@@ -140,7 +142,7 @@ fn date(at_ms: u64) -> String {
 
 /// Fails with `InvalidInput` if there are too many groups. A file that cannot be read becomes a gap.
 pub(super) fn tally(archive: &Archive, snapshot: Snapshot, query: &Query) -> io::Result<Tally> {
-    let tally = Tally { recorded_from_ms: u64::MAX, ..Tally::default() };
+    let tally = Tally::default();
     let mut this = Tallying { query, groups: BTreeMap::new(), tally, changes: 0, rounded: false };
     this.tally
         .gaps
@@ -148,28 +150,37 @@ pub(super) fn tally(archive: &Archive, snapshot: Snapshot, query: &Query) -> io:
     let mut segments = archive.segments(LOG)?;
     segments.retain(|segment| segment.number <= snapshot.end.0);
     this.name_missing_files(&segments);
-    let mut store_answers = true;
-    for segment in &segments {
-        if segment.tier != Tier::Fine {
-            this.tally.recorded_from_ms = this.tally.recorded_from_ms.min(*segment.during.start());
-        }
-        if !segment.overlaps(&query.period) || (segment.tier == Tier::Remote && !store_answers) {
-            continue;
-        }
-        match read(archive, segment, snapshot.end, &query.period) {
-            Ok(Some((summary, is_fine))) => this.add(summary, is_fine)?,
-            Ok(None) => {}
-            Err(error) => {
-                let (from, to) = (date(*segment.during.start()), date(*segment.during.end()));
-                // Each further file would wait for its own timeout.
-                store_answers &= error.kind() != io::ErrorKind::TimedOut;
-                this.tally.gaps.push(match segment.tier {
-                    Tier::Fine => format!("a recent file of the history cannot be read: {error}"),
-                    Tier::Remote if !store_answers => {
-                        format!("the archives from {from} on are missing: {error}")
-                    }
-                    _ => format!("the history from {from} to {to} cannot be read: {error}"),
-                });
+    let aged = segments.iter().filter(|segment| segment.tier != Tier::Fine);
+    this.tally.recorded_from_ms = aged.map(|segment| *segment.during.start()).min().unwrap_or(u64::MAX);
+    segments.retain(|segment| segment.overlaps(&query.period));
+    let (mut store_answers, end) = (true, snapshot.end);
+    for some in segments.chunks(READ_AT_ONCE) {
+        let some: Vec<&Segment> = some.iter().filter(|s| store_answers || s.tier != Tier::Remote).collect();
+        let results: Vec<_> = std::thread::scope(|scope| {
+            let period = &query.period;
+            let readers: Vec<_> = some
+                .iter()
+                .map(|&segment| scope.spawn(move || read(archive, segment, end, period)))
+                .collect();
+            readers.into_iter().map(|reader| reader.join()).collect()
+        });
+        for (segment, result) in some.into_iter().zip(results) {
+            match result.unwrap_or_else(|_| Err(io::Error::other("its reader failed"))) {
+                Ok(Some((summary, is_fine))) => this.add(summary, is_fine)?,
+                Ok(None) => {}
+                Err(error) => {
+                    let (from, to) = (date(*segment.during.start()), date(*segment.during.end()));
+                    let is_late = error.kind() == io::ErrorKind::TimedOut;
+                    this.tally.gaps.extend(match segment.tier {
+                        Tier::Fine => Some(format!("a recent file of the history cannot be read: {error}")),
+                        _ if is_late => {
+                            store_answers.then(|| format!("the archives from {from} on are missing: {error}"))
+                        }
+                        _ => Some(format!("the history from {from} to {to} cannot be read: {error}")),
+                    });
+                    // Each further file would wait for its own timeout.
+                    store_answers &= !is_late;
+                }
             }
         }
     }

@@ -136,9 +136,15 @@ fn charts(usage: &UsageDocument) -> Markup {
     let hours = chart::stacked_bars("GPU-hours", "h", step_ms, &stacked(|row| &row.gpu_hours_series));
     let cost = chart::stacked_bars("Cost", "USD", step_ms, &stacked(|row| &row.cost_usd_series));
     let (mut held, mut present) = (Vec::new(), Vec::new());
-    for (n, (from_ms, gpu_hours)) in times().zip(&usage.total.gpu_hours_series).enumerate() {
-        let to_ms = usage.until_ms.min(from_ms + step_ms);
+    for (n, (step_from_ms, gpu_hours)) in times().zip(&usage.total.gpu_hours_series).enumerate() {
+        let to_ms = usage.until_ms.min(step_from_ms + step_ms);
+        // The time before the history begins would lower the averages of its step.
+        let from_ms = step_from_ms.max(usage.recorded_from_ms);
+        if from_ms >= to_ms {
+            continue;
+        }
         let gpus: f64 = usage.capacity.values().filter_map(|steps| steps.get(n)).sum();
+        let gpus = gpus * (to_ms - step_from_ms) as f64 / (to_ms - from_ms) as f64;
         let average = gpu_hours * HOUR_MS as f64 / (to_ms - from_ms) as f64;
         held.extend([(from_ms, average), (to_ms, average)]);
         present.extend([(from_ms, gpus), (to_ms, gpus)]);
