@@ -1,7 +1,7 @@
 //! How long `starling usage` takes over a month of a million jobs, and how much disk their history needs.
 //!
 //! The peer's own ledger books made-up jobs with a clock that runs ahead. A real peer is then started on those files,
-//! and the command is timed from its start to its end. All jobs are at one cluster, so nothing runs in parallel.
+//! and the command is timed from its start to its end. All jobs are at one cluster, so one peer does all the work.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]
 
 mod common;

@@ -6,6 +6,7 @@ use toml::{Table, Value};
 use super::S3Config;
 use super::keys::HISTORY;
 use super::read::set;
+use crate::access::ALL_TENANTS;
 use crate::files::S3Address;
 use crate::input::fill::span;
 use crate::input::{Fields, Mistakes, words};
@@ -53,8 +54,11 @@ pub(super) fn read(config: &mut HistoryConfig, stores: &[S3Config], mut t: Field
         &mut config.bytes,
         t.take("bytes", m).and_then(|f| f.read(m, "must be a size of at least 16MiB", size)),
     );
-    let want = "must be an address such as s3://bucket/prefix, in a bucket that an [[s3]] section lists";
-    let is_stored = |to: &S3Address| stores.iter().any(|store| store.scope.has(&to.bucket));
+    let want = "must be an address such as s3://bucket/prefix, in a bucket whose [[s3]] section is not open to all tenants";
+    let is_stored = |to: &S3Address| {
+        let store = stores.iter().find(|store| store.scope.has(&to.bucket));
+        store.is_some_and(|store| store.scope.tenants.iter().all(|name| name != ALL_TENANTS))
+    };
     config.archive =
         t.take("archive", m).and_then(|f| f.read(m, want, |text| text.parse().ok().filter(is_stored)));
     t.finish(m, HISTORY, &[]);

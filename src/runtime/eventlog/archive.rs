@@ -11,14 +11,16 @@ use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use starling_base::WallTime;
-use starling_host::private;
+use starling_base::{Span, WallTime};
+use starling_host::{clock, private};
 use starling_model::config::HistoryConfig;
 use starling_model::files::S3Address;
 
 use super::lines;
 
 const FOLDER: &str = "archive";
+/// Less than other peers wait for a search.
+const SEARCH_WITHIN: Span = Span::secs(8);
 /// Far more than any log's file holds.
 const CONTENT_BYTES_MAX: u64 = 256 << 20;
 
@@ -161,23 +163,34 @@ impl Archive {
         Ok(Some((content, false)))
     }
 
-    /// Gives the whole lines of the `wanted` files, newest first, until `take` wants no more.
+    /// Gives the whole lines of the `wanted` files, newest first, until `take` wants no more. It goes on after a file
+    /// that cannot be read, and ends early if the archives take too long. The error then says what was left out first.
     pub(crate) fn newest_first(
         &self,
         log: &str,
         wanted: impl Fn(&Segment) -> bool,
         mut take: impl FnMut(&str) -> bool,
     ) -> io::Result<()> {
+        let (begun, mut complete) = (clock::now(), Ok(()));
         for segment in self.segments(log)?.iter().rev().filter(|segment| wanted(segment)) {
-            let Some((content, _)) = self.read(log, segment)? else { continue };
-            if !lines::whole(&String::from_utf8_lossy(&content)).rev().all(&mut take) {
-                break;
+            if segment.tier != Tier::Fine && clock::now().since(begun) > SEARCH_WITHIN {
+                let why = format!("the archives were not searched within {SEARCH_WITHIN}; narrow the period");
+                return complete.and(Err(io::Error::new(ErrorKind::TimedOut, why)));
+            }
+            match self.read(log, segment) {
+                Ok(read) => {
+                    let (content, _) = read.unwrap_or_default();
+                    if !lines::whole(&String::from_utf8_lossy(&content)).rev().all(&mut take) {
+                        break;
+                    }
+                }
+                Err(error) => complete = complete.and(Err(error)),
             }
         }
-        Ok(())
+        complete
     }
 
-    /// Moves a log's old compressed files to `folder` in object storage, and deletes what is too old or too much.
+    /// Moves the compressed files that are old or too much to `folder` in object storage, or else deletes them in time.
     pub fn thin_out(
         &self,
         log: &str,
@@ -185,14 +198,33 @@ impl Archive {
         folder: Option<&S3Address>,
         now: WallTime,
     ) -> io::Result<()> {
-        let moved = folder.map_or(Ok(()), |to| self.move_out(log, to, before(now.0, config.archive_after)));
+        let moved = folder.map_or(Ok(()), |to| self.move_out(log, to, config, now));
         // Also while object storage is down, so that the disk does not fill.
         self.expire(log, config, now).and(moved)
     }
 
-    fn move_out(&self, log: &str, folder: &S3Address, before_ms: u64) -> io::Result<()> {
-        let local = aged(&self.dir, log)?.into_iter().filter(|segment| segment.tier == Tier::Compressed);
-        for Segment { path, .. } in local.filter(|segment| *segment.during.end() < before_ms) {
+    /// The compressed files on this disk, oldest first, and whether each is beyond the limit of their size.
+    fn compressed(&self, log: &str, config: &HistoryConfig) -> io::Result<Vec<(Segment, bool)>> {
+        let (mut all, mut bytes) = (Vec::new(), 0);
+        for segment in aged(&self.dir, log)?.into_iter().rev().filter(|s| s.tier == Tier::Compressed) {
+            bytes += fs::metadata(&segment.path)?.len();
+            all.push((segment, bytes > config.bytes.0));
+        }
+        all.reverse();
+        Ok(all)
+    }
+
+    fn move_out(
+        &self,
+        log: &str,
+        folder: &S3Address,
+        config: &HistoryConfig,
+        now: WallTime,
+    ) -> io::Result<()> {
+        for (Segment { path, during, .. }, is_excess) in self.compressed(log, config)? {
+            if !is_excess && *during.end() >= before(now.0, config.archive_after) {
+                continue;
+            }
             let to = folder.join(path.file_name().unwrap_or_default().to_string_lossy());
             self.store()?.put(&to, fs::read(&path)?)?;
             private::replace(&path.with_extension("s3"), format!("{to}\n").as_bytes())?;
@@ -207,24 +239,18 @@ impl Archive {
         let newest = all.iter().map(|segment| *segment.during.end()).max().unwrap_or(0);
         let before_ms = before(now.0.min(newest), config.keep);
         let expired = all.iter().take_while(|segment| *segment.during.end() < before_ms).count();
-        let (expired, kept) = all.split_at(expired);
-        expired.iter().try_for_each(|segment| fs::remove_file(&segment.path))?;
-        let mut bytes = 0;
-        for segment in kept.iter().rev().filter(|segment| segment.tier == Tier::Compressed) {
-            bytes += fs::metadata(&segment.path)?.len();
-            if bytes > config.bytes.0 {
-                tracing::warn!(
-                    "{} is deleted, because the log has outgrown history.bytes",
-                    segment.path.display()
-                );
-                fs::remove_file(&segment.path)?;
-            }
+        all[..expired].iter().try_for_each(|segment| fs::remove_file(&segment.path))?;
+        for (Segment { path, .. }, _) in
+            self.compressed(log, config)?.into_iter().filter(|(_, is_excess)| *is_excess)
+        {
+            tracing::warn!("{} is deleted, because the log has outgrown history.bytes", path.display());
+            fs::remove_file(path)?;
         }
         Ok(())
     }
 }
 
-fn before(at_ms: u64, age: starling_base::Span) -> u64 {
+fn before(at_ms: u64, age: Span) -> u64 {
     at_ms.saturating_sub(age.as_millis())
 }
 

@@ -68,7 +68,12 @@ async fn audited(
     let [who, tenant, object] = [(); 3].map(|()| String::new());
     let found =
         log.audit_search(AuditFilter { who, tenant, object, during, before_seq, limit: 99 }, |_| true);
-    Ok(found.await?.iter().map(|entry| entry.seq).collect())
+    let found = found.await?;
+    let numbers: Vec<u64> = found.entries.iter().map(|entry| entry.seq).collect();
+    match found.incomplete {
+        Some(why) => Err(io::Error::other(format!("{numbers:?} {why}"))),
+        None => Ok(numbers),
+    }
 }
 
 #[tokio::test]
@@ -105,6 +110,8 @@ async fn all_tiers_are_searched_and_verified_also_after_a_restart() {
 
     bucket.with(|objects| objects.insert(name, b"changed".into())).expect("up");
     assert!(log.audit_verify().await.expect("read").broken.expect("found").contains("is damaged"));
+    let partial = audited(&log, 0..5 * DAY, None).await.expect_err("incomplete").to_string();
+    assert!(partial.starts_with("[4, 3, 1] "), "the other files are still searched: {partial}");
     *bucket.0.lock().expect("objects") = None;
     assert!(audited(&log, 0..u64::MAX, None).await.is_err(), "an incomplete answer must not look complete");
     assert_eq!(audited(&log, 5 * DAY..7 * DAY, None).await.expect("the store is not needed"), [6, 5]);
@@ -121,6 +128,16 @@ async fn the_oldest_files_expire_but_not_because_the_clock_jumps() {
     assert_eq!(left(HistoryConfig { keep: days(3), ..HistoryConfig::default() }, 10), 4);
     assert_eq!(audit::verify(log.archive().dir()).expect("read").broken, None);
     assert_eq!(left(HistoryConfig { bytes: Bytes(1), ..HistoryConfig::default() }, 10), 0);
+}
+
+#[tokio::test]
+async fn files_beyond_the_size_limit_move_to_object_storage_early() {
+    let (log, _folder) = aged().await;
+    log.archive().connect(Bucket(Arc::new(Mutex::new(Some(Objects::new())))));
+    let (config, to) =
+        (HistoryConfig { bytes: Bytes(1), ..HistoryConfig::default() }, "s3://logs".parse().ok());
+    log.archive().thin_out("audit", &config, to.as_ref(), WallTime(10 * DAY)).expect("moved");
+    assert_eq!(tiers(&log), [3, 0, 7]);
 }
 
 #[test]

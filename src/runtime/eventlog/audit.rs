@@ -10,6 +10,7 @@ use std::path::Path;
 use ring::digest;
 pub use starling_protocol::history::{AuditEntry, AuditNote, Verdict};
 
+use super::Found;
 use super::archive::{Archive, Coarse, Segment, Tier};
 use super::lines::{self, Lines, number};
 
@@ -126,7 +127,7 @@ pub fn search(
     archive: &Archive,
     filter: &AuditFilter,
     mut keep: impl FnMut(&mut AuditNote) -> bool,
-) -> io::Result<Vec<AuditEntry>> {
+) -> Found<AuditEntry> {
     let AuditFilter { who, tenant, object, during, before_seq, limit } = filter;
     // Most lines can be ruled out by their text, which is much faster than parsing them.
     let texts = [who, tenant, object].into_iter().filter(|text| !text.contains(['"', '\\']));
@@ -134,7 +135,7 @@ pub fn search(
     let mut found = Vec::new();
     let wanted =
         |segment: &Segment| segment.overlaps(during) && before_seq.is_none_or(|end| segment.first < end);
-    archive.newest_first(PREFIX, wanted, |line| {
+    let complete = archive.newest_first(PREFIX, wanted, |line| {
         let may_match = number(line, "\"seq\":").is_some_and(|seq| before_seq.is_none_or(|end| seq < end))
             && lines::time_of(line).is_some_and(|at| during.contains(&at))
             && texts.iter().all(|text| line.contains(text));
@@ -148,8 +149,8 @@ pub fn search(
             found.push(entry);
         }
         found.len() < *limit
-    })?;
-    Ok(found)
+    });
+    Found::new(found, complete)
 }
 
 /// Reads everything on this disk, oldest first, and checks each link. The folder is `events` in a state folder.

@@ -43,6 +43,8 @@ const SYNC_AFTER: Duration = Duration::from_millis(250);
 const GATHER: Duration = Duration::from_millis(10);
 /// Entries that one query gives at most.
 pub const QUERY_MAX: usize = 10_000;
+/// Searches of the archives that run at once. Each can keep a core busy for seconds.
+const SEARCHES_AT_ONCE: usize = 2;
 /// So far apart two neighbouring lines may be in the wrong order.
 const OUT_OF_ORDER_MS: u64 = 600_000;
 
@@ -89,6 +91,23 @@ impl HistoryFilter {
     }
 }
 
+/// The result of a search.
+#[derive(Debug)]
+pub struct Found<T> {
+    /// What matches, newest first.
+    pub entries: Vec<T>,
+    /// Why a part of the log was not searched.
+    pub incomplete: Option<std::io::Error>,
+}
+
+impl<T> Found<T> {
+    fn new(entries: Vec<T>, complete: std::io::Result<()>) -> Self {
+        let complete =
+            complete.inspect_err(|error| tracing::warn!("a search of a log is incomplete: {error}"));
+        Self { entries, incomplete: complete.err() }
+    }
+}
+
 enum Work {
     Event(Arc<Event>, WallTime),
     Audit(AuditNote),
@@ -107,6 +126,7 @@ pub struct EventLog {
     /// Who brings events, to be asked for those that he has not brought yet.
     feeder: Arc<Mutex<Option<Feeder>>>,
     archive: Arc<Archive>,
+    searches: Arc<tokio::sync::Semaphore>,
     dropped: Arc<AtomicU64>,
     written: Arc<AtomicU64>,
     /// Audit entries that were dropped, and that the audit log does not mention yet.
@@ -124,6 +144,7 @@ impl EventLog {
             work,
             feeder: Arc::default(),
             archive: Arc::new(Archive::new(&dir)),
+            searches: Arc::new(tokio::sync::Semaphore::new(SEARCHES_AT_ONCE)),
             dropped: Arc::default(),
             written: Arc::default(),
             audit_lost: Arc::default(),
@@ -231,7 +252,8 @@ impl EventLog {
 
     /// The newest events that the filter wants, newest first.
     pub async fn history(&self, filter: HistoryFilter) -> std::io::Result<Vec<Entry>> {
-        self.history_where(filter, |_| true).await
+        let found = self.history_where(filter, |_| true).await?;
+        found.incomplete.map_or(Ok(found.entries), Err)
     }
 
     /// The same among the events that `keep` accepts.
@@ -239,10 +261,12 @@ impl EventLog {
         &self,
         filter: HistoryFilter,
         keep: impl Fn(&Entry) -> bool + Send + 'static,
-    ) -> std::io::Result<Vec<Entry>> {
+    ) -> std::io::Result<Found<Entry>> {
         self.flushed().await;
+        let turn = if filter.archives { self.searches.clone().acquire_owned().await.ok() } else { None };
         let archive = self.archive.clone();
-        let read = move || -> std::io::Result<Vec<Entry>> {
+        let read = move || {
+            let _turn = turn;
             let mut found = Vec::new();
             let limit = filter.limit.min(QUERY_MAX);
             // Most lines are of others: they are told by their text, before they are read.
@@ -250,7 +274,7 @@ impl EventLog {
             let period = filter.since_ms..if filter.until_ms == 0 { u64::MAX } else { filter.until_ms };
             let wanted =
                 |file: &Segment| file.tier == Tier::Fine || (filter.archives && file.overlaps(&period));
-            archive.newest_first(EVENTS, wanted, |line| {
+            let complete = archive.newest_first(EVENTS, wanted, |line| {
                 let outside = filter.archives && lines::time_of(line).is_some_and(|at| !period.contains(&at));
                 if outside || !line.contains(&job) || !line.contains(&filter.kind) {
                     return true;
@@ -264,10 +288,10 @@ impl EventLog {
                     found.push(entry);
                 }
                 found.len() < limit
-            })?;
-            Ok(found)
+            });
+            Found::new(found, complete)
         };
-        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
+        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)
     }
 
     /// The newest audit entries, newest first.
@@ -283,12 +307,14 @@ impl EventLog {
         &self,
         filter: audit::AuditFilter,
         keep: impl FnMut(&mut AuditNote) -> bool + Send + 'static,
-    ) -> std::io::Result<Vec<AuditEntry>> {
+    ) -> std::io::Result<Found<AuditEntry>> {
         self.flushed().await;
-        let archive = self.archive.clone();
-        tokio::task::spawn_blocking(move || audit::search(&archive, &filter, keep))
-            .await
-            .map_err(std::io::Error::other)?
+        let (archive, turn) = (self.archive.clone(), self.searches.clone().acquire_owned().await);
+        let read = move || {
+            let _turn = turn;
+            audit::search(&archive, &filter, keep)
+        };
+        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)
     }
 
     /// Reads the whole audit and checks its chain, and that it goes to the newest entry that this peer wrote.

@@ -74,10 +74,13 @@ fn stretches(site: &CapacityReport, last: &Run, to_ms: u64, metered: Option<f64>
     let to_ms = to_ms.max(last.at_ms);
     let whole_ms = (to_ms - last.at_ms) as f64;
     let gpus = last.gpus_milli as f64 / 1e3;
-    let measured = metered.filter(|joules| joules.is_finite() && whole_ms > 0.0);
+    let rated_watts = gpus * f64::from(gpu::watts(&last.account.model));
+    // A job can write to the file that its samples are in, so an impossible figure is not believed.
+    let joules_max = 3.0 * rated_watts * (last.ran_ms as f64 + whole_ms) / 1e3;
+    let measured = metered.filter(|joules| (0.0..=joules_max).contains(joules) && whole_ms > 0.0);
     let watts = match measured {
         Some(joules) => (joules - last.gpu_joules as f64).max(0.0) / whole_ms * 1e3,
-        None => gpus * f64::from(gpu::watts(&last.account.model)),
+        None => rated_watts,
     };
     let mut runs: Vec<Run> = Vec::new();
     while runs.last().is_none_or(|run| run.at_ms < to_ms) {
@@ -235,10 +238,10 @@ impl Ledger {
     fn book(&mut self, last: &Run, to_ms: u64, end: Option<Ending>) -> Run {
         let mut last = last.clone();
         if to_ms.saturating_sub(last.at_ms) > STRETCH_MAX_MS {
-            let (job, from) = (last.job.short(), to_rfc3339(WallTime(last.at_ms)));
+            let from = to_rfc3339(WallTime(last.at_ms));
             self.gap(
                 to_ms,
-                format!("job {job} seems to have run unrecorded since {from}, which is not counted"),
+                format!("an attempt seems to have run unrecorded since {from}, which is not counted"),
             );
             last.at_ms = to_ms;
         }

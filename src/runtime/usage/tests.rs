@@ -119,12 +119,14 @@ fn time_energy_and_egress_are_priced_and_running_attempts_count_up_to_now() {
 }
 
 #[test]
-fn measured_energy_replaces_the_estimate() {
-    let (mut cluster, attempt) = (Cluster::metered(Box::new(|_| Some(1_000.0))), started(1, 2, 30));
-    cluster.ledger.note(attempt.clone(), at(30));
-    cluster.ledger.note(ended(&attempt, at(90)), at(90));
-    let totals = cluster.tally(ALWAYS).total.totals;
-    assert_eq!([totals[Figure::Joules], totals[Figure::MeasuredJoules]], [1_500, 1_500]);
+fn measured_energy_replaces_the_estimate_unless_it_is_impossible() {
+    for (metered, wanted) in [(1_000.0, [1_500, 1_500]), (1e30, [7_560_000, 0])] {
+        let (mut cluster, attempt) = (Cluster::metered(Box::new(move |_| Some(metered))), started(1, 2, 30));
+        cluster.ledger.note(attempt.clone(), at(30));
+        cluster.ledger.note(ended(&attempt, at(90)), at(90));
+        let totals = cluster.tally(ALWAYS).total.totals;
+        assert_eq!([totals[Figure::Joules], totals[Figure::MeasuredJoules]], wanted);
+    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ use starling_base::{JobId, PeerName, Span};
 use starling_client::documents::{HistoryEntry, HistoryList, wall_now};
 use starling_model::report::Liveness;
 use starling_model::requirements::WIRE_REQUIREMENTS;
-use starling_runtime::eventlog::{EventLog, HistoryFilter, QUERY_MAX};
+use starling_runtime::eventlog::{EventLog, Found, HistoryFilter, QUERY_MAX};
 
 use super::input::{Q, span};
 use super::{Api, ApiError, ApiResult, escape, resolve};
@@ -88,27 +88,29 @@ pub async fn local_history(
         return Err(ApiError::BadRequest("job: not a whole id".into()));
     }
     let filter = query.filter(&api).await?;
-    Ok(Json(HistoryList { events: here(&api, filter).await?, unanswered: Vec::new() }))
+    here(&api, filter).await.map(Json)
 }
 
-async fn here(api: &Api, filter: HistoryFilter) -> ApiResult<Vec<HistoryEntry>> {
+/// This peer names itself in `unanswered` if it could not search all of its log.
+async fn here(api: &Api, filter: HistoryFilter) -> ApiResult<HistoryList> {
     let peer = api.handle.about().name;
     let (own, all) = (api.clone(), api.sees_events_of(filter.job).await);
     let log = log(api)?;
     let entries =
         log.history_where(filter, move |e| all || own.sees_event(e.job, e.tenant.as_deref(), &e.kind));
-    let mut entries = entries.await.map_err(disk)?;
+    let Found { mut entries, incomplete } = entries.await.map_err(disk)?;
     for entry in &mut entries {
         api.redact(&mut entry.text);
         entry.spans.iter_mut().for_each(|span| api.redact(&mut span.note));
     }
-    Ok(entries.into_iter().map(|entry| HistoryEntry { peer: peer.clone(), entry }).collect())
+    let events = entries.into_iter().map(|entry| HistoryEntry { peer: peer.clone(), entry }).collect();
+    Ok(HistoryList { events, unanswered: incomplete.map(|_| peer).into_iter().collect() })
 }
 
 /// The newest events that one peer wrote down.
 pub async fn of_peer(api: &Api, peer: &PeerName, limit: usize) -> ApiResult<Vec<HistoryEntry>> {
     if *peer == api.handle.about().name {
-        return here(api, HistoryFilter { limit, ..HistoryFilter::default() }).await;
+        return Ok(here(api, HistoryFilter { limit, ..HistoryFilter::default() }).await?.events);
     }
     let uri = format!("/v1/local/history?limit={limit}");
     let answer = tokio::time::timeout(PEER_ANSWERS_WITHIN, resolve::ask(api, peer, "GET", uri)).await;
@@ -152,7 +154,9 @@ pub async fn everywhere(api: &Api, filter: HistoryFilter) -> ApiResult<HistoryLi
     }
     let (limit, archives) = (filter.limit, filter.archives);
     let within = if archives { ARCHIVES_ANSWER_WITHIN } else { PEER_ANSWERS_WITHIN };
-    let mut events = here(api, filter).await?;
+    let own = here(api, filter).await?;
+    let mut events = own.events;
+    unanswered.extend(own.unanswered);
     let mut answers = futures::stream::iter(asked)
         .map(|peer| {
             let (api, mut uri) = (api.clone(), uri.clone());
@@ -174,7 +178,10 @@ pub async fn everywhere(api: &Api, filter: HistoryFilter) -> ApiResult<HistoryLi
     while let Some((peer, answer)) = answers.next().await {
         match answer {
             // What a peer says of others is not taken from it.
-            Some(list) => events.extend(list.events.into_iter().filter(|e| e.peer == peer)),
+            Some(list) => {
+                events.extend(list.events.into_iter().filter(|e| e.peer == peer));
+                unanswered.extend((!list.unanswered.is_empty()).then_some(peer));
+            }
             None => unanswered.push(peer),
         }
     }

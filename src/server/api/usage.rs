@@ -81,12 +81,15 @@ impl Asked {
         Ok(Self { period: since..until.max(since), by, tenant: query.tenant.clone(), step_ms })
     }
 
-    /// Ends the period now at the latest. Older history has only hourly sums, so both ends of a period that reaches
-    /// into it move back to a whole hour. Adjacent periods then still count everything once.
+    /// Ends the period now at the latest. Older history has only hourly sums, so a time that is more than a day ago
+    /// moves back to a whole hour. Both ends follow that rule, so adjacent periods count everything once.
     fn rounded(self, now_ms: u64) -> Self {
         let Range { start, end } = self.period;
-        let grain = if self.step_ms.is_some() || start + DAY_MS < now_ms { HOUR_MS } else { 1 };
-        let (start, end) = (start / grain * grain, if end < now_ms { end / grain * grain } else { now_ms });
+        let round = |at_ms: u64| match self.step_ms.is_some() || at_ms + DAY_MS < now_ms {
+            true => at_ms / HOUR_MS * HOUR_MS,
+            false => at_ms,
+        };
+        let (start, end) = (round(start), if end < now_ms { round(end) } else { now_ms });
         Self { period: start..end.max(start), ..self }
     }
 

@@ -118,6 +118,7 @@ fn periods_are_read_in_any_time_zone_and_adjacent_ones_do_not_overlap() {
     assert_eq!(period("90m", "30m"), ["07-10T11:04:56", "07-10T12:04:56"]);
     assert_eq!(period("2026-06-01", "2026-07-01T00:00:00+05:30"), ["06-01T00:00:00", "06-30T18:00:00"]);
     assert_eq!(period("2026-07-01T00:00:00+05:30", "2027-01-01"), ["06-30T18:00:00", "07-10T12:34:56"]);
+    assert_eq!(period("3d", "90m"), ["07-07T12:00:00", "07-10T11:04:56"]);
     assert_eq!(period("1h", "2h"), ["07-10T11:34:56", "07-10T11:34:56"]);
     for (query, named) in [
         (UsageQuery { since: "last week".into(), ..UsageQuery::default() }, "2026-06-01"),

@@ -13,8 +13,8 @@ use serde::Deserialize;
 use starling_base::PeerName;
 use starling_client::documents::{AuditList, AuditPage, AuditVerdict, PeerAuditEntry};
 use starling_model::report::Liveness;
-use starling_runtime::eventlog::QUERY_MAX;
 use starling_runtime::eventlog::audit::AuditFilter;
+use starling_runtime::eventlog::{Found, QUERY_MAX};
 use tokio::time::{Instant, timeout_at};
 
 use super::actions;
@@ -137,6 +137,7 @@ fn is_action(action: &str, wanted: &str) -> bool {
         || action.strip_prefix(wanted).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
+/// This peer names itself in `unanswered` if it could not search all of its log.
 async fn here(api: &Api, search: &Search) -> ApiResult<AuditPage> {
     let (peer, limit, wanted) = (api.handle.about().name, search.filter.limit, search.action.clone());
     // One more than the limit shows whether there is another page.
@@ -160,10 +161,10 @@ async fn here(api: &Api, search: &Search) -> ApiResult<AuditPage> {
         }
         is_action(&note.action, &wanted)
     });
-    let found = found.await.map_err(disk)?;
+    let Found { entries: found, incomplete } = found.await.map_err(disk)?;
     let more = found.len() > limit;
     let entries = found.into_iter().take(limit).map(|entry| PeerAuditEntry { peer: peer.clone(), entry });
-    Ok(search.page(entries.collect(), more, Vec::new()))
+    Ok(search.page(entries.collect(), more, incomplete.map(|_| peer.clone()).into_iter().collect()))
 }
 
 async fn there(api: &Api, search: &Search, peer: &PeerName, deadline: Instant) -> Option<AuditPage> {
@@ -198,6 +199,7 @@ pub async fn search(State(api): State<Api>, Q(query): Q<SearchQuery>) -> ApiResu
         others.partition(|peer| view.members.get(peer).is_some_and(|m| m.liveness != Liveness::Lost));
     let own = here(&api, &search).await?;
     let (mut entries, mut more) = (own.entries, own.next.is_some());
+    unanswered.extend(own.unanswered);
     let (api, search) = (&api, &search);
     let mut answers = futures::stream::iter(asked)
         .map(|peer| async move { (there(api, search, &peer, deadline).await, peer) })
@@ -207,6 +209,7 @@ pub async fn search(State(api): State<Api>, Q(query): Q<SearchQuery>) -> ApiResu
             unanswered.push(peer);
             continue;
         };
+        unanswered.extend((!page.unanswered.is_empty()).then_some(peer));
         more |= page.next.is_some() || entries.len() + page.entries.len() > limit;
         entries = merge(entries, page.entries, limit);
     }
