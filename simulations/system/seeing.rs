@@ -273,9 +273,9 @@ fn dashboards_and_rules_name_what_a_live_peer_has() {
     assert_eq!(single, MEANT, "not shown anywhere");
     let both: Vec<&String> = meant.intersection(&shown).collect();
     assert!(both.is_empty(), "shown after all: {both:?}");
-    // The core names a counter when it counts it for the first time.
-    let gone: Vec<&String> =
-        meant.iter().filter(|n| !all.contains_key(*n) && !n.starts_with("starling_core_")).collect();
+    // The core names a counter when it counts it for the first time, and a job has series only once it was sampled.
+    let comes_later = |name: &str| name.starts_with("starling_core_") || name.starts_with("starling_job_");
+    let gone: Vec<&String> = meant.iter().filter(|n| !all.contains_key(*n) && !comes_later(n)).collect();
     assert!(gone.is_empty(), "no peer has these: {gone:?}");
 }
 

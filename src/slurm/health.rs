@@ -106,7 +106,8 @@ mod tests {
         };
         let expected = [(true, false, false, false), (false, true, true, false), (false, true, false, true)];
         assert_eq!([0, 3, 4].map(|at| seen(&map.statuses[at])), expected);
-        let gang = JobSpec { nodes: 2, ..script("true") };
+        let gang =
+            JobSpec { nodes: 2, communication: starling_model::spec::Communication::Sync, ..script("true") };
         assert_eq!(map.excluded(&script("true"), None).as_deref(), Some("a"));
         assert_eq!(map.excluded(&gang, Some("x[1-2]")).as_deref(), Some("x[1-2],a,c"));
         assert_eq!(map.excluded(&gang, Some("/home/bad-nodes")), None);

@@ -9,7 +9,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use starling_base::Span;
 use starling_model::gpu::Vendor;
 
-use super::{Device, amd, nvidia};
+use super::{Device, ERRORS_IN_A_ROW, amd, nvidia};
 use crate::sampling::Sampling;
 
 /// The most output of `nvidia-smi` that one reading takes.
@@ -26,10 +26,23 @@ pub struct Reading {
     pub fault: Option<String>,
 }
 
+impl Reading {
+    pub(super) fn faulty(why: String) -> Self {
+        Self { fault: Some(why), ..Self::default() }
+    }
+
+    /// An error becomes a fault only when it lasts.
+    fn of(answer: Result<Self, String>, errors: &mut u32) -> Self {
+        *errors = if answer.is_ok() { 0 } else { errors.saturating_add(1) };
+        answer
+            .unwrap_or_else(|why| if *errors < ERRORS_IN_A_ROW { Self::default() } else { Self::faulty(why) })
+    }
+}
+
 /// The source of an attempt's readings.
 pub enum Meter {
-    /// NVML, or sysfs for AMD.
-    Driver(Vec<Device>),
+    /// NVML, or sysfs for AMD. Each device comes with the number of its errors in a row.
+    Driver(Vec<(Device, u32)>),
     /// A running `nvidia-smi`.
     Program(Smi),
 }
@@ -40,20 +53,21 @@ impl Meter {
         let own =
             |vendor| Some(choose(vendor, super::list(vendor).ok()?, sampling)).filter(|own| !own.is_empty());
         let vendors = [Vendor::Nvidia, Vendor::Amd].into_iter().filter(|_| sampling.gpus > 0);
-        Self::Driver(vendors.filter_map(own).next().unwrap_or_default())
+        Self::Driver(vendors.filter_map(own).next().into_iter().flatten().map(|device| (device, 0)).collect())
     }
 
     /// One reading for each GPU. Blocks.
     pub fn read(&mut self, sampling: &Sampling) -> Vec<Reading> {
-        let read = |device: &Device| {
-            let reading = match device.vendor {
-                Vendor::Amd => amd::read(Path::new("/"), device),
+        let read = |(device, errors): &mut (Device, u32)| {
+            let answer = match device.vendor {
+                Vendor::Amd => Ok(amd::read(Path::new("/"), device)),
                 _ => nvidia::read(device),
             };
+            let reading = Reading::of(answer, errors);
             Reading { fault: reading.fault.map(|why| format!("{}: {why}", device.label())), ..reading }
         };
         match self {
-            Self::Driver(devices) => devices.iter().map(read).collect(),
+            Self::Driver(devices) => devices.iter_mut().map(read).collect(),
             Self::Program(smi) => smi.read(sampling),
         }
     }
@@ -125,6 +139,16 @@ fn parse(line: &str) -> Option<(Device, Reading)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_that_passes_is_no_fault() {
+        let mut errors = 0;
+        let answers =
+            "EE.EEE".chars().map(|c| if c == 'E' { Err("timeout".into()) } else { Ok(Reading::default()) });
+        let faults: Vec<bool> =
+            answers.map(|answer| Reading::of(answer, &mut errors).fault.is_some()).collect();
+        assert_eq!(faults, [false, false, false, false, false, true]);
+    }
 
     #[test]
     fn only_the_attempts_own_gpus_are_read_from_nvidia_smi() {

@@ -17,6 +17,9 @@ use starling_model::gpu::{self, Vendor};
 /// The vendors whose devices are detected, in the order in which they are tried.
 pub const VENDORS: [Vendor; 3] = [Vendor::Nvidia, Vendor::Amd, Vendor::Huawei];
 
+/// A driver's error may pass, so it takes this many in a row to move a job.
+pub const ERRORS_IN_A_ROW: u32 = 3;
+
 /// One accelerator, or one partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {

@@ -79,8 +79,9 @@ fn fault(handle: &Handle<'static>, index: u32) -> Result<Option<String>, NvmlErr
 }
 
 /// What a GPU does now. NVML has no figures for a MIG instance's use and power, so only its parent's faults are read.
-pub(super) fn read(device: &Device) -> Reading {
-    let Ok(nvml) = nvml() else { return Reading::default() };
+/// An error may pass, as a timeout does.
+pub(super) fn read(device: &Device) -> Result<Reading, String> {
+    let Ok(nvml) = nvml() else { return Ok(Reading::default()) };
     let read = || -> Result<Reading, NvmlError> {
         let handle = nvml.device_by_index(device.index)?;
         let mut reading = Reading { fault: fault(&handle, device.index)?, ..Reading::default() };
@@ -91,7 +92,13 @@ pub(super) fn read(device: &Device) -> Reading {
         }
         Ok(reading)
     };
-    read().unwrap_or_else(|error| Reading { fault: Some(error.to_string()), ..Reading::default() })
+    match read() {
+        Err(error @ (NvmlError::GpuLost | NvmlError::ResetRequired)) => {
+            Ok(Reading::faulty(error.to_string()))
+        }
+        Err(NvmlError::NoPermission) => Ok(Reading::default()),
+        other => other.map_err(|error| error.to_string()),
+    }
 }
 
 /// The GPU itself, or its instances if it is in MIG mode.

@@ -28,8 +28,8 @@ pub struct Slots {
     devices: Mutex<Vec<Device>>,
     /// The slots of each attempt that this process has started. An entry outlives its attempt by one check.
     assigned: Mutex<BTreeMap<AttemptKey, Vec<u32>>>,
-    /// The slots that the driver has reported a fault of, or no longer lists.
-    failed: Mutex<BTreeMap<u32, String>>,
+    /// The slots that the driver has reported a fault of, or no longer lists, with the number of such checks in a row.
+    failed: Mutex<BTreeMap<u32, (u32, String)>>,
 }
 
 impl Slots {
@@ -44,7 +44,9 @@ impl Slots {
 
     /// The GPUs that their attempts must leave, with the reason.
     pub fn failed(&self) -> BTreeMap<u32, String> {
-        open(&self.failed).clone()
+        let failed = open(&self.failed);
+        let lasting = failed.iter().filter(|(_, (checks, _))| *checks >= gpus::ERRORS_IN_A_ROW);
+        lasting.map(|(slot, (_, why))| (*slot, why.clone())).collect()
     }
 
     /// Notes that an attempt is about to use its GPUs.
@@ -73,7 +75,8 @@ impl Slots {
             }
             // A driver that does not answer says nothing about the jobs that run.
             if let Some(why) = device.fault.as_ref().filter(|_| listed.is_ok()) {
-                failed.insert(slot, format!("{}: {why}", device.label()));
+                let earlier = open(&self.failed).get(&slot).map_or(0, |(checks, _)| *checks);
+                failed.insert(slot, (earlier.saturating_add(1), format!("{}: {why}", device.label())));
             }
             let is_filled = device.memory.0 > 0 && device.memory_used.0 > device.memory.0 / 2;
             if is_filled && all_known && !ours.contains(&slot) && device.fault.is_none() {
@@ -157,6 +160,8 @@ mod tests {
         let slots = Slots::new(None, vec![gpu(0, "a"), lost(1), gpu(2, "c")]);
         assert_eq!(check(&slots, &[lost(0), lost(1), gpu(2, "c")], &[]), ["-", "-", "2"]);
         assert_eq!(slots.devices()[0].fault.as_deref(), Some("lost"));
+        assert!(slots.failed().is_empty(), "one error may pass");
+        (0..2).for_each(|_| drop(check(&slots, &[lost(0), lost(1), gpu(2, "c")], &[])));
         assert_eq!(slots.failed().into_values().collect::<Vec<_>>(), ["GPU 0: lost", "GPU 1: lost"]);
         assert_eq!(check(&slots, &[gpu(0, "a"), gpu(1, "c")], &[]), ["0", "-", "1"], "renumbered");
         assert_eq!(check(&slots, &[gpu(0, "a"), gpu(1, "b"), gpu(2, "c")], &[]), ["0", "1", "2"]);

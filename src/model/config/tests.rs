@@ -236,7 +236,8 @@ fn wrong_values_are_refused_by_name() {
     wrong("[registries.mirrors]\n\"docker.io\" = \"http://cache\"", &["without http://"]);
     wrong("[data]\nupload_files = 0", &["data.upload_files"]);
     wrong("[data]\nudp_rate = \"1KiB\"", &["from 64KiB"]);
-    wrong("[health]\nfailed_jobs = 1\nmax_share = 2", &["health.failed_jobs", "health.max_share"]);
+    wrong("[health]\nfailed_jobs = 1", &["health.failed_jobs"]);
+    wrong("[health]\nmax_share = 2", &["health.max_share"]);
     wrong("[sampling]\nevery = \"1ms\"", &["sampling.every"]);
     wrong("[ingress]\nkey = \"/k.pem\"", &["ingress.certificate"]);
     wrong("[bandwidth]\nlink = 100", &["bandwidth.link", "800Mbit"]);

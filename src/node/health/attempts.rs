@@ -9,7 +9,7 @@ use starling_model::samples::SampledAttempt;
 use starling_model::spec::Run;
 use starling_protocol::api::{AttemptKey, NodeShare};
 
-use super::tracker::Decisions;
+use super::tracker::{Decisions, Workload};
 
 /// An attempt that has not ended.
 #[derive(Debug)]
@@ -17,8 +17,8 @@ pub struct Attempt {
     pub tenant: String,
     /// Its job's name and submitter, for notices.
     pub title: String,
-    /// The same for jobs that run the same program.
-    pub workload: u64,
+    pub workload: Workload,
+    pub has_checkpoints: bool,
     pub has_gpus: bool,
     pub is_gang: bool,
     /// A service's replica holds its GPUs for requests to come, so it is never idle.
@@ -34,25 +34,34 @@ pub struct Attempt {
     pub sampled: Option<SampledAttempt>,
 }
 
+fn workload(spec: &JobSpec) -> Workload {
+    let mut hasher = DefaultHasher::new();
+    (&spec.tenant, &spec.image).hash(&mut hasher);
+    let words = match &spec.run {
+        Run::Script(script) => std::slice::from_ref(script),
+        Run::Argv(words) => &words[..],
+        Run::Image => &[],
+    };
+    // A sweep runs one program with many arguments. The second word is often the interpreter's script.
+    words.iter().filter(|word| !word.starts_with('-')).take(2).for_each(|word| word.hash(&mut hasher));
+    let program = hasher.finish();
+    let code = spec.files.as_ref().and_then(|files| files.code).map(|tree| *tree.id.as_bytes());
+    (words, code, &spec.image_digest).hash(&mut hasher);
+    spec.env
+        .iter()
+        .filter(|(name, _)| !name.starts_with("STARLING_ARRAY_"))
+        .for_each(|pair| pair.hash(&mut hasher));
+    Workload { program, version: hasher.finish() }
+}
+
 impl Attempt {
     pub fn new(spec: &JobSpec, shares: &[NodeShare]) -> Self {
-        let mut workload = DefaultHasher::new();
-        (&spec.tenant, &spec.image).hash(&mut workload);
-        match &spec.run {
-            Run::Script(script) => script.hash(&mut workload),
-            // A sweep runs one program with many arguments. The second word is often the interpreter's script.
-            Run::Argv(words) => words
-                .iter()
-                .filter(|word| !word.starts_with('-'))
-                .take(2)
-                .for_each(|word| word.hash(&mut workload)),
-            Run::Image => {}
-        }
         let user = spec.submitted_by.as_ref().map(|user| format!(" of {user}")).unwrap_or_default();
         Self {
             tenant: spec.tenant.clone(),
             title: format!("{:.40}{user:.50}", spec.name),
-            workload: workload.finish(),
+            workload: workload(spec),
+            has_checkpoints: spec.checkpoint.is_some(),
             has_gpus: spec.resources.gpus > 0,
             is_gang: spec.nodes > 1,
             is_replica: spec.requirements.replica.is_some(),
@@ -112,11 +121,19 @@ pub fn evictions(
     // The lease decides when the attempts of a node that is down have ended.
     for node in nodes.iter().filter(|node| node.is_cordoned && !node.is_down) {
         let Some(mark) = decisions.cordoned.get(&node.name) else { continue };
+        let is_from_jobs = matches!(mark.cause, NodeCause::Gpu | NodeCause::Failures);
         let why = match mark.cause {
             NodeCause::Operator => format!("node {} was cordoned: {}", node.name, mark.reason),
+            _ if is_from_jobs => format!("{NODE_FAILURE} of {}", node.name),
             _ => format!("{NODE_FAILURE} of {}: {}", node.name, mark.reason),
         };
-        leaving.extend(node.attempts.iter().map(|&(job, epoch)| (AttemptKey { job, epoch }, why.clone())));
+        // What happened to other jobs is no reason to throw away the work of one that runs well.
+        let must_leave = |key: &AttemptKey| {
+            !is_from_jobs
+                || attempts.get(key).is_some_and(|attempt| attempt.has_checkpoints || attempt.has_fault)
+        };
+        let keys = node.attempts.iter().map(|&(job, epoch)| AttemptKey { job, epoch });
+        leaving.extend(keys.filter(must_leave).map(|key| (key, why.clone())));
     }
     let untold = attempts.iter_mut().filter(|(_, attempt)| attempt.evicted.is_none());
     let evict = |(key, attempt): (&AttemptKey, &mut Attempt)| {
@@ -132,6 +149,7 @@ mod tests {
     use starling_base::WallTime;
     use starling_model::node_health::NodeChange;
 
+    use super::super::tracker::Mark;
     use super::*;
 
     #[test]
@@ -153,5 +171,32 @@ mod tests {
             evictions(&mut attempts, &nodes, &decisions),
             [(key(3), "node n1 was cordoned: fans".into())]
         );
+    }
+
+    #[test]
+    fn evidence_from_jobs_moves_only_those_that_lose_nothing_or_saw_the_fault() {
+        let new = || Attempt::new(&JobSpec { checkpoint: None, ..script("true") }, &[]);
+        let all = [new(), Attempt { has_checkpoints: true, ..new() }, Attempt { has_fault: true, ..new() }];
+        let mut attempts: Attempts = [1, 2, 3].map(key).into_iter().zip(all).collect();
+        let on_it = attempts.keys().map(|key| (key.job, key.epoch)).collect();
+        let node =
+            NodeStatus { name: "n".into(), is_cordoned: true, attempts: on_it, ..NodeStatus::default() };
+        let mark = Mark { cause: NodeCause::Gpu, reason: "a job's own words".into(), since_ms: 0 };
+        let decisions = Decisions { cordoned: [("n".into(), mark)].into(), ..Decisions::default() };
+        let why = "node failure of n".to_owned();
+        assert_eq!(evictions(&mut attempts, &[node], &decisions), [(key(2), why.clone()), (key(3), why)]);
+    }
+
+    #[test]
+    fn other_arguments_or_variables_are_another_version_of_the_same_program() {
+        let of = |last: &str, variable: &str| {
+            let run = Run::Argv(["python", "train.py", last].map(String::from).into());
+            workload(&JobSpec { run, env: [(variable.into(), last.into())].into(), ..script("") })
+        };
+        let first = of("1", "STARLING_ARRAY_INDEX");
+        assert_eq!(first, of("1", "STARLING_ARRAY_COUNT"));
+        for other in [of("2", "STARLING_ARRAY_INDEX"), of("1", "RATE")] {
+            assert!(other.program == first.program && other.version != first.version);
+        }
     }
 }

@@ -28,6 +28,7 @@ use starling_protocol::api::{AttemptKey, ClientError, Event, NodeShare};
 use starling_protocol::{BackendCommand, BackendEvent, ClientRequest, ClientResponse, Input};
 use starling_server::decisions::DecisionFile;
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
 use self::attempts::{Attempt, Attempts};
 use self::tracker::{Decisions, MARKS_MAX, Tracker, Turn};
@@ -35,8 +36,10 @@ use crate::Settings;
 
 const REVIEW_EVERY: Span = Span::secs(2);
 const CHECKS_AT_ONCE: usize = 16;
-/// The backend's later events wait at most this long for the samples of an attempt that has ended.
-const LAST_SAMPLES_WITHIN: Span = Span::secs(2);
+/// The backend's later events, and other attempts' samples, wait at most this long for an attempt's samples.
+const SAMPLES_WITHIN: Span = Span::secs(2);
+/// Each read that hangs keeps a thread.
+const HANGING_MAX: usize = 16;
 /// How often the records of jobs that failed on a suspicious node are read, and how many at most.
 const RECORDS_EVERY: Span = Span::secs(30);
 const RECORDS_MAX: usize = 64;
@@ -124,16 +127,15 @@ impl Monitor {
     async fn ended(&self, key: AttemptKey, outcome: &mut Outcome) {
         let Some(mut attempt) = open(&self.state).attempts.remove(&key) else { return };
         let samples = match attempt.has_gpus {
-            true => {
-                tokio::time::timeout(LAST_SAMPLES_WITHIN.to_std(), self.samples(key)).await.ok().flatten()
-            }
+            true => self.samples(key).await.ok().flatten(),
             false => None,
         };
         let tracker = &mut open(&self.state).tracker;
         let assigned: Vec<String> =
             attempt.assigned(&tracker.nodes).map(|(_, node)| node.name.clone()).collect();
         attempt.nodes.extend(assigned);
-        let fault = samples.as_ref().and_then(|samples| self.count_fault(tracker, &mut attempt, samples));
+        let fault =
+            samples.as_ref().and_then(|samples| self.count_fault(tracker, key, &mut attempt, samples));
         if *outcome == Outcome::Exited(0) {
             tracker.succeeded(&attempt.nodes, attempt.workload);
         } else if matches!(outcome, Outcome::Exited(_) | Outcome::Signaled(_)) {
@@ -150,7 +152,13 @@ impl Monitor {
     }
 
     /// Counts the GPU fault in an attempt's samples against its node, and returns the text for its outcome.
-    fn count_fault(&self, tracker: &mut Tracker, attempt: &mut Attempt, samples: &Samples) -> Option<String> {
+    fn count_fault(
+        &self,
+        tracker: &mut Tracker,
+        key: AttemptKey,
+        attempt: &mut Attempt,
+        samples: &Samples,
+    ) -> Option<String> {
         let fault = samples.gpu_fault.as_ref()?;
         // A job may be able to forge its samples, so they count only against its own nodes. A bare machine's peer
         // watches the GPUs itself, and takes out only the one that has failed.
@@ -158,15 +166,20 @@ impl Monitor {
         if let Some(node) = fault.node.as_ref().filter(|node| attempt.nodes.contains(*node) && !is_bare)
             && !std::mem::replace(&mut attempt.has_fault, true)
         {
-            tracker.gpu_fault(node, &fault.why);
+            tracker.gpu_fault(node, key.job, &fault.why);
             self.woken.notify_one();
         }
         Some(format!("{NODE_FAILURE}: {}", fault.why))
     }
 
-    async fn samples(&self, key: AttemptKey) -> Option<Samples> {
+    /// The error is a read that has not ended in time, as on a shared file system that hangs.
+    async fn samples(&self, key: AttemptKey) -> Result<Option<Samples>, JoinHandle<Option<Samples>>> {
         let backend = self.backend.clone();
-        tokio::task::spawn_blocking(move || backend.samples(key)).await.ok().flatten()
+        let mut read = tokio::task::spawn_blocking(move || backend.samples(key));
+        match tokio::time::timeout(SAMPLES_WITHIN.to_std(), &mut read).await {
+            Ok(found) => Ok(found.ok().flatten()),
+            Err(_) => Err(read),
+        }
     }
 
     /// Runs until it is dropped. Call it after `adopt` and a first review.
@@ -263,6 +276,7 @@ impl Monitor {
 
     async fn watch_samples(&self, core: &CoreHandle) {
         let Some(every) = self.sampling.every else { return };
+        let mut hanging: BTreeMap<AttemptKey, JoinHandle<_>> = BTreeMap::new();
         loop {
             tokio::time::sleep(every.to_std()).await;
             let running: Vec<AttemptKey> = open(&self.state)
@@ -271,9 +285,18 @@ impl Monitor {
                 .filter(|(_, attempt)| attempt.has_started)
                 .map(|(key, _)| *key)
                 .collect();
+            hanging.retain(|_, read| !read.is_finished());
             for key in running {
-                if let Some(samples) = self.samples(key).await {
-                    self.take_samples(core, key, &samples);
+                let may_read = hanging.len() < HANGING_MAX && !hanging.contains_key(&key);
+                let found = if may_read { self.samples(key).await } else { Ok(None) };
+                match found.map_err(|read| hanging.insert(key, read)) {
+                    Ok(Some(samples)) => self.take_samples(core, key, &samples),
+                    // Old values must not pass for present ones.
+                    _ => open(&self.state)
+                        .attempts
+                        .get_mut(&key)
+                        .into_iter()
+                        .for_each(|attempt| attempt.sampled = None),
                 }
             }
         }
@@ -282,7 +305,7 @@ impl Monitor {
     fn take_samples(&self, core: &CoreHandle, key: AttemptKey, samples: &Samples) {
         let State { tracker, attempts, .. } = &mut *open(&self.state);
         let Some(attempt) = attempts.get_mut(&key) else { return };
-        self.count_fault(tracker, attempt, samples);
+        self.count_fault(tracker, key, attempt, samples);
         let idle = self
             .sampling
             .idle_after

@@ -74,11 +74,19 @@ struct Checks {
     problem: Option<String>,
 }
 
+/// What a job runs, as hashes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Workload {
+    /// Jobs with the same one count as one job, however their code and arguments differ.
+    pub program: u64,
+    /// Only a success with the same one shows that a failure was not the job's own.
+    pub version: u64,
+}
+
 #[derive(Debug)]
 struct Failure {
     job: JobId,
-    /// The same for jobs that run the same program, such as those of an array.
-    workload: u64,
+    workload: Workload,
     at: WallTime,
     /// Whether it has succeeded elsewhere since. None while it still may.
     succeeded: Option<bool>,
@@ -101,7 +109,7 @@ pub struct Tracker {
     /// As the backend described them at the last review.
     pub nodes: Vec<NodeStatus>,
     checks: BTreeMap<String, Checks>,
-    gpu_faults: BTreeMap<String, String>,
+    gpu_faults: BTreeMap<String, (JobId, String)>,
     /// Since each node's last success.
     failures: BTreeMap<String, Vec<Failure>>,
     gpus_failed_since: BTreeMap<String, WallTime>,
@@ -127,25 +135,31 @@ impl Tracker {
         }
     }
 
-    pub fn gpu_fault(&mut self, node: &str, why: &str) {
-        self.gpu_faults.entry(node.into()).or_insert_with(|| why.into());
+    /// A job may be able to forge a fault, so it counts against only one node at a time.
+    pub fn gpu_fault(&mut self, node: &str, job: JobId, why: &str) {
+        if self.gpu_faults.values().all(|(reporter, _)| *reporter != job) {
+            self.gpu_faults.entry(node.into()).or_insert_with(|| (job, why.into()));
+        }
     }
 
     /// A job's program failed on this node, which was its only one.
-    pub fn failed(&mut self, node: &str, job: JobId, workload: u64, at: WallTime) {
+    pub fn failed(&mut self, node: &str, job: JobId, workload: Workload, at: WallTime) {
         let failures = self.failures.entry(node.into()).or_default();
-        if failures.iter().any(|failure| failure.workload == workload && failure.succeeded == Some(true)) {
+        if failures
+            .iter()
+            .any(|failure| failure.workload.program == workload.program && failure.succeeded == Some(true))
+        {
             return;
         }
-        failures.retain(|failure| failure.workload != workload);
+        failures.retain(|failure| failure.workload.program != workload.program);
         if failures.len() >= FAILURES_MAX {
             failures.remove(failures.iter().position(|failure| failure.succeeded != Some(true)).unwrap_or(0));
         }
         failures.push(Failure { job, workload, at, succeeded: None });
     }
 
-    /// A success clears its own nodes, and counts against those on which the same program has failed.
-    pub fn succeeded(&mut self, nodes: &BTreeSet<String>, workload: u64) {
+    /// A success clears its own nodes, and counts against those on which the same version has failed.
+    pub fn succeeded(&mut self, nodes: &BTreeSet<String>, workload: Workload) {
         self.failures.retain(|node, _| !nodes.contains(node));
         let same = self.failures.values_mut().flatten().filter(|failure| failure.workload == workload);
         same.for_each(|failure| failure.succeeded = Some(true));
@@ -188,7 +202,7 @@ impl Tracker {
     }
 
     fn evidence(&self, node: &NodeStatus) -> Option<(NodeCause, String)> {
-        let gpu = || Some((NodeCause::Gpu, self.gpu_faults.get(&node.name)?.clone()));
+        let gpu = || Some((NodeCause::Gpu, self.gpu_faults.get(&node.name)?.1.clone()));
         let failures = || {
             let counted =
                 self.failures.get(&node.name)?.iter().filter(|failure| failure.succeeded == Some(true));
@@ -228,17 +242,20 @@ impl Tracker {
     }
 
     fn may_cordon(&self, nodes: &[NodeStatus], node: &NodeStatus, cause: NodeCause) -> bool {
-        let share = self.config.max_share_milli as usize;
-        let most = (nodes.len() * share / 1_000).max(usize::from(share > 0));
-        let taken = self.decisions.cordoned.values().filter(|mark| mark.cause != NodeCause::Operator).count();
-        let remains = |other: &NodeStatus| {
-            other.name != node.name
-                && other.unavailable.is_none()
-                && !self.decisions.cordoned.contains_key(&other.name)
+        let cause_of = |other: &NodeStatus| self.decisions.cordoned.get(&other.name).map(|mark| mark.cause);
+        // Nodes that are off cannot take over its jobs, and neither can those without GPUs if it has some.
+        let counts = |other: &&NodeStatus| {
+            (other.gpus > 0) == (node.gpus > 0)
+                && cause_of(other).map_or(other.unavailable.is_none(), |cause| cause != NodeCause::Operator)
         };
+        let pool: Vec<&NodeStatus> = nodes.iter().filter(counts).collect();
+        let share = self.config.max_share_milli as usize;
+        let most = (pool.len() * share / 1_000).max(usize::from(share > 0));
+        let taken = pool.iter().filter(|other| cause_of(other).is_some()).count();
+        let remains = |other: &&NodeStatus| other.name != node.name && cause_of(other).is_none();
         // Jobs can cause this kind of evidence, so it never takes a cluster's last node.
         let is_from_jobs = matches!(cause, NodeCause::Gpu | NodeCause::Failures);
-        taken < most && self.decisions.count() < MARKS_MAX && (!is_from_jobs || nodes.iter().any(remains))
+        taken < most && self.decisions.count() < MARKS_MAX && (!is_from_jobs || pool.iter().any(remains))
     }
 
     /// Takes the backend's present nodes, lets repaired ones return, and cordons bad ones as far as the cap allows.

@@ -20,12 +20,16 @@ fn states(tracker: &mut Tracker, nodes: &[NodeStatus], at: u64) -> String {
     tracker.reports().iter().map(|report| &report.state.as_str()[..3]).collect::<Vec<_>>().join(" ")
 }
 
+fn workload(program: u64) -> Workload {
+    Workload { program, version: program }
+}
+
 fn fail(tracker: &mut Tracker, node: &str, workloads: std::ops::Range<u8>) {
-    workloads.for_each(|n| tracker.failed(node, JobId([n; 20]), n.into(), minute(0)));
+    workloads.for_each(|n| tracker.failed(node, JobId([n; 20]), workload(n.into()), minute(0)));
 }
 
 fn succeed(tracker: &mut Tracker, node: &str, workloads: std::ops::Range<u64>) {
-    workloads.for_each(|workload| tracker.succeeded(&[node.to_owned()].into(), workload));
+    workloads.for_each(|n| tracker.succeeded(&[node.to_owned()].into(), workload(n)));
 }
 
 #[test]
@@ -57,12 +61,14 @@ fn two_failed_checks_cordon_a_node_and_one_without_a_result_changes_nothing() {
 fn only_different_jobs_that_then_succeed_elsewhere_count_against_a_node() {
     let (mut tracker, nodes) = (tracker(), nodes(2));
     for task in 0..50 {
-        tracker.failed("n0", JobId([task; 20]), 99, minute(0));
+        tracker.failed("n0", JobId([task; 20]), workload(99), minute(0));
         succeed(&mut tracker, "n1", 99..100);
     }
     assert_eq!(states(&mut tracker, &nodes, 1), "rea rea", "one array");
     fail(&mut tracker, "n0", 0..9);
     assert_eq!(states(&mut tracker, &nodes, 1), "rea rea", "jobs that are broken everywhere");
+    (0..9).for_each(|program| tracker.succeeded(&["n1".into()].into(), Workload { program, version: 77 }));
+    assert_eq!(states(&mut tracker, &nodes, 1), "rea rea", "jobs that were repaired and submitted again");
     succeed(&mut tracker, "n0", 50..51);
     succeed(&mut tracker, "n1", 0..9);
     assert_eq!(states(&mut tracker, &nodes, 1), "rea rea", "a success on the node in between");
@@ -92,9 +98,22 @@ fn the_cap_holds_and_jobs_never_take_the_last_node() {
     ] {
         let config = HealthConfig { max_share_milli: share, ..HealthConfig::default() };
         let (mut tracker, nodes) = (Tracker::new(config, Decisions::default()), nodes(count));
-        nodes.iter().for_each(|node| tracker.gpu_fault(&node.name, "GPU 0: lost"));
+        (0..)
+            .zip(&nodes)
+            .for_each(|(job, node)| tracker.gpu_fault(&node.name, JobId([job; 20]), "GPU 0: lost"));
         assert_eq!(states(&mut tracker, &nodes, 0), expected);
     }
+}
+
+#[test]
+fn the_cap_counts_only_usable_nodes_of_the_same_kind_and_one_job_takes_one_node() {
+    let mut nodes = nodes(16);
+    nodes[..8].iter_mut().for_each(|node| node.gpus = 8);
+    nodes[4..8].iter_mut().for_each(|node| node.unavailable = Some("POWERED_DOWN".into()));
+    let mut tracker = tracker();
+    (0..2).for_each(|n| tracker.gpu_fault(&format!("n{n}"), JobId([n; 20]), "lost"));
+    (8..10).for_each(|n| tracker.gpu_fault(&format!("n{n}"), JobId([9; 20]), "lost"));
+    assert!(states(&mut tracker, &nodes, 0).starts_with("cor sus rea rea una una una una cor rea"));
 }
 
 #[test]
