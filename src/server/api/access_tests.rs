@@ -268,7 +268,7 @@ async fn every_route_about_a_job_answers_for_another_tenants_as_for_none() {
         let (query, body) = match path.rsplit('/').next().expect("a last part") {
             "move" => ("", r#"{"to": "a"}"#),
             "checkpoint" => ("", r#"{"epoch": 1, "uri": "x"}"#),
-            "logs" => ("?epoch=1", ""),
+            "logs" | "samples" => ("?epoch=1", ""),
             "output" => ("?path=x", ""),
             _ => ("", ""),
         };
@@ -355,7 +355,7 @@ async fn a_job_that_waits_for_a_reservation_does_not_reveal_its_tenant() {
     let event = Arc::new(event);
     log.event(event.clone(), WallTime(2_000));
 
-    let parts = ["", "/record", "/why", "/trace", "/samples"].map(|part| format!("/v1/jobs/{job}{part}"));
+    let parts = ["", "/record", "/why", "/trace"].map(|part| format!("/v1/jobs/{job}{part}"));
     let lists = ["/v1/jobs", "/v1/clusters/a/queue", "/v1/history", "/v1/events"];
     for path in parts.iter().map(String::as_str).chain(lists) {
         for (role, wanted) in [(Role::Viewer, "another tenant from"), (Role::Admin, "tenant speech from")] {

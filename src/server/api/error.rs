@@ -42,6 +42,9 @@ pub enum ApiError {
     /// No incident has this id.
     #[error("no incident {0}")]
     NoIncident(String),
+    /// The cluster has no node of this name.
+    #[error("no node {0}")]
+    NoNode(String),
     /// A cluster, member or attempt that is not there.
     #[error("no {0}")]
     NotFound(String),
@@ -130,6 +133,7 @@ impl ApiError {
             Self::NoIncident(_) => {
                 (S::NOT_FOUND, "no_such_incident", "list them with `starling incidents --past`")
             }
+            Self::NoNode(_) => (S::NOT_FOUND, "not_found", "list them with `starling node list`"),
             Self::NotFound(_) => (
                 S::NOT_FOUND,
                 "not_found",

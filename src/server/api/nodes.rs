@@ -129,9 +129,7 @@ async fn change(
     }
     match api.handle.change_node(node, change).await {
         Ok(node) => Ok(Json(NodeDocument { cluster, node })),
-        Err(NodeRefusal::Unknown) => Err(ApiError::NotFound(format!(
-            "node {node:.100} at {cluster}; `starling node list` shows the names"
-        ))),
+        Err(NodeRefusal::Unknown) => Err(ApiError::NoNode(format!("{node:.100} at {cluster}"))),
         Err(NodeRefusal::NotSaved(why)) => {
             Err(ApiError::Conflict(format!("the decision was not applied, because {why}")))
         }
