@@ -159,8 +159,7 @@ impl Replay<'_> {
             ..self.template.clone()
         };
         let before = self.deferrals.of(&id(n)).map(|deferral| deferral.until);
-        let asked =
-            Deferrable { id: id(n), spec: &spec, submitted_at: wall(job.at), quota: None, scale: 1.0 };
+        let asked = Deferrable { id: id(n), spec: &spec, submitted_at: wall(job.at), scale: 1.0 };
         if let Some(deferral) = self.deferrals.decide(&mut self.index, &asked) {
             self.deferred.insert(n);
             if before != Some(deferral.until) {

@@ -116,6 +116,9 @@ fn runs_out(forecast: &Forecast, capacity: Option<&f64>, buffer: f64, days: &Day
     let to_add = (high / (1.0 - buffer) - capacity).ceil().max(0.0);
     let mut advice = match &date {
         Some(date) => format!("Capacity runs out on {date}."),
+        None if forecast.method == Method::LastWeek => {
+            "Last week's demand fits. Without a reliable trend, no date can be given.".to_owned()
+        }
         None => "Capacity is not expected to run out within a year.".to_owned(),
     };
     if let Some(earliest) = earliest.filter(|_| to_add > 0.0) {

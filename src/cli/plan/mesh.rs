@@ -78,9 +78,17 @@ fn history(
         history.capacity.extend((latest > 0.0).then(|| (model.clone(), latest)));
     }
     (history.failures, history.checkpoint_cost) = (Some(models.node_failures()), cost);
-    history.warnings.extend(
-        models.unanswered.iter().map(|name| format!("{name} did not answer, so its history is missing")),
-    );
-    history.warnings.extend(models.gaps.iter().map(|gap| format!("{}: {}", gap.cluster, gap.text)));
+    // A cluster may have answered only some of the three questions.
+    let mut warnings = std::collections::BTreeSet::new();
+    for document in [models, tenants, loads] {
+        warnings.extend(
+            document
+                .unanswered
+                .iter()
+                .map(|name| format!("{name} did not answer, so its history is missing")),
+        );
+        warnings.extend(document.gaps.iter().map(|gap| format!("{}: {}", gap.cluster, gap.text)));
+    }
+    history.warnings.extend(warnings);
     history
 }

@@ -155,7 +155,7 @@ pub(crate) async fn of_mesh(asking: &Asking, args: &PlanArgs) -> CommandResult {
 pub(crate) fn of_file(style: Style, path: &std::path::Path, args: &PlanArgs) -> CommandResult {
     let wrong = |why: String| {
         let hint = "give a CSV trace, or the output of `sacct -aXP -S now-90days -o \
-                    JobID,Submit,Start,ElapsedRaw,AllocTRES,Account,Partition,QOS,State`";
+                    JobID,Submit,Start,ElapsedRaw,AllocTRES,Account,Partition,QOS,State` with --since 90d";
         Failure::usage(format!("{}: {why}", path.display()), hint)
     };
     let text = import::read_text(path).map_err(wrong)?;

@@ -69,6 +69,8 @@ fn last_week_is_used_and_named_where_the_model_is_no_better() {
         "{}",
         reply.text
     );
+    let young = plan(&trace(14, |day| 10 + 5 * day), &["--capacity", "100"]);
+    assert!(young["recommendations"][0]["advice"].to_string().contains("no date can be given"), "{young:#}");
     let short = plan(&trace(5, |_| 8), &[]);
     assert!(short["forecasts"] == json!([]) && short["warnings"].to_string().contains("7 whole days"));
 }

@@ -88,12 +88,16 @@ impl RateFile {
         self.rows.iter().filter(|_| !self.daily).map(|(at, _)| WallTime(*at))
     }
 
-    /// The rates at a time. After the file's end, its last 24 hours repeat.
+    /// The rates at a time. After the file's end, its last 24 hours repeat, and before its start, its first 24 hours:
+    /// a file with tomorrow's prices often replaces today's at noon.
     pub(super) fn at(&self, at: WallTime, offset: i32) -> Values {
         let row = |key: u64| self.rows[..self.rows.partition_point(|(from, _)| *from <= key)].last();
         let found = match self.end() {
             None => row(day_and_minute(at, offset).1.into()).or(self.rows.last()),
-            Some(end) if at < end => row(at.0),
+            Some(end) if at < end => row(at.0).or_else(|| {
+                let days = (self.rows.first()?.0 - at.0).div_ceil(DAY_MS);
+                row(at.0 + days * DAY_MS)
+            }),
             Some(end) => row((end.0 + (at.0 - end.0) % DAY_MS).saturating_sub(DAY_MS)).or(self.rows.last()),
         };
         found.map_or((None, None), |(_, values)| *values)

@@ -60,10 +60,10 @@ fn a_cluster_with_a_fixed_price_reports_nothing_new() {
 }
 
 #[test]
-fn a_file_comes_before_the_table_and_repeats_its_last_day() {
+fn a_file_comes_before_the_table_and_repeats_its_first_and_last_day() {
     let file = "Time;Price per MWh\n2030-01-07 00:00;-20,5\n2030-01-07 12:00;150,0\n2030-01-07 12:00;150,0\n";
     let terms = terms(WORKDAYS, Some(file), "2030-01-07T00:00:00Z");
-    assert_eq!(price(&terms, "2030-01-06T12:00:00Z"), 0.1);
+    assert_eq!(["2030-01-06T10:59:00Z", "2030-01-06T12:00:00Z"].map(|t| price(&terms, t)), [-0.021, 0.15]);
     for day in ["2030-01-07", "2030-01-10"] {
         assert_eq!(["T10:59:00Z", "T11:00:00Z"].map(|t| price(&terms, &format!("{day}{t}"))), [-0.021, 0.15]);
     }

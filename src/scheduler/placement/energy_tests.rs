@@ -43,8 +43,7 @@ fn index(members: &[MemberView], hour: u64) -> Index {
 /// The hour until which a job of 8 GPUs waits that was submitted at 10:00.
 fn decide(deferrals: &mut Deferrals, index: &mut Index, id: u8, policy: &str, more: &str) -> Option<f64> {
     let spec = job(&format!("resources: {{gpus: 8}}\nplacement: {{policy: {policy}}}\n{more}"));
-    let job =
-        Deferrable { id: JobId([id; 20]), spec: &spec, submitted_at: at(10).wall, quota: None, scale: 1.0 };
+    let job = Deferrable { id: JobId([id; 20]), spec: &spec, submitted_at: at(10).wall, scale: 1.0 };
     deferrals.decide(index, &job).map(|deferral| deferral.until.0 as f64 / HOUR as f64)
 }
 
@@ -104,6 +103,12 @@ fn a_job_does_not_wait_for_a_full_cluster_nor_if_another_is_as_good_now() {
     for (free, expected) in [(16, Some(20.0)), (8, None), (0, None)] {
         assert_eq!(until(&[site("a", free, &DAY_AND_NIGHT)], "green", "start_by: 12h"), expected, "{free}");
     }
+    let mut whole = site("a", 32, &DAY_AND_NIGHT);
+    edit(&mut whole, |report| {
+        let queue = report.queue.as_mut().expect("a queue");
+        queue.gpus_free.values_mut().chain(queue.gpus_total.values_mut()).for_each(|gpus| *gpus = 8);
+    });
+    assert_eq!(until(&[whole], "green", "start_by: 12h"), None, "any other job would make it late");
     let two = [site("a", 32, &DAY_AND_NIGHT), site("b", 32, &[(0, 100, Some(200))])];
     assert_eq!(until(&two, "green", "start_by: 12h"), None);
 }

@@ -104,6 +104,7 @@ pub(crate) struct Parts {
     pub services: Arc<crate::services::Board>,
     pub datasets: datasets::Work,
     pub audit: audit::Throttle,
+    pub failure_rate: checkpoint_interval::FailureRate,
 }
 
 impl Api {
@@ -121,6 +122,7 @@ impl Api {
             services,
             datasets: Default::default(),
             audit: Default::default(),
+            failure_rate: Default::default(),
         });
         Self { parts, access: access::Access::unlimited() }
     }

@@ -176,7 +176,16 @@ pub async fn get(State(api): State<Api>, Q(query): Q<UsageQuery>) -> ApiResult<J
 
 /// The usage of the caller's tenants at all clusters that answer.
 pub async fn report(api: &Api, query: &UsageQuery) -> ApiResult<UsageDocument> {
-    let (now_ms, deadline) = (wall_now().0, Instant::now() + ALL_ANSWER_WITHIN);
+    report_within(api, query, ALL_ANSWER_WITHIN).await
+}
+
+/// The same of the clusters that answer within this time.
+pub(super) async fn report_within(
+    api: &Api,
+    query: &UsageQuery,
+    within: Duration,
+) -> ApiResult<UsageDocument> {
+    let (now_ms, deadline) = (wall_now().0, Instant::now() + within);
     let asked = &Asked::of(query, now_ms)?.rounded(now_ms);
     let mut sum = Sum { recorded_from_ms: asked.period.end, ..Sum::default() };
     let mut peers = vec![api.name.clone()];

@@ -19,8 +19,8 @@ enum Class<'a, R> {
     Code(&'a str),
     /// They wait for capacity, and every cluster treats them alike.
     Capacity(R),
-    /// They wait until this time for these rates of this cluster, which has room for jobs of this size.
-    Deferred(WallTime, u64, &'a PeerName, &'a Resources, u32),
+    /// They wait until this time for these rates of this cluster, which has room for jobs of this size and tenant.
+    Deferred(WallTime, u64, &'a PeerName, &'a Resources, u32, &'a str),
 }
 
 /// Names the line of a waiting job. `lacks_code` says why its code cannot be had, if so.
@@ -43,7 +43,9 @@ pub(super) fn line_of(
     let class = match (deferral, lacks_code) {
         _ if !after.is_empty() => Class::After(after),
         _ if record.held.is_some() => Class::Held,
-        (Some(d), _) => Class::Deferred(d.until, d.rates, &d.cluster, &spec.resources, spec.nodes),
+        (Some(d), _) => {
+            Class::Deferred(d.until, d.rates, &d.cluster, &spec.resources, spec.nodes, &spec.tenant)
+        }
         (None, Some(why)) => Class::Code(why),
         (None, None) => Class::Capacity(request(spec)),
     };

@@ -17,24 +17,31 @@ const RECHECK_EVERY: Span = Span(START_MARGIN.0 / 3);
 const REPORTS_ARRIVE_WITHIN: Span = Span::secs(30);
 
 impl Owner {
-    /// Decides whether a job waits. `members` is the size of the mesh, and `quota` the GPUs that its tenant may use at once.
+    /// Decides whether a job waits. `members` is the size of the mesh.
+    ///
+    /// A job under a quota never waits: its tenant's later jobs could use the quota up, and a replica would not notice.
     pub(super) fn defer(
         &mut self,
         placer: &mut Index,
         record: &JobRecord,
         members: usize,
-        quota: Option<u64>,
+        has_quota: bool,
     ) -> Option<Deferral> {
         let id = record.id();
         let starts = self.jobs.get(&id).is_some_and(|d| d.placing.is_some() || !d.offers.is_empty());
         let is_blocked = record.held.is_some() || record.waits_for().next().is_some();
-        if starts || is_blocked || !class::is_plain(record) || record.spec.requirements.replica.is_some() {
+        if starts
+            || is_blocked
+            || has_quota
+            || !class::is_plain(record)
+            || record.spec.requirements.replica.is_some()
+        {
             self.deferrals.remove(&id);
             return None;
         }
         // The ring spreads records evenly, so this peer knows that share of all jobs.
         let scale = (members as f64 / record.homes().len() as f64).max(1.0);
-        let job = Deferrable { id, spec: &record.spec, submitted_at: record.submitted_at, quota, scale };
+        let job = Deferrable { id, spec: &record.spec, submitted_at: record.submitted_at, scale };
         self.deferrals.decide(placer, &job)
     }
 

@@ -109,8 +109,9 @@ impl Peer {
         let acts = self.acts_for(&record);
         let deferral = record.spec.requirements.start_by.and_then(|_| {
             self.placer.update(&self.view);
-            let quota = self.parts.quota.gpus_at_once(&record.spec.tenant);
-            self.owner.defer(&mut self.placer, &record, self.view.members.len(), quota)
+            let card = self.parts.quota.limited(&record.spec.tenant);
+            let has_quota = card.is_some_and(|card| card.limits.ceiling().iter().any(Option::is_some));
+            self.owner.defer(&mut self.placer, &record, self.view.members.len(), has_quota)
         });
         let (owner, lacks_code) = (self.owner_of(&record), self.lacks_code(&record));
         let line = class::line_of(&record, owner.as_ref(), lacks_code.as_deref(), deferral.as_ref());

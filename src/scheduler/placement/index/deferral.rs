@@ -34,8 +34,6 @@ pub struct Deferrable<'a> {
     pub spec: &'a JobSpec,
     /// When it was submitted.
     pub submitted_at: WallTime,
-    /// The most GPUs that its tenant may use at once.
-    pub quota: Option<u64>,
     /// How many deferred jobs the mesh is taken to have for each one that this peer knows.
     pub scale: f64,
 }
@@ -128,12 +126,11 @@ impl Deferrals {
             if row.never || row.shut || !row.open || room < gpus {
                 continue;
             }
-            let spare = room.checked_sub(row.total.min(gpus + row.total / 10));
+            let spare = room.checked_sub(gpus + row.total.div_ceil(10));
             let others = self.clusters.get(&site.member.peer).map(|assumed| assumed.demand);
-            let usable = job.quota.map_or(room, |quota| quota.min(room));
             let lead = START_MARGIN
                 + estimate::span(2.0 * row.floor * 3_600.0)
-                + backlog(others.unwrap_or_default(), job, usable);
+                + backlog(others.unwrap_or_default(), job, room);
             let latest = spare.map_or(now, |_| WallTime(start_by.0.saturating_sub(lead.as_millis())));
             let scoring = Scoring::new(spec, row, &class.weights);
             let saving_min = if was_waiting { 0.0 } else { SAVING_MIN };
