@@ -77,6 +77,7 @@ fn every_job_counts_once_through_retries_preemption_and_restarts() {
     assert!(table.contains("\ntotal ") && table.contains("estimated"), "{table}");
     assert!(csv.starts_with("\"tenant\",\"jobs\"") && csv.contains("\"vision\",\"2\",\"3\""), "{csv}");
     assert_eq!(usage(&mesh, &["--since", "1h", "--until", "2h"]).code, 2);
+    assert_eq!(usage(&mesh, &["--since", "30"]).code, 2);
 
     mesh.peer_mut("gamma").terminate();
     let partial = usage(&mesh, &[]);

@@ -59,6 +59,11 @@ pub async fn usage(asking: &Asking, args: UsageArgs) -> CommandResult {
     if args.csv && asking.json {
         return Err(Failure::usage("--csv and --json cannot be combined", "give one of them"));
     }
+    // The peer would read a small number as milliseconds since 1970.
+    let lacks_unit = |text: &&String| text.len() < 12 && text.parse::<u64>().is_ok();
+    if let Some(text) = [&args.since].into_iter().chain(&args.until).find(lacks_unit) {
+        return Err(Failure::usage(format!("{text} has no unit"), "write an age such as 30d, or a date"));
+    }
     let query = UsageQuery {
         since: args.since,
         until: args.until.unwrap_or_default(),
