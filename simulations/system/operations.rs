@@ -165,6 +165,7 @@ fn every_command_that_a_hint_names_runs() {
             ("NAME", "member") => "gamma",
             ("NAME" | "{name}", "service") => "chat",
             ("NAME" | "{name}", _) => "beta",
+            ("NODE", _) => "pool",
             ("TOKEN@HOST:PORT", _) => &token,
             _ => word,
         });

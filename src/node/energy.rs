@@ -14,7 +14,6 @@ use starling_model::timestamp::to_rfc3339;
 use starling_protocol::api::Event;
 use starling_runtime::time_zone::TimeZone;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::Settings;
 
@@ -25,19 +24,19 @@ const PROBLEM_BYTES_MAX: usize = 400;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Reports this cluster's energy. The first report has the last good rates, and is ready on return: without it, a restarted
-/// peer would start the jobs that wait for a better hour.
+/// peer would start the jobs that wait for a better hour. The returned task keeps the report current. Spawn it once the
+/// event log listens, or a problem that is found at once would not be recorded.
 pub(crate) fn start(
     settings: &Settings,
     core: &CoreHandle,
-    cancel: &CancellationToken,
-) -> watch::Receiver<EnergyReport> {
+) -> (watch::Receiver<EnergyReport>, Option<impl Future<Output = ()> + use<>>) {
     if settings.energy == EnergyConfig::default() {
-        return watch::channel(EnergyReport::default()).1;
+        return (watch::channel(EnergyReport::default()).1, None);
     }
     let mut source = Source::new(settings);
     let (reports, receiver) = watch::channel(source.rates(clock::wall()));
     let core = core.clone();
-    tokio::spawn(cancel.clone().run_until_cancelled_owned(async move {
+    let task = async move {
         loop {
             let checking = tokio::task::spawn_blocking(move || (source.check(clock::wall()), source));
             let Ok((report, returned)) = checking.await else { return };
@@ -49,8 +48,8 @@ pub(crate) fn start(
             }
             tokio::time::sleep(CHECK_EVERY).await;
         }
-    }));
-    receiver
+    };
+    (receiver, Some(task))
 }
 
 fn changes(before: &EnergyReport, after: &EnergyReport) -> Vec<Event> {

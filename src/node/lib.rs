@@ -271,7 +271,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         (drivers::by_model(own.map(|model| (model, backend.versions()))), settings.versions.clone());
     let drivers = drivers::reported(&nodes, &versions.0, &versions.1);
     let gpu_sharing = backends::gpu_sharing(backend.kind(), &nodes);
-    let energy = energy::start(&settings, &core, &cancel);
+    let (energy, follow_energy) = energy::start(&settings, &core);
     let capacity = CapacityReport {
         backend: backend.kind().into(),
         region: settings.region.clone(),
@@ -364,6 +364,9 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
     tracker.spawn(history.start(&node, capacity, backend.clone(), cancel.clone())?);
     if !settings.unwatched {
         seeing.begin(&cancel);
+    }
+    if let Some(task) = follow_energy {
+        tokio::spawn(cancel.clone().run_until_cancelled_owned(task));
     }
     let watched = seeing.watched.clone();
     if let Some(to) = settings.otlp.clone() {

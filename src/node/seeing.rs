@@ -48,7 +48,7 @@ impl Seeing {
         self.node.set_seen(true);
         let (node, stop, watched) = (&self.node, &self.stop, &self.watched);
         self.tracker.spawn(tasks::peers(node.core().clone(), node.mesh().view(), stop.clone()));
-        self.tracker.spawn(tasks::journal(node.core().clone(), self.log.clone(), stop.clone()));
+        self.tracker.spawn(tasks::journal(node.core().journal(), self.log.clone(), stop.clone()));
         self.tracker.spawn(web::watch(node.clone(), watched.memory.clone(), stop.clone()));
         self.tracker.spawn(measure::watch(node.clone(), watched.measures.clone(), stop.clone()));
         let setup = Setup { rules: self.alerts.clone(), folder: Some(self.state.clone()) };

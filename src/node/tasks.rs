@@ -27,7 +27,7 @@ use starling_store::Store;
 use starling_transport::{Arrivals, Incoming, Net, SERVICES_HEAD, SendStream};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -208,8 +208,8 @@ pub async fn views(core: CoreHandle, mut view: watch::Receiver<Arc<View>>, cance
 
 /// Writes the core's events down. A commit shall not have to wake this task: those of a moment are taken together, unless
 /// somebody reads them.
-pub async fn journal(core: CoreHandle, log: EventLog, cancel: CancellationToken) {
-    let (mut events, mut asked) = (core.journal(), log.feed());
+pub async fn journal(mut events: broadcast::Receiver<Arc<Event>>, log: EventLog, cancel: CancellationToken) {
+    let mut asked = log.feed();
     let mut readers = Vec::new();
     loop {
         let mut event = None;
