@@ -84,7 +84,7 @@ impl Declared {
 pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure> {
     let (mut objects, mut mistakes, mut uploaded) = (Vec::new(), Vec::new(), BTreeSet::new());
     // A folder's files come before its subfolders, so that it is known which of those hold code or data.
-    let (mut queue, mut seen) = (VecDeque::from(paths.to_vec()), 0);
+    let (mut queue, mut seen, mut has_files) = (VecDeque::from(paths.to_vec()), 0, false);
     while let Some(file) = queue.pop_front() {
         seen += 1;
         if seen > FILES_MAX {
@@ -98,6 +98,7 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
             }
             continue;
         }
+        has_files = true;
         let text = match file == Path::new("-") {
             true => decode::read(std::io::stdin().lock(), FILE_BYTES_MAX),
             false => fs::File::open(&file).and_then(|input| decode::read(input, FILE_BYTES_MAX)),
@@ -124,10 +125,10 @@ pub fn read(paths: &[PathBuf], recursive: bool) -> Result<Vec<Declared>, Failure
         let hint = "correct them; docs/reference/objects.md lists the keys of each kind";
         mistakes.truncate(MISTAKES_SHOWN);
         return Err(Failure::Lines(message, hint.into(), mistakes));
-    } else if objects.is_empty() {
+    } else if !has_files {
         let hint =
             "a folder's files must end in .yaml, .yml or .json; add --recursive to read its subfolders";
-        return Err(Failure::usage("there is no object to apply", hint));
+        return Err(Failure::usage("there is no file to apply", hint));
     }
     objects.sort_by_key(|declared| KINDS.iter().position(|kind| *kind == declared.object.kind_and_name().0));
     Ok(objects)

@@ -175,7 +175,8 @@ fn report(asking: &Asking, changes: &[Change], dry_run: bool) -> Reply {
         change.notes.iter().for_each(|note| text += &format!("  note: {}\n", plain(note)));
     }
     let sums: Vec<String> = counts.iter().map(|(outcome, number)| format!("{number} {outcome}")).collect();
-    text += &format!("{}: {}\n", count(changes.len(), "object"), sums.join(", "));
+    let sums = if sums.is_empty() { "nothing to change".into() } else { sums.join(", ") };
+    text += &format!("{}: {sums}\n", count(changes.len(), "object"));
     let differing = changes.iter().filter(|change| change.action != Action::Unchanged).count();
     Reply::new(&json!({ "dry_run": dry_run, "changes": differing, "objects": changes }), text)
 }

@@ -35,6 +35,12 @@ async fn run(peer: &Peer, folder: &Path, flags: &[&str]) -> CommandResult {
 }
 
 #[test]
+fn the_empty_export_of_a_new_mesh_is_valid_but_a_folder_without_files_is_not() {
+    assert_eq!([read(""), read("# nothing")], [Ok(String::new()), Ok(String::new())]);
+    assert!(files::read(&[folder(&[("a.txt", "")]).path().into()], false).is_err());
+}
+
+#[test]
 fn every_kind_reads_back_as_it_was_written() {
     for text in [
         include_str!("../../../docs/examples/mesh/pool.yaml"),
@@ -78,7 +84,6 @@ fn mistakes_name_their_file_line_and_remedy() {
         (pool("{team: a, accelerator: 60}").as_str(), "must be a percentage"),
         (pool("{team: a, cpu: 60%}, {team: b, cpu: 40.1%}").as_str(), "cpu add up to more than 100%"),
         (pool("{team: a, cpu: 6%}, {team: a, cpu: 4%}").as_str(), "listed twice"),
-        ("# nothing", "there is no object"),
     ] {
         let said = read(text).expect_err(text);
         assert!(said.contains(expected), "{text}: {said}");

@@ -71,10 +71,18 @@ fn history(
         .map(|row| (group(row, "model"), series(&row.gpu_hours_series)))
         .collect();
     history.activity = (vec![0.0; hours], 1.0);
+    // The first hour's average also covers the time before the history began.
+    let first_end = (from.0 + HOUR_MS).min(models.until_ms);
+    let recorded_ms = first_end.saturating_sub(models.recorded_from_ms.max(from.0)).max(1);
+    let first_scale = first_end.saturating_sub(from.0) as f64 / recorded_ms as f64;
     for (model, gpus) in &models.capacity {
         history.activity.0.iter_mut().zip(series(gpus)).for_each(|(sum, gpus)| *sum += gpus);
         // The last hour is incomplete, and a peer may have been restarting.
-        let latest = gpus.iter().rev().take(24).copied().fold(0.0, f64::max).ceil();
+        let whole = |(hour, gpus): (usize, &f64)| match hour as u64 == skipped {
+            true => (gpus * first_scale).round(),
+            false => gpus.ceil(),
+        };
+        let latest = gpus.iter().enumerate().rev().take(24).map(whole).fold(0.0, f64::max);
         history.capacity.extend((latest > 0.0).then(|| (model.clone(), latest)));
     }
     (history.failures, history.checkpoint_cost) = (Some(models.node_failures()), cost);
@@ -91,4 +99,21 @@ fn history(
     }
     history.warnings.extend(warnings);
     history
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_history_of_minutes_has_the_whole_capacity() {
+        // Eight GPUs were recorded in the last 5 of the second hour's 20 minutes.
+        let usage = UsageDocument {
+            until_ms: HOUR_MS + 20 * 60_000,
+            recorded_from_ms: HOUR_MS + 15 * 60_000,
+            capacity: [("H100".to_owned(), vec![0.0, 2.0])].into(),
+            ..UsageDocument::default()
+        };
+        assert_eq!(history(&usage, &usage, &usage, None).capacity.get("H100"), Some(&8.0));
+    }
 }
