@@ -8,8 +8,8 @@ use starling::backends::Backend;
 use starling::backends::conformance::{self, Ear, Subject, key, now, script, stop, wait_until};
 use starling::backends::kubernetes::KubernetesConfig;
 use starling::base::Span;
+use starling::core::BackendCommand;
 use starling::core::api::StopReason;
-use starling::core::{BackendCommand, BackendEvent};
 use starling::model::{JobSpec, Outcome};
 
 use super::backend::{Desk, PULL_MAX, assert_given_back, lines, none_left, wait_until_async};
@@ -32,21 +32,6 @@ pub fn noted(ground: &Ground, code: i32) -> JobSpec {
 fn never(mut spec: JobSpec) -> JobSpec {
     spec.on_lost_contact.grace = None;
     spec
-}
-
-/// The next report that says why nothing is taken; nothing else may be said.
-async fn closed(ear: &mut Ear) -> String {
-    loop {
-        match ear.next().await {
-            BackendEvent::Cluster(state) => {
-                if let Some(why) = state.closed {
-                    return why;
-                }
-            }
-            BackendEvent::Nodes(_) | BackendEvent::Staging { .. } => {}
-            other => panic!("nothing is concluded, and here is {other:?}"),
-        }
-    }
 }
 
 /// Ten minutes by the peer's clock. Before, one attempt ran; another's pods had come and not begun, and they begin
@@ -76,7 +61,7 @@ pub fn ten_minutes_without_a_server_end_nothing_and_start_nothing_twice() {
         plain.backend.command(stop(key(3), Span::secs(30), StopReason::Drain)).await;
         let (begun, fast) = (now(), Other::rate(11));
         for ear in [&mut ear, &mut other] {
-            let why = closed(ear).await;
+            let why = ear.closed().await;
             assert!(why.starts_with("unknown: Kubernetes does not answer"), "{why}");
         }
         wait_until("ten minutes are over", || now().since(begun) > Span::secs(600)).await;
@@ -108,7 +93,7 @@ pub fn answers_after_45_seconds_start_nothing_twice() {
         proxy.set(Fault::Late(Duration::from_secs(45)));
         proxy.cut();
         desk.go(key(2), noted(&ground, 4)).await;
-        let why = closed(&mut ear).await;
+        let why = ear.closed().await;
         assert!(why.starts_with("unknown: Kubernetes does not answer"), "{why}");
         wait_until_async("the second one's Job was made, and the peer does not know", async || {
             super::backend::jobs(&ground).await.len() == 2

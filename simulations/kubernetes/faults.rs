@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use starling::backends::Backend;
 use starling::backends::conformance::{self, Ear, key, script};
-use starling::core::BackendEvent;
 use starling::model::Outcome;
 
 use super::backend::{Desk, jobs, lines, wait_until_async};
@@ -81,17 +80,7 @@ pub fn a_server_that_is_away_ends_nothing() {
         desk.go(key(1), script(&text)).await;
         ear.started(key(1)).await;
         proxy.set_away(true);
-        let why = loop {
-            match ear.next().await {
-                BackendEvent::Cluster(state) => {
-                    if let Some(why) = state.closed {
-                        break why;
-                    }
-                }
-                BackendEvent::Nodes(_) | BackendEvent::Staging { .. } => {}
-                other => panic!("nothing is concluded, and here is {other:?}"),
-            }
-        };
+        let why = ear.closed().await;
         assert!(why.starts_with("unknown: Kubernetes does not answer"), "{why}");
         // It ends while the server is away: its guard says so.
         fs::write(&go, "").expect("go");

@@ -6,7 +6,6 @@ use std::fs;
 use starling::backends::conformance::{Ear, key, now, script, wait_until};
 use starling::backends::slurm::SlurmConfig;
 use starling::base::Span;
-use starling::core::BackendEvent;
 use starling::model::{JobSpec, Outcome};
 
 use super::backend::{Desk, block_on};
@@ -31,21 +30,6 @@ pub fn starts(folder: &std::path::Path) -> usize {
     fs::read_to_string(folder.join("starts")).unwrap_or_default().lines().count()
 }
 
-/// The next report that says why nothing is taken; nothing else may be said.
-pub async fn closed(ear: &mut Ear) -> String {
-    loop {
-        match ear.next().await {
-            BackendEvent::Cluster(state) => {
-                if let Some(why) = state.closed {
-                    return why;
-                }
-            }
-            BackendEvent::Nodes(_) | BackendEvent::Where { .. } | BackendEvent::Staging { .. } => {}
-            other => panic!("nothing is concluded, and here is {other:?}"),
-        }
-    }
-}
-
 /// One runs, the way to Slurm is gone, another is asked for, ten minutes pass, the way is back.
 async fn ten_minutes(desk: &Desk, folder: &std::path::Path, away: impl FnOnce(), back: impl AsyncFnOnce()) {
     let (mut ear, _) = Ear::adopt(&*desk.backend).await;
@@ -54,7 +38,7 @@ async fn ten_minutes(desk: &Desk, folder: &std::path::Path, away: impl FnOnce(),
     away();
     desk.go(key(2), noted(folder)).await;
     let (begun, fast) = (now(), Other::rate(11));
-    let why = closed(&mut ear).await;
+    let why = ear.closed().await;
     assert!(why.starts_with("unknown: Slurm does not answer"), "{why}");
     wait_until("ten minutes are over", || now().since(begun) > Span::secs(600)).await;
     for n in [1, 2] {
@@ -109,7 +93,7 @@ pub fn answers_after_45_seconds_end_nothing(ground: &mut Ground) {
         ear.started(key(1)).await;
         proxy.set(&ALL, "slow 45");
         desk.go(key(2), noted(&folder)).await;
-        let why = closed(&mut ear).await;
+        let why = ear.closed().await;
         assert!(why.starts_with("unknown: Slurm does not answer") && why.contains("no answer in"), "{why}");
         proxy.set(&ALL, "pass");
         ear.started(key(2)).await;

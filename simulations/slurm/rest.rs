@@ -12,7 +12,7 @@ use starling::base::Span;
 use starling::core::BackendEvent;
 use starling::model::Outcome;
 
-use super::absence::{closed, noted, starts};
+use super::absence::{noted, starts};
 use super::backend::{Desk, block_on};
 use super::ground::Ground;
 use super::rest_proxy::{Fault, Proxy};
@@ -178,7 +178,7 @@ pub fn through_slurmrestd_with_a_token_over_tcp(ground: &mut Ground) {
         };
         let mut desk = Desk::new(folder.join("shared"), &cluster.conf(), change).await;
         let (mut ear, _) = Ear::adopt(&*desk.backend).await;
-        let why = closed(&mut ear).await;
+        let why = ear.closed().await;
         assert!(why.starts_with("unknown: Slurm does not answer (slurmrestd: "), "{why}");
         // It is read anew: a good one opens the cluster, without a restart.
         fs::write(&token, fresh()).expect("writes");

@@ -154,6 +154,22 @@ impl Ear {
         }
     }
 
+    /// Waits until the cluster is reported as closed, and returns the reason. A backend that cannot reach its scheduler
+    /// knows nothing new about its attempts, so it fails the test if it reports a start or an end first.
+    pub async fn closed(&mut self) -> String {
+        loop {
+            match self.next().await {
+                BackendEvent::Cluster(state) => {
+                    if let Some(why) = state.closed {
+                        return why;
+                    }
+                }
+                BackendEvent::Nodes(_) | BackendEvent::Where { .. } | BackendEvent::Staging { .. } => {}
+                other => panic!("nothing is concluded, and here is {other:?}"),
+            }
+        }
+    }
+
     /// Waits for the first event of which this says something; others are held back.
     pub async fn first<T>(&mut self, mut of: impl FnMut(&BackendEvent) -> Option<T>) -> T {
         let mut others = VecDeque::new();
