@@ -1,6 +1,8 @@
 //! Keeps the allocation table ("books") up to date on a cluster that Starling shares with other users. The cluster's own
 //! scheduler reports the capacity, and the table is rebuilt from that report.
 
+use std::collections::BTreeMap;
+
 use starling_protocol::api::ClusterState;
 
 use super::*;

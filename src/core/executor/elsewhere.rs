@@ -1,5 +1,7 @@
 //! Tells other clusters for which waiting jobs this cluster keeps nodes free, and passes their reports to the local queue.
 
+use std::collections::BTreeMap;
+
 use starling_model::QueueReport;
 use starling_model::report::{KeepReport, Liveness};
 use starling_scheduler::schedule::elsewhere::{Elsewhere, Keep};

@@ -3,15 +3,23 @@
 // tidy: long because claims, grants and the report of them change in one step
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use starling_base::{Epoch, PeerName, work};
+use starling_model::gpu_share;
 use starling_model::report::{CapacityReport, Liveness, QueueReport};
 use starling_model::staging::Part;
-use starling_scheduler::schedule::Decision;
+use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_scheduler::schedule::outlook::FRONT;
+use starling_scheduler::schedule::{Decision, Request};
 
+use super::claims::{Granted, Waiting};
 use super::prefetch::News;
 use super::quota::Promises;
+use super::state::USAGE_KEY;
 use super::*;
+use crate::step_cost::CLAIM;
 
 /// What this cluster says of itself changes at most this often.
 const REPORT_EVERY: Span = Span::millis(50);

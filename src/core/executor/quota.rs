@@ -1,9 +1,15 @@
 //! Tracks what each tenant uses at this cluster, and the placement requests ("claims") that wait because of a quota.
 //! `crate::quota` decides whether a tenant may use more.
 
-use starling_model::tenant::Amount;
-use starling_scheduler::schedule::{Decision, Running, Scheduler, Standings};
+use std::collections::{BTreeMap, BTreeSet};
 
+use starling_base::ContactId;
+use starling_model::gpu_share;
+use starling_model::tenant::Amount;
+use starling_protocol::message::Claim;
+use starling_scheduler::schedule::{Decision, Request, Running, Scheduler, Standings};
+
+use super::claims::Waiting;
 use super::*;
 use crate::quota::{Room, TenantRoom};
 

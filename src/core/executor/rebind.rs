@@ -1,5 +1,8 @@
 //! Moves running attempts to the cluster's newest lease record ("contact") or lease term ("incarnation").
 
+use starling_base::ContactId;
+
+use super::attempt::NextBinding;
 use super::*;
 
 impl Peer {

@@ -1,9 +1,15 @@
 //! Tests how a cluster handles an attempt that has ended before the job's record says so.
 
-use starling_base::{BoundedVec, StoreId};
-use starling_model::Resources;
-use starling_protocol::api::{DiskImage, Now};
+use std::collections::BTreeMap;
 
+use starling_base::{BoundedVec, ContactId, Epoch, Home, StoreId, TraceId};
+use starling_model::Resources;
+use starling_protocol::api::{AttemptView, CoreConfig, DiskImage, NodeShare, Now};
+use starling_protocol::message::{Claim, Prospects, Terms};
+
+use super::attempt::{DONE_MAX, Done, NextBinding};
+use super::claims::{Granted, Waiting};
+use super::state::USAGE_KEY;
 use super::*;
 use crate::register::rollback_detection::MARK_KEY;
 use crate::testing::{config, name, spec};

@@ -1,10 +1,11 @@
 //! Explains to users, in words and figures, why each placement request ("claim") in this cluster's queue is waiting.
 
 use starling_model::report::Liveness;
-use starling_protocol::api::Look;
+use starling_protocol::api::{ClaimView, Look};
 use starling_scheduler::placement::Reason;
 use starling_scheduler::schedule::stand::{Looked, Stand};
 
+use super::claims::{Waiting, gpus_of};
 use super::*;
 use crate::quota::Room;
 

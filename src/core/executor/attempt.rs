@@ -1,0 +1,134 @@
+//! What the executor knows of an attempt: its row on disk, its state in memory, and whether it closed recently.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use serde::{Deserialize, Serialize};
+use starling_base::{ContactId, Epoch, Home, Instant, PeerName, TraceId, WallTime};
+use starling_model::record::Birth;
+use starling_model::spec::JobSpec;
+use starling_model::staging::Staging;
+use starling_model::{JobRecord, Outcome, Placement};
+use starling_protocol::api::{AttemptKey, NodeShare, Unreachable};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Phase {
+    Starting,
+    Running,
+    Stopping,
+    Closed,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Closed {
+    pub(super) outcome: Outcome,
+    pub(super) started_at: Option<WallTime>,
+    pub(super) at: WallTime,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) note: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) nodes: Option<String>,
+}
+
+/// An attempt's durable row.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Row {
+    pub(super) birth: Birth,
+    pub(super) epoch: Epoch,
+    pub(super) spec: JobSpec,
+    pub(super) shares: Vec<NodeShare>,
+    pub(super) binding: (ContactId, u64),
+    /// A swap to this binding was sent, and whether it was chosen is not known yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) moving_to: Option<NextBinding>,
+    /// It was told to stop for a more urgent job: which, in words.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) preempted: Option<String>,
+    pub(super) closed: Option<Closed>,
+    /// What its spans need.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) trail: Option<Trail>,
+}
+
+/// Of the record that placed an attempt, for its trace.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Trail {
+    pub(super) trace: TraceId,
+    pub(super) placed_at: WallTime,
+    /// Where it ran before, and when that ended.
+    pub(super) from: Option<(PeerName, WallTime)>,
+    /// For the usage history, which stores it once the attempt has started.
+    #[serde(skip)]
+    pub(super) submitted_at: Option<WallTime>,
+}
+
+impl Trail {
+    pub(super) fn of(record: &JobRecord, placement: &Placement) -> Self {
+        let before = record.attempts.iter().rev().find(|a| a.epoch < record.epoch && a.started_at.is_some());
+        let from = before.and_then(|a| Some((a.cluster.clone(), a.ended_at?)));
+        Self { trace: record.trace, placed_at: placement.at, from, submitted_at: Some(record.submitted_at) }
+    }
+}
+
+/// The contact that an attempt moves to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NextBinding {
+    pub(super) to: (ContactId, u64),
+    pub(super) series: u64,
+    pub(super) homes: Vec<Home>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Attempt {
+    pub(super) row: Row,
+    pub(super) phase: Phase,
+    pub(super) admitted: Instant,
+    pub(super) started_at: Option<WallTime>,
+    /// The record says that it runs.
+    pub(super) recorded: bool,
+    pub(super) rebinding: bool,
+    pub(super) busy: bool,
+    /// When the backend was told to start it, and when the record was told last, in this run of the peer.
+    pub(super) handed: Option<WallTime>,
+    pub(super) telling: WallTime,
+    /// How far what it needs has come.
+    pub(super) staging: Option<Staging>,
+    /// What its backend says of its end.
+    pub(super) note: Option<String>,
+    /// The nodes that it runs on, in its scheduler's own names.
+    pub(super) nodes: Option<String>,
+    /// Its backend cannot tell whether it still runs.
+    pub(super) unreachable: Option<Unreachable>,
+}
+
+/// Attempts remembered as closed.
+pub(super) const DONE_MAX: usize = 4_096;
+
+/// The last that were closed. Every claim asks for its own.
+#[derive(Debug, Default)]
+pub(super) struct Done {
+    pub(super) order: VecDeque<AttemptKey>,
+    pub(super) keys: BTreeSet<AttemptKey>,
+}
+
+impl Done {
+    pub(super) fn note(&mut self, key: AttemptKey) {
+        if !self.keys.insert(key) {
+            return;
+        }
+        self.order.push_back(key);
+        if self.order.len() > DONE_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.keys.remove(&oldest);
+        }
+    }
+    pub(super) fn contains(&self, key: &AttemptKey) -> bool {
+        self.keys.contains(key)
+    }
+}
+
+pub(super) fn row_key(key: &AttemptKey) -> Vec<u8> {
+    let mut bytes = key.job.0.to_vec();
+    bytes.extend_from_slice(&key.epoch.0.to_be_bytes());
+    bytes
+}
