@@ -42,6 +42,11 @@ pub(super) struct Granted {
 }
 
 impl Executor {
+    /// Whether a claim must not be granted yet, because of what it or the rest of its job needs.
+    pub(super) fn is_blocked(&self, job: &JobId, terms: &Terms) -> bool {
+        terms.needs.as_ref().is_some_and(|needs| needs.only || !self.prefetches.missing(job).is_empty())
+    }
+
     /// Enters a claim in the tables that find claims without a scan.
     pub(super) fn put_claim(&mut self, job: JobId, waiting: Waiting) {
         self.queued_gpus += milli_of(&waiting.claim);

@@ -2,6 +2,8 @@
 //! positions, and reports its state to the other peers.
 // tidy: long because claims, grants and the report of them change in one step
 
+mod rounding;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_scheduler::schedule::outlook::FRONT;
 use starling_scheduler::schedule::{Decision, Request};
 
+use self::rounding::{coarse, count32};
 use super::claims::{Granted, Waiting};
 use super::prefetch::News;
 use super::quota::Promises;
@@ -44,13 +47,6 @@ const SLICE: usize = 256;
 const SLICE_EVERY: Span = Span::millis(1);
 /// No age beyond this is believed.
 const WAITED_MAX: Span = Span::secs(30 * 86_400);
-
-impl Executor {
-    /// Whether a claim must not be granted yet, because of what it or the rest of its job needs.
-    fn is_blocked(&self, job: &JobId, terms: &Terms) -> bool {
-        terms.needs.as_ref().is_some_and(|needs| needs.only || !self.prefetches.missing(job).is_empty())
-    }
-}
 
 impl Peer {
     pub(crate) fn on_claim(&mut self, from: PeerName, mut claim: Claim, mut terms: Terms) {
@@ -665,15 +661,4 @@ impl Peer {
         }
         self.out.push(Output::Report { queue, contact });
     }
-}
-
-/// To about a tenth, so that a report that says nothing new is not gossiped again.
-fn coarse(wait: Span) -> Span {
-    let secs = wait.0 / 1_000_000;
-    let step = [1, 10, 60, 600, 3_600].into_iter().rev().find(|step| secs >= 10 * step).unwrap_or(1);
-    Span::secs(secs / step * step)
-}
-
-fn count32(n: impl TryInto<u32>) -> u32 {
-    n.try_into().unwrap_or(u32::MAX)
 }
