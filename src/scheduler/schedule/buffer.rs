@@ -1,0 +1,51 @@
+//! The buffer: GPUs that are kept free for urgent requests and for jobs that ran before.
+
+use super::{Request, Scheduler};
+use crate::books::WHOLE;
+
+impl<K: Copy + Ord> Scheduler<K> {
+    /// This waiting request is of a job that ran before: it may use the buffer.
+    pub fn returns(&mut self, key: K) {
+        if self.waiting.contains_key(&key) {
+            self.returning.insert(key);
+        }
+    }
+    /// Whole GPUs that are kept free, and for which priority.
+    pub fn buffer(&self) -> (u32, u8) {
+        let kept = self.buffer_kept() / u64::from(WHOLE);
+        (u32::try_from(kept).unwrap_or(u32::MAX), self.config.buffer_priority)
+    }
+    /// Thousandths of a GPU, rounded up to whole ones.
+    fn buffer_kept(&self) -> u64 {
+        let (all, whole) = (self.books.totals().milli, u64::from(WHOLE));
+        (all * u64::from(self.config.buffer_milli) / 1_000).div_ceil(whole) * whole
+    }
+    /// A request like this may use what is kept free.
+    pub(super) fn uses_buffer(&self, key: &K, request: &Request) -> bool {
+        request.need.gpus == 0
+            || request.priority >= self.config.buffer_priority
+            || self.returning.contains(key)
+    }
+    /// It would take of what is kept free, and must not.
+    pub(super) fn in_buffer(&self, key: &K, request: &Request) -> bool {
+        let kept = self.buffer_kept();
+        let wants = request.milli();
+        kept > 0 && self.free_for_all() < kept.saturating_add(wants) && !self.uses_buffer(key, request)
+    }
+    /// Free thousandths of GPUs that are not promised to somebody now.
+    fn free_for_all(&self) -> u64 {
+        self.books.free_milli().saturating_sub(self.promised.idle)
+    }
+    /// A request like this would never be granted, since so many GPUs are kept free.
+    pub fn beyond_buffer(&self, request: &Request, returns: bool) -> bool {
+        let wants = request.milli();
+        let may = returns || request.priority >= self.config.buffer_priority || wants == 0;
+        !may && self.books.totals().milli < self.buffer_kept().saturating_add(wants)
+    }
+    /// A waiting request is held back for the buffer's sake.
+    pub fn buffered(&self, key: &K) -> bool {
+        self.waiting
+            .get(key)
+            .is_some_and(|w| self.free_for_all() >= w.request.milli() && self.in_buffer(key, &w.request))
+    }
+}

@@ -1,0 +1,215 @@
+//! Requests for capacity, and how they join the queue, start and end.
+
+use std::collections::BTreeMap;
+
+use starling_base::{Instant, Span};
+
+use super::fair::Tenant;
+use super::nodes::{Choice, fit};
+use super::{SLACK, Scheduler};
+use crate::books::{Books, Need, NodeShare};
+
+/// What asks for capacity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    /// Who it is accounted to.
+    pub tenant: String,
+    /// 0 to 100.
+    pub priority: u8,
+    /// All start together or none does.
+    pub ranks: u32,
+    /// Of each rank; see `Scheduler::need`.
+    pub need: Need,
+    /// Longest run; none: nothing is known of its end.
+    pub max_runtime: Option<Span>,
+    /// May be sent away for a higher priority.
+    pub preemptible: bool,
+    /// May send others away: its owner gave this cluster, and no other, the token.
+    pub token: bool,
+    /// It is one part of a job that needs several clusters. Capacity that it can preempt is earmarked before it has the token.
+    pub earmark: bool,
+    /// It is granted when it fits, and gets no reservation: it may have one at another cluster. While it is the first that
+    /// does not fit, nobody behind it gets one here either.
+    pub lean: bool,
+    /// Since when it waits, microseconds on this cluster's clock; may lie before that clock's start.
+    pub since: i64,
+}
+
+impl Request {
+    /// GPUs of all ranks, each that it has a part of.
+    pub fn gpus(&self) -> u64 {
+        u64::from(self.need.gpus).saturating_mul(self.ranks.into())
+    }
+    /// Thousandths of GPUs of all ranks.
+    pub(super) fn milli(&self) -> u64 {
+        let each = u64::from(self.need.gpus) * u64::from(self.need.milli);
+        each.saturating_mul(u64::from(self.ranks))
+    }
+}
+
+/// Something that waits.
+#[derive(Debug, Clone)]
+pub(super) struct Waiting {
+    pub(super) request: Request,
+    pub(super) tenant: Tenant,
+    pub(super) share: f64,
+}
+
+/// Something that holds capacity: a grant, or an attempt.
+#[derive(Debug, Clone)]
+pub struct Running {
+    /// What it asked for.
+    pub request: Request,
+    /// What it holds.
+    pub shares: Vec<NodeShare>,
+    /// Since when.
+    pub started: Instant,
+    /// When it will have ended at the latest; none: not known.
+    pub ends: Option<Instant>,
+    /// It was told to stop.
+    pub stopping: bool,
+    pub(super) tenant: Tenant,
+    pub(super) share: f64,
+}
+
+impl<K: Copy + Ord> Scheduler<K> {
+    /// The dominant share of the cluster that a request would hold.
+    pub(super) fn share_of(&self, request: &Request) -> f64 {
+        let (need, all) = (&request.need, self.books.totals());
+        let part = |one: u64, all: u64| if all == 0 { 0.0 } else { one as f64 / all as f64 };
+        let gpus = u64::from(need.gpus).saturating_mul(u64::from(need.milli));
+        let one = part(gpus, all.milli).max(part(need.cpus, all.cpus)).max(part(need.memory, all.memory));
+        (one * f64::from(request.ranks)).min(1.0)
+    }
+
+    /// A request waits from now on, or says again what it asks for; its age stays what it was. One that holds
+    /// capacity already is left as it is.
+    pub fn join(&mut self, key: K, mut request: Request, now: Instant) {
+        if self.running.contains_key(&key) {
+            return;
+        }
+        if let Some(old) = self.waiting.get_mut(&key) {
+            request.since = request.since.min(old.request.since);
+            if request == old.request {
+                return;
+            }
+        } else {
+            self.mix.note(&request.need, request.ranks);
+        }
+        let returns = self.returning.contains(&key);
+        self.unqueue(&key);
+        self.enqueue(key, request, now);
+        if returns {
+            self.returning.insert(key);
+        }
+    }
+
+    fn enqueue(&mut self, key: K, request: Request, now: Instant) {
+        let tenant = self.accounts.name(&request.tenant, now);
+        let share = self.share_of(&request);
+        self.queue.insert(request.priority, tenant, request.since, key);
+        *self.queued_needs.entry(request.need.clone()).or_default() += u64::from(request.ranks);
+        self.waiting.insert(key, Waiting { request, tenant, share });
+        self.changes += 1;
+    }
+
+    pub(super) fn unqueue(&mut self, key: &K) -> Option<Waiting> {
+        let waiting = self.waiting.remove(key)?;
+        self.changes += 1;
+        self.returning.remove(key);
+        self.queue.remove(waiting.request.priority, waiting.tenant, waiting.request.since, *key);
+        self.accounts.leave(waiting.tenant);
+        if let Some(ranks) = self.queued_needs.get_mut(&waiting.request.need) {
+            *ranks = ranks.saturating_sub(u64::from(waiting.request.ranks));
+            if *ranks == 0 {
+                self.queued_needs.remove(&waiting.request.need);
+            }
+        }
+        Some(waiting)
+    }
+
+    /// It waits no longer.
+    pub fn leave(&mut self, key: &K) -> bool {
+        self.pinned.remove(key);
+        self.drop_earmark(key);
+        self.refill_earmarks();
+        let left = self.unqueue(key).is_some();
+        if left && self.reservations.iter().any(|r| r.key == *key) {
+            self.reservations.clear();
+        }
+        left
+    }
+
+    /// Where it would start if it were alone in the queue: what waits does not count, what is promised to others does.
+    /// For an attempt that the record says is to start here.
+    pub fn fit_now(&self, request: &Request, now: Instant) -> Option<Vec<NodeShare>> {
+        if let Some(inside) = self.fit_inside(request, now) {
+            return Some(inside.shares);
+        }
+        let mut masks = BTreeMap::new();
+        let also: Vec<&Books> = self.beside(self.conflicts(request, now), &mut masks).into_iter().collect();
+        let choice = Choice { mix: Some(&self.mix), topologies: &self.topologies, also: &also };
+        fit(&self.books, request.ranks, &request.need, &choice).map(|f| f.shares)
+    }
+
+    /// It holds these shares from now on.
+    pub fn start(&mut self, key: K, request: Request, shares: Vec<NodeShare>, now: Instant) {
+        self.leave(&key);
+        self.end(&key, now);
+        self.empty_earmarks();
+        self.books.take(&shares, &request.need);
+        self.refill_earmarks();
+        let tenant = self.accounts.name(&request.tenant, now);
+        let share = self.share_of(&request);
+        self.accounts.hold(tenant, share, now);
+        for r in &mut self.reservations {
+            r.future.take(&shares, &request.need);
+        }
+        let ends = request.max_runtime.map(|run| now + SLACK + run);
+        self.changes += 1;
+        self.running
+            .insert(key, Running { request, shares, started: now, ends, stopping: false, tenant, share });
+    }
+
+    /// Its attempt begins now: its time runs from here.
+    pub fn begins(&mut self, key: &K, now: Instant) {
+        if let Some(r) = self.running.get_mut(key) {
+            r.started = now;
+            r.ends = r.request.max_runtime.map(|run| now + run);
+            self.changes += 1;
+        }
+    }
+
+    /// It was told to stop, and will be gone by then.
+    pub fn stops(&mut self, key: &K, by: Instant) {
+        if let Some(r) = self.running.get_mut(key) {
+            r.stopping = true;
+            r.ends = Some(r.ends.map_or(by, |end| end.min(by)));
+            self.changes += 1;
+        }
+    }
+
+    /// It holds nothing any more. What it ran goes into the mean runtime if it began.
+    pub fn end(&mut self, key: &K, now: Instant) -> Option<Running> {
+        let r = self.running.remove(key)?;
+        self.changes += 1;
+        self.books.give(&r.shares, &r.request.need);
+        self.refill_earmarks();
+        self.misses.clear();
+        self.accounts.hold(r.tenant, -r.share, now);
+        self.accounts.leave(r.tenant);
+        Some(r)
+    }
+
+    /// An attempt has run for so long and ended by itself.
+    pub fn ran(&mut self, span: Span) {
+        self.mean.note(span);
+    }
+
+    /// A grant that nobody took: it waits again, as old as it was.
+    pub fn take_back(&mut self, key: &K, now: Instant) {
+        if let Some(r) = self.end(key, now) {
+            self.enqueue(*key, r.request, now);
+        }
+    }
+}
