@@ -1,0 +1,177 @@
+//! Sorts jobs into classes that are placed alike, and keeps the rows of the classes that were used last.
+
+use std::collections::BTreeMap;
+
+use starling_model::files::FilesSpec;
+use starling_model::partitions::Needs;
+use starling_model::policy::Weights;
+use starling_model::spec::{JobSpec, Run};
+
+use super::Index;
+use super::row::{Row, make_row};
+use crate::books;
+use crate::placement::estimate::{self, Goods, Wanted};
+use crate::placement::site::Site;
+
+/// Classes of jobs that are kept; the one used longest ago goes.
+const CLASSES_MAX: usize = 128;
+
+#[derive(Debug)]
+pub(super) struct Class {
+    /// The parts of a spec that matter here; two jobs with equal ones are of one class.
+    pub(super) key: JobSpec,
+    used: u64,
+    goods_seen: u64,
+    models_seen: usize,
+    pub(super) weights: Weights,
+    pub(super) does: Vec<bool>,
+    pub(super) goods: Vec<Goods>,
+    pub(super) rows: Vec<Row>,
+}
+
+impl Index {
+    /// The class of a job, with all of its rows up to date.
+    pub(super) fn current_class(&mut self, spec: &JobSpec) -> u64 {
+        let id = self.class(spec);
+        let Some(class) = self.classes.get_mut(&id) else { return id };
+        let (models, wall) = ((&self.models.0[..], &self.scarcity), self.told.wall);
+        for ((row, site), goods) in class.rows.iter_mut().zip(&self.sites).zip(&class.goods) {
+            if (row.fixed, row.fluid) != (site.fixed, site.fluid) {
+                *row = make_row(&class.key, site, &class.does, models, goods, &class.weights, wall);
+            }
+        }
+        id
+    }
+
+    /// The class of a job, made or renewed where it must be.
+    pub(super) fn class(&mut self, spec: &JobSpec) -> u64 {
+        self.clock += 1;
+        let id = hash(spec);
+        let known = self.classes.get(&id).is_some_and(|c| alike(&c.key, spec));
+        let fresh = |c: &Class, index: &Index| {
+            c.models_seen == index.models.0.len()
+                && (c.goods_seen == index.goods || c.key.data.is_empty() && c.key.image.is_none())
+        };
+        if !known || !self.classes.get(&id).is_some_and(|c| fresh(c, self)) {
+            let class = self.make_class(spec);
+            if self.classes.len() >= CLASSES_MAX && !known {
+                let oldest = self.classes.iter().min_by_key(|(_, c)| c.used).map(|(id, _)| *id);
+                oldest.and_then(|id| self.classes.remove(&id));
+            }
+            self.classes.insert(id, class);
+        }
+        if let Some(class) = self.classes.get_mut(&id) {
+            class.used = self.clock;
+        }
+        id
+    }
+
+    fn make_class(&self, spec: &JobSpec) -> Class {
+        let weights = *self.policies.of(spec.placement.policy);
+        let does: Vec<bool> =
+            self.models.0.iter().map(|m| books::model_does(Some(m), &spec.resources)).collect();
+        let wanted: Vec<Wanted> = if spec.data.is_empty() && spec.image.is_none() {
+            Vec::new()
+        } else {
+            estimate::wanted(spec, &self.sites, |name| self.places.get(name).copied())
+        };
+        let goods: Vec<Goods> =
+            (0..self.sites.len()).map(|i| estimate::goods(&wanted, &self.sites, i)).collect();
+        let key = key_of(spec);
+        let wall = self.told.wall;
+        let row = |(site, goods): (&Site, &Goods)| {
+            make_row(&key, site, &does, (&self.models.0, &self.scarcity), goods, &weights, wall)
+        };
+        let rows = self.sites.iter().zip(&goods).map(row).collect();
+        let (goods_seen, models_seen) = (self.goods, self.models.0.len());
+        Class { key, used: 0, goods_seen, models_seen, weights, does, goods, rows }
+    }
+}
+
+/// The parts of a spec that decide where it may run and what that takes; the rest is as in every key.
+fn key_of(spec: &JobSpec) -> JobSpec {
+    JobSpec {
+        name: String::new(),
+        priority: 0,
+        run: run_of(&spec.run),
+        env: BTreeMap::new(),
+        workdir: None,
+        checkpoint: None,
+        warn: None,
+        files: spec.files.as_ref().map(|files| FilesSpec {
+            code: None,
+            outputs: Vec::new(),
+            ..files.clone()
+        }),
+        retries: 0,
+        on_lost_contact: starling_model::spec::OnLostContact::default(),
+        preemptible: Some(spec.may_be_preempted()),
+        ..spec.clone()
+    }
+}
+
+/// What of its program decides where it may run: that it is the image's own, and what its script asks of a Slurm.
+fn run_of(run: &Run) -> Run {
+    match (run, Needs::of(run)) {
+        (Run::Image, _) => Run::Image,
+        (_, Some(needs)) => Run::Script(needs.script()),
+        (_, None) => Run::Argv(Vec::new()),
+    }
+}
+
+fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
+    key.resources == spec.resources
+        && key.nodes == spec.nodes
+        && key.tenant == spec.tenant
+        && key.run == run_of(&spec.run)
+        && key.image == spec.image
+        && key.data == spec.data
+        && key.data_sizes == spec.data_sizes
+        && key.communication == spec.communication
+        && key.max_runtime == spec.max_runtime
+        && key.preemptible == Some(spec.may_be_preempted())
+        && key.placement == spec.placement
+        && key.groups == spec.groups
+        && key.files.as_ref().map(FilesSpec::needs_wire_data)
+            == spec.files.as_ref().map(FilesSpec::needs_wire_data)
+        && key.secrets.is_empty() == spec.secrets.is_empty()
+        && key.requirements == spec.requirements
+        && key.datasets() == spec.datasets()
+        && key.datasets().iter().all(|dataset| key.stage_of(dataset) == spec.stage_of(dataset))
+}
+
+/// FNV-1a over the parts that differ most between jobs; equality is checked beside it.
+fn hash(spec: &JobSpec) -> u64 {
+    let mut h: u64 = 0xcbf2_9ce4_8422_2325;
+    let mut eat = |bytes: &[u8]| {
+        for b in bytes {
+            h = (h ^ u64::from(*b)).wrapping_mul(0x0000_0100_0000_01b3);
+        }
+        h = (h ^ 0xff).wrapping_mul(0x0000_0100_0000_01b3);
+    };
+    let r = &spec.resources;
+    for n in [spec.gpus_milli(), r.cpus.0, r.memory.0, u64::from(spec.nodes)] {
+        eat(&n.to_le_bytes());
+    }
+    eat(&[spec.placement.policy as u8, u8::from(spec.may_be_preempted())]);
+    for text in
+        r.gpu.iter().chain(&spec.data).chain(&spec.image).chain([&spec.tenant]).chain(&spec.placement.regions)
+    {
+        eat(text.as_bytes());
+    }
+    for name in &spec.placement.clusters {
+        eat(name.as_str().as_bytes());
+    }
+    if let Some(files) = &spec.files {
+        eat(if files.needs_wire_data() { b"data" } else { b"files" });
+    }
+    for dataset in spec.datasets() {
+        eat(dataset.tree.id.as_bytes());
+        eat(&[spec.stage_of(dataset) as u8]);
+    }
+    eat(&spec.max_runtime.map_or(0, |s| s.0).to_le_bytes());
+    if let Run::Script(lines) = run_of(&spec.run) {
+        eat(lines.as_bytes());
+    }
+    h
+}

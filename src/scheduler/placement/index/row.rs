@@ -1,0 +1,213 @@
+//! The cached figures of one cluster for one class of jobs, and the wait and score that follow from them.
+
+use starling_base::{Instant, WallTime};
+use starling_model::energy::Rates;
+use starling_model::policy::{Term, Weights};
+use starling_model::report::Liveness;
+use starling_model::spec::{JobSpec, Policy};
+
+use crate::placement::estimate::{self, CLOSED_ASSUMED, Estimate, Goods, RUN_ASSUMED};
+use crate::placement::filter::{self, Does, REPORT_AGE_MAX};
+use crate::placement::reason::Reason;
+use crate::placement::scarcity::{Scarcity, load_without_gpus};
+use crate::placement::score;
+use crate::placement::site::Site;
+use crate::placement::wide_gangs;
+
+/// What one cluster is to one class of jobs.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Row {
+    /// Versions of the site that it was made from.
+    pub(super) fixed: u32,
+    pub(super) fluid: u32,
+    /// It can never run it.
+    pub(super) never: bool,
+    /// No claim reaches it, or it drains.
+    pub(super) shut: bool,
+    /// It takes jobs, as far as it said.
+    pub(super) open: bool,
+    pub(super) heard: Instant,
+    /// GPUs that will do: free, and in all.
+    free: u64,
+    pub(super) total: u64,
+    /// Of the free ones such as a node of the job can be made of: on nodes in use, and in all.
+    left: u64,
+    pub(super) room: u64,
+    /// The job's share fits on a GPU that is already in use, so it needs no free one.
+    on_shared_gpu: bool,
+    /// What scarce models add to the load if the job can start now, and if it cannot.
+    scarcity: (f64, f64),
+    /// The `load` term of a job without GPUs.
+    load_without_gpus: Option<f64>,
+    /// GPUs that others wait for.
+    pub(super) queued: u64,
+    /// Hours that a small job would wait, as the cluster says.
+    told: Option<f64>,
+    /// Hours until such a job would start when nothing is free but nobody asks (CPU jobs).
+    idle_hours: f64,
+    /// Longest of data and image, hours.
+    pub(super) floor: f64,
+    /// Weighed terms that do not depend on the queue: data, cost, energy.
+    pub(super) base: f64,
+    pub(super) usd: f64,
+    pub(super) kwh: f64,
+    /// The mean rates of electricity over a run that starts now.
+    pub(super) rates: Rates,
+}
+
+impl Row {
+    pub(super) fn carbon_kg(&self) -> Option<f64> {
+        self.rates.carbon_per_kwh.map(|grams| self.kwh * grams / 1e3)
+    }
+}
+
+/// The figures of one cluster for one job at one moment.
+pub(super) struct Measure {
+    pub(super) fits: bool,
+    pub(super) wait: f64,
+    pub(super) load: f64,
+    /// The `load` term of the score, which also steers by scarce models and wide gangs.
+    pub(super) load_term: f64,
+    pub(super) score: f64,
+    pub(super) soonest: f64,
+}
+
+pub(super) fn make_row(
+    spec: &JobSpec,
+    site: &Site,
+    does: &[bool],
+    (names, scarcity): (&[String], &Scarcity),
+    goods: &Goods,
+    w: &Weights,
+    wall: WallTime,
+) -> Row {
+    let mut row = Row { fixed: site.fixed, fluid: site.fluid, ..Row::default() };
+    let does = &*filter::models_at(spec, site, does, names);
+    let models = Does(does);
+    row.never = goods.absent.as_ref().is_some_and(|reason| !reason.passing());
+    filter::hard(spec, site, &models, names, &mut |reason| {
+        row.never |= !reason.passing();
+        !row.never
+    });
+    // Whether it is what such a job wishes for is known by what it says of itself alone, and it grants without looking:
+    // until that was heard it is not asked.
+    let unheard = site.report().is_none_or(|report| report.capacity.is_none());
+    let silent = unheard && filter::needs_capacity(spec);
+    row.shut = site.member.draining || site.member.liveness == Liveness::Lost || silent;
+    let Some(report) = site.report() else { return row };
+    row.heard = report.heard_at;
+    row.open = match filter::passing(spec, site, &models, 0, (report.heard_at, wall)) {
+        None => true,
+        // Compared anew in every decision, less what was just given out.
+        Some(
+            Reason::GpusBusy { .. }
+            | Reason::ShareBusy { .. }
+            | Reason::GpusApart { .. }
+            | Reason::Reserved { .. },
+        ) => true,
+        Some(_) => false,
+    } && goods.absent.is_none();
+    (row.free, row.total) = (filter::free_for(spec, site, &models, wall).0, models.sum(&site.gpus_total));
+    (row.left, row.room) = models.room(site, spec.resources.gpus, row.free);
+    row.scarcity = scarcity.loads(spec, site, does);
+    row.load_without_gpus = load_without_gpus(spec, site);
+    row.on_shared_gpu = filter::fits_on_shared_gpu(spec, site);
+    if row.on_shared_gpu {
+        row.left = row.left.max(1);
+    }
+    if spec.placement.policy == Policy::Spread {
+        // It wants the emptiest cluster, not the best filled one.
+        row.left = 0;
+    }
+    if let Some(queue) = &report.queue {
+        row.queued = queue.queued_gpus;
+        let said = queue.waits.iter().filter(|(model, _)| {
+            let does = |n: usize| does.get(n).copied().unwrap_or(false);
+            match spec.resources.gpus {
+                0 => model.is_empty(),
+                _ => names.iter().position(|name| name == *model).is_some_and(does),
+            }
+        });
+        row.told = said.map(|(_, wait)| wait.as_secs_f64() / 3_600.0).min_by(f64::total_cmp);
+        row.idle_hours =
+            f64::from(queue.queued.saturating_add(1)) / f64::from(queue.running.saturating_add(1));
+    }
+    row.floor = goods.awaited.max(goods.image).as_secs_f64() / 3_600.0;
+    row.usd = goods.egress_usd;
+    if let Some(capacity) = &report.capacity {
+        let watts = estimate::watts(site, |m| does.get(usize::from(m)).copied().unwrap_or(false), names);
+        let end = WallTime(wall.0.saturating_add(estimate::run_span(spec).as_millis()));
+        row.rates = capacity.terms.mean_rates(wall, end);
+        let (usd, kwh) = estimate::run_cost(spec, capacity, watts, row.rates);
+        (row.usd, row.kwh) = (row.usd + usd, kwh);
+    }
+    let (usd, kwh, carbon_kg) = (row.usd, row.kwh, row.carbon_kg());
+    let e = Estimate { data: goods.data, image: goods.image, usd, kwh, carbon_kg, ..Estimate::default() };
+    row.base = score::weigh(w, &score::terms(spec, &e));
+    row
+}
+
+/// One row at one moment.
+pub(super) fn measure(
+    row: &Row,
+    w: &Weights,
+    (wanted, widest): (u64, u64),
+    taken: u64,
+    now: Instant,
+    waited: f64,
+    told: Option<f64>,
+) -> Measure {
+    let free = row.free.saturating_sub(taken);
+    let fits = row.open
+        && (row.on_shared_gpu || row.room.saturating_sub(taken) >= wanted)
+        && now.since(row.heard) <= REPORT_AGE_MAX
+        && told.is_none_or(|h| h <= 0.0);
+    let wait = match told {
+        _ if fits => 0.0,
+        // A queue that keeps putting it off is not believed for ever either.
+        Some(hours) => hours.max(waited / 4.0),
+        None => wait_hours(row, wanted, free.min(row.room.saturating_sub(taken)), taken).max(waited),
+    };
+    // What fits beside others breaks into no node that a gang could have whole: such a cluster is as good as an idle one.
+    let beside = wanted > 0 && row.left.saturating_sub(taken) >= wanted;
+    let load =
+        if row.total == 0 || beside { 0.0 } else { 1.0 - free.min(row.total) as f64 / row.total as f64 };
+    let scarcity = if fits { row.scarcity.0 } else { row.scarcity.1 };
+    let plain = row.load_without_gpus.unwrap_or(load);
+    let load_term =
+        scarcity + if widest > 0 { wide_gangs::load(row.total, widest, fits, beside) } else { plain };
+    let fixed = row.base + w.of(Term::Load) * load_term;
+    let start = w.of(Term::Start);
+    Measure {
+        fits,
+        wait,
+        load,
+        load_term,
+        score: fixed + w.of(Term::Wait) * wait + start * wait.max(row.floor),
+        soonest: fixed + start * row.floor,
+    }
+}
+
+/// Hours until a job could start where it cannot now: as long as it takes until so many GPUs have come free, when
+/// they come free evenly over a usual run.
+fn wait_hours(row: &Row, wanted: u64, free: u64, taken: u64) -> f64 {
+    let run = RUN_ASSUMED.as_secs_f64() / 3_600.0;
+    if !row.open {
+        return CLOSED_ASSUMED.as_secs_f64() / 3_600.0 + run;
+    }
+    if let Some(hours) = row.told.filter(|h| wanted == 0 && *h > 0.0) {
+        return hours;
+    }
+    if wanted == 0 || row.total == 0 {
+        return run * row.idle_hours.min(100.0);
+    }
+    let missing = wanted.saturating_add(row.queued).saturating_add(taken).saturating_sub(free).max(1);
+    match row.told {
+        // It knows its own runs: as much longer as more must come free than for a small job.
+        Some(hours) if hours > 0.0 => {
+            let small = row.queued.saturating_add(1).saturating_sub(row.free).max(1);
+            hours * (missing as f64 / small as f64).max(1.0)
+        }
+        _ => run * missing as f64 / row.total as f64,
+    }
+}
