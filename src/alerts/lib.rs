@@ -9,6 +9,8 @@
 mod book;
 mod observe;
 mod send;
+#[cfg(test)]
+mod send_tests;
 mod services;
 #[cfg(test)]
 mod tests;

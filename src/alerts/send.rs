@@ -4,6 +4,9 @@
 //! sends at once, and each later one waits `stagger` longer, so it takes over if the earlier ones failed. A sent
 //! notification is recorded as a "mark", which spreads by gossip. Delivery is at least once: two members may send the same
 //! notification if the mark does not reach the second in time.
+//!
+//! Members notice an incident at different times, so one's turn may come just as an earlier one is sending. Each therefore
+//! announces its pending notifications, and a member starts its wait again when it hears that an earlier one has begun to wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +18,8 @@ use starling_protocol::Now;
 
 use super::book::{Book, Incident};
 
-/// A place in line counts when it has been the same for so long: views differ for a moment.
+/// A place in line counts when it has been the same for so long: views differ for a moment. It also gives the
+/// announcement of a pending notification time to spread before the notification is sent.
 const SETTLE: Span = Span::secs(2);
 /// Who has looked for less than this does not say that something is over: it may only not have seen it yet.
 const LOOKED_MIN: Span = Span::secs(20);
@@ -123,11 +127,13 @@ pub struct Due {
     pub mark: Mark,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct Wait {
     since: Instant,
     place: usize,
     place_since: Instant,
+    /// The members that have announced the same notification.
+    heard: BTreeSet<PeerName>,
 }
 
 /// What this peer waits to say.
@@ -155,6 +161,30 @@ pub struct Look<'a> {
 }
 
 impl Line {
+    /// The notifications that this peer is waiting to send, for [`AlertsReport::pending`].
+    pub fn pending(&self) -> Vec<(IncidentId, String, u32)> {
+        self.waiting.keys().take(AlertsReport::PENDING_MAX).cloned().collect()
+    }
+
+    /// Takes in another member's pending notifications, and starts the wait again for those where that member comes first.
+    /// Each member has this effect once, so one that cannot deliver does not hold a notification back for ever.
+    pub fn hear(
+        &mut self,
+        now: Instant,
+        me: &PeerName,
+        other: &PeerName,
+        pending: &[(IncidentId, String, u32)],
+    ) {
+        for key @ (id, via, _) in pending {
+            if let Some(wait) = self.waiting.get_mut(key)
+                && wait.heard.insert(other.clone())
+                && order(*id, via, [me, other]).first() == Some(&other)
+            {
+                wait.since = now;
+            }
+        }
+    }
+
     /// What is due now.
     pub fn due(&mut self, now: Now, look: &Look<'_>) -> Vec<Due> {
         let mut wanted: BTreeMap<(IncidentId, String, u32), Mark> = BTreeMap::new();
@@ -175,12 +205,13 @@ impl Line {
             let senders = look.senders.get(&mark.via).into_iter().flatten();
             let line = order(mark.id, &mark.via, senders);
             let place = line.iter().position(|m| *m == look.me).unwrap_or(line.len());
-            let fresh = Wait { since: now.mono, place, place_since: now.mono };
+            let fresh = Wait { since: now.mono, place, place_since: now.mono, heard: BTreeSet::new() };
             let wait = self.waiting.entry(key).or_insert(fresh);
             if wait.place != place {
                 (wait.place, wait.place_since) = (place, now.mono);
             }
-            let turn = look.rules.stagger.scale(place as u64, 1);
+            // The first in line waits `SETTLE` too, which must not shorten the time until the second's turn.
+            let turn = SETTLE + look.rules.stagger.scale(place as u64, 1);
             if now.mono.since(wait.since) >= turn && now.mono.since(wait.place_since) >= SETTLE {
                 due.push(Due { mark });
             }

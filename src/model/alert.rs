@@ -367,6 +367,9 @@ pub struct AlertsReport {
     pub marks: Vec<Mark>,
     /// What shall not be said.
     pub silences: Vec<Silence>,
+    /// The notifications that it is waiting to send, each as the `id`, `via` and `n` of its future [`Mark`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<(IncidentId, String, u32)>,
 }
 
 impl AlertsReport {
@@ -380,6 +383,8 @@ impl AlertsReport {
     pub const MARKS_MAX: usize = 40;
     /// Silences that are told and kept.
     pub const SILENCES_MAX: usize = 32;
+    /// Pending notifications that are announced.
+    pub const PENDING_MAX: usize = 16;
     /// Characters of a text, of a subject or name.
     pub const TEXT_MAX: usize = 200;
     /// See above.
@@ -393,6 +398,7 @@ impl AlertsReport {
             ("notifiers", self.notifiers.len(), Self::NOTIFIERS_MAX),
             ("marks", self.marks.len(), Self::MARKS_MAX),
             ("silences", self.silences.len(), Self::SILENCES_MAX),
+            ("pending", self.pending.len(), Self::PENDING_MAX),
         ] {
             if n > max {
                 return Err(format!("{what} has {n} of at most {max}"));
@@ -401,7 +407,8 @@ impl AlertsReport {
         let alerts = self.own.iter().flat_map(|a| [(&a.subject, Self::NAME_MAX), (&a.text, Self::TEXT_MAX)]);
         let marks = self.marks.iter().flat_map(|m| [(&m.subject, Self::NAME_MAX), (&m.via, Self::NAME_MAX)]);
         let silences = self.silences.iter().flat_map(|s| [(&s.what, 200), (&s.by, Self::NAME_MAX)]);
-        let notifiers = self.notifiers.iter().map(|n| (n, Self::NAME_MAX));
+        let notifiers = self.notifiers.iter().chain(self.pending.iter().map(|(_, via, _)| via));
+        let notifiers = notifiers.map(|n| (n, Self::NAME_MAX));
         for (text, max) in alerts.chain(marks).chain(silences).chain(notifiers) {
             if text.chars().count() > max || text.chars().any(char::is_control) {
                 return Err("a text is too long or has control characters".into());
@@ -450,6 +457,16 @@ mod tests {
             assert_eq!(silence(what).covers(AlertKind::Link, "a to b"), covers, "{what}");
         }
         assert!(!silence("link").covers(AlertKind::LinkBusy, "a"));
+    }
+
+    #[test]
+    fn pending_notifications_keep_their_format() {
+        let json = |report: &AlertsReport| serde_json::to_string(report).expect("json");
+        let released = r#"{"own":[],"open":[],"notifiers":[],"marks":[],"silences":[]}"#;
+        let mut report: AlertsReport = serde_json::from_str(released).expect("reads");
+        assert_eq!(json(&report), released);
+        report.pending.push((incident_id(AlertKind::Cluster, "c3"), "ops".into(), 1));
+        assert_eq!(json(&report), released.replace('}', r#","pending":[["3dn7tt3h45o2b4lo","ops",1]]}"#));
     }
 
     #[test]

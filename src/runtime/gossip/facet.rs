@@ -151,13 +151,17 @@ impl Facet {
 
     /// A change of it is worth gossiping faster for a while. A contact is not: its nonce changes with every
     /// renewal, so that a mesh of a few dozen peers would never be quiet; grants carry it where it matters.
+    /// Alerts are urgent because a peer that hears of a notification too late sends it again.
     pub fn urgent(key: &str) -> bool {
-        matches!(key, "capacity" | "queue" | "members" | "build")
+        matches!(key, "capacity" | "queue" | "members" | "build" | "alerts")
     }
 
     /// The same for a facet that was read.
     pub fn is_urgent(&self) -> bool {
-        matches!(self, Self::Capacity(_) | Self::Queue(_) | Self::Members(_) | Self::Build(_))
+        matches!(
+            self,
+            Self::Capacity(_) | Self::Queue(_) | Self::Members(_) | Self::Build(_) | Self::Alerts(_)
+        )
     }
 
     /// For counters.

@@ -137,6 +137,11 @@ impl Watch {
             self.links = of_links(&view, &self.rules);
         }
         self.hear(&view);
+        for (name, member) in view.members.iter().filter(|(name, _)| **name != self.me) {
+            if let Some(alerts) = member.report.as_ref().and_then(|r| r.alerts.as_ref()) {
+                self.line.hear(at.mono, &self.me, name, &alerts.pending);
+            }
+        }
         let mut seen = of_members(&view, &self.me, &self.own);
         // A link is looked at seldom: what has changed since says nothing while its ends are not alive.
         seen.extend(self.links.iter().cloned());
@@ -260,6 +265,7 @@ impl Watch {
             notifiers: self.rules.notifiers.iter().map(|n| n.name.clone()).collect(),
             marks: held.marks.all().cloned().collect(),
             silences: held.silences.all().cloned().collect(),
+            pending: self.line.pending(),
         };
         drop(held);
         if self.said.as_ref().is_some_and(|said| same_word(said, &report)) {
