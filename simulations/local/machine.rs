@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use starling::backends::Backend;
-use starling::backends::conformance::{Subject, script};
+use starling::backends::conformance::{Subject, now, script};
 use starling::backends::local::files::AttemptDir;
 use starling::backends::local::{LocalBackend, LocalConfig, processes};
-use starling::base::{PeerName, Span};
+use starling::base::{ContactId, PeerName, Span};
 use starling::core::BackendCommand;
 use starling::core::api::AttemptKey;
 use starling::model::JobSpec;
@@ -54,6 +54,21 @@ impl Machine {
     }
     pub async fn go(&self, command: starling::core::api::StartCommand) {
         self.backend.command(BackendCommand::Start(Box::new(command))).await;
+    }
+    /// Does `work`, and meanwhile keeps renewing the leases of these contacts and incarnations, as a peer would.
+    pub async fn while_renewing(&self, leases: &[(ContactId, u64)], work: impl Future<Output = ()>) {
+        let renew = async {
+            loop {
+                for &(contact, incarnation) in leases {
+                    self.backend.renewed(contact, incarnation, now()).await;
+                }
+                tokio::time::sleep(Span::millis(20).to_std()).await;
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            () = renew => {}
+        }
     }
     /// A shell text that notes the boot clock in a file, for ever.
     pub fn heartbeat(&self) -> String {

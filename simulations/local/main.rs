@@ -152,31 +152,43 @@ async fn only_renewals_of_its_binding_keep_an_attempt() {
     let contact = |n: u8| ContactId([n; 20]);
     // Attempt, incarnation that is renewed, incarnation that it is bound to in the end, whether it lives.
     let cases = [(1, 1, 1, true), (2, 2, 1, false), (3, 2, 2, true), (4, 1, 2, false)];
-    let mut first_end = now();
-    for (n, _, bound, _) in cases {
-        let mut job = script("while :; do sleep 0.1; done");
-        job.on_lost_contact.grace = Some(grace);
-        let mut command = start(key(n), job);
-        command.binding = (contact(n), 1);
-        first_end = command.renewed_at + grace;
-        machine.go(command).await;
-        ear.started(key(n)).await;
-        if bound != 1 {
-            let to = (contact(n), bound);
-            machine.backend.command(BackendCommand::Rebind { key: key(n), to, and: None }).await;
+    let all: Vec<_> = cases.iter().flat_map(|&(n, ..)| [(contact(n), 1), (contact(n), 2)]).collect();
+    let set_up = async {
+        for (n, _, bound, _) in cases {
+            start_bound(&machine, &mut ear, n, contact(n), grace).await;
+            if bound != 1 {
+                let to = (contact(n), bound);
+                machine.backend.command(BackendCommand::Rebind { key: key(n), to, and: None }).await;
+            }
         }
-    }
-    while now() < first_end + grace {
-        for (n, renewed, ..) in cases {
-            machine.backend.renewed(contact(n), renewed, now()).await;
+    };
+    machine.while_renewing(&all, set_up).await;
+    let renewed = cases.map(|(n, incarnation, ..)| (contact(n), incarnation));
+    let lives = cases.map(|(n, .., lives)| (n, lives));
+    machine.while_renewing(&renewed, expect_survivors(&machine, &mut ear, grace, &lives)).await;
+}
+
+/// Starts attempt `n`, which never ends by itself, under the first incarnation of `contact`.
+async fn start_bound(machine: &Machine, ear: &mut Ear, n: u8, contact: ContactId, grace: Span) {
+    let mut job = script("while :; do sleep 0.1; done");
+    job.on_lost_contact.grace = Some(grace);
+    let mut command = start(key(n), job);
+    command.binding = (contact, 1);
+    machine.go(command).await;
+    ear.started(key(n)).await;
+}
+
+/// Checks which attempts outlive their grace period. The others must end for lost contact.
+async fn expect_survivors(machine: &Machine, ear: &mut Ear, grace: Span, lives: &[(u8, bool)]) {
+    // After this, no attempt can still be living on a renewal from before the call.
+    tokio::time::sleep(grace.scale(2, 1).to_std()).await;
+    for &(n, lives) in lives {
+        if lives {
+            assert!(machine.attempt(key(n)).ended().expect("reads").is_none(), "attempt {n}");
+            machine.backend.command(stop(key(n), Span::ZERO, StopReason::Cancel)).await;
         }
-        tokio::time::sleep(Span::millis(20).to_std()).await;
-    }
-    for (n, .., lives) in cases {
-        assert_eq!(machine.attempt(key(n)).ended().expect("reads").is_none(), lives, "attempt {n}");
-        machine.backend.command(stop(key(n), Span::ZERO, StopReason::Cancel)).await;
         let expected = if lives { Outcome::Cancelled } else { Outcome::Stopped("lost contact".into()) };
-        assert_eq!(ear.ended(key(n)).await, expected);
+        assert_eq!(ear.ended(key(n)).await, expected, "attempt {n}");
     }
 }
 
@@ -327,33 +339,22 @@ async fn an_attempt_between_two_contacts_needs_both() {
     let (old, new) = (|n: u8| ContactId([n; 20]), |n: u8| ContactId([n + 100; 20]));
     // Attempt, whether the old and the new contact are renewed, whether it lives.
     let cases = [(1, true, true, true), (2, true, false, false), (3, false, true, false)];
-    let mut first_end = now();
-    for (n, ..) in cases {
-        let mut job = script("while :; do sleep 0.1; done");
-        job.on_lost_contact.grace = Some(grace);
-        let mut command = start(key(n), job);
-        command.binding = (old(n), 1);
-        first_end = command.renewed_at + grace;
-        machine.go(command).await;
-        ear.started(key(n)).await;
-        let (to, and) = ((new(n), 1), Some((old(n), 1)));
-        machine.backend.command(BackendCommand::Rebind { key: key(n), to, and }).await;
-    }
-    while now() < first_end + grace {
-        for (n, olds, news, _) in cases {
-            if olds {
-                machine.backend.renewed(old(n), 1, now()).await;
-            }
-            if news {
-                machine.backend.renewed(new(n), 1, now()).await;
-            }
+    let all: Vec<_> = cases.iter().flat_map(|&(n, ..)| [(old(n), 1), (new(n), 1)]).collect();
+    let set_up = async {
+        for (n, ..) in cases {
+            start_bound(&machine, &mut ear, n, old(n), grace).await;
+            let (to, and) = ((new(n), 1), Some((old(n), 1)));
+            machine.backend.command(BackendCommand::Rebind { key: key(n), to, and }).await;
         }
-        tokio::time::sleep(Span::millis(20).to_std()).await;
+    };
+    machine.while_renewing(&all, set_up).await;
+    let mut renewed = Vec::new();
+    for (n, olds, news, _) in cases {
+        renewed.extend(olds.then_some((old(n), 1)));
+        renewed.extend(news.then_some((new(n), 1)));
     }
-    let ends = |n| machine.attempt(key(n)).ended().expect("reads");
-    for (n, .., lives) in cases {
-        assert_eq!(ends(n).is_none(), lives, "attempt {n}");
-    }
+    let lives = cases.map(|(n, .., lives)| (n, lives));
+    machine.while_renewing(&renewed, expect_survivors(&machine, &mut ear, grace, &lives)).await;
 }
 
 /// Found as a guard that went on for ever, asking for a folder that a test had removed.
