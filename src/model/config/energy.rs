@@ -6,9 +6,10 @@ use starling_base::Span;
 use toml::{Table, Value};
 
 use super::keys::{ENERGY, ENERGY_POWER_CAPS, ENERGY_RATES};
-use super::read::{path, set, span_or};
+use super::read::{path, set};
 use super::{BackendKind, Config};
 use crate::energy::{CARBON_MAX, Hours, PRICE_MILLI_MAX};
+use crate::input::fill::span_or;
 use crate::input::{Field, Fields, Mistakes, words};
 
 const PERIODS_MAX: usize = 256;

@@ -6,7 +6,7 @@ use toml::{Table, Value};
 use super::keys::{HEALTH, SAMPLING};
 use super::read::set;
 use super::write::{milli, span_or_never};
-use crate::input::fill::{span, span_want};
+use crate::input::fill::{span, span_or};
 use crate::input::{Field, Fields, Mistakes, words};
 
 const DAY: Span = Span::secs(86_400);
@@ -116,14 +116,7 @@ pub(super) fn read_sampling(config: &mut SamplingConfig, mut t: Fields, m: &mut 
         ("every", Span::millis(100), Span::secs(3_600), &mut config.every),
         ("idle_after", Span::secs(1), DAY.scale(30, 1), &mut config.idle_after),
     ] {
-        let within = |text: &str| match text {
-            "never" => Some(None),
-            _ => text.parse::<Span>().ok().filter(|span| (low..=high).contains(span)).map(Some),
-        };
-        set(
-            place,
-            t.take(key, m).and_then(|f| f.read(m, format!("{}, or never", span_want(low, high)), within)),
-        );
+        set(place, t.take(key, m).and_then(|f| span_or(f, "never", m, low, high)));
     }
     t.finish(m, SAMPLING, &[("interval", "write every")]);
 }

@@ -12,7 +12,7 @@ use super::{
     ShutdownJobs, SlurmBackendConfig, alerts, data, schedule,
 };
 use crate::gpu;
-use crate::input::fill::{cpus, labels, memory, span};
+use crate::input::fill::{cpus, labels, memory, span, span_or};
 use crate::input::{Field, Fields, Mistake, Mistakes, Value, from_toml, words};
 use crate::report::NodeCapacity;
 use crate::spec::limits::{GPUS_PER_NODE_MAX, LIST_MAX, NODES_MAX};
@@ -226,20 +226,6 @@ fn node_gpu(field: Field, size: Bytes, m: &mut Mistakes) -> Option<String> {
 
 pub(super) fn table(fields: &mut Fields, key: &str, m: &mut Mistakes) -> Option<Fields> {
     fields.take(key, m).and_then(|f| Fields::of(f, m))
-}
-
-/// A duration, or `word` for none.
-pub(super) fn span_or(
-    field: Field,
-    word: &str,
-    m: &mut Mistakes,
-    low: Span,
-    high: Span,
-) -> Option<Option<Span>> {
-    if matches!(&field.node.value, Value::Text(t) if t == word) {
-        return Some(None);
-    }
-    span(field, m, low, high).map(Some)
 }
 
 fn tables(config: &mut Config, fields: &mut Fields, m: &mut Mistakes) {

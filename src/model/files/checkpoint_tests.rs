@@ -169,6 +169,7 @@ fn the_checkpoint_key_names_a_path_or_leaves_the_checkpoints_to_the_mesh() {
         ("{keep: 9}", "keep"),
         ("{to: /a}", "s3://"),
         ("run", "auto"),
+        ("{every: Automatic}", ", or auto"),
     ] {
         assert!(parse(key).unwrap_err().to_string().contains(said), "{key}");
     }

@@ -18,6 +18,20 @@ pub fn span(field: Field, m: &mut Mistakes, low: Span, high: Span) -> Option<Spa
     field.read(m, &want, |t| t.parse::<Span>().ok().filter(|s| (low..=high).contains(s)))
 }
 
+/// A duration inside a range, or `word`, which gives the inner none.
+pub(crate) fn span_or(
+    field: Field,
+    word: &str,
+    m: &mut Mistakes,
+    low: Span,
+    high: Span,
+) -> Option<Option<Span>> {
+    field.read(m, format!("{}, or {word}", span_want(low, high)), |text| match text == word {
+        true => Some(None),
+        false => text.parse::<Span>().ok().filter(|span| (low..=high).contains(span)).map(Some),
+    })
+}
+
 /// What such a duration must be.
 pub fn span_want(low: Span, high: Span) -> String {
     format!("{}, from {} to {}", words::DURATION, words::span_text(low), words::span_text(high))

@@ -7,7 +7,7 @@ use super::job::SPAN_MAX;
 use super::keys::{CHECKPOINT, FAMILIAR_CHECKPOINT};
 use crate::JobSpec;
 use crate::files::{CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, Checkpointing, FilesSpec};
-use crate::input::fill::span;
+use crate::input::fill::span_or;
 use crate::input::{Field, Fields, Mistakes, Value, words};
 use crate::spec::CheckpointSpec;
 
@@ -46,9 +46,8 @@ fn path(field: Field, m: &mut Mistakes) -> Option<String> {
 
 fn mapping(mut fields: Fields, m: &mut Mistakes) -> Option<(CheckpointSpec, Checkpointing, bool)> {
     let path = fields.take("path", m).map_or(Some(String::new()), |field| path(field, m));
-    let mut every = fields.take("every", m);
-    let auto = every.take_if(|f| matches!(&f.node.value, Value::Text(text) if text == "auto")).is_some();
-    let every = every.and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
+    let every = fields.take("every", m).and_then(|f| span_or(f, "auto", m, Span::secs(1), SPAN_MAX));
+    let (auto, every) = (every == Some(None), every.flatten());
     let own_path = path.as_ref().is_some_and(|path| !path.is_empty());
     let mut managed = |key: &str, m: &mut Mistakes| {
         let field = fields.take(key, m)?;

@@ -10,7 +10,7 @@ use super::keys::{
 use super::later;
 use crate::gpu;
 use crate::gpu_share::{self, GpuShare};
-use crate::input::fill::{cpus, labels, memory, span, span_want};
+use crate::input::fill::{cpus, labels, memory, span, span_or};
 use crate::input::{Field, Fields, Mistakes, Value, words};
 use crate::spec::{OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits};
 
@@ -217,13 +217,7 @@ pub fn warn(field: Field, m: &mut Mistakes) -> Option<WarnSpec> {
 pub fn lost_contact(field: Field, mut out: OnLostContact, m: &mut Mistakes) -> Option<OnLostContact> {
     let mut fields = Fields::of(field, m)?;
     if let Some(field) = fields.take("grace", m) {
-        if matches!(&field.node.value, Value::Text(t) if t == "never") {
-            out.grace = None;
-        } else {
-            let (low, high) = (Span::secs(1), Span::secs(30 * 86_400));
-            let want = format!("{}, or never", span_want(low, high));
-            out.grace = field.read(m, &want, |t| t.parse::<Span>().ok().filter(|s| (low..=high).contains(s)));
-        }
+        out.grace = span_or(field, "never", m, Span::secs(1), Span::secs(30 * 86_400)).flatten();
     }
     if let Some(field) = fields.take("then", m) {
         if matches!(&field.node.value, Value::Text(t) if t == "duplicate_ok") {
