@@ -52,13 +52,31 @@ pub struct PlanArgs {
 }
 
 fn capacity(text: &str) -> Result<(String, u32), String> {
+    let wrong = "expected MODEL=COUNT or COUNT with at least 1 GPU, such as H100=64 or 64; repeat --capacity for each model";
     let (model, count) = match text.rsplit_once(['=', ':']) {
         Some((ANY_MODEL, count)) => (ANY_MODEL.to_owned(), count),
-        Some((model, count)) => (gpu::canonical(model).map_err(|error| error.to_string())?, count),
+        Some((model, count)) => (gpu::canonical(model).map_err(|_| wrong)?, count),
         None => (ANY_MODEL.to_owned(), text),
     };
     let count = count.trim().parse().ok().filter(|count| *count > 0);
-    Ok((model, count.ok_or("expected a number of GPUs, such as H100=64 or 64")?))
+    Ok((model, count.ok_or(wrong)?))
+}
+
+/// Explains why a `--capacity` for the model `given` does not apply to exactly one of the history's `models`.
+fn unmatched_capacity(given: &str, count: u32, models: &[&str], is_ambiguous: bool) -> Failure {
+    let named: Vec<&str> = models.iter().copied().filter(|model| *model != ANY_MODEL).collect();
+    let Some(first) = named.first() else {
+        let text = format!("--capacity names the model {given}, but the history does not record GPU models");
+        return Failure::usage(text, format!("give only the number of GPUs: --capacity {count}"));
+    };
+    let cause = match given {
+        ANY_MODEL => "--capacity names no GPU model".to_owned(),
+        _ if is_ambiguous => format!("--capacity names {given}, which matches several GPU models"),
+        _ => format!("--capacity names the model {given}, which no job used"),
+    };
+    let hint =
+        format!("name one of these models, as in --capacity {first}={count}, and repeat the flag for others");
+    Failure::usage(format!("{cause}; the history has {}", named.join(", ")), hint)
 }
 
 impl PlanArgs {
@@ -111,10 +129,7 @@ impl Plan {
             let meant: Vec<&&str> =
                 exact.map_or_else(|| models.iter().filter(is_meant).collect(), |model| vec![model]);
             let [model] = meant[..] else {
-                let hint = format!("name one of its models, as in --capacity {}={count}", models[0]);
-                let text =
-                    format!("--capacity must name one model, and the history has {}", models.join(", "));
-                return Err(Failure::usage(text, hint));
+                return Err(unmatched_capacity(given, *count, &models, !meant.is_empty()));
             };
             history.capacity.insert((*model).to_owned(), f64::from(*count));
         }

@@ -132,6 +132,8 @@ fn readings_of_a_counter_give_demand_and_capacity() {
 #[test]
 fn what_cannot_be_planned_says_why() {
     let good = trace(1, |_| 1);
+    let unnamed = good.replace(",gpu_model", "").replace(",h100", "");
+    let mixed = good.replacen("h100", "A100-40G", 6).replace("h100", "A100-80G");
     for (text, flags, cause) in [
         ("", &[][..], "no column start"),
         ("timestamp,gpus\n1,1\n", &[], "no column duration"),
@@ -140,9 +142,15 @@ fn what_cannot_be_planned_says_why() {
         (&good, &["--tenant", "nobody"], "no job used a GPU"),
         (&good, &["--until", "2020-01-01"], "no job used a GPU"),
         (&good, &["--since", "June"], "--since"),
-        (&good, &["--capacity", "L4=8"], "the history has H100"),
+        (&good, &["--capacity", "L4=8"], "L4, which no job used; the history has H100"),
+        (&unnamed, &["--capacity", "H100=8"], "the history does not record GPU models"),
+        (&mixed, &["--capacity", "8"], "names no GPU model; the history has A100-40G, A100-80G"),
+        (&mixed, &["--capacity", "A100=8"], "A100, which matches several GPU models"),
     ] {
         let failure = reply(text, flags).err().expect(cause).to_string();
         assert!(failure.contains(cause), "{failure}");
+    }
+    for text in ["H100=8,A100=4", "8=H100", "H100=0", "=8", "many"] {
+        assert!(capacity(text).is_err_and(|said| said.contains("MODEL=COUNT")), "{text}");
     }
 }
