@@ -33,6 +33,15 @@ fn a_member_reaches_only_its_own_tenant() {
         user.wait_known(peer);
     }
     cli(&alpha.state, &["tenant", "set", "vision", "--gpus", "4"]).ok();
+    // A refused quota leaves nothing behind.
+    let refused = cli(
+        &alpha.state,
+        &["tenant", "set", "greedy", "--gpus", "2", "--guaranteed", "4", "--storage", "1T"],
+    );
+    let said = format!("{refused:?}");
+    assert!(said.contains("than the limit of 2 GPUs") && said.contains("quota was not changed"), "{said}");
+    let listed = cli(&alpha.state, &["tenant", "list"]);
+    assert!(listed.out.contains("vision") && !listed.out.contains("greedy"), "{listed:?}");
 
     // Ada names no tenant. She stores a dataset, and runs her folder at alpha.
     let folder = tempfile::tempdir().expect("a folder");

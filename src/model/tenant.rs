@@ -203,8 +203,11 @@ impl Limits {
         if [gpus, cpus, memory, gpu_ms, Some(self.guaranteed)].into_iter().flatten().any(|n| n > LIMIT_MAX) {
             return Some(format!("a limit above {LIMIT_MAX}"));
         }
-        if gpus.is_some_and(|gpus| self.guaranteed > gpus) {
-            return Some(format!("{} guaranteed GPUs are more than the limit", self.guaranteed));
+        if let Some(gpus) = gpus.filter(|gpus| self.guaranteed > *gpus) {
+            return Some(format!(
+                "{} guaranteed GPUs are more than the limit of {gpus} GPUs",
+                self.guaranteed
+            ));
         }
         if self.weight == 0 || self.weight > 1_000 {
             return Some("weight: not 1 to 1000".into());

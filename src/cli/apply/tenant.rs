@@ -7,7 +7,7 @@ use serde_json::{Value as Json, json};
 use starling_base::{Bytes, MilliCpu, PeerName, Span};
 use starling_client::documents::{LimitsDocument, PoolDocument, TeamQuota, TenantDocument};
 use starling_model::input::words::{self, size_text, span_text};
-use starling_model::input::{Field, Fields, Mistakes, Value};
+use starling_model::input::{Field, Fields, Mistake, Mistakes, Value};
 use starling_model::spec_input::quoted;
 use starling_model::tenant::{GRACE_DEFAULT, KEEP_MAX, LIMIT_MAX, Limits};
 
@@ -61,6 +61,10 @@ pub fn read(mut fields: Fields, m: &mut Mistakes) -> Option<Tenant> {
         keep: fields.take("keep", m).map(|field| keep(field, m)).unwrap_or_default(),
     };
     fields.finish(m, &keys(KEYS), FAMILIAR);
+    // `borrow` counts from the guarantee, which the resource pool may set. Then only `plan` knows the ceiling.
+    if let Some(want) = (Limits { borrow: guaranteed.and(borrow), ..limits.clone() }).mistake() {
+        m.add(Mistake { key: String::new(), line: None, value: None, want });
+    }
     Some(Tenant { name: name?, limits: (written != ["storage"]).then_some(limits), storage, written })
 }
 

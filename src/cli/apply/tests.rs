@@ -45,7 +45,7 @@ fn every_kind_reads_back_as_it_was_written() {
     for text in [
         include_str!("../../../docs/examples/mesh/pool.yaml"),
         "kind: User\nname: \"007\"\nrole: viewer\ntenants: [\"*\", \"no\"]\npriority_max: 70\n",
-        "kind: Tenant\nname: a\ngpus: 8\nguaranteed: 2\nborrow: 0\ncpus: 1500m\nmemory: 3TiB\ngpu_hours: 100\nstorage: 1001B\n\
+        "kind: Tenant\nname: a\ngpus: 8\nguaranteed: 3\nborrow: 0\ncpus: 1500m\nmemory: 3TiB\ngpu_hours: 100\nstorage: 1001B\n\
          weight: 2\ngrace: never\nkeep: {oslo: 1, paris: 2}\n",
         "kind: Tenant\nname: a\ncpus: 20000\ngpu_hours: 0.25\ngrace: 90s\n",
         "kind: Dataset\nname: a\ntenant: b\nsource: \"s3://bucket/c\"\ncopies: 3\nregions: [eu, uk]\ncompliance: [gdpr]\n",
@@ -88,6 +88,23 @@ fn mistakes_name_their_file_line_and_remedy() {
         let said = read(text).expect_err(text);
         assert!(said.contains(expected), "{text}: {said}");
     }
+}
+
+#[test]
+fn contradictory_limits_are_listed_with_the_other_mistakes() {
+    let said = read(
+        "kind: Tenant\nname: a\ngpus: 2\nguaranteed: 4\nmemory: 64\n---\nkind: Tenant\nname: b\ngpus: 1\nkeep: {oslo: 3}",
+    )
+    .expect_err("three mistakes");
+    for expected in [
+        "line 1: 4 guaranteed GPUs are more than the limit of 2",
+        "size with a unit",
+        "3 GPUs are to be kept",
+    ] {
+        assert!(said.contains(expected), "{said}");
+    }
+    // The resource pool may guarantee the GPUs that are kept.
+    assert!(read("kind: Tenant\nname: a\nborrow: 1\nkeep: {oslo: 3}").is_ok());
 }
 
 #[test]

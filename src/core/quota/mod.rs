@@ -24,6 +24,7 @@ use escrow::Spender;
 pub(super) use escrow::{Cluster, Room, TenantRoom, Usage};
 use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, ContactId, Home, Instant, LedgerId, PeerName, Span};
+use starling_model::record::Refused;
 use starling_model::spec::JobSpec;
 use starling_model::tenant::{
     Amount, LEDGERS_MAX, LedgerChange, LedgerRecord, Limits, LimitsPatch, ring_key,
@@ -134,6 +135,11 @@ impl Quota {
     /// A tenant's card, where it has limits.
     pub fn limited(&self, tenant: &str) -> Option<&Card> {
         self.cards.get(tenant).filter(|card| !card.removed)
+    }
+
+    /// Whether a tenant's GPUs, CPUs, memory or GPU time are limited.
+    pub(crate) fn has_ceiling(&self, tenant: &str) -> bool {
+        self.limited(tenant).is_some_and(|card| card.limits.ceiling().iter().any(Option::is_some))
     }
 
     // Cards.
@@ -270,8 +276,12 @@ impl Quota {
         if let Some(origin) = known {
             return cx.propose_on(origin, Task::Read, purpose(patch));
         }
-        if patch.is_none() {
+        let Some(limits) = patch.as_ref().map(|patch| patch.apply(&Limits::default())) else {
             return refuse(cx, token, ClientError::NoSuchTenant(tenant));
+        };
+        // A ledger is never deleted, so none is created for limits that it would refuse.
+        if let Some(mistake) = limits.mistake() {
+            return refuse(cx, token, ClientError::Refused(Refused::Quota(mistake)));
         }
         if cx.disk_full {
             return refuse(cx, token, ClientError::DiskFull);
@@ -374,7 +384,10 @@ impl Quota {
         result: OpResult,
     ) {
         let response = match result {
-            OpResult::Value { refused: Some(why), .. } => ClientResponse::Error(ClientError::Refused(why)),
+            // The other kinds of refusal are shown with advice about jobs.
+            OpResult::Value { refused: Some(why), .. } => {
+                ClientResponse::Error(ClientError::Refused(Refused::Quota(why.to_string())))
+            }
             OpResult::Value { value: Value::Ledger(ledger), .. } => {
                 let (card, here) = (Card::of(&ledger), self.spend_report(usage, &tenant));
                 let report = TenantReport { card, ledger: Some(*ledger), here };

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use starling_base::JobId;
 use starling_client::documents::{ErrorBody, ErrorDocument};
+use starling_model::record::Refused;
 use starling_protocol::api::ClientError;
 use starling_protocol::objects::ObjectError;
 use starling_runtime::CallError;
@@ -230,6 +231,11 @@ fn core_parts(error: &ClientError) -> (StatusCode, &'static str, &'static str) {
             (S::SERVICE_UNAVAILABLE, "too_many_jobs", "submit at another peer (--peer)")
         }
         ClientError::TooLarge(_) => (S::PAYLOAD_TOO_LARGE, "too_large", "make the spec smaller"),
+        ClientError::Refused(Refused::Quota(_)) => (
+            S::CONFLICT,
+            "refused",
+            "the quota was not changed; limits that you do not name keep the values in `starling tenant list`",
+        ),
         ClientError::Refused(_) => (S::CONFLICT, "refused", "see `starling job ID` for its present state"),
         ClientError::NoHomes { .. } => (
             S::SERVICE_UNAVAILABLE,

@@ -129,13 +129,14 @@ pub async fn set(State(api): State<Api>, tenant: Segment, body: Bounded) -> ApiR
     let read = |value: Value| lifted(&value, |value| spelled::<Bytes>("storage", value));
     let limit = body.remove("storage").map(read).transpose()?.flatten();
     let patch = (limit.is_none() || !body.is_empty()).then(|| patch(body)).transpose()?;
-    if let Some(limit) = limit {
-        storage::set(&api, &tenant, limit).await?;
-    }
     let document = match patch {
         Some(patch) => Ok(change(&api, tenant.clone(), Some(Box::new(patch))).await?),
         None => asked(&api, ClientRequest::TenantGet { tenant: tenant.clone() }).await,
     };
+    // It is set last, so that a request whose other limits are refused changes nothing.
+    if let Some(limit) = limit {
+        storage::set(&api, &tenant, limit).await?;
+    }
     match limit.is_some() || storage::is_known(&api, &tenant).await {
         true => storage::added(&api, &tenant, document).await.map(Json),
         false => document.map(Json),
