@@ -150,17 +150,18 @@ async fn flags_add_variables_clusters_and_arrays() {
 
 #[test]
 fn a_dry_run_names_all_equally_good_clusters() {
-    let summary = |scores: [f64; 3]| {
+    let summary = |said: &str, scores: [f64; 3]| {
         let row = |(name, score)| json!({ "cluster": name, "fits_ever": true, "fits_now": true, "reasons": [], "score": score, "terms": {} });
         let clusters: Vec<Value> = ["a", "b", "c"].into_iter().zip(scores).map(row).collect();
         let mut why: WhyDocument =
-            serde_json::from_value(json!({ "summary": "a is best", "clusters": clusters }))
-                .expect("a document");
+            serde_json::from_value(json!({ "summary": said, "clusters": clusters })).expect("a document");
         why::mention_ties(&mut why);
         why.summary
     };
-    assert!(summary([1.0, 1.001, 2.0]).ends_with("any of 2 equally good clusters: a, b"));
-    assert_eq!(summary([1.0, 1.5, 1.5]), "a is best");
+    assert!(summary("a is best", [1.0, 1.001, 2.0]).ends_with("any of 2 equally good clusters: a, b"));
+    assert_eq!(summary("a is best", [1.0, 1.5, 1.5]), "a is best");
+    let waits = "the job would wait until 2030-06-01T20:00:00Z for cheaper or cleaner electricity at a";
+    assert_eq!(summary(waits, [1.0, 1.0, 1.0]), waits);
 }
 
 #[tokio::test]

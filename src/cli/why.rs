@@ -3,6 +3,7 @@
 use starling_base::Bytes;
 use starling_client::client::escape;
 use starling_client::documents::*;
+use starling_model::energy::WOULD_WAIT;
 
 use super::jobs::staging_lines;
 use super::output::{Table, brief, plain};
@@ -20,7 +21,7 @@ pub async fn why(asking: &Asking, id: &str) -> CommandResult {
 }
 
 /// Makes the summary of a dry run name all of the best clusters if there are several, because the job's id decides
-/// among those.
+/// among those. A summary that announces a wait for better electricity stays.
 pub fn mention_ties(why: &mut WhyDocument) {
     let best =
         why.clusters.first().filter(|best| best.fits_ever && why.refused.is_none() && why.groups.is_none());
@@ -31,7 +32,7 @@ pub fn mention_ties(why: &mut WhyDocument) {
             && other.score.is_some_and(|s| (s - score).abs() < TIE)
     };
     let names: Vec<&str> = why.clusters.iter().filter(as_good).map(|other| other.cluster.as_str()).collect();
-    if names.len() > 1 {
+    if names.len() > 1 && !why.summary.starts_with(WOULD_WAIT) {
         let verb = if best.fits_now { "could start now" } else { "would have to wait, and could then start" };
         let more = if names.len() > TIES_NAMED { ", …" } else { "" };
         let named = names[..names.len().min(TIES_NAMED)].join(", ");

@@ -526,7 +526,14 @@ impl Peer {
         self.placer.update(&self.view);
         let clusters = placement::explained(&mut self.placer, &of_one(spec), self.now.mono, &[]);
         let groups = (!spec.groups.list.is_empty()).then(|| self.placer.plan_groups(spec));
-        let summary = groups.as_ref().map_or_else(|| summarize(&clusters), GroupPlan::summary);
+        let members = self.view.members.len();
+        let sizes = (members, self.ring.set_size(members, self.cfg.replicas));
+        let deferred = match self.parts.quota.has_ceiling(&spec.tenant) {
+            true => None,
+            false => self.owner.deferral_preview(&mut self.placer, spec, sizes, self.now.wall),
+        };
+        let summary =
+            groups.as_ref().map(GroupPlan::summary).or(deferred).unwrap_or_else(|| summarize(&clusters));
         let policy = self.placer.weights_of(spec);
         let refused = self.can_take(spec).err().map(|why| why.to_string());
         let summary = refused.as_ref().map_or(summary, |why| format!("would be refused: {why}"));

@@ -28,6 +28,8 @@ pub const CARBON_MAX: u32 = 10_000;
 pub const PRICE_MILLI_MAX: i32 = 1_000_000;
 /// The most steps in a report. They take about half of the room that gossip gives to a cluster's capacity.
 pub const STEPS_MAX: usize = 400;
+/// How the summary of a dry run begins if the job would wait for better rates. The command line recognises it by this.
+pub const WOULD_WAIT: &str = "the job would wait until";
 
 /// What electricity costs, at one time or on average.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]

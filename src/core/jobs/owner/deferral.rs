@@ -3,9 +3,11 @@
 //! Every replica decides this by itself, from the record and its view, so nothing is written and no message is sent. Jobs
 //! that wait for the same time stand in one line (`class`), and only its head has timers.
 
-use starling_base::{Instant, Now, Span};
+use starling_base::{Instant, JobId, Now, Span, WallTime};
 use starling_model::JobRecord;
+use starling_model::energy::WOULD_WAIT;
 use starling_model::report::{MemberView, View};
+use starling_model::spec::JobSpec;
 use starling_model::timestamp::to_rfc3339;
 use starling_scheduler::placement::{Deferrable, Deferral, Index, START_MARGIN};
 
@@ -39,8 +41,7 @@ impl Owner {
             self.deferrals.remove(&id);
             return None;
         }
-        // The ring spreads records evenly, so this peer knows that share of all jobs.
-        let scale = (members as f64 / record.homes().len() as f64).max(1.0);
+        let scale = scale(members, record.homes().len());
         let job = Deferrable { id, spec: &record.spec, submitted_at: record.submitted_at, scale };
         self.deferrals.decide(placer, &job)
     }
@@ -63,14 +64,41 @@ impl Owner {
 
     /// What `why` says of a deferred job.
     pub(crate) fn deferral_text(&self, record: &JobRecord) -> Option<String> {
-        let (deferral, start_by) = (self.deferrals.of(&record.id())?, record.spec.requirements.start_by?);
-        Some(format!(
-            "it waits until {} for cheaper or cleaner electricity at {}; its start_by is {}",
-            to_rfc3339(deferral.until),
-            deferral.cluster,
-            to_rfc3339(start_by.time(record.submitted_at))
-        ))
+        let wait = wait_text(self.deferrals.of(&record.id())?, &record.spec, record.submitted_at)?;
+        Some(format!("it waits until {wait}"))
     }
+
+    /// What a dry run says of a job that `defer` would keep waiting. The mesh has `members`, and a record has `homes`.
+    pub(crate) fn deferral_preview(
+        &self,
+        placer: &mut Index,
+        spec: &JobSpec,
+        (members, homes): (usize, usize),
+        now: WallTime,
+    ) -> Option<String> {
+        let is_blocked = spec.hold || !spec.after.is_empty();
+        if is_blocked || spec.reserve.is_some() || spec.requirements.replica.is_some() {
+            return None;
+        }
+        let job = Deferrable { id: JobId([0; 20]), spec, submitted_at: now, scale: scale(members, homes) };
+        let wait = wait_text(&self.deferrals.preview(placer, &job)?, spec, now)?;
+        Some(format!("{WOULD_WAIT} {wait}"))
+    }
+}
+
+/// The ring spreads records evenly, so a peer knows one in this many of all jobs.
+fn scale(members: usize, homes: usize) -> f64 {
+    (members as f64 / homes as f64).max(1.0)
+}
+
+/// Until when a job waits, and for what.
+fn wait_text(deferral: &Deferral, spec: &JobSpec, submitted_at: WallTime) -> Option<String> {
+    Some(format!(
+        "{} for cheaper or cleaner electricity at {}; its start_by is {}",
+        to_rfc3339(deferral.until),
+        deferral.cluster,
+        to_rfc3339(spec.requirements.start_by?.time(submitted_at))
+    ))
 }
 
 /// When a deferred job at the head of its line is decided again.

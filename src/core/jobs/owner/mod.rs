@@ -39,6 +39,8 @@ const READ_EVERY: Span = Span::secs(30);
 const READ_EVERY_PLACED: Span = Span::secs(5);
 /// A job that moves waits so long for the cluster it shall move to; then it runs anywhere.
 const MOVE_WAITS: Span = Span::secs(60);
+/// Why a cluster refuses a job whose last attempt has just ended there. Peers compare this text, so it must not change.
+pub(crate) const STILL_RECORDING: &str = "is still recording the end of an earlier attempt";
 
 impl Peer {
     /// The members' order in driving a job; the first alive one acts.
@@ -109,8 +111,7 @@ impl Peer {
         let acts = self.acts_for(&record);
         let deferral = record.spec.requirements.start_by.and_then(|_| {
             self.placer.update(&self.view);
-            let card = self.parts.quota.limited(&record.spec.tenant);
-            let has_quota = card.is_some_and(|card| card.limits.ceiling().iter().any(Option::is_some));
+            let has_quota = self.parts.quota.has_ceiling(&record.spec.tenant);
             self.owner.defer(&mut self.placer, &record, self.view.members.len(), has_quota)
         });
         let (owner, lacks_code) = (self.owner_of(&record), self.lacks_code(&record));

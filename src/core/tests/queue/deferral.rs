@@ -79,3 +79,21 @@ fn deferred_jobs_start_before_the_clusters_are_full() {
     mesh.run(Span::secs(2));
     assert_eq!(mesh.gpus.len(), 6);
 }
+
+#[test]
+fn a_dry_run_says_until_when_a_job_would_wait() {
+    let mut mesh = three(240);
+    let mut summary = |start_by: u64, hold: bool| {
+        let mut spec = JobSpec { max_runtime: Some(Span::secs(60)), hold, ..job(1, 50) };
+        spec.requirements.start_by = Some(StartBy::Within(Span::secs(start_by)));
+        match mesh.ask("a", ClientRequest::WhySpec { spec: Box::new(spec) }) {
+            ClientResponse::Why(why) => why.summary,
+            other => panic!("{other:?}"),
+        }
+    };
+    let patient = summary(7_200, false);
+    assert!(patient.starts_with("the job would wait until 1970-01-01T00:04:00Z for cheaper"), "{patient}");
+    for other in [summary(600, false), summary(7_200, true)] {
+        assert!(!other.contains("electricity"), "{other}");
+    }
+}

@@ -106,7 +106,26 @@ impl Deferrals {
 
     /// Decides for a job, by the index's view and time. None means that it should start as soon as it can.
     pub fn decide(&mut self, index: &mut Index, job: &Deferrable<'_>) -> Option<Deferral> {
-        let was_waiting = self.remove(&job.id);
+        let saving_min = if self.remove(&job.id) { 0.0 } else { SAVING_MIN };
+        let (deferral, unused) = self.choose(index, job, saving_min)?;
+        let gpus = job.spec.gpus_total();
+        let demand = Demand { gpus, gpu_seconds: gpus * (estimate::run_span(job.spec).as_millis() / 1_000) };
+        let new = || Assumed { rates: deferral.rates, ..Assumed::default() };
+        let assumed = self.clusters.entry(deferral.cluster.clone()).or_insert_with(new);
+        assumed.demand.gpus += demand.gpus;
+        assumed.demand.gpu_seconds += demand.gpu_seconds;
+        assumed.unused = assumed.unused.max(unused);
+        self.jobs.insert(job.id, (deferral.clone(), demand));
+        Some(deferral)
+    }
+
+    /// What `decide` would say of a new job. Nothing is remembered.
+    pub fn preview(&self, index: &mut Index, job: &Deferrable<'_>) -> Option<Deferral> {
+        self.choose(index, job, SAVING_MIN).map(|(deferral, _)| deferral)
+    }
+
+    /// The best later start, and how many GPUs of its cluster must stay unused for that choice to hold.
+    fn choose(&self, index: &mut Index, job: &Deferrable<'_>, saving_min: f64) -> Option<(Deferral, u64)> {
         let (spec, now) = (job.spec, index.told.wall);
         let start_by = spec.requirements.start_by?.time(job.submitted_at);
         let gpus = spec.gpus_total();
@@ -133,7 +152,6 @@ impl Deferrals {
                 + backlog(others.unwrap_or_default(), job, room);
             let latest = spare.map_or(now, |_| WallTime(start_by.0.saturating_sub(lead.as_millis())));
             let scoring = Scoring::new(spec, row, &class.weights);
-            let saving_min = if was_waiting { 0.0 } else { SAVING_MIN };
             let (score, at) = match energy(&site.member) {
                 Some(report) => scoring.best_start(report, (now, latest), run, saving_min),
                 None => (scoring.of(row.rates), now),
@@ -148,15 +166,8 @@ impl Deferrals {
         let (_, until, site, spare) = best.filter(|(_, at, ..)| *at > now)?;
         let deferral =
             Deferral { cluster: site.member.peer.clone(), until, rates: hash(energy(&site.member)?) };
-        let demand = Demand { gpus, gpu_seconds: gpus * (run.as_millis() / 1_000) };
-        let new = || Assumed { rates: deferral.rates, ..Assumed::default() };
-        let assumed = self.clusters.entry(deferral.cluster.clone()).or_insert_with(new);
-        assumed.demand.gpus += demand.gpus;
-        assumed.demand.gpu_seconds += demand.gpu_seconds;
         // The backlog takes longer in less room, so the job is decided again well before it no longer fits.
-        assumed.unused = assumed.unused.max(unused(&site.member).saturating_sub(spare / 2));
-        self.jobs.insert(job.id, (deferral.clone(), demand));
-        Some(deferral)
+        Some((deferral, unused(&site.member).saturating_sub(spare / 2)))
     }
 }
 
