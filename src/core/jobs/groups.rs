@@ -282,7 +282,7 @@ impl Peer {
         if let Some(gang) = self.gangs.jobs.get_mut(&job) {
             gang.out.insert(cluster.clone(), until);
         }
-        self.strike(cluster, false);
+        self.strike_for_refusal(cluster, why);
         self.rest_groups(job, &format!("{cluster} refused: {why}"));
     }
 

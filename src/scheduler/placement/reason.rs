@@ -219,7 +219,7 @@ pub enum Reason {
     },
     /// It has lately refused or lost so much that it is asked last.
     RestsAfter {
-        /// Times in a row.
+        /// Placement requests refused in a row, or 0 if it lost a job.
         strikes: u32,
         /// Until it is asked again.
         left: Span,
@@ -466,12 +466,13 @@ impl fmt::Display for Reason {
                 write!(f, "{free} of memory is free, wants {nodes} x {wanted}")
             }
             Self::Refused { why } => write!(f, "refused the job: {why}"),
-            Self::RestsAfter { strikes, left } => {
-                write!(
-                    f,
-                    "refused or lost {strikes} jobs in a row: other clusters are preferred for another {left}"
-                )
+            Self::RestsAfter { strikes: 0, left } => {
+                write!(f, "was lost while it held a job: other clusters are preferred for another {left}")
             }
+            Self::RestsAfter { strikes, left } => write!(
+                f,
+                "refused {strikes} placement requests in a row: other clusters are preferred for another {left}"
+            ),
             Self::OlderFirst => f.write_str(
                 "it is first in line, but no nodes are held for it while other clusters hold nodes for \
                  older jobs",

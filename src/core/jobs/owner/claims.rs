@@ -40,6 +40,8 @@ const REST_MAX: Span = Span::secs(300);
 const FAILED_FOR_MS: u64 = 30_000;
 /// Clusters remembered for their strikes.
 const STRIKES_KEPT: usize = 4_096;
+/// `STILL_RECORDING`, as peers with wire 0x5309 word it.
+const STILL_RECORDING_RELEASED: &str = "an attempt that ended here is being recorded";
 
 /// One standing claim.
 #[derive(Debug, Clone)]
@@ -92,6 +94,8 @@ pub(super) struct Offer {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Strikes {
     count: u32,
+    /// One of them is a loss, so `count` is not a number of refusals.
+    lost: bool,
     until: Instant,
 }
 
@@ -104,6 +108,7 @@ impl Peer {
         }
         let strikes = self.owner.strikes.entry(cluster.clone()).or_default();
         strikes.count = strikes.count.saturating_add(if lost { STRIKES_FREE } else { 1 });
+        strikes.lost |= lost;
         if strikes.count >= STRIKES_FREE {
             let doubled = 1 << (strikes.count - STRIKES_FREE).min(10);
             strikes.until = now + REST.scale(doubled, 1).min(REST_MAX);
@@ -111,9 +116,19 @@ impl Peer {
         }
     }
 
+    /// Counts a refusal against a cluster, unless the request merely overtook the end of the job's last attempt there.
+    ///
+    /// That happens to a healthy cluster, and to many jobs at once when they are moved off a cordoned node.
+    pub(crate) fn strike_for_refusal(&mut self, cluster: &PeerName, why: &str) {
+        if ![STILL_RECORDING, STILL_RECORDING_RELEASED].contains(&why) {
+            self.strike(cluster, false);
+        }
+    }
+
+    /// A resting cluster's refusals in a row, or 0 if it lost a job, and the time that it still rests.
     fn resting(&self, cluster: &PeerName) -> Option<(u32, Span)> {
         let s = self.owner.strikes.get(cluster)?;
-        (s.until > self.now.mono).then(|| (s.count, s.until.since(self.now.mono)))
+        (s.until > self.now.mono).then(|| (if s.lost { 0 } else { s.count }, s.until.since(self.now.mono)))
     }
 
     /// It refused this job a moment ago.
@@ -367,9 +382,9 @@ impl Peer {
         let waits = !driven.offers.is_empty() || victims || first;
         match refused {
             Some(why) => {
-                laid.refused = Some((now, why));
+                laid.refused = Some((now, why.clone()));
                 driven.offers.remove(from);
-                self.strike(from, false);
+                self.strike_for_refusal(from, &why);
                 self.drive_soon(job);
             }
             None => {

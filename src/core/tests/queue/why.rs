@@ -204,3 +204,24 @@ fn only_a_gpu_job_in_a_mesh_without_gpus_is_told_of_virtual_gpus() {
     let text = refusal(&[("a", 0), ("b", 0)], cpus_only);
     assert!(!text.contains("--virtual-gpus"), "{text}");
 }
+
+#[test]
+fn a_cluster_is_asked_last_only_for_real_refusals_and_losses_and_why_says_which() {
+    let mut mesh = Mesh::new(&[("a", 8), ("b", 8), ("c", 8)]);
+    let held = mesh.submit("a", JobSpec { hold: true, ..job(1, 50) });
+    let core = &mut mesh.sites.get_mut(&name("a")).expect("a site").core;
+    for _ in 0..3 {
+        core.strike_for_refusal(&name("a"), "is still recording the end of an earlier attempt");
+        core.strike_for_refusal(&name("a"), "an attempt that ended here is being recorded");
+        core.strike_for_refusal(&name("b"), "the queue is full");
+    }
+    core.strike(&name("c"), true);
+    let ClientResponse::Why(report) = mesh.ask("a", ClientRequest::Why { job: held }) else {
+        panic!("no answer")
+    };
+    let [a, b, c] = ["a", "b", "c"]
+        .map(|at| report.clusters.iter().find(|row| row.cluster == name(at)).expect("a row").words());
+    assert!(!a.contains("other clusters are preferred"), "{a}");
+    assert!(b.contains("refused 3 placement requests in a row"), "{b}");
+    assert!(c.contains("was lost while it held a job"), "{c}");
+}
