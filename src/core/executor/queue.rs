@@ -67,8 +67,7 @@ impl Peer {
         if self.exec.claims.get(&job).is_some_and(|w| w.claim.epoch > claim.epoch) {
             return;
         }
-        let unsaid =
-            (!ended.is_empty()).then(|| "is still recording the end of an earlier attempt".to_owned());
+        let unsaid = (!ended.is_empty()).then(|| crate::jobs::owner::STILL_RECORDING.to_owned());
         let refused = unsaid
             .or_else(|| self.refuses(&claim))
             .or_else(|| self.exec.too_few_nodes(&self.cfg.nodes, &claim, &terms));
