@@ -68,6 +68,17 @@ impl Members<'_> {
         origin.homes().iter().any(|home| self.disk_gone(home))
     }
 
+    /// Whether so many of these homes are lost that the others are no majority.
+    ///
+    /// Unlike in `View::has_majority`, a suspected home counts as present, because it may well answer.
+    pub fn majority_lost(&self, homes: &[Home]) -> bool {
+        let is_lost = |home: &&Home| {
+            self.disk_gone(home)
+                || self.view.members.get(&home.peer).is_some_and(|m| m.liveness == Liveness::Lost)
+        };
+        2 * homes.iter().filter(is_lost).count() >= homes.len()
+    }
+
     /// Whether this peer acts as the job's owner.
     pub fn acts_for(&self, record: &JobRecord) -> bool {
         !(self.view.isolated && record.homes().len() > 1)

@@ -64,8 +64,8 @@ struct Mesh {
     twice: fn(&Message) -> bool,
     /// Nobody has heard yet what these clusters have.
     unheard: BTreeSet<PeerName>,
-    /// This peer does nothing, and the others know it.
-    dead: Option<PeerName>,
+    /// These peers do nothing, and the others know it.
+    dead: BTreeSet<PeerName>,
     /// The most work that one step has done.
     step_work: u64,
     /// Claims sent so far.
@@ -116,7 +116,7 @@ impl Mesh {
             drop: |_| false,
             twice: |_| false,
             unheard: BTreeSet::new(),
-            dead: None,
+            dead: BTreeSet::new(),
             step_work: 0,
             claims: 0,
             prices: BTreeMap::new(),
@@ -193,7 +193,7 @@ impl Mesh {
                 store,
                 witness: false,
                 liveness: match n {
-                    _ if self.dead.as_ref() == Some(peer) => Liveness::Lost,
+                    _ if self.dead.contains(peer) => Liveness::Lost,
                     0 => Liveness::Alive,
                     _ => self.others_seem,
                 },
@@ -215,7 +215,7 @@ impl Mesh {
 
     fn input(&mut self, peer: &PeerName, input: Input) {
         let now = self.time();
-        let Some(site) = self.sites.get_mut(peer).filter(|_| self.dead.as_ref() != Some(peer)) else {
+        let Some(site) = self.sites.get_mut(peer).filter(|_| !self.dead.contains(peer)) else {
             return;
         };
         let before = crate::work_done();

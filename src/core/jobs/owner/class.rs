@@ -2,7 +2,7 @@
 
 use ring::digest;
 use serde::Serialize;
-use starling_base::{Epoch, PeerName, WallTime};
+use starling_base::{Epoch, Home, PeerName, WallTime};
 use starling_model::partitions::Needs;
 use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::{JobRecord, JobState};
@@ -11,6 +11,8 @@ use starling_scheduler::placement::Deferral;
 /// What the jobs of one line have in common.
 #[derive(Serialize)]
 enum Class<'a, R> {
+    /// They wait for a majority of these replicas to return, and have this tenant and priority.
+    Stranded(&'a [Home], &'a str, u8),
     /// They wait for these jobs to end.
     After(Vec<&'a starling_model::array::After>),
     /// They wait to be released.
@@ -23,15 +25,17 @@ enum Class<'a, R> {
     Deferred(WallTime, u64, &'a PeerName, &'a Resources, u32, &'a str),
 }
 
-/// Names the line of a waiting job. `lacks_code` says why its code cannot be had, if so.
+/// Names the line of a waiting job. It is `stranded` if a majority of its replicas is lost. `lacks_code` says why its code
+/// cannot be had, if so.
 ///
 /// A job that has run before, or that is in the middle of something, has state of its own and stands in no line.
 ///
 /// The name covers the replicas up to the owner. A change of liveness therefore changes the owner of all jobs of a line or
-/// of none, and it is enough to look at the first of them.
+/// of none, and it is enough to look at the first of them. A dormant job that is stranded changes its line when it wakes.
 pub(super) fn line_of(
     record: &JobRecord,
     owner: Option<&PeerName>,
+    stranded: bool,
     lacks_code: Option<&str>,
     deferral: Option<&Deferral>,
 ) -> Option<u64> {
@@ -41,6 +45,7 @@ pub(super) fn line_of(
     let after: Vec<_> = record.waits_for().map(|(_, after)| after).collect();
     let spec = &record.spec;
     let class = match (deferral, lacks_code) {
+        _ if stranded => Class::Stranded(record.homes(), &spec.tenant, spec.priority),
         _ if !after.is_empty() => Class::After(after),
         _ if record.held.is_some() => Class::Held,
         (Some(d), _) => {

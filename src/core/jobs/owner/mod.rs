@@ -108,14 +108,17 @@ impl Peer {
             self.owner.leave_line(&job, self.now.mono);
             return self.drop_driven(job);
         };
-        let acts = self.acts_for(&record);
+        // No placement could be written, so its requests would only keep capacity from other jobs.
+        let stranded = record.state == JobState::Pending && self.members().majority_lost(record.homes());
+        let acts = !stranded && self.acts_for(&record);
         let deferral = record.spec.requirements.start_by.and_then(|_| {
             self.placer.update(&self.view);
             let has_quota = self.parts.quota.has_ceiling(&record.spec.tenant);
             self.owner.defer(&mut self.placer, &record, self.view.members.len(), has_quota)
         });
         let (owner, lacks_code) = (self.owner_of(&record), self.lacks_code(&record));
-        let line = class::line_of(&record, owner.as_ref(), lacks_code.as_deref(), deferral.as_ref());
+        let line =
+            class::line_of(&record, owner.as_ref(), stranded, lacks_code.as_deref(), deferral.as_ref());
         if !self.owner.line_up(job, &record, line, acts, self.now) {
             return self.drop_driven(job);
         }

@@ -59,7 +59,7 @@ fn deferred_jobs_are_dormant_and_start_when_the_price_falls() {
 fn deferred_jobs_follow_new_rates_and_outlive_their_coordinator() {
     let mut mesh = three(3_600);
     submit_patient(&mut mesh, 40);
-    mesh.dead = Some(name("a"));
+    mesh.dead.insert(name("a"));
     mesh.energy = cheaper_at(60);
     mesh.run(Span::secs(50));
     assert_eq!(mesh.gpus.len(), 0);

@@ -172,7 +172,7 @@ fn the_death_of_a_peer_is_worked_off_in_slices_and_its_jobs_keep_their_order() {
     let count = STEP_WORK_MAX as usize + 100;
     submit_many(&mut mesh, &job(1, 50), count);
     mesh.run(Span::secs(3));
-    mesh.dead = Some(name("c"));
+    mesh.dead.insert(name("c"));
     mesh.run(Span::secs(10));
     assert!(mesh.step_work <= STEP_WORK_MAX, "a step did {} units of work", mesh.step_work);
     let states = running.map(|job| mesh.get("a", job).state);
@@ -182,8 +182,32 @@ fn the_death_of_a_peer_is_worked_off_in_slices_and_its_jobs_keep_their_order() {
     mesh.run(Span::secs(1));
     assert_eq!(started(&mesh, &oldest), 8);
     // It returns with what it knew, and takes its jobs back.
-    mesh.dead = None;
+    mesh.dead.clear();
     mesh.run(Span::secs(25));
     assert_eq!(queued(&mesh, "a").0 as usize, count);
     assert!(mesh.step_work <= STEP_WORK_MAX, "a step did {} units of work", mesh.step_work);
+}
+
+#[test]
+fn jobs_without_a_majority_request_nothing_until_it_returns() {
+    let mut mesh = Mesh::new(&["a", "b", "c", "d", "e"].map(|peer| (peer, 64)));
+    let running = occupy(&mut mesh, 64);
+    let jobs = submit_many(&mut mesh, &job(1, 50), 150);
+    mesh.run(Span::secs(3));
+    let dead = BTreeSet::from([name("d"), name("e")]);
+    let (stranded, healthy): (Vec<JobId>, Vec<JobId>) = jobs.iter().copied().partition(|job| {
+        mesh.get("a", *job).homes().iter().filter(|home| dead.contains(&home.peer)).count() == 2
+    });
+    assert!(!stranded.is_empty());
+    mesh.dead = dead;
+    mesh.run(Span::secs(20));
+    running[..3].iter().for_each(|job| mesh.finish(*job));
+    mesh.run(Span::secs(30));
+    assert_eq!((started(&mesh, &healthy), started(&mesh, &stranded)), (healthy.len(), 0));
+    let before = mesh.claims;
+    mesh.run(Span::secs(30));
+    assert_eq!((mesh.claims, ["a", "b", "c"].map(|peer| mesh.reserved(peer))), (before, [0; 3]));
+    mesh.dead.clear();
+    mesh.run(Span::secs(60));
+    assert_eq!(started(&mesh, &jobs), jobs.len());
 }
