@@ -9,6 +9,9 @@ use super::acceptor::{Handled, Room};
 use super::deferred_replication::NO_ANSWER;
 use super::{Handler, Notice, Requester};
 
+/// A peer accepts its own proposals for jobs that it coordinates up to this multiple of `limits.jobs`.
+const COORDINATOR_LIMIT_FACTOR: usize = 2;
+
 impl<P: Requester> Handler<'_, P> {
     /// Handles one request and returns the answer to send, if any. `value` saves decoding this peer's own proposal.
     pub(crate) fn answer(
@@ -22,7 +25,10 @@ impl<P: Requester> Handler<'_, P> {
             return None;
         }
         let cfg = self.cx.cfg;
-        let room = Room { disk_full: self.cx.disk_full, jobs_max: cfg.jobs_max };
+        // The other replicas can accept a job without its coordinator, and it starts only once the coordinator holds it.
+        let coordinates = matches!(&value, Some(Value::Job(record)) if self.members.acts_for(record));
+        let jobs_max = cfg.jobs_max.saturating_mul(if coordinates { COORDINATOR_LIMIT_FACTOR } else { 1 });
+        let room = Room { disk_full: self.cx.disk_full, jobs_max };
         self.watch_accept(&request);
         let handled = match self.too_young(&request) {
             true => Handled::refused("it ended a short while ago by the clock here"),

@@ -26,6 +26,7 @@ mod exports;
 mod files;
 mod grants;
 mod groups;
+mod limits;
 mod membership;
 mod objects;
 mod places;
