@@ -251,8 +251,11 @@ pub enum ClientError {
         "this peer's disk is nearly full: it refuses new jobs and keeps what it has; submit at another peer or free space"
     )]
     DiskFull,
-    /// This peer holds as many jobs as it may.
-    #[error("this peer holds {0} jobs, its limit: submit at another peer or raise limits.jobs")]
+    /// The job, with its groups or the jobs of its array, would take this peer past its limit.
+    #[error(
+        "this peer would hold more than its limit of {0} jobs, counting each job of an array: submit at \
+         another peer or raise limits.jobs"
+    )]
     TooMany(usize),
     /// The encoded record would pass 64 KiB.
     #[error("the record would have {0} bytes; the limit is {max}", max = starling_model::record::RECORD_BYTES_MAX)]

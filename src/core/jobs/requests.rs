@@ -222,7 +222,11 @@ impl Peer {
             return Err(ClientError::DiskFull);
         }
         let (held, _) = self.acceptor.counts();
-        if held >= self.cfg.jobs_max {
+        // Each group and each job of an array has a record too. Finished ones beyond `retain_jobs` are deleted.
+        let children = spec.array.as_ref().map_or(spec.groups.list.len(), |array| {
+            self.cfg.retain_jobs.saturating_add(array.at_once as usize).min(array.len() as usize)
+        });
+        if held + children >= self.cfg.jobs_max {
             return Err(ClientError::TooMany(self.cfg.jobs_max));
         }
         if spec.reserve.is_some() {

@@ -1,5 +1,7 @@
 //! Tests that `limits.jobs` does not stall a job that was accepted.
 
+use starling_model::array::ArraySpec;
+
 use super::*;
 
 #[test]
@@ -20,4 +22,29 @@ fn a_coordinator_at_its_limit_starts_the_jobs_that_the_other_replicas_accepted()
     assert_eq!((mesh.gpus.len(), held(&mesh)), (40, 20 + coordinated));
     submit(&mut mesh, 120);
     assert_eq!(held(&mesh), 40, "it stops at twice its limit");
+}
+
+#[test]
+fn an_array_is_refused_if_its_jobs_would_exceed_the_limit() {
+    let limited = |retain_jobs: usize| {
+        let mut mesh = Mesh::new(&[("a", 64), ("b", 64), ("c", 64)]);
+        for site in mesh.sites.values_mut() {
+            (site.core.cfg.jobs_max, site.core.cfg.retain_jobs) = (100, retain_jobs);
+        }
+        mesh
+    };
+    let submit = |mesh: &mut Mesh, array: &str| {
+        let spec = JobSpec { array: Some(ArraySpec::parse(array).expect("an array")), ..job(1, 50) };
+        mesh.ask("a", ClientRequest::Submit { spec: Box::new(spec), key: Some(array.into()) })
+    };
+    let mut mesh = limited(1_000);
+    for array in ["100", "500%10"] {
+        assert_eq!(submit(&mut mesh, array), ClientResponse::Error(ClientError::TooMany(100)));
+    }
+    assert!(matches!(submit(&mut mesh, "99"), ClientResponse::Submitted { .. }));
+    mesh.run(Span::secs(15));
+    assert_eq!(mesh.gpus.len(), 99);
+    assert!(matches!(submit(&mut mesh, "99"), ClientResponse::Submitted { existed: true, .. }));
+    // Here its finished jobs are deleted in time to make room for the later ones.
+    assert!(matches!(submit(&mut limited(10), "500%10"), ClientResponse::Submitted { .. }));
 }
