@@ -13,12 +13,12 @@ use starling_scheduler::placement::Deferral;
 enum Class<'a, R> {
     /// They wait for a majority of these replicas to return, and have this tenant and priority.
     Stranded(&'a [Home], &'a str, u8),
-    /// They wait for these jobs to end.
-    After(Vec<&'a starling_model::array::After>),
+    /// They wait for these jobs to end. A line wakes in order of age, so each tenant and priority has its own.
+    After(Vec<&'a starling_model::array::After>, &'a str, u8),
     /// They wait to be released.
     Held,
-    /// They cannot get their code, for this reason.
-    Code(&'a str),
+    /// They cannot get their code, for this reason, and have this tenant and priority.
+    Code(&'a str, &'a str, u8),
     /// They wait for capacity, and every cluster treats them alike.
     Capacity(R),
     /// They wait until this time for these rates of this cluster, which has room for jobs of this size and tenant.
@@ -46,12 +46,12 @@ pub(super) fn line_of(
     let spec = &record.spec;
     let class = match (deferral, lacks_code) {
         _ if stranded => Class::Stranded(record.homes(), &spec.tenant, spec.priority),
-        _ if !after.is_empty() => Class::After(after),
+        _ if !after.is_empty() => Class::After(after, &spec.tenant, spec.priority),
         _ if record.held.is_some() => Class::Held,
         (Some(d), _) => {
             Class::Deferred(d.until, d.rates, &d.cluster, &spec.resources, spec.nodes, &spec.tenant)
         }
-        (None, Some(why)) => Class::Code(why),
+        (None, Some(why)) => Class::Code(why, &spec.tenant, spec.priority),
         (None, None) => Class::Capacity(request(spec)),
     };
     let homes = record.homes();

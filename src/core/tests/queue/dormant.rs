@@ -161,6 +161,25 @@ fn held_and_dependent_jobs_are_dormant_and_wake_when_they_may_start() {
 }
 
 #[test]
+fn dependent_jobs_do_not_wait_behind_those_of_a_lower_priority_or_another_tenant() {
+    for other in [job(1, 60), JobSpec { tenant: "other".into(), ..job(1, 50) }] {
+        let mut mesh = Mesh::new(&[("a", 8)]);
+        let awaited = occupy(&mut mesh, 8)[0];
+        let after = vec![starling_model::array::After {
+            birth: mesh.get("a", awaited).birth,
+            on: starling_model::array::On::Any,
+        }];
+        submit_many(&mut mesh, &JobSpec { after: after.clone(), ..job(1, 50) }, 40);
+        // By now the older jobs check their dependency only every 10 s, so the younger ones see its end first.
+        mesh.run(Span::secs(18));
+        let younger = submit_many(&mut mesh, &JobSpec { after, ..other }, 4);
+        mesh.finish(awaited);
+        mesh.run(Span::secs(5));
+        assert_eq!(started(&mesh, &younger), 4);
+    }
+}
+
+#[test]
 fn the_death_of_a_peer_is_worked_off_in_slices_and_its_jobs_keep_their_order() {
     let mut mesh = three(8);
     let mut spec = job(8, 100);
