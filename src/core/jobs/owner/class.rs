@@ -6,7 +6,7 @@ use starling_base::{Epoch, Home, PeerName, WallTime};
 use starling_model::partitions::Needs;
 use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::{JobRecord, JobState};
-use starling_scheduler::placement::Deferral;
+use starling_scheduler::placement::{Deferral, START_MARGIN};
 
 /// What the jobs of one line have in common.
 #[derive(Serialize)]
@@ -22,7 +22,10 @@ enum Class<'a, R> {
     /// They wait for capacity, and every cluster treats them alike.
     Capacity(R),
     /// They wait until this time for these rates of this cluster, which has room for jobs of this size and tenant.
-    Deferred(WallTime, u64, &'a PeerName, &'a Resources, u32, &'a str),
+    ///
+    /// The last field is their `start_by` in units of `START_MARGIN`. Only the head is decided again when the cluster fills
+    /// up, so it must not be due much later than the jobs behind it.
+    Deferred(WallTime, u64, &'a PeerName, &'a Resources, u32, &'a str, Option<u64>),
 }
 
 /// Names the line of a waiting job. It is `stranded` if a majority of its replicas is lost. `lacks_code` says why its code
@@ -49,7 +52,9 @@ pub(super) fn line_of(
         _ if !after.is_empty() => Class::After(after, &spec.tenant, spec.priority),
         _ if record.held.is_some() => Class::Held,
         (Some(d), _) => {
-            Class::Deferred(d.until, d.rates, &d.cluster, &spec.resources, spec.nodes, &spec.tenant)
+            let start_by = spec.requirements.start_by.map(|by| by.time(record.submitted_at));
+            let due = start_by.map(|at| at.0 / START_MARGIN.as_millis());
+            Class::Deferred(d.until, d.rates, &d.cluster, &spec.resources, spec.nodes, &spec.tenant, due)
         }
         (None, Some(why)) => Class::Code(why, &spec.tenant, spec.priority),
         (None, None) => Class::Capacity(request(spec)),

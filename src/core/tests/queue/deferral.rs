@@ -81,6 +81,30 @@ fn deferred_jobs_start_before_the_clusters_are_full() {
 }
 
 #[test]
+fn a_job_that_is_due_soon_is_released_although_older_ones_can_go_on_waiting() {
+    let mut mesh = Mesh::new(&[("a", 64)]);
+    mesh.energy = cheaper_at(3_600);
+    mesh.tell_views();
+    let mut submit = |start_by: u64| {
+        let mut spec = JobSpec { max_runtime: Some(Span::secs(3_600)), ..job(4, 50) };
+        spec.requirements.start_by = Some(StartBy::Within(Span::secs(start_by)));
+        mesh.now = mesh.now + Span::millis(100);
+        mesh.submit("a", spec)
+    };
+    for _ in 0..8 {
+        submit(7 * 86_400);
+    }
+    let due_soon = submit(5_400);
+    mesh.run(Span::secs(2));
+    assert!(mesh.gpus.is_empty());
+    // In the 24 GPUs that are left, it would queue behind the others until after its `start_by`.
+    let large = mesh.place("a", job(40, 50));
+    mesh.run(Span::secs(5));
+    let started: BTreeSet<JobId> = mesh.gpus.keys().map(|key| key.job).collect();
+    assert_eq!(started, BTreeSet::from([large, due_soon]));
+}
+
+#[test]
 fn a_dry_run_says_until_when_a_job_would_wait() {
     let mut mesh = three(240);
     let mut summary = |start_by: u64, hold: bool| {
