@@ -584,10 +584,16 @@ impl LedgerRecord {
             self.shares.insert(at, row);
         }
         if self.shares.len() > ROWS_MAX {
-            // An idle one makes room: it has nothing to lose but that it stated what it ran.
-            let idle = |s: &Share| s.held.is_zero() && s.spent == 0 && s.home != *home;
-            match self.shares.iter().position(idle) {
-                Some(at) => drop(self.shares.remove(at)),
+            // An idle cluster makes room. The GPU time that it has used is forgotten only if no limit counts it.
+            let may_forget = old.limits.gpu_ms.is_none();
+            let idle = |s: &Share| s.held.is_zero() && (s.spent == 0 || may_forget) && s.home != *home;
+            let least = self.shares.iter().enumerate().filter(|(_, s)| idle(s)).min_by_key(|(_, s)| s.spent);
+            match least.map(|(at, _)| at) {
+                Some(at) => {
+                    // If the base stayed, as much GPU time would go uncounted under a later limit.
+                    let gone = self.shares.remove(at);
+                    self.spent_base = self.spent_base.saturating_sub(gone.spent);
+                }
                 None => {
                     let text =
                         format!("{ROWS_MAX} clusters have already used this quota, which is the limit");

@@ -148,7 +148,7 @@ fn limits_say_what_is_wrong_with_them_and_what_never_fits() {
 
 #[test]
 fn a_full_ledger_stays_within_a_records_size() {
-    let limits = Limits::default();
+    let limits = Limits { gpu_ms: Some(LIMIT_MAX), ..Limits::default() };
     let homes = BoundedVec::try_from((0..5).map(home).collect::<Vec<_>>()).expect("five");
     let long = |n: usize| Home {
         peer: PeerName::new(&format!("{n:03}{}", "x".repeat(20))).expect("a name"),
@@ -179,6 +179,26 @@ fn a_full_ledger_stays_within_a_records_size() {
         let refused = full.apply(&moves(201, held, 1, 1)).expect_err("one cluster too many").to_string();
         assert!(refused.contains("clusters"), "{refused}");
     }
+}
+
+#[test]
+fn a_quota_without_gpu_hours_forgets_the_idle_cluster_that_used_least() {
+    // Cluster 0 has used least but holds a GPU, so cluster 1 is the one to go.
+    let mut full = ledger(8);
+    for n in 0..ROWS_MAX as u8 {
+        full = full.apply(&moves(n, gpus(u64::from(n == 0)), 100 + u64::from(n), 1)).expect("room");
+    }
+    let limits = Box::new(full.limits.clone());
+    let reset = LedgerChange::Limits { limits, removed: false, reset_hours: true, expect: 1, nonce: (9, 2) };
+    let full = full.apply(&reset).expect("reset");
+    let joins = moves(200, gpus(1), 0, 1);
+    let next = full.apply(&joins).expect("an idle cluster makes room");
+    assert_eq!((next.shares.len(), next.total().gpus), (ROWS_MAX, 2));
+    assert!(next.share(&home(1)).is_none());
+    let used = next.apply(&moves(200, Amount::ZERO, 50, 2)).expect("down");
+    assert_eq!(used.spent(), 50, "all that was used since the reset counts");
+    let hours = Limits { gpu_ms: Some(1_000), ..full.limits.clone() };
+    assert!(full.apply(&set(hours, false, 3)).expect("limits").apply(&joins).is_err());
 }
 
 /// Any order of steps, crashes between the two halves, changes that were sent and may be made later or never.
