@@ -14,7 +14,7 @@ use starling_base::Instant;
 
 use super::nodes::{Choice, fit};
 use super::{Running, Standings};
-use crate::books::{Books, Need, NodeState};
+use crate::books::{Books, Need, NodeState, WHOLE};
 
 /// Attempts that are looked at; the lowest and youngest come first.
 const LOOKED_AT_MAX: usize = 4_096;
@@ -49,12 +49,10 @@ pub fn victims<'r, K: Copy + Ord + 'r>(
     let mut may: Vec<(&K, &Running)> = Vec::new();
     let mut stopping: Vec<&Running> = Vec::new();
     let mut gone: BTreeSet<K> = BTreeSet::new();
-    // What a quota counts, in thousandths of a GPU.
-    let gpus = |r: &Running| starling_model::gpu_share::milli(r.request.gpus(), r.request.need.share);
     let mut held: BTreeMap<&str, u64> = BTreeMap::new();
     for (key, r) in running {
         if loans.is_some() {
-            *held.entry(&r.request.tenant).or_default() += gpus(r);
+            *held.entry(&r.request.tenant).or_default() += quota_milli(r);
         }
         if r.stopping {
             gone.insert(*key);
@@ -76,20 +74,15 @@ pub fn victims<'r, K: Copy + Ord + 'r>(
     let mut left: BTreeMap<&str, u64> = BTreeMap::new();
     for (tenant, all) in loans.iter().flat_map(|l| &l.borrowed) {
         // What goes already counts as taken back.
-        let goes = stopping.iter().filter(|r| r.request.tenant == *tenant).map(|r| gpus(r)).sum();
+        let goes = stopping.iter().filter(|r| r.request.tenant == *tenant).map(|r| quota_milli(r)).sum();
         // What was borrowed is rounded up to whole GPUs.
         let rounding = held.get(tenant.as_str()).map_or(0, |milli| milli.next_multiple_of(1_000) - milli);
         left.insert(tenant, all.saturating_mul(1_000).saturating_sub(rounding).saturating_sub(goes));
     }
-    may.retain(|(key, r)| {
-        if !lent(key) || lower(r) {
-            return true;
-        }
-        let Some(left) = left.get_mut(r.request.tenant.as_str()) else { return false };
-        let goes = gpus(r) > 0 && gpus(r) <= *left;
-        *left -= if goes { gpus(r) } else { 0 };
-        goes
-    });
+    if loans.is_some() {
+        let reclaimed = reclaimable(&base, &may, need, &lower, left);
+        may.retain(|(key, r)| lower(r) || reclaimed.contains(*key));
+    }
     may.truncate(LOOKED_AT_MAX);
     let choice = Choice::default();
     let suffice = |some: &[(&K, &Running)]| {
@@ -104,6 +97,69 @@ pub fn victims<'r, K: Copy + Ord + 'r>(
         _ => gang(&may, &suffice, now),
     };
     found.map(|(_, some)| some.into_iter().map(|(key, _)| *key).collect())
+}
+
+/// What a quota counts of an attempt, in thousandths of a GPU.
+fn quota_milli(r: &Running) -> u64 {
+    starling_model::gpu_share::milli(r.request.gpus(), r.request.need.share)
+}
+
+/// The node and index of the GPU, if the attempt holds only a part of one.
+fn shared_gpu(r: &Running) -> Option<(u32, u32)> {
+    let share = r.shares.first().filter(|_| r.request.need.milli < WHOLE)?;
+    Some((share.node, *share.gpus.first()?))
+}
+
+/// Spends what each tenant has borrowed (`left`) on the candidates in their order, and returns those that it covers.
+/// Candidates of a `lower` priority cost nothing. The shares of one GPU are covered together, because the same amount
+/// spread over several GPUs would free none of them.
+fn reclaimable<K: Copy + Ord>(
+    base: &Books,
+    may: &[(&K, &Running)],
+    need: &Need,
+    lower: &dyn Fn(&Running) -> bool,
+    mut left: BTreeMap<&str, u64>,
+) -> BTreeSet<K> {
+    let mut on_gpu: BTreeMap<(u32, u32), Vec<usize>> = BTreeMap::new();
+    for (at, (_, r)) in may.iter().enumerate() {
+        if let Some(gpu) = shared_gpu(r) {
+            on_gpu.entry(gpu).or_default().push(at);
+        }
+    }
+    on_gpu.retain(|(node, gpu), group| {
+        let state = base.nodes().get(*node as usize).filter(|state| need.takes(state.pool));
+        let freed: u64 = group.iter().map(|at| u64::from(may[*at].1.request.need.milli)).sum();
+        let free = state.and_then(|state| state.gpus.get(*gpu as usize));
+        free.is_some_and(|free| u64::from(*free) + freed >= u64::from(need.milli))
+    });
+    let mut covered: BTreeSet<K> = BTreeSet::new();
+    let mut cover = |group: &[usize]| {
+        let mut costs: BTreeMap<&str, u64> = BTreeMap::new();
+        for (key, r) in group.iter().map(|at| may[*at]) {
+            if !lower(r) && !covered.contains(key) {
+                *costs.entry(r.request.tenant.as_str()).or_default() += quota_milli(r);
+            }
+        }
+        if costs.iter().all(|(tenant, cost)| *cost > 0 && left.get(*tenant).is_some_and(|has| cost <= has)) {
+            for (tenant, cost) in costs {
+                if let Some(has) = left.get_mut(tenant) {
+                    *has -= cost;
+                }
+            }
+            covered.extend(group.iter().map(|at| *may[*at].0));
+        }
+    };
+    for (at, (_, r)) in may.iter().enumerate() {
+        match shared_gpu(r) {
+            Some(gpu) => cover(&on_gpu.remove(&gpu).unwrap_or_default()),
+            None => cover(&[at]),
+        }
+    }
+    // What remains may still make room for another share.
+    for at in (0..may.len()).filter(|at| shared_gpu(may[*at].1).is_some()) {
+        cover(&[at]);
+    }
+    covered
 }
 
 /// It holds something that is asked for.

@@ -431,9 +431,13 @@ fn a_part_is_kept_for_what_comes_back_and_for_the_urgent() {
 /// A tenant below its guaranteed share takes back what another has borrowed, whatever the priority, and no more.
 #[test]
 fn a_gpu_that_shares_have_borrowed_is_taken_back_from_all_of_them() {
-    let victims = |quarters: u32| {
+    let victims = |quarters: u32, first_lent: u32| {
         let mut s = S::new(&nodes(1, 2), Config::default());
         for key in 1..=quarters {
+            if key == 9 {
+                // The youngest job takes the place of the oldest, on the first GPU.
+                s.end(&1, at(9));
+            }
             let mut request = Request { tenant: "rich".into(), ..ask(&s, 1, 1, None) };
             request.need =
                 s.need_of(&Resources { gpus: 1, ..Resources::default() }, GpuShare::from_milli(250));
@@ -441,11 +445,14 @@ fn a_gpu_that_shares_have_borrowed_is_taken_back_from_all_of_them() {
             s.start(key, request, shares, at(u64::from(key)));
         }
         let (owns, borrowed) = ([("poor".to_owned(), 1)].into(), [("rich".to_owned(), 1)].into());
-        s.set_standings(Standings { owns, borrowed, loans: (1..=quarters).collect() });
+        s.set_standings(Standings { owns, borrowed, loans: (first_lent..=quarters).collect() });
         s.join(99, Request { tenant: "poor".into(), token: true, ..ask(&s, 1, 1, None) }, at(10));
-        sent_away(&s.decide(at(10), &all)).len()
+        sent_away(&s.decide(at(10), &all))
     };
-    assert_eq!([victims(8), victims(5)], [4, 1]);
+    assert_eq!(victims(8, 1), [8, 7, 6, 5]);
+    assert_eq!(victims(5, 1), [5]);
+    assert_eq!(victims(9, 1), [9, 4, 3, 2]);
+    assert_eq!(victims(9, 3), [8, 7, 6, 5], "job 2 must not be stopped, so its GPU cannot be freed");
 }
 
 #[test]
