@@ -6,6 +6,7 @@
 
 mod report;
 mod restrictions;
+mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,6 +130,10 @@ pub struct Books {
     totals: Totals,
     /// Free thousandths of all GPUs.
     free_milli: u64,
+    /// GPUs that nobody has a part of.
+    free_whole: u64,
+    /// The free thousandths, node and index of each GPU that is partly used.
+    partly_used: BTreeSet<(u16, u32, u32)>,
     /// Nodes of a pool by whole free GPUs: what a job fits into best is found without looking at all.
     index: Vec<BTreeMap<u32, BTreeSet<u32>>>,
     /// The node and index of each GPU that stays taken even when it is given back, and what would be free of it.
@@ -228,6 +233,7 @@ impl Books {
                 };
                 books.totals.milli += node.milli();
                 books.free_milli += node.milli();
+                books.free_whole += u64::from(group.gpus);
                 books.uses[pool as usize].total += node.milli();
                 books.uses[pool as usize].free += node.milli();
                 books.totals.cpus = books.totals.cpus.saturating_add(node.cpus);
@@ -403,9 +409,13 @@ impl Books {
                     }
                 }
             };
+            for gpu in shared::partly_used(node, share) {
+                self.partly_used.remove(&gpu);
+            }
             swap_withheld(node);
             node.set(&share.gpus, need, taken);
             swap_withheld(node);
+            self.partly_used.extend(shared::partly_used(node, share));
             if let Some(used) = self.uses.get_mut(node.pool as usize) {
                 let named = if need.named { share.gpus.len() as u64 * u64::from(need.milli) } else { 0 };
                 used.named = if taken { used.named + named } else { used.named.saturating_sub(named) };
@@ -413,6 +423,7 @@ impl Books {
             }
             self.free_milli = (self.free_milli + node.milli()).saturating_sub(milli);
             let (pool, after) = (node.pool as usize, node.whole());
+            self.free_whole = (self.free_whole + u64::from(after)).saturating_sub(u64::from(before));
             if let Some(by_free) = self.index.get_mut(pool).filter(|_| before != after) {
                 if let Some(set) = by_free.get_mut(&before) {
                     set.remove(&share.node);

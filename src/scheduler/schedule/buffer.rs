@@ -28,13 +28,22 @@ impl<K: Copy + Ord> Scheduler<K> {
     }
     /// It would take of what is kept free, and must not.
     pub(super) fn in_buffer(&self, key: &K, request: &Request) -> bool {
-        let kept = self.buffer_kept();
-        let wants = request.milli();
+        self.lacks_spare_gpus(key, request)
+            && self.free_for_all() < self.buffer_kept().saturating_add(self.whole_taken(request))
+    }
+    /// It must not use the buffer, and too few whole GPUs are free beside that. A share may still fit on a partly used GPU.
+    pub(super) fn lacks_spare_gpus(&self, key: &K, request: &Request) -> bool {
+        let (kept, wants) = (self.buffer_kept(), request.gpus().saturating_mul(WHOLE.into()));
         kept > 0 && self.free_for_all() < kept.saturating_add(wants) && !self.uses_buffer(key, request)
     }
-    /// Free thousandths of GPUs that are not promised to somebody now.
+    /// The whole free GPUs that a request takes at least, in thousandths.
+    fn whole_taken(&self, request: &Request) -> u64 {
+        let shares = request.gpus() == 1 && self.books.fit_on_shared_gpu(&request.need, &[]).is_some();
+        if shares { 0 } else { request.gpus().saturating_mul(WHOLE.into()) }
+    }
+    /// The whole free GPUs that are not promised to somebody now, in thousandths.
     fn free_for_all(&self) -> u64 {
-        self.books.free_milli().saturating_sub(self.promised.idle)
+        (self.books.free_whole() * u64::from(WHOLE)).saturating_sub(self.promised.idle)
     }
     /// A request like this would never be granted, since so many GPUs are kept free.
     pub fn beyond_buffer(&self, request: &Request, returns: bool) -> bool {
@@ -44,8 +53,8 @@ impl<K: Copy + Ord> Scheduler<K> {
     }
     /// A waiting request is held back for the buffer's sake.
     pub fn buffered(&self, key: &K) -> bool {
-        self.waiting
-            .get(key)
-            .is_some_and(|w| self.free_for_all() >= w.request.milli() && self.in_buffer(key, &w.request))
+        self.waiting.get(key).is_some_and(|w| {
+            self.in_buffer(key, &w.request) && self.free_for_all() >= self.whole_taken(&w.request)
+        })
     }
 }

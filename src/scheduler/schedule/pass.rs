@@ -189,8 +189,14 @@ impl<K: Copy + Ord> Scheduler<K> {
             let beside = self.beside(kept, &mut pass.beside);
             also.extend(beside);
             let choice = Choice { mix: Some(&self.mix), topologies: &self.topologies, also: &also };
+            // A share that got this far without a spare GPU must stay on one that is already in use.
+            let shared_only = self.lacks_spare_gpus(&key, &request);
             let found = match barred && pass.barred.contains(&kind) {
                 true => None,
+                false if shared_only => {
+                    let Some(share) = self.books.fit_on_shared_gpu(&request.need, &also) else { return };
+                    Some(Fit { shares: vec![share], fragments: 0, spread: 0 })
+                }
                 false => fit(&self.books, request.ranks, &request.need, &choice),
             };
             if let Some(Fit { shares, fragments, .. }) = found {

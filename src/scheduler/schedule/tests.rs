@@ -428,6 +428,27 @@ fn a_part_is_kept_for_what_comes_back_and_for_the_urgent() {
     assert_eq!(granted(&s.decide(at(41), &all))[0], 4);
 }
 
+#[test]
+fn shares_leave_the_buffer_whole() {
+    let mut s = S::new(&nodes(2, 4), Config { buffer_milli: 250, ..Config::default() });
+    let join = |s: &mut S, keys: std::ops::Range<u32>, milli: u64| {
+        for key in keys {
+            let need = s.need_of(&Resources { gpus: 1, ..Resources::default() }, GpuShare::from_milli(milli));
+            let request = Request { need, ..ask(s, 1, 1, None) };
+            s.join(key, request, at(0));
+        }
+        granted(&s.decide(at(0), &all))
+    };
+    let whole = |s: &S| s.books().nodes().iter().map(|node| node.whole()).sum::<u32>();
+    assert_eq!(join(&mut s, 0..8, 600), [0, 1, 2, 3, 4, 5]);
+    assert!(s.buffered(&6));
+    assert_eq!(join(&mut s, 10..18, 400), [10, 11, 12, 13, 14, 15], "they fill the GPUs that are in use");
+    assert_eq!(whole(&s), 2);
+    s.end(&10, at(0));
+    assert_eq!(granted(&s.decide(at(0), &all)), [16]);
+    assert_eq!(whole(&s), 2);
+}
+
 /// A tenant below its guaranteed share takes back what another has borrowed, whatever the priority, and no more.
 #[test]
 fn a_gpu_that_shares_have_borrowed_is_taken_back_from_all_of_them() {
