@@ -11,9 +11,10 @@ use starling_client::documents::{HistoryEntry, HistoryList, wall_now};
 use starling_model::report::Liveness;
 use starling_model::requirements::WIRE_REQUIREMENTS;
 use starling_runtime::eventlog::{EventLog, Found, HistoryFilter, QUERY_MAX};
+use tokio::time::{Instant, timeout};
 
 use super::input::{Q, span};
-use super::{Api, ApiError, ApiResult, escape, resolve};
+use super::{Api, ApiError, ApiResult, escape, resolve, round};
 
 const LIST_DEFAULT: usize = 200;
 /// As long as events are kept at all.
@@ -22,6 +23,8 @@ const SINCE_MAX: Span = Span::secs(10 * 366 * 86_400);
 const PEER_ANSWERS_WITHIN: Duration = Duration::from_secs(4);
 /// The same for a search of the archives.
 const ARCHIVES_ANSWER_WITHIN: Duration = Duration::from_secs(12);
+/// Less than a request's time limit. It includes the search of this peer's own archives.
+const ALL_ARCHIVES_ANSWER_WITHIN: Duration = Duration::from_secs(25);
 const ASKED_AT_ONCE: usize = 16;
 
 /// The query of both.
@@ -113,7 +116,7 @@ pub async fn of_peer(api: &Api, peer: &PeerName, limit: usize) -> ApiResult<Vec<
         return Ok(here(api, HistoryFilter { limit, ..HistoryFilter::default() }).await?.events);
     }
     let uri = format!("/v1/local/history?limit={limit}");
-    let answer = tokio::time::timeout(PEER_ANSWERS_WITHIN, resolve::ask(api, peer, "GET", uri)).await;
+    let answer = timeout(PEER_ANSWERS_WITHIN, resolve::ask(api, peer, "GET", uri)).await;
     let late =
         ApiError::Conflict(format!("{peer} did not answer within {} s", PEER_ANSWERS_WITHIN.as_secs()));
     let bytes = answer.map_err(|_| late)??;
@@ -131,6 +134,17 @@ pub async fn history(State(api): State<Api>, Q(query): Q<HistoryQuery>) -> ApiRe
 
 /// The newest events of all peers that answer, newest first.
 pub async fn everywhere(api: &Api, filter: HistoryFilter) -> ApiResult<HistoryList> {
+    let within = if filter.archives { ALL_ARCHIVES_ANSWER_WITHIN } else { round::WITHIN };
+    everywhere_within(api, filter, within).await
+}
+
+/// The same of the peers that answer within this time.
+pub(super) async fn everywhere_within(
+    api: &Api,
+    filter: HistoryFilter,
+    all_within: Duration,
+) -> ApiResult<HistoryList> {
+    let deadline = Instant::now() + all_within;
     let (me, view) = (api.handle.about().name, api.handle.view());
     let (mut asked, mut unanswered) = (Vec::new(), Vec::new());
     for member in api.handle.members().into_iter().filter(|m| !m.removed && m.name != me) {
@@ -166,9 +180,10 @@ pub async fn everywhere(api: &Api, filter: HistoryFilter) -> ApiResult<HistoryLi
                 uri.push_str(&format!("&archives={archives}"));
             }
             async move {
-                let answer = tokio::time::timeout(within, resolve::ask(&api, &peer, "GET", uri)).await;
-                let list = answer
-                    .ok()
+                let answer = timeout(within, resolve::ask(&api, &peer, "GET", uri));
+                let list = round::answer_by(&api, &peer, deadline, answer)
+                    .await
+                    .and_then(Result::ok)
                     .and_then(Result::ok)
                     .and_then(|bytes| serde_json::from_slice::<HistoryList>(&bytes).ok());
                 (peer, list)

@@ -16,7 +16,7 @@ use starling_protocol::api::{ClientError, JobFilter};
 use tokio::time::{Instant, timeout};
 
 use super::resolve::{self, LIST_MAX, escape, place_text};
-use super::{Api, ApiError, ApiResult};
+use super::{Api, ApiError, ApiResult, round};
 
 #[cfg(test)]
 mod tests;
@@ -64,12 +64,19 @@ impl Candidate {
 
 /// The jobs of the whole mesh that match the filter, each in the newest version that any member has.
 pub async fn list(api: &Api, filter: &JobFilter) -> ApiResult<JobList> {
+    list_within(api, filter, round::WITHIN).await
+}
+
+/// The same of the members that answer within this time.
+pub(super) async fn list_within(api: &Api, filter: &JobFilter, within: Duration) -> ApiResult<JobList> {
     let (view, me) = (api.handle.view(), api.handle.about().name);
     let members = api.handle.members().into_iter().filter(|m| !m.removed && m.name != me).map(|m| m.name);
     let reachable = |name: &PeerName| view.members.get(name).is_some_and(|m| m.liveness != Liveness::Lost);
     let (mut peers, unanswered): (BTreeSet<_>, BTreeSet<_>) = members.partition(reachable);
     peers.insert(me.clone());
-    let mut listing = Listing { api, me, peers, unanswered, deadline: Instant::now() + LIST_WITHIN };
+    let now = Instant::now();
+    let mut listing =
+        Listing { api, me, peers, unanswered, deadline: now + LIST_WITHIN, pages_by: now + within };
     let mut filter = api.scoped(JobFilter { limit: filter.limit.min(LIST_MAX), ..filter.clone() });
     let mut jobs = Vec::new();
     let end = loop {
@@ -119,7 +126,10 @@ struct Listing<'a> {
     /// The members that are asked, including this one. One that fails to answer moves to `unanswered`.
     peers: BTreeSet<PeerName>,
     unanswered: BTreeSet<PeerName>,
+    /// No further round begins after this.
     deadline: Instant,
+    /// A member whose page has not come by then moves to `unanswered`, even if it was not asked yet.
+    pages_by: Instant,
 }
 
 impl Listing<'_> {
@@ -157,15 +167,17 @@ impl Listing<'_> {
         filter: &JobFilter,
     ) -> ApiResult<(BTreeMap<Position, Candidate>, Option<Position>)> {
         let this = &*self;
-        let asked = futures::stream::iter(this.peers.clone())
-            .map(|peer| async move { (this.page(&peer, filter).await, peer) });
+        let asked = futures::stream::iter(this.peers.clone()).map(|peer| async move {
+            let page = round::answer_by(this.api, &peer, this.pages_by, this.page(&peer, filter)).await;
+            (page, peer)
+        });
         let pages: Vec<_> = asked.buffer_unordered(ASKED_AT_ONCE).collect().await;
         let (mut candidates, mut end) = (BTreeMap::<Position, Candidate>::new(), None);
         for (page, peer) in pages {
             let page = match page {
-                Ok(page) => page,
-                Err(error) if peer == self.me => return Err(error),
-                Err(_) => {
+                Some(Ok(page)) => page,
+                Some(Err(error)) if peer == self.me => return Err(error),
+                Some(Err(_)) | None => {
                     self.give_up(peer);
                     continue;
                 }

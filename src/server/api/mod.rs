@@ -39,6 +39,7 @@ mod proxy;
 mod recovery;
 mod reservations;
 pub(crate) mod resolve;
+pub(crate) mod round;
 mod routes;
 pub(crate) mod samples;
 mod scope;

@@ -19,7 +19,7 @@ use starling_protocol::{ClientRequest, ClientResponse};
 
 use super::datasets::quota as storage;
 use super::input::{Bounded, NoBody, Segment};
-use super::{Api, ApiError, ApiResult, recovery, resolve};
+use super::{Api, ApiError, ApiResult, recovery, resolve, round};
 use crate::pool;
 
 /// Clusters asked at once, and how long each may take.
@@ -95,11 +95,13 @@ async fn with_clusters(api: &Api, tenant: String) -> ApiResult<TenantDocument> {
     if view.members.get(&me).is_none_or(|m| !m.witness) {
         document.clusters.extend(own.map(|r| SpendDocument::new(me, r.here)));
     }
+    let deadline = tokio::time::Instant::now() + round::WITHIN;
     let mut answers = futures::stream::iter(others)
-        .map(|peer| async {
+        .map(|peer| async move {
             let uri = "/v1/local/tenants".to_owned();
-            let answer = tokio::time::timeout(ANSWERS_WITHIN, resolve::ask(api, &peer, "GET", uri)).await;
-            let said = answer.ok().and_then(Result::ok);
+            let answer = tokio::time::timeout(ANSWERS_WITHIN, resolve::ask(api, &peer, "GET", uri));
+            let answer = round::answer_by(api, &peer, deadline, answer).await;
+            let said = answer.and_then(Result::ok).and_then(Result::ok);
             (peer, said.and_then(|bytes| serde_json::from_slice::<LocalTenants>(&bytes).ok()))
         })
         .buffer_unordered(ASKED_AT_ONCE);

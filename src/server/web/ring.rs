@@ -21,7 +21,7 @@ use super::layout::{Page, answer};
 use super::notices::{fetched_now, missing_jobs, own_tenants_only, reachability};
 use super::{clusters, listing};
 use crate::api::input::Q;
-use crate::api::{Api, ApiError, escape, history, local};
+use crate::api::{Api, ApiError, escape, history, local, round};
 
 /// With more peers than this the view begins with regions, and shows the peers of one; of those it shows, and asks how
 /// many records they hold, so many.
@@ -265,10 +265,12 @@ fn by_share(regions: &BTreeMap<&str, Vec<&ClusterDocument>>, parts: &BTreeMap<Pe
 
 /// Records that each peer holds; none of one that does not answer.
 async fn records(api: &Api, alive: Vec<PeerName>) -> BTreeMap<PeerName, Option<u64>> {
+    let deadline = tokio::time::Instant::now() + round::WITHIN;
     let asked = alive.into_iter().map(|name| {
         let api = api.clone();
         async move {
-            let report = local::report_of(&api, &name, Look::default(), local::ANSWERS_WITHIN).await.ok();
+            let report = local::report_of(&api, &name, Look::default(), local::ANSWERS_WITHIN);
+            let report = round::answer_by(&api, &name, deadline, report).await.and_then(Result::ok);
             (name, report.map(|r| r.records as u64))
         }
     });

@@ -11,7 +11,7 @@ use starling_model::report::Liveness;
 use starling_protocol::api::Look;
 use tokio::time::Instant;
 
-use crate::api::{Api, local};
+use crate::api::{Api, local, round};
 use crate::objects;
 
 /// A count is reused for at least this long.
@@ -87,14 +87,16 @@ async fn count(api: &Api) -> Usage {
         let list = if member.liveness == Liveness::Lost { &mut usage.unanswered } else { &mut asked };
         list.push(member.peer.clone());
     }
+    let deadline = Instant::now() + round::WITHIN;
     let mut reports = futures::stream::iter(asked)
         .map(|peer| async move {
-            let report = local::report_of(api, &peer, Look::default(), local::ANSWERS_WITHIN).await;
+            let report = local::report_of(api, &peer, Look::default(), local::ANSWERS_WITHIN);
+            let report = round::answer_by(api, &peer, deadline, report).await;
             (peer, report)
         })
         .buffer_unordered(ASKED_AT_ONCE);
     while let Some((peer, report)) = reports.next().await {
-        let Ok(report) = report else {
+        let Some(Ok(report)) = report else {
             usage.unanswered.push(peer);
             continue;
         };
