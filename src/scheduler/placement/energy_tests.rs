@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use starling_base::{Instant, JobId, Now, Span, WallTime};
 use starling_model::energy::{EnergyReport, Step};
+use starling_model::gpu_share::Sharing;
 use starling_model::report::{MemberView, View};
 
 use super::tests::{capacity, cluster, edit, job, node};
@@ -122,6 +123,34 @@ fn no_more_jobs_wait_than_can_start_in_time() {
     assert!((4..=8).contains(&waiting), "{waiting}");
     (0..100).for_each(|id| _ = deferrals.remove(&JobId([id; 20])));
     assert!(deferrals.of(&JobId([0; 20])).is_none() && !deferrals.are_outdated(&view(&[])));
+}
+
+#[test]
+fn shares_wait_in_the_numbers_that_fit_on_the_gpus() {
+    // How many of 100 jobs wait for the night. They take turns to ask for these resources.
+    let at_night = |how: Sharing, resources: &[&str]| {
+        let mut member = site("a", 32, &DAY_AND_NIGHT);
+        capacity(&mut member, |c| c.terms.gpu_sharing = [("H100-80G".to_owned(), how)].into());
+        let (mut deferrals, mut index) = (Deferrals::default(), index(&[member], 10));
+        let mut waiting = 0;
+        for (id, asks) in (0..100u8).zip(resources.iter().cycle()) {
+            let spec = job(&format!("resources: {{{asks}}}\nplacement: {{policy: green}}\nstart_by: 12h"));
+            let job = Deferrable { id: JobId([id; 20]), spec: &spec, submitted_at: at(10).wall, scale: 1.0 };
+            waiting += u32::from(deferrals.decide(&mut index, &job).is_some_and(|d| d.until == at(20).wall));
+        }
+        (0..100).for_each(|id| _ = deferrals.remove(&JobId([id; 20])));
+        assert!(!deferrals.are_outdated(&view(&[])));
+        waiting
+    };
+    let any = Sharing::Parts(1_000);
+    let whole = at_night(any, &["gpus: 1"]);
+    assert!((32..64).contains(&whole), "{whole}");
+    assert_eq!(at_night(any, &["gpus: 0.25"]), 100);
+    assert_eq!(at_night(any, &["gpus: 0.6"]), whole);
+    assert_eq!(at_night(any, &["gpus: 0.25, cpus: 8"]), whole, "a node has 8 CPUs for each GPU");
+    assert_eq!(at_night(Sharing::Slice(250), &["gpus: 0.25"]), whole, "each takes one of 32 devices");
+    let mixed = at_night(any, &["gpus: 0.25", "gpus: 1"]);
+    assert!(whole < mixed && mixed < 100, "{mixed}");
 }
 
 #[test]

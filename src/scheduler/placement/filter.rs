@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use starling_base::{Instant, Span, WallTime};
 use starling_model::files::FilesSpec;
-use starling_model::gpu_share::{self, WHOLE};
+use starling_model::gpu_share::{self, Sharing, WHOLE};
 use starling_model::partitions::{Needs, NodeSet};
 use starling_model::report::Liveness;
 use starling_model::spec::{JobSpec, Run};
@@ -40,6 +40,30 @@ pub(super) fn models_at<'a>(
 fn offer<'a>(spec: &JobSpec, site: &'a Site) -> Option<gpu_share::Offer<'a>> {
     let share = spec.requirements.gpu_share?;
     Some(gpu_share::offer(share, &spec.resources.gpu, &site.report()?.capacity.as_ref()?.terms.gpu_sharing))
+}
+
+/// How many jobs like this one fit on each GPU that it may get, with that GPU's part of the node's CPUs and memory.
+/// It is 1 for a job with whole GPUs.
+pub(super) fn jobs_per_gpu(spec: &JobSpec, site: &Site) -> u64 {
+    let capacity = site.report().and_then(|report| report.capacity.as_ref());
+    let (Some(share), Some(offer), Some(capacity)) =
+        (spec.requirements.gpu_share, offer(spec, site), capacity)
+    else {
+        return 1;
+    };
+    let on_nodes = capacity.nodes.iter().filter(|node| node.gpus > 0).filter_map(|node| {
+        let model = node.gpu_model.as_deref().filter(|model| offer.models.contains(model))?;
+        let by_gpu = match capacity.terms.gpu_sharing.get(model)? {
+            Sharing::Parts(parts) => u64::from(*parts) / u64::from(share.parts_of(*parts)),
+            Sharing::Slice(_) => 1,
+        };
+        let times =
+            |has: u64, needs: u64| (has / u64::from(node.gpus)).checked_div(needs).unwrap_or(u64::MAX);
+        let by_cpus = times(node.cpus.0, spec.resources.cpus.0);
+        Some(by_gpu.min(by_cpus).min(times(node.memory.0, spec.resources.memory.0)))
+    });
+    // The cluster sets aside the same amount on every model.
+    on_nodes.min().unwrap_or(1).min(u64::from(WHOLE / offer.milli.max(1))).max(1)
 }
 
 /// Whether the job's share fits on a GPU that other shares already use.

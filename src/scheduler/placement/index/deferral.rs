@@ -12,7 +12,7 @@ use starling_model::policy::{Term, Weights};
 use starling_model::report::{MemberView, View};
 use starling_model::spec::JobSpec;
 
-use super::{Index, Row, Site, estimate, score};
+use super::{Index, Row, Site, estimate, filter, score};
 
 /// A job is released this long before its `start_by`, for placing and starting it.
 pub const START_MARGIN: Span = Span::secs(900);
@@ -49,7 +49,7 @@ pub struct Deferral {
     pub rates: u64,
 }
 
-/// GPUs, and their number times the expected run.
+/// GPUs, and their number times the expected run. A share counts as one here; `backlog` divides.
 #[derive(Debug, Clone, Copy, Default)]
 struct Demand {
     gpus: u64,
@@ -59,7 +59,8 @@ struct Demand {
 /// The jobs that wait for one cluster, and what their decisions assume.
 #[derive(Debug, Default)]
 struct Assumed {
-    demand: Demand,
+    /// By how many such jobs fit on one GPU.
+    demand: BTreeMap<u64, Demand>,
     /// At least this many GPUs are unused.
     unused: u64,
     rates: u64,
@@ -68,23 +69,28 @@ struct Assumed {
 /// The deferred jobs that a peer knows.
 #[derive(Debug, Default)]
 pub struct Deferrals {
-    jobs: BTreeMap<JobId, (Deferral, Demand)>,
+    /// With each job's key in `Assumed::demand`, and what it adds there.
+    jobs: BTreeMap<JobId, (Deferral, u64, Demand)>,
     clusters: BTreeMap<PeerName, Assumed>,
 }
 
 impl Deferrals {
     /// What was last decided for a job, if it waits.
     pub fn of(&self, job: &JobId) -> Option<&Deferral> {
-        self.jobs.get(job).map(|(deferral, _)| deferral)
+        self.jobs.get(job).map(|(deferral, ..)| deferral)
     }
 
     /// Forgets a job. True if it was waiting.
     pub fn remove(&mut self, job: &JobId) -> bool {
-        let Some((deferral, demand)) = self.jobs.remove(job) else { return false };
+        let Some((deferral, per_gpu, demand)) = self.jobs.remove(job) else { return false };
         if let Some(assumed) = self.clusters.get_mut(&deferral.cluster) {
-            assumed.demand.gpus -= demand.gpus;
-            assumed.demand.gpu_seconds -= demand.gpu_seconds;
-            if assumed.demand.gpus == 0 {
+            let sum = assumed.demand.entry(per_gpu).or_default();
+            sum.gpus -= demand.gpus;
+            sum.gpu_seconds -= demand.gpu_seconds;
+            if sum.gpus == 0 {
+                assumed.demand.remove(&per_gpu);
+            }
+            if assumed.demand.is_empty() {
                 self.clusters.remove(&deferral.cluster);
             }
         }
@@ -107,25 +113,32 @@ impl Deferrals {
     /// Decides for a job, by the index's view and time. None means that it should start as soon as it can.
     pub fn decide(&mut self, index: &mut Index, job: &Deferrable<'_>) -> Option<Deferral> {
         let saving_min = if self.remove(&job.id) { 0.0 } else { SAVING_MIN };
-        let (deferral, unused) = self.choose(index, job, saving_min)?;
+        let (deferral, unused, per_gpu) = self.choose(index, job, saving_min)?;
         let gpus = job.spec.gpus_total();
         let demand = Demand { gpus, gpu_seconds: gpus * (estimate::run_span(job.spec).as_millis() / 1_000) };
         let new = || Assumed { rates: deferral.rates, ..Assumed::default() };
         let assumed = self.clusters.entry(deferral.cluster.clone()).or_insert_with(new);
-        assumed.demand.gpus += demand.gpus;
-        assumed.demand.gpu_seconds += demand.gpu_seconds;
+        let sum = assumed.demand.entry(per_gpu).or_default();
+        sum.gpus += demand.gpus;
+        sum.gpu_seconds += demand.gpu_seconds;
         assumed.unused = assumed.unused.max(unused);
-        self.jobs.insert(job.id, (deferral.clone(), demand));
+        self.jobs.insert(job.id, (deferral.clone(), per_gpu, demand));
         Some(deferral)
     }
 
     /// What `decide` would say of a new job. Nothing is remembered.
     pub fn preview(&self, index: &mut Index, job: &Deferrable<'_>) -> Option<Deferral> {
-        self.choose(index, job, SAVING_MIN).map(|(deferral, _)| deferral)
+        self.choose(index, job, SAVING_MIN).map(|(deferral, ..)| deferral)
     }
 
-    /// The best later start, and how many GPUs of its cluster must stay unused for that choice to hold.
-    fn choose(&self, index: &mut Index, job: &Deferrable<'_>, saving_min: f64) -> Option<(Deferral, u64)> {
+    /// The best later start, how many GPUs of its cluster must stay unused for that choice to hold, and how many such jobs
+    /// fit on one of them.
+    fn choose(
+        &self,
+        index: &mut Index,
+        job: &Deferrable<'_>,
+        saving_min: f64,
+    ) -> Option<(Deferral, u64, u64)> {
         let (spec, now) = (job.spec, index.told.wall);
         let start_by = spec.requirements.start_by?.time(job.submitted_at);
         let gpus = spec.gpus_total();
@@ -146,10 +159,12 @@ impl Deferrals {
                 continue;
             }
             let spare = room.checked_sub(gpus + row.total.div_ceil(10));
-            let others = self.clusters.get(&site.member.peer).map(|assumed| assumed.demand);
+            let others = self.clusters.get(&site.member.peer).map(|assumed| &assumed.demand);
             let lead = START_MARGIN
                 + estimate::span(2.0 * row.floor * 3_600.0)
-                + backlog(others.unwrap_or_default(), job, room);
+                + others.map_or(Span::ZERO, |others| {
+                    backlog(others, job, filter::jobs_per_gpu(spec, site), room)
+                });
             let latest = spare.map_or(now, |_| WallTime(start_by.0.saturating_sub(lead.as_millis())));
             let scoring = Scoring::new(spec, row, &class.weights);
             let (score, at) = match energy(&site.member) {
@@ -167,18 +182,27 @@ impl Deferrals {
         let deferral =
             Deferral { cluster: site.member.peer.clone(), until, rates: hash(energy(&site.member)?) };
         // The backlog takes longer in less room, so the job is decided again well before it no longer fits.
-        Some((deferral, unused(&site.member).saturating_sub(spare / 2)))
+        Some((deferral, unused(&site.member).saturating_sub(spare / 2), filter::jobs_per_gpu(spec, site)))
     }
 }
 
 /// How long a job would queue if the others were released just before it.
-fn backlog(others: Demand, job: &Deferrable<'_>, room: u64) -> Span {
+///
+/// It takes `per_gpu` jobs of at most its own size to keep it off a GPU. A single larger one may do so, and therefore counts
+/// as a whole GPU. This holds however the cluster packs the shares.
+fn backlog(others: &BTreeMap<u64, Demand>, job: &Deferrable<'_>, per_gpu: u64, room: u64) -> Span {
     let gpus = job.spec.gpus_total();
-    if others.gpus as f64 * job.scale + gpus as f64 <= room as f64 {
+    let (mut blocked, mut blocked_seconds) = (0.0, 0.0);
+    for (theirs, demand) in others {
+        let together = if *theirs >= per_gpu { per_gpu as f64 } else { 1.0 };
+        blocked += demand.gpus as f64 / together;
+        blocked_seconds += demand.gpu_seconds as f64 / together;
+    }
+    if blocked * job.scale + gpus as f64 / per_gpu as f64 <= room as f64 {
         return Span::ZERO;
     }
     // While it cannot start, more than `room - gpus` GPUs work on the others.
-    estimate::span(others.gpu_seconds as f64 * job.scale / (room.saturating_sub(gpus) + 1) as f64)
+    estimate::span(blocked_seconds * job.scale / (room.saturating_sub(gpus) + 1) as f64)
 }
 
 /// A cluster's rates, unless they are fixed.
