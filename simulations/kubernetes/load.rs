@@ -61,6 +61,9 @@ pub fn reads_do_not_grow_with_jobs() {
             }
             running = wanted;
             wait_until("all run", || lines(&starts).len() == usize::from(wanted)).await;
+            // A pod's log is opened once its kubelet reports it as running, which can be seconds after it started.
+            let followed = || proxy.followed.lock().expect("a lock").len();
+            wait_until("all logs are followed", || followed() == usize::from(wanted)).await;
             // What their start asks for is over when looks alone are left.
             let count = || (proxy.calls.load(Ordering::SeqCst), proxy.pulses.load(Ordering::SeqCst));
             let mut last = count();

@@ -59,6 +59,8 @@ pub struct Proxy {
     /// Requests about objects, and those among them that only ask whether the server answers.
     pub calls: AtomicU64,
     pub pulses: AtomicU64,
+    /// The pods whose logs were asked for.
+    pub followed: Mutex<BTreeSet<String>>,
     /// Requests for a later page of a list, and how many more of them are refused as too old.
     pub pages: AtomicU64,
     expire: AtomicU64,
@@ -97,6 +99,7 @@ impl Proxy {
             requests: AtomicU64::new(0),
             calls: AtomicU64::new(0),
             pulses: AtomicU64::new(0),
+            followed: Mutex::default(),
             pages: AtomicU64::new(0),
             expire: AtomicU64::new(0),
             throttled: AtomicU64::new(0),
@@ -176,6 +179,9 @@ impl Proxy {
         let query = query(request.uri().query());
         self.calls.fetch_add(1, Ordering::SeqCst);
         self.pulses.fetch_add(u64::from(query.get("limit").is_some_and(|l| l == "1")), Ordering::SeqCst);
+        if target.sub == "log" {
+            self.followed.lock().expect("a lock").insert(target.name.clone());
+        }
         let verb = match (request.method(), target.name.is_empty()) {
             (&Method::GET, true) if query.contains_key("watch") => "watch",
             (&Method::GET, true) => "list",
