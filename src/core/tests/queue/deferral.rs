@@ -91,15 +91,16 @@ fn a_job_that_is_due_soon_is_released_although_older_ones_can_go_on_waiting() {
         mesh.now = mesh.now + Span::millis(100);
         mesh.submit("a", spec)
     };
-    for _ in 0..8 {
+    for _ in 0..12 {
         submit(7 * 86_400);
     }
     let due_soon = submit(5_400);
     mesh.run(Span::secs(2));
     assert!(mesh.gpus.is_empty());
-    // In the 24 GPUs that are left, it would queue behind the others until after its `start_by`.
-    let large = mesh.place("a", job(40, 50));
-    mesh.run(Span::secs(5));
+    // In the 44 GPUs that are left, it would queue behind the others until after its `start_by`.
+    let large = mesh.place("a", job(20, 50));
+    // The head of each line is decided again every 5 minutes.
+    mesh.run(Span::secs(330));
     let started: BTreeSet<JobId> = mesh.gpus.keys().map(|key| key.job).collect();
     assert_eq!(started, BTreeSet::from([large, due_soon]));
 }
