@@ -216,7 +216,7 @@ impl Loop {
         let Some((bytes, news)) = clean else { return };
         self.note_lag(Instant::now());
         if envelope::answers(&bytes) {
-            self.shared.pace.answered();
+            self.shared.pace.answered_by(pseudo_addr(from.as_str()));
         }
         if news.iter().any(|heard| heard.facet.is_urgent()) {
             self.shared.pace.changed();

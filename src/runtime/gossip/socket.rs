@@ -58,9 +58,8 @@ struct PaceState {
     /// When the messages of this round began, and how many more of them may go out.
     burst: Option<(Instant, usize)>,
     sent: Option<Instant>,
-    /// Exchanges opened and not answered yet, and when the last of them was opened.
-    open: usize,
-    opened: Option<Instant>,
+    /// The peers that owe an answer, and when each was last asked. A dead peer thus takes only one place.
+    open: Vec<(Option<SocketAddr>, Instant)>,
     forced: bool,
     /// Until when gossip makes way for the flash that came last.
     aside: Option<Instant>,
@@ -71,7 +70,7 @@ const ASIDE: Duration = Duration::from_millis(20);
 /// and then not again for so long: flashes in a row must not stop it.
 const ASIDE_PAUSE: Duration = Duration::from_millis(80);
 
-/// Exchanges that may be open at once.
+/// Peers that may owe an answer at once.
 const OPEN_MAX: usize = 3;
 /// One that is not answered by then never will be.
 const OPEN_FOR: Duration = Duration::from_secs(2);
@@ -90,8 +89,7 @@ impl Pace {
             changed: Instant::now(),
             burst: None,
             sent: None,
-            open: 0,
-            opened: None,
+            open: Vec::new(),
             forced: false,
             aside: None,
         };
@@ -134,8 +132,12 @@ impl Pace {
 
     /// An exchange that this side opened was answered, or did not get out.
     pub fn answered(&self) {
-        let mut state = self.state();
-        state.open = state.open.saturating_sub(1);
+        self.state().open.pop();
+    }
+
+    /// The same for the exchange with this peer.
+    pub fn answered_by(&self, peer: SocketAddr) {
+        self.state().open.retain(|(asked, _)| *asked != Some(peer));
     }
 
     /// The interval now: a quarter of the time since the last change, within the limits of a mesh of this size.
@@ -146,17 +148,24 @@ impl Pace {
         (quiet / 4).clamp(fast, self.slow.max(SLOW_PER_MEMBER.saturating_mul(members)).max(fast))
     }
 
-    /// Whether an opening message may go out now.
+    /// Whether an opening message may go out now. Each one counts as going to another peer.
     pub fn allows(&self, now: Instant) -> bool {
+        self.open(None, now)
+    }
+
+    /// Whether an opening message may go out to this peer now.
+    pub fn allows_to(&self, peer: SocketAddr, now: Instant) -> bool {
+        self.open(Some(peer), now)
+    }
+
+    fn open(&self, to: Option<SocketAddr>, now: Instant) -> bool {
         let interval = self.interval(now);
         let mut state = self.state();
         let since = |at: Instant| now.saturating_duration_since(at);
         let left = match state.burst {
             Some((begun, left)) if since(begun) < BURST.min(self.fast / 2) => left,
             _ => {
-                if state.opened.is_some_and(|at| since(at) >= OPEN_FOR) {
-                    state.open = 0;
-                }
+                state.open.retain(|(_, at)| since(*at) < OPEN_FOR);
                 let forced = std::mem::take(&mut state.forced);
                 // A tick a little early must not be put off by a whole one.
                 let due = state.sent.is_none_or(|sent| since(sent) + self.fast / 4 >= interval);
@@ -165,7 +174,7 @@ impl Pace {
                     (true, ..) => OPEN_MAX,
                     (_, false, _) => 0,
                     (_, _, true) => 1,
-                    _ => OPEN_MAX.saturating_sub(state.open),
+                    _ => OPEN_MAX.saturating_sub(state.open.len()),
                 };
                 state.burst = Some((now, left));
                 left
@@ -175,8 +184,9 @@ impl Pace {
             return false;
         }
         state.burst = state.burst.map(|(begun, left)| (begun, left - 1));
-        state.open += 1;
-        (state.sent, state.opened) = (Some(now), Some(now));
+        state.open.retain(|(asked, _)| to.is_none() || *asked != to);
+        state.open.push((to, now));
+        state.sent = Some(now);
         true
     }
 }
@@ -234,7 +244,7 @@ struct LinkSocket {
 impl Socket for LinkSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let opens = matches!(message, ChitchatMessage::Syn { .. });
-        if opens && !self.pace.allows(Instant::now()) {
+        if opens && !self.pace.allows_to(to, Instant::now()) {
             self.sent.paced.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         }
@@ -245,7 +255,7 @@ impl Socket for LinkSocket {
             self.link.send_gossip(name, bytes.into())
         });
         if opens && !handed {
-            self.pace.answered();
+            self.pace.answered_by(to);
         }
         let counter = if handed { &self.sent.messages } else { &self.sent.shed };
         counter.fetch_add(1, Ordering::Relaxed);
@@ -313,5 +323,24 @@ mod tests {
         assert_eq!(round(2_800), 0);
         pace.force();
         assert_eq!(round(3_000), 3, "somebody who is not known yet must be tried");
+    }
+
+    #[test]
+    fn a_dead_peer_does_not_hold_up_gossip_with_a_live_one() {
+        let ms = Duration::from_millis;
+        let pace = Pace::new(ms(200), ms(1000));
+        let (start, live, dead) = (Instant::now(), ([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
+        // While the mesh is quiet, the one exchange of each round happens to go to the dead peer.
+        for second in 10..20 {
+            assert!(pace.allows_to(dead, start + ms(second * 1_000)));
+        }
+        pace.state().changed = start + ms(19_100);
+        for at in [19_200, 19_400, 19_600, 19_800] {
+            assert!(
+                pace.allows_to(dead, start + ms(at)) && pace.allows_to(live, start + ms(at + 1)),
+                "at {at} ms"
+            );
+            pace.answered_by(live);
+        }
     }
 }
