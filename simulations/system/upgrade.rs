@@ -1,5 +1,5 @@
 //! A rolling upgrade from the release in `deploy/baseline` to this build, with every kind of record in use,
-//! followed by a rollback of one peer.
+//! followed by a rollback of one peer. The ignored tests do the same from the first release, and check what it lacks.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -9,9 +9,26 @@ use serde_json::{Value, json};
 
 use super::harness::*;
 use super::mesh::{Mesh, Plan};
-use super::service_calls::{INGRESS, SERVE, address_and_key, apply, serves, under_load};
+use super::resuming::{durable, said};
+use super::service_calls::{INGRESS, SERVE, address_and_key, apply, lives_at, serves, under_load};
 
 const PEERS: [&str; 3] = ["alpha", "beta", "gamma"];
+
+/// The binary of the release in `deploy/baseline`. Without it, the test says that it is skipped.
+fn last_release() -> Option<PathBuf> {
+    let binary = std::env::var_os("STARLING_PREVIOUS");
+    if binary.is_none() {
+        println!(
+            "not tried: a rolling upgrade: set STARLING_PREVIOUS to the output of deploy/build-baseline"
+        );
+    }
+    binary.map(PathBuf::from)
+}
+
+/// The binary of f094a87, which has no stored files, users or services.
+pub fn first_release() -> PathBuf {
+    std::env::var_os("STARLING_FIRST_RELEASE").expect("`deploy/test first-release` names the binary").into()
+}
 
 enum Stop {
     Clean,
@@ -127,12 +144,17 @@ fn submit_once(state: &Path, spec: &str, key: &str) -> String {
 
 #[test]
 fn a_running_mesh_is_upgraded_peer_by_peer() {
-    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
-        println!(
-            "not tried: a rolling upgrade: set STARLING_PREVIOUS to the output of deploy/build-baseline"
-        );
-        return;
-    };
+    let Some(release) = last_release() else { return };
+    upgrade_from(release);
+}
+
+#[test]
+#[ignore = "builds another release: deploy/test first-release"]
+fn a_running_mesh_is_upgraded_from_the_first_release() {
+    upgrade_from(first_release());
+}
+
+fn upgrade_from(release: PathBuf) {
     let today = Path::new(STARLING);
     let mut mesh =
         Mesh::start(PEERS.map(|name| Plan { binary: release.clone(), gpus: 8, ..Plan::new(name) }));
@@ -181,14 +203,107 @@ fn a_running_mesh_is_upgraded_peer_by_peer() {
     assert_eq!(work.ran(), work.runs, "every program runs exactly once");
 }
 
+/// Downloads a job's outputs, or what `flags` name, and reads one of the files.
+fn downloaded(state: &Path, id: &str, flags: &[&str], file: &str) -> String {
+    let folder = tempfile::tempdir().expect("a folder");
+    let to = folder.path().join("files");
+    cli(state, &[&["get", id, to.to_str().expect("UTF-8")], flags].concat()).ok();
+    fs::read_to_string(to.join(file)).expect("a downloaded file")
+}
+
 #[test]
-fn a_service_runs_on_the_upgraded_peers_of_a_mixed_mesh() {
-    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
-        println!(
-            "not tried: services beside the release: set STARLING_PREVIOUS to the output of deploy/build-baseline"
-        );
-        return;
+fn jobs_keep_their_checkpoints_and_outputs_through_an_upgrade() {
+    let Some(release) = last_release() else { return };
+    let today = Path::new(STARLING);
+    let mut mesh = Mesh::start(PEERS.map(|name| Plan { binary: release.clone(), ..Plan::new(name) }));
+    let [alpha, beta, gamma] = PEERS.map(|name| mesh.state(name).to_owned());
+    let finish = mesh.folder.path().join("finish");
+    let script = format!(
+        r#"save() {{ printf '%s ' $1 >>"$CHECKPOINT_PATH/path"; "$STARLING_BIN" checkpoint commit --wait; }}
+        save $STARLING_CLUSTER; touch early; echo "attempt $STARLING_EPOCH saved"
+        until [ -e {} ]; do sleep 0.2; done
+        save end; cp "$CHECKPOINT_PATH/path" model"#,
+        finish.display()
+    );
+    let spec = json!({ "run": script, "checkpoint": "auto", "outputs": ["early", "model"], "on_lost_contact": { "grace": "5m" } });
+    let [adopted, moved] = ["adopted", "moved"].map(|key| submit_once(&alpha, &spec.to_string(), key));
+    let [adopted_at, first] = [&adopted, &moved].map(|id| {
+        durable(&alpha, id, "1.1");
+        let job = in_state(&alpha, id, &["running"]);
+        PEERS.into_iter().position(|name| job["cluster"] == name).expect("a cluster")
+    });
+    let [first, second, third] = [0, 1, 2].map(|n| PEERS[(first + n) % PEERS.len()]);
+    let move_to = |cluster: &str, attempt: u32| {
+        run(&alpha, &format!("move {moved} {cluster}"));
+        said(&alpha, &moved, &format!("attempt {attempt} saved"));
     };
+
+    // Each version restores what the other one saved.
+    switch(&mut mesh, second, Stop::Kill, today);
+    move_to(second, 2);
+    move_to(third, 3);
+    // This build stops an attempt whose guard is of the release.
+    switch(&mut mesh, third, Stop::Clean, today);
+    switch(&mut mesh, first, Stop::Clean, today);
+    move_to(first, 4);
+
+    fs::write(finish, "").expect("a file");
+    let paths = [
+        (adopted, format!("{} end ", PEERS[adopted_at])),
+        (moved, format!("{first} {second} {third} {first} end ")),
+    ];
+    for (id, path) in paths {
+        let job = succeeded(&alpha, &id);
+        assert_eq!((&job["failures"], &job["losses"]), (&json!(0), &json!(0)), "{job:#}");
+        run(&alpha, &format!("wait {id}"));
+        assert_eq!(downloaded(&beta, &id, &[], "model"), path);
+        assert_eq!(downloaded(&gamma, &id, &["--checkpoint"], "path"), path);
+    }
+}
+
+/// The release would run such a job without keeping its folder.
+#[test]
+fn a_job_with_a_relative_checkpoint_never_runs_at_a_released_peer() {
+    let Some(release) = last_release() else { return };
+    let mut mesh =
+        Mesh::start([Plan::new("alpha"), Plan::new("beta"), Plan { binary: release, ..Plan::new("gamma") }]);
+    let [alpha, _, gamma] = PEERS.map(|name| mesh.state(name).to_owned());
+    let spec = "checkpoint: ./results\nresources: {gpus: 4}\nplacement: {clusters: [alpha, gamma]}\n\
+                run: mkdir -p results; echo kept >results/step\n";
+    let refused = cli(&gamma, &["run", "--no-upload", "--checkpoint", "./results", "--", "true"]);
+    assert_ne!(refused.code, 0, "{refused:?}");
+
+    // Only gamma has room, and a later job overtakes this one there.
+    let filler =
+        submit(&alpha, "{run: exec sleep 600, resources: {gpus: 4}, placement: {clusters: [alpha]}}");
+    in_state(&alpha, &filler, &["running"]);
+    let id = submit_once(&alpha, spec, "kept");
+    until("the job says why gamma does not run it", || {
+        let why = get(&alpha, &format!("/v1/jobs/{id}/why"))?.to_string();
+        if why.contains("older version") { Ok(()) } else { Err(why) }
+    });
+    succeeded(&alpha, &submit(&alpha, "{run: 'true', resources: {gpus: 4}, placement: {clusters: [gamma]}}"));
+    assert_eq!(job(&alpha, &id).expect("the job")["attempts"], json!([]));
+
+    switch(&mut mesh, "gamma", Stop::Clean, Path::new(STARLING));
+    assert_eq!(of_attempts(&succeeded(&gamma, &id), "cluster"), ["gamma"]);
+    run(&alpha, &format!("wait {id}"));
+    assert_eq!(downloaded(&alpha, &id, &["--checkpoint"], "results/step"), "kept\n");
+}
+
+#[test]
+fn a_replica_that_the_release_started_serves_on_after_the_upgrade() {
+    let Some(release) = last_release() else { return };
+    let entry = Plan { tables: INGRESS.into(), ..Plan::new("alpha") };
+    let mut mesh = Mesh::start([entry, Plan { binary: release, ..Plan::new("beta") }]);
+    let (alpha, folder) = (mesh.state("alpha").to_owned(), tempfile::tempdir().expect("a folder"));
+    lives_at("beta", &alpha, folder.path(), || switch(&mut mesh, "beta", Stop::Clean, Path::new(STARLING)));
+}
+
+#[test]
+#[ignore = "builds another release: deploy/test first-release"]
+fn a_service_avoids_peers_of_the_first_release() {
+    let release = first_release();
     let upgraded = |name| Plan { tables: INGRESS.into(), ..Plan::new(name) };
     let mut mesh =
         Mesh::start([upgraded("alpha"), upgraded("beta"), Plan { binary: release, ..Plan::new("gamma") }]);
@@ -238,12 +353,17 @@ fn reaches(mesh: &Mesh, from: &str, to: &str) {
 
 #[test]
 fn peers_that_talk_through_a_relay_are_upgraded_and_follow_a_rotation() {
-    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
-        println!(
-            "not tried: relays beside the release: set STARLING_PREVIOUS to the output of deploy/build-baseline"
-        );
-        return;
-    };
+    let Some(release) = last_release() else { return };
+    upgrade_behind_a_relay(release, true);
+}
+
+#[test]
+#[ignore = "builds another release: deploy/test first-release"]
+fn peers_that_talk_through_a_relay_are_upgraded_from_the_first_release() {
+    upgrade_behind_a_relay(first_release(), false);
+}
+
+fn upgrade_behind_a_relay(release: PathBuf, release_rotates: bool) {
     let today = Path::new(STARLING);
     // beta and gamma advertise a port that never answers, so they reach each other only through alpha.
     let (silent, _tcp) = until("a port is free for UDP and TCP", || {
@@ -270,8 +390,10 @@ fn peers_that_talk_through_a_relay_are_upgraded_and_follow_a_rotation() {
     both_ways(&mesh);
     switch(&mut mesh, "alpha", Stop::Clean, today);
     both_ways(&mesh);
-    refuses(&["token", "create", "--no-admit"], "older version");
-    refuses(&["trust", "rotate", "--confirm", "0"], "older version");
+    if !release_rotates {
+        refuses(&["token", "create", "--no-admit"], "older version");
+        refuses(&["trust", "rotate", "--confirm", "0"], "older version");
+    }
 
     // A member whose version nobody remembers may be an older one.
     mesh.peers.iter_mut().for_each(|peer| peer.kill());

@@ -412,13 +412,9 @@ fn a_peer_takes_an_upload_as_soon_as_it_answers() {
 }
 
 #[test]
-fn a_peer_of_the_release_runs_scripts_as_before() {
-    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
-        println!(
-            "not tried: a peer of the release: set STARLING_PREVIOUS to the output of deploy/build-baseline"
-        );
-        return;
-    };
+#[ignore = "builds another release: deploy/test first-release"]
+fn a_peer_of_the_first_release_runs_scripts_as_before() {
+    let release = super::upgrade::first_release();
     let mut user = User::of(Mesh::start([Plan { binary: release, ..Plan::new("alpha") }]));
     user.write("note.txt", "in place");
     user.write("job.sbatch", "#!/bin/sh\ncat note.txt\n");

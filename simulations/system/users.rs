@@ -1,6 +1,6 @@
 //! Users and their tokens in meshes of real peers: revocation, restarts, partitions, and a peer of the release.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use axum::http::Method;
 use serde_json::{Value, json};
@@ -142,13 +142,9 @@ fn changes_pass_a_relay_and_reach_a_cut_off_peer_at_heal() {
 }
 
 #[test]
-fn the_first_user_waits_until_no_member_runs_the_release() {
-    let Some(release) = std::env::var_os("STARLING_PREVIOUS").map(PathBuf::from) else {
-        println!(
-            "not tried: a rolling upgrade: set STARLING_PREVIOUS to the output of deploy/build-baseline"
-        );
-        return;
-    };
+#[ignore = "builds another release: deploy/test first-release"]
+fn the_first_user_waits_until_no_member_runs_the_first_release() {
+    let release = super::upgrade::first_release();
     let mut mesh = Mesh::start([Plan::new("alpha"), Plan { binary: release.clone(), ..Plan::new("beta") }]);
     let alpha = mesh.state("alpha").to_owned();
     until("the older member is named", || match run(&alpha, "user add ada --role admin") {
