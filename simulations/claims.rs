@@ -269,7 +269,7 @@ impl Net {
                 queue,
                 contact: m.said.1.clone(),
                 health: None,
-                build: Some(BuildReport { version: String::new(), wire: SPEAKS }),
+                build: Some(BuildReport::speaking(SPEAKS)),
                 links: names.iter().filter(|n| **n != peer).map(link).collect(),
                 data: Some(m.data.clone()),
                 images: Some(Inventory::default()),

@@ -355,7 +355,7 @@ fn member(i: usize, gpus: u32, (queue, contact): &Told, heard_at: Instant) -> Me
         queue: queue.clone(),
         contact: contact.clone(),
         health: Some(HealthReport { boot: 1, ..HealthReport::default() }),
-        build: Some(BuildReport { version: String::new(), wire: SPEAKS }),
+        build: Some(BuildReport::speaking(SPEAKS)),
         links: Vec::new(),
         data: None,
         alerts: None,

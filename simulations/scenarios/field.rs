@@ -372,7 +372,7 @@ impl Field {
                 queue,
                 contact: seat.told.clone(),
                 health: Some(HealthReport { boot: 1, ..HealthReport::default() }),
-                build: Some(BuildReport { version: String::new(), wire: SPEAKS }),
+                build: Some(BuildReport::speaking(SPEAKS)),
                 links: Vec::new(),
                 data: None,
                 images: None,

@@ -98,7 +98,7 @@ pub fn member(
         queue,
         contact,
         health: Some(HealthReport { boot: 1, ..HealthReport::default() }),
-        build: Some(BuildReport { version: String::new(), wire: SPEAKS }),
+        build: Some(BuildReport::speaking(SPEAKS)),
         links: Vec::new(),
         data: None,
         images: None,

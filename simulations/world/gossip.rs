@@ -114,7 +114,7 @@ impl World {
             queue: None,
             contact: None,
             health: None,
-            build: Some(BuildReport { version: String::new(), wire: self.wire_of(i) }),
+            build: Some(BuildReport::speaking(self.wire_of(i))),
             links: Vec::new(),
             data: None,
             images: None,

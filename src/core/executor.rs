@@ -248,6 +248,9 @@ impl Peer {
             }
             spec.keep_shards_of(of.index as usize, &of.clusters);
         }
+        if record.follows_only_failed_starts() {
+            spec.env.insert(starling_model::options::FIRST_RUN_VARIABLE.into(), "1".into());
+        }
         let start = StartCommand {
             key,
             data: Default::default(),

@@ -1,10 +1,11 @@
 //! What a peer can tell about the other members from its view: who is alive, what they can read, and who acts for a record.
 
 use starling_base::{Home, PeerName};
+use starling_model::feature::Feature;
 use starling_model::report::{Liveness, MemberView, View};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{CoreConfig, Now};
-use starling_protocol::message::{Origin, SPEAKS_TERMS};
+use starling_protocol::message::Origin;
 use starling_protocol::ring::Ring;
 
 /// The mesh as this peer sees it at one moment.
@@ -26,15 +27,9 @@ impl Members<'_> {
         home.peer == self.cfg.name && home.store == self.cfg.store
     }
 
-    /// The newest wire version that a member reads, or none if it has not been heard from.
-    pub fn wire_of(&self, member: &PeerName) -> Option<u16> {
-        let report = self.view.members.get(member)?.report.as_ref()?;
-        report.build.as_ref().map(|build| build.wire)
-    }
-
-    /// Whether a member is known to read `ClaimWith` and the messages that came with it.
-    pub fn speaks_terms(&self, to: &PeerName) -> bool {
-        *to == self.cfg.name || self.wire_of(to).is_some_and(|wire| wire >= SPEAKS_TERMS)
+    /// Whether the member is this peer, or is known to have the feature.
+    pub fn has(&self, member: &PeerName, feature: Feature) -> bool {
+        *member == self.cfg.name || self.view.supports(member, feature).is_yes()
     }
 
     /// Whether the home's peer looks alive and still has that disk.
@@ -114,7 +109,5 @@ pub(crate) fn older_majority(view: &View, homes: &[Home], spec: &JobSpec) -> Opt
 
 /// Whether a member is known to run a version that cannot read this job's record.
 pub(crate) fn cannot_read(view: &View, peer: &PeerName, spec: &JobSpec) -> bool {
-    // Most jobs have none of these, and are spared the look-up.
-    (spec.files.is_some() || !spec.secrets.is_empty() || !spec.requirements.is_empty())
-        && view.members.get(peer).is_some_and(|member| member.cannot_read(spec))
+    spec.features().any(|feature| view.supports(peer, feature).is_no())
 }

@@ -434,15 +434,6 @@ impl Peer {
     pub(super) fn timer_in(&mut self, span: Span, timer: Timer) {
         self.timers.insert((self.now.mono + span, timer));
     }
-    /// It reads `ClaimWith` and what came with it. A peer that says nothing of itself yet may not.
-    pub(super) fn speaks_terms(&self, to: &PeerName) -> bool {
-        self.members().speaks_terms(to)
-    }
-
-    /// The newest messages that a member says it reads; none where it was not heard yet.
-    pub(super) fn wire_of(&self, member: &PeerName) -> Option<u16> {
-        self.members().wire_of(member)
-    }
 
     /// This home is there: its peer looks alive, and has the disk that the record was born on.
     pub(super) fn home_alive(&self, home: &Home) -> bool {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, JobId};
 
 use crate::spec::Communication;
+use crate::stop_cause::StopCause;
 use crate::{JobSpec, Outcome};
 
 /// The longest reason, in bytes.
@@ -16,7 +17,7 @@ pub const NODE_FAILURE: &str = "node failure";
 
 /// Whether an attempt ended because its node or GPU failed.
 pub fn is_node_failure(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Stopped(why) if why.starts_with(NODE_FAILURE))
+    outcome.stop_cause() == Some(StopCause::NodeFailure)
 }
 
 impl JobSpec {

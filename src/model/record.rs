@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::stop_cause::StopCause;
 use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -829,7 +830,10 @@ impl JobRecord {
             Change::Array(change) => next.array_apply(change)?,
             Change::Groups(change) => next.groups_apply(change)?,
             Change::Reserve(change) => next.reserve_apply(change)?,
-            Change::Files(change) => next.files_apply(change)?,
+            Change::Files(change) => {
+                next.files_apply(change)?;
+                next.decide_continuation();
+            }
             Change::Recover { epoch, at } => {
                 self.held(*epoch)?;
                 next.hold_recovered(*at);
@@ -854,7 +858,9 @@ impl JobRecord {
             }
             Change::Started { epoch, .. } => attempt(epoch).is_some_and(|a| a.started_at.is_some()),
             Change::Close { epoch, outcome, .. } => {
-                attempt(epoch).is_some_and(|a| a.outcome.as_ref() == Some(outcome))
+                let recorded = attempt(epoch).and_then(|a| a.outcome.as_ref());
+                let causes = (recorded.and_then(Outcome::stop_cause), outcome.stop_cause());
+                recorded == Some(outcome) || causes == (Some(StopCause::Move), Some(StopCause::Drain))
             }
             Change::Free { epoch, .. } | Change::Recover { epoch, .. } => {
                 attempt(epoch).is_some_and(|a| a.outcome.is_some())
@@ -890,6 +896,9 @@ impl JobRecord {
     }
 
     fn close(&mut self, epoch: Epoch, outcome: Outcome, started_at: Option<WallTime>, at: WallTime) {
+        // A backend is told only to drain the attempt; the record knows why.
+        let is_move = self.moving.is_some() && outcome.stop_cause() == Some(StopCause::Drain);
+        let outcome = if is_move { StopCause::Move.outcome() } else { outcome };
         let cluster = self.placement.take().map(|p| p.cluster.to_string()).unwrap_or_default();
         if let Some(last) = self.attempts.as_mut_slice().iter_mut().rfind(|a| a.epoch == epoch) {
             last.started_at = last.started_at.or(started_at);
@@ -904,7 +913,9 @@ impl JobRecord {
                 format!("its attempt at {cluster} has ended; it waits for the other groups of its job");
             return;
         }
-        self.settle(outcome, &cluster, at);
+        if !self.awaits_last_snapshot() {
+            self.settle(outcome, &cluster, at);
+        }
     }
 
     /// The nodes of an attempt, as they were told first.

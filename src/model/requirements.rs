@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::Bytes;
 
 use crate::drivers::Version;
+use crate::feature::Feature;
 use crate::report::MemberView;
 
 /// From this wire version on, a peer reads the records of jobs with [`Requirements`].
@@ -72,7 +73,6 @@ impl Requirements {
 impl MemberView {
     /// Whether it is known to run a version that would ignore a job's [`Requirements`].
     pub fn predates_requirements(&self) -> bool {
-        let build = self.report.as_ref().and_then(|report| report.build.as_ref());
-        build.is_some_and(|build| build.wire < WIRE_REQUIREMENTS)
+        self.supports(Feature::Requirements).is_no()
     }
 }

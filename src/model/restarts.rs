@@ -2,6 +2,7 @@
 //!
 //! The rules read the attempts that the record already lists, so they need no field of their own.
 
+use super::stop_cause::StopCause;
 use starling_base::Span;
 
 use super::record::{AttemptSummary, JobRecord, Outcome};
@@ -12,10 +13,6 @@ pub const BACK_OFF_MAX: Span = Span::secs(300);
 pub const STABLE_AFTER: Span = Span::secs(600);
 /// A job is held after this many early stops in a row.
 pub const STOPS_MAX: usize = 10;
-/// Why an attempt was stopped when an operator drained its cluster or moved it.
-const DRAIN: &str = "drain";
-/// How the reasons begin for which an attempt gave way to other work. That backs off, but never holds the job.
-const GAVE_WAY: [&str; 2] = ["preempted", "stopped for reservation"];
 
 /// The wait after so many setbacks in a row: none after the first two, and then 2 s, 4 s and so on.
 pub fn back_off(setbacks: usize) -> Span {
@@ -28,20 +25,29 @@ pub fn back_off(setbacks: usize) -> Span {
 /// Whether an attempt with this outcome was refused, lost or stopped, other than by an operator.
 pub fn is_setback(outcome: &Outcome) -> bool {
     match outcome {
-        Outcome::Stopped(why) => why != DRAIN,
+        Outcome::Stopped(why) => !matches!(StopCause::of(why), StopCause::Drain | StopCause::Move),
         Outcome::Lost | Outcome::NotStarted(_) | Outcome::Refused(_) => true,
         _ => false,
     }
 }
 
 impl JobRecord {
+    /// Whether the present attempt follows others, none of which can have run.
+    pub fn follows_only_failed_starts(&self) -> bool {
+        let never_ran =
+            |a: &&AttemptSummary| matches!(a.outcome, Some(Outcome::NotStarted(_) | Outcome::Refused(_)));
+        self.epoch.0 > 1 && self.attempts.iter().filter(never_ran).count() as u64 == self.epoch.0 - 1
+    }
+
     /// The newest attempts that all ended in a setback without making progress, newest first.
     fn setbacks(&self) -> impl Iterator<Item = &AttemptSummary> {
         let published = self.checkpoint.as_ref().map(|checkpoint| checkpoint.epoch);
         let saved = published.max(self.files.checkpointing.newest.map(|id| id.epoch));
         self.attempts.iter().rev().take_while(move |attempt| {
             let ran = attempt.started_at.zip(attempt.ended_at).map(|(from, to)| to.0.saturating_sub(from.0));
-            let stable = ran.is_some_and(|ms| ms >= STABLE_AFTER.as_millis());
+            // An attempt that hung has shown nothing, however long it ran.
+            let stalled = attempt.outcome.as_ref().and_then(Outcome::stop_cause) == Some(StopCause::Stalled);
+            let stable = !stalled && ran.is_some_and(|ms| ms >= STABLE_AFTER.as_millis());
             attempt.outcome.as_ref().is_some_and(is_setback) && !stable && Some(attempt.epoch) > saved
         })
     }
@@ -58,7 +64,8 @@ impl JobRecord {
 
     /// Backs off after a stop, or holds a job that is stopped again and again.
     pub(super) fn limit_stops(&mut self, cluster: &str, why: &str) {
-        let counts = |why: &str| !GAVE_WAY.iter().any(|start| why.starts_with(start));
+        // Giving way to other work backs off, but never holds the job.
+        let counts = |why: &str| !StopCause::of(why).gave_way();
         let stopped = |a: &&AttemptSummary| matches!(&a.outcome, Some(Outcome::Stopped(why)) if counts(why));
         let stops = self.setbacks().filter(stopped).count();
         if stops < STOPS_MAX || !counts(why) {

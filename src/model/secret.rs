@@ -12,7 +12,7 @@ use starling_base::WallTime;
 use starling_base::secrets::REDACTED;
 
 use crate::JobSpec;
-use crate::access::WIRE_ACCESS;
+use crate::feature::Feature;
 use crate::input::words;
 use crate::object::Kind;
 use crate::report::MemberView;
@@ -151,15 +151,7 @@ impl fmt::Debug for SecretValues {
 impl MemberView {
     /// Whether it is known to run a version without secrets.
     pub fn predates_secrets(&self) -> bool {
-        let build = self.report.as_ref().and_then(|report| report.build.as_ref());
-        build.is_some_and(|build| build.wire < WIRE_ACCESS)
-    }
-
-    /// Whether it is known to run a version that cannot read this job's record.
-    pub fn cannot_read(&self, spec: &JobSpec) -> bool {
-        (spec.files.is_some() && self.predates_files())
-            || (!spec.secrets.is_empty() && self.predates_secrets())
-            || (!spec.requirements.is_empty() && self.predates_requirements())
+        self.supports(Feature::Access).is_no()
     }
 }
 

@@ -292,7 +292,7 @@ pub async fn up(settings: Settings) -> Result<Running, UpError> {
         nodes_out: NodesOut::default(),
         slurm: None,
     };
-    let build = BuildReport { version: env!("CARGO_PKG_VERSION").into(), wire: SPEAKS };
+    let build = BuildReport::speaking(SPEAKS);
     let inventory = Inventory::of(datasets);
     let images = Inventory::of(settings.images.iter().cloned().chain(found.images));
     let held = (settings.images.clone(), images.clone());

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub use starling_base::Now;
 use starling_base::{ContactId, Epoch, Instant, JobId, PeerName, Span, StoreId, WallTime, secrets};
 use starling_model::Outcome;
+use starling_model::config::Config;
 use starling_model::partitions::SlurmReport;
 use starling_model::policy::Policies;
 use starling_model::report::{ContactReport, Item, NodeCapacity, NodesOut, QueueReport, View};
@@ -70,6 +71,36 @@ pub struct CoreConfig {
     pub pace: Pace,
     /// Seeds the core's random stream.
     pub seed: u64,
+}
+
+impl CoreConfig {
+    /// A witness with a peer's default settings. `boot` counts the starts of this store from 1. Assign `nodes` to run jobs.
+    pub fn new(name: PeerName, store: StoreId, boot: u64, seed: u64) -> Self {
+        let Config { replicas, timing, limits, .. } = Config::default();
+        Self {
+            name,
+            store,
+            boot,
+            first_boot: boot == 1,
+            replicas,
+            renew_every: timing.renew_every,
+            rho_milli: timing.rho_milli,
+            margin: timing.margin,
+            grant_for: timing.grant_for,
+            claims_max: limits.claims,
+            jobs_max: limits.jobs,
+            rehome_after: timing.rehome_after,
+            retain: limits.retain,
+            retain_jobs: limits.retain_jobs,
+            nodes: Vec::new(),
+            schedule: Default::default(),
+            runs_images: false,
+            allowed_tenants: Default::default(),
+            policies: Policies::default(),
+            pace: Pace::default(),
+            seed,
+        }
+    }
 }
 
 /// How often the core looks at what only a lost message could have changed. Slower costs time after a loss,

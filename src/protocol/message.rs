@@ -14,14 +14,9 @@ use super::tenants::Card;
 use super::value::Encoded;
 use crate::reservations::ReserveWord;
 
-/// The newest of these messages that this peer reads; gossiped as `build.wire`. Frames still begin with the version of
-/// `transport::codec`. From 0x5302 on `ClaimWith` and `ClaimStateWith` are read, from 0x5303 on `Tenants`, from 0x5304
-/// on `TenantsWord`, from 0x5305 on records of jobs with groups, from 0x5306 on reservations, from
-/// 0x5307 on the question about an idempotency key, from 0x5308 on what a home holds, from 0x5309 on ranks of keys,
-/// from 0x530a on records of jobs with files and hints about them, from 0x530b on arrays whose later jobs have other replicas,
-/// from 0x530c on objects and jobs with checkpoints or datasets, from 0x530d on users and secrets, from 0x530e on jobs with
-/// volumes or minimum drivers; others are sent the plain forms. See docs/decisions/01-encodings.md.
-pub const SPEAKS: u16 = starling_model::requirements::WIRE_REQUIREMENTS;
+/// The wire version that this peer gossips. Frames still begin with the version of `transport::codec`. To find out what
+/// another peer reads, ask for a [`Feature`](starling_model::feature::Feature); the constants below remain for programs.
+pub const SPEAKS: u16 = starling_model::feature::WIRE_NAMED;
 /// From here on terms and tenants are read,
 pub const SPEAKS_TERMS: u16 = 0x5303;
 /// and from here on the question which tenants there are.

@@ -161,6 +161,14 @@ pub enum ObjectMessage {
         /// The vote after the step. None if the catalog has no room for another name.
         vote: Option<Vote>,
     },
+    /// A message of any later feature, which travels here because `Message` cannot grow. It is sent only to members that
+    /// support the feature, and a name that the receiver does not know is ignored.
+    Named {
+        /// What kind of message it is.
+        name: String,
+        /// Its content.
+        body: serde_json::Value,
+    },
     /// News of an object.
     Card(ObjectCard),
     /// The hash of the sender's cards. A receiver whose own differs fetches them.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use starling_base::Home;
+use starling_model::feature::Feature;
 use starling_model::files::FilesSpec;
 use starling_model::later::Later;
 use starling_model::object::ObjectRecord;
@@ -125,10 +126,29 @@ const VALUE_VERSION_DATA: u8 = 9;
 const VALUE_VERSION_SECRETS: u8 = 10;
 /// Leads the record of a job with volumes, a size of shared memory or a minimum driver, which an older binary would ignore.
 const VALUE_VERSION_REQUIREMENTS: u8 = 11;
+/// Leads the record of a job that needs features which have no wire version. A line with their names, separated by commas,
+/// precedes the JSON, so later features need no further version.
+const VALUE_VERSION_NAMED: u8 = 12;
 /// Leads a record that moves or has moved: an older binary would miss the seal, so it must not read it.
 const VALUE_VERSION_MOVED: u8 = 2;
 /// Few values are longer.
 const USUAL_BYTES: usize = 2_048;
+
+/// The JSON in a job's value, if this build may read it.
+fn json_of_job(bytes: &[u8]) -> Result<&[u8], ValueError> {
+    match bytes.split_first() {
+        _ if bytes.len() > RECORD_BYTES_MAX => Err(ValueError::TooLarge(bytes.len())),
+        Some((VALUE_VERSION..=VALUE_VERSION_REQUIREMENTS, json)) => Ok(json),
+        Some((&VALUE_VERSION_NAMED, rest)) => {
+            let mut lines = rest.splitn(2, |byte| *byte == b'\n');
+            let names = String::from_utf8_lossy(lines.next().unwrap_or_default());
+            let is_readable = names.split(',').all(|name| Feature::named(name).is_some());
+            lines.next().filter(|_| is_readable).ok_or(ValueError::Version(VALUE_VERSION_NAMED))
+        }
+        Some((version, _)) => Err(ValueError::Version(*version)),
+        None => Err(ValueError::Malformed("empty".into())),
+    }
+}
 
 impl Value {
     /// Bytes for the register.
@@ -139,7 +159,14 @@ impl Value {
             |r: &JobRecord| r.spec.array.is_some() || r.array_of.is_some() || !r.spec.after.is_empty();
         let mut bytes = Vec::with_capacity(USUAL_BYTES);
         let rehomed = |r: &JobRecord| r.array.as_ref().is_some_and(|array| !array.born_at.is_empty());
+        let named: Vec<&str> = match self {
+            Value::Job(record) => {
+                record.spec.features().filter(|f| f.is_announced_by_name()).map(Feature::name).collect()
+            }
+            _ => Vec::new(),
+        };
         bytes.push(match self {
+            _ if !named.is_empty() => VALUE_VERSION_NAMED,
             Value::Job(record) if !record.spec.requirements.is_empty() => VALUE_VERSION_REQUIREMENTS,
             Value::Job(record) if !record.spec.secrets.is_empty() => VALUE_VERSION_SECRETS,
             Value::Job(record) if record.spec.files.as_ref().is_some_and(FilesSpec::needs_wire_data) => {
@@ -155,6 +182,9 @@ impl Value {
             Value::Job(record) if moved(record) => VALUE_VERSION_MOVED,
             _ => VALUE_VERSION,
         });
+        if !named.is_empty() {
+            bytes.extend(named.join(",").bytes().chain([b'\n']));
+        }
         let written = match self {
             Value::Job(record) => record.later.write(record, &mut bytes),
             Value::Contact(record) => serde_json::to_writer(&mut bytes, record),
@@ -171,29 +201,10 @@ impl Value {
     /// Reads a job's value without checking its id or keeping the nested fields of later versions. That is faster than
     /// `decode`, but the result must never be written back.
     pub fn known_fields_of_job(bytes: &[u8]) -> Result<JobRecord, ValueError> {
-        match bytes.split_first() {
-            _ if bytes.len() > RECORD_BYTES_MAX => Err(ValueError::TooLarge(bytes.len())),
-            Some((
-                &(VALUE_VERSION
-                | VALUE_VERSION_MOVED
-                | VALUE_VERSION_ARRAY
-                | VALUE_VERSION_GROUPS
-                | VALUE_VERSION_RESERVE
-                | VALUE_VERSION_HOLD
-                | VALUE_VERSION_FILES
-                | VALUE_VERSION_BORN_AT
-                | VALUE_VERSION_DATA
-                | VALUE_VERSION_SECRETS
-                | VALUE_VERSION_REQUIREMENTS),
-                rest,
-            )) => {
-                // Checked as a whole, not each of its hundred names and texts.
-                let text = std::str::from_utf8(rest).map_err(|e| ValueError::Malformed(e.to_string()))?;
-                serde_json::from_str(text).map_err(|e| ValueError::Malformed(e.to_string()))
-            }
-            Some((version, _)) => Err(ValueError::Version(*version)),
-            None => Err(ValueError::Malformed("empty".into())),
-        }
+        // Checked as a whole, not each of its hundred names and texts.
+        let text =
+            std::str::from_utf8(json_of_job(bytes)?).map_err(|e| ValueError::Malformed(e.to_string()))?;
+        serde_json::from_str(text).map_err(|e| ValueError::Malformed(e.to_string()))
     }
 
     /// Reads bytes and checks that they are what the key certifies.
@@ -203,12 +214,12 @@ impl Value {
         }
         let malformed = |e: serde_json::Error| ValueError::Malformed(e.to_string());
         match (bytes.split_first(), key) {
-            (Some((_, rest)), RecordKey::Job(id)) => {
+            (Some(_), RecordKey::Job(id)) => {
                 let mut record = Self::known_fields_of_job(bytes)?;
                 if record.id() != *id {
                     return Err(ValueError::NotCertified);
                 }
-                record.later = Later::find(&record, rest);
+                record.later = Later::find(&record, json_of_job(bytes)?);
                 Ok(Value::job(record))
             }
             (Some((&VALUE_VERSION, rest)), RecordKey::Contact(id)) => {

@@ -168,7 +168,7 @@ impl ClusterDocument {
             gpu_use: health.and_then(|h| h.gpu_milli).map(|g| f64::from(g) / 1e3),
             isolated: health.is_some_and(|h| h.isolated),
             disk_note: health.and_then(|h| h.disk_note.clone()),
-            version: report.and_then(|r| r.build.as_ref()).map(|b| b.version.clone()),
+            version: report.and_then(|r| r.build.as_ref()).map(|b| b.release().to_owned()),
             age_ms,
             nodes: capacity.map(|c| c.nodes.clone()).unwrap_or_default(),
             nodes_repeated: capacity.map(|c| c.terms.repeated).unwrap_or_default(),

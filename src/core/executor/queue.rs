@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_base::{Epoch, PeerName, work};
+use starling_model::feature::Feature;
 use starling_model::gpu_share;
 use starling_model::report::{CapacityReport, Liveness, QueueReport};
 use starling_model::staging::Part;
+use starling_model::stop_cause::{ClosureCause, StopCause};
 use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_scheduler::schedule::outlook::FRONT;
 use starling_scheduler::schedule::{Decision, Request};
@@ -168,7 +170,7 @@ impl Peer {
     pub(super) fn work_off_claims(&mut self) {
         let draining = self.exec.claims.keys().take(if self.draining { SLICE } else { 0 });
         for job in draining.copied().collect::<Vec<_>>() {
-            self.refuse_claim(job, "drains");
+            self.refuse_claim(job, &ClosureCause::Draining.sentence());
             self.exec.release_grant(&job, self.now.mono);
         }
         let mut ready = Vec::new();
@@ -276,7 +278,7 @@ impl Peer {
         prospects.drain_cost = self.exec.sched.drain_cost(&AttemptKey { job, epoch }, self.now.mono);
         prospects.reserved =
             self.parts.keeping.reserved_against(self.now.mono, &self.exec.sched, &AttemptKey { job, epoch });
-        let message = match self.speaks_terms(&to) {
+        let message = match self.members().has(&to, Feature::Terms) {
             true => Message::ClaimStateWith { job, epoch, ahead, refused: None, prospects },
             false => Message::ClaimState { job, epoch, ahead, refused: None },
         };
@@ -366,7 +368,7 @@ impl Peer {
     pub(crate) fn closed_for(&self) -> Option<String> {
         match (self.draining, self.disk_full, self.exec.strays.is_empty()) {
             // Other peers learn of a drain from this text, so no other reason may hide it.
-            (true, ..) => Some("drains".into()),
+            (true, ..) => Some(ClosureCause::Draining.sentence()),
             _ if self.exec.closed_below.is_some() => self.exec.closed_below.clone(),
             _ if self.exec.sched.books().is_all_cordoned() => Some("all of its nodes are cordoned".into()),
             (_, true, _) => Some("disk nearly full".into()),
@@ -547,7 +549,10 @@ impl Peer {
     /// Sends attempts away for a more urgent job: notice, checkpoint, stop; their jobs wait again.
     pub(super) fn preempt(&mut self, key: AttemptKey, victims: Vec<AttemptKey>) {
         let priority = self.exec.claims.get(&key.job).map_or(0, |w| w.claim.priority);
-        self.send_away(victims, &format!("preempted for {} of priority {priority}", key.job));
+        self.send_away(
+            victims,
+            &StopCause::Preempted.sentence(format_args!("for {} of priority {priority}", key.job)),
+        );
     }
 
     pub(crate) fn send_away(&mut self, victims: Vec<AttemptKey>, why: &str) {

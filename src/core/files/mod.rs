@@ -20,15 +20,12 @@ use exporter::Exporter;
 use holder::{Holder, Owner};
 use pins::Pins;
 use starling_base::{Home, JobId, PeerName, Span, TreeId};
-use starling_model::JobRecord;
-use starling_model::files::{
-    CheckpointId, Checkpointing, FilesChange, FilesSpec, RECORD_ROOM_BYTES, Role, WIRE_DATA, WIRE_FILES,
-    holders,
-};
+use starling_model::files::{CheckpointId, Checkpointing, FilesChange, RECORD_ROOM_BYTES, Role, holders};
 use starling_model::flow::{Class, Flow};
 use starling_model::object::ObjectOrigin;
 use starling_model::record::Change;
 use starling_model::report::{Liveness, MemberView, View};
+use starling_model::{JobRecord, job_input};
 use starling_protocol::api::{AttemptKey, ClientError};
 use starling_protocol::data::{DataEvent, FilesHint};
 use starling_protocol::message::{Message, RecordKey};
@@ -271,26 +268,13 @@ pub(crate) fn chase_outputs(cx: &mut Context, record: &JobRecord) {
 
 /// Lists a new job's code in its record, and returns the room that the record must leave for later trees.
 pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, ClientError> {
-    if record.spec.files.is_none() {
-        return Ok(0);
-    }
     if let Some(older) = older_majority(view, record.homes(), &record.spec) {
         return Err(ClientError::NoStorage(format!(
-            "{older} must be upgraded before jobs can upload code or keep outputs or checkpoints"
+            "{older} must be upgraded before the mesh can take this job"
         )));
     }
-    if record.spec.files.as_ref().is_some_and(FilesSpec::needs_wire_data) {
-        // Such a member takes part in jobs with files, so it would be given this job and fail to read it.
-        let between = |member: &&MemberView| {
-            let build = member.report.as_ref().and_then(|report| report.build.as_ref());
-            build.is_some_and(|build| (WIRE_FILES..WIRE_DATA).contains(&build.wire))
-        };
-        if let Some(older) = view.members.values().find(between) {
-            return Err(ClientError::NoStorage(format!(
-                "{} must be upgraded before jobs can use stored checkpoints, datasets or S3",
-                older.peer
-            )));
-        }
+    if record.spec.files.is_none() {
+        return Ok(0);
     }
     exporter::check_targets(view, &record.spec)?;
     if let Some(code) = record.spec.code().copied() {
@@ -302,7 +286,10 @@ pub(crate) fn prepare(view: &View, record: &mut JobRecord) -> Result<usize, Clie
         }
         record.files.add(Role::Code, code, &plan);
     }
-    Ok(RECORD_ROOM_BYTES + record.spec.checkpointing().map_or(0, Checkpointing::room))
+    let sources = record.spec.data.iter().filter_map(|entry| job_input::source_of(entry)).count();
+    Ok(RECORD_ROOM_BYTES
+        + sources * job_input::SOURCE_BYTES
+        + record.spec.checkpointing().map_or(0, Checkpointing::room))
 }
 
 /// Whether a member is known to run a version without files.

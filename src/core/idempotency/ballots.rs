@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, Instant, KeyId, PeerName, Span};
 use starling_model::JobRecord;
+use starling_model::feature::Feature;
 use starling_protocol::api::{Table, Write};
-use starling_protocol::message::{KeyKnown, KeyWord, Message, RANKS_KEYS};
+use starling_protocol::message::{KeyKnown, KeyWord, Message};
 
 use super::Keys;
 use crate::register::Cx;
@@ -144,8 +145,7 @@ impl Keys {
         if silent.is_empty() && !ranking.needed && self.disks.doubted(cx.members(), &homes).is_empty() {
             return Ranked::Mint(0);
         }
-        let is_older =
-            |peer: &PeerName| *peer != me && cx.members().wire_of(peer).is_some_and(|wire| wire < RANKS_KEYS);
+        let is_older = |peer: &PeerName| *peer != me && cx.view.supports(peer, Feature::KeyBallots).is_no();
         let (older, there): (Vec<PeerName>, Vec<PeerName>) =
             homes.iter().map(|h| h.peer.clone()).filter(|p| !silent.contains(p)).partition(is_older);
         // Homes of the version before promise nothing; but what the others have promised already must be passed.

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Home, Instant, JobId, KeyId, PeerName, Span};
 use starling_model::JobRecord;
+use starling_model::feature::Feature;
 use starling_model::report::Liveness;
 use starling_protocol::api::{ClientError, ClientResponse};
-use starling_protocol::message::{ASKS_KEYS, KeyKnown, KeyWord, Message, RANKS_KEYS, RecordKey};
+use starling_protocol::message::{KeyKnown, KeyWord, Message, RecordKey};
 use starling_protocol::value::Value;
 
 use super::ballots::{Ranked, Ranking};
@@ -100,7 +101,7 @@ impl Keys {
 
     /// Of an older version, it would not understand the question: keys of jobs that it took are its own.
     fn cannot_be_asked(&self, cx: &Cx, peer: &PeerName) -> bool {
-        cx.members().wire_of(peer).is_some_and(|wire| wire < ASKS_KEYS)
+        cx.view.supports(peer, Feature::KeyLookup).is_no()
     }
 
     /// Sends the question to every member that has not answered it, and sets the clock for the next time.
@@ -109,7 +110,7 @@ impl Keys {
         let Some(mut asking) = self.asking.remove(&key) else { return };
         for peer in others {
             // One that was not heard yet may be of an older version.
-            if cx.members().wire_of(&peer).is_none_or(|wire| wire < ASKS_KEYS) {
+            if !cx.view.supports(&peer, Feature::KeyLookup).is_yes() {
                 continue;
             }
             let (number, heard) = *asking.heard.entry(peer.clone()).or_insert_with(|| {
@@ -189,7 +190,7 @@ impl Keys {
         }
         let me = cx.cfg.name.clone();
         let rank = self.promises.rank(key);
-        let ranks = rank > 0 && cx.members().wire_of(from).is_some_and(|wire| wire >= RANKS_KEYS);
+        let ranks = rank > 0 && cx.view.supports(from, Feature::KeyBallots).is_yes();
         let nothing = if ranks { KeyKnown::Promised { rank } } else { KeyKnown::Nothing };
         let Some(asking) = self.asking.get_mut(key) else { return nothing };
         if me < *from {
@@ -347,7 +348,7 @@ impl Keys {
     /// One of the version before asks for no promise, so it does not hear whose disk is doubted: this peer stays silent instead.
     fn older_asker_would_err(&self, cx: &Cx, asker: &PeerName, key: &KeyId) -> bool {
         let away = cx.view.members.values().filter(|m| m.liveness != Liveness::Alive);
-        cx.members().wire_of(asker).is_some_and(|wire| wire < RANKS_KEYS)
+        cx.view.supports(asker, Feature::KeyBallots).is_no()
             && self.could_hide(cx, key, &away.map(|m| m.peer.clone()).collect::<Vec<_>>())
     }
 }

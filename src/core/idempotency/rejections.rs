@@ -10,10 +10,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use starling_base::{Instant, JobId, PeerName, Span, WallTime};
 use starling_model::JobRecord;
+use starling_model::feature::Feature;
 use starling_protocol::api::{Table, Write};
-use starling_protocol::message::{
-    AnswerBody, Ballot, Origin, RANKS_KEYS, RecordKey, RegisterBody, RegisterRequest,
-};
+use starling_protocol::message::{AnswerBody, Ballot, Origin, RecordKey, RegisterBody, RegisterRequest};
 
 use super::Keys;
 use crate::register::acceptor::{Handled, KEY_OUTRANKED, KEY_TAKEN, Room, Value, ValueError};
@@ -146,7 +145,7 @@ impl Keys {
 
     /// The version before knows only the plain refusal, and would keep its job for ever.
     fn refuse_for_good(&self, cx: &Cx, to: &PeerName) -> Handled {
-        let older = *to != cx.cfg.name && cx.members().wire_of(to).is_some_and(|wire| wire < RANKS_KEYS);
+        let older = *to != cx.cfg.name && cx.view.supports(to, Feature::KeyBallots).is_no();
         Handled::refused(if older { KEY_TAKEN } else { KEY_OUTRANKED })
     }
 

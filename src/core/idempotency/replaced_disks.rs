@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, Instant, Leeway, PeerName, Span, StoreId};
+use starling_model::feature::Feature;
 use starling_model::report::{MemberView, View};
 use starling_protocol::api::{Table, Write};
-use starling_protocol::message::{KeyWord, Message, RANKS_KEYS};
+use starling_protocol::message::{KeyWord, Message};
 
 use super::{Keys, is_over};
 use crate::members::Members;
@@ -124,7 +125,7 @@ impl NewDisks {
                 self.set_disk(cx, &peer, Some(Disk { store, doubted: false }));
             }
             for member in open {
-                if cx.members().wire_of(&member).is_some_and(|wire| wire >= RANKS_KEYS) {
+                if cx.view.supports(&member, Feature::KeyBallots).is_yes() {
                     let disk = Home { peer: peer.clone(), store };
                     cx.send(member, Message::Key(KeyWord::AskMended { disk }), false);
                 }

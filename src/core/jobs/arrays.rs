@@ -10,6 +10,9 @@ use std::sync::Arc;
 
 use starling_base::{Instant, JobId, Span};
 use starling_model::array::{ArrayChange, End};
+use starling_model::dependency::DependencyStatus;
+use starling_model::extension::Amendment;
+use starling_model::files::ResultStatus;
 use starling_model::record::{CancelIntent, Change};
 use starling_model::{JobRecord, JobState};
 use starling_protocol::message::Origin;
@@ -71,7 +74,9 @@ impl Peer {
         self.arrays.after.insert(job, (next, every));
         for (which, after) in record.waits_for() {
             let purpose = Purpose::After { job, which };
-            self.propose(Origin::Job(after.birth.clone()), Task::Read, purpose, PATIENCE);
+            let task =
+                if record.resumes(after) { Task::Amend(Amendment::ResumedAs(job)) } else { Task::Read };
+            self.propose(Origin::Job(after.birth.clone()), task, purpose, PATIENCE);
         }
         self.drive_at(job, next);
         false
@@ -80,24 +85,30 @@ impl Peer {
     pub(crate) fn after_read(&mut self, job: JobId, which: u32, result: OpResult) {
         let Some(record) = self.acceptor.job_shared(&job) else { return };
         let Some((_, after)) = record.waits_for().find(|(i, _)| *i == which) else { return };
-        let id = after.birth.id().short();
-        let (met, how) = match result {
-            OpResult::Value { value: Value::Job(other), .. } if other.state.is_final() => {
-                (after.on.met_by(other.state), format!("ended as {}", other.state.as_str()))
-            }
-            // It ended, and how is no longer kept.
-            OpResult::Forgotten => (after.on == starling_model::array::On::Any, "is no longer kept".into()),
+        let other = match result {
+            OpResult::Value { value: Value::Job(other), refused: None } => Some(other),
+            OpResult::Forgotten => None,
             _ => return,
         };
-        let change = if met {
-            ArrayChange::Met { which }
-        } else {
-            let why =
-                format!("never started: it wants job {id} to end as {}, and that {how}", after.on.as_str());
-            ArrayChange::Unmet { why, at: self.now.wall }
+        let task = match (record.dependency_status(after, other.as_deref()), other) {
+            (DependencyStatus::Waiting, other) => {
+                // Storing a result usually takes moments, so the long pause that has built up would be wasted.
+                if other.is_some_and(|other| other.state.is_final()) {
+                    let next = self.now.mono + AFTER_FIRST;
+                    self.arrays.after.insert(job, (next, AFTER_FIRST));
+                    self.drive_at(job, next);
+                }
+                return;
+            }
+            (DependencyStatus::Met, Some(from)) if record.inherits_from(after) => {
+                Task::Amend(Amendment::Inherit { which, from })
+            }
+            (DependencyStatus::Met, _) => Task::Job(Change::Array(ArrayChange::Met { which })),
+            (DependencyStatus::Unmet(why), _) => {
+                Task::Job(Change::Array(ArrayChange::Unmet { why, at: self.now.wall }))
+            }
         };
-        let origin = Origin::Job(record.birth.clone());
-        self.propose(origin, Task::Job(Change::Array(change)), Purpose::ArrayChanged(job), PATIENCE);
+        self.propose(Origin::Job(record.birth.clone()), task, Purpose::ArrayChanged(job), PATIENCE);
     }
 
     /// One look at an array. Its own record is never placed.
@@ -237,7 +248,13 @@ impl Peer {
                     }
                     return;
                 }
-                End::from(state)
+                // Jobs that wait for the array rely on every result.
+                let cancelled = opening.chosen.as_ref().is_some_and(|array| array.cancel.is_some());
+                match (End::from(state), child.result_status()) {
+                    (End::Ok, ResultStatus::Pending) if !cancelled => return,
+                    (End::Ok, ResultStatus::Incomplete(_)) => End::Failed,
+                    (end, _) => end,
+                }
             }
             // Kept no longer than its array: how it ended is not known any more.
             OpResult::Forgotten => End::Failed,
@@ -249,6 +266,11 @@ impl Peer {
 
     pub(crate) fn array_changed(&mut self, job: JobId, result: OpResult) {
         self.array_settled(job, &result);
+        if let OpResult::Value { value: Value::Job(record), .. } = &result
+            && !record.spec.after.is_empty()
+        {
+            self.with(|_, cx| crate::files::hint_holders(cx, record, false));
+        }
         if let OpResult::Value { value: Value::Job(record), refused: None } = &result
             && record.state.is_final()
         {

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_base::{BoundedVec, ContactId, Epoch, Home, Instant, JobId, PeerName, Span};
+use starling_model::feature::Feature;
 use starling_model::groups::GroupsChange;
 use starling_model::record::{Change, contact_id};
-use starling_model::requirements::WIRE_REQUIREMENTS;
 use starling_model::{JobRecord, JobState, Placement};
-use starling_protocol::message::{Message, Origin, Prospects, SPEAKS_GROUPS};
+use starling_protocol::message::{Message, Origin, Prospects};
 use starling_protocol::prefetch::Needs;
 
 use self::follow::{ASK_EVERY, ASK_IDLE, Child, Step};
@@ -152,7 +152,7 @@ impl Peer {
             let upgraded =
                 |(at, _): &(PeerName, u32)| self.view.members.get(at).is_some_and(|m| m.serves_data());
             let staging = Needs::of(&record.spec).is_some() && order.iter().all(upgraded);
-            let earmarks = order.iter().all(|(at, _)| self.speaks_at_least(at, WIRE_REQUIREMENTS));
+            let earmarks = order.iter().all(|(at, _)| self.members().has(at, Feature::Earmarks));
             let gather = Gather::new(epoch, order, staging, earmarks, now);
             let gang = self.gangs.jobs.entry(job).or_default();
             (gang.gather, gang.unplanned) = (Some(gather), 0);
@@ -160,19 +160,15 @@ impl Peer {
         self.gather_on(job, record);
     }
 
-    fn speaks_at_least(&self, peer: &PeerName, wire: u16) -> bool {
-        *peer == self.cfg.name || self.wire_of(peer).is_some_and(|speaks| speaks >= wire)
-    }
-
     /// Each group's cluster, in the order in which they are asked.
     fn plan_gathering(&mut self, job: JobId, record: &JobRecord) -> Option<Vec<(PeerName, u32)>> {
         self.placer.update(&self.view);
         let (now, gang) = (self.now.mono, self.gangs.jobs.get(&job)?);
         let out = |name: &PeerName| gang.out.get(name).is_some_and(|until| *until > now);
-        let may = |name: &PeerName| self.speaks_at_least(name, SPEAKS_GROUPS) && !out(name);
+        let may = |name: &PeerName| self.members().has(name, Feature::Groups) && !out(name);
         let (mut plan, free) = self.placer.plan_groups_now(&record.spec, &may, now);
         if !free {
-            let upgraded = |name: &PeerName| may(name) && self.speaks_at_least(name, WIRE_REQUIREMENTS);
+            let upgraded = |name: &PeerName| may(name) && self.members().has(name, Feature::Earmarks);
             match self.placer.plan_groups_preempting(&record.spec, &upgraded, &gang.stalled, now) {
                 Some(preempting) => plan = preempting,
                 None => self.gangs.jobs.get_mut(&job)?.stalled.clear(),

@@ -247,7 +247,7 @@ impl Objects {
                     Page { after, members, loaded, entries, more },
                 );
             }
-            ObjectMessage::Digest(_) | ObjectMessage::Hold(_) => {}
+            ObjectMessage::Digest(_) | ObjectMessage::Hold(_) | ObjectMessage::Named { .. } => {}
         }
     }
 

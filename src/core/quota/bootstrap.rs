@@ -8,8 +8,9 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
+use starling_model::feature::{Feature, Support};
 use starling_model::regions::is_large;
-use starling_protocol::message::{ASKS_TENANTS, TenantsWord};
+use starling_protocol::message::TenantsWord;
 
 use super::*;
 use crate::register::rollback_detection::MARK_KEY;
@@ -62,15 +63,14 @@ impl Quota {
         }
         let now = cx.now.mono;
         let others = cx.view.members.keys().filter(|p| **p != cx.cfg.name);
-        let wire = |p: &PeerName| cx.members().wire_of(p);
         let (mut silent, mut said, mut older) = (Vec::new(), 1, 0);
         for peer in others {
-            match wire(peer) {
+            match cx.view.supports(peer, Feature::TenantList) {
                 // One of an older build knows no such question.
-                Some(wire) if wire < ASKS_TENANTS => older += 1,
+                Support::No => older += 1,
                 _ if self.told.said.contains(peer) => said += 1,
-                Some(_) => silent.push(peer.clone()),
-                None => {}
+                Support::Yes => silent.push(peer.clone()),
+                Support::Unknown => {}
             }
         }
         let members = cx.view.members.len();

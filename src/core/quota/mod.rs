@@ -24,6 +24,7 @@ use escrow::Spender;
 pub(super) use escrow::{Cluster, Room, TenantRoom, Usage};
 use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, ContactId, Home, Instant, LedgerId, PeerName, Span};
+use starling_model::feature::Feature;
 use starling_model::record::Refused;
 use starling_model::spec::JobSpec;
 use starling_model::tenant::{
@@ -220,8 +221,11 @@ impl Quota {
     }
 
     fn announce(&mut self, cx: &mut Context, cards: Vec<Card>) {
-        let others =
-            cx.view.members.keys().filter(|name| **name != cx.cfg.name && cx.members().speaks_terms(name));
+        let others = cx
+            .view
+            .members
+            .keys()
+            .filter(|name| **name != cx.cfg.name && cx.members().has(name, Feature::Terms));
         let others: Vec<PeerName> = others.cloned().collect();
         for chunk in cards.chunks(CARDS_MAX) {
             for peer in &others {

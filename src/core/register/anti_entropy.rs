@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::BitXor;
 
 use starling_base::{BoundedVec, Home, Instant, JobId, PeerName, Span, work};
-use starling_protocol::message::{AGREES, COMPARES_TREES, HOLDS_JOBS_MAX, HomesWord, Message, Origin};
+use starling_model::feature::Feature;
+use starling_protocol::message::{HOLDS_JOBS_MAX, HomesWord, Message, Origin};
 
 use super::acceptor::index::{FANOUT, leaf_of};
 use super::proposer::{PATIENCE, Task};
@@ -50,15 +51,18 @@ impl<P: Requester> Handler<'_, P> {
             partner.listed.retain(|_, at| now.since(*at) < ANSWER_WITHIN);
             let (root, at) = partner.sent;
             let age = if root == tree.root { at.since(partner.unchanged_since) } else { Span::ZERO };
-            let wire = members.wire_of(&home.peer).unwrap_or_default();
-            if now.since(at) < members.cfg.pace.idle(age) || !partner.leaves.is_empty() || wire < AGREES {
+            let has = |feature| members.view.supports(&home.peer, feature).is_yes();
+            if now.since(at) < members.cfg.pace.idle(age)
+                || !partner.leaves.is_empty()
+                || !has(Feature::AntiEntropy)
+            {
                 continue;
             }
             if root != tree.root {
                 partner.unchanged_since = now;
             }
             partner.sent = (tree.root, now);
-            match wire >= COMPARES_TREES {
+            match has(Feature::HashTrees) {
                 true => due.push(home.clone()),
                 // An older peer has no tree, so every job is listed to it.
                 false => partner.leaves.extend((0..tree.leaves.len()).filter(|leaf| tree.leaves[*leaf] != 0)),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{Home, Instant, PeerName, Span};
+use starling_model::extension::Amendment;
 use starling_model::object::ObjectChange;
 use starling_model::record::{Change, ContactChange, Refused};
 use starling_model::tenant::LedgerChange;
@@ -16,6 +17,8 @@ pub enum Task {
     Create(Box<Value>, Fresh),
     /// Change a job's record.
     Job(Change),
+    /// Change it in a way that `Change` has no variant for.
+    Amend(Amendment),
     /// Change a contact record.
     Contact(ContactChange),
     /// Change a tenant's ledger.
@@ -162,6 +165,7 @@ impl<P> Operation<P> {
 pub(super) fn apply(task: &Task, value: &Value) -> Option<Result<Value, Refused>> {
     match (task, value) {
         (Task::Job(change), Value::Job(record)) => Some(record.apply(change).map(Value::job)),
+        (Task::Amend(change), Value::Job(record)) => Some(record.amend(change).map(Value::job)),
         (Task::Contact(change), Value::Contact(record)) => {
             Some(record.apply(change).map(|r| Value::Contact(Box::new(r))))
         }
@@ -178,6 +182,7 @@ pub(super) fn apply(task: &Task, value: &Value) -> Option<Result<Value, Refused>
 pub(super) fn reflected(task: &Task, value: &Value) -> bool {
     match (task, value) {
         (Task::Job(change), Value::Job(record)) => record.reflects(change),
+        (Task::Amend(change), Value::Job(record)) => record.is_amended(change),
         (Task::Contact(change), Value::Contact(record)) => record.reflects(change),
         (Task::Ledger(change), Value::Ledger(record)) => record.reflects(change),
         (Task::Object(change), Value::Object(record)) => record.reflects(change),

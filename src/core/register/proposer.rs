@@ -223,7 +223,9 @@ impl<P: Requester> Handler<'_, P> {
         self.cx.timers.insert((op.deadline, Timer::OpDeadline(op.id)));
         // A right is for one change: whatever comes of this one, its ballot is never used for another value.
         let fast = match op.task {
-            Task::Job(_) | Task::Contact(_) | Task::Ledger(_) => self.proposer.fast.remove(&op.key),
+            Task::Job(_) | Task::Amend(_) | Task::Contact(_) | Task::Ledger(_) => {
+                self.proposer.fast.remove(&op.key)
+            }
             _ => None,
         };
         let fast = fast.filter(|f| f.generation == op.generation);

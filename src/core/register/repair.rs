@@ -11,8 +11,8 @@ use std::sync::Arc;
 use starling_base::{Home, JobId, ObjectId, PeerName, Rng};
 use starling_model::JobRecord;
 use starling_model::array::ArrayChange;
+use starling_model::feature::Feature;
 use starling_model::record::Change;
-use starling_model::recovery::WIRE_OPERATIONS;
 use starling_protocol::api::{Event, Output};
 use starling_protocol::message::Origin;
 
@@ -192,7 +192,7 @@ impl<P: Requester> Handler<'_, P> {
     /// An array would create its next jobs on a disk that has left the mesh, or is about to.
     fn needs_rehome(&self, record: &JobRecord) -> bool {
         let Some(homes) = record.next_children_homes() else { return false };
-        let reads = |peer: &PeerName| self.members.wire_of(peer).is_some_and(|wire| wire >= WIRE_OPERATIONS);
+        let reads = |peer: &PeerName| self.cx.view.supports(peer, Feature::Operations).is_yes();
         homes != record.homes()
             && homes.iter().any(|home| !on_member(self.cx.staying, home))
             && self.cx.staying.members.keys().all(reads)
@@ -219,8 +219,7 @@ impl<P: Requester> Handler<'_, P> {
         // A record of a newer format would be stuck on replicas that cannot read it.
         let readable = |next: &Vec<Home>| {
             let rehomed = record.array.as_ref().is_some_and(|array| !array.born_at.is_empty());
-            let older =
-                |home: &Home| self.members.wire_of(&home.peer).is_some_and(|wire| wire < WIRE_OPERATIONS);
+            let older = |home: &Home| self.cx.view.supports(&home.peer, Feature::Operations).is_no();
             !(rehomed && next.iter().any(older)) && older_majority(self.cx.view, next, &record.spec).is_none()
         };
         let next = self

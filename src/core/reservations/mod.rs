@@ -12,11 +12,11 @@ mod promises;
 pub(super) use coordinator::{Gatherings, tell_parts};
 pub(super) use participant::{Admission, Keeping, Queue};
 use starling_base::{JobId, PeerName, WallTime};
+use starling_model::feature::Feature;
 use starling_model::record::Birth;
 use starling_model::reserve::{Asked, At};
 use starling_model::spec::JobSpec;
 use starling_protocol::api::ClientError;
-use starling_protocol::message::SPEAKS_RESERVE;
 pub use starling_protocol::reservations::ReserveWord;
 
 use crate::context::Context;
@@ -40,9 +40,7 @@ pub(super) fn can_reserve(
 ) -> Result<(), ClientError> {
     let Some(reserve) = &spec.reserve else { return Ok(()) };
     let refuse = |why: String| Err(ClientError::NoReservation(why));
-    let reads = |peer: &PeerName| {
-        *peer == members.cfg.name || members.wire_of(peer).is_some_and(|wire| wire >= SPEAKS_RESERVE)
-    };
+    let reads = |peer: &PeerName| members.has(peer, Feature::Reservations);
     let older: Vec<&str> = members.view.members.keys().filter(|p| !reads(p)).map(PeerName::as_str).collect();
     if !older.is_empty() {
         return refuse(format!(

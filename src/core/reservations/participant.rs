@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use starling_base::{Instant, Span};
 use starling_model::record::Change;
 use starling_model::reserve::ReserveChange;
+use starling_model::stop_cause::RESERVED_FOR_TENANT;
 use starling_model::timestamp::to_rfc3339;
 use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{AttemptKey, NodeShare, Now, Table, Write};
@@ -354,7 +355,7 @@ impl Keeping {
             if !kept.row.confirmed {
                 kept.row.confirmed = true;
                 let text = format!(
-                    "{} GPUs are reserved for tenant {} {}",
+                    "{} GPUs are {RESERVED_FOR_TENANT}{} {}",
                     kept.row.asked.gpus,
                     kept.row.birth.tenant,
                     Self::words(&kept.row.asked)

@@ -182,7 +182,7 @@ impl Mesh {
                 queue: site.told.0.clone(),
                 contact: site.told.1.clone(),
                 health: Some(HealthReport::default()),
-                build: Some(BuildReport { version: String::new(), wire: self.wire }),
+                build: Some(BuildReport::speaking(self.wire)),
                 links: Vec::new(),
                 data: None,
                 images: None,

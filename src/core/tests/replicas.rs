@@ -53,7 +53,7 @@ fn report(peer: &str, disk: &str, wire: u16) -> Report {
         queue: None,
         contact: None,
         health: None,
-        build: Some(BuildReport { version: String::new(), wire }),
+        build: Some(BuildReport::speaking(wire)),
         links: Vec::new(),
         data: None,
         images: None,

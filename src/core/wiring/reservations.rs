@@ -2,6 +2,7 @@
 
 use starling_base::PeerName;
 use starling_model::JobRecord;
+use starling_model::stop_cause::StopCause;
 use starling_protocol::value::Value;
 
 use crate::context::Context;
@@ -80,7 +81,7 @@ impl Peer {
         self.with_keeping(Keeping::repin);
         // Also where nothing new may start here: what is promised is promised.
         for (id, victims) in self.exec.scheduler_mut().clear_promised(self.now.mono) {
-            self.send_away(victims, &format!("stopped for reservation {id}"));
+            self.send_away(victims, &StopCause::Reservation.sentence(id));
         }
     }
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use starling_base::{Home, PeerName, TreeId};
 
-use super::{COPIES, COPIES_MAX, StoredTree, TreeCopy, WIRE_FILES};
+use super::{COPIES, COPIES_MAX, StoredTree, TreeCopy};
+use crate::feature::Feature;
 use crate::report::{Liveness, MemberView, View};
 use crate::spec::PlacementSpec;
 
@@ -23,13 +24,12 @@ pub struct Plan {
 impl MemberView {
     /// Whether it is known to run a version that has no data service.
     pub fn predates_files(&self) -> bool {
-        let build = self.report.as_ref().and_then(|report| report.build.as_ref());
-        build.is_some_and(|build| build.wire < WIRE_FILES)
+        self.supports(Feature::Files).is_no()
     }
 
     /// Whether it is known to run a version that has one.
     pub fn serves_files(&self) -> bool {
-        self.report.as_ref().is_some_and(|report| report.build.is_some()) && !self.predates_files()
+        self.supports(Feature::Files).is_yes()
     }
 
     /// Its name and present disk.
@@ -47,7 +47,7 @@ pub fn may_store(member: &MemberView, placement: &PlacementSpec) -> Option<bool>
     let (capacity, build) = (report.capacity.as_ref()?, report.build.as_ref()?);
     let in_region = placement.regions.is_empty() || placement.regions.contains(&capacity.region);
     let compliant = placement.compliance.iter().all(|domain| capacity.terms.compliance.contains(domain));
-    Some(in_region && compliant && build.wire >= WIRE_FILES)
+    Some(in_region && compliant && Feature::Files.comes_with(build.wire))
 }
 
 fn takes_copies(member: &MemberView) -> bool {

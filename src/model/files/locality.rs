@@ -2,7 +2,8 @@
 
 use starling_base::{PeerName, TreeId};
 
-use super::{DatasetUse, StageMode, WIRE_DATA, holders};
+use super::{DatasetUse, StageMode, holders};
+use crate::feature::Feature;
 use crate::report::{Liveness, MemberView, View};
 use crate::spec::{JobSpec, PlacementSpec};
 
@@ -12,12 +13,12 @@ const GUESSES_MAX: usize = 8;
 impl MemberView {
     /// Whether it is known to run a version that keeps checkpoints and datasets.
     pub fn serves_data(&self) -> bool {
-        self.report.as_ref().and_then(|r| r.build.as_ref()).is_some_and(|build| build.wire >= WIRE_DATA)
+        self.supports(Feature::Data).is_yes()
     }
 
     /// Whether it is known to run an older version.
     pub fn predates_data(&self) -> bool {
-        self.report.as_ref().is_some_and(|report| report.build.is_some()) && !self.serves_data()
+        self.supports(Feature::Data).is_no()
     }
 
     /// Whether its gossiped inventory lists this tree. An inventory is bounded, so it may have others too.

@@ -14,6 +14,7 @@ mod dataset_use;
 mod export;
 pub mod holders;
 mod locality;
+mod outputs;
 mod restricted;
 mod restriction;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use locality::dataset_sources;
+pub use outputs::{OutputsChange, ResultStatus};
 pub use restricted::Restricted;
 pub use restriction::Restriction;
 use schemars::JsonSchema;

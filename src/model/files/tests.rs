@@ -161,7 +161,7 @@ pub(super) fn view(members: &[(&str, &str, Liveness, u16)]) -> View {
             queue: None,
             contact: None,
             health: None,
-            build: Some(BuildReport { version: String::new(), wire }),
+            build: Some(BuildReport::speaking(wire)),
             links: Vec::new(),
             data: None,
             images: None,

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use starling_base::{BoundedVec, Home, ObjectId};
 pub use trees::{Keeping, TreeEdit};
 
-use crate::files::{Files, Restriction, Role, StoredTree, WIRE_DATA};
+use crate::feature::Feature;
+use crate::files::{Files, Restriction, Role, StoredTree};
 use crate::report::MemberView;
 
 /// The most names of all kinds that a mesh has. A deleted object keeps its name's place.
@@ -189,6 +190,6 @@ pub enum Edit<K> {
 impl MemberView {
     /// Whether it runs a version that keeps objects. None means that it has not been heard from yet.
     pub fn keeps_objects(&self) -> Option<bool> {
-        Some(self.report.as_ref()?.build.as_ref()?.wire >= WIRE_DATA)
+        self.supports(Feature::Data).known()
     }
 }

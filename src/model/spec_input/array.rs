@@ -33,7 +33,7 @@ fn unquoted_number(field: &Field) -> Option<String> {
     id(spelling).filter(|_| matches!(field.node.value, Value::Int(_)) && spelling.starts_with('1'))
 }
 
-fn id(text: &str) -> Option<String> {
+pub(super) fn id(text: &str) -> Option<String> {
     let (id, index) = text.split_once(['.', '_']).unwrap_or((text, "0"));
     let is_prefix = (4..=32).contains(&id.len())
         && id.bytes().all(|b| b.is_ascii_lowercase() || (b'2'..=b'7').contains(&b))

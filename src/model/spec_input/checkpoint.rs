@@ -1,24 +1,29 @@
 //! The `checkpoint` key: a path that the job manages itself, or the terms on which the mesh keeps its checkpoints.
 
+use std::path::Path;
+
 use serde_json::json;
 use starling_base::Span;
 
+use super::files::{is_relative, output_path};
 use super::job::SPAN_MAX;
 use super::keys::{CHECKPOINT, FAMILIAR_CHECKPOINT};
 use crate::JobSpec;
 use crate::files::{CHECKPOINT_COPIES_MAX, CHECKPOINTS_KEPT_MAX, Checkpointing, FilesSpec};
 use crate::input::fill::span_or;
 use crate::input::{Field, Fields, Mistakes, Value, words};
+use crate::options::{CHECKPOINT_PATHS_MAX, JobOptions};
 use crate::spec::CheckpointSpec;
 
-const WANT: &str =
-    "must be auto, or an absolute path or a URI such as s3://bucket/run that every cluster can reach";
+const WANT: &str = "must be a folder in the working folder such as ./results, or auto, or an absolute path or a URI \
+                    such as s3://bucket/run that every cluster can reach";
 
 /// Reads the key. If the mesh is to keep the checkpoints, the path is empty and `files` says how. The flag says
 /// whether `every` is `auto`.
 pub(super) fn read(
     fields: &mut Fields,
     files: &mut Option<FilesSpec>,
+    options: &mut JobOptions,
     m: &mut Mistakes,
 ) -> Option<(CheckpointSpec, bool)> {
     let ours = fields.take("checkpoint", m);
@@ -28,8 +33,10 @@ pub(super) fn read(
     }
     let field = ours.or(request)?;
     let (spec, kept, auto) = match field.node.value {
-        Value::Map(_) => mapping(Fields::of(field, m)?, m)?,
-        _ => (CheckpointSpec { path: path(field, m)?, every: None }, Checkpointing::default(), false),
+        Value::Map(_) => mapping(Fields::of(field, m)?, options, m)?,
+        _ => {
+            (CheckpointSpec { path: path(field, options, m)?, every: None }, Checkpointing::default(), false)
+        }
     };
     if spec.path.is_empty() {
         files.get_or_insert_default().checkpoints = Some(kept);
@@ -37,15 +44,52 @@ pub(super) fn read(
     Some((spec, auto))
 }
 
-fn path(field: Field, m: &mut Mistakes) -> Option<String> {
-    field.read(m, WANT, |text| match text {
-        "auto" => Some(String::new()),
-        _ => (words::uri(text) || words::absolute(text)).then(|| text.to_owned()),
-    })
+/// The job's own location, or an empty text if the mesh keeps the checkpoints.
+fn path(field: Field, options: &mut JobOptions, m: &mut Mistakes) -> Option<String> {
+    match &field.node.value {
+        Value::Text(text) if text == "auto" => return Some(String::new()),
+        Value::Text(text) if is_relative(text) => {}
+        Value::List(items) if !items.is_empty() => {}
+        _ => {
+            return field
+                .read(m, WANT, |text| (words::uri(text) || words::absolute(text)).then(|| text.to_owned()));
+        }
+    }
+    for item in field.one_or_many(m, CHECKPOINT_PATHS_MAX) {
+        match kept_folder(&item.node.value, &options.checkpoint_paths) {
+            Ok(path) => options.checkpoint_paths.push(path),
+            Err(want) => item.wrong(m, want),
+        }
+    }
+    Some(String::new())
 }
 
-fn mapping(mut fields: Fields, m: &mut Mistakes) -> Option<(CheckpointSpec, Checkpointing, bool)> {
-    let path = fields.take("path", m).map_or(Some(String::new()), |field| path(field, m));
+fn kept_folder(value: &Value, others: &[String]) -> Result<String, &'static str> {
+    let path = match value {
+        Value::Text(text) if is_relative(text) && text != "auto" => output_path(text)?,
+        _ => return Err("must be a folder in the working folder, such as ./results"),
+    };
+    let overlaps =
+        |other: &String| Path::new(other).starts_with(&path) || Path::new(&path).starts_with(other);
+    if path == "." {
+        Err(
+            "cannot be the whole working folder: name the folder that the program saves to, such as ./results",
+        )
+    } else if path.contains('$') {
+        Err("cannot contain a variable: name the folder itself, or one above it")
+    } else if others.iter().any(overlaps) {
+        Err("overlaps another checkpoint folder: name only the outer one")
+    } else {
+        Ok(path)
+    }
+}
+
+fn mapping(
+    mut fields: Fields,
+    options: &mut JobOptions,
+    m: &mut Mistakes,
+) -> Option<(CheckpointSpec, Checkpointing, bool)> {
+    let path = fields.take("path", m).map_or(Some(String::new()), |field| path(field, options, m));
     let every = fields.take("every", m).and_then(|f| span_or(f, "auto", m, Span::secs(1), SPAN_MAX));
     let (auto, every) = (every == Some(None), every.flatten());
     let own_path = path.as_ref().is_some_and(|path| !path.is_empty());
@@ -76,6 +120,10 @@ pub(super) fn value(spec: &JobSpec) -> Option<serde_json::Value> {
         Some(kept) => json!({"copies": kept.copies, "keep": kept.keep}),
         None => json!({"path": checkpoint.path}),
     };
+    let folders = spec.options().checkpoint_paths;
+    if !folders.is_empty() {
+        value["path"] = folders.iter().map(|folder| format!("./{folder}")).collect();
+    }
     if let Some(to) = spec.checkpointing().and_then(|kept| kept.to.as_ref()) {
         value["to"] = json!(to);
     }

@@ -7,11 +7,13 @@ use starling_base::Bytes;
 
 use super::keys::DATA;
 use crate::JobSpec;
+use crate::array::{AFTER_MAX, On};
 use crate::files::{StageMode, split_entry};
-use crate::input::{Field, Fields, Mistakes, Value, words};
+use crate::input::{Field, Fields, Mistake, Mistakes, Value, words};
+use crate::job_input::{SOURCES_MAX, source_of};
 use crate::spec::limits::LIST_MAX;
 
-const ENTRY: &str = "must be a dataset's name, NAME@VERSION with a version from 1, a URI such as s3://bucket/set or an \
+const ENTRY: &str = "must be a dataset's name, NAME@VERSION with a version from 1, job:ID, a URI such as s3://bucket/set or an \
                      absolute path, of at most 1024 characters, no spaces in a URI";
 const FAMILIAR: &[(&str, &str)] = &[
     ("path", "write uri"),
@@ -45,8 +47,26 @@ pub(super) fn read(field: Field, m: &mut Mistakes) -> Data {
 
 pub(super) fn entry(field: Field, m: &mut Mistakes) -> Option<String> {
     field.read(m, ENTRY, |t| {
-        (words::uri(t) || words::absolute(t) || split_entry(t).is_some()).then(|| t.to_owned())
+        let is_job = source_of(t).and_then(super::array::id).is_some();
+        (is_job || words::uri(t) || words::absolute(t) || split_entry(t).is_some()).then(|| t.to_owned())
     })
+}
+
+/// Makes the job wait for those whose outputs it reads, and says whether there are any.
+pub(super) fn await_sources(entries: &[String], after: &mut Vec<(String, On)>, m: &mut Mistakes) -> bool {
+    let sources: Vec<_> =
+        entries.iter().filter_map(|entry| Some((source_of(entry)?.to_owned(), On::Ok))).collect();
+    for source in &sources {
+        if !after.contains(source) {
+            after.push(source.clone());
+        }
+    }
+    if sources.len() > SOURCES_MAX || after.len() > AFTER_MAX {
+        let want =
+            format!("may name at most {SOURCES_MAX} jobs, and at most {AFTER_MAX} together with after");
+        m.add(Mistake { key: "data".into(), line: None, value: None, want });
+    }
+    !sources.is_empty()
 }
 
 fn mapping(item: Field, data: &mut Data, m: &mut Mistakes) {

@@ -5,6 +5,7 @@ use starling_base::Span;
 use super::keys::{FAMILIAR_JOB, JOB};
 use super::{ParsedSpec, SpecDefaults, later, parts};
 use crate::input::{Field, Fields, Mistakes, Value, words};
+use crate::options::JobOptions;
 use crate::spec::{Communication, JobSpec, OnLostContact, Run, Then, limits};
 
 /// Longest `max_runtime` and `grace`.
@@ -38,7 +39,8 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     if let Some(setup) = fields.take("setup", m) {
         run = run.and_then(|run| super::setup::before(&setup, run, m));
     }
-    let mut env = fields.take("env", m).map(|f| parts::env(f, m)).unwrap_or_default();
+    let mut options = JobOptions::default();
+    let mut env = fields.take("env", m).map(|f| parts::env(f, &mut options, m)).unwrap_or_default();
     if let Some(kind) = fields.take("task_type", m).and_then(|f| named(f, m)) {
         env.entry("TASK_TYPE".into()).or_insert(kind);
     }
@@ -58,7 +60,9 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     if !data.stage.is_empty() {
         files.get_or_insert_default().stage = data.stage;
     }
-    let (checkpoint, auto) = super::checkpoint::read(&mut fields, &mut files, m).unzip();
+    let (checkpoint, auto) = super::checkpoint::read(&mut fields, &mut files, &mut options, m).unzip();
+    let stores_checkpoints = files.as_ref().is_some_and(|files| files.checkpoints.is_some());
+    super::options::read(&mut fields, stores_checkpoints && groups.list.is_empty(), &mut options, m);
     let communication = either(&mut fields, "communication", "communication_mode", m).and_then(|f| {
         let modes =
             [("sync", Communication::Sync), ("async", Communication::Async), ("none", Communication::None)];
@@ -76,9 +80,13 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
             None
         }
     });
-    let after = fields.take("after", m).map(|f| super::array::after(f, m)).unwrap_or_default();
+    let mut after = fields.take("after", m).map(|f| super::array::after(f, m)).unwrap_or_default();
+    options.reads_outputs = super::data::await_sources(&data.entries, &mut after, m);
+    if options.reads_outputs {
+        files.get_or_insert_default();
+    }
     let preemptible = fields.take("preemptible", m).and_then(|f| f.flag(m));
-    let warn = fields.take("warn", m).and_then(|f| parts::warn(f, m));
+    let warn = fields.take("warn", m).and_then(|f| parts::warn(f, &mut options, m));
     let hold = fields.take("hold", m).and_then(|f| f.flag(m));
     let gpus = resources.gpus > 0 || groups.list.iter().any(|group| group.resources.gpus > 0);
     let mut requirements = super::requirements::read(&mut fields, gpus, nodes.unwrap_or(1), m);
@@ -101,7 +109,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
     let (resources, nodes) =
         super::groups::largest(&groups).unwrap_or_else(|| (resources, nodes.unwrap_or(1)));
     let (names_tenant, names_priority) = (tenant.is_some(), priority.is_some());
-    let spec = JobSpec {
+    let mut spec = JobSpec {
         tenant: tenant.unwrap_or_else(|| "default".into()),
         priority: priority.unwrap_or(50),
         resources,
@@ -132,6 +140,7 @@ pub fn read(root: Field, defaults: &SpecDefaults, m: &mut Mistakes) -> Option<Pa
         hold: hold.unwrap_or(false),
         name: name.clone(),
     };
+    spec.set_options(&options);
     Some(ParsedSpec { spec, key: job_id.then_some(name), after, names_tenant, names_priority })
 }
 

@@ -37,6 +37,8 @@ pub const JOB: &[Key] = &[
     ready("checkpoint"),
     ready("communication"),
     ready("max_runtime"),
+    ready("on_time_limit"),
+    ready("stall_timeout"),
     ready("retries"),
     ready("on_lost_contact"),
     ready("placement"),
@@ -80,7 +82,7 @@ pub const CODE: &[Key] = &[ready("tree"), ready("files"), ready("bytes")];
 /// Keys of `outputs`.
 pub const OUTPUTS: &[Key] = &[ready("paths"), ready("to")];
 /// Keys of `warn`.
-pub const WARN: &[Key] = &[ready("signal"), ready("command"), ready("before")];
+pub const WARN: &[Key] = &[ready("signal"), ready("command"), ready("before"), ready("to")];
 /// Keys of `on_lost_contact`.
 pub const LOST_CONTACT: &[Key] = &[ready("grace"), ready("then")];
 /// Keys of one entry of `after`.

@@ -13,6 +13,7 @@ mod job;
 mod keys;
 mod later;
 mod mounts;
+mod options;
 mod parts;
 mod preview;
 #[cfg(test)]

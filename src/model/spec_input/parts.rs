@@ -12,6 +12,7 @@ use crate::gpu;
 use crate::gpu_share::{self, GpuShare};
 use crate::input::fill::{cpus, labels, memory, span, span_or};
 use crate::input::{Field, Fields, Mistakes, Value, words};
+use crate::options::JobOptions;
 use crate::spec::{OnLostContact, PlacementSpec, Resources, Then, WarnSignal, WarnSpec, limits};
 
 /// Variables that the peer sets itself.
@@ -166,7 +167,7 @@ pub fn is_set_by_peer(name: &str) -> bool {
 }
 
 /// `env`.
-pub fn env(field: Field, m: &mut Mistakes) -> BTreeMap<String, String> {
+pub fn env(field: Field, options: &mut JobOptions, m: &mut Mistakes) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
     let mut bytes = 0;
     let (path, line) = (field.path.clone(), field.node.line);
@@ -176,6 +177,14 @@ pub fn env(field: Field, m: &mut Mistakes) -> BTreeMap<String, String> {
                 m,
                 "the name must be letters, digits and '_', not starting with a digit, at most 128 characters",
             );
+        } else if name == "LOCAL_RANK" {
+            options.local_rank = match &field.node.value {
+                Value::Null => Some(String::new()),
+                Value::Int(rank) => Some(rank.to_string()),
+                _ => field.read(m, "must be a whole number, or empty to unset it", |text| {
+                    (text.is_empty() || text.parse::<i128>().is_ok()).then(|| text.to_owned())
+                }),
+            };
         } else if is_set_by_peer(&name) {
             let hint = if name == "CHECKPOINT_PATH" { ": write checkpoint" } else { "" };
             field.wrong(m, format!("is set by the peer{hint}"));
@@ -197,7 +206,7 @@ pub fn env(field: Field, m: &mut Mistakes) -> BTreeMap<String, String> {
 }
 
 /// `warn`.
-pub fn warn(field: Field, m: &mut Mistakes) -> Option<WarnSpec> {
+pub fn warn(field: Field, options: &mut JobOptions, m: &mut Mistakes) -> Option<WarnSpec> {
     let mut fields = Fields::of(field, m)?;
     let signal = fields.take("signal", m).and_then(|f| f.word(m, &WarnSignal::ALL));
     let command = fields.take("command", m).and_then(|f| {
@@ -209,6 +218,8 @@ pub fn warn(field: Field, m: &mut Mistakes) -> Option<WarnSpec> {
         })
     });
     let before = fields.take("before", m).and_then(|f| span(f, m, Span::secs(1), Span::secs(86_400)));
+    options.warn_all =
+        fields.take("to", m).and_then(|f| f.word(m, &[("program", false), ("all", true)])) == Some(true);
     fields.finish(m, WARN, &[]);
     Some(WarnSpec { signal, command, before })
 }

@@ -55,8 +55,11 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         Run::Argv(args) => put("run", json!(args)),
         Run::Image => {}
     }
-    if !spec.env.is_empty() {
-        put("env", json!(spec.env));
+    let (options, mut env) = (spec.options(), spec.env.clone());
+    env.remove(crate::options::OPTIONS_VARIABLE);
+    env.extend(options.local_rank.clone().map(|rank| ("LOCAL_RANK".into(), rank)));
+    if !env.is_empty() {
+        put("env", json!(env));
     }
     if !spec.secrets.is_empty() {
         put("secrets", json!(spec.secrets));
@@ -116,6 +119,7 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
         let signal = w.signal.map(|s| json!(s.word()));
         let parts = [
             ("signal", signal),
+            ("to", options.warn_all.then(|| json!("all"))),
             ("command", w.command.as_ref().map(|c| json!(c))),
             ("before", w.before.map(|b| json!(span_text(b)))),
         ];
@@ -125,6 +129,7 @@ fn document(spec: &JobSpec) -> Vec<(String, Value)> {
     if spec.hold {
         put("hold", json!(true));
     }
+    doc.extend(super::options::render(&options));
     doc.extend(super::requirements::render(&spec.requirements));
     doc
 }

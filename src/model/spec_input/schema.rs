@@ -71,7 +71,7 @@ fn data(what: &str) -> Value {
         "anyOf": [{ "type": "string", "enum": ["wait", "stream", "follow", "split"] }, { "type": "boolean", "const": false }],
     });
     let entry = or_text(
-        "a dataset's name, NAME@VERSION, a URI or an absolute path, or a mapping",
+        "a dataset's name, NAME@VERSION, job:ID, a URI or an absolute path, or a mapping",
         json!({ "uri": text("what to read"), "size": text("how large it is: 2T"), "stage": stage }),
     );
     json!({ "type": ["string", "array", "object"], "items": entry, "maxItems": limits::LIST_MAX, "description": what,
@@ -79,16 +79,19 @@ fn data(what: &str) -> Value {
 }
 
 fn checkpoint(what: &str) -> Value {
-    or_text(
+    let mut schema = or_text(
         what,
         json!({
-            "path": text("a path or URI that the job manages itself; without it, Starling keeps the checkpoints"),
+            "path": list("relative folders that Starling keeps, or an absolute path or URI that the job manages itself"),
             "every": text("how often the job writes a checkpoint, or auto"),
             "copies": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINT_COPIES_MAX, "description": "how many clusters store each checkpoint" },
             "keep": { "type": "integer", "minimum": 1, "maximum": crate::files::CHECKPOINTS_KEPT_MAX, "description": "how many durable checkpoints are kept" },
             "to": text("an s3:// address to which checkpoints are also written"),
         }),
-    )
+    );
+    schema["type"] = json!(["string", "array", "object"]);
+    schema["items"] = json!({ "type": "string" });
+    schema
 }
 
 /// The schema. Keys that are refused so far are left out.
@@ -124,6 +127,8 @@ pub fn schema() -> Value {
         ("checkpoint", checkpoint("auto, or where the job writes its checkpoints")),
         ("communication", words("how the job's nodes communicate", &modes)),
         ("max_runtime", text("longest run of one attempt: 2h")),
+        ("on_time_limit", words("whether the job continues from its checkpoint at its time limit", &["fail", "continue"])),
+        ("stall_timeout", text("restarts an attempt that writes no log line or checkpoint for this long: 30m")),
         ("start_by", text("how long the job may wait for cheaper or cleaner electricity: 12h, or a time with its offset")),
         ("retries", count("how often a failed attempt is tried again", 0, limits::RETRIES_MAX)),
         ("on_lost_contact", mapping(json!({
@@ -134,6 +139,7 @@ pub fn schema() -> Value {
             "signal": text("TERM, USR1, USR2, HUP, INT, QUIT"),
             "command": text("a script to run at the time of the warning"),
             "before": text("how long before max_runtime the warning is sent"),
+            "to": words("which processes get the signal", &["program", "all"]),
         }))),
         ("placement", mapping(json!({
             "policy": words("the policy that ranks the clusters", &POLICIES.map(|(name, _)| name)),

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use starling_base::address::Address;
 use starling_base::{PeerName, StoreId};
-use starling_model::access::WIRE_ACCESS;
+use starling_model::feature::Feature;
 use starling_model::report::View;
 use starling_transport::{Admission, Directory};
 use tokio::sync::watch;
@@ -84,8 +84,7 @@ impl Admission for Roster {
     }
 
     fn is_older(&self, name: &PeerName) -> bool {
-        let wire = |view: &View| Some(view.members.get(name)?.report.as_ref()?.build.as_ref()?.wire);
-        self.view.get().and_then(|view| wire(&view.borrow())).is_some_and(|wire| wire < WIRE_ACCESS)
+        self.view.get().is_some_and(|view| view.borrow().supports(name, Feature::Access).is_no())
     }
 
     fn can_admit(&self, name: &PeerName) -> bool {

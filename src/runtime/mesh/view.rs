@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use starling_base::{Instant, PeerName, Span, StoreId};
 use starling_model::report::{LinkSample, Liveness, MemberView, QueueReport, Report, View};
+use starling_model::stop_cause::ClosureCause;
 use starling_protocol::api::Flash;
 use starling_transport::Suspects;
 
@@ -54,7 +55,7 @@ impl Soft {
 }
 
 fn drains(queue: &QueueReport) -> bool {
-    queue.closed.as_deref().is_some_and(|why| why.contains("drain"))
+    queue.closure() == Some(ClosureCause::Draining)
 }
 
 /// Everything behind [`View`].

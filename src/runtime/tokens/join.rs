@@ -13,7 +13,7 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use starling_base::text::words;
 use starling_base::{PeerName, Span, StoreId};
-use starling_model::access::WIRE_ACCESS;
+use starling_model::feature::Feature;
 use starling_protocol::api::Now;
 use starling_protocol::message::SPEAKS;
 use starling_transport::{
@@ -188,7 +188,7 @@ impl IssuerParts {
                 request.version
             )));
         }
-        if has_users && request.wire < WIRE_ACCESS {
+        if has_users && !Feature::Access.comes_with(request.wire) {
             return Err(JoinError::Refused(
                 "this mesh has users, and the new peer's version of Starling checks no roles. Upgrade it, and join again with the same token".into(),
             ));
@@ -197,7 +197,7 @@ impl IssuerParts {
         // An older peer takes every member's certificate for an administrator's, and would hand the CA key to any of them.
         let has_keyless =
             self.book.withholds_key(&token) || self.members.list().members().any(|e| !e.can_admit);
-        if request.wire < WIRE_ACCESS && (self.identity.root().number > 0 || has_keyless) {
+        if !Feature::Access.comes_with(request.wire) && (self.identity.root().number > 0 || has_keyless) {
             return Err(JoinError::Refused(
                 "the new peer's version of Starling supports neither a rotated trust root nor members without the CA key. Upgrade it, and join again with the same token".into(),
             ));

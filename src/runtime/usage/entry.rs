@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use starling_base::{Epoch, JobId};
-use starling_model::{Outcome, node_health};
+use starling_model::Outcome;
+use starling_model::stop_cause::StopCause;
 
 /// What usage is booked to, apart from the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -76,20 +77,17 @@ pub(super) enum Ending {
 }
 
 impl Ending {
-    /// A stop has only its text to say why. Slurm and Kubernetes name preemption in theirs as Starling does.
     pub fn of(outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Exited(0) => Self::Succeeded,
             Outcome::Exited(_) | Outcome::Signaled(_) | Outcome::TimedOut => Self::Failed,
-            _ if node_health::is_node_failure(outcome) => Self::Lost,
-            Outcome::Stopped(why) if why.contains(" was cordoned: ") => Self::Other,
-            Outcome::Stopped(why) if matches!(why.as_str(), "drain" | "superseded") => Self::Other,
-            Outcome::Stopped(why)
-                if why.to_lowercase().contains("preempt") || why.contains("reservation") =>
-            {
-                Self::Preempted
-            }
-            Outcome::Stopped(_) | Outcome::Lost => Self::Lost,
+            Outcome::Stopped(why) => match StopCause::of(why) {
+                StopCause::NodeFailure | StopCause::LeaseExpired => Self::Lost,
+                StopCause::Stalled => Self::Failed,
+                cause if cause.gave_way() => Self::Preempted,
+                _ => Self::Other,
+            },
+            Outcome::Lost => Self::Lost,
             Outcome::Cancelled | Outcome::NotStarted(_) | Outcome::Refused(_) => Self::Other,
         }
     }

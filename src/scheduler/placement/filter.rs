@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use starling_base::{Instant, Span, WallTime};
-use starling_model::files::FilesSpec;
 use starling_model::gpu_share::{self, Sharing, WHOLE};
 use starling_model::partitions::{Needs, NodeSet};
 use starling_model::report::Liveness;
@@ -129,9 +128,7 @@ fn try_hard(spec: &JobSpec, site: &Site, does: &Does<'_>, names: &[String], sink
     if !wish.clusters.is_empty() && !wish.clusters.contains(&member.peer) {
         no(Reason::NotChosen)?;
     }
-    let too_old =
-        |files: &FilesSpec| member.predates_files() || (files.needs_wire_data() && member.predates_data());
-    if spec.files.as_ref().is_some_and(too_old) || member.cannot_read(spec) {
+    if member.cannot_read(spec) {
         no(Reason::NeedsUpgrade)?;
     }
     let Some(capacity) = member.report.as_ref().and_then(|r| r.capacity.as_ref()) else { return Some(()) };

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, MilliCpu, PeerName, Span, WallTime};
 use starling_model::access::tenant_not_allowed;
+use starling_model::stop_cause::RESERVED_FOR_TENANT;
 use starling_model::timestamp::to_rfc3339;
 
 /// A reason against running one job at one cluster.
@@ -487,5 +488,9 @@ impl fmt::Display for Reason {
 
 /// What is reserved for whom, in words; used wherever it is said.
 pub fn reserved_words(gpus: u32, tenant: &str, from: WallTime, until: WallTime) -> String {
-    format!("{gpus} GPUs are reserved for tenant {tenant} from {} to {}", to_rfc3339(from), to_rfc3339(until))
+    format!(
+        "{gpus} GPUs are {RESERVED_FOR_TENANT}{tenant} from {} to {}",
+        to_rfc3339(from),
+        to_rfc3339(until)
+    )
 }

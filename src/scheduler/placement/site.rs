@@ -101,8 +101,7 @@ impl Site {
         let queue = old.and_then(|r| r.queue.as_ref()) != new.and_then(|r| r.queue.as_ref());
         let goods =
             old.map(|r| (&r.data, &r.images, &r.links)) != new.map(|r| (&r.data, &r.images, &r.links));
-        let wire = |report: Option<&Report>| report.and_then(|r| r.build.as_ref()).map(|build| build.wire);
-        let upgraded = wire(old) != wire(new);
+        let upgraded = old.and_then(|r| r.build.as_ref()) != new.and_then(|r| r.build.as_ref());
         if capacity || upgraded || was.witness != self.member.witness {
             self.fixed += 1;
             self.read_capacity(models);

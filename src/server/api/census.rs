@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use futures::StreamExt;
 use starling_base::{PeerName, Span};
 use starling_client::documents::ErrorBody;
-use starling_model::recovery::WIRE_OPERATIONS;
+use starling_model::feature::Feature;
 use starling_model::report::Liveness;
 use starling_protocol::census::{Census, CensusRequest, LISTED_MAX, StrandedRecord};
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -88,10 +88,7 @@ impl Round {
             _ if *name == me => Liveness::Alive,
             member => member.map_or(Liveness::Lost, |member| member.liveness),
         };
-        let predates = |name: &PeerName| {
-            let build = view.members.get(name).and_then(|m| m.report.as_ref()?.build.as_ref());
-            *name != me && build.is_some_and(|build| build.wire < WIRE_OPERATIONS)
-        };
+        let predates = |name: &PeerName| *name != me && view.supports(name, Feature::Operations).is_no();
         let members = api.handle.members().into_iter().filter(|m| !m.removed).map(|m| m.name);
         let (down, asked): (BTreeSet<_>, _) = members.partition(|name| liveness(name) == Liveness::Lost);
         let mut round = Self { down, ..Self::default() };

@@ -8,8 +8,8 @@ use futures::StreamExt;
 use serde::Deserialize;
 use starling_base::{JobId, PeerName, Span};
 use starling_client::documents::{HistoryEntry, HistoryList, wall_now};
+use starling_model::feature::Feature;
 use starling_model::report::Liveness;
-use starling_model::requirements::WIRE_REQUIREMENTS;
 use starling_runtime::eventlog::{EventLog, Found, HistoryFilter, QUERY_MAX};
 use tokio::time::{Instant, timeout};
 
@@ -175,8 +175,7 @@ pub(super) async fn everywhere_within(
         .map(|peer| {
             let (api, mut uri) = (api.clone(), uri.clone());
             // An older peer has no archives, and refuses the parameter.
-            let build = view.members.get(&peer).and_then(|member| member.report.as_ref()?.build.as_ref());
-            if build.is_some_and(|build| build.wire >= WIRE_REQUIREMENTS) {
+            if view.supports(&peer, Feature::History).is_yes() {
                 uri.push_str(&format!("&archives={archives}"));
             }
             async move {

@@ -14,7 +14,8 @@ use data_encoding::BASE64URL_NOPAD;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use starling_base::PeerName;
-use starling_model::access::{Principal, WIRE_ACCESS};
+use starling_model::access::Principal;
+use starling_model::feature::Feature;
 use starling_runtime::{ProxyRequest, ProxyResponse};
 use tower::ServiceExt;
 
@@ -60,9 +61,8 @@ impl Api {
     pub fn request_to(&self, peer: &PeerName, method: &str, uri: String, body: Vec<u8>) -> ProxyRequest {
         let (user, own_cluster) = (self.principal().clone(), self.own_cluster().cloned());
         let view = self.handle.view();
-        let build = view.members.get(peer).and_then(|member| member.report.as_ref()?.build.as_ref());
         // Only a mesh without users can have older peers.
-        let checks_roles = self.handle.has_users() || build.is_some_and(|build| build.wire >= WIRE_ACCESS);
+        let checks_roles = self.handle.has_users() || view.supports(peer, Feature::Access).is_yes();
         // A plain request has no limits, and a peer that has not reported yet only seems to be an older one.
         let plain = !checks_roles && self.allows(Permission::Administer);
         let uri = if plain { uri } else { Behalf { user, own_cluster }.before(&uri) };

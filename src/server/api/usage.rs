@@ -10,8 +10,8 @@ use axum::extract::State;
 use futures::StreamExt;
 use starling_base::{PeerName, Span};
 use starling_client::documents::{UsageDocument, UsageDurations, UsageGap, UsageQuery, UsageRow, wall_now};
+use starling_model::feature::Feature;
 use starling_model::report::Liveness;
-use starling_model::requirements::WIRE_REQUIREMENTS;
 use starling_model::timestamp;
 use starling_runtime::usage::{Dimension, Figure, GROUPS_MAX, Group, HOUR_MS, Histogram, Query, Tally};
 use tokio::time::{Instant, timeout_at};
@@ -147,8 +147,7 @@ async fn there(
     let view = api.handle.view();
     let member =
         view.members.get(peer).filter(|member| member.liveness != Liveness::Lost).ok_or(None::<String>)?;
-    let build = member.report.as_ref().and_then(|report| report.build.as_ref());
-    let is_older = build.is_some_and(|build| build.wire < WIRE_REQUIREMENTS);
+    let is_older = member.supports(Feature::History).is_no();
     let deadline = deadline.min(Instant::now() + PEER_ANSWERS_WITHIN);
     match timeout_at(deadline, resolve::ask(api, peer, "GET", asked.uri()))
         .await

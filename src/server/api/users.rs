@@ -12,7 +12,8 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::{PeerName, Span};
 use starling_client::documents::*;
-use starling_model::access::{Principal, Role, WIRE_ACCESS};
+use starling_model::access::{Principal, Role};
+use starling_model::feature::Feature;
 use starling_model::report::{Liveness, MemberView};
 use starling_runtime::directory::{Directory, DirectoryError, Edit, Lines};
 use starling_runtime::users::{self, Rights, TokenInfo, User};
@@ -52,7 +53,7 @@ fn directory(api: &Api) -> ApiResult<Arc<Directory>> {
 
 /// Whether a member checks roles, if it has announced its version.
 pub(super) fn checks_roles(member: &MemberView) -> Option<bool> {
-    Some(member.report.as_ref()?.build.as_ref()?.wire >= WIRE_ACCESS)
+    member.supports(Feature::Access).known()
 }
 
 /// An older peer treats every caller as an administrator. One that is away would come back believing that there are no

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use starling_base::{BoundedVec, Instant, JobId, PeerName};
 use starling_model::JobRecord;
-use starling_protocol::message::{AGREES, HOLDS_JOBS_MAX, HomesWord, Message, RecordKey};
+use starling_model::feature::Feature;
+use starling_protocol::message::{HOLDS_JOBS_MAX, HomesWord, Message, RecordKey};
 
 use crate::jobs::owner::Driven;
 use crate::peer::Peer;
@@ -62,7 +63,9 @@ impl Peer {
     /// word, or its holding the same would not settle a record that may have been begun at a minority only.
     pub(crate) fn ask_owner(&mut self, record: &JobRecord, owner: &PeerName, begun: bool) -> bool {
         let few = record.homes().len() <= 3;
-        if *owner == self.cfg.name || !(begun || few) || self.wire_of(owner).is_none_or(|wire| wire < AGREES)
+        if *owner == self.cfg.name
+            || !(begun || few)
+            || !self.view.supports(owner, Feature::AntiEntropy).is_yes()
         {
             return false;
         }

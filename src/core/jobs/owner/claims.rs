@@ -4,11 +4,12 @@
 //! whichever of them has room (`offers`).
 
 use starling_base::{BoundedVec, Epoch, Home, WallTime};
+use starling_model::feature::Feature;
 use starling_model::spec::{JobSpec, Run};
 use starling_model::staging::{Part, PartState};
 use starling_model::{Outcome, gpu};
 use starling_protocol::api::Candidate;
-use starling_protocol::message::{Claim, Prospects, SPEAKS_LINES, Terms};
+use starling_protocol::message::{Claim, Prospects, Terms};
 use starling_protocol::prefetch::Needs;
 use starling_scheduler::placement::{Ask, Pick, Reason};
 
@@ -315,7 +316,7 @@ impl Peer {
                 // It would grant without bringing them.
                 continue;
             }
-            let speaks = self.speaks_terms(&cluster);
+            let speaks = self.members().has(&cluster, Feature::Terms);
             if !speaks && (self.parts.quota.card_of(&spec.tenant).is_some() || claim.gpu_share.is_some()) {
                 // It could not be told of the tenant's limits, or of the share.
                 continue;
@@ -335,8 +336,7 @@ impl Peer {
                         needs: Needs::of(spec),
                         gpu_share: spec.requirements.gpu_share,
                         lean: firm.as_ref() != Some(&cluster),
-                        line: line
-                            .filter(|_| self.wire_of(&cluster).is_some_and(|wire| wire >= SPEAKS_LINES)),
+                        line: line.filter(|_| self.view.supports(&cluster, Feature::DormantJobs).is_yes()),
                     },
                 },
                 false => Message::Claim(Box::new(claim)),

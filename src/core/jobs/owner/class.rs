@@ -3,6 +3,7 @@
 use ring::digest;
 use serde::Serialize;
 use starling_base::{Epoch, Home, PeerName, WallTime};
+use starling_model::feature::Feature;
 use starling_model::partitions::Needs;
 use starling_model::spec::{JobSpec, Resources, Run};
 use starling_model::{JobRecord, JobState};
@@ -97,13 +98,14 @@ fn request(spec: &JobSpec) -> impl Serialize + '_ {
         placement,
         groups,
         files,
-        secrets,
         requirements,
+        // These two count only through `features`.
+        secrets: _,
+        env: _,
         // These two count only through `may_be_preempted`.
         checkpoint: _,
         preemptible: _,
         name: _,
-        env: _,
         workdir: _,
         retries: _,
         array: _,
@@ -114,8 +116,9 @@ fn request(spec: &JobSpec) -> impl Serialize + '_ {
         submitted_by: _,
     } = spec;
     let program = (*run == Run::Image, Needs::of(run).map(|needs| needs.script()), image, image_digest);
-    let files = files.as_ref().map(|f| (f.needs_wire_data(), &f.datasets, &f.stage, &f.restricted));
+    let files = files.as_ref().map(|f| (&f.datasets, &f.stage, &f.restricted));
     let size = (resources, nodes, groups, communication, max_runtime);
-    let inputs = (data, data_sizes, files, secrets.is_empty(), requirements);
+    let features: Vec<&str> = spec.features().map(Feature::name).collect();
+    let inputs = (data, data_sizes, files, features, requirements);
     (tenant, priority, spec.may_be_preempted(), on_lost_contact.grace, placement, size, program, inputs)
 }

@@ -234,6 +234,10 @@ impl Peer {
         if now.since(due) >= every {
             driven.read_at = Some(now);
             self.read_with(record, None);
+            // The holders of trees that it took over from another job may have missed the first hint.
+            if !record.spec.after.is_empty() {
+                self.with(|_, cx| files::hint_holders(cx, record, false));
+            }
         }
     }
 

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use starling_base::{ContactId, Epoch, Instant, JobId, Now, PeerName, Span, WallTime};
 use starling_model::JobRecord;
+use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
 use starling_model::trace::SpanNote;
-use starling_protocol::message::{Line, SPEAKS_LINES};
+use starling_protocol::message::Line;
 use starling_scheduler::placement::Deferrals;
 
 use super::agenda::Agenda;
@@ -93,9 +94,8 @@ impl Owner {
 
     /// Notes which versions the clusters run. True if the heads of lines change their length.
     pub fn note_versions(&mut self, view: &View) -> bool {
-        let clusters = view.members.values().filter(|m| !m.witness && m.liveness != Liveness::Lost);
-        let mut builds = clusters.filter_map(|m| m.report.as_ref()?.build.as_ref());
-        let older = builds.any(|build| build.wire < SPEAKS_LINES);
+        let mut clusters = view.members.values().filter(|m| !m.witness && m.liveness != Liveness::Lost);
+        let older = clusters.any(|m| m.supports(Feature::DormantJobs).is_no());
         std::mem::replace(&mut self.beside_older, older) != older
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use starling_model::files::FilesSpec;
+use starling_model::options::OPTIONS_VARIABLE;
 use starling_model::partitions::Needs;
 use starling_model::policy::Weights;
 use starling_model::spec::{JobSpec, Run};
@@ -90,11 +91,12 @@ impl Index {
 
 /// The parts of a spec that decide where it may run and what that takes; the rest is as in every key.
 fn key_of(spec: &JobSpec) -> JobSpec {
+    let options = spec.env.get_key_value(OPTIONS_VARIABLE);
     JobSpec {
         name: String::new(),
         priority: 0,
         run: run_of(&spec.run),
-        env: BTreeMap::new(),
+        env: BTreeMap::from_iter(options.map(|(name, value)| (name.clone(), value.clone()))),
         workdir: None,
         checkpoint: None,
         warn: None,
@@ -132,9 +134,7 @@ fn alike(key: &JobSpec, spec: &JobSpec) -> bool {
         && key.preemptible == Some(spec.may_be_preempted())
         && key.placement == spec.placement
         && key.groups == spec.groups
-        && key.files.as_ref().map(FilesSpec::needs_wire_data)
-            == spec.files.as_ref().map(FilesSpec::needs_wire_data)
-        && key.secrets.is_empty() == spec.secrets.is_empty()
+        && key.features().eq(spec.features())
         && key.requirements == spec.requirements
         && key.datasets() == spec.datasets()
         && key.datasets().iter().all(|dataset| key.stage_of(dataset) == spec.stage_of(dataset))
@@ -162,8 +162,8 @@ fn hash(spec: &JobSpec) -> u64 {
     for name in &spec.placement.clusters {
         eat(name.as_str().as_bytes());
     }
-    if let Some(files) = &spec.files {
-        eat(if files.needs_wire_data() { b"data" } else { b"files" });
+    for feature in spec.features() {
+        eat(feature.name().as_bytes());
     }
     for dataset in spec.datasets() {
         eat(dataset.tree.id.as_bytes());

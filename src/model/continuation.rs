@@ -1,0 +1,140 @@
+//! Decides whether a job goes on after an attempt, where that depends on whether the attempt stored a checkpoint.
+//!
+//! An attempt's last snapshot is listed after its exit, so the job stays pending until then.
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Epoch, WallTime};
+
+use crate::extension::RecordPart;
+use crate::files::{CheckpointId, Role, StoredTree};
+use crate::restarts::STABLE_AFTER;
+use crate::{AttemptSummary, JobRecord, Outcome};
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Continuation {
+    /// The ended attempt whose last snapshot decides what follows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    undecided: Option<Epoch>,
+    /// The last snapshot that the job fell back from. It does so only once for each.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    suspect: Option<CheckpointId>,
+    /// The job failed on the checkpoint before `suspect` too, so that snapshot was not the cause.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    cleared: bool,
+}
+
+impl RecordPart for Continuation {
+    const KEY: &'static str = "continuation";
+}
+
+/// Whether the program failed so early that what it restored may be the cause.
+fn failed_early(attempt: &AttemptSummary) -> bool {
+    let ran = attempt.started_at.zip(attempt.ended_at).map(|(from, to)| to.0.saturating_sub(from.0));
+    matches!(attempt.outcome, Some(Outcome::Exited(..=-1 | 1..) | Outcome::Signaled(_)))
+        && ran.is_some_and(|ms| ms < STABLE_AFTER.as_millis())
+}
+
+impl JobRecord {
+    /// The checkpoint that the placed attempt starts from or, if there is none, the next one.
+    pub fn checkpoint_to_restore(&self) -> Option<(CheckpointId, &StoredTree)> {
+        let is_earlier = |id: &CheckpointId| self.placement.is_none() || id.epoch < self.epoch;
+        // A suspect snapshot is still better than starting from nothing.
+        let suspect = || self.files.checkpoints().rfind(|(id, _)| is_earlier(id));
+        self.trusted_checkpoints().find(|(id, _)| is_earlier(id)).or_else(suspect)
+    }
+
+    /// The checkpoints from the newest to the oldest, without one that the job has fallen back from.
+    pub(crate) fn trusted_checkpoints(&self) -> impl Iterator<Item = (CheckpointId, &StoredTree)> {
+        let state: Continuation = self.part();
+        let skipped = state.suspect.filter(|_| !state.cleared);
+        self.files.checkpoints().rev().filter(move |(id, _)| Some(*id) != skipped)
+    }
+
+    fn made_progress(&self, epoch: Epoch) -> bool {
+        self.files.checkpointing.newest.is_some_and(|id| id.epoch == epoch)
+    }
+
+    /// Whether the attempt before the next one started from the checkpoint before a suspect snapshot.
+    fn is_falling_back(&self, state: &Continuation) -> bool {
+        !state.cleared && state.suspect.is_some() && state.suspect == self.files.checkpointing.newest
+    }
+
+    /// The automatic snapshot that this attempt may have failed on, and the checkpoint before it.
+    fn fallback(
+        &self,
+        attempt: &AttemptSummary,
+        state: &Continuation,
+    ) -> Option<(CheckpointId, CheckpointId)> {
+        let mut checkpoints = self.trusted_checkpoints();
+        let ((restored, stored), (before, _)) = (checkpoints.next()?, checkpoints.next()?);
+        let is_untried = !stored.committed() && Some(restored) > state.suspect;
+        (is_untried && failed_early(attempt) && !self.made_progress(attempt.epoch))
+            .then_some((restored, before))
+    }
+
+    /// Called when the last attempt has just been closed. Returns whether its consequences must wait.
+    pub(crate) fn awaits_last_snapshot(&mut self) -> bool {
+        let stores = self.spec.checkpointing().is_some() && self.cancel.is_none();
+        let Some(attempt) = self.attempts.last().filter(|a| stores && a.started_at.is_some()) else {
+            return false;
+        };
+        let mut state: Continuation = self.part();
+        let waits = match attempt.outcome {
+            Some(Outcome::TimedOut) => self.spec.options().continue_at_limit,
+            _ if self.is_falling_back(&state) => failed_early(attempt),
+            _ => self.fallback(attempt, &state).is_some(),
+        };
+        if waits {
+            state.undecided = Some(attempt.epoch);
+            self.reason = format!(
+                "attempt {} has ended; {} is storing its last snapshot",
+                attempt.epoch, attempt.cluster
+            );
+            self.state = crate::JobState::Pending;
+            self.losses_in_a_row = 0;
+            self.set_part(&state);
+        }
+        waits
+    }
+
+    /// Draws the consequences that have waited, once no more snapshots can come.
+    pub(crate) fn decide_continuation(&mut self) {
+        let mut state: Continuation = self.part();
+        let Some(epoch) = state.undecided.take_if(|_| self.files.checkpointing.saving.is_none()) else {
+            return;
+        };
+        let attempt = self.attempts.last().filter(|a| a.epoch == epoch && !self.state.is_final()).cloned();
+        if let Some(attempt @ AttemptSummary { outcome: Some(outcome), cluster, .. }) = &attempt {
+            let (progress, at) = (self.made_progress(epoch), attempt.ended_at.unwrap_or(WallTime(0)));
+            if *outcome == Outcome::TimedOut && progress {
+                self.reason = format!("reached its time limit at {cluster}; continues from its checkpoint");
+            } else if let Some((suspect, before)) = self.fallback(attempt, &state) {
+                self.drop_confirmed_suspect(&state);
+                (state.suspect, state.cleared) = (Some(suspect), false);
+                self.reason = format!(
+                    "attempt {epoch} failed straight after restoring snapshot {suspect}, which may hold an unfinished \
+                     save, so the job falls back to checkpoint {before} without spending a retry"
+                );
+                self.files.checkpointing.note = Some(self.reason.clone());
+            } else {
+                state.cleared |= self.is_falling_back(&state) && failed_early(attempt);
+                self.settle(outcome.clone(), cluster.as_str(), at);
+                if *outcome == Outcome::TimedOut {
+                    self.reason.push_str(" without storing a new checkpoint, so it does not continue");
+                }
+                if let Some(note) = &attempt.note {
+                    self.reason = format!("{} ({note})", self.reason);
+                }
+            }
+        }
+        self.set_part(&state);
+    }
+
+    /// The record remembers one suspect, so an earlier one that the job has overtaken must not become trusted again.
+    fn drop_confirmed_suspect(&mut self, state: &Continuation) {
+        if let Some(id) = state.suspect.filter(|_| !state.cleared) {
+            self.files.trees.retain(|stored| stored.role != Role::Checkpoint(id));
+        }
+    }
+}

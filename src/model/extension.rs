@@ -1,0 +1,76 @@
+//! How a job's record gains state and changes, although [`JobRecord`] and [`Change`](crate::record::Change) cannot grow.
+//!
+//! See docs/decisions/26-growing-released-types.md.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_base::JobId;
+
+use crate::JobRecord;
+use crate::files::OutputsChange;
+use crate::record::Refused;
+
+/// State that a record keeps under a key of its own. Peers that do not know the key keep it as they found it.
+pub trait RecordPart: Default + PartialEq + Serialize + DeserializeOwned {
+    /// Its key in the record's JSON.
+    const KEY: &'static str;
+}
+
+/// A change to a job's record. Most also apply after the job has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Amendment {
+    /// What is known of the job's outputs changes.
+    Outputs(OutputsChange),
+    /// This new job continues the ended one.
+    ResumedAs(JobId),
+    /// A job that this one waits for has ended as it should, and this one takes over the trees that it needs of it.
+    Inherit {
+        /// Its position in `after`.
+        which: u32,
+        /// Its record.
+        from: Arc<JobRecord>,
+    },
+}
+
+impl JobRecord {
+    /// One part of the record, or its default.
+    pub fn part<T: RecordPart>(&self) -> T {
+        self.ext.get(T::KEY).and_then(|value| T::deserialize(value).ok()).unwrap_or_default()
+    }
+
+    /// Replaces a part. The default takes no room.
+    pub fn set_part<T: RecordPart>(&mut self, part: &T) {
+        if *part == T::default() {
+            self.ext.remove(T::KEY);
+        } else {
+            self.ext.insert(T::KEY.into(), serde_json::to_value(part).expect("a part has only plain fields"));
+        }
+    }
+
+    /// As [`Self::apply`], for an amendment.
+    pub fn amend(&self, amendment: &Amendment) -> Result<JobRecord, Refused> {
+        if self.sealed.is_some() {
+            return Err(Refused::Sealed(self.generation));
+        }
+        let mut next = self.clone();
+        match amendment {
+            Amendment::Outputs(change) => next.outputs_apply(change)?,
+            Amendment::ResumedAs(job) => next.note_resumed_as(*job),
+            Amendment::Inherit { which, from } => next.inherit(*which, from)?,
+        }
+        next.version = self.version.saturating_add(1);
+        Ok(next)
+    }
+
+    /// As [`Self::reflects`], for an amendment.
+    pub fn is_amended(&self, amendment: &Amendment) -> bool {
+        match amendment {
+            Amendment::Outputs(change) => self.outputs_reflects(change),
+            Amendment::ResumedAs(job) => self.resumed_as() == Some(*job),
+            Amendment::Inherit { which, .. } => self.waits_for().all(|(waiting, _)| waiting != *which),
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! The features that a peer may lack while a mesh is being upgraded, and which of them a job needs.
+//!
+//! Released peers announce one wire version, which stands for every feature up to it. Later features have only a name,
+//! which peers gossip as the build metadata of their version, as in `0.1.0+job-options`.
+
+use starling_base::PeerName;
+
+use crate::JobSpec;
+use crate::files::FilesSpec;
+use crate::options::OPTIONS_VARIABLE;
+use crate::report::{BuildReport, MemberView, View};
+
+/// The last wire version. Its peers announce further features by name.
+pub const WIRE_NAMED: u16 = 0x530f;
+
+macro_rules! features {
+    ($($(#[$doc:meta])+ $feature:ident = $name:literal, $wire:expr;)+) => {
+        /// Something that peers of some versions can do.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $($(#[$doc])+ $feature,)+
+        }
+
+        impl Feature {
+            /// Every feature of this build.
+            pub const ALL: &[Self] = &[$(Self::$feature),+];
+
+            /// Its name in gossip and in records. It never changes.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$feature => $name,)+
+                }
+            }
+
+            /// The wire version that brought it, unless it is announced by name.
+            const fn wire(self) -> Option<u16> {
+                match self {
+                    $(Self::$feature => $wire,)+
+                }
+            }
+        }
+    };
+}
+
+features! {
+    /// Placement requests with terms, and quotas.
+    Terms = "terms", Some(0x5303);
+    /// Tells a new disk which tenants have quotas.
+    TenantList = "tenant-list", Some(0x5304);
+    /// Jobs with task groups.
+    Groups = "groups", Some(0x5305);
+    /// Advance reservations.
+    Reservations = "reservations", Some(0x5306);
+    /// Says which job has an idempotency key.
+    KeyLookup = "key-lookup", Some(0x5307);
+    /// Replicas tell each other which waiting jobs they hold.
+    AntiEntropy = "anti-entropy", Some(0x5308);
+    /// Ballots for idempotency keys.
+    KeyBallots = "key-ballots", Some(0x5309);
+    /// Stores code, outputs and logs.
+    Files = "files", Some(crate::files::WIRE_FILES);
+    /// Removal of members, and recovery of records.
+    Operations = "operations", Some(crate::recovery::WIRE_OPERATIONS);
+    /// Objects, stored checkpoints, datasets and exports.
+    Data = "data", Some(crate::files::WIRE_DATA);
+    /// Roles, secrets, and rotation of the trust root.
+    Access = "access", Some(crate::access::WIRE_ACCESS);
+    /// Jobs with [`Requirements`](crate::requirements::Requirements), which include the replicas of services.
+    Requirements = "requirements", Some(crate::requirements::WIRE_REQUIREMENTS);
+    /// Usage figures and archived events.
+    History = "history", Some(0x530e);
+    /// Replicas compare hash trees of their waiting jobs.
+    HashTrees = "hash-trees", Some(0x530e);
+    /// Keeps the turn of dormant jobs.
+    DormantJobs = "dormant-jobs", Some(0x530e);
+    /// Preemption on behalf of jobs with groups.
+    Earmarks = "earmarks", Some(0x530e);
+    /// Jobs with [`JobOptions`](crate::options::JobOptions), and jobs that read other jobs' outputs.
+    JobOptions = "job-options", None;
+    /// Keeps the outputs of every attempt, and not only of the last.
+    AttemptOutputs = "attempt-outputs", None;
+}
+
+impl Feature {
+    /// The feature with this name, if this build has it.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|feature| feature.name() == name)
+    }
+
+    /// Whether no wire version stands for it.
+    pub fn is_announced_by_name(self) -> bool {
+        self.wire().is_none()
+    }
+
+    /// Whether every peer of this wire version has it.
+    pub fn comes_with(self, wire: u16) -> bool {
+        self.wire().is_some_and(|first| wire >= first)
+    }
+}
+
+/// Whether a member has a feature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Support {
+    /// It has.
+    Yes,
+    /// It runs an older version.
+    No,
+    /// It has not announced its version yet.
+    Unknown,
+}
+
+impl Support {
+    /// Whether the member is known to have the feature.
+    pub fn is_yes(self) -> bool {
+        self == Self::Yes
+    }
+
+    /// Whether the member is known to lack the feature.
+    pub fn is_no(self) -> bool {
+        self == Self::No
+    }
+
+    /// The answer, if it is known.
+    pub fn known(self) -> Option<bool> {
+        (self != Self::Unknown).then_some(self.is_yes())
+    }
+}
+
+impl BuildReport {
+    /// What a peer of this wire version announces. With [`WIRE_NAMED`], that includes every feature of this build.
+    pub fn speaking(wire: u16) -> Self {
+        let mut version = env!("CARGO_PKG_VERSION").to_owned();
+        let named =
+            Feature::ALL.iter().filter(|feature| wire >= WIRE_NAMED && feature.is_announced_by_name());
+        for (position, feature) in named.enumerate() {
+            version.extend([if position == 0 { "+" } else { "." }, feature.name()]);
+        }
+        Self { version, wire }
+    }
+
+    /// The version without the names of features.
+    pub fn release(&self) -> &str {
+        self.version.split_once('+').map_or(&self.version, |(release, _)| release)
+    }
+
+    fn has(&self, feature: Feature) -> bool {
+        let is_listed = |(_, names): (&str, &str)| names.split('.').any(|name| name == feature.name());
+        feature.comes_with(self.wire) || self.version.split_once('+').is_some_and(is_listed)
+    }
+}
+
+impl MemberView {
+    /// Whether it has a feature.
+    pub fn supports(&self, feature: Feature) -> Support {
+        match self.report.as_ref().and_then(|report| report.build.as_ref()) {
+            Some(build) if build.has(feature) => Support::Yes,
+            Some(_) => Support::No,
+            None => Support::Unknown,
+        }
+    }
+
+    /// Whether it is known to run a version that cannot read this job's record.
+    pub fn cannot_read(&self, spec: &JobSpec) -> bool {
+        spec.features().any(|feature| self.supports(feature).is_no())
+    }
+}
+
+impl View {
+    /// Whether a member has a feature.
+    pub fn supports(&self, member: &PeerName, feature: Feature) -> Support {
+        self.members.get(member).map_or(Support::Unknown, |member| member.supports(feature))
+    }
+}
+
+impl JobSpec {
+    /// The features that a peer needs to read this job's record or run it, beyond those of the first release.
+    pub fn features(&self) -> impl Iterator<Item = Feature> + use<> {
+        let Self {
+            files,
+            secrets,
+            requirements,
+            env,
+            // Its `job:` entries are listed in the options too.
+            data: _,
+            name: _,
+            tenant: _,
+            priority: _,
+            resources: _,
+            nodes: _,
+            run: _,
+            workdir: _,
+            image: _,
+            checkpoint: _,
+            communication: _,
+            max_runtime: _,
+            retries: _,
+            on_lost_contact: _,
+            placement: _,
+            data_sizes: _,
+            groups: _,
+            array: _,
+            after: _,
+            preemptible: _,
+            reserve: _,
+            warn: _,
+            hold: _,
+            image_digest: _,
+            submitted_by: _,
+        } = self;
+        let needs = [
+            (Feature::Files, files.is_some()),
+            (Feature::Data, files.as_ref().is_some_and(FilesSpec::needs_wire_data)),
+            (Feature::Access, !secrets.is_empty()),
+            (Feature::Requirements, !requirements.is_empty()),
+        ];
+        let of_options = env.contains_key(OPTIONS_VARIABLE).then(|| self.options().features());
+        let needed = needs.into_iter().filter_map(|(feature, needed)| needed.then_some(feature));
+        needed.chain(of_options.into_iter().flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_build_has_the_features_of_its_wire_version_and_those_that_it_names() {
+        let (first, second) = (BuildReport::speaking(0x5309), BuildReport::speaking(0x530e));
+        assert!(first.has(Feature::KeyBallots) && !first.has(Feature::Files));
+        assert!(second.has(Feature::Requirements) && !second.has(Feature::JobOptions));
+        let other = BuildReport { version: "0.2.0+teleport.job-options".into(), wire: WIRE_NAMED };
+        assert!(other.has(Feature::JobOptions) && !other.has(Feature::AttemptOutputs));
+        assert_eq!(other.release(), "0.2.0");
+
+        let own = BuildReport::speaking(WIRE_NAMED);
+        assert!(Feature::ALL.iter().all(|feature| own.has(*feature)));
+        assert!(own.version.len() <= 512, "released peers refuse a longer version");
+    }
+}

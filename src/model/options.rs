@@ -1,0 +1,95 @@
+//! The settings of a job that [`JobSpec`] has no field for.
+//!
+//! Programs build a `JobSpec` with a struct literal, so it cannot grow. Later settings are stored in one reserved entry
+//! of its `env`, and so reach every place that a spec reaches. See docs/decisions/26-growing-released-types.md.
+
+use serde::{Deserialize, Serialize};
+use starling_base::Span;
+
+use crate::JobSpec;
+use crate::feature::Feature;
+use crate::resume::Resumed;
+
+/// The entry of a spec's `env` that holds its options as JSON. A job file cannot set it.
+pub const OPTIONS_VARIABLE: &str = "STARLING_OPTIONS";
+/// Tells the supervisor of a later attempt that no earlier one has run, so that no work can be missing.
+pub const FIRST_RUN_VARIABLE: &str = "STARLING_GUARD_FIRST_RUN";
+/// The time between periodic snapshots of a job that states none.
+pub const SNAPSHOT_EVERY: Span = Span::secs(300);
+/// The most folders that `checkpoint` may name.
+pub const CHECKPOINT_PATHS_MAX: usize = 16;
+
+/// Further settings of a job. Start from [`JobSpec::options`] or the default, and assign to the fields.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct JobOptions {
+    /// The folders that are kept and restored in place, relative to the working folder. None lies in another.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub checkpoint_paths: Vec<String>,
+    /// An attempt that reaches its time limit is followed by another, if it stored a checkpoint.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub continue_at_limit: bool,
+    /// An attempt is restarted when it has written no log line or checkpoint for this long.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stall_timeout: Option<Span>,
+    /// The notice goes to every process, including a program's workers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub warn_all: bool,
+    /// The job's own value for `LOCAL_RANK`. An empty one unsets the variable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_rank: Option<String>,
+    /// The job's `data` names other jobs' outputs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reads_outputs: bool,
+    /// The job waits for one with options, whose record an older peer could not read.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub after_options: bool,
+    /// The ended job that this one continues.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resumes: Option<Resumed>,
+}
+
+impl JobOptions {
+    /// Reads the value of [`OPTIONS_VARIABLE`].
+    pub fn decode(text: &str) -> Option<Self> {
+        serde_json::from_str(text).ok()
+    }
+
+    /// What a peer needs for a job with these options. Every field is named, so that a new one must be given a feature.
+    pub(crate) fn features(&self) -> Vec<Feature> {
+        let Self {
+            checkpoint_paths: _,
+            continue_at_limit: _,
+            stall_timeout: _,
+            warn_all: _,
+            local_rank: _,
+            reads_outputs: _,
+            after_options: _,
+            resumes: _,
+        } = self;
+        vec![Feature::JobOptions]
+    }
+}
+
+impl JobSpec {
+    /// The job's further settings.
+    pub fn options(&self) -> JobOptions {
+        self.env.get(OPTIONS_VARIABLE).and_then(|text| JobOptions::decode(text)).unwrap_or_default()
+    }
+
+    /// Replaces them. The defaults leave no trace, so that older peers can run the job.
+    pub fn set_options(&mut self, options: &JobOptions) {
+        if *options == JobOptions::default() {
+            self.env.remove(OPTIONS_VARIABLE);
+        } else {
+            let text = serde_json::to_string(options).expect("options have only plain fields");
+            self.env.insert(OPTIONS_VARIABLE.into(), text);
+        }
+    }
+
+    /// The time between checkpoints: what the job states, or the default if the mesh keeps them.
+    pub fn snapshot_every(&self) -> Option<Span> {
+        self.checkpoint.as_ref()?.every.or(self.checkpointing().map(|_| SNAPSHOT_EVERY))
+    }
+}

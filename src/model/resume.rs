@@ -1,0 +1,109 @@
+//! Continues an ended job as a new one, which starts from its checkpoints and outputs.
+//!
+//! The old job is not revived, because replicas rely on a final state being final when they forget a record. The new
+//! job waits for the old one like any dependent job, and then takes over its trees.
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Epoch, JobId};
+
+use crate::array::{After, On};
+use crate::extension::RecordPart;
+use crate::files::{CheckpointId, Role};
+use crate::record::{Birth, Checkpoint};
+use crate::{JobRecord, JobSpec};
+
+/// The job that a new one continues.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Resumed {
+    /// Certifies its id and names its replicas.
+    pub birth: Birth,
+}
+
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+struct ResumedAs(Option<JobId>);
+
+impl RecordPart for ResumedAs {
+    const KEY: &'static str = "resumed_as";
+}
+
+impl JobRecord {
+    /// The spec of a job that continues this one, or why there can be none.
+    pub fn resumed_spec(&self) -> Result<JobSpec, String> {
+        let id = self.id().short();
+        if self.array.is_some() {
+            return Err(format!("job {id} is an array; resume its jobs one by one, as {id}.INDEX"));
+        }
+        if self.groups.is_some() || self.group_of.is_some() {
+            return Err(format!(
+                "job {id} has groups, whose checkpoints cannot be resumed together; fetch them with `starling get --checkpoint`"
+            ));
+        }
+        if !self.state.is_final() {
+            return Err(format!("job {id} has not ended; wait for it, or cancel it first"));
+        }
+        if let Some(why) = self.lacks_checkpoint() {
+            return Err(why);
+        }
+        let after = vec![After { birth: self.birth.clone(), on: On::Any }];
+        let mut spec = JobSpec { after, hold: false, ..JobSpec::clone(&self.spec) };
+        spec.requirements.start_by = None;
+        let mut options = spec.options();
+        options.resumes = Some(Resumed { birth: self.birth.clone() });
+        spec.set_options(&options);
+        Ok(spec)
+    }
+
+    /// Why a job that resumed this one would start from the beginning, if it would.
+    pub(crate) fn lacks_checkpoint(&self) -> Option<String> {
+        let has_one = match self.spec.checkpointing() {
+            Some(_) => self.files.checkpointing.saving.is_some() || self.files.checkpoints().next().is_some(),
+            None => {
+                self.checkpoint.is_some()
+                    || self.spec.checkpoint.is_some() && self.waits_for().next().is_none()
+            }
+        };
+        (!has_one).then(|| {
+            format!(
+                "job {} has no checkpoint to resume from; submit it again to start from the beginning",
+                self.id().short()
+            )
+        })
+    }
+
+    /// Whether this entry of `after` names the job that this one continues.
+    pub fn resumes(&self, after: &After) -> bool {
+        self.spec.options().resumes.is_some_and(|resumed| resumed.birth == after.birth)
+    }
+
+    /// Lists the other job's checkpoints and outputs as those of an attempt 0, and keeps the outputs that it read.
+    pub(crate) fn take_progress(&mut self, from: &JobRecord) {
+        let mut checkpoints: Vec<_> = from.trusted_checkpoints().collect();
+        if checkpoints.is_empty() {
+            checkpoints.extend(from.checkpoint_to_restore());
+        }
+        for (sequence, (_, stored)) in (1..).zip(checkpoints.into_iter().rev()) {
+            let id = CheckpointId { epoch: Epoch(0), sequence };
+            self.share_tree(Role::Checkpoint(id), stored);
+            self.files.checkpointing.newest = Some(id);
+            self.files.checkpointing.ever_durable = true;
+        }
+        self.checkpoint =
+            from.checkpoint.clone().map(|published| Checkpoint { epoch: Epoch(0), ..published });
+        if let Some(outputs) = from.files.outputs() {
+            self.share_tree(Role::Outputs(Epoch(0)), outputs);
+        }
+        for input in from.files.trees.iter().filter(|stored| matches!(stored.role, Role::Version { .. })) {
+            self.share_tree(input.role, input);
+        }
+    }
+
+    /// The job that continues this one.
+    pub fn resumed_as(&self) -> Option<JobId> {
+        self.part::<ResumedAs>().0
+    }
+
+    pub(crate) fn note_resumed_as(&mut self, job: JobId) {
+        self.set_part(&ResumedAs(Some(job)));
+    }
+}

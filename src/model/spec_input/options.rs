@@ -1,0 +1,32 @@
+//! The top-level keys that become [`JobOptions`].
+
+use serde_json::{Value, json};
+use starling_base::Span;
+
+use super::job::SPAN_MAX;
+use crate::input::fill::span;
+use crate::input::{Fields, Mistakes, words};
+use crate::options::JobOptions;
+
+/// `can_continue` says whether the job has stored checkpoints and no groups.
+pub(super) fn read(fields: &mut Fields, can_continue: bool, options: &mut JobOptions, m: &mut Mistakes) {
+    options.stall_timeout = fields.take("stall_timeout", m).and_then(|f| span(f, m, Span::secs(1), SPAN_MAX));
+    let want = match can_continue {
+        true => "must be fail or continue",
+        false => {
+            "must be fail; continue needs a job without groups whose checkpoints Starling keeps, as with checkpoint: ./results"
+        }
+    };
+    let choice =
+        |text: &str| (text == "fail" || can_continue && text == "continue").then(|| text == "continue");
+    options.continue_at_limit =
+        fields.take("on_time_limit", m).and_then(|f| f.read(m, want, choice)) == Some(true);
+}
+
+pub(super) fn render(options: &JobOptions) -> impl Iterator<Item = (String, Value)> {
+    let keys = [
+        ("on_time_limit", options.continue_at_limit.then(|| json!("continue"))),
+        ("stall_timeout", options.stall_timeout.map(|limit| json!(words::span_text(limit)))),
+    ];
+    keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)))
+}

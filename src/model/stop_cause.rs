@@ -1,0 +1,144 @@
+//! Why an attempt was stopped, and why a cluster is closed.
+//!
+//! Released peers and stored records have only a sentence for each. So the sentence's opening words are the encoding of
+//! its cause, and this is the only place that reads them. They never change; the words after them are free.
+
+use crate::node_health::NODE_FAILURE;
+use crate::{Outcome, QueueReport};
+
+/// The cause of an [`Outcome::Stopped`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StopCause {
+    /// An operator drained its cluster. Older peers also say this of a move.
+    Drain,
+    /// Somebody moved the job.
+    Move,
+    /// The record no longer names this attempt.
+    Superseded,
+    /// It gave way to a job of higher priority, in Starling or in the cluster's own scheduler.
+    Preempted,
+    /// It gave way to a reservation.
+    Reservation,
+    /// Its node or GPU failed.
+    NodeFailure,
+    /// Its cluster's lease ran out.
+    LeaseExpired,
+    /// It wrote nothing for its `stall_timeout`.
+    Stalled,
+    /// Something else stopped it, such as a requeue, a cordon or the deletion of its pod.
+    Other,
+}
+
+/// Each cause's own words come before those of the backends that mean the same.
+const OPENINGS: &[(StopCause, &str)] = &[
+    (StopCause::Drain, "drain"),
+    (StopCause::Move, "moved"),
+    (StopCause::Superseded, "superseded"),
+    (StopCause::Preempted, "preempted"),
+    (StopCause::Reservation, "stopped for reservation"),
+    (StopCause::NodeFailure, NODE_FAILURE),
+    (StopCause::NodeFailure, "its node"),
+    (StopCause::NodeFailure, "the machine was restarted"),
+    (StopCause::LeaseExpired, "lost contact"),
+    (StopCause::Stalled, "no progress within stall_timeout"),
+];
+
+impl StopCause {
+    /// The cause that a sentence of any version stands for.
+    pub fn of(text: &str) -> Self {
+        let opens = |words: &str| {
+            text.strip_prefix(words).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', ':']))
+        };
+        OPENINGS.iter().find(|(_, words)| opens(words)).map_or(Self::Other, |(cause, _)| *cause)
+    }
+
+    fn opening(self) -> &'static str {
+        OPENINGS.iter().find(|(cause, _)| *cause == self).map_or("interrupted", |(_, words)| words)
+    }
+
+    /// The sentence for this cause, which goes on with `detail`.
+    pub fn sentence(self, detail: impl std::fmt::Display) -> String {
+        format!("{} {detail}", self.opening())
+    }
+
+    /// The outcome of an attempt that was stopped for this cause.
+    pub fn outcome(self) -> Outcome {
+        Outcome::Stopped(self.opening().into())
+    }
+
+    /// Whether the attempt made room for other work.
+    pub fn gave_way(self) -> bool {
+        matches!(self, Self::Preempted | Self::Reservation)
+    }
+}
+
+impl Outcome {
+    /// Why the attempt was stopped, if it was.
+    pub fn stop_cause(&self) -> Option<StopCause> {
+        if let Self::Stopped(text) = self { Some(StopCause::of(text)) } else { None }
+    }
+}
+
+/// Why a cluster takes no new jobs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClosureCause<'a> {
+    /// An operator drains the peer, so its records and files move too.
+    Draining,
+    /// Any other reason. It may quote a scheduler or an operator.
+    Other(&'a str),
+}
+
+const DRAINS: &str = "drains";
+
+impl ClosureCause<'_> {
+    /// The sentence in the cluster's report.
+    pub fn sentence(self) -> String {
+        if let Self::Other(text) = self { text } else { DRAINS }.to_owned()
+    }
+}
+
+impl QueueReport {
+    /// Why the cluster is closed, if it is.
+    pub fn closure(&self) -> Option<ClosureCause<'_>> {
+        let text = self.closed.as_deref()?;
+        Some(if text == DRAINS { ClosureCause::Draining } else { ClosureCause::Other(text) })
+    }
+}
+
+/// Precedes a tenant's name where a reservation is the reason for a wait. The API hides the name from other tenants.
+pub const RESERVED_FOR_TENANT: &str = "reserved for tenant ";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sentences_of_released_peers_keep_their_causes_whatever_they_quote() {
+        for (text, cause) in [
+            ("drain", StopCause::Drain),
+            ("superseded", StopCause::Superseded),
+            ("preempted by Slurm", StopCause::Preempted),
+            ("preempted: its queue suspended its Job again", StopCause::Preempted),
+            ("stopped for reservation abcd", StopCause::Reservation),
+            ("node failure: n1 is down", StopCause::NodeFailure),
+            ("its node failed", StopCause::NodeFailure),
+            ("lost contact", StopCause::LeaseExpired),
+            ("requeued by Slurm", StopCause::Other),
+            ("its pod was deleted", StopCause::Other),
+            ("node failure-1 was cordoned: preempted for a reservation", StopCause::Other),
+        ] {
+            assert_eq!(StopCause::of(text), cause, "{text}");
+            assert_eq!(cause.outcome().stop_cause(), Some(cause));
+        }
+    }
+
+    #[test]
+    fn nodes_that_slurm_drains_do_not_drain_the_peer() {
+        let closed = |why: &str| QueueReport { closed: Some(why.into()), ..QueueReport::default() };
+        let slurm = "no node is up: drain for maintenance";
+        assert_eq!(closed(slurm).closure(), Some(ClosureCause::Other(slurm)));
+        assert_eq!(closed("drains").closure(), Some(ClosureCause::Draining));
+    }
+}
