@@ -138,3 +138,7 @@ impl JobRecord {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "continuation_tests.rs"]
+mod tests;

@@ -4,7 +4,7 @@ use crate::JobRecord;
 use crate::array::{After, ArrayChange, On};
 use crate::files::holders::Plan;
 use crate::files::{ResultStatus, Role, StoredTree};
-use crate::record::Refused;
+use crate::record::{Birth, Refused};
 
 /// How one entry of a job's `after` stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +55,17 @@ impl JobRecord {
                 unmet(format!("job {id} left no outputs to read"))
             }
             ResultStatus::Complete => DependencyStatus::Met,
+        }
+    }
+
+    /// The result of a job with groups lies in the groups' records, which are read in turn. This is the first of them, or
+    /// the one after this group.
+    pub fn next_group_with_files(&self) -> Option<Birth> {
+        self.spec.files.as_ref()?;
+        match &self.group_of {
+            Some(of) if of.index as usize + 1 >= of.clusters.len() => None,
+            Some(_) => Some(Birth { sequence: self.birth.sequence.checked_add(1)?, ..self.birth.clone() }),
+            None => self.groups.as_ref().and_then(|_| self.child_birth(0)),
         }
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_base::{Instant, JobId, Span};
-use starling_model::array::{ArrayChange, End};
+use starling_model::array::{ArrayChange, End, On};
 use starling_model::dependency::DependencyStatus;
 use starling_model::extension::Amendment;
 use starling_model::files::ResultStatus;
@@ -90,7 +90,13 @@ impl Peer {
             OpResult::Forgotten => None,
             _ => return,
         };
-        let task = match (record.dependency_status(after, other.as_deref()), other) {
+        let status = record.dependency_status(after, other.as_deref());
+        if (&status, after.on) == (&DependencyStatus::Met, On::Ok)
+            && let Some(group) = other.as_ref().and_then(|other| other.next_group_with_files())
+        {
+            return self.propose(Origin::Job(group), Task::Read, Purpose::After { job, which }, PATIENCE);
+        }
+        let task = match (status, other) {
             (DependencyStatus::Waiting, other) => {
                 // Storing a result usually takes moments, so the long pause that has built up would be wasted.
                 if other.is_some_and(|other| other.state.is_final()) {
@@ -103,6 +109,7 @@ impl Peer {
             (DependencyStatus::Met, Some(from)) if record.inherits_from(after) => {
                 Task::Amend(Amendment::Inherit { which, from })
             }
+
             (DependencyStatus::Met, _) => Task::Job(Change::Array(ArrayChange::Met { which })),
             (DependencyStatus::Unmet(why), _) => {
                 Task::Job(Change::Array(ArrayChange::Unmet { why, at: self.now.wall }))

@@ -103,6 +103,17 @@ fn a_job_with_requirements_has_version_11() {
 }
 
 #[test]
+fn a_value_of_version_12_names_the_features_that_its_reader_needs() {
+    let options = r#"{"checkpoint_paths":["results"],"continue_at_limit":true,"stall_timeout":1000000,"warn_all":true,"local_rank":""}"#;
+    let mut json: Json = serde_json::from_slice(&written(&record())[1..]).expect("json");
+    json["spec"]["env"] = json!({ "STARLING_OPTIONS": options });
+    let stored = read(format!("\x0cjob-options\n{json}").as_bytes()).expect("readable");
+    assert_eq!(serde_json::to_string(&stored.spec.options()).expect("json"), options);
+    assert!(written(&stored).starts_with(b"\x0cjob-options\n{"));
+    assert_eq!(read(format!("\x0cjob-options,teleport\n{json}").as_bytes()), Err(ValueError::Version(12)));
+}
+
+#[test]
 fn a_value_of_version_9_is_read_and_written_as_it_was() {
     let golden = [&[9], include_str!("value_checkpoints.golden").trim_end().as_bytes()].concat();
     let mut record = record();

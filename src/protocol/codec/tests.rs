@@ -340,6 +340,15 @@ fn golden_bytes_of_objects() {
 }
 
 #[test]
+fn a_named_message_of_a_later_feature_can_be_read() {
+    let text = r#"{"named":{"name":"teleport","body":{"to":"b"}}}"#;
+    let message = Message::Object(serde_json::from_str(text).expect("a message"));
+    let bytes = encode(&message).expect("written");
+    assert!(bytes.ends_with(text.as_bytes()));
+    assert_eq!(decode::<Message>(&bytes, 100), Ok(message));
+}
+
+#[test]
 fn headers_are_checked() {
     let good: [u8; 7] = frame(Kind::Flash, b"").expect("writes").try_into().expect("only a header");
     assert_eq!(header(&good), Ok((Kind::Flash, 0)));

@@ -1,0 +1,150 @@
+//! Tests of how a job goes on from its checkpoints: after a failure, at its time limit, and as a new job.
+
+use std::sync::Arc;
+
+use starling_base::{Bytes, Home, PeerName, StoreId, TraceId, TreeId};
+
+use super::*;
+use crate::array::{After, On};
+use crate::dependency::DependencyStatus;
+use crate::extension::Amendment;
+use crate::files::holders::Plan;
+use crate::files::{CheckpointChange, FilesChange, Snapshot, Taken, Tree};
+use crate::record::Change;
+use crate::spec_input::{parse_spec, render_spec};
+use crate::{Birth, JobSpec, JobState, Placement};
+
+const CRASH: Outcome = Outcome::Exited(1);
+
+fn home() -> Home {
+    Home { peer: PeerName::new("a").unwrap(), store: StoreId(Default::default()) }
+}
+
+fn spec(keys: &str) -> JobSpec {
+    parse_spec(format!("{{run: x, {keys}}}").as_bytes()).unwrap().spec
+}
+
+fn submit(sequence: u64, spec: JobSpec) -> JobRecord {
+    let birth = Birth {
+        tenant: "default".into(),
+        minter: home().peer,
+        sequence,
+        homes: vec![home()].try_into().unwrap(),
+    };
+    JobRecord::new(birth, spec, TraceId([1; 16]), WallTime(1))
+}
+
+fn tree(number: u8) -> Tree {
+    Tree { id: TreeId::from_bytes([number; 32]), files: 1, bytes: Bytes(1) }
+}
+
+/// Runs one short attempt whose snapshots are all listed after its exit. A snapshot is committed if its number is odd.
+fn attempt(record: &JobRecord, outcome: Outcome, snapshots: &[u8]) -> JobRecord {
+    let (epoch, at, (contact, contact_homes)) = (record.epoch.next(), WallTime(9), Default::default());
+    let placement = Placement { cluster: home().peer, contact, incarnation: 1, series: 1, contact_homes, at };
+    let close = Change::Close { epoch, outcome, started_at: Some(at), at, note: None, nodes: None };
+    let mut record = record.apply(&Change::Place { placement, epoch }).unwrap().apply(&close).unwrap();
+    let plan = Plan { add: vec![home()], drop: Vec::new(), wanted: 1 };
+    let store = |record: &JobRecord, change: Change| {
+        let confirm = FilesChange::Report { number: record.files.next, problem: None };
+        record.apply(&change).unwrap().apply(&Change::Files(confirm)).unwrap()
+    };
+    for &number in snapshots {
+        let taken = Taken { at, committed: number % 2 == 1, took_ms: 0 };
+        let snapshot = Snapshot { sequence: number.into(), tree: tree(number), taken };
+        record = store(&record, CheckpointChange::Add { epoch, snapshot, plan: plan.clone() }.into());
+    }
+    record = record.apply(&CheckpointChange::Saved { epoch, note: None }.into()).unwrap();
+    match record.files.collecting {
+        Some(epoch) => store(
+            &record,
+            Change::Files(FilesChange::AddOutputs { epoch, tree: Some((tree(99), plan)), note: None }),
+        ),
+        None => record,
+    }
+}
+
+fn moved(keys: &str, snapshots: &[u8]) -> JobRecord {
+    attempt(&submit(1, spec(keys)), Outcome::Stopped("drain".into()), snapshots)
+}
+
+fn next(record: &JobRecord) -> (JobState, u32, Tree) {
+    (record.state, record.failures, record.checkpoint_to_restore().unwrap().1.tree)
+}
+
+#[test]
+fn a_job_falls_back_once_and_returns_to_a_snapshot_that_was_not_the_cause() {
+    let record = attempt(&moved("checkpoint: auto, retries: 1", &[2, 4, 6]), CRASH, &[]);
+    assert_eq!(next(&record), (JobState::Pending, 0, tree(4)));
+    let record = attempt(&record, CRASH, &[]);
+    assert_eq!(next(&record), (JobState::Pending, 1, tree(6)));
+    assert_eq!(next(&attempt(&record, CRASH, &[])), (JobState::Failed, 2, tree(6)));
+}
+
+#[test]
+fn a_job_never_falls_back_from_a_commit_or_after_saving() {
+    let committed = attempt(&moved("checkpoint: auto", &[2, 3]), CRASH, &[]);
+    assert_eq!(next(&committed), (JobState::Failed, 1, tree(3)));
+    let saved = attempt(&moved("checkpoint: auto", &[2, 4]), CRASH, &[6]);
+    assert_eq!(next(&saved), (JobState::Failed, 1, tree(6)));
+}
+
+#[test]
+fn a_job_continues_at_its_time_limit_only_if_it_asks_and_makes_progress() {
+    let record =
+        attempt(&submit(1, spec("checkpoint: auto, on_time_limit: continue")), Outcome::TimedOut, &[2]);
+    assert_eq!(next(&record), (JobState::Pending, 0, tree(2)));
+    assert_eq!(attempt(&record, Outcome::TimedOut, &[]).state, JobState::Failed);
+    assert_eq!(
+        attempt(&submit(1, spec("checkpoint: auto")), Outcome::TimedOut, &[2]).state,
+        JobState::Failed
+    );
+}
+
+#[test]
+fn a_resumed_job_takes_over_the_outputs_and_a_checkpoint_to_fall_back_to() {
+    let waiting = submit(1, spec("checkpoint: auto, outputs: out"));
+    assert!(waiting.resumed_spec().unwrap_err().contains("has not ended"));
+    assert!(attempt(&waiting, CRASH, &[]).resumed_spec().unwrap_err().contains("no checkpoint"));
+    let old = attempt(&waiting, CRASH, &[2, 4]);
+    let new = submit(2, old.resumed_spec().unwrap());
+    assert!(matches!(new.dependency_status(&new.spec.after[0], None), DependencyStatus::Unmet(_)));
+    let new = new.amend(&Amendment::Inherit { which: 0, from: Arc::new(old) }).unwrap();
+    assert_eq!((next(&new).2, new.files.outputs().unwrap().tree), (tree(4), tree(99)));
+    assert_eq!(next(&attempt(&new, CRASH, &[])), (JobState::Pending, 0, tree(2)));
+}
+
+#[test]
+fn a_job_reads_the_outputs_of_another_once_they_are_stored() {
+    let source = attempt(&submit(1, spec("checkpoint: auto, outputs: out")), Outcome::Exited(0), &[2]);
+    let after = After { birth: source.birth.clone(), on: On::Ok };
+    let reader =
+        submit(2, JobSpec { after: vec![after.clone()], ..spec(&format!("data: 'job:{}'", source.id())) });
+    let mut storing = source.clone();
+    storing.files.collecting = Some(Epoch(1));
+    assert_eq!(reader.dependency_status(&after, Some(&storing)), DependencyStatus::Waiting);
+    assert_eq!(reader.dependency_status(&after, Some(&source)), DependencyStatus::Met);
+    let ready = reader.amend(&Amendment::Inherit { which: 0, from: Arc::new(source) }).unwrap();
+    assert_eq!((ready.spec.datasets()[0].tree, ready.files.trees[0].tree), (tree(99), tree(99)));
+    assert_eq!(ready.spec.as_submitted(), reader.spec.as_submitted(), "its idempotency key still finds it");
+}
+
+#[test]
+fn the_options_of_a_job_file_are_checked_and_written_back() {
+    let all = spec(
+        "checkpoint: [./results/, ./auto], on_time_limit: continue, stall_timeout: 1m, warn: {to: all}, env: {LOCAL_RANK: ''}",
+    );
+    assert_eq!(all.options().checkpoint_paths, ["results", "auto"]);
+    assert_eq!(parse_spec(render_spec(&all).as_bytes()).unwrap().spec, all);
+    for (keys, cause) in [
+        ("checkpoint: .", "whole working folder"),
+        ("checkpoint: ../x", "must stay inside"),
+        ("checkpoint: [a, a/b]", "overlaps"),
+        ("checkpoint: [a, /b]", "in the working folder"),
+        ("on_time_limit: continue", "checkpoint"),
+        ("env: {STARLING_OPTIONS: x}", "set by the peer"),
+    ] {
+        let said = parse_spec(format!("{{run: x, {keys}}}").as_bytes()).unwrap_err().to_string();
+        assert!(said.contains(cause), "{keys}: {said}");
+    }
+}
