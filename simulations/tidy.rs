@@ -172,7 +172,7 @@ fn the_core_is_a_function() {
 /// An edit to the core must rebuild little, and the simulator must build without the network code.
 #[test]
 fn only_the_driver_and_the_node_depend_on_the_core() {
-    let uses_core = |s: &&Source| s.path.contains('/') && s.code.contains("starling_core");
+    let uses_core = |s: &&Source| member(&s.path) != "facade" && s.code.contains("starling_core");
     let sources = sources();
     let mut users: Vec<&str> = sources.iter().filter(uses_core).map(|s| member(&s.path)).collect();
     users.dedup();
