@@ -19,6 +19,7 @@ use starling_base::{ContactId, Instant, Span, WallTime};
 use starling_host::processes::ProcessId;
 use starling_host::shared_folder;
 use starling_model::Outcome;
+use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
 use starling_model::staging::Staging;
 use starling_protocol::api::{AttemptKey, StopReason};
 
@@ -33,6 +34,8 @@ const ENDED_BYTES: usize = 4_096;
 pub(crate) const VERSION_WITH_SECRETS: u32 = 3;
 /// The version of a replica's spec. An older guard refuses it, rather than run the job without a port.
 pub(crate) const VERSION_OF_REPLICA: u32 = 4;
+/// The version of a spec with [`JobOptions`]. An older guard refuses it, rather than ignore them.
+pub(crate) const VERSION_WITH_OPTIONS: u32 = 5;
 
 /// Of a guard's spec. A guard in an image, or on a scheduler's node, may be older than the peer: it passes over fields that it does
 /// not know, so one that must not be passed over raises this.
@@ -50,7 +53,7 @@ impl TryFrom<u32> for SpecVersion {
     type Error = String;
     fn try_from(version: u32) -> Result<Self, String> {
         match version {
-            1 | VERSION_WITH_SECRETS | VERSION_OF_REPLICA => Ok(Self),
+            1 | VERSION_WITH_SECRETS | VERSION_OF_REPLICA | VERSION_WITH_OPTIONS => Ok(Self),
             _ => Err(format!(
                 "this guard does not know version {version} of a spec: upgrade it to the peer's build"
             )),
@@ -136,10 +139,32 @@ pub struct GuardSpec {
 }
 
 impl GuardSpec {
+    /// A variable of its first rank.
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
+        self.ranks.first()?.env.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    pub(crate) fn options(&self) -> JobOptions {
+        self.variable(OPTIONS_VARIABLE).and_then(JobOptions::decode).unwrap_or_default()
+    }
+
+    /// Whether its program is the `srun` that starts a gang's other guards.
+    pub(crate) fn is_launcher(&self) -> bool {
+        self.first_rank > 0 && self.remote.as_ref().is_some_and(|remote| remote.part.is_empty())
+    }
+
+    /// How many guards run the attempt's ranks.
+    pub(crate) fn guards(&self) -> u32 {
+        let is_part = self.remote.as_ref().is_some_and(|remote| !remote.part.is_empty());
+        self.variable("STARLING_NODES").filter(|_| is_part).and_then(|nodes| nodes.parse().ok()).unwrap_or(1)
+    }
+
     /// The spec as a peer writes it, with the version that its content needs.
     pub(crate) fn versioned(&self) -> serde_json::Result<serde_json::Value> {
         let mut spec = serde_json::to_value(self)?;
-        if self.replica {
+        if self.variable(OPTIONS_VARIABLE).is_some() {
+            spec["version"] = VERSION_WITH_OPTIONS.into();
+        } else if self.replica {
             spec["version"] = VERSION_OF_REPLICA.into();
         } else if !self.secrets.is_empty() {
             spec["version"] = VERSION_WITH_SECRETS.into();
@@ -152,7 +177,7 @@ impl GuardSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NoticeTo {
-    /// Its whole group.
+    /// Its program, or its whole group if the job asks for that or is an sbatch script.
     #[default]
     All,
     /// Its first process: the shell of a batch script.
@@ -470,7 +495,9 @@ impl AttemptDir {
     /// Reads the warning that its guard, or that of its first node, left before the start.
     pub fn note(&self) -> Option<String> {
         let first_node = Some(self.file("node-0")).filter(|node| shared_folder::is_trusted(node));
-        [Some(self.0.clone()), first_node].iter().flatten().find_map(|dir| read_json(&dir.join("note")).ok())
+        let folders = first_node.into_iter().chain([self.0.clone()]);
+        let notes = folders.filter_map(|dir| read_json::<String>(&dir.join("note")).ok());
+        notes.reduce(|first, second| format!("{first}; {second}"))
     }
     /// Leaves a warning for the job's record.
     pub fn write_note(&self, text: &str) -> io::Result<()> {
@@ -620,4 +647,18 @@ pub(super) fn private_file(path: &Path) -> io::Result<File> {
 /// Makes the names in a folder durable.
 pub fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spec_with_options_has_version_5() {
+        let stored: serde_json::Value =
+            serde_json::from_str(include_str!("guard/fixtures/spec-5.json")).expect("JSON");
+        let spec: GuardSpec = serde_json::from_value(stored.clone()).expect("version 5 is read");
+        assert_eq!((spec.options().stall_timeout, spec.options().warn_all), (Some(Span::secs(60)), true));
+        assert_eq!(spec.versioned().expect("JSON"), stored);
+    }
 }

@@ -10,6 +10,7 @@ use starling_protocol::api::{AttemptKey, StopReason};
 use tokio::sync::Notify;
 
 use crate::files::{Binding, Stop};
+use crate::guard::notice::Allowance;
 use crate::guard::remote::Answer;
 
 /// A panic elsewhere leaves these maps whole: every change is one call.
@@ -55,7 +56,7 @@ pub struct Hold {
     pub leased_at: Instant,
     /// Its node or its record was lost: no more answers, since when and why.
     pub fenced: Option<(Instant, String)>,
-    /// It is to stop, and when it is killed.
+    /// It is to stop, and when its guard kills it at the latest.
     pub stop: Option<(Stop, Instant)>,
 }
 
@@ -67,7 +68,7 @@ impl Hold {
 
     /// A later word may only make the end come sooner, and a cancel is a cancel.
     pub fn stop(&mut self, stop: Stop, now: Instant) {
-        let kill_at = now + stop.notice;
+        let kill_at = now + Allowance::of(stop).total;
         let at = self.stop.map_or(kill_at, |(_, at)| at.min(kill_at));
         let reason = match self.stop {
             Some((old, _)) if stop.reason != StopReason::Cancel => old.reason,

@@ -9,8 +9,10 @@ use serde_json::{Value, json};
 use starling_backend::files::write_json_unsynced;
 use starling_backend::hold::open;
 use starling_backend::sampling;
+use starling_backend::status::{self, Status};
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
+use starling_protocol::BackendEvent;
 use starling_protocol::api::AttemptKey;
 
 use super::dra::Offers;
@@ -106,6 +108,21 @@ impl Keeper {
         if let Err(error) = write_json_unsynced(&folder.join(format!("{rank:04}.json")), &samples) {
             tracing::debug!(%key, %error, "an attempt's samples could not be stored");
         }
+    }
+
+    /// Stores a guard's status. Returns whether the guard may go on, which it may unless its whole gang is silent.
+    pub(super) fn keep_status(&self, key: AttemptKey, rank: u32, status: &Status) -> Option<bool> {
+        let running: Vec<u32> = {
+            let mut all = open(&self.live);
+            let live = all.get_mut(&key)?;
+            if let Some(text) = status.note.clone().filter(|_| live.note.is_none()) {
+                live.note = Some(text.clone());
+                self.out.say(BackendEvent::Note { key, text });
+            }
+            (0..live.kept.parts).filter(|rank| !live.parts.contains_key(rank)).collect()
+        };
+        status.store(&self.dir(key), rank).ok()?;
+        Some(!(status.is_silent && status::are_silent(&self.dir(key), running)))
     }
 
     pub(super) fn samples(&self, key: AttemptKey) -> Option<Samples> {

@@ -26,6 +26,7 @@ use starling_backend::line::Hears;
 use starling_backend::local::parse_key_of;
 use starling_backend::replica::tunnel::Tunnels;
 use starling_backend::secrets::SecretSource;
+use starling_backend::status::Status;
 use starling_base::{ContactId, Instant, Span, WallTime};
 use starling_host::clock;
 use starling_model::Outcome;
@@ -279,7 +280,10 @@ impl Keeper {
             What::Files(report) => answer.files = Some(self.files_reported(key, (index, &guard), &report)),
             What::Samples(text) => {
                 if self.has_right(key, index, &guard) {
-                    self.keep_samples(key, (index, &guard), &text);
+                    match Status::from_message(&text) {
+                        Some(status) => answer.may = self.keep_status(key, index, &status),
+                        None => self.keep_samples(key, (index, &guard), &text),
+                    }
                 }
             }
             What::Started(started) => {

@@ -10,11 +10,13 @@ use starling_data::{Error, ErrorKind, Limits};
 use starling_host::clock;
 
 use crate::barrier::Round;
-use crate::copy::{self, PARTIAL, Survey};
+use crate::copy::{self, Method, PARTIAL};
 use crate::dir::{self, Dir};
-use crate::{AWAITED, BYPASSED, FOLDER, Progress, SAVED, SPOOL, Spool, not_taken, queue, settings};
+use crate::source::Source;
+use crate::survey::Survey;
+use crate::{AWAITED, BYPASSED, Progress, SPOOL, Spool, not_taken, queue, settings};
 
-/// A background writer, such as a logger, may touch the folder during a copy. Only what changed is copied again.
+/// A background writer may touch the folder during a copy. Only what changed is copied again.
 const TRIES: u32 = 4;
 const POLL: Duration = Duration::from_millis(50);
 
@@ -63,13 +65,14 @@ impl Spool {
                     queue::wait_for_room(&spool, commit.patience)?;
                 }
                 began = clock::now();
-                other = self.other_folder(commit.folder)?;
+                other = self.other_folder(&spool, commit.folder)?;
                 let survey = match &other {
                     Some(folder) => take(folder, &spool, settings.limits, &mut renamed)?,
                     None => self.copy_patiently(&spool, settings.limits)?,
                 };
-                if survey.files == 0 && !settings.lockstep {
-                    let path = other.clone().unwrap_or_else(|| self.folder());
+                if survey.files() == 0 && !settings.lockstep {
+                    let kept = || self.source_in_job(&spool).ok()?.kept.into_iter().next();
+                    let path = other.clone().or_else(kept).unwrap_or_else(|| self.folder());
                     return Err(invalid(format!("there are no files in {}", path.display())));
                 }
                 let sequence = if settings.lockstep {
@@ -77,27 +80,29 @@ impl Spool {
                 } else {
                     queue::next_sequence(&spool)
                 };
-                Ok((Committed { sequence, files: survey.files, bytes: survey.bytes }, survey.fingerprint))
+                Ok((Committed { sequence, files: survey.files(), bytes: survey.bytes() }, survey))
             };
             prepare().map_err(not_taken)
         });
-        let outcome = round.decide(prepared.clone().map(|(committed, _)| committed)).and_then(|committed| {
-            let publish = || {
-                if other.is_some() {
-                    spool.set(BYPASSED, &true)?;
-                    if settings(&spool)?.lockstep {
-                        spool.set(&queue::other_folder(committed.sequence), &true)?;
+        let outcome = round
+            .decide(prepared.as_ref().map(|(committed, _)| *committed).map_err(Error::clone))
+            .and_then(|committed| {
+                let publish = || {
+                    if other.is_some() {
+                        spool.set(BYPASSED, &true)?;
+                        if settings(&spool)?.lockstep {
+                            spool.set(&queue::other_folder(committed.sequence), &true)?;
+                        }
                     }
-                }
-                queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true, began)
-            };
-            let queued = publish().map(|()| committed).map_err(not_taken);
-            round.confirm(&queued);
-            queued
-        });
+                    queue::push(&spool, &spool.at(PARTIAL), committed.sequence, true, began)
+                };
+                let queued = publish().map(|()| committed).map_err(not_taken);
+                round.confirm(&queued);
+                queued
+            });
         // None of these steps decides whether the snapshot counts.
         let _ = match (&outcome, other, prepared) {
-            (Ok(_), None, Ok((_, fingerprint))) => spool.set(SAVED, &fingerprint),
+            (Ok(_), None, Ok((_, survey))) => survey.note_as_saved(&spool),
             (Ok(_), Some(folder), _) if !renamed => dir::remove(&folder),
             (Err(_), Some(folder), _) if renamed => fs::rename(spool.at(PARTIAL), folder),
             _ => dir::remove(&spool.at(PARTIAL)),
@@ -106,12 +111,18 @@ impl Spool {
     }
 
     /// The real path of the folder that the job named, unless that is the checkpoint folder.
-    fn other_folder(&self, named: Option<&Path>) -> io::Result<Option<PathBuf>> {
+    fn other_folder(&self, spool: &Dir, named: Option<&Path>) -> io::Result<Option<PathBuf>> {
         let Some(named) = named else { return Ok(None) };
         let real = named.canonicalize().ok().filter(|real| real.is_dir());
         let real = real.ok_or_else(|| invalid(format!("there is no folder {}", named.display())))?;
-        if self.folder().canonicalize().is_ok_and(|folder| folder == real) {
-            return Ok(None);
+        match self.source_in_job(spool) {
+            Ok(source) if source.is_at(&real) => return Ok(None),
+            Ok(source) if !source.kept.is_empty() => {
+                return Err(invalid(
+                    "this job's `checkpoint` names its folders, so commit without a folder".into(),
+                ));
+            }
+            _ => {}
         }
         let needed = [self.shared().join(SPOOL).canonicalize(), std::env::current_dir()];
         if needed.iter().flatten().any(|path| path.starts_with(&real)) {
@@ -125,10 +136,11 @@ impl Spool {
 
     fn copy_patiently(&self, spool: &Dir, limits: Limits) -> io::Result<Survey> {
         let path = self.folder();
-        let folder = self.open(FOLDER).map_err(|_| invalid(format!("{} is not a folder", path.display())))?;
+        let folder =
+            self.source_in_job(spool).map_err(|_| invalid(format!("{} is not a folder", path.display())))?;
         let mut tries = 1;
         loop {
-            match copy::copy(&folder, &path, spool, limits) {
+            match copy_unchanged(&folder, spool, limits) {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy && tries < TRIES => tries += 1,
                 result => return result,
             }
@@ -172,19 +184,25 @@ impl Spool {
     }
 }
 
+/// Copies a folder, and fails if anything but its logs changes meanwhile.
+fn copy_unchanged(source: &Source, spool: &Dir, limits: Limits) -> io::Result<Survey> {
+    let survey = source.survey(limits)?;
+    copy::copy(source, &survey, spool, Method::Copy)?;
+    let is_same = source.survey(limits)?.fingerprint_of_saves() == survey.fingerprint_of_saves();
+    if is_same { Ok(survey) } else { Err(dir::changed()) }
+}
+
 /// Brings another folder to [`PARTIAL`]: by rename, or by a copy if it is on another file system.
 fn take(path: &Path, spool: &Dir, limits: Limits, renamed: &mut bool) -> io::Result<Survey> {
-    let folder = Dir::open(path)?;
-    let survey = copy::survey(&folder, limits, &mut |_| {})?;
+    let folder = Source::whole(path)?;
+    let survey = folder.survey(limits)?;
     dir::remove(&spool.at(PARTIAL))?;
     match fs::rename(path, spool.at(PARTIAL)) {
         Ok(()) => {
             *renamed = true;
-            copy::prepare_in_place(&folder, path, &survey).map(|()| survey)
+            copy::prepare_in_place(&folder, &survey).map(|()| survey)
         }
-        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-            copy::copy(&folder, path, spool, limits)
-        }
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => copy_unchanged(&folder, spool, limits),
         Err(error) => Err(io::Error::other(format!("{} cannot be moved: {error}", path.display()))),
     }
 }

@@ -1,18 +1,17 @@
 //! Makes a snapshot of a folder: a copy that reuses unchanged files, or the folder itself.
 
 use std::collections::HashSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use starling_base::Bytes;
-use starling_data::Limits;
 use starling_host::shared_folder::Pinned;
 
-use crate::dir::{self, Dir, Entry};
+use crate::dir::{self, Dir};
+use crate::source::Source;
+use crate::survey::{Item, Survey, version};
 use crate::times;
 
 /// Where a snapshot is built.
@@ -21,73 +20,25 @@ const CACHE: &str = "cache";
 /// With more files, one sync of the whole file system is faster than one of each file.
 const SYNCED_SINGLY_MAX: u64 = 1_000;
 
-/// The state of a folder, judged without reading its files.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Survey {
-    /// Changes whenever anything in the folder does.
-    pub fingerprint: String,
-    /// Files and links.
-    pub files: u64,
-    pub bytes: u64,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Method {
+    Copy,
+    /// A file that does not fit gets a hard link. Nobody may write to the folder any more.
+    CopyOrLink,
 }
 
-/// Names one state of one file.
-fn version(meta: &Metadata) -> String {
-    let (modified, changed) = ((meta.mtime(), meta.mtime_nsec()), (meta.ctime(), meta.ctime_nsec()));
-    format!(
-        "{:x}-{:x}-{:x}.{:x}-{:x}.{:x}",
-        meta.ino(),
-        meta.len(),
-        modified.0,
-        modified.1,
-        changed.0,
-        changed.1
-    )
-}
-
-/// Looks at everything in a folder, and passes the version of each file to `found`.
-pub(crate) fn survey(folder: &Dir, limits: Limits, found: &mut dyn FnMut(String)) -> io::Result<Survey> {
-    let (mut hasher, mut files, mut folders, mut bytes) = (blake3::Hasher::new(), 0u64, 0u64, 0u64);
-    folder.walk(&mut |entry| {
-        hasher.update(entry.path.as_os_str().as_bytes()).update(b"\0");
-        if entry.meta.is_dir() {
-            folders += 1;
-        } else {
-            let version = version(entry.meta);
-            hasher.update(version.as_bytes());
-            found(version);
-            files += 1;
-            bytes = bytes.saturating_add(if entry.meta.is_file() { entry.meta.len() } else { 0 });
-        }
-        hasher.update(b"\0");
-        let limit = if bytes > limits.bytes {
-            format!("{} (data.checkpoint_bytes)", Bytes(limits.bytes))
-        } else if files > limits.files || folders > limits.files.max(1_000) {
-            format!("{} files (data.checkpoint_files)", limits.files)
-        } else {
-            return Ok(());
-        };
-        Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("the folder is over the limit of {limit}")))
-    })?;
-    Ok(Survey { fingerprint: format!("{:.32}", hasher.finalize().to_hex().as_str()), files, bytes })
-}
-
-/// Copies a folder, which the job knows as `known_as`, to [`PARTIAL`] in the spool, and syncs the copy. It fails if
-/// the folder changes meanwhile. The caller holds the spool's lock.
-pub(crate) fn copy(from: &Dir, known_as: &Path, spool: &Dir, limits: Limits) -> io::Result<Survey> {
-    let mut versions = HashSet::new();
-    let before = survey(from, limits, &mut |version| versions.extend([OsString::from(version)]))?;
+/// Copies what a survey lists to [`PARTIAL`] in the spool, and syncs the copy. It fails if a file has changed since the
+/// survey, except that a log may have grown. The caller holds the spool's lock.
+pub(crate) fn copy(from: &Source, survey: &Survey, spool: &Dir, method: Method) -> io::Result<()> {
+    let versions: HashSet<OsString> = survey.0.values().map(|item| version(&item.meta).into()).collect();
     dir::remove(&spool.at(PARTIAL))?;
     let cache = spool.sub(CACHE).or_else(|_| spool.make(CACHE))?;
     for outdated in cache.names()?.iter().filter(|name| !versions.contains(*name)) {
         dir::remove(&cache.at(outdated))?;
     }
-    let copied = fill(from, known_as, spool, &cache, &versions).and_then(|snapshot| {
-        times::record(from, &snapshot)?;
-        if survey(from, limits, &mut |_| {})? != before {
-            return Err(dir::changed());
-        }
-        sync(&snapshot, &before)
+    let copied = fill(from, survey, spool, &cache, method).and_then(|snapshot| {
+        times::record(survey, &snapshot)?;
+        sync(&snapshot, survey)
     });
     if let Err(error) = &copied {
         // A full disk gets its space back. What cannot be removed now is removed by the next snapshot.
@@ -96,44 +47,52 @@ pub(crate) fn copy(from: &Dir, known_as: &Path, spool: &Dir, limits: Limits) -> 
             let _ = dir::remove(&spool.at(CACHE));
         }
     }
-    copied.map(|()| before)
+    copied
 }
 
-fn fill(
-    from: &Dir,
-    known_as: &Path,
-    spool: &Dir,
-    cache: &Dir,
-    versions: &HashSet<OsString>,
-) -> io::Result<Dir> {
+fn fill(source: &Source, survey: &Survey, spool: &Dir, cache: &Dir, method: Method) -> io::Result<Dir> {
     let snapshot = spool.make(PARTIAL)?;
     let begun = snapshot.0.metadata()?;
-    let mut targets = vec![snapshot];
-    from.walk(&mut |entry| {
-        targets.truncate(entry.path.iter().count());
-        let Some(to) = targets.last() else { return Ok(()) };
-        if entry.meta.is_dir() {
-            let made = to.make(entry.name)?;
-            targets.push(made);
-            return Ok(());
-        }
-        let version = OsString::from(version(entry.meta));
-        if !versions.contains(&version) {
-            return Err(dir::changed());
-        }
-        if entry.meta.is_symlink() {
-            return symlink(link_target(entry, known_as)?, to.at(entry.name));
-        }
-        if fs::hard_link(cache.at(&version), to.at(entry.name)).is_err() {
-            copy_file(entry, to)?;
-            if is_settled(entry.meta, &begun) {
+    let mut levels = vec![(source.dir.sub(".")?, snapshot)];
+    let mut add = |path: &Path, item: &Item| {
+        levels.truncate(path.iter().count());
+        let Some(((from, to), name)) = levels.last().zip(path.file_name()) else { return Ok(()) };
+        let cached = cache.at(version(&item.meta));
+        if item.meta.is_dir() {
+            let next = (from.sub(name)?, to.make(name)?);
+            levels.push(next);
+        } else if item.meta.is_symlink() {
+            let target = fs::read_link(from.at(name))?;
+            if version(&from.at(name).symlink_metadata()?) != version(&item.meta) {
+                return Err(dir::changed());
+            }
+            symlink(source.link_target(path, target), to.at(name))?;
+        } else if fs::hard_link(&cached, to.at(name)).is_err() {
+            match copy_file(from, name, item, to) {
                 // Without hard links, every snapshot is a full copy.
-                let _ = fs::hard_link(to.at(entry.name), cache.at(&version));
+                Ok(()) if is_settled(&item.meta, &begun) => drop(fs::hard_link(to.at(name), cached)),
+                Err(error) if method == Method::CopyOrLink && is_full(&error) => {
+                    dir::remove(&to.at(name))?;
+                    fs::hard_link(from.at(name), to.at(name)).map_err(|_| error)?;
+                }
+                copied => copied?,
             }
         }
         Ok(())
-    })?;
-    Ok(targets.swap_remove(0))
+    };
+    for (path, item) in &survey.0 {
+        add(path, item).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy => {
+                io::Error::new(io::ErrorKind::ResourceBusy, format!("{path:?} changed while it was copied"))
+            }
+            kind => io::Error::new(kind, format!("{path:?}: {error}")),
+        })?;
+    }
+    Ok(levels.swap_remove(0).1)
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether a later write would certainly give the file another version. Time stamps advance in ticks, and on some
@@ -143,39 +102,37 @@ fn is_settled(file: &Metadata, now: &Metadata) -> bool {
     millis(now) - millis(file) > if file.ctime_nsec() == 0 { 2_000 } else { 20 }
 }
 
-fn copy_file(entry: &Entry<'_>, to: &Dir) -> io::Result<()> {
-    let source = entry.parent.read(entry.name)?;
-    let is_same = |file: &File| Ok::<_, io::Error>(version(&file.metadata()?) == version(entry.meta));
+fn copy_file(from: &Dir, name: &OsStr, item: &Item, to: &Dir) -> io::Result<()> {
+    let source = from.read(name)?;
+    let is_same = |file: &File| {
+        let has_grown = |now: &Metadata| now.ino() == item.meta.ino() && now.len() >= item.meta.len();
+        file.metadata().map(|now| version(&now) == version(&item.meta) || item.is_log() && has_grown(&now))
+    };
     if !is_same(&source)? {
         return Err(dir::changed());
     }
-    let mut target = to.create(entry.name, if entry.meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
+    let mut target = to.create(name, if item.meta.mode() & 0o100 == 0 { 0o644 } else { 0o755 })?;
     if rustix::fs::ioctl_ficlone(&target, &source).is_err() {
         // The peer's records may be on this disk, so a copy that cannot fit must not fill it.
         let disk = rustix::fs::fstatvfs(&target)?;
-        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < entry.meta.len() {
+        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < item.meta.len() {
             return Err(rustix::io::Errno::NOSPC.into());
         }
-        io::copy(&mut (&source).take(entry.meta.len()), &mut target)?;
+        io::copy(&mut (&source).take(item.meta.len()), &mut target)?;
+    } else {
+        target.set_len(item.meta.len())?;
     }
     if is_same(&source)? { Ok(()) } else { Err(dir::changed()) }
 }
 
-/// The next attempt's folder has another path, so an absolute link into the folder becomes relative.
-fn link_target(link: &Entry<'_>, folder: &Path) -> io::Result<PathBuf> {
-    let target = fs::read_link(link.location())?;
-    let Ok(inside) = target.strip_prefix(folder) else { return Ok(target) };
-    let up: PathBuf = link.path.iter().skip(1).map(|_| "..").collect();
-    Ok(Some(up.join(inside)).filter(|path| !path.as_os_str().is_empty()).unwrap_or_else(|| ".".into()))
-}
-
 /// Prepares a folder to be a snapshot itself. Unlike [`copy`], it must not run beside a less privileged job.
-pub(crate) fn prepare_in_place(folder: &Dir, known_as: &Path, survey: &Survey) -> io::Result<()> {
+pub(crate) fn prepare_in_place(source: &Source, survey: &Survey) -> io::Result<()> {
+    let folder = &source.dir;
     grant(folder, 0o044)?;
-    times::record(folder, folder)?;
+    times::record(survey, folder)?;
     folder.walk(&mut |entry| {
-        if entry.meta.is_symlink() && fs::read_link(entry.location())?.starts_with(known_as) {
-            let target = link_target(entry, known_as)?;
+        if entry.meta.is_symlink() && fs::read_link(entry.location())?.is_absolute() {
+            let target = source.link_target(entry.path, fs::read_link(entry.location())?);
             fs::remove_file(entry.location())?;
             symlink(target, entry.location())?;
         }
@@ -204,7 +161,7 @@ pub(crate) fn grant(folder: &Dir, bits: u32) -> io::Result<()> {
 
 /// After a power failure, an unsynced snapshot would have its name but not its bytes.
 fn sync(snapshot: &Dir, survey: &Survey) -> io::Result<()> {
-    if survey.files > SYNCED_SINGLY_MAX {
+    if survey.files() > SYNCED_SINGLY_MAX {
         return Ok(rustix::fs::syncfs(&snapshot.0)?);
     }
     snapshot.walk(&mut |entry| match entry.meta.is_symlink() {

@@ -2,7 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
-use std::io;
+use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -15,6 +15,8 @@ use serde::de::DeserializeOwned;
 const DEPTH_MAX: usize = 100;
 /// Twice the largest limit on a checkpoint's files.
 const NAMES_MAX: usize = 2_000_000;
+/// Room for a list of the most files that a checkpoint may have.
+const STORED_BYTES_MAX: u64 = 128 << 20;
 /// Without NONBLOCK, opening a FIFO would wait for ever.
 const SAFELY: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
 
@@ -48,6 +50,13 @@ impl Dir {
 
     pub fn sub(&self, name: impl AsRef<Path>) -> io::Result<Self> {
         Self::open(&self.at(name))
+    }
+
+    /// The folder that holds a path below this one, and the path's last part.
+    pub fn parent_of<'a>(&self, path: &'a Path) -> io::Result<(Self, &'a OsStr)> {
+        let parent =
+            path.parent().into_iter().flatten().try_fold(self.sub(".")?, |dir, part| dir.sub(part))?;
+        Ok((parent, path.file_name().ok_or(io::ErrorKind::InvalidInput)?))
     }
 
     /// Makes a subfolder that every user may change, because an image may run as anybody. The root above is private.
@@ -91,16 +100,25 @@ impl Dir {
 
     /// Visits the files, folders and links below it, each folder before its content. Sockets and FIFOs are left out.
     pub fn walk(&self, visit: &mut dyn FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
-        self.walk_below(Path::new(""), visit)
+        self.walk_below(Path::new(""), &|_| true, visit)
     }
 
-    fn walk_below(&self, here: &Path, visit: &mut dyn FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
+    /// The same for the paths that count, each with `here` in front.
+    pub fn walk_below(
+        &self,
+        here: &Path,
+        counts: &dyn Fn(&Path) -> bool,
+        visit: &mut dyn FnMut(&Entry<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
         if here.iter().count() > DEPTH_MAX {
             let message = format!("folders are nested more than {DEPTH_MAX} deep");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         for name in self.names()? {
             let path = here.join(&name);
+            if !counts(&path) {
+                continue;
+            }
             let named = |error: io::Error| match error.kind() {
                 io::ErrorKind::NotFound => changed(),
                 io::ErrorKind::FileTooLarge | io::ErrorKind::ResourceBusy => error,
@@ -111,7 +129,7 @@ impl Dir {
                 visit(&Entry { parent: self, name: &name, path: &path, meta: &meta }).map_err(named)?;
             }
             if meta.is_dir() {
-                self.sub(&name).map_err(named)?.walk_below(&path, visit)?;
+                self.sub(&name).map_err(named)?.walk_below(&path, counts, visit)?;
             }
         }
         Ok(())
@@ -129,6 +147,19 @@ impl Dir {
         fs::rename(&aside, self.at(name)).inspect_err(|_| drop(fs::remove_file(&aside)))
     }
 
+    /// Reads a value that is too large for a link.
+    pub fn load<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        serde_json::from_reader(io::BufReader::new(self.read(name).ok()?.take(STORED_BYTES_MAX))).ok()
+    }
+
+    /// Replaces such a value, and returns its file, which is not synced.
+    pub fn store(&self, name: &str, value: &impl Serialize) -> io::Result<File> {
+        let (aside, bytes) = (format!("{name}.{:08x}", rand::random::<u32>()), serde_json::to_vec(value)?);
+        let mut file = self.create(&aside, 0o644)?;
+        let stored = file.write_all(&bytes).and_then(|()| fs::rename(self.at(&aside), self.at(name)));
+        stored.map(|()| file).inspect_err(|_| drop(fs::remove_file(self.at(&aside))))
+    }
+
     /// Sets a value unless it is set, and returns the one that counts.
     pub fn set_once<T: Serialize + DeserializeOwned>(&self, name: &str, value: T) -> io::Result<T> {
         match symlink(serde_json::to_string(&value)?, self.at(name)) {
@@ -140,6 +171,11 @@ impl Dir {
 
 pub(crate) fn changed() -> io::Error {
     io::Error::new(io::ErrorKind::ResourceBusy, "files changed while they were copied")
+}
+
+/// Whether the error means that there is no folder, or something else in its place.
+pub(crate) fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 /// Removes whatever is at a path, without following links.

@@ -9,6 +9,7 @@
 //! ROOT/job/spool/snapshot-7-KIND-TIME/  a complete snapshot; it gets this name by a rename. TIME includes how long it took
 //! ROOT/job/spool/cache/                 hard links to the last snapshot's files, so unchanged ones are not copied again
 //! ROOT/job/spool/NAME                   small values, such as counters
+//! ROOT/kept.json                        the folders in the working folder that stand in for the checkpoint folder, if any
 //! ROOT/claimed/snapshot-…/              snapshots that are being stored
 //! ```
 //!
@@ -22,10 +23,20 @@ mod barrier;
 mod commit;
 mod copy;
 mod dir;
+mod formats;
+mod last;
+mod names;
+mod observer;
 mod queue;
+mod rhythm;
+mod source;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod times;
+mod unfinished;
+mod user_folder;
+mod writers;
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -34,9 +45,12 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use starling_data::{Error, ErrorKind, Limits};
 
-pub use self::automatic::Watcher;
+pub use self::automatic::{Schedule, Watcher};
 pub use self::commit::{Commit, Committed};
 use self::dir::Dir;
+pub use self::last::{Ending, Exit};
+pub use self::names::is_diagnostic;
+pub use self::observer::{Observation, Observer, Saving};
 pub use self::queue::Spooled;
 pub use self::times::Times;
 
@@ -44,6 +58,10 @@ pub use self::times::Times;
 pub const SPOOL_VARIABLE: &str = "STARLING_CHECKPOINT_SPOOL";
 /// The environment variable that says how many ranks share that spool.
 pub const RANKS_VARIABLE: &str = "STARLING_CHECKPOINT_RANKS";
+/// Where a job sees its working folder, if mounts allow it.
+pub const STABLE_WORKDIR: &str = "/starling/attempt/run";
+/// Where it then sees the root of its spool.
+pub const STABLE_SPOOL: &str = "/starling/checkpoints";
 
 const JOB: &str = "job";
 const FOLDER: &str = "checkpoint";
@@ -63,6 +81,8 @@ const AWAITED: &str = "awaited";
 const SAVED: &str = "saved";
 /// Set once the job has committed another folder. The checkpoint folder is then older than its last checkpoint.
 const BYPASSED: &str = "bypassed";
+/// Set if an earlier attempt of the job has committed.
+const COMMITTED_BEFORE: &str = "committed-before";
 
 /// What is fixed for the life of a spool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,11 +168,10 @@ impl Spool {
         self.restored()
     }
 
-    /// Call this after a checkpoint was written into the folder, and before the job starts.
-    pub fn restored(&self) -> io::Result<()> {
-        let folder = self.open(FOLDER)?;
-        times::apply(&folder)?;
-        self.open(SPOOL)?.set(SAVED, &copy::survey(&folder, Limits::NONE, &mut |_| {})?.fingerprint)
+    /// Notes that an earlier attempt has committed. Such a job gets no snapshot after a crash, and periodic ones only
+    /// if it asks for them.
+    pub fn expect_commits(&self) -> io::Result<()> {
+        self.open(SPOOL)?.set(COMMITTED_BEFORE, &true)
     }
 
     /// Lets a container that runs as any user change the restored files. Call it before [`Self::restored`].
@@ -168,6 +187,10 @@ impl Spool {
 
 fn settings(spool: &Dir) -> io::Result<Settings> {
     spool.get(SETTINGS).ok_or_else(|| io::Error::other("the spool's settings are missing"))
+}
+
+fn commits(spool: &Dir) -> bool {
+    spool.get::<u64>(LAST_COMMIT).is_some() || spool.get::<bool>(COMMITTED_BEFORE).is_some()
 }
 
 /// Explains why no snapshot was taken.

@@ -3,9 +3,12 @@
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::time::{Duration, SystemTime};
 
-use starling_base::Span;
+use starling_base::{Instant, Span};
 
+use super::automatic::Look;
 use super::*;
+
+mod saves;
 
 const ALONE: Commit<'static> = Commit { folder: None, rank: 0, ranks: 1, patience: Span::secs(60) };
 const LIMITS: Limits = Limits { bytes: 1_000, files: 10 };
@@ -40,8 +43,23 @@ fn drain(spool: &Spool) -> Vec<(u64, bool, usize)> {
     std::iter::from_fn(next).collect()
 }
 
+fn watcher_of(spool: &Spool, node: u32, nodes: u32) -> Watcher {
+    Watcher::new(spool.clone(), (node, nodes), Schedule { every: Span::secs(20), is_default: false }, 0)
+}
+
+/// Advances this test's clock.
+fn after(span: Span) -> Instant {
+    thread_local!(static NOW: std::cell::Cell<Instant> = const { std::cell::Cell::new(Instant(0)) });
+    NOW.set(NOW.get() + span);
+    NOW.get()
+}
+
 fn looks(watcher: &mut Watcher) -> bool {
-    (0..2).any(|_| watcher.look().expect("looked"))
+    (0..2).any(|_| watcher.look(after(Span::secs(10))) == Ok(Look::Taken))
+}
+
+fn ended(spool: &Spool, ending: Ending) {
+    spool.note_exit(0, Exit { ranks: 1, ending, needs_progress: ending >= Ending::Failed }).expect("noted");
 }
 
 #[test]
@@ -51,7 +69,7 @@ fn the_spool_is_bounded_and_an_automatic_snapshot_replaces_no_commit() {
         save(&spool, step);
         assert_eq!(spool.commit(&ALONE).expect("committed").sequence, step as u64);
     }
-    let mut watcher = Watcher::new(spool.clone(), 0, 1);
+    let mut watcher = watcher_of(&spool, 0, 1);
     for step in 5..=7 {
         save(&spool, step);
         assert!(looks(&mut watcher));
@@ -97,7 +115,7 @@ fn links_into_the_folder_and_modification_times_survive() {
         |name| new.folder().join(name).metadata().and_then(|meta| meta.modified()).expect("a time");
     assert_eq!([modified("run/step-900"), modified("run/step-1000")], [time(1_000), time(2_000)]);
     assert_eq!(fs::read_dir(new.folder()).expect("listed").count(), 1, "the list of times is gone");
-    assert!(!looks(&mut Watcher::new(new, 0, 1)), "a restored folder is not new");
+    assert!(!looks(&mut watcher_of(&new, 0, 1)), "a restored folder is not new");
 }
 
 #[test]
@@ -125,8 +143,8 @@ fn a_committed_folder_is_moved_and_the_stale_checkpoint_folder_is_never_taken() 
     let next = folder.path().join("next");
     write(next.join("step"), "xx");
     spool.commit(&Commit { folder: Some(&next), ..ALONE }).expect("committed");
-    assert!(!next.exists() && !looks(&mut Watcher::new(spool.clone(), 0, 1)));
-    spool.note_exit(0, 1, true).expect("noted");
+    assert!(!next.exists() && !looks(&mut watcher_of(&spool, 0, 1)));
+    ended(&spool, Ending::Stopped);
     spool.take_last().expect("nothing to take");
     assert_eq!(drain(&spool), [(1, true, 2)]);
 }
@@ -158,8 +176,8 @@ fn ranks_with_separate_spools_number_their_snapshots_alike() {
         spool.commit(&ALONE).expect("committed");
     }
     spool.commit(&Commit { patience: Span::ZERO, ..ALONE }).expect_err("none may be dropped to make room");
-    assert!(!looks(&mut Watcher::new(spool.clone(), 0, 1)));
-    spool.note_exit(0, 1, true).expect("noted");
+    assert!(!looks(&mut watcher_of(&spool, 0, 1)));
+    ended(&spool, Ending::Stopped);
     spool.take_last().expect("taken");
     assert_eq!(drain(&spool), [(4, true, 1), (6, true, 2), (9, false, 2)]);
 }
@@ -167,7 +185,7 @@ fn ranks_with_separate_spools_number_their_snapshots_alike() {
 #[test]
 fn a_periodic_snapshot_waits_until_the_files_are_quiet_and_closed_on_every_node() {
     let (spool, _folder) = spool(false);
-    let (mut first, mut second) = (Watcher::new(spool.clone(), 0, 2), Watcher::new(spool.clone(), 1, 2));
+    let (mut first, mut second) = (watcher_of(&spool, 0, 2), watcher_of(&spool, 1, 2));
     let mut both = || (0..3).any(|_| looks(&mut first) | looks(&mut second));
     assert!(!both(), "the folder is empty");
     save(&spool, 1);
@@ -177,28 +195,32 @@ fn a_periodic_snapshot_waits_until_the_files_are_quiet_and_closed_on_every_node(
     let _reader = fs::File::open(spool.folder().join("step")).expect("opened");
     assert!(both());
     assert!(!both(), "nothing is new");
-    let mut alone = Watcher::new(spool.clone(), 0, 1);
+    let mut alone = watcher_of(&spool, 0, 1);
     for step in 2..6 {
         save(&spool, step);
-        assert_eq!(alone.look(), Ok(false), "it is still changing");
+        assert_eq!(alone.look(after(Span::secs(1))), Ok(Look::HeldBack("step keeps changing".into())));
     }
     assert!(!looks(&mut first) && !looks(&mut first), "the other node has not confirmed");
     assert_eq!(drain(&spool), [(1, false, 1)]);
 }
 
 #[test]
-fn the_last_snapshot_needs_every_rank_to_exit_after_a_notice() {
+fn a_job_that_commits_gets_a_last_snapshot_only_if_every_rank_exits_after_a_notice() {
     let (spool, _folder) = spool(false);
+    spool.expect_commits().expect("noted");
+    // Older supervisors note it like this.
+    let note_exit =
+        |rank: u32, orderly: bool| Dir::open(spool.root())?.set(&format!("exit-{rank}"), &(2, orderly));
     save(&spool, 1);
     let last = || {
         spool.take_last().expect("looked");
         drain(&spool)
     };
-    spool.note_exit(0, 2, true).expect("noted");
+    note_exit(0, true).expect("noted");
     assert!(last().is_empty(), "the supervisor of rank 1 was killed");
-    spool.note_exit(1, 2, false).expect("noted");
+    note_exit(1, false).expect("noted");
     assert!(last().is_empty(), "rank 1 was killed");
-    spool.note_exit(1, 2, true).expect("noted");
+    note_exit(1, true).expect("noted");
     assert_eq!([last(), last()], [vec![(1, false, 1)], vec![]]);
 }
 
@@ -237,9 +259,9 @@ fn links_that_the_job_makes_are_not_followed() {
 
     fs::remove_dir(spool.folder()).expect("removed");
     symlink(&outside, spool.folder()).expect("a link");
-    spool.note_exit(0, 1, true).expect("noted");
+    ended(&spool, Ending::Stopped);
     spool.take_last().expect("nothing to take");
-    assert!(!looks(&mut Watcher::new(spool.clone(), 0, 1)) && drain(&spool).is_empty());
+    assert!(!looks(&mut watcher_of(&spool, 0, 1)) && drain(&spool).is_empty());
 
     fs::remove_dir_all(&values).expect("removed");
     symlink(&outside, &values).expect("a link");

@@ -12,6 +12,8 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
 use crate::dir::{self, Dir};
+use crate::source::Source;
+use crate::survey::Survey;
 
 /// The name ends in a hash, so that the files of a gang's ranks can be merged into one folder.
 const PREFIX: &[u8] = b".starling-times-";
@@ -44,6 +46,17 @@ impl Times {
         }
     }
 
+    pub(crate) fn apply(&self, folder: &Source) -> io::Result<()> {
+        folder.walk(&mut |entry| {
+            if let Some((seconds, nanos)) = self.0.get(entry.path.as_os_str().as_bytes()) {
+                let time = Timespec { tv_sec: *seconds, tv_nsec: *nanos as _ };
+                let times = Timestamps { last_access: time, last_modification: time };
+                let _ = utimensat(CWD, entry.location(), &times, AtFlags::SYMLINK_NOFOLLOW);
+            }
+            Ok(())
+        })
+    }
+
     /// Whether a file was written after it was restored with the times of `restored`. None if either lacks its time.
     pub fn rewritten(&self, restored: &Self, path: &Path) -> Option<bool> {
         let path = path.as_os_str().as_bytes();
@@ -53,21 +66,20 @@ impl Times {
     }
 }
 
-/// Lists the times of `folder` in a new file in `snapshot`.
-pub(crate) fn record(folder: &Dir, snapshot: &Dir) -> io::Result<()> {
+/// Lists the times of a survey in a new file in `snapshot`.
+pub(crate) fn record(survey: &Survey, snapshot: &Dir) -> io::Result<()> {
     // An interrupted commit may have left a list behind.
     for name in snapshot.names()?.iter().filter(|name| name.as_bytes().starts_with(PREFIX)) {
         dir::remove(&snapshot.at(name))?;
     }
     let (mut list, mut count) = (Vec::new(), 0);
-    folder.walk(&mut |entry| {
-        if list.len() < if entry.path == entry.name { BYTES_MAX } else { DEEP_BYTES_MAX } {
-            write!(list, "{} {} ", entry.meta.mtime(), entry.meta.mtime_nsec())?;
-            list.extend(entry.path.as_os_str().as_bytes().iter().chain(&[0]));
+    for (path, item) in survey.0.iter().filter(|(path, _)| !Times::is_list(path)) {
+        if list.len() < if path.iter().count() == 1 { BYTES_MAX } else { DEEP_BYTES_MAX } {
+            write!(list, "{} {} ", item.meta.mtime(), item.meta.mtime_nsec())?;
+            list.extend(path.as_os_str().as_bytes().iter().chain(&[0]));
             count += 1;
         }
-        Ok(())
-    })?;
+    }
     if count < 2 {
         return Ok(());
     }
@@ -77,6 +89,11 @@ pub(crate) fn record(folder: &Dir, snapshot: &Dir) -> io::Result<()> {
 
 /// Applies and removes the lists in a restored folder.
 pub(crate) fn apply(folder: &Dir) -> io::Result<()> {
+    take(folder)?.apply(&Source::whole(&folder.at("."))?)
+}
+
+/// Reads and removes the lists in a restored folder.
+pub(crate) fn take(folder: &Dir) -> io::Result<Times> {
     let mut times = Times::default();
     for name in folder.names()?.iter().filter(|name| name.as_bytes().starts_with(PREFIX)) {
         let mut list = Vec::new();
@@ -85,14 +102,7 @@ pub(crate) fn apply(folder: &Dir) -> io::Result<()> {
         dir::remove(&folder.at(name))?;
         times.add(&list);
     }
-    folder.walk(&mut |entry| {
-        if let Some((seconds, nanos)) = times.0.get(entry.path.as_os_str().as_bytes()) {
-            let time = Timespec { tv_sec: *seconds, tv_nsec: *nanos as _ };
-            let times = Timestamps { last_access: time, last_modification: time };
-            let _ = utimensat(CWD, entry.location(), &times, AtFlags::SYMLINK_NOFOLLOW);
-        }
-        Ok(())
-    })
+    Ok(times)
 }
 
 fn parse(line: &[u8]) -> Option<(&[u8], (i64, i64))> {

@@ -1,69 +1,51 @@
-//! What a guard does for checkpoints: it runs the watcher for `every`, notes whether the job exited after a notice,
-//! and warns when an explicit checkpoint path is empty.
+//! What a guard does for checkpoints: it runs the watcher that takes periodic snapshots, and notes how the job ended.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::File;
+use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
-use rustix::process::{Pid, Signal, WaitStatus, kill_process, test_kill_process_group};
+use rustix::process::{Pid, Signal, WaitStatus, kill_process};
 use starling_base::{Instant, Span};
-use starling_host::{clock, say};
+use starling_host::clock;
 use starling_model::Outcome;
-use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool, Watcher};
+use starling_model::stop_cause::StopCause;
+use starling_spool::{Ending, Exit, RANKS_VARIABLE, SPOOL_VARIABLE, Schedule, Spool, Watcher};
 
+use super::monitor::Monitor;
 use super::watchdog::Watchdog;
-use super::{Guard, Rank, logs, outcome_of};
-use crate::files::{AttemptDir, GuardSpec, NoticeTo};
+use super::{Guard, logs, outcome_of};
+use crate::files::{AttemptDir, GuardSpec};
 
 /// Tells this binary, run once more, to be the watcher. Its value is the guard's process id.
 pub const WATCHER_VARIABLE: &str = "STARLING_GUARD_WATCHER";
+/// Set if the job has not chosen the interval of its snapshots.
+const DEFAULT_INTERVAL_VARIABLE: &str = "STARLING_GUARD_DEFAULT_INTERVAL";
 /// How often the guard looks whether others have finished saving.
 pub const SAVING_POLL: Span = Span::millis(50);
 /// The signals of a crash or a kill. A shell reports them as 128 plus their number.
 const FATAL: [Signal; 6] = [Signal::ILL, Signal::ABORT, Signal::BUS, Signal::FPE, Signal::KILL, Signal::SEGV];
 
 /// This guard's place among the ranks that share a spool.
-struct Share {
-    spool: Spool,
-    first: u32,
+pub(super) struct Share {
+    pub spool: Spool,
+    pub first: u32,
     ranks: u32,
 }
 
-fn variable<'a>(spec: &'a GuardSpec, name: &str) -> Option<&'a str> {
-    spec.ranks.first()?.env.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
-}
-
-fn share(spec: &GuardSpec) -> Option<Share> {
-    let ranks = variable(spec, RANKS_VARIABLE)?.parse().ok()?;
+pub(super) fn share(spec: &GuardSpec) -> Option<Share> {
+    let ranks = spec.variable(RANKS_VARIABLE)?.parse().ok()?;
     let first = if ranks == 1 { 0 } else { spec.first_rank };
-    Some(Share { spool: Spool::at(variable(spec, SPOOL_VARIABLE)?), first, ranks })
+    Some(Share { spool: Spool::at(spec.variable(SPOOL_VARIABLE)?), first, ranks })
 }
 
 fn every(spec: &GuardSpec) -> Option<Span> {
-    variable(spec, "STARLING_CHECKPOINT_EVERY")?.parse().ok().map(Span::secs)
+    spec.variable("STARLING_CHECKPOINT_EVERY")?.parse().ok().map(Span::secs)
 }
 
 impl Guard {
-    /// The warning for a later attempt that finds nothing at the job's own checkpoint path. It is noted for the peer too.
-    pub(super) fn missing_checkpoint(&self) -> Option<String> {
-        let applies = self.spec.key.epoch.0 > 1 && self.spec.first_rank == 0 && share(&self.spec).is_none();
-        let path = variable(&self.spec, "CHECKPOINT_PATH").filter(|path| applies && !path.contains("://"))?;
-        let is_empty = match fs::read_dir(self.spec.workdir.join(path)) {
-            Ok(mut entries) => entries.next().is_none(),
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        };
-        let note = is_empty.then(|| format!("no checkpoint was found at {path:.300}"))?;
-        // The log has the warning in any case.
-        let _ = self.dir.write_note(&note);
-        Some(format!(
-            "starling: warning: {note}, so this attempt may start from the beginning. With `checkpoint: auto`, \
-             checkpoints follow the job.\n"
-        ))
-    }
-
     /// `stderr` is the first rank's. The watcher ends with the job's other processes.
     pub(super) fn start_watcher(&mut self, stderr: OwnedFd) {
         if share(&self.spec).is_none() || every(&self.spec).is_none() {
@@ -84,59 +66,68 @@ impl Guard {
         let failed = reaped.iter().any(|(pid, status)| {
             self.ranks.iter().any(|rank| rank.pid == *pid) && outcome_of(*status) != Outcome::Exited(0)
         });
+        if failed && !self.had_notice() {
+            self.monitor.iter().for_each(Monitor::end);
+        }
         if let Some(watcher) = self.watcher.take_if(|_| failed) {
             // An error means that it has ended already.
             let _ = kill_process(watcher, Signal::KILL);
         }
     }
 
-    fn had_notice(&self) -> bool {
-        let asked = |outcome: &Outcome| {
-            matches!(outcome, Outcome::Stopped(_) | Outcome::TimedOut | Outcome::Cancelled)
-        };
-        self.warned || self.stopping.as_ref().is_some_and(|stopping| asked(&stopping.outcome))
-    }
-
-    /// Whether the notice has ended a rank's shell, while the program that it started is still saving.
-    pub(super) fn is_saving(&self) -> bool {
-        let outlived = |rank: &Rank| {
-            rank.status.is_some_and(|status| status.signaled()) && test_kill_process_group(rank.pid).is_ok()
-        };
-        self.spec.notice_to == NoticeTo::All
-            && self.had_notice()
-            && share(&self.spec).is_some()
-            && self.ranks.iter().any(outlived)
-    }
-
-    /// Whether every rank has exited after a notice, without a kill or a crash. Ask before the rest is killed.
-    pub(super) fn exited_after_notice(&self) -> bool {
-        let is_orderly = |rank: &Rank| match rank.status.map(outcome_of) {
-            Some(Outcome::Exited(code)) => FATAL.iter().all(|signal| code != 128 + signal.as_raw()),
-            Some(Outcome::Signaled(signal)) => {
-                [self.notice_signal(), Signal::TERM].iter().any(|notice| notice.as_raw() == signal)
+    /// Whether a rank that ended like this was neither killed nor crashed.
+    pub(super) fn is_orderly(&self, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Exited(code) => FATAL.iter().all(|signal| *code != 128 + signal.as_raw()),
+            Outcome::Signaled(signal) => {
+                self.had_notice()
+                    && [self.notice_signal(), Signal::TERM].iter().any(|notice| notice.as_raw() == *signal)
             }
             _ => false,
+        }
+    }
+
+    /// How the ranks ended. Ask before the rest is killed.
+    pub(super) fn ending(&self) -> Ending {
+        let mut outcomes = self.ranks.iter().map(|rank| rank.status.map(outcome_of));
+        // After one rank has failed, the guard ends the others.
+        let by_guard = self.notice.told_to_end.then(|| Outcome::Signaled(self.notice_signal().as_raw()));
+        let is_orderly = |outcome: Option<Outcome>| {
+            outcome.is_some_and(|outcome| self.is_orderly(&outcome) || Some(outcome) == by_guard)
         };
-        self.had_notice()
-            && !self.ranks.is_empty()
-            && self.ranks.iter().all(is_orderly)
-            && !self.is_saving()
-            && !self.watchdog.as_ref().is_some_and(Watchdog::fired)
+        if self.running_since.is_none()
+            || !outcomes.clone().all(is_orderly)
+            || self.is_saving()
+            || self.watchdog.as_ref().is_some_and(Watchdog::fired)
+        {
+            Ending::Killed
+        } else if self.had_notice() {
+            if self.notice.interrupted { Ending::Interrupted } else { Ending::Stopped }
+        } else if outcomes.all(|outcome| outcome == Some(Outcome::Exited(0))) {
+            Ending::Succeeded
+        } else {
+            Ending::Failed
+        }
     }
 
-    /// Whether every rank has exited with 0. Scripts often save their final model where they save checkpoints.
-    pub(super) fn succeeded(&self) -> bool {
-        !self.ranks.is_empty()
-            && self.ranks.iter().all(|rank| rank.status.map(outcome_of) == Some(Outcome::Exited(0)))
-            && !self.had_notice()
-    }
-
-    /// Notes in the spool how the ranks ended. This decides whether the folder becomes a checkpoint.
-    pub(super) fn note_exit(&self, orderly: bool) {
+    /// Notes in the spool how the ranks ended. This decides what the last snapshot holds.
+    pub(super) fn note_exit(&self, ending: Ending) {
         let Some(Share { spool, first, ranks }) = share(&self.spec) else { return };
+        let outcome = self.stopping.as_ref().map(|stopping| &stopping.outcome);
+        let is_planned = outcome.is_none_or(|outcome| {
+            *outcome == Outcome::Cancelled
+                || outcome.stop_cause().is_some_and(|cause| cause != StopCause::Stalled)
+        });
+        // A snapshot of several pods needs every part, and often only the first pod saves.
+        let is_further_pod = first != self.spec.first_rank;
+        let exit = Exit {
+            ranks,
+            ending,
+            needs_progress: (!is_planned || self.running_since.is_none()) && !is_further_pod,
+        };
         let mut own = (first..).take(self.spec.ranks.len());
-        if let Err(error) = own.try_for_each(|rank| spool.note_exit(rank, ranks, orderly)) {
-            logs::note(&format!("{} gets no last snapshot: {error}", self.spec.key));
+        if let Err(error) = own.try_for_each(|rank| spool.note_exit(rank, exit)) {
+            logs::note(&format!("{} cannot note how its ranks ended: {error}", self.spec.key));
         }
     }
 
@@ -146,7 +137,7 @@ impl Guard {
         else {
             return;
         };
-        while share.spool.exited_after_notice().is_none() && clock::now() < until {
+        while !share.spool.have_exited(share.ranks) && clock::now() < until {
             std::thread::sleep(SAVING_POLL.to_std());
         }
     }
@@ -168,5 +159,8 @@ pub fn watch(dir: &Path, guard: &str) -> ExitCode {
     };
     let (Some(share), Some(every)) = (share(&spec), every(&spec)) else { return ExitCode::FAILURE };
     let nodes = if share.ranks as usize > spec.ranks.len() { share.ranks } else { 1 };
-    Watcher::new(share.spool, share.first, nodes).run(every, |error| say!("starling: warning: {error}"))
+    let schedule = Schedule { every, is_default: spec.variable(DEFAULT_INTERVAL_VARIABLE).is_some() };
+    let since =
+        AttemptDir::new(dir.to_owned()).guarded().ok().flatten().map_or(0, |guarded| guarded.guard.start);
+    Watcher::new(share.spool, (share.first, nodes), schedule, since).run()
 }

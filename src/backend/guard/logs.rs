@@ -196,6 +196,8 @@ pub struct Stream {
     copy: Option<File>,
     /// Looks for the metrics that the job reports.
     listener: Option<Listener>,
+    /// The job has written since this was last asked.
+    was_active: bool,
 }
 
 impl Stream {
@@ -210,6 +212,7 @@ impl Stream {
             file,
             copy: None,
             listener: None,
+            was_active: false,
         })
     }
 
@@ -269,6 +272,18 @@ impl Stream {
             self.pipe.take().and_then(|pipe| rustix::io::ioctl_fionread(pipe).ok()).unwrap_or(0);
     }
 
+    /// Whether the job has written since the last call.
+    pub(super) fn take_activity(&mut self) -> bool {
+        std::mem::take(&mut self.was_active)
+    }
+
+    /// Adds a warning of Starling's own, unless that would block.
+    pub(super) fn warn(&mut self, text: &str) {
+        if self.file.echo.is_none_or(|to| has_room(to, 0)) {
+            self.file.write(format!("starling: warning: {text}\n").as_bytes());
+        }
+    }
+
     fn piece(&self) -> usize {
         let reserved = if self.soft_breaks { SOFT_BREAK.len() + 1 } else { 0 };
         if self.file.echo.is_some() { rustix::pipe::PIPE_BUF - reserved } else { CHUNK }
@@ -309,6 +324,7 @@ impl Stream {
     }
 
     fn write(&mut self, bytes: &[u8]) {
+        self.was_active = true;
         self.listener.iter_mut().for_each(|listener| listener.hear(bytes));
         if let Some(Err(error)) = self.copy.as_mut().map(|copy| copy.write_all(bytes)) {
             // A file that ends early is better than one with a gap.

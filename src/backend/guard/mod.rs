@@ -11,17 +11,22 @@ mod courier;
 mod deadline;
 mod forwarder;
 mod group_addresses;
+pub(crate) mod init;
 pub mod logs;
 mod mask;
+mod monitor;
+pub(crate) mod notice;
 pub(crate) mod output_files;
 mod pod;
 mod rank;
 pub(crate) mod reaper;
+mod recipients;
 pub mod remote;
 mod sampler;
 mod secrets;
 mod signals;
 mod transfer;
+mod warnings;
 mod watchdog;
 
 use std::fs::File;
@@ -37,11 +42,15 @@ use starling_base::{Instant, Span, WallTime};
 pub use starling_host::GuardEntry as Entry;
 use starling_host::{clock, processes, say};
 use starling_model::Outcome;
+use starling_model::stop_cause::StopCause;
 use starling_protocol::api::StopReason;
+use starling_spool::Ending;
 
 pub use self::courier::{STEP_VARIABLE as TRANSFER_STEP_VARIABLE, Step as TransferStep};
 use self::deadline::Deadline;
 use self::logs::{RotatingFile, Stream};
+use self::monitor::Monitor;
+use self::notice::{Allowance, Notice};
 pub use self::pod::{HOSTS_FILE, HOSTS_VARIABLE, WARNINGS_VARIABLE, spec_text as pod_spec_text};
 use self::remote::{Asker, What};
 use self::sampler::Sampler;
@@ -70,6 +79,9 @@ const EXEC_TIME_MAX: Span = Span::secs(30);
 pub fn main(dir: &Path, entry: Entry) -> ExitCode {
     if let Ok(rank) = std::env::var(rank::RANK_VARIABLE) {
         return rank::become_program(dir, &rank);
+    }
+    if let Ok(command) = std::env::var(init::COMMAND_VARIABLE) {
+        return init::main(&command);
     }
     if let Ok(plan) = std::env::var(isolation::view::PLAN_VARIABLE) {
         return isolation::view::main(&plan);
@@ -180,7 +192,8 @@ struct Guard {
     watcher: Option<Pid>,
     running_since: Option<(Instant, WallTime)>,
     stopping: Option<Stopping>,
-    warned: bool,
+    notice: Notice,
+    monitor: Option<Monitor>,
     /// The scheduler was asked for the same warning that the guard gave by its own clock, and is still to give it.
     echo_due: bool,
     asker: Option<Asker>,
@@ -226,7 +239,8 @@ impl Guard {
             watcher: None,
             running_since: None,
             stopping: None,
-            warned: false,
+            notice: Notice::default(),
+            monitor: None,
             echo_due: false,
             asker,
             signals,
@@ -263,17 +277,32 @@ impl Guard {
                 self.reap();
             }
         }
-        let after_notice = begun.is_ok() && self.exited_after_notice();
+        self.monitor.iter().for_each(Monitor::end);
+        let ending = self.ending();
+        if self.notice.told_to_end && self.stopping.is_none() {
+            // The early warning has ended it. The other nodes have until the limit.
+            let kill_at = self.limit().unwrap_or_else(clock::now);
+            self.stopping = Some(Stopping { outcome: Outcome::TimedOut, kill_at });
+        } else if ending == Ending::Succeeded && self.spec.guards() == 1 && self.monitor.is_some() {
+            // It has finished while the signal waited for its last save.
+            self.stopping.take_if(|stopping| stopping.outcome != Outcome::Cancelled);
+        }
+        let after_notice = matches!(ending, Ending::Stopped | Ending::Interrupted);
         self.others_save_until = self.stopping.as_ref().filter(|_| after_notice).map(|s| s.kill_at);
-        let orderly = after_notice || (begun.is_ok() && self.succeeded());
         self.end_tree();
-        self.note_exit(orderly);
+        self.log_notices();
+        self.note_exit(ending);
         crate::other_user::hand_back(&self.dir);
         match (begun, self.stopping.take()) {
             (_, Some(stopping)) => stopping.outcome,
             (Err(reason), None) => Outcome::NotStarted(reason),
             (Ok(()), None) => Outcome::Exited(0),
         }
+    }
+
+    /// When `max_runtime` is over.
+    fn limit(&self) -> Option<Instant> {
+        Some(self.running_since?.0 + self.spec.max_runtime?)
     }
 
     /// Without notice, where there is no other reason yet: its time is over.
@@ -313,7 +342,7 @@ impl Guard {
             .map_err(|e| format!("the supervisor cannot write to the attempt's folder: {e}"))?;
         self.bring()?;
         self.pick_ports()?;
-        let missing_checkpoint = self.missing_checkpoint();
+        let warnings = self.opening_warnings();
         self.sandbox = Sandbox::prepare(Confinement::read(self.dir.path())?.as_ref())?;
         if let Some(deadline) = self.deadline {
             // Writing may have taken any time.
@@ -325,7 +354,9 @@ impl Guard {
                 Some(watchdog.map_err(|e| format!("the supervisor cannot start its watchdog thread: {e}"))?);
         }
         // No thread can be started after the sandbox.
-        self.sampler = Sampler::new(&self.spec, &self.dir);
+        self.monitor = Monitor::start(&self.spec, &self.dir, &self.wake, own.start)
+            .map_err(|e| format!("the supervisor cannot start its monitor thread: {e}"))?;
+        self.sampler = Sampler::new(&self.spec, &self.dir, self.monitor.clone());
         self.sandbox.start()?;
         let latest = self.deadline.map_or(clock::now() + EXEC_TIME_MAX, |d| d.kill_at());
         let mut output = self.open_output_files(latest.min(clock::now() + EXEC_TIME_MAX));
@@ -341,7 +372,7 @@ impl Guard {
                 .map_err(|reason| format!("rank {index}: {reason}"))?;
             if index == 0 {
                 pod::warnings().for_each(|text| checkpoints::warn(&rank.warnings, &text));
-                missing_checkpoint
+                warnings
                     .iter()
                     .chain(&output.warnings)
                     .for_each(|text| checkpoints::warn(&rank.warnings, text));
@@ -372,6 +403,7 @@ impl Guard {
         }
         self.tell(What::Started(started));
         self.sampler.iter().for_each(Sampler::begin);
+        self.monitor.iter().for_each(Monitor::note_activity);
         Ok(())
     }
 
@@ -443,18 +475,29 @@ impl Guard {
             watchdog.put_off(deadline.kill_at());
         }
         self.read_stop(now);
-        let Some((since, _)) = self.running_since else { return };
+        if self.running_since.is_none() {
+            return;
+        }
         if let Some(deadline) = self.deadline.filter(|d| now >= d.notice_at()) {
             // A renewal after this does not help: the job was told, and ends as it was told.
-            self.interrupt(Outcome::Stopped(LOST_CONTACT.into()), deadline.kill_at().since(now), now);
+            self.interrupt(
+                Outcome::Stopped(LOST_CONTACT.into()),
+                Allowance::within(deadline.kill_at().since(now)),
+                now,
+            );
         }
         if self.warn_at().is_some_and(|at| now >= at) {
             self.echo_due = self.spec.remote.is_some() && self.spec.notice_to != NoticeTo::All;
-            self.warn();
+            self.warn(now);
         }
-        if self.spec.max_runtime.is_some_and(|max| now >= since + max) {
-            self.interrupt(Outcome::TimedOut, self.spec.notice, now);
+        if self.limit().is_some_and(|limit| now >= limit) {
+            self.interrupt(Outcome::TimedOut, Allowance::planned(self.spec.notice), now);
         }
+        if self.stopping.is_none() && self.monitor.as_ref().is_some_and(Monitor::has_stalled) {
+            self.interrupt(StopCause::Stalled.outcome(), Allowance::at_once(self.spec.notice), now);
+        }
+        self.deliver(clock::now());
+        self.log_notices();
     }
 
     /// What the scheduler wants: its SIGTERM is an order, other signals are the user's.
@@ -464,10 +507,10 @@ impl Guard {
                 self.terminated = true;
                 let wait = self.spec.remote.as_ref().map_or(Span::ZERO, |r| r.kill_wait);
                 let notice = wait.scale(3, 4).min(self.spec.notice.max(Span::secs(1)));
-                self.stop(Outcome::Stopped(BY_SCHEDULER.into()), notice, now);
+                self.stop(Outcome::Stopped(BY_SCHEDULER.into()), Allowance::within(notice), now);
             } else if self.spec.notice_signal == Some(signal.as_raw()) {
                 if !std::mem::take(&mut self.echo_due) {
-                    self.warn();
+                    self.warn(now);
                 }
             } else if self.spec.notice_to == NoticeTo::All {
                 self.signal_ranks(signal, NoticeTo::All);
@@ -494,66 +537,10 @@ impl Guard {
         loop {
             let now = clock::now();
             self.read_signals(now);
-            if self.stopping.is_some() || now >= until {
+            if self.terminated || now >= until {
                 return;
             }
             std::thread::sleep(Span::millis(10).to_std());
-        }
-    }
-
-    fn signal_ranks(&self, signal: Signal, to: NoticeTo) {
-        for rank in self.ranks.iter().filter(|r| r.status.is_none()) {
-            let pid = rank.pid.as_raw_nonzero().get();
-            let others = match to {
-                NoticeTo::All => {
-                    processes::signal_group(pid, signal);
-                    continue;
-                }
-                NoticeTo::First => Vec::new(),
-                NoticeTo::Others => processes::descendants(pid),
-            };
-            for process in others.iter().filter(|p| !p.zombie) {
-                processes::signal(process.id, signal);
-            }
-            // A shell becomes its last command: then the first one is all that there is.
-            if others.is_empty() {
-                // Not reaped yet, so the number is its own.
-                let _ = rustix::process::kill_process(rank.pid, signal);
-            }
-        }
-    }
-
-    /// When the programs are told that their limit comes.
-    fn warn_at(&self) -> Option<Instant> {
-        let (since, _) = self.running_since.filter(|_| self.stopping.is_none() && !self.warned)?;
-        Some(since + (self.spec.max_runtime? - self.spec.warn_before?))
-    }
-
-    /// Tells the programs that their limit comes, so that they save their progress.
-    fn warn(&mut self) {
-        if self.ranks.iter().all(|r| r.status.is_some()) {
-            // Nobody is there yet who could hear it: the clock says it again.
-            return;
-        }
-        let first = !std::mem::replace(&mut self.warned, true);
-        self.signal_ranks(self.notice_signal(), self.spec.notice_to);
-        if first {
-            self.run_command();
-        }
-    }
-
-    fn notice_signal(&self) -> Signal {
-        self.spec.notice_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM)
-    }
-
-    /// Starts the job's own command for a warning, beside its programs; it ends with them at the latest.
-    fn run_command(&self) {
-        let running = self.ranks.iter().find(|r| r.status.is_none());
-        let Some(rank) = running.filter(|_| self.spec.warn_command.is_some()) else { return };
-        let mut command = rank::warning_step(&self.dir, rank.pid, self.spec.inherit, &self.secrets);
-        // It is reaped with the other children that are no ranks.
-        if let Err(error) = command.spawn() {
-            logs::note(&format!("{}: the warning command could not be started: {error}", self.spec.key));
         }
     }
 
@@ -600,31 +587,7 @@ impl Guard {
         {
             stopping.outcome = outcome.clone();
         }
-        self.interrupt(outcome, stop.notice, now);
-    }
-
-    /// Stops it, unless it has ended by itself while the loop stood still: that must not be run again.
-    fn interrupt(&mut self, outcome: Outcome, notice: Span, now: Instant) {
-        if self.ranks.is_empty() || !self.ranks.iter().all(Rank::has_ended) {
-            self.stop(outcome, notice, now);
-        }
-    }
-
-    /// Gives notice, once; a later word may only make the end come sooner.
-    fn stop(&mut self, outcome: Outcome, notice: Span, now: Instant) {
-        let kill_at = now + notice;
-        if let Some(stopping) = &mut self.stopping {
-            stopping.kill_at = stopping.kill_at.min(kill_at);
-            return;
-        }
-        let foreseen = outcome == Outcome::TimedOut || outcome == Outcome::Stopped(BY_SCHEDULER.into());
-        self.stopping = Some(Stopping { outcome, kill_at });
-        if self.warned && foreseen {
-            // Its time to save is over.
-            return self.signal_ranks(Signal::TERM, NoticeTo::All);
-        }
-        self.signal_ranks(self.notice_signal(), self.spec.notice_to);
-        self.run_command();
+        self.interrupt(outcome, Allowance::of(stop), now);
     }
 
     fn kill_at(&self) -> Option<Instant> {
@@ -635,13 +598,11 @@ impl Guard {
 
     fn next_look(&self) -> Option<Instant> {
         let now = clock::now();
-        let limit = match (&self.stopping, self.running_since, self.spec.max_runtime) {
-            (None, Some((since, _)), Some(max)) => Some(since + max),
-            _ => None,
-        };
+        let limit = self.limit().filter(|_| self.stopping.is_none());
         let notice = self.deadline.filter(|_| self.stopping.is_none()).map(|d| d.notice_at());
         let renewal = self.deadline.map(|d| now + d.look_every());
-        let saving = self.is_saving().then(|| now + checkpoints::SAVING_POLL);
+        let saving =
+            (self.notice.needs_polling() || self.is_saving()).then(|| now + checkpoints::SAVING_POLL);
         [self.kill_at(), limit, notice, renewal, saving, self.warn_at()].into_iter().flatten().min()
     }
 
@@ -673,7 +634,20 @@ impl Guard {
     }
 
     fn copy_output(&mut self) {
-        self.ranks.iter_mut().flat_map(|r| &mut r.streams).for_each(Stream::copy);
+        for stream in self.ranks.iter_mut().flat_map(|r| &mut r.streams) {
+            stream.copy();
+            if stream.take_activity() {
+                self.monitor.iter().for_each(Monitor::note_activity);
+            }
+        }
+    }
+
+    fn log_notices(&mut self) {
+        if let (Some(monitor), Some(Rank { streams: [_, stderr], .. })) =
+            (&self.monitor, self.ranks.first_mut())
+        {
+            monitor.take_unlogged().iter().for_each(|notice| stderr.warn(notice));
+        }
     }
 
     /// Takes the status of whoever ended; the first rank that fails decides for all.
@@ -688,13 +662,19 @@ impl Guard {
             if outcome != Outcome::Exited(0) && self.watchdog.as_ref().is_some_and(Watchdog::fired) {
                 self.lose_contact();
             }
-            if self.stopping.is_none() {
+            if self.stopping.is_none() || self.notice.is_pending() {
                 self.hear_scheduler(&outcome);
             }
             let Some(rank) = self.ranks.iter_mut().find(|r| r.pid == pid) else { continue };
             rank.status = Some(status);
-            if outcome != Outcome::Exited(0) && self.stopping.is_none() {
-                self.stop(outcome, self.spec.notice, clock::now());
+            // After SIGTERM as an early warning, the programs that are still saving keep their time.
+            let is_expected = self.notice.told_to_end && self.is_orderly(&outcome);
+            if outcome != Outcome::Exited(0)
+                && !is_expected
+                && (self.stopping.is_none() || self.notice.is_pending())
+            {
+                let outcome = if self.notice.told_to_end { Outcome::TimedOut } else { outcome };
+                self.stop(outcome, Allowance::at_once(self.spec.notice), clock::now());
             }
         }
     }

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 
-use starling_base::{Instant, Span};
+use starling_base::{Bytes, Instant, Span};
 use starling_host::clock;
 use starling_model::samples::{self, Samples};
 use starling_protocol::api::AttemptKey;
 
 use self::metric_lines::{LINE_MAX, MetricLines};
 use super::logs;
+use super::monitor::Monitor;
 use super::remote::{Asker, What};
 use crate::container;
 use crate::files::{AttemptDir, GuardSpec, Remote, write_json_unsynced};
@@ -28,6 +29,8 @@ use crate::sampling::{FILE, Sampling};
 const LAST_LOOK_WITHIN: Span = Span::secs(3);
 /// How often the container daemon is asked for a container's process.
 const LOOKUPS_MAX: u32 = 6;
+/// An exact look at memory slows the job while it lasts, so the pause after it is this many times as long.
+const PAUSE_PER_EXACT_LOOK: u64 = 200;
 
 /// The samples so far, and what the next one is compared with.
 #[derive(Debug, Default)]
@@ -120,7 +123,7 @@ pub(super) struct Sampler {
 
 impl Sampler {
     /// Starts the thread, which waits for [`Self::begin`]. An attempt runs without samples rather than not at all.
-    pub fn new(spec: &GuardSpec, dir: &AttemptDir) -> Option<Self> {
+    pub fn new(spec: &GuardSpec, dir: &AttemptDir, monitor: Option<Monitor>) -> Option<Self> {
         let sampling = spec.sampling.clone()?;
         let now = clock::now();
         let samples = Samples::new(clock::wall().0, sampling.every);
@@ -135,8 +138,13 @@ impl Sampler {
         let daemon = spec.containers.clone().filter(|runtime| !container::is_podman(runtime));
         let names = spec.ranks.iter().filter_map(|rank| rank.container.clone());
         let unfound = daemon.map(|daemon| (daemon, names.collect()));
-        let thread =
-            Thread { sampling: sampling.clone(), shared: shared.clone(), unfound, containers: Vec::new() };
+        let thread = Thread {
+            sampling: sampling.clone(),
+            shared: shared.clone(),
+            monitor,
+            unfound,
+            containers: Vec::new(),
+        };
         let (orders, received) = sync_channel(2);
         let started = std::thread::Builder::new().name("sampler".into()).spawn(move || thread.run(&received));
         started.inspect_err(|error| logs::note(&format!("{} is not sampled: {error}", spec.key))).ok()?;
@@ -176,6 +184,7 @@ struct Thread {
     /// The container daemon's client, and the containers whose processes are not known yet.
     unfound: Option<(PathBuf, Vec<String>)>,
     containers: Vec<i32>,
+    monitor: Option<Monitor>,
 }
 
 impl Thread {
@@ -184,6 +193,7 @@ impl Thread {
         let mut meter = smi.map_or_else(|| Meter::open(&self.sampling), Meter::Program);
         let (every, began) = (self.sampling.every, open(&self.shared.recording).began);
         let (guard, mut before) = (rustix::process::getpid().as_raw_nonzero().get(), (began, 0.0));
+        let mut exact_due = began;
         for round in 0_u32.. {
             // Counted from the start, so that every step gets one sample.
             let wait = Span(every.0 - clock::now().since(began).0 % every.0.max(1));
@@ -207,6 +217,14 @@ impl Thread {
             drop(recording);
             self.shared.note_faults(&readings);
             self.shared.publish(false);
+            if let Some(monitor) = &self.monitor {
+                monitor.check_memory(Bytes(usage.memory_bytes as u64), || {
+                    let began = clock::now();
+                    let used = (began >= exact_due).then(|| usage.unreclaimable_memory())?;
+                    exact_due = began + clock::now().since(began).scale(PAUSE_PER_EXACT_LOOK, 1);
+                    Some(used)
+                });
+            }
         }
     }
 

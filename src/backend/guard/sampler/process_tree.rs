@@ -7,17 +7,34 @@ use std::fs;
 use std::path::Path;
 
 use rustix::param::{clock_ticks_per_second, page_size};
+use starling_base::Bytes;
 use starling_host::processes;
 
 /// A larger tree is counted in part.
 const PROCESSES_MAX: usize = 4_096;
 
 /// What some processes use.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Usage {
     /// It includes the processes that have ended.
     pub cpu_seconds: f64,
     pub memory_bytes: f64,
+    processes: BTreeSet<i32>,
+}
+
+impl Usage {
+    /// What would count against a limit: no mapped files, and the pages that forked workers share only once.
+    pub fn unreclaimable_memory(&self) -> Bytes {
+        let kibibytes = |pid: &i32| {
+            let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+            let field = |name| {
+                text.lines()
+                    .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<u64>().ok())
+            };
+            Some(field("Pss:")?.saturating_sub(field("Pss_File:").unwrap_or(0)))
+        };
+        Bytes(self.processes.iter().filter_map(kibibytes).sum::<u64>() * 1_024)
+    }
 }
 
 /// The fields of `/proc/PID/stat` that count here.
@@ -73,7 +90,9 @@ pub fn usage(guard: i32, others: &[i32]) -> Usage {
             next.extend(children(pid, found.threads));
         }
     }
+    seen.remove(&guard);
     Usage {
+        processes: seen,
         cpu_seconds: ticks as f64 / clock_ticks_per_second() as f64,
         memory_bytes: pages as f64 * page_size() as f64,
     }

@@ -1,0 +1,59 @@
+//! Tells from the first and last bytes of a file whether it was written to its end.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use serde::Deserialize;
+
+/// A zip file's last record has 22 bytes and a comment.
+const ZIP_TAIL_MAX: u64 = 22 + 65_535;
+const HEADER_BYTES_MAX: u64 = 16 << 20;
+/// PyTorch's old format is a few pickles, followed by raw tensors.
+const OLD_TORCH: &[u8] = b"\x80\x02\x8a\x0a";
+
+fn read(file: &File, at: u64, length: u64) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(length).ok()?];
+    file.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
+}
+
+/// None for an unknown format. It knows zip (`torch.save`, Keras, npz), safetensors, pickle and JSON.
+pub(crate) fn is_whole(file: &File, path: &Path, size: u64) -> Option<bool> {
+    let head = read(file, 0, size.min(16))?;
+    let tail = |most: u64| read(file, size.saturating_sub(most), size.min(most));
+    if head.starts_with(b"PK\x03\x04") {
+        return Some(tail(ZIP_TAIL_MAX)?.windows(22).rev().any(|record| record.starts_with(b"PK\x05\x06")));
+    }
+    match (path.extension()?.to_str()?, head.first()?) {
+        ("safetensors", _) if head.get(8) == Some(&b'{') => {
+            has_all_tensors(file, u64::from_le_bytes(*head.first_chunk()?), size)
+        }
+        ("pkl" | "pickle", 0x80) if !head.starts_with(OLD_TORCH) => Some(tail(1)? == b"."),
+        ("json", b'{') => Some(*tail(256)?.trim_ascii_end().last()? == b'}'),
+        _ => None,
+    }
+}
+
+fn has_all_tensors(file: &File, header: u64, size: u64) -> Option<bool> {
+    #[derive(Deserialize)]
+    struct Tensor {
+        #[serde(default)]
+        data_offsets: (u64, u64),
+    }
+    if header > HEADER_BYTES_MAX {
+        return None;
+    }
+    let Some(data) = size.checked_sub(8 + header) else { return Some(false) };
+    let tensors: BTreeMap<String, Tensor> = serde_json::from_slice(&read(file, 8, header)?).ok()?;
+    Some(tensors.values().all(|tensor| tensor.data_offsets.1 <= data))
+}
+
+/// Whether it begins like text.
+pub(crate) fn is_text(file: &File, size: u64) -> bool {
+    read(file, 0, size.min(512)).is_some_and(|head| head.iter().all(|byte| *byte >= 7))
+}
+
+pub(crate) fn ends_a_line(file: &File, size: u64) -> bool {
+    read(file, size.saturating_sub(1), 1).is_some_and(|last| last == b"\n")
+}

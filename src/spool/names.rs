@@ -1,0 +1,98 @@
+//! What a file's path says about its purpose.
+
+use std::path::Path;
+
+/// The words of names such as `checkpoint-30` and `global_step30`.
+const SAVE_WORDS: &str = "checkpoint chkpt ckpt epoch global iter iteration save snapshot step tmp";
+const STATE_WORDS: &str = "checkpoint ckpt model optimizer state tmp weights";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// It counts only when it is whole.
+    Save,
+    /// Data that grows by rows, such as `results.jsonl`.
+    Rows,
+    /// An SQLite file. It stays open, and is valid whenever it stands still.
+    Database,
+    /// A log, or settings that a framework writes when it starts. It is no sign of progress.
+    Diagnostic,
+}
+
+fn is_among(list: &str, word: &str) -> bool {
+    list.split(' ').any(|known| known == word)
+}
+
+fn words(name: &str) -> impl Iterator<Item = &str> {
+    name.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty())
+}
+
+fn name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
+/// `in_save` says whether the file lies in the folder of one save.
+pub(crate) fn kind(path: &Path, in_save: bool) -> Kind {
+    let name = name(path);
+    // A rotated log ends in a number.
+    let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let (stem, extension) = name.rsplit_once('.').unwrap_or((name, ""));
+    let mentions = |list| words(stem).any(|word| is_among(list, word));
+    let below = |folder: &str| path.parent().is_some_and(|parent| parent.iter().any(|part| part == folder));
+    if name.contains(".tfevents") || is_among("log wandb lock pid", extension) || below(".hydra") {
+        return Kind::Diagnostic;
+    } else if is_among("db sqlite sqlite3", extension.split('-').next().unwrap_or_default()) {
+        return Kind::Database;
+    } else if in_save || mentions(STATE_WORDS) {
+        return Kind::Save;
+    }
+    let is_text = matches!(extension, "" | "txt");
+    let is_settings = is_among("hparams args config multirun opt", stem) || below("wandb");
+    let is_lightnings = || path.parent().is_some_and(|parent| self::name(parent).starts_with("version_"));
+    if is_text && (mentions("log logs stdout stderr") || below("wandb"))
+        || is_settings && is_among("yaml yml json", extension)
+        || name == "metrics.csv" && is_lightnings()
+    {
+        Kind::Diagnostic
+    } else if is_among("csv tsv jsonl ndjson out err", extension)
+        || extension == "txt" && mentions("history loss losses metrics output results")
+    {
+        Kind::Rows
+    } else {
+        Kind::Save
+    }
+}
+
+/// Whether this is a log, or settings that a framework writes when it starts.
+pub fn is_diagnostic(path: &Path) -> bool {
+    kind(path, false) == Kind::Diagnostic
+}
+
+/// Whether a folder's name says that it holds one numbered save.
+pub(crate) fn is_save_folder(path: &Path) -> bool {
+    let name = name(path);
+    !numbers(path).is_empty()
+        && words(&name).next().is_some()
+        && words(&name).all(|word| is_among(SAVE_WORDS, word))
+}
+
+/// Whether the file will get another name when it is complete.
+pub(crate) fn is_temporary(path: &Path) -> bool {
+    let name = name(path);
+    name.trim_start_matches('.').starts_with("tmp")
+        || name.rsplit_once('.').is_some_and(|(_, last)| is_among("tmp temp part partial new", last))
+}
+
+/// The digits in the file's name. The files of one save have the same.
+pub(crate) fn numbers(path: &Path) -> String {
+    name(path).chars().filter(char::is_ascii_digit).collect()
+}
+
+/// The path without its digits. A file has the same in every save.
+pub(crate) fn series(path: &Path) -> u64 {
+    let bytes = path.as_os_str().as_encoded_bytes().iter().copied();
+    hash(&bytes.filter(|byte| !byte.is_ascii_digit()).collect::<Vec<_>>())
+}
+
+pub(crate) fn hash(bytes: &[u8]) -> u64 {
+    blake3::hash(bytes).as_bytes().first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
+}

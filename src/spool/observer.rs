@@ -1,0 +1,148 @@
+//! Follows a running job's saves for its supervisor. It tells when a signal would interrupt one, and leaves in the spool
+//! what is needed to judge the folder after a crash, which closes every file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+use serde::{Deserialize, Serialize};
+use starling_base::{Instant, Span};
+
+use crate::dir::Dir;
+use crate::rhythm::Rhythm;
+use crate::survey::Survey;
+use crate::unfinished::PAUSE_MAX;
+use crate::writers::Writers;
+use crate::{BYPASSED, LAST_COMMIT, SPOOL, Spool, names, settings};
+
+const QUIET: Span = Span::secs(2);
+/// A save that has not changed for this long is not waited for.
+const ABANDONED_AFTER: Span = Span::secs(10);
+/// A file that stays open for this long is a store that the job keeps up to date, and not a save in progress.
+const OPEN_MAX: Span = Span::secs(600);
+/// Bounds each list of the evidence.
+const FILES_MAX: usize = 1_000;
+
+/// What one node saw while the job was alive.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Evidence {
+    /// The stamps of the files that were open.
+    pub open: BTreeSet<u64>,
+    /// The modification time of the newest save.
+    pub seen_until: (i64, i64),
+    /// The size of a closed file of each series.
+    pub sizes: BTreeMap<u64, u64>,
+    /// No save had changed for a long time.
+    pub is_at_rest: bool,
+}
+
+impl Evidence {
+    fn name(node: u32) -> String {
+        format!("evidence-{node}.json")
+    }
+
+    /// What holds for all nodes.
+    pub fn read(spool: &Dir, nodes: u32) -> Self {
+        let all = (0..nodes).filter_map(|node| spool.load::<Self>(&Self::name(node)));
+        let merged = all.reduce(|mut all, one| {
+            all.open.extend(one.open.into_iter().take(FILES_MAX));
+            Self {
+                seen_until: all.seen_until.min(one.seen_until),
+                is_at_rest: all.is_at_rest && one.is_at_rest,
+                ..all
+            }
+        });
+        merged.unwrap_or_default()
+    }
+}
+
+/// How far a job is with saving.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Saving {
+    /// It is between two saves.
+    No,
+    /// A save is, or may be, in progress.
+    Yes,
+    /// A save is unfinished, and does not advance.
+    Stuck,
+}
+
+/// The result of one look.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Observation {
+    /// Changes with every write and every commit.
+    pub fingerprint: String,
+    /// Whether a signal would interrupt a save.
+    pub saving: Saving,
+}
+
+/// Looks at the folder from one node. It copies nothing.
+#[derive(Debug)]
+pub struct Observer {
+    spool: Spool,
+    node: u32,
+    writers: Writers,
+    rhythm: Rhythm,
+    /// Since when each inode is open.
+    open_since: BTreeMap<u64, Instant>,
+    /// The job may have been dead at the latest look, so what that clears counts only at the next one.
+    latest: Evidence,
+    stored: Evidence,
+}
+
+impl Observer {
+    /// Only processes that started at `since` or later, in ticks since boot, can be the job's.
+    pub fn new(spool: Spool, node: u32, since: u64) -> Self {
+        let (writers, rhythm) = (Writers { since, with_mappings: false }, Rhythm::new(QUIET));
+        let (open_since, latest, stored) = Default::default();
+        Self { spool, node, writers, rhythm, open_since, latest, stored }
+    }
+
+    /// It fails with `ResourceBusy` if a file vanishes meanwhile.
+    pub fn look(&mut self, now: Instant) -> io::Result<Observation> {
+        let (spool, source) = (self.spool.open(SPOOL)?, self.spool.source()?);
+        let mut survey = source.survey(settings(&spool)?.limits)?;
+        survey.compare(&spool);
+        self.writers.mark(&source, &mut survey);
+        let before = std::mem::take(&mut self.open_since);
+        for item in survey.0.values_mut().filter(|item| item.is_open) {
+            let since = before.get(&item.meta.ino()).copied().unwrap_or(now);
+            self.open_since.insert(item.meta.ino(), since);
+            item.is_open = now.since(since) < OPEN_MAX;
+        }
+        self.rhythm.observe(&survey, now);
+        self.record(&spool, &survey);
+        let saving = if spool.get::<bool>(BYPASSED).is_some() {
+            Saving::No
+        } else if self.rhythm.unfinished(&source, &survey).cause().is_some() {
+            if self.rhythm.pause() < ABANDONED_AFTER { Saving::Yes } else { Saving::Stuck }
+        } else if survey.newest_save().is_none() || self.rhythm.is_between_saves(&survey) {
+            Saving::No
+        } else {
+            Saving::Yes
+        };
+        let fingerprint = format!("{}-{}", survey.fingerprint(), spool.get(LAST_COMMIT).unwrap_or(0u64));
+        Ok(Observation { fingerprint, saving })
+    }
+
+    fn record(&mut self, spool: &Dir, survey: &Survey) {
+        let mut evidence = self.latest.clone();
+        let latest = &mut self.latest;
+        latest.open.clear();
+        latest.is_at_rest = self.rhythm.pause() >= PAUSE_MAX;
+        for (path, item) in survey.new_saves() {
+            latest.seen_until = latest.seen_until.max(item.modified());
+            if item.is_open && latest.open.len() < FILES_MAX {
+                latest.open.insert(item.stamp);
+            } else if !item.is_open && item.meta.len() > 0 && latest.sizes.len() < FILES_MAX {
+                latest.sizes.insert(names::series(path), item.meta.len());
+            }
+        }
+        evidence.open.extend(&latest.open);
+        // If the disk is full, the next look tries again.
+        if evidence != self.stored && spool.store(&Evidence::name(self.node), &evidence).is_ok() {
+            self.stored = evidence;
+        }
+    }
+}

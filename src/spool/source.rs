@@ -1,0 +1,181 @@
+//! What snapshots are taken of: the checkpoint folder, or the kept folders in the job's working folder.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use starling_data::Limits;
+
+use crate::dir::{self, Dir, Entry};
+use crate::{FOLDER, SPOOL, STABLE_SPOOL, STABLE_WORKDIR, Spool, names, times};
+
+/// The file that names the kept folders. The peer and the supervisor trust only the one in the root.
+const KEPT: &str = "kept.json";
+/// Whether the attempt began with a save.
+pub(crate) const RESUMED: &str = "resumed";
+
+#[derive(Serialize, Deserialize)]
+struct Kept {
+    workdir: PathBuf,
+    paths: Vec<PathBuf>,
+}
+
+pub(crate) struct Source {
+    pub dir: Dir,
+    pub path: PathBuf,
+    /// Where the job may see it instead.
+    stable_path: PathBuf,
+    /// The folders in it that count. Without any, everything does.
+    pub kept: Vec<PathBuf>,
+}
+
+impl Source {
+    pub fn whole(path: &Path) -> io::Result<Self> {
+        Ok(Self { dir: Dir::open(path)?, path: path.into(), stable_path: path.into(), kept: Vec::new() })
+    }
+
+    pub fn walk(&self, visit: &mut dyn FnMut(&Entry<'_>) -> io::Result<()>) -> io::Result<()> {
+        let counts = |path: &Path| {
+            self.kept.is_empty()
+                || self.kept.iter().any(|kept| path.starts_with(kept) || kept.starts_with(path))
+        };
+        self.dir.walk_below(Path::new(""), &counts, visit)
+    }
+
+    pub fn read(&self, path: &Path) -> io::Result<File> {
+        let (parent, name) = self.dir.parent_of(path)?;
+        parent.read(name)
+    }
+
+    /// The folder of the numbered save that a path belongs to.
+    pub fn save_folder<'a>(&self, folder: &'a Path) -> Option<&'a Path> {
+        let is_below_kept = |path: &&Path| !self.kept.iter().any(|kept| kept.starts_with(path));
+        folder.ancestors().filter(is_below_kept).filter(|path| names::is_save_folder(path)).last()
+    }
+
+    /// Whether this is the checkpoint folder or a kept one, under any of its names.
+    pub fn is_at(&self, path: &Path) -> bool {
+        let identity = |path: &Path| path.metadata().ok().map(|meta| (meta.dev(), meta.ino()));
+        let whole = self.kept.is_empty().then(|| self.path.clone());
+        let mut own = self.kept.iter().map(|kept| self.path.join(kept)).chain(whole);
+        own.any(|own| identity(&own) == identity(path))
+    }
+
+    /// The next attempt's folder may have another path, so an absolute link into the folder becomes relative.
+    pub fn link_target(&self, link: &Path, target: PathBuf) -> PathBuf {
+        let inside = target.strip_prefix(&self.path).or_else(|_| target.strip_prefix(&self.stable_path));
+        let Ok(inside) = inside else { return target };
+        let up: PathBuf = link.iter().skip(1).map(|_| "..").collect();
+        Some(up.join(inside)).filter(|path| !path.as_os_str().is_empty()).unwrap_or_else(|| ".".into())
+    }
+}
+
+impl Spool {
+    /// Makes snapshots hold these folders of the working folder, in place of the checkpoint folder. Call it after
+    /// [`Self::create`]. Without paths it does nothing.
+    pub fn keep(&self, workdir: &Path, paths: &[String]) -> io::Result<()> {
+        if paths.is_empty() {
+            return Ok(());
+        }
+        let kept = Kept { workdir: workdir.into(), paths: paths.iter().map(PathBuf::from).collect() };
+        if !kept.paths.iter().flat_map(|path| path.components()).all(|c| matches!(c, Component::Normal(_))) {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "a kept folder lies outside the working folder",
+            ));
+        }
+        let root = Dir::open(self.root())?;
+        root.store(KEPT, &kept)?.sync_all()?;
+        root.0.sync_all()?;
+        self.open(SPOOL)?.store(KEPT, &kept).map(drop)
+    }
+
+    pub(crate) fn source(&self) -> io::Result<Source> {
+        match fs::read(self.root().join(KEPT)) {
+            Ok(bytes) => self.source_of(Some(serde_json::from_slice(&bytes)?)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.source_of(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The same for the job, which does not see the root.
+    pub(crate) fn source_in_job(&self, spool: &Dir) -> io::Result<Source> {
+        self.source_of(spool.load(KEPT))
+    }
+
+    fn source_of(&self, kept: Option<Kept>) -> io::Result<Source> {
+        Ok(match kept {
+            Some(Kept { workdir, paths }) => {
+                Source { stable_path: STABLE_WORKDIR.into(), kept: paths, ..Source::whole(&workdir)? }
+            }
+            None => {
+                let stable_path = Self::at(STABLE_SPOOL).folder();
+                Source { dir: self.open(FOLDER)?, path: self.folder(), stable_path, kept: Vec::new() }
+            }
+        })
+    }
+
+    /// Call this before the job starts, after any checkpoint was written into the checkpoint folder. It moves the kept
+    /// folders from there into the working folder, where they replace what was uploaded, and creates the missing ones.
+    pub fn restored(&self) -> io::Result<()> {
+        let (checkpoint, source) = (self.source_of(None)?, self.source()?);
+        let times = times::take(&checkpoint.dir)?;
+        let resumed = checkpoint.survey(Limits::NONE)?.holds_progress();
+        for path in &source.kept {
+            let named = |e: io::Error| io::Error::new(e.kind(), format!("the kept folder {path:?}: {e}"));
+            put_in_place(&checkpoint.dir, &source.dir, path).map_err(named)?;
+        }
+        times.apply(&source)?;
+        let spool = self.open(SPOOL)?;
+        spool.set(RESUMED, &(resumed || spool.get(RESUMED) == Some(true)))?;
+        source.survey(Limits::NONE)?.note_as_saved(&spool)
+    }
+
+    /// Whether the attempt got no checkpoint, or one with nothing but logs.
+    pub fn began_empty(&self) -> bool {
+        self.open(SPOOL).is_ok_and(|spool| spool.get(RESUMED) == Some(false))
+    }
+}
+
+fn put_in_place(checkpoint: &Dir, workdir: &Dir, path: &Path) -> io::Result<()> {
+    let mut to = workdir.sub(".")?;
+    for part in path.parent().into_iter().flatten() {
+        to = to.sub(part).or_else(|_| to.make(part))?;
+    }
+    let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
+    let stored = checkpoint.parent_of(path).ok().filter(|(from, _)| from.sub(name).is_ok());
+    let Some((from, _)) = stored else {
+        // Saves behind a link would be in no snapshot.
+        return match to.sub(name) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => to.make(name).map(drop),
+            Err(error) if dir::is_absent(&error) => {
+                Err(io::Error::other("it is a file or a link, so name a real folder"))
+            }
+            found => found.map(drop),
+        };
+    };
+    dir::remove(&to.at(name))?;
+    match fs::rename(from.at(name), to.at(name)) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            move_files(&from.sub(name)?, &to.make(name)?)?;
+            dir::remove(&from.at(name))
+        }
+        renamed => renamed,
+    }
+}
+
+/// Each file goes as soon as it is copied, because the two mounts often share a disk.
+fn move_files(from: &Dir, to: &Dir) -> io::Result<()> {
+    from.walk(&mut |entry| {
+        let (parent, name) = to.parent_of(entry.path)?;
+        if entry.meta.is_dir() {
+            return parent.make(name).map(drop);
+        } else if entry.meta.is_symlink() {
+            return symlink(fs::read_link(entry.location())?, parent.at(name));
+        }
+        io::copy(&mut entry.parent.read(name)?, &mut parent.create(name, entry.meta.mode() & 0o777)?)?;
+        fs::remove_file(entry.location())
+    })
+}

@@ -1,0 +1,123 @@
+//! Finds the saves that were not written to their end, and leaves them out of a snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use starling_base::Span;
+
+use crate::formats;
+use crate::names::{self, Kind};
+use crate::source::Source;
+use crate::survey::{Item, Survey};
+
+/// The longest pause between two files of one save.
+pub(crate) const PAUSE_MAX: Span = Span::secs(60);
+/// How many of the newest files are looked into.
+const INSPECTED_MAX: usize = 256;
+/// Hugging Face's Trainer writes this file after the weights and the optimizer.
+const TRAINER_STATE: &str = "trainer_state.json";
+
+/// What counts against a save, besides a file that is open or visibly cut short.
+pub(crate) struct Doubts<'a> {
+    /// Whether a file of an unknown format may be cut short.
+    pub file: &'a dyn Fn(&Path, &Item) -> bool,
+    /// The newest save's folder is unfinished if it lacks files that the earlier ones have.
+    pub missing_files: bool,
+    /// Whether more may have been about to follow this file, in a save with no earlier one to compare it with.
+    pub first_save: &'a dyn Fn(&Item) -> bool,
+}
+
+/// Files and folders, each with the end of a sentence that says what is wrong with it.
+#[derive(Default)]
+pub(crate) struct Unfinished(BTreeMap<PathBuf, &'static str>);
+
+fn are_close(a: &Item, b: &Item) -> bool {
+    a.modified().0.abs_diff(b.modified().0) <= PAUSE_MAX.as_millis() / 1_000
+}
+
+impl Unfinished {
+    pub fn find(source: &Source, survey: &Survey, doubts: &Doubts<'_>) -> Self {
+        let mut files: Vec<_> = survey.new_saves().collect();
+        files.sort_by_key(|(_, item)| std::cmp::Reverse(item.modified()));
+        let mut found = BTreeMap::new();
+        for (index, (path, item)) in files.iter().enumerate() {
+            let is_whole = || {
+                let known =
+                    source.read(path).ok().and_then(|file| formats::is_whole(&file, path, item.meta.len()));
+                known.unwrap_or_else(|| !(doubts.file)(path, item))
+            };
+            if item.is_open {
+                found.insert((*path).clone(), "is open for writing");
+            } else if index < INSPECTED_MAX && are_close(item, files[0].1) && !is_whole() {
+                found.insert((*path).clone(), "was not written to its end");
+            }
+        }
+        found
+            .extend(incomplete_folder(source, survey, doubts).map(|path| (path.to_owned(), "is incomplete")));
+        Self(found)
+    }
+
+    /// Says what is wrong with one of them, if there are any.
+    pub fn cause(&self) -> Option<String> {
+        self.0.first_key_value().map(|(path, what)| format!("{:.120} {what}", path.to_string_lossy()))
+    }
+
+    /// Removes them from the survey, each with the rest of its save, and returns what it removed. It returns None if
+    /// such a save has overwritten a part of the last snapshot, which is then the better one.
+    pub fn leave_out(&self, source: &Source, survey: &mut Survey) -> Option<BTreeSet<PathBuf>> {
+        let mut all = BTreeSet::new();
+        for (path, item) in self.0.keys().filter_map(|path| survey.0.get_key_value(path)) {
+            let parent = path.parent()?;
+            let folder = source.save_folder(if item.meta.is_dir() { path } else { parent });
+            // A file that is added to a stored save, such as its evaluation, does not spoil that save.
+            let is_new = |folder: &&Path| {
+                survey.below(folder).all(|(_, item)| item.meta.is_dir() || item.is_changed())
+            };
+            if let Some(folder) = folder.filter(is_new) {
+                all.extend(survey.below(folder).map(|(path, _)| path.clone()));
+            } else if names::is_temporary(path) {
+                all.insert(path.clone());
+            } else {
+                let belongs = |(other, about): &(&PathBuf, &Item)| {
+                    (other.parent(), other.extension()) == (Some(parent), path.extension())
+                        && names::numbers(other) == names::numbers(path)
+                        && are_close(about, item)
+                };
+                all.extend(survey.new_saves().filter(belongs).map(|(path, _)| path.clone()));
+            }
+        }
+        let mut has_overwritten = false;
+        for path in &all {
+            let was_saved =
+                survey.0.remove(path).is_some_and(|item| item.saved.is_some() && !item.meta.is_dir());
+            has_overwritten |= was_saved && !names::is_temporary(path);
+        }
+        (!has_overwritten).then_some(all)
+    }
+}
+
+/// The newest save's folder, if the last snapshot lacks it and it seems to lack files.
+fn incomplete_folder<'a>(source: &Source, survey: &'a Survey, doubts: &Doubts<'_>) -> Option<&'a Path> {
+    let folders = || {
+        let all = survey.0.iter().filter(|(_, item)| item.meta.is_dir() && item.kind == Kind::Save);
+        all.filter(|(path, _)| source.save_folder(path) == Some(path.as_path()))
+    };
+    let number = |path: &Path| names::numbers(path).parse::<u128>().unwrap_or(0);
+    let new = folders().filter(|(_, item)| item.saved.is_none());
+    let (newest, _) = new.max_by_key(|(path, item)| (item.modified(), number(path)))?;
+    let files =
+        |folder: &'a Path| survey.below(folder).filter(|(_, item)| !item.meta.is_dir() && !item.is_log());
+    let is_sibling = |path: &&PathBuf| {
+        *path != newest && path.parent() == newest.parent() && names::series(path) == names::series(newest)
+    };
+    let usual = folders().map(|(path, _)| path).filter(is_sibling).map(|path| files(path).count()).min();
+    let is_incomplete = match (files(newest).count(), usual) {
+        (0, _) => survey.below(newest).all(|(_, item)| item.meta.is_dir()),
+        (count, Some(usual)) => doubts.missing_files && count < usual,
+        (_, None) => {
+            !survey.0.contains_key(&newest.join(TRAINER_STATE))
+                && files(newest).any(|(_, item)| (doubts.first_save)(item))
+        }
+    };
+    is_incomplete.then_some(newest)
+}

@@ -1,0 +1,65 @@
+//! Restores a checkpoint into a folder that belongs to the user, where nothing newer may be deleted or replaced.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::Path;
+
+use crate::dir::{self, Dir, Entry};
+use crate::{FOLDER, Spool, times};
+
+impl Spool {
+    /// Copies the checked-out files below `paths` into `workdir`, where they are missing or older, and empties the
+    /// checkpoint folder. Call it before [`Self::restored`], which then replaces nothing.
+    pub fn restore_into_user_folder(&self, workdir: &Path, paths: &[String]) -> io::Result<()> {
+        let (checkpoint, workdir) = (self.open(FOLDER)?, Dir::open(workdir)?);
+        let began = self.open(crate::SPOOL)?.0.metadata()?.modified()?;
+        times::apply(&checkpoint)?;
+        checkpoint.walk(&mut |entry| {
+            let is_kept = |path: &String| {
+                entry.path.starts_with(path)
+                    || (entry.meta.is_dir() && Path::new(path).starts_with(entry.path))
+            };
+            if !paths.iter().any(is_kept) {
+                return Ok(());
+            }
+            let mut above = entry.path.parent().into_iter().flatten();
+            let parent = above.try_fold(workdir.sub(".")?, |folder, name| folder.sub(name))?;
+            // A file whose time the checkpoint does not list has that of the checkout, which proves nothing.
+            let saved = Some(entry.meta.modified()?).filter(|time| *time < began);
+            match parent.at(entry.name).symlink_metadata() {
+                Ok(found) if found.is_dir() || entry.meta.is_dir() || Some(found.modified()?) >= saved => {
+                    Ok(())
+                }
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => place(entry, &parent),
+            }
+        })?;
+        let has_content = |path: &String| {
+            workdir.sub(path).and_then(|kept| kept.names()).is_ok_and(|names| !names.is_empty())
+        };
+        if paths.iter().any(has_content) {
+            self.open(crate::SPOOL)?.set(crate::source::RESUMED, &true)?;
+        }
+        checkpoint.names()?.iter().try_for_each(|name| dir::remove(&checkpoint.at(name)))
+    }
+}
+
+/// The entry gets its name only when it is whole.
+fn place(entry: &Entry<'_>, parent: &Dir) -> io::Result<()> {
+    if entry.meta.is_dir() {
+        return fs::create_dir_all(parent.at(entry.name));
+    }
+    let aside = format!(".starling-partial-{:08x}", rand::random::<u32>());
+    let write = || {
+        if entry.meta.is_symlink() {
+            return symlink(fs::read_link(entry.location())?, parent.at(&aside));
+        }
+        let mut file = parent.create(&aside, entry.meta.mode() & 0o755)?;
+        io::copy(&mut entry.parent.read(entry.name)?, &mut file)?;
+        file.set_modified(entry.meta.modified()?)?;
+        file.sync_all()
+    };
+    let placed = write().and_then(|()| fs::rename(parent.at(&aside), parent.at(entry.name)));
+    placed.inspect_err(|_| drop(fs::remove_file(parent.at(&aside))))
+}
