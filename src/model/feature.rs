@@ -78,8 +78,6 @@ features! {
     Earmarks = "earmarks", Some(0x530e);
     /// Jobs with [`JobOptions`](crate::options::JobOptions), and jobs that read other jobs' outputs.
     JobOptions = "job-options", None;
-    /// Keeps the outputs of every attempt, and not only of the last.
-    AttemptOutputs = "attempt-outputs", None;
 }
 
 impl Feature {
@@ -230,7 +228,10 @@ mod tests {
         assert!(first.has(Feature::KeyBallots) && !first.has(Feature::Files));
         assert!(second.has(Feature::Requirements) && !second.has(Feature::JobOptions));
         let other = BuildReport { version: "0.2.0+teleport.job-options".into(), wire: WIRE_NAMED };
-        assert!(other.has(Feature::JobOptions) && !other.has(Feature::AttemptOutputs));
+        assert!(other.has(Feature::JobOptions) && other.has(Feature::Earmarks));
+        assert!(
+            !BuildReport { version: "0.2.0+job-options-2".into(), wire: WIRE_NAMED }.has(Feature::JobOptions)
+        );
         assert_eq!(other.release(), "0.2.0");
 
         let own = BuildReport::speaking(WIRE_NAMED);

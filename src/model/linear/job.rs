@@ -5,6 +5,7 @@
 //! from what was known: by the production's own `JobRecord::apply` where nothing lies in between, else by
 //! the invariants that every chain of changes keeps.
 
+use crate::extension::Amendment;
 use crate::files::holders::Plan;
 use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, Snapshot};
 use starling_base::Epoch;
@@ -317,7 +318,12 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
     }
     tries.extend(files_changes(old, new).map(Change::Files));
     let installed = old.installed().is_some_and(|first| first == *new);
-    installed || tries.iter().any(|change| old.apply(change).as_ref() == Ok(new))
+    let resumed =
+        new.resumed_as().is_some_and(|job| old.amend(&Amendment::ResumedAs(job)).as_ref() == Ok(new));
+    installed
+        || resumed
+        || old.differs_in_outputs_only(new)
+        || tries.iter().any(|change| old.apply(change).as_ref() == Ok(new))
 }
 
 /// The changes that could explain how two records' lists of trees differ.

@@ -88,7 +88,7 @@ impl Outline {
             listed: Listed::of(record),
             key: record.key,
             ended_at: record.finished_at.filter(|_| ended),
-            copying_outputs: record.files.copying_outputs(),
+            copying_outputs: record.result_is_unsettled(),
             waiting: (!ended && record.placement.is_none()).then(|| value_digest(bytes)),
         }))
     }

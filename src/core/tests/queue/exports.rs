@@ -1,6 +1,7 @@
 //! Who exports a job's outputs, and what happens when that peer goes away.
 
 use starling_base::TreeId;
+use starling_model::files::AttemptOutputs;
 use starling_model::files::{FilesSpec, StoreScope, Tree};
 use starling_protocol::data::{DataCommand, DataEvent};
 
@@ -15,9 +16,11 @@ impl Mesh {
         for _ in 0..40 {
             for (peer, command) in std::mem::take(&mut self.data) {
                 let event = match command {
-                    DataCommand::Collect { key, .. } => {
-                        DataEvent::Collected { key, outputs: Some(OUTPUTS), note: None, logs: None }
-                    }
+                    DataCommand::Collect { key, .. } => DataEvent::Collected {
+                        key,
+                        outputs: Box::new(AttemptOutputs::whole(Some(OUTPUTS))),
+                        logs: None,
+                    },
                     DataCommand::Fetch { tree, .. } => DataEvent::Fetched { tree, problem: None },
                     DataCommand::Export(_) => {
                         exporters.push(peer);

@@ -1,6 +1,7 @@
 //! Removing members, and recovering records whose majority is gone.
 
 use starling_model::array::ArraySpec;
+use starling_model::files::AttemptOutputs;
 use starling_model::files::FilesSpec;
 use starling_model::recovery::JUMP;
 use starling_model::tenant::LimitsPatch;
@@ -33,7 +34,11 @@ impl Mesh {
         for _ in 0..40 {
             for (at, command) in std::mem::take(&mut self.data) {
                 if let DataCommand::Collect { key, .. } = command {
-                    let event = DataEvent::Collected { key, outputs: None, note: None, logs: None };
+                    let event = DataEvent::Collected {
+                        key,
+                        outputs: Box::new(AttemptOutputs::whole(None)),
+                        logs: None,
+                    };
                     self.input(&at, Input::Data(event));
                 }
             }
