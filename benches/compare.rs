@@ -1,4 +1,4 @@
-//! Starling beside Nomad, Slurm and Serf, in one run and one table. docs/explanation/performance.md has the method.
+//! Starling beside Nomad, Slurm and Serf, in one run and one table. docs/development/benchmarks.md has the method.
 //!
 //! The schedulers take their loads one after the other. Failure detection mostly waits, so all systems then do it at once.
 #![allow(clippy::disallowed_methods, reason = "measures and bounds real time, outside the product")]

@@ -4,7 +4,7 @@
 //! seconds, if the mark has grown, the peer sends it to a few other members in rotation, and they keep the newest that they
 //! heard. A starting peer asks all members, and neither answers for its records nor proposes until a majority has replied.
 //! If a member has seen a higher mark than this disk holds, or the same boot number from another process, the store is
-//! quarantined: the node sets it aside and starts an empty one, which counts as a new disk (docs/explanation/replication.md).
+//! quarantined: the node sets it aside and starts an empty one, which counts as a new disk (docs/development/replication.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //! `participant` is a cluster's side: it pins GPUs, writes that to disk, and ends the reservation by its own clock.
 //! `coordinator` is the owner's side: it asks the clusters one after another and confirms with one compare-and-swap.
 //! `starling_model::reserve` defines the changes to the record, and the scheduler's `schedule::promised` defines how the
-//! queue treats pinned GPUs. docs/how-to/reservations.md describes the messages and the failure cases.
+//! queue treats pinned GPUs. docs/development/scheduler.md describes the messages and the failure cases.
 
 mod coordinator;
 mod participant;

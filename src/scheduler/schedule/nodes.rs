@@ -21,7 +21,7 @@ const RANKS_COMPARED_MAX: u32 = 64;
 /// Nodes of equal fragmentation whose GPUs are looked at for a tight set.
 const TIGHT_MAX: usize = 16;
 /// Expectations that differ by less than this, in thousandths of a GPU, count as equal, and the fullest node is taken. The mix
-/// is a guess, and what is nearly equal had better be kept together: docs/explanation/scheduling.md has what it is worth.
+/// is a guess, and what is nearly equal had better be kept together: docs/reference/scheduling.md has what it is worth.
 const STEP: i128 = 40;
 /// The mix forgets half of what it saw after so many requests.
 const MIX_HALVES: u64 = 4_096;
