@@ -1,5 +1,5 @@
 //! Routes, JSON fields, commands, flags, job-file keys and configuration keys, described one fact per line.
-//! Every line of the release's `interface.txt` must still be true. New lines are allowed.
+//! Every line of each release's `interface.txt` must still be true. New lines are allowed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,9 +10,9 @@ use starling::model::input::Key;
 use starling::model::{config, spec_input};
 use starling::surface::cli::Cli;
 
-use super::fixture;
 use super::harness::get;
 use super::peer::Peer;
+use super::{RELEASES, fixture};
 
 /// Names a file to which the test writes this build's lines. That is how a new release is pinned.
 const WRITE_TO: &str = "STARLING_WRITE_INTERFACE";
@@ -145,7 +145,7 @@ fn describe_keys(kind: &str, sections: &[(&str, &[Key])], lines: &mut Lines) {
 }
 
 #[test]
-fn everything_that_the_release_offered_is_still_offered() {
+fn everything_that_a_release_offered_is_still_offered() {
     let mut today = Lines::new();
     let document = get(&Peer::fresh().state, "/v1/openapi.json").expect("the OpenAPI document");
     Routes { document: &document, lines: &mut today, open: Vec::new() }.describe();
@@ -157,10 +157,13 @@ fn everything_that_the_release_offered_is_still_offered() {
             .expect("a written file");
     }
 
-    let released = fs::read_to_string(fixture("interface.txt")).expect("the release's interface");
-    for kind in ["route ", "command ", "job-file ", "configuration "] {
-        assert!(released.lines().any(|line| line.starts_with(kind)), "interface.txt has no {kind}lines");
+    for release in RELEASES {
+        let released =
+            fs::read_to_string(fixture(release, "interface.txt")).expect("the release's interface");
+        for kind in ["route ", "command ", "job-file ", "configuration "] {
+            assert!(released.lines().any(|line| line.starts_with(kind)), "interface.txt has no {kind}lines");
+        }
+        let gone: Vec<&str> = released.lines().filter(|line| !today.contains(*line)).collect();
+        assert!(gone.is_empty(), "{release} offered these, so they must keep working:\n{}", gone.join("\n"));
     }
-    let gone: Vec<&str> = released.lines().filter(|line| !today.contains(*line)).collect();
-    assert!(gone.is_empty(), "the release offered these, so they must keep working:\n{}", gone.join("\n"));
 }

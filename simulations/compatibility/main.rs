@@ -1,20 +1,31 @@
-//! Checks that what the last release offered and stored still works: docs/reference/compatibility.md.
+//! Checks that what the releases offered and stored still works: docs/reference/compatibility.md.
 //! The rolling upgrade needs the release's binary, so it is in the system tests (`upgrade.rs`).
 #![allow(clippy::disallowed_methods, reason = "bounds real time, outside the product")]
 
+mod facade;
 #[allow(dead_code, reason = "shared with the system tests, which use all of it")]
 #[path = "../system/harness.rs"]
 mod harness;
 mod interface;
 mod peer;
 #[rustfmt::skip]
-mod public_paths;
+#[path = "56d6686f/mod.rs"]
+mod release_56d6686f;
+#[rustfmt::skip]
+#[path = "f094a87/public_paths.rs"]
+mod release_f094a87;
+#[allow(dead_code, reason = "shared with the system tests, which use all of it")]
+#[path = "../system/service_calls.rs"]
+mod service_calls;
 mod state_folders;
+mod stored_data;
 mod wire_texts;
 
 use std::path::{Path, PathBuf};
 
-/// A file that the release wrote.
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("simulations/compatibility/f094a87").join(name)
+const RELEASES: [&str; 2] = ["f094a87", "56d6686f"];
+
+/// A file that a release wrote.
+fn fixture(release: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("simulations/compatibility").join(release).join(name)
 }

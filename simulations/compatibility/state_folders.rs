@@ -1,4 +1,4 @@
-//! State folders that the release wrote (`write_state_folders.py`) open whole, and the work in them goes on.
+//! State folders that the releases wrote (`write_state_folders.py`) open whole, and the work in them goes on.
 //!
 //! The peer's wall clock is set back to the moment of writing, so that retention, the 24 hours of an idempotency key
 //! and the end of the reservation never pass. Certificates follow the real clock: the peer's own has expired.
@@ -17,9 +17,10 @@ use starling::runtime::store::Store;
 use starling::surface::documents::wall_now;
 use tempfile::TempDir;
 
-use super::fixture;
 use super::harness::{ask, cli, get, submit, succeeded, until};
 use super::peer::Peer;
+use super::stored_data::StoredData;
+use super::{RELEASES, fixture};
 
 /// `expected.json` of an archive.
 #[derive(Deserialize)]
@@ -34,6 +35,8 @@ struct Expected {
     logs: BTreeMap<String, String>,
     /// The release's answers by path.
     answers: BTreeMap<String, Value>,
+    /// The first release had none of this.
+    data: Option<StoredData>,
 }
 
 /// A request with an idempotency key, and the id that it was given.
@@ -45,16 +48,16 @@ struct Keyed {
     id: String,
 }
 
-fn unpack(name: &str) -> (TempDir, Expected) {
+fn unpack(release: &str, name: &str) -> (TempDir, Expected) {
     let folder = tempfile::tempdir().expect("a folder");
-    let archive = File::open(fixture(&format!("{name}.tar.zst"))).expect("the fixture");
+    let archive = File::open(fixture(release, &format!("{name}.tar.zst"))).expect("the fixture");
     tar::Archive::new(zstd::Decoder::new(archive).expect("zstd")).unpack(folder.path()).expect("an archive");
     let expected = fs::read(folder.path().join("expected.json")).expect("the release's answers");
     (folder, serde_json::from_slice(&expected).expect("expected.json"))
 }
 
 /// Checks that `now` says all that `then` said. Objects may have gained fields.
-fn still_says(at: &str, then: &Value, now: &Value) -> Result<(), String> {
+pub fn still_says(at: &str, then: &Value, now: &Value) -> Result<(), String> {
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
             let unfinished = then.get("state").is_some_and(|state| state == "pending" || state == "running");
@@ -78,8 +81,8 @@ fn still_says(at: &str, then: &Value, now: &Value) -> Result<(), String> {
     }
 }
 
-fn opens_whole(name: &str) {
-    let (folder, expected) = unpack(name);
+fn opens_whole(release: &str, name: &str) {
+    let (folder, expected) = unpack(release, name);
     let peer = Peer::start(folder, expected.written_at_ms - i64::try_from(wall_now().0).expect("a time"));
     let state = &peer.state;
 
@@ -91,6 +94,9 @@ fn opens_whole(name: &str) {
         assert_eq!(&cli(state, &["logs", job]).ok().out, output);
     }
     cli(state, &["audit", "verify"]).ok();
+    if let Some(data) = &expected.data {
+        data.has_its_usage(state);
+    }
 
     for Keyed { path, key, request, id } in &expected.keyed {
         let body = request.to_string();
@@ -110,29 +116,38 @@ fn opens_whole(name: &str) {
         succeeded(state, &expected.jobs[name]);
     }
     succeeded(state, &submit(state, "tenant: vision\nresources: {gpus: 2}\nrun: echo new\n"));
+    if let Some(data) = &expected.data {
+        data.is_usable(state, &expected.jobs);
+    }
 }
 
 #[test]
 fn a_cleanly_stopped_folder_opens_whole() {
-    opens_whole("stopped");
+    for release in RELEASES {
+        opens_whole(release, "stopped");
+    }
 }
 
 #[test]
 fn a_folder_left_by_kill_9_opens_whole() {
-    opens_whole("killed");
+    for release in RELEASES {
+        opens_whole(release, "killed");
+    }
 }
 
 #[test]
 fn a_folder_with_packed_rows_opens_whole() {
-    opens_whole("packed");
+    opens_whole("f094a87", "packed");
 }
 
 #[test]
-fn a_guard_spec_of_the_release_is_read_whole() {
-    let written = unpack("killed").1.guard_spec;
-    assert_eq!(written["version"], 1);
-    let spec: GuardSpec = serde_json::from_value(written.clone()).expect("a guard spec");
-    assert_eq!(still_says("spec", &written, &serde_json::to_value(spec).expect("JSON")), Ok(()));
+fn a_guard_spec_of_each_release_is_read_whole() {
+    for release in RELEASES {
+        let written = unpack(release, "killed").1.guard_spec;
+        assert_eq!(written["version"], 1);
+        let spec: GuardSpec = serde_json::from_value(written.clone()).expect("a guard spec");
+        assert_eq!(still_says("spec", &written, &serde_json::to_value(spec).expect("JSON")), Ok(()));
+    }
 }
 
 fn database_format(state: &Path) -> u64 {
@@ -157,8 +172,16 @@ fn record_versions(state: &Path) -> BTreeSet<u8> {
 /// Whether rows get packed depends on timing when a fixture is written, so check that each is what it claims to be.
 #[test]
 fn the_fixtures_hold_every_released_format() {
-    for (name, folder_format, format) in [("stopped", "1", 1), ("killed", "2", 1), ("packed", "2", 3)] {
-        let (folder, _) = unpack(name);
+    // Version 8 needs several members, and has a golden file in the core's tests.
+    let (first, second) = (BTreeSet::from_iter(1..=6), BTreeSet::from_iter((1..=7).chain(9..=11)));
+    for (release, name, folder_format, format, records) in [
+        ("f094a87", "stopped", "1", 1, &first),
+        ("f094a87", "killed", "2", 1, &first),
+        ("f094a87", "packed", "2", 3, &first),
+        ("56d6686f", "stopped", "1", 1, &second),
+        ("56d6686f", "killed", "2", 1, &second),
+    ] {
+        let (folder, _) = unpack(release, name);
         let state = folder.path().join("state");
         assert_eq!(
             fs::read_to_string(state.join("format")).expect("a format").trim(),
@@ -169,7 +192,7 @@ fn the_fixtures_hold_every_released_format() {
             |n| fs::read(state.join(format!("store.{n}.log"))).is_ok_and(|l| l.starts_with(b"STRLLOG1"));
         assert!(is_log(0) || is_log(1), "{name}");
         assert_eq!(database_format(&state), format, "{name}");
-        assert_eq!(record_versions(&state), (1..=6).collect(), "{name}");
+        assert_eq!(&record_versions(&state), records, "{release} {name}");
     }
 }
 

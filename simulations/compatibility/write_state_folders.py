@@ -21,6 +21,18 @@ from pathlib import Path
 # State folders contain absolute paths, so they are written at a path that says nothing about the machine.
 ROOT = Path("/tmp/starling-fixture")
 BINARY = ROOT / "starling"
+PROJECT = ROOT / "project"
+ENVIRONMENT = {"PATH": "/usr/bin:/bin", "RUST_LOG": "error"}
+
+# With PAUSE, an attempt that finds no checkpoint waits to be stopped.
+TRAIN = """\
+set -e
+step=$(($(cat "$CHECKPOINT_PATH/step" 2>/dev/null || echo 0) + 1))
+echo $step >"$CHECKPOINT_PATH/step"
+"$STARLING_BIN" checkpoint commit --wait
+if [ -n "$PAUSE" ] && [ $step = 1 ]; then echo paused; exec sleep 600; fi
+echo "step $step of $(cat "$STARLING_DATA/text") with $PASSWORD" >model
+"""
 
 # The certificate lives for the shortest time allowed, so that the tests meet an expired one from the first day on.
 CONFIG = """\
@@ -29,6 +41,8 @@ listen = "127.0.0.1:0"
 replicas = 1
 [api]
 listen = "off"
+[ingress]
+listen = "127.0.0.1:0"
 [[nodes]]
 name = "pool"
 gpu = "A100-80G"
@@ -76,6 +90,10 @@ class Peer:
     def get(self, path):
         return self.ask("GET", path)
 
+    def cli(self, *words: str, stdin: str = "") -> str:
+        command = [str(BINARY), "--state", str(self.state), *words]
+        return subprocess.check_output(command, cwd=PROJECT, env=ENVIRONMENT, input=stdin, text=True).strip()
+
     def is_open(self, count):
         try:
             clusters = self.get("/v1/clusters")["clusters"]
@@ -97,8 +115,7 @@ def running(name, state, *flags):
     config = state.with_suffix(".toml")
     config.write_text(CONFIG.format(name=name))
     command = [BINARY, "up", "--config", config, "--state", state, *flags]
-    environment = {"PATH": "/usr/bin:/bin", "RUST_LOG": "error"}
-    process = subprocess.Popen(command, cwd=ROOT, env=environment)
+    process = subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT)
     try:
         yield Peer(state, process)
     finally:
@@ -140,6 +157,44 @@ class Workload:
             alpha.ask("DELETE", "/v1/members/beta")
         self.jobs["moved"] = job
 
+    def train(self, name: str, **keys: object) -> str:
+        spec = {"name": name, "tenant": "text", "workdir": ".", "run": "sh train.sh", "checkpoint": "auto"}
+        files = {"data": "corpus", "outputs": "model", "secrets": ["PASSWORD"]}
+        (PROJECT / "job.yaml").write_text(json.dumps({**spec, **files, **keys}))
+        self.jobs[name] = json.loads(self.peer.cli("--json", "submit", "job.yaml"))["id"]
+        return str(self.jobs[name])
+
+    def store_data(self) -> None:
+        """Make what stored_data.rs reads. It leaves a job with a checkpoint, which waits for all four GPUs."""
+        cli = self.peer.cli
+        (PROJECT / "train.sh").write_text(TRAIN)
+        (ROOT / "corpus").mkdir()
+        for text in ("first", "second"):
+            (ROOT / "corpus/text").write_text(text)
+            cli("data", "put", "corpus", "../corpus", "--tenant", "text")
+        cli("secret", "set", "PASSWORD", "--tenant", "text", stdin="open-sesame")
+        cli("wait", self.train("trained", resources={"gpus": 1}))
+        self.submit("outputs", "succeeded", run="echo plain >model", outputs="model")
+        self.submit("dataset", "succeeded", tenant="text", data="corpus@1")
+        self.submit("requirements", "succeeded", start_by="1s")
+        paused = self.train("interrupted", resources={"gpus": 4}, env={"PAUSE": "yes"})
+        self.peer.await_state(f"/v1/jobs/{paused}", "running")
+        until("the job has saved", lambda: "paused" in self.peer.get(f"/v1/jobs/{paused}/logs"))
+
+    def add_service_and_users(self) -> None:
+        """The service has no replica until it is called, so that no process outlives the fixture."""
+        cli = self.peer.cli
+        idle = {"ready": "/health", "replicas": {"min": 0, "max": 1}}
+        service = {"name": "chat", "run": 'exec "$STARLING_BIN" work serve', "service": idle}
+        (PROJECT / "chat.yaml").write_text(json.dumps(service))
+        cli("service", "apply", "chat.yaml")
+        self.data = {"service_key": cli("service", "key", "chat")}
+        for user in ("ada", "bob"):
+            cli("user", "add", user, "--role", "member", "--tenant", "text")
+        self.data["token"] = json.loads(cli("--json", "user", "token", "ada"))["token"]
+        self.data["revoked_token"] = json.loads(cli("--json", "user", "token", "bob"))["token"]
+        cli("user", "revoke", "bob", "--all")
+
     def fill(self):
         gpu = {"gpus": 1}
         groups = [{"name": "learner", "resources": gpu}, {"name": "actors", "resources": gpu}]
@@ -149,6 +204,7 @@ class Workload:
         self.submit("array", "succeeded", array=3, resources=gpu)
         self.submit("groups", "succeeded", groups=groups)
         self.submit("dependent", "succeeded", after=self.jobs["succeeded"])
+        self.store_data()
         # A guard's spec is deleted with the end of its attempt, so keep a copy of one.
         self.submit("cancelled", "running", run="exec sleep 600")
         self.guard_spec = (self.peer.state / f"attempts/{self.jobs['cancelled']}-1/spec.json").read_text()
@@ -160,6 +216,7 @@ class Workload:
         request = {"name": "kept", "tenant": "speech", "gpus": 2, "cluster": "alpha", "from": "now", "for": "30d"}
         self.reservation = self.create("/v1/reservations", request)
         self.peer.await_state(f"/v1/reservations/{self.reservation}", "running")
+        self.peer.await_state(f"/v1/jobs/{self.jobs['interrupted']}", "pending")
         self.submit("waiting", "pending", resources={"gpus": 4})
         self.submit("waiting-array", "running", array="0-2%2", resources={"gpus": 4})
         until("the array has opened", lambda: len(self.members("waiting-array")) == 2)
@@ -202,7 +259,13 @@ class Workload:
         jobs += [f"{self.jobs['groups']}.{group}" for group in ("learner", "actors")]
         paths = [f"/v1/jobs/{job}{view}" for job in jobs for view in ("", "/record")]
         paths += [f"/v1/reservations/{self.reservation}", "/v1/tenants/vision", "/v1/members", "/v1/jobs?limit=1000"]
+        paths += ["/v1/datasets/corpus", "/v1/secrets", "/v1/users", "/v1/services/chat/file"]
+        usage = self.peer.get("/v1/usage?since=1d&by=tenant")["rows"]
+        for row in usage:
+            # It depends on when the question is asked.
+            del row["average_gpus"]
         return {
+            "data": self.data | {"usage": usage},
             "written_at_ms": int(time.time() * 1000),
             "jobs": self.jobs,
             "reservation": self.reservation,
@@ -228,6 +291,7 @@ def write(kind, archive):
     with running("alpha", state) as work.peer:
         until("the cluster is open", lambda: work.peer.is_open(1))
         work.change()
+        work.add_service_and_users()
         if kind == "packed":
             work.flood()
             if time.monotonic() - begun > 10:
@@ -255,6 +319,7 @@ def main():
         # Fails if the folder exists, so that nothing of somebody else's is removed below.
         ROOT.mkdir(mode=0o700)
         try:
+            PROJECT.mkdir()
             shutil.copy(sys.argv[1], BINARY)
             write(kind, Path(sys.argv[2]) / f"{kind}.tar.zst")
         finally:
