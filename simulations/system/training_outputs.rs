@@ -1,1 +1,109 @@
-//! Ordinary training scripts: outputs.
+//! A job's result has what all of its attempts wrote, and says so when it has not.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::harness::*;
+use super::mesh::{Mesh, Plan};
+use super::resuming::{durable, said};
+use super::round_trip::{cli_at, is_cleaned, submit_file, text};
+
+/// Uploads a folder, and runs a shell script in it.
+fn start(mesh: &Mesh, keys: &str, script: &str) -> String {
+    let spec = format!("workdir: .\n{keys}\nrun: {}\n", Value::from(script));
+    submit_file(&mesh.folder.path().join("project"), mesh.state("alpha"), "job.yaml", &spec)
+}
+
+fn wait(state: &Path, id: &str) -> i32 {
+    cli(state, &["wait", id, "--timeout", "120s"]).code
+}
+
+/// Downloads the result, with this exit code.
+fn result(mesh: &Mesh, id: &str, code: i32) -> PathBuf {
+    let got = cli_at(mesh.folder.path(), mesh.state("alpha"), &["get", id, id]);
+    assert_eq!(got.code, code, "{got:?}");
+    mesh.folder.path().join(id)
+}
+
+#[test]
+fn outputs_follow_a_move_and_a_retry_and_outlast_a_cancel_while_the_job_waits() {
+    let mesh = Mesh::start(["alpha", "beta"].map(Plan::new));
+    let state = mesh.state("alpha");
+    let restarted = start(
+        &mesh,
+        "retries: 1",
+        "echo $STARLING_EPOCH | tee only-$STARLING_EPOCH >>curve; [ $STARLING_EPOCH = 2 ]",
+    );
+    assert_eq!(wait(state, &restarted), 0);
+    let got = result(&mesh, &restarted, 0);
+    assert_eq!(["only-1", "curve"].map(|name| text(&got.join(name))), ["1", "2"]);
+
+    let script = r#"echo $STARLING_EPOCH | tee -a saves/steps >>curve
+        echo "ready $STARLING_EPOCH at $STARLING_CLUSTER"; exec sleep 600"#;
+    let id = start(&mesh, "checkpoint: saves", script);
+    let (first, second) =
+        if said(state, &id, "ready 1").ends_with("alpha") { ("alpha", "beta") } else { ("beta", "alpha") };
+    cli(mesh.state(first), &["drain", first]).ok();
+    said(state, &id, "ready 2");
+    cli(mesh.state(second), &["drain", second]).ok();
+    in_state(state, &id, &["pending"]);
+    cli(state, &["cancel", &id]).ok();
+    wait(state, &id);
+    let got = result(&mesh, &id, 0);
+    assert_eq!(["saves/steps", "curve"].map(|name| text(&got.join(name))), ["1\n2"; 2]);
+    assert!(!mesh.folder.path().join("project/curve").exists());
+}
+
+#[test]
+fn a_lost_cluster_makes_a_result_incomplete_only_if_it_took_outputs() {
+    let mut mesh = Mesh::three();
+    let state = &mesh.state("alpha").to_owned();
+    let run = |then: &str, also: &str| {
+        let keys = format!(
+            "checkpoint: saves\nplacement: {{clusters: [gamma]}}\non_lost_contact: {{grace: 6s, then: {then}}}"
+        );
+        let save = r#"echo 1 >saves/step; "$STARLING_BIN" checkpoint commit; exec sleep 600"#;
+        start(&mesh, &keys, &format!("[ -e saves/step ] && exit; {also}; {save}"))
+    };
+    let jobs =
+        [(run("restart", "true"), 0, 0), (run("restart", "echo 1 >best"), 7, 7), (run("fail", "true"), 1, 7)];
+    for (id, ..) in &jobs {
+        durable(state, id, "1.1");
+    }
+    mesh.peer_mut("gamma").kill();
+    kill_attempts(mesh.state("gamma"));
+    for (id, ..) in &jobs {
+        in_state(state, id, &["pending", "failed"]);
+    }
+    mesh.peer_mut("gamma").restart();
+    for (id, waited, got) in jobs {
+        assert_eq!(wait(state, &id), waited);
+        assert_eq!(text(&result(&mesh, &id, got).join("saves/step")), "1");
+    }
+}
+
+#[test]
+fn outputs_over_the_limit_can_be_fetched_and_are_stored_once_it_is_raised() {
+    let small = Plan { tables: "[data]\noutput_bytes = \"1MiB\"\n".into(), ..Plan::new("beta") };
+    let mut mesh = Mesh::start([Plan::new("alpha"), small]);
+    let state = &mesh.state("alpha").to_owned();
+    let script = "mkdir -p out; echo 1 >out/small; head -c 2000000 /dev/zero >out/model";
+    let jobs = [("outputs: [out]", 0), ("checkpoint: out", 0), ("", 7)].map(|(keys, code)| {
+        (start(&mesh, &format!("placement: {{clusters: [beta]}}\n{keys}"), script), code)
+    });
+    let check = |mesh: &Mesh, id: &str, code| {
+        assert_eq!(wait(state, id), code);
+        let got = result(mesh, id, code);
+        assert_eq!(text(&got.join("out/model")).len(), 2_000_000);
+        fs::remove_dir_all(got).expect("removed");
+    };
+    jobs.iter().for_each(|(id, code)| check(&mesh, id, *code));
+    let beta = mesh.peer_mut("beta");
+    beta.kill();
+    beta.replan(|plan| plan.tables.clear());
+    beta.restart();
+    is_cleaned(&beta.state.join("work"));
+    check(&mesh, &jobs[2].0, 0);
+}

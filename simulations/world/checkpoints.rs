@@ -11,6 +11,7 @@ use starling_protocol::data::{DataEvent, Restore};
 use starling_protocol::{ClientRequest, Input};
 
 use super::files::{DataWork, tree};
+use super::outputs::has_unsaved;
 use super::scenario::Bug;
 use super::users::Act;
 use super::{Event, World};
@@ -31,7 +32,7 @@ pub struct CheckpointsSeen {
     /// The newest checkpoint of each job that an attempt was told is durable.
     promised: BTreeMap<JobId, CheckpointId>,
     /// What each attempt started from.
-    started: BTreeMap<AttemptKey, Option<CheckpointId>>,
+    pub(super) started: BTreeMap<AttemptKey, Option<CheckpointId>>,
     /// Checkpoints of which every copy is corrupt or gone.
     destroyed: BTreeSet<TreeId>,
     pub resumed: usize,
@@ -87,7 +88,11 @@ impl World {
                         let finishing = trees.spools.remove(&key).is_some_and(|spool| spool.finishing);
                         finishing.then_some(DataEvent::CheckpointsFinished(key, None))
                     }
-                    Some(snapshot) => Some(DataEvent::Snapshot { key, snapshot: *snapshot }),
+                    Some(snapshot) => Some(DataEvent::Snapshot {
+                        key,
+                        snapshot: *snapshot,
+                        unsaved_outputs: Some(has_unsaved(key.job, snapshot.sequence)),
+                    }),
                     None if spool.finishing => Some(DataEvent::CheckpointsFinished(key, None)),
                     None => (spool.durable < spool.committed).then_some(DataEvent::CheckpointProgress(key)),
                 };
@@ -154,9 +159,9 @@ impl World {
         }
         let from = match &start.restore {
             _ if self.scenario.bug == Some(Bug::StartsOver) => None,
-            Restore::Nothing => None,
+            Restore::Nothing | Restore::Outputs(_) => None,
             Restore::Lost(why) => return self.refuse(i, key, why),
-            Restore::From { checkpoint, tree, from } => {
+            Restore::From { checkpoint, tree, from, .. } => {
                 if self.rng.chance(0.1) {
                     self.checkpoints.destroyed.insert(tree.id);
                 }
@@ -223,7 +228,7 @@ impl World {
     fn reject_destroyed(&mut self) {
         let jobs: BTreeSet<JobId> = self.checkpoints.started.keys().map(|key| key.job).collect();
         let waits = |record: &&JobRecord| record.state == JobState::Pending;
-        let hopeless = |record: &JobRecord| match record.files.checkpoints().next_back() {
+        let hopeless = |record: &JobRecord| match record.checkpoint_to_restore() {
             Some((id, stored)) => (stored.durable && self.is_lost(stored)).then_some((record.id(), Some(id))),
             None => record.files.checkpoints_lost().then_some((record.id(), None)),
         };

@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
+use starling_base::{Bytes, Epoch, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::files::{FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::Input;
 use starling_protocol::api::{AttemptKey, StartCommand};
-use starling_protocol::data::{DataCommand, DataEvent};
+use starling_protocol::data::{DataCommand, DataEvent, EarlierOutputs};
 use starling_protocol::message::RANKS_KEYS;
 use starling_protocol::message::SPEAKS;
 
@@ -33,7 +33,7 @@ pub struct Trees {
 #[derive(Debug, Clone)]
 pub enum DataWork {
     Fetch(TreeId, Vec<PeerName>),
-    Collect(AttemptKey, bool, bool),
+    Collect(AttemptKey, Option<Vec<EarlierOutputs>>, bool),
     Tell(DataEvent),
     Prefetch(u64),
 }
@@ -45,6 +45,8 @@ pub struct FilesSeen {
     safe: BTreeSet<JobId>,
     /// Every peer was restarted after the jobs had ended, which makes it check all of its pins.
     audited: bool,
+    /// The attempts whose outputs each tree has.
+    pub(super) contents: BTreeMap<TreeId, BTreeSet<Epoch>>,
     pub fetched: usize,
     pub deleted: usize,
 }
@@ -134,7 +136,9 @@ impl World {
             DataCommand::FinishCheckpoints(key) => return self.finish_checkpoints(i, key),
             DataCommand::Export(_) => unreachable!("no simulated job exports"),
             DataCommand::Fetch { tree, from, .. } => DataWork::Fetch(tree, from),
-            DataCommand::Collect { key, outputs, logs } => DataWork::Collect(key, outputs.is_some(), logs),
+            DataCommand::Collect { key, outputs, earlier, logs } => {
+                DataWork::Collect(key, outputs.map(|_| earlier), logs)
+            }
         };
         let slow = !self.healed && self.rng.chance(0.1);
         let takes = Span(1_000 + self.rng.below(if slow { 8_000_000 } else { 200_000 }));
@@ -145,10 +149,7 @@ impl World {
         let event = match work {
             DataWork::Prefetch(ticket) => return self.prefetch_done(i, ticket),
             DataWork::Fetch(tree, from) => {
-                let has = |at: usize| self.machines[at].trees.has(&tree);
-                let mut sources = from.iter().map(|peer| self.index[peer]);
-                let found = has(i) || sources.any(|at| has(at) && self.runs(at) && !self.cut(at, i));
-                let stored = found && !self.machines[i].full;
+                let stored = self.can_fetch(i, tree, &from) && !self.machines[i].full;
                 let trees = &mut self.machines[i].trees;
                 if stored && trees.pinned.contains(&tree) {
                     self.files.fetched += usize::from(trees.kept.insert(tree));
@@ -157,21 +158,21 @@ impl World {
                 DataEvent::Fetched { tree, problem: (!confirms).then(|| "no source, or no room".into()) }
             }
             DataWork::Tell(event) => event,
-            DataWork::Collect(key, outputs, logs) => {
-                let faults = &self.scenario.faults;
-                let folders_last = faults.lost_disk == Span::ZERO && faults.roll_back == Span::ZERO;
-                if outputs && folders_last && !self.machines[i].ended.contains_key(&key) {
-                    self.violation(format!(
-                        "F4: the folder of {key} was removed before its outputs were stored"
-                    ));
-                }
-                let made = |kind, wanted: bool| wanted.then(|| tree(kind, &key.job.0, key.epoch.0));
-                let (outputs, logs) = (made(2, outputs), made(3, logs));
-                self.machines[i].trees.made.extend(outputs.iter().chain(&logs).map(|tree| tree.id));
-                DataEvent::Collected { key, outputs, note: None, logs }
+            DataWork::Collect(key, earlier, logs) => {
+                let outputs =
+                    earlier.map(|earlier| self.collect_outputs(i, key, &earlier)).unwrap_or_default();
+                let logs = logs.then(|| tree(3, &key.job.0, key.epoch.0));
+                self.machines[i].trees.made.extend(outputs.tree.iter().chain(&logs).map(|tree| tree.id));
+                DataEvent::Collected { key, outputs: Box::new(outputs), logs }
             }
         };
         self.input(i, Input::Data(event));
+    }
+
+    pub(super) fn can_fetch(&self, i: usize, tree: TreeId, from: &[PeerName]) -> bool {
+        let has = |at: usize| self.machines[at].trees.has(&tree);
+        has(i)
+            || from.iter().map(|peer| self.index[peer]).any(|at| has(at) && self.runs(at) && !self.cut(at, i))
     }
 
     /// M3: the last copy of a tree that survived the loss is deleted only when it is replaced or removed.
@@ -323,7 +324,8 @@ impl World {
                 return Some(format!("F4: {at} never lists the outputs of {job}"));
             }
             let wrong = record.files.trees.iter().find_map(|stored| self.unsettled_tree(record, stored));
-            wrong.map(|what| format!("{what}: job {job}, {:?}", record.files))
+            let wrong = wrong.or_else(|| self.wrong_result(record));
+            wrong.map(|what| format!("{what}: job {job}, {:?}, {:?}", record.files, record.ext))
         })
     }
 

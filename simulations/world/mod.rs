@@ -18,6 +18,7 @@ mod membership;
 mod nemesis;
 mod network;
 mod objects;
+mod outputs;
 mod preemption;
 mod reserved;
 mod scenario;

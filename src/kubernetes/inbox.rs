@@ -203,6 +203,7 @@ mod tests {
     fn part(rank: usize, sequence: u64, committed: bool) -> SnapshotPart {
         let tree = format!("{rank:032x}{sequence:032x}").parse().expect("a tree's name");
         SnapshotPart {
+            unsaved_outputs: None,
             sequence,
             tree,
             taken: Taken { at: WallTime(0), committed, took_ms: 0 },

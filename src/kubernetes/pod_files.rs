@@ -13,7 +13,7 @@ use starling_backend::job_files::Trees;
 use starling_backend::job_files::channel::{CheckpointTransfers, DatasetTransfer, Mount, Transfers};
 use starling_base::{Bytes, TreeId};
 use starling_host::clock::TEST_CLOCK;
-use starling_model::files::{DatasetUse, StageMode};
+use starling_model::files::{DatasetUse, StageMode, Tree};
 use starling_protocol::api::StartCommand;
 use starling_protocol::data::Restore;
 use starling_spool::{RANKS_VARIABLE, Settings, Spool};
@@ -46,6 +46,8 @@ pub(super) fn plan(
             _ => None,
         },
         handover: config.handover_max,
+        kept: start.spec.options().checkpoint_paths,
+        job_commits: matches!(start.restore, Restore::From { job_commits: true, .. }),
     });
     let dataset = |(index, used): (usize, &DatasetUse)| {
         let (stage, tree) = (files.stage_of(used), used.tree);
@@ -71,12 +73,19 @@ pub(super) fn plan(
     Some(Transfers {
         code: files.code.map(|code| code.id),
         outputs: files.outputs.iter().map(PathBuf::from).collect(),
-        limits: trees.output_limits(),
+        limits: trees.named_output_limits(),
+        unnamed_limits: files.outputs.is_empty().then(|| trees.output_limits()),
+        earlier_outputs: earlier_outputs(start).map(|tree| tree.id),
         certificate: certificate.to_owned(),
         checkpoints,
         datasets,
         node_cache: cache.map(|(_, bytes)| (CACHE.into(), *bytes)),
     })
+}
+
+/// Staging has made them one tree.
+fn earlier_outputs(start: &StartCommand) -> Option<Tree> {
+    Some(start.restore.outputs()?.first()?.tree)
 }
 
 /// The job's environment, with the places that its files have in the pod.
@@ -164,5 +173,9 @@ fn room(start: &StartCommand, files: &Transfers) -> Bytes {
         };
         dataset.bytes.0.saturating_mul(copies)
     });
-    Bytes(datasets.chain([code, checkpoints]).fold(0, u64::saturating_add))
+    Bytes(
+        datasets
+            .chain([code, checkpoints, earlier_outputs(start).map_or(0, |tree| tree.bytes.0)])
+            .fold(0, u64::saturating_add),
+    )
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use starling_backend::checkpoints::Snapshots;
+use starling_backend::checkpoints::{Snapshots, StoredSnapshot};
 use starling_backend::files::{read_json, sync, write_json};
 use starling_backend::hold::open;
 use starling_backend::job_files::channel::{CheckpointTransfers, SnapshotPart, TransferReport, Verdict};
@@ -32,8 +32,10 @@ pub(super) struct Received {
     plan: CheckpointTransfers,
     /// The restored checkpoint. Pods fetch it, and a gang's parts are edits of it.
     base: Option<Hold>,
+    /// The same for the restored outputs.
+    _outputs: Option<Hold>,
     parts: BTreeMap<TreeId, Hold>,
-    merged: BTreeMap<u64, (Snapshot, Hold)>,
+    merged: BTreeMap<u64, StoredSnapshot>,
     /// The pods that have the right to run, by rank.
     pods: BTreeMap<u32, String>,
     /// When each rank was last heard.
@@ -52,12 +54,14 @@ impl Keeper {
             return Some(known.clone());
         }
         let kept = self.kept(key)?;
-        let plan = kept.transfers?.checkpoints?;
+        let transfers = kept.transfers?;
+        let plan = transfers.checkpoints?;
         let ranks = (0..kept.parts).map(|rank| read_json(&self.parts_file(key, rank)).unwrap_or_default());
         let mut received = Received {
             inbox: Inbox::new(ranks.collect()),
             plan,
             base: None,
+            _outputs: self.server.hold(transfers.earlier_outputs),
             parts: BTreeMap::new(),
             merged: BTreeMap::new(),
             pods: BTreeMap::new(),
@@ -195,7 +199,7 @@ impl Keeper {
         &self,
         received: &Mutex<Received>,
         parts: &[SnapshotPart],
-    ) -> Result<(Snapshot, Hold), Error> {
+    ) -> Result<StoredSnapshot, Error> {
         let missing = |what: &str| {
             Error::new(ErrorKind::NotFound, format!("{what} is no longer at the cluster's peer"))
         };
@@ -227,7 +231,12 @@ impl Keeper {
         let at = parts.iter().map(|part| part.taken.at).max().unwrap_or_default();
         let took_ms = parts.iter().map(|part| part.taken.took_ms).max().unwrap_or(0);
         let taken = Taken { at, committed: parts.iter().all(|part| part.taken.committed), took_ms };
-        Ok((Snapshot { sequence: parts[0].sequence, tree, taken }, hold))
+        let unsaved_outputs = parts.iter().map(|part| part.unsaved_outputs).max().flatten();
+        Ok(StoredSnapshot {
+            snapshot: Snapshot { sequence: parts[0].sequence, tree, taken },
+            hold,
+            unsaved_outputs,
+        })
     }
 }
 

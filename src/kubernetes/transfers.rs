@@ -1,7 +1,7 @@
 //! Serves a job's files to its pods, and receives their snapshots and outputs.
 //!
-//! An attempt's token allows reading its own code, checkpoint and datasets until it ends, and writing the trees that
-//! its ranks have announced on the line: one snapshot at a time, and one tree of outputs. It is void once the attempt
+//! An attempt's token allows reading its own code, checkpoint, earlier outputs and datasets until it ends, and writing
+//! the trees that its ranks have announced on the line: one snapshot at a time, and the outputs. It is void once the attempt
 //! is superseded or forgotten.
 
 use std::collections::BTreeMap;
@@ -41,8 +41,8 @@ const CONNECTIONS_MAX: usize = 256;
 const WAIT_MAX: Span = Span::secs(6 * 3_600);
 const LOOK_EVERY: Span = Span::millis(200);
 
-/// A rank's report, and its tree if that has arrived. A rank may finish hours before its gang, so the tree is held.
-type Reported = (OutputsReport, Option<Hold>);
+/// A rank's report, and its trees that have arrived. A rank may finish hours before its gang, so they are held.
+type Reported = (OutputsReport, [Option<Hold>; 2]);
 
 /// The peer's end of the channel.
 pub(super) struct Server {
@@ -154,14 +154,17 @@ impl Keeper {
             let restore = files.checkpoints.as_ref().and_then(|checkpoints| checkpoints.restore);
             let followed = self.followed(key, &files).into_iter().map(|(_, (_, tree))| tree);
             let datasets = files.datasets.iter().map(|dataset| dataset.tree).chain(followed);
-            let is_own = datasets.chain(files.code).chain(restore).any(|own| own == tree);
+            let is_own =
+                datasets.chain(files.code).chain(restore).chain(files.earlier_outputs).any(|own| own == tree);
             return (is_own && open(&self.live).contains_key(&key)).then_some(files.limits);
         }
         if let Some(checkpoints) = files.checkpoints.filter(|_| self.expects_part(key, tree)) {
             return Some(checkpoints.settings.limits);
         }
         let mut reports = (0..kept.parts).filter_map(|rank| self.report(key, rank));
-        reports.any(|report| report.tree == Some(tree) && !report.done).then_some(files.limits)
+        reports
+            .any(|report| [report.tree, report.all].contains(&Some(tree)) && !report.done)
+            .then_some(files.limits)
     }
 
     /// Takes a report from a pod's transfer process.
@@ -230,8 +233,8 @@ impl Keeper {
             if let Err(error) = written.and_then(|()| sync(self.dir(key).path())) {
                 tracing::warn!(%key, trace = self.dir(key).trace(), %error, "cannot save a pod's report on its outputs");
             }
-            let tree = self.server.hold(report.tree);
-            open(&self.server.reports).insert((key, rank), (report, tree));
+            let trees = [report.tree, report.all].map(|tree| self.server.hold(tree));
+            open(&self.server.reports).insert((key, rank), (report, trees));
         }
         pods.keys().all(|rank| self.report(key, *rank).is_some_and(|report| report.done))
     }
@@ -239,13 +242,24 @@ impl Keeper {
     /// What a rank has sent. None while it may still send something.
     fn sent(&self, key: AttemptKey, rank: u32, pod_is_over: bool) -> Option<SentOutputs> {
         let report = self.report(key, rank).unwrap_or_default();
-        let tree = self.server.hold(report.tree);
+        let [tree, all] = [report.tree, report.all].map(|tree| self.server.hold(tree));
         if tree.is_some() || (report.done && report.tree.is_none()) {
-            return Some(SentOutputs { tree, note: report.note });
+            let is_over = report.done || pod_is_over || all.is_some() == report.all.is_some();
+            return is_over.then_some(SentOutputs {
+                tree,
+                all,
+                lacks_paths: report.lacks_paths,
+                note: report.note,
+                is_lost: false,
+            });
         }
         let lost = "the pod ended before its outputs were stored at the peer";
         let note = report.note.filter(|_| report.done).unwrap_or_else(|| lost.into());
-        (report.done || pod_is_over).then_some(SentOutputs { tree: None, note: Some(note) })
+        (report.done || pod_is_over).then(|| SentOutputs {
+            note: Some(note),
+            is_lost: true,
+            ..SentOutputs::default()
+        })
     }
 }
 

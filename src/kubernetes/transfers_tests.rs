@@ -117,7 +117,13 @@ impl Desk {
 
     fn offer(&self, pod: &Pod, guard: &str, sequence: u64, scan: &Scan) -> Verdict {
         let taken = Taken { at: clock::wall(), committed: true, took_ms: 0 };
-        let offer = Some(SnapshotPart { sequence, tree: scan.id(), taken, whole_folder: true });
+        let offer = Some(SnapshotPart {
+            sequence,
+            tree: scan.id(),
+            taken,
+            whole_folder: true,
+            unsaved_outputs: None,
+        });
         self.keeper
             .files_reported(pod.key, (0, guard), &TransferReport { offer, ..Default::default() })
             .verdict
@@ -235,7 +241,8 @@ async fn a_token_reads_its_checkpoint_and_writes_one_announced_snapshot_at_a_tim
     let ((tree, _restored), other) = (desk.stored("restored").await, desk.begin(2).await);
     let files = FilesSpec { checkpoints: Some(Checkpointing::default()), ..FilesSpec::default() };
     let checkpoint = CheckpointId { epoch: key(1).epoch, sequence: 1 };
-    let restore = Restore::From { checkpoint, tree, from: Vec::new() };
+    let restore =
+        Restore::From { checkpoint, tree, from: Vec::new(), job_commits: false, outputs: Vec::new() };
     let spec = JobSpec { files: Some(files), ..script("true") };
     let pod = desk.run(StartCommand { restore, ..start(key(1), spec) }, tree.id);
     assert_eq!((read(&pod.peer, tree.id).await, read(&other.peer, tree.id).await), (Ok(()), DENIED));
@@ -254,7 +261,7 @@ async fn a_token_reads_its_checkpoint_and_writes_one_announced_snapshot_at_a_tim
     desk.keeper.server.forget(pod.key);
     let ready = desk.keeper.sent_snapshots(pod.key, &Progress::default(), None).await.ready;
     assert_eq!(
-        ready.iter().map(|(one, _)| (one.sequence, one.tree.id)).collect::<Vec<_>>(),
+        ready.iter().map(|one| (one.snapshot.sequence, one.snapshot.tree.id)).collect::<Vec<_>>(),
         [(2, sent.id())]
     );
     let listed = Progress { listed: 2, durable: 2, ..Progress::default() };

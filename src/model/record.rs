@@ -735,6 +735,8 @@ impl JobRecord {
                 // Once an attempt was given up as lost, it stays fenced.
                 if self.placement.is_some() {
                     next.expect_checkpoints(*epoch);
+                } else {
+                    next.note_unstored_snapshot(*epoch);
                 }
                 if let Some(note) = note {
                     next.noted(*epoch, note);

@@ -93,6 +93,7 @@ impl JobRecord {
         if let Some(outputs) = from.files.outputs() {
             self.share_tree(Role::Outputs(Epoch(0)), outputs);
         }
+        self.inherit_outputs_history(from);
         for input in from.files.trees.iter().filter(|stored| matches!(stored.role, Role::Version { .. })) {
             self.share_tree(input.role, input);
         }

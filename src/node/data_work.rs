@@ -238,9 +238,9 @@ impl DataWork {
             DataCommand::Export(task) => self.spawn(async move {
                 this.core.input(Input::Data(crate::export::export(&this.data, &this.s3, &task).await)).await;
             }),
-            DataCommand::Collect { key, outputs, logs } => self.spawn(async move {
+            DataCommand::Collect { key, outputs, earlier, logs } => self.spawn(async move {
                 this.adopted.cancelled().await;
-                let collected = this.files.collect(key, outputs.as_deref(), logs).await;
+                let collected = this.files.collect(key, outputs.as_deref(), &earlier, logs).await;
                 this.core.input(Input::Data(collected)).await;
             }),
         }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName, TreeId};
 use starling_model::JobSpec;
-use starling_model::files::{CheckpointId, Role, S3Address, Snapshot, Tree};
+use starling_model::files::{AttemptOutputs, CheckpointId, Role, S3Address, Snapshot, Tree};
 use starling_model::flow::Flow;
 use starling_model::record::Birth;
 
@@ -62,6 +62,8 @@ pub enum DataCommand {
         key: AttemptKey,
         /// Present if outputs are wanted. In that case the backend is not told to forget the attempt before they are pinned.
         outputs: Option<Box<JobSpec>>,
+        /// The outputs of earlier attempts, from the oldest to the newest, which the new tree should include.
+        earlier: Vec<EarlierOutputs>,
         /// Whether the logs are wanted.
         logs: bool,
     },
@@ -125,6 +127,8 @@ pub enum DataEvent {
         key: AttemptKey,
         /// The snapshot.
         snapshot: Snapshot,
+        /// Whether the attempt had by then written outputs that are not in the snapshot, if that is known.
+        unsaved_outputs: Option<bool>,
     },
     /// Asks for [`DataCommand::CheckpointProgress`], while a committed checkpoint is not known to be durable.
     CheckpointProgress(AttemptKey),
@@ -153,10 +157,8 @@ pub enum DataEvent {
     Collected {
         /// The attempt.
         key: AttemptKey,
-        /// Its outputs, if there are any.
-        outputs: Option<Tree>,
-        /// What is missing from the outputs, and why.
-        note: Option<String>,
+        /// Its outputs.
+        outputs: Box<AttemptOutputs>,
         /// Its logs, unless they are empty.
         logs: Option<Tree>,
     },
@@ -174,7 +176,7 @@ impl DataEvent {
     }
 }
 
-/// What an attempt's checkpoint folder must hold when its program starts, if the mesh keeps the job's checkpoints.
+/// What an attempt gets of earlier ones before its program starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Restore {
     /// Nothing, because the job has no checkpoint yet.
@@ -188,9 +190,36 @@ pub enum Restore {
         tree: Tree,
         /// The peers that may have it, in the order to try.
         from: Vec<PeerName>,
+        /// The record lists a checkpoint that the job committed itself.
+        job_commits: bool,
+        /// The outputs to put back into the working folder, from the oldest to the newest.
+        outputs: Vec<EarlierOutputs>,
     },
+    /// Only these outputs, because the job keeps its checkpoints at a path of its own.
+    Outputs(Vec<EarlierOutputs>),
     /// The job's checkpoints are lost or cannot be reached, so the attempt must be refused with this reason.
     Lost(String),
+}
+
+impl Restore {
+    /// The outputs to put back into the working folder. None means that the attempt starts from the beginning.
+    pub fn outputs(&self) -> Option<&[EarlierOutputs]> {
+        match self {
+            Self::From { outputs, .. } | Self::Outputs(outputs) => Some(outputs),
+            Self::Nothing | Self::Lost(_) => None,
+        }
+    }
+}
+
+/// The outputs that a job had after an earlier attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EarlierOutputs {
+    /// The files.
+    pub tree: Tree,
+    /// The peers that may have them, in the order to try.
+    pub from: Vec<PeerName>,
+    /// The job's code was uploaded later, so its files win.
+    pub predate_code: bool,
 }
 
 /// A hint about a job's trees. The receiver reads the record through the register and acts only on that.

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use starling_base::text::words;
 use starling_base::{Bytes, Instant, Span};
-use starling_data::{Error, ErrorKind, Hold};
+use starling_data::{Error, ErrorKind};
 use starling_host::clock;
 use starling_model::files::{Snapshot, Tree};
 use starling_protocol::api::AttemptKey;
 use starling_spool::{Problem, Progress, Spool, Spooled};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Snapshots;
+use super::{Snapshots, StoredSnapshot};
+use crate::job_files::selection::Baseline;
 use crate::job_files::{Trees, Workspace, blocking};
 
 /// The pause before a snapshot that could not be stored is tried again.
@@ -24,8 +25,8 @@ const CAUSE_BYTES_MAX: usize = 120;
 
 enum Step {
     Idle,
-    Storing(Spooled, AbortOnDropHandle<Result<Hold, Error>>),
-    Stored(Snapshot, Hold),
+    Storing(Spooled, AbortOnDropHandle<Result<StoredSnapshot, Error>>),
+    Stored(StoredSnapshot),
     Failed(Spooled, Instant),
 }
 
@@ -43,6 +44,8 @@ pub(super) struct Importer {
     missing: Option<String>,
     /// The spool outlives the attempt.
     kept: bool,
+    /// So does the working folder.
+    kept_folder: bool,
     /// Since when storing has failed, after the attempt's end.
     failing_since: Option<Instant>,
 }
@@ -61,6 +64,7 @@ impl Importer {
             took_last: false,
             missing: None,
             kept: false,
+            kept_folder: false,
             failing_since,
         }
     }
@@ -87,7 +91,7 @@ impl Importer {
             self.published = self.spool(move |spool| spool.publish(&news).map(|()| news)).await.ok();
         }
         let ready = match &self.step {
-            Step::Stored(snapshot, hold) => vec![(*snapshot, hold.clone())],
+            Step::Stored(stored) => vec![stored.clone()],
             _ => Vec::new(),
         };
         // A commit that was given up will never be durable.
@@ -109,6 +113,9 @@ impl Importer {
         if self.kept {
             let (why, spool) = (words(&problem.why, CAUSE_BYTES_MAX), self.workspace.spool(self.key));
             problem.why = format!("{why}; its files remain in {}", spool.root().display());
+            if self.kept_folder {
+                problem.why += &format!(" or {}", self.workspace.files(self.key).display());
+            }
         }
         Some(problem)
     }
@@ -117,19 +124,17 @@ impl Importer {
         self.step = match std::mem::replace(&mut self.step, Step::Idle) {
             Step::Storing(spooled, task) if task.is_finished() => {
                 match task.await.unwrap_or_else(|error| Err(error.into())) {
-                    Ok(hold) => {
+                    Ok(stored) => {
                         self.problem.take_if(|problem| problem.sequence == spooled.sequence);
                         self.failing_since = None;
-                        let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
-                        Step::Stored(
-                            Snapshot { sequence: spooled.sequence, tree, taken: spooled.taken },
-                            hold,
-                        )
+                        Step::Stored(stored)
                     }
                     Err(error) => self.failed(spooled, &error, finishing).await,
                 }
             }
-            Step::Stored(snapshot, _) if snapshot.sequence <= listed => self.release(snapshot.sequence).await,
+            Step::Stored(StoredSnapshot { snapshot, .. }) if snapshot.sequence <= listed => {
+                self.release(snapshot.sequence).await
+            }
             // A newer snapshot makes it needless, and deleting it may make room.
             Step::Failed(spooled, _) if last_commit > spooled.sequence => {
                 self.release(spooled.sequence).await
@@ -187,9 +192,13 @@ impl Importer {
     /// Begins to store the next snapshot. Returns false if there is none.
     async fn begin_next(&mut self, finishing: bool) -> bool {
         if finishing && !std::mem::replace(&mut self.took_last, true) {
+            self.workspace.reclaim(self.key).await;
             self.workspace.reclaim_spool(self.key).await;
             if let Err(error) = self.spool(Spool::take_last).await {
-                tracing::warn!(key = %self.key, "cannot take a snapshot after the notice: {error}");
+                tracing::warn!(key = %self.key, "cannot take the last snapshot: {error}");
+                // Kept folders lie in the working folder.
+                let (workspace, key) = (self.workspace.clone(), self.key);
+                self.kept_folder = blocking(move || Ok(workspace.keep(key))).await.unwrap_or(false);
                 self.missing = Some(error.to_string());
                 self.keep().await;
             }
@@ -221,13 +230,17 @@ impl Importer {
 
     fn store(&self, spooled: Spooled) -> Step {
         let (trees, snapshot) = (self.trees.clone(), spooled.clone());
+        let (spool, Spooled { sequence, taken, .. }) = (self.workspace.spool(self.key), spooled.clone());
         let task = tokio::spawn(async move {
+            let unsaved_outputs = blocking(move || Ok(Baseline::has_changed(&spool))).await?;
             let limits = trees.checkpoint_limits();
             let scan = blocking(move || snapshot.scan(limits)).await?;
             if scan.manifest().files() == 0 {
                 return Err(Error::new(ErrorKind::Invalid, "the snapshot is empty"));
             }
-            trees.store().import(&scan).await
+            let hold = trees.store().import(&scan).await?;
+            let tree = Tree { id: hold.id(), files: hold.files(), bytes: Bytes(hold.bytes()) };
+            Ok(StoredSnapshot { snapshot: Snapshot { sequence, tree, taken }, hold, unsaved_outputs })
         });
         Step::Storing(spooled, AbortOnDropHandle::new(task))
     }

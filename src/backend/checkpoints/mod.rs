@@ -36,11 +36,22 @@ const SPACING_MAX: Span = Span::secs(2);
 /// How long a commit must be stuck before `--wait` fails. A holder tries again, and another one may take its place.
 const STUCK_AFTER: Span = Span::secs(30);
 
+/// A snapshot in the peer's store.
+#[derive(Clone)]
+pub struct StoredSnapshot {
+    /// What the record will list.
+    pub snapshot: Snapshot,
+    /// Keeps its tree.
+    pub hold: Hold,
+    /// Whether the attempt had by then written outputs that are not in it, if that is known.
+    pub unsaved_outputs: Option<bool>,
+}
+
 /// The snapshots of an attempt that are in the peer's store and not yet in the job's record.
 #[derive(Default)]
 pub struct Snapshots {
     /// Each has the files of all ranks. The oldest comes first.
-    pub ready: Vec<(Snapshot, Hold)>,
+    pub ready: Vec<StoredSnapshot>,
     /// The number of the last committed snapshot, or 0 if nobody waits to hear that it is durable.
     pub last_commit: u64,
     /// The attempt has ended, and no further snapshot will come.
@@ -224,19 +235,19 @@ impl Reporter {
                 None => self.backend.sent_snapshots(key, &progress, finishing).await,
             };
             // The record refuses a lower number after a higher one, so snapshots are offered one at a time.
-            let next = found.ready.iter().find(|(snapshot, _)| snapshot.sequence > progress.listed);
+            let next = found.ready.iter().find(|stored| stored.snapshot.sequence > progress.listed);
             if progress.fenced {
                 if finishing {
                     return None;
                 }
-            } else if let Some((snapshot, _)) = next {
+            } else if let Some(&StoredSnapshot { snapshot, unsaved_outputs, .. }) = next {
                 let now = clock::now();
                 // The job's next attempt waits for the snapshots of one that has ended.
                 let take_turn = || (snapshot.sequence, open(&self.pacer).take_turn(now));
                 if (finishing || turn.get_or_insert_with(take_turn).1 <= now)
                     && offers.is_due(snapshot.sequence)
                 {
-                    self.core.tell(DataEvent::Snapshot { key, snapshot: *snapshot }).await;
+                    self.core.tell(DataEvent::Snapshot { key, snapshot, unsaved_outputs }).await;
                 }
             } else if finishing && found.finished {
                 let problem = found.problem.as_ref().filter(|problem| problem.sequence > progress.listed)?;

@@ -12,7 +12,8 @@ use starling_protocol::api::AttemptKey;
 
 use super::super::environment::set;
 use super::super::files::{
-    AttemptDir, Binding, GuardSpec, VERSION_OF_REPLICA, VERSION_WITH_SECRETS, read_json, write_json,
+    AttemptDir, Binding, GuardSpec, VERSION_OF_REPLICA, VERSION_WITH_OPTIONS, VERSION_WITH_SECRETS,
+    read_json, write_json,
 };
 use super::courier::TRANSFERS;
 use crate::job_files::channel::Transfers;
@@ -32,6 +33,10 @@ pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json:
         if spec["version"] == 1 {
             spec["version"] = VERSION_WITH_FILES.into();
         }
+        // An older guard would not restore them, and its outputs would then seem to have deleted them.
+        if transfers.earlier_outputs.is_some() {
+            spec["version"] = VERSION_WITH_OPTIONS.into();
+        }
         spec["files"] = serde_json::to_value(transfers)?;
     }
     serde_json::to_string(&spec)
@@ -39,7 +44,9 @@ pub fn spec_text(spec: &GuardSpec, transfers: Option<&Transfers>) -> serde_json:
 
 pub(super) fn parse_spec(mut spec: Value) -> serde_json::Result<(GuardSpec, Option<Transfers>)> {
     let mut transfers = None;
-    let may_have_files = spec["version"] == VERSION_WITH_SECRETS || spec["version"] == VERSION_OF_REPLICA;
+    let may_have_files = [VERSION_WITH_SECRETS, VERSION_OF_REPLICA, VERSION_WITH_OPTIONS]
+        .iter()
+        .any(|version| spec["version"] == *version);
     if spec["version"] == VERSION_WITH_FILES || (may_have_files && spec.get("files").is_some()) {
         transfers = Some(serde_json::from_value(spec["files"].take())?);
         spec["version"] = 1.into();

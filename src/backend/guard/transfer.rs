@@ -38,7 +38,10 @@ impl Guard {
     /// Fetches what the program needs at its start. The error is how the attempt ends instead.
     pub(super) fn fetch_files(&mut self) -> Result<(), Outcome> {
         let Some(transfers) = &mut self.transfers else { return Ok(()) };
-        if transfers.code.is_none() && transfers.checkpoints.is_none() && transfers.datasets.is_empty() {
+        if transfers.code.or(transfers.earlier_outputs).is_none()
+            && transfers.checkpoints.is_none()
+            && transfers.datasets.is_empty()
+        {
             return Ok(());
         }
         self.moving._locks = courier::choose_mounts(&mut transfers.datasets, &mut self.spec);
@@ -81,13 +84,16 @@ impl Guard {
         if has_checkpoints && let Err(why) = self.run_child(step, |_| false) {
             logs::note(&format!("the job's last checkpoints could not be handed to the peer: {why}"));
         }
-        if !lost_contact && (has_outputs || has_checkpoints) {
+        // A pod without a lease must not keep its GPUs for a peer that does not answer.
+        let is_heard = !lost_contact
+            || self.asker.as_mut().is_some_and(|asker| asker.confirm(What::Ended(ended.clone())).is_some());
+        if is_heard && (has_outputs || has_checkpoints) {
             self.send_outputs(ended, has_outputs);
         }
     }
 
-    /// Sends the outputs, but only once the peer has confirmed the end: then the job cannot run again, whatever
-    /// happens to the transfer. A rank without outputs still reports that it is done, and waits for its gang.
+    /// Sends the outputs, but only once the peer has confirmed the end: then a failed transfer cannot make the
+    /// job run again. A rank without outputs still reports that it is done, and waits for its gang.
     fn send_outputs(&mut self, ended: &Ended, has_outputs: bool) {
         if !self.repeat(ended, None) {
             return;
@@ -99,7 +105,7 @@ impl Guard {
         let failure = if has_outputs { self.run_child(Step::Send, unwanted).err() } else { None };
         let note =
             failure.map(|why| words(&format!("the pod could not send the outputs: {why}"), NOTE_BYTES_MAX));
-        self.repeat(ended, Some(OutputsReport { tree: None, note, done: true }));
+        self.repeat(ended, Some(OutputsReport { note, done: true, ..OutputsReport::default() }));
     }
 
     /// Whether the scheduler has sent SIGTERM at any time.

@@ -39,6 +39,12 @@ pub struct Transfers {
     pub outputs: Vec<PathBuf>,
     /// The limit on the outputs. The peer enforces it too.
     pub limits: Limits,
+    /// A lower limit on the outputs that are neither named nor in a kept folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unnamed_limits: Option<Limits>,
+    /// The outputs of earlier attempts, to fetch into the working folder after the code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_outputs: Option<TreeId>,
     /// The peer's certificate, as DER in base64.
     pub certificate: String,
     /// Present if the mesh keeps the job's checkpoints.
@@ -63,6 +69,12 @@ pub struct CheckpointTransfers {
     pub restore: Option<TreeId>,
     /// How long a guard that has lost its lease keeps trying to reach the peer with its last snapshots.
     pub handover: Span,
+    /// The folders in the working folder that are the checkpoint, if the job names any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept: Vec<String>,
+    /// The job is known to commit its checkpoints itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub job_commits: bool,
 }
 
 /// How one dataset reaches a pod.
@@ -108,6 +120,9 @@ pub struct SnapshotPart {
     pub taken: Taken,
     /// It is the checkpoint folder, which began as the restored checkpoint, and not a folder that the job named.
     pub whole_folder: bool,
+    /// Whether the rank had by then written outputs that are not in the snapshot, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsaved_outputs: Option<bool>,
 }
 
 /// What a pod's transfer process reports. It always gives its whole state, so a restarted peer catches up.
@@ -154,8 +169,14 @@ pub enum Verdict {
 /// What a guard says about its rank's outputs, before it sends them and again afterwards.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OutputsReport {
-    /// The only tree that it may write.
+    /// The tree that it will write.
     pub tree: Option<TreeId>,
+    /// A second one, which also has the files that are over the limit on outputs that are not named.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub all: Option<TreeId>,
+    /// It did not find every named path.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_paths: bool,
     /// What is missing, and why.
     pub note: Option<String>,
     /// It will send nothing more.

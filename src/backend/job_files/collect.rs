@@ -1,190 +1,258 @@
-//! Stores the outputs and logs of an ended attempt as trees.
+//! Stores the outputs and logs of an ended attempt as trees. Outputs that cannot be stored are served from where they are.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use starling_base::Bytes;
-use starling_base::text::words;
 use starling_data::{
-    Error, ErrorKind, Hold, Limits, Manifest, Outputs, Scan, SkipReason, scan_files, scan_outputs,
-    scan_permitted_outputs,
+    Error, ErrorKind, Hold, Kind, Layer, Limits, Manifest, Rewrites, Scan, SkipReason, Store, scan_files,
 };
 use starling_model::JobSpec;
-use starling_model::files::{NOTE_BYTES_MAX, Tree};
+use starling_model::files::{AttemptOutputs, Shortfall, Tree};
 use starling_model::sbatch::OutputFiles;
 use starling_protocol::api::AttemptKey;
-use starling_protocol::data::DataEvent;
+use starling_protocol::data::{DataEvent, EarlierOutputs};
 
+use super::earlier::Restored;
+use super::selection::{Selected, Selection, declared, kept, note_of};
 use super::{JobFiles, Workspace, blocking};
+use crate::Backend;
 use crate::guard::output_files;
-use crate::isolation::{OutputPermit, real};
+use crate::hold::open;
 
-/// How many lost paths a note names, and in how many bytes each.
-const LOSSES_NAMED: usize = 3;
-const PATH_BYTES_MAX: usize = 60;
+/// Outputs that were left behind are hashed again at this try, and then each time that the number has doubled.
+const FIRST_RESCAN: u32 = 4;
 
-/// The outputs of an attempt, and what the user must know about them.
+/// The outputs of an attempt while they are being put together.
 #[derive(Default)]
-struct Collected {
-    tree: Option<Tree>,
-    notes: Vec<String>,
+pub(super) struct Found {
+    pub tree: Option<Hold>,
+    pub report: AttemptOutputs,
+    /// The named paths that are missing, unless another rank or an earlier attempt wrote them.
+    absent: Vec<(PathBuf, SkipReason)>,
+    left: LeftBehind,
+}
+
+/// What is remembered between the tries to store an attempt's outputs.
+#[derive(Default)]
+pub(super) struct LeftBehind {
+    tries: u32,
+    selected: Option<Arc<Selected>>,
+    /// All of the files, for users to fetch.
+    served: Option<Hold>,
+}
+
+impl Found {
+    pub fn not_stored(&mut self, error: &Error) {
+        let why = match error.kind {
+            // The store's own message says to try again, which is not up to the user.
+            ErrorKind::DiskFull => "the outputs could not be stored, because the peer's disk is full".into(),
+            _ => format!("the outputs could not be stored: {error}"),
+        };
+        let is_final = matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied | ErrorKind::Refused);
+        self.report.lacks(if is_final { Shortfall::Dropped } else { Shortfall::LeftBehind }, &why);
+    }
+
+    fn folder_is_gone(&mut self, key: AttemptKey) {
+        self.report.lacks(
+            Shortfall::Lost,
+            &format!("the cluster no longer has the folder of attempt {}", key.epoch),
+        );
+    }
 }
 
 impl JobFiles {
     /// Stores an attempt's logs, and its outputs if `outputs` has its spec. It always answers, and may be repeated.
     /// Run it on the runtime for bulk work.
-    pub async fn collect(&self, key: AttemptKey, outputs: Option<&JobSpec>, logs: bool) -> DataEvent {
-        let Collected { tree, notes } = match (outputs, &self.workspace) {
-            (Some(spec), Some(workspace)) if workspace.shared => {
-                self.outputs_here(workspace, key, spec).await
-            }
-            (Some(spec), Some(workspace)) => self.outputs_sent(workspace, key, spec).await,
-            _ => Collected::default(),
+    pub async fn collect(
+        &self,
+        key: AttemptKey,
+        outputs: Option<&JobSpec>,
+        earlier: &[EarlierOutputs],
+        logs: bool,
+    ) -> DataEvent {
+        let outputs = match (outputs, &self.workspace) {
+            (Some(spec), Some(workspace)) => self.store_outputs(workspace, key, spec, earlier).await,
+            _ => AttemptOutputs::default(),
         };
         let logs = if logs { self.store_logs(key).await } else { Ok(None) };
         let logs = logs.unwrap_or_else(|error| {
             tracing::warn!(%key, "an attempt's logs stay at this cluster only: {error}");
             None
         });
-        let note = (!notes.is_empty()).then(|| words(&notes.join("; "), NOTE_BYTES_MAX));
-        DataEvent::Collected { key, outputs: tree, note, logs }
+        DataEvent::Collected { key, outputs: Box::new(outputs), logs }
     }
 
-    async fn outputs_here(&self, workspace: &Workspace, key: AttemptKey, spec: &JobSpec) -> Collected {
-        let (here, workdir) = (workspace.clone(), spec.workdir.clone());
-        let found = blocking(move || {
-            // What lies in the folder of an attempt that never ran is not its outputs.
-            Ok(match (here.attempt(key).token_taken(), here.has(key)) {
-                (false, _) => None,
-                (true, true) => Some((here.files(key), true)),
-                (true, false) => workdir.map(|workdir| (PathBuf::from(workdir), false)),
-            })
-        });
-        let Ok(Some((folder, own))) = found.await else { return Collected::default() };
-        let (backend, dir, job) = (self.backend.clone(), workspace.attempt(key), spec.clone());
-        let paths = blocking(move || {
-            let mut paths = declared(&job);
-            if !own && backend.job_user(&job).is_some() {
-                // The peer would read another user's files with its own rights.
-                paths.clear();
-            } else if !own && paths.is_empty() {
-                paths.extend(OutputFiles::kept(&job).into_iter().map(PathBuf::from));
-            }
-            Ok(output_files::fill_in(&dir, &paths))
-        });
-        let paths = paths.await.unwrap_or_default();
-        if paths.is_empty() && !own {
-            // The folder is the user's own, so nothing tells this job's files from those of others.
-            let note = format!(
-                "it ran in place, so its files are at the cluster that ran it, in the folder {}",
-                folder.display()
-            );
-            return Collected { tree: None, notes: vec![note] };
-        }
-        // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
-        let (here, spec) = (workspace.clone(), spec.clone());
-        let permit = move || {
-            let permit = if own { Ok(None) } else { here.output_permit(&spec) };
-            permit.map_err(|why| Error::new(ErrorKind::Denied, why))
-        };
-        let readable = match blocking(permit).await {
-            Ok(readable) => readable,
-            Err(error) => {
-                return Collected {
-                    tree: None,
-                    notes: vec![format!("the outputs could not be stored: {error}")],
-                };
-            }
-        };
-        let _permit = self.outputs.acquire().await;
-        workspace.reclaim(key).await;
-        self.store_folder(workspace, key, folder, paths, readable).await
-    }
-
-    /// Takes over what the guards have sent, and merges the trees of a gang.
-    async fn outputs_sent(&self, workspace: &Workspace, key: AttemptKey, spec: &JobSpec) -> Collected {
-        let sent = self.backend.sent_outputs(key).await;
-        if let [only] = &sent[..] {
-            return Collected {
-                tree: only.tree.as_ref().and_then(describe),
-                notes: Vec::from_iter(only.note.clone()),
-            };
-        }
-        let note = |(rank, sent): (usize, &super::SentOutputs)| {
-            Some(format!("rank {rank}: {}", sent.note.as_ref()?))
-        };
-        let mut notes: Vec<String> = sent.iter().enumerate().filter_map(note).collect();
-        if sent.iter().all(|sent| sent.tree.is_none()) {
-            return Collected { tree: None, notes };
-        }
-        let _permit = self.outputs.acquire().await;
-        if let Err(error) = workspace.create(key, None, None).await {
-            notes.insert(0, format!("only one rank's outputs were kept: {error}"));
-            return Collected {
-                tree: sent.iter().filter_map(|sent| sent.tree.as_ref()).find_map(describe),
-                notes,
-            };
-        }
-        let folder = workspace.files(key);
-        // The lowest rank goes last, so that its file wins where two ranks wrote the same name.
-        for (rank, sent) in sent.iter().enumerate().rev() {
-            if let Some(tree) = &sent.tree
-                && let Err(error) = tree.checkout(&folder).await
-            {
-                notes.push(format!("rank {rank}: its outputs could not be merged: {error}"));
-            }
-        }
-        let paths =
-            Some(declared(spec)).filter(|paths| !paths.is_empty()).unwrap_or_else(|| vec![".".into()]);
-        let mut merged = self.store_folder(workspace, key, folder, paths, None).await;
-        merged.notes.append(&mut notes);
-        merged
-    }
-
-    async fn store_folder(
+    async fn store_outputs(
         &self,
         workspace: &Workspace,
         key: AttemptKey,
-        folder: PathBuf,
-        paths: Vec<PathBuf>,
-        readable: Option<OutputPermit>,
-    ) -> Collected {
-        let limits = self.trees.output_limits();
-        let (here, scanned) = (workspace.clone(), folder.clone());
-        let stored = async {
-            let scan = blocking(move || {
-                if let Some(readable) = &readable {
-                    return scan_permitted(&scanned, &paths, limits, readable);
-                }
-                let code = if paths.is_empty() { here.code(key)? } else { None };
-                let scan = scan_working_folder(&scanned, &paths, code.as_ref(), limits)?;
-                Ok((losses(&scan, limits, true), scan))
-            });
-            let (note, scan) = scan.await?;
-            Ok::<_, Error>((self.import(&scan).await?, note, scan))
+        spec: &JobSpec,
+        earlier: &[EarlierOutputs],
+    ) -> AttemptOutputs {
+        let mut found = Found { left: open(&self.left).remove(&key).unwrap_or_default(), ..Found::default() };
+        let restored = workspace.restored(key).await;
+        let stored = match workspace.shared {
+            true => self.outputs_here(workspace, key, spec, &mut found).await,
+            false => self.outputs_sent(key, spec, restored.as_ref(), &mut found).await,
         };
-        let (tree, note, left_behind) = match stored.await {
-            Ok((tree, note, scan)) => {
-                let exists =
-                    |reason: SkipReason| !matches!(reason, SkipReason::Missing | SkipReason::Outside);
-                let left = scan.skipped().iter().any(|path| path.reason.is_loss() && exists(path.reason));
-                (tree, note, left)
-            }
-            // The store's own message says to try again, which the user cannot do here.
-            Err(error) if error.kind == ErrorKind::DiskFull => {
-                (None, Some("the outputs could not be stored, because the peer's disk is full".into()), true)
-            }
-            Err(error) => (
-                None,
-                Some(format!("the outputs could not be stored: {error}")),
-                error.kind != ErrorKind::NotFound,
-            ),
-        };
-        let mut notes = Vec::from_iter(note);
-        let here = workspace.clone();
-        if left_behind && blocking(move || Ok(here.keep(key))).await.unwrap_or(false) {
-            notes.push(format!("the files remain at the cluster in {}", folder.display()));
+        if let Err(error) = stored {
+            found.not_stored(&error);
         }
-        Collected { tree, notes }
+        self.add_earlier(&mut found, spec, earlier, restored.as_ref()).await;
+        let Found { tree, mut report, mut absent, left } = found;
+        if let Some(tree) = &tree
+            && let Ok(manifest) = tree.manifest().await
+        {
+            absent.retain(|(path, reason)| *reason != SkipReason::Missing || !has(&manifest, path));
+            let (kept, mut files) =
+                (kept(spec), manifest.entries().iter().filter(|entry| entry.kind != Kind::Folder));
+            report.only_kept = files.all(|file| kept.iter().any(|folder| file.path.starts_with(folder)));
+        }
+        if let Some(note) = note_of(&absent) {
+            report.lacks(Shortfall::Absent, &note);
+        }
+        report.tree = tree.as_ref().and_then(describe);
+        if report.shortfall == Some(Shortfall::LeftBehind) {
+            report.left = left.served.as_ref().and_then(describe);
+            open(&self.left).insert(key, LeftBehind { tries: left.tries.saturating_add(1), ..left });
+            self.datasets.forget(key);
+        }
+        report
+    }
+
+    async fn outputs_here(
+        &self,
+        workspace: &Workspace,
+        key: AttemptKey,
+        spec: &JobSpec,
+        found: &mut Found,
+    ) -> Result<(), Error> {
+        let (backend, here, job) = (self.backend.clone(), workspace.clone(), spec.clone());
+        let limits = (self.trees.named_output_limits(), self.trees.output_limits());
+        let selection = blocking(move || select(&*backend, &here, key, &job, declared(&job), limits)).await?;
+        let Some(selection) = selection.map(Arc::new) else {
+            found.folder_is_gone(key);
+            return Ok(());
+        };
+        let folder = selection.folder.display().to_string();
+        if selection.paths.is_empty() && selection.code.is_none() {
+            // The folder is the user's own, so nothing tells this job's files from those of others.
+            found.report.note = Some(format!(
+                "it ran in place, so its files are at the cluster that ran it, in the folder {folder}"
+            ));
+            return Ok(());
+        }
+        let _permit = self.outputs.acquire().await;
+        let is_stale = found.left.tries >= FIRST_RESCAN && found.left.tries.is_power_of_two();
+        let selected = match found.left.selected.take().filter(|_| !is_stale) {
+            Some(selected) => selected,
+            None => {
+                workspace.reclaim(key).await;
+                found.left.served = None;
+                let selection = selection.clone();
+                Arc::new(blocking(move || selection.scan()).await?)
+            }
+        };
+        found.absent.clone_from(&selected.absent);
+        if let Some(note) = &selected.note {
+            found.report.lacks(Shortfall::LeftBehind, note);
+        }
+        match import(self.trees.store(), &selected.scan).await {
+            Ok(tree) => found.tree = tree,
+            Err(error) => found.not_stored(&error),
+        }
+        if found.report.shortfall == Some(Shortfall::LeftBehind) {
+            found
+                .report
+                .lacks(Shortfall::LeftBehind, &format!("the files remain at the cluster in {folder}"));
+            if found.left.served.is_none() {
+                let served = self.serve_in_place(selection, &selected).await;
+                found.left.served = served
+                    .inspect_err(|error| tracing::warn!(%key, "cannot serve outputs from {folder}: {error}"))
+                    .ok();
+            }
+        }
+        found.left.selected = Some(selected);
+        Ok(())
+    }
+
+    async fn serve_in_place(&self, selection: Arc<Selection>, selected: &Selected) -> Result<Hold, Error> {
+        let all = match selected.is_over_limit {
+            true => blocking(move || selection.scan_within(Limits::NONE, Limits::NONE)).await?,
+            false => selected.scan.clone(),
+        };
+        self.trees.store().register(&all).await
+    }
+
+    /// Takes over what the guards have sent, and merges the trees of a gang.
+    async fn outputs_sent(
+        &self,
+        key: AttemptKey,
+        spec: &JobSpec,
+        restored: Option<&Restored>,
+        found: &mut Found,
+    ) -> Result<(), Error> {
+        let mut ranks = self.backend.sent_outputs(key).await;
+        if ranks.is_empty() {
+            found.folder_is_gone(key);
+        }
+        let (is_gang, unnamed) = (ranks.len() > 1, self.trees.output_limits());
+        for (rank, sent) in ranks.iter_mut().enumerate() {
+            // The limit has been raised since the pod started.
+            if let Some(all) =
+                sent.all.take_if(|all| all.bytes() <= unnamed.bytes && all.files() <= unnamed.files)
+            {
+                (sent.tree, sent.note) = (Some(all), None);
+            }
+            let Some(note) = &sent.note else { continue };
+            let note = if is_gang { format!("rank {rank}: {note}") } else { note.clone() };
+            match (&sent.all, sent.is_lost) {
+                (Some(_), _) => found
+                    .report
+                    .lacks(Shortfall::LeftBehind, &format!("{note}; the files remain at the cluster's peer")),
+                (None, true) => found.report.lacks(Shortfall::Lost, &note),
+                (None, false) => found.report.lacks(Shortfall::Dropped, &note),
+            }
+        }
+        if ranks.iter().any(|sent| sent.lacks_paths) {
+            // Only the pod knows the names that the patterns of an sbatch script stand for.
+            let patterns = OutputFiles::kept(spec);
+            let named = declared(spec)
+                .into_iter()
+                .filter(|path| patterns.iter().all(|pattern| path != Path::new(pattern)));
+            found.absent = named.map(|path| (path, SkipReason::Missing)).collect();
+        }
+        let _permit = self.outputs.acquire().await;
+        if ranks.iter().any(|sent| sent.all.is_some()) {
+            let all = ranks.iter().filter_map(|sent| sent.all.clone().or_else(|| sent.tree.clone()));
+            found.left.served = self.merge_ranks(all.collect(), restored).await?;
+        }
+        found.tree =
+            self.merge_ranks(ranks.into_iter().filter_map(|sent| sent.tree).collect(), restored).await?;
+        Ok(())
+    }
+
+    /// Where ranks wrote the same name, the lowest wins. Each began with the restored files of all, so only its changes count.
+    async fn merge_ranks(
+        &self,
+        mut trees: Vec<Hold>,
+        restored: Option<&Restored>,
+    ) -> Result<Option<Hold>, Error> {
+        if trees.len() < 2 {
+            return Ok(trees.pop());
+        }
+        let store = self.trees.store();
+        let base = restored.iter().flat_map(|restored| &restored.base).filter_map(|tree| store.hold(*tree));
+        let base: Vec<Layer> = base.map(Layer::whole).collect();
+        let base = if base.is_empty() { None } else { Some(store.overlay(base).await?) };
+        match store.merge(base.as_ref(), &trees, Rewrites::default(), Limits::NONE).await {
+            // One rank has a file where another has a folder.
+            Err(error) if error.kind == ErrorKind::Invalid => {
+                store.overlay(trees.into_iter().rev().map(Layer::whole).collect()).await.map(Some)
+            }
+            merged => merged.map(Some),
+        }
     }
 
     async fn store_logs(&self, key: AttemptKey) -> Result<Option<Tree>, Error> {
@@ -199,87 +267,91 @@ impl JobFiles {
             scan_files(&files, Limits::NONE)
         });
         let scan = scan.await?;
-        if scan.manifest().bytes() == 0 { Ok(None) } else { self.import(&scan).await }
-    }
-
-    async fn import(&self, scan: &Scan) -> Result<Option<Tree>, Error> {
-        if scan.manifest().files() == 0 {
+        if scan.manifest().bytes() == 0 {
             return Ok(None);
         }
-        Ok(describe(&self.trees.store().import(scan).await?))
+        Ok(import(self.trees.store(), &scan).await?.as_ref().and_then(describe))
     }
 }
 
-fn declared(spec: &JobSpec) -> Vec<PathBuf> {
-    spec.files.iter().flat_map(|files| &files.outputs).map(PathBuf::from).collect()
+/// Copies these paths of a running attempt's working folder into the store's cache, skipping those that do not exist.
+/// Run it on the runtime for bulk work.
+pub async fn store_live_paths(
+    backend: Arc<dyn Backend>,
+    store: &Store,
+    limits: Limits,
+    key: AttemptKey,
+    spec: &JobSpec,
+    paths: Vec<PathBuf>,
+) -> Result<Tree, Error> {
+    let spec = spec.clone();
+    let selected = blocking(move || {
+        let workspace = backend.workspace().filter(|workspace| workspace.shared);
+        let selection = workspace.map(|here| select(&*backend, &here, key, &spec, paths, (limits, limits)));
+        let unseen = "the peer cannot see the working folder of this attempt. Fetch the path from a checkpoint, or wait for the job's end";
+        let selection = selection.transpose()?.flatten().filter(|selection| !selection.paths.is_empty());
+        selection.ok_or_else(|| Error::new(ErrorKind::NotFound, unseen))?.scan()
+    });
+    let Selected { scan, note, is_over_limit, .. } = selected.await?;
+    if is_over_limit {
+        let (bytes, files) = (Bytes(limits.bytes), limits.files);
+        let why =
+            format!("at most {bytes} and {files} files can be fetched from a running job. Name fewer paths");
+        return Err(Error::new(ErrorKind::TooLarge, why));
+    }
+    if let Some(note) = note {
+        return Err(Error::new(ErrorKind::NotFound, note.replacen("not kept:", "cannot fetch", 1)));
+    }
+    let tree = store.import(&scan).await?;
+    Ok(Tree { id: tree.id(), files: tree.files(), bytes: Bytes(tree.bytes()) })
+}
+
+/// What the peer may read of an attempt's folder. None if the attempt has none, or never ran. Blocks.
+fn select(
+    backend: &dyn Backend,
+    workspace: &Workspace,
+    key: AttemptKey,
+    spec: &JobSpec,
+    mut paths: Vec<PathBuf>,
+    (limits, unnamed_limits): (Limits, Limits),
+) -> Result<Option<Selection>, Error> {
+    let (dir, own) = (workspace.attempt(key), workspace.has(key));
+    let folder = if own { Some(workspace.files(key)) } else { spec.workdir.as_ref().map(PathBuf::from) };
+    let Some(folder) = folder.filter(|_| dir.token_taken()) else { return Ok(None) };
+    if own && folder.is_symlink() {
+        return Err(Error::new(ErrorKind::Refused, "the job replaced its working folder with a link"));
+    }
+    if !own && backend.job_user(spec).is_some() {
+        // The peer would read another user's files with its own rights.
+        paths.clear();
+    } else if !own && paths.is_empty() {
+        paths.extend(OutputFiles::kept(spec).into_iter().map(PathBuf::from).chain(kept(spec)));
+    }
+    // A folder that was made for the attempt holds only what the job could read. Any other may hold more.
+    let readable = if own || paths.is_empty() { Ok(None) } else { workspace.output_permit(spec) };
+    Ok(Some(Selection {
+        folder,
+        code: if paths.is_empty() { workspace.code(key)? } else { None },
+        paths: output_files::fill_in(&dir, &paths),
+        kept: kept(spec),
+        limits,
+        unnamed_limits,
+        readable: readable.map_err(|why| Error::new(ErrorKind::Denied, why))?,
+    }))
+}
+
+async fn import(store: &Store, scan: &Scan) -> Result<Option<Hold>, Error> {
+    if scan.manifest().files() == 0 { Ok(None) } else { store.import(scan).await.map(Some) }
+}
+
+/// Whether a tree has a named path, or a link through which that path leads.
+fn has(tree: &Manifest, path: &Path) -> bool {
+    let is_link =
+        |above: &Path| tree.entry(above).is_some_and(|entry| matches!(entry.kind, Kind::Symlink { .. }));
+    path == Path::new(".") || tree.entry(path).is_some() || path.ancestors().any(is_link)
 }
 
 /// A tree without files counts as none.
-fn describe(tree: &Hold) -> Option<Tree> {
+pub(super) fn describe(tree: &Hold) -> Option<Tree> {
     (tree.files() > 0).then(|| Tree { id: tree.id(), files: tree.files(), bytes: Bytes(tree.bytes()) })
-}
-
-/// Scans the declared paths or, if there are none, what is new since `code` was checked out. Blocks.
-pub(crate) fn scan_working_folder(
-    folder: &Path,
-    paths: &[PathBuf],
-    code: Option<&Manifest>,
-    limits: Limits,
-) -> Result<Scan, Error> {
-    let outputs = code.filter(|_| paths.is_empty()).map_or(Outputs::Paths(paths), Outputs::ChangedSince);
-    scan_outputs(folder, outputs, limits, |_| {})
-}
-
-/// Scans the declared paths of a folder that may hold more than the job could read, and says what was left out. Not even
-/// the names of such files are the job's to see, so the declared path stands for them. Blocks.
-fn scan_permitted(
-    folder: &Path,
-    paths: &[PathBuf],
-    limits: Limits,
-    readable: &OutputPermit,
-) -> Result<(Option<String>, Scan), Error> {
-    let scan = scan_permitted_outputs(folder, Outputs::Paths(paths), limits, Some(&**readable), |_| {})?;
-    let (root, mut lost) = (real(folder), Vec::new());
-    for skipped in scan.skipped().iter().filter(|skipped| skipped.reason.is_loss()) {
-        let file = root.join(&skipped.path);
-        let shown = match file.symlink_metadata().is_ok_and(|meta| readable(&real(&file), &meta)) {
-            true => skipped.path.as_path(),
-            false => {
-                let declared = paths
-                    .iter()
-                    .filter(|path| file.starts_with(root.join(path)))
-                    .max_by_key(|path| path.iter().count());
-                declared.map_or(Path::new("."), PathBuf::as_path)
-            }
-        };
-        if !lost.contains(&(shown, skipped.reason)) {
-            lost.push((shown, skipped.reason));
-        }
-    }
-    Ok((note_of(&lost, limits), scan))
-}
-
-/// Names the outputs that a scan left out. One rank of a gang passes `missing: false`, because another rank may have
-/// written them.
-pub(crate) fn losses(scan: &Scan, limits: Limits, missing: bool) -> Option<String> {
-    let counts = |reason: SkipReason| reason.is_loss() && (missing || reason != SkipReason::Missing);
-    let lost = scan.skipped().iter().filter(|skipped| counts(skipped.reason));
-    note_of(&lost.map(|skipped| (skipped.path.as_path(), skipped.reason)).collect::<Vec<_>>(), limits)
-}
-
-fn note_of(lost: &[(&Path, SkipReason)], limits: Limits) -> Option<String> {
-    let named = lost.iter().take(LOSSES_NAMED);
-    let named = named
-        .map(|(path, reason)| format!("\"{}\" ({reason})", words(&path.to_string_lossy(), PATH_BYTES_MAX)));
-    let mut note = format!("not kept: {}", named.collect::<Vec<_>>().join(", "));
-    if lost.len() > LOSSES_NAMED {
-        note.push_str(" and more");
-    }
-    if lost.iter().any(|(_, reason)| *reason == SkipReason::OverLimit) {
-        let (bytes, files) = (Bytes(limits.bytes), limits.files);
-        note.push_str(&format!(
-            "; the limit is {bytes} and {files} files (data.output_bytes, data.output_files)"
-        ));
-    }
-    (!lost.is_empty()).then_some(note)
 }

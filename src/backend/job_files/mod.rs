@@ -7,11 +7,14 @@
 pub mod channel;
 mod collect;
 pub mod datasets;
+mod earlier;
+mod folder;
 mod group_addresses;
 mod parts;
 mod prefetch;
 mod restore;
 mod secrets;
+pub(crate) mod selection;
 mod staging;
 #[cfg(test)]
 mod tests;
@@ -31,7 +34,7 @@ use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-pub(crate) use self::collect::{losses, scan_working_folder};
+pub use self::collect::store_live_paths;
 use self::datasets::{DatasetOptions, Datasets};
 use self::staging::Stage;
 pub use self::staging::run_in;
@@ -48,11 +51,16 @@ const COPIES_AT_ONCE: usize = 4;
 pub trait Trees: Send + Sync + 'static {
     /// The peer's own trees.
     fn store(&self) -> &Store;
-    /// The limit on one attempt's outputs.
+    /// The limit on a job's outputs that are neither named nor in a kept folder.
     fn output_limits(&self) -> Limits;
     /// The limit on one checkpoint.
     fn checkpoint_limits(&self) -> Limits {
         self.output_limits()
+    }
+    /// The limit on all of a job's outputs.
+    fn named_output_limits(&self) -> Limits {
+        let (unnamed, checkpoint) = (self.output_limits(), self.checkpoint_limits());
+        Limits { bytes: unnamed.bytes.max(checkpoint.bytes), files: unnamed.files.max(checkpoint.files) }
     }
     /// The runtime for bulk work.
     fn runtime(&self) -> &tokio::runtime::Handle;
@@ -101,6 +109,12 @@ pub struct SentOutputs {
     pub tree: Option<Hold>,
     /// What is missing from them, and why.
     pub note: Option<String>,
+    /// All of its files, if some were over the limit on outputs that are not named.
+    pub all: Option<Hold>,
+    /// It did not find every named path.
+    pub lacks_paths: bool,
+    /// Its outputs never arrived.
+    pub is_lost: bool,
 }
 
 /// Passes the core's commands to a backend, and handles the files of jobs on the way.
@@ -113,6 +127,7 @@ pub struct JobFiles {
     patience: Span,
     stages: Mutex<BTreeMap<AttemptKey, Stage>>,
     checkpoints: Arc<Reporter>,
+    left: Mutex<BTreeMap<AttemptKey, collect::LeftBehind>>,
     /// The tasks of the core's prefetch requests, by ticket.
     prefetches: Mutex<BTreeMap<u64, DropGuard>>,
     datasets: Arc<Datasets>,
@@ -144,6 +159,7 @@ impl JobFiles {
             patience: Span::secs(60),
             stages: Mutex::default(),
             prefetches: Mutex::default(),
+            left: Mutex::default(),
             secrets: None,
             addresses: None,
             checkouts: Semaphore::new(COPIES_AT_ONCE),
@@ -172,6 +188,7 @@ impl JobFiles {
             }
             BackendCommand::Forget { key } => {
                 open(&self.stages).remove(&key);
+                open(&self.left).remove(&key);
                 self.checkpoints.forget(key);
                 self.datasets.forget(key);
                 self.backend.command(command).await;

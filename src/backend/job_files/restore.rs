@@ -6,7 +6,7 @@ use std::time::Duration;
 use starling_data::{ErrorKind, Hold};
 use starling_model::flow::{Class, Flow};
 use starling_protocol::api::StartCommand;
-use starling_protocol::data::Restore;
+use starling_protocol::data::{EarlierOutputs, Restore};
 
 use super::parts::Parts;
 use super::staging::NotStaged;
@@ -15,17 +15,45 @@ use super::{JobFiles, Workspace};
 /// How often the record is read again while a checkpoint is on its way.
 const RECHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// Whether a fetch that began with `old` waits for a checkpoint, or a holder, that no longer counts.
+/// Whether a fetch that began with `old` waits for a tree, or a holder, that no longer counts.
 fn is_outdated(old: &Restore, new: &Restore) -> bool {
+    let is_wanted = |old: &EarlierOutputs| {
+        let mut wanted = new.outputs().into_iter().flatten();
+        wanted.any(|new| new.tree == old.tree && old.from.iter().all(|peer| new.from.contains(peer)))
+    };
     match (old, new) {
+        _ if !old.outputs().into_iter().flatten().all(is_wanted) => true,
         (Restore::From { checkpoint, from, .. }, Restore::From { checkpoint: wanted, from: holders, .. }) => {
             checkpoint != wanted || from.iter().any(|peer| !holders.contains(peer))
         }
+        (Restore::Outputs(_), Restore::Outputs(_)) => false,
         _ => true,
     }
 }
 
 impl JobFiles {
+    /// Gives `work` up when the record names other trees or holders, as when one is declared lost after a failover. A
+    /// write is never interrupted, because the next staging uses the same folder.
+    pub(super) async fn unless_outdated<T>(
+        &self,
+        start: &StartCommand,
+        is_writing: impl Fn() -> bool,
+        work: impl Future<Output = T>,
+    ) -> Result<T, NotStaged> {
+        let outdated = async {
+            while is_writing()
+                || !self.latest_restore(start.key).is_some_and(|latest| is_outdated(&start.restore, &latest))
+            {
+                tokio::time::sleep(RECHECK_EVERY).await;
+                self.core.start_again(start.key.job).await;
+            }
+        };
+        tokio::select! { biased;
+            done = work => Ok(done),
+            () = outdated => Err(NotStaged::Outdated),
+        }
+    }
+
     /// Makes the attempt's checkpoint folder, if the mesh keeps the job's checkpoints. Where the guards restore the
     /// checkpoint themselves, it returns a hold on the verified tree instead.
     pub(super) async fn restore(
@@ -39,9 +67,9 @@ impl JobFiles {
         }
         let (limits, image) = (self.trees.checkpoint_limits(), &start.spec.image);
         let (checkpoint, tree, from) = match &start.restore {
-            Restore::From { checkpoint, tree, from } => (*checkpoint, tree, from),
+            Restore::From { checkpoint, tree, from, .. } => (*checkpoint, tree, from),
             Restore::Lost(why) => return Err(NotStaged::Unreachable(why.clone())),
-            Restore::Nothing => {
+            Restore::Nothing | Restore::Outputs(_) => {
                 let made = workspace.create_spool(start.key, limits, None, image.clone()).await;
                 return made.map(|()| None).map_err(NotStaged::Failed);
             }
@@ -62,20 +90,7 @@ impl JobFiles {
             workspace.create_spool(start.key, limits, Some(&hold), image.clone()).await?;
             Ok(Ok(hold))
         });
-        // After a failover, the holder that is waited for may be declared lost. A write is never interrupted, because
-        // the next staging uses the same folder.
-        let outdated = async {
-            while writing.load(Ordering::Relaxed)
-                || !self.latest_restore(start.key).is_some_and(|latest| is_outdated(&start.restore, &latest))
-            {
-                tokio::time::sleep(RECHECK_EVERY).await;
-                self.core.start_again(start.key.job).await;
-            }
-        };
-        let restored = tokio::select! { biased;
-            restored = restored => restored,
-            () = outdated => return Err(NotStaged::Outdated),
-        };
+        let restored = self.unless_outdated(start, || writing.load(Ordering::Relaxed), restored).await?;
         let failed_here =
             |kind| kind == ErrorKind::DiskFull || kind == ErrorKind::Io && writing.load(Ordering::Relaxed);
         match restored {

@@ -16,12 +16,15 @@ use starling_model::flow::{Class, Flow};
 use starling_model::secret::SecretValues;
 use starling_model::{JobSpec, Outcome, sbatch};
 use starling_protocol::api::{AttemptKey, StartCommand};
-use starling_protocol::data::{DataEvent, Restore};
+use starling_protocol::data::{DataEvent, EarlierOutputs, Restore};
 use starling_protocol::prefetch::StagedData;
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio_util::sync::DropGuard;
 
+use super::collect::describe;
+use super::folder::Folder;
 use super::parts::Parts;
+use super::selection::kept;
 use super::{JobFiles, Workspace, blocking};
 use crate::hold::open;
 
@@ -57,6 +60,8 @@ struct Staged {
     restored: Option<CheckpointId>,
     /// Keeps that checkpoint in the store, for guards that fetch it.
     _checkpoint: Option<Hold>,
+    /// The earlier outputs, for guards that fetch them.
+    outputs: Option<Hold>,
     data: StagedData,
     /// Kept only until the backend has them.
     secrets: SecretValues,
@@ -80,7 +85,7 @@ pub(super) enum NotStaged {
 fn checkpoint_of(start: &StartCommand) -> Option<CheckpointId> {
     match start.restore {
         Restore::From { checkpoint, .. } => Some(checkpoint),
-        Restore::Nothing | Restore::Lost(_) => None,
+        Restore::Nothing | Restore::Outputs(_) | Restore::Lost(_) => None,
     }
 }
 
@@ -135,6 +140,7 @@ impl JobFiles {
                 let needed = code.is_some() || has_checkpoints || needs_folder(&workspace, &start.spec);
                 let needed = needed || !start.spec.datasets().is_empty() || self.needs_secrets(&start.spec);
                 let needed = needed || self.needs_addresses(&start.spec);
+                let needed = needed || start.restore.outputs().is_some();
                 let dir = workspace.attempt(key);
                 if needed && blocking(move || Ok(dir.is_absent())).await.unwrap_or(true) {
                     return self.begin(workspace, *start);
@@ -143,13 +149,14 @@ impl JobFiles {
                 let hold = |tree| self.trees.store().hold(tree).filter(|_| !workspace.shared);
                 let checkpoint = match &start.restore {
                     Restore::From { tree, .. } => hold(tree.id),
-                    Restore::Nothing | Restore::Lost(_) => None,
+                    Restore::Nothing | Restore::Outputs(_) | Restore::Lost(_) => None,
                 };
                 let place = Place::Backend { _code: code.and_then(hold) };
                 Staged {
                     place,
                     restored: checkpoint_of(&start),
                     _checkpoint: checkpoint,
+                    outputs: None,
                     data: StagedData::default(),
                     secrets: SecretValues::default(),
                     addresses: None,
@@ -163,6 +170,14 @@ impl JobFiles {
         }
         if let Some(list) = &staged.addresses {
             start.spec.env.insert(starling_model::group_address::VARIABLE.into(), list.clone());
+        }
+        if let Restore::From { outputs, .. } | Restore::Outputs(outputs) = &mut start.restore {
+            let tree = staged.outputs.as_ref().and_then(describe);
+            *outputs = Vec::from_iter(tree.map(|tree| EarlierOutputs {
+                tree,
+                from: Vec::new(),
+                predate_code: false,
+            }));
         }
         start.data = staged.data.clone();
         start.secrets = std::mem::take(&mut staged.secrets);
@@ -282,7 +297,13 @@ impl JobFiles {
                 parts.update(part, |part| (part.from, part.to, part.note) = (None, None, note));
             }
         }
+        let folder = writable_folder(workspace, start, &place).await?;
+        // The checkpoint comes first, so that the files which it shares with the outputs are here already.
         let checkpoint = self.restore(workspace, start, parts).await?;
+        let outputs = self.restore_outputs(workspace, start, folder.as_ref(), parts).await?;
+        if workspace.shared && start.spec.checkpointing().is_some() {
+            workspace.finish_spool(start, folder).await.map_err(NotStaged::Failed)?;
+        }
         let data = self.datasets.stage(start, parts).await.map_err(NotStaged::Failed)?;
         let addresses = self.stage_addresses(start).await?;
         let secrets = self.stage_secrets(start).await?;
@@ -290,6 +311,7 @@ impl JobFiles {
             place,
             restored: checkpoint_of(start),
             _checkpoint: checkpoint,
+            outputs,
             data,
             secrets,
             addresses,
@@ -345,12 +367,21 @@ impl JobFiles {
         Ok(Place::Folder(workspace.files(key)))
     }
 
-    /// Whether the job's `workdir` at this cluster is the folder that was uploaded, and the job may use it.
+    /// Whether the job is an sbatch script whose `workdir` at this cluster is the folder that was uploaded. Slurm runs a
+    /// script there. Every other job that uploads its folder runs in a copy.
     async fn shares_workdir(&self, workspace: &Workspace, start: &StartCommand) -> Result<bool, Error> {
         let (Some(workdir), Some(code)) = (&start.spec.workdir, start.spec.code()) else { return Ok(false) };
+        if sbatch::batch_script(&start.spec.run).is_none() && sbatch::Script::of(&start.spec.run).is_none() {
+            return Ok(false);
+        }
         let (workdir, probe) = (PathBuf::from(workdir), PathBuf::from(workdir));
         let (here, spec) = (workspace.clone(), start.spec.clone());
-        let is_usable = move || probe.is_absolute() && probe.is_dir() && here.allows(&spec, &probe);
+        let is_usable = move || {
+            probe.is_absolute()
+                && probe.is_dir()
+                && here.allows(&spec, &probe)
+                && (kept(&spec).is_empty() || here.user_folder(&spec).is_ok())
+        };
         if !blocking(move || Ok(is_usable())).await? {
             return Ok(false);
         }
@@ -359,10 +390,32 @@ impl JobFiles {
     }
 }
 
-/// Whether a job needs a working folder to collect its outputs from, or for the private files of its mounts.
+/// The folder into which the peer restores the attempt's files, if there is one.
+async fn writable_folder(
+    workspace: &Workspace,
+    start: &StartCommand,
+    place: &Place,
+) -> Result<Option<Folder>, NotStaged> {
+    let (here, spec, keeps_folders) = (workspace.clone(), start.spec.clone(), !kept(&start.spec).is_empty());
+    match place {
+        Place::Folder(folder) => Ok(Some(Folder::Own(folder.clone()))),
+        _ if !workspace.shared || spec.workdir.is_none() || spec.checkpoint.is_none() => Ok(None),
+        _ => match blocking(move || Ok(here.user_folder(&spec))).await.map_err(NotStaged::Failed)? {
+            Err(why) if keeps_folders => Err(NotStaged::Impossible(format!(
+                "its checkpoint folders cannot be kept in its workdir, because {why}. Upload the folder, or give the \
+                 checkpoint an absolute path"
+            ))),
+            folder => Ok(folder.ok()),
+        },
+    }
+}
+
+/// Whether a job needs a working folder for its outputs or kept folders, or for the private files of its mounts.
 fn needs_folder(workspace: &Workspace, spec: &JobSpec) -> bool {
     let has_outputs = spec.files.as_ref().is_some_and(|files| files.has_outputs());
-    workspace.shared && spec.workdir.is_none() && (has_outputs || !spec.requirements.mounts.is_empty())
+    workspace.shared
+        && spec.workdir.is_none()
+        && (has_outputs || !kept(spec).is_empty() || !spec.requirements.mounts.is_empty())
 }
 
 /// Whether a folder has most of a tree's top-level entries. Asking for all of them would move a job out of its folder

@@ -5,17 +5,20 @@ use std::path::{Path, PathBuf};
 
 use starling_base::{Bytes, ContactId, Instant};
 use starling_data::{StoreConfig, UploadOptions, scan_upload};
-use starling_model::files::{CheckpointId, FilesSpec, Tree};
+use starling_model::files::{AttemptOutputs, CheckpointId, FilesSpec, Shortfall, Tree};
 use starling_model::flow::Flow;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{StartCommand, StopReason};
-use starling_protocol::data::{DataEvent, Restore};
+use starling_protocol::data::{DataEvent, EarlierOutputs, Restore};
 use tokio::sync::mpsc;
 
 use super::*;
 use crate::Discovery;
 use crate::conformance::{key, script, start, stop};
 use crate::fake::FakeBackend;
+
+#[path = "carry_tests.rs"]
+mod carry_tests;
 
 struct Stub {
     fake: FakeBackend,
@@ -189,11 +192,17 @@ impl Desk {
     }
 
     async fn outputs(&self, n: u8, spec: &JobSpec) -> (Vec<String>, String) {
-        let DataEvent::Collected { outputs, note, .. } = self.files.collect(key(n), Some(spec), false).await
+        let outputs = self.collect(n, spec, &[]).await;
+        (self.content(outputs.tree).await, outputs.note.unwrap_or_default())
+    }
+
+    async fn collect(&self, n: u8, spec: &JobSpec, earlier: &[EarlierOutputs]) -> AttemptOutputs {
+        let DataEvent::Collected { outputs, .. } =
+            self.files.collect(key(n), Some(spec), earlier, false).await
         else {
             panic!("another event");
         };
-        (self.content(outputs).await, note.unwrap_or_default())
+        *outputs
     }
 }
 
@@ -232,7 +241,7 @@ async fn a_stop_during_staging_wins() {
     desk.files.command(stop(key(1), Span::ZERO, StopReason::Cancel)).await;
     assert!(open(&desk.files.stages).is_empty());
     assert!(desk.backend.fake.starts().is_empty());
-    assert_eq!(desk.outputs(1, &spec).await, (Vec::new(), String::new()));
+    assert_eq!(desk.collect(1, &spec, &[]).await.tree, None);
 }
 
 #[tokio::test]
@@ -254,7 +263,13 @@ async fn code_that_cannot_be_fetched_is_a_refusal() {
 fn resume(n: u8, sequence: u64, tree: Tree, holder: &str) -> StartCommand {
     let files = FilesSpec { checkpoints: Some(Default::default()), ..FilesSpec::default() };
     let checkpoint = CheckpointId { epoch: starling_base::Epoch(1), sequence };
-    let restore = Restore::From { checkpoint, tree, from: vec![PeerName::new(holder).expect("a name")] };
+    let restore = Restore::From {
+        checkpoint,
+        tree,
+        from: vec![PeerName::new(holder).expect("a name")],
+        job_commits: false,
+        outputs: Vec::new(),
+    };
     StartCommand { restore, ..start(key(n), JobSpec { files: Some(files), ..script("true") }) }
 }
 
@@ -325,27 +340,30 @@ async fn lost_outputs_are_named_and_what_did_not_fit_stays_at_the_cluster() {
     let (kept, note) = desk.outputs(1, &spec).await;
     assert_eq!(kept, ["small=s"]);
     let place = folder.display().to_string();
-    for part in
-        ["\"big\" (it is over", "\"absent\" (it does not", "\"link\" (it is outside", "output_bytes", &place]
-    {
+    for part in [
+        "\"big\" (it is over",
+        "\"absent\" (it does not",
+        "\"link\" (it is outside",
+        "checkpoint_bytes",
+        &place,
+    ] {
         assert!(note.contains(part), "{part} is in: {note}");
     }
-    desk.backend.workspace.remove(key(1)).await;
-    desk.files.sweep().await;
-    assert!(folder.join("big").exists());
-    fs::remove_dir_all(desk.backend.workspace.attempt(key(1)).path()).expect("its logs expire");
-    desk.files.sweep().await;
-    assert!(!desk.backend.workspace.has(key(1)));
+    let again = desk.collect(1, &spec, &[]).await;
+    assert_eq!((again.shortfall, again.note), (Some(Shortfall::LeftBehind), Some(note)));
+    assert_eq!(desk.content(again.left).await, [format!("big={}", "b".repeat(101)), "small=s".into()]);
 }
 
 #[tokio::test]
-async fn a_job_runs_in_place_only_where_its_folder_is_shared() {
+async fn only_an_sbatch_script_runs_in_place_and_only_where_its_folder_is_shared() {
     let mut desk = Desk::new(true);
     let project = desk.folder.path().join("project");
     let mut spec = job(desk.code().await, &[]);
     spec.workdir = Some(project.display().to_string());
     spec.env.insert("PWD".into(), project.display().to_string());
     fs::remove_file(project.join("old.log")).expect("removed");
+    assert_ne!(desk.run_in(3, &spec).await, project);
+    spec.run = script("#!/bin/sh\n#SBATCH -n 1\ntrue").run;
     assert_eq!(desk.run_in(1, &spec).await, project);
     write(&project.join("new"), "n");
     let (kept, note) = desk.outputs(1, &spec).await;
@@ -387,12 +405,12 @@ async fn the_outputs_of_ranks_are_merged_and_the_lowest_rank_wins() {
     let desk = Desk::new(false);
     let first = desk.tree("0", &[("out/a", "0"), ("out/both", "0")]).await.1;
     let second = desk.tree("1", &[("out/b", "1"), ("out/both", "1"), ("only", "1")]).await.1;
-    let lost = SentOutputs { tree: None, note: Some("its pod is gone".into()) };
-    let sent = |tree| SentOutputs { tree: Some(tree), note: None };
+    let lost = SentOutputs { note: Some("its pod is gone".into()), is_lost: true, ..SentOutputs::default() };
+    let sent = |tree| SentOutputs { tree: Some(tree), lacks_paths: true, ..SentOutputs::default() };
     *open(&desk.backend.sent) = vec![sent(first), sent(second), lost];
     let (kept, note) = desk.outputs(1, &job(None, &["out", "only", "absent"])).await;
     assert_eq!(kept, ["only=1", "out/a=0", "out/b=1", "out/both=0"]);
-    assert_eq!(note, "not kept: \"absent\" (it does not exist); rank 2: its pod is gone");
+    assert_eq!(note, "rank 2: its pod is gone; not kept: \"absent\" (it does not exist)");
 }
 
 #[tokio::test]
@@ -403,7 +421,7 @@ async fn logs_become_a_flat_tree_unless_they_are_empty() {
     desk.backend.fake.set_logs(key(1), files.to_vec());
     for (text, wanted) in [("", vec![]), ("x", vec!["rank-0.out=x", "rank-1.err=x"])] {
         files.iter().for_each(|file| write(file, text));
-        let DataEvent::Collected { logs, .. } = desk.files.collect(key(1), None, true).await else {
+        let DataEvent::Collected { logs, .. } = desk.files.collect(key(1), None, &[], true).await else {
             panic!("another event");
         };
         assert_eq!(desk.content(logs).await, wanted);

@@ -4,7 +4,8 @@
 //! work/ATTEMPT/files/          where the program runs; all ranks share it
 //! work/ATTEMPT/code.manifest   the code as it was checked out, to tell new files from old ones
 //! work/ATTEMPT/image           the image that ran there, if any
-//! work/ATTEMPT/disposable      renamed to `keep` if some outputs could not be stored
+//! work/ATTEMPT/disposable      renamed to `keep` if its last snapshot could not be taken
+//! work/ATTEMPT/restored.json   what an attempt that resumes was given
 //! checkpoints/ATTEMPT/         its checkpoint folder and [`Spool`], with the same `image` and markers
 //! ```
 //!
@@ -25,13 +26,15 @@ use starling_protocol::api::AttemptKey;
 use starling_spool::{Settings, Spool};
 
 use super::blocking;
+use super::earlier::Restored;
 use crate::container;
-use crate::files::{AttemptDir, optional};
+use crate::files::{AttemptDir, optional, read_json, write_json};
 use crate::isolation::{Isolation, OutputPermit, real};
 use crate::local::parse_key_of;
 
 const FILES: &str = "files";
 const MANIFEST: &str = "code.manifest";
+const RESTORED: &str = "restored.json";
 const IMAGE: &str = "image";
 const DISPOSABLE: &str = "disposable";
 const KEEP: &str = "keep";
@@ -103,8 +106,7 @@ impl Workspace {
         Self { isolation: Some(isolation).filter(|isolation| !isolation.is_off()), ..self }
     }
 
-    /// For a backend whose guards fetch code and send outputs themselves. The peer uses working folders only to merge
-    /// the outputs of several ranks.
+    /// For a backend whose guards fetch code and send outputs themselves.
     pub fn remote(attempts: PathBuf) -> Self {
         Self { shared: false, ..Self::shared(attempts, None) }
     }
@@ -179,6 +181,22 @@ impl Workspace {
         .await
     }
 
+    pub(super) async fn note_restored(&self, key: AttemptKey, restored: Restored) -> Result<(), Error> {
+        let home = self.home(key);
+        blocking(move || {
+            let written =
+                fs::create_dir_all(&home).and_then(|()| write_json(&home.join(RESTORED), &restored));
+            written.map_err(|e| failed("write to", &home, &e))
+        })
+        .await
+    }
+
+    /// None if the attempt started from the beginning, or in the user's folder.
+    pub(super) async fn restored(&self, key: AttemptKey) -> Option<Restored> {
+        let file = self.home(key).join(RESTORED);
+        blocking(move || Ok(read_json(&file).ok())).await.ok()?
+    }
+
     /// The folder for datasets that jobs read outside the store.
     pub(super) fn datasets(&self) -> PathBuf {
         self.root.with_file_name("data")
@@ -222,7 +240,7 @@ impl Workspace {
                     fs::write(spool.root().join(IMAGE), image)?;
                     spool.open_to_any_user()?;
                 }
-                spool.restored()
+                io::Result::Ok(())
             };
             finish().map_err(|e| failed("write to", spool.root(), &e))
         })
@@ -239,7 +257,7 @@ impl Workspace {
     }
 
     /// Keeps the folder for as long as the attempt's logs. It is a rename, so it works on a full disk. Blocks.
-    pub(super) fn keep(&self, key: AttemptKey) -> bool {
+    pub(crate) fn keep(&self, key: AttemptKey) -> bool {
         keep(&self.home(key))
     }
 
@@ -249,7 +267,7 @@ impl Workspace {
     }
 
     /// Makes what a container wrote as another user accessible to the peer. Only a container can do that.
-    pub(super) async fn reclaim(&self, key: AttemptKey) {
+    pub(crate) async fn reclaim(&self, key: AttemptKey) {
         self.reclaim_in(key, self.home(key), self.files(key)).await;
     }
 
@@ -371,7 +389,7 @@ fn open_to(user: u32, home: &Path, files: &Path) -> io::Result<()> {
 }
 
 /// An image may run as any user. The folder above this one is private, so the host's other users gain nothing.
-fn open_to_any_user(files: &Path, code: Option<&Manifest>) -> io::Result<()> {
+pub(super) fn open_to_any_user(files: &Path, code: Option<&Manifest>) -> io::Result<()> {
     for entry in code.iter().flat_map(|code| code.entries()) {
         let mode = match entry.kind {
             Kind::Folder | Kind::File { executable: true, .. } => 0o777,

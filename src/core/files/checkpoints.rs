@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_base::{JobId, PeerName, Span, TreeId};
 use starling_model::JobRecord;
-use starling_model::files::{CheckpointChange, CheckpointId, DropCause, Snapshot, holders};
+use starling_model::extension::Amendment;
+use starling_model::files::{CheckpointChange, CheckpointId, DropCause, OutputsChange, Snapshot, holders};
 use starling_model::record::Birth;
 use starling_model::report::{Liveness, View};
 use starling_model::spec::{Group, PlacementSpec};
@@ -16,16 +17,11 @@ use starling_protocol::api::{AttemptKey, Event, Output};
 use starling_protocol::data::{DataCommand, DataEvent, Restore};
 use starling_protocol::message::Message;
 
-use super::{FilesPurpose, hint, hint_holders};
+use super::{FilesPurpose, hand_over, hint, hint_holders};
 use crate::completion::Purpose;
 use crate::context::Context;
 use crate::register::acceptor::Acceptor;
 use crate::register::proposer::Task;
-
-/// How long a job waits for the last snapshots of a cluster that is lost, unless it has a grace period of its own.
-const LOST_WAITS: Span = Span::secs(120);
-/// How long it waits for a cluster that is alive.
-const SAVING_WAITS: Span = Span::secs(3_600);
 
 /// What an operation for an attempt's checkpoints does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +60,7 @@ fn copies_of(record: &JobRecord) -> BTreeMap<u64, PeerName> {
 }
 
 /// All checkpoints of a job go to the same clusters, so that only the chunks that changed have to travel.
-fn rendezvous_key(job: JobId) -> TreeId {
+pub(super) fn rendezvous_key(job: JobId) -> TreeId {
     TreeId::from_bytes(std::array::from_fn(|i| job.0.get(i).copied().unwrap_or(0)))
 }
 
@@ -74,13 +70,25 @@ fn event(cx: &mut Context, kind: &str, record: &JobRecord, text: String, spans: 
 }
 
 /// The change that lists a snapshot, unless no cluster is known to be able to store it.
-fn add(cx: &Context, key: AttemptKey, reporter: &Reporter, snapshot: Snapshot) -> Option<CheckpointChange> {
+fn add(
+    cx: &Context,
+    key: AttemptKey,
+    reporter: &Reporter,
+    snapshot: Snapshot,
+    unsaved: Option<bool>,
+) -> Option<Task> {
     let (placement, me) = (&reporter.placement, &cx.cfg.name);
     // Just after a start this peer may not have heard its own report, and would leave itself out.
     holders::may_store(cx.view.members.get(me)?, placement)?;
     let plan =
         holders::first_plan_with_target(cx.view, placement, &rendezvous_key(key.job), me, reporter.copies);
-    (!plan.add.is_empty()).then_some(CheckpointChange::Add { epoch: key.epoch, snapshot, plan })
+    let epoch = key.epoch;
+    (!plan.add.is_empty()).then(|| match unsaved {
+        Some(unsaved) => {
+            Task::Amend(Amendment::Outputs(OutputsChange::Snapshot { epoch, snapshot, plan, unsaved }))
+        }
+        None => Task::Job(CheckpointChange::Add { epoch, snapshot, plan }.into()),
+    })
 }
 
 impl Checkpoints {
@@ -98,9 +106,9 @@ impl Checkpoints {
     ) {
         let Some(reporter) = reporter else { return fence(cx, key) };
         let (step, task) = match event {
-            DataEvent::Snapshot { snapshot, .. } => {
-                let Some(change) = add(cx, key, &reporter, snapshot) else { return };
-                (Step::Add(snapshot.sequence), Task::Job(change.into()))
+            DataEvent::Snapshot { snapshot, unsaved_outputs, .. } => {
+                let Some(task) = add(cx, key, &reporter, snapshot, unsaved_outputs) else { return };
+                (Step::Add(snapshot.sequence), task)
             }
             DataEvent::CheckpointCorrupt { checkpoint, why, .. } => {
                 let note = format!(
@@ -194,25 +202,33 @@ pub(crate) fn dropped(cx: &mut Context, record: &JobRecord) {
     }
 }
 
-/// What an attempt that starts now resumes from. None means that it must wait for the last snapshots of the one before
-/// it, which only a task group can be placed without.
+/// What an attempt that starts now resumes from. None means that it must wait for the hand-over of the one before it.
 pub(crate) fn restore(view: &View, record: &JobRecord) -> Option<Restore> {
-    if record.files.checkpointing.saving.is_some() {
+    if hand_over::awaited(record).is_some() {
         return None;
     }
-    let newest = record.files.checkpoints().rfind(|(id, _)| id.epoch < record.epoch);
-    Some(match (newest, record.checkpoint_wait(view)) {
+    let outputs = hand_over::earlier_outputs(view, record, record.epoch);
+    let has_own_path = record.spec.checkpoint.is_some() && record.spec.checkpointing().is_none();
+    Some(match (record.checkpoint_to_restore(), record.checkpoint_wait(view)) {
         (_, Some(why)) => Restore::Lost(why),
         (Some((checkpoint, stored)), None) => {
-            Restore::From { checkpoint, tree: stored.tree, from: stored.witnesses(view) }
+            let job_commits = record.files.checkpoints().any(|(_, stored)| stored.committed());
+            Restore::From {
+                checkpoint,
+                tree: stored.tree,
+                from: stored.witnesses(view),
+                job_commits,
+                outputs,
+            }
         }
+        (None, None) if has_own_path && record.spec.files.is_some() => Restore::Outputs(outputs),
         (None, None) => Restore::Nothing,
     })
 }
 
 /// Why the job, or one of its groups, cannot get its checkpoint now. Groups have the replicas of their job.
 pub(crate) fn waits(view: &View, acceptor: &Acceptor, record: &JobRecord) -> Option<String> {
-    record.spec.checkpointing()?;
+    record.spec.files.as_ref()?;
     let of_group = |(index, group): (u32, &Group)| {
         let why = acceptor.job(&record.child_birth(index)?.id())?.checkpoint_wait(view)?;
         Some(format!("group {}: {why}", group.name))
@@ -227,40 +243,23 @@ pub(crate) fn chase(cx: &mut Context, record: &JobRecord, waited: Span) {
     if cx.view.isolated || !cx.view.members.contains_key(&cx.cfg.name) {
         return;
     }
-    let change = if let Some(epoch) = record.files.checkpointing.saving {
-        let member = record.cluster_of(epoch).and_then(|cluster| cx.view.members.get(cluster));
-        let alive =
-            member.filter(|member| member.liveness != Liveness::Lost).map(|member| member.peer.clone());
-        let patience = if alive.is_some() {
-            SAVING_WAITS
-        } else {
-            record.spec.on_lost_contact.grace.unwrap_or(LOST_WAITS)
-        };
-        if waited == Span::ZERO {
-            return;
-        }
-        if waited < patience {
+    if let Some(epoch) = hand_over::awaited(record) {
+        if waited > Span::ZERO && !hand_over::expire(cx, record, epoch, waited) {
             // This replica may have missed the last change, or the cluster may have lost its disk.
             cx.propose(&record.birth, Task::Read, Purpose::OwnerRead);
-            alive
-                .into_iter()
-                .for_each(|cluster| cx.send(cluster, Message::Look { birth: record.birth.clone() }, false));
-            return;
+            let member = record.cluster_of(epoch).and_then(|cluster| cx.view.members.get(cluster));
+            if let Some(member) = member.filter(|member| member.liveness != Liveness::Lost) {
+                cx.send(member.peer.clone(), Message::Look { birth: record.birth.clone() }, false);
+            }
         }
-        let note =
-            Some(format!("the cluster of attempt {epoch} did not hand over its last snapshots in time"));
-        CheckpointChange::Saved { epoch, note }
-    } else {
-        let newest = record.files.checkpoints().next_back();
-        let Some((checkpoint, _)) =
-            newest.filter(|(_, stored)| !stored.durable && stored.out_of_reach(cx.view))
-        else {
-            return;
-        };
+    } else if let Some((checkpoint, stored)) = record.checkpoint_to_restore()
+        && !stored.durable
+        && stored.out_of_reach(cx.view)
+    {
         let note = format!(
             "checkpoint {checkpoint} was dropped, because it was not durable yet when its cluster was lost"
         );
-        CheckpointChange::Drop { checkpoint, cause: DropCause::Unreachable, note }
-    };
-    cx.propose(&record.birth, Task::Job(change.into()), Purpose::OwnerRead);
+        let change = CheckpointChange::Drop { checkpoint, cause: DropCause::Unreachable, note };
+        cx.propose(&record.birth, Task::Job(change.into()), Purpose::OwnerRead);
+    }
 }

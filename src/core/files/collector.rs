@@ -2,22 +2,25 @@
 //! waits for the attempt's last snapshots and tells the record that no more will come.
 //!
 //! This begins only after the record has the attempt's exit, so copying holds no GPUs and can never make a job run
-//! again. A row on disk remembers the work until the record lists the trees, so it survives a restart.
+//! again. A row on disk remembers the work until the record lists the trees, so it survives a restart. While the
+//! record says that outputs were left behind, the row and the attempt's folder stay, and the collection is repeated.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_base::{Epoch, Instant, Span};
-use starling_model::files::{CheckpointChange, FilesChange, Tree, holders};
+use starling_base::{Epoch, Home, Instant, Span};
+use starling_model::extension::Amendment;
+use starling_model::files::{AttemptOutputs, CheckpointChange, FilesChange, OutputsChange, Tree, holders};
 use starling_model::record::{Birth, Change};
 use starling_model::report::MemberView;
 use starling_model::spec::PlacementSpec;
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::api::{AttemptKey, BackendCommand, Output};
-use starling_protocol::data::DataCommand;
-use starling_protocol::value::ValueError;
+use starling_protocol::data::{DataCommand, EarlierOutputs};
+use starling_protocol::value::{Value, ValueError};
 
-use super::checkpoints::Reporter;
+use super::checkpoints::{Reporter, rendezvous_key};
+use super::hand_over::earlier_outputs;
 use super::pins::Pins;
 use super::{FilesPurpose, predates, rows};
 use crate::completion::Purpose;
@@ -29,6 +32,8 @@ const ROW_PREFIX: &[u8] = b"collect/";
 const PENDING_MAX: usize = 4_096;
 /// The pause after a change to the record that did not go through.
 const RETRY_AFTER: Span = Span::secs(2);
+/// The longest pause before outputs that were left behind are tried again.
+const LEFT_PAUSE_MAX: Span = Span::secs(300);
 
 /// A collection on disk.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,16 +47,45 @@ struct Row {
     /// How many copies its checkpoints have, if the record waits for its last snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checkpoint_copies: Option<u8>,
+    /// Earlier attempts may have outputs, so the record is read first to learn where they are now.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    follows_others: bool,
+    /// While the record says that outputs were left behind: the pause before the next try.
+    #[serde(skip)]
+    left_pause: Option<Span>,
 }
 
 impl Row {
     fn needs_folder(&self) -> bool {
         self.outputs.is_some() || self.checkpoint_copies.is_some()
     }
-}
 
-/// The outputs of an attempt, and a note on what is missing from them.
-type Outputs = (Option<Tree>, Option<String>);
+    fn collect(&self, cx: &mut Context, key: AttemptKey, earlier: Vec<EarlierOutputs>) -> Phase {
+        cx.out.push(Output::Data(DataCommand::Collect {
+            key,
+            outputs: self.outputs.clone(),
+            earlier,
+            logs: self.logs,
+        }));
+        Phase::Storing
+    }
+
+    /// The change that lists the outputs, unless no cluster is known to be able to store them.
+    fn hand_over(&self, cx: &Context, outputs: &AttemptOutputs) -> Option<Task> {
+        // At the holders of the checkpoints, a folder that is in both trees is neither sent nor stored again.
+        let shares_files = self.outputs.as_ref().is_some_and(|spec| spec.checkpointing().is_some());
+        let own = outputs.tree.filter(|_| !shares_files);
+        let rendezvous = own.map_or_else(|| rendezvous_key(self.birth.id()), |tree| tree.id);
+        let plan = holders::first_plan(cx.view, &self.placement, &rendezvous, &cx.cfg.name);
+        if outputs.tree.is_some() && plan.add.is_empty() {
+            return None;
+        }
+        let from = Home { peer: cx.cfg.name.clone(), store: cx.cfg.store };
+        let change =
+            OutputsChange::HandOver { epoch: self.epoch, outputs: Box::new(outputs.clone()), from, plan };
+        Some(Task::Amend(Amendment::Outputs(change)))
+    }
+}
 
 #[derive(Debug)]
 enum Phase {
@@ -61,12 +95,14 @@ enum Phase {
     Saving,
     /// The record does not know yet that there are no more. `retry` is none while that change is under way.
     Saved { note: Option<String>, retry: Option<Instant> },
-    /// Outputs and logs are next.
-    Ready,
+    /// Outputs and logs are next, from this time on.
+    Ready(Instant),
+    /// The record is being read.
+    Reading,
     /// The data service is storing the trees.
     Storing,
     /// These are pinned, and the record does not list them yet. `retry` is none while a change is under way.
-    Listing { outputs: Option<Outputs>, logs: Option<Tree>, retry: Option<Instant> },
+    Listing { outputs: Option<Box<AttemptOutputs>>, logs: Option<Tree>, retry: Option<Instant> },
 }
 
 /// The ended attempts whose results the records do not list yet.
@@ -115,7 +151,7 @@ impl Collector {
     }
 
     pub fn pending(&self) -> usize {
-        self.0.len()
+        self.0.values().filter(|(row, _)| row.left_pause.is_none()).count()
     }
 
     pub fn outputs_pending(&self) -> usize {
@@ -124,7 +160,7 @@ impl Collector {
 
     /// Begins to collect what is wanted of an attempt.
     pub fn begin(&mut self, cx: &mut Context, key: AttemptKey, record: &JobRecord) {
-        let outputs = record.files.collecting == Some(key.epoch);
+        let outputs = record.takes_outputs(key.epoch);
         let ran = record.attempts.iter().any(|a| a.epoch == key.epoch && a.started_at.is_some());
         let logs = ran && self.0.len() < PENDING_MAX && copies_logs(cx, record);
         let saving = record.files.checkpointing.saving == Some(key.epoch);
@@ -136,6 +172,8 @@ impl Collector {
                 outputs: outputs.then(|| Box::new(JobSpec::clone(&record.spec))),
                 logs,
                 checkpoint_copies: record.spec.checkpointing().filter(|_| saving).map(|wanted| wanted.copies),
+                follows_others: outputs && (key.epoch > Epoch(1) || record.files.outputs().is_some()),
+                left_pause: None,
             };
             cx.write_meta(
                 row_key(&key),
@@ -158,12 +196,12 @@ impl Collector {
         cx: &mut Context,
         pins: &mut Pins,
         key: AttemptKey,
-        outputs: Outputs,
+        outputs: Box<AttemptOutputs>,
         logs: Option<Tree>,
     ) {
         let Some((row, phase @ Phase::Storing)) = self.0.get_mut(&key) else { return };
         let (outputs, logs) = (row.outputs.is_some().then_some(outputs), logs.filter(|_| row.logs));
-        for tree in outputs.iter().filter_map(|(tree, _)| *tree).chain(logs) {
+        for tree in outputs.iter().filter_map(|outputs| outputs.tree).chain(logs) {
             pins.acquire(cx, tree.id, key.job);
         }
         *phase = Phase::Listing { outputs, logs, retry: Some(cx.now.mono) };
@@ -179,11 +217,30 @@ impl Collector {
                 }
                 // The record may have no room for the note, and the next attempt must not wait for that.
                 (OpResult::Rejected(_), _) => Phase::Saved { note: None, retry },
-                _ => Phase::Ready,
+                _ => Phase::Ready(cx.now.mono),
             };
             return self.advance(cx, key);
         }
-        let Some((_, Phase::Listing { outputs, logs, retry })) = self.0.get_mut(&key) else { return };
+        let record = match result {
+            OpResult::Value { value: Value::Job(record), .. } => Some(record),
+            _ => None,
+        };
+        if let Some((row, phase @ Phase::Reading)) = self.0.get_mut(&key) {
+            let earlier = record.map(|record| earlier_outputs(cx.view, record, key.epoch));
+            // Just after a start, every holder would seem to be out of reach.
+            let is_blind = earlier.is_some() && !cx.view.members.contains_key(&cx.cfg.name);
+            *phase = match is_blind || matches!(result, OpResult::Timeout { .. }) {
+                true => Phase::Ready(cx.now.mono + RETRY_AFTER),
+                false => row.collect(cx, key, earlier.unwrap_or_default()),
+            };
+            return;
+        }
+        let Some((row, Phase::Listing { outputs, logs, retry })) = self.0.get_mut(&key) else { return };
+        if outputs.is_some() && (record.is_some() || matches!(result, OpResult::Forgotten)) {
+            let pause = row.left_pause.map_or(RETRY_AFTER, |last| last.scale(2, 1).min(LEFT_PAUSE_MAX));
+            row.left_pause =
+                record.is_some_and(|record| record.outputs_left_behind(key.epoch)).then_some(pause);
+        }
         let over = match result {
             OpResult::Value { .. } | OpResult::Forgotten | OpResult::Missing => true,
             // The record may have no room left. Logs are not worth insisting on.
@@ -191,7 +248,7 @@ impl Collector {
             OpResult::Timeout { .. } => false,
         };
         *retry = Some(if over { cx.now.mono } else { cx.now.mono + RETRY_AFTER });
-        if over && let Some(tree) = outputs.take().map_or_else(|| logs.take(), |(tree, _)| tree) {
+        if over && let Some(tree) = outputs.take().map_or_else(|| logs.take(), |outputs| outputs.tree) {
             pins.release(cx, tree.id, key.job);
         }
         self.advance(cx, key);
@@ -214,32 +271,33 @@ impl Collector {
                     Purpose::Files(FilesPurpose::Add(key)),
                 );
             }
-            Phase::New | Phase::Ready => {
-                *phase = Phase::Storing;
-                let command = DataCommand::Collect { key, outputs: row.outputs.clone(), logs: row.logs };
-                return cx.out.push(Output::Data(command));
+            Phase::Ready(at) if *at > cx.now.mono => return,
+            Phase::New | Phase::Ready(_) if row.follows_others => {
+                *phase = Phase::Reading;
+                return cx.propose(&row.birth, Task::Read, Purpose::Files(FilesPurpose::Add(key)));
+            }
+            Phase::New | Phase::Ready(_) => {
+                *phase = row.collect(cx, key, Vec::new());
+                return;
             }
             Phase::Listing { outputs, logs, retry } if retry.is_some_and(|at| at <= cx.now.mono) => {
                 (outputs, logs, retry)
             }
             _ => return,
         };
-        let plan = |tree: &Tree| {
-            let plan = holders::first_plan(cx.view, &row.placement, &tree.id, &cx.cfg.name);
-            (!plan.add.is_empty()).then_some(plan)
-        };
-        let epoch = key.epoch;
-        let change = match (&*outputs, *logs) {
-            (Some((None, note)), _) => {
-                Some(FilesChange::AddOutputs { epoch, tree: None, note: note.clone() })
+        let task = match (&*outputs, *logs, row.left_pause) {
+            (Some(outputs), ..) => row.hand_over(cx, outputs),
+            (None, Some(tree), _) => {
+                let plan = holders::first_plan(cx.view, &row.placement, &tree.id, &cx.cfg.name);
+                let change =
+                    (!plan.add.is_empty()).then_some(FilesChange::AddLogs { epoch: key.epoch, tree, plan });
+                change.map(|change| Task::Job(Change::Files(change)))
             }
-            (Some((Some(tree), note)), _) => plan(tree).map(|plan| FilesChange::AddOutputs {
-                epoch,
-                tree: Some((*tree, plan)),
-                note: note.clone(),
-            }),
-            (None, Some(tree)) => plan(&tree).map(|plan| FilesChange::AddLogs { epoch, tree, plan }),
-            (None, None) => {
+            (None, None, Some(pause)) => {
+                (row.logs, *phase) = (false, Phase::Ready(cx.now.mono + pause));
+                return;
+            }
+            (None, None, None) => {
                 cx.write_meta(row_key(&key), None);
                 if row.needs_folder() {
                     cx.out.push(Output::Backend(BackendCommand::Forget { key }));
@@ -249,9 +307,9 @@ impl Collector {
             }
         };
         // Without a holder, as just after a start, the next tick tries again.
-        if let Some(change) = change {
+        if let Some(task) = task {
             *retry = None;
-            cx.propose(&row.birth, Task::Job(Change::Files(change)), Purpose::Files(FilesPurpose::Add(key)));
+            cx.propose(&row.birth, task, Purpose::Files(FilesPurpose::Add(key)));
         }
     }
 }

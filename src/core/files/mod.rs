@@ -8,6 +8,7 @@
 pub(crate) mod checkpoints;
 mod collector;
 mod exporter;
+mod hand_over;
 mod holder;
 mod pins;
 mod subject;
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use checkpoints::{Checkpoints, Reporter, Step};
 use collector::Collector;
 use exporter::Exporter;
+pub(crate) use hand_over::chase_outputs;
 use holder::{Holder, Owner};
 use pins::Pins;
 use starling_base::{Home, JobId, PeerName, Span, TreeId};
@@ -40,8 +42,6 @@ use crate::register::proposer::{OpResult, Task};
 
 /// The most peers that are asked for a tree which the record does not say they have.
 const GUESSES_MAX: usize = 16;
-/// A cluster that is not in the view so long after it ran a job was removed, and has not merely just joined.
-const MEMBERS_KNOWN_AFTER: Span = Span::secs(60);
 /// A job whose code has made no progress towards its holders for this long was never acknowledged, and fails.
 const UPLOAD_WAITS: Span = Span::secs(3_600);
 
@@ -136,6 +136,11 @@ impl Files {
         if record.cluster_of(key.epoch) == Some(&cx.cfg.name) {
             self.collector.begin(cx, key, record);
         }
+        // Task groups, and coordinators of an older version, place the next attempt without waiting for outputs.
+        if let Some(placement) = record.placement.as_ref().filter(|placed| placed.cluster == cx.cfg.name) {
+            let waited = Span::millis(cx.now.wall.0.saturating_sub(placement.at.0));
+            hand_over::expire(cx, record, key.epoch, waited);
+        }
     }
 
     /// Whether the backend must still keep this attempt's folder.
@@ -171,8 +176,8 @@ impl Files {
             DataEvent::Exported { job, role, problem } => {
                 return self.exporter.exported(cx, job, role, problem);
             }
-            DataEvent::Collected { key, outputs, note, logs } => {
-                return self.collector.collected(cx, &mut self.pins, key, (outputs, note), logs);
+            DataEvent::Collected { key, outputs, logs } => {
+                return self.collector.collected(cx, &mut self.pins, key, outputs, logs);
             }
         };
         self.holder.wake(cx, jobs);
@@ -246,23 +251,6 @@ pub(crate) fn chase_code(cx: &mut Context, record: &JobRecord, waited: Span) {
         cx.propose(&record.birth, Task::Job(change), Purpose::OwnerRead);
     } else if waited > Span::ZERO {
         hint_holders(cx, record, false);
-    }
-}
-
-/// A replica's part while a record waits for outputs: it reminds their holders or the attempt's cluster, or gives up
-/// if that cluster was removed.
-pub(crate) fn chase_outputs(cx: &mut Context, record: &JobRecord) {
-    // This replica may merely have missed the last change. The read then brings it up to date.
-    cx.propose(&record.birth, Task::Read, Purpose::OwnerRead);
-    let Some(epoch) = record.files.collecting else { return hint_holders(cx, record, false) };
-    let Some(attempt) = record.attempts.iter().rfind(|attempt| attempt.epoch == epoch) else { return };
-    let waited = Span::millis(cx.now.wall.0.saturating_sub(attempt.ended_at.unwrap_or_default().0));
-    if cx.view.members.contains_key(&attempt.cluster) {
-        cx.send(attempt.cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
-    } else if waited >= MEMBERS_KNOWN_AFTER && cx.view.members.contains_key(&cx.cfg.name) {
-        let note = Some(format!("{} left the mesh before it had stored the outputs", attempt.cluster));
-        let change = Change::Files(FilesChange::AddOutputs { epoch, tree: None, note });
-        cx.propose(&record.birth, Task::Job(change), Purpose::Nothing);
     }
 }
 

@@ -17,7 +17,9 @@ use std::sync::Arc;
 
 use starling_base::TreeId;
 
-pub use self::outputs::{Outputs, Permit, scan_files, scan_outputs, scan_permitted_outputs};
+pub use self::outputs::{
+    Outputs, Permit, fingerprint_outputs, scan_files, scan_outputs, scan_permitted_outputs,
+};
 pub use self::parts::scan_parts;
 use self::report::Report;
 pub use self::report::{SkipReason, Skipped};
@@ -100,6 +102,14 @@ impl Scan {
         match &self.origin {
             Origin::Whole(path, stamp) => Ok((path, *stamp)),
             _ => Err(Error::invalid("only a scan of a whole folder can be stored without a copy")),
+        }
+    }
+
+    /// The folder below which all of its files lie, and when they were known to be right.
+    pub(crate) fn source(&self) -> Result<(&Path, Stamp)> {
+        match &self.origin {
+            Origin::Folder(path) => Ok((path, Stamp::Changed(0))),
+            _ => self.whole_folder(),
         }
     }
 

@@ -14,6 +14,7 @@ use super::walk::{Filter, Walk};
 use super::{Hashed, Hasher, Origin, Scan, SkipReason, open_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::folder::Folder;
+use crate::freshness::modified_at;
 use crate::limits::{Limits, Size};
 use crate::manifest::{Kind, Manifest, check_path};
 use crate::progress::Progress;
@@ -30,6 +31,8 @@ pub enum Outputs<'a> {
     /// The files that are new or differ from this tree, except `.git`, Python caches and virtual
     /// environments.
     ChangedSince(&'a Manifest),
+    /// The same, with a lower limit on the files outside these folders.
+    ChangedSinceWithin(&'a Manifest, Limits, &'a [PathBuf]),
 }
 
 /// Lists and hashes a job's outputs. Blocks.
@@ -69,7 +72,7 @@ pub fn scan_permitted_outputs(
             paths.iter().try_for_each(|path| add_named(&mut walk, path))?;
             (walk, None)
         }
-        Outputs::ChangedSince(base) => {
+        Outputs::ChangedSince(base) | Outputs::ChangedSinceWithin(base, ..) => {
             let files = limits.files.saturating_add(base.entries().len() as u64);
             let mut walk = Walk::new(root, Limits { files, ..limits });
             walk.descend(Path::new(""), &mut OutputFilter { named: false })?;
@@ -82,9 +85,16 @@ pub fn scan_permitted_outputs(
     let total = walk.found.iter().fold(Size::default(), |sum, (_, kind)| sum.plus(kind.size())).bytes;
     let mut hasher = Hasher::new(total, &progress);
     let mut kept = Kept { entries: BTreeMap::new(), size: Size::default(), limits, report: walk.report };
+    let (lower, exempt) = match outputs {
+        Outputs::ChangedSinceWithin(_, lower, exempt) => (lower, exempt),
+        _ => (Limits::NONE, &[][..]),
+    };
+    let mut outside = Size::default();
     for (path, kind) in walk.found {
         let old = base.and_then(|base| Some((base, base.entry(&path).filter(|old| old.kind == kind)?)));
-        if old.is_none() && kept.size_with(&path, &kind).is_none() {
+        let grown = if lies_in(exempt, &path) { outside } else { outside.plus(kind.size()) };
+        let fits = lower.check(grown).is_ok();
+        if old.is_none() && (!fits || kept.size_with(&path, &kind).is_none()) {
             kept.report.add(&path, SkipReason::OverLimit);
             continue;
         }
@@ -94,12 +104,38 @@ pub fn scan_permitted_outputs(
         };
         let unchanged = matches!((&hashed, old), (Ok(Some((_, chunks))), Some((base, old)))
             if base.content(&old).eq(chunks.iter().copied()));
-        if !unchanged {
+        if !unchanged && fits {
+            outside = grown;
             kept.add(path, hashed);
+        } else if !unchanged {
+            kept.report.add(&path, SkipReason::OverLimit);
         }
     }
     progress(Progress { done: total, total });
     Scan::new(kept.entries, Origin::Folder(walk.root.path().to_owned()), kept.report)
+}
+
+fn lies_in(folders: &[PathBuf], path: &Path) -> bool {
+    folders.iter().any(|folder| path.starts_with(folder))
+}
+
+/// A value that changes when an output outside `except` is written. Without `paths`, every file counts. It reads no
+/// content. Blocks.
+pub fn fingerprint_outputs(workdir: &Path, paths: &[PathBuf], except: &[PathBuf]) -> Result<String> {
+    let mut walk = Walk::new(open_root(workdir)?, Limits::default());
+    if paths.is_empty() {
+        walk.descend(Path::new(""), &mut OutputFilter { named: false })?;
+    }
+    paths.iter().filter(|path| !lies_in(except, path)).try_for_each(|path| add_named(&mut walk, path))?;
+    walk.found.retain(|(path, kind)| *kind != Kind::Folder && !lies_in(except, path));
+    walk.found.sort_by(|a, b| a.0.cmp(&b.0));
+    let mut hasher = blake3::Hasher::new();
+    for (path, kind) in walk.found {
+        let modified = walk.root.stat(&path).ok().flatten().map_or(0, |stat| modified_at(&stat));
+        hasher.update(path.as_os_str().as_encoded_bytes());
+        hasher.update(format!("\0{} {modified}\0", kind.size().bytes).as_bytes());
+    }
+    Ok(hasher.finalize().to_hex().to_string())
 }
 
 fn hash_permitted(

@@ -48,7 +48,8 @@ impl Source {
 }
 
 impl Store {
-    /// Enters a folder that [`scan_folder`](crate::scan_folder) has scanned, and keeps only its manifest.
+    /// Enters a folder that [`scan_folder`](crate::scan_folder) has scanned, or a job's outputs, and keeps only
+    /// the manifest.
     ///
     /// The tree is served and verified from that folder, whose files are never changed, linked or deleted. It
     /// does not count against the cache. The entry is dropped once it has been neither pinned nor used for the
@@ -56,7 +57,7 @@ impl Store {
     pub async fn register(&self, scan: &Scan) -> Result<Hold> {
         let (store, scan) = (self.clone(), scan.clone());
         blocking(move || {
-            let (folder, stamp) = scan.whole_folder()?;
+            let (folder, stamp) = scan.source()?;
             if folder.starts_with(&store.0.folder) {
                 let message = format!("{folder:?} is inside the peer's own store. Use another folder");
                 return Err(Error::new(ErrorKind::Refused, message));

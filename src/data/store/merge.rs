@@ -1,4 +1,4 @@
-//! Merges stored trees, which are different edits of one base, into a new tree.
+//! Merges stored trees, which are different edits of one base or layers above each other, into a new tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,6 +22,35 @@ pub struct Rewrites {
     pub possible: BTreeSet<PathBuf>,
 }
 
+/// A tree, without some of its paths.
+#[derive(Debug, Clone)]
+pub struct Layer {
+    /// The tree.
+    pub tree: Hold,
+    /// These paths, and all below them, are left out.
+    pub except: BTreeSet<PathBuf>,
+}
+
+impl Layer {
+    /// All of a tree.
+    pub fn whole(tree: Hold) -> Self {
+        Self { tree, except: BTreeSet::new() }
+    }
+
+    fn has(&self, entry: &Entry) -> bool {
+        !entry.path.ancestors().any(|path| self.except.contains(path))
+    }
+
+    /// The first of its paths at which `above` has something else. Blocks.
+    pub fn first_hidden_by(&self, above: &Hold) -> Result<Option<PathBuf>> {
+        let (own, above) = (self.tree.load_manifest()?, above.load_manifest()?);
+        let differs = |entry: &Entry| {
+            above.entry(&entry.path).is_some_and(|other| content(&above, &other) != content(&own, entry))
+        };
+        Ok(own.entries().find(|entry| self.has(entry) && differs(entry)).map(|entry| entry.path))
+    }
+}
+
 impl Store {
     /// Stores the tree that has the changes of all `parts` to `base`. Its files are links to theirs where possible.
     ///
@@ -36,9 +65,19 @@ impl Store {
         let (old, edits) = (base.cloned(), parts.to_vec());
         let manifest = Arc::new(blocking(move || merged(old.as_ref(), &edits, &rewrites)).await?);
         limits.check(manifest.size())?;
-        let receiver = self.receiver(manifest.id(), limits).await?;
         // Every file that is kept is in some part, so the base is not needed as a source.
-        receiver.seed(manifest, parts).await?;
+        self.assemble(manifest, parts).await
+    }
+
+    /// Stores the tree that has the entries of all `layers`. Where they disagree about a path, the last one wins.
+    pub async fn overlay(&self, layers: Vec<Layer>) -> Result<Hold> {
+        let sources: Vec<Hold> = layers.iter().map(|layer| layer.tree.clone()).collect();
+        self.assemble(Arc::new(blocking(move || overlaid(&layers)).await?), &sources).await
+    }
+
+    async fn assemble(&self, manifest: Arc<Manifest>, sources: &[Hold]) -> Result<Hold> {
+        let receiver = self.receiver(manifest.id(), Limits::NONE).await?;
+        receiver.seed(manifest, sources).await?;
         match receiver.advance(Vec::new()).await? {
             Need::Nothing(hold) => Ok(hold),
             _ => Err(Error::new(ErrorKind::Corrupt, "one of the trees to merge is corrupt")),
@@ -82,6 +121,27 @@ fn merged(base: Option<&Hold>, parts: &[Hold], rewrites: &Rewrites) -> Result<Ma
             return Err(Error::invalid(format!("{folder:?} is a file in one part and a folder in another")));
         }
     }
+    manifest_of(entries)
+}
+
+/// Blocks.
+fn overlaid(layers: &[Layer]) -> Result<Manifest> {
+    let mut entries = BTreeMap::<PathBuf, Content>::new();
+    for layer in layers.iter().rev() {
+        let manifest = layer.tree.load_manifest()?;
+        for entry in manifest.entries().filter(|entry| layer.has(entry)) {
+            // A higher layer may have a file where this one has a folder.
+            let parent = entry.path.parent().filter(|parent| *parent != Path::new(""));
+            if parent.is_none_or(|parent| entries.get(parent).is_some_and(|(kind, _)| *kind == Kind::Folder))
+            {
+                entries.entry(entry.path.clone()).or_insert_with(|| content(&manifest, &entry));
+            }
+        }
+    }
+    manifest_of(entries)
+}
+
+fn manifest_of(entries: BTreeMap<PathBuf, Content>) -> Result<Manifest> {
     let mut records = Vec::new();
     for (path, (kind, chunks)) in entries {
         write_entry(&mut records, &path, &kind, &chunks);

@@ -7,16 +7,17 @@ use starling_base::{Epoch, Home, WallTime};
 use super::export::{EXPORT_PROBLEM_BYTES_MAX, Export};
 use super::holders::Plan;
 use super::{
-    COPIES, COPIES_MAX, CheckpointChange, Files, FilesSpec, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX,
-    Role, StoredTree, Tree, TreeCopy,
+    COPIES, COPIES_MAX, CheckpointChange, Files, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, Role,
+    StoredTree, Tree, TreeCopy,
 };
 use crate::record::Refused;
-use crate::{JobRecord, JobState, Outcome};
+use crate::{JobRecord, JobState};
 
 /// A change to the files of a job's record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FilesChange {
-    /// The cluster of an ended attempt lists its outputs, or reports that there are none.
+    /// The cluster of an ended attempt replaces all outputs with its own. Only older versions do this;
+    /// see [`OutputsChange`](super::OutputsChange).
     AddOutputs {
         /// The attempt.
         epoch: Epoch,
@@ -207,6 +208,7 @@ impl JobRecord {
         }
         self.files.note_durable();
         self.prune_checkpoints();
+        self.prune_outputs();
         Ok(())
     }
 
@@ -221,16 +223,6 @@ impl JobRecord {
             }
             FilesChange::Abandon { .. } => self.state.is_final(),
             FilesChange::Checkpoint(change) => self.checkpoint_reflects(change),
-        }
-    }
-
-    /// Notes, in the same change as the exit, that outputs will follow. Only an attempt that ends its job has outputs;
-    /// a task group cannot know that, so each of its attempts that ran to an end replaces the outputs of the last.
-    pub(crate) fn expect_outputs(&mut self, epoch: Epoch, outcome: &Outcome) {
-        let started = self.attempts.iter().any(|a| a.epoch == epoch && a.started_at.is_some());
-        let last = self.state.is_final() || (self.group_of.is_some() && *outcome != Outcome::Lost);
-        if self.spec.files.as_ref().is_some_and(FilesSpec::has_outputs) && started && last {
-            self.files.collecting = Some(epoch);
         }
     }
 }

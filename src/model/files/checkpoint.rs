@@ -146,20 +146,21 @@ impl StoredTree {
 }
 
 impl JobRecord {
-    /// Why the next attempt cannot get its checkpoint now, if so.
+    /// Why the next attempt cannot get its checkpoint, or the outputs of the one before it, now.
     pub fn checkpoint_wait(&self, view: &View) -> Option<String> {
-        self.spec.checkpointing()?;
-        if let Some(epoch) = self.files.checkpointing.saving {
+        let saving = self.files.checkpointing.saving.map(|epoch| (epoch, "last checkpoint"));
+        if let Some((epoch, what)) = saving.or(self.files.collecting.map(|epoch| (epoch, "outputs"))) {
             let cluster = self.cluster_of(epoch).map_or("its last cluster", |cluster| cluster.as_str());
-            return Some(format!("{cluster} is storing the last checkpoint of attempt {epoch}"));
+            return Some(format!("{cluster} is storing the {what} of attempt {epoch}"));
         }
+        self.spec.checkpointing()?;
         let reject = format!("starling checkpoint reject {}", self.id().short());
         if self.files.checkpoints_lost() {
             return Some(format!(
                 "all of its checkpoints are lost; `{reject}` lets it start from the beginning"
             ));
         }
-        let (id, newest) = self.files.checkpoints().next_back()?;
+        let (id, newest) = self.checkpoint_to_restore()?;
         newest.out_of_reach(view).then(|| {
             format!(
                 "no cluster that has its checkpoint {id} can be reached (it was stored at {}); `{reject} {id}` gives that checkpoint up",

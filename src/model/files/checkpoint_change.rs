@@ -166,6 +166,9 @@ impl JobRecord {
                     .saving
                     .take_if(|saving| saving == epoch)
                     .ok_or(Refused::Stale(*epoch))?;
+                if note.is_some() {
+                    self.note_unstored_snapshot(*epoch);
+                }
                 note.as_ref()
             }
             CheckpointChange::Drop { checkpoint, cause, note } => {

@@ -167,12 +167,17 @@ impl FilesSpec {
 
 impl JobRecord {
     /// The folder that a tree is exported to, if it is exported. Each attempt has its own, so a late writer can never
-    /// overwrite the files of a newer one.
+    /// overwrite the files of a newer one. Of the outputs, only the final result is exported.
     pub fn export_address(&self, role: Role) -> Option<S3Address> {
         let files = self.spec.files.as_ref()?;
         match role {
             Role::Outputs(epoch) => {
                 let folder = files.outputs_target()?.join(self.id()).join(epoch.0);
+                let superseded = self.files.collecting > Some(epoch)
+                    || self.files.outputs().is_some_and(|newest| newest.role > role);
+                if superseded || !self.has_run_its_course() {
+                    return None;
+                }
                 Some(if files.exports_could_collide() { folder.join("outputs") } else { folder })
             }
             Role::Checkpoint(id) => {

@@ -15,8 +15,11 @@ mod export;
 pub mod holders;
 mod locality;
 mod outputs;
+#[cfg(test)]
+mod outputs_tests;
 mod restricted;
 mod restriction;
+mod result;
 #[cfg(test)]
 mod tests;
 
@@ -31,9 +34,10 @@ pub use checkpoint_change::{CheckpointChange, DropCause};
 pub use dataset_use::{DatasetUse, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, StageMode, split_entry};
 pub use export::{CHECKPOINT_FOLDER, Export, S3Address, StoreScope};
 pub use locality::dataset_sources;
-pub use outputs::{OutputsChange, ResultStatus};
+pub use outputs::{AttemptOutputs, OutputsChange, Shortfall};
 pub use restricted::Restricted;
 pub use restriction::Restriction;
+pub use result::{ResultLayer, ResultStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{Bytes, Epoch, Home, PeerName, TreeId};
@@ -123,7 +127,7 @@ pub struct Tree {
 pub enum Role {
     /// The uploaded folder.
     Code,
-    /// The outputs of this attempt.
+    /// The outputs of this attempt and of those before it.
     Outputs(Epoch),
     /// The logs of this attempt.
     Logs(Epoch),
@@ -223,7 +227,10 @@ impl Files {
 
     /// The outputs of the last attempt that left some.
     pub fn outputs(&self) -> Option<&StoredTree> {
-        self.trees.iter().find(|stored| matches!(stored.role, Role::Outputs(_)))
+        self.trees
+            .iter()
+            .filter(|stored| matches!(stored.role, Role::Outputs(_)))
+            .max_by_key(|stored| stored.role)
     }
 
     /// Every copy, with its tree.

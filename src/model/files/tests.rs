@@ -46,7 +46,7 @@ pub(super) fn confirm(number: u64) -> FilesChange {
     FilesChange::Report { number, problem: None }
 }
 
-fn durable() -> JobRecord {
+pub(super) fn durable() -> JobRecord {
     after(&after(&record(), confirm(0)), confirm(1))
 }
 
@@ -94,9 +94,9 @@ fn a_dropped_number_is_never_confirmed_or_used_again() {
 }
 
 #[test]
-fn only_the_last_attempt_has_outputs_and_they_follow_the_exit() {
+fn outputs_follow_the_exit() {
     let retried = run(&durable(), 1);
-    assert!(!retried.files.copying_outputs());
+    assert_eq!(retried.files.collecting, Some(Epoch(1)));
     let ended = run(&retried, 0);
     assert_eq!((ended.state, ended.files.collecting), (JobState::Succeeded, Some(Epoch(2))));
     let add = |epoch| FilesChange::AddOutputs {

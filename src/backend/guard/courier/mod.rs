@@ -6,7 +6,7 @@
 mod datasets;
 mod snapshots;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use std::{fs, io, thread};
 use data_encoding::HEXLOWER;
 use starling_base::text::words;
 use starling_base::{Span, TreeId};
-use starling_data::{Error, ErrorKind, Manifest, Progress};
+use starling_data::{Error, ErrorKind, Manifest, Progress, Scan};
 use starling_host::clock;
 use starling_model::files::NOTE_BYTES_MAX;
 use starling_spool::Spool;
@@ -26,7 +26,7 @@ use super::{logs, pod};
 use crate::files::{AttemptDir, GuardSpec, read_json, write_json_unsynced};
 use crate::hold::open;
 use crate::job_files::channel::{self, OutputsReport, TransferNews, TransferReport, Transfers};
-use crate::job_files::{losses, scan_working_folder};
+use crate::job_files::selection::{Baseline, Selection};
 
 /// Tells the child which [`Step`] to take.
 pub const STEP_VARIABLE: &str = "STARLING_GUARD_TRANSFER";
@@ -150,6 +150,15 @@ impl Courier {
         self.transfers.checkpoints.as_ref().map(|checkpoints| Spool::at(&checkpoints.spool))
     }
 
+    fn kept(&self) -> Vec<PathBuf> {
+        self.transfers
+            .checkpoints
+            .iter()
+            .flat_map(|checkpoints| &checkpoints.kept)
+            .map(PathBuf::from)
+            .collect()
+    }
+
     /// Says something on the line, and fails unless the peer has heard it.
     fn say(&self, what: What) -> Result<Option<TransferNews>, Error> {
         let mut asker = open(&self.asker);
@@ -162,11 +171,34 @@ impl Courier {
             let manifest = self.download(code, &self.spec.workdir)?;
             fs::write(self.dir.file(MANIFEST), manifest.encode())?;
         }
+        // Without uploaded code, the folder may lie on a volume that has newer files.
+        let (workdir, is_own) = (&self.spec.workdir, self.transfers.code.is_some());
+        if let Some(tree) = self.transfers.earlier_outputs {
+            let peer = self.connect()?;
+            patiently(FETCH_PATIENCE, |moved| {
+                let folder = workdir.clone();
+                let wanted = move |path: &Path| is_own || folder.join(path).symlink_metadata().is_err();
+                self.runtime.block_on(peer.download_selected(tree, workdir, wanted, self.shown(moved)))
+            })?;
+        }
         if let (Some(checkpoints), Some(spool)) = (&self.transfers.checkpoints, self.spool()) {
             spool.create(&checkpoints.settings)?;
             if let Some(tree) = checkpoints.restore {
                 self.download(tree, &spool.folder())?;
-                spool.restored()?;
+            }
+            if !checkpoints.kept.is_empty() {
+                let workdir = fs::create_dir_all(workdir).and_then(|()| workdir.canonicalize())?;
+                if !is_own {
+                    spool.restore_into_user_folder(&workdir, &checkpoints.kept)?;
+                }
+                spool.keep(&workdir, &checkpoints.kept)?;
+            }
+            if checkpoints.job_commits {
+                spool.expect_commits()?;
+            }
+            spool.restored()?;
+            if is_own || !self.transfers.outputs.is_empty() {
+                Baseline::record(&spool, Some(workdir.clone()), self.transfers.outputs.clone(), self.kept())?;
             }
         }
         self.fetch_datasets()?;
@@ -201,20 +233,43 @@ impl Courier {
     }
 
     fn send(&self) -> anyhow::Result<()> {
-        let Transfers { code, outputs, limits, .. } = &self.transfers;
+        let Transfers { code, outputs, limits, unnamed_limits, .. } = &self.transfers;
         let code = match code.filter(|_| outputs.is_empty()) {
             Some(_) => Some(Manifest::decode(&fs::read(self.dir.file(MANIFEST))?)?),
             None => None,
         };
-        let outputs = super::output_files::fill_in(&self.dir, outputs);
-        let scan = scan_working_folder(&self.spec.workdir, &outputs, code.as_ref(), *limits)?;
-        let tree = (scan.manifest().files() > 0).then(|| scan.id());
-        let alone = self.spec.remote.as_ref().is_none_or(|line| line.part.is_empty());
-        let report = OutputsReport { tree, note: losses(&scan, *limits, alone), done: false };
+        let selection = Selection {
+            folder: self.spec.workdir.clone(),
+            paths: super::output_files::fill_in(&self.dir, outputs),
+            code,
+            kept: self.kept(),
+            limits: *limits,
+            unnamed_limits: unnamed_limits.unwrap_or(*limits),
+            readable: None,
+        };
+        let selected = selection.scan()?;
+        // Nothing can stay in a pod, so what is over the lower limit stays at the peer.
+        let has_more = selected.is_over_limit && unnamed_limits.is_some();
+        let all = has_more.then(|| selection.scan_within(*limits, *limits).ok()).flatten();
+        let all = all.filter(|all| !all.skipped().iter().any(|path| path.reason.is_loss()));
+        let scan = Some(selected.scan).filter(|scan| scan.manifest().files() > 0);
+        let report = OutputsReport {
+            tree: scan.as_ref().map(Scan::id),
+            all: all.as_ref().map(Scan::id),
+            lacks_paths: !selected.absent.is_empty(),
+            note: selected.note,
+            done: false,
+        };
         let peer = self.connect()?;
         patiently(SEND_PATIENCE, |moved| {
             self.say(What::Outputs(report.clone()))?;
-            tree.map_or(Ok(()), |_| self.runtime.block_on(peer.push(&scan, moved.watch())).map(drop))
+            let push = |scan: &Scan| self.runtime.block_on(peer.push(scan, moved.watch())).map(drop);
+            // The pod has the only copy, so it also waits for room on the peer's disk.
+            scan.iter().try_for_each(push).map_err(|error| match error.kind {
+                ErrorKind::DiskFull => Error::new(ErrorKind::Busy, error.message),
+                _ => error,
+            })?;
+            all.iter().try_for_each(push)
         })?;
         Ok(())
     }

@@ -17,6 +17,7 @@ use crate::guard::logs;
 use crate::guard::remote::What;
 use crate::hold::open;
 use crate::job_files::channel::{SnapshotPart, TransferReport, Verdict};
+use crate::job_files::selection::Baseline;
 
 /// How often the spool is looked at, and how often the peer is asked while a commit is not durable.
 const LOOK_EVERY: Span = Span::millis(100);
@@ -141,9 +142,18 @@ impl Courier {
 
     fn send_snapshot(&self, snapshot: &Spooled, patience: Span) -> Result<(), Error> {
         let Some(checkpoints) = &self.transfers.checkpoints else { return Ok(()) };
+        let unsaved_outputs = self.spool().and_then(|spool| Baseline::has_changed(&spool));
         let (scan, peer) = (snapshot.scan(checkpoints.settings.limits)?, self.connect()?);
         let Spooled { sequence, taken, whole_folder, .. } = *snapshot;
-        let offer = || self.report(Some(SnapshotPart { sequence, tree: scan.id(), taken, whole_folder }));
+        let offer = || {
+            self.report(Some(SnapshotPart {
+                sequence,
+                tree: scan.id(),
+                taken,
+                whole_folder,
+                unsaved_outputs,
+            }))
+        };
         patiently(patience, |moved| match offer()? {
             Verdict::Skip => Ok(()),
             Verdict::Wait => {

@@ -1,0 +1,113 @@
+//! Tests how kept folders and outputs pass from one attempt to the next.
+
+use super::*;
+
+fn keeping(mut spec: JobSpec, folder: &str) -> JobSpec {
+    spec.checkpoint = Some(starling_model::spec::CheckpointSpec { path: String::new(), every: None });
+    spec.files.get_or_insert_default().checkpoints = Some(Default::default());
+    let mut options = spec.options();
+    options.checkpoint_paths = vec![folder.into()];
+    spec.set_options(&options);
+    spec
+}
+
+impl Desk {
+    async fn earlier(&self, files: &[(&str, &str)]) -> Vec<EarlierOutputs> {
+        vec![EarlierOutputs {
+            tree: self.tree("earlier", files).await.0,
+            from: Vec::new(),
+            predate_code: false,
+        }]
+    }
+
+    async fn resume(
+        &mut self,
+        spec: &JobSpec,
+        saved: &[(&str, &str)],
+        earlier: &[EarlierOutputs],
+    ) -> PathBuf {
+        let mut start =
+            StartCommand { spec: spec.clone(), ..resume(1, 1, self.tree("saved", saved).await.0, "up") };
+        if let Restore::From { outputs, .. } = &mut start.restore {
+            *outputs = earlier.to_vec();
+        }
+        self.start(start.clone()).await;
+        while self.backend.fake.starts().is_empty() {
+            assert_eq!(self.heard.recv().await, Some(None));
+            self.start(start.clone()).await;
+        }
+        self.backend.fake.starts().remove(0).spec.workdir.unwrap_or_default().into()
+    }
+}
+
+#[tokio::test]
+async fn a_resumed_attempt_has_its_outputs_and_takes_kept_folders_from_the_checkpoint() {
+    let mut desk = Desk::new(true);
+    let spec = keeping(job(desk.code().await, &[]), "saves");
+    let earlier = desk.earlier(&[("log", "1"), ("scratch", "x"), ("saves/torn", "t")]).await;
+    let folder = desk.resume(&spec, &[("saves/1", "s")], &earlier).await;
+    let has_unsaved = || selection::Baseline::has_changed(&desk.backend.workspace.spool(key(1)));
+    write(&folder.join("saves/2"), "s");
+    assert_eq!(has_unsaved(), Some(false));
+    fs::rename(folder.join("scratch"), folder.join("best")).expect("it was restored");
+    assert_eq!(has_unsaved(), Some(true));
+    let outputs = desk.collect(1, &spec, &earlier).await;
+    assert_eq!(desk.content(outputs.tree).await, ["best=x", "log=1", "saves/1=s", "saves/2=s"]);
+    assert_eq!((outputs.includes, outputs.shortfall), (vec![earlier[0].tree.id], None));
+}
+
+#[tokio::test]
+async fn a_log_that_was_begun_again_for_want_of_the_earlier_outputs_is_reported() {
+    let mut desk = Desk::new(true);
+    let spec = keeping(job(None, &["log"]), "saves");
+    write(&desk.resume(&spec, &[("saves/1", "s")], &[]).await.join("log"), "2");
+    let outputs = desk.collect(1, &spec, &desk.earlier(&[("log", "1")]).await).await;
+    assert_eq!(outputs.shortfall, Some(Shortfall::Dropped));
+}
+
+#[tokio::test]
+async fn the_outputs_of_a_restarted_job_lie_above_the_earlier_ones() {
+    let mut desk = Desk::new(true);
+    let spec = job(None, &["out", "first"]);
+    let earlier = desk.earlier(&[("first", "1"), ("out/both", "1"), ("out/kind/file", "1")]).await;
+    let folder = desk.run_in(1, &spec).await;
+    for path in ["out/both", "out/kind"] {
+        write(&folder.join(path), "2");
+    }
+    let outputs = desk.collect(1, &spec, &earlier).await;
+    assert_eq!(desk.content(outputs.tree).await, ["first=1", "out/both=2", "out/kind=2"]);
+    assert_eq!(outputs.note, None);
+}
+
+#[tokio::test]
+async fn a_users_own_folder_gets_only_what_is_missing_or_older() {
+    let mut desk = Desk::new(true);
+    let own = desk.folder.path().join("own");
+    for path in ["saves/newer", "saves/older", "saves/untimed", "saves/extra", "log"] {
+        write(&own.join(path), "own");
+    }
+    let older = fs::File::open(own.join("saves/older")).expect("a file");
+    older.set_modified(std::time::UNIX_EPOCH).expect("a time");
+    let spec = JobSpec { workdir: Some(own.display().to_string()), ..keeping(job(None, &["."]), "saves") };
+    let times = (".starling-times-0", "9 0 saves/newer\x009 0 saves/older\0");
+    let saved =
+        [times, ("saves/newer", "s"), ("saves/older", "s"), ("saves/untimed", "s"), ("saves/a/b", "s")];
+    let earlier = desk.earlier(&[("log", "e"), ("best", "e")]).await;
+    assert_eq!(desk.resume(&spec, &saved, &earlier).await, own);
+    let wanted = "best=e log=own saves/a/b=s saves/extra=own saves/newer=own saves/older=s saves/untimed=own";
+    assert_eq!(desk.outputs(1, &spec).await.0.join(" "), wanted);
+}
+
+#[tokio::test]
+async fn a_pods_stale_copy_of_another_ranks_file_does_not_win() {
+    let mut desk = Desk::new(false);
+    let spec = keeping(job(None, &["."]), "saves");
+    let earlier = desk.earlier(&[("log-0", "1"), ("log-1", "1")]).await;
+    desk.resume(&spec, &[("saves/1", "old")], &earlier).await;
+    let first = desk.tree("0", &[("log-0", "12"), ("log-1", "1"), ("saves/1", "old")]).await.1;
+    let second = desk.tree("1", &[("log-0", "1"), ("log-1", "12"), ("saves/1", "new")]).await.1;
+    *open(&desk.backend.sent) =
+        [first, second].map(|tree| SentOutputs { tree: Some(tree), ..SentOutputs::default() }).into();
+    let outputs = desk.collect(1, &spec, &earlier).await;
+    assert_eq!(desk.content(outputs.tree).await, ["log-0=12", "log-1=12", "saves/1=new"]);
+}

@@ -1,0 +1,168 @@
+//! Carries the outputs of earlier attempts on: into the working folder of one that resumes, or else beneath its outputs.
+
+use serde::{Deserialize, Serialize};
+use starling_base::TreeId;
+use starling_data::{Error, ErrorKind, Hold, Kind, Layer};
+use starling_model::JobSpec;
+use starling_model::files::Shortfall;
+use starling_model::flow::{Class, Flow};
+use starling_protocol::api::StartCommand;
+use starling_protocol::data::{EarlierOutputs, Restore};
+
+use super::collect::Found;
+use super::folder::Folder;
+use super::parts::Parts;
+use super::selection::kept;
+use super::staging::NotStaged;
+use super::{JobFiles, Workspace, blocking};
+
+/// What the working folder of an attempt that resumes was given.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Restored {
+    /// The earlier outputs. What the attempt deletes of them is gone from its result.
+    pub outputs: Vec<TreeId>,
+    /// The trees that were written into the folder, of which the outputs of a gang's pods are edits.
+    pub base: Vec<TreeId>,
+}
+
+impl JobFiles {
+    /// Kept folders are left out, because only the checkpoint has them. None means that no holder has the tree any more.
+    async fn fetch_earlier(
+        &self,
+        earlier: &EarlierOutputs,
+        spec: &JobSpec,
+        class: Class,
+    ) -> Result<Option<Layer>, Error> {
+        let flow = Flow::of_job(class, spec, "earlier outputs");
+        match self.trees.fetch(earlier.tree.id, &earlier.from, &flow).await {
+            Err(error) if error.is_lost() => Ok(None),
+            fetched => Ok(Some(Layer { tree: fetched?, except: kept(spec).into_iter().collect() })),
+        }
+    }
+
+    /// Puts the earlier outputs into the attempt's folder. Where the guards do that, it returns them as one tree instead.
+    pub(super) async fn restore_outputs(
+        &self,
+        workspace: &Workspace,
+        start: &StartCommand,
+        folder: Option<&Folder>,
+        parts: &Parts,
+    ) -> Result<Option<Hold>, NotStaged> {
+        let has_outputs = start.spec.files.as_ref().is_some_and(|files| files.has_outputs());
+        let wanted = has_outputs && (folder.is_some() || !workspace.shared);
+        let Some(all) = start.restore.outputs().filter(|_| wanted) else { return Ok(None) };
+        let mut layers = Vec::new();
+        for earlier in all {
+            let part = parts.begin("earlier outputs", &earlier.tree);
+            let fetch =
+                self.patiently(parts, Some(part), || self.fetch_earlier(earlier, &start.spec, Class::Start));
+            let mut layer = self.unless_outdated(start, || false, fetch).await?.map_err(NotStaged::Failed)?;
+            if let Some(layer) = layer.as_mut().filter(|_| earlier.predate_code) {
+                self.yield_to_code(layer, start).await.map_err(NotStaged::Failed)?;
+            }
+            layers.extend(layer);
+            parts.done(part);
+        }
+        self.put_back(workspace, start, folder, layers).await.map_err(NotStaged::Failed)
+    }
+
+    /// Leaves out the paths that the job's code has too.
+    async fn yield_to_code(&self, layer: &mut Layer, start: &StartCommand) -> Result<(), Error> {
+        let Some(code) = start.spec.code() else { return Ok(()) };
+        let (code, outputs) =
+            (self.trees.manifest(code.id, &start.code_from).await?, layer.tree.manifest().await?);
+        let clashes = outputs.entries().iter().filter(|output| {
+            code.entry(&output.path)
+                .is_some_and(|own| own.kind != Kind::Folder || output.kind != Kind::Folder)
+        });
+        layer.except.extend(clashes.map(|entry| entry.path));
+        Ok(())
+    }
+
+    async fn put_back(
+        &self,
+        workspace: &Workspace,
+        start: &StartCommand,
+        folder: Option<&Folder>,
+        mut layers: Vec<Layer>,
+    ) -> Result<Option<Hold>, Error> {
+        if let Some(Folder::User(folder)) = folder {
+            // What the user's folder has already may be newer.
+            for layer in &mut layers {
+                let (manifest, folder) = (layer.tree.manifest().await?, folder.clone());
+                let present = blocking(move || {
+                    let top = manifest
+                        .entries()
+                        .iter()
+                        .map(|entry| entry.path)
+                        .filter(|path| path.iter().count() == 1);
+                    Ok(top.filter(|path| folder.join(path).symlink_metadata().is_ok()).collect::<Vec<_>>())
+                });
+                layer.except.extend(present.await?);
+            }
+        }
+        let outputs = layers.iter().map(|layer| layer.tree.id()).collect();
+        let tree = if layers.is_empty() { None } else { Some(self.trees.store().overlay(layers).await?) };
+        if let (Some(tree), Some(folder)) = (&tree, folder) {
+            let _permit = self.checkouts.acquire().await;
+            folder.add(tree, start.spec.image.is_some()).await?;
+        }
+        if !matches!(folder, Some(Folder::User(_))) {
+            let mut base = Vec::from_iter(tree.as_ref().map(Hold::id));
+            if let Restore::From { tree, .. } = &start.restore
+                && !kept(&start.spec).is_empty()
+            {
+                base.push(tree.id);
+            }
+            workspace.note_restored(start.key, Restored { outputs, base }).await?;
+        }
+        Ok(tree.filter(|_| !workspace.shared))
+    }
+
+    /// Adds the earlier outputs that the attempt's folder did not have. The record keeps those that cannot be reached.
+    pub(super) async fn add_earlier(
+        &self,
+        found: &mut Found,
+        spec: &JobSpec,
+        all: &[EarlierOutputs],
+        restored: Option<&Restored>,
+    ) {
+        let is_whole = found.report.shortfall.is_none();
+        if !is_whole && found.tree.is_none() {
+            return;
+        }
+        let mut layers = Vec::new();
+        for earlier in all {
+            let had = restored.map(|restored| restored.outputs.contains(&earlier.tree.id));
+            if had == Some(true) && is_whole {
+                found.report.includes.push(earlier.tree.id);
+                continue;
+            }
+            let fetch = || self.fetch_earlier(earlier, spec, Class::Result);
+            let Ok(Some(layer)) = self.patiently(&Parts::default(), None, fetch).await else { continue };
+            // An attempt that resumed without them has begun anew what it should have appended to.
+            if let (Some(false), Some(own), lower) = (had, found.tree.clone(), layer.clone())
+                && let Ok(Some(path)) = blocking(move || lower.first_hidden_by(&own)).await
+            {
+                let why = format!(
+                    "the job resumed without its earlier outputs, so {path:?} lacks what it held before"
+                );
+                found.report.lacks(Shortfall::Dropped, &why);
+            }
+            layers.push(layer);
+        }
+        if layers.is_empty() {
+            return;
+        }
+        let merged: Vec<TreeId> = layers.iter().map(|layer| layer.tree.id()).collect();
+        layers.extend(found.tree.clone().map(Layer::whole));
+        match self.trees.store().overlay(layers).await {
+            Ok(tree) => {
+                found.tree = Some(tree);
+                found.report.includes.extend(merged);
+            }
+            Err(error) => found
+                .not_stored(&Error::new(ErrorKind::Io, format!("the earlier ones cannot be added: {error}"))),
+        }
+    }
+}

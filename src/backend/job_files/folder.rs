@@ -1,0 +1,102 @@
+//! Fills the folder in which an attempt runs with what earlier attempts left, and ties its kept folders to its spool.
+
+use std::path::{Path, PathBuf};
+
+use starling_data::{Error, Hold};
+use starling_host::shared_folder;
+use starling_model::JobSpec;
+use starling_protocol::api::StartCommand;
+use starling_protocol::data::Restore;
+
+use super::selection::{Baseline, declared, kept};
+use super::workspace::{failed, open_to_any_user};
+use super::{Workspace, blocking};
+use crate::isolation::real;
+
+/// A working folder that the peer may write to.
+#[derive(Clone)]
+pub(super) enum Folder {
+    /// It was made for the attempt.
+    Own(PathBuf),
+    /// It is the job's `workdir`, whose newer files must stay as they are.
+    User(PathBuf),
+}
+
+impl Folder {
+    /// Writes a tree into it.
+    pub async fn add(&self, tree: &Hold, for_image: bool) -> Result<(), Error> {
+        let (Self::Own(path) | Self::User(path)) = self;
+        tree.checkout(path).await?;
+        if for_image && matches!(self, Self::Own(_)) {
+            let (path, manifest) = (path.clone(), tree.manifest().await?);
+            blocking(move || {
+                open_to_any_user(&path, Some(&manifest)).map_err(|e| failed("write to", &path, &e))
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}
+
+impl Workspace {
+    /// The job's `workdir`, if the peer may use it and its kept folders with its own rights. The error says why not. Blocks.
+    pub(super) fn user_folder(&self, spec: &JobSpec) -> Result<Folder, String> {
+        let folder = real(Path::new(spec.workdir.as_deref().unwrap_or_default()));
+        if !folder.is_dir() {
+            return Err(format!("there is no folder {}", folder.display()));
+        }
+        let has_same_rights = self.user.is_none()
+            && self.isolation.as_ref().is_none_or(|rules| rules.may_create(spec, &folder));
+        if !has_same_rights || !self.allows(spec, &folder) {
+            return Err("the peer has other rights there than the job".into());
+        }
+        let readable = self.output_permit(spec)?;
+        for path in kept(spec).iter().map(|path| folder.join(path)) {
+            let mut allowed = real(&path) == path && self.allows(spec, &path);
+            if let Some(readable) = readable.as_ref().filter(|_| allowed) {
+                shared_folder::walk(&path, &mut |path, meta| allowed &= readable(path, meta));
+            }
+            if !allowed {
+                return Err(format!(
+                    "{} leads through a link, or holds files that jobs may not see",
+                    path.display()
+                ));
+            }
+        }
+        Ok(Folder::User(folder))
+    }
+
+    /// Moves the checked-out checkpoint to where the job expects it. All else must be in the folder by now.
+    pub(super) async fn finish_spool(
+        &self,
+        start: &StartCommand,
+        folder: Option<Folder>,
+    ) -> Result<(), Error> {
+        let (spool, spec) = (self.spool(start.key), start.spec.clone());
+        let commits = matches!(start.restore, Restore::From { job_commits: true, .. });
+        blocking(move || {
+            let finish = || {
+                let paths = spec.options().checkpoint_paths;
+                if let Some(Folder::User(folder)) = &folder
+                    && !paths.is_empty()
+                {
+                    spool.restore_into_user_folder(folder, &paths)?;
+                }
+                if let Some(Folder::Own(folder) | Folder::User(folder)) = &folder {
+                    spool.keep(folder, &paths)?;
+                }
+                if commits {
+                    spool.expect_commits()?;
+                }
+                spool.restored()?;
+                if !spec.files.as_ref().is_some_and(|files| files.has_outputs()) {
+                    return Ok(());
+                }
+                let own = if let Some(Folder::Own(folder)) = folder { Some(folder) } else { None };
+                Baseline::record(&spool, own, declared(&spec), kept(&spec))
+            };
+            finish().map_err(|e| failed("restore the checkpoint from", spool.root(), &e))
+        })
+        .await
+    }
+}

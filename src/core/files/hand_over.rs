@@ -1,0 +1,104 @@
+//! Bounds the wait for an ended attempt's last snapshots and outputs, and reminds those who owe them.
+
+use starling_base::{Epoch, Span};
+use starling_model::JobRecord;
+use starling_model::extension::Amendment;
+use starling_model::files::{CheckpointChange, OutputsChange};
+use starling_model::report::{Liveness, View};
+use starling_protocol::data::EarlierOutputs;
+use starling_protocol::message::Message;
+
+use super::hint_holders;
+use crate::completion::Purpose;
+use crate::context::Context;
+use crate::register::proposer::Task;
+
+/// How long a job waits for a cluster that is lost, unless it has a grace period of its own.
+const LOST_WAITS: Span = Span::secs(120);
+/// How long it waits for a cluster that is alive.
+const ALIVE_WAITS: Span = Span::secs(3_600);
+/// The same for a job that starts from the beginning. It needs nothing, and outputs that come late are still taken.
+const RESTART_WAITS: Span = Span::secs(60);
+/// A cluster that is not in the view so long after it ran a job was removed, and has not merely just joined.
+const MEMBERS_KNOWN_AFTER: Span = Span::secs(60);
+
+/// The attempt whose cluster has yet to hand something over.
+pub(super) fn awaited(record: &JobRecord) -> Option<Epoch> {
+    record.files.checkpointing.saving.or(record.files.collecting)
+}
+
+/// Where an attempt gets the outputs of those before it.
+pub(super) fn earlier_outputs(view: &View, record: &JobRecord, epoch: Epoch) -> Vec<EarlierOutputs> {
+    let earlier = record.earlier_outputs(epoch, view).into_iter();
+    earlier
+        .map(|stored| EarlierOutputs {
+            tree: stored.tree,
+            from: stored.witnesses(view),
+            predate_code: record.outputs_predate_code(stored),
+        })
+        .collect()
+}
+
+/// Lets the next attempt start if it has waited long enough, and returns whether it has.
+pub(super) fn expire(cx: &mut Context, record: &JobRecord, epoch: Epoch, waited: Span) -> bool {
+    // A view without this peer is not loaded yet, and an isolated peer believes everybody else to be lost.
+    if cx.view.isolated || !cx.view.members.contains_key(&cx.cfg.name) {
+        return false;
+    }
+    let member = record.cluster_of(epoch).and_then(|cluster| cx.view.members.get(cluster));
+    let is_alive = member.is_some_and(|member| member.liveness != Liveness::Lost);
+    let patience = match (record.spec.checkpoint.is_some(), is_alive) {
+        (true, true) => ALIVE_WAITS,
+        (true, false) => record.spec.on_lost_contact.grace.unwrap_or(LOST_WAITS),
+        (false, true) => RESTART_WAITS,
+        (false, false) => Span::ZERO,
+    };
+    if waited >= patience {
+        give_up(
+            cx,
+            record,
+            epoch,
+            format!("the cluster of attempt {epoch} did not hand over its outputs in time"),
+        );
+    }
+    waited >= patience
+}
+
+fn give_up(cx: &mut Context, record: &JobRecord, epoch: Epoch, why: String) {
+    if record.files.checkpointing.saving == Some(epoch) {
+        let note =
+            Some(format!("the cluster of attempt {epoch} did not hand over its last snapshots in time"));
+        cx.propose(
+            &record.birth,
+            Task::Job(CheckpointChange::Saved { epoch, note }.into()),
+            Purpose::OwnerRead,
+        );
+    }
+    if record.files.collecting == Some(epoch) {
+        let change = Amendment::Outputs(OutputsChange::GiveUp { epoch, why });
+        cx.propose(&record.birth, Task::Amend(change), Purpose::OwnerRead);
+    }
+}
+
+/// A replica's part while a job's result is unsettled: it reminds the holders or the attempt's cluster, or gives up
+/// if that cluster was removed.
+pub(crate) fn chase_outputs(cx: &mut Context, record: &JobRecord) {
+    // This replica may merely have missed the last change. The read then brings it up to date.
+    cx.propose(&record.birth, Task::Read, Purpose::OwnerRead);
+    // Holders do not notice by themselves that a job has ended while it waited, which makes its export due.
+    let Some(epoch) = awaited(record) else {
+        return hint_holders(cx, record, !record.files.copying_outputs());
+    };
+    let Some(attempt) = record.attempts.iter().rfind(|attempt| attempt.epoch == epoch) else { return };
+    let waited = Span::millis(cx.now.wall.0.saturating_sub(attempt.ended_at.unwrap_or_default().0));
+    if cx.view.members.contains_key(&attempt.cluster) {
+        cx.send(attempt.cluster.clone(), Message::Look { birth: record.birth.clone() }, false);
+    } else if waited >= MEMBERS_KNOWN_AFTER && cx.view.members.contains_key(&cx.cfg.name) {
+        give_up(
+            cx,
+            record,
+            epoch,
+            format!("{} left the mesh before it had stored the outputs", attempt.cluster),
+        );
+    }
+}

@@ -1,0 +1,196 @@
+//! Tests how a record gathers the outputs of its attempts, and when its result is complete.
+
+use std::sync::Arc;
+
+use starling_base::WallTime;
+
+use super::tests::{TREE, confirm, durable, home, place, plan};
+use super::*;
+use crate::Outcome;
+use crate::extension::Amendment;
+use crate::record::Change;
+
+const AT: WallTime = WallTime(3);
+
+struct Job(JobRecord);
+
+fn tree(epoch: u8) -> Tree {
+    Tree { id: TreeId::from_bytes([epoch; 32]), ..TREE }
+}
+
+impl Job {
+    fn new(keys: &str) -> Self {
+        let text = format!("{{run: x, retries: 9, outputs: [out, saves], {keys}}}");
+        let mut spec = crate::spec_input::parse_spec(text.as_bytes()).unwrap().spec;
+        spec.files.get_or_insert_default().outputs_to = Some("s3://bucket".into());
+        Self(JobRecord { spec: Arc::new(spec), ..durable() })
+    }
+
+    fn apply(&mut self, change: Change) -> &mut Self {
+        self.0 = self.0.apply(&change).unwrap();
+        self
+    }
+
+    fn amend(&mut self, change: OutputsChange) -> &mut Self {
+        let change = Amendment::Outputs(change);
+        let next = self.0.amend(&change).unwrap();
+        assert!(!self.0.is_amended(&change) && next.is_amended(&change), "{change:?}");
+        self.0 = next;
+        self
+    }
+
+    fn start(&mut self) -> &mut Self {
+        let epoch = self.0.epoch.next();
+        self.apply(place(epoch.0)).apply(Change::Started { epoch, at: AT, nodes: None })
+    }
+
+    fn snapshot(&mut self, sequence: u64, unsaved: bool) -> &mut Self {
+        let snapshot =
+            Snapshot { sequence, tree: TREE, taken: Taken { at: AT, committed: true, took_ms: 0 } };
+        self.amend(OutputsChange::Snapshot {
+            epoch: self.0.epoch,
+            snapshot,
+            plan: plan(&["c", "a"]),
+            unsaved,
+        })
+        .copy()
+    }
+
+    fn close(&mut self, code: i32) -> &mut Self {
+        let (epoch, outcome) = (self.0.epoch, Outcome::Exited(code));
+        self.apply(Change::Close { epoch, outcome, started_at: None, at: AT, note: None, nodes: None })
+    }
+
+    fn exit(&mut self, code: i32) -> &mut Self {
+        match self.close(code).0.files.checkpointing.saving {
+            Some(epoch) => self.apply(CheckpointChange::Saved { epoch, note: None }.into()),
+            None => self,
+        }
+    }
+
+    fn lose(&mut self) -> &mut Self {
+        self.apply(Change::ConfirmLost { epoch: self.0.epoch, cluster: None, by: "me".into(), at: AT })
+    }
+
+    fn report(&mut self, epoch: u8, outputs: AttemptOutputs) -> &mut Self {
+        let (epoch, outputs) = (Epoch(epoch.into()), Box::new(outputs));
+        self.amend(OutputsChange::HandOver { epoch, outputs, from: home("c"), plan: plan(&["c", "a"]) })
+    }
+
+    fn hand_over(&mut self, epoch: u8, includes: &[u8]) -> &mut Self {
+        let includes = includes.iter().map(|epoch| tree(*epoch).id).collect();
+        self.report(epoch, AttemptOutputs { includes, ..AttemptOutputs::whole(Some(tree(epoch))) })
+    }
+
+    fn copy(&mut self) -> &mut Self {
+        let next =
+            |job: &Self| job.0.files.copies().find(|(_, copy)| !copy.confirmed).map(|(_, copy)| copy.number);
+        while let Some(number) = next(self) {
+            self.apply(Change::Files(confirm(number)));
+        }
+        self
+    }
+
+    fn listed(&self) -> Vec<u64> {
+        self.0.files.all_outputs().iter().map(|(epoch, _)| epoch.0).collect()
+    }
+
+    fn is_complete(&mut self) -> bool {
+        assert_ne!(self.copy().0.result_status(), ResultStatus::Pending);
+        self.0.result_status() == ResultStatus::Complete
+    }
+}
+
+#[test]
+fn an_earlier_tree_stays_until_the_later_one_is_durable_and_only_the_result_is_exported() {
+    let mut job = Job::new("");
+    job.start().exit(1).hand_over(1, &[]).copy();
+    for epoch in 2..=6 {
+        assert!(job.0.next_export().is_none());
+        job.start().exit((epoch < 6).into()).hand_over(epoch, &[epoch - 1]);
+    }
+    assert_eq!((job.listed(), job.0.result_status()), (vec![1, 5, 6], ResultStatus::Pending));
+    assert!(job.is_complete() && job.0.result_remarks().is_empty());
+    assert_eq!((job.listed(), job.0.next_export().unwrap().0.tree), (vec![6], tree(6)));
+}
+
+#[test]
+fn a_failover_loses_outputs_only_if_the_restored_checkpoint_lacks_some() {
+    assert!(Job::new("").start().lose().start().exit(0).hand_over(2, &[]).is_complete());
+    for (unsaved, rejected) in [(false, false), (true, false), (true, true)] {
+        let mut job = Job::new("checkpoint: auto");
+        job.start().snapshot(1, false).snapshot(2, unsaved).lose();
+        if rejected {
+            job.apply(CheckpointChange::rejection(job.0.files.checkpointing.newest, "me").into());
+        }
+        job.start().snapshot(1, true).exit(0).hand_over(2, &[]);
+        assert_eq!(job.is_complete(), !unsaved || rejected);
+    }
+}
+
+#[test]
+fn outputs_that_come_late_close_their_gap() {
+    let mut job = Job::new("checkpoint: auto");
+    job.start()
+        .snapshot(1, true)
+        .exit(1)
+        .amend(OutputsChange::GiveUp { epoch: Epoch(1), why: "late".into() });
+    assert!(job.start().snapshot(1, true).0.result_problem().is_some());
+    job.hand_over(1, &[]).exit(0);
+    assert!(!Job(job.0.clone()).hand_over(2, &[]).is_complete());
+    assert!(job.hand_over(2, &[1]).is_complete());
+}
+
+#[test]
+fn a_kept_folder_comes_from_the_checkpoint_if_the_last_attempt_was_lost() {
+    let mut job = Job::new("checkpoint: saves, on_lost_contact: {then: fail}");
+    assert!(!job.start().exit(1).hand_over(1, &[]).start().snapshot(1, false).lose().is_complete());
+    let takes = |layer: &ResultLayer| {
+        (layer.stored.tree, ["out/a", "saves/a"].map(|path| layer.includes(path.as_ref())))
+    };
+    let layers: Vec<_> = job.0.result_layers().iter().map(takes).collect();
+    assert_eq!(layers, [(tree(1), [true, false]), (TREE, [false, true])]);
+}
+
+#[test]
+fn outputs_that_were_left_behind_can_be_fetched_and_stored_later() {
+    let (mut job, mut left) =
+        (Job::new(""), AttemptOutputs { left: Some(TREE), ..AttemptOutputs::default() });
+    left.lacks(Shortfall::LeftBehind, "full");
+    assert!(!job.start().exit(0).report(1, left).is_complete());
+    assert_eq!(job.0.result_layers()[0].stored.tree, TREE);
+    assert!(job.hand_over(1, &[]).is_complete() && !job.0.takes_outputs(Epoch(1)));
+}
+
+#[test]
+fn a_result_that_is_older_than_the_last_save_is_incomplete() {
+    let failed = CheckpointChange::Saved { epoch: Epoch(1), note: Some("any words".into()) };
+    assert!(
+        !Job::new("checkpoint: auto").start().close(0).apply(failed.into()).hand_over(1, &[]).is_complete()
+    );
+}
+
+#[test]
+fn what_an_older_version_does_to_the_outputs_is_noticed() {
+    let older = |epoch, note: Option<&str>| {
+        Change::Files(FilesChange::AddOutputs { epoch: Epoch(epoch), tree: None, note: note.map(Into::into) })
+    };
+    for (note, complete) in [(None, true), (Some("it ran in place, so"), true), (Some("not kept: a"), false)]
+    {
+        assert_eq!(Job::new("").start().exit(0).apply(older(1, note)).is_complete(), complete);
+    }
+    let mut job = Job::new("checkpoint: auto");
+    job.start().snapshot(1, true).exit(1).hand_over(1, &[]);
+    assert!(!job.start().exit(0).apply(older(2, None)).is_complete());
+}
+
+#[test]
+fn the_stored_history_keeps_its_form() {
+    let stored = serde_json::json!({
+        "reported": 3, "judged": 3, "lost": 1, "unsaved_from": [3, 2], "unstored_snapshot": 1,
+        "listed": [{"epoch": 2, "included_in": 3, "only_kept": true}, {"epoch": 3}],
+        "gaps": [{"epoch": 3, "kind": "left_behind", "why": "full", "left": [home("c"), TREE]}],
+    });
+    let history: outputs::OutputsHistory = serde_json::from_value(stored.clone()).unwrap();
+    assert_eq!(serde_json::to_value(history).unwrap(), stored);
+}
