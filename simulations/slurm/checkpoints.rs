@@ -7,10 +7,14 @@ use super::harness::{cli, ended, submit, succeeded};
 use super::resuming::{COUNTER, GANG, durable, said};
 use super::round_trip::is_cleaned;
 
+/// The working folder and the checkpoint folder, as a job sees them.
+pub const STABLE: &str = "/starling/attempt/run /starling/checkpoints/job/checkpoint";
+
 pub fn progress_follows_a_job_to_and_from_slurm(ground: &mut Ground) {
     let (mesh, ..) = ground.mesh();
     let loc = &mesh.loc.state;
-    let id = submit(loc, &format!("checkpoint: auto\nrun: {}\n", Value::from(COUNTER)));
+    let run = format!("[ \"$(pwd -P) $(realpath $CHECKPOINT_PATH)\" = '{STABLE}' ] || exit 9; {COUNTER}");
+    let id = submit(loc, &format!("checkpoint: auto\nrun: {}\n", Value::from(run)));
     let first = said(loc, &id, "saved 1");
     let others =
         ["alpha", "loc", "beta"].into_iter().cycle().skip_while(|name| !first.ends_with(name)).skip(1);
@@ -20,6 +24,17 @@ pub fn progress_follows_a_job_to_and_from_slurm(ground: &mut Ground) {
     }
     cli(loc, &["cancel", &id]).ok();
     ended(loc, &id);
+
+    // A step finds the job's folders, whether or not the command shows that it calls srun.
+    let jobs = [("srun", "because it calls srun"), ("s''run", "the tasks of srun")].map(|(srun, warning)| {
+let run = format!("[ $SLURM_JOB_NAME = interactive ] && touch a && {srun} sh -c 'cp a $CHECKPOINT_PATH && cp a $0' $PWD/b && cat b $CHECKPOINT_PATH/a");
+let head = "checkpoint: auto\nplacement: {clusters: [alpha]}";
+(submit(loc, &format!("{head}\nrun: {}\n", Value::from(run))), warning)
+});
+    for (id, warning) in jobs {
+        said(loc, &id, warning);
+        succeeded(loc, &id);
+    }
     is_cleaned(&mesh.alpha.state.join("slurm/checkpoints"));
 }
 

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 
+use super::checkpoints::STABLE;
 use super::ground::Ground;
 use super::harness::{STARLING, cli, ended, exited, of_attempts, submit, succeeded, until};
 use super::peers::{Peer, slurm};
@@ -72,6 +73,18 @@ pub fn images_run_through_apptainer(ground: &mut Ground) {
     let id = submit(state, &json!({ "image": image }).to_string());
     succeeded(state, &id);
     said(state, &id, "entry point of image");
+
+    // An ordinary user's job has the same paths with and without an image.
+    for image in [Some(&image), None] {
+        let mut spec =
+            json!({ "checkpoint": "auto", "run": "echo $(pwd -P; cd $CHECKPOINT_PATH && : >a && pwd -P)" });
+        if let Some(image) = image {
+            spec["image"] = json!(image);
+        }
+        let id = submit(state, &spec.to_string());
+        said(state, &id, STABLE);
+        succeeded(state, &id);
+    }
 
     // The notice reaches the container, and its checkpoint is there for the next attempt.
     let run = r#"cd "$CHECKPOINT_PATH"; [ ! -e step ] || exit 3

@@ -1,138 +1,36 @@
-//! Builds the command line and environment variables for each rank of a job. The functions are pure, except that they
-//! inspect paths and create what a container mounts.
+//! Builds the environment variables and the notice that a job gets on every backend.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 use starling_base::{PeerName, Span};
-use starling_host::clock;
 use starling_host::processes::COOKIE_VARIABLE;
-use starling_model::gpu::Vendor;
-use starling_model::spec::{Run, WarnSignal};
-use starling_model::staging::{Part, PartKind, Staging};
+use starling_model::options::FIRST_RUN_VARIABLE;
+use starling_model::spec::WarnSignal;
 use starling_model::trace::traceparent;
 use starling_model::{JobSpec, sbatch};
 use starling_protocol::api::StartCommand;
 use starling_spool::{RANKS_VARIABLE, SPOOL_VARIABLE, Spool};
 
-use super::container::{self, ContainerRun};
-use super::files::{GuardSpec, NoticeTo, RankSpec};
+use super::files::NoticeTo;
 use crate::batch_script;
-use crate::checkpoints::binary;
-use crate::gpus::Device;
-use crate::gpus::access::Assignment;
-use crate::isolation::{ContainerMounts, Isolation, view};
 use crate::job_files::datasets::node_cache::PLAN_VARIABLE;
-use crate::local::LocalConfig;
-use crate::sampling::Sampling;
+pub use crate::local::guard_spec::{Host, guard_spec};
 
 /// What of the peer's own environment a job may see.
-const INHERITED: [&str; 7] = ["PATH", "HOME", "LANG", "USER", "TMPDIR", "TZ", "LD_LIBRARY_PATH"];
+pub(crate) const INHERITED: [&str; 7] = ["PATH", "HOME", "LANG", "USER", "TMPDIR", "TZ", "LD_LIBRARY_PATH"];
 
 /// What runs a script.
 pub const SHELL: &str = "/bin/sh";
 
 /// What the client of a container runtime needs beside them.
-const CLIENT: [&str; 4] = ["XDG_RUNTIME_DIR", "DOCKER_HOST", "CONTAINER_HOST", "DBUS_SESSION_BUS_ADDRESS"];
+pub(crate) const CLIENT: [&str; 4] =
+    ["XDG_RUNTIME_DIR", "DOCKER_HOST", "CONTAINER_HOST", "DBUS_SESSION_BUS_ADDRESS"];
 
 /// The guard's own environment. A test clock is the peer's and its guards', and not the jobs'.
 pub fn guard_env() -> Env {
     inherit(Env::new(), INHERITED.iter().chain(&CLIENT).chain(&[starling_host::clock::TEST_CLOCK]))
-}
-
-/// What this machine adds to a command.
-pub struct Host<'a> {
-    /// The peer's configuration.
-    pub config: &'a LocalConfig,
-    /// The attempt's folder.
-    pub dir: &'a Path,
-    /// Its container runtime.
-    pub runtime: Option<&'a Path>,
-    /// Physical index of each GPU that was offered; none where GPUs are declared.
-    pub gpus: Option<&'a [u32]>,
-}
-
-/// What the guard is told; the error says why this cluster cannot run it.
-pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, String> {
-    let numbered = |index: &u32| Device::numbered(Vendor::Nvidia, *index);
-    let devices: Option<Vec<Device>> = host.gpus.map(|gpus| gpus.iter().map(numbered).collect());
-    isolated_guard_spec(command, host, devices.as_deref(), None)
-}
-
-/// The same, with `devices` in place of `host.gpus`, and only those mounts for containers that `isolation` allows.
-pub(crate) fn isolated_guard_spec(
-    command: &StartCommand,
-    host: &Host<'_>,
-    devices: Option<&[Device]>,
-    isolation: Option<&Isolation>,
-) -> Result<GuardSpec, String> {
-    let spec = &command.spec;
-    let workdir = spec.workdir.as_ref().map_or_else(|| host.dir.join("run"), PathBuf::from);
-    if !workdir.is_absolute() {
-        return Err(format!("workdir {} is not an absolute path", workdir.display()));
-    }
-    if command.shares.is_empty() {
-        return Err("it was given no node".into());
-    }
-    let warning = Warning::of(spec);
-    let cookie = data_encoding::HEXLOWER.encode(&rand::random::<[u8; 16]>());
-    let master_port = free_port().map_err(|e| format!("no free port for MASTER_PORT: {e}"))?;
-    let own = if spec.image.is_some() { Path::new(binary::IN_CONTAINER) } else { &host.config.self_exe };
-    let first = [
-        ("MASTER_ADDR", "127.0.0.1".to_owned()),
-        ("MASTER_PORT", master_port.to_string()),
-        ("STARLING_BIN", own.display().to_string()),
-    ];
-    let mut common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
-    batch_script::add_slurm_variables(&mut common, command, &host.config.peer, &host.dir.join("run"));
-    let ranks = (0..command.shares.len())
-        .map(|rank| rank_spec(command, host, devices, isolation, &common, rank, &workdir))
-        .collect::<Result<Vec<_>, String>>()?;
-    Ok(GuardSpec {
-        version: Default::default(),
-        key: command.key,
-        containers: spec.image.as_ref().and(host.runtime).map(Path::to_owned),
-        image: spec.image.clone(),
-        staging: staging(command, host.config),
-        ranks,
-        workdir,
-        grace: spec.on_lost_contact.grace,
-        renewed_at: command.renewed_at,
-        max_runtime: spec.max_runtime,
-        notice: host.config.notice,
-        log_bytes: host.config.logs.file_bytes.0,
-        log_files: host.config.logs.files,
-        cookie,
-        boot: clock::boot_id().map_err(|e| format!("the boot id cannot be read: {e}"))?,
-        contacts: host.config.contacts(),
-        news: host.config.news(),
-        cgroup: host.config.cgroups,
-        inherit: false,
-        first_rank: 0,
-        notice_signal: warning.signal,
-        notice_to: warning.to,
-        warn_before: warning.before,
-        warn_command: warning.command,
-        echo: false,
-        remote: None,
-        secrets: spec.secrets.clone(),
-        replica: spec.requirements.replica.is_some(),
-        sampling: sampling(command, host.config, devices.unwrap_or_default()),
-    })
-}
-
-/// One guard samples the GPUs of all ranks. Declared GPUs have nothing to sample.
-fn sampling(command: &StartCommand, config: &LocalConfig, real: &[Device]) -> Option<Sampling> {
-    let slots = command.shares.iter().flat_map(|share| &share.gpus);
-    let devices: Vec<String> =
-        slots.filter_map(|slot| Some(real.get(*slot as usize)?.identity()?.to_owned())).collect();
-    Some(Sampling {
-        gpus: devices.len() as u32,
-        devices,
-        ..Sampling::of(config.sample_every, &command.spec)?
-    })
 }
 
 /// How its programs are told to save their progress: by what the job file says, or its `#SBATCH --signal`.
@@ -178,24 +76,6 @@ impl Warning {
     }
 }
 
-/// What it needs: datasets lie where they are declared, so they are there; its image is seen to by the guard.
-fn staging(command: &StartCommand, config: &LocalConfig) -> Staging {
-    let here = |name: &&String| config.datasets.contains_key(name.as_str());
-    let data = command
-        .spec
-        .data
-        .iter()
-        .filter(here)
-        .map(|name| Part::needed(PartKind::Data, name).there(config.dataset_bytes.get(name).copied()));
-    let image = command.spec.image.iter().map(|image| Part::needed(PartKind::Image, image));
-    Staging { parts: data.chain(image).collect(), at: clock::wall() }.bounded()
-}
-
-/// A port that was free a moment ago.
-fn free_port() -> std::io::Result<u16> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
-}
-
 /// Variables in order, each once.
 pub type Env = Vec<(String, String)>;
 
@@ -213,7 +93,9 @@ pub fn common_env(
     for (name, value) in first {
         set(&mut env, name, value);
     }
-    for (name, value) in &spec.env {
+    // The supervisor acts on these outside any container, so a job must not set them.
+    let is_reserved = |name: &str| name.starts_with("STARLING_GUARD_") && name != FIRST_RUN_VARIABLE;
+    for (name, value) in spec.env.iter().filter(|(name, _)| !is_reserved(name)) {
         set(&mut env, name, value);
     }
     // The guard fills in the values, which must not be written anywhere.
@@ -224,13 +106,22 @@ pub fn common_env(
     if let Some(path) = checkpoint.filter(|path| !path.is_empty()) {
         set(&mut env, "CHECKPOINT_PATH", path);
     }
+    let options = spec.options();
+    if let Some(kept) = options.checkpoint_paths.first() {
+        set(
+            &mut env,
+            "CHECKPOINT_PATH",
+            Path::new(spec.workdir.as_deref().unwrap_or_default()).join(kept).display(),
+        );
+    }
     if let Some(spool) = spool_of(command) {
         set(&mut env, SPOOL_VARIABLE, spool.root().display());
         set(&mut env, RANKS_VARIABLE, command.shares.len());
     }
-    if let Some(every) = spec.checkpoint.as_ref().and_then(|c| c.every) {
+    if let Some(every) = spec.snapshot_every() {
         set(&mut env, "STARLING_CHECKPOINT_EVERY", every.0.div_ceil(1_000_000));
     }
+    add_guard_settings(&mut env, spec);
     if let Some(replica) = &spec.requirements.replica {
         // The guard picks it, on the job's own machine.
         set(&mut env, crate::replica::PORT_VARIABLE, "");
@@ -249,14 +140,16 @@ pub fn common_env(
         let path = command.data.paths.get(name).or_else(|| datasets.get(name));
         path.map_or_else(|| name.clone(), |path| path.display().to_string())
     };
-    // The supervisor acts on this outside any container, so a job must not set it.
-    env.retain(|(name, _)| name != PLAN_VARIABLE);
     env.extend(command.data.node_cache.clone().map(|plan| (PLAN_VARIABLE.to_owned(), plan)));
     set(&mut env, "STARLING_DATA", spec.data.iter().map(place).collect::<Vec<_>>().join("\n"));
     set(&mut env, "TRACEPARENT", traceparent(&command.trace, &key.job, key.epoch));
     set(&mut env, "STARLING_NODES", command.shares.len());
     set(&mut env, "WORLD_SIZE", command.shares.len());
-    set(&mut env, "LOCAL_RANK", 0);
+    // It tells Lightning that a launcher has started one process for each GPU, which is true only of a single GPU.
+    let local_rank = options.local_rank.or_else(|| (spec.resources.gpus <= 1).then(|| "0".into()));
+    if let Some(rank) = local_rank.filter(|rank| !rank.is_empty()) {
+        set(&mut env, "LOCAL_RANK", rank);
+    }
     set(&mut env, COOKIE_VARIABLE, cookie);
     // Scripts written for Slurm read an array's index under Slurm's names, wherever they run now.
     for (theirs, ours) in [
@@ -275,8 +168,39 @@ pub fn common_env(
     env
 }
 
+/// Adds what the guard needs to know and its spec has no field for.
+fn add_guard_settings(env: &mut Env, spec: &JobSpec) {
+    if spec.checkpointing().is_some() && spec.checkpoint.as_ref().is_some_and(|c| c.every.is_none()) {
+        set(env, "STARLING_GUARD_DEFAULT_INTERVAL", 1);
+    }
+    if spec.resources.memory.0 > 0 {
+        set(env, "STARLING_GUARD_MEMORY", spec.resources.memory.0);
+    }
+    if sbatch::batch_script(&spec.run).is_some() || sbatch::Script::of(&spec.run).is_some() {
+        set(env, "STARLING_GUARD_NOTIFY_ALL", 1);
+    }
+}
+
+/// Adds a warning that the guard writes to the job's log and to the attempt's note.
+pub(crate) fn add_warning(env: &mut Env, text: &str) {
+    const NAME: &str = "STARLING_GUARD_WARNINGS";
+    match env.iter_mut().find(|(name, _)| name == NAME) {
+        Some((_, lines)) => lines.extend(["\n", text]),
+        None => set(env, NAME, text),
+    }
+}
+
+/// Makes `CHECKPOINT_PATH` absolute if it names a kept folder. Only a pod knows its image's working folder.
+pub(crate) fn resolve_kept_folder(env: &mut Env, workdir: &Path) {
+    if env.iter().any(|(name, _)| name == SPOOL_VARIABLE)
+        && let Some((_, path)) = env.iter_mut().find(|(name, _)| name == "CHECKPOINT_PATH")
+    {
+        *path = workdir.join(&*path).display().to_string();
+    }
+}
+
 /// The attempt's spool, if the mesh keeps the job's checkpoints.
-fn spool_of(command: &StartCommand) -> Option<Spool> {
+pub(crate) fn spool_of(command: &StartCommand) -> Option<Spool> {
     command.spec.checkpointing()?;
     Spool::of_folder(Path::new(command.checkpoint.as_ref()?))
 }
@@ -297,113 +221,8 @@ pub fn set(env: &mut Env, name: &str, value: impl ToString) {
     env.push((name.to_owned(), value.to_string()));
 }
 
-fn rank_spec(
-    command: &StartCommand,
-    host: &Host<'_>,
-    devices: Option<&[Device]>,
-    isolation: Option<&Isolation>,
-    common: &Env,
-    rank: usize,
-    workdir: &Path,
-) -> Result<RankSpec, String> {
-    let spec = &command.spec;
-    let share = command.shares.get(rank).ok_or("it was given too few nodes")?;
-    let mut env = common.clone();
-    for name in ["STARLING_RANK", "RANK", "NODE_RANK"] {
-        set(&mut env, name, rank);
-    }
-    let gpus = Assignment::of(share, devices, &host.config.declared)?;
-    for (name, value) in gpus.variables(spec.image.is_some()) {
-        set(&mut env, name, value);
-    }
-    if devices.is_none() {
-        set(&mut env, "STARLING_GPUS_VIRTUAL", 1);
-    }
-    let mut argv = match &spec.run {
-        Run::Script(script) => vec![SHELL.into(), "-c".into(), script.clone()],
-        Run::Argv(argv) => batch_script::command(spec).unwrap_or_else(|| argv.clone()),
-        Run::Image if spec.image.is_none() => return Err("it has neither a command nor an image".into()),
-        Run::Image => Vec::new(),
-    };
-    let helper = if spec.image.is_some() { binary::IN_CONTAINER } else { view::OWN_BINARY };
-    view::wrap(spec, helper, spec.image.is_some(), &mut argv, &mut env);
-    let Some(image) = &spec.image else {
-        return Ok(RankSpec { argv, env: inherit(env, &INHERITED), container: None });
-    };
-    let runtime = host
-        .runtime
-        .ok_or_else(|| format!("image {image} needs podman or docker, and this cluster has neither"))?;
-    if let Some(name) = spec.secrets.iter().find(|name| container::steers_the_client(name)) {
-        return Err(format!(
-            "the container runtime itself would obey the variable {name}, so rename that secret"
-        ));
-    }
-    let name = format!("starling-{}-{rank}", command.key);
-    let checkpoint = checkpoints_to_share(command, isolation)?;
-    let declared = spec.data.iter().filter(|name| !command.data.paths.contains_key(*name));
-    let declared = declared.filter_map(|name| host.config.datasets.get(name));
-    // A runtime refuses to mount twice at one path, and two entries may name the same files.
-    let stored: std::collections::BTreeSet<&PathBuf> = command.data.mounts.iter().collect();
-    let mut mounts = ContainerMounts {
-        writable: std::iter::once(workdir.to_owned()).chain(checkpoint).collect(),
-        read_only: declared.chain(stored).cloned().collect(),
-        options: Vec::new(),
-    };
-    if let Some(isolation) = isolation {
-        mounts = isolation.container_mounts(command, mounts, container::is_podman(runtime))?;
-    }
-    let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
-        Ok(mounts) => mounts,
-        Err(error) if spec.files.is_some() || !spec.requirements.mounts.is_empty() => {
-            return Err(format!("cannot mount the starling binary: {error}"));
-        }
-        // Such a job is unlikely to call it.
-        Err(_) => Vec::new(),
-    };
-    let mut options = container::memory_options(runtime, spec.requirements.shm_size);
-    options.extend(gpus.container_options(container::is_podman(runtime)));
-    let run = ContainerRun {
-        name: &name,
-        image,
-        argv: &argv,
-        env: &env,
-        workdir,
-        mounts: &mounts,
-        read_only: &binary,
-        options: &options,
-    };
-    let mut argv = container::command(runtime, &run);
-    argv.extend_from_slice(spec.entry_point_args());
-    if !spec.secrets.is_empty() {
-        // The runtime's own copy of the output would not be masked.
-        argv.insert(2, "--log-driver=none".into());
-    }
-    env.retain(|(name, _)| !container::steers_the_client(name));
-    Ok(RankSpec { argv, env: inherit(env, INHERITED.iter().chain(&CLIENT)), container: Some(name) })
-}
-
-/// What a container must see of this machine to read and write checkpoints: else they would go with it. The job's own place is
-/// made a folder where there is nothing yet; a checkpoint that was published outside of it is shared instead, where it is there.
-fn checkpoints_to_share(
-    command: &StartCommand,
-    isolation: Option<&Isolation>,
-) -> Result<Option<PathBuf>, String> {
-    if let Some(spool) = spool_of(command) {
-        return Ok(Some(spool.shared()));
-    }
-    let own = command.spec.checkpoint.as_ref().map(|c| Path::new(&c.path)).filter(|path| path.is_absolute());
-    let outside = |path: &&Path| path.is_absolute() && own.is_none_or(|own| !path.starts_with(own));
-    let published = command.checkpoint.as_deref().map(Path::new).filter(outside).filter(|path| path.exists());
-    let may_create = |own: &Path| isolation.is_none_or(|isolation| isolation.may_create(&command.spec, own));
-    if let Some(own) = own.filter(|own| published.is_none() && !own.exists() && may_create(own)) {
-        std::fs::create_dir_all(own)
-            .map_err(|e| format!("its folder for checkpoints, {}: {e}", own.display()))?;
-    }
-    Ok(published.or(own).map(Path::to_owned))
-}
-
 /// Adds what is inherited, where the job does not say otherwise.
-fn inherit<'a>(mut env: Env, names: impl IntoIterator<Item = &'a &'static str>) -> Env {
+pub(crate) fn inherit<'a>(mut env: Env, names: impl IntoIterator<Item = &'a &'static str>) -> Env {
     for name in names {
         if let Ok(value) = std::env::var(name)
             && !env.iter().any(|(n, _)| n == *name)
@@ -416,32 +235,33 @@ fn inherit<'a>(mut env: Env, names: impl IntoIterator<Item = &'a &'static str>) 
 
 #[cfg(test)]
 mod tests {
-    use starling_model::spec::CheckpointSpec;
-
     use super::*;
-    use crate::conformance::{key, script, start};
+    use crate::conformance::{key, start};
 
     #[test]
-    fn a_container_gets_its_folder_for_checkpoints_and_its_client_none_of_the_jobs_daemon() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let saved = folder.path().join("not/yet").display().to_string();
-        let mut spec = script("true");
-        spec.image = Some("image".into());
-        spec.checkpoint = Some(CheckpointSpec { path: saved.clone(), every: None });
-        spec.env.insert("DOCKER_HOST".into(), "tcp://other".into());
-        let config =
-            LocalConfig::new(folder.path().into(), "/bin/true".into(), PeerName::new("a").expect("a name"));
-        let host =
-            Host { config: &config, dir: folder.path(), runtime: Some(Path::new("docker")), gpus: None };
-        let command = StartCommand { checkpoint: Some(format!("{saved}/step-7")), ..start(key(1), spec) };
-        let rank = guard_spec(&command, &host).expect("it can run").ranks.remove(0);
-        assert!(rank.argv.contains(&format!("{saved}:{saved}")) && Path::new(&saved).is_dir(), "{rank:?}");
-        assert!(rank.argv.contains(&"DOCKER_HOST=tcp://other".into()), "{rank:?}");
-        assert!(rank.env.iter().all(|(_, value)| value != "tcp://other"), "{rank:?}");
-
-        let with_args = starling_model::spec_input::parse_spec(b"image: tool\nentry_point: {args: [-n, 3]}");
-        let command = start(key(1), with_args.expect("a job").spec);
-        let argv = guard_spec(&command, &host).expect("it can run").ranks.remove(0).argv.join(" ");
-        assert!(argv.ends_with(" tool -n 3") && !argv.contains("--entrypoint"), "{argv}");
+    fn local_rank_is_set_for_one_gpu_unless_the_job_decides() {
+        for (keys, expected) in [
+            ("", Some("0")),
+            ("resources: {gpus: 1}\nnodes: 2", Some("0")),
+            ("resources: {gpus: 2}", None),
+            ("env: {LOCAL_RANK: ''}", None),
+            ("resources: {gpus: 2}\nenv: {LOCAL_RANK: 1}", Some("1")),
+        ] {
+            let spec = starling_model::spec_input::parse_spec(format!("run: x\n{keys}").as_bytes())
+                .expect(keys)
+                .spec;
+            let env = common_env(
+                &start(key(1), spec),
+                &PeerName::new("a").expect("a name"),
+                &BTreeMap::new(),
+                "",
+                &[],
+            );
+            assert_eq!(
+                env.iter().find(|(name, _)| name == "LOCAL_RANK").map(|(_, rank)| rank.as_str()),
+                expected,
+                "{keys}"
+            );
+        }
     }
 }

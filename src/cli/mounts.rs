@@ -78,6 +78,11 @@ fn changed_keys(spec: &JobSpec, mounts: &[Mount]) -> Value {
             None => json!(paths),
         };
     }
+    let kept = spec.options().checkpoint_paths;
+    // Among other kept folders, an empty one does no harm.
+    if !kept.is_empty() && kept.iter().all(is_gone) {
+        keys["checkpoint"] = Value::Null;
+    }
     keys
 }
 

@@ -15,7 +15,7 @@ use starling_backend::environment::Warning;
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote};
 use starling_backend::guard::pod_spec_text;
 use starling_backend::guard::remote::LineFile;
-use starling_backend::isolation::view;
+use starling_backend::isolation::{stable_paths, view};
 use starling_backend::job_files::channel::Transfers;
 use starling_backend::job_files::run_in;
 use starling_base::{Bytes, Instant, MilliCpu, Span};
@@ -38,7 +38,7 @@ pub(super) const COSCHEDULING: (&str, &str) = ("scheduling.x-k8s.io", "v1alpha1"
 /// Folder of the guard in a pod.
 pub(super) const FOLDER: &str = "/starling";
 /// The working folder of a job with uploaded code, and of one that has neither a `workdir` nor an image.
-const RUN: &str = "/starling/attempt/run";
+const RUN: &str = stable_paths::WORKDIR;
 /// Folder of the Secret.
 pub(super) const SECRET: &str = "/starling-secret";
 /// How long a guard waits for its peer's first answer.
@@ -286,6 +286,14 @@ impl Whole<'_> {
     fn env(&self, cookie: &str) -> Vec<(String, String)> {
         let mut env = pod_files::env(self.command, self.config, self.transfers, cookie);
         batch_script::add_slurm_variables(&mut env, self.command, &self.config.peer, Path::new(FOLDER));
+        // With LOCAL_RANK, Accelerate sets up a process group, which needs these. A single pod may start before its
+        // address is known, or have no guard to fill them in.
+        let alone = [("RANK", "0"), ("MASTER_ADDR", "127.0.0.1"), ("MASTER_PORT", "29500")];
+        for (name, value) in alone.into_iter().filter(|_| self.spec().nodes == 1) {
+            if env.iter().all(|(own, _)| own != name) {
+                env.push((name.into(), value.into()));
+            }
+        }
         env
     }
 

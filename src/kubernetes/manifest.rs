@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use starling_backend::guard::WARNINGS_VARIABLE;
+use starling_backend::job_cache;
 use starling_base::Bytes;
 use starling_host::clock::TEST_CLOCK;
 use starling_model::JobSpec;
@@ -170,8 +171,26 @@ impl Manifest<'_> {
         pod["containers"] = json!([main]);
         self.devices(&mut pod);
         self.volumes(&mut pod);
+        self.download_cache(&mut pod);
         self.placing(&mut pod);
         pod
+    }
+
+    /// Mounts the tenant's own folder of the node's download cache, which the guard keeps within its limit.
+    fn download_cache(&self, pod: &mut Value) {
+        let (jobs, tenant) = (&self.config.pod_template.jobs, &self.spec.tenant);
+        let is_usable =
+            self.guarded && jobs.cache_bytes != Some(Bytes(0)) && job_cache::is_folder_name(tenant);
+        let Some(root) = jobs.cache_path.as_ref().filter(|_| is_usable) else { return };
+        let (name, folder) =
+            ("starling-job-cache", json!({ "path": root.join(tenant), "type": "DirectoryOrCreate" }));
+        push(&mut pod["volumes"], json!({ "name": name, "hostPath": folder }));
+        let (main, limit) = (&mut pod["containers"][0], jobs.cache_bytes.map(|bytes| bytes.0.to_string()));
+        push(&mut main["volumeMounts"], json!({ "name": name, "mountPath": job_cache::node::POD_FOLDER }));
+        push(
+            &mut main["env"],
+            json!({ "name": job_cache::node::POD_VARIABLE, "value": limit.unwrap_or_default() }),
+        );
     }
 
     fn placing(&self, pod: &mut Value) {

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use serde_json::{Map, Value};
+use starling_model::config::{ExtraConfig, JobsConfig};
 use starling_model::input::{self, Node};
 
 use super::gpus::is_gpu;
@@ -34,7 +35,11 @@ const SELECTS: &str = "use kubernetes.node_selector, so that the peer counts onl
 
 /// A checked PodTemplateSpec. The default adds nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PodTemplate(Value);
+pub struct PodTemplate {
+    template: Value,
+    /// The settings for the download cache that pods mount.
+    pub(super) jobs: JobsConfig,
+}
 
 impl PodTemplate {
     /// Reads a YAML or JSON file.
@@ -49,12 +54,17 @@ impl PodTemplate {
             let place = error.line.map(|line| format!("line {line}: ")).unwrap_or_default();
             format!("it is not YAML: {place}{}", error.message)
         })?;
-        check(&template).map(|()| Self(template))
+        check(&template).map(|()| Self { template, ..Self::default() })
+    }
+
+    /// Makes a cluster's `pod_template` also add what these settings give every pod.
+    pub fn with_extra(self, extra: &ExtraConfig) -> Self {
+        Self { jobs: extra.jobs.clone(), ..self }
     }
 
     /// Adds this template to a pod's `metadata` and `spec`.
     pub(super) fn merge_into(&self, pod: &mut Value) {
-        merge(pod, &self.0, "");
+        merge(pod, &self.template, "");
     }
 }
 

@@ -87,8 +87,15 @@ fn local(
         // Only what exists at a job's start can be hidden from it. Jobs report a cache that cannot be made.
         let _ = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(cache);
     }
-    let dataset_folders =
-        settings.data.in_place_roots.iter().chain(&settings.node_cache.path).cloned().collect();
+    let extra = settings.extra();
+    let dataset_folders = settings
+        .data
+        .in_place_roots
+        .iter()
+        .chain(&settings.node_cache.path)
+        .chain(&extra.jobs.cache_path)
+        .cloned()
+        .collect();
     config.isolation =
         Policy { config: settings.isolation.clone(), credentials: credentials(settings), dataset_folders };
     config.notice = settings.notice;
@@ -98,7 +105,7 @@ fn local(
     config.dataset_bytes = datasets.iter().map(|item| (item.name.clone(), item.size)).collect();
     config.canonical_gpu = |name: &str, memory: Bytes| gpu::canonical_measured(name, memory).ok();
     config.sample_every = settings.sampling.every;
-    Ok(Arc::new(LocalBackend::new(config)?))
+    Ok(Arc::new(LocalBackend::with_extra(config, &extra)?))
 }
 
 fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<Arc<dyn Backend>> {
@@ -126,7 +133,7 @@ fn slurm(settings: &Settings, name: &PeerName, exe: PathBuf) -> anyhow::Result<A
     config.logs = settings.logs;
     config.attempts_kept = settings.attempts_kept;
     config.sample_every = settings.sampling.every;
-    Ok(Arc::new(SlurmBackend::new(config)?))
+    Ok(Arc::new(SlurmBackend::with_extra(config, &settings.extra())?))
 }
 
 fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Result<Arc<dyn Backend>> {
@@ -153,6 +160,7 @@ fn kubernetes(settings: &Settings, name: &PeerName, mesh: &str) -> anyhow::Resul
         let unusable = |why: String| anyhow::anyhow!("kubernetes.{key}, {}: {why}", file.display());
         *template = PodTemplate::read(file).map_err(unusable)?;
     }
+    config.pod_template = config.pod_template.with_extra(&settings.extra());
     (config.volumes, config.default_memory) = (wish.volumes.clone(), wish.default_memory);
     config.allow = wish.allow_rules();
     config.pull_secrets.clone_from(&wish.pull_secrets);

@@ -216,11 +216,14 @@ fn log() {
 /// Flags come before the file, the file before the defaults. Without a file the peer listens on loopback
 /// only, unless a flag says otherwise.
 fn settings(args: UpArgs) -> Result<Settings, String> {
+    let mut extra = starling_model::config::ExtraConfig::default();
     let mut config = match &args.config {
         None => Config { listen: SocketAddr::from(([127, 0, 0, 1], 0)), ..Config::default() },
         Some(file) => {
             let text =
                 starling_host::read_text(file).map_err(|e| format!("starling: {}: {e}\n", file.display()))?;
+            // The check below names the mistakes of these settings too.
+            extra = starling_model::config::ExtraConfig::check(&text).unwrap_or_default();
             Config::check(&text).map_err(|list| {
                 list.iter().map(|m| format!("{}: {m}\n", file.display())).collect::<String>()
             })?
@@ -270,7 +273,7 @@ fn settings(args: UpArgs) -> Result<Settings, String> {
     kubernetes.namespace = args.namespace.or(kubernetes.namespace.take());
     settings.config_file = args.config;
     settings.labels.extend(args.labels);
-    settings.shown = config.without_secrets().to_toml();
+    settings.shown = config.without_secrets().to_toml() + &extra.to_toml();
     Ok(settings)
 }
 

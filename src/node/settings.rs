@@ -159,7 +159,7 @@ pub struct Settings {
     pub self_exe: Option<PathBuf>,
     /// Thresholds of alerts, and who is told.
     pub alerts: AlertsConfig,
-    /// The configuration as TOML, without secrets, for who asks what is in effect.
+    /// The configuration as TOML, without secrets, for who asks what is in effect. [`Self::extra`] is read from it.
     pub shown: String,
     /// Nothing is watched, counted or written down for people: only to measure what that costs.
     pub unwatched: bool,
@@ -235,6 +235,13 @@ impl Settings {
             shown: String::new(),
             unwatched: false,
         }
+    }
+
+    /// The settings that this struct has no field for. To change them, append the text of an `ExtraConfig` to `shown`.
+    pub fn extra(&self) -> starling_model::config::ExtraConfig {
+        // Written out with all defaults, the other sections may exceed the limit on a file.
+        let start = self.shown.rfind("\n[jobs]\n").unwrap_or(0);
+        starling_model::config::ExtraConfig::check(&self.shown[start..]).unwrap_or_default()
     }
 
     /// The API's unix socket.

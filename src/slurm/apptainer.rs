@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use starling_backend::environment::set;
 use starling_backend::files::GuardSpec;
+use starling_backend::isolation::stable_paths::StablePaths;
 use starling_backend::job_files::datasets::node_cache;
 use starling_backend::replica::PORT_VARIABLE;
 use starling_model::image::ImageName;
@@ -70,7 +71,7 @@ impl<'a> Container<'a> {
     }
 
     /// Makes a guard's program run inside. `spool` is the folder of the checkpoints that the mesh keeps.
-    pub(super) fn enclose(&self, guard: &mut GuardSpec, spool: &Path, as_user: bool) {
+    pub(super) fn enclose(&self, guard: &mut GuardSpec, spool: &Path, paths: &StablePaths, as_user: bool) {
         let spec = &self.command.spec;
         let checkpoints = match spec.checkpointing() {
             Some(_) => Some(spool),
@@ -78,8 +79,10 @@ impl<'a> Container<'a> {
                 spec.checkpoint.as_ref().map(|own| Path::new(&own.path)).filter(|path| path.is_absolute())
             }
         };
-        let mut options = vec!["--no-eval".to_owned(), format!("--pwd={}", guard.workdir.display())];
+        let start = paths.translate(&guard.workdir).unwrap_or_else(|| guard.workdir.clone());
+        let mut options = vec!["--no-eval".to_owned(), format!("--pwd={}", start.display())];
         options.extend(self.mounts(&guard.workdir, checkpoints));
+        options.extend(paths.mounts().iter().map(|(folder, seen)| bind(folder, seen, "")));
         if self.config.plain_http.contains(&self.image.registry) {
             options.push("--no-https".into());
         }
@@ -132,13 +135,16 @@ impl<'a> Container<'a> {
         let all: BTreeMap<&Path, &str> = read_only.chain(writable).collect();
         all.into_iter()
             .filter(|(path, _)| path.is_absolute() && path.parent().is_some())
-            .map(|(path, mode)| {
-                // The value is a line of CSV.
-                let path = path.display().to_string().replace('"', "\"\"");
-                format!("--mount=type=bind,\"source={path}\",\"destination={path}\"{mode}")
-            })
+            .map(|(path, mode)| bind(path, path, mode))
             .collect()
     }
+}
+
+fn bind(source: &Path, destination: &Path, mode: &str) -> String {
+    // The value is a line of CSV.
+    let [source, destination] =
+        [source, destination].map(|path| path.display().to_string().replace('"', "\"\""));
+    format!("--mount=type=bind,\"source={source}\",\"destination={destination}\"{mode}")
 }
 
 #[cfg(test)]
@@ -162,7 +168,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let dir = AttemptDir::new(folder.path().join("a"));
         let command = conformance::start(conformance::key(1), spec.clone());
-        prepare(&command, &config, &NodeMap::default(), Span::secs(30), &dir, None, false)?;
+        prepare(&command, &config, &NodeMap::default(), Span::secs(30), &dir, None, &Default::default())?;
         let own = if spec.nodes > 1 { AttemptDir::new(dir.path().join("node-0")) } else { dir };
         Ok(own.spec().expect("its spec"))
     }

@@ -52,7 +52,8 @@ pub(super) fn adapt(rank: &mut RankSpec, command: &StartCommand, attempt: &Path,
     if script.is_none() && batch.is_none() {
         return;
     }
-    rank.env.retain(|(name, _)| !RANK_VARIABLES.contains(&name.as_str()));
+    let is_own = |name: &str| name == "LOCAL_RANK" && spec.options().local_rank.is_some();
+    rank.env.retain(|(name, _)| !RANK_VARIABLES.contains(&name.as_str()) || is_own(name));
     let mut defaults = vec![("SLURM_JOB_NAME".to_owned(), spec.name.clone())];
     if spec.image.is_none() && user.is_none() {
         defaults.extend(peer_variables(MODULE_PREFIXES));

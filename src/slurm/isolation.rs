@@ -54,8 +54,13 @@ fn peers_files(config: &SlurmConfig) -> impl Iterator<Item = PathBuf> {
 
 /// What the peer must not collect from a job's `workdir`. It does that on the login node, whose disk the job may not see.
 pub(super) fn hidden_from_outputs(config: &SlurmConfig) -> Vec<PathBuf> {
-    let attempts =
-        [config.attempts(), config.work_folder(), config.spools_folder(), config.datasets_folder()];
+    let attempts = [
+        config.attempts(),
+        config.work_folder(),
+        config.spools_folder(),
+        config.datasets_folder(),
+        config.shared.join(starling_backend::job_cache::FOLDER),
+    ];
     peers_files(config).chain(attempts).filter(|_| config.isolation.mode != IsolationMode::Off).collect()
 }
 

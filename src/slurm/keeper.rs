@@ -141,6 +141,7 @@ pub struct Keeper {
     users: Users,
     /// The mesh has users, whose jobs must be kept apart.
     pub(super) multi_user: AtomicBool,
+    pub(super) provider: std::sync::OnceLock<starling_backend::provisions::Provider>,
 }
 
 impl Keeper {
@@ -169,6 +170,7 @@ impl Keeper {
             wanted_within: WANTED_WITHIN,
             users: Users::default(),
             multi_user: AtomicBool::new(false),
+            provider: Default::default(),
         })
     }
 
@@ -351,7 +353,8 @@ impl Keeper {
         let kill_wait = self.seldom.kill_wait().unwrap_or(KILL_WAIT);
         let prepared = self.admit(&start.spec).and_then(|user| {
             let (user, has_users) = (user.as_ref(), self.multi_user.load(Ordering::Relaxed));
-            let kept = prepare::prepare(start, &self.config, &self.map(), kill_wait, &dir, user, has_users)?;
+            let given = self.provider().provide(&start.spec, &self.config.isolation, has_users);
+            let kept = prepare::prepare(start, &self.config, &self.map(), kill_wait, &dir, user, &given)?;
             self.grant_datasets(&start.spec, user).map(|()| kept)
         });
         match prepared {

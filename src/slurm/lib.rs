@@ -51,11 +51,14 @@ use rustix::process::Signal;
 use starling_backend::files::{optional, read_json};
 use starling_backend::job_files::Workspace;
 use starling_backend::local::LogLimits;
+use starling_backend::provisions::Provider;
 use starling_backend::pull::PullProgress;
 use starling_backend::{Backend, Discovery, line};
 use starling_base::{ContactId, Instant, PeerName, Span};
 use starling_host::clock;
 use starling_model::NodeCapacity;
+use starling_model::check::Check;
+use starling_model::config::ExtraConfig;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
 use starling_protocol::api::{AttemptKey, ClusterState, NodesNews};
@@ -108,6 +111,13 @@ impl SlurmBackend {
     pub fn new(config: SlurmConfig) -> anyhow::Result<Self> {
         let driver = rest::driver(&config)?;
         Self::with_driver(config, driver)
+    }
+
+    /// The same with further settings.
+    pub fn with_extra(config: SlurmConfig, extra: &ExtraConfig) -> anyhow::Result<Self> {
+        let backend = Self::new(config)?;
+        backend.keeper.provider.get_or_init(|| Provider::new(&extra.jobs, &backend.keeper.config.attempts()));
+        Ok(backend)
     }
 
     /// The same with another way to Slurm.
@@ -281,6 +291,16 @@ impl Backend for SlurmBackend {
 
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         Some(isolation::status(&self.keeper.config))
+    }
+
+    async fn checks(&self) -> Vec<Check> {
+        let keeper = self.keeper.clone();
+        let caveat = ", if the nodes are set up like this machine; sbatch scripts and jobs that call srun or mpirun always get changing paths";
+        let check = move || {
+            let config = &keeper.config;
+            keeper.provider().checks(&config.isolation, &config.self_exe, &config.attempts(), caveat)
+        };
+        tokio::task::spawn_blocking(check).await.unwrap_or_default()
     }
 
     fn set_multi_user(&self, has_users: bool) {

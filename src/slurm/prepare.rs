@@ -11,10 +11,12 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use starling_backend::environment::{Warning, common_env, set, set_checkpoint_ranks};
 use starling_backend::files::{AttemptDir, Binding, GuardSpec, RankSpec, Remote, write_json};
+use starling_backend::isolation::stable_paths::StablePaths;
 use starling_backend::isolation::view;
 use starling_backend::job_files::datasets::node_cache;
-use starling_backend::other_user;
+use starling_backend::provisions::Provisions;
 use starling_backend::sampling::Sampling;
+use starling_backend::{job_cache, other_user};
 use starling_base::{Instant, Span};
 use starling_model::JobSpec;
 use starling_model::sbatch::{self, Directive};
@@ -98,7 +100,7 @@ pub fn prepare(
     kill_wait: Span,
     dir: &AttemptDir,
     user: Option<&UnixUser>,
-    has_users: bool,
+    provisions: &Provisions<'_>,
 ) -> Result<Option<Kept>, String> {
     let spec = &command.spec;
     let files = config.work_folder().join(command.key.to_string()).join("files");
@@ -165,11 +167,25 @@ pub fn prepare(
     };
     let spool = config.spools_folder().join(command.key.to_string()).join("job");
     let helper = if container.is_some() { config.guard_path() } else { view::OWN_BINARY.into() };
+    let is_script = batch.is_some() || sbatch::Script::of(&spec.run).is_some();
+    // The others have the caches of their own home or their site's profile, as under plain Slurm.
+    let has_cache = user.is_none() && container.is_none() && !is_script;
+    let cache = if has_cache { &provisions.cache.folders[..] } else { &[] };
     let enclose = |guard: &mut GuardSpec| {
-        for rank in &mut guard.ranks {
-            view::wrap(spec, &helper.display().to_string(), false, &mut rank.argv, &mut rank.env);
+        let mut paths = StablePaths::default();
+        for RankSpec { argv, env, .. } in &mut guard.ranks {
+            view::wrap(spec, &helper.display().to_string(), false, argv, env);
+            paths = StablePaths::plan(command, &guard.workdir, &files, provisions.no_stable_paths, true, env);
+            job_cache::offer(env, cache);
+            if has_cache && !provisions.has_users {
+                job_cache::inherit_locations(env);
+            }
+            if !is_script && !spec.env.contains_key("SLURM_JOB_NAME") {
+                // Under any other name, Lightning expects that srun has started one task for each GPU.
+                set(env, "SLURM_JOB_NAME", "interactive");
+            }
         }
-        container.iter().for_each(|c| c.enclose(guard, &spool, user.is_some()));
+        container.iter().for_each(|c| c.enclose(guard, &spool, &paths, user.is_some()));
     };
     if parts == 0 {
         first.ranks.iter_mut().for_each(|rank| batch_script::adapt(rank, command, path, user));
@@ -177,13 +193,17 @@ pub fn prepare(
     }
     // `aside` will be the guard's folder `home`.
     let separate = |aside: &Path, home: &Path| {
-        let own = vec![home.join("run"), files.clone(), spool.clone()];
+        let own = [&[home.join("run"), files.clone(), spool.clone()][..], cache].concat();
         // A gang's first guard only runs srun, and it ends last.
         let (is_first, is_launcher) = (home == path, home == path && parts > 0);
         if let Some(user) = user {
             return other_user::share(aside, user.uid, if is_first { &own[..] } else { &own[..1] });
         }
-        let confinement = isolation::confinement(command, config, has_users, own).filter(|_| !is_launcher);
+        let mut confinement =
+            isolation::confinement(command, config, provisions.has_users, own).filter(|_| !is_launcher);
+        if let Some(confinement) = confinement.as_mut().filter(|_| provisions.has_users) {
+            confinement.hidden.extend(provisions.cache.root.clone());
+        }
         confinement.map_or(Ok(()), |confinement| confinement.write(aside))
     };
     let more = |aside: &Path| -> io::Result<()> {

@@ -93,7 +93,8 @@ fn a_signal_before_the_limit_is_slurms_and_the_guards() {
         let folder = tempfile::tempdir().expect("a folder");
         let dir = AttemptDir::new(folder.path().join("a"));
         let command = conformance::start(conformance::key(1), spec);
-        let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, false)?.expect("new");
+        let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, &Default::default())?
+            .expect("new");
         let told = kept.options.into_iter().find(|(name, _)| name == "signal").map(|(_, value)| value);
         Ok::<_, String>((told, dir.spec().expect("its spec")))
     };
@@ -119,11 +120,12 @@ fn where_no_guard_can_stand_it_is_said() {
     let folder = tempfile::tempdir().expect("a folder");
     let dir = AttemptDir::new(folder.path().join("a"));
     let command = conformance::start(conformance::key(1), spec.clone());
-    let why = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, false).expect_err("no guard");
+    let why = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, &Default::default())
+        .expect_err("no guard");
     assert!(why.contains("grace: never"), "{why}");
     spec.on_lost_contact.grace = None;
     let command = conformance::start(conformance::key(1), spec);
-    let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, false)
+    let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, &Default::default())
         .expect("prepares")
         .expect("new");
     assert_eq!((kept.parts, kept.grace), (0, None));
@@ -137,7 +139,7 @@ fn a_gang_has_a_guard_on_every_node() {
     let mut spec = conformance::script("true");
     spec.nodes = 3;
     let command = conformance::start(conformance::key(1), spec);
-    let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, false)
+    let kept = prepare(&command, &config(), &map(), Span::secs(30), &dir, None, &Default::default())
         .expect("prepares")
         .expect("new");
     assert_eq!(kept.parts, 3);
@@ -149,7 +151,7 @@ fn a_gang_has_a_guard_on_every_node() {
     }
     assert!(dir.spec().expect("its spec").ranks[0].argv[2].contains("srun --nodes=3"));
     assert_eq!(
-        prepare(&command, &config(), &map(), Span::secs(30), &dir, None, false),
+        prepare(&command, &config(), &map(), Span::secs(30), &dir, None, &Default::default()),
         Ok(None),
         "its name is taken"
     );

@@ -55,7 +55,8 @@ fn asked(map: &NodeMap, spec: JobSpec, granted: &[&str]) -> Result<String, Strin
     let peer = starling_base::PeerName::new("here").expect("a name");
     let config = crate::SlurmConfig::new(folder.path().into(), "/bin/starling".into(), peer);
     let dir = starling_backend::files::AttemptDir::new(folder.path().join("a"));
-    let kept = crate::prepare::prepare(&command, &config, map, Span::secs(30), &dir, None, false)?;
+    let kept =
+        crate::prepare::prepare(&command, &config, map, Span::secs(30), &dir, None, &Default::default())?;
     let chosen = ["clusters", "constraint", "gpus", "gres", "mem", "nodelist", "partition", "time"];
     let mut options = kept.expect("new").options;
     options.retain(|(name, _)| chosen.contains(&name.as_str()));

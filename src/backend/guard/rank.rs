@@ -24,6 +24,7 @@ use super::super::cgroup::Cgroup;
 use super::super::files::{AttemptDir, GuardSpec};
 use super::output_files;
 use crate::environment;
+use crate::isolation::stable_paths::StablePaths;
 use crate::isolation::{Confinement, view};
 use crate::job_files::datasets::node_cache;
 
@@ -171,6 +172,7 @@ fn try_become(
     super::group_addresses::fill(dir, &mut spec)?;
     crate::replica::port::fill(dir, &mut spec)?;
     let creates_files = index == output_files::ROLE;
+    let is_warning = index.starts_with(WARNING);
     let index: usize = match index.strip_prefix(WARNING) {
         None if creates_files => 0,
         Some(pid) => replace_with_warning(&mut spec, pid).map(|()| 0)?,
@@ -186,22 +188,39 @@ fn try_become(
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
     let mut datasets = spec.ranks.get_mut(index).filter(|_| !creates_files).and_then(|rank| {
         let plan = node_cache::take_plan(rank)?;
-        // The copy may take longer than the guard waits for a start, so the rank counts as started from here on.
-        File::open("/dev/null").and_then(|null| Ok(rustix::stdio::dup2_stdin(null)?)).ok()?;
-        *tell = None;
+        count_as_started(tell)?;
         Some(node_cache::carry_out(&plan, rank))
     });
+    let env = &mut spec.ranks.get_mut(index).ok_or("there is no such rank")?.env;
+    let _cache = (!creates_files && !is_warning)
+        .then(|| crate::job_cache::node::hold_in_pod(env, || count_as_started(tell).unwrap_or_default()));
+    let mut paths = StablePaths::take(env);
+    // The guard opens the output files by their paths, and Apptainer's warning command runs outside the container.
+    if creates_files || is_warning && paths.is_in_container() {
+        paths = StablePaths::default();
+    }
     if let Some(confinement) = confinement {
         let may_mount = spec.ranks.get(index).is_some_and(view::needs_namespace);
-        confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default(), may_mount)?;
-        // A change of user undoes the tie.
-        tie_to(guard)?;
+        confinement.enter_holding(datasets.as_deref_mut().unwrap_or_default(), may_mount, &mut paths)?;
     }
+    if let Some(rank) = spec.ranks.get_mut(index) {
+        environment::resolve_kept_folder(&mut rank.env, &spec.workdir);
+        paths.apply(&mut spec.workdir, &mut rank.env);
+    }
+    // A change of user undoes the tie.
+    tie_to(guard)?;
     if creates_files {
         output_files::create(&spec).map_err(|e| e.to_string())?;
         std::process::exit(0);
     }
     exec(&spec, index, tell.as_ref())
+}
+
+/// For work that may take longer than the guard waits for a start.
+fn count_as_started(tell: &mut Option<OwnedFd>) -> Option<()> {
+    File::open("/dev/null").and_then(|null| Ok(rustix::stdio::dup2_stdin(null)?)).ok()?;
+    *tell = None;
+    Some(())
 }
 
 fn exec(spec: &GuardSpec, index: usize, tell: Option<&OwnedFd>) -> Result<std::convert::Infallible, String> {
@@ -220,7 +239,11 @@ fn exec(spec: &GuardSpec, index: usize, tell: Option<&OwnedFd>) -> Result<std::c
     // The helper that sets up the job's mounts tells the guard itself whether the program can start.
     let tell = tell.filter(|_| view::is_helper(rank)).and_then(|tell| tell.try_clone().ok());
     output_files::redirect(command.stdin(tell.map_or_else(Stdio::null, Stdio::from)), spec)?;
-    let error =
-        command.args(arguments).envs(rank.env.iter().map(|(k, v)| (k, v))).current_dir(&spec.workdir).exec();
+    command.args(arguments).envs(rank.env.iter().map(|(k, v)| (k, v))).current_dir(&spec.workdir);
+    // Otherwise the helper does it, once it sees what the program will see.
+    if rank.container.is_none() && rank.env.iter().all(|(name, _)| name != view::PLAN_VARIABLE) {
+        crate::program::adjust(&mut command, spec.inherit);
+    }
+    let error = command.exec();
     Err(format!("{program}: {error}"))
 }

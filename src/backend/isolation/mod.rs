@@ -16,6 +16,7 @@ mod privileges;
 mod probe;
 mod ruleset;
 pub(crate) mod sandbox;
+pub mod stable_paths;
 mod users;
 pub mod view;
 
@@ -34,6 +35,7 @@ pub(crate) use self::host_paths::ContainerMounts;
 use self::layers::Layers;
 pub use self::policy::Policy;
 pub(crate) use self::policy::{Isolation, OutputPermit};
+use self::stable_paths::StablePaths;
 use crate::files::{optional, read_json, write_json};
 
 /// Tells this binary, run as `starling guard`, to be one of this module's helper processes.
@@ -106,6 +108,13 @@ impl Confinement {
         Self { best_effort: true, ..self }
     }
 
+    /// Lets the job write to its own part of the download cache, and hides the rest.
+    pub fn with_cache(mut self, cache: &crate::job_cache::CacheShare<'_>) -> Self {
+        self.hidden.extend(cache.root.clone());
+        self.writable.extend(cache.folders.iter().cloned());
+        self
+    }
+
     /// Stores it in the folder that has the guard's spec.
     pub fn write(&self, folder: &Path) -> io::Result<()> {
         write_json(&folder.join(FILE), self)
@@ -129,7 +138,12 @@ impl Confinement {
     /// Like [`Self::enter`], for a process that holds shared locks on folders that the job reads. It takes them again
     /// from inside, because `..` leads from a folder that was opened outside to everything that is hidden.
     /// `may_mount` is for a job that makes a mount namespace of its own.
-    pub(crate) fn enter_holding(mut self, locks: &mut [File], may_mount: bool) -> Result<(), String> {
+    pub(crate) fn enter_holding(
+        mut self,
+        locks: &mut [File],
+        may_mount: bool,
+        paths: &mut StablePaths,
+    ) -> Result<(), String> {
         if self.best_effort && !self.hidden.iter().any(|path| path.exists()) {
             return Ok(());
         }
@@ -141,7 +155,7 @@ impl Confinement {
         };
         let folders = locks.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(failed)?;
         self.read_only.extend(folders.iter().cloned());
-        self.enter(may_mount)?;
+        self.enter(may_mount, paths)?;
         let again = |(lock, folder): (&mut File, PathBuf)| -> io::Result<()> {
             let inside = File::open(folder)?;
             flock(&inside, FlockOperation::LockShared)?;
@@ -153,7 +167,7 @@ impl Confinement {
     }
 
     /// Confines this process for good. It must have one thread, and no open folder outside what the job may reach.
-    fn enter(mut self, may_mount: bool) -> Result<(), String> {
+    fn enter(mut self, may_mount: bool, paths: &mut StablePaths) -> Result<(), String> {
         if self.best_effort {
             let works = |method: &Method| {
                 let candidate = Self { method: *method, best_effort: false, ..self.clone() };
@@ -167,15 +181,15 @@ impl Confinement {
             };
             self.method = method;
         }
-        self.try_enter(may_mount).map_err(|error| format!("the job could not be isolated: {error:#}"))
+        self.try_enter(may_mount, paths).map_err(|error| format!("the job could not be isolated: {error:#}"))
     }
 
-    fn try_enter(&self, may_mount: bool) -> anyhow::Result<()> {
+    fn try_enter(&self, may_mount: bool, paths: &mut StablePaths) -> anyhow::Result<()> {
         let layers = Layers::of(self)?;
         processes::mark_confined()?;
         let in_domain = match self.method {
             Method::Namespaces => {
-                mounts::enter(self, layers)?;
+                mounts::enter(self, layers, paths)?;
                 // No process in a Landlock domain can mount.
                 self.stays_root() && self.tenancy.is_none() && !may_mount && ruleset::forbid_tracing()
             }

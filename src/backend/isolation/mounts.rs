@@ -19,10 +19,11 @@ use rustix::fs::{Mode, OFlags};
 use rustix::process::{getegid, geteuid, umask};
 
 use super::layers::{Access, Layer, Layers};
+use super::stable_paths::StablePaths;
 use super::{Confinement, privileges};
 
 const NONE: Option<&str> = None;
-const INERT: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
+pub const INERT: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 /// Further mounts of these, as in a chroot, would give user id 0 what the usual ones no longer do.
 const KERNEL_FILE_SYSTEMS: [&str; 7] =
     ["proc", "sysfs", "cgroup", "cgroup2", "debugfs", "tracefs", "binfmt_misc"];
@@ -49,19 +50,25 @@ pub fn enter_mount_namespace(follow: bool) -> anyhow::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | propagation, NONE).context("cannot detach the mount namespace")
 }
 
+/// The same, by way of a user namespace if this process lacks the right.
+pub fn enter_any_mount_namespace() -> anyhow::Result<()> {
+    enter_mount_namespace(true).or_else(|_| enter_user_namespace().and_then(|()| enter_mount_namespace(true)))
+}
+
 /// Mounts a new file system of this kind.
 pub fn mount_new(kind: &str, at: &Path, flags: MsFlags, options: &str) -> anyhow::Result<()> {
     mount(Some(kind), at, Some(kind), flags, Some(options))
         .with_context(|| format!("cannot mount {kind} on {}", at.display()))
 }
 
-pub fn enter(confinement: &Confinement, mut layers: Layers) -> anyhow::Result<()> {
+pub fn enter(confinement: &Confinement, mut layers: Layers, paths: &mut StablePaths) -> anyhow::Result<()> {
     // With tenants, the guard has made the user namespace.
     if confinement.tenancy.is_none() && !geteuid().is_root() {
         enter_user_namespace()?;
     }
     // A later mount of the host would arrive writable.
     enter_mount_namespace(layers.default == Access::Writable)?;
+    paths.make_room(confinement.stays_root());
     if confinement.tenancy.is_some() {
         mount_new("proc", Path::new("/proc"), INERT | MsFlags::MS_NOEXEC, "")?;
         if Path::new("/dev/pts").is_dir() {
@@ -88,7 +95,9 @@ pub fn enter(confinement: &Confinement, mut layers: Layers) -> anyhow::Result<()
         apply(&layers, layer, source, &mut covers).with_context(|| layer.path.display().to_string())?;
     }
     umask(mask);
-    make_read_only(&layers, &covers, confinement.stays_root())
+    make_read_only(&layers, &covers, confinement.stays_root())?;
+    paths.bind();
+    Ok(())
 }
 
 pub fn by_descriptor(file: &File) -> PathBuf {
@@ -112,7 +121,7 @@ fn bind(source: &Path, at: &Path, recursive: bool) -> nix::Result<()> {
     mount(Some(source), at, NONE, flags, NONE)
 }
 
-fn remount_read_only(at: &Path, flags: MsFlags) -> nix::Result<()> {
+pub fn remount_read_only(at: &Path, flags: MsFlags) -> nix::Result<()> {
     mount(NONE, at, NONE, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | flags, NONE)
 }
 

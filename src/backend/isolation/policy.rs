@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use starling_model::JobSpec;
 use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode};
-use starling_model::input::words;
 use starling_model::isolation::Status;
 use starling_protocol::api::StartCommand;
 
@@ -74,6 +73,10 @@ impl Isolation {
 
     pub fn set_has_users(&self, has_users: bool) {
         self.has_users.store(has_users, Ordering::SeqCst);
+    }
+
+    pub fn has_users(&self) -> bool {
+        self.has_users.load(Ordering::SeqCst)
     }
 
     pub fn is_off(&self) -> bool {
@@ -216,7 +219,7 @@ impl Isolation {
     fn checked_tenant<'a>(&self, spec: &'a JobSpec) -> Result<Option<&'a str>, String> {
         match self.tenant(spec) {
             // It becomes a folder's name.
-            Some(tenant) if !words::name(tenant) || tenant.starts_with('.') => {
+            Some(tenant) if !crate::job_cache::is_folder_name(tenant) => {
                 Err("the tenant's name is not valid".into())
             }
             tenant => Ok(tenant),

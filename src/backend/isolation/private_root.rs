@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::mounts::{enter_mount_namespace, enter_user_namespace};
+use super::mounts::{INERT, enter_any_mount_namespace, mount_new};
 
 const NONE: Option<&str> = None;
 /// The most entries of one folder above a destination. Each costs a mount.
@@ -18,11 +18,21 @@ const ENTRIES_MAX: usize = 10_000;
 
 /// Makes the empty folder `root` this process's root. The `destinations` do not exist afterwards, but can be created.
 pub(super) fn enter(root: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
-    if enter_mount_namespace(true).is_err() {
-        enter_user_namespace()?;
-        enter_mount_namespace(true)?;
-    }
+    enter_any_mount_namespace()?;
     mount(Some(root), root, NONE, MsFlags::MS_BIND, NONE).context("cannot mount")?;
+    pivot(root, destinations)
+}
+
+/// The same with a tmpfs as the root, for a process that has its own mount namespace. The root is built on top of the
+/// folder `spare`, which is uncovered again whether or not this works.
+pub(super) fn enter_in_memory(spare: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
+    mount_new("tmpfs", spare, INERT, "mode=0755")?;
+    pivot(spare, destinations).inspect_err(|_| {
+        let _ = umount2(spare, MntFlags::MNT_DETACH);
+    })
+}
+
+fn pivot(root: &Path, destinations: &[&Path]) -> anyhow::Result<()> {
     // Otherwise the mount of the folder that holds it would bring a second copy of everything.
     mount(NONE, root, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
     mirror(Path::new("/"), root, destinations)?;

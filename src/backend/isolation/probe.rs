@@ -7,10 +7,12 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
 use super::sandbox::Sandbox;
+use super::stable_paths::StablePaths;
 use super::{Confinement, HELPER_VARIABLE};
 
 const AS_GUARD: &str = "guard:";
 const AS_RANK: &str = "rank:";
+const PATHS: &str = "paths:";
 const CONFINED: &str = "confined";
 
 /// The inner error says why it does not work. The outer one says nothing about the machine, and may pass. Blocks.
@@ -19,9 +21,14 @@ pub fn run(binary: &Path, confinement: &Confinement) -> io::Result<Result<(), St
     spawn(binary, if confinement.tenancy.is_some() { AS_GUARD } else { AS_RANK }, confinement)
 }
 
-fn spawn(binary: &Path, role: &str, confinement: &Confinement) -> io::Result<Result<(), String>> {
+/// The same for the mounts of stable paths alone.
+pub fn run_paths(binary: &Path, paths: &StablePaths) -> Result<(), String> {
+    spawn(binary, PATHS, paths).map_err(|error| error.to_string())?
+}
+
+fn spawn(binary: &Path, role: &str, plan: &impl serde::Serialize) -> io::Result<Result<(), String>> {
     let mut command = Command::new(binary);
-    let role = format!("{role}{}", serde_json::to_string(confinement)?);
+    let role = format!("{role}{}", serde_json::to_string(plan)?);
     command.args(["guard", "/"]).env_clear().env(HELPER_VARIABLE, role).current_dir("/");
     let output = command.stdin(Stdio::null()).output()?;
     Ok(match String::from_utf8_lossy(&output.stdout).trim() {
@@ -40,7 +47,9 @@ pub fn main(role: &str) -> ExitCode {
             sandbox.start()?;
             spawn(Path::new("/proc/self/exe"), AS_RANK, &confinement).map_err(|error| error.to_string())?
         }),
-        None => parse(role.trim_start_matches(AS_RANK)).and_then(|confinement| confinement.enter(false)),
+        None if role.starts_with(PATHS) => StablePaths::trial(&role[PATHS.len()..]),
+        None => parse(role.trim_start_matches(AS_RANK))
+            .and_then(|confinement| confinement.enter(false, &mut StablePaths::default())),
     };
     let said = io::stdout().write_all(outcome.err().as_deref().unwrap_or(CONFINED).as_bytes());
     if said.and_then(|()| io::stdout().flush()).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -38,16 +38,35 @@ struct Plan {
     command: Vec<String>,
     /// The job runs in a container whose root file system is writable and its own.
     has_own_root: bool,
+    /// The folders that may have been restored from a checkpoint.
+    #[serde(default)]
+    kept: Vec<String>,
 }
 
 /// If the job has mounts, puts the helper in front of its command. `binary` is this binary's path where the job runs.
 pub fn wrap(spec: &JobSpec, binary: &str, has_own_root: bool, argv: &mut Vec<String>, env: &mut Env) {
     if !spec.requirements.mounts.is_empty() {
-        let command = std::mem::replace(argv, vec![binary.into(), "guard".into(), "/".into()]);
-        let plan =
-            Plan { mounts: spec.requirements.mounts.clone(), data: spec.data.clone(), command, has_own_root };
-        environment::set(env, PLAN_VARIABLE, serde_json::json!(plan));
+        wrap_always(spec, binary, has_own_root, argv, env);
     }
+}
+
+/// The same for any job. Without mounts, the helper only makes the last changes to the program's environment.
+pub(crate) fn wrap_always(
+    spec: &JobSpec,
+    binary: &str,
+    has_own_root: bool,
+    argv: &mut Vec<String>,
+    env: &mut Env,
+) {
+    let command = std::mem::replace(argv, vec![binary.into(), "guard".into(), "/".into()]);
+    let plan = Plan {
+        mounts: spec.requirements.mounts.clone(),
+        data: spec.data.clone(),
+        command,
+        has_own_root,
+        kept: spec.options().checkpoint_paths,
+    };
+    environment::set(env, PLAN_VARIABLE, serde_json::json!(plan));
 }
 
 fn plan_of(rank: &RankSpec) -> Option<Plan> {
@@ -69,7 +88,7 @@ pub(crate) fn needs_namespace(rank: &RankSpec) -> bool {
 pub(crate) fn main(plan: &str) -> ExitCode {
     let mut guard = take_guard_pipe();
     let Err(error) = run(plan, &mut guard);
-    let reason = format!("the job's mounts could not be set up: {error:#}");
+    let reason = format!("{error:#}");
     match guard {
         Some(mut pipe) => drop(pipe.write_all(reason.as_bytes())),
         None => say!("starling: {reason}"),
@@ -85,19 +104,28 @@ fn take_guard_pipe() -> Option<File> {
 
 fn run(plan: &str, guard: &mut Option<File>) -> anyhow::Result<Infallible> {
     let plan: Plan = serde_json::from_str(plan)?;
-    let view = View::enter(&plan)?;
+    let (program, arguments) = plan.command.split_first().context("the command is empty")?;
+    let mut command = Command::new(program);
+    command.args(arguments).env_remove(PLAN_VARIABLE);
+    if !plan.mounts.is_empty() {
+        let view = set_up(&plan, guard).context("the job's mounts could not be set up")?;
+        command.env("HOME", &view.home).current_dir(&view.workdir);
+        command.envs(std::env::var_os("HOME").map(|home| ("STARLING_HOST_HOME", home)));
+    }
+    crate::program::adjust(&mut command, true);
+    Err(command.exec()).with_context(|| program.clone())
+}
+
+fn set_up(plan: &Plan, guard: &mut Option<File>) -> anyhow::Result<View> {
+    let view = View::enter(plan)?;
     // What depends on this cluster has worked. Copying may take longer than the guard waits for a start.
     *guard = None;
     let mut order: Vec<usize> = (0..plan.mounts.len()).collect();
     order.sort_by_key(|index| &view.targets[*index]);
     for index in order {
-        view.fill(&plan, index).with_context(|| plan.mounts[index].at.clone())?;
+        view.fill(plan, index).with_context(|| plan.mounts[index].at.clone())?;
     }
-    let (program, arguments) = plan.command.split_first().context("the command is empty")?;
-    let mut command = Command::new(program);
-    command.args(arguments).env_remove(PLAN_VARIABLE).env("HOME", &view.home).current_dir(&view.workdir);
-    command.envs(std::env::var_os("HOME").map(|home| ("STARLING_HOST_HOME", home)));
-    Err(command.exec()).with_context(|| program.clone())
+    Ok(view)
 }
 
 /// Real paths, all of which the attempt may write to without changing anybody else's files.
@@ -180,7 +208,16 @@ impl View {
         if let Some(folder) = &folder {
             self.once(&format!("folder-{index}"), || {
                 make_folders(folder)?;
-                dataset.map_or(Ok(()), |dataset| copy(dataset, folder, false))
+                let Some(dataset) = dataset else { return Ok(()) };
+                if !plan.kept.iter().any(|kept| folder.starts_with(self.workdir.join(kept))) {
+                    return copy(dataset, folder, false);
+                }
+                // Restored files are newer than the dataset's, and no snapshot may get half a copy.
+                let aside =
+                    self.workdir.join(format!("{PRIVATE_FOLDER}/copy-{:016x}", rand::random::<u64>()));
+                copy(dataset, &aside, false)?;
+                move_missing(&aside, folder)?;
+                Ok(fs::remove_dir_all(aside)?)
             })?;
         }
         let upload = mount.upload.as_ref().map(|_| self.workdir.join(mount.path_in_code(index)));
@@ -263,6 +300,20 @@ fn link(source: &Path, target: &Path, can_bind: bool) -> anyhow::Result<()> {
         return private_root::bind(source, target);
     }
     Ok(symlink(source, target)?)
+}
+
+/// Moves into the folder `target` what only the folder `source` has.
+fn move_missing(source: &Path, target: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(source)? {
+        let entry = entry?;
+        let to = target.join(entry.file_name());
+        match optional(to.symlink_metadata())? {
+            None => fs::rename(entry.path(), to)?,
+            Some(there) if there.is_dir() && entry.file_type()?.is_dir() => move_missing(&entry.path(), &to)?,
+            Some(_) => {}
+        }
+    }
+    Ok(())
 }
 
 /// Copies a file, or merges a folder into what is there. The copies are writable.

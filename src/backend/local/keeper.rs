@@ -10,12 +10,14 @@ use rustix::fs::{Mode, mkfifoat};
 use starling_base::{ContactId, Instant};
 use starling_host::{clock, private};
 use starling_model::Outcome;
+use starling_model::config::JobsConfig;
 use starling_model::staging::Staging;
 use starling_model::topology::Topology;
 use starling_protocol::api::{AttemptKey, StartCommand};
 use starling_protocol::{BackendCommand, BackendEvent};
 use tokio::sync::Notify;
 
+use super::guard_spec::isolated_guard_spec;
 use super::health::Slots;
 use super::nodes::Nodes;
 use super::{LocalConfig, discovery, orphan, parse_key_of};
@@ -23,6 +25,7 @@ use crate::environment::{self, Host};
 use crate::files::{self, AttemptDir, Binding, Ended, Stop};
 use crate::isolation::Isolation;
 use crate::lease::Lease;
+use crate::provisions::Provider;
 use crate::{Discovery, container, guard, secrets};
 
 /// Commands and checks of one attempt come one after another; attempts share this many locks.
@@ -43,6 +46,7 @@ struct Live {
 pub struct Keeper {
     pub(super) config: LocalConfig,
     pub(super) isolation: Arc<Isolation>,
+    pub(super) provider: Provider,
     /// Wakes the watcher: there are events.
     pub(super) changed: Notify,
     live: Mutex<BTreeMap<AttemptKey, Live>>,
@@ -65,7 +69,7 @@ fn open<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Keeper {
-    pub(super) fn new(mut config: LocalConfig) -> io::Result<Self> {
+    pub(super) fn new(mut config: LocalConfig, jobs: &JobsConfig) -> io::Result<Self> {
         private::make(&config.state_dir)?;
         // Guards start elsewhere: every path they get is absolute.
         config.state_dir = fs::canonicalize(&config.state_dir)?;
@@ -80,6 +84,7 @@ impl Keeper {
         }
         Ok(Self {
             isolation: Arc::new(Isolation::new(&config.isolation, &config.state_dir, &config.self_exe)),
+            provider: Provider::new(jobs, &config.attempts()),
             config,
             changed: Notify::new(),
             live: Mutex::default(),
@@ -307,15 +312,16 @@ impl Keeper {
         let runtime = start.spec.image.as_ref().and_then(|_| self.runtime());
         let devices = self.slots.get().map(Slots::devices);
         let host = Host { config: &self.config, dir: dir.path(), runtime: runtime.as_deref(), gpus: None };
-        let mut spec =
-            environment::isolated_guard_spec(start, &host, devices.as_deref(), Some(&self.isolation))?;
+        let given =
+            self.provider.provide(&start.spec, &self.config.isolation.config, self.isolation.has_users());
+        let mut spec = isolated_guard_spec(start, &host, devices.as_deref(), Some(&self.isolation), &given)?;
         if let Some(slots) = self.slots.get() {
             slots.assign(start);
         }
         let confinement = self.isolation.confine(start, &self.config.datasets, &mut spec, dir.path())?;
-        let (contact, incarnation) = start.binding;
+        let confinement = confinement.map(|confinement| confinement.with_cache(&given.cache));
         let confine = |folder: &std::path::Path| confinement.iter().try_for_each(|c| c.write(folder));
-        let made = dir.prepare_with(&spec, Binding::to((contact, incarnation)), &confine);
+        let made = dir.prepare_with(&spec, Binding::to(start.binding), &confine);
         let made = made.map_err(|e| format!("its folder could not be made: {e}"))?;
         if made && !spec.staging.parts.is_empty() {
             self.say(BackendEvent::Staging { key, staging: Box::new(spec.staging) });
@@ -391,6 +397,7 @@ impl Keeper {
         if let Err(error) = dir.forget() {
             return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be cleaned up");
         }
+        self.provider.release();
         let mut forgotten = open(&self.forgotten);
         forgotten.push_back(key);
         while forgotten.len() > self.config.attempts_kept {

@@ -5,6 +5,7 @@
 //! folder, starts the guard, passes on lease renewals and requests, and reports what it reads in the folder.
 
 pub mod discovery;
+pub(crate) mod guard_spec;
 mod health;
 mod keeper;
 mod nodes;
@@ -18,6 +19,8 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use starling_base::{Bytes, ContactId, Instant, PeerName, Span};
 use starling_model::NodeCapacity;
+use starling_model::check::Check;
+use starling_model::config::ExtraConfig;
 use starling_model::node_health::{NodeStatus, Restrictions};
 use starling_model::samples::Samples;
 use starling_protocol::api::AttemptKey;
@@ -130,7 +133,12 @@ pub struct LocalBackend {
 impl LocalBackend {
     /// Makes its folders. Nothing is started, adopted or cleaned before `adopt`.
     pub fn new(config: LocalConfig) -> std::io::Result<Self> {
-        let keeper = Arc::new(Keeper::new(config)?);
+        Self::with_extra(config, &ExtraConfig::default())
+    }
+
+    /// The same with further settings.
+    pub fn with_extra(config: LocalConfig, extra: &ExtraConfig) -> std::io::Result<Self> {
+        let keeper = Arc::new(Keeper::new(config, &extra.jobs)?);
         Ok(Self {
             keeper,
             secrets: Default::default(),
@@ -170,6 +178,15 @@ impl Backend for LocalBackend {
 
     fn isolation(&self) -> Option<starling_model::isolation::Status> {
         Some(self.keeper.isolation.status())
+    }
+
+    async fn checks(&self) -> Vec<Check> {
+        let keeper = self.keeper.clone();
+        let check = move || {
+            let config = &keeper.config;
+            keeper.provider.checks(&config.isolation.config, &config.self_exe, &config.attempts(), "")
+        };
+        tokio::task::spawn_blocking(check).await.unwrap_or_default()
     }
 
     async fn prefetch_image(

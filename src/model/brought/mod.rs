@@ -4,6 +4,7 @@
 //!
 //! Pure and bounded: the readers of job files are used, and what comes out is a job that they take.
 
+mod format;
 mod instance_types;
 mod kubernetes;
 mod quantity;
@@ -20,6 +21,7 @@ use std::fmt;
 
 use serde_json::Value as Json;
 
+pub use self::format::Format;
 use super::input::{Field, Mistake, Mistakes, Node, Value, documents, from_json, from_yaml};
 use super::spec::limits::DOCUMENT_BYTES_MAX;
 use super::spec_input::{SpecErrors, job_before_upload};
@@ -61,6 +63,15 @@ pub struct Brought {
     pub alternatives: Vec<Json>,
 }
 
+impl Brought {
+    /// Makes a SkyPilot task run in a copy of its `workdir`, and returns that folder, which the caller must upload.
+    /// Without this call, the task runs in the folder itself.
+    pub fn take_workdir(&mut self) -> Option<String> {
+        let workdir = self.document.get_mut("workdir").filter(|_| self.kind == Kind::SkyPilot)?;
+        std::mem::replace(workdir, ".".into()).as_str().map(str::to_owned)
+    }
+}
+
 /// Every line that cannot be carried over and would change what is run. Nothing is to be submitted.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Refused {
@@ -85,7 +96,25 @@ pub fn bring(bytes: &[u8], folder: &str) -> Option<Result<Brought, Refused>> {
 
 /// As [`bring`], for decoded text and with the variables that the command line sets.
 pub fn import(text: &str, folder: &str, env: &BTreeMap<String, String>) -> Option<Result<Brought, Refused>> {
+    import_as(text, folder, env, None)
+}
+
+/// As [`import`], in the given format if there is one. It returns None for job files and sbatch scripts.
+pub fn import_as(
+    text: &str,
+    folder: &str,
+    env: &BTreeMap<String, String>,
+    format: Option<Format>,
+) -> Option<Result<Brought, Refused>> {
     let mut all = trees(text)?;
+    let forced = match format {
+        Some(Format::Job | Format::Sbatch) => return None,
+        Some(Format::SkyPilot) => Some(Kind::SkyPilot),
+        Some(Format::Kubernetes) => Some(Kind::Kubernetes),
+        None if matches!(&all[..], [(Some(Kind::SkyPilot), node)] if is_job_file(text, node)) => return None,
+        None => None,
+    };
+    all.iter_mut().for_each(|(kind, _)| *kind = forced.or(*kind));
     let mut said = Said::default();
     let (kind, document) = if all.iter().any(|(kind, _)| *kind == Some(Kind::Kubernetes)) {
         (Kind::Kubernetes, kubernetes::job(all.into_iter().map(|(_, node)| node).collect(), &mut said))
@@ -97,7 +126,6 @@ pub fn import(text: &str, folder: &str, env: &BTreeMap<String, String>) -> Optio
             let value = Some("another document".to_owned());
             said.add(Mistake { key: String::new(), line: other.line, value, want: want.into() });
         }
-        skypilot::explain_recognition(&node, &mut said);
         let root = Keys::open(Field { path: String::new(), node }, &mut said);
         (Kind::SkyPilot, root.map(|root| skypilot::task(root, folder, env, &mut said)).unwrap_or_default())
     };
@@ -115,8 +143,18 @@ pub fn import(text: &str, folder: &str, env: &BTreeMap<String, String>) -> Optio
     })
 }
 
-/// Whether this is a SkyPilot task whose `workdir` is a local folder. [`bring`] makes the path absolute, so that the task runs in
-/// place at clusters that share the folder; the caller uploads the folder for the other clusters.
+/// The reader of jobs skips `service`, so that key is checked here.
+fn is_job_file(text: &str, node: &Node) -> bool {
+    child(node, "service").is_none() && job_before_upload(text.as_bytes()).is_ok()
+}
+
+/// A note for a file that is read as a job file, but may have been written as a SkyPilot task.
+pub fn format_hint(text: &str) -> Option<String> {
+    let sign = skypilot::sign_of_a_task(&trees(text)?.first()?.1)?;
+    Some(format!("{sign}. If this is a SkyPilot task, submit it with --format skypilot"))
+}
+
+/// Whether this is a SkyPilot task whose `workdir` is a local folder. See [`Brought::take_workdir`].
 pub fn uploads_workdir(bytes: &[u8]) -> bool {
     let text = std::str::from_utf8(bytes).ok().filter(|text| text.len() <= DOCUMENT_BYTES_MAX);
     let all = text.and_then(|text| trees(text.trim_start_matches('\u{feff}'))).unwrap_or_default();
@@ -170,8 +208,6 @@ struct Said {
     wrong: Mistakes,
     notes: Mistakes,
     alternatives: Vec<Json>,
-    /// Only its script shows that the file is a SkyPilot task.
-    may_be_job_file: bool,
 }
 
 impl Said {

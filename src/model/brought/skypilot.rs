@@ -41,7 +41,7 @@ const LEFT: &Table = &[
 
 /// Whether the file has something that only tasks have, and nothing that only job files have.
 pub(super) fn is_task(node: &Node) -> bool {
-    !has_job_file_keys(node) && (has_task_keys(node) || script_of_a_task(node).is_some())
+    !has_job_file_keys(node) && has_task_keys(node)
 }
 
 fn resource_pairs(node: &Node) -> &[(String, Node)] {
@@ -62,8 +62,7 @@ fn has_job_file_keys(node: &Node) -> bool {
 
 fn has_task_keys(node: &Node) -> bool {
     let top = |(key, value): &(String, Node)| match (key.as_str(), &value.value) {
-        // Job files have `setup` too. It marks a task unless `outputs` is written as only job files write it.
-        ("setup", _) => !child(node, "outputs").is_some_and(is_list),
+        ("outputs", Value::Map(sizes)) => sizes.iter().any(|(key, _)| key.contains("://")),
         ("service", _) => child(value, "readiness_probe").is_some(),
         ("workdir", Value::Map(_)) => true,
         ("workdir", Value::Text(path)) => path.starts_with('~'),
@@ -72,19 +71,32 @@ fn has_task_keys(node: &Node) -> bool {
     };
     let resource = |(key, value): &(String, Node)| match (key.as_str(), &value.value) {
         ("cpus" | "memory", Value::Text(amount)) => amount.trim_end().ends_with(['+', 'x']),
-        // A job file's memory has a unit.
-        ("memory", Value::Int(n)) => *n > 0,
         (key, _) => wish::is_skypilots(key),
     };
     pairs(node).iter().any(top) || resource_pairs(node).iter().any(resource)
 }
 
-/// For a file that could be of either kind: the words in `run` that a job file's `/bin/sh` would not understand.
-fn script_of_a_task(node: &Node) -> Option<&'static str> {
-    let either =
-        pairs(node).iter().all(|(key, _)| ["name", "workdir", "resources", "run"].contains(&key.as_str()))
-            && resource_pairs(node).iter().all(|(key, _)| key == "cpus" || key == "memory");
-    script::needs_bash(scalar(node, "run").filter(|_| either)?)
+/// For a file that has no key of job files alone: what in it would work only in a task.
+pub(super) fn sign_of_a_task(node: &Node) -> Option<String> {
+    if has_job_file_keys(node) {
+        return None;
+    }
+    if resource_pairs(node).iter().any(|(key, size)| key == "memory" && matches!(size.value, Value::Int(1..)))
+    {
+        return Some("resources.memory has no unit".into());
+    }
+    ["run", "setup"].into_iter().find_map(|key| {
+        let script = scalar(node, key)?;
+        if script.contains("SKYPILOT_") || script.contains("sky_workdir") {
+            return Some(format!(
+                "{key} uses SkyPilot's variables or folders, which a job file does not get"
+            ));
+        }
+        Some(format!(
+            "{key} has `{}`, which needs bash, but a job file is run by /bin/sh",
+            script::needs_bash(script)?
+        ))
+    })
 }
 
 /// Whether a value is a list, or one item in its place. Tasks write `outputs`, `secrets` and `volumes` as mappings.
@@ -94,18 +106,6 @@ fn is_list(node: &Node) -> bool {
 
 fn copy(field: &Field) -> Field {
     Field { path: field.path.clone(), node: field.node.clone() }
-}
-
-/// Says so if only its script shows that the file is a task.
-pub(super) fn explain_recognition(node: &Node, said: &mut Said) {
-    if let Some(words) = script_of_a_task(node).filter(|_| !has_task_keys(node)) {
-        let what = format!(
-            "has `{words}`, which needs bash, so the file is read as a SkyPilot task; add `nodes: 1` to have it read as a \
-             job file and run by /bin/sh"
-        );
-        said.tell_of("run", child(node, "run").and_then(|run| run.line), what);
-        said.may_be_job_file = true;
-    }
 }
 
 /// Reads a task that is submitted from `folder`, with the variables that the command line has `given`.
@@ -158,8 +158,7 @@ pub(super) fn task(
         || match &workdir {
             // Nodes that shared a folder would trip over each other's clones and installations.
             Workdir::None => uses_home || nodes > 1 && scripts.has_setup() && !has_image,
-            // A job file with a relative workdir never runs in the original folder.
-            Workdir::Local(path) if is_relative(path) => uses_home || said.may_be_job_file,
+            Workdir::Local(path) if is_relative(path) => uses_home,
             Workdir::Local(path) => path.starts_with('~'),
             Workdir::Git { .. } => true,
         };
@@ -171,6 +170,11 @@ pub(super) fn task(
         );
     }
     let buckets = files.writable_folders();
+    // Saving to a bucket is how a task resumes. A service's replicas have no checkpoints.
+    let keeps_buckets = !buckets.is_empty() && !out.contains_key("service");
+    if keeps_buckets {
+        out.insert("checkpoint".into(), json!(files::folders_to_keep(&buckets)));
+    }
     if needs_private_files {
         let shared = matches!(workdir, Workdir::Local(_)) || !outputs.is_empty();
         let mounts: Vec<Mount> = files.with_workdir(&workdir, shared);
@@ -202,9 +206,9 @@ pub(super) fn task(
         // SkyPilot's variables count a share as one GPU.
         let gpus = choice["resources"]["gpus"].as_f64().map_or(0, |gpus| gpus.ceil() as u64);
         choice["run"] = json!(scripts.command(&setting, gpus));
-        // A new attempt would not find what the last one wrote to its buckets.
-        if !buckets.is_empty() {
-            choice["preemptible"] = Json::Null;
+        // Checkpoints would make it preemptible, although it has not asked for spot machines.
+        if keeps_buckets && choice["preemptible"].is_null() {
+            choice["preemptible"] = false.into();
         }
     }
     let first = choices.first().and_then(Json::as_object).cloned().unwrap_or_default();

@@ -60,7 +60,7 @@ fn a_tasks_scripts_find_their_variables() {
         (out.status.code(), String::from_utf8_lossy(&out.stdout).into_owned())
     };
     assert_eq!(ran(run), (Some(3), "setup 1\nme 1/2 4\n2\n".to_owned()));
-    let (spec, _) = made("setup: \"false\"\nresources: {cpus: 1}\nrun: echo no\n");
+    let (spec, _) = made("setup: \"false\"\nresources: {cpus: 1+}\nrun: echo no\n");
     let Run::Argv(run) = &spec.run else { panic!("{:?}", spec.run) };
     assert_eq!(ran(run), (Some(100), String::new()), "a setup that fails ends it");
 }
@@ -212,12 +212,21 @@ fn file_mounts_become_mounts() {
         {"at": "buckets/both/y", "upload": "~/y"},
         {"at": "~/both", "folder": "buckets/both"},
     ]);
-    assert_eq!((json!(spec.requirements.mounts), spec.workdir, spec.preemptible), (expected, None, None));
+    assert_eq!(
+        (json!(spec.requirements.mounts), spec.workdir, spec.preemptible),
+        (expected, None, Some(true))
+    );
     let (spec, _) = made(&format!("{mounts}run: x\n"));
     assert_eq!(
         json!(spec.requirements.mounts[..2]),
         json!([{"at": "~/sky_workdir"}, {"at": "~/sky_workdir/conf", "upload": "./c"}])
     );
+    assert_eq!(
+        (spec.options().checkpoint_paths, spec.preemptible),
+        (owned(&["buckets/out", "buckets/both"]), Some(false))
+    );
+    let nested = made("file_mounts: {/a: {source: 's3://b'}, /c: {source: 's3://b/c'}}\nrun: x").0;
+    assert_eq!(nested.options().checkpoint_paths, ["buckets"]);
     assert_eq!(spec.files.expect("outputs").outputs, ["buckets/out", "buckets/both"]);
 }
 
@@ -246,15 +255,22 @@ fn alternatives_that_one_job_cannot_hold_are_listed_in_order() {
 }
 
 #[test]
-fn a_file_with_only_shared_keys_is_a_task_if_its_script_needs_bash() {
-    let (spec, notes) = made("name: a\nworkdir: .\nrun: |\n  cd x && source env\n");
-    assert!(notes.iter().any(|note| note.contains("has `source`")), "{notes:?}");
-    assert_eq!(
-        (spec.workdir, spec.requirements.mounts.len()),
-        (None, 2),
-        "it runs in a copy, as a job file would"
-    );
-    for task in ["resources: {memory: 32}", "workdir: ~/p", "volumes: {/a: b}", "secrets: ['secrets:A']"] {
+fn a_file_with_only_shared_keys_is_a_job_file_unless_the_user_says_otherwise() {
+    for (text, hint) in [
+        ("workdir: .\nsetup: a\nrun: b", ""),
+        ("run: cd x && source env", "has `source`"),
+        ("run: echo {1..3}", "needs bash"),
+        ("run: echo $SKYPILOT_NODE_RANK", "SkyPilot's variables"),
+        ("resources: {memory: 4096}\nrun: x", "no unit"),
+    ] {
+        assert_eq!(bring(text.as_bytes(), "/w"), None, "{text}");
+        let said = format_hint(text).unwrap_or_default();
+        assert!(said.contains(hint) && said.is_empty() == hint.is_empty(), "{text}: {said}");
+        let forced = import_as(text, "/w", &BTreeMap::new(), "skypilot".parse().ok());
+        assert!(matches!(forced, Some(Ok(Brought { kind: Kind::SkyPilot, .. }))), "{forced:?}");
+    }
+    assert_eq!(import_as("num_nodes: 1\nrun: x", "/w", &BTreeMap::new(), Some(Format::Job)), None);
+    for task in ["workdir: ~/p", "volumes: {/a: b}", "secrets: ['secrets:A']"] {
         made(&format!("{task}\nrun: x\n"));
     }
     for job in [
@@ -290,8 +306,9 @@ fn a_task_has_condas_functions_and_no_launchers_variables() {
 
 #[test]
 fn a_task_uploads_its_workdir_and_may_keep_outputs() {
-    assert!(uploads_workdir(b"---\nworkdir: src\nsetup: a\nrun: b\n---\n"));
-    assert!(uploads_workdir(b"workdir: /src\nsetup: a\nrun: b\n"));
+    assert!(uploads_workdir(b"---\nworkdir: src\nnum_nodes: 1\nrun: b\n---\n"));
+    let mut task = bring(b"workdir: /src\nnum_nodes: 1\nrun: b\n", "/w").expect("a task").expect("converted");
+    assert_eq!((task.take_workdir().as_deref(), &task.document["workdir"]), (Some("/src"), &json!(".")));
     let (spec, _) = made("num_nodes: 1\noutputs: [out]\nrun: b\n");
     assert_eq!(spec.files.expect("outputs").outputs, ["out"]);
     let (spec, notes) = made("setup: a\noutputs: {'s3://b': 10}\nrun: b\n");

@@ -35,6 +35,7 @@ pub(super) const TOP: &[Key] = &[
     key("replicas"),
     key("witness"),
     key("limits"),
+    key("jobs"),
     key("node_cache"),
     key("data"),
     key("bandwidth"),
@@ -113,6 +114,7 @@ pub(super) const ISOLATION: &[Key] = &[
     key("first_uid"),
     key("uid_count"),
 ];
+pub(super) const JOBS: &[Key] = &[key("stable_paths"), key("cache_path"), key("cache_bytes")];
 pub(super) const NODE_CACHE: &[Key] = &[key("path"), key("bytes")];
 pub(super) const DATA: &[Key] = &[
     key("upload_bytes"),
@@ -319,6 +321,7 @@ pub const SECTIONS: &[(&str, &[Key])] = &[
     ("energy.rates", ENERGY_RATES),
     ("energy.power_caps", ENERGY_POWER_CAPS),
     ("limits", LIMITS),
+    ("jobs", JOBS),
     ("node_cache", NODE_CACHE),
     ("data", DATA),
     ("bandwidth", BANDWIDTH),

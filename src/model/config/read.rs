@@ -26,6 +26,21 @@ fn whole_document(want: String) -> Vec<ConfigMistake> {
 }
 
 pub(super) fn read(text: &str) -> Result<Config, Vec<ConfigMistake>> {
+    read_with(text, |config: &mut Config, mut fields, m| {
+        identity(config, &mut fields, m);
+        economy(config, &mut fields, m);
+        tables(config, &mut fields, m);
+        // Only for their mistakes.
+        super::ExtraConfig::default().read(&mut fields, m);
+        fields.finish(m, TOP, FAMILIAR);
+    })
+}
+
+/// Parses the text, and lets `fill` change the defaults.
+pub(super) fn read_with<T: Default>(
+    text: &str,
+    fill: impl FnOnce(&mut T, Fields, &mut Mistakes),
+) -> Result<T, Vec<ConfigMistake>> {
     if text.len() > DOCUMENT_BYTES_MAX {
         return Err(whole_document(format!(
             "has {} bytes; at most {DOCUMENT_BYTES_MAX} are read",
@@ -42,12 +57,9 @@ pub(super) fn read(text: &str) -> Result<Config, Vec<ConfigMistake>> {
     if broken {
         return Err(m.into_vec());
     }
-    let mut config = Config::default();
-    if let Some(mut fields) = Fields::of(Field { path: String::new(), node }, &mut m) {
-        identity(&mut config, &mut fields, &mut m);
-        economy(&mut config, &mut fields, &mut m);
-        tables(&mut config, &mut fields, &mut m);
-        fields.finish(&mut m, TOP, FAMILIAR);
+    let mut config = T::default();
+    if let Some(fields) = Fields::of(Field { path: String::new(), node }, &mut m) {
+        fill(&mut config, fields, &mut m);
     }
     if m.is_empty() { Ok(config) } else { Err(m.into_vec()) }
 }

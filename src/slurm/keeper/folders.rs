@@ -8,6 +8,7 @@ use starling_backend::files::{AttemptDir, Ended, Started, read_json, write_json}
 use starling_backend::guard::{self, BY_SCHEDULER};
 use starling_backend::hold::open;
 use starling_backend::local::parse_key_of;
+use starling_backend::provisions::Provider;
 use starling_base::text::words;
 use starling_host::{clock, shared_folder};
 use starling_model::Outcome;
@@ -25,6 +26,11 @@ const TAIL_BYTES: u64 = 16 << 10;
 pub(super) const LINE_BYTES: usize = 200;
 
 impl Keeper {
+    /// It has the default settings, unless the backend was given others.
+    pub(crate) fn provider(&self) -> &Provider {
+        self.provider.get_or_init(|| Provider::new(&Default::default(), &self.config.attempts()))
+    }
+
     /// The folder of an attempt.
     pub fn dir(&self, key: AttemptKey) -> AttemptDir {
         AttemptDir::new(self.config.attempts().join(key.to_string()))
@@ -88,6 +94,7 @@ impl Keeper {
         if let Err(error) = dir.forget() {
             return tracing::warn!(%key, trace = self.dir(key).trace(), %error, "an attempt could not be cleaned up");
         }
+        self.provider().release();
         let mut forgotten = open(&self.forgotten);
         forgotten.push_back(key);
         // One whose batch job is still to be cancelled stays as long, and takes no other's place.

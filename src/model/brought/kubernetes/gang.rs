@@ -184,8 +184,11 @@ fn resources(pods: &[Pod], lead: &Pod, said: &mut Said) -> Json {
 /// Sets `env`, and `run` or `entry_point`.
 fn program(pods: &[Pod], nodes: u32, out: &mut Json, said: &mut Said) {
     let mut programs: Vec<Program> = pods.iter().map(|pod| pod.main.program.clone()).collect();
+    let has_several_gpus = pods.iter().any(|pod| pod.main.resources.gpus > 1);
     for (program, pod) in programs.iter_mut().zip(pods) {
         let is_given = |name: &str, value: &Word| match name {
+            "LOCAL_RANK" if has_several_gpus => false,
+            "RANK" | "WORLD_SIZE" if has_several_gpus && nodes == 1 => false,
             "RANK" | "NODE_RANK" => [Word::variable(RANK), pod.role.rank()].contains(value),
             "LOCAL_RANK" => *value == Word::plain(0),
             "WORLD_SIZE" => *value == Word::plain(nodes),

@@ -1,6 +1,7 @@
 //! A task's `workdir`, `file_mounts` and `volumes`, as a job's `mounts`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use super::super::{KEYS_MAX, Keys, Note, Said, child, pairs, scalar, text};
 use super::copy;
@@ -8,6 +9,7 @@ use super::variables::{entries, substitute};
 use crate::files::S3Address;
 use crate::input::{Field, Node, Value, words};
 use crate::mounts::{Base, Mount, WRITABLE_IMPORT_MAX, destination};
+use crate::options::CHECKPOINT_PATHS_MAX;
 use crate::requirements::{VOLUME_NAME, is_volume_name};
 
 /// Where SkyPilot puts a task's `workdir`, and starts its scripts.
@@ -162,6 +164,17 @@ impl Files {
     }
 }
 
+/// The job's checkpoint paths for these writable folders. Such paths are limited in number, and must not overlap.
+pub(super) fn folders_to_keep(folders: &[String]) -> Vec<String> {
+    let overlaps =
+        |outer: &String| folders.iter().filter(|inner| Path::new(inner).starts_with(outer)).count() > 1;
+    if folders.len() > CHECKPOINT_PATHS_MAX || folders.iter().any(overlaps) {
+        vec![BUCKETS.into()]
+    } else {
+        folders.to_vec()
+    }
+}
+
 /// A destination in its plain form. SkyPilot takes a relative one to lie in the working folder.
 fn place(at: &str, field: &Field, values: &Values, said: &mut Said) -> Option<String> {
     let plain = substitute(at, values)
@@ -302,8 +315,8 @@ fn storage(at: String, field: Field, values: &Values, said: &mut Said) -> Option
         false => "its source".into(),
     };
     let what = format!(
-        "is a folder and not a bucket: each attempt starts with {start}, and `starling get` returns what the task wrote \
-         as {folder}"
+        "is a folder and not a bucket: it starts as {start}. A job's next attempt gets its last snapshot, and \
+         `starling get` returns what the task wrote as {folder}"
     );
     said.tell(&shown, what);
     let mut mounts = uploads(&folder, said)?;

@@ -34,7 +34,7 @@ const CONDA: &str = r#"  for _base in "$(conda info --base 2>/dev/null)" {~,"${S
   done
 "#;
 
-/// Starling sets these for every job and SkyPilot does not. Training libraries take them to mean that a launcher has
+/// Starling sets these for most jobs and SkyPilot does not. Training libraries take them to mean that a launcher has
 /// started one process for each GPU.
 const LAUNCHER_VARIABLES: [&str; 4] = ["RANK", "NODE_RANK", "LOCAL_RANK", "WORLD_SIZE"];
 
@@ -166,7 +166,16 @@ pub(super) fn needs_bash(script: &str) -> Option<&'static str> {
     let pipefail =
         commands(script).any(|command| command.starts_with("set ") && command.contains("pipefail"));
     let calls_bash = code(script).any(|line| line.contains("bash -") || line.contains("bash <<"));
-    at_start.map(str::trim_end).or(pipefail.then_some("pipefail")).filter(|_| !calls_bash)
+    let is_range = |rest: &str| {
+        let ends = rest.split_once('}').and_then(|(inside, _)| inside.split_once(".."));
+        ends.is_some_and(|(first, _)| first.parse::<i64>().is_ok())
+    };
+    let has_range = code(script).any(|line| line.split('{').skip(1).any(is_range));
+    at_start
+        .map(str::trim_end)
+        .or(pipefail.then_some("pipefail"))
+        .or(has_range.then_some("{N..M}"))
+        .filter(|_| !calls_bash)
 }
 
 /// Warns of what a script expects from SkyPilot's machines and may not find.

@@ -1,0 +1,314 @@
+//! Builds the guard's spec for an attempt on this machine: each rank's command line and variables. The functions are
+//! pure, except that they inspect paths and create what a container mounts.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+
+use starling_host::clock;
+use starling_model::gpu::Vendor;
+use starling_model::spec::Run;
+use starling_model::staging::{Part, PartKind, Staging};
+use starling_protocol::api::StartCommand;
+
+use super::LocalConfig;
+use crate::checkpoints::binary;
+use crate::container::{self, ContainerRun};
+use crate::environment::{CLIENT, Env, INHERITED, SHELL, Warning, common_env, inherit, set, spool_of};
+use crate::files::{GuardSpec, RankSpec};
+use crate::gpus::Device;
+use crate::gpus::access::Assignment;
+use crate::isolation::stable_paths::StablePaths;
+use crate::isolation::{ContainerMounts, Isolation, view};
+use crate::job_files::Workspace;
+use crate::provisions::Provisions;
+use crate::sampling::Sampling;
+use crate::{batch_script, job_cache};
+
+/// What all ranks of an attempt have in common.
+struct Common<'a> {
+    env: Env,
+    paths: StablePaths,
+    cache: &'a [PathBuf],
+}
+
+/// What this machine adds to a command.
+pub struct Host<'a> {
+    /// The peer's configuration.
+    pub config: &'a LocalConfig,
+    /// The attempt's folder.
+    pub dir: &'a Path,
+    /// Its container runtime.
+    pub runtime: Option<&'a Path>,
+    /// Physical index of each GPU that was offered; none where GPUs are declared.
+    pub gpus: Option<&'a [u32]>,
+}
+
+/// What the guard is told; the error says why this cluster cannot run it.
+pub fn guard_spec(command: &StartCommand, host: &Host<'_>) -> Result<GuardSpec, String> {
+    let numbered = |index: &u32| Device::numbered(Vendor::Nvidia, *index);
+    let devices: Option<Vec<Device>> = host.gpus.map(|gpus| gpus.iter().map(numbered).collect());
+    isolated_guard_spec(command, host, devices.as_deref(), None, &Provisions::default())
+}
+
+/// The same, with `devices` in place of `host.gpus`, and only those mounts for containers that `isolation` allows.
+pub(crate) fn isolated_guard_spec(
+    command: &StartCommand,
+    host: &Host<'_>,
+    devices: Option<&[Device]>,
+    isolation: Option<&Isolation>,
+    provisions: &Provisions<'_>,
+) -> Result<GuardSpec, String> {
+    let spec = &command.spec;
+    let workdir = spec.workdir.as_ref().map_or_else(|| host.dir.join("run"), PathBuf::from);
+    if !workdir.is_absolute() {
+        return Err(format!("workdir {} is not an absolute path", workdir.display()));
+    }
+    if command.shares.is_empty() {
+        return Err("it was given no node".into());
+    }
+    let warning = Warning::of(spec);
+    let cookie = data_encoding::HEXLOWER.encode(&rand::random::<[u8; 16]>());
+    let master_port = free_port().map_err(|e| format!("no free port for MASTER_PORT: {e}"))?;
+    let own = if spec.image.is_some() { Path::new(binary::IN_CONTAINER) } else { &host.config.self_exe };
+    let first = [
+        ("MASTER_ADDR", "127.0.0.1".to_owned()),
+        ("MASTER_PORT", master_port.to_string()),
+        ("STARLING_BIN", own.display().to_string()),
+    ];
+    let mut common = common_env(command, &host.config.peer, &host.config.datasets, &cookie, &first);
+    batch_script::add_slurm_variables(&mut common, command, &host.config.peer, &host.dir.join("run"));
+    let made = Workspace::shared(host.config.attempts(), None).files(command.key);
+    let paths = StablePaths::plan(command, &workdir, &made, provisions.no_stable_paths, false, &mut common);
+    if spec.image.is_none() && !provisions.has_users {
+        job_cache::inherit_locations(&mut common);
+    }
+    let common = Common { env: common, paths, cache: &provisions.cache.folders };
+    let ranks = (0..command.shares.len())
+        .map(|rank| rank_spec(command, host, devices, isolation, &common, rank, &workdir))
+        .collect::<Result<Vec<_>, String>>()?;
+    Ok(GuardSpec {
+        version: Default::default(),
+        key: command.key,
+        containers: spec.image.as_ref().and(host.runtime).map(Path::to_owned),
+        image: spec.image.clone(),
+        staging: staging(command, host.config),
+        ranks,
+        workdir,
+        grace: spec.on_lost_contact.grace,
+        renewed_at: command.renewed_at,
+        max_runtime: spec.max_runtime,
+        notice: host.config.notice,
+        log_bytes: host.config.logs.file_bytes.0,
+        log_files: host.config.logs.files,
+        cookie,
+        boot: clock::boot_id().map_err(|e| format!("the boot id cannot be read: {e}"))?,
+        contacts: host.config.contacts(),
+        news: host.config.news(),
+        cgroup: host.config.cgroups,
+        inherit: false,
+        first_rank: 0,
+        notice_signal: warning.signal,
+        notice_to: warning.to,
+        warn_before: warning.before,
+        warn_command: warning.command,
+        echo: false,
+        remote: None,
+        secrets: spec.secrets.clone(),
+        replica: spec.requirements.replica.is_some(),
+        sampling: sampling(command, host.config, devices.unwrap_or_default()),
+    })
+}
+
+/// One guard samples the GPUs of all ranks. Declared GPUs have nothing to sample.
+fn sampling(command: &StartCommand, config: &LocalConfig, real: &[Device]) -> Option<Sampling> {
+    let slots = command.shares.iter().flat_map(|share| &share.gpus);
+    let devices: Vec<String> =
+        slots.filter_map(|slot| Some(real.get(*slot as usize)?.identity()?.to_owned())).collect();
+    Some(Sampling {
+        gpus: devices.len() as u32,
+        devices,
+        ..Sampling::of(config.sample_every, &command.spec)?
+    })
+}
+
+/// What it needs: datasets lie where they are declared, so they are there; its image is seen to by the guard.
+fn staging(command: &StartCommand, config: &LocalConfig) -> Staging {
+    let here = |name: &&String| config.datasets.contains_key(name.as_str());
+    let data = command
+        .spec
+        .data
+        .iter()
+        .filter(here)
+        .map(|name| Part::needed(PartKind::Data, name).there(config.dataset_bytes.get(name).copied()));
+    let image = command.spec.image.iter().map(|image| Part::needed(PartKind::Image, image));
+    Staging { parts: data.chain(image).collect(), at: clock::wall() }.bounded()
+}
+
+/// A port that was free a moment ago.
+fn free_port() -> std::io::Result<u16> {
+    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
+}
+
+fn rank_spec(
+    command: &StartCommand,
+    host: &Host<'_>,
+    devices: Option<&[Device]>,
+    isolation: Option<&Isolation>,
+    common: &Common<'_>,
+    rank: usize,
+    workdir: &Path,
+) -> Result<RankSpec, String> {
+    let spec = &command.spec;
+    let share = command.shares.get(rank).ok_or("it was given too few nodes")?;
+    let mut env = common.env.clone();
+    for name in ["STARLING_RANK", "RANK", "NODE_RANK"] {
+        set(&mut env, name, rank);
+    }
+    let gpus = Assignment::of(share, devices, &host.config.declared)?;
+    for (name, value) in gpus.variables(spec.image.is_some()) {
+        set(&mut env, name, value);
+    }
+    if devices.is_none() {
+        set(&mut env, "STARLING_GPUS_VIRTUAL", 1);
+    }
+    let mut argv = match &spec.run {
+        Run::Script(script) => vec![SHELL.into(), "-c".into(), script.clone()],
+        Run::Argv(argv) => batch_script::command(spec).unwrap_or_else(|| argv.clone()),
+        Run::Image if spec.image.is_none() => return Err("it has neither a command nor an image".into()),
+        Run::Image => Vec::new(),
+    };
+    let Some(image) = &spec.image else {
+        view::wrap(spec, view::OWN_BINARY, false, &mut argv, &mut env);
+        job_cache::offer(&mut env, common.cache);
+        return Ok(RankSpec { argv, env: inherit(env, &INHERITED), container: None });
+    };
+    let runtime = host
+        .runtime
+        .ok_or_else(|| format!("image {image} needs podman or docker, and this cluster has neither"))?;
+    if let Some(name) = spec.secrets.iter().find(|name| container::steers_the_client(name)) {
+        return Err(format!(
+            "the container runtime itself would obey the variable {name}, so rename that secret"
+        ));
+    }
+    let name = format!("starling-{}-{rank}", command.key);
+    let checkpoint = checkpoints_to_share(command, isolation)?;
+    let declared = spec.data.iter().filter(|name| !command.data.paths.contains_key(*name));
+    let declared = declared.filter_map(|name| host.config.datasets.get(name));
+    // A runtime refuses to mount twice at one path, and two entries may name the same files.
+    let stored: std::collections::BTreeSet<&PathBuf> = command.data.mounts.iter().collect();
+    let mut mounts = ContainerMounts {
+        writable: std::iter::once(workdir.to_owned()).chain(checkpoint).collect(),
+        read_only: declared.chain(stored).cloned().collect(),
+        options: Vec::new(),
+    };
+    if let Some(isolation) = isolation {
+        mounts = isolation.container_mounts(command, mounts, container::is_podman(runtime))?;
+    }
+    let binary = match binary::mounts(&host.config.self_exe, &host.config.state_dir) {
+        Ok(mounts) => mounts,
+        Err(error) if spec.files.is_some() || !spec.requirements.mounts.is_empty() => {
+            return Err(format!("cannot mount the starling binary: {error}"));
+        }
+        // Such a job is unlikely to call it.
+        Err(_) => Vec::new(),
+    };
+    let mut options = container::memory_options(runtime, spec.requirements.shm_size);
+    options.extend(gpus.container_options(container::is_podman(runtime)));
+    // Only the helper sees whether the image brings caches of its own.
+    if !spec.requirements.mounts.is_empty() || spec.files.is_some() && !argv.is_empty() {
+        view::wrap_always(spec, binary::IN_CONTAINER, true, &mut argv, &mut env);
+        call_loader(&mut argv, &binary);
+        job_cache::offer(&mut env, common.cache);
+        mounts.writable.extend_from_slice(common.cache);
+    }
+    if !binary.is_empty() {
+        crate::guard::init::wrap(spec, &mut argv, &mut env);
+        call_loader(&mut argv, &binary);
+    }
+    for (folder, seen) in common.paths.mounts() {
+        options.extend(["-v".into(), format!("{}:{}", folder.display(), seen.display())]);
+    }
+    let stable = common.paths.translate(workdir);
+    let run = ContainerRun {
+        name: &name,
+        image,
+        argv: &argv,
+        env: &env,
+        workdir: stable.as_deref().unwrap_or(workdir),
+        mounts: &mounts,
+        read_only: &binary,
+        options: &options,
+    };
+    let mut argv = container::command(runtime, &run);
+    argv.extend_from_slice(spec.entry_point_args());
+    if !spec.secrets.is_empty() {
+        // The runtime's own copy of the output would not be masked.
+        argv.insert(2, "--log-driver=none".into());
+    }
+    env.retain(|(name, _)| !container::steers_the_client(name));
+    Ok(RankSpec { argv, env: inherit(env, INHERITED.iter().chain(&CLIENT)), container: Some(name) })
+}
+
+/// Makes a command that starts a dynamically linked `starling` skip its script, because the image may have no shell.
+fn call_loader(argv: &mut Vec<String>, binary: &[binary::Mount]) {
+    if let [.., (_, library), (_, loader), (_, program), _script] = binary
+        && let Some(libraries) = library.parent()
+        && argv.first().is_some_and(|first| first == binary::IN_CONTAINER)
+    {
+        let words = [loader.as_path(), Path::new("--library-path"), libraries, program];
+        argv.splice(..1, words.map(|word| word.display().to_string()));
+    }
+}
+
+/// What a container must see of this machine to read and write checkpoints: else they would go with it. The job's own place is
+/// made a folder where there is nothing yet; a checkpoint that was published outside of it is shared instead, where it is there.
+fn checkpoints_to_share(
+    command: &StartCommand,
+    isolation: Option<&Isolation>,
+) -> Result<Option<PathBuf>, String> {
+    if let Some(spool) = spool_of(command) {
+        return Ok(Some(spool.shared()));
+    }
+    let own = command.spec.checkpoint.as_ref().map(|c| Path::new(&c.path)).filter(|path| path.is_absolute());
+    let outside = |path: &&Path| path.is_absolute() && own.is_none_or(|own| !path.starts_with(own));
+    let published = command.checkpoint.as_deref().map(Path::new).filter(outside).filter(|path| path.exists());
+    let may_create = |own: &Path| isolation.is_none_or(|isolation| isolation.may_create(&command.spec, own));
+    if let Some(own) = own.filter(|own| published.is_none() && !own.exists() && may_create(own)) {
+        std::fs::create_dir_all(own)
+            .map_err(|e| format!("its folder for checkpoints, {}: {e}", own.display()))?;
+    }
+    Ok(published.or(own).map(Path::to_owned))
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_base::PeerName;
+    use starling_model::spec::CheckpointSpec;
+
+    use super::*;
+    use crate::conformance::{key, script, start};
+
+    #[test]
+    fn a_container_gets_its_folder_for_checkpoints_and_its_client_none_of_the_jobs_daemon() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let saved = folder.path().join("not/yet").display().to_string();
+        let mut spec = script("true");
+        spec.image = Some("image".into());
+        spec.checkpoint = Some(CheckpointSpec { path: saved.clone(), every: None });
+        spec.env.insert("DOCKER_HOST".into(), "tcp://other".into());
+        let config =
+            LocalConfig::new(folder.path().into(), "/bin/true".into(), PeerName::new("a").expect("a name"));
+        let host =
+            Host { config: &config, dir: folder.path(), runtime: Some(Path::new("docker")), gpus: None };
+        let command = StartCommand { checkpoint: Some(format!("{saved}/step-7")), ..start(key(1), spec) };
+        let rank = guard_spec(&command, &host).expect("it can run").ranks.remove(0);
+        assert!(rank.argv.contains(&format!("{saved}:{saved}")) && Path::new(&saved).is_dir(), "{rank:?}");
+        assert!(rank.argv.contains(&"DOCKER_HOST=tcp://other".into()), "{rank:?}");
+        assert!(rank.env.iter().all(|(_, value)| value != "tcp://other"), "{rank:?}");
+
+        let with_args = starling_model::spec_input::parse_spec(b"image: tool\nentry_point: {args: [-n, 3]}");
+        let command = start(key(1), with_args.expect("a job").spec);
+        let argv = guard_spec(&command, &host).expect("it can run").ranks.remove(0).argv.join(" ");
+        assert!(argv.ends_with(" tool -n 3") && !argv.contains("--entrypoint"), "{argv}");
+    }
+}

@@ -1,0 +1,70 @@
+//! The last changes to a program's environment. They depend on its image, its home and its scripts, so they are made
+//! right before it is executed, where it runs and with its rights.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::path::Path;
+use std::process::Command;
+
+use crate::job_cache;
+use crate::scripts::Scripts;
+
+/// The variables that a program is about to get.
+pub(crate) type Variables = BTreeMap<String, String>;
+
+/// `inherits` says whether the program also gets this process's variables.
+pub(crate) fn adjust(program: &mut Command, inherits: bool) {
+    let text = |word: &OsStr| word.to_string_lossy().into_owned();
+    let inherited = std::env::vars_os().filter(|_| inherits).map(|(name, value)| (text(&name), text(&value)));
+    let own = program.get_envs().filter_map(|(name, value)| Some((text(name), text(value?))));
+    let variables: Variables = inherited.chain(own).collect();
+    let command: Vec<String> =
+        [program.get_program()].into_iter().chain(program.get_args()).map(text).collect();
+    let folder = program.get_current_dir().unwrap_or(Path::new(".")).to_owned();
+    let scripts = Scripts::of(&command, &folder);
+    program.envs(job_cache::accept(&variables, &scripts, &folder)).env_remove(job_cache::OFFER_VARIABLE);
+    for name in misleading(&variables, &scripts) {
+        program.env_remove(name);
+    }
+}
+
+/// Many Python scripts take `RANK` as a sign of torchrun, and then fail for lack of `LOCAL_RANK`. Lightning's workers
+/// would inherit it, and act as rank 0 until their trainer exists. On one node it says nothing, so it is left out
+/// unless the job seems to need it.
+fn misleading(variables: &Variables, scripts: &Scripts) -> &'static [&'static str] {
+    const NAMES: [&str; 2] = ["RANK", "WORLD_SIZE"];
+    let is_alone = variables.get("STARLING_NODES").is_some_and(|nodes| nodes == "1");
+    let python_needs = |name| scripts.python_names(name) && !scripts.python_names("LOCAL_RANK");
+    let is_needed = || {
+        NAMES.into_iter().any(|name| scripts.shell_names(name) || python_needs(name))
+            || python_needs("init_process_group")
+    };
+    if is_alone && !variables.contains_key("LOCAL_RANK") && scripts.has_python() && !is_needed() {
+        &NAMES
+    } else {
+        &[]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_python_script_on_one_node_does_not_get_half_of_torchruns_variables() {
+        let folder = tempfile::tempdir().expect("a folder");
+        for (nodes, command, script, has_rank) in [
+            ("1", "python t.py", "Trainer().fit()", false),
+            ("1", "python t.py", "if 'RANK' in env: env['LOCAL_RANK']", false),
+            ("1", "python t.py", "env['RANK']", true),
+            ("1", "torchrun --node-rank=$RANK t.py", "env['LOCAL_RANK']", true),
+            ("1", "./compiled", "", true),
+            ("2", "python t.py", "Trainer().fit()", true),
+        ] {
+            std::fs::write(folder.path().join("t.py"), script).expect("written");
+            let variables = [("STARLING_NODES".into(), nodes.into())].into();
+            let removed = misleading(&variables, &Scripts::of(&[command.into()], folder.path()));
+            assert_eq!(removed.is_empty(), has_rank, "{command}: {script}");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! What the `[jobs]` settings make the local and Slurm backends give an attempt: stable paths and a download cache.
+
+use std::path::Path;
+
+use starling_model::check::{Check, Verdict};
+use starling_model::config::{IsolationConfig, IsolationMethod, IsolationMode, JobsConfig};
+
+use crate::isolation::stable_paths::{CONSEQUENCE, WORKDIR};
+use crate::job_cache::{CacheShare, JobCache};
+
+/// The settings in effect at a backend.
+pub struct Provider {
+    stable_paths: bool,
+    cache: Result<Option<JobCache>, String>,
+}
+
+/// What one attempt gets. Keep it until the attempt's spec is written.
+#[derive(Default)]
+pub struct Provisions<'a> {
+    /// The mesh has users, whose jobs are kept apart.
+    pub has_users: bool,
+    /// The setting that rules out stable paths, if one does.
+    pub no_stable_paths: Option<&'static str>,
+    /// Its tenant's cache.
+    pub cache: CacheShare<'a>,
+}
+
+impl Provider {
+    /// `attempts` is the backend's folder of attempts. Blocks.
+    pub fn new(config: &JobsConfig, attempts: &Path) -> Self {
+        let cache = JobCache::open(config, attempts).map_err(|error| error.to_string());
+        Self { stable_paths: config.stable_paths, cache }
+    }
+
+    fn cache(&self) -> Option<&JobCache> {
+        self.cache.as_ref().ok()?.as_ref()
+    }
+
+    /// A container has its mounts however other jobs are isolated.
+    fn obstacle(&self, isolation: &IsolationConfig, has_image: bool) -> Option<&'static str> {
+        match (isolation.mode, isolation.method) {
+            _ if !self.stable_paths => Some("this cluster sets jobs.stable_paths to false"),
+            _ if has_image => None,
+            (IsolationMode::Off, _) => Some("this cluster sets isolation.mode to \"off\""),
+            (_, IsolationMethod::Landlock) => Some("this cluster sets isolation.method to \"landlock\""),
+            _ => None,
+        }
+    }
+
+    /// Blocks.
+    pub fn provide(
+        &self,
+        spec: &starling_model::JobSpec,
+        isolation: &IsolationConfig,
+        has_users: bool,
+    ) -> Provisions<'_> {
+        Provisions {
+            has_users,
+            no_stable_paths: self.obstacle(isolation, spec.image.is_some()),
+            cache: self.cache().map(|cache| cache.share(&spec.tenant)).unwrap_or_default(),
+        }
+    }
+
+    /// Call this when an attempt has been forgotten.
+    pub fn release(&self) {
+        self.cache().into_iter().for_each(JobCache::trim_soon);
+    }
+
+    /// What `doctor` says. It tries the mounts on this machine. `caveat` ends the sentence about them. Blocks.
+    pub fn checks(
+        &self,
+        isolation: &IsolationConfig,
+        binary: &Path,
+        folder: &Path,
+        caveat: &str,
+    ) -> Vec<Check> {
+        let problem = match self.obstacle(isolation, false) {
+            Some(why) => Some((why.to_owned(), "Remove that setting from the configuration.")),
+            None => crate::isolation::stable_paths::try_out(binary, folder).err().map(|why| {
+                let advice = "Allow user namespaces, as docs/how-to/isolation.md explains. If they are allowed, create \
+                              an empty folder /starling. Jobs with an image are not affected.";
+                (format!("this machine refuses the mounts ({why}){caveat}"), advice)
+            }),
+        };
+        let (verdict, text, advice) = match problem {
+            Some((why, advice)) => (
+                Verdict::Warning,
+                format!(
+                    "the paths of a job's folders change with each attempt, because {why}. {CONSEQUENCE}"
+                ),
+                advice,
+            ),
+            None => (
+                Verdict::Passed,
+                format!("jobs with checkpoints see their folder at {WORKDIR} in every attempt{caveat}"),
+                "",
+            ),
+        };
+        let cache = self.cache.as_ref().err().map(|why| Check {
+            verdict: Verdict::Warning,
+            about: "cache",
+            text: format!("jobs have no download cache, because its folder cannot be created: {why}"),
+            advice: "Check jobs.cache_path, and restart the peer.".into(),
+        });
+        [Check { verdict, about: "paths", text, advice: advice.into() }].into_iter().chain(cache).collect()
+    }
+}
