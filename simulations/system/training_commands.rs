@@ -1,1 +1,228 @@
-//! Ordinary training scripts: commands.
+//! The commands around a training run: resuming it, reading its files, chaining jobs and comparing a sweep.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use super::as_user::add_user;
+use super::harness::*;
+use super::mesh::{Mesh, Plan};
+use super::resuming::{durable, said};
+use super::user_files::cli_in;
+
+/// Saves one more step than it finds.
+const STEP: &str =
+    "mkdir -p results; n=$(($(cat results/step 2>/dev/null || echo 0) + 1)); echo $n >results/step";
+
+/// A project folder, from which commands are run against the first peer of a mesh.
+struct Project {
+    mesh: Mesh,
+    folder: PathBuf,
+}
+
+impl Project {
+    fn on<const N: usize>(plans: [Plan; N]) -> Self {
+        let mesh = Mesh::start(plans);
+        Self { folder: mesh.folder.path().join("project"), mesh }
+    }
+
+    fn state(&self) -> &Path {
+        &self.mesh.peers[0].state
+    }
+
+    fn write(&self, name: &str, content: &str) {
+        let path = self.folder.join(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+        fs::write(path, content).expect("a file");
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.folder.join(name)).expect(name).trim().to_owned()
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.folder.join(name).exists()
+    }
+
+    /// Runs a command line whose words are separated by spaces.
+    fn run(&self, line: &str) -> Out {
+        cli_in(&self.folder, self.state(), &line.split(' ').collect::<Vec<_>>())
+    }
+
+    fn submit(&self, line: &str) -> String {
+        self.run(&format!("--json {line}")).ok().json()["id"].as_str().expect("an id").to_owned()
+    }
+
+    #[track_caller]
+    fn expect(&self, line: &str, code: i32, words: &str) {
+        let done = self.run(line);
+        assert!(
+            done.code == code && (done.out.contains(words) || done.err.contains(words)),
+            "{line}: {done:?}"
+        );
+    }
+}
+
+#[test]
+fn a_failed_job_is_resumed_with_fixed_code_and_its_id_stays_good() {
+    let project = Project::on(["alpha", "beta"].map(Plan::new));
+    project.write("train.sh", &format!("{STEP}; echo $n >log-$n; exit 1"));
+    let id = project.submit("run --checkpoint ./results --checkpoint ./other -- sh train.sh");
+    project.expect(&format!("wait {id}"), 1, "starling resume");
+    project.expect(&format!("job {id} release"), 5, "starling resume");
+    project.expect(&format!("resume {id} --max-runtime soon"), 2, "max_runtime");
+    let second = project.submit(&format!("resume {id}"));
+    project.expect(&format!("wait {id}"), 1, "was resumed as");
+
+    project.write("train.sh", STEP);
+    let fixed = format!("resume {id} --workdir . --max-runtime 1h");
+    let third = project.submit(&fixed);
+    assert_eq!(project.submit(&fixed), third);
+    project.expect(&format!("wait {id}"), 0, &third[..8]);
+    assert_eq!(project.submit(&fixed), third, "also after it has succeeded");
+    project.expect(&format!("get {id} ../out"), 0, "was resumed as");
+    assert_eq!(
+        ["log-1", "log-2", "results/step"].map(|name| project.read(&format!("../out/{name}"))),
+        ["1", "2", "3"]
+    );
+    let shown = project.run(&format!("job {second}")).ok().out;
+    for part in [&id[..8], &third[..8], "sh train.sh", "results, other"] {
+        assert!(shown.contains(part), "{part}: {shown}");
+    }
+    assert_eq!(project.run(&format!("--json job {second}")).ok().json()["resumed_as"], third);
+    assert!(!project.has("results"));
+
+    let alpha = project.mesh.peer("alpha");
+    let (stranger, viewer) =
+        (add_user(alpha, "bob", "member", &["speech"]), add_user(alpha, "eve", "viewer", &["default"]));
+    assert_eq!(stranger.run(alpha, &["resume", &id]).code, 3);
+    assert_eq!(stranger.run(alpha, &["run", "--data", &format!("job:{id}"), "--", "true"]).code, 3);
+    assert_eq!(viewer.run(alpha, &["resume", &id]).code, 5);
+}
+
+#[test]
+fn single_paths_come_from_a_running_job_and_from_an_older_checkpoint() {
+    let project = Project::on(["alpha", "beta"].map(Plan::new));
+    let save = format!("{STEP}; \"$STARLING_BIN\" checkpoint commit --wait");
+    let start = "mkdir -p results/big; echo x >results/big/model";
+    project.write(
+        "train.sh",
+        &format!("{start}; {save}; {save}; echo now >curve; echo ready $n; exec sleep 600"),
+    );
+    let id = project.submit("run --cluster beta --checkpoint results -- sh train.sh");
+    said(project.state(), &id, "ready 2");
+    durable(project.state(), &id, "1.2");
+    project.expect(&format!("resume {id}"), 5, "has not ended");
+    project.expect(&format!("get {id} ../none"), 5, "--path");
+    project.expect(&format!("get {id} ../live --path ./curve"), 0, "1 file");
+    project.expect(&format!("get {id} ../all --path ."), 0, "checkpoint 1.2");
+    project.expect(&format!("get {id} ../old --from-checkpoint 1.1 --path results/step"), 0, "1 file");
+    assert_eq!(
+        ["../live/curve", "../all/results/step", "../old/results/step"].map(|name| project.read(name)),
+        ["now", "2", "1"]
+    );
+    assert!(!project.has("../old/results/big"));
+    project.expect(&format!("get {id} ../none --path absent"), 3, "absent");
+    project.expect(&format!("get {id} ../some --path absent --path curve"), 7, "absent");
+    project.expect(&format!("get {id} --path ../x"), 2, "relative path");
+    project.expect(&format!("get {id} --from-checkpoint 9.9"), 3, "1.2, 1.1");
+
+    project.run(&format!("cancel {id}")).ok();
+    let next = project.submit(&format!("resume {id}"));
+    said(project.state(), &next, "ready 4");
+    project.expect(&format!("resume {id} --retries 3"), 5, "already been resumed");
+}
+
+#[test]
+fn a_job_reads_the_outputs_of_another() {
+    let project = Project::on(["alpha", "beta"].map(Plan::new));
+    project.write("train.sh", STEP);
+    project.write("test.sh", "echo \"found $(cat \"$STARLING_DATA/results/step\")\"");
+    project.submit("run --hold --name train --cluster alpha -- sh train.sh");
+    let reader = project.submit("run --cluster beta --data job:train --setup true -- sh test.sh");
+    let bare = project.submit(&format!("run --after {reader} -- true"));
+    let array = project.submit("run --hold --array 2 -- sh train.sh");
+    project.expect(&format!("run --data job:{bare} -- true"), 2, "keeps no outputs");
+    project.expect(&format!("run --data job:{array} -- true"), 2, "is an array");
+    project.run("job train release").ok();
+    said(project.state(), &reader, "found 1");
+    succeeded(project.state(), &bare);
+}
+
+#[test]
+fn a_sweep_is_compared_and_one_of_its_jobs_is_resumed() {
+    let project = Project::on([Plan::new("alpha")]);
+    let report = "echo starling-metrics: loss=$n.${STARLING_ARRAY_INDEX}5; [ $n -gt $STARLING_ARRAY_INDEX ]";
+    project.write("train.sh", &format!("{STEP}; {report}"));
+    let id = project.submit("run --array 2 --checkpoint results -- sh train.sh");
+    project.expect(&format!("wait {id}"), 1, "failed");
+    project.expect(&format!("resume {id}"), 5, "is an array");
+    project.expect(&format!("resume {id}.1 --wait"), 0, "succeeded");
+    let table = project.run(&format!("jobs --array {id}")).ok().out;
+    assert!(["loss", "1.05", "2.15"].iter().all(|part| table.contains(part)), "{table}");
+    project.expect(&format!("get {id} ../out --path results"), 0, "2 of 2");
+    assert_eq!(project.read("../out/1/results/step"), "2");
+}
+
+#[test]
+fn an_incomplete_result_is_never_a_plain_success() {
+    let project =
+        Project::on([Plan { tables: "[data]\noutput_bytes = \"1KiB\"\n".into(), ..Plan::new("alpha") }]);
+    project.write("train.sh", "echo small >note; head -c 5000 /dev/zero >model");
+    project.expect("run --name big --follow -- sh train.sh", 7, "incomplete");
+    for (line, code) in
+        [("wait big", 7), ("watch big", 7), ("get big ../out", 7), ("jobs", 0), ("job big", 0)]
+    {
+        project.expect(line, code, "incomplete");
+    }
+    assert_eq!((project.read("../out/note").len(), project.read("../out/model").len()), (5, 5000));
+    project.expect("run --data job:big -- true", 2, "incomplete");
+    project.expect("run --name sweep --array 2 --wait -- sh train.sh", 7, "incomplete");
+    project.expect("job sweep", 0, "incomplete");
+    project.expect("jobs --name sweep", 0, "failed");
+    project.expect("get sweep ../sweep", 7, "incomplete");
+}
+
+#[test]
+fn only_no_upload_runs_in_the_original_folder() {
+    let project = Project::on([Plan::new("alpha")]);
+    project.write("env/pyvenv.cfg", "");
+    project.write("conda/conda-meta/history", "");
+    project.write("mark.sh", "touch mark");
+    project.write("job.yaml", "workdir: .\nsetup: 'true'\nrun: sh mark.sh\n");
+    project.expect("run --wait --workdir . -- test ! -e env -a ! -e conda", 0, "virtual environment");
+    for (command, rest, words) in [
+        ("submit", "job.yaml", "read as a job file"),
+        ("submit", "--format skypilot job.yaml", "read as a SkyPilot task"),
+        ("run", "-e LOCAL_RANK= -- sh mark.sh", "succeeded"),
+    ] {
+        project.expect(&format!("{command} --wait {rest}"), 0, words);
+        assert!(!project.has("mark"), "{rest}");
+        project.expect(&format!("{command} --wait --no-upload {rest}"), 0, words);
+        fs::remove_file(project.folder.join("mark")).expect(rest);
+    }
+    project.write(".starlingignore", "!env\n");
+    project.run("run --wait --workdir . -- test -e env").ok();
+}
+
+#[test]
+fn a_cached_model_is_stored_with_its_content_and_other_links_only_on_request() {
+    let project = Project::on([Plan::new("alpha")]);
+    let link = |target: &str, at: &str| symlink(target, project.folder.join(at)).expect("a link");
+    project.write("models--x/blobs/0a", "weights");
+    project.write("models--x/snapshots/r/sub/plain", "");
+    project.write("elsewhere/file", "far");
+    link("../../blobs/0a", "models--x/snapshots/r/model");
+    link("../../../blobs/0a", "models--x/snapshots/r/sub/model");
+    link("../../../elsewhere", "models--x/snapshots/r/far");
+    let put = "data put model models--x/snapshots/r";
+    project.expect(put, 0, "--follow-links");
+    project.run("data get model first").ok();
+    assert_eq!(["first/model", "first/sub/model"].map(|name| project.read(name)), ["weights"; 2]);
+    assert!(project.folder.join("first/far").is_symlink());
+    assert!(!project.run(&format!("{put} --follow-links")).ok().err.contains("warning"));
+    project.run("data get model second").ok();
+    assert_eq!(project.read("second/far/file"), "far");
+    link("../models--x/snapshots/r", "elsewhere/back");
+    project.expect(&format!("{put} --follow-links"), 2, "leads back");
+}

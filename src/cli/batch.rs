@@ -14,7 +14,7 @@ use starling_model::spec_input::parse_before_upload;
 use super::args::{SubmitArgs, WaitArgs};
 use super::submit::{post, post_fallback, post_job};
 use super::upload::{Draft, Ready, Reason, Uploaded, Uploader};
-use super::{Asking, CommandResult, Failure, Reply, Table, exit, jobs, plain};
+use super::{Asking, CommandResult, Failure, Reply, Table, exit, plain, wait};
 
 /// What became of one file; an error has its exit code.
 type Answer = Result<SubmitDocument, (u8, ErrorBody)>;
@@ -94,7 +94,7 @@ pub async fn submit(asking: &Asking, args: SubmitArgs) -> CommandResult {
     let table = reply.text.trim_end();
     super::submit::announce(table, (!asking.json).then(|| table.to_owned()));
     let ids = answers.iter().flatten().map(|job| job.id.to_string()).collect();
-    jobs::wait(asking, WaitArgs { ids, timeout: None }).await.or_else(|failure| {
+    wait::wait(asking, WaitArgs { ids, timeout: None }).await.or_else(|failure| {
         // Its own code would say that nothing was submitted.
         let text = format!(
             "all jobs were accepted, but waiting for them failed: {}; continue with `starling wait ID…`\n",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use starling_client::client::{Client, ClientFailure, Target};
 use starling_client::documents::{EndpointList, wall_now};
 
-use crate::args::TokenCommand;
+use crate::args::{Action, TokenCommand};
 use crate::data::DataCommand;
 use crate::login::contexts::{self, Context};
 use crate::login::provider;
@@ -22,7 +22,7 @@ const LEARN_WITHIN: Duration = Duration::from_secs(3);
 const RESTARTS_MAX: u32 = 4;
 
 /// Runs a command that asks a peer.
-pub async fn run(global: &Global, command: Command) -> CommandResult {
+pub async fn run(global: &Global, command: Action) -> CommandResult {
     let asking = |client, token| Asking {
         client,
         style: Style::new(global.color),
@@ -91,7 +91,8 @@ async fn keep_track(name: &str, context: &Context, client: &Client) {
 }
 
 /// A change to "this peer" must not land at whichever peer happens to answer.
-fn check_one_peer(client: &Client, command: &Command) -> Result<(), Failure> {
+fn check_one_peer(client: &Client, action: &Action) -> Result<(), Failure> {
+    let Action::Released(command) = action else { return Ok(()) };
     let hint = match command {
         Command::Drain(args) | Command::Undrain(args) if args.cluster.is_none() => "name the cluster",
         Command::Node(NodeCommand::Cordon { target, .. } | NodeCommand::Uncordon(target))

@@ -36,7 +36,7 @@ pub async fn several(asking: &Asking, args: &SubmitArgs) -> CommandResult {
 }
 
 async fn examine(asking: &Asking, uploader: &mut Uploader<'_>, draft: Draft) -> CommandResult {
-    let named = draft.folder.as_ref().filter(|(_, reason)| *reason == Reason::Named);
+    let named = draft.folder.as_ref().filter(|(_, reason)| *reason != Reason::Implicit);
     let workdir = named.map(|(folder, _)| relative(folder).display().to_string());
     let preview = Preview::new(&draft.document, workdir.as_deref()).map_err(invalid)?;
     let mut reply = match placement(asking, uploader, draft.clone()).await {
@@ -104,8 +104,10 @@ fn header(preview: &Preview, folder: Option<&str>) -> String {
     comment(&text)
 }
 
-fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+/// The text as one word for a shell.
+pub fn shell_word(text: &str) -> String {
+    let is_plain =
+        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-=:,".contains(c));
     if is_plain { text.into() } else { format!("'{}'", plain(text).replace('\'', "'\\''")) }
 }
 

@@ -23,7 +23,7 @@ pub const EXIT_CODES: &[(u8, &str)] = &[
     ),
     (
         PARTIAL,
-        "Partial result: some peers did not answer (`jobs --complete`), only some jobs were handled (`submit`, `cancel`, `slurm scancel`), or outputs are missing (`get`, `wait`) or could not be exported (`wait`)",
+        "Partial result: some peers did not answer (`jobs --complete`), only some jobs were handled (`submit`, `cancel`, `slurm scancel`), or a job's result is incomplete (`get`, `wait`) or could not be exported (`wait`)",
     ),
     (FAULT, "An internal error, or a fault of this machine. Please report it"),
 ];
@@ -57,6 +57,9 @@ pub const UNKNOWN: u8 = 6;
 pub const PARTIAL: u8 = 7;
 /// A fault.
 pub const FAULT: u8 = 8;
+
+/// The error code for a result that is incomplete and has nothing to download.
+pub(crate) const INCOMPLETE_RESULT: &str = "incomplete_result";
 
 /// Why a command did not do what it says.
 #[derive(Debug, thiserror::Error)]
@@ -183,6 +186,7 @@ impl From<starling_data::Error> for Failure {
 fn api_code(status: u16, code: &str) -> u8 {
     match (status, code) {
         (_, "unreachable" | "stopping" | "untrusted") => UNREACHABLE,
+        (_, INCOMPLETE_RESULT) => PARTIAL,
         (400 | 413 | 422, _) => USAGE,
         (404, _) => NOT_FOUND,
         (504, _) => UNKNOWN,

@@ -1,30 +1,34 @@
-//! `starling get`: downloads a job's outputs or newest checkpoint through any peer.
+//! `starling get`: downloads a job's outputs, a checkpoint, or single files of them through any peer.
+
+mod layers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use axum::http::Method;
 use serde::Serialize;
 use serde_json::json;
 use starling_base::{JobId, TreeId};
 use starling_client::client::{ClientFailure, escape};
 use starling_client::documents::{
-    CheckpointsDocument, ErrorBody, JobDocument, JobList, KeptCheckpoint, OutputList, OutputsState,
-    size_words,
+    CheckpointsDocument, ErrorBody, JobDetails, JobDetailsList, KeptCheckpoint, LayerDocument, OutputList,
+    OutputsState, ResultDocument, size_words, wall_now,
 };
-use starling_data::{ErrorKind, Kind, Manifest, Transfer};
+use starling_data::{ErrorKind, Manifest, Transfer};
 use starling_host::say;
+use starling_model::JobState;
+use starling_model::files::Tree;
 
+use self::layers::Download;
 use super::args::GetArgs;
 use super::upload::older_peer;
-use super::{Asking, CommandResult, Failure, Reply, exit, plain, progress};
+use super::{Asking, CommandResult, Failure, Reply, brief, exit, plain, progress, resume, submit};
 
 /// The most jobs that an array has.
 const ARRAY_JOBS_MAX: usize = 10_000;
 /// How often, and at what interval, a download asks whether an ended attempt's last checkpoint has arrived.
 const SAVING_ROUNDS: u32 = 2_400;
 const SAVING_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
-/// How many broken links a warning names.
-const LINKS_SHOWN: usize = 10;
 
 /// The outputs of one job, after their download.
 #[derive(Serialize)]
@@ -41,6 +45,10 @@ struct Fetched {
 }
 
 impl Fetched {
+    fn code(&self) -> u8 {
+        if self.note.is_some() { exit::PARTIAL } else { exit::OK }
+    }
+
     fn text(&self) -> String {
         let note =
             self.note.iter().map(|note| format!("  incomplete: {}\n", plain(note))).collect::<String>();
@@ -50,61 +58,200 @@ impl Fetched {
 
 /// `starling get ID [DIR]`
 pub async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
-    let job: JobDocument = asking.client.get(&format!("/v1/jobs/{}", escape(&args.id))).await?;
-    if args.checkpoint {
-        return get_checkpoint(asking, job, args.dir).await;
+    let job = match args.from_checkpoint {
+        // A checkpoint's name holds only within one job.
+        Some(_) => asking.client.get(&format!("/v1/jobs/{}", escape(&args.id))).await?,
+        None => resume::latest(asking, &args.id).await?,
+    };
+    if args.checkpoint || args.from_checkpoint.is_some() {
+        return get_checkpoint(asking, job, args).await;
     }
     let folder = args.dir.unwrap_or_else(|| PathBuf::from(format!("results-{}", job.id.short())));
     if job.outputs_state() == OutputsState::InParts {
-        return get_parts(asking, &job, &folder).await;
+        return get_parts(asking, &job, &folder, &args.path).await;
     }
-    let fetched = fetch(asking, &job, &folder).await?;
-    let code = if fetched.note.is_some() { exit::PARTIAL } else { exit::OK };
-    Ok(Reply::new(&fetched, fetched.text()).with_code(code))
+    let fetched = fetch(asking, job, &folder, &args.path).await?;
+    Ok(Reply::new(&fetched, fetched.text()).with_code(fetched.code()))
 }
 
-/// `starling get ID --checkpoint`
-async fn get_checkpoint(asking: &Asking, mut job: JobDocument, folder: Option<PathBuf>) -> CommandResult {
-    let (id, checkpoints) = (job.id.short(), |job: &JobDocument| job.files.as_ref()?.checkpoints.clone());
-    let copied = |kept: &KeptCheckpoint| {
-        kept.stored.copies.iter().any(|copy| copy.confirmed || copy.problem.is_some())
-    };
-    let done = job.done;
-    let coming = |all: CheckpointsDocument| all.saving || (done && !all.kept.first().is_none_or(copied));
+fn not_found(code: &str, message: String, hint: &str) -> Failure {
+    ClientFailure::Api(404, ErrorBody { code: code.into(), message, hint: hint.into(), details: Vec::new() })
+        .into()
+}
+
+fn checkpoints(job: &JobDetails) -> Option<&CheckpointsDocument> {
+    job.files.as_ref()?.checkpoints.as_ref()
+}
+
+fn is_copied(kept: &KeptCheckpoint) -> bool {
+    kept.stored.copies.iter().any(|copy| copy.confirmed || copy.problem.is_some())
+}
+
+/// The checkpoints that can be downloaded, newest first.
+fn readable_checkpoints(job: &JobDetails) -> impl Iterator<Item = &KeptCheckpoint> {
+    checkpoints(job).into_iter().flat_map(|all| &all.kept).filter(|kept| is_copied(kept))
+}
+
+/// Whether a newer checkpoint than those is about to arrive.
+fn is_saving(job: &JobDetails) -> bool {
+    checkpoints(job).is_some_and(|all| all.saving || (job.done && !all.kept.first().is_none_or(is_copied)))
+}
+
+/// Reads the job again for as long as something of it `is_coming`, within a bound.
+async fn await_files(
+    asking: &Asking,
+    mut job: JobDetails,
+    is_coming: fn(&JobDetails) -> bool,
+) -> Result<JobDetails, Failure> {
     for round in 0..SAVING_ROUNDS {
-        if !checkpoints(&job).is_some_and(coming) {
+        if !is_coming(&job) {
             break;
         }
         if round == 4 {
-            say!("waiting for the last checkpoint of job {id}");
+            say!("waiting for the last files of job {} to be stored", job.id.short());
         }
         tokio::time::sleep(SAVING_PAUSE).await;
         job = asking.client.get(&format!("/v1/jobs/{}", job.id)).await?;
     }
-    let Some(newest) = checkpoints(&job).and_then(|all| all.kept.into_iter().find(copied)) else {
-        let hint = "a job needs `--checkpoint auto`, and must have written into $CHECKPOINT_PATH and then committed, succeeded or been warned; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP";
-        let error = ErrorBody {
-            code: "no_checkpoint".into(),
-            message: format!("job {id} has no stored checkpoint"),
-            hint: hint.into(),
-            details: Vec::new(),
-        };
-        return Err(ClientFailure::Api(404, error).into());
-    };
-    let folder = folder.unwrap_or_else(|| PathBuf::from(format!("checkpoint-{id}")));
-    warn_if_not_empty(&folder);
-    let fetched = download(asking, job.id, newest.stored.tree, &folder).await?;
-    let mut document = json!(fetched);
-    document["checkpoint"] = json!(newest.name);
-    Ok(Reply::new(&document, format!("checkpoint {} in {}", plain(&newest.name), fetched.text())))
+    Ok(job)
 }
 
-async fn fetch(asking: &Asking, job: &JobDocument, folder: &Path) -> Result<Fetched, Failure> {
-    // If there is nothing to download, this request says why.
-    let listing = format!("/v1/jobs/{}/outputs?limit=1", job.id);
-    let OutputList { tree, .. } = asking.client.get(&listing).await.map_err(older_peer)?;
-    let note = job.files.as_ref().and_then(|files| files.outputs_note.clone());
-    Ok(Fetched { note, ..download(asking, job.id, tree, folder).await? })
+/// `starling get ID --checkpoint`
+async fn get_checkpoint(asking: &Asking, job: JobDetails, args: GetArgs) -> CommandResult {
+    let (id, job) = (job.id.short(), await_files(asking, job, is_saving).await?);
+    let is_wanted =
+        |kept: &&KeptCheckpoint| args.from_checkpoint.as_ref().is_none_or(|name| *name == kept.name);
+    let Some(kept) = readable_checkpoints(&job).find(is_wanted) else {
+        let names: Vec<&str> = readable_checkpoints(&job).map(|kept| kept.name.as_str()).collect();
+        let (which, hint) = match names.is_empty() {
+            true => ("", "a job needs `--checkpoint FOLDER` or `--checkpoint auto`, and must have saved there; in an array or a job with groups, name one job, as ID.INDEX or ID.GROUP".into()),
+            false => (" of that name", format!("it has {}", names.join(", "))),
+        };
+        return Err(not_found("no_checkpoint", format!("job {id} has no stored checkpoint{which}"), &hint));
+    };
+    let folder = args.dir.unwrap_or_else(|| PathBuf::from(format!("checkpoint-{id}")));
+    warn_if_not_empty(&folder);
+    let mut download = Download::new(job.id, &folder, &args.path);
+    download.add(asking, LayerDocument::whole(kept.stored.tree)).await?;
+    if args.from_checkpoint.is_none() {
+        download.problems.extend(job.result_problem.clone());
+        download.problems.extend(is_saving(&job).then(|| "a newer checkpoint is still being stored".into()));
+    }
+    let fetched = download.finish()?;
+    let mut document = json!(fetched);
+    document["checkpoint"] = json!(kept.name);
+    Ok(Reply::new(&document, format!("checkpoint {} in {}", plain(&kept.name), fetched.text()))
+        .with_code(fetched.code()))
+}
+
+/// Downloads the outputs of one job.
+async fn fetch(
+    asking: &Asking,
+    job: JobDetails,
+    folder: &Path,
+    paths: &[PathBuf],
+) -> Result<Fetched, Failure> {
+    // Whether a result is complete is known only when it is stored, so that is awaited unless something holds it up.
+    let is_coming = |job: &JobDetails| {
+        let Some(files) = job.files.as_ref().filter(|files| job.done && files.outputs_problem.is_none())
+        else {
+            return false;
+        };
+        is_saving(job)
+            || (files.outputs_state == OutputsState::Copying
+                && files.outputs.as_ref().is_none_or(|stored| !stored.durable))
+    };
+    let job = await_files(asking, job, is_coming).await?;
+    let mut download = Download::new(job.id, folder, paths);
+    let result = match asking.client.get(&format!("/v1/jobs/{}/result", job.id)).await {
+        Err(ClientFailure::Api(_, error)) if error.code == "no_route" => ResultDocument::default(),
+        answer => answer?,
+    };
+    let mut layers = result.layers;
+    if !job.done && !paths.is_empty() {
+        add_unfinished(asking, &job, paths, &mut download).await?;
+    } else if layers.is_empty() || !job.done || !result.collected {
+        // If there is nothing to download, this request says why. It is also all that an older peer knows.
+        match asking.client.get(&format!("/v1/jobs/{}/outputs?limit=1", job.id)).await.map_err(older_peer) {
+            Ok(OutputList { tree, .. }) if layers.is_empty() => layers.push(LayerDocument::whole(tree)),
+            Ok(_) => {}
+            Err(ClientFailure::Api(404, _)) if job.is_incomplete() => {}
+            Err(failure) => return Err(failure.into()),
+        }
+    }
+    let mut unreachable = None;
+    for layer in layers.into_iter().rev() {
+        match download.add(asking, layer).await {
+            Err(failure) if matches!(failure.code(), exit::NOT_FOUND | exit::UNREACHABLE) => {
+                download.problems.push(format!("some files could not be read: {failure}"));
+                unreachable = Some(failure);
+            }
+            added => added?,
+        }
+    }
+    let note = job
+        .files
+        .as_ref()
+        .and_then(|files| files.outputs_note.clone())
+        .filter(|_| job.done && job.result.is_none());
+    let problem = job.result_problem.clone().or(result.problem).or(note).filter(|_| job.done);
+    match (download.is_empty(), unreachable, &problem) {
+        (true, _, Some(why)) => {
+            let message = format!("job {} has no outputs to download: {why}", job.id.short());
+            return Err(not_found(
+                exit::INCOMPLETE_RESULT,
+                message,
+                "`starling job` with its id shows what became of them",
+            ));
+        }
+        (true, Some(failure), None) => return Err(failure),
+        _ => download.problems.extend(problem),
+    }
+    result.remarks.iter().for_each(|remark| say!("starling: warning: {}", plain(remark)));
+    download.finish()
+}
+
+/// Adds the paths as they are in the running attempt's folder or, failing that, in the job's newest checkpoint.
+async fn add_unfinished(
+    asking: &Asking,
+    job: &JobDetails,
+    paths: &[PathBuf],
+    download: &mut Download<'_>,
+) -> Result<(), Failure> {
+    let id = job.id.short();
+    let names: Option<Vec<&str>> =
+        paths.iter().map(|path| path.to_str().filter(|name| !name.is_empty())).collect();
+    if let Some(names) = names.filter(|_| job.state == JobState::Running) {
+        // Only the peer that had the tree made knows of it.
+        let live = async {
+            let one = Asking { client: asking.client.pinned().await?, ..asking.clone() };
+            let body = submit::payload(json!({ "paths": names }).to_string().into_bytes());
+            let tree: Tree =
+                one.client.send(Method::POST, &format!("/v1/jobs/{}/live-files", job.id), body).await?;
+            download.add(&one, LayerDocument::whole(tree.id)).await
+        };
+        match live.await {
+            Ok(()) => say!("starling: job {id} is running, so a file that it is writing may be unfinished"),
+            Err(failure) => {
+                say!("starling: warning: cannot read the folder of job {id}: {}", plain(&failure.to_string()))
+            }
+        }
+    }
+    let missing = download.missing();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let Some(kept) = readable_checkpoints(job).next() else {
+        say!(
+            "starling: job {id} has not ended and has no checkpoint; using the outputs of its earlier attempts"
+        );
+        return Ok(());
+    };
+    let age = brief(wall_now().0.saturating_sub(kept.taken_at_ms));
+    say!("starling: job {id} has not ended; using its checkpoint {}, taken {age} ago", plain(&kept.name));
+    let mut layer = LayerDocument::whole(kept.stored.tree);
+    layer.only = missing;
+    download.add(asking, layer).await
 }
 
 /// Downloads a tree from the routes under `prefix`, and shows the progress.
@@ -115,13 +262,32 @@ pub async fn download_tree(
     folder: &Path,
     what: &str,
 ) -> Result<(Arc<Manifest>, Transfer), Failure> {
+    download_selected(asking, prefix, tree, folder, what, |_| true).await
+}
+
+/// As [`download_tree`], for the paths that `select` accepts. The manifest is that of the whole tree.
+async fn download_selected(
+    asking: &Asking,
+    prefix: &str,
+    tree: TreeId,
+    folder: &Path,
+    what: &str,
+    select: impl Fn(&Path) -> bool + Clone + Send + Sync + 'static,
+) -> Result<(Arc<Manifest>, Transfer), Failure> {
     if let Some(file) = folder.ancestors().find(|path| path.exists() && !path.is_dir()) {
         let text = format!("{} is not a folder", file.display());
         return Err(Failure::usage(text, "name a folder to download into; it is created if necessary"));
     }
     let fetch = async |one: &Asking| {
         let remote = one.client.trees(prefix)?;
-        let download = || remote.download(tree, folder, progress::meter(format!("downloading {what}")));
+        let download = || {
+            remote.download_selected(
+                tree,
+                folder,
+                select.clone(),
+                progress::meter(format!("downloading {what}")),
+            )
+        };
         Ok(match download().await {
             // The holder now knows that its copy is damaged, so the second try reads another.
             Err(error) if error.kind == ErrorKind::Corrupt => download().await?,
@@ -140,42 +306,8 @@ pub(crate) fn warn_if_not_empty(folder: &Path) {
     }
 }
 
-async fn download(asking: &Asking, job: JobId, tree: TreeId, folder: &Path) -> Result<Fetched, Failure> {
-    let prefix = format!("/v1/jobs/{job}/trees");
-    let (manifest, received) = download_tree(asking, &prefix, tree, folder, &job.short()).await?;
-    warn_of_broken_links(&manifest, folder);
-    Ok(Fetched {
-        id: job,
-        folder: folder.display().to_string(),
-        tree,
-        files: manifest.files(),
-        bytes: manifest.bytes(),
-        received_bytes: received.content_bytes,
-        note: None,
-    })
-}
-
-/// Names the downloaded symbolic links that lead to nothing among the outputs.
-fn warn_of_broken_links(outputs: &Manifest, folder: &Path) {
-    let Ok(root) = folder.canonicalize() else { return };
-    let is_kept = |link: &Path| {
-        let Ok(end) = root.join(link).canonicalize() else { return false };
-        end == root || end.strip_prefix(&root).is_ok_and(|path| outputs.entry(path).is_some())
-    };
-    let mut broken = outputs.entries().iter().filter_map(|entry| match entry.kind {
-        Kind::Symlink { target } if !is_kept(&entry.path) => Some((folder.join(&entry.path), target)),
-        _ => None,
-    });
-    for (link, target) in broken.by_ref().take(LINKS_SHOWN) {
-        say!("starling: warning: {link:?} is a link to {target:?}, which is not among the outputs");
-    }
-    if let more @ 1.. = broken.count() {
-        say!("starling: warning: {more} more links point to files that are not among the outputs");
-    }
-}
-
 /// The jobs of an array by index, or the groups of a job by name, and how many of them could not be listed.
-async fn parts(asking: &Asking, job: &JobDocument) -> Result<(Vec<(String, JobDocument)>, usize), Failure> {
+async fn parts(asking: &Asking, job: &JobDetails) -> Result<(Vec<(String, JobDetails)>, usize), Failure> {
     let mut parts = Vec::new();
     for group in &job.groups {
         match asking.client.get(&format!("/v1/jobs/{}", group.id)).await {
@@ -185,10 +317,10 @@ async fn parts(asking: &Asking, job: &JobDocument) -> Result<(Vec<(String, JobDo
         }
     }
     if job.array.is_some() {
-        let list: JobList =
+        let list: JobDetailsList =
             asking.client.get(&format!("/v1/jobs?array={}&limit={ARRAY_JOBS_MAX}", job.id)).await?;
         let indexed = list.jobs.into_iter().filter_map(|part| Some((part.array_of.as_ref()?.index, part)));
-        let by_index: std::collections::BTreeMap<u32, JobDocument> = indexed.collect();
+        let by_index: std::collections::BTreeMap<u32, JobDetails> = indexed.collect();
         parts.extend(by_index.into_iter().map(|(index, part)| (index.to_string(), part)));
     }
     let all = job.array.as_ref().map_or(job.groups.len(), |array| array.size as usize);
@@ -197,7 +329,7 @@ async fn parts(asking: &Asking, job: &JobDocument) -> Result<(Vec<(String, JobDo
 }
 
 /// Downloads the outputs of each job into a folder of its own, and goes on past jobs that have none.
-async fn get_parts(asking: &Asking, job: &JobDocument, folder: &Path) -> CommandResult {
+async fn get_parts(asking: &Asking, job: &JobDetails, folder: &Path, paths: &[PathBuf]) -> CommandResult {
     let (parts, unlisted) = parts(asking, job).await?;
     let (mut entries, mut fetched, mut complete, mut worst) = (Vec::new(), 0, unlisted == 0, exit::NOT_FOUND);
     for (name, part) in &parts {
@@ -206,13 +338,21 @@ async fn get_parts(asking: &Asking, job: &JobDocument, folder: &Path) -> Command
             let text = format!("{name:?} is not the name of a group");
             return Err(ClientFailure::Protocol(asking.client.target().clone(), text).into());
         }
-        match fetch(asking, part, &folder.join(name)).await {
+        let latest = async {
+            fetch(asking, resume::follow(asking, part.clone()).await?, &folder.join(name), paths).await
+        };
+        match latest.await {
             Ok(done) => {
                 say!("{}", done.text().trim_end());
                 (fetched, complete) = (fetched + 1, complete && done.note.is_none());
                 entries.push(json!(done));
             }
-            Err(failure) if matches!(failure.code(), exit::NOT_FOUND | exit::REFUSED | exit::UNREACHABLE) => {
+            Err(failure)
+                if matches!(
+                    failure.code(),
+                    exit::NOT_FOUND | exit::REFUSED | exit::UNREACHABLE | exit::PARTIAL
+                ) =>
+            {
                 let error: ErrorBody = failure.document().error;
                 say!("{name}: {}", plain(&error.message));
                 (complete, worst) = (false, worst.max(failure.code()));

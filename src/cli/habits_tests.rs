@@ -26,7 +26,9 @@ fn state_is_a_filter_or_a_folder() {
         ("starling --state running jobs", "running", None),
         ("starling --state jobs jobs --state R", "jobs", Some("running")),
     ] {
-        let Cli { global, command: Command::Jobs(args) } = parse(words(line)).expect(line) else {
+        let Invocation { global, action: Action::Released(Command::Jobs(args)) } =
+            parse(words(line)).expect(line)
+        else {
             panic!("{line}")
         };
         assert_eq!((global.state, args.states.as_deref()), (Some(folder.into()), states), "{line}");

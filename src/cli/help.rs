@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
-use clap::CommandFactory;
 use clap::builder::styling::Styles;
 use serde_json::json;
 
 use super::output::count;
-use super::{Cli, CommandResult, Failure, Reply};
+use super::{CommandResult, Failure, Reply, command_line};
 
 /// A command's name and its examples. A subcommand shows those of its parent's examples that call it.
 type Entry = (&'static str, &'static [&'static str]);
@@ -18,9 +17,12 @@ const GROUPS: &[(&str, &[Entry])] = &[
     ("Jobs", &[
         ("run", &[
             "starling run --gpus 1 --follow -- python train.py",
+            "starling run --gpus 2 --checkpoint ./results -- python train.py",
+            "starling run --data job:train -- python evaluate.py",
             "starling run --cluster berlin --array 0-9 -e LR=0.01 -- ./sweep.sh",
         ]),
         ("submit", &["starling submit job.yaml", "starling submit train.sbatch --env EPOCHS=3 --wait"]),
+        ("resume", &["starling resume train", "starling resume k3vq7m2a --workdir . --max-runtime 12h"]),
         ("jobs", &["starling jobs --state running", "starling jobs --tenant vision --since 2h"]),
         ("job", &["starling job train", "starling job k3vq7m2a release"]),
         ("why", &["starling why train"]),
@@ -59,7 +61,7 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "starling secret rm HF_TOKEN --tenant vision",
             "starling secret rotate-key",
         ]),
-        ("get", &["starling get train ./results"]),
+        ("get", &["starling get train ./out", "starling get train --path results/runs", "starling get train --from-checkpoint 2.14"]),
         ("data", &[
             "starling data put corpus ./corpus",
             "starling data put patients s3://clinic/scans --region eu --compliance gdpr",
@@ -170,7 +172,7 @@ const INTRODUCTION: &[&str] = &["starling demo", "starling up", "starling run --
 
 /// The command line with its groups and examples.
 pub fn command() -> clap::Command {
-    let root = Cli::command();
+    let root = command_line();
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());
     // clap cannot group subcommands, so the template lists them itself.
@@ -208,7 +210,7 @@ fn with_examples(command: clap::Command, examples: &[&str]) -> clap::Command {
 /// `starling completions SHELL`
 pub fn completions(shell: clap_complete::Shell) -> Reply {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "starling", &mut script);
+    clap_complete::generate(shell, &mut command_line(), "starling", &mut script);
     let script = String::from_utf8_lossy(&script).into_owned();
     Reply::new(&json!({ "shell": shell.to_string(), "script": script }), script)
 }
@@ -250,7 +252,7 @@ mod tests {
 
     #[test]
     fn every_command_is_in_one_group() {
-        let root = Cli::command();
+        let root = command_line();
         let mut defined: Vec<&str> = visible(&root).map(clap::Command::get_name).collect();
         let mut listed: Vec<&str> =
             GROUPS.iter().flat_map(|(_, entries)| *entries).map(|entry| entry.0).collect();
@@ -284,13 +286,15 @@ mod tests {
     fn completions_and_man_pages_cover_nested_commands() {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let script = completions(shell).text;
-            assert!(script.contains("squeue") && script.contains("max-runtime"), "{shell}");
+            assert!(script.contains("squeue") && script.contains("checkpoint-every"), "{shell}");
         }
         let dir = tempfile::tempdir().expect("a folder");
         let dir = dir.path().join("man1");
         write_man_pages(&dir).expect("written");
         let page = |name: &str| std::fs::read_to_string(dir.join(name)).expect(name);
         assert!(page("starling.1").contains("starling\\-jobs(1)"));
+        assert!(page("starling-resume.1").contains("Continue an ended job"));
+        assert!(page("starling-run.1").contains("Submit a command"));
         assert!(page("starling-tenant-set.1").contains("starling tenant set vision"));
         assert!(!page("starling-run.1").contains('\x1b') && !dir.join("starling-guard.1").exists());
         assert!(write_man_pages(&dir.join("starling.1")).is_err());

@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use starling_base::decode;
 use starling_host::say;
-use starling_model::brought;
+use starling_model::brought::{self, Format};
 use starling_model::input::{self, Mistake, pasted, show};
-use starling_model::sbatch::CommandLine;
+use starling_model::sbatch::{CommandLine, batch_script};
 use starling_model::spec::limits::DOCUMENT_BYTES_MAX;
-use starling_model::spec_input::{Document, folder_to_upload, with_env, without_credentials};
+use starling_model::spec_input::{
+    Document, folder_to_upload, job_before_upload, with_env, with_keys, without_credentials,
+};
 
 use super::args::SubmitArgs;
 use super::upload::{self, Draft, Reason};
@@ -21,13 +23,20 @@ use super::{Asking, Failure, alternatives, mounts, plain, sbatch};
 pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Draft, Failure> {
     let env: BTreeMap<String, String> = args.env.iter().cloned().collect();
     let (text, warnings) = read(file)?;
-    let mut draft = spread(asking, draft(file, &text, args.no_upload, &env)?, args.dry_run).await?;
+    let (format, made) = draft(file, &text, args.format, args.no_upload, &env);
+    // A service's file is loaded here too, but is not among `files`.
+    if !args.files.is_empty() {
+        let article = if format == Format::Sbatch { "an" } else { "a" };
+        let hint =
+            (format == Format::Job && args.format.is_none()).then(|| brought::format_hint(&text)).flatten();
+        say_notes(file, &[format!("read as {article} {format}")]);
+        say_notes(file, hint.as_slice());
+    }
+    let mut draft = spread(asking, made?, args.dry_run).await?;
     draft.notes.extend(warnings);
     if let Some(tenant) = &args.tenant {
         let keys = serde_json::json!({ "tenant": tenant });
-        draft.document = starling_model::spec_input::with_keys(&draft.document, &keys)
-            .map_err(upload::invalid)?
-            .into_bytes();
+        draft.document = with_keys(&draft.document, &keys).map_err(upload::invalid)?.into_bytes();
     }
     if args.no_upload && mounts::has_uploads(&draft.document) {
         let text = format!("{}: it needs files from this machine", file.display());
@@ -38,9 +47,16 @@ pub async fn load(asking: &Asking, file: &Path, args: &SubmitArgs) -> Result<Dra
         .await
         .or_else(|failure| args.dry_run.then_some(()).ok_or(failure))?;
     if let Some(folder) = &args.upload {
-        if matches!(draft.folder, Some((_, Reason::Named))) {
-            let text = format!("{}: its relative workdir already names a folder to upload", file.display());
+        if matches!(draft.folder, Some((_, Reason::Named | Reason::Task))) {
+            let text = format!("{}: its workdir already names a folder to upload", file.display());
             return Err(Failure::usage(text, "leave out --upload"));
+        }
+        // Only an sbatch script runs in a folder that it has also uploaded.
+        let runs_in_copy = format != Format::Sbatch
+            && job_before_upload(&draft.document)
+                .is_ok_and(|job| job.spec.workdir.is_some() && batch_script(&job.spec.run).is_none());
+        if runs_in_copy {
+            draft.document = with_workdir(&draft.document, None)?;
         }
         draft.folder = Some((folder.clone(), Reason::Implicit));
     }
@@ -73,7 +89,7 @@ pub async fn from_sbatch(asking: &Asking, mut line: CommandLine, dry_run: bool) 
         None => read(&file)?,
     };
     let mut draft = match line.options.is_empty() && line.rest.is_empty() {
-        true => draft(&file, &text, no_upload, &BTreeMap::new())?,
+        true => draft(&file, &text, None, no_upload, &BTreeMap::new()).1?,
         false => with_command_line(&file, &text, &line, no_upload)?,
     };
     draft.notes.extend(warnings);
@@ -118,32 +134,44 @@ fn with_command_line(file: &Path, text: &str, line: &CommandLine, no_upload: boo
     if let Some(run) = made.document.get_mut("run").and_then(Value::as_array_mut) {
         run.extend(line.rest.iter().map(|a| json!(a)));
     }
-    Ok(converted(file, &made.document, said(made.notes), (!no_upload).then_some(Reason::Implicit)))
+    Ok(script(file, &made.document, said(made.notes), no_upload))
 }
 
-/// The job in a text of any kind, with the folder that it takes along.
-fn draft(file: &Path, text: &str, no_upload: bool, env: &BTreeMap<String, String>) -> Result<Draft, Failure> {
-    let folder = current_folder()?;
-    if sbatch::is_script(text.as_bytes()) {
-        let made = sbatch::convert_file(text, &folder, file).map_err(|wrong| refused(file, wrong))?;
-        return Ok(converted(file, &made.document, made.notes, (!no_upload).then_some(Reason::Implicit)));
+/// The format in which a text is read, and its job with the folder that it takes along.
+fn draft(
+    file: &Path,
+    text: &str,
+    format: Option<Format>,
+    no_upload: bool,
+    env: &BTreeMap<String, String>,
+) -> (Format, Result<Draft, Failure>) {
+    let folder = match current_folder() {
+        Ok(folder) => folder,
+        Err(failure) => return (Format::Job, Err(failure)),
+    };
+    if format.map_or_else(|| sbatch::is_script(text.as_bytes()), |format| format == Format::Sbatch) {
+        let made = sbatch::convert_file(text, &folder, file).map_err(|wrong| refused(file, wrong));
+        return (Format::Sbatch, made.map(|made| script(file, &made.document, made.notes, no_upload)));
     }
     let lines = |list: &[Mistake]| list.iter().map(ToString::to_string).collect::<Vec<_>>();
-    match brought::import(text, &folder.display().to_string(), env) {
-        Some(Ok(made)) => {
-            let reason = (!no_upload && brought::uploads_workdir(text.as_bytes())).then_some(Reason::Task);
-            let draft = converted(file, &made.document, lines(&made.notes), reason);
-            Ok(Draft { alternatives: made.alternatives, ..draft })
+    match brought::import_as(text, &folder.display().to_string(), env, format) {
+        Some(Ok(mut made)) => {
+            let workdir = if no_upload { None } else { made.take_workdir() };
+            let (folder, notes) = (workdir.map(|folder| (folder.into(), Reason::Task)), lines(&made.notes));
+            say_notes(file, &notes);
+            let draft = Draft::new(made.document.to_string().into_bytes());
+            (made.kind.into(), Ok(Draft { folder, notes, alternatives: made.alternatives, ..draft }))
         }
-        Some(Err(_)) if is_training_job(text) => Err(Failure::usage(
-            format!("{}: a TrainingJob has no apiVersion, metadata or spec", file.display()),
-            "write the keys of a job file beside kind; see docs/reference/spec.md",
-        )),
+        Some(Err(_)) if is_training_job(text) => {
+            let text = format!("{}: a TrainingJob has no apiVersion, metadata or spec", file.display());
+            let hint = "write the keys of a job file beside kind; see docs/reference/spec.md";
+            (Format::Job, Err(Failure::usage(text, hint)))
+        }
         Some(Err(why)) => {
             say_notes(file, &lines(&why.notes));
-            Err(refused(file, lines(&why.lines)))
+            (why.kind.into(), Err(refused(file, lines(&why.lines))))
         }
-        None => native(file, text, no_upload),
+        None => (Format::Job, native(text, no_upload)),
     }
 }
 
@@ -154,30 +182,31 @@ fn is_training_job(text: &str) -> bool {
 }
 
 /// A job file in Starling's own format.
-fn native(file: &Path, text: &str, no_upload: bool) -> Result<Draft, Failure> {
-    let folder = folder_to_upload(text.as_bytes());
-    if folder.is_some() && no_upload {
-        return Err(Failure::usage(
-            format!("{}: its relative workdir needs an upload", file.display()),
-            "leave out --no-upload, or give workdir as an absolute path at the cluster",
-        ));
-    }
-    let folder = folder.map(|folder| (PathBuf::from(folder), Reason::Named));
-    Ok(Draft { folder, ..Draft::new(text.as_bytes().to_vec()) })
+fn native(text: &str, no_upload: bool) -> Result<Draft, Failure> {
+    let document = text.as_bytes();
+    Ok(match folder_to_upload(document).map(PathBuf::from) {
+        Some(folder) if no_upload => Draft::new(with_workdir(document, Some(upload::in_place(&folder)?))?),
+        folder => {
+            Draft { folder: folder.map(|folder| (folder, Reason::Named)), ..Draft::new(document.to_vec()) }
+        }
+    })
 }
 
-/// A converted script or task, whose notes are printed on standard error. It keeps its absolute `workdir`, and so runs in
-/// place at clusters that share the folder.
-fn converted(file: &Path, job: &Value, notes: Vec<String>, reason: Option<Reason>) -> Draft {
+fn with_workdir(document: &[u8], workdir: Option<String>) -> Result<Vec<u8>, Failure> {
+    Ok(with_keys(document, &json!({ "workdir": workdir })).map_err(upload::invalid)?.into_bytes())
+}
+
+/// A converted sbatch script, whose notes are printed on standard error. It keeps its absolute `workdir`, and so runs in
+/// place at clusters that share the folder, as it would under Slurm.
+fn script(file: &Path, job: &Value, notes: Vec<String>, no_upload: bool) -> Draft {
     say_notes(file, &notes);
-    let folder = reason.and_then(|reason| {
-        let folder = PathBuf::from(job["workdir"].as_str()?);
+    let folder = job["workdir"].as_str().filter(|_| !no_upload).map(PathBuf::from).and_then(|folder| {
         let mut command: Vec<String> = serde_json::from_value(job["run"].clone()).ok()?;
         // After the interpreter, `-c` and the script comes the job's name, which is not a file.
         if command.len() > 3 {
             command.remove(3);
         }
-        (reason == Reason::Task || upload::names_a_file(&command, &folder)).then_some((folder, reason))
+        upload::names_a_file(&command, &folder).then_some((folder, Reason::Implicit))
     });
     Draft { folder, notes, ..Draft::new(job.to_string().into_bytes()) }
 }

@@ -1,30 +1,22 @@
-//! The commands that list, inspect and wait for jobs: `jobs`, `job` and `wait`.
+//! The commands that list and inspect jobs: `jobs` and `job`.
 
-use std::time::Duration;
-
-use axum::http::Method;
-use serde_json::json;
 use starling_base::PeerName;
-use starling_client::client::{ClientFailure, escape};
+use starling_client::client::escape;
 use starling_client::documents::*;
 use starling_client::limits::CLAIMS_MAX;
-use starling_host::say;
+use starling_model::spec::Run;
 use starling_model::spec_input::split_setup;
 use starling_model::staging::Staging;
-use starling_model::{JobState, Outcome};
-use tokio::time::Instant;
+use starling_model::stop_cause::StopCause;
+use starling_model::{JobSpec, Outcome};
 
-use super::args::{JobsArgs, WaitArgs};
-use super::output::{Table, brief, count, fit, incomplete, plain};
-use super::submit::code_of;
-use super::{Asking, CommandResult, Failure, Reply, exit};
+use super::args::JobsArgs;
+use super::dry_run::shell_word;
+use super::output::{Table, brief, count, fit, incomplete, plain, shorten};
+use super::{Asking, CommandResult, Reply, exit, resume, sweep};
 
-/// One long poll; the peer answers within it.
-const POLL_SECS: u64 = 30;
-/// The poll for a job that may yet fail to start or be slow to copy its outputs, so that this is reported soon.
-const SHORT_POLL_SECS: u64 = 5;
-/// The exit code of an attempt whose `setup` failed.
-const SETUP_FAILED: i32 = 100;
+/// How much of a command or script is shown. `--json` has all of it.
+const COMMAND_WIDTH: usize = 300;
 
 /// `starling jobs`
 pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
@@ -54,7 +46,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
             path.push_str(&format!("&{name}={}", escape(value)));
         }
     }
-    let list: JobList = asking.client.get(&path).await?;
+    let list: JobDetailsList = asking.client.get(&path).await?;
     let style = asking.style;
     let headings =
         ["ID", "NAME", "STATE", "TENANT", "CLUSTER", "GPUS", "MODEL", "ATTEMPT", "RUNTIME", "AGE", "REASON"];
@@ -64,7 +56,7 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
         table.row([
             job.id.short(),
             fit(&job.name, 32),
-            style.state(job.state.as_str()) + if job.no_majority && !job.done { "?" } else { "" },
+            style.state(job.state_word()) + if job.no_majority && !job.done { "?" } else { "" },
             fit(&job.tenant, 16),
             last_cluster(job),
             job.gpu_amount().to_string(),
@@ -86,7 +78,11 @@ pub async fn list(asking: &Asking, args: JobsArgs) -> CommandResult {
         text.push_str(&format!("{}\n", incomplete(&list.unanswered)));
     }
     let code = if args.complete && !list.unanswered.is_empty() { exit::PARTIAL } else { exit::OK };
-    Ok(Reply::new(&list, text).with_code(code))
+    let mut reply = Reply::new(&list, text).with_code(code);
+    if args.array.is_some() {
+        sweep::add_metrics(asking, &list.jobs, &mut reply).await;
+    }
+    Ok(reply)
 }
 
 /// `starling queue --at CLUSTER`
@@ -150,13 +146,13 @@ fn last_cluster(job: &JobDocument) -> String {
 
 /// `starling job ID`
 pub async fn show(asking: &Asking, id: &str) -> CommandResult {
-    let job: JobDocument = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?;
+    let job: JobDetails = asking.client.get(&format!("/v1/jobs/{}", escape(id))).await?;
     let usage = super::samples::fetch(asking, &job).await;
     let more = usage.as_ref().map(|usage| super::samples::text(asking.style, usage)).unwrap_or_default();
     Ok(Reply::new(&super::samples::SampledJob { job: &job, usage }, job_text(asking, &job) + &more))
 }
 
-fn job_text(asking: &Asking, job: &JobDocument) -> String {
+fn job_text(asking: &Asking, job: &JobDetails) -> String {
     let style = asking.style;
     let now = wall_now().0;
     let age = |at: u64| format!("{} ago", brief(now.saturating_sub(at)));
@@ -166,7 +162,7 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         ("name", plain(&job.name)),
         ("tenant", plain(&job.tenant)),
         ("user", job.submitted_by.as_deref().map_or_else(|| "-".into(), plain)),
-        ("state", format!("{}: {}", style.state(job.state.as_str()), plain(&job.summary()))),
+        ("state", format!("{}: {}", style.state(job.state_word()), plain(&job.summary()))),
         (
             "needs",
             format!(
@@ -180,6 +176,9 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         ("number", job.id.number().to_string()),
         ("replicas", homes.join(", ")),
     ];
+    rows.extend(job.spec.iter().flat_map(command_rows));
+    rows.extend(job.resumes.map(|earlier| ("resumes", format!("job {}", earlier.short()))));
+    rows.extend(job.resumed_as.map(|next| ("resumed as", format!("job {}", next.short()))));
     rows.extend(job.spec.as_ref().and_then(|spec| spec.pinned_image()).map(|image| ("image", plain(&image))));
     rows.extend(job.spec.as_ref().and_then(|spec| spec.requirements.replica.as_ref()).map(|of| {
         (
@@ -220,9 +219,12 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         let start_by =
             spec.requirements.start_by.map(|by| by.time(starling_base::WallTime(job.submitted_at_ms)));
         rows.extend(start_by.map(|at| ("start by", starling_model::timestamp::to_rfc3339(at))));
-        let every =
-            spec.checkpoint.as_ref().and_then(|c| c.every).filter(|_| spec.requirements.checkpoint_auto);
-        rows.extend(every.map(|every| ("every", format!("{every} between checkpoints (auto)"))));
+        let kept = spec.options().checkpoint_paths;
+        rows.extend((!kept.is_empty()).then(|| ("keeps", plain(&kept.join(", ")))));
+        let how = if spec.requirements.checkpoint_auto { " (auto)" } else { "" };
+        rows.extend(
+            spec.snapshot_every().map(|every| ("every", format!("{every} between checkpoints{how}"))),
+        );
     }
     if let Some(checkpoints) = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()) {
         let lines = checkpoints.lines(age).into_iter().chain(checkpoints.remarks().cloned());
@@ -231,6 +233,8 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         );
     }
     rows.extend(job.files.iter().flat_map(file_rows));
+    rows.extend(unsaid_problem(job).map(|why| ("incomplete", why)));
+    rows.extend(job.suggests_resume().then(|| ("next", resume::hint(job))));
     let mut text: String =
         rows.iter().map(|(k, v)| format!("{} {}\n", style.dim(&format!("{k:<11}")), v.trim_end())).collect();
     if !job.attempts.is_empty() {
@@ -238,6 +242,27 @@ fn job_text(asking: &Asking, job: &JobDocument) -> String {
         text.push_str(&attempts_table(style, &job.attempts, now));
     }
     text
+}
+
+/// A job's setup script and its command, each on one line.
+fn command_rows(spec: &JobSpec) -> Vec<(&'static str, String)> {
+    let one_line = |script: &str| script.trim().replace('\n', "\\n").replace('\t', " ");
+    let (setup, run) = split_setup(&spec.run);
+    let command = match run {
+        Run::Script(script) => one_line(&script),
+        Run::Argv(words) => {
+            words.iter().map(|word| shell_word(&one_line(word))).collect::<Vec<_>>().join(" ")
+        }
+        Run::Image => "the image's entry point".into(),
+    };
+    let rows = setup.map(|script| ("setup", one_line(script))).into_iter().chain([("command", command)]);
+    rows.map(|(title, text)| (title, shorten(&text, Some(COMMAND_WIDTH)))).collect()
+}
+
+/// Why a job's result is incomplete, unless the note on its outputs says that already.
+pub fn unsaid_problem(job: &JobDetails) -> Option<String> {
+    let note = job.files.as_ref().and_then(|files| files.outputs_note.as_deref()).unwrap_or_default();
+    job.result_problem.as_deref().filter(|why| !note.contains(why)).map(plain)
 }
 
 /// A job's code, outputs and stored logs, with their copies.
@@ -253,81 +278,6 @@ fn file_rows(files: &FilesDocument) -> Vec<(&'static str, String)> {
         |log: &StoredDocument| format!("attempt {}: {}", log.epoch.unwrap_or_default(), plain(&log.words()));
     rows.extend(files.logs.iter().map(|stored| ("logs", log(stored))));
     rows
-}
-
-/// What `wait` says about the outputs of an ended job.
-fn outputs_text(job: &JobDocument) -> String {
-    let Some(files) = job.files.as_ref().filter(|files| files.outputs_state != OutputsState::NotKept) else {
-        return String::new();
-    };
-    let mut text = format!("  outputs: {}\n", plain(&files.outputs_words()));
-    let remarks = files.outputs_problem.iter().chain(&files.outputs_note);
-    text.extend(remarks.map(|remark| format!("  {}\n", plain(remark))));
-    text.extend(files.outputs_export().map(|export| format!("  {}\n", plain(&export.words()))));
-    if matches!(files.outputs_state, OutputsState::Stored | OutputsState::InParts) {
-        text.push_str(&format!("  download them with: starling get {}\n", job.id.short()));
-    }
-    text
-}
-
-/// Where to look after a job has failed; none if it has no logs.
-fn failure_hint(job: &JobDocument) -> Option<String> {
-    let (id, last) = (job.id.short(), job.attempts.last().and_then(|attempt| attempt.outcome.as_ref()));
-    let part = match last {
-        _ if job.array.is_some() => ".INDEX",
-        _ if !job.groups.is_empty() => ".GROUP",
-        None | Some(Outcome::NotStarted(_) | Outcome::Refused(_)) => return None,
-        Some(_) => "",
-    };
-    let has_setup = job.spec.as_ref().is_some_and(|spec| split_setup(&spec.run).0.is_some());
-    let in_setup = has_setup && last == Some(&Outcome::Exited(SETUP_FAILED));
-    let how = if in_setup { " with the exit code of a failed setup" } else { "" };
-    Some(format!("{id} failed{how}; see its output with: starling logs {id}{part}"))
-}
-
-/// Why a wait goes on although the job has been placed: its last attempt that ended could not be started.
-fn not_started_text(job: &JobDocument) -> Option<String> {
-    let last =
-        job.attempts.iter().rfind(|attempt| attempt.outcome.is_some() || attempt.started_at_ms.is_some())?;
-    let Some(Outcome::NotStarted(why)) = &last.outcome else { return None };
-    Some(format!(
-        "{} could not be started at {}, and will be retried: {}",
-        job.id.short(),
-        last.cluster,
-        plain(why)
-    ))
-}
-
-/// Runs `work`, and meanwhile prints why the job fails to start: an attempt that never started has no log that says so.
-pub async fn telling_start_errors<T>(asking: &Asking, id: &str, work: impl Future<Output = T>) -> T {
-    let tell = async {
-        let (mut said, mut pause) = (None, Duration::from_millis(250));
-        loop {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(SHORT_POLL_SECS));
-            // `work` reports a peer that cannot be reached.
-            let Ok(job) = asking.client.get::<JobDocument>(&format!("/v1/jobs/{id}")).await else { continue };
-            if job.done || job.state == JobState::Running {
-                return std::future::pending::<T>().await;
-            }
-            if let Some(text) = not_started_text(&job).filter(|text| said.as_ref() != Some(text)) {
-                say!("{text}");
-                said = Some(text);
-            }
-        }
-    };
-    tokio::select! { biased;
-        done = work => done,
-        never = tell => never,
-    }
-}
-
-/// Why a wait goes on although the job has ended.
-fn copying_text(job: &JobDocument) -> Option<String> {
-    let files = job.files.as_ref().filter(|_| job.done)?;
-    let problem =
-        files.outputs_problem.iter().map(|problem| format!(": {}", plain(problem))).collect::<String>();
-    Some(format!("{} {} and is copying its outputs{problem}", job.id.short(), job.state.as_str()))
 }
 
 /// How far what its attempt needs has come, a line a part.
@@ -371,96 +321,10 @@ fn outcome_text(outcome: &Outcome) -> String {
         Outcome::Signaled(signal) => format!("signal {signal}"),
         Outcome::TimedOut => "exceeded max_runtime".into(),
         Outcome::Cancelled => "cancelled".into(),
+        Outcome::Stopped(why) if StopCause::of(why) == StopCause::Move => plain(why),
         Outcome::Stopped(why) => format!("stopped: {}", plain(why)),
         Outcome::Lost => "contact lost".into(),
         Outcome::Refused(why) => format!("returned by the cluster: {}", plain(why)),
         Outcome::NotStarted(why) => format!("not started: {}", plain(why)),
-    }
-}
-
-/// `starling wait ID…`
-pub async fn wait(asking: &Asking, args: WaitArgs) -> CommandResult {
-    let deadline = args.timeout.map(|t| Instant::now() + t.to_std());
-    let mut jobs = Vec::new();
-    let mut text = String::new();
-    let mut code = exit::OK;
-    for id in &args.ids {
-        let Some(job) = wait_one(asking, id, deadline).await? else {
-            let left: Vec<&str> = args.ids.iter().skip(jobs.len()).map(String::as_str).collect();
-            let waited = args.timeout.unwrap_or_default();
-            text.push_str(&format!("timed out after {waited}; still waiting for {}\n", left.join(", ")));
-            return Ok(Reply::new(&json!({ "jobs": jobs, "waiting": left }), text).with_code(exit::UNKNOWN));
-        };
-        text.push_str(&format!(
-            "{} {}: {}\n",
-            job.id.short(),
-            asking.style.state(job.state.as_str()),
-            plain(&job.reason)
-        ));
-        text.push_str(&outputs_text(&job));
-        if let Some(hint) = failure_hint(&job).filter(|_| job.state == JobState::Failed) {
-            say!("{hint}");
-        }
-        code = code.max(if job.outputs_state() == OutputsState::Lost || job.export_failed() {
-            exit::PARTIAL
-        } else {
-            code_of(job.state)
-        });
-        jobs.push(job);
-    }
-    Ok(Reply::new(&json!({ "jobs": jobs, "waiting": [] }), text).with_code(code))
-}
-
-/// The job once it has ended and its outputs are durable; none when the deadline came first. A peer that goes away for a moment
-/// (an upgrade) does not end the wait.
-async fn wait_one(
-    asking: &Asking,
-    id: &str,
-    deadline: Option<Instant>,
-) -> Result<Option<JobDocument>, Failure> {
-    let (mut id, mut misses) = (id.to_owned(), 0);
-    let (mut poll_secs, mut said) = (SHORT_POLL_SECS, None);
-    loop {
-        let left = deadline.map(|d| d.saturating_duration_since(Instant::now()).as_millis().max(1));
-        let poll_ms = left.unwrap_or(u128::MAX).min(u128::from(poll_secs) * 1_000);
-        let path = format!("/v1/jobs/{}/wait?timeout={poll_ms}ms", escape(&id));
-        let within = Duration::from_secs(POLL_SECS + 30);
-        match asking.client.json::<WaitDocument>(Method::GET, &path, None, &[], within).await {
-            Ok(answer) if answer.done => return Ok(Some(answer.job)),
-            Ok(WaitDocument { job, .. }) => {
-                // The whole id needs only the job's own homes.
-                (id, misses) = (job.id.to_string(), 0);
-                let quiet = job.state == JobState::Running && job.outputs_state() == OutputsState::NotKept;
-                poll_secs = if quiet { POLL_SECS } else { SHORT_POLL_SECS };
-                let news = copying_text(&job).or_else(|| not_started_text(&job));
-                if let Some(text) = news.filter(|text| said.as_ref() != Some(text)) {
-                    say!("{text}");
-                    said = Some(text);
-                }
-            }
-            Err(ClientFailure::Api(409, body)) if body.code == "not_made_yet" => {
-                misses = 0;
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
-            // The start of an id that nobody has shown to be one may be a slip of the finger.
-            Err(error @ ClientFailure::Api(504, _)) if misses >= 4 && id.len() < 32 => {
-                return Err(error.into());
-            }
-            Err(error @ (ClientFailure::Unreachable(..) | ClientFailure::Broken(..))) if misses >= 20 => {
-                return Err(error.into());
-            }
-            Err(ClientFailure::Broken(..) | ClientFailure::Api(503 | 504, _)) => {
-                misses += 1;
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
-            Err(ClientFailure::Unreachable(..)) if misses > 0 => {
-                misses += 1;
-                tokio::time::sleep(Duration::from_millis(500)).await;
-            }
-            Err(error) => return Err(error.into()),
-        }
-        if deadline.is_some_and(|d| Instant::now() >= d) {
-            return Ok(None);
-        }
     }
 }

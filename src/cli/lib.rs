@@ -37,6 +37,7 @@ mod page;
 mod plan;
 mod progress;
 mod reserve;
+mod resume;
 mod run_document;
 mod samples;
 mod sbatch;
@@ -47,6 +48,7 @@ mod slurm;
 mod sso;
 mod states;
 mod submit;
+mod sweep;
 mod tenants;
 mod top;
 mod trace;
@@ -55,6 +57,7 @@ mod trust;
 mod upload;
 mod usage;
 mod users;
+mod wait;
 mod watch;
 mod why;
 
@@ -70,11 +73,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use args::ConfigCommand;
+use args::{Action, ConfigCommand, Invocation};
 pub use args::{
     ChaosArgs, Cli, Command, DemoArgs, DemoScenario, Global, ReplayArgs, RunArgs, UpArgs, WorkCommand,
+    command_line,
 };
-use clap::FromArgMatches;
 pub use exit::{EXIT_CODES, Failure, UP_EXIT_CODES};
 pub use output::{Style, Table, brief, plain};
 pub use page::page_link;
@@ -156,14 +159,14 @@ pub fn run(
     wiring: Wiring,
     work: fn(WorkCommand) -> ExitCode,
 ) -> ExitCode {
-    let cli = match parse(line) {
-        Ok(cli) => cli,
+    let Invocation { global, action } = match parse(line) {
+        Ok(invocation) => invocation,
         Err(error) => {
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { exit::USAGE } else { exit::OK });
         }
     };
-    let Cli { global, command } = cli;
+    let Action::Released(command) = action else { return ask(&global, action) };
     match command {
         Command::Up(args) => (wiring.up)(UpArgs { state: global.state, ..args }),
         Command::Demo(args) => (wiring.demo)(DemoArgs { json: global.json, ..args }),
@@ -188,28 +191,28 @@ pub fn run(
         Command::Man(args) => show(&global, help::write_man_pages(&args.dir)),
         Command::Slurm(command) => match slurm::perform_locally(&command) {
             Some(result) => show(&global, result),
-            None => ask(&global, Command::Slurm(command)),
+            None => ask(&global, Action::Released(Command::Slurm(command))),
         },
-        other => ask(&global, other),
+        other => ask(&global, Action::Released(other)),
     }
 }
 
-fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli, clap::Error> {
+fn parse(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Invocation, clap::Error> {
     let command = help::command();
     let line = states::respell_filter(&command, line.into_iter().map(Into::into).collect());
-    Cli::from_arg_matches(&command.try_get_matches_from(line)?)
+    Invocation::read(&command.try_get_matches_from(line)?)
 }
 
-fn ask(global: &Global, command: Command) -> ExitCode {
+fn ask(global: &Global, action: Action) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return show(global, Err(Failure::Io(error.to_string()))),
     };
     let reply = runtime.block_on(async {
-        match command {
-            Command::Login(args) => login::login(global, args).await,
-            Command::Logout => login::logout(global.context.as_deref()).await,
-            Command::Context(command) => login::context(global, command).await,
+        match action {
+            Action::Released(Command::Login(args)) => login::login(global, args).await,
+            Action::Released(Command::Logout) => login::logout(global.context.as_deref()).await,
+            Action::Released(Command::Context(command)) => login::context(global, command).await,
             other => connect::run(global, other).await,
         }
     });
@@ -218,7 +221,12 @@ fn ask(global: &Global, command: Command) -> ExitCode {
     show(global, reply)
 }
 
-pub(crate) async fn perform(asking: &Asking, command: Command) -> CommandResult {
+pub(crate) async fn perform(asking: &Asking, action: Action) -> CommandResult {
+    let command = match action {
+        Action::Run(args, flags) => return Box::pin(submit::run(asking, args, flags)).await,
+        Action::Resume(args) => return Box::pin(resume::resume(asking, args)).await,
+        Action::Released(command) => command,
+    };
     let reads_only = command.reads_only();
     // Boxed, because this future is as large as that of the largest command.
     Box::pin(dispatch(asking, command))
@@ -238,7 +246,6 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
     }
     match command {
         Command::Submit(args) => submit::submit(asking, args).await,
-        Command::Run(args) => submit::run(asking, args).await,
         Command::Jobs(args) => jobs::list(asking, args).await,
         Command::Job(args) => operator::job(asking, args).await,
         Command::Move(args) => operator::move_job(asking, args).await,
@@ -246,7 +253,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Get(args) => get::get(asking, args).await,
         Command::Data(command) => data::data(asking, command).await,
         Command::Cancel(args) => cancel::cancel(asking, args).await,
-        Command::Wait(args) => jobs::wait(asking, args).await,
+        Command::Wait(args) => wait::wait(asking, args).await,
         Command::Why(args) => why::why(asking, &args.id).await,
         Command::Top(args) => top::top(asking, args).await,
         Command::Watch(args) => watch::watch(asking, args).await,
@@ -295,6 +302,7 @@ async fn dispatch(asking: &Asking, mut command: Command) -> CommandResult {
         Command::Whoami => login::whoami(asking).await,
         Command::Sso(command) => sso::sso(asking, command).await,
         Command::Up(_)
+        | Command::Run(_)
         | Command::Login(_)
         | Command::Logout
         | Command::Context(_)

@@ -3,7 +3,7 @@
 use axum::http::Method;
 use serde_json::{Value, json};
 use starling_client::client::{Payload, escape};
-use starling_client::documents::JobDocument;
+use starling_client::documents::JobDetails;
 use starling_host::say;
 
 use super::args::{JobArgs, JobWord, MoveArgs};
@@ -21,7 +21,7 @@ pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
         Some(JobWord::ConfirmLost) => confirm_lost(asking, args).await,
         Some(JobWord::Release) => {
             let path = format!("/v1/jobs/{}/release", escape(&args.id));
-            let job: JobDocument = asking.client.send(Method::POST, &path, None).await?;
+            let job: JobDetails = asking.client.send(Method::POST, &path, None).await?;
             Ok(said(&job))
         }
     }
@@ -30,7 +30,7 @@ pub async fn job(asking: &Asking, args: JobArgs) -> CommandResult {
 /// Says what it risks first; nothing is done without --yes, nor to a later attempt that is not named.
 async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
     let path = format!("/v1/jobs/{}", escape(&args.id));
-    let job: JobDocument = asking.client.get(&path).await?;
+    let job: JobDetails = asking.client.get(&path).await?;
     let Some(cluster) = job.cluster.as_ref() else {
         let text = format!("job {} is not running at any cluster: {}", job.id.short(), plain(&job.reason));
         return Err(Failure::usage(text, format!("starling job {}", job.id.short())));
@@ -48,7 +48,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
         return Err(Failure::usage(text, hint));
     }
     let path = format!("/v1/jobs/{}/confirm-lost", job.id);
-    let job: JobDocument = asking.client.send(Method::POST, &path, body(&json!({ "epoch": epoch }))).await?;
+    let job: JobDetails = asking.client.send(Method::POST, &path, body(&json!({ "epoch": epoch }))).await?;
     Ok(said(&job))
 }
 
@@ -56,7 +56,7 @@ async fn confirm_lost(asking: &Asking, args: JobArgs) -> CommandResult {
 pub async fn move_job(asking: &Asking, args: MoveArgs) -> CommandResult {
     let path = format!("/v1/jobs/{}/move", escape(&args.id));
     let to = json!({ "to": args.cluster });
-    let job: JobDocument = asking.client.send(Method::POST, &path, body(&to)).await?;
+    let job: JobDetails = asking.client.send(Method::POST, &path, body(&to)).await?;
     if let Some(warning) = job.spec.as_ref().and_then(|spec| spec.checkpoint_warning()) {
         say!("starling: warning: {}", plain(&warning));
     }
@@ -66,7 +66,7 @@ pub async fn move_job(asking: &Asking, args: MoveArgs) -> CommandResult {
 /// `starling checkpoint reject ID [NAME]`
 pub async fn reject_checkpoint(asking: &Asking, id: &str, name: Option<String>) -> CommandResult {
     let path = format!("/v1/jobs/{}/checkpoints/reject", escape(id));
-    let job: JobDocument =
+    let job: JobDetails =
         asking.client.send(Method::POST, &path, body(&json!({ "checkpoint": name }))).await?;
     let newest = job.files.as_ref().and_then(|files| files.checkpoints.as_ref()?.kept.first());
     let from =
@@ -83,7 +83,7 @@ fn body(value: &Value) -> Payload {
     Some(("application/json", value.to_string().into_bytes()))
 }
 
-fn said(job: &JobDocument) -> Reply {
+fn said(job: &JobDetails) -> Reply {
     let id = job.id.short();
     Reply::new(job, format!("job {id}: {}\nTo wait for it, run: starling wait {id}\n", plain(&job.reason)))
 }

@@ -1,11 +1,12 @@
 //! Turns the flags of `starling run` into a job document.
 
 use serde_json::{Map, Value, json};
+use starling_model::job_input::source_of;
 
-use super::args::RunArgs;
+use super::args::{RunArgs, RunFlags};
 
 /// The job document of an ad hoc command.
-pub fn document(args: &RunArgs) -> Value {
+pub fn document(args: &RunArgs, flags: &RunFlags) -> Value {
     let mut resources = Map::new();
     let mut job = Map::new();
     fn put(map: &mut Map<String, Value>, key: &str, value: Option<Value>) {
@@ -30,8 +31,15 @@ pub fn document(args: &RunArgs) -> Value {
     put(&mut job, "max_runtime", args.max_runtime.clone().map(Value::from));
     put(&mut job, "start_by", args.start_by.clone().map(Value::from));
     put(&mut job, "retries", args.retries.map(Value::from));
+    put(&mut job, "on_time_limit", flags.on_time_limit.clone().map(Value::from));
+    put(&mut job, "stall_timeout", flags.stall_timeout.clone().map(Value::from));
+    put(&mut job, "after", list(&flags.after));
+    put(&mut job, "setup", flags.setup.clone().map(Value::from));
     let mut checkpoint = Map::new();
-    put(&mut checkpoint, "path", args.checkpoint.clone().map(Value::from));
+    let paths =
+        if let [only] = &flags.checkpoints[..] { Some(json!(only)) } else { list(&flags.checkpoints) };
+    put(&mut checkpoint, "path", paths);
+    put(&mut checkpoint, "every", flags.checkpoint_every.clone().map(Value::from));
     put(&mut checkpoint, "to", args.checkpoint_to.as_ref().map(|to| to.to_string().into()));
     put(&mut job, "checkpoint", (!checkpoint.is_empty()).then_some(Value::Object(checkpoint)));
     let mut placement = Map::new();
@@ -60,7 +68,10 @@ pub fn document(args: &RunArgs) -> Value {
 
 /// One value of `--data`. A name has no colon, so `NAME:STAGE` cannot be mistaken for a URI or a path.
 fn data_entry(text: &str) -> Value {
-    match text.split_once(':') {
+    // `job:stream` is a stored dataset with the name `job`.
+    let is_job = source_of(text)
+        .is_some_and(|id| !id.contains(':') && !["wait", "stream", "follow", "split"].contains(&id));
+    match text.rsplit_once(':').filter(|_| !is_job) {
         Some((uri, stage)) if !uri.contains('/') && !stage.contains('/') => {
             json!({ "uri": uri, "stage": stage })
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_client::documents::{JobDocument, SamplesDocument};
+use starling_client::documents::{JobDetails, SamplesWithNotices};
 use starling_model::samples::{self, RESOURCES};
 
 use super::Asking;
@@ -16,22 +16,22 @@ const WITHIN: Duration = Duration::from_secs(2);
 #[derive(Serialize)]
 pub struct SampledJob<'a> {
     #[serde(flatten)]
-    pub job: &'a JobDocument,
+    pub job: &'a JobDetails,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub usage: Option<SamplesDocument>,
+    pub usage: Option<SamplesWithNotices>,
 }
 
 /// The samples of the newest attempt that has run, if there are any. An older peer has none.
-pub async fn fetch(asking: &Asking, job: &JobDocument) -> Option<SamplesDocument> {
+pub async fn fetch(asking: &Asking, job: &JobDetails) -> Option<SamplesWithNotices> {
     job.attempts.iter().find(|attempt| attempt.started_at_ms.is_some())?;
     let path = format!("/v1/jobs/{}/samples", job.id);
-    let document: SamplesDocument =
+    let document: SamplesWithNotices =
         tokio::time::timeout(WITHIN, asking.client.get(&path)).await.ok()?.ok()?;
-    document.samples.is_some().then_some(document)
+    (document.samples.is_some() || !document.notices.is_empty()).then_some(document)
 }
 
-pub fn text(style: Style, document: &SamplesDocument) -> String {
-    let Some(all) = &document.samples else { return String::new() };
+pub fn text(style: Style, document: &SamplesWithNotices) -> String {
+    let all = document.samples.clone().unwrap_or_default();
     let measured = |(resource, title): &(&str, &'static str)| {
         Some((*title, samples::summary(resource, all.resources.get(*resource)?)))
     };
@@ -46,7 +46,7 @@ pub fn text(style: Style, document: &SamplesDocument) -> String {
             .map(|why| ("Ignored", format!("{}; the last: {why}", count(all.ignored, "reported value")))),
     );
     rows.extend(all.gpu_fault.iter().map(|fault| ("GPU fault", fault.why.clone())));
-    rows.extend(document.idle.iter().map(|notice| ("Notice", notice.clone())));
+    rows.extend(document.idle.iter().chain(&document.notices).map(|notice| ("Notice", notice.clone())));
     let lines = rows
         .iter()
         .map(|(title, value)| format!("{} {}\n", style.dim(&format!("{title:<11}")), plain(value)));

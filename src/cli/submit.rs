@@ -16,10 +16,10 @@ use starling_host::say;
 use starling_model::files::Tree;
 use starling_model::spec_input::{parse_before_upload, with_code};
 
-use super::args::{LogsArgs, RunArgs, SubmitArgs, WaitArgs};
+use super::args::{LogsArgs, RunArgs, RunFlags, SubmitArgs, WaitArgs};
 pub use super::run_document::document;
 use super::upload::{self, Draft, Ready, Reason, Uploaded, Uploader};
-use super::{Asking, CommandResult, Failure, Reply, batch, dry_run, exit, job_file, jobs, logs, progress};
+use super::{Asking, CommandResult, Failure, Reply, batch, dry_run, exit, job_file, logs, progress, wait};
 
 /// A submission may wait for a majority of homes.
 const SUBMIT_WITHIN: Duration = Duration::from_secs(40);
@@ -56,16 +56,25 @@ pub async fn draft(asking: &Asking, draft: Draft, dry_run: bool) -> CommandResul
 }
 
 /// `starling run -- CMD…`
-pub async fn run(asking: &Asking, args: RunArgs) -> CommandResult {
-    let document = document(&args).to_string().into_bytes();
+pub async fn run(asking: &Asking, args: RunArgs, flags: RunFlags) -> CommandResult {
+    if flags.checkpoint_every.is_some() && args.checkpoint.is_none() && args.checkpoint_to.is_none() {
+        let hint = "name the folder that the program saves to, as in --checkpoint ./results";
+        return Err(Failure::usage("--checkpoint-every needs --checkpoint", hint));
+    }
+    let mut document = document(&args, &flags);
     let here = Path::new(".");
-    let folder = match args.workdir {
+    let names_a_file =
+        upload::names_a_file(&args.command, here) || upload::names_a_file(flags.setup.as_slice(), here);
+    let mut folder = match args.workdir {
         Some(folder) => Some((folder, Reason::Named)),
-        None if !args.no_upload && upload::names_a_file(&args.command, here) => {
-            Some((here.to_owned(), Reason::Implicit))
-        }
-        None => None,
+        // The file is then the image's own.
+        None if args.no_upload && args.image.is_some() => None,
+        None => names_a_file.then(|| (here.to_owned(), Reason::Implicit)),
     };
+    if let Some((folder, _)) = folder.take_if(|_| args.no_upload) {
+        document["workdir"] = json!(upload::in_place(&folder)?);
+    }
+    let document = document.to_string().into_bytes();
     let after = After { key: args.key, dry_run: args.dry_run, wait: args.wait, follow: args.follow };
     let may_miss_folder = folder.is_none()
         && !(args.no_upload || args.image.is_some() || asking.json)
@@ -96,17 +105,23 @@ pub async fn post<T: DeserializeOwned>(
     key: Option<String>,
     code: Option<Tree>,
 ) -> Result<T, ClientFailure> {
+    let request = post_quietly(asking, path, body, key, code);
+    if code.is_some() { progress::announced(COPYING, request).await } else { request.await }
+}
+
+/// As [`post`], without saying what takes long.
+pub async fn post_quietly<T: DeserializeOwned>(
+    asking: &Asking,
+    path: &str,
+    body: Vec<u8>,
+    key: Option<String>,
+    code: Option<Tree>,
+) -> Result<T, ClientFailure> {
     let mut headers: Vec<_> = key.into_iter().map(|key| ("idempotency-key", key)).collect();
     // Whoever submits as part of a trace (a pipeline, another job) has its jobs in that trace.
     headers.extend(std::env::var("TRACEPARENT").ok().filter(|t| t.is_ascii()).map(|t| ("traceparent", t)));
-    let request = |within| asking.client.json(Method::POST, path, payload(body), &headers, within);
-    match code {
-        Some(code) => {
-            let within = 2 * SUBMIT_WITHIN + copy_allowance(&code);
-            progress::announced(COPYING, request(within)).await
-        }
-        None => request(SUBMIT_WITHIN).await,
-    }
+    let within = code.map_or(SUBMIT_WITHIN, |code| 2 * SUBMIT_WITHIN + copy_allowance(&code));
+    asking.client.json(Method::POST, path, payload(body), &headers, within).await
 }
 
 /// Submits one job, with its upload if the mesh takes it.
@@ -167,8 +182,8 @@ pub async fn post_fallback(
 }
 
 /// Adds what was uploaded to a reply's document.
-fn with_upload(mut reply: Reply, job: &Ready) -> Reply {
-    if let (Some(document), Some(upload)) = (reply.document.as_object_mut(), &job.upload) {
+pub fn with_upload(mut reply: Reply, upload: Option<&Uploaded>) -> Reply {
+    if let (Some(document), Some(upload)) = (reply.document.as_object_mut(), upload) {
         document.insert("upload".into(), json!(upload));
     }
     reply
@@ -229,13 +244,19 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
     }
     let (job, taken) = place(asking, draft, after.key).await?;
     taken.warnings.iter().for_each(|warning| say!("starling: warning: {}", super::plain(warning)));
-    let id = taken.id.to_string();
-    if !after.wait && !after.follow {
-        return Ok(with_upload(Reply::new(&taken, text(asking, &taken)), &job));
-    }
+    let reply = match after.wait || after.follow {
+        true => attend(asking, taken.id, after.follow).await?,
+        false => Reply::new(&taken, text(asking, &taken)),
+    };
+    Ok(with_upload(reply, job.upload.as_ref()))
+}
+
+/// Prints the id of a job that was just submitted, and waits for it. With `follow`, it streams the logs meanwhile.
+pub async fn attend(asking: &Asking, job: JobId, follow: bool) -> CommandResult {
+    let id = job.to_string();
     // With --follow, standard output carries the job's own output.
-    announce(&format!("job {id}"), (!after.follow && !asking.json).then(|| format!("job {id}")));
-    if after.follow && !asking.json {
+    announce(&format!("job {id}"), (!follow && !asking.json).then(|| format!("job {id}")));
+    if follow && !asking.json {
         let args = LogsArgs {
             id: id.clone(),
             follow: true,
@@ -245,10 +266,10 @@ async fn send(asking: &Asking, draft: Draft, after: After) -> CommandResult {
             tail: None,
             epoch: None,
         };
-        jobs::telling_start_errors(asking, &id, logs::logs(asking, args)).await.map_err(|e| e.after(&id))?;
+        wait::telling_start_errors(asking, &id, logs::logs(asking, args)).await.map_err(|e| e.after(&id))?;
     }
-    let ended = jobs::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
-    Ok(with_upload(ended.map_err(|e| e.after(&id))?, &job))
+    let ended = wait::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
+    ended.map_err(|e| e.after(&id))
 }
 
 /// Says what was submitted before a wait begins: on standard error, and to a script that reads standard output.
@@ -272,11 +293,11 @@ fn text(asking: &Asking, taken: &SubmitDocument) -> String {
             homes.join(", ")
         )
     };
-    let hints: String = taken.hints.iter().map(|hint| format!("  {hint}\n")).collect();
-    head + &asking.style.dim("next:") + "\n" + &hints
+    head + &next_steps(asking, taken)
 }
 
-/// The exit code of a job that has ended.
-pub fn code_of(state: starling_model::JobState) -> u8 {
-    if state == starling_model::JobState::Succeeded { exit::OK } else { exit::JOB_FAILED }
+/// The commands that are useful after a submission.
+pub fn next_steps(asking: &Asking, taken: &SubmitDocument) -> String {
+    let hints: String = taken.hints.iter().map(|hint| format!("  {hint}\n")).collect();
+    asking.style.dim("next:") + "\n" + &hints
 }

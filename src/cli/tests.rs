@@ -1,6 +1,5 @@
 //! Tests the CLI against a fake peer over a real unix socket.
 
-use clap::CommandFactory;
 use serde_json::json;
 use starling_client::client::{Client, Target};
 use starling_server::fake::Fake;
@@ -37,7 +36,7 @@ impl Peer {
             token: None,
             secret: None,
         };
-        let done = tokio::time::timeout(std::time::Duration::from_secs(30), perform(&asking, cli.command));
+        let done = tokio::time::timeout(std::time::Duration::from_secs(30), perform(&asking, cli.action));
         done.await.expect("in time")
     }
 
@@ -60,7 +59,7 @@ pub(super) fn code(result: CommandResult) -> u8 {
 
 #[test]
 fn the_command_line_is_sound() {
-    Cli::command().debug_assert();
+    command_line().debug_assert();
     for bad in [
         &["starling", "demo", "--clusters", "17"][..],
         &["starling", "demo", "--clusters", "0"],
@@ -76,8 +75,8 @@ fn the_command_line_is_sound() {
         assert!(parse(bad).is_err(), "{bad:?}");
     }
     let line = ["starling", "run", "--gpus", "2", "-e", "A=b=c", "--", "sh", "-c", "echo --gpus 9"];
-    let Command::Run(args) = parse(line).expect("parses").command else { panic!("run") };
-    let document = submit::document(&args);
+    let Action::Run(args, flags) = parse(line).expect("parses").action else { panic!("run") };
+    let document = submit::document(&args, &flags);
     assert_eq!(document["run"], json!(["sh", "-c", "echo --gpus 9"]));
     assert_eq!((&document["resources"]["gpus"], &document["env"]["A"]), (&json!(2), &json!("b=c")));
     assert_eq!(document["name"], "sh");
@@ -120,8 +119,8 @@ fn every_flag_of_run_makes_a_job_that_reads() {
         "--",
         "train",
     ];
-    let Command::Run(args) = parse(line).expect("parses").command else { panic!("run") };
-    let document = submit::document(&args).to_string();
+    let Action::Run(args, flags) = parse(line).expect("parses").action else { panic!("run") };
+    let document = submit::document(&args, &flags).to_string();
     let spec = starling_model::spec_input::parse_spec(document.as_bytes()).expect("reads").spec;
     assert_eq!((spec.nodes, spec.retries, spec.resources.gpu.len()), (2, 3, 2));
     assert_eq!(spec.placement.regions, ["eu"]);
@@ -362,7 +361,7 @@ fn the_reference_lists_every_command_and_code() {
             walk(sub, &name, page);
         }
     }
-    walk(&Cli::command(), "starling", page);
+    walk(&command_line(), "starling", page);
     for (code, meaning) in EXIT_CODES.iter().chain(UP_EXIT_CODES) {
         assert!(
             page.contains(&format!("| {code} | {meaning} |")),

@@ -12,6 +12,7 @@ use starling_client::documents::{ErrorBody, UploadLimitsDocument, size_words};
 use starling_client::limits::{COMPLIANCE_HEADER, REGIONS_HEADER, TENANT_HEADER};
 use starling_data::{ErrorKind, Limits, Progress, Scan, SkipReason, Skipped, UploadOptions};
 use starling_host::say;
+use starling_model::JobSpec;
 use starling_model::files::Tree;
 use starling_model::spec::{PlacementSpec, Run};
 use starling_model::spec_input::{SpecErrors, parse_before_upload, with_code};
@@ -28,7 +29,7 @@ const SKIPPED_SHOWN: usize = 5;
 pub enum Reason {
     /// The user named it, and the job cannot run without it.
     Named,
-    /// A SkyPilot task names it. The task can also run in place, so a folder that cannot be taken is only a warning.
+    /// A SkyPilot task names it. That is the same, except that SkyPilot's ignore rules apply.
     Task,
     /// The command names a file in it. Credentials are left out, and a folder that cannot be taken is only a warning.
     Implicit,
@@ -128,7 +129,7 @@ impl<'a> Uploader<'a> {
         if !self.done.contains_key(&destination) {
             let uploaded = match self.upload(&destination, &spec.tenant).await {
                 Ok(uploaded) => Some(uploaded),
-                Err(failure) if reason == Reason::Named || blocks_the_submit(&failure) => {
+                Err(failure) if reason != Reason::Implicit || blocks_the_submit(&failure) => {
                     return Err(failure);
                 }
                 Err(failure) => {
@@ -149,8 +150,14 @@ impl<'a> Uploader<'a> {
         Ok(Ready {
             document,
             upload: Some(upload),
-            fallback: (reason != Reason::Named).then_some(draft.document),
+            fallback: (reason == Reason::Implicit).then_some(draft.document),
         })
+    }
+
+    /// Uploads a folder as new code for a job that exists already.
+    pub async fn code_for(&self, folder: &Path, job: &JobSpec) -> Result<Uploaded, Failure> {
+        self.upload(&(folder.to_owned(), Reason::Named, limits_of(&job.placement), Vec::new()), &job.tenant)
+            .await
     }
 
     async fn upload(
@@ -190,6 +197,17 @@ impl<'a> Uploader<'a> {
         let (skipped, skipped_count) = (scan.skipped().to_vec(), scan.skipped_count());
         Ok(Uploaded { folder: shown, tree: scan.id(), files, bytes, sent_bytes, skipped, skipped_count })
     }
+}
+
+/// The `workdir` of a job that runs in this folder itself, as `--no-upload` asks.
+pub fn in_place(folder: &Path) -> Result<String, Failure> {
+    let wrong = |why: String| {
+        Failure::usage(format!("cannot run in {folder:?}: {why}"), "name a folder on this machine")
+    };
+    let real = folder.canonicalize().map_err(|error| wrong(error.to_string()))?;
+    let real = real.to_str().ok_or_else(|| wrong("its path is not UTF-8".into()))?;
+    say!("starling: the job runs in {} itself, so its cluster must have that folder", plain(real));
+    Ok(real.to_owned())
 }
 
 /// Reads a folder and shows the progress. `hint` is for a folder that does not exist.

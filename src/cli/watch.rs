@@ -4,8 +4,8 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_client::client::{ClientFailure, escape};
-use starling_client::documents::{JobDocument, WhyDocument, wall_now};
+use starling_client::client::ClientFailure;
+use starling_client::documents::{JobDetails, WhyDocument, wall_now};
 use starling_model::JobState;
 use starling_model::staging::PartState;
 use tokio::time::Instant;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::args::WatchArgs;
 use super::jobs::{attempts_table, staging_lines};
 use super::output::{Style, brief, plain};
-use super::submit::code_of;
+use super::wait::code_of;
 use super::{Asking, CommandResult, Reply, exit};
 
 /// Between two looks.
@@ -29,7 +29,7 @@ const STAGING: usize = 6;
 
 /// What is known of the job.
 struct Seen {
-    job: JobDocument,
+    job: JobDetails,
     /// Why it waits, where its state's own sentence says less.
     why: Option<String>,
     logs: Vec<String>,
@@ -39,8 +39,8 @@ struct Seen {
 
 /// `starling watch ID`
 pub async fn watch(asking: &Asking, args: WatchArgs) -> CommandResult {
-    let path = format!("/v1/jobs/{}", escape(&args.id));
-    let job: JobDocument = asking.client.get(&path).await?;
+    let job = super::resume::latest(asking, &args.id).await?;
+    let path = format!("/v1/jobs/{}", job.id);
     let mut seen = Seen { job, why: None, logs: Vec::new(), trouble: None };
     let term = console::Term::stdout();
     let draws = std::io::stdout().is_terminal() && !asking.json;
@@ -70,8 +70,13 @@ pub async fn watch(asking: &Asking, args: WatchArgs) -> CommandResult {
             // Another state of a part is a line of its own; more bytes of it are not.
             let parts = seen.job.staging.iter().flat_map(|s| &s.parts);
             let parts: Vec<PartState> = parts.map(|p| p.state).collect();
-            let now =
-                (seen.job.state, seen.job.reason.clone(), seen.job.epoch, seen.trouble.is_some(), parts);
+            let now = (
+                seen.job.state_word(),
+                seen.job.reason.clone(),
+                seen.job.epoch,
+                seen.trouble.is_some(),
+                parts,
+            );
             let changed = said.as_ref() != Some(&now);
             said = Some(now);
             if changed { writeln!(out, "{}", line(asking, &seen)) } else { Ok(()) }
@@ -80,9 +85,9 @@ pub async fn watch(asking: &Asking, args: WatchArgs) -> CommandResult {
         if written.and_then(|()| out.flush()).is_err() {
             return Ok(Reply::new(&Value::Null, String::new()));
         }
-        if seen.job.done {
+        if seen.job.is_settled() {
             let last = if draws || asking.json { String::new() } else { tail(&seen) };
-            return Ok(Reply::new(&Value::Null, last).with_code(code_of(seen.job.state)));
+            return Ok(Reply::new(&Value::Null, last).with_code(code_of(&seen.job)));
         }
         if deadline.is_some_and(|d| Instant::now() >= d) {
             return Ok(Reply::new(&Value::Null, String::new()).with_code(exit::UNKNOWN));
@@ -109,8 +114,7 @@ async fn look_at_logs(asking: &Asking, args: &WatchArgs, seen: &mut Seen) {
     let Some(last) = seen.job.attempts.last().filter(|a| a.started_at_ms.is_some() && args.lines > 0) else {
         return;
     };
-    let path =
-        format!("/v1/jobs/{}/logs?follow=false&tail={}&epoch={}", escape(&args.id), args.lines, last.epoch);
+    let path = format!("/v1/jobs/{}/logs?follow=false&tail={}&epoch={}", seen.job.id, args.lines, last.epoch);
     // What was read last stays while its cluster cannot be asked.
     if let Ok(text) = asking.client.text(&path).await {
         let lines: Vec<&str> = text.lines().collect();
@@ -123,7 +127,7 @@ async fn look_at_logs(asking: &Asking, args: &WatchArgs, seen: &mut Seen) {
 }
 
 /// The state in one sentence.
-fn sentence(job: &JobDocument, why: Option<&str>, now: u64) -> String {
+fn sentence(job: &JobDetails, why: Option<&str>, now: u64) -> String {
     let since = brief(now.saturating_sub(job.submitted_at_ms));
     let running =
         job.attempts.last().and_then(|a| a.started_at_ms).filter(|_| job.state == JobState::Running);
@@ -143,7 +147,7 @@ fn sentence(job: &JobDocument, why: Option<&str>, now: u64) -> String {
 fn block(style: Style, seen: &Seen, now: u64, size: (usize, usize)) -> String {
     let (job, columns) = (&seen.job, size.0.max(20));
     let cut = |text: &str| console::truncate_str(text, columns - 1, "…").into_owned();
-    let state = style.state(job.state.as_str());
+    let state = style.state(job.state_word());
     let mut lines = vec![
         format!("{} {} {state}", job.id.short(), style.bold(&plain(&job.name))),
         sentence(job, seen.why.as_deref(), now),
@@ -178,7 +182,7 @@ fn line(asking: &Asking, seen: &Seen) -> String {
     }
     let cluster = job.cluster.as_ref().map(|c| format!(" at {c}")).unwrap_or_default();
     let age = brief(wall_now().0.saturating_sub(job.submitted_at_ms));
-    let word = asking.style.state(job.state.as_str());
+    let word = asking.style.state(job.state_word());
     match &seen.trouble {
         Some((_, why)) => format!("{age:>5}  state unknown: {}", plain(why)),
         None => {
@@ -209,7 +213,12 @@ mod tests {
         }
         let record = fake.state.lock().expect("state").records[&id].clone();
         let logs = (0..100).map(|n| format!("step {n} {}", "x".repeat(300))).collect();
-        Seen { job: JobDocument::new(&record, false), why: None, logs, trouble: None }
+        Seen {
+            job: JobDetails::new(starling_client::documents::JobDocument::new(&record, false), &record),
+            why: None,
+            logs,
+            trouble: None,
+        }
     }
 
     #[test]

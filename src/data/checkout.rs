@@ -30,6 +30,8 @@ enum Step {
     Move,
     /// It moves with a folder above it.
     Follow,
+    /// It was not selected.
+    Omit,
 }
 
 struct State {
@@ -46,11 +48,21 @@ pub(crate) struct Checkout(Arc<Mutex<State>>);
 impl Checkout {
     /// Fails before anything is written if something is in the way.
     pub async fn begin(manifest: Arc<Manifest>, path: &Path, durable: bool) -> Result<Self> {
+        Self::begin_selected(manifest, path, durable, |_| true).await
+    }
+
+    /// As [`Self::begin`], for the entries that `select` accepts and the folders above them.
+    pub async fn begin_selected(
+        manifest: Arc<Manifest>,
+        path: &Path,
+        durable: bool,
+        select: impl Fn(&Path) -> bool + Send + 'static,
+    ) -> Result<Self> {
         let path = path.to_owned();
         blocking(move || {
             let opened = std::fs::create_dir_all(&path).and_then(|()| Folder::open(&path));
             let mut target = opened.map_err(|e| Error::io("create the folder", &path, e))?;
-            let steps = plan(&manifest, &mut target)?;
+            let steps = plan(&manifest, &mut target, &selection(&manifest, select))?;
             let name = PathBuf::from(format!("{STAGING_PREFIX}{:.32}", manifest.id()));
             let fresh = target.make_folder(&name).map_err(|e| target.error("create", &name, e))?;
             let staging = target.subfolder(&name).map_err(|e| target.error("open", &name, e))?;
@@ -60,7 +72,9 @@ impl Checkout {
             }
             let locked = staging.as_fd().try_clone_to_owned().map_err(|e| Error::io("lock", &path, e))?;
             let lock = FileLock(locked.into());
-            let assembly = Assembly::begin(manifest, staging, !fresh, durable, |at| steps[at] == Step::Keep)?;
+            let assembly = Assembly::begin(manifest, staging, !fresh, durable, |at| {
+                matches!(steps[at], Step::Keep | Step::Omit)
+            })?;
             target.require_space(assembly.unwritten())?;
             Ok(Self(Arc::new(Mutex::new(State { assembly, target, steps, durable, _lock: lock }))))
         })
@@ -89,6 +103,20 @@ impl Checkout {
         blocking(move || {
             let State { assembly, target, steps, durable, .. } = &mut *lock(&self.0);
             assembly.sync()?;
+            // An assembly makes every folder, and an interrupted download may have left files. Neither may move along.
+            let mut removed: Option<PathBuf> = None;
+            for (entry, _) in
+                assembly.manifest.entries().zip(&*steps).filter(|(_, step)| **step == Step::Omit)
+            {
+                if !removed.as_ref().is_some_and(|folder| entry.path.starts_with(folder)) {
+                    let gone = match entry.kind {
+                        Kind::Folder => std::fs::remove_dir_all(assembly.folder.path().join(&entry.path)),
+                        _ => assembly.folder.remove(&entry.path),
+                    };
+                    gone.map_err(|e| assembly.folder.error("remove", &entry.path, e))?;
+                    removed = Some(entry.path);
+                }
+            }
             let moving = assembly.manifest.entries().zip(&*steps).filter(|(_, step)| **step == Step::Move);
             let mut parents = std::collections::BTreeSet::from([PathBuf::new()]);
             for (entry, _) in moving {
@@ -111,10 +139,30 @@ impl Checkout {
     }
 }
 
-fn plan(manifest: &Manifest, target: &mut Folder) -> Result<Vec<Step>> {
+/// For each entry, whether it or something below it is selected.
+fn selection(manifest: &Manifest, select: impl Fn(&Path) -> bool) -> Vec<bool> {
+    // `above` has the folders around the current entry that are not selected so far.
+    let (mut selected, mut above) = (Vec::new(), Vec::<(usize, PathBuf)>::new());
+    for (index, entry) in manifest.entries().enumerate() {
+        above.retain(|(_, folder)| entry.path.starts_with(folder));
+        selected.push(select(&entry.path));
+        if selected[index] {
+            above.drain(..).for_each(|(folder, _)| selected[folder] = true);
+        } else if entry.kind == Kind::Folder {
+            above.push((index, entry.path));
+        }
+    }
+    selected
+}
+
+fn plan(manifest: &Manifest, target: &mut Folder, selected: &[bool]) -> Result<Vec<Step>> {
     let (mut steps, mut buffer) = (Vec::new(), Vec::new());
     let mut moved: Option<PathBuf> = None;
-    for entry in manifest.entries() {
+    for (entry, is_selected) in manifest.entries().zip(selected) {
+        if !is_selected {
+            steps.push(Step::Omit);
+            continue;
+        }
         if moved.as_ref().is_some_and(|folder| entry.path.starts_with(folder)) {
             steps.push(Step::Follow);
             continue;

@@ -310,6 +310,22 @@ impl PeerHandle for Node {
         self.parts.backend.samples(key)
     }
 
+    fn notices(&self, key: AttemptKey) -> Vec<String> {
+        starling_backend::status::notices(&*self.parts.backend, key)
+    }
+
+    async fn store_live_paths(
+        &self,
+        key: AttemptKey,
+        spec: &starling_model::JobSpec,
+        paths: Vec<PathBuf>,
+        limits: starling_data::Limits,
+    ) -> Result<starling_model::files::Tree, String> {
+        let (backend, store) = (self.parts.backend.clone(), self.parts.data.store());
+        let stored = starling_backend::job_files::store_live_paths(backend, store, limits, key, spec, paths);
+        stored.await.map_err(|error| error.message)
+    }
+
     fn sampled_attempts(&self) -> Vec<SampledAttempt> {
         self.parts.monitor.sampled_attempts()
     }

@@ -227,6 +227,20 @@ pub trait PeerHandle: Send + Sync + 'static {
     fn samples(&self, _key: AttemptKey) -> Option<Samples> {
         None
     }
+    /// Copies files of a running attempt's working folder into this peer's cache, or says why it cannot.
+    async fn store_live_paths(
+        &self,
+        _key: AttemptKey,
+        _spec: &starling_model::JobSpec,
+        _paths: Vec<PathBuf>,
+        _limits: starling_data::Limits,
+    ) -> Result<starling_model::files::Tree, String> {
+        Err("this peer cannot read the folder of a running job".into())
+    }
+    /// What the supervisors of an attempt at this cluster want its owner to know. Blocks.
+    fn notices(&self, _key: AttemptKey) -> Vec<String> {
+        Vec::new()
+    }
     /// The newest samples of the attempts that run at this cluster.
     fn sampled_attempts(&self) -> Vec<SampledAttempt> {
         Vec::new()

@@ -162,7 +162,7 @@ pub async fn plan(planner: &mut Planner<'_>, wanted: &Dataset, folder: &Path) ->
     };
     let path = if let Source::Folder(path) = source { folder.join(path) } else { source.text().into() };
     match source {
-        Source::Folder(_) => drop(put::read_folder(asking, name, &path, &mut request).await?),
+        Source::Folder(_) => drop(put::read_folder(asking, name, &path, false, &mut request).await?),
         Source::S3(address) => request.s3 = Some(address.clone()),
         Source::InPlace(_) => request.in_place = Some(source.text()),
     }
@@ -196,6 +196,7 @@ pub async fn plan(planner: &mut Planner<'_>, wanted: &Dataset, folder: &Path) ->
         name: name.clone(),
         source: path,
         in_place: wanted.is_in_place(),
+        follow_links: false,
         tenant,
         region,
         compliance,

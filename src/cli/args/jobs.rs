@@ -1,10 +1,11 @@
 //! Defines the arguments of the commands that submit, inspect and control jobs, and fetch their data.
 
-use std::path::PathBuf;
+use std::path::{Component, Path, PathBuf};
 
-use clap::builder::NonEmptyStringValueParser;
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, Args, FromArgMatches};
 use starling_base::{PeerName, Span};
+use starling_model::brought::Format;
 use starling_model::gpu_share::{self, GpuShare};
 
 use crate::states;
@@ -33,12 +34,15 @@ pub struct SubmitArgs {
     /// Print the job's id, then stream its logs until it has ended
     #[arg(long, short)]
     pub follow: bool,
-    /// Do not upload the folder of an sbatch script or SkyPilot task
+    /// Do not upload the job's folder, but run in it; the cluster must see it at the same path
     #[arg(long)]
     pub no_upload: bool,
     /// Upload this folder as an sbatch script's is: without credential files, and only if the mesh takes it
     #[arg(long, value_name = "DIR", conflicts_with = "no_upload")]
     pub upload: Option<PathBuf>,
+    /// Read the files in this format (default: decide by their content, and say so)
+    #[arg(long, value_parser = PossibleValuesParser::new(["job", "sbatch", "kubernetes", "skypilot"]).try_map(|word| word.parse::<Format>()))]
+    pub format: Option<Format>,
 }
 
 /// Reads `NAME=VALUE`, or `NAME` with the value that it has in this process.
@@ -66,6 +70,21 @@ pub struct GetArgs {
     /// Download the job's newest checkpoint instead of its outputs (default folder: checkpoint-ID)
     #[arg(long)]
     pub checkpoint: bool,
+    /// Download the checkpoint with this name, such as 2.14; `starling job ID` lists them
+    #[arg(long, value_name = "NAME")]
+    pub from_checkpoint: Option<String>,
+    /// Download only this file or folder, also while the job runs; . stands for all (repeatable)
+    #[arg(long, value_name = "PATH", value_parser = path_in_job)]
+    pub path: Vec<PathBuf>,
+}
+
+/// Reads a path in a job's working folder. The folder itself is the empty path.
+fn path_in_job(text: &str) -> Result<PathBuf, String> {
+    let parts = Path::new(text).components().filter(|part| *part != Component::CurDir);
+    match !text.is_empty() && parts.clone().all(|part| matches!(part, Component::Normal(_))) {
+        true => Ok(parts.collect()),
+        false => Err("must be a relative path within the job's folder, such as results/model.pt".into()),
+    }
 }
 
 /// A share counts as one GPU.
@@ -138,13 +157,15 @@ pub struct RunArgs {
     /// Give the job one of its tenant's secrets as an environment variable (repeatable)
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
-    /// `auto` lets Starling keep and move the job's checkpoints; a path must be shared by all clusters
+    /// Folder that Starling keeps and restores in each attempt, such as ./results (repeatable); `auto` provides one in
+    /// $CHECKPOINT_PATH, and an absolute path must be shared by all clusters
     #[arg(long, value_name = "PATH")]
     pub checkpoint: Option<String>,
     /// Also write the checkpoints to object storage, below s3://BUCKET/PREFIX (implies --checkpoint auto)
     #[arg(long, value_name = "URL")]
     pub checkpoint_to: Option<starling_model::files::S3Address>,
-    /// Dataset that the job reads, as NAME or NAME@VERSION; add :stream or :follow to change its stage (repeatable)
+    /// Dataset that the job reads, as NAME or NAME@VERSION; add :stream or :follow to change its stage.
+    /// job:ID waits for that job and reads its outputs (repeatable)
     #[arg(long, value_name = "NAME[@VERSION][:STAGE]")]
     pub data: Vec<String>,
     /// Time limit for each attempt, such as 2h
@@ -168,8 +189,8 @@ pub struct RunArgs {
     /// Upload this folder and run in a copy of it (default: the current folder, if the command names a file in it)
     #[arg(long, value_name = "DIR")]
     pub workdir: Option<PathBuf>,
-    /// Do not upload the current folder
-    #[arg(long, conflicts_with = "workdir")]
+    /// Do not upload that folder, but run in it; the cluster must see it at the same path
+    #[arg(long)]
     pub no_upload: bool,
     /// File or folder to keep for `starling get` (repeatable; default: every new or changed file)
     #[arg(long, value_name = "PATH", value_parser = starling_model::spec_input::output_path)]
@@ -233,7 +254,7 @@ pub struct JobsArgs {
     /// Show this cluster's queue instead, in order, with the reason why each job waits
     #[arg(long, value_name = "CLUSTER", conflicts_with_all = ["tenant", "user", "mine", "states", "name", "cluster", "since", "until", "before", "array", "complete"])]
     pub at: Option<PeerName>,
-    /// List the jobs of this array (otherwise an array is shown as one row)
+    /// List the jobs of this array, and compare the metrics that they report (otherwise an array is shown as one row)
     #[arg(long, value_name = "ID")]
     pub array: Option<String>,
     /// Exit with code 7 unless every peer answered

@@ -2,6 +2,7 @@
 
 mod admin;
 mod clusters;
+mod invocation;
 mod jobs;
 mod lab;
 
@@ -10,6 +11,7 @@ use std::path::PathBuf;
 pub use admin::*;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub use clusters::*;
+pub use invocation::*;
 pub use jobs::*;
 pub use lab::*;
 
@@ -66,7 +68,7 @@ pub enum When {
     Never,
 }
 
-/// Every command.
+/// The commands that programs can match on. Later ones are only in [`command_line`].
 #[derive(Debug, Subcommand)]
 #[allow(
     clippy::large_enum_variant,
@@ -256,7 +258,6 @@ impl Command {
     pub(crate) fn is_dry_run(&self) -> bool {
         match self {
             Self::Submit(args) => args.dry_run,
-            Self::Run(args) => args.dry_run,
             Self::Slurm(SlurmCommand::Sbatch(args)) => starling_model::sbatch::CommandLine::read(&args.words)
                 .is_ok_and(|mut line| line.take("test-only").is_some()),
             _ => false,

@@ -27,6 +27,9 @@ pub struct PutArgs {
     /// Register a folder on the peer's machine without copying it; it must be under data.in_place_roots
     #[arg(long)]
     pub(crate) in_place: bool,
+    /// Store what symbolic links point to outside the folder; a Hugging Face cache's links need no flag
+    #[arg(long, conflicts_with = "in_place")]
+    pub(crate) follow_links: bool,
     /// Tenant whose storage quota a new dataset uses
     #[arg(long)]
     pub(crate) tenant: Option<String>,
@@ -49,7 +52,7 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 pub(crate) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
-    let PutArgs { name, source, in_place, tenant, region: regions, compliance, copies } = args;
+    let PutArgs { name, source, in_place, follow_links, tenant, region: regions, compliance, copies } = args;
     let mut request = PutRequest { tenant, regions, compliance, copies, ..PutRequest::default() };
     let mut sent_bytes = None;
     // Only the peer that has the upload can store it, and only that one knows of the put.
@@ -68,7 +71,9 @@ pub(crate) async fn put(asking: &Asking, args: PutArgs) -> CommandResult {
             request.in_place = Some(absolute.ok_or_else(wrong)?);
         }
         None => {
-            let send = async |at: &Asking| send_folder(at, &name, &source, &mut request).await.map(Some);
+            let send = async |at: &Asking| {
+                send_folder(at, &name, &source, follow_links, &mut request).await.map(Some)
+            };
             (one, sent_bytes) = asking.at_one_peer(send).await?;
         }
     }
@@ -118,12 +123,16 @@ pub(crate) async fn read_folder(
     asking: &Asking,
     name: &str,
     folder: &Path,
+    follow_links: bool,
     request: &mut PutRequest,
 ) -> Result<Scan, Failure> {
     let UploadLimitsDocument { bytes_max, files_max } = check(asking, name, request).await?;
     let (owned, limits) = (folder.to_owned(), Limits { bytes: bytes_max, files: files_max });
     let hint = "give a folder on this machine, or an s3:// address";
-    let scan = upload::scan(move |meter| starling_data::scan_folder(&owned, limits, meter), hint).await?;
+    let read = move |meter| {
+        starling_data::scan_folder(&owned, limits, &meter)?.follow_links(follow_links, limits, &meter)
+    };
+    let scan = upload::scan(read, hint).await?;
     let (files, bytes) = (scan.manifest().files(), scan.manifest().bytes());
     if files == 0 {
         return Err(Failure::usage(
@@ -140,12 +149,20 @@ async fn send_folder(
     asking: &Asking,
     name: &str,
     folder: &Path,
+    follow_links: bool,
     request: &mut PutRequest,
 ) -> Result<u64, Failure> {
     // The peer is asked before the folder is read and again before it is sent, because each can take hours.
-    let scan = read_folder(asking, name, folder, request).await?;
+    let scan = read_folder(asking, name, folder, follow_links, request).await?;
     check(asking, name, request).await?;
     upload::announce("uploading", folder, &scan);
+    if let Some((link, target)) = scan.outward_links().next() {
+        say!(
+            "starling: warning: the folder has {} to outside it, such as {link:?} to {target:?}. Only the links are stored, \
+             so jobs may not find those files; `starling data put --follow-links` stores them too",
+            crate::output::count(scan.outward_links().count(), "link")
+        );
+    }
     let mut headers =
         vec![(REGIONS_HEADER, request.regions.join(",")), (COMPLIANCE_HEADER, request.compliance.join(","))];
     headers.extend(request.tenant.clone().map(|tenant| (TENANT_HEADER, tenant)));

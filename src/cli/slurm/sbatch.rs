@@ -12,7 +12,7 @@ use starling_model::spec::{Run, WarnSignal};
 use super::fields::option;
 use super::{items, sinfo, srun, variable};
 use crate::args::WaitArgs;
-use crate::{Asking, CommandResult, Failure, Reply, exit, job_file, jobs, submit};
+use crate::{Asking, CommandResult, Failure, Reply, exit, job_file, submit};
 
 /// What a job from the shims inherits besides `PATH`, so that it finds the caller's programs and libraries. The rest of
 /// the environment may hold credentials, and everybody who sees a job can read its variables.
@@ -50,7 +50,7 @@ pub async fn sbatch(asking: &Asking, words: &[String], shims: Option<&Path>) -> 
         let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     }
     let id = id.to_string();
-    let ended = jobs::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
+    let ended = crate::wait::wait(asking, WaitArgs { ids: vec![id.clone()], timeout: None }).await;
     let mut ended = ended.map_err(|failure| failure.after(&id))?;
     if let Some(upload) = reply.document.get("upload") {
         ended.document["upload"] = upload.clone();

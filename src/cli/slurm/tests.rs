@@ -27,7 +27,7 @@ fn asking_of(peer: &Peer) -> Asking {
 /// Runs a command as a shim does.
 async fn shim(peer: &Peer, line: &[&str]) -> CommandResult {
     let parsed = parse([&["starling", "slurm"], line].concat()).expect("it parses");
-    let Command::Slurm(command) = parsed.command else { panic!("{line:?}") };
+    let crate::Action::Released(Command::Slurm(command)) = parsed.action else { panic!("{line:?}") };
     Box::pin(perform_with(&asking_of(peer), command, Some(Path::new("/shims")))).await
 }
 

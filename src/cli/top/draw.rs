@@ -44,7 +44,9 @@ fn late() -> Style {
 fn colour(word: &str) -> Style {
     Style::new().fg(match word {
         "alive" | "running" | "ready" => Color::Green,
-        "suspect" | "pending" | "placed" | "draining" | "starting" | "updating" => Color::Yellow,
+        "suspect" | "pending" | "placed" | "draining" | "starting" | "updating" | "incomplete" => {
+            Color::Yellow
+        }
         "lost" | "failed" | "halted" => Color::Red,
         "succeeded" => Color::Cyan,
         _ => Color::Reset,

@@ -153,16 +153,16 @@ async fn look(client: &Client, filter: &str, with_services: bool) -> Result<Look
 }
 
 /// The newest jobs. If there are more, those that run, wait or match the filter are added, however old they are.
-async fn jobs(client: &Client, filter: &str) -> Result<JobList, ClientFailure> {
+async fn jobs(client: &Client, filter: &str) -> Result<JobDetailsList, ClientFailure> {
     let path = format!("/v1/jobs?limit={JOBS_MAX}");
-    let mut list: JobList = client.get(&path).await?;
+    let mut list: JobDetailsList = client.get(&path).await?;
     if !list.truncated {
         return Ok(list);
     }
     let search = (!filter.is_empty()).then(|| format!("q={}", escape(filter)));
     let mut known: BTreeSet<_> = list.jobs.iter().map(|job| job.id).collect();
     for query in ["state=placed,running", "state=pending"].into_iter().chain(search.as_deref()) {
-        match client.get::<JobList>(&format!("{path}&{query}")).await {
+        match client.get::<JobDetailsList>(&format!("{path}&{query}")).await {
             Ok(more) => list.jobs.extend(more.jobs.into_iter().filter(|job| known.insert(job.id))),
             // An older peer cannot search.
             Err(ClientFailure::Api(400, _)) => {}

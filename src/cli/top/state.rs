@@ -10,7 +10,7 @@ use super::super::output::{brief, plain, round_trip};
 #[derive(Debug, Clone, Default)]
 pub struct Look {
     pub clusters: ClusterList,
-    pub jobs: JobList,
+    pub jobs: JobDetailsList,
     pub links: LinkList,
     /// The services, or why they could not be listed. They are fetched only while they are shown.
     pub services: Option<Result<ServiceList, String>>,
@@ -347,7 +347,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
             cell(j.id.short()),
             cell(plain(&j.name)),
             cell(plain(&j.tenant)),
-            cell(j.state.as_str()).tone(Tone::Word),
+            cell(j.state_word()).tone(Tone::Word),
             cell(cluster.map_or_else(|| "-".into(), |c| plain(c.as_str()))),
             number(j.gpu_amount()),
             number(j.epoch),
@@ -361,7 +361,7 @@ fn jobs(seen: &Seen, now_ms: u64) -> Rows {
             "failed" => 3.0,
             _ => 4.0,
         };
-        let detail = format!("{} {}: {}", j.id, j.state.as_str(), plain(&j.reason));
+        let detail = format!("{} {}: {}", j.id, j.state_word(), plain(&j.reason));
         let order = vec![-(j.submitted_at_ms as f64), first, -j.gpu_amount(), -(j.epoch as f64)];
         (Row { key: j.id.to_string(), cells, detail }, order)
     });

@@ -37,9 +37,9 @@ fn seen(jobs: usize) -> Seen {
     let of = |n: usize| {
         let id = fake.put(Fake::spec(&format!("name: training-{n}\nrun: [\"true\"]\n")));
         let record = fake.state.lock().expect("state").records[&id].clone();
-        JobDocument::new(&record, false)
+        JobDetails::new(JobDocument::new(&record, false), &record)
     };
-    let jobs = JobList { jobs: (0..jobs).map(of).collect(), ..JobList::default() };
+    let jobs = JobDetailsList::new((0..jobs).map(of).collect(), Vec::new(), None);
     let link = |rtt_ms: f64, to: &str| LinkDocument {
         from: name("alpha"),
         to: name(to),

@@ -171,8 +171,10 @@ impl FilesDocument {
             None => OutputsState::NotKept,
             Some(wanted) if !wanted.has_outputs() => OutputsState::NotKept,
             _ if record.array.is_some() || record.groups.is_some() => OutputsState::InParts,
+            // Outputs are also collected between attempts. A group's record may stay open after its last one.
+            _ if !record.state.is_final() && record.group_of.is_none() => OutputsState::Pending,
             _ if files.copying_outputs() || exporting => OutputsState::Copying,
-            _ if files.outputs().is_some() => OutputsState::Stored,
+            _ if !record.result_layers().is_empty() => OutputsState::Stored,
             _ if record.state.is_final() => OutputsState::Empty,
             _ => OutputsState::Pending,
         };
@@ -203,7 +205,7 @@ impl FilesDocument {
                 record.checkpoint_wait(view).filter(|_| record.state == starling_model::JobState::Pending);
         }
         let sources = sources(record, view);
-        if sources.is_empty() {
+        if sources.is_empty() || self.outputs_state == OutputsState::Pending {
             return;
         }
         let names = sources.keys().map(|peer| peer.as_str()).collect::<Vec<_>>().join(" and ");
@@ -234,11 +236,13 @@ impl FilesDocument {
             (OutputsState::Lost, _) => "lost".into(),
             (OutputsState::Copying, Some(stored)) if !stored.durable => format!("copying {}", stored.words()),
             (OutputsState::Copying, None) => "copying".into(),
+            (OutputsState::Pending, Some(stored)) => format!("so far {}", stored.words()),
             (_, Some(stored)) => stored.words(),
             (OutputsState::NotKept, None) => "none are kept".into(),
             (OutputsState::InParts, None) => "each of its jobs has its own".into(),
             (OutputsState::Pending, None) => "collected when the job ends".into(),
-            (OutputsState::Stored | OutputsState::Empty, None) => "none".into(),
+            (OutputsState::Stored, None) => "in its checkpoint, or left at its cluster".into(),
+            (OutputsState::Empty, None) => "none".into(),
         }
     }
 }

@@ -59,3 +59,31 @@ pub struct SamplesDocument {
     /// A notice for the job's owner, while it holds GPUs idle.
     pub idle: Option<String>,
 }
+
+/// An attempt's samples, and what its owner should know.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SamplesDocument")]
+#[non_exhaustive]
+pub struct SamplesWithNotices {
+    /// The samples.
+    #[serde(flatten)]
+    pub sampled: SamplesDocument,
+    /// For example, that a snapshot is overdue, or that the job uses more memory than it asked for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
+}
+
+impl SamplesWithNotices {
+    /// Adds notices to samples.
+    pub fn new(sampled: SamplesDocument, notices: Vec<String>) -> Self {
+        Self { sampled, notices }
+    }
+}
+
+impl std::ops::Deref for SamplesWithNotices {
+    type Target = SamplesDocument;
+
+    fn deref(&self) -> &SamplesDocument {
+        &self.sampled
+    }
+}

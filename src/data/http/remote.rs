@@ -156,9 +156,20 @@ impl Remote {
         folder: &Path,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<(Arc<Manifest>, Transfer)> {
+        self.download_selected(tree, folder, |_| true, progress).await
+    }
+
+    /// As [`Self::download`], for the entries that `select` accepts. The manifest is that of the whole tree.
+    pub async fn download_selected(
+        &self,
+        tree: TreeId,
+        folder: &Path,
+        select: impl Fn(&Path) -> bool + Send + 'static,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<(Arc<Manifest>, Transfer)> {
         let mut run = Run::new(self, Meter::new(progress));
         let manifest = self.manifest(tree).await?;
-        let checkout = Checkout::begin(manifest.clone(), folder, true).await?;
+        let checkout = Checkout::begin_selected(manifest.clone(), folder, true, select).await?;
         loop {
             let chunks = checkout.missing().await?;
             if chunks.is_empty() {

@@ -41,6 +41,8 @@ pub enum SkipReason {
     Special,
     /// It is an unfinished download or, among new files, a Python cache or virtual environment.
     Generated,
+    /// It is a Python or conda environment in an upload.
+    Environment,
     /// It does not exist.
     Missing,
     /// It leaves the working folder by `..`, an absolute path or a link.
@@ -73,6 +75,7 @@ impl fmt::Display for SkipReason {
             Self::Secret => "it may hold credentials",
             Self::Special => "it is a socket, FIFO or device",
             Self::Generated => "it is a cache, a virtual environment or an unfinished download",
+            Self::Environment => "it is a virtual environment, which works only where it was made; create one in the job's setup",
             Self::ServiceFile => "it is the service's own file",
             Self::Missing => "it does not exist",
             Self::Outside => "it is outside the working folder",

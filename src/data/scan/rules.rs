@@ -1,4 +1,4 @@
-//! Decides what must not be uploaded: ignored paths, credentials and peers' state folders.
+//! Decides what must not be uploaded: ignored paths, credentials, virtual environments and peers' state folders.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -22,6 +22,11 @@ pub(super) fn is_state_folder(folder: &Path) -> bool {
     let has = |name: &str| folder.join(name).symlink_metadata().is_ok();
     // Another program may call its database `store.redb` too.
     has("identity/peer.key") || has("store.redb") && (has("format") || has("lock"))
+}
+
+/// Whether a folder is a Python or conda environment. Its scripts name its absolute path, so a copy acts on the original.
+pub(super) fn is_environment(folder: &Path) -> bool {
+    ["pyvenv.cfg", "conda-meta"].iter().any(|name| folder.join(name).symlink_metadata().is_ok())
 }
 
 /// Whether a name is one that credentials usually have.
@@ -89,6 +94,13 @@ impl Ignores {
                 Match::Whitelist(_) => Some(None),
             }
         })?
+    }
+
+    /// Whether a `!` pattern in `.starlingignore` asks for this subfolder of the current one.
+    pub fn asks_for(&self, name: &OsStr) -> bool {
+        self.active.iter().any(|(file, reason, below)| {
+            *reason == SkipReason::StarlingIgnore && file.matched(below.join(name), true).is_whitelist()
+        })
     }
 
     fn load(&mut self, folder: &Path) -> Result<()> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use starling_base::Bytes;
 
-use super::rules::{Ignores, is_secret, is_state_folder};
+use super::rules::{Ignores, is_environment, is_secret, is_state_folder};
 use super::walk::{Filter, Walk};
 use super::{Hasher, Origin, Scan, SkipReason, open_root};
 use crate::error::{Error, ErrorKind, Result};
@@ -47,7 +47,7 @@ impl Default for UploadOptions {
 
 /// Lists and hashes a folder. Blocks.
 ///
-/// `.gitignore` and `.starlingignore` apply, and `.git` and peers' state folders are left out. The
+/// `.gitignore` and `.starlingignore` apply, and `.git`, virtual environments and peers' state folders are left out. The
 /// limits are checked before any file is read.
 pub fn scan_upload(folder: &Path, options: &UploadOptions, progress: impl Fn(Progress)) -> Result<Scan> {
     let root = open_root(folder)?;
@@ -109,7 +109,11 @@ impl Filter for UploadFilter<'_> {
             return Some(SkipReason::ServiceFile);
         }
         let secret = || (self.options.implicit && is_secret(name)).then_some(SkipReason::Secret);
-        self.ignores.reason(name, is_folder).or_else(secret)
+        let environment = || {
+            let skips = is_folder && is_environment(&folder.join(name)) && !self.ignores.asks_for(name);
+            skips.then_some(SkipReason::Environment)
+        };
+        self.ignores.reason(name, is_folder).or_else(secret).or_else(environment)
     }
 
     fn unreadable(&self, path: &Path, error: io::Error) -> Result<()> {

@@ -1,5 +1,7 @@
 //! Scans everything below a folder, in the manifest's order, so that only the manifest is in memory.
 
+mod links;
+
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

@@ -29,7 +29,7 @@ const POLICY: [(Least, &str); 5] = [
     (
         Least::Viewer,
         "GET /v1/jobs /v1/jobs/{id} /v1/jobs/{id}/trace /v1/jobs/{id}/resolve /v1/jobs/{id}/why /v1/jobs/{id}/record
-         /v1/jobs/{id}/logs /v1/jobs/{id}/wait /v1/jobs/{id}/outputs /v1/jobs/{id}/output /v1/uploads
+         /v1/jobs/{id}/logs /v1/jobs/{id}/wait /v1/jobs/{id}/outputs /v1/jobs/{id}/output /v1/jobs/{id}/result /v1/uploads
          /v1/datasets /v1/datasets/{name} /v1/puts/{id} /v1/clusters/{name}/trees/{tree} /v1/local/trees/{tree}
          /v1/clusters /v1/clusters/{name} /v1/clusters/{name}/queue /v1/links /v1/transfers /v1/view /v1/peer
          /v1/members /v1/tenants /v1/tenants/{name} /v1/reservations /v1/reservations/{id} /v1/whoami /v1/endpoints
@@ -47,6 +47,7 @@ const POLICY: [(Least, &str); 5] = [
     (
         Least::Member,
         "POST /v1/jobs /v1/submissions /v1/uploads/{tree}/{action} /v1/jobs/{id}/cancel /v1/jobs/{id}/move
+         /v1/jobs/{id}/resume /v1/jobs/{id}/live-files /v1/local/jobs/{id}/live-files
          /v1/jobs/{id}/release /v1/jobs/{id}/checkpoints/reject /v1/jobs/{id}/checkpoint /v1/reservations
          /v1/images/prefetch /v1/local/images/prefetch /v1/local/prefetch /v1/datasets/{name}/check
          /v1/datasets/{name}/versions /v1/datasets/{name}/prefetch /v1/datasets/{name}/pin /v1/datasets/{name}/unpin

@@ -13,9 +13,10 @@ use serde::Deserialize;
 use starling_base::{Epoch, JobId, PeerName, Span, WallTime};
 use starling_client::documents::*;
 use starling_model::array::After;
+use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
 use starling_model::staging::Staging;
-use starling_model::{Birth, JobRecord, JobSpec, JobState};
+use starling_model::{JobRecord, JobSpec, JobState};
 use starling_protocol::api::{AttemptView, JobFilter, Look};
 use starling_protocol::prefetch::Needs;
 use starling_protocol::{ClientRequest, ClientResponse};
@@ -27,7 +28,7 @@ use super::files::{download, upload};
 use super::input::{self, Bounded, NoBody, Q, Segment};
 use super::limits::{Caller, MoreTime};
 use super::local::{CLAIMS_DEFAULT, report_of};
-use super::{Api, ApiError, ApiResult, resolve};
+use super::{Api, ApiError, ApiResult, job_inputs, resolve};
 
 const LIST_DEFAULT: usize = 100;
 const WAIT_MAX: Span = Span::secs(600);
@@ -75,8 +76,8 @@ pub async fn submit(
     Ok((StatusCode::CREATED, location, Json(document)).into_response())
 }
 
-/// A job's birth, and whether it has files.
-type Parent = ApiResult<(Birth, bool)>;
+/// The record of a job that another one waits for.
+type Parent = ApiResult<Arc<JobRecord>>;
 
 /// The jobs and datasets that the jobs of one request name. Each is read once: reads of one register wait in a line.
 #[derive(Default)]
@@ -91,6 +92,7 @@ impl Named {
     /// Looks up a job's datasets and its checkpoint interval, and checks its secrets.
     pub(super) async fn resolve(&self, api: &Api, spec: &mut JobSpec) -> ApiResult<()> {
         if !spec.data.is_empty() {
+            job_inputs::require_resolved(spec)?;
             Box::pin(self.datasets.resolve(api, spec)).await?;
         }
         if !spec.secrets.is_empty() {
@@ -102,12 +104,9 @@ impl Named {
         Ok(())
     }
 
-    async fn birth(&self, api: &Api, id: &str) -> Parent {
+    pub(super) async fn parent(&self, api: &Api, id: &str) -> Parent {
         let known = self.parents.lock().await.entry(id.to_owned()).or_default().clone();
-        let read = || async {
-            let record = resolve::get(api, resolve::resolve(api, id).await?).await?;
-            Ok((record.birth, record.spec.files.is_some()))
-        };
+        let read = || async { resolve::get(api, resolve::resolve(api, id).await?).await.map(Arc::new) };
         known.get_or_init(read).await.clone()
     }
 }
@@ -122,13 +121,25 @@ pub(super) async fn read(
     let submission = input::submission(headers, body, &api.handle.spec_defaults())?;
     let mut spec = Box::new(submission.spec);
     admit(api, &mut spec, submission.names_tenant, submission.names_priority)?;
+    let sources = Box::pin(job_inputs::resolve(api, named, &mut spec)).await?;
     for (text, on) in submission.after {
         // It must be there, so nothing can wait for itself, nor in a circle.
-        let (birth, has_files) = named.birth(api, &text).await?;
+        let parent = match sources.get(&text) {
+            Some(source) => source.clone(),
+            None => named.parent(api, &text).await?,
+        };
+        let (birth, has_files) = (parent.birth.clone(), parent.spec.files.is_some());
         // An older peer cannot read the record of a job with files, so it would never see that job end. Giving this job
         // an empty list of files keeps such peers from owning it.
         if has_files && api.handle.view().members.values().any(|member| member.predates_files()) {
             spec.files.get_or_insert_default();
+        }
+        let has_older_peer =
+            || api.handle.view().members.values().any(|member| member.supports(Feature::JobOptions).is_no());
+        if parent.spec.features().any(|feature| feature == Feature::JobOptions) && has_older_peer() {
+            let mut options = spec.options();
+            options.after_options = true;
+            spec.set_options(&options);
         }
         spec.after.push(After { birth, on });
     }
@@ -173,6 +184,17 @@ pub(super) async fn take(
     received: WallTime,
 ) -> ApiResult<SubmitDocument> {
     let warnings = settle(api, &mut spec).await?;
+    Ok(SubmitDocument { warnings, ..create(api, headers, spec, key, received).await? })
+}
+
+/// Creates the record of a job that has passed every check.
+pub(super) async fn create(
+    api: &Api,
+    headers: &HeaderMap,
+    spec: Box<JobSpec>,
+    key: Option<String>,
+    received: WallTime,
+) -> ApiResult<SubmitDocument> {
     // What is not well formed is as good as none, as the recommendation says.
     let parent = headers.get("traceparent").and_then(|v| v.to_str().ok()?.parse().ok());
     match api.call(ClientRequest::SubmitUnder { spec, key, parent, received }).await? {
@@ -181,13 +203,13 @@ pub(super) async fn take(
             homes: homes.into_iter().map(|home| home.peer).collect(),
             existed,
             hints: hints(job),
-            warnings,
+            warnings: Vec::new(),
         }),
         _ => Err(ApiError::Internal("submit")),
     }
 }
 
-fn hints(job: JobId) -> Vec<String> {
+pub(super) fn hints(job: JobId) -> Vec<String> {
     let id = job.short();
     [("logs ", " -f"), ("wait ", ""), ("why ", "")]
         .map(|(verb, flag)| ["starling ", verb, &id, flag].concat())
@@ -259,21 +281,22 @@ impl ListQuery {
 }
 
 /// `GET /v1/jobs`
-pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<Json<JobList>> {
+pub async fn list(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<Json<JobDetailsList>> {
     let array = match &query.array {
         Some(text) => Some(resolve::resolve(&api, text).await?.to_string()),
         None => None,
     };
-    resolve::list(&api, &ListQuery { array, ..query }.filter()?).await.map(Json)
+    resolve::list_details(&api, &ListQuery { array, ..query }.filter()?).await.map(Json)
 }
 
 /// `GET /v1/jobs/{id}`
-pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobDocument>> {
+pub async fn get(State(api): State<Api>, id: Segment) -> ApiResult<Json<JobDetails>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = read_record(&api, job).await?;
     let staging = staging(&api, &record).await;
+    let mut document = download::shown(&api, &record).await;
     // A majority has just answered, whatever the view says.
-    let mut document = JobDocument { staging, no_majority: false, ..api.job_document(&record, true) };
+    (document.staging, document.no_majority) = (staging, false);
     if let Some(text) = super::unreachable::explain(&api, &record).await {
         document.reason = format!("{}, but {text}", document.reason);
     }
@@ -404,7 +427,7 @@ pub async fn wait(
     State(api): State<Api>,
     id: Segment,
     Q(query): Q<WaitQuery>,
-) -> ApiResult<Json<WaitDocument>> {
+) -> ApiResult<Json<WaitDetails>> {
     let timeout = match &query.timeout {
         Some(text) => input::span("timeout", text, WAIT_MAX)?,
         None => WAIT_DEFAULT,
@@ -429,9 +452,8 @@ pub async fn wait(
             }
             Err(error) => return Err(error),
         };
-        let done = document.done && document.outputs_state() != OutputsState::Copying;
-        if done || Instant::now() >= deadline {
-            return Ok(Json(WaitDocument { done, job: document }));
+        if document.is_settled() || Instant::now() >= deadline {
+            return Ok(Json(document.into()));
         }
         if document.done && !std::mem::replace(&mut copying, true) {
             // Small outputs are durable within moments.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use futures::StreamExt;
 use starling_base::{JobId, PeerName, WallTime};
-use starling_client::documents::{JobDocument, JobList};
+use starling_client::documents::{JobDetails, JobDetailsList, JobList};
 use starling_model::report::Liveness;
 use starling_protocol::api::{ClientError, JobFilter};
 use tokio::time::{Instant, timeout};
@@ -36,27 +36,29 @@ const OLDER_PEER_PAGE: usize = 2_000;
 /// A job's position in every list, which is sorted by it in descending order.
 type Position = (WallTime, JobId);
 
-fn position(job: &JobDocument) -> Position {
+fn position(job: &JobDetails) -> Position {
     (WallTime(job.submitted_at_ms), job.id)
 }
 
 /// One peer's matching jobs, newest first.
 struct Page {
-    jobs: Vec<JobDocument>,
+    jobs: Vec<JobDetails>,
     /// The peer may hold more below this position.
     end: Option<Position>,
 }
 
 /// The newest copy of a job so far, and the peers that listed it.
 struct Candidate {
-    job: JobDocument,
+    job: JobDetails,
     listed_by: Vec<PeerName>,
 }
 
 impl Candidate {
-    fn update(&mut self, copy: JobDocument) {
+    fn update(&mut self, copy: JobDetails) {
         // Where a proposer crashed, two values may carry one version; the one that ended is shown.
-        if (copy.version, copy.done) > (self.job.version, self.job.done) {
+        // An older peer's copy lacks the result.
+        let rank = |job: &JobDetails| (job.version, job.done, job.result.is_some());
+        if rank(&copy) > rank(&self.job) {
             self.job = copy;
         }
     }
@@ -69,6 +71,15 @@ pub async fn list(api: &Api, filter: &JobFilter) -> ApiResult<JobList> {
 
 /// The same of the members that answer within this time.
 pub(super) async fn list_within(api: &Api, filter: &JobFilter, within: Duration) -> ApiResult<JobList> {
+    merge(api, filter, within).await.map(JobList::from)
+}
+
+/// As [`list`], with all that is shown to users.
+pub async fn list_details(api: &Api, filter: &JobFilter) -> ApiResult<JobDetailsList> {
+    merge(api, filter, round::WITHIN).await
+}
+
+async fn merge(api: &Api, filter: &JobFilter, within: Duration) -> ApiResult<JobDetailsList> {
     let (view, me) = (api.handle.view(), api.handle.about().name);
     let members = api.handle.members().into_iter().filter(|m| !m.removed && m.name != me).map(|m| m.name);
     let reachable = |name: &PeerName| view.members.get(name).is_some_and(|m| m.liveness != Liveness::Lost);
@@ -92,12 +103,7 @@ pub(super) async fn list_within(api: &Api, filter: &JobFilter, within: Duration)
         job.no_majority |= 2 * answered <= job.homes.len();
     }
     let next = end.map(|(at, id)| place_text(at.0, id));
-    Ok(JobList {
-        jobs,
-        truncated: next.is_some(),
-        unanswered: listing.unanswered.into_iter().collect(),
-        next,
-    })
+    Ok(JobDetailsList::new(jobs, listing.unanswered.into_iter().collect(), next))
 }
 
 /// Names the replicas and the last known state, if a read timed out because its record has no majority. The
@@ -134,11 +140,7 @@ struct Listing<'a> {
 
 impl Listing<'_> {
     /// Adds the matches from one page of every peer to `jobs`. Returns where to go on, unless the list is complete.
-    async fn round(
-        &mut self,
-        filter: &JobFilter,
-        jobs: &mut Vec<JobDocument>,
-    ) -> ApiResult<Option<Position>> {
+    async fn round(&mut self, filter: &JobFilter, jobs: &mut Vec<JobDetails>) -> ApiResult<Option<Position>> {
         let (candidates, end) = self.gather(filter).await?;
         let everywhere = candidates.len() * self.peers.len() <= LOOKUPS_CHEAP;
         let mut rest = candidates.into_iter().rev().take_while(|(at, _)| Some(*at) >= end).peekable();
@@ -204,7 +206,7 @@ impl Listing<'_> {
         filter: &JobFilter,
         mut candidate: Candidate,
         everywhere: bool,
-    ) -> (JobDocument, Vec<PeerName>) {
+    ) -> (JobDetails, Vec<PeerName>) {
         let homes = &candidate.job.homes;
         let unlisted = |peer: &&PeerName| !candidate.listed_by.contains(peer);
         let doubtful = 2 * homes.iter().filter(unlisted).count() >= homes.len();
@@ -271,7 +273,7 @@ impl Listing<'_> {
         let answer =
             timeout(PEER_ANSWERS_WITHIN, resolve::ask(self.api, peer, "GET", local_uri(filter))).await;
         let bytes = answer.map_err(|_| ApiError::TooSlow(PEER_ANSWERS_WITHIN.as_secs()))??;
-        let list: JobList = serde_json::from_slice(&bytes).map_err(|_| ApiError::Internal("jobs"))?;
+        let list: JobDetailsList = serde_json::from_slice(&bytes).map_err(|_| ApiError::Internal("jobs"))?;
         let end = list.jobs.last().filter(|_| list.truncated).map(position);
         // An older peer ignores `before` beside `prefix`. Following its answer would never end.
         if end.zip(filter.before).is_some_and(|(end, before)| end >= before) {

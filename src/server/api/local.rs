@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use starling_base::{PeerName, Span};
-use starling_client::documents::{InspectDocument, JobList, WhyDocument};
+use starling_client::documents::{InspectDocument, JobDetailsList, WhyDocument};
 pub use starling_client::limits::CLAIMS_MAX;
 use starling_protocol::api::{InspectReport, JobFilter, Look};
 use starling_protocol::diagnosis::Diagnosis;
@@ -22,14 +22,14 @@ pub const ANSWERS_WITHIN: Span = Span::secs(2);
 pub const CLAIMS_DEFAULT: usize = 1_000;
 
 /// `GET /v1/local/jobs`
-pub async fn jobs(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<Json<JobList>> {
+pub async fn jobs(State(api): State<Api>, Q(query): Q<ListQuery>) -> ApiResult<Json<JobDetailsList>> {
     let filter: JobFilter = query.filter()?;
     let limit = filter.limit;
     let records = resolve::local_jobs(&api, filter).await?;
     let truncated = records.len() >= limit;
     let next = records.last().filter(|_| truncated).map(|r| place_text(r.submitted_at.0, r.id()));
     let jobs = records.iter().take(limit).map(|record| api.job_document(record, false)).collect();
-    Ok(Json(JobList { jobs, truncated, unanswered: Vec::new(), next }))
+    Ok(Json(JobDetailsList::new(jobs, Vec::new(), next)))
 }
 
 /// `GET /v1/local/jobs/{id}/why`

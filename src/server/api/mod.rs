@@ -19,6 +19,7 @@ pub(crate) mod history;
 pub(crate) mod images;
 mod incidents;
 pub(crate) mod input;
+mod job_inputs;
 pub(crate) mod jobs;
 mod join;
 mod limits;
@@ -39,6 +40,7 @@ mod proxy;
 mod recovery;
 mod reservations;
 pub(crate) mod resolve;
+mod resume;
 pub(crate) mod round;
 mod routes;
 pub(crate) mod samples;
@@ -104,6 +106,7 @@ pub(crate) struct Parts {
     pub exported: Arc<crate::otlp::Counters>,
     pub services: Arc<crate::services::Board>,
     pub datasets: datasets::Work,
+    pub live_trees: files::live::LiveTrees,
     pub audit: audit::Throttle,
     pub failure_rate: checkpoint_interval::FailureRate,
 }
@@ -122,6 +125,7 @@ impl Api {
             exported,
             services,
             datasets: Default::default(),
+            live_trees: Default::default(),
             audit: Default::default(),
             failure_rate: Default::default(),
         });

@@ -1,12 +1,13 @@
 //! The API handlers with which an operator moves a job, confirms that its attempt is lost, or releases a held job.
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::{Extension, Json};
 use futures::{StreamExt, TryStreamExt};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId, PeerName};
-use starling_client::documents::JobDocument;
+use starling_client::documents::JobDetails;
 use starling_model::JobState;
 use starling_model::recovery::JUMP;
 use starling_model::report::Liveness;
@@ -23,9 +24,9 @@ fn named(caller: Option<Extension<Caller>>) -> String {
     caller.map_or_else(|| "an unnamed caller".to_owned(), |Extension(caller)| caller.to_string())
 }
 
-async fn changed(api: &Api, request: ClientRequest) -> ApiResult<Json<JobDocument>> {
+async fn changed(api: &Api, request: ClientRequest) -> ApiResult<Json<JobDetails>> {
     match api.call(request).await? {
-        ClientResponse::Job(record) => Ok(Json(JobDocument::new(&record, true))),
+        ClientResponse::Job(record) => Ok(Json(api.job_document(&record, true))),
         _ => Err(ApiError::Internal("a change by an operator")),
     }
 }
@@ -42,7 +43,7 @@ pub async fn move_job(
     caller: Option<Extension<Caller>>,
     id: Segment,
     body: Bounded,
-) -> ApiResult<Json<JobDocument>> {
+) -> ApiResult<Json<JobDetails>> {
     let MoveBody { to } = body.json()?;
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
@@ -81,7 +82,7 @@ pub async fn confirm_lost(
     caller: Option<Extension<Caller>>,
     id: Segment,
     body: Bounded,
-) -> ApiResult<Json<JobDocument>> {
+) -> ApiResult<Json<JobDetails>> {
     let ConfirmBody { epoch } = body.json()?;
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
@@ -109,7 +110,7 @@ pub async fn reject_checkpoint(
     caller: Option<Extension<Caller>>,
     id: Segment,
     body: Bounded,
-) -> ApiResult<Json<JobDocument>> {
+) -> ApiResult<Json<JobDetails>> {
     let RejectBody { checkpoint } = body.json()?;
     let job = resolve::resolve(&api, &id.0).await?;
     let files = resolve::get(&api, job).await?.files;
@@ -139,16 +140,24 @@ pub async fn release(
     caller: Option<Extension<Caller>>,
     id: Segment,
     _: NoBody,
-) -> ApiResult<Json<JobDocument>> {
+) -> ApiResult<Json<JobDetails>> {
     let job = resolve::resolve(&api, &id.0).await?;
     let record = resolve::get(&api, job).await?;
+    if record.state.is_final() {
+        let (short, state) = (job.short(), record.state.as_str());
+        let message = format!("job {short} has ended as {state}, so there is nothing to release");
+        let hint = format!(
+            "if it has a checkpoint, `starling resume {short}` continues it; otherwise submit it again"
+        );
+        return Err(super::files::error(StatusCode::CONFLICT, "refused", message, &hint));
+    }
     let by = named(caller);
     let released = if record.array.is_some() { release_recovered(&api, job, &by).await? } else { 0 };
     if released > 0 && record.held.is_none() {
-        return Ok(Json(JobDocument::new(&record, true)));
+        return Ok(Json(api.job_document(&record, true)));
     }
-    // One that waits after losses is as good as held; what has ended, the record itself refuses.
-    if record.held.is_none() && record.losses_in_a_row == 0 && !record.state.is_final() {
+    // One that waits after losses is as good as held.
+    if record.held.is_none() && record.losses_in_a_row == 0 {
         let (short, state) = (job.short(), record.state.as_str());
         return Err(ApiError::Conflict(format!(
             "job {short} is not held, it is {state}: there is nothing to release"

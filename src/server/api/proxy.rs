@@ -88,6 +88,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("GET", "/v1/local/jobs/{}/why"),
     ("GET", "/v1/local/jobs/{}/logs"),
     ("GET", "/v1/local/jobs/{}/samples"),
+    ("POST", "/v1/local/jobs/{}/live-files"),
     ("GET", "/v1/local/nodes"),
     ("GET", "/v1/local/services/{}"),
     ("GET", "/v1/local/tenants"),

@@ -13,7 +13,7 @@ use starling_protocol::{ClientRequest, ClientResponse};
 use starling_runtime::ProxyResponse;
 
 use super::input::Segment;
-pub use super::listing::list;
+pub use super::listing::{list, list_details};
 use super::{Api, ApiError, ApiResult};
 
 /// Most jobs that one list holds.

@@ -7,7 +7,7 @@ use axum::routing::{MethodRouter, delete, get, patch, post, put};
 use starling_runtime::PeerHandle;
 
 use super::datasets::{self, copies};
-use super::files::{download, upload};
+use super::files::{download, live, upload};
 use super::parameters::*;
 use super::permission::{ForCaller, Permission, Routes};
 use super::{
@@ -60,10 +60,14 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("GET" "/v1/jobs/{id}/wait" View "Wait until a job has ended and its outputs are durable, or until the timeout" WAIT, JSON, get(jobs::wait)),
     route!("GET" "/v1/jobs/{id}/outputs" View "List the files among a job's outputs" OUTPUTS, JSON, get(download::list)),
     route!("GET" "/v1/jobs/{id}/output" View "Download one output file" OUTPUT, BYTES, get(download::file)),
+    route!("GET" "/v1/jobs/{id}/result" View "List the trees that hold what a job has produced so far" &[], JSON, get(download::result)),
+    route!("POST" "/v1/jobs/{id}/live-files" Use "Copy files from a running job's folder into a tree for download" &[], JSON, post(live::copy)),
+    route!("POST" "/v1/local/jobs/{id}/live-files" Use "The same for a job on this peer's cluster" &[], JSON, post(live::local)),
     route!("POST" "/v1/jobs/{id}/trees/{tree}/{action}" View "Download part of a job's file tree with the tree protocol" &[], BYTES, post(download::read)),
     route!("GET" "/v1/uploads" View "Get the upload limits, and check that a cluster can store an upload" &[], JSON, get(upload::limits)),
     route!("POST" "/v1/uploads/{tree}/{action}" Use "Upload a folder with the tree protocol" &[], BYTES, post(upload::write)),
     route!("POST" "/v1/jobs/{id}/cancel" Use "Cancel a job" &[], JSON, post(jobs::cancel)),
+    route!("POST" "/v1/jobs/{id}/resume" Use "Continue an ended job from its checkpoint, as a new job" &[], JSON, post(super::resume::resume)),
     route!("POST" "/v1/jobs/{id}/move" Use "Stop a job gracefully and restart it on another cluster" &[], JSON, post(operator::move_job)),
     route!("POST" "/v1/jobs/{id}/confirm-lost" Administer "Confirm that an attempt on an unreachable cluster has stopped" &[], JSON, post(operator::confirm_lost)),
     route!("POST" "/v1/images/prefetch" Use "Have clusters pull a container image, or ask how far they are" &[], JSON, post(super::images::prefetch)),

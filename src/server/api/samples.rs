@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId};
-use starling_client::documents::SamplesDocument;
+use starling_client::documents::{SamplesDocument, SamplesWithNotices};
 use starling_model::JobRecord;
 use starling_model::report::Liveness;
 use starling_protocol::api::AttemptKey;
@@ -28,26 +28,28 @@ pub async fn get(
     State(api): State<Api>,
     id: Segment,
     Q(query): Q<SamplesQuery>,
-) -> ApiResult<Json<SamplesDocument>> {
+) -> ApiResult<Json<SamplesWithNotices>> {
     let record = resolve::get(&api, resolve::resolve(&api, &id.0).await?).await?;
     of(&api, &record, query.epoch.map(Epoch)).await.map(Json)
 }
 
 /// Those of the job's newest attempt that has run, if its cluster is alive and answers at once.
-pub async fn newest(api: &Api, record: &JobRecord) -> Option<SamplesDocument> {
+pub async fn newest(api: &Api, record: &JobRecord) -> Option<SamplesWithNotices> {
     let attempt = record.attempts.iter().rfind(|attempt| attempt.started_at.is_some())?;
     api.handle.view().members.get(&attempt.cluster).filter(|member| member.liveness == Liveness::Alive)?;
     tokio::time::timeout(SHOWN_WITHIN, of(api, record, Some(attempt.epoch))).await.ok()?.ok()
 }
 
-async fn of(api: &Api, record: &JobRecord, epoch: Option<Epoch>) -> ApiResult<SamplesDocument> {
+async fn of(api: &Api, record: &JobRecord, epoch: Option<Epoch>) -> ApiResult<SamplesWithNotices> {
     // Reported metrics are a part of the job's output.
     files::inside::require_inside_for(api, record).await?;
     let job = record.id();
     let attempt =
         record.attempts.iter().rfind(|a| epoch.map_or(a.started_at.is_some(), |epoch| a.epoch == epoch));
     match (attempt, epoch) {
-        (None, None) => Ok(SamplesDocument { epoch: 0, samples: None, idle: None }),
+        (None, None) => {
+            Ok(SamplesWithNotices::new(SamplesDocument { epoch: 0, samples: None, idle: None }, Vec::new()))
+        }
         (None, Some(epoch)) => Err(ApiError::NotFound(format!("attempt {epoch} in the record of job {job}"))),
         (Some(attempt), _) if attempt.cluster == api.name => {
             here(api, AttemptKey { job, epoch: attempt.epoch }, attempt.outcome.is_none()).await
@@ -59,9 +61,10 @@ async fn of(api: &Api, record: &JobRecord, epoch: Option<Epoch>) -> ApiResult<Sa
                 .handle
                 .proxy_within(&attempt.cluster, request, &files::download_of(record, "samples"))
                 .await?;
-            let mut document: SamplesDocument = serde_json::from_slice(&resolve::read_answer(answer).await?)
-                .map_err(|_| ApiError::Internal("samples"))?;
-            document.idle.take_if(|_| attempt.outcome.is_some());
+            let mut document: SamplesWithNotices =
+                serde_json::from_slice(&resolve::read_answer(answer).await?)
+                    .map_err(|_| ApiError::Internal("samples"))?;
+            document.sampled.idle.take_if(|_| attempt.outcome.is_some());
             Ok(document)
         }
     }
@@ -72,7 +75,7 @@ pub async fn local(
     State(api): State<Api>,
     id: Segment,
     Q(query): Q<SamplesQuery>,
-) -> ApiResult<Json<SamplesDocument>> {
+) -> ApiResult<Json<SamplesWithNotices>> {
     let job: JobId = id.0.parse().map_err(|e: starling_base::IdError| ApiError::BadRequest(e.to_string()))?;
     let epoch = query
         .epoch
@@ -85,16 +88,17 @@ pub async fn local(
     here(&api, AttemptKey { job, epoch }, true).await.map(Json)
 }
 
-async fn here(api: &Api, key: AttemptKey, may_run: bool) -> ApiResult<SamplesDocument> {
+async fn here(api: &Api, key: AttemptKey, may_run: bool) -> ApiResult<SamplesWithNotices> {
     let handle = api.handle.clone();
     // They may lie on a shared file system that hangs.
     let read = tokio::task::spawn_blocking(move || {
         let running = handle.sampled_attempts().into_iter().find(|attempt| may_run && attempt.job == key.job);
-        SamplesDocument {
+        let sampled = SamplesDocument {
             epoch: key.epoch.0,
             samples: handle.samples(key),
             idle: running.and_then(|attempt| attempt.idle),
-        }
+        };
+        SamplesWithNotices::new(sampled, handle.notices(key))
     });
     read.await.map_err(|_| ApiError::Internal("samples"))
 }

@@ -22,22 +22,26 @@ pub(super) async fn files(api: &Api, record: &JobRecord, job: &JobDocument) -> M
         return Markup::default();
     };
     let mut list = Markup::default();
-    if files.outputs.is_some() && files.outputs_state != OutputsState::Lost {
+    let is_stored = files.outputs_state == OutputsState::Stored
+        || (files.outputs_state == OutputsState::Copying && files.outputs.is_some());
+    if is_stored {
         list = match tokio::time::timeout(LIST_WITHIN, listing(api, record, 0, FILES_SHOWN)).await {
             Ok(Ok(list)) => table(&list),
             Ok(Err(error)) => html! { p.late { (error.to_string()) } },
             Err(_) => html! { p.late { "The clusters that store the outputs did not respond in time." } },
         };
     }
+    let mut remarks = record.result_remarks();
+    remarks.retain(|remark| Some(remark) != files.outputs_note.as_ref());
     let body = html! {
         dl.facts {
             @if let Some(stored) = &files.code { dt { "Code" } dd { (stored.words()) } }
             dt { "Outputs" } dd { (files.outputs_words()) }
         }
-        @for remark in files.outputs_problem.iter().chain(&files.outputs_note) { p.late { (remark) } }
+        @for remark in files.outputs_problem.iter().chain(&files.outputs_note).chain(&remarks) { p.late { (remark) } }
         (list)
     };
-    let fetchable = files.outputs.is_some() || files.outputs_state == OutputsState::InParts;
+    let fetchable = is_stored || files.outputs_state == OutputsState::InParts;
     let note = html! { @if fetchable { code { "starling get " (job.id.short()) } " downloads all outputs" } };
     panel("Files", note, body)
 }

@@ -3,7 +3,7 @@
 
 use maud::{Markup, Render, html};
 use starling_base::{JobId, PeerName};
-use starling_client::documents::{ClusterDocument, GpuCount, JobDocument};
+use starling_client::documents::{ClusterDocument, GpuCount, JobDetails};
 
 /// Shown in place of a figure that is not known, which is different from zero.
 pub const UNKNOWN: &str = "–";
@@ -152,8 +152,8 @@ pub fn state(word: &str) -> Markup {
 }
 
 /// A job's state, or its last known state if most of its replicas cannot be reached.
-pub fn job_state(job: &JobDocument) -> Markup {
-    let word = job.state.as_str();
+pub fn job_state(job: &JobDetails) -> Markup {
+    let word = job.state_word();
     html! {
         @if job.no_majority {
             span.state.suspect title="This is the last known state. Most of the job's replicas are unreachable." { (word) "?" }

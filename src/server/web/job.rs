@@ -6,10 +6,11 @@ use axum::response::Response;
 use maud::{Markup, html};
 use serde_json::json;
 use starling_client::documents::{
-    AttemptDocument, CandidateDocument, JobDocument, OutputsState, TraceDocument, WhyDocument, wall_now,
+    AttemptDocument, CandidateDocument, JobDetails, TraceDocument, WhyDocument, wall_now,
 };
 use starling_model::spec_input::render_spec;
 use starling_model::staging::{PartState, Staging};
+use starling_model::stop_cause::StopCause;
 use starling_model::{JobRecord, Outcome};
 
 use super::html::{self, UNKNOWN, ago, clock, count, cut, exact, panel, sentence};
@@ -28,7 +29,8 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Respo
         let id = resolve::resolve(&api, &id?.0).await?;
         let record = resolve::get(&api, id).await?;
         let staging = jobs::staging(&api, &record).await;
-        let job = JobDocument { staging, ..api.job_document(&record, false) };
+        let mut job = crate::api::files::download::shown(&api, &record).await;
+        job.staging = staging;
         let why = if job.done {
             None
         } else {
@@ -51,26 +53,29 @@ pub async fn job(State(api): State<Api>, id: Result<Segment, ApiError>) -> Respo
             (events(trace))
             section.panel { details { summary { "Job file" } pre.spec { (render_spec(&record.spec)) } } }
         };
-        let settled = job.done && job.outputs_state() != OutputsState::Copying;
-        let live = if settled { "" } else { "jobs tick" };
+        let live = if job.is_settled() { "" } else { "jobs tick" };
         Ok(Page { title: format!("Job {}", id.short()), live, body })
     };
     answer(&api, "/jobs", page.await)
 }
 
-fn heading(api: &Api, record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
+fn heading(api: &Api, record: &JobRecord, job: &JobDetails, why: Option<&WhyDocument>) -> Markup {
     let summary = why.map_or_else(|| job.summary(), |w| w.summary.clone());
     html! {
         section.panel {
             div.head {
                 h1 { (cut(&job.name, 80)) }
-                span.state.big.(job.state.as_str()) { (job.state.as_str()) }
+                span.state.big.(job.state_word()) { (job.state_word()) }
                 span.id.soft { (job.id) }
                 span.acts { (actions(api, record, job, why)) }
             }
             p.says { (sentence(&summary)) }
             @if let Some(of) = &record.spec.requirements.replica {
                 p { "This job is replica " (of.number) " of the service " (super::services::link(&of.service)) ", at revision " (of.revision) "." }
+            }
+            @if let Some(why) = &job.result_problem { p.late { "The result is incomplete: " (why) } }
+            @for (words, other) in [("This job continues ", job.resumes), ("This job was resumed as ", job.resumed_as)] {
+                @if let Some(other) = other { p { (words) a.id href={ "/jobs/" (other) } { (other.short()) } "." } }
             }
             @if let Some(reason) = &record.held { p.late { "Held: " (reason) } }
         }
@@ -103,7 +108,7 @@ fn resubmission(record: &JobRecord) -> String {
         .collect()
 }
 
-fn actions(api: &Api, record: &JobRecord, job: &JobDocument, why: Option<&WhyDocument>) -> Markup {
+fn actions(api: &Api, record: &JobRecord, job: &JobDetails, why: Option<&WhyDocument>) -> Markup {
     let name = cut(&job.name, 40);
     let post = |action: &str| format!("POST /v1/jobs/{}/{action}", job.id);
     let elsewhere: Vec<&str> = why
@@ -115,6 +120,11 @@ fn actions(api: &Api, record: &JobRecord, job: &JobDocument, why: Option<&WhyDoc
     let controls = api.require_control_of(record).is_ok();
     html! {
         @if job.done && controls {
+            @if job.suggests_resume() {
+                button type="button" data-act=(post("resume")) data-goto="/jobs/" data-ask={ "Resume " (name) "?" }
+                    data-risk="This submits a new job with the same code, which starts from this job's last checkpoint."
+                    { "Resume…" }
+            }
             button type="button" data-act="POST /v1/jobs" data-goto="/jobs/" data-body=(resubmission(record))
                 data-ask={ "Run " (name) " again?" }
                 data-risk="This submits a new job with the same job file. The finished job is not changed."
@@ -151,6 +161,7 @@ fn outcome(attempt: &AttemptDocument) -> (String, &'static str) {
         Some(Outcome::Signaled(signal)) => (format!("killed by signal {signal}"), "badend"),
         Some(Outcome::TimedOut) => ("exceeded max_runtime".into(), "badend"),
         Some(Outcome::Cancelled) => ("cancelled".into(), "grey"),
+        Some(Outcome::Stopped(why)) if StopCause::of(why) == StopCause::Move => (why.clone(), "grey"),
         Some(Outcome::Stopped(why)) => (format!("stopped: {why}"), "grey"),
         Some(Outcome::Lost) => ("lost: its cluster's lease expired".into(), "badend"),
         Some(Outcome::NotStarted(why)) => (format!("failed to start: {why}"), "badend"),
@@ -160,7 +171,7 @@ fn outcome(attempt: &AttemptDocument) -> (String, &'static str) {
 }
 
 /// One row per attempt on a common time axis, after a row for the time before the first placement.
-fn timeline(job: &JobDocument) -> Markup {
+fn timeline(job: &JobDetails) -> Markup {
     let begin = job.submitted_at_ms;
     let end = job.finished_at_ms.unwrap_or(wall_now().0).max(begin + 1);
     let placed = job.attempts.first().map_or(end, |a| a.placed_at_ms);
@@ -208,7 +219,7 @@ fn attempt_row(attempt: &AttemptDocument, axis: (u64, u64)) -> Markup {
     }
 }
 
-fn details(record: &JobRecord, job: &JobDocument) -> Markup {
+fn details(record: &JobRecord, job: &JobDetails) -> Markup {
     let time = |at: u64| html! { (ago(wall_now().0.saturating_sub(at))) ", " (clock(at)) };
     let list = html! {
         dl.facts {
@@ -246,7 +257,7 @@ fn details(record: &JobRecord, job: &JobDocument) -> Markup {
     panel("Details", fetched_now(), list)
 }
 
-fn logs(job: &JobDocument) -> Markup {
+fn logs(job: &JobDetails) -> Markup {
     let Some(last) = job.attempts.last() else {
         return panel("Logs", "", html::remark("There are no logs because the job has not started."));
     };

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
-use starling_client::documents::{JobDocument, wall_now};
+use starling_client::documents::{JobDetails, wall_now};
 use starling_model::JobState;
 use starling_protocol::api::JobFilter;
 
@@ -90,11 +90,11 @@ impl JobsQuery {
     }
 }
 
-fn last_cluster(job: &JobDocument) -> &str {
+fn last_cluster(job: &JobDetails) -> &str {
     job.listed().cluster.map_or("", |c| c.as_str())
 }
 
-fn sort(jobs: &mut [&JobDocument], by: &str) {
+fn sort(jobs: &mut [&JobDetails], by: &str) {
     let (key, down) = by.strip_prefix('-').map_or((by, false), |key| (key, true));
     jobs.sort_by(|a, b| {
         let order = match key {
@@ -134,9 +134,9 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
         // A complete list serves every filter. Otherwise a match may be among the jobs that it leaves out.
         let list =
             if all.capped.is_empty() { all.clone() } else { listing::jobs(&api, filter.clone()).await? };
-        let found: Vec<&JobDocument> = list.jobs.iter().filter(|j| filter.matches(&j.listed())).collect();
+        let found: Vec<&JobDetails> = list.jobs.iter().filter(|j| filter.matches(&j.listed())).collect();
         let in_tab = |state: JobState| query.state.is_empty() || state.as_str() == query.state;
-        let mut shown: Vec<&JobDocument> = found.iter().copied().filter(|j| in_tab(j.state)).collect();
+        let mut shown: Vec<&JobDetails> = found.iter().copied().filter(|j| in_tab(j.state)).collect();
         sort(&mut shown, &query.sort);
         let unfiltered = filter == JobFilter { user: query.me.clone(), ..JobFilter::default() };
         let body = html! {
@@ -172,7 +172,7 @@ async fn view(api: Api, query: Result<Q<JobsQuery>, ApiError>, me: Option<String
     answer(&api, menu, page.await)
 }
 
-fn tabs(query: &JobsQuery, list: &Listing, found: &[&JobDocument]) -> Markup {
+fn tabs(query: &JobsQuery, list: &Listing, found: &[&JobDetails]) -> Markup {
     let tab = |value: &str, label: Markup, n: usize, capped: bool| {
         html! {
             a href=(query.with("state", value)) aria-current=[(query.state == value).then_some("true")] {
@@ -204,7 +204,7 @@ fn select<'a>(name: &str, values: impl Iterator<Item = &'a str>, current: &'a st
     }
 }
 
-fn search(query: &JobsQuery, jobs: &[JobDocument]) -> Markup {
+fn search(query: &JobsQuery, jobs: &[JobDetails]) -> Markup {
     html! {
         form.find action=(query.path()) role="search" {
             input type="search" name="q" value=(query.q) aria-label="Search by id, name, tenant, cluster or reason"
@@ -228,7 +228,7 @@ fn heading(query: &JobsQuery, (key, heading, class): (&str, &str, &str)) -> Mark
     html! { th scope="col" class=(class) aria-sort=[sorted] { a href=(query.with("sort", &next)) { (heading) (mark) } } }
 }
 
-fn table(query: &JobsQuery, shown: &[&JobDocument]) -> Markup {
+fn table(query: &JobsQuery, shown: &[&JobDetails]) -> Markup {
     let now = wall_now().0;
     html! {
         table.rows {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use starling_base::PeerName;
-use starling_client::documents::JobDocument;
+use starling_client::documents::JobDetails;
 use starling_model::JobState;
 use starling_protocol::api::JobFilter;
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ const OVERVIEW_WAITS: Duration = Duration::from_secs(1);
 /// The jobs that match a filter.
 pub struct Listing {
     /// At most [`LIST_MAX`] jobs in each state.
-    pub jobs: Vec<JobDocument>,
+    pub jobs: Vec<JobDetails>,
     /// The states that have more jobs than that.
     pub capped: BTreeSet<JobState>,
     /// The peers that did not respond.
@@ -101,13 +101,14 @@ pub async fn unfinished(api: &Api) -> Option<Arc<Listing>> {
 
 async fn query(api: &Api, filter: JobFilter) -> Result<Listing, ApiError> {
     let asked_at = Instant::now();
-    let first = resolve::list(api, &filter).await?;
+    let first = resolve::list_details(api, &filter).await?;
     let (mut jobs, mut unanswered, mut capped) = (first.jobs, first.unanswered, BTreeSet::new());
     if first.truncated {
         // Ask for each state separately, so that a long queue cannot hide the few jobs that are running.
         jobs.clear();
         for state in STATES.into_iter().filter(|s| filter.states.is_empty() || filter.states.contains(s)) {
-            let part = resolve::list(api, &JobFilter { states: [state].into(), ..filter.clone() }).await?;
+            let part =
+                resolve::list_details(api, &JobFilter { states: [state].into(), ..filter.clone() }).await?;
             capped.extend(part.truncated.then_some(state));
             unanswered.extend(part.unanswered);
             jobs.extend(part.jobs);

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_base::PeerName;
-use starling_client::documents::{ClusterDocument, JobDocument};
+use starling_client::documents::{ClusterDocument, JobDetails};
 use starling_protocol::api::Look;
 use starling_protocol::ring::Ring;
 use starling_runtime::eventlog::HistoryFilter;
@@ -118,7 +118,7 @@ pub async fn ring(State(api): State<Api>, query: Result<Q<RingQuery>, ApiError>)
     answer(&api, "/ring", page.await)
 }
 
-fn parts(ring: &Ring, clusters: &[ClusterDocument], jobs: &[JobDocument]) -> BTreeMap<PeerName, Part> {
+fn parts(ring: &Ring, clusters: &[ClusterDocument], jobs: &[JobDetails]) -> BTreeMap<PeerName, Part> {
     let alive: BTreeSet<&PeerName> =
         clusters.iter().filter(|c| c.liveness == "alive").map(|c| &c.name).collect();
     let mut parts: BTreeMap<PeerName, Part> = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! Charts what a job's newest attempt uses, and the metrics that it reports.
 
 use maud::{Markup, html};
-use starling_client::documents::SamplesDocument;
+use starling_client::documents::SamplesWithNotices;
 use starling_model::samples::{self, CPU, GPU_POWER, GPU_UTILIZATION, RESOURCES, Samples, Series};
 
 use super::chart;
@@ -12,8 +12,11 @@ fn plot(all: &Samples, title: &str, series: &Series, (unit, scale): (&str, f64),
     panel(title, note, chart::lines(title, unit, &[chart::Series { name: title.into(), points }]))
 }
 
-pub(super) fn charts(document: &SamplesDocument) -> Markup {
-    let Some(all) = &document.samples else { return Markup::default() };
+pub(super) fn charts(document: &SamplesWithNotices) -> Markup {
+    let notices = html! {
+        @for notice in document.idle.iter().chain(&document.notices) { section.panel { p.late { (sentence(notice)) } } }
+    };
+    let Some(all) = &document.samples else { return notices };
     let unit = |resource: &str| match resource {
         GPU_UTILIZATION => ("%", 100.0),
         GPU_POWER => ("W", 1.0),
@@ -39,7 +42,7 @@ pub(super) fn charts(document: &SamplesDocument) -> Markup {
         plot(all, &cut(name, samples::NAME_MAX), series, ("", 1.0), note)
     });
     html! {
-        @if let Some(notice) = &document.idle { section.panel { p.late { (sentence(notice)) } } }
+        (notices)
         div.pair { @for chart in reported.chain(measured) { (chart) } }
         @if let Some(why) = &all.ignored_why {
             (remark(&format!("Ignored: {} among the reported metrics. The last: {why}.", count(all.ignored, "value"))))

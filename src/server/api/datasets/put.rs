@@ -333,7 +333,10 @@ async fn read_source(
         let (folder, scan) = scan.await.map_err(|_| CallError::Interrupted)??;
         *path = folder.display().to_string();
         let skipped = scan.skipped().iter().take(10).map(|s| format!("skipped {:?}: {}", s.path, s.reason));
-        reporter.update(|put| put.notes = skipped.collect());
+        let links = scan.outward_links().take(10).map(|(link, _)| {
+            format!("warning: the link {link:?} leaves the folder, so jobs may not find its target; store a copy with --follow-links")
+        });
+        reporter.update(|put| put.notes = skipped.chain(links).collect());
         return data.store().register(&scan).await.map_err(failed);
     }
     request.tree.and_then(|tree| data.store().hold_own(tree.id)).ok_or_else(|| {

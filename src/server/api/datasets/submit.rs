@@ -71,6 +71,17 @@ impl Lookups {
     }
 }
 
+/// Fails unless the caller can still read the versions that an earlier job was given.
+pub async fn require_stored(api: &Api, spec: &JobSpec) -> ApiResult<()> {
+    for used in spec.datasets().iter().filter(|used| split_entry(&used.entry).is_some()) {
+        let dataset = visible(api, &used.name).await?.ok_or_else(|| no_dataset(&used.name))?;
+        if usable(&dataset, Some(used.version))?.tree != used.tree {
+            return Err(no_dataset(&used.label()));
+        }
+    }
+    Ok(())
+}
+
 fn narrow(spec: &mut JobSpec, dataset: &Object<Dataset>) -> ApiResult<()> {
     if spec.restrict(&dataset.restriction) {
         return Ok(());

@@ -12,10 +12,12 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use starling_base::JobId;
 use starling_client::client::escape_bytes;
-use starling_client::documents::{JobDocument, OutputDocument, OutputList, OutputsState};
+use starling_client::documents::{
+    JobDetails, OutputDocument, OutputList, OutputsState, ResultDocument, ResultState,
+};
 use starling_data::{Entry, Kind, Route};
 use starling_model::JobRecord;
-use starling_model::files::{Role, StoredTree};
+use starling_model::files::{ResultLayer, Role};
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_runtime::data::DataService;
 use tokio_util::task::AbortOnDropHandle;
@@ -37,15 +39,15 @@ pub struct ListQuery {
 }
 
 /// The record of a job whose files this peer may pass on.
-async fn record(api: &Api, id: &str) -> ApiResult<JobRecord> {
+pub(super) async fn record(api: &Api, id: &str) -> ApiResult<JobRecord> {
     let record = resolve::get(api, resolve::resolve(api, id).await?).await?;
     audit::concerns_job(&record);
     require_inside_for(api, &record).await?;
     Ok(record)
 }
 
-/// The tree of a job's outputs, or the reason why there is none to read.
-fn outputs<'r>(api: &Api, record: &'r JobRecord) -> ApiResult<&'r StoredTree> {
+/// The trees of a job's outputs, or the reason why there are none to read.
+fn outputs(api: &Api, record: &JobRecord) -> ApiResult<Vec<ResultLayer>> {
     let (job, id) = (api.job_document(record, false), record.id().short());
     let remarks = job.files.iter().flat_map(|files| files.outputs_problem.iter().chain(&files.outputs_note));
     let remarks: String = remarks.map(|remark| format!("; {remark}")).collect();
@@ -55,28 +57,43 @@ fn outputs<'r>(api: &Api, record: &'r JobRecord) -> ApiResult<&'r StoredTree> {
         let hint = format!("wait for them with `starling wait {id}`");
         error(StatusCode::CONFLICT, "outputs_not_ready", message + &remarks, &hint)
     };
-    Err(match (job.outputs_state(), record.files.outputs()) {
-        (OutputsState::Lost, _) => none(format!("the outputs of job {id} are lost"), "run the job again"),
-        (_, Some(stored)) if record.files.collecting.is_none() => return Ok(stored),
-        (OutputsState::Copying, _) => not_yet(format!("job {id} has ended and is still copying its outputs")),
-        (OutputsState::Pending, _) => {
-            not_yet(format!("job {id} is {}; its outputs are collected when it ends", job.state.as_str()))
+    let layers = record.result_layers();
+    Err(match job.outputs_state() {
+        OutputsState::Lost => none(format!("the outputs of job {id} are lost"), "run the job again"),
+        OutputsState::Copying | OutputsState::Stored
+            if !layers.is_empty() && record.files.collecting.is_none() =>
+        {
+            return Ok(layers);
         }
-        (OutputsState::InParts, _) => {
+        OutputsState::Copying => not_yet(format!("job {id} has ended and is still copying its outputs")),
+        OutputsState::Pending => {
+            let mut message =
+                format!("job {id} is {}; its outputs are collected when it ends", job.state.as_str());
+            if record.spec.checkpointing().is_some() {
+                message += &format!(", and `starling get {id} --path .` downloads what it has stored so far");
+            }
+            not_yet(message)
+        }
+        OutputsState::InParts => {
             let hint = format!("name one of them, as {id}.INDEX or {id}.GROUP");
             none(format!("each job of {id} has its own outputs"), &hint)
         }
-        (OutputsState::NotKept, _) => none(
+        OutputsState::NotKept => none(
             format!("job {id} keeps no outputs, because it has no uploaded folder and names none"),
             "submit it with --output PATH, or with outputs: in its job file",
         ),
-        (OutputsState::Empty | OutputsState::Stored, _) => {
+        OutputsState::Empty | OutputsState::Stored => {
             // A job with a remark may well have written files; the remark says what became of them.
             let what =
                 if remarks.is_empty() { "ended without outputs" } else { "has no outputs to download" };
             none(format!("job {id} {what}"), &format!("see `starling logs {id}` for what it did"))
         }
     })
+}
+
+/// `GET /v1/jobs/{id}/result`
+pub async fn result(State(api): State<Api>, id: Segment) -> ApiResult<Json<ResultDocument>> {
+    Ok(Json(ResultDocument::of(&record(&api, &id.0).await?)))
 }
 
 /// `GET /v1/jobs/{id}/outputs`
@@ -98,18 +115,35 @@ pub async fn listing(api: &Api, record: &JobRecord, offset: usize, limit: usize)
     audit::action("outputs.list");
     audit::concerns_job(record);
     require_inside_for(api, record).await?;
-    let stored = outputs(api, record)?;
+    let layers = outputs(api, record)?;
+    let main = record.files.outputs().or(layers.last().map(|layer| &layer.stored));
+    let tree = main.ok_or(ApiError::Internal("outputs"))?.tree.id;
     // The manifest may have to come from another peer, which is bulk work.
     let (data, _permit) = (api.data()?, api.limits.stream()?);
-    let (runtime, api, tree) = (data.runtime().clone(), api.clone(), stored.clone());
+    let (runtime, api, job) = (data.runtime().clone(), api.clone(), record.id());
     let flow = super::download_of(record, "outputs");
-    let opened = runtime
-        .spawn(async move { OpenTree::open(&api, &data, &tree, &flow).await.map(|tree| tree.manifest) });
-    let manifest =
-        AbortOnDropHandle::new(opened).await.map_err(|_| starling_runtime::CallError::Stopping)??;
-    let files = manifest.entries().iter().filter(|entry| entry.kind != Kind::Folder).skip(offset).take(limit);
-    let files = files.map(|entry| describe(record.id(), &entry)).collect();
-    Ok(OutputList { tree: stored.tree.id, total: manifest.files(), files })
+    let page = runtime.spawn(async move {
+        let (mut files, mut total) = (Vec::new(), 0);
+        let mut later: Vec<(&ResultLayer, OpenTree)> = Vec::new();
+        for layer in layers.iter().rev() {
+            let open = OpenTree::open(&api, &data, &layer.stored, &flow).await?;
+            let is_replaced = |path: &Path| {
+                later.iter().any(|(layer, open)| layer.includes(path) && open.manifest.entry(path).is_some())
+            };
+            let counts = |entry: &Entry| {
+                entry.kind != Kind::Folder && layer.includes(&entry.path) && !is_replaced(&entry.path)
+            };
+            for entry in open.manifest.entries().filter(counts) {
+                if total >= offset && files.len() < limit {
+                    files.push(describe(job, &entry));
+                }
+                total += 1;
+            }
+            later.push((layer, open));
+        }
+        ApiResult::Ok(OutputList { tree, total: total as u64, files })
+    });
+    AbortOnDropHandle::new(page).await.map_err(|_| starling_runtime::CallError::Stopping)?
 }
 
 fn describe(job: JobId, entry: &Entry) -> OutputDocument {
@@ -162,11 +196,18 @@ pub async fn file(
     audit::outcome(&format!("file {}", path.display()));
     let permit = api.limits.stream()?;
     let record = record(&api, &id.0).await?;
-    let (stored, flow) = (outputs(&api, &record)?.clone(), super::download_of(&record, "outputs"));
+    let (layers, flow) = (outputs(&api, &record)?, super::download_of(&record, "outputs"));
     let own = api.clone();
     let work = move |data: DataService| async move {
-        let tree = OpenTree::open(&own, &data, &stored, &flow).await?;
-        let Some(Kind::File { size, .. }) = tree.manifest.entry(&path).map(|entry| entry.kind) else {
+        let mut found = None;
+        for layer in layers.iter().rev().filter(|layer| layer.includes(&path)) {
+            let tree = OpenTree::open(&own, &data, &layer.stored, &flow).await?;
+            if let Some(entry) = tree.manifest.entry(&path) {
+                found = Some((tree, entry.kind));
+                break;
+            }
+        }
+        let Some((tree, Kind::File { size, .. })) = found else {
             let message = format!("the outputs have no file {path:?}");
             return Err(error(
                 StatusCode::NOT_FOUND,
@@ -203,7 +244,12 @@ pub async fn read(
     };
     let permit = api.limits.stream()?;
     let record = record(&api, &id).await?;
-    let stored = record.files.trees.iter().find(|stored| stored.tree.id == route.tree).cloned();
+    let layers = record.result_layers();
+    let mut listed = record.files.trees.iter().chain(layers.iter().map(|layer| &layer.stored));
+    let stored = listed
+        .find(|stored| stored.tree.id == route.tree)
+        .cloned()
+        .or_else(|| api.live_trees.find(record.id(), route.tree));
     let stored =
         stored.ok_or_else(|| ApiError::NotFound(format!("tree {} in job {}", route.tree, record.id())))?;
     match stored.role {
@@ -220,16 +266,27 @@ pub async fn read(
     bulk.answer(&api, permit, work).await
 }
 
-/// The document that `wait` answers with. An ended array or job with groups is copying for as long as one of its jobs is.
-pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDocument> {
+/// The document of a job that is shown alone. The result of an array or a job with groups is that of its jobs.
+pub async fn shown(api: &Api, record: &JobRecord) -> JobDetails {
     let mut job = api.job_document(record, true);
-    if !job.done || job.outputs_state() != OutputsState::InParts {
+    if job.done && record.children() > 0 {
+        let whole = Box::pin(awaited(api, record)).await;
+        (job.result, job.result_problem) =
+            whole.map(|whole| (whole.result, whole.result_problem)).unwrap_or_default();
+    }
+    job
+}
+
+/// The document that `wait` answers with. An ended array or job with groups is copying for as long as one of its jobs is.
+pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDetails> {
+    let mut job = api.job_document(record, true);
+    if !job.done || record.children() == 0 || record.spec.files.is_none() {
         return Ok(job);
     }
     let mut parts = Vec::new();
     if job.array.is_some() {
         let filter = JobFilter { array: Some(job.id), limit: resolve::LIST_MAX, ..JobFilter::default() };
-        parts = resolve::list(api, &filter).await?.jobs;
+        parts = resolve::list_details(api, &filter).await?.jobs;
     }
     for group in &job.groups {
         match resolve::get(api, group.id).await {
@@ -242,10 +299,17 @@ pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDocument> {
     if let (Some(files), Some(part)) = (&mut job.files, parts.iter().find(|part| part.export_failed())) {
         files.exports = part.files.iter().filter_map(|files| files.outputs_export().cloned()).collect();
     }
-    let problem = |part: &JobDocument| part.files.as_ref()?.outputs_problem.clone();
+    if parts.iter().any(|part| part.done && !part.is_settled()) {
+        (job.result, job.result_problem) = (Some(ResultState::Pending), None);
+    } else if let Some(part) = parts.iter().find(|part| part.is_incomplete()) {
+        job.result = Some(ResultState::Incomplete);
+        job.result_problem =
+            part.result_problem.as_ref().map(|why| format!("for its job {}, {why}", part.id.short()));
+    }
+    let problem = |part: &JobDetails| part.files.as_ref()?.outputs_problem.clone();
     let unsettled =
-        |part: &&JobDocument| matches!(part.outputs_state(), OutputsState::Copying | OutputsState::Lost);
-    let rank = |part: &&JobDocument| (part.outputs_state() == OutputsState::Copying, problem(part).is_some());
+        |part: &&JobDetails| matches!(part.outputs_state(), OutputsState::Copying | OutputsState::Lost);
+    let rank = |part: &&JobDetails| (part.outputs_state() == OutputsState::Copying, problem(part).is_some());
     if let (Some(files), Some(part)) = (&mut job.files, parts.iter().filter(unsettled).max_by_key(rank)) {
         files.outputs_state = part.outputs_state();
         files.outputs_problem =

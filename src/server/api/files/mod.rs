@@ -6,6 +6,7 @@
 pub(crate) mod download;
 pub(super) mod entitled;
 pub(super) mod inside;
+pub(crate) mod live;
 #[cfg(test)]
 mod tests;
 pub(super) mod upload;
@@ -21,7 +22,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http_body_util::BodyExt;
 use starling_base::{PeerName, TreeId};
-use starling_client::documents::{ErrorBody, JobDocument, wall_now};
+use starling_client::documents::{ErrorBody, JobDetails, JobDocument, wall_now};
 use starling_data::{ErrorKind, FileStream, Hold, Limits, Manifest, Remote, Route};
 use starling_model::JobRecord;
 use starling_model::files::StoredTree;
@@ -36,13 +37,13 @@ use crate::serve::MoveConnection;
 
 impl Api {
     /// The document of a record, with what this peer sees of the clusters that hold its outputs.
-    pub fn job_document(&self, record: &JobRecord, with_spec: bool) -> JobDocument {
+    pub fn job_document(&self, record: &JobRecord, with_spec: bool) -> JobDetails {
         let mut job = JobDocument::new(record, with_spec);
         job.no_majority = !self.handle.view().has_majority(record.homes());
         if let Some(files) = job.files.as_mut().filter(|_| record.spec.files.is_some()) {
             files.observe(record, &self.handle.view(), wall_now());
         }
-        job
+        JobDetails::new(job, record)
     }
 
     pub(crate) fn data(&self) -> ApiResult<DataService> {

@@ -115,7 +115,7 @@ async fn a_state_without_a_majority_is_only_the_last_known_one() {
     // Both still look alive, and neither answers.
     a.knows("b", None);
     let (_, list) = json_of(&app, "GET", "/v1/jobs?state=running", "").await;
-    let job: JobDocument = serde_json::from_value(list["jobs"][0].clone()).expect("a job");
+    let job: JobDetails = serde_json::from_value(list["jobs"][0].clone()).expect("a job");
     assert!(job.no_majority && job.summary().starts_with("no majority"), "{job:?}");
 
     let timeout = ApiError::Core(ClientError::Unknown { answered: 1, needed: 2, job: Some(id) });

@@ -1,0 +1,113 @@
+//! The whole command line: the released types, and the commands and flags that were added beside them.
+//!
+//! Programs match on [`Command`] and build [`RunArgs`] with a literal, so neither can grow. A new command is a variant of
+//! [`Action`]. A new flag goes into its command's struct, or into a companion like [`RunFlags`] if that is exported.
+
+use std::path::PathBuf;
+
+use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
+
+use super::{Cli, Command, Global, RunArgs};
+
+/// A parsed command line.
+#[derive(Debug)]
+pub struct Invocation {
+    pub global: Global,
+    pub action: Action,
+}
+
+/// What a command line asks for.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "one is parsed per process")]
+pub enum Action {
+    Run(RunArgs, RunFlags),
+    Resume(ResumeArgs),
+    /// Any command that [`Command`] describes completely.
+    Released(Command),
+}
+
+/// Every command and flag. Parsing, help, completions and man pages all derive from this.
+pub fn command_line() -> clap::Command {
+    let run = |run: clap::Command| {
+        // Adding a struct's flags also replaces the description by its comment.
+        let about = run.get_about().cloned().unwrap_or_default();
+        RunFlags::augment_args(run).about(about).mut_arg("checkpoint", |flag| flag.action(ArgAction::Append))
+    };
+    Cli::command()
+        .mut_subcommand("run", run)
+        .subcommand(ResumeArgs::augment_args(clap::Command::new("resume")))
+}
+
+impl Invocation {
+    /// Reads the matches of [`command_line`].
+    pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let action = match matches.subcommand() {
+            Some(("run", own)) => {
+                let checkpoints = own.get_many("checkpoint").into_iter().flatten().cloned().collect();
+                Action::Run(
+                    RunArgs::from_arg_matches(own)?,
+                    RunFlags { checkpoints, ..RunFlags::from_arg_matches(own)? },
+                )
+            }
+            Some(("resume", own)) => Action::Resume(ResumeArgs::from_arg_matches(own)?),
+            _ => Action::Released(Command::from_arg_matches(matches)?),
+        };
+        Ok(Self { global: Global::from_arg_matches(matches)?, action })
+    }
+}
+
+impl Action {
+    /// Whether it only shows the job that it would submit.
+    pub fn is_dry_run(&self) -> bool {
+        match self {
+            Self::Run(args, _) => args.dry_run,
+            Self::Resume(_) => false,
+            Self::Released(command) => command.is_dry_run(),
+        }
+    }
+}
+
+/// The flags of `starling run` that [`RunArgs`] has no field for.
+#[derive(Debug, Args)]
+pub struct RunFlags {
+    /// Every value of `--checkpoint`.
+    #[arg(skip)]
+    pub checkpoints: Vec<String>,
+    /// Time between snapshots of the checkpoint, such as 10m, or auto (default: 5m)
+    #[arg(long, value_name = "TIME")]
+    pub checkpoint_every: Option<String>,
+    /// At the time limit, fail or continue in a new attempt, as long as each one stores a checkpoint
+    #[arg(long, value_name = "ACTION", value_parser = ["fail", "continue"])]
+    pub on_time_limit: Option<String>,
+    /// Restart the job when it has written no log line or checkpoint for this long
+    #[arg(long, value_name = "TIME")]
+    pub stall_timeout: Option<String>,
+    /// Start when this job has succeeded; any:ID waits for any end, and fail:ID for a failure (repeatable)
+    #[arg(long, value_name = "ID")]
+    pub after: Vec<String>,
+    /// Shell script to run before the command in each attempt, such as 'pip install -r requirements.txt'
+    #[arg(long, value_name = "SCRIPT")]
+    pub setup: Option<String>,
+}
+
+/// Continue an ended job from its checkpoint
+#[derive(Debug, Args)]
+pub struct ResumeArgs {
+    /// Job id (at least its first 4 characters) or job name; ID.INDEX for a job of an array
+    pub id: String,
+    /// Upload this folder in place of the job's code (default: the same code)
+    #[arg(long, value_name = "DIR")]
+    pub workdir: Option<PathBuf>,
+    /// New time limit for each attempt, such as 2h
+    #[arg(long, value_name = "TIME")]
+    pub max_runtime: Option<String>,
+    /// How often to retry the job if it fails (default: as before)
+    #[arg(long, value_name = "N")]
+    pub retries: Option<u32>,
+    /// Print the new job's id, then wait until it has ended
+    #[arg(long)]
+    pub wait: bool,
+    /// Print the new job's id, then stream its logs until it has ended
+    #[arg(long, short)]
+    pub follow: bool,
+}

@@ -1,0 +1,118 @@
+//! Resolves the entries of a job's `data` that name another job's outputs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use starling_client::documents::OutputsState;
+use starling_model::files::Restriction;
+use starling_model::job_input::{JOB_PREFIX, source_of};
+use starling_model::{JobRecord, JobSpec, JobState};
+
+use super::jobs::Named;
+use super::{Api, ApiError, ApiResult};
+
+/// The longest chain of resumed jobs that is followed.
+const RESUMES_MAX: usize = 1_000;
+
+/// Gives each such entry its source's full id, and returns the sources by what the job file called them.
+pub(super) async fn resolve(
+    api: &Api,
+    named: &Named,
+    spec: &mut JobSpec,
+) -> ApiResult<BTreeMap<String, Arc<JobRecord>>> {
+    let mut sources = BTreeMap::new();
+    for index in 0..spec.data.len() {
+        let Some(text) = source_of(&spec.data[index]).map(str::to_owned) else { continue };
+        // The caller finds only jobs whose files it may read.
+        let mut source = named.parent(api, &text).await?;
+        for _ in 0..RESUMES_MAX {
+            let Some(next) = source.resumed_as() else { break };
+            source = named.parent(api, &next.to_string()).await?;
+        }
+        let resolved = format!("{JOB_PREFIX}{}", source.id());
+        let refused =
+            |why: String| ApiError::InvalidSpec(vec![format!("data: job {} {why}", source.id().short())]);
+        if spec.data[..index].contains(&resolved) {
+            return Err(refused("is named twice; remove one of the entries".into()));
+        }
+        check(api, &source).and_then(|()| narrow(spec, &source.spec)).map_err(refused)?;
+        let written = std::mem::replace(&mut spec.data[index], resolved.clone());
+        rename(&mut spec.data_sizes, &written, &resolved);
+        if let Some(files) = &mut spec.files {
+            rename(&mut files.stage, &written, &resolved);
+        }
+        sources.insert(text, source);
+    }
+    Ok(sources)
+}
+
+/// Refuses entries that have not been through [`resolve`], as those of a service have not.
+pub(super) fn require_resolved(spec: &JobSpec) -> ApiResult<()> {
+    let is_awaited = |id: &str| spec.after.iter().any(|after| after.birth.id().to_string() == id);
+    if spec.data.iter().filter_map(|entry| source_of(entry)).all(is_awaited) {
+        return Ok(());
+    }
+    let mistake =
+        "data: only a job can read another job's outputs; store them with `starling data put` first";
+    Err(ApiError::InvalidSpec(vec![mistake.into()]))
+}
+
+fn rename<T>(map: &mut BTreeMap<String, T>, from: &str, to: &str) {
+    if let Some(value) = map.remove(from) {
+        map.insert(to.to_owned(), value);
+    }
+}
+
+/// Says why a job will never have outputs to read, if that is known already.
+fn check(api: &Api, source: &JobRecord) -> Result<(), String> {
+    let (job, id) = (api.job_document(source, false), source.id().short());
+    Err(match job.outputs_state() {
+        _ if job.array.is_some() => format!("is an array; name one of its jobs, as job:{id}.INDEX"),
+        _ if !job.groups.is_empty() => format!("has groups; name one of them, as job:{id}.GROUP"),
+        OutputsState::NotKept => {
+            "keeps no outputs; submit it with --output PATH, or with outputs: in its job file".into()
+        }
+        _ if job.done && job.state != JobState::Succeeded => {
+            format!("has ended as {}; resume it or submit it again first", job.state.as_str())
+        }
+        _ if job.is_incomplete() => {
+            format!("has an incomplete result; `starling job {id}` says what is missing")
+        }
+        OutputsState::Empty if job.is_settled() => {
+            format!("has ended without outputs; see `starling job {id}`")
+        }
+        _ => return Ok(()),
+    })
+}
+
+/// Keeps the reader where the source's files may be stored.
+fn narrow(spec: &mut JobSpec, source: &JobSpec) -> Result<(), String> {
+    let of_datasets = |job: &JobSpec| job.restriction().cloned().unwrap_or_default();
+    let (allowed, so_far) = (Restriction::of(&source.placement), Restriction::of(&spec.placement));
+    let Some(to) = of_datasets(spec).and(&of_datasets(source)).filter(|_| spec.restrict(&allowed)) else {
+        return Err(format!("keeps its outputs within {allowed}, but this job is limited to {so_far}"));
+    };
+    // As for the source, only restricted datasets also keep peers elsewhere from passing its files on to a client.
+    if let Some(restricted) = spec.files.as_mut().and_then(|files| files.restricted.as_mut()) {
+        restricted.to = to;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake::Fake;
+
+    #[test]
+    fn a_reader_stays_where_the_files_of_its_source_may_be() {
+        let gdpr = Restriction { regions: Vec::new(), compliance: vec!["gdpr".into()] };
+        let mut source = Fake::spec("run: x\nplacement: {regions: [eu]}");
+        assert!(source.restrict(&gdpr));
+        let mut reader = Fake::spec("run: x");
+        narrow(&mut reader, &source).expect("it may run anywhere");
+        assert_eq!(Restriction::of(&reader.placement), Restriction::of(&source.placement));
+        assert_eq!(reader.restriction(), Some(&gdpr));
+        assert!(narrow(&mut Fake::spec("run: x\nplacement: {regions: [us]}"), &source).is_err());
+    }
+}
