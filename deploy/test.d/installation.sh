@@ -37,14 +37,20 @@ stage_deb() {
     demo_outside "$root/usr/bin/starling"
 }
 
+# python_tools NAME: installs the packages of NAME-requirements.txt in a virtual environment, and prints its folder.
+python_tools() {
+    local tools
+    tools=$(realpath -m "$target/$1-tools")
+    [[ -x $tools/bin/pip ]] || python3 -m venv "$tools" >&2 || return
+    "$tools/bin/pip" install --quiet --no-compile --requirement "deploy/test.d/$1-requirements.txt" >&2 && echo "$tools"
+}
+
 # with_python_tools NAME SCRIPT [ARGUMENT...]: runs a script with the binary under test as its first argument, in an
 # environment that has the packages of NAME-requirements.txt.
 with_python_tools() {
     local binary=${STARLING_BINARY:-$target/debug/starling} tools
     [[ -n ${STARLING_BINARY:-} || -e $logs/programs ]] || stage_compile
-    tools=$(realpath -m "$target/$1-tools")
-    [[ -x $tools/bin/pip ]] || python3 -m venv "$tools"
-    "$tools/bin/pip" install --quiet --no-compile --requirement "deploy/test.d/$1-requirements.txt"
+    tools=$(python_tools "$1")
     PATH=$tools/bin:$PATH python "deploy/test.d/$2" "$(realpath "$binary")" "${@:3}"
 }
 

@@ -32,12 +32,16 @@ plan_quick() {
     asked=(format scripts)
     if grep -q '^deploy/prometheus/' <<<"$files"; then asked+=(alerts); fi
     if grep -q '^deploy/.*\.service$' <<<"$files"; then asked+=(units); fi
+    if grep -q '\.py$' <<<"$files"; then asked+=(python-lint); fi
     asked+=(compile ordinary)
     # Cargo checks only the crates that changed and their dependents.
     if grep -qE '\.rs$|\.toml$|^Cargo\.lock$' <<<"$files"; then asked+=(lint); fi
     if is_touched affected "$simulator"; then asked+=(build pure simulation-short); fi
     if is_touched target system; then asked+=(system); elif is_touched affected starling; then asked+=(smoke); fi
     if is_touched affected starling; then asked+=(demo); fi
+    if is_touched target frameworks || is_touched edited starling-spool || is_touched edited starling-backend; then
+        asked+=(imitations)
+    fi
     if is_touched target chaos; then asked+=(faults); fi
     if is_touched target slurm || is_touched edited starling-slurm || is_touched edited starling-backend; then
         asked+=(slurm-untimed slurm-timed)
@@ -52,7 +56,7 @@ plan_quick() {
 
 # is_ordinary NAME FOLDER: whether the stage `ordinary` runs this test program.
 is_ordinary() {
-    if among "$1" "chaos slurm kubernetes system"; then return 1; fi
+    if among "$1" "chaos slurm kubernetes system frameworks"; then return 1; fi
     if [[ ! -v touched || $1 == tidy ]] || is_touched target "$1"; then return 0; fi
     if [[ $1 == page ]]; then is_touched edited starling-server; else is_touched folder "$2"; fi
 }

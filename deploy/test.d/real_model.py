@@ -47,7 +47,7 @@ gpus = 4
 
 
 def starling(*arguments: str) -> Any:
-    command = [BINARY, "--state", ENTRY, "--json", *arguments]
+    command: list[str | Path] = [BINARY, "--state", ENTRY, "--json", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=False)
     assert done.returncode == 0, f"starling {' '.join(arguments)} failed:\n{done.stdout}{done.stderr}"
     return json.loads(done.stdout)
@@ -71,7 +71,7 @@ def kill(cluster: str) -> None:
 
 @contextmanager
 def peer(name: str, *flags: str) -> Iterator[None]:
-    command = [BINARY, "up", "--name", name, "--state", Path(name).resolve(), "--config", "peer.toml", *flags]
+    command: list[str | Path] = [BINARY, "up", "--name", name, "--state", Path(name).resolve(), "--config", "peer.toml", *flags]
     log = Path(f"{name}.log")
     with log.open("w") as file:
         process = subprocess.Popen([*command, "--listen", "127.0.0.1:0"], stdout=file, stderr=file)

@@ -97,6 +97,18 @@ stage_scripts() {
     shellcheck --external-sources "${scripts[@]}"
 }
 
+# The frameworks are not installed for this, so calls into them are not type-checked.
+stage_python_lint() {
+    local tools files file
+    tools=$(python_tools python-lint)
+    mapfile -t files < <(find benches deploy docs simulations src -name '*.py' -not -path '*/target/*' | sort)
+    "$tools/bin/ruff" check --no-cache "${files[@]}"
+    # One at a time, because several scripts have the same name.
+    for file in "${files[@]}"; do
+        "$tools/bin/mypy" --cache-dir "$tools/cache" --no-error-summary --ignore-missing-imports "$file"
+    done
+}
+
 # Checks the dependencies' licences and sources against .deny.toml.
 stage_dependencies() { deny licenses bans sources; }
 
@@ -149,6 +161,13 @@ stage_system() {
     suite system
 }
 
+# Upgrades from the first release, and checks that its peers are kept from what they lack.
+stage_first_release() {
+    STARLING_FIRST_RELEASE=$(deploy/build-baseline f094a8781ac9761d18abf42ba0fd612e59ac374a)
+    export STARLING_FIRST_RELEASE
+    suite system --ignored first_release
+}
+
 stage_smoke() { suite system one_peer:: three_peers::; }
 stage_faults() { suite chaos; }
 stage_faults_long() { suite chaos --ignored; }
@@ -184,20 +203,41 @@ stage_slurm_current() {
     suite slurm --run "${scenarios[@]}"
 }
 
-# Moves a real training run over all three backends. PyTorch comes from conda-forge, as Kubernetes does, because
-# PyPI's build for Linux brings gigabytes of CUDA libraries.
-stage_pytorch() {
-    local version=2.13 why
-    export STARLING_PYTORCH=${STARLING_PYTORCH:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/pytorch-$version}
-    why=$(simulations/kubernetes/cluster.sh check 2>&1) || { skip "${why#error: }"; return; }
-    if ! "$STARLING_PYTORCH/bin/python" -c 'import torch' 2>/dev/null; then
+# PyTorch comes from conda-forge, as Kubernetes does, because PyPI's build for Linux brings gigabytes of CUDA libraries.
+pytorch_version=2.13
+pytorch=${STARLING_PYTORCH:-${XDG_CACHE_HOME:-$HOME/.cache}/starling/pytorch-$pytorch_version}
+
+# with_frameworks COMMAND...: installs PyTorch and two virtual environments that share it, and runs the command.
+with_frameworks() {
+    local name
+    if ! "$pytorch/bin/python" -c 'import torch' 2>/dev/null; then
         command -v micromamba >/dev/null || {
             skip "PyTorch is installed with micromamba, which is missing: see https://mamba.readthedocs.io"
             return
         }
-        micromamba create -q -y -p "$STARLING_PYTORCH" -c conda-forge "pytorch=$version.*=cpu_generic*" python=3.12
+        micromamba create -q -y -p "$pytorch" -c conda-forge "pytorch=$pytorch_version.*=cpu_generic*" python=3.12
     fi
-    suite kubernetes --run --ignored pytorch::
+    for name in frameworks transformers-4; do
+        "$pytorch/bin/python" -m venv --system-site-packages --without-pip "$pytorch/venvs/$name"
+        "$pytorch/venvs/$name/bin/python" -m pip install --quiet --no-compile \
+            --requirement "deploy/test.d/$name-requirements.txt"
+    done
+    # The test of uv serves this wheel from an index of its own.
+    "$pytorch/bin/python" -m pip download --quiet --only-binary :all: --dest "$pytorch/venvs/frameworks/wheels" numpy==2.5.4
+    STARLING_PYTORCH=$pytorch "$@"
+}
+
+# Takes the manual's examples for Trainer, Lightning and Hydra through a crash, a move and a killed cluster.
+stage_frameworks() { with_frameworks suite frameworks --ignored --test-threads 1; }
+
+# The same with imitations of the frameworks. They mostly wait, so all run at once.
+stage_imitations() { suite frameworks --test-threads 3; }
+
+# Moves real training runs over all three backends.
+stage_pytorch() {
+    local why
+    why=$(simulations/kubernetes/cluster.sh check 2>&1) || { skip "${why#error: }"; return; }
+    with_frameworks suite kubernetes --run --ignored pytorch::
 }
 
 # Builds the binary of deploy/Containerfile, and runs it as a peer and as the guard in jobs' images.

@@ -23,6 +23,8 @@ mod ground;
 mod harness;
 mod images;
 mod incluster;
+#[path = "../frameworks/interrupted.rs"]
+mod interrupted;
 mod kueue;
 mod load;
 mod lost;
@@ -38,6 +40,9 @@ mod pytorch;
 mod registry;
 mod request;
 #[allow(dead_code, reason = "shared with the tests of the other backends")]
+#[path = "../system/resuming.rs"]
+mod resuming;
+#[allow(dead_code, reason = "shared with the tests of the other backends")]
 #[path = "../system/round_trip.rs"]
 mod round_trip;
 #[path = "../runner.rs"]
@@ -45,6 +50,9 @@ mod runner;
 #[allow(dead_code, reason = "shared with the Slurm tests, which use more of it")]
 #[path = "../slurm/sandbox.rs"]
 mod sandbox;
+#[allow(dead_code, reason = "shared with the tests of the frameworks, which use more of it")]
+#[path = "../frameworks/script.rs"]
+mod script;
 #[path = "../system/secret_jobs.rs"]
 mod secret_jobs;
 mod secrets;
@@ -84,6 +92,7 @@ const SCENARIOS: &[Scenario] = &scenarios![function;
     incluster::the_account_of_its_pod_is_used_and_follows_what_is_rotated,
     absence::ten_minutes_without_a_server_end_nothing_and_start_nothing_twice: Long,
     pytorch::a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one: Long,
+    pytorch::an_unmodified_trainer_keeps_its_work_over_three_backends: Long,
     lost::jobs_on_a_node_that_is_cut_off_restart_end_or_wait_for_an_operator: Long,
     lost::a_partial_gang_frees_its_gpus_and_a_killed_guard_is_a_failure,
     faults::a_bad_network_loses_nothing_and_starts_nothing_twice,

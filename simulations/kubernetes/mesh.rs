@@ -56,10 +56,11 @@ impl Peer {
     }
 
     pub fn spawn(&mut self, join: Option<&str>) {
+        let (backend, timing) = self.backend.split_once("[timing]\n").unwrap_or((&self.backend, ""));
         let text = format!(
             "name = \"{0}\"\nregion = \"{0}\"\nlisten = \"{1}\"\n{2}\n[api]\nlisten = \"off\"\n\
-             [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"never\"\n",
-            self.name, self.listen, self.backend
+             [timing]\nrenew_every = \"500ms\"\nmargin = \"1s\"\nprobe_every = \"never\"\n{timing}",
+            self.name, self.listen, backend
         );
         let config = self.state.with_extension("toml");
         fs::write(&config, text).expect("a configuration");

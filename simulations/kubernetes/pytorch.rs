@@ -1,4 +1,4 @@
-//! A real PyTorch run goes from a local cluster to Slurm to Kubernetes, and ends with the weights of an undisturbed run.
+//! Real PyTorch runs go from a local cluster to Slurm to Kubernetes, and end with the weights that they get on one machine.
 //!
 //! Slurm runs in the network of the Kubernetes cluster, so all three clusters are in one mesh at once. The stage
 //! `pytorch` of `deploy/test` installs PyTorch and names its folder in STARLING_PYTORCH.
@@ -9,9 +9,11 @@ use std::process::Command;
 
 use super::ground::{Ground, NODES, PYTHON_IMAGE, SHELL_IMAGE, runtime};
 use super::harness::{cli, job, kill_attempts, of_attempts, until};
+use super::interrupted::{Route, ends_as_it_does_by_hand};
 use super::mesh::Peer;
 use super::round_trip::{fetch, settled, submit_file};
 use super::sandbox::{self, Cluster, Munge};
+use super::script::{Script, TRAINER, output_of};
 
 const SCRIPT: &str = include_str!("../../docs/examples/pytorch/train.py");
 const COMPARE: &str = "import sys, torch; a, b = map(torch.load, sys.argv[1:]); \
@@ -23,18 +25,13 @@ pub fn installed() -> Result<PathBuf, String> {
     std::env::var_os("STARLING_PYTORCH").map(PathBuf::from).ok_or("deploy/test pytorch runs it".into())
 }
 
-fn succeeds(command: &mut Command) {
-    let done = command.output().expect("it starts");
-    assert!(done.status.success(), "{command:?}: {}", String::from_utf8_lossy(&done.stderr));
-}
-
 /// Puts the installation where pods see it too, which stands in for an image with PyTorch.
 fn share_python(ground: &Ground) -> PathBuf {
     let (from, to) = (installed().expect("it was checked"), ground.shared().join("pytorch"));
     let linked = Command::new("cp").arg("-alT").args([&from, &to]).output().expect("cp starts");
     if !linked.status.success() {
         // They are on different file systems.
-        succeeds(Command::new("cp").arg("-aT").args([&from, &to]));
+        output_of(Command::new("cp").arg("-aT").args([&from, &to]));
     }
     to.join("bin/python")
 }
@@ -57,6 +54,45 @@ fn until_free(peer: &Peer, cluster: &str, wanted: bool) {
     });
 }
 
+/// Starts the peers `local`, `slurm` and `kube`, and waits until all take jobs.
+fn three_peers(ground: &Ground, slurm_cluster: &Cluster, local_tables: &str) -> [Peer; 3] {
+    let peers = ground.folder("peers");
+    let kube = Peer::start(&peers, "kube", ground.peer_settings().replace(SHELL_IMAGE, PYTHON_IMAGE), None);
+    let settings = format!(
+        "backend = \"slurm\"\n[slurm]\nconf = \"{}\"\ninterval = \"500ms\"\nguard_host = \"127.0.0.1\"\n",
+        slurm_cluster.conf().display()
+    );
+    let slurm = Peer::start(&peers, "slurm", settings, Some(&kube));
+    let settings = "[[nodes]]\nname = \"pool\"\ngpu = \"H100\"\ngpus = 2\ncpus = 4\nmemory = \"8G\"\n";
+    let local = Peer::start(&peers, "local", settings.to_owned() + local_tables, Some(&kube));
+    ["kube", "slurm", "local"].iter().for_each(|cluster| until_free(&local, cluster, true));
+    [local, slurm, kube]
+}
+
+pub fn an_unmodified_trainer_keeps_its_work_over_three_backends() {
+    let runtime = runtime();
+    let ground = runtime.block_on(Ground::make());
+    // A virtual environment names its Python by path, so the copy needs one of its own.
+    let environment = ground.shared().join("environment");
+    let venv = ["-m", "venv", "--system-site-packages", "--without-pip"];
+    output_of(Command::new(share_python(&ground)).args(venv).arg(&environment));
+    fs::remove_dir_all(environment.join("lib")).expect("removed");
+    fs::rename(ground.shared().join("pytorch/venvs/transformers-4/lib"), environment.join("lib"))
+        .expect("moved");
+
+    let munge = Munge::start(&ground.folder(""));
+    let slurm_cluster = Cluster::start(&ground.folder(""), &munge, "slurm", 1, "");
+    let [local, _slurm, mut kube] = three_peers(&ground, &slurm_cluster, "[timing]\ngrace = \"20s\"\n");
+    let route = Route {
+        clusters: ["local", "slurm", "kube"],
+        state: &local.state,
+        laptop: &ground.folder("laptop"),
+        channel: &ground.shared().join("channel"),
+    };
+    // Nothing leaves the pod without its peer, and its guard stops it when the lease runs out.
+    ends_as_it_does_by_hand(&Script::real(TRAINER, &environment), &route, || kube.kill());
+}
+
 pub fn a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
@@ -70,15 +106,7 @@ pub fn a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one() {
         |state: &str| slurm_cluster.run("scontrol", &["update", "nodename=slurm-n1", state, "reason=test"]);
     let cordon =
         |on| (1..=NODES).for_each(|n| runtime.block_on(ground.set_cordoned(&format!("node{n}"), on)));
-    let kube = Peer::start(&peers, "kube", ground.peer_settings().replace(SHELL_IMAGE, PYTHON_IMAGE), None);
-    let settings = format!(
-        "backend = \"slurm\"\n[slurm]\nconf = \"{}\"\ninterval = \"500ms\"\nguard_host = \"127.0.0.1\"\n",
-        slurm_cluster.conf().display()
-    );
-    let slurm = Peer::start(&peers, "slurm", settings, Some(&kube));
-    let settings = "[[nodes]]\nname = \"pool\"\ngpu = \"H100\"\ngpus = 1\ncpus = 4\nmemory = \"8G\"\n";
-    let mut local = Peer::start(&peers, "local", settings.into(), Some(&kube));
-    ["kube", "slurm", "local"].iter().for_each(|cluster| until_free(&local, cluster, true));
+    let [mut local, slurm, _kube] = three_peers(&ground, &slurm_cluster, "");
     set_slurm("state=drain");
     cordon(true);
     ["kube", "slurm"].iter().for_each(|cluster| until_free(&local, cluster, false));
@@ -121,9 +149,9 @@ pub fn a_run_over_three_backends_ends_with_the_weights_of_an_undisturbed_one() {
     assert_eq!(done["state"], "succeeded", "{done:#}");
     assert_eq!(of_attempts(&done, "cluster"), ["local", "slurm", "kube"]);
 
-    succeeds(Command::new(&python).args(["train.py", "--steps", &steps]).current_dir(&project));
+    output_of(Command::new(&python).args(["train.py", "--steps", &steps]).current_dir(&project));
     let weights = [fetch(&laptop, state, &id), project].map(|folder| folder.join("out/weights.pt"));
-    succeeds(Command::new(&python).args(["-c", COMPARE]).args(weights));
+    output_of(Command::new(&python).args(["-c", COMPARE]).args(weights));
     println!(
         "the same weights after {steps} steps; Slurm resumed after step {resumed} and Kubernetes after {stopped}"
     );
