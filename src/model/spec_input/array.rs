@@ -4,10 +4,10 @@ use starling_base::JobId;
 
 use super::keys::AFTER;
 use crate::array::{AFTER_MAX, ArraySpec, On};
-use crate::input::{Field, Fields, Mistakes, Value};
+use crate::input::{Field, Fields, Mistakes, Value, words};
 
 const ID: &str =
-    "must be a job id, its first 4 or more characters, or a job number; ID.7 is job 7 of an array";
+    "must be a job id, its first 4 or more characters, a name or a job number; ID.7 is job 7 of an array";
 pub(super) const WORDS: [(&str, On); 3] = [("ok", On::Ok), ("fail", On::Fail), ("any", On::Any)];
 
 /// `array`: a count, or an index list with the most that may be unfinished at a time.
@@ -30,18 +30,13 @@ pub fn array(field: Field, m: &mut Mistakes) -> Option<ArraySpec> {
 /// A job number that is written without quotes, which YAML and JSON take for an integer.
 fn unquoted_number(field: &Field) -> Option<String> {
     let spelling = &field.node.spelling;
-    id(spelling).filter(|_| matches!(field.node.value, Value::Int(_)) && spelling.starts_with('1'))
+    let number = spelling.split_once(['.', '_']).map_or(spelling.as_str(), |(number, _)| number);
+    id(spelling)
+        .filter(|_| matches!(field.node.value, Value::Int(_)) && JobId::prefix_of_number(number).is_some())
 }
 
 pub(super) fn id(text: &str) -> Option<String> {
-    let (id, index) = text.split_once(['.', '_']).unwrap_or((text, "0"));
-    let is_prefix = (4..=32).contains(&id.len())
-        && id.bytes().all(|b| b.is_ascii_lowercase() || (b'2'..=b'7').contains(&b))
-        && !text.contains('_');
-    let sound = (is_prefix || JobId::prefix_of_number(id).is_some())
-        && (1..=7).contains(&index.len())
-        && index.bytes().all(|b| b.is_ascii_digit());
-    sound.then(|| text.to_owned())
+    words::name(text).then(|| text.to_owned())
 }
 
 /// `after`: one job or several, each an id, `ok:ID`, or a mapping.
@@ -93,6 +88,7 @@ mod tests {
         assert_eq!(read(&render_spec(&spec)).spec, spec);
         assert_eq!(read("{run: x, array: 100}").spec.array.map(|a| a.len()), Some(100));
         let after = |text: &str| read(&format!("{{run: x, after: {text}}}")).after;
+        assert_eq!(after("pre-train1"), [("pre-train1".to_owned(), On::Ok)]);
         assert_eq!(after("abcd"), [("abcd".to_owned(), On::Ok)]);
         assert_eq!(
             after("[abcd, \"any:abce.7\", {job: abcf, on: fail}, {job: abcg}]"),
@@ -108,13 +104,12 @@ mod tests {
             ("array: 1000000", "array"),
             ("array: 3-1", "array"),
             ("array: {a: 1}", "array"),
-            ("after: abc", "after"),
-            ("after: ABCD", "after"),
+            ("after: a b", "after"),
             ("after: \"soon:abcd\"", "after"),
             ("after: [{on: ok}]", "after[0].job"),
             ("after: [{job: abcd, on: well}]", "after[0].on"),
             ("after: [{job: abcd, when: ok}]", "after[0].when"),
-            ("after: abcd.x", "after"),
+            ("after: abcd/x", "after"),
             (&many, "after"),
         ] {
             let Err(SpecErrors::Mistakes(list)) = parse_spec(format!("{{run: x, {text}}}").as_bytes()) else {

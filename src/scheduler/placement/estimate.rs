@@ -5,6 +5,7 @@ use starling_base::{Bytes, PeerName, Span};
 use starling_model::energy::Rates;
 use starling_model::files::StageMode;
 use starling_model::gpu;
+use starling_model::job_input::source_of;
 use starling_model::regions::RegionLinks;
 use starling_model::report::{CapacityReport, Inventory, Liveness};
 use starling_model::spec::JobSpec;
@@ -98,7 +99,11 @@ pub(super) fn wanted(
     sites: &[Site],
     place: impl Fn(&PeerName) -> Option<usize>,
 ) -> Vec<Wanted> {
-    let of_data = spec.data.iter().map(|name| (name, false));
+    // Another job's outputs are nowhere until that job has ended.
+    let exists = |entry: &&String| {
+        source_of(entry).is_none() || spec.datasets().iter().any(|dataset| dataset.entry == **entry)
+    };
+    let of_data = spec.data.iter().filter(exists).map(|name| (name, false));
     let of_image = spec.image.iter().map(|name| (name, true));
     of_data.chain(of_image).map(|(name, image)| one_wanted(spec, sites, &place, name, image)).collect()
 }
