@@ -30,7 +30,8 @@ fn a_second_job_builds_its_environment_from_the_clusters_cache() {
     let variables = [
         format!("UV_DEFAULT_INDEX=http://{}/simple", listener.local_addr().expect("an address")),
         "UV_PYTHON_DOWNLOADS=never".to_owned(),
-        format!("PATH={}/bin:/usr/bin:/bin", tools.display()),
+        // uv takes no Python from another virtual environment, so it gets that of PyTorch.
+        format!("PATH={0}/bin:{0}/../../bin:/usr/bin:/bin", tools.display()),
     ];
     index.spawn(axum::serve(listener, routes).into_future());
 
