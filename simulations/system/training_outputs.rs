@@ -67,20 +67,19 @@ fn a_lost_cluster_makes_a_result_incomplete_only_if_it_took_outputs() {
         let save = r#"echo 1 >saves/step; "$STARLING_BIN" checkpoint commit; exec sleep 600"#;
         start(&mesh, &keys, &format!("[ -e saves/step ] && exit; {also}; {save}"))
     };
-    let jobs =
-        [(run("restart", "true"), 0, 0), (run("restart", "echo 1 >best"), 7, 7), (run("fail", "true"), 1, 7)];
-    for (id, ..) in &jobs {
+    let jobs = [(run("restart", "true"), 0), (run("restart", "echo 1 >best"), 7), (run("fail", "true"), 7)];
+    for (id, _) in &jobs {
         durable(state, id, "1.1");
     }
     mesh.peer_mut("gamma").kill();
     kill_attempts(mesh.state("gamma"));
-    for (id, ..) in &jobs {
+    for (id, _) in &jobs {
         in_state(state, id, &["pending", "failed"]);
     }
     mesh.peer_mut("gamma").restart();
-    for (id, waited, got) in jobs {
-        assert_eq!(wait(state, &id), waited);
-        assert_eq!(text(&result(&mesh, &id, got).join("saves/step")), "1");
+    for (id, code) in jobs {
+        assert_eq!(wait(state, &id), code);
+        assert_eq!(text(&result(&mesh, &id, code).join("saves/step")), "1");
     }
 }
 

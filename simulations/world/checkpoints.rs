@@ -64,7 +64,8 @@ impl World {
         for i in 0..self.machines.len() {
             for key in self.machines[i].trees.spools.keys().copied().collect::<Vec<_>>() {
                 let running = self.machines[i].attempts.contains_key(&key);
-                let (takes, committed) = (running && self.rng.chance(0.3), self.rng.chance(0.6));
+                let (takes, committed) =
+                    (running && !self.saves_nothing(key) && self.rng.chance(0.3), self.rng.chance(0.6));
                 let (known, at) =
                     (running || self.machines[i].ended.contains_key(&key), WallTime(self.t.0 / 1000));
                 let trees = &mut self.machines[i].trees;
@@ -226,7 +227,9 @@ impl World {
 
     /// A user gives up the checkpoints for which a job would wait for ever.
     fn reject_destroyed(&mut self) {
-        let jobs: BTreeSet<JobId> = self.checkpoints.started.keys().map(|key| key.job).collect();
+        let submitted = self.users.jobs.iter().filter_map(|job| job.id);
+        let jobs: BTreeSet<JobId> =
+            self.checkpoints.started.keys().map(|key| key.job).chain(submitted).collect();
         let waits = |record: &&JobRecord| record.state == JobState::Pending;
         let hopeless = |record: &JobRecord| match record.checkpoint_to_restore() {
             Some((id, stored)) => (stored.durable && self.is_lost(stored)).then_some((record.id(), Some(id))),
@@ -241,6 +244,7 @@ impl World {
             };
             self.checkpoints.destroyed.extend(checkpoint.map(|id| tree_of(job, id).id));
             checkpoint.into_iter().for_each(|id| self.note_replaced(job, id));
+            self.continuations.rejected.insert(job);
             let request = ClientRequest::RejectCheckpoint { job, checkpoint, by: "a user".into() };
             self.input(i, Input::Client { token: u64::MAX, request });
         }

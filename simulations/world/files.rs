@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_base::{Bytes, Epoch, JobId, PeerName, Rng, Span, TreeId};
+use starling_base::{Bytes, JobId, PeerName, Rng, Span, TreeId};
 use starling_model::files::{FilesSpec, Role, StoredTree, Tree, WIRE_FILES, holders};
 use starling_model::{JobRecord, JobSpec};
 use starling_protocol::Input;
@@ -46,7 +46,7 @@ pub struct FilesSeen {
     /// Every peer was restarted after the jobs had ended, which makes it check all of its pins.
     audited: bool,
     /// The attempts whose outputs each tree has.
-    pub(super) contents: BTreeMap<TreeId, BTreeSet<Epoch>>,
+    pub(super) contents: BTreeMap<TreeId, BTreeSet<AttemptKey>>,
     pub fetched: usize,
     pub deleted: usize,
 }
@@ -76,7 +76,7 @@ impl World {
     }
 
     /// Gives most jobs code, which several of them share, and uploads it as the API of peer `i` would.
-    pub(super) fn upload(&mut self, i: usize, spec: &mut JobSpec, shape: &mut Rng) -> bool {
+    pub(super) fn upload(&mut self, i: usize, n: usize, spec: &mut JobSpec, shape: &mut Rng) -> bool {
         if !self.scenario.files || shape.chance(0.25) {
             return true;
         }
@@ -88,6 +88,7 @@ impl World {
         if shape.chance(0.3) && spec.groups.list.is_empty() {
             spec.placement.regions = vec![format!("r{}", self.net.region[0])];
         }
+        self.continue_others(n, spec, shape);
         let m = &self.machines[i];
         let first = holders::candidates(&m.views[1], &spec.placement, &code.id, &m.name);
         let Some(at) = first.first().map(|member| self.index[&member.peer]) else { return false };

@@ -136,6 +136,7 @@ impl World {
         }
         self.check_start(i, key, running.gpus);
         self.check_code(i, &start);
+        self.check_continuation(&start);
         let (job, epoch) = (key.job, key.epoch.0);
         let gpus = running.gpus;
         let limited = running.tenant == super::shapes::TENANT && self.knows_the_limit(i);
@@ -207,6 +208,9 @@ impl World {
         let (ledger, left) = (running.ledger, running.done_at.since(self.t));
         if left > Span::ZERO {
             return self.at(left, Event::WorkDone(i, key));
+        }
+        if let Some(outcome) = self.bad_end(key) {
+            return self.end_attempt(i, key, outcome);
         }
         self.ledger[ledger].finished = true;
         self.end_attempt(i, key, Outcome::Exited(0));

@@ -21,6 +21,7 @@ pub struct Outcomes {
     pub peers: usize,
     pub submitted: usize,
     pub succeeded: usize,
+    /// Jobs that were cancelled, or rightly ended by a dependency or a time limit.
     pub cancelled: usize,
     /// Jobs that ran more than once.
     pub moved: usize,
@@ -339,6 +340,7 @@ impl World {
             match (finished, job.cancelled) {
                 (true, _) => seen.succeeded += 1,
                 (false, true) => seen.cancelled += 1,
+                (false, false) if self.may_end_early(n, id, None) => seen.cancelled += 1,
                 (false, false) => {
                     self.violation(format!("S1: job {n} ({id}) is forgotten and had never finished"));
                 }
@@ -367,6 +369,9 @@ impl World {
         match first.state {
             JobState::Succeeded if finished => seen.succeeded += 1,
             JobState::Cancelled if job.cancelled => seen.cancelled += 1,
+            JobState::Failed | JobState::Cancelled if self.may_end_early(n, id, Some(first)) => {
+                seen.cancelled += 1
+            }
             state => {
                 let why = &first.reason;
                 self.violation(format!("job {n} ({id}) ended as {state:?} ({why}); finished: {finished}"));

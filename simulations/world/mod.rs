@@ -8,6 +8,7 @@
 
 mod bugs;
 mod checkpoints;
+mod continuation;
 mod datasets;
 mod files;
 mod gossip;
@@ -147,6 +148,7 @@ pub struct World {
     caches: datasets::Caches,
     files: files::FilesSeen,
     checkpoints: checkpoints::CheckpointsSeen,
+    continuations: continuation::Continuations,
     membership: membership::Membership,
     objects: objects::Objects,
     preemptions: Vec<preemption::Preemption>,
@@ -218,6 +220,7 @@ impl World {
             caches: Default::default(),
             files: files::FilesSeen::default(),
             checkpoints: checkpoints::CheckpointsSeen::default(),
+            continuations: continuation::Continuations::default(),
             membership: membership::Membership::default(),
             objects: objects::Objects::default(),
             preemptions: Vec::new(),

@@ -41,7 +41,7 @@ impl World {
             outputs.includes = reached.map(|earlier| earlier.tree.id).collect();
             let own = outputs.tree.insert(tree(2, &key.job.0, key.epoch.0)).id;
             let before = outputs.includes.iter().filter_map(|tree| self.files.contents.get(tree)).flatten();
-            let all: Vec<Epoch> = before.copied().chain([key.epoch]).collect();
+            let all: Vec<AttemptKey> = before.copied().chain([key]).collect();
             self.files.contents.entry(own).or_default().extend(all);
         }
         outputs
@@ -52,9 +52,18 @@ impl World {
         let mut needed = BTreeSet::from([epoch]);
         while let Some(Some(restored)) = self.checkpoints.started.get(&AttemptKey { job, epoch }) {
             epoch = restored.epoch;
-            needed.extend(has_unsaved(job, restored.sequence).then_some(epoch));
+            needed.extend((epoch > Epoch(0) && has_unsaved(job, restored.sequence)).then_some(epoch));
         }
         needed
+    }
+
+    pub(super) fn has_all_outputs(&self, record: &JobRecord) -> bool {
+        let content = record.files.outputs().and_then(|stored| self.files.contents.get(&stored.tree.id));
+        content.is_some_and(|has| {
+            self.contributors(record.id(), record.epoch)
+                .iter()
+                .all(|epoch| has.contains(&AttemptKey { job: record.id(), epoch: *epoch }))
+        })
     }
 
     /// F6: a complete result has the outputs of every attempt that it builds on. F7: a result is not called incomplete
@@ -62,12 +71,12 @@ impl World {
     pub(super) fn wrong_result(&self, record: &JobRecord) -> Option<&'static str> {
         let succeeded = record.state == JobState::Succeeded && record.groups.is_none() && !self.recovers();
         let last = record.attempts.last().filter(|_| succeeded && record.spec.code().is_some())?.epoch;
-        let content = record.files.outputs().and_then(|stored| self.files.contents.get(&stored.tree.id));
-        let is_whole = content.is_some_and(|has| has.is_superset(&self.contributors(record.id(), last)));
         let is_left = |epoch| record.outputs_left_behind(Epoch(epoch));
         let has_last = record.files.tree(Role::Outputs(last)).is_some();
         match record.result_status() {
-            ResultStatus::Complete if !is_whole => Some("F6: a complete result lacks an attempt's outputs"),
+            ResultStatus::Complete if !self.has_all_outputs(record) => {
+                Some("F6: a complete result lacks an attempt's outputs")
+            }
             ResultStatus::Incomplete(_) if has_last && record.spec.checkpoint.is_none() => {
                 Some("F7: the result of a job that started from the beginning is called incomplete")
             }

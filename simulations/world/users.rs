@@ -286,7 +286,7 @@ impl World {
         }
         self.urgency(&mut spec, n);
         self.reserving_shape(&mut spec, &mut shape);
-        if !self.upload(i, &mut spec, &mut shape) {
+        if !self.upload(i, n, &mut spec, &mut shape) {
             return self.at(Span::secs(1), Event::User(Act::Submit(n)));
         }
         self.read_datasets(&mut spec, &mut shape);

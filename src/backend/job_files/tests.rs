@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use starling_base::{Bytes, ContactId, Instant};
 use starling_data::{StoreConfig, UploadOptions, scan_upload};
 use starling_model::files::{AttemptOutputs, CheckpointId, FilesSpec, Shortfall, Tree};
-use starling_model::flow::Flow;
 use starling_model::{JobSpec, Outcome};
 use starling_protocol::api::{StartCommand, StopReason};
 use starling_protocol::data::{DataEvent, EarlierOutputs, Restore};

@@ -260,7 +260,8 @@ impl JobRecord {
     /// The history, with what the job has lost by going on to this attempt without the outputs of earlier ones.
     pub(super) fn judged_before(&self, epoch: Epoch) -> OutputsHistory {
         let mut history: OutputsHistory = self.part();
-        let restored = self.trusted_checkpoints().next().map(|(id, _)| id);
+        // A job that has fallen back may still return to its newest snapshot.
+        let restored = self.files.checkpoints().next_back().map(|(id, _)| id);
         let (judged, in_place) = (history.judged, self.spec.code().is_none() && self.spec.workdir.is_some());
         // The record may have forgotten an attempt that listed snapshots, or never have heard of its start.
         let ran: BTreeSet<Epoch> =

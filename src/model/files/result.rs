@@ -238,7 +238,9 @@ impl JobRecord {
         };
         match gap.kind {
             Shortfall::Absent => is_last,
-            Shortfall::Unknown => self.spec.files.as_ref().is_some_and(|files| !files.outputs.is_empty()),
+            Shortfall::Unknown => {
+                is_last && self.spec.files.as_ref().is_some_and(|files| !files.outputs.is_empty())
+            }
             Shortfall::Lost | Shortfall::Dropped | Shortfall::LeftBehind => is_last || resumes,
         }
     }

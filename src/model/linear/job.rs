@@ -5,6 +5,7 @@
 //! from what was known: by the production's own `JobRecord::apply` where nothing lies in between, else by
 //! the invariants that every chain of changes keeps.
 
+use crate::array::ArrayChange;
 use crate::extension::Amendment;
 use crate::files::holders::Plan;
 use crate::files::{CheckpointChange, CheckpointId, DropCause, FilesChange, Role, Snapshot};
@@ -317,13 +318,26 @@ pub fn one_change(old: &JobRecord, new: &JobRecord) -> bool {
         tries.push(Change::Groups(GroupsChange::Over { at: new.finished_at.unwrap_or_default() }));
     }
     tries.extend(files_changes(old, new).map(Change::Files));
+    for (which, _) in old.waits_for() {
+        let unmet = ArrayChange::Unmet { why: new.reason.clone(), at };
+        tries.extend([ArrayChange::Met { which }, unmet].map(Change::Array));
+    }
     let installed = old.installed().is_some_and(|first| first == *new);
     let resumed =
         new.resumed_as().is_some_and(|job| old.amend(&Amendment::ResumedAs(job)).as_ref() == Ok(new));
     installed
         || resumed
+        || has_inherited(old, new)
         || old.differs_in_outputs_only(new)
         || tries.iter().any(|change| old.apply(change).as_ref() == Ok(new))
+}
+
+/// Whether the job has taken files over from one that it waited for. Which files, only that job's record could tell.
+fn has_inherited(old: &JobRecord, new: &JobRecord) -> bool {
+    let JobRecord { spec, files, checkpoint, ext, .. } = new.clone();
+    let given = JobRecord { spec, files, checkpoint, ext, ..old.clone() };
+    let mut sources = old.waits_for().filter(|(_, after)| old.inherits_from(after));
+    sources.any(|(which, _)| given.apply(&Change::Array(ArrayChange::Met { which })).as_ref() == Ok(new))
 }
 
 /// The changes that could explain how two records' lists of trees differ.
