@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::cluster::kubectl;
-use super::files::peer_and_laptop;
+use super::files::{kube_peer, peer_and_laptop};
 use super::ground::{Ground, runtime};
 use super::harness::{cli, job, submit, succeeded, until};
 use super::mesh::Peer;
@@ -72,7 +72,9 @@ run: |
 pub fn a_killed_program_resumes_from_its_periodic_snapshot() {
     let runtime = runtime();
     let ground = runtime.block_on(Ground::make());
-    let (kube, _) = peer_and_laptop(&ground);
+    let one_node = "node_selector = { \"kubernetes.io/hostname\" = \"node1\" }";
+    let cache = "[jobs]\ncache_path = \"/var/lib/starling-job-cache\"";
+    let kube = kube_peer(&ground, format!("{}{one_node}\n{cache}\n", ground.peer_settings()));
     let id = submit(
         &kube.state,
         r#"
@@ -80,9 +82,9 @@ name: periodic
 retries: 1
 checkpoint: {every: 1s}
 run: |
-  cd $CHECKPOINT_PATH
-  if [ $STARLING_EPOCH = 2 ]; then echo "found $(cat step)"; exit; fi
-  echo whole >step
+  echo "$(pwd -P) $CHECKPOINT_PATH"; cd $CHECKPOINT_PATH
+  if [ $STARLING_EPOCH = 2 ]; then cat $HF_HOME/model; echo "found $(cat step)"; exit; fi
+  echo cached >$HF_HOME/model; echo whole >step
   until [ -e /tmp/crash ]; do sleep 0.1; done
   exec 3>step; echo half >&3; kill -9 $$
 "#,
@@ -93,7 +95,12 @@ run: |
     });
     // The pod may end before the command has.
     let _ = in_pod(&running_pod(), "touch /tmp/crash");
-    logged(&kube, &id, 2, "found whole\n");
+    logged(
+        &kube,
+        &id,
+        2,
+        "/starling/attempt/run /starling/checkpoints/job/checkpoint\ncached\nfound whole\n",
+    );
 }
 
 pub fn a_gang_resumes_from_the_files_that_all_ranks_committed() {

@@ -182,7 +182,9 @@ impl Site {
         let more = json!({ "data": "set", "checkpoint": "auto", "outputs": ["out", "key"] });
         let id = self.submit("a", script, more);
         succeeded(state, &id);
-        assert_eq!(self.log(&id), "done\n");
+        // Under Landlock, the log also says that the paths change.
+        let log = self.log(&id);
+        assert!(log.lines().filter(|line| !line.contains("\"landlock\"")).eq(["done"]), "{log}");
         let laptop = tempfile::tempdir().expect("a folder");
         until("the outputs are stored", || {
             Some(()).filter(|()| !ended(state, &id)["files"]["outputs"].is_null()).ok_or(String::new())

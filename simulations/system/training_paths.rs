@@ -47,10 +47,18 @@ impl Site {
         logs.out + &logs.err
     }
 
-    fn doctor_on_paths(&self) -> String {
+    fn separate_tenants(&self) {
+        add_user(&self.peer, "ada", "admin", &[]);
+        until("the backend knows of the user", || {
+            let said = self.finding("isolation");
+            if said.contains("tenant") { Ok(()) } else { Err(said) }
+        });
+    }
+
+    fn finding(&self, about: &str) -> String {
         let doctor = self.peer.get("/v1/doctor");
         let mut findings = doctor["findings"].as_array().into_iter().flatten();
-        findings.find(|finding| finding["about"] == "paths").expect("a finding").to_string()
+        findings.find(|finding| finding["about"] == about).expect("a finding").to_string()
     }
 }
 
@@ -76,9 +84,9 @@ fn a_jobs_folders_have_the_paths_that_they_have_in_a_pod() {
         };
         check("auto", json!([]), "/starling/checkpoints/job/checkpoint");
         check("./results", json!([{ "at": "/starling-test" }]), "/starling/attempt/run/results");
-        add_user(&site.peer, "ada", "admin", &[]);
+        site.separate_tenants();
         check("./results", json!([]), "/starling/attempt/run/results");
-        assert!(site.doctor_on_paths().contains(WORKDIR));
+        assert!(site.finding("paths").contains(WORKDIR));
     }
 }
 
@@ -89,7 +97,7 @@ fn without_mounts_the_job_runs_and_its_log_and_doctor_say_why() {
         ("[jobs]\nstable_paths = false\n", "jobs.stable_paths"),
     ] {
         let site = Site::start(None, tables);
-        for said in [site.run(&json!({ "run": "pwd -P", "checkpoint": "auto" })), site.doctor_on_paths()] {
+        for said in [site.run(&json!({ "run": "pwd -P", "checkpoint": "auto" })), site.finding("paths")] {
             assert!(said.contains(CHANGING) && said.contains(cause) && !said.contains(WORKDIR), "{said}");
         }
     }
@@ -98,7 +106,7 @@ fn without_mounts_the_job_runs_and_its_log_and_doctor_say_why() {
 #[test]
 fn a_tenants_cache_lasts_and_is_evicted_only_when_no_job_has_it() {
     let site = Site::start(None, "[jobs]\ncache_bytes = '1MiB'\n");
-    add_user(&site.peer, "ada", "admin", &[]);
+    site.separate_tenants();
     let job = |tenant: &str, run: &str| json!({ "tenant": tenant, "run": format!("set -eu; {run}") });
     let first = site.run(&job("a", "echo >$HF_HOME/model; echo >$UV_CACHE_DIR/wheel; echo $HF_HOME"));
     let cache = PathBuf::from(first.lines().next().expect("a line"));

@@ -160,7 +160,7 @@ fn outputs_of_a_failed_job_are_kept_and_a_missing_one_is_named() {
     let user = User::alone();
     user.write("run.sh", "mkdir out; echo half >out/state; exit 3");
     let done = user.run("--json run --wait --output out --output model.pt -- sh run.sh");
-    assert_eq!((done.code, &done.json()["jobs"][0]["state"]), (1, &json!("failed")), "{done:?}");
+    assert_eq!((done.code, &done.json()["jobs"][0]["state"]), (7, &json!("failed")), "{done:?}");
     let (got, results) = user.get(&id_of(&done));
     assert!(
         got.code == 7 && got.json()["note"].as_str().is_some_and(|note| note.contains("model.pt")),
@@ -175,9 +175,9 @@ fn get_says_why_there_is_nothing_to_download() {
     for (line, code, part) in [
         ("--hold --output out -- true", 5, "collected when it ends"),
         ("--wait -- true", 3, "keeps no outputs"),
-        ("--wait --output out -- true", 3, "does not exist"),
+        ("--wait --output out -- true", 7, "does not exist"),
     ] {
-        let (got, results) = user.get(&id_of(&user.run(&format!("--json run {line}")).ok()));
+        let (got, results) = user.get(&id_of(&user.run(&format!("--json run {line}"))));
         assert!(got.code == code && got.out.contains(part) && !results.exists(), "{line}: {got:?}");
     }
     assert_eq!(user.run("run --workdir missing -- true").code, 2);
@@ -269,11 +269,11 @@ fn a_folder_over_the_limit_is_refused_if_named_and_left_behind_if_not() {
 
     user.write("job.sbatch", "#!/bin/sh\n#SBATCH -o note.out\ncat note.txt\n");
     user.write("task.yaml", "workdir: .\nnum_nodes: 1\nrun: cat note.txt\n");
-    for file in ["job.sbatch", "task.yaml"] {
-        let done = user.run(&format!("--json submit --wait {file}")).ok();
-        assert!(done.err.contains("warning") && done.err.contains("data/big.bin"), "{done:?}");
-        assert_eq!(user.run(&format!("logs {}", id_of(&done))).ok().out, "in place\n");
-    }
+    let done = user.run("--json submit --wait job.sbatch").ok();
+    assert!(done.err.contains("warning") && done.err.contains("data/big.bin"), "{done:?}");
+    assert_eq!(user.run(&format!("logs {}", id_of(&done))).ok().out, "in place\n");
+    let task = user.run("submit task.yaml");
+    assert!(task.code == 2 && task.err.contains("data/big.bin"), "a task must not run in place: {task:?}");
 }
 
 #[test]
