@@ -4,11 +4,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use clap::CommandFactory;
 use serde_json::Value;
 use starling::model::input::Key;
 use starling::model::{config, spec_input};
-use starling::surface::cli::Cli;
+use starling::surface::cli::command_line;
 
 use super::harness::get;
 use super::peer::Peer;
@@ -149,7 +148,7 @@ fn everything_that_a_release_offered_is_still_offered() {
     let mut today = Lines::new();
     let document = get(&Peer::fresh().state, "/v1/openapi.json").expect("the OpenAPI document");
     Routes { document: &document, lines: &mut today, open: Vec::new() }.describe();
-    describe_command("command starling", &Cli::command(), &mut today);
+    describe_command("command starling", &command_line(), &mut today);
     describe_keys("job-file", spec_input::SECTIONS, &mut today);
     describe_keys("configuration", config::SECTIONS, &mut today);
     if let Some(file) = std::env::var_os(WRITE_TO) {

@@ -280,7 +280,7 @@ fn a_job_with_a_relative_checkpoint_never_runs_at_a_released_peer() {
     let id = submit_once(&alpha, spec, "kept");
     until("the job says why gamma does not run it", || {
         let why = get(&alpha, &format!("/v1/jobs/{id}/why"))?.to_string();
-        if why.contains("older version") { Ok(()) } else { Err(why) }
+        if why.contains("needs-upgrade") { Ok(()) } else { Err(why) }
     });
     succeeded(&alpha, &submit(&alpha, "{run: 'true', resources: {gpus: 4}, placement: {clusters: [gamma]}}"));
     assert_eq!(job(&alpha, &id).expect("the job")["attempts"], json!([]));

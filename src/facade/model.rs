@@ -89,8 +89,8 @@ pub mod files {
         CHECKPOINT_COPIES_MAX, CHECKPOINT_FOLDER, CHECKPOINTS_KEPT_MAX, COPIES, COPIES_MAX, CheckpointChange,
         CheckpointId, CheckpointState, Checkpointing, DatasetUse, DropCause, Export, Files, FilesChange,
         FilesSpec, LOGS_KEPT, NOTE_BYTES_MAX, PROBLEM_BYTES_MAX, RECORD_ROOM_BYTES, Restricted, Restriction,
-        Role, S3Address, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, Snapshot, StageMode, StoreScope, StoredTree,
-        Taken, Tree, TreeCopy, WIRE_DATA, WIRE_FILES, dataset_sources, split_entry,
+        ResultStatus, Role, S3Address, STREAM_FAILED_SUFFIX, STREAMING_SUFFIX, Snapshot, StageMode,
+        StoreScope, StoredTree, Taken, Tree, TreeCopy, WIRE_DATA, WIRE_FILES, dataset_sources, split_entry,
     };
 
     /// Chooses the clusters that keep copies of a job's trees.
@@ -235,6 +235,11 @@ pub mod object {
     };
 }
 
+/// The settings of a job that `JobSpec` has no field for.
+pub mod options {
+    pub use starling_model::options::JobOptions;
+}
+
 /// What a Slurm below sorts its nodes by, partitions and features, and what a batch script asks of them.
 pub mod partitions {
     pub use starling_model::partitions::{Needs, NodeOf, NodeSet, SlurmReport};
@@ -326,6 +331,11 @@ pub mod restarts {
     pub use starling_model::restarts::{BACK_OFF_MAX, STABLE_AFTER, STOPS_MAX, back_off, is_setback};
 }
 
+/// What a job remembers of the ended job that it continues.
+pub mod resume {
+    pub use starling_model::resume::Resumed;
+}
+
 /// What an attempt really uses, and the metrics that its program reports, as time series of bounded size.
 pub mod samples {
     pub use starling_model::samples::{
@@ -382,6 +392,11 @@ pub mod spec_input {
 /// What an attempt needs before its program can start, and how far each part of it has come.
 pub mod staging {
     pub use starling_model::staging::{PARTS_MAX, Part, PartKind, PartState, PullWords, Staging};
+}
+
+/// Why an attempt was stopped.
+pub mod stop_cause {
+    pub use starling_model::stop_cause::StopCause;
 }
 
 /// A tenant's ledger: what it may use over the whole mesh, and what of that each cluster may spend without asking

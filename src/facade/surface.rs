@@ -21,7 +21,8 @@ pub mod auth {
 pub mod cli {
     pub use starling_cli::{
         ChaosArgs, Cli, Command, DemoArgs, DemoScenario, EXIT_CODES, Failure, Global, ReplayArgs, RunArgs,
-        Style, Table, UP_EXIT_CODES, UpArgs, Wiring, WorkCommand, brief, page_link, plain, state_folder,
+        Style, Table, UP_EXIT_CODES, UpArgs, Wiring, WorkCommand, brief, command_line, page_link, plain,
+        state_folder,
     };
 
     /// Carries out this process's command line and returns its exit code.
@@ -69,24 +70,25 @@ pub mod documents {
         ErrorDocument, EstimateDocument, EventDocument, ExportDocument, ExportState, FailedStartDocument,
         FilesDocument, Finding, GpuCount, GroupDocument, GroupsDocument, HealthDocument, HistoryEntry,
         HistoryList, ImagePrefetchBody, ImagePrefetchDocument, ImagePullDocument, IncidentDocument,
-        IncidentList, InspectDocument, IssuedTokenDocument, JobDocument, JobGroupDocument, JobList,
-        JoinDocument, KeptCheckpoint, KeptDocument, LimitsDocument, LinkDocument, LinkList, MemberDocument,
-        MemberList, NewQuota, NodeDocument, NodeList, Notice, NoticeDocument, OutputDocument, OutputList,
-        OutputsState, PeerAuditEntry, PeerDocument, PoolDocument, PoolSize, PrefetchDocument,
-        PublishedDocument, PutDocument, PutRequest, PutState, QueueDocument, RecoveryDocument, RecoveryPlan,
-        RemovalDocument, RemovedDocument, ReplicaDocument, ReservationDocument, ReservationList,
-        ReservePartDocument, ReservedDocument, ResolvedDocument, ResourcePool, RevisionDocument,
-        RollbackBody, SSO_PREFIX, SamplesDocument, SecretBody, SecretDocument, SecretKeyDocument, SecretList,
-        ServiceApplied, ServiceChange, ServiceCheckBody, ServiceClusterDocument, ServiceComparison,
-        ServiceDocument, ServiceFileDocument, ServiceKeyBody, ServiceKeyDocument, ServiceList,
-        ServicePlanDocument, ServiceState, ServiceTraffic, SettingsDocument, ShareDocument, SilenceDocument,
-        SilenceList, SilencedDocument, SpanDocument, SpendDocument, SsoDocument, SsoMapping, SsoOffer,
-        SsoSettings, SsoStart, SsoStartRequest, SsoToken, SsoTokenRequest, StorageDocument, StoredDocument,
+        IncidentList, InspectDocument, IssuedTokenDocument, JobDetails, JobDetailsList, JobDocument,
+        JobGroupDocument, JobList, JoinDocument, KeptCheckpoint, KeptDocument, LimitsDocument, LinkDocument,
+        LinkList, MemberDocument, MemberList, NewQuota, NodeDocument, NodeList, Notice, NoticeDocument,
+        OutputDocument, OutputList, OutputsState, PeerAuditEntry, PeerDocument, PoolDocument, PoolSize,
+        PrefetchDocument, PublishedDocument, PutDocument, PutRequest, PutState, QueueDocument,
+        RecoveryDocument, RecoveryPlan, RemovalDocument, RemovedDocument, ReplicaDocument,
+        ReservationDocument, ReservationList, ReservePartDocument, ReservedDocument, ResolvedDocument,
+        ResourcePool, ResultState, ResumeRequest, RevisionDocument, RollbackBody, SSO_PREFIX,
+        SamplesDocument, SecretBody, SecretDocument, SecretKeyDocument, SecretList, ServiceApplied,
+        ServiceChange, ServiceCheckBody, ServiceClusterDocument, ServiceComparison, ServiceDocument,
+        ServiceFileDocument, ServiceKeyBody, ServiceKeyDocument, ServiceList, ServicePlanDocument,
+        ServiceState, ServiceTraffic, SettingsDocument, ShareDocument, SilenceDocument, SilenceList,
+        SilencedDocument, SpanDocument, SpendDocument, SsoDocument, SsoMapping, SsoOffer, SsoSettings,
+        SsoStart, SsoStartRequest, SsoToken, SsoTokenRequest, StorageDocument, StoredDocument,
         StrandedRecord, SubmitDocument, TEAMS_MAX, TeamQuota, TenantDocument, TenantList, TokenDocument,
         TouchedJob, TouchedList, TraceDocument, TransferList, TrustDocument, TrustedMember, UncordonBody,
         UploadLimitsDocument, UsageDocument, UsageDurations, UsageGap, UsageQuery, UsageRow, UserDocument,
-        UserList, UserTokenDocument, UserTokenList, VersionDocument, ViewDocument, ViewNode, WaitDocument,
-        Weight, WhoAmI, WhyDocument, boottime_now, size_words, wall_now,
+        UserList, UserTokenDocument, UserTokenList, VersionDocument, ViewDocument, ViewNode, WaitDetails,
+        WaitDocument, Weight, WhoAmI, WhyDocument, boottime_now, size_words, wall_now,
     };
 }
 
