@@ -96,3 +96,41 @@ async fn an_sbatch_files_signal_reaches_whom_it_names() {
         );
     }
 }
+
+#[tokio::test]
+async fn an_exit_after_sigterm_as_an_early_warning_is_no_success() {
+    let machine = Machine::new();
+    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let mut job = script("trap 'exit 0' TERM; while :; do sleep 0.02; done");
+    job.max_runtime = Some(Span::secs(300));
+    job.warn = Some(WarnSpec { before: Some(Span::secs(299)), ..WarnSpec::default() });
+    assert_eq!(run(&*machine.backend, &mut ear, key(1), job).await, Outcome::TimedOut);
+}
+
+#[tokio::test]
+async fn the_notice_reaches_every_rank_through_its_launchers_and_spares_the_loaders() {
+    let machine = Machine::new();
+    let (mut ear, _) = Ear::adopt(&*machine.backend).await;
+    let cases = [
+        ("python3 tree.py fork | cat", 1, "saved\n"),
+        ("timeout 600 sh -c 'python3 tree.py spawn; echo went on'", 1, "saved\n"),
+        ("exec python3 tree.py forkserver", 1, "saved\n"),
+        ("python3 tree.py torchrun", 1, "saved\n"),
+        ("python3 tree.py lightning", 2, "saved\n"),
+        ("python3 tree.py mp.spawn", 1, "saved\n"),
+        ("exec python3 tree.py fork", 1, "lost\n"),
+    ];
+    for (n, (command, ranks, said)) in (1..).zip(cases) {
+        let mut job = script(&format!("printenv PROGRAM >tree.py; {command}; echo went on"));
+        job.env.insert("PROGRAM".into(), include_str!("notice_tree.py").into());
+        let mut options = job.options();
+        options.warn_all = said == "lost\n";
+        job.set_options(&options);
+        machine.go(start(key(n), job)).await;
+        let ready = "ready\n".repeat(ranks);
+        wait_for_output(&*machine.backend, key(n), &ready).await;
+        machine.backend.command(stop(key(n), Span::secs(600), StopReason::Cancel)).await;
+        assert_eq!(ear.ended(key(n)).await, Outcome::Cancelled);
+        assert_eq!(output(&*machine.backend, key(n)), ready + &said.repeat(ranks), "{command}");
+    }
+}

@@ -77,14 +77,14 @@ fn an_unmodified_script_resumes_from_a_periodic_snapshot_after_its_cluster_is_ki
 }
 
 #[test]
-fn a_program_may_save_during_the_notice_but_a_crash_or_a_kill_leaves_no_snapshot() {
+fn a_program_may_save_during_the_notice_but_a_crash_or_a_kill_displaces_no_commit() {
     let mesh = two();
     let state = mesh.state("alpha");
     // The outer shell dies of the notice at once, and the inner one goes on to save.
     let script = r#"cd $CHECKPOINT_PATH; echo "attempt $STARLING_EPOCH found $(cat step)."
         case $STARLING_EPOCH in
         1) sh -c 'trap "sleep 0.3; echo late >step; exit" TERM; echo ready 1; while :; do sleep 0.1; done'; true;;
-        2) echo crashed >step; exit 3;;
+        2) "$STARLING_BIN" checkpoint commit; echo crashed >step; exit 3;;
         3) echo killed >step; trap 'kill -9 $$' TERM; echo ready 3; while :; do sleep 0.1; done;;
         esac"#;
     let id = submit(state, &spec("retries: 1", script));

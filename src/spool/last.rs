@@ -161,7 +161,7 @@ fn unfinished(source: &Source, survey: &Survey, evidence: &Evidence, ending: End
     let doubts = Doubts {
         file: &is_doubtful,
         missing_files: ending > Ending::Stopped && !is_at_rest,
-        first_save: &|item| ending == Ending::Killed && is_unseen(item),
+        first_save: &|item| matches!(ending, Ending::Killed | Ending::Interrupted) && is_unseen(item),
     };
     Unfinished::find(source, survey, &doubts)
 }

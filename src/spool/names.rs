@@ -67,6 +67,14 @@ pub fn is_diagnostic(path: &Path) -> bool {
     kind(path, false) == Kind::Diagnostic
 }
 
+/// Whether this is a text file whose name does not suggest that a job resumes from it.
+pub(crate) fn may_be_log(path: &Path) -> bool {
+    let name = name(path);
+    let is_state =
+        |word| [STATE_WORDS, SAVE_WORDS, "best last latest"].iter().any(|list| is_among(list, word));
+    name.ends_with(".txt") && !words(&name).any(is_state) && !path.ancestors().any(is_save_folder)
+}
+
 /// Whether a folder's name says that it holds one numbered save.
 pub(crate) fn is_save_folder(path: &Path) -> bool {
     let name = name(path);

@@ -168,10 +168,19 @@ impl Survey {
     /// Fills in what the last snapshot had. Returns false if that is unknown, as in the spool of an older peer.
     pub fn compare(&mut self, spool: &Dir) -> bool {
         let Some(saved) = spool.load::<HashMap<u64, (u64, u64)>>(SAVED_FILES) else { return false };
+        let is_save = |(path, item): (&PathBuf, &Item)| {
+            item.kind == Kind::Save && item.meta.is_file() && !names::may_be_log(path)
+        };
+        let has_saves = self.0.iter().any(is_save);
         for (path, item) in &mut self.0 {
             item.saved = saved.get(&key(path)).copied();
-            // A table that shrinks is being rewritten.
-            if item.kind == Kind::Rows && item.saved.is_some_and(|(_, size)| item.meta.len() < size) {
+            // Text beside a save is a log, even if each attempt begins it anew. Alone, it is the job's state.
+            if has_saves && item.kind == Kind::Save && names::may_be_log(path) {
+                item.kind = Kind::Rows;
+            } else if !has_saves
+                && item.kind == Kind::Rows
+                && item.saved.is_some_and(|(_, size)| item.meta.len() < size)
+            {
                 item.kind = Kind::Save;
             }
         }

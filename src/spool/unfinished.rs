@@ -16,6 +16,8 @@ pub(crate) const PAUSE_MAX: Span = Span::secs(60);
 const INSPECTED_MAX: usize = 256;
 /// Hugging Face's Trainer writes this file after the weights and the optimizer.
 const TRAINER_STATE: &str = "trainer_state.json";
+/// And this one between the two.
+const TRAINER_ARGUMENTS: &str = "training_args.bin";
 
 /// What counts against a save, besides a file that is open or visibly cut short.
 pub(crate) struct Doubts<'a> {
@@ -115,8 +117,10 @@ fn incomplete_folder<'a>(source: &Source, survey: &'a Survey, doubts: &Doubts<'_
         (0, _) => survey.below(newest).all(|(_, item)| item.meta.is_dir()),
         (count, Some(usual)) => doubts.missing_files && count < usual,
         (_, None) => {
-            !survey.0.contains_key(&newest.join(TRAINER_STATE))
-                && files(newest).any(|(_, item)| (doubts.first_save)(item))
+            let has = |name| survey.0.contains_key(&newest.join(name));
+            !has(TRAINER_STATE)
+                && (doubts.missing_files && has(TRAINER_ARGUMENTS)
+                    || files(newest).any(|(_, item)| (doubts.first_save)(item)))
         }
     };
     is_incomplete.then_some(newest)

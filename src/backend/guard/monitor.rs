@@ -165,10 +165,13 @@ impl Thread {
         let has_work = self.observer.is_some() || self.stall_timeout.is_some();
         // The nodes of a gang may all ask one file server.
         let shortest = if has_work { PAUSE_MIN.scale(self.guards.into(), 1) } else { PAUSE_MAX };
+        let mut cost = Span::ZERO;
         while !open(&self.state).is_over {
             let began = clock::now();
             self.look(began);
-            let pause = clock::now().since(began).scale(PAUSE_PER_LOOK, 1).max(shortest).min(longest);
+            // One look that a busy machine has delayed must not leave the job unobserved for long.
+            cost = clock::now().since(began).min(cost.scale(2, 1) + Span::millis(1));
+            let pause = cost.scale(PAUSE_PER_LOOK, 1).max(shortest).min(longest);
             let is_urgent = open(&self.state).is_urgent;
             if !is_urgent {
                 self.report(began);

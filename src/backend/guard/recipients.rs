@@ -8,6 +8,8 @@
 use std::fs;
 
 use rustix::process::Signal;
+use starling_base::{Instant, Span};
+use starling_host::clock;
 use starling_host::processes::{self, Process, ProcessId};
 
 const SHELLS: &str = "sh bash dash ash zsh ksh mksh fish csh tcsh busybox";
@@ -16,6 +18,9 @@ const LAUNCHERS: &str = "uv uvx pixi poetry pdm hatch conda mamba micromamba tim
     starter-suid torchrun pt_elastic accelerate deepspeed";
 /// A deeper tree is signalled in part, and killed at the end of the notice.
 const DEPTH_MAX: usize = 32;
+/// Lightning's first rank forwards SIGTERM to the others, and they deadlock on a second one. So they get it from the
+/// guard only if they still run after this long.
+const FORWARDED_WITHIN: Span = Span::secs(5);
 
 /// What `/proc` says about a process.
 #[derive(Debug, Clone)]
@@ -90,7 +95,9 @@ impl Node {
 
     /// Whether it is a fork of its parent, or comes from Python's `multiprocessing`.
     fn is_worker_of(&self, parent: &Self) -> bool {
-        self.command == parent.command || self.command.contains("from multiprocessing.")
+        // Lightning starts its ranks with its own command line.
+        self.command == parent.command && self.local_rank == parent.local_rank
+            || self.command.contains("from multiprocessing.")
     }
 
     /// The first workers on each branch below it that handle the signal. A fork server may lie in between.
@@ -130,6 +137,9 @@ pub(super) struct Delivery {
     later: Vec<(ProcessId, Vec<ProcessId>)>,
     /// Shells that must neither run their next command nor end yet, because their launcher would end the program.
     paused: Vec<ProcessId>,
+    /// Ranks that may get it from the rank that has started them, each with that rank.
+    followers: Vec<(ProcessId, ProcessId)>,
+    sent_at: Instant,
 }
 
 fn is_alive(id: &ProcessId) -> bool {
@@ -141,8 +151,9 @@ impl Delivery {
     pub fn send(leader: i32, signal: Signal, is_final: bool) -> Self {
         let all: Vec<Process> = processes::all().into_iter().filter(|process| !process.zombie).collect();
         let group: Vec<&Process> = all.iter().filter(|p| p.group == leader || p.id.pid == leader).collect();
-        let (recipients, programs, later, paused) = Default::default();
-        let mut this = Self { signal, is_final, recipients, programs, later, paused };
+        let (recipients, programs, later, paused, followers) = Default::default();
+        let mut this =
+            Self { signal, is_final, recipients, programs, later, paused, followers, sent_at: clock::now() };
         for root in group.iter().filter(|member| group.iter().all(|other| other.id.pid != member.parent)) {
             this.choose(&Node::read(root.id, &all, 0), false);
         }
@@ -172,6 +183,11 @@ impl Delivery {
         };
         below.sort_by_key(|child| child.reads_a_pipe);
         for child in below {
+            if is_program && !is_shell && signal == Signal::TERM && !child.is_worker_of(node) {
+                self.programs.push(child.id);
+                self.followers.push((child.id, node.id));
+                continue;
+            }
             // Without the `tee` behind it, a program would die at its next line of output.
             if !(is_shell && child.reads_a_pipe && !child.handles(signal) && self.programs.len() > before) {
                 self.choose(child, is_launched || is_launcher);
@@ -197,8 +213,12 @@ impl Delivery {
         self.programs.iter().any(is_alive)
     }
 
-    /// Passes the signal to the launchers whose programs have exited. Call it regularly.
+    /// Passes the signal to those whose turn has come. Call it regularly.
     pub fn follow_up(&mut self) {
+        let is_late = clock::now() >= self.sent_at + FORWARDED_WITHIN;
+        for (id, _) in self.followers.extract_if(.., |(_, leader)| is_late || !is_alive(leader)) {
+            processes::signal(id, self.signal);
+        }
         self.later.retain(|(id, programs)| {
             let waits = programs.iter().any(is_alive);
             if !waits {

@@ -43,6 +43,10 @@ fn a_crash_keeps_the_finished_saves_and_no_torn_one() {
         last(&[], &[("step-1/a", ZIP), ("step-1/b", ZIP), ("step-2/a", ZIP)], Failed),
         "step-1/a step-1/b"
     );
+    assert_eq!(last(&[], &[("checkpoint-5/training_args.bin", ZIP)], Failed), "");
+    let (old, anew) =
+        ([("a.csv", "1\n2\n"), ("b.txt", "1\n2\n")], [("a.csv", "3"), ("b.txt", "3"), ("c.pt", ZIP)]);
+    assert_eq!(last(&old, &anew, Killed), "a.csv b.txt c.pt");
     let overwritten = last(&[("last.pt", ZIP)], &[("last.pt", HALF_ZIP), ("results.csv", "1\n")], Failed);
     assert_eq!(overwritten, "the attempt ended during a save: last.pt was not written to its end");
     let tensors = "\x1c\0\0\0\0\0\0\0{\"w\":{\"data_offsets\":[0,4]}}1234";
