@@ -72,7 +72,8 @@ fn the_examples_of_other_tools_are_taken_as_they_are() {
             "{file}: {why:#}"
         );
         let start = format!("starling: {}: ", path.display());
-        let said: Vec<&str> = out.err.lines().filter_map(|l| l.strip_prefix(&start)).collect();
+        let mut said: Vec<&str> = out.err.lines().filter_map(|l| l.strip_prefix(&start)).collect();
+        assert!(said.pop().is_some_and(|last| last.starts_with("read as a")), "{file}: {out:?}");
         let fits =
             said.len() == wanted.len() && said.iter().zip(&wanted).all(|(said, want)| said.starts_with(want));
         assert!(fits, "{file}: said {said:#?}, wanted {wanted:#?}\n{out:?}");

@@ -69,6 +69,24 @@ impl Asker {
     }
 }
 
+fn resuming(a: &mut Asker, mesh: &Mesh) {
+    let run = "[ -e out/a ] && exit; mkdir -p out; touch out/a; \"$STARLING_BIN\" checkpoint commit --wait; echo saved; exec sleep 600";
+    let id = a.id(
+        mesh,
+        json!({"run": run, "checkpoint": "out", "outputs": ["out"], "placement": {"clusters": ["alpha"]}}),
+    );
+    super::resuming::said(mesh.state("alpha"), &id, "saved");
+    super::harness::in_state(mesh.state("alpha"), &id, &["running"]);
+    for jobs in ["/v1/jobs", "/v1/local/jobs"] {
+        a.post(mesh, &format!("{jobs}/{id}/live-files"), json!({"paths": ["out"]}));
+    }
+    a.post(mesh, &format!("/v1/jobs/{id}/cancel"), Value::Null);
+    a.get(mesh, &format!("/v1/jobs/{id}/wait"));
+    let next = a.post(mesh, &format!("/v1/jobs/{id}/resume"), json!({"max_runtime": "1h"}));
+    a.get(mesh, &format!("/v1/jobs/{}/wait", next["id"].as_str().expect("an id")));
+    a.get(mesh, &format!("/v1/jobs/{id}/result"));
+}
+
 fn datasets(a: &mut Asker, mesh: &Mesh) {
     let source = mesh.folder.path().join("set");
     std::fs::create_dir(&source).expect("a folder");
@@ -160,6 +178,7 @@ fn every_answer_is_as_the_document_says() {
     assert_eq!(a.get(&mesh, &format!("/v1/jobs/{kept}/wait?timeout=60s"))["done"], true);
     a.get(&mesh, &format!("/v1/jobs/{kept}/outputs"));
     a.get(&mesh, "/v1/uploads");
+    resuming(&mut a, &mesh);
     datasets(&mut a, &mesh);
     services(&mut a, &mesh);
     applying(&mut a, &mesh);

@@ -89,7 +89,11 @@ fn a_failed_job_is_resumed_with_fixed_code_and_its_id_stays_good() {
     for part in [&id[..8], &third[..8], "sh train.sh", "results, other"] {
         assert!(shown.contains(part), "{part}: {shown}");
     }
-    assert_eq!(project.run(&format!("--json job {second}")).ok().json()["resumed_as"], third);
+    let document = project.run(&format!("--json job {second}")).ok();
+    assert!(
+        document.json()["resumed_as"] == third && !document.out.contains("STARLING_OPTIONS"),
+        "{document:?}"
+    );
     assert!(!project.has("results"));
 
     let alpha = project.mesh.peer("alpha");
@@ -134,6 +138,21 @@ fn single_paths_come_from_a_running_job_and_from_an_older_checkpoint() {
 }
 
 #[test]
+fn a_kept_folder_can_be_fetched_although_it_is_no_output() {
+    let project = Project::on([Plan::new("alpha")]);
+    project.write("train.sh", &format!("{STEP}; touch model"));
+    cli(
+        project.state(),
+        &["run", "--name", "bare", "--checkpoint", "results", "--wait", "--", "sh", "-c", STEP],
+    )
+    .ok();
+    project.expect("get bare ../bare", 0, "1 file");
+    project.run("run --name named --checkpoint results --output model --wait -- sh train.sh").ok();
+    project.expect("get named ../named --path results", 0, "1 file");
+    assert_eq!(["../bare/results/step", "../named/results/step"].map(|name| project.read(name)), ["1"; 2]);
+}
+
+#[test]
 fn a_job_reads_the_outputs_of_another() {
     let project = Project::on(["alpha", "beta"].map(Plan::new));
     project.write("train.sh", STEP);
@@ -169,14 +188,14 @@ fn an_incomplete_result_is_never_a_plain_success() {
     let project =
         Project::on([Plan { tables: "[data]\noutput_bytes = \"1KiB\"\n".into(), ..Plan::new("alpha") }]);
     project.write("train.sh", "echo small >note; head -c 5000 /dev/zero >model");
-    project.expect("run --name big --follow -- sh train.sh", 7, "incomplete");
+    project.expect("run --name large --follow -- sh train.sh", 7, "incomplete");
     for (line, code) in
-        [("wait big", 7), ("watch big", 7), ("get big ../out", 7), ("jobs", 0), ("job big", 0)]
+        [("wait large", 7), ("watch large", 7), ("get large ../out", 7), ("jobs", 0), ("job large", 0)]
     {
         project.expect(line, code, "incomplete");
     }
     assert_eq!((project.read("../out/note").len(), project.read("../out/model").len()), (5, 5000));
-    project.expect("run --data job:big -- true", 2, "incomplete");
+    project.expect("run --data job:large -- true", 2, "incomplete");
     project.expect("run --name sweep --array 2 --wait -- sh train.sh", 7, "incomplete");
     project.expect("job sweep", 0, "incomplete");
     project.expect("jobs --name sweep", 0, "failed");

@@ -67,7 +67,8 @@ pub async fn get(asking: &Asking, args: GetArgs) -> CommandResult {
         return get_checkpoint(asking, job, args).await;
     }
     let folder = args.dir.unwrap_or_else(|| PathBuf::from(format!("results-{}", job.id.short())));
-    if job.outputs_state() == OutputsState::InParts {
+    let has_parts = job.array.is_some() || !job.groups.is_empty();
+    if job.outputs_state() == OutputsState::InParts || (has_parts && !job.kept_folders().is_empty()) {
         return get_parts(asking, &job, &folder, &args.path).await;
     }
     let fetched = fetch(asking, job, &folder, &args.path).await?;
@@ -168,6 +169,8 @@ async fn fetch(
         answer => answer?,
     };
     let mut layers = result.layers;
+    // Kept folders that are not among the outputs are read from the last checkpoint, if nothing else is there to get.
+    let saved = readable_checkpoints(&job).next().filter(|_| job.done && !job.kept_folders().is_empty());
     if !job.done && !paths.is_empty() {
         add_unfinished(asking, &job, paths, &mut download).await?;
     } else if layers.is_empty() || !job.done || !result.collected {
@@ -175,11 +178,11 @@ async fn fetch(
         match asking.client.get(&format!("/v1/jobs/{}/outputs?limit=1", job.id)).await.map_err(older_peer) {
             Ok(OutputList { tree, .. }) if layers.is_empty() => layers.push(LayerDocument::whole(tree)),
             Ok(_) => {}
-            Err(ClientFailure::Api(404, _)) if job.is_incomplete() => {}
+            Err(ClientFailure::Api(404, _)) if job.is_incomplete() || saved.is_some() => {}
             Err(failure) => return Err(failure.into()),
         }
     }
-    let mut unreachable = None;
+    let (has_outputs, mut unreachable) = (!layers.is_empty(), None);
     for layer in layers.into_iter().rev() {
         match download.add(asking, layer).await {
             Err(failure) if matches!(failure.code(), exit::NOT_FOUND | exit::UNREACHABLE) => {
@@ -189,12 +192,24 @@ async fn fetch(
             added => added?,
         }
     }
+    let mut rest = download.missing();
+    rest.retain(|path| job.kept_folders().iter().any(|kept| Path::new(path).starts_with(kept)));
+    if let Some(saved) = saved.filter(|_| !has_outputs || !rest.is_empty()) {
+        say!(
+            "starling: reading the kept folders of job {} from its checkpoint {}",
+            job.id.short(),
+            plain(&saved.name)
+        );
+        let mut layer = LayerDocument::whole(saved.stored.tree);
+        layer.only = if has_outputs { rest } else { job.kept_folders().to_vec() };
+        download.add(asking, layer).await?;
+    }
     let note = job
         .files
         .as_ref()
         .and_then(|files| files.outputs_note.clone())
         .filter(|_| job.done && job.result.is_none());
-    let problem = job.result_problem.clone().or(result.problem).or(note).filter(|_| job.done);
+    let problem = job.result_problem.clone().or(result.problem.filter(|_| job.done)).or(note);
     match (download.is_empty(), unreachable, &problem) {
         (true, _, Some(why)) => {
             let message = format!("job {} has no outputs to download: {why}", job.id.short());
@@ -339,7 +354,8 @@ async fn get_parts(asking: &Asking, job: &JobDetails, folder: &Path, paths: &[Pa
             return Err(ClientFailure::Protocol(asking.client.target().clone(), text).into());
         }
         let latest = async {
-            fetch(asking, resume::follow(asking, part.clone()).await?, &folder.join(name), paths).await
+            fetch(asking, resume::latest(asking, &part.id.to_string()).await?, &folder.join(name), paths)
+                .await
         };
         match latest.await {
             Ok(done) => {

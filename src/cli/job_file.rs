@@ -157,6 +157,10 @@ fn draft(
     match brought::import_as(text, &folder.display().to_string(), env, format) {
         Some(Ok(mut made)) => {
             let workdir = if no_upload { None } else { made.take_workdir() };
+            // A dry run fills in the path of the folder, which need not be the current one.
+            if let Some(keys) = made.document.as_object_mut().filter(|_| workdir.is_some()) {
+                keys.remove("workdir");
+            }
             let (folder, notes) = (workdir.map(|folder| (folder.into(), Reason::Task)), lines(&made.notes));
             say_notes(file, &notes);
             let draft = Draft::new(made.document.to_string().into_bytes());

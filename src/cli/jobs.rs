@@ -219,7 +219,7 @@ fn job_text(asking: &Asking, job: &JobDetails) -> String {
         let start_by =
             spec.requirements.start_by.map(|by| by.time(starling_base::WallTime(job.submitted_at_ms)));
         rows.extend(start_by.map(|at| ("start by", starling_model::timestamp::to_rfc3339(at))));
-        let kept = spec.options().checkpoint_paths;
+        let kept = job.kept_folders();
         rows.extend((!kept.is_empty()).then(|| ("keeps", plain(&kept.join(", ")))));
         let how = if spec.requirements.checkpoint_auto { " (auto)" } else { "" };
         rows.extend(

@@ -20,9 +20,15 @@ pub async fn resume(asking: &Asking, args: ResumeArgs) -> CommandResult {
     let place = async |one: &Asking| place(one, &job, &args).await;
     let (_, (taken, upload)) = asking.at_one_peer(place).await?;
     let (old, head) = match job.resumes.filter(|_| taken.id == job.id) {
-        Some(old) => {
-            (old, format!("job {} already continues it, with the state {}\n", job.id, job.state_word()))
-        }
+        Some(old) => (
+            old,
+            format!(
+                "job {} ({}) already continues job {}, so nothing was submitted\n",
+                job.id,
+                job.state_word(),
+                old.short()
+            ),
+        ),
         None => (job.id, format!("job {} was submitted; it continues job {}\n", taken.id, job.id.short())),
     };
     let mut reply = match args.wait || args.follow {

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_base::{JobId, PeerName};
 use starling_model::files::{ResultStatus, Tree};
+use starling_model::options::{JobOptions, OPTIONS_VARIABLE};
 use starling_model::{JobRecord, JobState};
 
 use super::{JobDocument, JobList, OutputsState};
@@ -31,6 +32,10 @@ pub struct JobDetails {
     /// The job that continues this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_as: Option<JobId>,
+    /// The settings that `spec` has no field for, such as `checkpoint_paths`. Lists omit them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
+    pub options: Option<JobOptions>,
 }
 
 /// The state of an ended job's result.
@@ -48,12 +53,14 @@ pub enum ResultState {
 
 impl JobDetails {
     /// Adds the later fields to a record's document.
-    pub fn new(job: JobDocument, record: &JobRecord) -> Self {
+    pub fn new(mut job: JobDocument, record: &JobRecord) -> Self {
         // The document says that no snapshot will follow if the cluster that has it is lost.
         let checkpoints = job.files.as_ref().and_then(|files| files.checkpoints.as_ref());
         let is_cut_off =
             record.files.checkpointing.saving.is_some() && checkpoints.is_some_and(|all| !all.saving);
-        let status = job.done.then(|| match job.outputs_state() {
+        // A group has its result before its record is closed.
+        let has_result = job.done || record.result_status() != ResultStatus::Pending;
+        let status = has_result.then(|| match job.outputs_state() {
             OutputsState::Lost => ResultStatus::Incomplete("the outputs are lost".into()),
             OutputsState::Copying => ResultStatus::Pending,
             _ if is_cut_off => {
@@ -68,7 +75,15 @@ impl JobDetails {
             Some(ResultStatus::Incomplete(why)) => (Some(ResultState::Incomplete), Some(why)),
         };
         let resumes = record.spec.options().resumes.map(|resumed| resumed.birth.id());
-        Self { job, result, result_problem, resumes, resumed_as: record.resumed_as() }
+        // The record keeps them in `env`, where they would look like one of the user's variables.
+        let options =
+            job.spec.as_mut().and_then(|spec| JobOptions::decode(&spec.env.remove(OPTIONS_VARIABLE)?));
+        Self { job, options, result, result_problem, resumes, resumed_as: record.resumed_as() }
+    }
+
+    /// The folders that are kept and restored in place. A job in a list does not name them.
+    pub fn kept_folders(&self) -> &[String] {
+        self.options.as_ref().map_or(&[], |options| &options.checkpoint_paths)
     }
 
     /// Whether the job has ended, and nothing of its result is still being stored.
