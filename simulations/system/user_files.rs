@@ -160,7 +160,7 @@ fn outputs_of_a_failed_job_are_kept_and_a_missing_one_is_named() {
     let user = User::alone();
     user.write("run.sh", "mkdir out; echo half >out/state; exit 3");
     let done = user.run("--json run --wait --output out --output model.pt -- sh run.sh");
-    assert_eq!((done.code, &done.json()["jobs"][0]["state"]), (7, &json!("failed")), "{done:?}");
+    assert_eq!((done.code, &done.json()["jobs"][0]["state"]), (1, &json!("failed")), "{done:?}");
     let (got, results) = user.get(&id_of(&done));
     assert!(
         got.code == 7 && got.json()["note"].as_str().is_some_and(|note| note.contains("model.pt")),

@@ -115,8 +115,11 @@ pub async fn wait_one(
 
 /// The exit code of a job that has ended.
 pub fn code_of(job: &JobDetails) -> u8 {
+    // A job that crashes has rarely written all of its outputs. An array, though, also fails for an incomplete job.
+    let is_partial = (job.is_incomplete() && (job.state == JobState::Succeeded || job.array.is_some()))
+        || job.outputs_state() == OutputsState::Lost;
     match job.state {
-        _ if job.is_incomplete() || job.export_failed() => exit::PARTIAL,
+        _ if is_partial || job.export_failed() => exit::PARTIAL,
         JobState::Succeeded => exit::OK,
         _ => exit::JOB_FAILED,
     }

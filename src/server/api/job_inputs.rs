@@ -1,9 +1,11 @@
-//! Resolves the entries of a job's `data` that name another job's outputs.
+//! Resolves the entries of a job's `data` that name another job's outputs, and adds the jobs that it waits for.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_client::documents::OutputsState;
+use starling_model::array::{After, On};
+use starling_model::feature::Feature;
 use starling_model::files::Restriction;
 use starling_model::job_input::{JOB_PREFIX, source_of};
 use starling_model::{JobRecord, JobSpec, JobState};
@@ -44,6 +46,24 @@ pub(super) async fn resolve(
         sources.insert(text, source);
     }
     Ok(sources)
+}
+
+/// Makes a job wait for another.
+pub(super) fn wait_for(api: &Api, spec: &mut JobSpec, parent: &JobRecord, on: On) {
+    // An older peer cannot read the record of a job with files, so it would never see that job end. Giving this job
+    // an empty list of files keeps such peers from owning it.
+    if parent.spec.files.is_some() && api.handle.view().members.values().any(|member| member.predates_files())
+    {
+        spec.files.get_or_insert_default();
+    }
+    let has_older_peer =
+        || api.handle.view().members.values().any(|member| member.supports(Feature::JobOptions).is_no());
+    if parent.spec.features().any(|feature| feature == Feature::JobOptions) && has_older_peer() {
+        let mut options = spec.options();
+        options.after_options = true;
+        spec.set_options(&options);
+    }
+    spec.after.push(After { birth: parent.birth.clone(), on });
 }
 
 /// Refuses entries that have not been through [`resolve`], as those of a service have not.

@@ -12,8 +12,6 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_base::{Epoch, JobId, PeerName, Span, WallTime};
 use starling_client::documents::*;
-use starling_model::array::After;
-use starling_model::feature::Feature;
 use starling_model::report::{Liveness, View};
 use starling_model::staging::Staging;
 use starling_model::{JobRecord, JobSpec, JobState};
@@ -128,20 +126,7 @@ pub(super) async fn read(
             Some(source) => source.clone(),
             None => named.parent(api, &text).await?,
         };
-        let (birth, has_files) = (parent.birth.clone(), parent.spec.files.is_some());
-        // An older peer cannot read the record of a job with files, so it would never see that job end. Giving this job
-        // an empty list of files keeps such peers from owning it.
-        if has_files && api.handle.view().members.values().any(|member| member.predates_files()) {
-            spec.files.get_or_insert_default();
-        }
-        let has_older_peer =
-            || api.handle.view().members.values().any(|member| member.supports(Feature::JobOptions).is_no());
-        if parent.spec.features().any(|feature| feature == Feature::JobOptions) && has_older_peer() {
-            let mut options = spec.options();
-            options.after_options = true;
-            spec.set_options(&options);
-        }
-        spec.after.push(After { birth, on });
+        job_inputs::wait_for(api, &mut spec, &parent, on);
     }
     named.resolve(api, &mut spec).await?;
     Ok((spec, submission.key))

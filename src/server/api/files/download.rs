@@ -16,8 +16,8 @@ use starling_client::documents::{
     JobDetails, OutputDocument, OutputList, OutputsState, ResultDocument, ResultState,
 };
 use starling_data::{Entry, Kind, Route};
-use starling_model::JobRecord;
 use starling_model::files::{ResultLayer, Role};
+use starling_model::{JobRecord, JobState};
 use starling_protocol::api::{ClientError, JobFilter};
 use starling_runtime::data::DataService;
 use tokio_util::task::AbortOnDropHandle;
@@ -299,9 +299,10 @@ pub async fn awaited(api: &Api, record: &JobRecord) -> ApiResult<JobDetails> {
     if let (Some(files), Some(part)) = (&mut job.files, parts.iter().find(|part| part.export_failed())) {
         files.exports = part.files.iter().filter_map(|files| files.outputs_export().cloned()).collect();
     }
+    let has_failed = |part: &JobDetails| matches!(part.state, JobState::Failed | JobState::Cancelled);
     if parts.iter().any(|part| part.done && !part.is_settled()) {
         (job.result, job.result_problem) = (Some(ResultState::Pending), None);
-    } else if let Some(part) = parts.iter().find(|part| part.is_incomplete()) {
+    } else if let Some(part) = parts.iter().find(|part| part.is_incomplete() && !has_failed(part)) {
         job.result = Some(ResultState::Incomplete);
         job.result_problem =
             part.result_problem.as_ref().map(|why| format!("for its job {}, {why}", part.id.short()));
